@@ -147,7 +147,8 @@ mod tests {
     #[test]
     fn buffers_begin_at_block_boundaries() {
         for length in [0, 1, BLOCK_SIZE, 64 << 10, 100_000, 1 << 20, 3 << 20] {
-            let (head, tail) = (vec![1; length / 3], vec![2; length - length / 3]);
+            let head = vec![1; length / 3];
+            let tail = vec![2; length - length / 3];
             let joined = Buffer::joined(&[&head, &tail]).freeze();
             assert!(joined == [head, tail].concat());
             assert!(length == 0 || joined.as_ptr().addr().is_multiple_of(BLOCK_SIZE));

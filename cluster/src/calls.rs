@@ -70,7 +70,9 @@ impl<K: PartialEq, R: Send + 'static> Calls<K, R> {
             .into_iter()
             .partition(|(_, (asked, _))| is_lost(asked));
         drop(waiting);
-        lost.into_values().for_each(|(_, on_reply)| on_reply(None));
+        for (_, on_reply) in lost.into_values() {
+            on_reply(None);
+        }
     }
 
     /// Drops all calls, with everything that they hold.
@@ -128,9 +130,9 @@ mod tests {
         calls.fail(|node| *node == 2);
         assert!(answered.is_waiting() && !lost.is_waiting());
         calls.replied(lost.number, 2, "too late");
-        ["first", "second"]
-            .into_iter()
-            .for_each(|reply| calls.replied(answered.number, 1, reply));
+        for reply in ["first", "second"] {
+            calls.replied(answered.number, 1, reply);
+        }
         assert_eq!(
             (answered.await, lost.await, calls.waiting()),
             (Some("first"), None, 1)

@@ -122,7 +122,8 @@ mod tests {
 
     /// The rates after each of many batches on a path with this loss and this queue.
     fn rates(percent: u64, queue_ms: u64, batches: usize) -> Vec<PacketLoss> {
-        let (mut gauge, mut rng) = (Gauge::default(), Rng::new(percent));
+        let mut gauge = Gauge::default();
+        let mut rng = Rng::new(percent);
         let mut next = || {
             let lost = (0..BATCH_PACKETS).filter(|_| rng.percent(percent)).count() as u64;
             gauge.record(

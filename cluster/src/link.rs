@@ -122,7 +122,9 @@ impl<M: Weighed> Link<M> {
                 messages,
             });
         };
-        let (mut batch, mut bytes, mut first) = (Vec::new(), 0, 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        let mut first = 0;
         for (n, msg) in self.unacked.iter().skip(start) {
             if batch.is_empty() {
                 first = *n;
@@ -187,9 +189,11 @@ mod tests {
 
     #[test]
     fn each_message_arrives_once_in_order() {
-        let (mut a, mut b) = (Link::new(Incarnation(1)), Link::<u32>::new(Incarnation(1)));
+        let mut a = Link::new(Incarnation(1));
+        let mut b = Link::<u32>::new(Incarnation(1));
         let mut rng = Prng::new(12345);
-        let (mut got, mut sent) = (Vec::new(), 0u32);
+        let mut got = Vec::new();
+        let mut sent = 0u32;
         for step in 0..2000u64 {
             let pick = rng.below(10);
             let now = Instant(step * 100_000_000);
@@ -223,7 +227,8 @@ mod tests {
 
     #[test]
     fn links_survive_the_highest_message_number() {
-        let (from, to) = (Incarnation(1), Incarnation(1));
+        let from = Incarnation(1);
+        let to = Incarnation(1);
         let envelope = Envelope {
             epoch: Epoch(1),
             clock: 0,

@@ -197,9 +197,9 @@ impl<K: Ord + Borrow<Q>, Q: Ord + ?Sized, V> Index<&Q> for VecMap<K, V> {
 
 impl<K: Ord, V> Extend<(K, V)> for VecMap<K, V> {
     fn extend<I: IntoIterator<Item = (K, V)>>(&mut self, entries: I) {
-        entries
-            .into_iter()
-            .for_each(|(key, value)| _ = self.insert(key, value));
+        for (key, value) in entries {
+            self.insert(key, value);
+        }
     }
 }
 
@@ -353,9 +353,9 @@ impl<T: fmt::Debug> fmt::Debug for VecSet<T> {
 
 impl<T: Ord> Extend<T> for VecSet<T> {
     fn extend<I: IntoIterator<Item = T>>(&mut self, members: I) {
-        members
-            .into_iter()
-            .for_each(|member| _ = self.insert(member));
+        for member in members {
+            self.insert(member);
+        }
     }
 }
 
@@ -436,12 +436,10 @@ mod tests {
     #[test]
     fn sorted_vectors_behave_and_encode_like_trees() {
         let mut random = Prng::new(1);
-        let (mut map, mut set, mut tree, mut tree_set) = (
-            VecMap::new(),
-            VecSet::new(),
-            BTreeMap::new(),
-            BTreeSet::new(),
-        );
+        let mut map = VecMap::new();
+        let mut set = VecSet::new();
+        let mut tree = BTreeMap::new();
+        let mut tree_set = BTreeSet::new();
         for value in 0..2000u64 {
             let key = random.below(40);
             match random.below(3) {

@@ -58,6 +58,7 @@ impl Unflushed {
     /// Records that a flush has made the writes up to this number durable.
     pub fn cover(&mut self, last: u64) {
         self.writes.drain(..(last - self.flushed) as usize);
-        (self.flushed, self.in_doubt) = (last, false);
+        self.flushed = last;
+        self.in_doubt = false;
     }
 }

@@ -209,7 +209,8 @@ mod tests {
         let order = Arc::new(Mutex::new(Vec::new()));
         let tasks: Vec<_> = (0..20)
             .map(|i| {
-                let (mut receiver, order) = (receiver.clone(), Arc::clone(&order));
+                let mut receiver = receiver.clone();
+                let order = Arc::clone(&order);
                 tokio::spawn(async move {
                     while receiver.changed().await.is_ok() {
                         order.lock().push(i);

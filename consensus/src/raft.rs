@@ -418,9 +418,9 @@ impl RaftCore {
             .map(|(id, _)| *id)
             .filter(|id| node(*id) == peer)
             .collect();
-        voters
-            .into_iter()
-            .for_each(|id| self.raw.report_unreachable(id));
+        for id in voters {
+            self.raw.report_unreachable(id);
+        }
     }
 
     /// Appends a request if this node is the leader. Returns whether it did.

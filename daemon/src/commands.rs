@@ -109,7 +109,8 @@ impl Commands {
                 overwrite,
                 sparse,
             } => {
-                let (this, tell) = (self.clone(), tell(answers));
+                let this = self.clone();
+                let tell = tell(answers);
                 let wanted = Wanted {
                     path,
                     size: size_bytes,
@@ -127,7 +128,8 @@ impl Commands {
                 overwrite,
                 sparse,
             } => {
-                let (this, tell) = (self.clone(), tell(answers));
+                let this = self.clone();
+                let tell = tell(answers);
                 let wanted = Wanted {
                     path,
                     size: size_bytes,
@@ -193,7 +195,8 @@ impl Commands {
                 .await
                 .map(Answer::done),
             Request::DiskAdopt { path } => {
-                let (this, answers) = (self.clone(), answers.clone());
+                let this = self.clone();
+                let answers = answers.clone();
                 in_full(async move { this.disk_adopt(&path, false, &answers).await })
                     .await
                     .map(Answer::done)
@@ -295,7 +298,8 @@ impl Commands {
                 repair: true,
                 dry_run,
             } => {
-                let (node, answers) = (self.node.clone(), answers.clone());
+                let node = self.node.clone();
+                let answers = answers.clone();
                 in_full(async move { node.repair(&fs, dry_run, &answers).await })
                     .await
                     .map(Answer::Task)

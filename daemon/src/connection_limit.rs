@@ -77,7 +77,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_idle_clients_lose_their_tickets() {
         let mut connection_limit = ConnectionLimit::new(2);
-        let (_busy, mut idle) = (connection_limit.take().await, connection_limit.take().await);
+        let _busy = connection_limit.take().await;
+        let mut idle = connection_limit.take().await;
         let idle =
             tokio::spawn(async move { idle.wait_for_client(std::future::pending::<()>()).await });
         sleep(10 * GRACE).await;

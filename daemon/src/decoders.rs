@@ -61,8 +61,9 @@ pub fn all() -> Vec<Decoder> {
 /// The commands must not depend on the pieces in which they arrive.
 fn redis(bytes: &[u8]) -> Option<()> {
     let read = |piece: usize| {
-        let (mut parser, mut input, mut commands) =
-            (kv::Parser::default(), bytes::BytesMut::new(), Vec::new());
+        let mut parser = kv::Parser::default();
+        let mut input = bytes::BytesMut::new();
+        let mut commands = Vec::new();
         for piece in bytes.chunks(piece) {
             input.extend_from_slice(piece);
             while let Some(words) = parser.next(&mut input, kv::REQUEST_BYTES_MAX)? {

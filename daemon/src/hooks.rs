@@ -58,9 +58,9 @@ pub(crate) async fn tell(
     let Programs { safe, refusals } = tokio::task::spawn_blocking(move || programs(&found))
         .await
         .unwrap_or_default();
-    refusals
-        .iter()
-        .for_each(|refusal| tracing::warn!("{refusal}"));
+    for refusal in refusals.iter() {
+        tracing::warn!("{refusal}");
+    }
     for event in news.iter().filter(|_| !safe.is_empty()) {
         for program in &safe {
             run(program, event, cluster, node).await;
@@ -115,7 +115,9 @@ pub(crate) fn programs(directory: &Path) -> Programs {
 
 /// Follows a path as the kernel does, and fails at the first step that another user can change.
 fn require_safe(path: &Path) -> io::Result<()> {
-    let (mut place, mut rest, mut links) = (PathBuf::new(), std::path::absolute(path)?, 0);
+    let mut place = PathBuf::new();
+    let mut rest = std::path::absolute(path)?;
+    let mut links = 0;
     loop {
         let mut steps = rest.components();
         let Some(step) = steps.next() else {
@@ -203,13 +205,14 @@ mod tests {
     #[test]
     fn shared_directories_disable_their_programs() {
         let dir = tempfile::tempdir().unwrap();
-        let (hooks, bin) = (dir.path().join("hooks.d"), dir.path().join("bin"));
+        let hooks = dir.path().join("hooks.d");
+        let bin = dir.path().join("bin");
         let chmod = |path: &Path, mode| {
             std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap()
         };
-        [&hooks, &bin]
-            .into_iter()
-            .for_each(|dir| std::fs::create_dir(dir).unwrap());
+        for dir in [&hooks, &bin] {
+            std::fs::create_dir(dir).unwrap();
+        }
         write(&bin.join("mail"), 0o755);
         std::os::unix::fs::symlink("../bin/mail", hooks.join("10")).unwrap();
         for (modes, runs) in [
@@ -219,10 +222,9 @@ mod tests {
             ([0o755, 0o1777, 0o755], 0),
             ([0o755, 0o755, 0o775], 0),
         ] {
-            [dir.path(), &hooks, &bin]
-                .into_iter()
-                .zip(modes)
-                .for_each(|(path, mode)| chmod(path, mode));
+            for (path, mode) in [dir.path(), &hooks, &bin].into_iter().zip(modes) {
+                chmod(path, mode);
+            }
             let found = programs(&hooks);
             assert_eq!(
                 (found.safe.len(), found.refusals.len()),

@@ -190,7 +190,8 @@ async fn live(
 impl Daemon {
     /// Serves the commands until the daemon must stop.
     async fn run(&self, signals: &mut Signals, serving: impl Future<Output = ()>) -> Cause {
-        let (mut stopped, mut removed) = (self.stopped.clone(), self.running.transport.removed());
+        let mut stopped = self.stopped.clone();
+        let mut removed = self.running.transport.removed();
         let mut failure = self.running.cluster.failure();
         tokio::select! {
             biased;

@@ -33,7 +33,8 @@ pub fn find(config: &Path, settings: &Settings) -> Vec<String> {
     );
     let memory = nix::sys::sysinfo::sysinfo().map_or(u64::MAX, |machine| machine.ram_total());
     if u64::from(settings.cache_mib) << 20 > memory {
-        let (cache, memory) = (settings.cache_mib, human(memory));
+        let cache = settings.cache_mib;
+        let memory = human(memory);
         found.push(format!(
             "cache_mib = {cache} exceeds this machine's memory of {memory}; lower it in {}",
             config.display()

@@ -27,7 +27,11 @@ fn repeat(runtime: &Handle, period: Duration, ping: impl Fn() + Send + 'static) 
     let (beat, beats) = std::sync::mpsc::sync_channel(1);
     std::thread::Builder::new()
         .name("pulsar-watchdog".into())
-        .spawn(move || beats.iter().for_each(|()| ping()))?;
+        .spawn(move || {
+            for () in beats.iter() {
+                ping();
+            }
+        })?;
     runtime.spawn(async move {
         loop {
             let _ = beat.try_send(());
@@ -50,8 +54,10 @@ mod tests {
             .enable_all()
             .build()
             .unwrap();
-        let ((ping, pings), (freeze, frozen)) = (channel(), channel());
-        let ((_answer, disk), (thaw, thawed)) = (channel::<()>(), channel::<()>());
+        let (ping, pings) = channel();
+        let (freeze, frozen) = channel();
+        let (_answer, disk) = channel::<()>();
+        let (thaw, thawed) = channel::<()>();
         runtime.spawn_blocking(move || disk.recv());
         repeat(runtime.handle(), Duration::from_millis(1), move || {
             _ = ping.send(())

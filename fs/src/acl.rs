@@ -185,7 +185,8 @@ impl Acl {
         let mut list = self.clone();
         let bits = |perm: Option<&mut u16>| u32::from(perm.map_or(0, |p| *p));
         let group = bits(list.group_class());
-        let (owner, other) = (bits(list.perm(USER_OBJ)), bits(list.perm(OTHER)));
+        let owner = bits(list.perm(USER_OBJ));
+        let other = bits(list.perm(OTHER));
         mode & !0o777 | owner << 6 | group << 3 | other
     }
 

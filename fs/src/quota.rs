@@ -93,18 +93,17 @@ impl FileSystem {
         let quota_file = QuotaFile::open(self, Mode::Shared).await?;
         let mut tightest = [u64::MAX; 2];
         for (who, account) in quota_file.chain(project).await? {
-            let (limit, used) = (
-                account.limit.unwrap_or_default(),
-                account.used + self.shares.unsettled(who),
-            );
+            let limit = account.limit.unwrap_or_default();
+            let used = account.used + self.shares.unsettled(who);
             let free_space = |limit: u64, used: i64| limit.saturating_sub(used.max(0) as u64);
             if let Some(blocks) = limit
                 .blocks
                 .filter(|limit| free_space(*limit, used.blocks) < tightest[0])
             {
                 tightest[0] = free_space(blocks, used.blocks);
-                (stat.blocks, stat.free, stat.available) =
-                    (blocks, tightest[0], stat.available.min(tightest[0]));
+                stat.blocks = blocks;
+                stat.free = tightest[0];
+                stat.available = stat.available.min(tightest[0]);
             }
             if let Some(files) = limit
                 .files

@@ -179,10 +179,9 @@ impl AsOf {
                 let wanted = misses
                     .get_mut(&ino)
                     .and_then(|blocks| blocks.remove(&block));
-                wanted
-                    .into_iter()
-                    .flatten()
-                    .for_each(|at| results[at] = Ok(read.data.clone()));
+                for at in wanted.into_iter().flatten() {
+                    results[at] = Ok(read.data.clone());
+                }
             }
         }
         misses.retain(|_, blocks| !blocks.is_empty());
@@ -237,16 +236,17 @@ impl BlockSource for AsOf {
                 &Vec::from_iter(blocks.iter().map(|(_, block)| *block)),
             )
             .await?;
-            let (mut results, mut misses, stored) =
-                (Vec::new(), Misses::new(), Frozen::of(self.disk.clone()));
+            let mut results = Vec::new();
+            let mut misses = Misses::new();
+            let stored = Frozen::of(self.disk.clone());
             for (at, (&(object, block), read)) in blocks.iter().zip(&reads).enumerate() {
                 let ObjectId::Inode(ino) = object else {
                     return Err(DiskError::NoSuchBlock(block));
                 };
                 results.push(self.judge(Ino(ino), block, read).unwrap_or_else(|| {
-                    read.iter()
-                        .filter(|_| block.pack() == ino)
-                        .for_each(|read| stored.remember((object, block), &read.data));
+                    for read in read.iter().filter(|_| block.pack() == ino) {
+                        stored.remember((object, block), &read.data);
+                    }
                     misses
                         .entry(Ino(ino))
                         .or_default()

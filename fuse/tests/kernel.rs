@@ -311,7 +311,9 @@ fn dead_mounts_are_replaced_and_never_uncovered() {
             .filter(|line| line.contains(&*path.to_string_lossy()))
             .count();
         assert_eq!(left, if beneath { 1 } else { 2 });
-        (0..left).for_each(|_| unmount(&path, Unmount::Abort).expect("it can be unmounted"));
+        for _ in 0..left {
+            unmount(&path, Unmount::Abort).expect("it can be unmounted");
+        }
         assert!(path.join("below").exists());
     }
 }
@@ -326,9 +328,8 @@ fn change_at_random(root: &Path, random: &mut impl FnMut(u64) -> u64) -> Vec<Pat
             dir.join(["a", "b", "x", "y", "z"][random(5) as usize]),
         )
     });
-    let (size, open) = (random(300_000), || {
-        OpenOptions::new().read(true).write(true).open(&path)
-    });
+    let size = random(300_000);
+    let open = || OpenOptions::new().read(true).write(true).open(&path);
     // A rename between two names of one file changes nothing.
     let is_same = || {
         path.metadata()
@@ -369,7 +370,8 @@ fn synced_calls_leave_nothing_to_lose() {
     let Some(mounted) = Mounted::new(2) else {
         return;
     };
-    let (mut state, mut changes) = (1u64, 0);
+    let mut state = 1u64;
+    let mut changes = 0;
     let mut random = |below: u64| {
         state = state
             .wrapping_mul(6_364_136_223_846_793_005)

@@ -67,7 +67,8 @@ impl Flags {
             propagation,
             userns_fd: 0,
         };
-        let (fd, size) = (mount.as_raw_fd(), size_of_val(&change));
+        let fd = mount.as_raw_fd();
+        let size = size_of_val(&change);
         // SAFETY: the kernel only reads the empty path and `size` bytes of `change`, which outlive
         // the call.
         let result = unsafe {

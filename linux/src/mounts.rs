@@ -41,12 +41,11 @@ impl Mounted {
     pub fn parse(line: &[u8]) -> Option<Mounted> {
         let mut words = line.split(|byte| *byte == b' ');
         let mut text = || str::from_utf8(words.next()?).ok();
-        let (ids, device) = (
-            (text()?.parse().ok()?, text()?.parse().ok()?),
-            Device::parse(text()?)?,
-        );
+        let ids = (text()?.parse().ok()?, text()?.parse().ok()?);
+        let device = Device::parse(text()?)?;
         let mut path = || Some(PathBuf::from(OsString::from_vec(unescape(words.next()?))));
-        let (root, dir) = (path()?, path()?);
+        let root = path()?;
+        let dir = path()?;
         let mut words = words.map(|word| String::from_utf8_lossy(&unescape(word)).into_owned());
         let own = words.next()?;
         let tags: Vec<_> = words.by_ref().take_while(|word| word != "-").collect();
@@ -54,7 +53,9 @@ impl Mounted {
             tags.iter()
                 .find_map(|tag| tag.strip_prefix(kind)?.parse().ok())
         };
-        let (fs_type, source, common) = (words.next()?, words.next()?, words.next()?);
+        let fs_type = words.next()?;
+        let source = words.next()?;
+        let common = words.next()?;
         // The kernel shows some flags for the mount, and some for its file system. It has no word
         // for `strictatime`.
         let common = common

@@ -25,10 +25,8 @@ pub fn link(thread: u32, file: &str) -> Option<PathBuf> {
 
 /// The user who has made the thread's user namespace.
 pub fn namespace_owner(thread: u32) -> Option<u32> {
-    let (namespace, mut owner) = (
-        std::fs::File::open(format!("/proc/{thread}/ns/user")).ok()?,
-        u32::MAX,
-    );
+    let namespace = std::fs::File::open(format!("/proc/{thread}/ns/user")).ok()?;
+    let mut owner = u32::MAX;
     // SAFETY: the kernel writes one user id there.
     unsafe { ioctl::owner(namespace.as_raw_fd(), &raw mut owner) }
         .ok()
@@ -173,10 +171,8 @@ mod tests {
                 Stat::of(thread).map(|stat| stat.parent),
             )
         });
-        let (user, parent) = (
-            nix::unistd::geteuid().as_raw(),
-            nix::unistd::getppid().as_raw() as u32,
-        );
+        let user = nix::unistd::geteuid().as_raw();
+        let parent = nix::unistd::getppid().as_raw() as u32;
         assert_eq!(named.join().unwrap(), (Some(user), Some(parent)));
         assert!(Stat::parse(b"7 (a").is_none());
     }

@@ -28,7 +28,8 @@ pub fn send(socket: impl AsFd, bytes: &[u8], fd: Option<BorrowedFd<'_>>) -> io::
 
 /// Receives bytes. Returns their number, and the descriptors that came with them.
 pub fn receive(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<(usize, Vec<OwnedFd>)> {
-    let (mut space, mut fds) = (nix::cmsg_space!([RawFd; 4]), Vec::new());
+    let mut space = nix::cmsg_space!([RawFd; 4]);
+    let mut fds = Vec::new();
     let mut iov = [IoSliceMut::new(buffer)];
     let message = recvmsg::<()>(
         socket.as_fd().as_raw_fd(),
@@ -62,15 +63,11 @@ pub struct Peer {
 impl Peer {
     /// Asks the kernel.
     pub fn of(socket: impl AsFd) -> io::Result<Peer> {
-        let (credentials, mut groups) = (
-            getsockopt(&socket, sockopt::PeerCredentials)?,
-            Vec::<u32>::new(),
-        );
+        let credentials = getsockopt(&socket, sockopt::PeerCredentials)?;
+        let mut groups = Vec::<u32>::new();
         loop {
-            let (fd, mut bytes) = (
-                socket.as_fd().as_raw_fd(),
-                size_of_val(&groups[..]) as libc::socklen_t,
-            );
+            let fd = socket.as_fd().as_raw_fd();
+            let mut bytes = size_of_val(&groups[..]) as libc::socklen_t;
             // SAFETY: the kernel writes at most `bytes` into the buffer, which has that size.
             let result = unsafe {
                 libc::getsockopt(
@@ -108,7 +105,10 @@ pub fn short_path(path: &Path) -> io::Result<(PathBuf, Option<File>)> {
     if path.as_os_str().len() <= SOCKET_PATH_MAX {
         return Ok((path.to_path_buf(), None));
     }
-    let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else {
+    let Some(dir) = path.parent() else {
+        return Ok((path.to_path_buf(), None));
+    };
+    let Some(name) = path.file_name() else {
         return Ok((path.to_path_buf(), None));
     };
     let dir = OpenOptions::new()

@@ -49,7 +49,8 @@ async fn measure<F>(
     let done = Arc::new(AtomicU64::new(0));
     let tasks: Vec<_> = (0..jobs)
         .map(|j| {
-            let (work, done) = (work.clone(), Arc::clone(&done));
+            let work = work.clone();
+            let done = Arc::clone(&done);
             tokio::spawn(async move {
                 for i in 0.. {
                     work(i * jobs + j).await;

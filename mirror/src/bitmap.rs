@@ -121,7 +121,8 @@ impl Bitmap {
     /// Returns which of the 64 blocks from `start` on are allocated, one bit each.
     fn allocated(&self, start: Addr) -> u64 {
         let word = |at: usize| self.words.get(at).copied().unwrap_or(0);
-        let (at, shift) = (start as usize / 64, start % 64);
+        let at = start as usize / 64;
+        let shift = start % 64;
         if shift == 0 {
             word(at)
         } else {
@@ -148,7 +149,8 @@ mod tests {
 
     #[test]
     fn counts_match_the_bits() {
-        let (mut bitmap, mut rng) = (Bitmap::new(2), Rng::new(1));
+        let mut bitmap = Bitmap::new(2);
+        let mut rng = Rng::new(1);
         for _ in 0..100_000 {
             bitmap.set(
                 u64::from(rng.below(4 * u64::from(REGION_BLOCKS)) as u32),

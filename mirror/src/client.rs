@@ -131,16 +131,15 @@ impl Group {
         clock: u64,
     ) -> WriteHead {
         let version = Version::new(epoch, self.counter);
-        let (mut digests, mut slots) = (
-            self.digests.iter().flatten(),
-            Vec::with_capacity(self.writes.weight()),
-        );
+        let mut digests = self.digests.iter().flatten();
+        let mut slots = Vec::with_capacity(self.writes.weight());
         for w in &self.writes.writes {
             // Each block with contents has a checksum of its own.
             let has_data = w.data.is_some();
             let (count, len) = if has_data { (w.len, 1) } else { (1, w.len) };
             slots.extend((0..count).map(|n| {
-                let (index, tag) = (w.block.index + n, w.tag.nth(n));
+                let index = w.block.index + n;
+                let tag = w.tag.nth(n);
                 let checksum = seal(
                     mirror,
                     index,
@@ -228,7 +227,8 @@ impl ClientCore {
         }
         let queue = self.queues.entry(mirror).or_default();
         queue.last_wseq += 1;
-        let (wseq, bytes) = (queue.last_wseq, bytes_of(&writes));
+        let wseq = queue.last_wseq;
+        let bytes = bytes_of(&writes);
         queue.groups.push_back(Group {
             ticket,
             writes,
@@ -273,7 +273,8 @@ impl ClientCore {
         if !self.facts.ready || !lease {
             return;
         }
-        let (epoch, mut is_behind) = (self.facts.epoch, false);
+        let epoch = self.facts.epoch;
+        let mut is_behind = false;
         for target in targets {
             let lost: Vec<usize> = queue.attempts(target.disk, Attempt::Lost).collect();
             for at in lost {
@@ -421,7 +422,9 @@ impl ClientCore {
                 queue.sent = 0;
                 queue.in_flight = 0;
                 queue.broken.clear();
-                queue.groups.iter_mut().for_each(|g| g.waiting.clear());
+                for g in queue.groups.iter_mut() {
+                    g.waiting.clear();
+                }
             }
         }
         self.facts = facts;
@@ -488,7 +491,13 @@ impl ClientCore {
     /// Lets `pump` resend lost groups. Also notifies the copies of completed groups, unless a later
     /// group has done so. The shell calls this after a pause.
     pub(crate) fn tick(&mut self, lease: bool, out: &mut Vec<Output>) {
-        let (Some(writer), true, true) = (self.facts.writer, self.facts.ready, lease) else {
+        let Some(writer) = self.facts.writer else {
+            return;
+        };
+        let true = self.facts.ready else {
+            return;
+        };
+        let true = lease else {
             return;
         };
         let epoch = self.facts.epoch;
@@ -546,7 +555,8 @@ impl ClientCore {
             .iter()
             .filter(|_| self.facts.ready)
             .filter_map(move |(mirror, queue)| {
-                let (oldest, me) = (queue.groups.front()?, self.facts.writer?.node);
+                let oldest = queue.groups.front()?;
+                let me = self.facts.writer?.node;
                 let targets = self
                     .facts
                     .mirrors

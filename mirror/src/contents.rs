@@ -29,8 +29,10 @@ impl Contents {
     /// Gives the blocks of a message to the slots that have data. Returns `None` if they are too
     /// few.
     pub(crate) fn of(slots: &[Slot], parts: Vec<Bytes>) -> Option<Contents> {
-        let (mut all, mut parts, mut part, mut at) =
-            (Vec::new(), parts.into_iter(), Bytes::new(), 0);
+        let mut all = Vec::new();
+        let mut parts = parts.into_iter();
+        let mut part = Bytes::new();
+        let mut at = 0;
         for alike in slots.chunk_by(|a, b| a.has_data == b.has_data) {
             let end = at + alike.len();
             while alike[0].has_data && at < end {
@@ -63,7 +65,8 @@ impl Contents {
         later
             .take_while(move |(first, _)| *first < slots.end)
             .map(move |run @ (first, part)| {
-                let (from, to) = (slots.start.max(*first), slots.end.min(end_of(run)));
+                let from = slots.start.max(*first);
+                let to = slots.end.min(end_of(run));
                 (
                     from,
                     part.slice((from - first) * BLOCK_SIZE..(to - first) * BLOCK_SIZE),

@@ -293,7 +293,8 @@ pub(crate) fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
 /// Stores a version in two words. The first has the low 24 bits of the epoch and the low 40 bits of
 /// the counter, as in formats 1 and 2. The second has the remaining bits of both.
 pub(crate) fn put_version(bytes: &mut [u8], at: [usize; 2], version: Version) {
-    let (epoch, counter) = (version.epoch().0, version.0 as u64);
+    let epoch = version.epoch().0;
+    let counter = version.0 as u64;
     put(
         bytes,
         at[0],
@@ -372,7 +373,8 @@ impl Label {
             return Err(OpenError::Version { found: version });
         }
         // Both words are zero in version 1.
-        let (features, epoch) = (get_u64(b, 176), Epoch(get_u64(b, 184)));
+        let features = get_u64(b, 176);
+        let epoch = Epoch(get_u64(b, 184));
         let unknown = features & !FEATURES_KNOWN;
         if unknown != 0 {
             return Err(OpenError::Features { unknown });

@@ -406,7 +406,8 @@ mod tests {
                 offset: u64::from(i),
                 birth: 1,
             };
-            let (index, version) = (i * 3, crate::Version::new(Epoch(7), sequence << 39));
+            let index = i * 3;
+            let version = crate::Version::new(Epoch(7), sequence << 39);
             let data = (i % 4 != 3).then(|| vec![i as u8 + 1; BLOCK_SIZE]);
             let checksum = block_checksum(MirrorId(2), index, version, &tag, data.as_deref());
             let len = if data.is_some() { 1 } else { 3 };

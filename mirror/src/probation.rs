@@ -45,7 +45,8 @@ mod tests {
 
     #[test]
     fn delays_double_and_expire() {
-        let (mut probation, mut now) = (Probation::default(), Instant(0));
+        let mut probation = Probation::default();
+        let mut now = Instant(0);
         let mut minutes_after = |served: Duration| {
             now = now + served;
             probation.dropped_out(now);

@@ -62,7 +62,8 @@ mod tests {
 
     #[test]
     fn a_search_hides_no_concurrent_write() {
-        let (mut recency, all) = (Recency::new(50), REGION..9 * REGION);
+        let mut recency = Recency::new(50);
+        let all = REGION..9 * REGION;
         assert_eq!(
             [49, 50].map(|counter| recency.first_of(all.clone(), counter).1),
             [true, false]

@@ -352,9 +352,9 @@ impl DiskCore {
             let entries = new
                 .chunks_exact_mut(TAG_BYTES)
                 .zip(old.chunks_exact(TAG_BYTES));
-            entries
-                .filter(|(new, _)| has_lost(new))
-                .for_each(|(new, old)| new.copy_from_slice(old));
+            for (new, old) in entries.filter(|(new, _)| has_lost(new)) {
+                new.copy_from_slice(old);
+            }
         };
         if let Some(tags) = self.tags.peek_mut(&block) {
             fill(&mut tags.bytes);
@@ -479,7 +479,8 @@ impl DiskCore {
         if *of != epoch {
             // Groups still queued from an older epoch are dropped, and their writers send them
             // again.
-            (*of, *accepted) = (epoch, VecMap::new());
+            *of = epoch;
+            *accepted = VecMap::new();
         }
         let last = accepted.entry((head.mirror, head.writer)).or_default();
         let follows = head.wseq <= head.completed_upto.max(*last).saturating_add(1);
@@ -526,7 +527,8 @@ impl DiskCore {
         if self.is_offline && write.head.mode == WriteMode::Copy {
             return true;
         }
-        let (old, new) = (counter(now.version), counter(slot.version));
+        let old = counter(now.version);
+        let new = counter(slot.version);
         // A lower counter is valid if the writer itself issued the higher one, in a later group. It
         // is also valid while the copy is being synced: resync may have copied a version that was
         // made after this request was sent.
@@ -585,9 +587,11 @@ impl DiskCore {
     pub(crate) fn plan(&mut self, writes: Vec<Incoming>) -> Plan {
         self.pinned = writes.iter().flat_map(Incoming::tag_blocks).collect();
         let start = self.log.head();
-        let (mut sequence, mut chain) = (start.sequence, start.chain);
+        let mut sequence = start.sequence;
+        let mut chain = start.chain;
         // The planned entries matter only if a block occurs twice.
-        let (mut batch, are_apart) = (BTreeMap::<Addr, TagEntry>::new(), are_apart(&writes));
+        let mut batch = BTreeMap::<Addr, TagEntry>::new();
+        let are_apart = are_apart(&writes);
         let is_hasty = self.may_hurry(&writes, are_apart);
         let mut plan = Plan {
             home: Vec::new(),
@@ -599,10 +603,12 @@ impl DiskCore {
         #[cfg(test)]
         let is_hasty = is_hasty && !self.hides_haste;
         for write in writes {
-            let (mut skipped, mut bits) = (Skipped::default(), 0..);
+            let mut skipped = Skipped::default();
+            let mut bits = 0..;
             let mut slots = Vec::with_capacity(write.head.slots.len());
             // The slots whose contents go directly home.
-            let (mut payload, mut home) = (Vec::new(), Vec::<Range<usize>>::new());
+            let mut payload = Vec::new();
+            let mut home = Vec::<Range<usize>>::new();
             for i in 0..write.head.slots.len() {
                 let slot = write.head.slots[i];
                 let addr = slot.addr(write.base);

@@ -423,12 +423,15 @@ impl State {
                 out[start..start + BLOCK_SIZE].copy_from_slice(data);
             }
         };
-        all.clone()
+        for (block, data) in all
+            .clone()
             .filter_map(|block| Some((block, self.durable.get(block)?)))
-            .for_each(|(block, data)| put(block, data));
-        self.newest
-            .range(all)
-            .for_each(|(block, data)| put(*block, data));
+        {
+            put(block, data);
+        }
+        for (block, data) in self.newest.range(all) {
+            put(*block, data);
+        }
         match out {
             Some(out) => out.freeze(),
             None if count <= ZEROS.len() / BLOCK_SIZE => {
@@ -664,7 +667,8 @@ mod tests {
             );
             assert_eq!(disk.unflushed(), [0, 1]);
             disk.crash(seed);
-            let (a, b) = (disk.peek(0)[0], disk.peek(1)[0]);
+            let a = disk.peek(0)[0];
+            let b = disk.peek(1)[0];
             assert!([1, 3].contains(&a) && [2, 4].contains(&b));
             torn += u32::from((a == 3) != (b == 4));
         }

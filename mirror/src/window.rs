@@ -66,7 +66,8 @@ impl Window {
     /// Takes space for a group in the links to all `peers`, or in none. If it returns false, a
     /// later `next_round` names the mirror.
     pub(crate) fn take(&mut self, mirror: MirrorId, peers: &[NodeId], bytes: usize) -> bool {
-        let (size, mut fits) = (Size::of(bytes), true);
+        let size = Size::of(bytes);
+        let mut fits = true;
         for peer in peers {
             let share = self.shares.entry((*peer, size)).or_default();
             if share.used < size.share() {
@@ -110,9 +111,9 @@ impl Window {
         &mut self,
         ahead: impl Fn(MirrorId) -> Option<usize>,
     ) -> Vec<MirrorId> {
-        self.shares
-            .values_mut()
-            .for_each(|share| share.used -= std::mem::take(&mut share.freed));
+        for share in self.shares.values_mut() {
+            share.used -= std::mem::take(&mut share.freed);
+        }
         let mut line: Vec<MirrorId> = self.line.keys().copied().collect();
         self.rounds += 1;
         // Plain alternation could fall into step with two links, and give all turns of one link to

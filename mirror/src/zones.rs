@@ -72,10 +72,9 @@ impl Zones {
 
     /// Gives unknown zones a bound. No version on the disk may be of a later epoch.
     pub(crate) fn limit(&mut self, epoch: Epoch) {
-        self.bounds
-            .iter_mut()
-            .filter(|bound| **bound == UNKNOWN)
-            .for_each(|bound| *bound = bound_of(epoch));
+        for bound in self.bounds.iter_mut().filter(|bound| **bound == UNKNOWN) {
+            *bound = bound_of(epoch);
+        }
     }
 
     /// Skips the zones at the start of an area that were never written. Returns the area's end if
@@ -109,7 +108,8 @@ mod tests {
     #[test]
     fn only_known_old_zones_are_skipped() {
         let geometry = Geometry::for_disk(1 << 20).unwrap();
-        let (first, both) = (0..ZONE, 0..ZONE + 1);
+        let first = 0..ZONE;
+        let both = 0..ZONE + 1;
         let mut zones = Zones::decode(&geometry, &[0; 2048]);
         zones.note(0, Epoch(2));
         assert!(

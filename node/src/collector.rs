@@ -166,7 +166,8 @@ impl Collector {
         answers: &Answers,
     ) -> Outcome<TaskReport> {
         let mut states = self.state.subscribe();
-        let (node, name) = (node.clone(), name.to_owned());
+        let node = node.clone();
+        let name = name.to_owned();
         in_full(async move { self.start(&node, &name, dry_run).await }).await?;
         loop {
             let state = states.borrow_and_update().clone();
@@ -233,7 +234,8 @@ impl Collector {
             bail!("cannot start the collector: this node has no majority; see 'pulsar status'");
         }
         let tokens = tokens?;
-        let (this, weak) = (self.clone(), Arc::downgrade(node));
+        let this = self.clone();
+        let weak = Arc::downgrade(node);
         node.spawn(async move {
             let _tokens = tokens;
             let options = GcOptions {

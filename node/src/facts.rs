@@ -128,7 +128,8 @@ impl Node {
 
     /// The facts that only this node knows.
     fn facts(&self) -> NodeFacts {
-        let (status, config) = (self.mirror.status(), self.config());
+        let status = self.mirror.status();
+        let config = self.config();
         let copies = status
             .disks
             .iter()
@@ -207,10 +208,8 @@ impl Node {
     /// Whether this daemon has just started, and still waits for its first lease. The lease follows
     /// the membership.
     fn is_starting(&self) -> bool {
-        let (was_member, is_member) = (
-            self.was_member.load(Ordering::Relaxed),
-            self.cluster.view().borrow().member,
-        );
+        let was_member = self.was_member.load(Ordering::Relaxed);
+        let is_member = self.cluster.view().borrow().member;
         let is_entering = if is_member {
             self.cluster.lease_until() == cluster::Instant(0)
         } else {
@@ -226,7 +225,8 @@ impl Node {
         let view = self.cluster.view().borrow().clone();
         let config = &*view.config;
         let lease_valid = self.cluster.lease_valid();
-        let ((leader, quorums), now_s) = ((self.deciders)(), self.wall_seconds());
+        let (leader, quorums) = (self.deciders)();
+        let now_s = self.wall_seconds();
         let uptime_s = self.cluster.now().since(self.started).as_secs();
         let mut facts = Facts {
             lease_valid,
@@ -266,7 +266,8 @@ impl Node {
             space,
             self.outlook.unhealable(&*self.host, &view.config)
         );
-        (facts.space, facts.unhealable) = (space, unhealable);
+        facts.space = space;
+        facts.unhealable = unhealable;
         let unheard = others.iter().filter(|node| !peers.contains_key(node));
         facts.stalls.extend(
             unheard
@@ -286,10 +287,9 @@ impl Node {
                     .map(|(name, why)| (node, name, why)),
             );
             facts.lost_block = facts.lost_block.or(known.lost_block);
-            known
-                .loss_marks
-                .iter()
-                .for_each(|marks| self.hear_of_losses(marks));
+            for marks in known.loss_marks.iter() {
+                self.hear_of_losses(marks);
+            }
             facts.blocked.extend(known.blocked);
             facts.disks.extend(known.disks);
             facts.silent.extend(known.silent);
@@ -319,7 +319,8 @@ impl Node {
     async fn space(&self, config: &Config) -> BTreeMap<String, SpaceUse> {
         let mut asking = JoinSet::new();
         for (id, fs) in config.filesystems.iter().filter(|(_, fs)| fs.formatted) {
-            let (disk, name) = (self.sld.disk(*id), fs.name.clone());
+            let disk = self.sld.disk(*id);
+            let name = fs.name.clone();
             asking.spawn(async move {
                 (
                     name,

@@ -19,7 +19,8 @@ const PATHS_TIME_MAX: Duration = Duration::from_secs(3);
 impl Node {
     /// The locks of this node's processes, without paths.
     pub(crate) fn local_locks(&self) -> LockReport {
-        let (config, (service, me)) = (self.config(), self.locks());
+        let config = self.config();
+        let (service, me) = self.locks();
         let describe = |lock: &LockUse| {
             let ObjectId::Inode(inode) = lock.target.object else {
                 return None;
@@ -78,9 +79,9 @@ impl Node {
         let name_files = async {
             for locks in report.locks.chunk_by_mut(|a, b| a.inode == b.inode) {
                 let path = self.locked_path(&locks[0]).await;
-                locks
-                    .iter_mut()
-                    .for_each(|lock| lock.path.clone_from(&path));
+                for lock in locks.iter_mut() {
+                    lock.path.clone_from(&path);
+                }
             }
         };
         let _ = tokio::time::timeout(PATHS_TIME_MAX, name_files).await;

@@ -158,9 +158,9 @@ impl Node {
             let _ = self.losses.save().await;
         }
         let unnamed: Vec<Loss> = self.losses.record.lock().unnamed().cloned().collect();
-        unnamed
-            .into_iter()
-            .for_each(|loss| self.spawn(find_paths(self.clone(), loss)));
+        for loss in unnamed {
+            self.spawn(find_paths(self.clone(), loss));
+        }
         self.spawn(self.clone().write_losses());
         self.spawn(self.clone().spread_losses());
     }
@@ -218,9 +218,11 @@ impl Node {
     /// Adds what another node knows of losses and acknowledgements.
     pub(crate) fn hear_of_losses(&self, theirs: &Marks) {
         let mut record = self.losses.record.lock();
-        let (before, own) = (record.marks().clone(), record.own().count());
+        let before = record.marks().clone();
+        let own = record.own().count();
         record.merge(self.cluster().local(), theirs);
-        let (is_news, is_acknowledged) = (*record.marks() != before, record.own().count() < own);
+        let is_news = *record.marks() != before;
+        let is_acknowledged = record.own().count() < own;
         drop(record);
         if is_acknowledged {
             self.losses.unblock_programs();
@@ -242,7 +244,8 @@ impl Node {
 
     /// Tells the other nodes after each change of the record, and in each new epoch.
     async fn spread_losses(self: Arc<Self>) {
-        let (mut changes, mut views) = (self.losses.changed.subscribe(), self.cluster().view());
+        let mut changes = self.losses.changed.subscribe();
+        let mut views = self.cluster().view();
         while views.wait_for(|view| view.member).await.is_ok() {
             let epoch = self.config().epoch;
             let has_reached_all = self.losses.marks().is_empty() || self.share_losses().await;
@@ -265,7 +268,9 @@ impl Node {
                 .iter()
                 .filter_map(|(node, facts)| Some((*node, facts.loss_marks.as_ref()?)))
         };
-        heard().for_each(|(_, theirs)| self.hear_of_losses(theirs));
+        for (_, theirs) in heard() {
+            self.hear_of_losses(theirs);
+        }
         let marks = self.losses.marks();
         let behind: Vec<NodeId> = heard()
             .filter(|(_, theirs)| **theirs != marks)
@@ -314,11 +319,9 @@ impl Node {
 
     /// The losses of all nodes.
     pub async fn all_losses(&self) -> LossReport {
-        let (me, current, mut up) = (
-            self.cluster().local(),
-            self.cluster().lease_valid(),
-            VecSet::new(),
-        );
+        let me = self.cluster().local();
+        let current = self.cluster().lease_valid();
+        let mut up = VecSet::new();
         if current {
             self.share_losses().await;
             up = self.config().up();

@@ -130,7 +130,8 @@ async fn path_of(fs: &FileSystem, file: &LostFile) -> Option<Vec<u8>> {
 
 /// Finds the paths of a loss, for the record and for the events.
 pub(crate) async fn name_files(node: &Node, fs: &FileSystem, loss: &Loss, mut patience: Duration) {
-    let (name, mut paths) = (loss.fs.as_deref().unwrap_or_default(), Vec::new());
+    let name = loss.fs.as_deref().unwrap_or_default();
+    let mut paths = Vec::new();
     for file in &loss.files {
         let path = tokio::time::timeout(patience, path_of(fs, file))
             .await

@@ -226,10 +226,9 @@ impl Node {
 
     /// Sets the function that answers such questions.
     pub fn answer_for_services(&self, answer: ServicesAnswerer) {
-        self.peers
-            .get()
-            .into_iter()
-            .for_each(|peers| peers.answer_for_services(answer.clone()));
+        if let Some(peers) = self.peers.get() {
+            peers.answer_for_services(answer.clone());
+        }
     }
 
     /// Lets the daemons of some nodes try the target of a replication. Omits those that give no
@@ -251,10 +250,9 @@ impl Node {
 
     /// Sets the function that answers such questions.
     pub fn answer_for_targets(&self, answer: ServicesAnswerer) {
-        self.peers
-            .get()
-            .into_iter()
-            .for_each(|peers| peers.answer_for_targets(answer.clone()));
+        if let Some(peers) = self.peers.get() {
+            peers.answer_for_targets(answer.clone());
+        }
     }
 
     /// This node's collector of leaked blocks.

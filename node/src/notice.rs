@@ -92,12 +92,11 @@ impl Node {
 
     /// A function with which a file system recalls the shares of its quotas.
     pub(crate) fn recaller(&self, fs: FsId) -> fs::quota::Recall {
-        let (notices, view) = (self.notices(), self.cluster.view());
+        let notices = self.notices();
+        let view = self.cluster.view();
         Box::new(move |only| {
-            let (notices, notice) = (
-                notices.clone(),
-                Notice::recall(view.borrow().config.level, fs, only),
-            );
+            let notices = notices.clone();
+            let notice = Notice::recall(view.borrow().config.level, fs, only);
             Box::pin(async move { notices.tell(notice.object()).await })
         })
     }

@@ -30,9 +30,11 @@ impl Outlook {
             .as_ref()
             .is_none_or(|(of, _)| of != config);
         if is_outdated && let Ok(exclusive) = self.exclusive.clone().try_lock_owned() {
-            let (this, config) = (self.clone(), config.clone());
+            let this = self.clone();
+            let config = config.clone();
             let job = move || {
-                let (_exclusive, nodes) = (exclusive, planner::unhealable(&config));
+                let _exclusive = exclusive;
+                let nodes = planner::unhealable(&config);
                 *this.known.lock() = Some((config, nodes));
             };
             let _ = tokio::time::timeout(PATIENCE, host.compute(Box::new(job))).await;

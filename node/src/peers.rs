@@ -97,10 +97,8 @@ impl Peers {
         let (permit, facts): (_, BoxFuture<'static, Envelope>) = match question {
             Question::Services(question) => {
                 let (answer, permits) = self.services.get()?;
-                let (permit, answer) = (
-                    permits.clone().try_acquire_owned().ok()?,
-                    answer(question.clone()),
-                );
+                let permit = permits.clone().try_acquire_owned().ok()?;
+                let answer = answer(question.clone());
                 (
                     permit,
                     Box::pin(async {
@@ -113,10 +111,8 @@ impl Peers {
             }
             Question::Target(question) => {
                 let (answer, permits) = self.targets.get()?;
-                let (permit, answer) = (
-                    permits.clone().try_acquire_owned().ok()?,
-                    answer(question.clone()),
-                );
+                let permit = permits.clone().try_acquire_owned().ok()?;
+                let answer = answer(question.clone());
                 (
                     permit,
                     Box::pin(async {
@@ -128,7 +124,8 @@ impl Peers {
                 )
             }
             Question::SnapshotPoint(step) => {
-                let ((take, permits), step) = (self.steps.clone(), *step);
+                let (take, permits) = self.steps.clone();
+                let step = *step;
                 let reply = async move {
                     if let Some(reply) = take(step) {
                         reply.await

@@ -191,7 +191,9 @@ impl Node {
             }
             QuotaOrder::Recount | QuotaOrder::Remove(_) => None,
         };
-        let (node, changed, answers) = (self.clone(), fs.clone(), answers.clone());
+        let node = self.clone();
+        let changed = fs.clone();
+        let answers = answers.clone();
         in_full(async move {
             node.change_quotas(id, &changed, order, &mut tell(&answers))
                 .await
@@ -353,7 +355,8 @@ impl Node {
 
     /// Whether a daemon has died with changes that the accounts lack, or a marking has not ended.
     pub(crate) async fn needs_count(&self, fs: &FileSystem) -> Result<bool, FsError> {
-        let (slots, config) = (fs.open_slots().await?, self.config());
+        let slots = fs.open_slots().await?;
+        let config = self.config();
         Ok(slots.into_iter().any(|slot| config.has_ended(slot)) || fs.has_unmarked().await?)
     }
 
@@ -407,7 +410,8 @@ impl Node {
         progress: Progress<'_>,
     ) -> Outcome<()> {
         let what = || "cannot count the files".to_owned();
-        let (slots, before) = (fs.open_slots().await.context(what)?, self.config());
+        let slots = fs.open_slots().await.context(what)?;
+        let before = self.config();
         if !slots.iter().any(|slot| before.has_ended(*slot)) {
             return Ok(());
         }

@@ -61,7 +61,8 @@ impl Node {
     /// # Errors
     /// If the cluster refuses that. Without a majority this waits.
     pub async fn retire_received(&self, fs: FsId, snapshot: &Snapshot) -> Outcome<()> {
-        let (config, taken) = (self.config(), snapshot.title.taken);
+        let config = self.config();
+        let taken = snapshot.title.taken;
         let all = config.snapshots_of(fs);
         let is_wanted = Periods::of(&config, fs)
             .is_some_and(|periods| periods.is_due(&schedule::taken(all), taken));

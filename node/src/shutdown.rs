@@ -29,7 +29,8 @@ const CONFIG_TIME_MAX: Duration = Duration::from_secs(5);
 impl Node {
     /// Returns once no disk has made a write of this node durable for this long.
     pub async fn writes_stand_still(&self, time: Duration) {
-        let (mut last, mut idle) = (self.mirror().backlog().written, Duration::ZERO);
+        let mut last = self.mirror().backlog().written;
+        let mut idle = Duration::ZERO;
         while idle < time {
             tokio::time::sleep(LOOK).await;
             let written = self.mirror().backlog().written;

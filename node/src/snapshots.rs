@@ -119,7 +119,8 @@ impl Node {
         command: BoxFuture<'_, Outcome<Answer>>,
     ) -> Outcome<Answer> {
         self.until_member().await?;
-        let (id, mut served) = (find_fs(&self.config(), fs)?, Instant::now());
+        let id = find_fs(&self.config(), fs)?;
+        let mut served = Instant::now();
         let outage = async {
             loop {
                 sleep(LOCK_LOOK).await;
@@ -210,7 +211,8 @@ impl Node {
     /// A caller that leaves must not keep the writers waiting, so the attempts run in a task of
     /// their own.
     async fn make_snapshot(self: &Arc<Self>, fs: FsId, wanted: Wanted) -> Outcome<Snapshot> {
-        let (node, (sender, receiver)) = (self.clone(), tokio::sync::oneshot::channel());
+        let node = self.clone();
+        let (sender, receiver) = tokio::sync::oneshot::channel();
         self.spawn(async move {
             let made = node
                 .try_snapshots(fs, &wanted, &|| !sender.is_closed())
@@ -226,7 +228,8 @@ impl Node {
         wanted: &Wanted,
         is_wanted: &(dyn Fn() -> bool + Sync),
     ) -> Outcome<Snapshot> {
-        let (title, mut began) = (&wanted.title, Instant::now());
+        let title = &wanted.title;
+        let mut began = Instant::now();
         let is_own =
             |made: &&Snapshot| (&made.title.name, made.title.uuid) == (&title.name, title.uuid);
         let mut attempts = 0;
@@ -237,7 +240,8 @@ impl Node {
                 if !is_wanted() {
                     bail!("the command was interrupted");
                 }
-                (began, attempts) = (Instant::now(), 0);
+                began = Instant::now();
+                attempts = 0;
             }
             self.config()
                 .admit_snapshot(fs, title, wanted.expiry)
@@ -293,13 +297,11 @@ impl Node {
             let counter = self
                 .step(&config, SnapshotStep::Hold(fs, attempt), HOLD_MAX)
                 .await?;
-            let (title, quota_file) = (
-                Title {
-                    taken: self.wall_seconds(),
-                    ..wanted.title.clone()
-                },
-                wanted.quota_file.map(|ino| ino.0),
-            );
+            let title = Title {
+                taken: self.wall_seconds(),
+                ..wanted.title.clone()
+            };
+            let quota_file = wanted.quota_file.map(|ino| ino.0);
             if config.level < Level::HOLDS {
                 return self
                     .change_snapshots(

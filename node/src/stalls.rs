@@ -81,10 +81,8 @@ pub(crate) async fn sample(node: Weak<Node>) {
 /// only sends heartbeats.
 pub(crate) async fn ask_others(node: Weak<Node>) {
     while let Some(node) = node.upgrade() {
-        let (up, missed) = (
-            Vec::from_iter(node.config().up()),
-            node.stalls.0.lock().missed_tokens.clone(),
-        );
+        let up = Vec::from_iter(node.config().up());
+        let missed = node.stalls.0.lock().missed_tokens.clone();
         let holders = async {
             if missed.is_empty() {
                 VecMap::new()
@@ -171,8 +169,10 @@ impl Node {
     }
 
     fn look_for_stalls(&self, watch: &mut Watch) {
-        let (now, backlog) = (self.cluster().now(), self.mirror().backlog());
-        let (strides, cleared) = (self.strides(&backlog), backlog.cleared);
+        let now = self.cluster().now();
+        let backlog = self.mirror().backlog();
+        let strides = self.strides(&backlog);
+        let cleared = backlog.cleared;
         watch.observe(now, self.sample(&backlog, &strides));
         let mut known = self.stalls.0.lock();
         let current = known
@@ -212,7 +212,8 @@ impl Node {
     }
 
     fn strides(&self, backlog: &Backlog) -> Vec<(DiskId, NodeId, u64)> {
-        let (config, mut strides) = (self.config(), Vec::new());
+        let config = self.config();
+        let mut strides = Vec::new();
         for node in config.up() {
             let of_link = self.cluster().transport().strides(node, Channel::Mirror);
             let own = config
@@ -237,7 +238,8 @@ impl Node {
         backlog: &Backlog,
         own: &[(DiskId, NodeId, u64)],
     ) -> VecMap<DiskId, Motion> {
-        let (transport, mut motions) = (self.cluster().transport(), VecMap::new());
+        let transport = self.cluster().transport();
+        let mut motions = VecMap::new();
         for (id, disk) in &view.config.disks {
             let replies = backlog.written.get(id).copied().unwrap_or(0);
             motions.insert(
@@ -263,10 +265,8 @@ impl Node {
     }
 
     fn sample(&self, backlog: &Backlog, strides: &[(DiskId, NodeId, u64)]) -> Sample {
-        let (calls, view) = (
-            self.sld().calls().sample(),
-            self.cluster().view().borrow().clone(),
-        );
+        let calls = self.sld().calls().sample();
+        let view = self.cluster().view().borrow().clone();
         let mut waits = BTreeMap::new();
         let mut add = |waiter, on, steps| waits.insert(waiter, Wait { on, steps });
         add(Waiter::Threads, Awaited::Itself, calls.thread_steps);

@@ -107,7 +107,8 @@ impl Node {
             .iter()
             .map(|device| (device.uuid, device.name.clone()))
             .collect();
-        let (mut known, mut new) = (Vec::new(), Vec::new());
+        let mut known = Vec::new();
+        let mut new = Vec::new();
         for device in devices {
             match disk_id(&config, cluster.local(), &device.uuid) {
                 Some(id) => known.push((id, device.disk)),

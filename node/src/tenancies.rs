@@ -67,7 +67,8 @@ impl Node {
 
     /// This node's tenancies that have a fence, each with its file system.
     pub fn fenced_tenancies(&self) -> Vec<(String, TenancyStatus)> {
-        let (config, mut fenced) = (self.config(), Vec::new());
+        let config = self.config();
+        let mut fenced = Vec::new();
         for (id, info) in &config.filesystems {
             let own = self
                 .own_tenancies(&config, *id)
@@ -99,10 +100,8 @@ impl Node {
             standing,
             ..
         } = *tenancy;
-        let (is_here, is_up) = (
-            node == self.cluster.local(),
-            config.nodes.get(&node).is_some_and(|info| info.up),
-        );
+        let is_here = node == self.cluster.local();
+        let is_up = config.nodes.get(&node).is_some_and(|info| info.up);
         TenancyStatus {
             dir,
             node: node_name(config, node),
@@ -115,11 +114,9 @@ impl Node {
     }
 
     async fn change_tenancies(&self, name: &str, order: TenancyOrder) -> Outcome<Answer> {
-        let (id, node, mut in_the_way) = (
-            find_fs(&self.config(), name)?,
-            self.cluster.local(),
-            Vec::new(),
-        );
+        let id = find_fs(&self.config(), name)?;
+        let node = self.cluster.local();
+        let mut in_the_way = Vec::new();
         let shown = match order {
             TenancyOrder::Take {
                 dir,
@@ -199,9 +196,8 @@ impl Node {
 
     /// Returns the tenancies that are in the way.
     async fn take_directory(&self, name: &str, new: &Tenancy) -> Outcome<Vec<TenancyStatus>> {
-        let ((id, fs), what) = (self.filesystem(name).await?, || {
-            "cannot take the directory".to_owned()
-        });
+        let (id, fs) = self.filesystem(name).await?;
+        let what = || "cannot take the directory".to_owned();
         let mut project = fs.project_for_tenant(Ino(new.dir)).await.context(what)?;
         loop {
             let in_the_way = self.take_tenancy(id, project, new).await?;
@@ -257,10 +253,8 @@ impl Node {
                     .map(|other| self.describe_tenancy(&config, other))
                     .collect());
             }
-            let (take, mut after) = (
-                command(id, TenancyCommand::Take(project, new.clone())),
-                (*config).clone(),
-            );
+            let take = command(id, TenancyCommand::Take(project, new.clone()));
+            let mut after = (*config).clone();
             after.apply(&take);
             if !self.has_space_for(&after).await && self.has_space_for(&config).await {
                 bail!(
@@ -299,24 +293,25 @@ impl Node {
 
     /// Ends the tenancies whose terms are over, and reports lost ones, until the node stops.
     pub(crate) async fn follow_tenancies(self: Arc<Self>) {
-        let (mut views, mut told) = (self.cluster.view(), VecSet::new());
+        let mut views = self.cluster.view();
+        let mut told = VecSet::new();
         loop {
             let view = views.borrow_and_update().clone();
-            let (mut lost, mut has_process) = (VecSet::new(), false);
+            let mut lost = VecSet::new();
+            let mut has_process = false;
             for (id, info) in view.config.filesystems.iter().filter(|_| view.member) {
                 let mut terms = VecSet::new();
                 for own in self.own_tenancies(&view.config, *id) {
                     terms.insert(own.term);
-                    let (key, is_current) = (
-                        (*id, own.dir, own.user.clone()),
-                        own.term.boot == self.host.boot(),
-                    );
+                    let key = (*id, own.dir, own.user.clone());
+                    let is_current = own.term.boot == self.host.boot();
                     if own.standing == Standing::Lost
                         && is_current
                         && lost.insert(key.clone())
                         && !told.contains(&key)
                     {
-                        let (user, fs) = (&own.user, &info.name);
+                        let user = &own.user;
+                        let fs = &info.name;
                         let text = format!(
                             "another node has taken the directory of {user:?} in {fs}; changes \
                              there fail here"

@@ -96,7 +96,7 @@ pub fn peers_decoder() -> Decoder {
     }
     let decode = |bytes: &[u8]| {
         if let Wire::Facts { facts, .. } = serde_json::from_slice(bytes).ok()? {
-            [
+            for open in [
                 open::<NodeFacts>,
                 open::<GcReply>,
                 open::<LocksReply>,
@@ -104,7 +104,9 @@ pub fn peers_decoder() -> Decoder {
                 open::<GrantsReply>,
             ]
             .iter()
-            .for_each(|open| open(&facts));
+            {
+                open(&facts);
+            }
         }
         Some(())
     };

@@ -75,7 +75,8 @@ impl sld::Witnesses for Witnesses {
 
     fn used_after(&self, question: UsedAfter) -> BoxFuture<'_, Option<Vec<Used>>> {
         Box::pin(async move {
-            let (node, epoch) = (self.0.upgrade()?, question.epoch);
+            let node = self.0.upgrade()?;
+            let epoch = question.epoch;
             // An older daemon would leave the question unanswered, and the programs would wait for
             // nothing.
             let versions = node
@@ -129,7 +130,8 @@ mod tests {
     #[test]
     fn only_later_members_must_answer() {
         let mut config = cluster::testing::test_config(5, 2, 1000);
-        let (last, [me, with_me, later]) = (config.epoch, [1, 2, 3].map(NodeId));
+        let last = config.epoch;
+        let [me, with_me, later] = [1, 2, 3].map(NodeId);
         let down = |config: &mut Config, nodes: &[NodeId]| {
             config.apply(&Command::NodesDown {
                 nodes: nodes

@@ -253,7 +253,9 @@ impl Services {
 
     fn strike_all(&self) {
         let groups: Vec<Name> = self.groups.borrow().keys().cloned().collect();
-        groups.iter().for_each(|group| self.machine.strike(group));
+        for group in groups.iter() {
+            self.machine.strike(group);
+        }
     }
 
     /// Continues the resource groups whose locks this daemon has inherited, and kills the programs
@@ -322,7 +324,8 @@ impl Services {
 
     /// The means of this machine, with the newest survey.
     pub(crate) fn means(&self) -> Means {
-        let (findings, late_hooks) = (self.findings(), self.late_hooks());
+        let findings = self.findings();
+        let late_hooks = self.late_hooks();
         Means {
             survey: self.survey.lock().0.clone(),
             listen_addresses: self.listen_addresses.lock().clone(),
@@ -363,7 +366,8 @@ impl Services {
 
     /// Repeats the survey if the catalog has changed, or if it is older than `age_max`.
     async fn renew_survey(&self, age_max: Duration) {
-        let (now, (old, taken)) = (self.node.cluster().now(), self.survey.lock().clone());
+        let now = self.node.cluster().now();
+        let (old, taken) = self.survey.lock().clone();
         let Some(world) = self.world.borrow().clone() else {
             return;
         };
@@ -484,7 +488,8 @@ impl Services {
 
     /// See [`Machine::guard`]. The borrow keeps an older state from overtaking a newer one.
     fn guard(&self) -> Option<cluster::BoxFuture<'static, ()>> {
-        let (means, world) = (self.machine.means(), self.world.borrow());
+        let means = self.machine.means();
+        let world = self.world.borrow();
         // A state from before the file system says nothing about its catalog.
         let current = world
             .as_ref()
@@ -526,7 +531,9 @@ impl Services {
     /// Follows the state, and takes resource groups. Never returns.
     async fn act(self: Arc<Self>) {
         let mut views = self.node.cluster().view();
-        let (mut free, mut idle, mut said) = (BTreeMap::new(), TICKS_MAX, None);
+        let mut free = BTreeMap::new();
+        let mut idle = TICKS_MAX;
+        let mut said = None;
         loop {
             let view = views.borrow_and_update().clone();
             let has_state = store::exists(&view.config);
@@ -545,9 +552,9 @@ impl Services {
                 idle = if must_read { 0 } else { idle };
                 let failure = self.run_round(must_read, &mut free).await.err();
                 if std::mem::replace(&mut said, failure.clone()) != failure {
-                    failure.iter().for_each(|failure| {
+                    for failure in failure.iter() {
                         tracing::warn!("this node cannot take services now: {failure}")
-                    });
+                    }
                 }
             }
             idle = tokio::select! {
@@ -572,10 +579,9 @@ impl Services {
         drop(self.guard());
         self.open_listeners();
         self.renew_survey(SURVEY_AGE_MAX).await;
-        world
-            .iter()
-            .flatten()
-            .for_each(|world| self.judge_hooks(world));
+        for world in world.iter().flatten() {
+            self.judge_hooks(world);
+        }
         let unrehearsed = self.rehearse();
         // A new offer wakes this task again, and can change the choice.
         if !self.offer().await?
@@ -595,7 +601,8 @@ impl Services {
         unrehearsed: &BTreeSet<Name>,
         free: &mut BTreeMap<(Name, Term), Instant>,
     ) {
-        let (now, before) = (self.node.cluster().now(), std::mem::take(free));
+        let now = self.node.cluster().now();
+        let before = std::mem::take(free);
         for (group, wait) in world.place(self.node.cluster().local()) {
             let key = (
                 group.clone(),
@@ -632,7 +639,8 @@ impl Services {
             return Overview::default();
         }
         let fresh = async {
-            let (one, this) = (self.reading.clone().lock_owned().await, self.clone());
+            let one = self.reading.clone().lock_owned().await;
+            let this = self.clone();
             // The read continues without this caller, and serves the next one.
             self.node
                 .spawn(async move { drop((this.read().await, one)) });

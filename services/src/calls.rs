@@ -181,7 +181,8 @@ impl Calls {
 
     /// Sets the resource groups that this node may call. The calls to all others fail.
     pub(crate) fn route(self: &Arc<Self>, routes: BTreeMap<Name, Route>) {
-        let (mut state, mut notes) = (self.state.lock(), Vec::new());
+        let mut state = self.state.lock();
+        let mut notes = Vec::new();
         state.lines.retain(|group, line| {
             routes
                 .get(group)
@@ -197,9 +198,9 @@ impl Calls {
             }
         }
         drop(state);
-        notes
-            .into_iter()
-            .for_each(|(node, note)| self.send(node, note));
+        for (node, note) in notes {
+            self.send(node, note);
+        }
     }
 
     /// Returns the owner's answer. `None` if the resource group is gone, or no answer comes in
@@ -211,7 +212,8 @@ impl Calls {
         body: Bytes,
         patience: Duration,
     ) -> Option<Bytes> {
-        let ((done, answer), now) = (oneshot::channel(), Instant::now());
+        let (done, answer) = oneshot::channel();
+        let now = Instant::now();
         let owner = || Some(self.state.lock().lines.get(group)?.route.owner?.0);
         while owner().is_some_and(|node| !self.has_space(node)) && now.elapsed() < patience {
             sleep(SPACE_AGAIN).await;
@@ -240,9 +242,9 @@ impl Calls {
             }
             line.attempt(group, self.caller(), *last_number, |_| true)
         };
-        notes
-            .into_iter()
-            .for_each(|(node, note)| self.send(node, note));
+        for (node, note) in notes {
+            self.send(node, note);
+        }
         answer.await.ok()
     }
 
@@ -250,7 +252,9 @@ impl Calls {
     async fn tick(self: Arc<Self>) {
         loop {
             sleep(SOON).await;
-            let (now, mut notes, mut state) = (Instant::now(), Vec::new(), self.state.lock());
+            let now = Instant::now();
+            let mut notes = Vec::new();
+            let mut state = self.state.lock();
             for (group, line) in &mut state.lines {
                 line.pending
                     .retain(|_, call| now < call.give_up_at && !call.done.is_closed());
@@ -261,15 +265,16 @@ impl Calls {
                 return;
             }
             drop(state);
-            notes
-                .into_iter()
-                .for_each(|(node, note)| self.send(node, note));
+            for (node, note) in notes {
+                self.send(node, note);
+            }
         }
     }
 
     /// Receives the calls for a term of a resource group, until the result is dropped.
     pub(crate) fn open(&self, group: &Name, term: Term) -> mpsc::UnboundedReceiver<Incoming> {
-        let ((sender, inbox), mut inboxes) = (mpsc::unbounded_channel(), self.inboxes.lock());
+        let (sender, inbox) = mpsc::unbounded_channel();
+        let mut inboxes = self.inboxes.lock();
         inboxes.retain(|_, (_, sender)| !sender.is_closed());
         inboxes.insert(group.clone(), (term, sender));
         inbox
@@ -376,6 +381,7 @@ impl Calls {
 
 impl Pending {
     fn hasten(&mut self) {
-        (self.repeat_at, self.pause) = (self.repeat_at.min(Instant::now() + SOON), LATER);
+        self.repeat_at = self.repeat_at.min(Instant::now() + SOON);
+        self.pause = LATER;
     }
 }

@@ -44,8 +44,11 @@ pub(crate) struct Volume {
 }
 
 fn checksum(parts: &[&[u8]]) -> [u8; 16] {
-    let (mut hasher, mut sum) = (blake3::Hasher::new(), [0; 16]);
-    parts.iter().for_each(|part| _ = hasher.update(part));
+    let mut hasher = blake3::Hasher::new();
+    let mut sum = [0; 16];
+    for part in parts.iter() {
+        hasher.update(part);
+    }
     hasher.finalize_xof().fill(&mut sum);
     sum
 }
@@ -62,10 +65,8 @@ impl Volume {
     }
 
     async fn read_header(fs: &FileSystem, file: Ino) -> fs::Result<(Option<Volume>, u64)> {
-        let (bytes, reserved) = (
-            fs.read(file, 0, 48).await?.contiguous(),
-            fs.attributes(file).await?.size,
-        );
+        let bytes = fs.read(file, 0, 48).await?.contiguous();
+        let reserved = fs.attributes(file).await?.size;
         let field = |at: usize| {
             bytes
                 .get(8 * at..)
@@ -91,13 +92,15 @@ impl Volume {
     fn frame(&self, record: &[u8]) -> BytesMut {
         let start = [self.mark(self.end), (record.len() as u64).to_le_bytes()];
         let mut framed = BytesMut::with_capacity(HEAD_BYTES + record.len() + ALIGN);
-        [
+        for part in [
             start.as_flattened(),
             &checksum(&[start.as_flattened(), record]),
             record,
         ]
         .iter()
-        .for_each(|part| framed.put_slice(part));
+        {
+            framed.put_slice(part);
+        }
         framed.resize(framed.len().next_multiple_of(ALIGN), 0);
         framed
     }
@@ -266,7 +269,8 @@ impl<'a> Reader<'a> {
     }
 
     async fn has_later_record(&mut self, volume: Volume) -> Outcome<bool> {
-        let (mut rest, mut is_found) = (volume, false);
+        let mut rest = volume;
+        let mut is_found = false;
         while !is_found && rest.end < volume.reserved && self.fill(rest, ALIGN).await? {
             let words = self.buffer.as_chunks::<ALIGN>().0;
             let mut places = (rest.end..).step_by(ALIGN).zip(words);
@@ -396,10 +400,8 @@ impl Writer<'_> {
 
     /// Makes this much space certain for a volume.
     pub(crate) async fn reserve(&self, volume: &mut Volume, bytes: u64) -> Outcome<()> {
-        let (from, to) = (
-            volume.reserved.max(FIRST),
-            (volume.end + bytes).next_multiple_of(1 << 20),
-        );
+        let from = volume.reserved.max(FIRST);
+        let to = (volume.end + bytes).next_multiple_of(1 << 20);
         if from < to {
             let reserving = self.files.fs.allocate_with(
                 volume.file,
@@ -454,7 +456,8 @@ impl Journal<'_> {
     /// Gives back the space of the next volume, and of the records beyond this size. This may
     /// follow an error.
     pub(crate) async fn abandon(self, bytes: u64) -> Outcome<()> {
-        let (Journal { writer, volume }, draft) = (&self, self.draft());
+        let Journal { writer, volume } = &self;
+        let draft = self.draft();
         writer.free(draft).await?;
         writer
             .shorten(volume, (FIRST + bytes).clamp(volume.base, volume.end))

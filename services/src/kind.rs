@@ -40,7 +40,8 @@ impl Service {
 
     /// Its name in a sentence.
     pub(crate) fn title(&self) -> String {
-        let (index, whole) = (self.name.index(), self.name.whole());
+        let index = self.name.index();
+        let whole = self.name.whole();
         match self.kind() {
             GroupKind::Partition if self.spec.parts() > 1 => {
                 format!("partition {index} of store {whole}")

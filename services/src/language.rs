@@ -185,10 +185,8 @@ fn entry(
     lines: &Lines,
     read_file: ReadFile<'_>,
 ) -> Result<Entry, LineMistake> {
-    let (line, title) = (
-        entry.line("").unwrap_or(1),
-        format!("{} {}", entry.spec.kind(), entry.name),
-    );
+    let line = entry.line("").unwrap_or(1);
+    let title = format!("{} {}", entry.spec.kind(), entry.name);
     let DeValue::Table(pairs) = section.get_ref() else {
         return Err((
             line,
@@ -202,10 +200,8 @@ fn entry(
     let mut pairs = Vec::from_iter(pairs);
     pairs.sort_by_key(|(key, _)| key.span().start);
     for (key, value) in pairs {
-        let (line, key) = (
-            lines.at(key.span().start),
-            key.get_ref().to_lowercase().replace('-', "_"),
-        );
+        let line = lines.at(key.span().start);
+        let key = key.get_ref().to_lowercase().replace('-', "_");
         let mistake = |why| (line, format!("{title}: {why}"));
         match value.get_ref() {
             value if keys.split(", ").any(|known| known == key) => {
@@ -508,7 +504,8 @@ pub(crate) fn write(name: &Name, spec: &Spec) -> String {
 /// Applies the pairs of `pulsar ha set` to a description. A key that stands several times gets a
 /// list, and an empty value unsets it.
 pub(crate) fn amend(name: &Name, spec: &Spec, pairs: &[(String, String)]) -> Result<Entry, String> {
-    let (mut spec, mut values) = (spec.clone(), BTreeMap::<String, Vec<String>>::new());
+    let mut spec = spec.clone();
+    let mut values = BTreeMap::<String, Vec<String>>::new();
     let keys = SECTIONS
         .iter()
         .find(|(kind, ..)| *kind == spec.kind())
@@ -571,7 +568,8 @@ mod tests {
                     [service.\"a.b\"]\r\ncommand = 'echo \"$A\"'\r\nstop_time = 5\r\nenv = { A = \"\\u001b\\\\\\n\", B = 7 }\r\n\
                     [KV.k]\r\nlisten = '*:6379'\r\nMax-Memory = '1.5 GiB'\r\npartitions = 3\r\npassword_file = 'p'";
         let entries = read_with(text.as_bytes(), &|_| Ok(b"secret".into())).unwrap();
-        let (first, second) = (&entries[0], &entries[1]);
+        let first = &entries[0];
+        let second = &entries[1];
         assert_eq!(
             (
                 first.name.as_str(),

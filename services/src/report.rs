@@ -43,10 +43,9 @@ impl Overview {
     /// Adds all this to the status of a node in the majority.
     pub fn add_to(self, status: &mut Status) {
         if status.current {
-            status
-                .nodes
-                .iter_mut()
-                .for_each(|node| node.standby = self.standby.contains(&node.name));
+            for node in status.nodes.iter_mut() {
+                node.standby = self.standby.contains(&node.name);
+            }
             status.services = self.services;
             status.problems.extend(self.problems);
             status
@@ -147,7 +146,8 @@ mod tests {
 
     #[test]
     fn only_a_live_owner_is_believed() {
-        let (mut world, a) = (world("a"), "a".parse::<Name>().unwrap());
+        let mut world = world("a");
+        let a = "a".parse::<Name>().unwrap();
         let mut record = Record::default().succeed((NodeId(1), Incarnation(1)), &world.catalog, &a);
         let running = Condition {
             state: ServiceState::Running,
@@ -179,17 +179,16 @@ mod tests {
         world.offers.retain(|node, _| node.0 == 1);
         assert_eq!(codes(&world), ["no_standby_node"]);
         world.catalog.services[0].spec.unit = Some("db.service".into());
-        world.offers.values_mut().for_each(|offer| {
+        for offer in world.offers.values_mut() {
             offer.means.survey.units = [("db.service".into(), UnitFault::Active)].into()
-        });
+        }
         assert_eq!(codes(&world), ["no_standby_node", "unit_not_managed"]);
         world
             .offers
             .insert(NodeId(2), world.offers[&NodeId(1)].clone());
-        world
-            .offers
-            .values_mut()
-            .for_each(|offer| offer.means.has_systemd = true);
+        for offer in world.offers.values_mut() {
+            offer.means.has_systemd = true;
+        }
         assert!(
             world
                 .overview()
@@ -203,15 +202,12 @@ mod tests {
     /// The record has the form in which version 0.2.0 stores it.
     #[test]
     fn only_a_useless_checkpoint_is_given_up() {
-        let (mut world, a) = (
-            world("a.keep = 1\nb.with = 'a'"),
-            "a".parse::<Name>().unwrap(),
-        );
+        let mut world = world("a.keep = 1\nb.with = 'a'");
+        let a = "a".parse::<Name>().unwrap();
         world.offers.retain(|node, _| node.0 == 1);
-        world
-            .offers
-            .values_mut()
-            .for_each(|offer| offer.means.survey.criu = Some(Trial::Passed));
+        for offer in world.offers.values_mut() {
+            offer.means.survey.criu = Some(Trial::Passed);
+        }
         let after = |world: &mut World, failure: &str| {
             let record = serde_json::json!({
                 "owner": [1, 1], "term": 1, "mark": "released",
@@ -233,10 +229,8 @@ mod tests {
                     .count(),
             )
         };
-        let (useless, other) = (
-            "cannot continue from its checkpoint: CRIU says: no",
-            "cannot start: no checkpoint",
-        );
+        let useless = "cannot continue from its checkpoint: CRIU says: no";
+        let other = "cannot start: no checkpoint";
         assert_eq!(
             after(&mut world, useless),
             (ServiceState::Stuck, useless.into(), 1)
@@ -245,9 +239,9 @@ mod tests {
             after(&mut world, other),
             (ServiceState::Failing, other.into(), 0)
         );
-        world.offers.values_mut().for_each(|offer| {
+        for offer in world.offers.values_mut() {
             offer.means.survey.libraries = [("/lib/c".into(), "new".into())].into()
-        });
+        }
         let (state, reason, advised) = after(&mut world, other);
         assert_eq!((state, advised), (ServiceState::Stuck, 2));
         assert!(

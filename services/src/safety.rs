@@ -228,7 +228,9 @@ impl Services {
             )
             .await?;
         }
-        new.into_iter().for_each(|service| service.journals = fs);
+        for service in new {
+            service.journals = fs;
+        }
         Ok(())
     }
 
@@ -303,7 +305,8 @@ mod tests {
     fn the_catalog_follows_the_safest_data() {
         let mut config = node::testing::three();
         let mut own = config.filesystems.values().next().unwrap().clone();
-        (own.name, own.formatted) = (FS_NAME.into(), true);
+        own.name = FS_NAME.into();
+        own.formatted = true;
         config.filesystems.insert(FsId(9), own);
         assert!(next_raise(&config).is_none());
         config.filesystems.values_mut().next().unwrap().copies = 3;
@@ -311,16 +314,16 @@ mod tests {
             next_raise(&config),
             Some((FS_NAME, FsSetting::Copies(3)))
         ));
-        config.filesystems.values_mut().for_each(|fs| fs.copies = 1);
+        for fs in config.filesystems.values_mut() {
+            fs.copies = 1;
+        }
         assert!(matches!(
             next_raise(&config),
             Some((FS_NAME, FsSetting::Copies(2)))
         ));
-        config
-            .nodes
-            .values_mut()
-            .skip(1)
-            .for_each(|node| node.up = false);
+        for node in config.nodes.values_mut().skip(1) {
+            node.up = false;
+        }
         assert!(next_raise(&config).is_none());
     }
 }

@@ -56,7 +56,8 @@ impl Services {
     /// Creates a file system for users' data with the copies of the safest one, unless it exists.
     /// Returns the number of its copies if this call has made it.
     pub async fn create_as_safe(&self, name: &str) -> Outcome<Option<u8>> {
-        let (config, space) = (self.node.config(), node::admin::Space::Pooled(None));
+        let config = self.node.config();
+        let space = node::admin::Space::Pooled(None);
         if config.fs_named(name).is_some_and(|(_, fs)| fs.formatted) {
             return Ok(None);
         }

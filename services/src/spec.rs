@@ -257,14 +257,12 @@ impl Spec {
     /// Takes over the keys that no command of this version can name.
     pub(crate) fn keep_unknown(&mut self, old: &Spec) {
         self.unknown.clone_from(&old.unknown);
-        self.store
-            .iter_mut()
-            .zip(&old.store)
-            .for_each(|(new, old)| new.unknown.clone_from(&old.unknown));
-        self.troupe
-            .iter_mut()
-            .zip(&old.troupe)
-            .for_each(|(new, old)| new.unknown.clone_from(&old.unknown));
+        for (new, old) in self.store.iter_mut().zip(&old.store) {
+            new.unknown.clone_from(&old.unknown);
+        }
+        for (new, old) in self.troupe.iter_mut().zip(&old.troupe) {
+            new.unknown.clone_from(&old.unknown);
+        }
     }
 
     /// Whether its program continues from checkpoints.

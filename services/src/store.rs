@@ -57,10 +57,8 @@ impl FileContents {
         let whole = || {
             let (first, rest) = bytes.split_at(bytes.iter().position(|byte| *byte == b'\n')? + 1);
             let mut numbers = std::str::from_utf8(first).ok()?.split(' ');
-            let (sequence, json) = (
-                numbers.next()?.parse().ok()?,
-                rest.get(..numbers.next()?.parse().ok()?)?,
-            );
+            let sequence = numbers.next()?.parse().ok()?;
+            let json = rest.get(..numbers.next()?.parse().ok()?)?;
             (heading(sequence, json).as_bytes() == first)
                 .then(|| FileContents::Whole(sequence, json.to_vec()))
         };
@@ -211,10 +209,8 @@ impl Store {
             .read_both(key)
             .await?
             .map(|contents| contents.sequence());
-        let (file, bytes) = (
-            files[usize::from(a > b)],
-            [heading(a.max(b) + 1, &json).as_bytes(), &json, b"\n"].concat(),
-        );
+        let file = files[usize::from(a > b)];
+        let bytes = [heading(a.max(b) + 1, &json).as_bytes(), &json, b"\n"].concat();
         let (_, written) = self
             .0
             .write_with(
@@ -247,7 +243,8 @@ impl Store {
 
     /// Deletes the files of some keys. No later value may have one of these keys.
     pub(crate) async fn remove(&self, is_meant: impl Fn(&str) -> bool) -> fs::Result<()> {
-        let (fs, mut names) = (&self.0, Vec::new());
+        let fs = &self.0;
+        let mut names = Vec::new();
         let mut note = |entry: fs::DirEntry| {
             names.push(entry.name);
             true
@@ -269,7 +266,8 @@ impl Store {
     }
 
     async fn make(&self, name: &str) -> fs::Result<Ino> {
-        let (fs, name) = (&self.0, name.as_bytes());
+        let fs = &self.0;
+        let name = name.as_bytes();
         match fs.lookup(fs.root(), name).await {
             // Descriptions may hold passwords.
             Err(FsError::NotFound) => {
@@ -282,7 +280,8 @@ impl Store {
     }
 
     async fn read_both(&self, key: &str) -> fs::Result<[FileContents; 2]> {
-        let (first, second) = (format!("{key}.a"), format!("{key}.b"));
+        let first = format!("{key}.a");
+        let second = format!("{key}.b");
         let mut a = self.read_one(&first).await?;
         loop {
             let b = self.read_one(&second).await?;

@@ -148,7 +148,9 @@ impl State {
         loop {
             if let Some(extent) = self.allocator.alloc(use_, near, count) {
                 let space = self.mirrors.get_mut(&extent.start.mirror)?;
-                (0..extent.len).for_each(|i| space.set(extent.start.index + i, true));
+                for i in 0..extent.len {
+                    space.set(extent.start.index + i, true);
+                }
                 return Some(extent);
             }
             if self.lease(use_, near) {
@@ -416,7 +418,8 @@ impl MemoryDisk {
 
 /// Splits the runs of an operation, because a crash can leave any part of a run.
 fn in_single_blocks(operation: Operation) -> Operation {
-    let (mut split, mut ids) = (Operation::new(), Vec::<Vec<WriteId>>::new());
+    let mut split = Operation::new();
+    let mut ids = Vec::<Vec<WriteId>>::new();
     for write in operation.writes {
         let edges = |after: &After| match after {
             After::Write(id) => ids[id.0].iter().copied().map(After::Write).collect(),
@@ -768,7 +771,8 @@ impl Disk for MemoryDisk {
     ) -> BoxFuture<'a, Result<Vec<BlockRead>, DiskError>> {
         Box::pin(async move {
             let read = |block: &BlockNo| {
-                let (data, (tag, counter)) = (self.block(*block)?, self.dated(*block));
+                let data = self.block(*block)?;
+                let (tag, counter) = self.dated(*block);
                 Ok(BlockRead {
                     data,
                     tag,
@@ -915,7 +919,8 @@ mod tests {
     #[tokio::test]
     async fn tokens_exclude_each_other() {
         let disk = MemoryDisk::new(&[64]);
-        let (a, b) = (ObjectId::Inode(1), ObjectId::Inode(2));
+        let a = ObjectId::Inode(1);
+        let b = ObjectId::Inode(2);
         let held = disk
             .acquire(&[(b, Mode::Shared), (a, Mode::Shared), (a, Mode::Exclusive)])
             .await

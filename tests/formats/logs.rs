@@ -22,8 +22,13 @@ fn pick<T>(rng: &mut Prng, all: impl Iterator<Item = T>) -> Option<T> {
 /// A command that suits the configuration. Deaths, returns and resyncs are the most frequent.
 fn draw(rng: &mut Prng, config: &Config) -> Value {
     let n = rng.below(200);
-    let (id, key, name, addr) = ([n; 16], [n; 32], format!("x{n}"), format!("x{n}:1"));
-    let (epoch, often, copies) = (config.epoch, !rng.one_in(4), 1 + rng.below(3));
+    let id = [n; 16];
+let key = [n; 32];
+let name = format!("x{n}");
+let addr = format!("x{n}:1");
+    let epoch = config.epoch;
+let often = !rng.one_in(4);
+let copies = 1 + rng.below(3);
     let size = (!rng.one_in(8)).then(|| (1 + rng.below(40)) * REGION);
     let Some((node, info)) = pick(rng, config.nodes.iter()).filter(|_| config.nodes.len() > 2)
     else {
@@ -41,15 +46,11 @@ fn draw(rng: &mut Prng, config: &Config) -> Value {
     let Some((mirror, of)) = pick(rng, config.mirrors.iter()) else {
         return if often { up } else { create };
     };
-    let (fs, other, nodes) = (
-        of.fs,
-        pick(rng, config.disks.keys()),
-        Vec::from_iter(config.nodes.keys()),
-    );
-    let (mirrors, base) = (
-        config.filesystems[&fs].mirrors.len(),
-        rng.below(200) * REGION,
-    );
+    let fs = of.fs;
+let other = pick(rng, config.disks.keys());
+let nodes = Vec::from_iter(config.nodes.keys());
+    let mirrors = config.filesystems[&fs].mirrors.len();
+let base = rng.below(200) * REGION;
     // Only later releases count growths beside the epoch.
     let revision = epoch.0 + rng.below(3);
     let steps = |step: Value| json!({"Steps": [revision, [step]]});
@@ -138,7 +139,9 @@ fn stored(config: &Config) -> Vec<u8> {
 
 /// The first state, the entries, and the last state.
 fn log(seed: u64) -> (Vec<u8>, Vec<Vec<u8>>, Vec<u8>) {
-    let (mut rng, mut config, mut entries) = (Prng::new(seed), Config::default(), Vec::new());
+    let mut rng = Prng::new(seed);
+let mut config = Config::default();
+let mut entries = Vec::new();
     config.apply(&Command::Init {
         cluster: [1; 16],
         name: "stored".into(),

@@ -66,7 +66,8 @@ pub(crate) fn runs(settings: &Settings) -> Outcome<bool> {
             Start::Late => {}
         }
     }
-    let (pid, log) = (process.pid, log_file(settings).display().to_string());
+    let pid = process.pid;
+    let log = log_file(settings).display().to_string();
     Err(Failure::new(format!(
         "pulsard is running (process {pid}) but does not answer; see 'journalctl -u pulsard' or \
          {log}"

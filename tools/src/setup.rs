@@ -55,7 +55,8 @@ impl<'a> Making<'a> {
     /// Checks that there is no node yet.
     pub(crate) fn begin(file: &'a Path, settings: Settings) -> Outcome<Making<'a>> {
         let dir = settings.state_dir.join(MAKING);
-        let (place, shown) = (settings.state_dir.display(), file.display());
+        let place = settings.state_dir.display();
+        let shown = file.display();
         match state::identity(&settings.state_dir)
             .map(|node| format!("node {} of cluster {}", node.name, node.cluster_name))
         {
@@ -175,7 +176,9 @@ impl<'a> Making<'a> {
             let synced = moved.and_then(|()| File::open(&self.settings.state_dir)?.sync_all());
             synced.context(|| format!("cannot write {}", place.display()))?;
         }
-        self.disks.into_iter().for_each(|disk| drop(disk.keep()));
+        for disk in self.disks {
+            drop(disk.keep());
+        }
         let _ = std::fs::remove_dir_all(&self.dir);
         Ok(self.settings)
     }

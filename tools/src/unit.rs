@@ -79,10 +79,8 @@ impl Systemd {
         if output.status.success() {
             return Ok(true);
         }
-        let (command, why) = (
-            args.join(" "),
-            String::from_utf8_lossy(&output.stderr).trim().to_string(),
-        );
+        let command = args.join(" ");
+        let why = String::from_utf8_lossy(&output.stderr).trim().to_string();
         Err(Failure::new(format!(
             "'systemctl {command}' failed: {why}; for details, see 'journalctl -u pulsard'"
         )))

@@ -119,7 +119,8 @@ impl Driver {
         let settings: BTreeMap<String, String> =
             serde_json::from_slice(bytes.as_deref().unwrap_or(b"{}")).context(what)?;
         for (name, start) in PARTS {
-            let (wanted, mut parts) = (settings.get(*name), self.parts.lock());
+            let wanted = settings.get(*name);
+            let mut parts = self.parts.lock();
             let is_current = |old: &Started| {
                 Some(&old.setting) == wanted
                     && old.part.as_ref().is_ok_and(|part| !part.must_start_again())
@@ -167,14 +168,18 @@ impl Driver {
     }
 
     fn heal(&self) {
-        let (mut last, mut due, mut logged) = (Broken::default(), Duration::ZERO, None);
+        let mut last = Broken::default();
+        let mut due = Duration::ZERO;
+        let mut logged = None;
         let tell = |bind: &Bind, why: &str| {
             let part = self
                 .parts
                 .lock()
                 .get(Client::Kubernetes.name())
                 .and_then(|started| started.part.clone().ok());
-            part.iter().for_each(|part| part.restarted(bind, why));
+            for part in part.iter() {
+                part.restarted(bind, why);
+            }
         };
         loop {
             // Nothing can heal without the daemon.
@@ -202,15 +207,14 @@ impl Driver {
     }
 
     fn tidy(&self) {
-        let (
-            Volumes {
-                daemon, has_trash, ..
-            },
-            mut due,
-            mut logged,
-        ) = (&*self.volumes, Duration::ZERO, None);
+        let Volumes {
+            daemon, has_trash, ..
+        } = &*self.volumes;
+        let mut due = Duration::ZERO;
+        let mut logged = None;
         let tidy = || {
-            let (live, mut result) = (daemon.broken()?.live, Ok(()));
+            let live = daemon.broken()?.live;
+            let mut result = Ok(());
             // A node that uses no volume needs no mount.
             for fs in self
                 .volumes

@@ -100,7 +100,8 @@ impl Fake {
         std::fs::create_dir_all(&run_dir)
             .and_then(|()| std::fs::create_dir_all(&state_dir))
             .unwrap();
-        let (settings, docker_socket) = (state_dir.join("settings"), run_dir.join("docker.sock"));
+        let settings = state_dir.join("settings");
+        let docker_socket = run_dir.join("docker.sock");
         let site = Site {
             node: name.into(),
             run_dir,
@@ -242,11 +243,14 @@ impl Daemon for Fake {
     }
 
     fn lift(&self, _: &str, _: u64, user: &str) -> Result<()> {
-        self.ask()?
+        for (_, own, _) in self
+            .ask()?
             .tenancies
             .iter_mut()
             .filter(|(_, own, _)| self.is_own(own, user))
-            .for_each(|(_, own, _)| own.is_held = true);
+        {
+            own.is_held = true;
+        }
         Ok(())
     }
 
@@ -274,10 +278,8 @@ impl Daemon for Fake {
             .tenancies(FS_NAME)?
             .into_iter()
             .filter(|own| own.is_here && !own.is_held);
-        let (fenced, live) = (
-            lost.map(|own| (FS_NAME.into(), own.user)).collect(),
-            vec![(FS_NAME.into(), self.device())],
-        );
+        let fenced = lost.map(|own| (FS_NAME.into(), own.user)).collect();
+        let live = vec![(FS_NAME.into(), self.device())];
         Ok(Broken {
             fenced,
             live,

@@ -330,10 +330,9 @@ impl Config {
             Command::FirstNodesDown { nodes } => self.nodes_down(nodes, |_| true),
             Command::Recovered { epoch } => {
                 if *epoch == self.epoch {
-                    self.nodes
-                        .values_mut()
-                        .filter(|n| n.up)
-                        .for_each(|n| n.recovered = *epoch);
+                    for n in self.nodes.values_mut().filter(|n| n.up) {
+                        n.recovered = *epoch;
+                    }
                 }
                 Ok(Applied::Ok)
             }

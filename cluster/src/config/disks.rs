@@ -29,7 +29,8 @@ impl Config {
             ));
         }
         if blocks < u64::from(REGION_BLOCKS) {
-            let (mib, least) = (blocks / 256, REGION_BLOCKS / 256);
+            let mib = blocks / 256;
+            let least = REGION_BLOCKS / 256;
             return Err(refuse(format!(
                 "the disk is too small: it has room for {mib} MiB of data, but needs at least \
                  {least} MiB"
@@ -170,7 +171,8 @@ impl Config {
                 .get(&id)
                 .ok_or_else(|| refuse(format!("there is no disk {id}")))
         };
-        let (from, to) = (disk(old)?, disk(new)?);
+        let from = disk(old)?;
+        let to = disk(new)?;
         if !from.is_out() {
             return Err(refuse(format!(
                 "{old} works: only a failed disk can be replaced"
@@ -240,7 +242,8 @@ impl Config {
             .flat_map(|m| &mut m.members)
             .filter(|m| m.disk == old)
         {
-            (member.disk, member.state) = (new, state);
+            member.disk = new;
+            member.state = state;
         }
         // If the disk was only missing, its contents are useless from now on.
         if self.has_safeguards() {

@@ -118,7 +118,9 @@ impl Config {
             .filter(|(id, d)| d.leaving && !used.contains(id))
             .map(|(id, _)| *id)
             .collect();
-        gone.into_iter().for_each(|disk| self.retire(disk));
+        for disk in gone {
+            self.retire(disk);
+        }
     }
 
     pub(super) fn note_waste(&mut self, left: Vec<(DiskId, Waste)>) {
@@ -223,7 +225,9 @@ impl Config {
         for mirror in self.mirrors.values_mut() {
             mirror.members.retain(|m| !disks.contains(&m.disk));
         }
-        disks.into_iter().for_each(|disk| self.retire(disk));
+        for disk in disks {
+            self.retire(disk);
+        }
         self.nodes.remove(&id);
         self.returns.remove(&id);
         self.placement.labels.remove(&id);
@@ -321,7 +325,9 @@ impl Config {
             self.demote(|disk, _| disk == id, |_, disk| !disk.is_out());
         }
         if let Some(disk) = self.disks.get_mut(&id) {
-            (disk.node, disk.health, disk.leaving) = (to, DiskHealth::Missing, false);
+            disk.node = to;
+            disk.health = DiskHealth::Missing;
+            disk.leaving = false;
         }
         if failed {
             // A failed disk cannot be trusted, so its copies are compared in full. A last current
@@ -331,9 +337,9 @@ impl Config {
                 .values_mut()
                 .flat_map(|m| &mut m.members)
                 .filter(|m| m.disk == id);
-            copies
-                .filter(|m| m.state != MemberState::InSync)
-                .for_each(|m| m.state = MemberState::Stale { since: Epoch(0) });
+            for m in copies.filter(|m| m.state != MemberState::InSync) {
+                m.state = MemberState::Stale { since: Epoch(0) };
+            }
         }
         self.disk_found(id)?;
         // If the node already has a copy of the same mirror, the more complete one stays.

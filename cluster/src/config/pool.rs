@@ -261,7 +261,8 @@ impl Config {
                 }
             }
             PoolCommand::SetLimit(fs, limit) => {
-                let (size, name) = (self.size_of(*fs), &self.filesystem(*fs)?.name);
+                let size = self.size_of(*fs);
+                let name = &self.filesystem(*fs)?.name;
                 if limit.is_some_and(|limit| limit.div_ceil(REGION) < size / REGION) {
                     return Err(refuse(format!(
                         "{name} has taken {} MiB from the pool, and cannot shrink; choose at \

@@ -216,10 +216,8 @@ impl Config {
             }
             self.admit_snapshot(fs, title, *expiry).map_err(refuse)?;
         }
-        let (all, own) = (
-            self.snapshots.entry(fs).or_default(),
-            self.retention.entry(fs).or_default(),
-        );
+        let all = self.snapshots.entry(fs).or_default();
+        let own = self.retention.entry(fs).or_default();
         match command {
             RetentionCommand::Take {
                 counter,
@@ -256,7 +254,8 @@ impl Config {
                     .collect(),
             ),
             RetentionCommand::Schedule(schedule, at) => {
-                (all.schedule, own.paused) = (Some(*schedule), None);
+                all.schedule = Some(*schedule);
+                own.paused = None;
                 own.at = at
                     .clone()
                     .or(own.at.take())
@@ -288,7 +287,9 @@ impl Config {
                 let waiting = own.expiries.iter_mut().filter(|(snapshot_point, end)| {
                     numbers.contains(snapshot_point) && **end == Expiry::AfterNext
                 });
-                waiting.for_each(|(_, end)| *end = Expiry::At(*date));
+                for (_, end) in waiting {
+                    *end = Expiry::At(*date);
+                }
             }
         }
         self.tidy_retention(fs);
@@ -303,9 +304,9 @@ impl Config {
         let exists = |number: &SnapshotPoint| all.numbered(*number).is_some();
         own.tags.retain(|(number, _)| exists(number));
         own.expiries.retain(|number, _| exists(number));
-        own.work
-            .values_mut()
-            .for_each(|holds| holds.retain(|(number, _)| exists(number)));
+        for holds in own.work.values_mut() {
+            holds.retain(|(number, _)| exists(number));
+        }
         own.work.retain(|_, holds| !holds.is_empty());
         own.owes_space &= all.unswept.is_some();
     }
@@ -372,7 +373,8 @@ mod tests {
 
     #[test]
     fn holds_spare_their_snapshots() {
-        let (mut config, all) = (config(), || VecSet::from([1, 2, 3].map(SnapshotPoint)));
+        let mut config = config();
+        let all = || VecSet::from([1, 2, 3].map(SnapshotPoint));
         assert!((0..3).all(|_| take(&mut config, &Origin::Schedule, None)));
         assert!(change(
             &mut config,
@@ -449,13 +451,11 @@ mod tests {
 
     #[test]
     fn a_stored_pause_keeps_the_numbers() {
-        let (mut config, schedule) = (
-            config(),
-            Schedule {
-                monthly: 12,
-                ..Schedule::default()
-            },
-        );
+        let mut config = config();
+        let schedule = Schedule {
+            monthly: 12,
+            ..Schedule::default()
+        };
         let at = Some(TimeOfDay {
             minute: 150,
             ..TimeOfDay::default()

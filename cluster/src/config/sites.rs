@@ -159,7 +159,8 @@ impl Snapshots {
     fn set_role(&mut self, role: Role) {
         if self.sites.role.replace(role) != Some(role) {
             self.sites.changes.0 += 1;
-            (self.sites.since, self.revision) = (self.made, self.revision + 1);
+            self.sites.since = self.made;
+            self.revision = self.revision + 1;
         }
     }
 }
@@ -249,10 +250,8 @@ mod tests {
         let may_write = |own: &Snapshots| {
             [None, Some(replica.sites.changes)].map(|admitted| own.sites.lets_write(admitted))
         };
-        let (promoting, promoted) = (
-            change(&mut config, &SiteCommand::Refuse),
-            change(&mut config, &SiteCommand::Promote),
-        );
+        let promoting = change(&mut config, &SiteCommand::Refuse);
+        let promoted = change(&mut config, &SiteCommand::Promote);
         assert_eq!(
             [&replica, &promoting, &promoted].map(may_write),
             [[false, true], [false, false], [true, false]]

@@ -356,7 +356,8 @@ impl Snapshots {
     }
 
     pub(super) fn admit_if(&self, title: &Title, has_space: bool) -> Result<(), String> {
-        let (name, is_passing) = (&title.name, title.origin.is_passing());
+        let name = &title.name;
+        let is_passing = title.origin.is_passing();
         if !is_passing && !is_snapshot_name(name) {
             return Err(format!(
                 "{name:?} cannot be the name of a snapshot: use 1 to {NAME_BYTES_MAX} of a-z A-Z \
@@ -389,7 +390,8 @@ impl Snapshots {
         if slot != NO_SLOT {
             self.last_slot = slot;
         }
-        (self.made, self.revision) = (self.made.next(), self.revision + 1);
+        self.made = self.made.next();
+        self.revision = self.revision + 1;
         let counter = self
             .all
             .last()
@@ -411,10 +413,8 @@ impl Snapshots {
             .map(|snapshot| snapshot.counter);
         if let Some(lowest) = counters.min() {
             self.revision += 1;
-            (self.unswept, self.deleted) = (
-                Some(self.unswept.map_or(lowest, |known| known.min(lowest))),
-                self.revision,
-            );
+            self.unswept = Some(self.unswept.map_or(lowest, |known| known.min(lowest)));
+            self.deleted = self.revision;
         }
     }
 }
@@ -532,8 +532,8 @@ impl Config {
                 if let Some(replica) = own.replicas.get_mut(target) {
                     match result {
                         Ok(run) => {
-                            (replica.last, replica.failure) =
-                                (Some(*run), ReplicaFailure::default())
+                            replica.last = Some(*run);
+                            replica.failure = ReplicaFailure::default();
                         }
                         Err(why) => replica.failure.stopped_by = Some(why.clone()),
                     }
@@ -541,13 +541,11 @@ impl Config {
             }
             SnapshotCommand::RanWithGaps(target, run) => {
                 if let Some(replica) = own.replicas.get_mut(target) {
-                    (replica.last, replica.failure) = (
-                        Some(*run),
-                        ReplicaFailure {
-                            has_gaps: true,
-                            stopped_by: None,
-                        },
-                    );
+                    replica.last = Some(*run);
+                    replica.failure = ReplicaFailure {
+                        has_gaps: true,
+                        stopped_by: None,
+                    };
                 }
             }
         }
@@ -629,14 +627,12 @@ mod tests {
 
     #[test]
     fn only_a_whole_run_ends_gaps() {
-        let (mut config, target, run) = (
-            config(),
-            || "b2".to_owned(),
-            Run {
-                as_of: 7,
-                ..Run::default()
-            },
-        );
+        let mut config = config();
+        let target = || "b2".to_owned();
+        let run = Run {
+            as_of: 7,
+            ..Run::default()
+        };
         let mut change = |command| {
             config.change_snapshots(FS, &command).unwrap();
             let replica = &config.snapshots_of(FS).replicas["b2"];
@@ -675,13 +671,11 @@ mod tests {
             (true, Some("no route"), Some(&*both)),
         ];
         for (has_gaps, why, sentence) in cases {
-            let (failure, old) = (
-                ReplicaFailure {
-                    has_gaps,
-                    stopped_by: why.map(Into::into),
-                },
-                postcard::to_stdvec(&sentence).unwrap(),
-            );
+            let failure = ReplicaFailure {
+                has_gaps,
+                stopped_by: why.map(Into::into),
+            };
+            let old = postcard::to_stdvec(&sentence).unwrap();
             assert_eq!(postcard::to_stdvec(&failure).unwrap(), old);
             assert_eq!(postcard::from_bytes(&old), Ok(failure));
         }

@@ -80,13 +80,16 @@ impl Config {
     pub fn read_sections(&mut self, mut rest: &[u8]) -> postcard::Result<()> {
         let rest = &mut rest;
         if !rest.is_empty() {
-            ((self.pool, self.returns), self.level) = (next(rest)?, Level::POOL);
+            (self.pool, self.returns) = next(rest)?;
+            self.level = Level::POOL;
         }
         if !rest.is_empty() {
-            (self.drains, self.level) = (next(rest)?, Level::SHRINKING);
+            self.drains = next(rest)?;
+            self.level = Level::SHRINKING;
         }
         if !rest.is_empty() {
-            (self.safeguards, self.level) = (next(rest)?, Level::SAFEGUARDS);
+            self.safeguards = next(rest)?;
+            self.level = Level::SAFEGUARDS;
         }
         if !rest.is_empty() {
             let (level, tagged): (Level, VecMap<u32, Vec<u8>>) = next(rest)?;

@@ -166,9 +166,9 @@ impl Tenancies {
                 .filter(|other| other.keeps_out(&new))
                 .map(|other| other.node),
         );
-        all.iter_mut()
-            .filter(|other| evicted.contains(&other.node))
-            .for_each(|other| other.standing = Standing::Lost);
+        for other in all.iter_mut().filter(|other| evicted.contains(&other.node)) {
+            other.standing = Standing::Lost;
+        }
         all.retain(|other| !other.is_from_before(&new));
         let has_gap = all
             .iter()
@@ -205,10 +205,10 @@ impl Config {
 
     /// A node that has left the cluster can release nothing.
     pub(super) fn forget_removed_tenants(&mut self) {
-        self.snapshots.values_mut().for_each(|own| {
+        for own in self.snapshots.values_mut() {
             own.tenancies
                 .end(&|own| !self.nodes.contains_key(&own.node))
-        });
+        }
     }
 
     pub(super) fn change_tenancies(
@@ -269,7 +269,8 @@ impl Config {
         }
         if all != self.snapshots_of(fs).tenancies {
             let own = self.snapshots.entry(fs).or_default();
-            (own.tenancies, own.revision) = (all, own.revision + 1);
+            own.tenancies = all;
+            own.revision = own.revision + 1;
         }
         Ok(())
     }
@@ -366,7 +367,8 @@ mod tests {
 
     #[test]
     fn the_fence_stands_until_its_lift() {
-        let (mut config, lift) = (config(), Lift(NodeId(1), DIR, "a".into()));
+        let mut config = config();
+        let lift = Lift(NodeId(1), DIR, "a".into());
         let is_fenced =
             |config: &Config| config.snapshots_of(FS).tenancies.fences(NodeId(1), PROJECT);
         take(&mut config, 1, "a", Exclusive);
@@ -411,13 +413,11 @@ mod tests {
 
     #[test]
     fn boots_and_removals_end_tenancies() {
-        let (mut config, term) = (
-            config(),
-            Term {
-                boot: 9,
-                process: None,
-            },
-        );
+        let mut config = config();
+        let term = Term {
+            boot: 9,
+            process: None,
+        };
         take(&mut config, 1, "a", Sole);
         let later = Tenancy {
             term,

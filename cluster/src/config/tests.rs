@@ -522,7 +522,8 @@ fn a_faulted_disk_leaves_and_stays_out() {
 fn a_missing_disk_returns_with_its_data() {
     let mut config = cluster(2, 8);
     create(&mut config, "fs", 2, None);
-    let (first, second) = (DiskId(1), DiskId(2));
+    let first = DiskId(1);
+    let second = DiskId(2);
     ok(&mut config, Command::DiskMissing { disk: second });
     let Stale { since } = states(&config, 1)[1].1 else {
         panic!("{:?}", states(&config, 1))
@@ -576,7 +577,8 @@ fn a_missing_disk_returns_with_its_data() {
 fn a_failed_disk_is_restored_in_full() {
     let mut config = cluster(2, 8);
     create(&mut config, "fs", 2, None);
-    let (first, second) = (DiskId(1), DiskId(2));
+    let first = DiskId(1);
+    let second = DiskId(2);
     ok(&mut config, Command::DiskFault { disk: second });
     ok(&mut config, Command::DiskFault { disk: first });
     ok(&mut config, Command::DiskRestored { disk: first });
@@ -627,17 +629,16 @@ fn a_new_disk_replaces_a_failed_one() {
         old: DiskId(3),
         new,
     };
-    let (small, right, elsewhere) = (
-        add(&mut config, 3, 91, 1),
-        add(&mut config, 3, 92, 8),
-        add(&mut config, 1, 93, 8),
-    );
+    let small = add(&mut config, 3, 91, 1);
+    let right = add(&mut config, 3, 92, 8);
+    let elsewhere = add(&mut config, 1, 93, 8);
     refused(&mut config, replace(right));
     ok(&mut config, Command::DiskFault { disk: old });
     for wrong in [small, elsewhere, DiskId(1), DiskId(99), old] {
         refused(&mut config, replace(wrong));
     }
-    let (epoch, before) = (config.epoch, copies(&config, old));
+    let epoch = config.epoch;
+    let before = copies(&config, old);
     assert!(!before.is_empty());
     ok(&mut config, replace(right));
     assert_eq!(config.epoch, epoch.next());
@@ -1055,7 +1056,8 @@ fn newly_started_nodes_supersede_no_copies() {
 #[test]
 fn disks_above_16_tib_are_filled() {
     for tib in [20, 500] {
-        let (mut config, blocks) = (cluster(2, 0), tib << 28);
+        let mut config = cluster(2, 0);
+        let blocks = tib << 28;
         for n in 1..=2 {
             config.apply(&Command::DiskAdd {
                 node: NodeId(n),

@@ -117,10 +117,8 @@ impl Switch {
 
     /// Its local time in a year, in seconds since 1970.
     fn in_year(self, year: i64) -> i64 {
-        let (first, next) = (
-            first_of(year, self.month.into()),
-            first_of(year, i64::from(self.month) + 1),
-        );
+        let first = first_of(year, self.month.into());
+        let next = first_of(year, i64::from(self.month) + 1);
         // 1970 began on a Thursday.
         let day = first
             + (i64::from(self.weekday) - first - 4).rem_euclid(7)
@@ -181,8 +179,10 @@ impl Zone {
         };
         // No zone changes its clocks around New Year, so the average length of a year is exact
         // enough.
-        let (year, summer) = (1970 + time.div_euclid(31_556_952), i64::from(offset_s));
-        let (begins, ends) = (begins.in_year(year) - standard, ends.in_year(year) - summer);
+        let year = 1970 + time.div_euclid(31_556_952);
+        let summer = i64::from(offset_s);
+        let begins = begins.in_year(year) - standard;
+        let ends = ends.in_year(year) - summer;
         let is_summer = if begins < ends {
             (begins..ends).contains(&time)
         } else {

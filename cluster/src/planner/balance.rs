@@ -51,22 +51,20 @@ impl Draft {
 
     /// The largest copy on the fullest node that is worth a move.
     fn between_nodes(&self, mut copies: Vec<Movable>) -> Option<(Movable, Place)> {
-        let (free_space, gap) = (
-            self.space.by_node(),
-            self.config.average_disk().1 / NODE_GAP_PARTS,
-        );
-        let (node_of, most) = (|disk| self.space.0[&disk].node, free_space.values().max()?);
+        let free_space = self.space.by_node();
+        let gap = self.config.average_disk().1 / NODE_GAP_PARTS;
+        let node_of = |disk| self.space.0[&disk].node;
+        let most = free_space.values().max()?;
         copies.retain(|(_, disk, size)| free_space[&node_of(*disk)] + size < *most);
         copies.sort_by_key(|(_, disk, size)| (free_space[&node_of(*disk)], Reverse(*size)));
         let mut verdicts = VecMap::new();
         copies.into_iter().find_map(|copy @ (id, disk, size)| {
-            let (fs, from) = (self.config.mirrors[&id].fs, node_of(disk));
+            let fs = self.config.mirrors[&id].fs;
+            let from = node_of(disk);
             let pays = |to: &NodeId| {
                 *verdicts.entry((fs, from, *to, size)).or_insert_with(|| {
-                    let (narrows, gain) = (
-                        free_space[to].saturating_sub(free_space[&from]),
-                        self.gain(fs, from, *to, size),
-                    );
+                    let narrows = free_space[to].saturating_sub(free_space[&from]);
+                    let gain = self.gain(fs, from, *to, size);
                     narrows > size && (gain > 0 || gain == 0 && narrows >= 2 * size + gap)
                 })
             };
@@ -80,18 +78,13 @@ impl Draft {
 
     /// By how many regions a move changes the space that its file system can get.
     fn gain(&self, fs: FsId, from: NodeId, to: NodeId, size: u64) -> i64 {
-        let (mut domain_space, copies) = (
-            self.space.domain_space(&self.config, fs),
-            self.config.filesystems[&fs].copies.into(),
-        );
+        let mut domain_space = self.space.domain_space(&self.config, fs);
+        let copies = self.config.filesystems[&fs].copies.into();
         let before = domain_space.deliverable(copies).cast_signed();
         for (node, regions) in [(from, size.cast_signed()), (to, -size.cast_signed())] {
-            domain_space
-                .domains
-                .get(&node)
-                .copied()
-                .into_iter()
-                .for_each(|domain| domain_space.change(domain, true, regions));
+            if let Some(domain) = domain_space.domains.get(&node).copied() {
+                domain_space.change(domain, true, regions);
+            }
         }
         domain_space.deliverable(copies).cast_signed() - before
     }

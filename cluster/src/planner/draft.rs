@@ -92,11 +92,9 @@ impl Draft {
         allows: impl Fn(DiskId) -> bool,
     ) -> Option<Place> {
         let mirror = &self.config.mirrors[&id];
-        let (nodes, domains, free_space) = (
-            self.nodes_of(others),
-            self.domains_of(mirror, others),
-            space.by_node(),
-        );
+        let nodes = self.nodes_of(others);
+        let domains = self.domains_of(mirror, others);
+        let free_space = space.by_node();
         let size = regions_of(mirror);
         let roomy = space
             .0

@@ -32,12 +32,12 @@ pub(super) fn finish_work(config: &mut Config) {
         .copied()
         .filter(|disk| config.serves(*disk) || !config.is_planned())
         .collect();
-    serving.iter().for_each(|disk| {
+    for disk in serving.iter() {
         _ = config
             .disks
             .entry(*disk)
             .and_modify(|disk| disk.waste.clear())
-    });
+    }
 }
 
 fn run_ahead(mut config: Config, next: fn(&Config) -> Option<Command>) -> Config {
@@ -73,12 +73,13 @@ pub(super) fn without(config: &Config, node: NodeId) -> Config {
         .map(|(mirror, _)| config.mirrors[&mirror].fs)
         .collect();
     let mut config = config.clone();
-    lost.into_iter()
-        .for_each(|fs| drop(config.apply(&Command::FsDelete { fs })));
-    config
-        .nodes
-        .values_mut()
-        .for_each(|node| (node.voter, node.recovered) = (false, node.changed));
+    for fs in lost {
+        drop(config.apply(&Command::FsDelete { fs }));
+    }
+    for node in config.nodes.values_mut() {
+        node.voter = false;
+        node.recovered = node.changed;
+    }
     config.apply(&Command::NodesDown {
         nodes: vec![(node, Incarnation(u64::MAX))],
     });
@@ -125,16 +126,12 @@ pub fn preview(before: &Config, command: &Command) -> Result<Preview, String> {
     }
     let end = mended(&after);
     require_space(before, &after, &end, command)?;
-    let (disks, mut mirrors) = (
-        |members: &[Member]| VecSet::from_iter(members.iter().map(|copy| copy.disk)),
-        VecSet::new(),
-    );
+    let disks = |members: &[Member]| VecSet::from_iter(members.iter().map(|copy| copy.disk));
+    let mut mirrors = VecSet::new();
     for (id, mirror) in &mut after.mirrors {
-        let (had, has, last) = (
-            before.mirrors.get(id),
-            disks(&mirror.members),
-            &end.mirrors[id].members,
-        );
+        let had = before.mirrors.get(id);
+        let has = disks(&mirror.members);
+        let last = &end.mirrors[id].members;
         mirrors.extend(
             had.is_some_and(|had| disks(&had.members) != disks(last))
                 .then_some(*id),

@@ -132,7 +132,8 @@ pub fn creation(config: &Config, new: &NewFs) -> Result<Command, String> {
     if copies == 0 {
         return Err("a file system needs at least one copy of every block".into());
     }
-    let (mut draft, fs) = (Draft::after_repairs(config), FsId(config.next.fs));
+    let mut draft = Draft::after_repairs(config);
+    let fs = FsId(config.next.fs);
     draft.push(Step::AddFs {
         fs,
         name,
@@ -197,10 +198,9 @@ impl Draft {
         if draft.config.lacking().next().is_some() {
             for mirror in super::mended(config).mirrors.values() {
                 let area = |base: u64| base / REGION..base / REGION + regions_of(mirror);
-                mirror
-                    .members
-                    .iter()
-                    .for_each(|copy| draft.space.take(copy.disk, area(copy.base)));
+                for copy in mirror.members.iter() {
+                    draft.space.take(copy.disk, area(copy.base));
+                }
             }
         }
         Draft {
@@ -210,10 +210,8 @@ impl Draft {
     }
 
     fn require_domains(&self, fs: FsId) -> Result<(), String> {
-        let (config, copies) = (
-            &self.config,
-            usize::from(self.config.filesystems[&fs].copies),
-        );
+        let config = &self.config;
+        let copies = usize::from(self.config.filesystems[&fs].copies);
         let running: Vec<_> = self
             .space
             .0
@@ -312,9 +310,9 @@ impl Draft {
                 &Vec::from_iter(places.iter().map(|(disk, _)| *disk)),
                 size,
             );
-            places
-                .iter()
-                .for_each(|(disk, start)| self.space.take(*disk, *start..start + size));
+            for (disk, start) in places.iter() {
+                self.space.take(*disk, *start..start + size);
+            }
             let areas = places
                 .into_iter()
                 .map(|(disk, start)| (disk, start * REGION))
@@ -330,20 +328,20 @@ impl Draft {
 
     fn note_pairs(&self, pairs: &mut Pairs, disks: &[crate::DiskId], size: u64) {
         let nodes = self.nodes_of(disks);
-        nodes
+        for pair in nodes
             .iter()
             .flat_map(|a| nodes.iter().map(move |b| (*a, *b)))
-            .for_each(|pair| *pairs.entry(pair).or_default() += size);
+        {
+            *pairs.entry(pair).or_default() += size;
+        }
     }
 
     /// Chooses the places of a new mirror. Running domains come first, and among them those with
     /// the most space. Where the free space is nearly equal, nodes that share little become
     /// partners, so that the rebuild of a node reads from all others.
     fn lay_out(&self, fs: FsId, size: u64, pairs: &Pairs) -> Option<Vec<Place>> {
-        let (domain_space, copies) = (
-            self.space.domain_space(&self.config, fs),
-            usize::from(self.config.filesystems.get(&fs)?.copies),
-        );
+        let domain_space = self.space.domain_space(&self.config, fs);
+        let copies = usize::from(self.config.filesystems.get(&fs)?.copies);
         let offers = self.offers(size, &domain_space);
         let running = domain_space
             .serving
@@ -351,8 +349,9 @@ impl Draft {
             .filter(|free_space| **free_space > 0)
             .count();
         [2 * size, 0].into_iter().find_map(|slack| {
-            let (mut left, mut chosen, mut after) =
-                (offers.clone(), Vec::<Offer>::new(), domain_space.clone());
+            let mut left = offers.clone();
+            let mut chosen = Vec::<Offer>::new();
+            let mut after = domain_space.clone();
             while chosen.len() < copies.min(domain_space.all.len()) {
                 let best = *left.first()?;
                 let is_near = |offer: &Offer| {
@@ -379,7 +378,8 @@ impl Draft {
 
     /// The best place that each domain has for a copy, the best one first.
     fn offers(&self, size: u64, domain_space: &DomainSpace) -> Vec<Offer> {
-        let (nodes, mut offers) = (self.space.by_node(), Vec::new());
+        let nodes = self.space.by_node();
+        let mut offers = Vec::new();
         for (disk, pool_disk) in &self.space.0 {
             let (Some(domain), Some(start)) = (
                 domain_space.domains.get(&pool_disk.node).copied(),
@@ -387,7 +387,8 @@ impl Draft {
             ) else {
                 continue;
             };
-            let (node, serves) = (pool_disk.node, pool_disk.serves);
+            let node = pool_disk.node;
+            let serves = pool_disk.serves;
             let free_space = if serves {
                 domain_space.serving[&domain]
             } else {

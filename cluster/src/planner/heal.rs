@@ -23,7 +23,8 @@ impl Draft {
             .map(|(id, _)| *id)
             .collect();
         lacking.sort_by_cached_key(|id| {
-            let (config, mirror) = (&self.config, &self.config.mirrors[id]);
+            let config = &self.config;
+            let mirror = &self.config.mirrors[id];
             let exist = config.count_copies(mirror, |copy| {
                 config.stays(copy.disk) || config.is_current(copy)
             });
@@ -36,8 +37,10 @@ impl Draft {
         });
         let mut homeless = Vec::new();
         for id in lacking {
-            let (mut kept, mirror) = (self.kept(id, &VecMap::new()), &self.config.mirrors[&id]);
-            let (wanted, before) = (self.config.wanted(mirror), kept.len());
+            let mut kept = self.kept(id, &VecMap::new());
+            let mirror = &self.config.mirrors[&id];
+            let wanted = self.config.wanted(mirror);
+            let before = kept.len();
             if mirror
                 .members
                 .iter()
@@ -82,7 +85,8 @@ impl Draft {
                 return;
             }
             let mut all: Vec<DiskId> = mirror.members.iter().map(|copy| copy.disk).collect();
-            let (before, free_space) = (self.domains_of(&mirror, &all).len(), self.space.by_node());
+            let before = self.domains_of(&mirror, &all).len();
+            let free_space = self.space.by_node();
             all.sort_by_key(|disk| free_space.get(&self.config.disks[disk].node));
             let gains = |from: &DiskId| {
                 let place = self.place_move(&self.space, id, *from, |_| true)?;

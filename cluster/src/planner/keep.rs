@@ -25,7 +25,8 @@ impl Draft {
     /// different domains where possible. Among equal copies, those on the nodes with the most
     /// `free_space` stay.
     pub(super) fn kept(&self, id: MirrorId, free_space: &VecMap<NodeId, u64>) -> Vec<DiskId> {
-        let (config, mirror) = (&self.config, &self.config.mirrors[&id]);
+        let config = &self.config;
+        let mirror = &self.config.mirrors[&id];
         let source = config.placement.moves.get(&id).map(|going| going.from);
         let mut staying: Vec<&Member> = mirror
             .members
@@ -43,7 +44,9 @@ impl Draft {
                 free_space.get(&disk.node),
             ))
         });
-        let (mut kept, mut nodes, mut domains) = (Vec::new(), VecSet::new(), VecSet::new());
+        let mut kept = Vec::new();
+        let mut nodes = VecSet::new();
+        let mut domains = VecSet::new();
         for (needs_domain, takes_void) in [(true, false), (false, false), (false, true)] {
             let copies = staying
                 .iter()
@@ -68,8 +71,10 @@ impl Draft {
     pub(super) fn drop_needless(&mut self) {
         let mut free_space = self.space.by_node();
         for id in Vec::from_iter(self.config.mirrors.keys().copied()) {
-            let (kept, mirror) = (self.kept(id, &free_space), &self.config.mirrors[&id]);
-            let (size, mut extras) = (regions_of(mirror), mirror.members.clone());
+            let kept = self.kept(id, &free_space);
+            let mirror = &self.config.mirrors[&id];
+            let size = regions_of(mirror);
+            let mut extras = mirror.members.clone();
             extras.retain(|copy| !kept.contains(&copy.disk));
             extras.sort_by_key(|copy| (self.config.stays(copy.disk), age(copy)));
             for extra in extras {
@@ -84,7 +89,8 @@ impl Draft {
     }
 
     fn can_drop(&self, mirror: &MirrorInfo, extra: &Member, kept: usize) -> bool {
-        let (config, wanted) = (&self.config, self.config.wanted(mirror));
+        let config = &self.config;
+        let wanted = self.config.wanted(mirror);
         let current: Vec<DiskId> = mirror
             .members
             .iter()

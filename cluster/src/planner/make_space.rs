@@ -39,7 +39,9 @@ impl Draft {
         if homeless.is_empty() || is_moving || config.is_zeroing() {
             return;
         }
-        let (mut areas, mut hopeless, mut emptied) = (self.areas(), VecSet::new(), 0);
+        let mut areas = self.areas();
+        let mut hopeless = VecSet::new();
+        let mut emptied = 0;
         for (id, kept) in homeless {
             let need = (regions_of(&self.config.mirrors[id]), self.nodes_of(kept));
             if emptied == WINDOWS_MAX || hopeless.contains(&need) {
@@ -88,11 +90,9 @@ impl Draft {
         kept: &[DiskId],
         areas: &VecMap<DiskId, Vec<Area>>,
     ) -> Vec<Window> {
-        let (size, nodes, mut windows) = (
-            regions_of(&self.config.mirrors[&id]),
-            self.nodes_of(kept),
-            Vec::new(),
-        );
+        let size = regions_of(&self.config.mirrors[&id]);
+        let nodes = self.nodes_of(kept);
+        let mut windows = Vec::new();
         for (disk, pool_disk) in self.space.0.iter().filter(|(disk, pool_disk)| {
             !nodes.contains(&pool_disk.node) && self.config.can_take(**disk, id)
         }) {
@@ -137,7 +137,8 @@ impl Draft {
         else {
             return false;
         };
-        let (start, size) = (base / REGION, regions_of(&self.config.mirrors[mirror]));
+        let start = base / REGION;
+        let size = regions_of(&self.config.mirrors[mirror]);
         *disk == window.disk && start < window.regions.end && window.regions.start < start + size
     }
 
@@ -147,7 +148,8 @@ impl Draft {
         if self.steps.iter().any(|step| self.fills(step, window)) {
             return false;
         }
-        let (mut space, mut places) = (self.space.clone(), Vec::new());
+        let mut space = self.space.clone();
+        let mut places = Vec::new();
         for id in &window.mirrors {
             let mirror = &self.config.mirrors[id];
             let place = self
@@ -160,9 +162,9 @@ impl Draft {
             space.take(disk, start..start + regions_of(mirror));
             places.push((*id, (disk, start)));
         }
-        places
-            .into_iter()
-            .for_each(|(id, place)| self.add_copy(id, place, Some(window.disk)));
+        for (id, place) in places {
+            self.add_copy(id, place, Some(window.disk));
+        }
         self.space.take(window.disk, window.regions.clone());
         true
     }

@@ -87,10 +87,8 @@ impl Space {
     pub(super) fn of(config: &Config) -> Space {
         let mut pool_disks = VecMap::new();
         for gap in free_space_on(config, |disk| config.is_pooled(disk)) {
-            let (serves, size) = (
-                config.serves(gap.disk),
-                config.disks[&gap.disk].blocks / REGION,
-            );
+            let serves = config.serves(gap.disk);
+            let size = config.disks[&gap.disk].blocks / REGION;
             let pool_disk = pool_disks.entry(gap.disk).or_insert(PoolDisk {
                 node: gap.node,
                 serves,
@@ -115,9 +113,9 @@ impl Space {
     /// The free regions of each node.
     pub(super) fn by_node(&self) -> VecMap<NodeId, u64> {
         let mut free_space = VecMap::new();
-        self.0
-            .values()
-            .for_each(|pool_disk| *free_space.entry(pool_disk.node).or_default() += pool_disk.free);
+        for pool_disk in self.0.values() {
+            *free_space.entry(pool_disk.node).or_default() += pool_disk.free;
+        }
         free_space
     }
 
@@ -199,7 +197,8 @@ fn spend(domain_space: &mut VecMap<NodeId, u64>, regions: u64, copies: usize) {
     let mut left = regions * copies as u64;
     for free_space in order {
         let taken = regions.min(*free_space).min(left);
-        (*free_space, left) = (*free_space - taken, left - taken);
+        *free_space = *free_space - taken;
+        left = left - taken;
     }
 }
 
@@ -209,7 +208,10 @@ impl Config {
         let allowed = self
             .allowed_regions(fs)
             .filter(|_| self.has_mirror_numbers());
-        let (Some(allowed), Some(info)) = (allowed, self.filesystems.get(&fs)) else {
+        let Some(allowed) = allowed else {
+            return 0;
+        };
+        let Some(info) = self.filesystems.get(&fs) else {
             return 0;
         };
         allowed.min(

@@ -10,7 +10,8 @@ impl Config {
     /// The size in blocks. `None` if no size leaves enough space.
     pub fn size_with_spare(&self, new: &NewFs) -> Option<u64> {
         let (all, _) = self.trial(new, None)?;
-        let (mut fits, mut too_large) = (0, all / u64::from(REGION_BLOCKS) + 1);
+        let mut fits = 0;
+        let mut too_large = all / u64::from(REGION_BLOCKS) + 1;
         while fits + 1 < too_large {
             let middle = fits.midpoint(too_large);
             if self.leaves_space(new, middle * u64::from(REGION_BLOCKS)) {

@@ -97,7 +97,9 @@ fn cluster(disks: &[u64], level: Level) -> Config {
             name: "test".into(),
         },
     );
-    disks.iter().for_each(|regions| join(&mut config, *regions));
+    for regions in disks.iter() {
+        join(&mut config, *regions);
+    }
     raise(&mut config, level);
     config
 }
@@ -168,7 +170,8 @@ fn growth_and_trims_begin_no_epoch() {
     for (level, epochs) in [(Level::PLANNER, 2), (Level::REVISIONS, 0)] {
         let mut config = cluster(&[64; 3], level);
         create(&mut config, Sizing::Pooled(None), None).unwrap();
-        let (before, growth) = (config.clone(), growth(&config, FS).unwrap());
+        let before = config.clone();
+        let growth = growth(&config, FS).unwrap();
         assert!(
             run(&mut config, growth.clone()) && !run(&mut config, growth),
             "a plan counts once"
@@ -287,10 +290,11 @@ fn promises_hold_while_nodes_are_down() {
     ];
     for (disks, absent) in cases {
         let mut config = pooled(disks);
-        absent
-            .iter()
-            .for_each(|node| down(&mut config, NodeId(*node)));
-        let (promised, delivered) = (promised(&config), fill(&mut config));
+        for node in absent.iter() {
+            down(&mut config, NodeId(*node));
+        }
+        let promised = promised(&config);
+        let delivered = fill(&mut config);
         assert!(
             delivered >= promised && delivered <= promised + promised / 100,
             "{disks:?}: {delivered} of {promised}"
@@ -302,7 +306,8 @@ fn promises_hold_while_nodes_are_down() {
 #[test]
 fn a_fragmented_pool_drains_and_heals() {
     for seed in 0..40 {
-        let (mut rng, mut config) = (Rng::new(seed), cluster(&[LARGE; 3], Level::OWN));
+        let mut rng = Rng::new(seed);
+        let mut config = cluster(&[LARGE; 3], Level::OWN);
         let all: Vec<FsId> = (0..4)
             .map(|_| create(&mut config, Sizing::Pooled(None), None).unwrap())
             .collect();
@@ -354,7 +359,8 @@ fn moves_make_space_for_a_heal() {
 #[test]
 fn growth_leaves_emptied_windows_alone() {
     for seed in 0..40 {
-        let (mut rng, mut config) = (Rng::new(seed), pooled(&[200; 4]));
+        let mut rng = Rng::new(seed);
+        let mut config = pooled(&[200; 4]);
         fill(&mut config);
         let mirrors = config
             .releasable(FS)
@@ -462,12 +468,12 @@ fn writers_can_wait_for_moves() {
 fn too_few_racks_cost_no_copies() {
     let mut config = racks("aabbb", 14);
     create(&mut config, Sizing::Pooled(None), Some("rack")).unwrap();
-    (1..=2).for_each(|node| {
+    for node in 1..=2 {
         assert!(pool(
             &mut config,
             PoolCommand::Drain(Drainee::Node(NodeId(node)), true)
         ))
-    });
+    }
     let mut config = mended(&config);
     assert_eq!(
         (
@@ -518,8 +524,10 @@ fn a_drain_outlives_its_target() {
 #[test]
 fn the_log_refuses_unsafe_steps() {
     let mut config = pooled(&[20; 3]);
-    let (mirror, revision) = (MirrorId(1), config.revision());
-    let (first, free) = (config.mirrors[&mirror].members[0].disk, 0);
+    let mirror = MirrorId(1);
+    let revision = config.revision();
+    let first = config.mirrors[&mirror].members[0].disk;
+    let free = 0;
     let other = (1..=3)
         .map(DiskId)
         .find(|disk| config.can_take(*disk, mirror))
@@ -589,10 +597,8 @@ fn sync_some(config: &mut Config, rng: &mut Rng) {
 }
 
 fn disturb(config: &mut Config, rng: &mut Rng) {
-    let (node, disk) = (
-        NodeId(rng.range(1..7) as u32),
-        DiskId(rng.range(1..10) as u32),
-    );
+    let node = NodeId(rng.range(1..7) as u32);
+    let disk = DiskId(rng.range(1..10) as u32);
     let rack = Some(rng.below(3).to_string());
     match rng.below(30) {
         0 if config.next.node < 7 => join(config, rng.range(10..90)),
@@ -641,11 +647,11 @@ fn disturb(config: &mut Config, rng: &mut Rng) {
             },
         )),
         20..=24 => sync_some(config, rng),
-        _ => config
-            .disks
-            .values_mut()
-            .filter(|disk| !disk.is_out())
-            .for_each(|disk| disk.waste.clear()),
+        _ => {
+            for disk in config.disks.values_mut().filter(|disk| !disk.is_out()) {
+                disk.waste.clear();
+            }
+        }
     }
 }
 
@@ -653,14 +659,12 @@ fn disturb(config: &mut Config, rng: &mut Rng) {
 #[test]
 fn plans_are_safe_and_end() {
     for seed in 0..std::env::var("PULSAR_SEEDS").map_or(300, |seeds| seeds.parse().unwrap()) {
-        let (mut rng, level) = (
-            Rng::new(seed),
-            if seed % 2 == 0 {
-                Level::OWN
-            } else {
-                Level::SHRINKING
-            },
-        );
+        let mut rng = Rng::new(seed);
+        let level = if seed % 2 == 0 {
+            Level::OWN
+        } else {
+            Level::SHRINKING
+        };
         let mut config = cluster(&[60, 90, 50], level);
         create(&mut config, Sizing::Pooled(None), None).unwrap();
         for round in 0..200 {
@@ -674,12 +678,12 @@ fn plans_are_safe_and_end() {
         }
         let mut rounds = 0;
         loop {
-            (0..8).for_each(|_| sync_some(&mut config, &mut rng));
-            config
-                .disks
-                .values_mut()
-                .filter(|disk| !disk.is_out())
-                .for_each(|disk| disk.waste.clear());
+            for _ in 0..8 {
+                sync_some(&mut config, &mut rng);
+            }
+            for disk in config.disks.values_mut().filter(|disk| !disk.is_out()) {
+                disk.waste.clear();
+            }
             let Some(change) = next_change(&config) else {
                 break;
             };

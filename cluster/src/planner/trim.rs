@@ -16,10 +16,9 @@ impl Config {
             return self.space_for(fs);
         }
         let mut soon = self.clone();
-        soon.disks
-            .iter_mut()
-            .filter(|(id, _)| self.serves(**id))
-            .for_each(|(_, disk)| disk.waste.clear());
+        for (_, disk) in soon.disks.iter_mut().filter(|(id, _)| self.serves(**id)) {
+            disk.waste.clear();
+        }
         for (id, going) in self
             .placement
             .moves
@@ -30,9 +29,9 @@ impl Config {
                 .mirrors
                 .get_mut(id)
                 .filter(|mirror| mirror.members.iter().any(|copy| self.is_current(copy)));
-            mirror
-                .into_iter()
-                .for_each(|mirror| mirror.members.retain(|copy| copy.disk != going.from));
+            if let Some(mirror) = mirror {
+                mirror.members.retain(|copy| copy.disk != going.from);
+            }
         }
         soon.space_for(fs)
     }

@@ -215,7 +215,8 @@ mod tests {
     fn every_duration_falls_in_its_bucket() {
         for micros in (0..5000).chain([65_535, 65_536, 1_000_000, 60_000_000]) {
             let i = range(Duration::from_micros(micros));
-            let (from, to) = (if i == 0 { 1.0 } else { end(i - 1) }, end(i));
+            let from = if i == 0 { 1.0 } else { end(i - 1) };
+            let to = end(i);
             let micros = micros.max(1) as f64;
             assert!(from <= micros && micros < to, "{micros} in {from}..{to}");
         }
@@ -228,7 +229,9 @@ mod tests {
         let took = |ms| METER.ended(Duration::from_millis(ms));
         took(500);
         let before = METER.read();
-        (0..98).for_each(|_| took(1));
+        for _ in 0..98 {
+            took(1);
+        }
         took(90);
         took(90);
         METER.moved(4096);

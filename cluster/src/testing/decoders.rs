@@ -16,7 +16,9 @@ pub fn all() -> Vec<Decoder> {
 /// Builds a small cluster that has space for another file system.
 pub fn config() -> Config {
     let mut config = test_config(3, 2, crate::ids::REGION_BLOCKS);
-    config.disks.values_mut().for_each(|disk| disk.blocks *= 2);
+    for disk in config.disks.values_mut() {
+        disk.blocks *= 2;
+    }
     config
 }
 
@@ -27,10 +29,9 @@ pub fn inspect(config: &Config) {
         config.lacking().count(),
         config.only_on(|disk| config.serves(disk)),
     );
-    config
-        .up()
-        .into_iter()
-        .for_each(|node| _ = config.has_copies(node));
+    for node in config.up() {
+        let _ = config.has_copies(node);
+    }
 }
 
 fn stream_sample(channel: Channel) -> Vec<u8> {

@@ -76,7 +76,9 @@ pub fn check(decoders: &[Decoder]) {
         }
         let mut rng = Prng::new(1);
         for mut input in samples.iter().cycle().take(ROUNDS).cloned() {
-            (0..=rng.below(3)).for_each(|_| mutate(&mut input, &mut rng));
+            for _ in 0..=rng.below(3) {
+                mutate(&mut input, &mut rng);
+            }
             assert!(
                 std::panic::catch_unwind(|| decode(&input)).is_ok(),
                 "{name} panics on {}",
@@ -145,7 +147,8 @@ fn variant<T: DeserializeOwned>(number: u8) -> Option<T> {
 
 /// Cuts the input to `len` bytes, or fills it up with zeros. Disks return only whole blocks.
 pub fn resized(bytes: &[u8], len: usize) -> Vec<u8> {
-    let (mut whole, kept) = (vec![0; len], bytes.len().min(len));
+    let mut whole = vec![0; len];
+    let kept = bytes.len().min(len);
     whole[..kept].copy_from_slice(&bytes[..kept]);
     whole
 }

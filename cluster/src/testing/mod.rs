@@ -209,14 +209,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_cut_connection_ends_its_session() {
         let net = SimNet::new(1);
-        let (a, b) = (
-            net.endpoint(NodeId(1), Incarnation(1)),
-            net.endpoint(NodeId(2), Incarnation(1)),
-        );
-        let (log_a, log_b) = (Arc::new(Log::default()), Arc::new(Log::default()));
+        let a = net.endpoint(NodeId(1), Incarnation(1));
+        let b = net.endpoint(NodeId(2), Incarnation(1));
+        let log_a = Arc::new(Log::default());
+        let log_b = Arc::new(Log::default());
         a.register(Channel::Token, log_a.clone());
         b.register(Channel::Token, log_b.clone());
-        (0..100).for_each(|i| a.send(NodeId(2), Channel::Token, message(i)));
+        for i in 0..100 {
+            a.send(NodeId(2), Channel::Token, message(i));
+        }
         tokio::time::sleep(Duration::from_secs(1)).await;
         let got: Vec<u8> = log_b.got.lock().iter().map(|g| g.2).collect();
         assert_eq!(got, (0..100).collect::<Vec<u8>>());
@@ -240,11 +241,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_restarted_peer_gets_a_new_session() {
         let net = SimNet::new(2);
-        let (a, b) = (
-            net.endpoint(NodeId(1), Incarnation(1)),
-            net.endpoint(NodeId(2), Incarnation(1)),
-        );
-        let (log_a, log_b) = (Arc::new(Log::default()), Arc::new(Log::default()));
+        let a = net.endpoint(NodeId(1), Incarnation(1));
+        let b = net.endpoint(NodeId(2), Incarnation(1));
+        let log_a = Arc::new(Log::default());
+        let log_b = Arc::new(Log::default());
         a.register(Channel::Raft, log_a.clone());
         b.register(Channel::Raft, log_b.clone());
         b.send(NodeId(1), Channel::Raft, message(1));
@@ -301,7 +301,9 @@ mod tests {
         let group = FixedGroup::new(&net, test_config(3, 2, 1024));
         let nodes: Vec<_> = (1..=3).map(|n| group.node(NodeId(n))).collect();
         assert_eq!(group.recovered(), Layer::Cluster);
-        nodes.iter().for_each(|n| n.finish(Epoch(1), Layer::Mirror));
+        for n in nodes.iter() {
+            n.finish(Epoch(1), Layer::Mirror);
+        }
         assert_eq!(group.recovered(), Layer::Mirror);
         group.down(NodeId(2));
         assert_eq!(group.recovered(), Layer::Cluster);

@@ -487,7 +487,9 @@ impl NetShared {
                 match call {
                     Call::Receive(receiver, from, message) => receiver.receive(from, message),
                     Call::Ended(receivers, node) => {
-                        receivers.iter().for_each(|r| r.session_ended(node))
+                        for r in receivers.iter() {
+                            r.session_ended(node);
+                        }
                     }
                     Call::Gone(watcher, node, upto) => {
                         watcher.process_exited(node, upto);
@@ -527,7 +529,8 @@ impl NetState {
     }
 
     fn send(&mut self, flight: Flight, now: u64) {
-        let (from, to) = (flight.from, flight.to);
+        let from = flight.from;
+        let to = flight.to;
         let direction = (from, to);
         let queued = self.queued.entry(direction).or_default();
         *queued += flight.message.len() + 64;
@@ -859,9 +862,9 @@ impl Transport for SimEndpoint {
         let old = own.receivers.insert(channel, receiver);
         let early = std::mem::take(&mut own.early);
         // With time 0, these messages arrive before all other events.
-        early
-            .into_iter()
-            .for_each(|flight| state.at(0, What::Deliver(flight)));
+        for flight in early {
+            state.at(0, What::Deliver(flight));
+        }
         drop(state);
         drop(old);
         self.net.wake.notify_one();
@@ -873,11 +876,9 @@ impl Transport for SimEndpoint {
         let Some(own) = self.own(&mut state) else {
             return;
         };
-        member_list
-            .nodes
-            .keys()
-            .filter(|node| **node != self.node)
-            .for_each(|node| _ = own.answers.entry(*node).or_default());
+        for node in member_list.nodes.keys().filter(|node| **node != self.node) {
+            own.answers.entry(*node).or_default();
+        }
         if std::mem::replace(&mut own.incarnation, incarnation) != incarnation {
             let pairs: Vec<_> = state
                 .pairs
@@ -885,9 +886,9 @@ impl Transport for SimEndpoint {
                 .filter(|(a, b)| *a == self.node || *b == self.node)
                 .copied()
                 .collect();
-            pairs
-                .into_iter()
-                .for_each(|pair| state.break_pair(pair, now, false));
+            for pair in pairs {
+                state.break_pair(pair, now, false);
+            }
         }
         drop(state);
         self.net.wake.notify_one();
@@ -895,7 +896,8 @@ impl Transport for SimEndpoint {
 
     fn path_faults(&self) -> VecMap<NodeId, PathFault> {
         let mut state = self.net.state.lock();
-        let (now, me) = (self.net.now(), self.node);
+        let now = self.net.now();
+        let me = self.node;
         let Some(mut answers) = self
             .own(&mut state)
             .map(|own| std::mem::take(&mut own.answers))

@@ -70,7 +70,9 @@ impl Membership {
             .iter()
             .find(|(_, since)| now.since(**since) >= timing.absent * VOTER_ABSENT_FACTOR);
         let spare = config.nodes.iter().find(|(_, n)| n.up && !n.voter);
-        if let (Some((lost, _)), Some((spare, _))) = (lost, spare) {
+        if let Some((lost, _)) = lost
+            && let Some((spare, _)) = spare
+        {
             tracing::warn!("{spare} votes instead of {lost}, which did not come back");
             out.push(Output::Propose(Command::SetVoter {
                 node: *spare,
@@ -130,11 +132,13 @@ pub fn voters_of(config: &Config, nodes: usize) -> usize {
         return voters_among(nodes);
     };
     let mut sizes = VecMap::<NodeId, usize>::new();
-    config
+    for domain in config
         .nodes
         .keys()
         .filter_map(|node| config.domain_by(key, *node))
-        .for_each(|domain| *sizes.entry(domain).or_default() += 1);
+    {
+        *sizes.entry(domain).or_default() += 1;
+    }
     let voter_count: usize = sizes.values().map(|size| 2.min(*size)).sum();
     if sizes.len() >= 3 && voter_count < 5 {
         voters_among(nodes).min(3)
@@ -160,9 +164,9 @@ pub(crate) fn voters_wanted(config: &Config, leader: NodeId) -> Vec<Command> {
     };
     let wanted = voters_of(config, up.max(voters));
     let mut voter_count = VecMap::<Option<NodeId>, usize>::new();
-    staying()
-        .filter(|(_, n)| n.voter)
-        .for_each(|(id, _)| *voter_count.entry(domain(id)).or_default() += 1);
+    for (id, _) in staying().filter(|(_, n)| n.voter) {
+        *voter_count.entry(domain(id)).or_default() += 1;
+    }
     let mut spare: Vec<NodeId> = staying()
         .filter(|(_, n)| n.up && !n.voter)
         .map(|(id, _)| *id)
@@ -216,8 +220,8 @@ pub(crate) fn voters_wanted(config: &Config, leader: NodeId) -> Vec<Command> {
     // An even number of voters tolerates no more losses than the odd number below it. Among the
     // remaining voters, remove a voter that is down first, then one of the largest domain, and the
     // leader last.
-    let (mut remaining, mut surplus): (Vec<(&NodeId, &NodeInfo)>, _) =
-        (staying().filter(|(_, n)| n.voter).collect(), Vec::new());
+    let mut remaining: Vec<(&NodeId, &NodeInfo)> = staying().filter(|(_, n)| n.voter).collect();
+    let mut surplus = Vec::new();
     while remaining.len() > wanted {
         remaining.sort_by_key(|(id, n)| {
             (

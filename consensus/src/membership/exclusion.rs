@@ -89,10 +89,9 @@ impl Survey {
                     .collect()
             };
             let mut counts = VecMap::new();
-            config
-                .mirrors
-                .values()
-                .for_each(|mirror| *counts.entry(of(mirror)).or_default() += 1);
+            for mirror in config.mirrors.values() {
+                *counts.entry(of(mirror)).or_default() += 1;
+            }
             counts
         })
     }
@@ -135,12 +134,10 @@ impl Membership {
             next: now + self.timing.heartbeat,
             ..Exclusion::default()
         };
-        let (old, me, timing, survey) = (
-            &lead.exclusion,
-            self.me,
-            self.timing,
-            self.survey(now, lead),
-        );
+        let old = &lead.exclusion;
+        let me = self.me;
+        let timing = self.timing;
+        let survey = self.survey(now, lead);
         let blamed = self.blame(now, lead, &survey);
         new.suspects = old.suspects.after(now, &blamed, &self.config, timing);
         new.unwelcome = new.suspects.unwelcome(now, timing);
@@ -159,7 +156,8 @@ impl Membership {
                     .min_by_key(price)
                     .unwrap_or_default()
             };
-            let (without_me, with_me) = (best(partners(&survey.broken, me)), best([me].into()));
+            let without_me = best(partners(&survey.broken, me));
+            let with_me = best([me].into());
             let is_better = price(&with_me) < price(&without_me);
             (without_me, is_better.then_some(with_me))
         };
@@ -230,9 +228,10 @@ impl Membership {
     /// early.
     #[must_use]
     pub fn holds_back(&self, command: &Command) -> bool {
-        let (Command::NodeUp { node, addr, .. }, Some(Lead { exclusion, .. })) =
-            (command, &self.lead)
-        else {
+        let Command::NodeUp { node, addr, .. } = command else {
+            return false;
+        };
+        let Some(Lead { exclusion, .. }) = &self.lead else {
             return false;
         };
         // The members cannot reach a node that has moved until this command has told them its
@@ -248,9 +247,13 @@ impl Membership {
     }
 
     fn survey(&self, now: Instant, lead: &Lead) -> Survey {
-        let (me, timing, own) = (self.me, self.timing, self.paths.report(now, &self.config));
+        let me = self.me;
+        let timing = self.timing;
+        let own = self.paths.report(now, &self.config);
         let mut reports: VecMap<NodeId, &PathReport> = [(me, &own)].into();
-        let (mut members, mut heard, mut broken) = (Nodes::new(), VecMap::new(), Pairs::new());
+        let mut members = Nodes::new();
+        let mut heard = VecMap::new();
+        let mut broken = Pairs::new();
         for (id, info) in self
             .config
             .nodes
@@ -458,7 +461,8 @@ pub(super) fn partners(broken: &Pairs, node: NodeId) -> Nodes {
 
 /// Lists sets of nodes that contain `first` and one node of each pair.
 pub(super) fn choices(broken: &Pairs, first: Nodes) -> Vec<Nodes> {
-    let (mut found, mut begun) = (Vec::new(), vec![first]);
+    let mut found = Vec::new();
+    let mut begun = vec![first];
     while let Some(out) = begun.pop().filter(|_| found.len() < CHOICES_MAX) {
         let open: Pairs = broken
             .iter()
@@ -466,9 +470,9 @@ pub(super) fn choices(broken: &Pairs, first: Nodes) -> Vec<Nodes> {
             .copied()
             .collect();
         let mut counts: VecMap<NodeId, usize> = VecMap::new();
-        open.iter()
-            .flat_map(|(a, b)| [*a, *b])
-            .for_each(|node| *counts.entry(node).or_default() += 1);
+        for node in open.iter().flat_map(|(a, b)| [*a, *b]) {
+            *counts.entry(node).or_default() += 1;
+        }
         match counts.into_iter().max_by_key(|(_, count)| *count) {
             None => found.push(out),
             // Either this node leaves, or all nodes that it cannot reach do.

@@ -16,7 +16,8 @@ impl Membership {
         heartbeat: Heartbeat,
         out: &mut Vec<Output>,
     ) {
-        let (term, timing) = (self.raft.term, self.timing);
+        let term = self.raft.term;
+        let timing = self.timing;
         let Some(info) = self.config.nodes.get(&from) else {
             return;
         };
@@ -42,8 +43,9 @@ impl Membership {
             peer.incarnation = heartbeat.incarnation;
             peer.heard = Some(now);
             peer.report = Some((heartbeat.epoch, heartbeat.layer));
-            (peer.paths, peer.rates, peer.roles) =
-                (heartbeat.paths, heartbeat.rates, heartbeat.roles);
+            peer.paths = heartbeat.paths;
+            peer.rates = heartbeat.rates;
+            peer.roles = heartbeat.roles;
         }
         let alive = info.up && info.incarnation == heartbeat.incarnation;
         for (node, upto) in gone {
@@ -70,7 +72,8 @@ impl Membership {
         let Heartbeat {
             incarnation, sent, ..
         } = heartbeat;
-        let (epoch, recovered) = (self.config.epoch, self.recovered());
+        let epoch = self.config.epoch;
+        let recovered = self.recovered();
         let grant = Grant {
             term,
             incarnation,

@@ -52,7 +52,8 @@ pub(super) struct Paths {
 
 impl Paths {
     pub(super) fn new(me: NodeId, timing: Timing) -> Self {
-        let (rates, told) = (VecMap::new(), (Vec::new(), Instant(0)));
+        let rates = VecMap::new();
+        let told = (Vec::new(), Instant(0));
         Paths {
             me,
             timing,

@@ -113,16 +113,13 @@ impl Leader {
     /// granted lease. Each node has a clock of its own.
     fn beat(&mut self, at: u64, from: u32, term: u64, stamp: Option<u64>) -> Duration {
         let sent = Instant(u64::from(from) * 1_000_000_007);
-        let (epoch, layer) = (self.config.epoch, Layer::Fs);
-        let (stamp, unbound, paths) = (
-            stamp.map(ms),
-            Duration::ZERO,
-            self.paths.get(&from).cloned(),
-        );
-        let (rates, roles) = (
-            self.rates.get(&from).cloned().unwrap_or_default(),
-            self.roles.get(&from).cloned(),
-        );
+        let epoch = self.config.epoch;
+        let layer = Layer::Fs;
+        let stamp = stamp.map(ms);
+        let unbound = Duration::ZERO;
+        let paths = self.paths.get(&from).cloned();
+        let rates = self.rates.get(&from).cloned().unwrap_or_default();
+        let roles = self.roles.get(&from).cloned();
         let heartbeat = Heartbeat {
             incarnation: Incarnation(1),
             term,
@@ -288,8 +285,11 @@ fn after_silence(voters_change: bool, unbound: u64) -> u64 {
         Input::Raft(status(6, 2, 1, false, 3)),
         &mut leader.out,
     );
-    let (epoch, lease) = (leader.config.epoch, Duration::from_secs(2));
-    let (incarnation, sent, stamp) = (Incarnation(1), ms(1), Instant(7));
+    let epoch = leader.config.epoch;
+    let lease = Duration::from_secs(2);
+    let incarnation = Incarnation(1);
+    let sent = ms(1);
+    let stamp = Instant(7);
     let grant = Wire::Grant(Grant {
         term: 6,
         incarnation,
@@ -668,17 +668,15 @@ fn heartbeats_cross_between_releases() {
         Wire::decode(&postcard::to_allocvec(&with_paths).unwrap()),
         Ok(Wire::Heartbeat(heartbeat.clone()))
     );
-    let (rates, roles) = (
-        [(
-            NodeId(4),
-            Rates {
-                loss: PacketLoss(40),
-                kb_per_s: 7,
-            },
-        )]
-        .into(),
-        Some([Role::Mounts].into()),
-    );
+    let rates = [(
+        NodeId(4),
+        Rates {
+            loss: PacketLoss(40),
+            kb_per_s: 7,
+        },
+    )]
+    .into();
+    let roles = Some([Role::Mounts].into());
     let wire = Wire::Heartbeat(Heartbeat {
         rates,
         roles,
@@ -732,7 +730,8 @@ fn an_excluded_node_awaits_all_members() {
         lost: [(NodeId(3), Incarnation(1))].into(),
     };
     leader.paths = [(2, PathReport::default()), (3, PathReport::default())].into();
-    let (mut granted, mut declared) = (0, Vec::new());
+    let mut granted = 0;
+    let mut declared = Vec::new();
     while declared.is_empty() && leader.clock < 5000 {
         let now = leader.clock;
         if now >= 1000 {
@@ -783,10 +782,9 @@ fn no_rack_has_most_voters() {
     ] {
         let mut config = test_config(layout.len() as u32, 2, 1024);
         config.level = Level::OWN;
-        config
-            .nodes
-            .iter_mut()
-            .for_each(|(id, node)| node.voter = *id == NodeId(1));
+        for (id, node) in config.nodes.iter_mut() {
+            node.voter = *id == NodeId(1);
+        }
         for (node, rack) in (1..).zip(layout.chars()) {
             run(
                 &mut config,
@@ -798,11 +796,11 @@ fn no_rack_has_most_voters() {
             );
         }
         let elect = |config: &mut Config| {
-            (0..10).for_each(|_| {
-                voters_wanted(config, NodeId(1))
-                    .into_iter()
-                    .for_each(|command| run(config, command))
-            });
+            for _ in 0..10 {
+                for command in voters_wanted(config, NodeId(1)) {
+                    run(config, command);
+                }
+            }
             assert_eq!(voters_wanted(config, NodeId(1)), []);
         };
         elect(&mut config);

@@ -284,10 +284,8 @@ mod tests {
             hash: [1; 32],
             expires_unix: 1,
         });
-        let (later_epoch, later_mirror) = (
-            labelled(2, 6, 1, Some(config())),
-            labelled(2, 5, 4, Some(config())),
-        );
+        let later_epoch = labelled(2, 6, 1, Some(config()));
+        let later_mirror = labelled(2, 5, 4, Some(config()));
         for second in [
             lost(2, at(4)),
             lost(2, same_epoch),

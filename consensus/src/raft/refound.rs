@@ -90,7 +90,8 @@ pub(super) fn with_all(
     me: NodeId,
     reports: &VecMap<NodeId, Report>,
 ) -> Option<SnapshotData> {
-    let (end, mut voters) = (beyond(&config), Voters::default());
+    let end = beyond(&config);
+    let mut voters = Voters::default();
     for (id, node) in &mut config.nodes {
         node.memory = reports.get(id)?.memory;
         node.voter |= *id == me;
@@ -153,7 +154,8 @@ pub fn refound(saved: &Saved, me: NodeId) -> Result<Batch, RaftError> {
         .last()
         .map_or(0, |entry| entry.index)
         .max(saved.snapshot.index);
-    let (index, term) = (last + LEAP, saved.hard.term + LEAP);
+    let index = last + LEAP;
+    let term = saved.hard.term + LEAP;
     let machine =
         encode_machine(&machine).ok_or_else(|| RaftError("it cannot be written".into()))?;
     let voters = Voters {

@@ -211,7 +211,8 @@ fn nodes_without_raft_state_never_vote() {
     net.grow();
     let leader = net.leader().unwrap();
     let others: Vec<u32> = (1..=3).filter(|n| *n != leader).collect();
-    let (behind, forgets) = (others[0], others[1]);
+    let behind = others[0];
+    let forgets = others[1];
     net.cut.insert(behind);
     // Only the leader and the node that will lose its state have this entry.
     net.propose(
@@ -496,7 +497,7 @@ fn leader_that_leaves_hands_over() {
             voter: true,
         },
     );
-    (1..=3).filter(|n| *n != old).for_each(|n| {
+    for n in (1..=3).filter(|n| *n != old) {
         net.propose(
             21 + u64::from(n),
             Command::SetVoter {
@@ -504,7 +505,7 @@ fn leader_that_leaves_hands_over() {
                 voter: false,
             },
         )
-    });
+    }
     net.run(60);
     assert_eq!(net.leader(), Some(old));
 }
@@ -515,7 +516,8 @@ fn silent_node_never_gets_the_decisive_vote() {
     net.grow();
     let leader = net.leader().unwrap();
     let others: Vec<u32> = (1..=3).filter(|n| *n != leader).collect();
-    let (silent, leaves) = (others[0], others[1]);
+    let silent = others[0];
+    let leaves = others[1];
     net.cut.insert(silent);
     net.run(40);
     net.propose(

@@ -535,10 +535,9 @@ impl Shared {
                     .keys()
                     .copied()
                     .filter(|_| view.config.nodes.is_empty());
-                voters
-                    .chain(peers)
-                    .filter(|id| *id != self.me)
-                    .for_each(|id| self.send(id, Channel::Raft, &wire));
+                for id in voters.chain(peers).filter(|id| *id != self.me) {
+                    self.send(id, Channel::Raft, &wire);
+                }
             }
         }
     }
@@ -794,7 +793,8 @@ impl RaftTask {
     }
 
     fn follow_rival(&mut self, now: Instant) {
-        let (heard, mut rival) = (self.core.other_leader.take(), self.shared.rival.lock());
+        let heard = self.core.other_leader.take();
+        let mut rival = self.shared.rival.lock();
         let is_down = |node| {
             self.core
                 .machine()
@@ -814,7 +814,8 @@ impl RaftTask {
 
     /// While any node has lost its Raft state, sends this node's report and judges all reports.
     fn compare_reports(&mut self) -> Option<LostState> {
-        let (me, own) = (self.shared.me, self.core.report(&self.disks));
+        let me = self.shared.me;
+        let own = self.core.report(&self.disks);
         let others = self
             .reports
             .iter()
@@ -1011,7 +1012,8 @@ impl RaftTask {
             tracing::info!("epoch {}: up are {}", config.epoch, up.join(" "));
         }
         // The lock lets the view and the position change together.
-        let (mut applied, config) = (self.shared.applied.lock(), Arc::new(config.clone()));
+        let mut applied = self.shared.applied.lock();
+        let config = Arc::new(config.clone());
         self.shared.show_config(&config);
         *applied = Some((self.core.applied(), config));
     }

@@ -327,7 +327,8 @@ pub(crate) fn base64url(bytes: &[u8]) -> String {
 
 fn unbase64url(text: &str) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(text.len() * 3 / 4);
-    let (mut bits, mut have) = (0u32, 0);
+    let mut bits = 0u32;
+    let mut have = 0;
     for c in text.bytes() {
         let value = BASE64URL.iter().position(|b| *b == c)? as u32;
         bits = bits << 6 | value;

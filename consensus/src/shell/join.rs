@@ -214,10 +214,8 @@ impl JoinServer {
             return too_old(&name);
         }
         tracing::info!("{name} at {addr} joins as {node}");
-        let (cluster_name, members) = (
-            view.config.name.clone(),
-            MemberList::from(&*view.config).nodes,
-        );
+        let cluster_name = view.config.name.clone();
+        let members = MemberList::from(&*view.config).nodes;
         Answer::Welcome(Box::new(Welcome {
             node,
             cluster_name,
@@ -441,7 +439,8 @@ mod tests {
         let running = launch(state::open(dir.path()).unwrap(), addr, None)
             .await
             .unwrap();
-        let (cluster, member) = (&running.cluster, &token.members[0]);
+        let cluster = &running.cluster;
+        let member = &token.members[0];
         cluster.view().wait_for(|view| view.member).await.unwrap();
         let nodes = || {
             cluster

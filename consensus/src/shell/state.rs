@@ -246,11 +246,9 @@ pub fn open(dir: &Path) -> Result<StateDir, StateError> {
 /// Creates an empty store, with which the node becomes a new voter. Keeps an existing store beside
 /// it, as `raft.redb.old`.
 fn begin_memory(dir: &Path) -> Result<RedbStore, StateError> {
-    let (file, new, old) = (
-        dir.join("raft.redb"),
-        dir.join("raft.redb.new"),
-        dir.join("raft.redb.old"),
-    );
+    let file = dir.join("raft.redb");
+    let new = dir.join("raft.redb.new");
+    let old = dir.join("raft.redb.old");
     let missing = |e: &std::io::Error| e.kind() == std::io::ErrorKind::NotFound;
     std::fs::remove_file(&new).or_else(|e| {
         if missing(&e) {
@@ -292,7 +290,8 @@ impl StateDir {
     /// If no other node could let this one back in, or the store cannot be read or made.
     pub fn check_memory(mut self, dir: &Path, disks: OnDisks) -> Result<StateDir, StateError> {
         self.disks = disks;
-        let (seen, kept) = (self.disks.epoch, self.disks.config.as_ref());
+        let seen = self.disks.epoch;
+        let kept = self.disks.config.as_ref();
         let saved = self.store.load()?;
         let me = self.identity.node;
         let known = newest(&saved).ok();
@@ -321,11 +320,9 @@ impl StateDir {
              it as a new voter"
         );
         let mut member_list = MemberList::default();
-        known
-            .as_ref()
-            .into_iter()
-            .chain(kept)
-            .for_each(|config| member_list.learn(&MemberList::from(config)));
+        for config in known.as_ref().into_iter().chain(kept) {
+            member_list.learn(&MemberList::from(config));
+        }
         if member_list.next > 0 {
             self.peers = member_list.nodes;
         } else if self.peers.is_empty() {
@@ -545,10 +542,8 @@ mod tests {
                 ..Batch::default()
             })
             .unwrap();
-        let (saved, crashed) = (
-            state.store.load().unwrap(),
-            std::fs::read(dir.join("raft.redb")).unwrap(),
-        );
+        let saved = state.store.load().unwrap();
+        let crashed = std::fs::read(dir.join("raft.redb")).unwrap();
         drop(state);
         (
             saved,
@@ -585,10 +580,13 @@ mod tests {
             assert_eq!(reopen(dir.path(), &good).as_ref(), Some(&saved));
             for part in [&b"archive"[..], &[0x55, 0x66, 1], b"redb"] {
                 let mut bad = good.clone();
-                good.windows(part.len())
+                for (at, _) in good
+                    .windows(part.len())
                     .enumerate()
                     .filter(|(_, bytes)| *bytes == part)
-                    .for_each(|(at, _)| bad[at] ^= 1);
+                {
+                    bad[at] ^= 1;
+                }
                 assert_eq!(reopen(dir.path(), &bad), None, "{part:?}");
             }
             for length in [0, 100, good.len() / 2] {
@@ -640,11 +638,9 @@ mod tests {
                 .filter(|at| good[*at] != 0 && good[*at] != 0xff)
                 .collect();
             for _ in 0..25 {
-                let (mut bad, at, bit) = (
-                    good.clone(),
-                    used[rng.below(used.len() as u64) as usize],
-                    rng.below(8),
-                );
+                let mut bad = good.clone();
+                let at = used[rng.below(used.len() as u64) as usize];
+                let bit = rng.below(8);
                 bad[at] ^= 1 << bit;
                 assert!(
                     reopen(dir.path(), &bad).is_none_or(|found| found == saved),

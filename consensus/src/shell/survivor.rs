@@ -94,8 +94,9 @@ impl Survivor {
         Box::pin(async move {
             // A higher incarnation would be that of the next daemon, and the others would see it
             // end.
-            let (me, incarnation, identity) =
-                (self.node(), self.saved.incarnation, &self.state.identity);
+            let me = self.node();
+            let incarnation = self.saved.incarnation;
+            let identity = &self.state.identity;
             let options = QuicOptions {
                 me,
                 incarnation,
@@ -104,10 +105,8 @@ impl Survivor {
                 join: None,
                 timing: identity.timing,
             };
-            let (transport, heard) = (
-                QuicTransport::start(options).await?,
-                Arc::new(Heard::default()),
-            );
+            let transport = QuicTransport::start(options).await?;
+            let heard = Arc::new(Heard::default());
             transport.register(Channel::Raft, heard.clone());
             transport.configure(incarnation, &MemberList::from(&self.config));
             let inquiry = Message::new(
@@ -121,9 +120,9 @@ impl Survivor {
                 if silent.is_empty() {
                     break;
                 }
-                silent
-                    .into_iter()
-                    .for_each(|node| transport.send(*node, Channel::Raft, inquiry.clone()));
+                for node in silent {
+                    transport.send(*node, Channel::Raft, inquiry.clone());
+                }
                 tokio::time::sleep(INQUIRY_PAUSE).await;
             }
             transport.shutdown().await;
@@ -138,10 +137,8 @@ impl Survivor {
     pub fn go_on_alone(self) -> Result<PathBuf, StateError> {
         let batch =
             refound(&self.saved, self.node()).map_err(|e| StateError::Refused(e.to_string()))?;
-        let (store, kept) = (
-            self.dir.join("raft.redb"),
-            self.dir.join("raft.redb.before-recover"),
-        );
+        let store = self.dir.join("raft.redb");
+        let kept = self.dir.join("raft.redb.before-recover");
         // A part of the copy would only take the space that is lacking.
         let copied = std::fs::copy(&store, &kept).and_then(|_| File::open(&kept)?.sync_all());
         copied

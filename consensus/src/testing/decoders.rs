@@ -150,7 +150,8 @@ fn entry(bytes: &[u8]) -> Option<()> {
 }
 
 fn snapshot_samples() -> impl Iterator<Item = Vec<u8>> {
-    let (no_features, no_answers) = (vec![0; 8], vec![0]);
+    let no_features = vec![0; 8];
+    let no_answers = vec![0];
     let body = [encode_2(&config()), no_answers].concat();
     let old = [
         [vec![1], body.clone()].concat(),
@@ -173,11 +174,13 @@ fn snapshot(bytes: &[u8]) -> Option<()> {
 
 fn membership(bytes: &[u8]) -> Option<()> {
     let wires: Vec<Wire> = decode(bytes)?;
-    let (me, from) = (NodeId(1), NodeId(2));
+    let me = NodeId(1);
+    let from = NodeId(2);
     for leader in [me, from] {
         let mut core =
             Membership::new(me, Incarnation(1), None, config().into(), Timing::default());
-        let (leading, quorums) = (leader == me, vec![[me, from].into_iter().collect()]);
+        let leading = leader == me;
+        let quorums = vec![[me, from].into_iter().collect()];
         let status = RaftStatus {
             term: 1,
             leader: Some(leader),

@@ -274,9 +274,9 @@ impl World {
         }
         tokio::time::sleep(Duration::from_secs(2)).await;
         let config = self.view(1).unwrap().config.clone();
-        Vec::from_iter(self.nodes.keys().copied())
-            .into_iter()
-            .for_each(|id| self.kill(id, true));
+        for id in Vec::from_iter(self.nodes.keys().copied()) {
+            self.kill(id, true);
+        }
         for id in with_disks {
             self.forget(*id).await;
             self.disks.insert(*id, OnDisks::default());
@@ -626,7 +626,9 @@ async fn two_silent_nodes_cost_one_epoch() {
     let leader = world.leader().unwrap();
     let epoch = world.view(leader).unwrap().epoch();
     let victims: Vec<u32> = (1..=5).filter(|n| *n != leader).take(2).collect();
-    victims.iter().for_each(|n| world.kill(*n, false));
+    for n in victims.iter() {
+        world.kill(*n, false);
+    }
     world.settled(3).await;
     assert_eq!(world.view(leader).unwrap().epoch(), epoch.next());
 }
@@ -672,7 +674,9 @@ async fn the_configuration_survives_a_full_restart() {
         node.shutdown();
         world.net.kill(NodeId(id));
     }
-    (1..=3).for_each(|id| world.start(id));
+    for id in 1..=3 {
+        world.start(id);
+    }
     world
         .until("a new epoch", |w| w.view(1).unwrap().epoch() > epoch)
         .await;
@@ -978,11 +982,11 @@ async fn faults(seed: u64, nodes: u32) {
             9 if a != b => world.net.break_session(NodeId(a), NodeId(b)),
             10 | 11 => {
                 let (one, other): (Vec<u32>, Vec<u32>) = (1..=nodes).partition(|_| rng.percent(40));
-                one.iter().for_each(|a| {
-                    other
-                        .iter()
-                        .for_each(|b| world.net.cut(NodeId(*a), NodeId(*b)))
-                });
+                for a in one.iter() {
+                    for b in other.iter() {
+                        world.net.cut(NodeId(*a), NodeId(*b));
+                    }
+                }
             }
             _ => world.net.heal_all(),
         }

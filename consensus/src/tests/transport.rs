@@ -183,10 +183,9 @@ async fn unregistered_nodes_need_the_old_authority() {
     let honest = start_as(5, authority.identity(NodeId(5)).unwrap()).await;
     let mut nodes = [stranger, upstart, pretender, honest];
     // No key is registered yet.
-    nodes
-        .iter_mut()
-        .chain([&mut a])
-        .for_each(|node| node.addr.key = None);
+    for node in nodes.iter_mut().chain([&mut a]) {
+        node.addr.key = None;
+    }
     let [stranger, upstart, pretender, honest] = &mut nodes;
     introduce(&[&a, stranger, upstart, pretender, honest]);
     for refused in [stranger, upstart, pretender] {
@@ -467,7 +466,8 @@ fn member_list(nodes: &[&Node], next: u32) -> MemberList {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificates_with_other_keys_are_refused() {
-    let (mut a, b) = (start(1).await, start(2).await);
+    let mut a = start(1).await;
+    let b = start(2).await;
     let mut forged = start(2).await;
     let members = member_list(&[&a, &b], 3);
     a.transport.configure(Incarnation(1), &members);
@@ -490,7 +490,9 @@ async fn certificates_with_other_keys_are_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn peers_refresh_outdated_member_lists() {
-    let (mut a, b, c) = (start(1).await, start(2).await, start(3).await);
+    let mut a = start(1).await;
+    let b = start(2).await;
+    let c = start(3).await;
     // Node 1 was away when node 3 joined.
     a.transport
         .configure(Incarnation(1), &member_list(&[&a, &b], 3));
@@ -507,7 +509,8 @@ async fn peers_refresh_outdated_member_lists() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_nodes_learn_of_their_removal() {
-    let (mut a, b) = (start(1).await, start(2).await);
+    let mut a = start(1).await;
+    let b = start(2).await;
     introduce(&[&a, &b]);
     b.transport
         .send(NodeId(1), Channel::Token, Message::new("hello"));
@@ -532,7 +535,8 @@ async fn removed_nodes_learn_of_their_removal() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bulk_data_falls_back_to_quic() {
-    let (a, mut b) = (start(1).await, start(2).await);
+    let a = start(1).await;
+    let mut b = start(2).await;
     // Node 2 is behind a firewall that forwards UDP, and never answers over TCP.
     let _silent = behind_firewall(&a, &mut b, Arc::new(AtomicUsize::new(usize::MAX))).await;
     introduce(&[&a, &b]);
@@ -608,11 +612,9 @@ async fn behind_relay(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn probes_notice_dropped_large_packets() {
-    let (a, mut b, limit) = (
-        start(1).await,
-        start(2).await,
-        Arc::new(AtomicUsize::new(usize::MAX)),
-    );
+    let a = start(1).await;
+    let mut b = start(2).await;
+    let limit = Arc::new(AtomicUsize::new(usize::MAX));
     let _tcp = behind_firewall(&a, &mut b, limit.clone()).await;
     introduce(&[&a, &b]);
     until_fault(&a, 2, None).await;
@@ -625,12 +627,11 @@ async fn probes_notice_dropped_large_packets() {
 /// Like a bad cable, the relay spares small packets.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_sender_measures_lost_packets() {
-    let (a, mut b, percent) = (
-        start(1).await,
-        start(2).await,
-        Arc::new(AtomicUsize::new(0)),
-    );
-    let (mut rng, dropped) = (cluster::testing::Rng::new(1), percent.clone());
+    let a = start(1).await;
+    let mut b = start(2).await;
+    let percent = Arc::new(AtomicUsize::new(0));
+    let mut rng = cluster::testing::Rng::new(1);
+    let dropped = percent.clone();
     let passes = move |len, is_inward: bool| {
         !(is_inward && len > 500 && rng.percent(dropped.load(Ordering::Relaxed) as u64))
     };
@@ -668,7 +669,8 @@ async fn the_sender_measures_lost_packets() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rejecting_firewall_proves_no_death() {
-    let (mut a, mut b) = (start(1).await, start(2).await);
+    let mut a = start(1).await;
+    let mut b = start(2).await;
     let tcp = behind_firewall(&a, &mut b, Arc::new(AtomicUsize::new(usize::MAX))).await;
     introduce(&[&a, &b]);
     let (tether, _) = tcp.accept().await.unwrap();

@@ -188,7 +188,9 @@ async fn write(stream: &mut UnixStream, answer: Answer) -> std::io::Result<()> {
 }
 
 async fn read_request(stream: &mut UnixStream) -> Result<(Request, Option<OwnedFd>), String> {
-    let (mut line, mut fds, mut buffer) = (Vec::new(), Vec::new(), [0; 4096]);
+    let mut line = Vec::new();
+    let mut fds = Vec::new();
+    let mut buffer = [0; 4096];
     while line.last() != Some(&b'\n') {
         // A plain read discards descriptors, so ordinary users cannot fill the daemon's table with
         // them.

@@ -57,7 +57,9 @@ fn judge(config: &Config, label: &Label, old: Option<DiskId>) -> Verdict {
 fn ask(config: &Config, add: &Command, old: Option<DiskId>) -> Outcome<()> {
     let mut config = config.clone();
     let mut answer = config.apply(add);
-    if let (Applied::Disk(new), Some(old)) = (&answer, old) {
+    if let Applied::Disk(new) = &answer
+        && let Some(old) = old
+    {
         answer = config.apply(&Command::DiskReplace { old, new: *new });
     }
     match answer {
@@ -69,7 +71,8 @@ fn ask(config: &Config, add: &Command, old: Option<DiskId>) -> Outcome<()> {
 impl Commands {
     pub(crate) async fn disk_add(&self, wanted: &Wanted, tell: &Tell) -> Outcome<String> {
         backing::refuse_pulsar(&wanted.path).await?;
-        let (label, config) = (labels::read(&wanted.path).await, self.node.config());
+        let label = labels::read(&wanted.path).await;
+        let config = self.node.config();
         if let Some(id) =
             label.and_then(|label| in_use(&config, self.node.cluster().local(), &label.uuid))
         {
@@ -95,7 +98,8 @@ impl Commands {
         backing::refuse_pulsar(&wanted.path).await?;
         let failed = self.node.replaceable(old)?;
         let old_path = self.path_of(&failed).await?;
-        let (label, config) = (labels::read(&wanted.path).await, self.node.config());
+        let label = labels::read(&wanted.path).await;
+        let config = self.node.config();
         let added = label
             .filter(|label| in_use(&config, self.node.cluster().local(), &label.uuid).is_some());
         let uuid = match added {
@@ -121,7 +125,8 @@ impl Commands {
     ) -> Outcome<([u8; 16], String)> {
         let what = || format!("disk {}", wanted.path.display());
         self.node.until_member().await?;
-        let (config, node) = (self.node.config(), self.node.cluster().local());
+        let config = self.node.config();
+        let node = self.node.cluster().local();
         let disk = prepare::check(wanted, tell, |label| judge(&config, label, old)).await?;
         let uuid = identity::random().context(what)?;
         ask(
@@ -138,7 +143,9 @@ impl Commands {
         let settings = Settings::load(&self.config)?;
         labels::record(&settings.state_dir, &disk.path, uuid)?;
         add_disk(&self.config, &disk.path)?;
-        let (path, blocks, size) = (disk.path.clone(), disk.data_blocks(), disk.size());
+        let path = disk.path.clone();
+        let blocks = disk.data_blocks();
+        let size = disk.size();
         let name = path.display().to_string();
         self.node.disk_forgotten(&name);
         let options = settings.mirror_options();

@@ -23,7 +23,8 @@ impl Commands {
         let what = || format!("disk {}", path.display());
         backing::refuse_pulsar(path).await?;
         self.node.until_member().await?;
-        let (config, me) = (self.node.config(), self.node.cluster().local());
+        let config = self.node.config();
+        let me = self.node.cluster().local();
         let label = labels::read(path).await.ok_or_else(|| {
             Failure::new(format!("{}: it is not a disk of a Pulsar cluster", what()))
         })?;

@@ -24,7 +24,8 @@ pub async fn refuse_pulsar(path: &Path) -> Outcome<()> {
     let Some(mount) = mounts.iter().find(|mount| devices.contains(&mount.device)) else {
         return Ok(());
     };
-    let (path, dir) = (path.display(), mount.dir.display());
+    let path = path.display();
+    let dir = mount.dir.display();
     bail!(
         "disk {path}: it is stored on the Pulsar mount {dir}, so the cluster would wait for \
          itself; use a local device or file"
@@ -33,7 +34,8 @@ pub async fn refuse_pulsar(path: &Path) -> Outcome<()> {
 
 /// All devices that a path depends on. Follows partitions, volumes, RAIDs and loop devices.
 fn devices_below(path: &Path) -> BTreeSet<Device> {
-    let (mut found, mut pending) = (BTreeSet::new(), Vec::from_iter(device_of(path)));
+    let mut found = BTreeSet::new();
+    let mut pending = Vec::from_iter(device_of(path));
     while let Some(device) = pending.pop() {
         let dir = Path::new("/sys/dev/block").join(device.to_string());
         if !found.insert(device) {

@@ -73,7 +73,8 @@ pub(crate) async fn open_all(
         match open(path, cluster, &known, &mut patience).await {
             Ok((device, place)) => {
                 if place != *path {
-                    let (path, place) = (path.display(), place.display());
+                    let path = path.display();
+                    let place = place.display();
                     opened.moved.push(format!(
                         "disk {path} is now at {place}: its label was found there"
                     ));
@@ -180,7 +181,8 @@ async fn open(
 ) -> Result<(Found, PathBuf), String> {
     // The names of files do not change, so only devices are searched by label.
     let expected = known.of(path).filter(|_| !path.is_file());
-    let (mut looks, mut waited) = (0, Duration::ZERO);
+    let mut looks = 0;
+    let mut waited = Duration::ZERO;
     loop {
         let here = labels::read(path)
             .await

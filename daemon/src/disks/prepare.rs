@@ -88,12 +88,10 @@ pub async fn check(
     let refuse = |why: String| Err(Failure::new(format!("{}: {why}", what())));
     let made = match (std::fs::metadata(path), wanted.size) {
         (Err(e), Some(size)) if e.kind() == ErrorKind::NotFound => {
-            let (made, path, sparse, tell) = (
-                Made(Some(path.clone())),
-                path.clone(),
-                wanted.sparse,
-                tell.clone(),
-            );
+            let made = Made(Some(path.clone()));
+            let path = path.clone();
+            let sparse = wanted.sparse;
+            let tell = tell.clone();
             let work = tokio::task::spawn_blocking(move || make_file(&path, size, sparse, &tell));
             work.await.context(what)?.context(what)?;
             made
@@ -275,7 +273,8 @@ fn reserve(file: &File, path: &Path, size: u64) -> Result<bool, String> {
     let free =
         u64::from(free_space.blocks_available()).saturating_mul(free_space.fragment_size().into());
     let no_space = || {
-        let (free, need) = (human(free), human(size.saturating_sub(has)));
+        let free = human(free);
+        let need = human(size.saturating_sub(has));
         format!(
             "its file system has {free} free, but the file needs {need}; choose a smaller size, \
              or add --sparse"
@@ -347,7 +346,8 @@ fn stable_name_in(names: &Path, path: &Path) -> PathBuf {
 
 fn size_of(geometry: &Geometry) -> String {
     let bytes = |blocks: u64| human(blocks * BLOCK_SIZE as u64);
-    let (size, used) = (geometry.blocks, geometry.data_start + geometry.data_blocks);
+    let size = geometry.blocks;
+    let used = geometry.data_start + geometry.data_blocks;
     if size - used < size / 100 {
         return bytes(size);
     }
@@ -486,10 +486,8 @@ mod tests {
 
     #[tokio::test]
     async fn short_files_get_clear_errors() {
-        let (file, tell) = (
-            tempfile::NamedTempFile::new().unwrap(),
-            Arc::new(|_: &str, _, _| {}) as Tell,
-        );
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let tell = Arc::new(|_: &str, _, _| {}) as Tell;
         for (len, advice) in [(0, "the file is empty"), (100, "too small")] {
             file.as_file().set_len(len).unwrap();
             let wanted = Wanted {

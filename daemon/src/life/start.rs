@@ -67,7 +67,8 @@ pub(super) async fn start(
     let state =
         state::open(&settings.state_dir).context(|| "cannot use the state directory".into())?;
     write_pid(&settings);
-    let (fd_keepers, listen) = (FdKeepers::of(&settings), settings.address()?);
+    let fd_keepers = FdKeepers::of(&settings);
+    let listen = settings.address()?;
     let (held, opened) = tokio::select! {
         biased;
         _ = signals.terminate.recv() => return Ok(None),
@@ -116,7 +117,8 @@ pub(super) async fn start(
         sockets,
     );
     run_hooks(&commands, &running);
-    let (server, stopped) = (Server::bind(&settings.control)?, commands.stop.subscribe());
+    let server = Server::bind(&settings.control)?;
+    let stopped = commands.stop.subscribe();
     monitor::start(&commands, &settings);
     node.events().add(
         Kind::Daemon,
@@ -131,9 +133,9 @@ pub(super) async fn start(
     if let Err(e) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
         tracing::warn!("cannot tell systemd that pulsard is ready: {e}");
     }
-    failed_handover
-        .into_iter()
-        .for_each(|text| commands.mounts.note_failed_handover(text));
+    if let Some(text) = failed_handover {
+        commands.mounts.note_failed_handover(text);
+    }
     let restore = restore(&commands, &settings, left);
     node.spawn(commands.clone().follow_leavers());
     node.spawn(commands.clone().follow_replicas());
@@ -273,14 +275,10 @@ fn keep_up(node: &Arc<Node>, settings: &Settings, running: &Running) {
 }
 
 fn run_hooks(commands: &Commands, running: &Running) {
-    let (log, directory) = (
-        commands.node.events().clone(),
-        hooks::directory(&commands.config),
-    );
-    let (cluster, name) = (
-        running.identity.cluster_name.clone(),
-        running.identity.name.clone(),
-    );
+    let log = commands.node.events().clone();
+    let directory = hooks::directory(&commands.config);
+    let cluster = running.identity.cluster_name.clone();
+    let name = running.identity.name.clone();
     let services = Arc::downgrade(&commands.services);
     commands.node.spawn(async move {
         hooks::follow(&log, &directory, &cluster, &name, |event| {
@@ -365,11 +363,9 @@ fn restore(
         had_resource_groups,
     }: Left,
 ) -> AbortHandle {
-    let (mounts, services, calls) = (
-        commands.mounts.clone(),
-        commands.services.clone(),
-        commands.node.sld().calls().clone(),
-    );
+    let mounts = commands.mounts.clone();
+    let services = commands.services.clone();
+    let calls = commands.node.sld().calls().clone();
     mounts.note_fd_keepers(&handed, &held);
     let restarts = units::restart_blocked(
         settings.clone(),

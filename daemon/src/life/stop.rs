@@ -25,7 +25,8 @@ const LEAVE_TIME_MAX: Duration = Duration::from_secs(3);
 
 impl Daemon {
     pub(super) async fn stop(&self, cause: Cause) -> Outcome<()> {
-        let (node, mounts) = (&self.commands.node, &self.commands.mounts);
+        let node = &self.commands.node;
+        let mounts = &self.commands.mounts;
         self.restore.abort();
         node.events()
             .add(Kind::Daemon, false, "pulsard is stopping");
@@ -99,10 +100,8 @@ impl Daemon {
 
     /// Gives the hooks and the other nodes a moment to hear of a loss.
     async fn tell_of_loss(&self, news: &[Event]) {
-        let (directory, identity) = (
-            hooks::directory(&self.commands.config),
-            &self.running.identity,
-        );
+        let directory = hooks::directory(&self.commands.config);
+        let identity = &self.running.identity;
         let hooks = hooks::tell(
             news,
             &directory,

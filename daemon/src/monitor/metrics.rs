@@ -343,7 +343,8 @@ fn of_sites(
         );
     }
     for replica in &summary.replicas {
-        let (target, lacks) = (("target", &*replica.target), replica.health.lacks);
+        let target = ("target", &*replica.target);
+        let lacks = replica.health.lacks;
         out.gauge(
             "replica_lag_seconds",
             "The age of the copy at another site.",

@@ -79,7 +79,8 @@ impl Quotas {
         name: &str,
         has_volumes: bool,
     ) -> watch::Receiver<State> {
-        let (config, mut all) = (node.config(), self.0.lock());
+        let config = node.config();
+        let mut all = self.0.lock();
         all.retain(|id, _| config.filesystems.contains_key(id));
         let state = all.entry(id).or_default();
         state.send_if_modified(|state| {
@@ -94,7 +95,9 @@ impl Quotas {
         };
         if is_due(&state.borrow()) {
             state.send_modify(|state| state.is_reading = true);
-            let (state, reader, name) = (state.clone(), node.clone(), name.to_owned());
+            let state = state.clone();
+            let reader = node.clone();
+            let name = name.to_owned();
             node.spawn(async move {
                 let accounts = Box::pin(reader.read_accounts(&name)).await;
                 let fullest = accounts
@@ -113,15 +116,19 @@ impl Quotas {
                     fullest,
                     without_quota,
                 }));
-                state.send_modify(|state| (state.is_reading, state.last) = (false, last));
+                state.send_modify(|state| {
+                    state.is_reading = false;
+                    state.last = last;
+                });
             });
         }
         state.subscribe()
     }
 
     pub(super) async fn fullest(&self, node: &Arc<Node>) -> Fullest {
-        let (config, until, mut fullest) =
-            (node.config(), Instant::now() + MONITOR_WAIT, Fullest::new());
+        let config = node.config();
+        let until = Instant::now() + MONITOR_WAIT;
+        let mut fullest = Fullest::new();
         let counted = config
             .filesystems
             .iter()
@@ -144,7 +151,9 @@ impl Quotas {
         node: &Arc<Node>,
         is_meant: &(dyn Fn(&str) -> bool + Sync),
     ) -> Vec<VolumeStatus> {
-        let (config, until, mut all) = (node.config(), Instant::now() + MONITOR_WAIT, Vec::new());
+        let config = node.config();
+        let until = Instant::now() + MONITOR_WAIT;
+        let mut all = Vec::new();
         let meant = config
             .filesystems
             .iter()

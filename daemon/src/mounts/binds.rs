@@ -66,11 +66,9 @@ impl Bind {
 /// The binds of a mount of this namespace. Those in this namespace come first. `nested` is the
 /// result of [`nested`] at the stop.
 pub(super) fn of(own: &Mounted, nested: &BTreeSet<u32>, driver: &Driver) -> Vec<Bind> {
-    let (here, is_drivers, mut found) = (
-        mounts::all().unwrap_or_default(),
-        driver.tells_own_binds(),
-        Vec::new(),
-    );
+    let here = mounts::all().unwrap_or_default();
+    let is_drivers = driver.tells_own_binds();
+    let mut found = Vec::new();
     let own_place = place(own, &here).filter(|(parent, _)| parent.shared.is_some());
     for (pid, namespace, all) in namespaces() {
         for mount in all
@@ -179,10 +177,8 @@ fn place<'a>(mount: &Mounted, all: &'a [Mounted]) -> Option<(&'a Mounted, PathBu
 /// Each mount namespace with a process and its mounts. Ours comes first. Of the others, it takes
 /// the process with the lowest id.
 fn namespaces() -> impl Iterator<Item = (u32, PathBuf, Vec<Mounted>)> {
-    let (processes, mut seen) = (
-        BTreeSet::from_iter(procfs::processes().into_iter().flatten()),
-        BTreeSet::new(),
-    );
+    let processes = BTreeSet::from_iter(procfs::processes().into_iter().flatten());
+    let mut seen = BTreeSet::new();
     [std::process::id()]
         .into_iter()
         .chain(processes)

@@ -73,9 +73,9 @@ impl MountBlocklist {
     /// These units have got errors while a mount had no daemon, each at its time.
     pub(super) fn add_refused(&self, units: BTreeMap<String, Duration>) {
         let blocked_units = &mut self.found.lock().blocked_units;
-        units
-            .into_iter()
-            .for_each(|(unit, at)| blocked_units.add_at(&unit, at));
+        for (unit, at) in units {
+            blocked_units.add_at(&unit, at);
+        }
     }
 
     /// The units that had blocked processes since the last call.
@@ -89,7 +89,9 @@ impl MountBlocklist {
 
     /// The blocked processes, and the control groups that have got a refusal lately.
     pub(super) fn broken(&self) -> (Vec<BrokenProgram>, Vec<RefusedGroup>) {
-        let (found, now, mut programs) = (self.found.lock(), units::now(), Vec::new());
+        let found = self.found.lock();
+        let now = units::now();
+        let mut programs = Vec::new();
         for (fs, blocked) in &found.programs {
             for (
                 BlockedProgram {
@@ -134,7 +136,8 @@ impl MountBlocklist {
 
     pub(super) async fn search(self: Arc<Self>) {
         let _ = tokio::task::spawn_blocking(move || {
-            let (begun, mut programs) = (units::now(), BTreeMap::<_, Vec<_>>::new());
+            let begun = units::now();
+            let mut programs = BTreeMap::<_, Vec<_>>::new();
             let mut groups = Vec::new();
             for (fs, server) in self.servers() {
                 groups.extend(
@@ -149,10 +152,9 @@ impl MountBlocklist {
                     .extend(server.blocked().into_iter().map(describe));
             }
             let mut found = self.found.lock();
-            groups
-                .iter()
-                .filter_map(|(_, group)| units::unit_of(group))
-                .for_each(|unit| found.blocked_units.add(unit));
+            for unit in groups.iter().filter_map(|(_, group)| units::unit_of(group)) {
+                found.blocked_units.add(unit);
+            }
             found
                 .refused
                 .retain(|_, at| begun.saturating_sub(*at) < REFUSAL);
@@ -174,18 +176,21 @@ impl Found {
         if begun < self.as_of {
             return;
         }
-        programs
+        for unit in programs
             .values()
             .flatten()
             .filter_map(|(program, _)| program.unit.as_ref())
-            .for_each(|unit| self.blocked_units.add(unit));
+        {
+            self.blocked_units.add(unit);
+        }
         for programs in programs.values_mut() {
             programs
                 .sort_by_key(|(program, _)| (program.pid, !program.was_refused, program.reason));
             programs.dedup_by_key(|(program, _)| program.pid);
             programs.truncate(LISTED_MAX);
         }
-        (self.programs, self.as_of) = (programs, begun);
+        self.programs = programs;
+        self.as_of = begun;
     }
 }
 
@@ -222,9 +227,9 @@ impl Blocklist for MountBlocklist {
     }
 
     fn lift(&self) {
-        self.servers()
-            .iter()
-            .for_each(|(_, server)| server.unblock_programs());
+        for (_, server) in self.servers().iter() {
+            server.unblock_programs();
+        }
         let mut found = self.found.lock();
         found.replace(units::now(), BTreeMap::new());
         found.blocked_units.units.clear();

@@ -19,15 +19,16 @@ const SILENCE_MAX: Duration = Duration::from_secs(4);
 
 impl Mounts {
     fn broken(&self, more: bool) -> Broken {
-        let ((programs, refused_groups), tenancies) =
-            (self.blocklist.broken(), self.node.fenced_tenancies());
+        let (programs, refused_groups) = self.blocklist.broken();
+        let tenancies = self.node.fenced_tenancies();
         let state = self.state.lock();
         let mounts = state.live.values().map(|(mount, _)| LiveMount {
             fs: mount.source().fs.to_owned(),
             dir: mount.dir.clone(),
             device: mount.device.clone(),
         });
-        let (mounts, is_restoring) = (mounts.collect(), !state.has_restored);
+        let mounts = mounts.collect();
+        let is_restoring = !state.has_restored;
         Broken {
             schema_version: SCHEMA_VERSION,
             more,

@@ -103,7 +103,8 @@ impl Mounts {
             .find(|missing| missing.is_same(&held.mounted))
             .unwrap_or(&held.mounted)
             .clone();
-        let (fs, dir) = (&mounted.fs, mounted.dir.display());
+        let fs = &mounted.fs;
+        let dir = mounted.dir.display();
         match self
             .revive(Held {
                 mounted: mounted.clone(),

@@ -53,7 +53,8 @@ pub(crate) fn exec(program: &Path, fds: &Named) -> io::Error {
         .iter()
         .map(|(name, fd)| (fd.as_raw_fd(), name))
         .collect();
-    let (mut command, mut args) = (Command::new(program), std::env::args_os());
+    let mut command = Command::new(program);
+    let mut args = std::env::args_os();
     command
         .arg0(args.next().unwrap_or_default())
         .args(args)

@@ -83,7 +83,9 @@ impl MountFds {
                 .pop()
                 .ok_or(io::Error::from(ErrorKind::UnexpectedEof))
         };
-        let (fuse, mount_state, mut length) = (descriptor()?, descriptor()?, [0; 4]);
+        let fuse = descriptor()?;
+        let mount_state = descriptor()?;
+        let mut length = [0; 4];
         socket.read_exact(&mut length)?;
         let mut label = vec![0; u32::from_le_bytes(length) as usize];
         socket.read_exact(&mut label)?;
@@ -245,8 +247,9 @@ impl FdKeepers {
 
     /// Ends all descriptor keepers. Mounts without a daemon then return errors.
     pub fn dismiss(&self) {
-        self.sockets()
-            .for_each(|(path, process)| end(&path, process));
+        for (path, process) in self.sockets() {
+            end(&path, process);
+        }
         let _ = std::fs::remove_dir(&self.directory);
     }
 }
@@ -389,7 +392,8 @@ impl Holding<'_> {
         refused: &mut BlockedUnits,
     ) -> io::Result<UnixStream> {
         let clock = BootClock::default();
-        let (mut next, mut waited) = (None::<UnixStream>, Duration::ZERO);
+        let mut next = None::<UnixStream>;
+        let mut waited = Duration::ZERO;
         // Without its socket, no daemon could find this descriptor keeper.
         while waited < self.patience && self.path.exists() {
             held_requests.release_signalled();
@@ -397,10 +401,9 @@ impl Holding<'_> {
             while clock.now().since(began) < TICK {
                 held_requests.listen(TICK)?;
                 let groups = held_requests.take_refused_groups();
-                groups
-                    .iter()
-                    .filter_map(|group| units::unit_of(group))
-                    .for_each(|unit| refused.add_at(unit, units::now()));
+                for unit in groups.iter().filter_map(|group| units::unit_of(group)) {
+                    refused.add_at(unit, units::now());
+                }
             }
             match next.take().or_else(|| self.greet()) {
                 Some(mut daemon) => match daemon.read(&mut [0]) {

@@ -79,14 +79,12 @@ impl Mounts {
         let Some((fd_keeper, mount_state)) = started else {
             return Ok(());
         };
-        let (fd_keeper, mount_fds) = (
-            fd_keeper?,
-            MountFds {
-                fuse: hold.fuse.try_clone()?,
-                mount_state,
-                label: serde_json::to_vec(&hold.mounted)?,
-            },
-        );
+        let fd_keeper = fd_keeper?;
+        let mount_fds = MountFds {
+            fuse: hold.fuse.try_clone()?,
+            mount_state,
+            label: serde_json::to_vec(&hold.mounted)?,
+        };
         block_in_place(|| fd_keeper.give(&mount_fds))
             .inspect_err(|_| self.fd_keepers.retire(fd_keeper.process()))?;
         hold.fd_keeper = Some(fd_keeper);

@@ -41,7 +41,8 @@ impl Mounts {
             .into_iter()
             .filter(|dir| table::inner(dir).is_ok_and(|inner| !inner.is_empty()))
         {
-            let (anchor, dir) = (self.anchor(dir), dir.to_owned());
+            let anchor = self.anchor(dir);
+            let dir = dir.to_owned();
             starting.spawn(async move {
                 if let Err(e) = tokio::time::timeout(ENDING, anchor.start())
                     .await

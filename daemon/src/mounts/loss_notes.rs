@@ -167,9 +167,9 @@ fn leave_spare_notes(settings: &Settings, losses: Vec<Loss>) -> io::Result<()> {
 pub(crate) async fn hand_to(node: &Arc<Node>, settings: &Settings, name: &str, held: Vec<Note>) {
     let (files, left): (Vec<_>, Vec<_>) = read_notes(settings).into_iter().unzip();
     let remove = move || {
-        files
-            .into_iter()
-            .for_each(|file| drop(std::fs::remove_file(file)))
+        for file in files {
+            drop(std::fs::remove_file(file));
+        }
     };
     let found = left
         .into_iter()
@@ -187,9 +187,10 @@ pub(crate) async fn hand_to(node: &Arc<Node>, settings: &Settings, name: &str, h
 /// Saves a node's losses before the daemon exits. `pulsar stop` and the next daemon must find them
 /// even if the record fails.
 pub(crate) async fn save_at_last(node: &Node, settings: &Settings) {
-    let (Some(losses), settings) = (node.save_losses().await, settings.clone()) else {
+    let Some(losses) = node.save_losses().await else {
         return;
     };
+    let settings = settings.clone();
     let leaving = tokio::task::spawn_blocking(move || leave_spare_notes(&settings, losses));
     if !matches!(
         tokio::time::timeout(LEAVE_TIME_MAX, leaving).await,

@@ -90,7 +90,8 @@ impl Mounts {
                 .write_all(&postcard::to_allocvec(&order).map_err(io::Error::other)?)
                 .await?;
             drop(input);
-            let (mut lines, mut told) = (BufReader::new(output).lines(), 0);
+            let mut lines = BufReader::new(output).lines();
+            let mut told = 0;
             while let Some(line) = lines.next_line().await? {
                 told += 1;
                 if told <= EVENTS_MAX {
@@ -127,18 +128,18 @@ fn command() -> Command {
 /// The program `pulsar-rebind`. It reads its order from standard input, and prints a line for each
 /// bind that stays dead.
 pub fn main() -> Outcome<()> {
-    let (mut input, what) = (Vec::new(), || "only pulsard starts this program".into());
+    let mut input = Vec::new();
+    let what = || "only pulsard starts this program".into();
     if io::stdin().read_to_end(&mut input).context(what)? == 0 {
         return Ok(());
     }
     let mut order: Order = postcard::from_bytes(&input).context(what)?;
-    let (binds, order, mut late) = (
-        std::mem::take(&mut order.binds),
-        Arc::new(order),
-        Vec::new(),
-    );
+    let binds = std::mem::take(&mut order.binds);
+    let order = Arc::new(order);
+    let mut late = Vec::new();
     for bind in binds {
-        let (order, (is_running, ended)) = (order.clone(), mpsc::channel::<()>());
+        let order = order.clone();
+        let (is_running, ended) = mpsc::channel::<()>();
         std::thread::spawn(move || {
             // A container may have ended meanwhile.
             if let Some(e) = order.renew(&bind).err().filter(|_| bind.has_user()) {
@@ -154,7 +155,9 @@ pub fn main() -> Outcome<()> {
             late.push(ended);
         }
     }
-    late.iter().for_each(|ended| _ = ended.recv());
+    for ended in late.iter() {
+        let _ = ended.recv();
+    }
     Ok(())
 }
 
@@ -193,7 +196,8 @@ fn copy(dir: impl AsFd, path: &str) -> rustix::io::Result<OwnedFd> {
 
 impl Order {
     fn renew(&self, bind: &Bind) -> Outcome<()> {
-        let (pid, unreachable) = (bind.pid, || "no path leads to it".into());
+        let pid = bind.pid;
+        let unreachable = || "no path leads to it".into();
         let namespace = File::open(format!("/proc/{pid}/ns/mnt")).context(unreachable)?;
         let root = rustix::fs::open(
             format!("/proc/{pid}/root"),
@@ -270,7 +274,8 @@ impl Order {
 /// Copies a mount so that nobody can remove its flags. The kernel locks them when it copies a
 /// namespace of another owner.
 fn lock_flags(mount: &OwnedFd, is_directory: bool) -> Outcome<OwnedFd> {
-    let (mut command, what) = (command(), || "pulsard cannot lock its flags".into());
+    let mut command = command();
+    let what = || "pulsard cannot lock its flags".into();
     // SAFETY: the closure makes one system call, and allocates nothing.
     unsafe {
         command.pre_exec(|| {

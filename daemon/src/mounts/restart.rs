@@ -181,12 +181,11 @@ pub(crate) fn inherit() -> io::Result<Inherited> {
             mounts.into_iter().map(convert).collect::<io::Result<_>>()?,
         )
     };
-    let (mut mounts, mut unanswered) = (Vec::new(), unanswered.into_iter());
+    let mut mounts = Vec::new();
+    let mut unanswered = unanswered.into_iter();
     for (number, (mounted, (mount_state, saved_mount))) in saved.into_iter().enumerate() {
-        let (mount, fd_keeper) = (
-            [format!("mount-{number}"), format!("listed-{number}")],
-            format!("holder-{number}-"),
-        );
+        let mount = [format!("mount-{number}"), format!("listed-{number}")];
+        let fd_keeper = format!("holder-{number}-");
         let (_, fuse) =
             take(&|name| mount.iter().any(|mount| name == mount)).ok_or_else(missing)?;
         let fd_keeper = take(&|name| name.starts_with(&fd_keeper))
@@ -262,10 +261,8 @@ impl Mounts {
                 .get(&id)
                 .and_then(|hold| hold.fd_keeper.as_ref())
                 .filter(|fd_keeper| self.fd_keepers.has(fd_keeper));
-            let (fd_keeper, paused) = (
-                fd_keeper.map(FdKeeper::share).transpose().context(what)?,
-                handle.pause().await.context(what)?,
-            );
+            let fd_keeper = fd_keeper.map(FdKeeper::share).transpose().context(what)?;
+            let paused = handle.pause().await.context(what)?;
             passing.insert(
                 0,
                 Passing {
@@ -379,7 +376,8 @@ impl Commands {
     }
 
     async fn pause_and_save(&self, must: bool, version: u8) -> Outcome<Handover> {
-        let (cluster, what) = (self.node.cluster(), || "cannot save the mounts".to_owned());
+        let cluster = self.node.cluster();
+        let what = || "cannot save the mounts".to_owned();
         let life = || {
             self.node
                 .config()
@@ -391,7 +389,8 @@ impl Commands {
         self.mounts.resumed().await;
         // A new daemon knows only the incarnation of its predecessor at first.
         self.node.until_member().await?;
-        let (before, mut opens) = (life(), BTreeMap::new());
+        let before = life();
+        let mut opens = BTreeMap::new();
         let (clients, sockets) = self
             .machine
             .listeners
@@ -416,18 +415,14 @@ impl Commands {
             .wait_for(|view| view.recovered == Layer::Fs)
             .await
             .context(what)?;
-        let (mut saved, mut fds) = (
-            Saved {
-                locks: self.node.locks().0.save_locks(),
-                opens,
-                mounts: Vec::new(),
-            },
-            Named::new(),
-        );
-        let (has_fd_keepers, mut all_paused) = (
-            passing.iter().all(|mount| mount.fd_keeper.is_some()),
-            Vec::new(),
-        );
+        let mut saved = Saved {
+            locks: self.node.locks().0.save_locks(),
+            opens,
+            mounts: Vec::new(),
+        };
+        let mut fds = Named::new();
+        let has_fd_keepers = passing.iter().all(|mount| mount.fd_keeper.is_some());
+        let mut all_paused = Vec::new();
         let mut requests = Vec::new();
         for (
             number,

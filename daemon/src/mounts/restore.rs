@@ -78,15 +78,13 @@ impl Mounts {
         self.state.lock().missing = record.mounts;
         self.state.lock().nested = record.nested;
         for mount in handed {
-            let (dir, opens) = (
-                mount.mounted.dir.clone(),
-                opens.remove(mount.mounted.source().fs),
-            );
+            let dir = mount.mounted.dir.clone();
+            let opens = opens.remove(mount.mounted.source().fs);
             let fd_keeper = mount.session.fd_keeper.as_ref().map(FdKeeper::process);
             if let Err(e) = self.resume(mount, opens).await {
-                fd_keeper
-                    .into_iter()
-                    .for_each(|fd_keeper| self.fd_keepers.retire(fd_keeper));
+                if let Some(fd_keeper) = fd_keeper {
+                    self.fd_keepers.retire(fd_keeper);
+                }
                 self.note_failed_handover(format!(
                     "cannot take over the mount on {}: {e}",
                     dir.display()
@@ -130,7 +128,8 @@ impl Mounts {
     ) -> BoxFuture<'static, ()> {
         let this = self.clone();
         Box::pin(async move {
-            let (fs, dir) = (mounted.fs.clone(), mounted.dir.clone());
+            let fs = mounted.fs.clone();
+            let dir = mounted.dir.clone();
             match this.restore_one(mounted, stays).await {
                 // The mount is restored, or the user has unmounted it or mounted something else
                 // there.
@@ -197,7 +196,8 @@ impl Mounts {
             .find(|missing| **missing == mounted)
         {
             Some(missing) => {
-                (missing.device, missing.options) = (String::new(), options.kept.clone())
+                missing.device = String::new();
+                missing.options = options.kept.clone();
             }
             None => return Ok(()),
         }
@@ -220,7 +220,8 @@ impl Mounts {
             true,
         )?;
         at_first.parsed.is_read_only_at_first = !options.parsed.is_read_only();
-        let (fs, dir) = (mounted.fs.clone(), mounted.dir.clone());
+        let fs = mounted.fs.clone();
+        let dir = mounted.dir.clone();
         let mounting = tokio::task::spawn_blocking(move || match dead {
             Some(dead) => table::replace_dead(&dead.source, &dir, &at_first),
             None => table::mount_kernel(&fs, &dir, &at_first),

@@ -40,10 +40,8 @@ impl Session {
     pub(super) fn new(fuse: OwnedFd, is_detached: bool) -> Session {
         let mount_state = MountState::create()
             .inspect_err(|e| tracing::warn!("a mount will survive no restart and no crash: {e}"));
-        let (mount_state, hidden_root) = (
-            Arc::new(mount_state.unwrap_or_default()),
-            is_detached.then(HiddenRoot::default),
-        );
+        let mount_state = Arc::new(mount_state.unwrap_or_default());
+        let hidden_root = is_detached.then(HiddenRoot::default);
         Session {
             fuse,
             predecessor: None,
@@ -127,7 +125,8 @@ impl Mounts {
         options: Vec<String>,
         session: Session,
     ) -> Outcome<()> {
-        let (source, what) = (Source::of(fs), || format!("cannot serve {fs}"));
+        let source = Source::of(fs);
+        let what = || format!("cannot serve {fs}");
         let server = self.server(source.fs).await?;
         let pinned = match session.mount_state.pinned() {
             None => source.pin(&self.node).await?,
@@ -167,7 +166,8 @@ impl Mounts {
         let has_crashed = predecessor
             .as_ref()
             .is_some_and(InheritedMount::is_of_crash);
-        let (continues, opens_devices) = (predecessor.is_some(), serve.opens_devices.clone());
+        let continues = predecessor.is_some();
+        let opens_devices = serve.opens_devices.clone();
         let (handle, delay) = server.resume(fuse, serve, predecessor).context(what)?;
         let handle = Arc::new(Served {
             handle: Some(handle),
@@ -188,7 +188,8 @@ impl Mounts {
             // program before its first error.
             let _ = tokio::time::timeout(SEARCH_TIME_MAX, self.blocklist.clone().search()).await;
         }
-        let (mut holds, mut delay) = (self.holds().await, Some(delay));
+        let mut holds = self.holds().await;
+        let mut delay = Some(delay);
         if let Some(hidden_root) = hidden_root {
             // The mount needs replies before it can reach its directory.
             delay = None;
@@ -230,10 +231,8 @@ impl Mounts {
         session: &Session,
         pinned: Option<SnapshotPoint>,
     ) -> Outcome<ServeOptions> {
-        let (supervisors, options) = (
-            self.supervisors.clone(),
-            table::MountOptions::parse(options, true)?.parsed,
-        );
+        let supervisors = self.supervisors.clone();
+        let options = table::MountOptions::parse(options, true)?.parsed;
         Ok(ServeOptions {
             directory: Some(dir.to_path_buf()),
             access_times: options.access_times(),
@@ -316,7 +315,8 @@ impl Mounts {
         };
         let Some((mounted, _)) = gone else { return };
         this.remember();
-        let (fs, dir) = (&mounted.fs, mounted.dir.display());
+        let fs = &mounted.fs;
+        let dir = mounted.dir.display();
         let Some(why) = failure else {
             this.events()
                 .add(Kind::Mount, false, format!("{fs} is unmounted from {dir}"));

@@ -27,20 +27,20 @@ impl Mounts {
         if let Some(server) = servers.get(&id) {
             return Ok(server.clone());
         }
-        let (node, runtime) = (Arc::downgrade(&self.node), Handle::current());
+        let node = Arc::downgrade(&self.node);
+        let runtime = Handle::current();
         let server = Arc::new(Server::new(fs));
         self.blocklist.add(&name, &server);
         let blocklist = Arc::downgrade(&self.blocklist);
         server.on_loss(Box::new(move |lost| {
             // Any thread may report a loss.
             let _runtime = runtime.enter();
-            blocklist
-                .upgrade()
-                .iter()
-                .for_each(|blocklist| blocklist.lost());
-            node.upgrade()
-                .iter()
-                .for_each(|node| tell(node, &name, &lost));
+            for blocklist in blocklist.upgrade().iter() {
+                blocklist.lost();
+            }
+            for node in node.upgrade().iter() {
+                tell(node, &name, &lost);
+            }
         }));
         servers.insert(id, server.clone());
         Ok(server)

@@ -141,7 +141,8 @@ pub(super) fn inner(dir: &Path) -> Outcome<BTreeSet<PathBuf>> {
 }
 
 fn inner_of(outer: &Mounted, all: &[Mounted]) -> BTreeSet<PathBuf> {
-    let (mut parents, mut found) = (vec![outer.ids.0], BTreeSet::new());
+    let mut parents = vec![outer.ids.0];
+    let mut found = BTreeSet::new();
     while let Some(parent) = parents.pop() {
         for child in all
             .iter()

@@ -16,10 +16,8 @@ const DIRECTORY: &str = "/run/mount";
 /// Notes `_netdev` for a mount, if its options have it. Otherwise removes the note of an earlier
 /// mount in that place.
 pub fn note(dir: &Path, options: &[String]) -> io::Result<()> {
-    let (file, is_wanted) = (
-        Path::new(DIRECTORY).join("utab"),
-        options.iter().any(|option| option == "_netdev"),
-    );
+    let file = Path::new(DIRECTORY).join("utab");
+    let is_wanted = options.iter().any(|option| option == "_netdev");
     let Some(mount) = super::table::mounted_at(dir)
         .ok()
         .flatten()

@@ -33,7 +33,8 @@ impl Mounts {
                 *state.has_resumed.borrow(),
             )
         };
-        let (now, mut detached) = (self.node.cluster().now(), self.detached.lock());
+        let now = self.node.cluster().now();
+        let mut detached = self.detached.lock();
         if now.since(detached.looked) >= LOOK
             && let Ok(all) = table::mounted()
         {

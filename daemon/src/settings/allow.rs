@@ -26,10 +26,8 @@ pub fn set_allowed(file: &Path, users: &[String]) -> Outcome<()> {
 }
 
 fn with_users(text: &str, users: &[String]) -> Option<String> {
-    let (places, list) = (
-        toml::from_str::<Places>(text).ok()?,
-        toml::Value::from(users.to_vec()),
-    );
+    let places = toml::from_str::<Places>(text).ok()?;
+    let list = toml::Value::from(users.to_vec());
     let Some(old) = places.allow else {
         // The line must stand above the first section.
         let after = places.listen.span().end;
@@ -58,10 +56,8 @@ mod tests {
 
     #[test]
     fn allow_keeps_all_other_text() {
-        let (before, after) = (
-            "name = 'a'\r\nlisten = 'b' # mine",
-            "\r\n[[disk]]\r\npath = '/d'\r\n",
-        );
+        let before = "name = 'a'\r\nlisten = 'b' # mine";
+        let after = "\r\n[[disk]]\r\npath = '/d'\r\n";
         let added = with_users(&format!("{before}{after}"), &["www".into()]).unwrap();
         assert_eq!(added, format!("{before}\r\nallow = [\"www\"]{after}"));
         assert_eq!(

@@ -124,7 +124,8 @@ mod tests {
     /// Adds the disk `/b` to a file, and then removes `/a`. Returns the text after each step.
     fn edited(text: &str) -> [String; 2] {
         let dir = tempfile::tempdir().unwrap();
-        let (file, link) = (dir.path().join("file"), dir.path().join("link"));
+        let file = dir.path().join("file");
+        let link = dir.path().join("link");
         write_atomically(&file, text.as_bytes(), 0o600).unwrap();
         std::os::unix::fs::symlink(&file, &link).unwrap();
         assert_eq!(

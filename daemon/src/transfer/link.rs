@@ -285,7 +285,8 @@ pub(super) async fn converse<T, F: Future<Output = Outcome<T>>>(
             tail(errors, ERROR_BYTES_MAX)
         )
     });
-    let (mut feeding, mut ended) = (Box::pin(feed(input)), None);
+    let mut feeding = Box::pin(feed(input));
+    let mut ended = None;
     let fed = loop {
         tokio::select! {
             biased;

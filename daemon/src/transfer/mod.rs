@@ -202,7 +202,8 @@ impl Meter {
     fn set(&self, text: &str, done: u64, total: u64) {
         let mut step = self.0.lock();
         text.clone_into(&mut step.0);
-        (step.1, step.2) = (done, total);
+        step.1 = done;
+        step.2 = total;
     }
 
     async fn tell(&self, answers: &Answers) -> std::convert::Infallible {
@@ -287,7 +288,8 @@ impl Opened {
         uuid: Option<[u8; 16]>,
         expiry: Option<Expiry>,
     ) -> Outcome<Snapshot> {
-        let (mut free, mut number) = (name.to_owned(), 1);
+        let mut free = name.to_owned();
+        let mut number = 1;
         loop {
             match self
                 .node
@@ -404,13 +406,11 @@ impl Commands {
                 exclude,
                 position,
             } => {
-                let (fs, header) = (
-                    open(fs).await?,
-                    Header {
-                        exclude: [exclude.clone(), exclude.clone()],
-                        ..Header::default()
-                    },
-                );
+                let fs = open(fs).await?;
+                let header = Header {
+                    exclude: [exclude.clone(), exclude.clone()],
+                    ..Header::default()
+                };
                 let mut stream = fs.stream(from.as_deref(), to, scope.clone(), *position)?;
                 stream.steps = Some(Request {
                     header,

@@ -138,7 +138,8 @@ impl Wish {
         old: Option<(Replica, ReplicaOptions)>,
         is_remote: bool,
     ) -> Outcome<(Replica, ReplicaOptions)> {
-        let (new, old) = (self.options.clone(), old.filter(|_| !self.reset));
+        let new = self.options.clone();
+        let old = old.filter(|_| !self.reset);
         let every = self.every_s.or(old
             .as_ref()
             .filter(|(_, old)| old.at.is_some() || new.at.is_none())
@@ -157,10 +158,8 @@ impl Wish {
             in_place: new.in_place || kept.in_place && !self.stages,
             program: new.program.or(kept.program),
         };
-        let (every, ssh) = (
-            every.unwrap_or(if options.at.is_some() { DAY_S } else { EVERY_S }),
-            self.ssh.clone().or(old.ssh),
-        );
+        let every = every.unwrap_or(if options.at.is_some() { DAY_S } else { EVERY_S });
+        let ssh = self.ssh.clone().or(old.ssh);
         if every == 0 {
             return Err(usage("the interval must be at least one second"));
         }
@@ -308,7 +307,8 @@ impl Commands {
     /// Lets each other node that may take a replication over try its target. Returns a line for
     /// each result.
     async fn try_from_others(&self, route: &Route) -> Vec<String> {
-        let (config, local) = (self.node.config(), self.node.cluster().local());
+        let config = self.node.config();
+        let local = self.node.cluster().local();
         let others = Vec::from_iter(config.up().into_iter().filter(|node| *node != local));
         if others.is_empty() || config.level < Level::HOLDS {
             return Vec::new();
@@ -346,10 +346,8 @@ impl Commands {
 
     /// Tries a target for another node. `None` if this node may not take over.
     async fn try_for_other(&self, route: serde_json::Value) -> Option<Result<(), String>> {
-        let (route, settings) = (
-            serde_json::from_value::<Route>(route).ok()?,
-            Settings::load(&self.config).ok()?,
-        );
+        let route = serde_json::from_value::<Route>(route).ok()?;
+        let settings = Settings::load(&self.config).ok()?;
         let link = self
             .link(&route)
             .ok()
@@ -378,16 +376,14 @@ impl Commands {
         wish: &Wish,
         meter: &Meter,
     ) -> Outcome<String> {
-        let (address, settings) = (
-            wish.target.parse::<Address>().map_err(usage)?,
-            Settings::load(&self.config)?,
-        );
-        let (target, name, node) = (address.to_string(), &fs.name, self.node.cluster().local());
+        let address = wish.target.parse::<Address>().map_err(usage)?;
+        let settings = Settings::load(&self.config)?;
+        let target = address.to_string();
+        let name = &fs.name;
+        let node = self.node.cluster().local();
         let old = fs.replica(&target).ok();
-        let (mut orders, mut notes) = (
-            wish.applied_to(old.clone(), address.is_remote())?,
-            Vec::new(),
-        );
+        let mut orders = wish.applied_to(old.clone(), address.is_remote())?;
+        let mut notes = Vec::new();
         if wish.start == Start::Reverse && orders.1.exclude.is_empty() && !wish.reset {
             orders.1.exclude = Box::pin(fs.last_received())
                 .await?
@@ -422,14 +418,12 @@ impl Commands {
                 )));
             }
         }
-        let (replica, options) = (
-            Replica {
-                node,
-                added: now(&self.node),
-                ..orders.0
-            },
-            orders.1,
-        );
+        let replica = Replica {
+            node,
+            added: now(&self.node),
+            ..orders.0
+        };
+        let options = orders.1;
         if let Some(dir) = &options.dir {
             let found = fs.fs.lookup_path(dir.trim_matches('/').as_bytes()).await;
             if !found.is_ok_and(|found| found.kind == fs::FileKind::Directory) {
@@ -500,7 +494,9 @@ impl Commands {
             .await?;
         // Another node may have got the order.
         let _ = std::fs::remove_file(file);
-        let (all, origin, name) = (fs.snapshots(), Origin::Replication(target.into()), &fs.name);
+        let all = fs.snapshots();
+        let origin = Origin::Replication(target.into());
+        let name = &fs.name;
         let left = all
             .shown()
             .filter(|snapshot| snapshot.title.origin == origin)

@@ -36,7 +36,8 @@ const LOCK_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// The time of the next run. `at` is a time of day at which runs are due.
 fn due(replica: &Replica, at: Option<&TimeOfDay>) -> Option<u64> {
-    let (last, every) = (replica.last?.as_of, replica.every.max(1));
+    let last = replica.last?.as_of;
+    let every = replica.every.max(1);
     Some(match at {
         None => last.saturating_add(every),
         Some(at) if every >= DAY_S => at.next(last.saturating_add(every - DAY_S)),
@@ -138,15 +139,13 @@ impl Opened {
             differences,
             ..
         } = *flaws;
-        let (lacks, known) = (
-            Lacks {
-                files,
-                owners,
-                attributes,
-                differences,
-            },
-            self.snapshots().sites.lacks.remove(target),
-        );
+        let lacks = Lacks {
+            files,
+            owners,
+            attributes,
+            differences,
+        };
+        let known = self.snapshots().sites.lacks.remove(target);
         if known.unwrap_or_default() != lacks && self.node.config().level >= Level::HOLDS {
             self.node
                 .change_sites(self.id, SiteCommand::Lacks(target.into(), lacks))
@@ -165,12 +164,12 @@ impl Commands {
         trigger: Trigger,
         meter: &'a Meter,
     ) -> Outcome<Runner<'a>> {
-        let (orders, settings) = (fs.replica(target)?, Settings::load(&self.config)?);
-        let (route, (replica, options)) = (fs.route(target, &orders), orders);
-        let (link, is_own) = (
-            self.link(&route)?,
-            replica.node == self.node.cluster().local(),
-        );
+        let orders = fs.replica(target)?;
+        let settings = Settings::load(&self.config)?;
+        let route = fs.route(target, &orders);
+        let (replica, options) = orders;
+        let link = self.link(&route)?;
+        let is_own = replica.node == self.node.cluster().local();
         let node = node_name(&self.node.config(), replica.node);
         match route.has_consent(&settings) {
             true if is_own || link.address.is_remote() => {}
@@ -183,15 +182,13 @@ impl Commands {
                  replicate add' here"
             ),
         }
-        let (
-            dir,
-            ReplicaOptions {
-                exclude,
-                in_place,
-                rate,
-                ..
-            },
-        ) = (dir_of(&options), options);
+        let dir = dir_of(&options);
+        let ReplicaOptions {
+            exclude,
+            in_place,
+            rate,
+            ..
+        } = options;
         let options = RunOptions {
             dir,
             exclude: Exclusions::new(&exclude).map_err(Failure::new)?,
@@ -216,7 +213,8 @@ impl Commands {
         target: &str,
         why: Failure,
     ) -> Failure {
-        let (config, local) = (self.node.config(), self.node.cluster().local());
+        let config = self.node.config();
+        let local = self.node.cluster().local();
         let text = format!("cannot copy {name} to {target}: {why}");
         if let Some(before) = config.snapshots_of(id).replicas.get(target) {
             let why = if before.node == local {
@@ -247,10 +245,8 @@ impl Commands {
         trigger: Trigger,
         meter: &Meter,
     ) -> Outcome<String> {
-        let (runner, mut views) = (
-            self.runner(fs, target, trigger, meter)?,
-            self.node.cluster().view(),
-        );
+        let runner = self.runner(fs, target, trigger, meter)?;
+        let mut views = self.node.cluster().view();
         let before = Health::of(&fs.snapshots(), target, &runner.replica, now(&self.node));
         let result = tokio::select! {
             biased;
@@ -268,10 +264,8 @@ impl Commands {
             Ok(ended) => ended,
             Err(why) => return Err(self.record_failure((fs.id, &fs.name), target, why).await),
         };
-        let (lacks, is_whole) = (
-            fs.record_flaws(target, &flaws).await?,
-            !has_gaps && flaws.is_whole(),
-        );
+        let lacks = fs.record_flaws(target, &flaws).await?;
+        let is_whole = !has_gaps && flaws.is_whole();
         let state = if is_whole {
             ReplicaState::Whole
         } else {
@@ -324,10 +318,8 @@ impl Commands {
         target: &str,
         meter: &Meter,
     ) -> Outcome<Flaws> {
-        let (runner, _lock) = (
-            self.runner(fs, target, Trigger::Command, meter)?,
-            fs.wait_for_task_lock(target, meter).await?,
-        );
+        let runner = self.runner(fs, target, Trigger::Command, meter)?;
+        let _lock = fs.wait_for_task_lock(target, meter).await?;
         let flaws = runner.verify().await.map_err(|why| {
             Failure::new(format!("cannot compare {target} with {}: {why}", fs.name))
         })?;
@@ -343,7 +335,8 @@ impl Commands {
             .task_lock(target)
             .await?
             .ok_or_else(|| Failure::new("another run has not ended"))?;
-        let ((replica, ReplicaOptions { at, .. }), now) = (fs.replica(target)?, now(&self.node));
+        let (replica, ReplicaOptions { at, .. }) = fs.replica(target)?;
+        let now = now(&self.node);
         let why = match self
             .runner(&fs, target, Trigger::Timetable, &meter)
             .map(drop)
@@ -378,13 +371,15 @@ impl Commands {
     /// that one is down.
     pub(crate) async fn follow_replicas(self: Arc<Self>) {
         self.answer_for_targets();
-        let (mut runs, mut busy) = (JoinSet::new(), BTreeSet::new());
+        let mut runs = JoinSet::new();
+        let mut busy = BTreeSet::new();
         loop {
             tokio::time::sleep(LOOK).await;
             while let Some(Ok(ended)) = runs.try_join_next() {
                 busy.remove(&ended);
             }
-            let (cluster, config) = (self.node.cluster(), self.node.config());
+            let cluster = self.node.cluster();
+            let config = self.node.config();
             for (id, fs, target, replica, options) in all(&config).filter(|_| cluster.lease_valid())
             {
                 let is_own =
@@ -395,11 +390,9 @@ impl Commands {
                     && due_in(replica, options.at.as_ref(), now(&self.node)) == 0
                     && busy.insert(key.clone())
                 {
-                    let (this, fs, pause) = (
-                        self.clone(),
-                        fs.to_owned(),
-                        RETRY_MAX.min(Duration::from_secs(replica.every)),
-                    );
+                    let this = self.clone();
+                    let fs = fs.to_owned();
+                    let pause = RETRY_MAX.min(Duration::from_secs(replica.every));
                     runs.spawn(async move {
                         if let Err(error) = Box::pin(this.replicate_if_due(id, &fs, &key.1)).await {
                             tracing::debug!("no run of a replication: {error}");

@@ -40,7 +40,9 @@ impl Opened {
         order: RestoreOrder,
         meter: &Arc<Meter>,
     ) -> Outcome<RestoreReport> {
-        let (this, meter, client) = (self.clone(), meter.clone(), Arc::new(()));
+        let this = self.clone();
+        let meter = meter.clone();
+        let client = Arc::new(());
         let waits = Arc::downgrade(&client);
         let report = in_full(async move {
             this.restore_while(&order, &|| waits.strong_count() > 0, &meter)
@@ -95,11 +97,9 @@ impl Opened {
             .context(unknown)?
         {
             let free = usage.available() + spare;
-            let (needed, free, name) = (
-                human(plan.counts.blocks * BLOCK),
-                human(free * BLOCK),
-                &self.name,
-            );
+            let needed = human(plan.counts.blocks * BLOCK);
+            let free = human(free * BLOCK);
+            let name = &self.name;
             let save = if order.saves {
                 "Add --no-save, which gives up the present. Or restore"
             } else {
@@ -148,7 +148,8 @@ impl Opened {
         if plan.is_err() || !saves {
             self.delete([&present.1].into_iter()).await?;
         }
-        let (plan, saved) = (plan?, saves.then(|| present.1.title.name.clone()));
+        let plan = plan?;
+        let saved = saves.then(|| present.1.title.name.clone());
         let fs::restore::Counts {
             added,
             modified,

@@ -131,7 +131,8 @@ impl Opened {
         order: &RoleOrder,
         fd: Option<OwnedFd>,
     ) -> Outcome<Answer> {
-        let (all, name) = (self.snapshots(), &self.name);
+        let all = self.snapshots();
+        let name = &self.name;
         let is_admitted = match order {
             RoleOrder::Describe => {
                 return Ok(Answer::Transfer(TransferReport::Site(SiteReport::of(
@@ -197,11 +198,9 @@ impl Opened {
         let process = process.ok_or_else(|| {
             Failure::new("the receiver of a replica must run in the daemon's process namespace")
         })?;
-        let (admission, id, mut views) = (
-            self.fs.receivers().admit(process, sites.changes),
-            self.id,
-            self.node.cluster().view(),
-        );
+        let admission = self.fs.receivers().admit(process, sites.changes);
+        let id = self.id;
+        let mut views = self.node.cluster().view();
         self.node.spawn(async move {
             let (mut input, mut output) = socket.split();
             let ousted = async {
@@ -241,7 +240,8 @@ mod tests {
                 },
             );
         }
-        (all.sites.role, all.sites.since) = (role, SnapshotPoint(1));
+        all.sites.role = role;
+        all.sites.since = SnapshotPoint(1);
         all
     }
 

@@ -216,7 +216,8 @@ impl Runner<'_> {
 
     /// Deletes this replication's snapshots, except the needed one and a number of the newest.
     async fn release(&self, needed: Option<&Snapshot>, spared: usize) -> Outcome<()> {
-        let (all, origin) = (self.fs.snapshots(), Origin::Replication(self.target.into()));
+        let all = self.fs.snapshots();
+        let origin = Origin::Replication(self.target.into());
         let own = Vec::from_iter(
             all.shown()
                 .rev()
@@ -296,7 +297,8 @@ impl Runner<'_> {
             .record_flaws(self.target, &course.report.flaws)
             .await?;
         course.run.as_of = stream.to.title.taken;
-        let (target, run) = (self.target.into(), course.run);
+        let target = self.target.into();
+        let run = course.run;
         let ran = if course.report.has_gaps {
             SnapshotCommand::RanWithGaps(target, run)
         } else {
@@ -362,13 +364,11 @@ impl Runner<'_> {
         {
             bail!("it has a part of a stream; let 'pulsar replicate run' end that first");
         }
-        let (common, how) = (
-            self.common(&course.report).ok().flatten(),
-            Comparison {
-                is_thorough: true,
-                mends: false,
-            },
-        );
+        let common = self.common(&course.report).ok().flatten();
+        let how = Comparison {
+            is_thorough: true,
+            mends: false,
+        };
         let side = self
             .fs
             .side(common.as_ref().map(|common| common.title.name.as_str()))
@@ -426,7 +426,8 @@ impl Runner<'_> {
         course: &mut RunProgress,
         repairs: bool,
     ) -> Outcome<(Option<Snapshot>, Lacks)> {
-        let (report, wants) = (&course.report, self.wants(&course.report).await?);
+        let report = &course.report;
+        let wants = self.wants(&course.report).await?;
         let common = match self.common(report) {
             _ if report.is_torn && report.compared.is_none() => None,
             Ok(None) if repairs => None,

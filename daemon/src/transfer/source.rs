@@ -44,7 +44,8 @@ pub(super) struct Side(pub(super) Opened, pub(super) Snapshot);
 impl Drop for Side {
     fn drop(&mut self) {
         if self.1.passing_for().is_some() {
-            let (fs, snapshot) = (self.0.clone(), self.1.clone());
+            let fs = self.0.clone();
+            let snapshot = self.1.clone();
             self.0.node.spawn(async move {
                 if let Err(error) = fs.delete([&snapshot].into_iter()).await {
                     tracing::warn!("cannot delete the snapshot of a comparison: {error}");
@@ -128,10 +129,8 @@ impl Opened {
         scope: &Scope,
         meter: &Meter,
     ) -> Outcome<Vec<DifferenceLine>> {
-        let (from, to) = (
-            self.side(from.as_deref()).await?,
-            self.side(to.as_deref()).await?,
-        );
+        let from = self.side(from.as_deref()).await?;
+        let to = self.side(to.as_deref()).await?;
         let mut holds = Vec::new();
         // Nothing may keep a snapshot of the present beyond the comparison.
         for side in [&from.1, &to.1]
@@ -170,7 +169,8 @@ impl Opened {
     /// The part that a restore of a path covers. A directory is its own top, so that no name
     /// crosses the border of its quota.
     pub(super) async fn locate(&self, snapshot: &str, path: &Path) -> Outcome<Scope> {
-        let (shown, fs) = (show_path(&path.0), &self.name);
+        let shown = show_path(&path.0);
+        let fs = &self.name;
         let Some(then) = self.kind(Some(&self.named(snapshot)?), path).await? else {
             bail!(
                 "{fs}@{snapshot} has no {shown}; 'pulsar snapshot diff {fs} {snapshot}' lists the \
@@ -205,17 +205,16 @@ impl Opened {
         scope: Option<Scope>,
         position: u64,
     ) -> Outcome<Stream> {
-        let (from, to) = (
-            from.map(|name| self.named(name)).transpose()?,
-            self.named(to)?,
-        );
+        let from = from.map(|name| self.named(name)).transpose()?;
+        let to = self.named(to)?;
         // The other site knows such a snapshot as the contents of that directory, and the whole
         // file system would not fit it.
         if let Some(Snapshot { title, .. }) = from.as_ref().filter(|_| scope.is_none())
             && let Origin::Received { dir, .. } = &title.origin
             && dir != "/"
         {
-            let (name, whole) = (&title.name, "or '--dir /' for the whole file system");
+            let name = &title.name;
+            let whole = "or '--dir /' for the whole file system";
             bail!("{name} has arrived in the directory {dir}; add '--dir {dir}', {whole}");
         }
         Ok(Stream {
@@ -255,7 +254,8 @@ impl Opened {
             dir: scope.dir.clone(),
             is_replica,
         };
-        let ((sink, mut batches), written) = (mpsc::channel(BATCHES_MAX), &AtomicU64::new(0));
+        let (sink, mut batches) = mpsc::channel(BATCHES_MAX);
+        let written = &AtomicU64::new(0);
         let sending = async move {
             let mut progress = |text: &str, done, total| match written.load(Ordering::Relaxed) {
                 0 => meter.set(text, done, total),

@@ -43,12 +43,11 @@ impl Opened {
 
     /// The state that the receiver of a directory had in a snapshot.
     async fn receiver_in(&self, snapshot: &Snapshot, dir: &Path) -> Outcome<TargetState> {
-        let (view, path) = (
-            self.fs.as_of(snapshot),
-            dir.join(OWN_DIRECTORY.as_bytes()).join(STATE.as_bytes()),
-        );
+        let view = self.fs.as_of(snapshot);
+        let path = dir.join(OWN_DIRECTORY.as_bytes()).join(STATE.as_bytes());
         let read = async {
-            let (file, mut text) = (view.lookup_path(&path.0).await?, Vec::new());
+            let file = view.lookup_path(&path.0).await?;
+            let mut text = Vec::new();
             for at in (0..file.size.min(STATE_BYTES_MAX)).step_by(READ_BYTES as usize) {
                 text.extend_from_slice(
                     &view
@@ -96,7 +95,8 @@ impl Opened {
         report: &mut TargetReport,
         dir: &Path,
     ) -> Outcome<Option<String>> {
-        let (all, mut said) = (self.snapshots(), None);
+        let all = self.snapshots();
+        let mut said = None;
         for own in all.shown().rev() {
             let uuid = hex(&own.title.uuid);
             if report

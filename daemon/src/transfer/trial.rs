@@ -178,13 +178,11 @@ mod tests {
 
     /// A file system that has received the snapshot 1.
     fn own(role: Option<Role>) -> Snapshots {
-        let (mut own, origin) = (
-            Snapshots::default(),
-            Origin::Received {
-                dir: "/".into(),
-                is_replica: true,
-            },
-        );
+        let mut own = Snapshots::default();
+        let origin = Origin::Received {
+            dir: "/".into(),
+            is_replica: true,
+        };
         own.add(
             0,
             Title {
@@ -237,11 +235,9 @@ mod tests {
 
     #[test]
     fn a_foreign_directory_needs_adoption() {
-        let (own, foreign, related) = (
-            own(None),
-            target(None, &[2], &[], &[]),
-            target(None, &[1], &[], &[]),
-        );
+        let own = own(None);
+        let foreign = target(None, &[2], &[], &[]);
+        let related = target(None, &[1], &[], &[]);
         assert_eq!(
             [false, true].map(|adopts| pair(&own, &foreign).check_place(adopts).is_ok()),
             [false, true]
@@ -263,7 +259,8 @@ mod tests {
 
     #[test]
     fn the_old_source_cannot_reverse() {
-        let (own, promoted) = (own(None), Some(Role::Promoted));
+        let own = own(None);
+        let promoted = Some(Role::Promoted);
         let checks = |target| {
             [
                 pair(&own, &target).check_role().is_ok(),
@@ -277,7 +274,8 @@ mod tests {
 
     #[test]
     fn a_replica_waits_for_the_last_changes() {
-        let (own, demoted) = (own(Some(Role::Replica)), Some(Role::Replica));
+        let own = own(Some(Role::Replica));
+        let demoted = Some(Role::Replica);
         assert!(
             pair(&own, &target(demoted, &[1], &[], &[1]))
                 .check_hand_over()

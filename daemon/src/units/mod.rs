@@ -132,7 +132,8 @@ pub(crate) async fn restart_blocked(
     loop {
         restarts.add(blocklist.take_blocked_units());
         if restarts.is_busy() || !noted.is_empty() {
-            let (file, events) = (file.clone(), events.clone());
+            let file = file.clone();
+            let events = events.clone();
             let step = tokio::task::spawn_blocking(move || {
                 let mut note = |units: BTreeMap<String, Duration>| {
                     if units != noted
@@ -143,10 +144,9 @@ pub(crate) async fn restart_blocked(
                     }
                 };
                 note(restarts.unfinished());
-                restarts
-                    .step(&Machine, now())
-                    .into_iter()
-                    .for_each(|(bad, text)| events.add(Kind::Daemon, bad, text));
+                for (bad, text) in restarts.step(&Machine, now()) {
+                    events.add(Kind::Daemon, bad, text);
+                }
                 note(restarts.unfinished());
                 (restarts, noted)
             });

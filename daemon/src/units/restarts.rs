@@ -115,14 +115,16 @@ impl Restarts {
     pub(super) fn step(&mut self, systemd: &dyn Systemd, now: Duration) -> News {
         self.recent
             .retain(|(_, at)| now.saturating_sub(*at) < WINDOW);
-        let (mut doomed, mut ended) = (Vec::new(), Vec::new());
+        let mut doomed = Vec::new();
+        let mut ended = Vec::new();
         let mut are_all_gone = true;
         for (name, (stage, since)) in self.stages.clone() {
             // A systemd that is busy answers in a later step.
             let Ok(unit) = systemd.show(&name) else {
                 continue;
             };
-            let (state, has_job) = (unit.get("ActiveState"), !unit.get("Job").is_empty());
+            let state = unit.get("ActiveState");
+            let has_job = !unit.get("Job").is_empty();
             let is_late = now.saturating_sub(since) >= OTHERS_TIME_MAX;
             match stage {
                 // The job may be a stop.

@@ -81,11 +81,9 @@ impl Volumes {
         let copy = std::fs::read(&driver.settings)
             .ok()
             .and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        let (settings, report, heard) = (
-            copy.unwrap_or_default(),
-            DriverReport::default(),
-            Instant::now(),
-        );
+        let settings = copy.unwrap_or_default();
+        let report = DriverReport::default();
+        let heard = Instant::now();
         Volumes {
             driver,
             state: Mutex::new(State {
@@ -107,7 +105,8 @@ impl Volumes {
     }
 
     fn own_report(&self) -> DriverReport {
-        let (is_enabled, state) = (self.is_enabled(), self.state.lock());
+        let is_enabled = self.is_enabled();
+        let state = self.state.lock();
         match (&state.failures, state.heard.elapsed() < SILENCE_MAX) {
             ([_, Some(why)], _) => DriverReport {
                 absence: Some(why.clone()),
@@ -129,9 +128,8 @@ impl Volumes {
 
     /// Leaves the settings of the parts for the driver.
     fn save(&self, parts: &Shared) -> Outcome<()> {
-        let (file, what) = (&self.driver.settings, || {
-            format!("cannot write {}", self.driver.settings.display())
-        });
+        let file = &self.driver.settings;
+        let what = || format!("cannot write {}", self.driver.settings.display());
         match std::fs::read(file) {
             Err(_) if parts.is_empty() => Ok(()),
             Ok(_) if parts.is_empty() => std::fs::remove_file(file).context(what),
@@ -167,7 +165,8 @@ impl Commands {
             VolumeOrder::Exists(name) if exists(name) => {}
             _ => self.node.until_member().await?,
         }
-        let (this, answers) = (self.clone(), answers.clone());
+        let this = self.clone();
+        let answers = answers.clone();
         match order {
             VolumeOrder::Settings => {
                 return Ok(Answer::Volumes(VolumeAnswer::Settings(Secret(
@@ -207,9 +206,9 @@ impl Commands {
                     .parts
                     .values_mut()
                     .filter_map(|part| part.trouble.as_mut());
-                troubles
-                    .chain(&mut report.broken)
-                    .for_each(|text| *text = show_name(text.as_bytes()));
+                for text in troubles.chain(&mut report.broken) {
+                    *text = show_name(text.as_bytes());
+                }
                 let mut state = self.volumes.state.lock();
                 (state.report, state.heard) = (report, Instant::now());
             }
@@ -259,8 +258,10 @@ impl Commands {
 
     /// Follows the settings, and publishes the report of this node's driver. Never returns.
     pub(crate) async fn follow_volumes(self: Arc<Self>) {
-        let (cluster, volumes) = (self.node.cluster(), &self.volumes);
-        let (mut published, mut is_saved) = (None, false);
+        let cluster = self.node.cluster();
+        let volumes = &self.volumes;
+        let mut published = None;
+        let mut is_saved = false;
         loop {
             sleep(LOOK).await;
             if !cluster.lease_valid() || !cluster.view().borrow().member {
@@ -271,7 +272,8 @@ impl Commands {
             };
             if !is_saved || settings != volumes.state.lock().settings {
                 let saved = tokio::task::block_in_place(|| volumes.save(&parts(&settings)));
-                let (was_enabled, mut state) = (volumes.is_enabled(), volumes.state.lock());
+                let was_enabled = volumes.is_enabled();
+                let mut state = volumes.state.lock();
                 state.heard = if was_enabled || parts(&settings).is_empty() {
                     state.heard
                 } else {
@@ -284,10 +286,8 @@ impl Commands {
             // The last report of a disabled driver is empty, or the next `enable` would believe it.
             let report = volumes.is_enabled().then(|| volumes.own_report());
             if published != report {
-                let (key, value) = (
-                    report_key(cluster.local()),
-                    report.clone().unwrap_or_default(),
-                );
+                let key = report_key(cluster.local());
+                let value = report.clone().unwrap_or_default();
                 if Box::pin(self.services.share_own(&key, &value))
                     .await
                     .is_ok()
@@ -301,11 +301,14 @@ impl Commands {
 
     /// Keeps the driver running while the cluster wants it. Never returns.
     pub(crate) async fn keep_driver(self: Arc<Self>) {
-        let (volumes, driver) = (&self.volumes, &self.volumes.driver);
+        let volumes = &self.volumes;
+        let driver = &self.volumes.driver;
         // The mounts of fstab need one run after each start of the daemon.
         let mut must_start = driver.has_binds() || driver.process().is_some();
-        let (mut was_enabled, mut has_unit, mut pause, mut next) =
-            (false, None, LOOK, Instant::now());
+        let mut was_enabled = false;
+        let mut has_unit = None;
+        let mut pause = LOOK;
+        let mut next = Instant::now();
         loop {
             let is_enabled = volumes.is_enabled();
             // A driver that still reports after the pause has started well.
@@ -336,7 +339,8 @@ impl Commands {
 
     /// The last report of each node. This never waits long.
     async fn drivers(&self) -> Vec<DriverStatus> {
-        let (config, me) = (self.node.config(), self.node.cluster().local());
+        let config = self.node.config();
+        let me = self.node.cluster().local();
         let read = async {
             for (id, _) in config
                 .nodes
@@ -353,7 +357,8 @@ impl Commands {
             }
         };
         let _ = timeout(REPORT_TIME_MAX, read).await;
-        let (own, mut state) = (self.volumes.own_report(), self.volumes.state.lock());
+        let own = self.volumes.own_report();
+        let mut state = self.volumes.state.lock();
         state.others.retain(|id, _| config.nodes.contains_key(id));
         state.others.insert(me, own);
         let report = |id| state.others.get(id).cloned().unwrap_or_default();

@@ -356,7 +356,8 @@ mod tests {
             .unwrap();
         let changes = |times: AccessTimes| {
             f.fs.keep_access_times(times);
-            let (fs, root) = (&f.fs, f.fs.root());
+            let fs = &f.fs;
+            let root = f.fs.root();
             async move {
                 let mut seen = [false; 2];
                 for (seen, ino) in seen.iter_mut().zip([file, root]) {

@@ -76,16 +76,16 @@ mod tests {
     #[tokio::test]
     async fn flags_refuse_what_linux_refuses() {
         for is_immutable in [true, false] {
-            let (f, caller) = (fixture(&[1000]).await, Caller::default());
-            let (fs, root, flags) = (
-                &f.fs,
-                f.fs.root(),
-                Flags {
-                    is_immutable,
-                    is_append_only: !is_immutable,
-                },
-            );
-            let (file, other) = (f.file(b"f").await, f.file(b"other").await);
+            let f = fixture(&[1000]).await;
+            let caller = Caller::default();
+            let fs = &f.fs;
+            let root = f.fs.root();
+            let flags = Flags {
+                is_immutable,
+                is_append_only: !is_immutable,
+            };
+            let file = f.file(b"f").await;
+            let other = f.file(b"other").await;
             let dir = fs
                 .make(&caller, root, b"d", NewNode::Directory, 0o755)
                 .await

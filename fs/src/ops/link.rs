@@ -93,7 +93,9 @@ impl Work<'_> {
         ino: Ino,
         resolved: &Resolved,
     ) -> Result<(Attributes, WriteId)> {
-        let (parent, now, seq) = (resolved.dir, self.fs.now(), resolved.counter + 1);
+        let parent = resolved.dir;
+        let now = self.fs.now();
+        let seq = resolved.counter + 1;
         let flagged = Entry::new(self.inode(ino)?, seq, true, &resolved.name);
         // Rule 4: write a flagged entry. The same write drops losing candidates (rule 7).
         let mut before = self.before_entry(parent, now, flagged.kind == FileKind::Directory)?;

@@ -88,7 +88,8 @@ impl FileSystem {
         sink: &mut (dyn FnMut(DirEntry) -> bool + Send),
         detail: Detail,
     ) -> Result<Option<Access>> {
-        let (mut position, plus) = (cookie, detail != Detail::Names);
+        let mut position = cookie;
+        let plus = detail != Detail::Names;
         if position < 2 {
             let up = match self.directory_above(ino).await {
                 Err(FsError::NotFound) => ino,
@@ -119,7 +120,9 @@ impl FileSystem {
             }
             position = 2;
         }
-        let (mut again, mut shown_names, fs) = (0, self.trees.listing(ino), self.for_look_up());
+        let mut again = 0;
+        let mut shown_names = self.trees.listing(ino);
+        let fs = self.for_look_up();
         loop {
             let (listed, end, access) = self.again(|| self.batch(ino, position)).await?;
             let children = if plus {
@@ -186,7 +189,8 @@ impl FileSystem {
             let dir = work.inodes.get(&ino).ok_or(FsError::Stale)?;
             let listed: Vec<Listed> =
                 directory::list(work.tx.source(), dir, position, BATCH).await?;
-            let (end, access) = (listed.len() < BATCH, self.access(dir));
+            let end = listed.len() < BATCH;
+            let access = self.access(dir);
             let mut shown = Vec::with_capacity(listed.len());
             for name in listed {
                 // Rule 2: a name without a flag is trusted. Otherwise its candidates are judged.

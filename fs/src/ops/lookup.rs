@@ -60,7 +60,8 @@ impl FileSystem {
     }
 
     async fn try_lookup(&self, parent: Ino, name: &[u8]) -> Result<Attributes> {
-        let (mut locks, mut has_missed) = (Locks::new([(parent.object(), Mode::Shared)]), false);
+        let mut locks = Locks::new([(parent.object(), Mode::Shared)]);
+        let mut has_missed = false;
         loop {
             let mut work = self.begin_read(&mut locks).await?;
             work.load_dir(parent).await?;
@@ -74,10 +75,8 @@ impl FileSystem {
             }
             if !std::mem::replace(&mut has_missed, true) {
                 work.missed(parent, name, Need::Attributes).await;
-                let (hash, dir) = (
-                    self.hash.of(name),
-                    work.inodes.get(&parent).ok_or(FsError::Stale)?,
-                );
+                let hash = self.hash.of(name);
+                let dir = work.inodes.get(&parent).ok_or(FsError::Stale)?;
                 if let Some(entry) = directory::bucket(work.tx.source(), dir, hash)
                     .await?
                     .0
@@ -240,7 +239,8 @@ impl FileSystem {
     pub fn path_of(&self, ino: Ino) -> BoxFuture<'_, Result<Option<Vec<u8>>>> {
         Box::pin(async move {
             let mut names = Vec::new();
-            let (mut at, fs) = (ino, self.for_look_up());
+            let mut at = ino;
+            let fs = self.for_look_up();
             while at != self.root() {
                 let Some((dir, name)) = fs.name_of(at).await? else {
                     return Ok(None);
@@ -261,7 +261,8 @@ impl FileSystem {
     pub fn likely_path_of(&self, ino: Ino) -> BoxFuture<'_, Option<Vec<u8>>> {
         Box::pin(async move {
             let mut names = Vec::new();
-            let (mut at, mut seen) = (ino, std::collections::BTreeSet::new());
+            let mut at = ino;
+            let mut seen = std::collections::BTreeSet::new();
             while at != self.root() && names.len() < DEPTH_MAX {
                 if !seen.insert(at) {
                     return None;

@@ -215,7 +215,8 @@ impl FileSystem {
         let adopted = self.disk().adopt(ino.object());
         self.forget_names(ino);
         let dir = work.inode(parent)?;
-        let (mut gid, mut mode) = (caller.gid, kind.mode_bits() | mode & 0o7777);
+        let mut gid = caller.gid;
+        let mut mode = kind.mode_bits() | mode & 0o7777;
         if dir.mode & libc::S_ISGID != 0 {
             // In a set-group-id directory, new inodes get the directory's group. New directories
             // also get the bit.

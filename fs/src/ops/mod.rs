@@ -221,10 +221,8 @@ impl FileSystem {
                 label: params.label.clone(),
                 features: FEATURES_KNOWN,
             };
-            let (generation, mode) = (
-                params.now.as_nanos().max(1),
-                0o040_000 | params.mode & 0o7777,
-            );
+            let generation = params.now.as_nanos().max(1);
+            let mode = 0o040_000 | params.mode & 0o7777;
             let mut inode = Inode::new(root, generation, mode, params.uid, params.gid, params.now);
             // The root's only parent record names the root itself. No entry leads to it.
             inode.parents.push(Parent {

@@ -93,8 +93,9 @@ impl Payload {
         if rest.len() >= RUN_BYTES {
             payload.push(Buffer::joined(&[rest]).freeze());
         } else {
-            rest.chunks(BLOCK_SIZE)
-                .for_each(|block| payload.push(Bytes::copy_from_slice(block)));
+            for block in rest.chunks(BLOCK_SIZE) {
+                payload.push(Bytes::copy_from_slice(block));
+            }
         }
         payload
     }
@@ -118,7 +119,8 @@ impl Payload {
     pub(super) fn merge(&self, at: u64, len: u64, old: &Payload) -> Payload {
         let mut merged = Payload::default();
         while merged.len < len {
-            let (position, len) = (merged.len, (len - merged.len).min(BLOCK_SIZE as u64));
+            let position = merged.len;
+            let len = (len - merged.len).min(BLOCK_SIZE as u64);
             let new = self.piece(at + position, len);
             let twin = self
                 .twins
@@ -157,7 +159,8 @@ impl Payload {
             .begins
             .partition_point(|begin| *begin <= at)
             .saturating_sub(1);
-        if let (Some(begin), Some(part)) = (self.begins.get(index), self.parts.get(index))
+        if let Some(begin) = self.begins.get(index)
+            && let Some(part) = self.parts.get(index)
             && (part.len() as u64 == len || len >= RUN_BYTES as u64)
             && let Some(piece) = part.get((at - begin) as usize..(at - begin + len) as usize)
         {
@@ -258,10 +261,8 @@ mod tests {
     #[test]
     fn only_changed_bytes_are_written() {
         let page = |byte| vec![byte; BLOCK_SIZE];
-        let (mut new, mut old) = (
-            [page(1), page(1), page(1), page(1)].concat(),
-            [page(2), page(1), page(3)].concat(),
-        );
+        let mut new = [page(1), page(1), page(1), page(1)].concat();
+        let mut old = [page(2), page(1), page(3)].concat();
         (
             new[BLOCK_SIZE + 5],
             new[2 * BLOCK_SIZE],

@@ -34,7 +34,8 @@ impl Work<'_> {
         let Some(inode) = self.inodes.get(&dir) else {
             return;
         };
-        let (fs, hash) = (self.fs, self.fs.hash.of(name));
+        let fs = self.fs;
+        let hash = self.fs.hash.of(name);
         if need != Need::Removal {
             let Ok((bucket, _)) = directory::bucket(self.tx.source(), inode, hash).await else {
                 return;
@@ -204,10 +205,8 @@ impl FileSystem {
         (dir, position): Place,
         most: usize,
     ) -> Result<Vec<directory::Listed>> {
-        let (_tokens, source) = (
-            self.tokens(&[(dir.object(), Mode::Shared)]).await?,
-            Source::disk(self.disk()),
-        );
+        let _tokens = self.tokens(&[(dir.object(), Mode::Shared)]).await?;
+        let source = Source::disk(self.disk());
         let inode = self.load(source, dir).await?;
         if inode.is_directory() {
             directory::list(source, &inode, position.max(2), most).await
@@ -218,7 +217,8 @@ impl FileSystem {
 
     /// Finds those of a file's first blocks that are not in memory.
     async fn missing_head(&self, ino: Ino) -> Result<Vec<(ObjectId, BlockNo)>> {
-        let (object, source) = (ino.object(), Source::disk(self.disk()));
+        let object = ino.object();
+        let source = Source::disk(self.disk());
         let Some(_tokens) = self.disk.try_acquire(&[(object, Mode::Shared)]) else {
             return Ok(Vec::new());
         };

@@ -346,7 +346,9 @@ impl FileSystem {
         attempt: impl Fn() -> F,
     ) -> Result<T> {
         self.removed.operations.fetch_add(1, Ordering::Relaxed);
-        let (mut lost, mut replaced, mut portions) = (0, true, 0);
+        let mut lost = 0;
+        let mut replaced = true;
+        let mut portions = 0;
         loop {
             let lack = match attempt().await {
                 Err(FsError::Disk(DiskError::Lost)) if lost < LOST_MAX && allowed() => {

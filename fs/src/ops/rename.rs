@@ -129,7 +129,11 @@ impl FileSystem {
             let new = work
                 .resolve_damaged(new_parent, new_name, Mode::Exclusive)
                 .await?;
-            let (Some(old), Some(new)) = (old, new) else {
+            let Some(old) = old else {
+                locks.retry(work);
+                continue;
+            };
+            let Some(new) = new else {
                 locks.retry(work);
                 continue;
             };
@@ -353,7 +357,8 @@ impl Work<'_> {
         {
             self.inode(ino)?.refuse_if(IMMUTABLE | APPEND_ONLY)?;
         }
-        let (project, keeps_links) = (self.inode(to)?.project, self.fs.is_receiver());
+        let project = self.inode(to)?.project;
+        let keeps_links = self.fs.is_receiver();
         if self.inode(from)?.project != project {
             let inode = self.inode(moved)?;
             if exchange || inode.is_directory() || inode.links > 1 && !keeps_links {
@@ -437,7 +442,9 @@ impl Work<'_> {
         // moved inode under the old name, `seq` for the new name. The stand-in loses at first,
         // because `hidden` is lower than `second`.
         let last = old.counter.max(new.counter);
-        let (hidden, second, seq) = (last + 1, last + 2, last + 3);
+        let hidden = last + 1;
+        let second = last + 2;
+        let seq = last + 3;
         let new_record = Parent {
             dir: new.dir.0,
             hash: new.hash,

@@ -103,11 +103,13 @@ impl FileSystem {
             // Users could neither see nor remove the file, if it kept its place in their
             // directory's quota.
             let project = work.inode(home)?.project;
-            work.inodes
+            if let Some(inode) = work
+                .inodes
                 .get_mut(&ino)
                 .filter(|inode| !inode.is_directory())
-                .into_iter()
-                .for_each(|inode| inode.project = project);
+            {
+                inode.project = project;
+            }
             let (_, entry) = work.attach(ino, &resolved).await?;
             let entry_block = work.tx.block_of(entry);
             let _held = work.commit().await?;
@@ -212,14 +214,12 @@ mod tests {
     #[tokio::test]
     async fn only_root_can_enter_the_directory() {
         let fs = fixture(&[4096]).await.fs;
-        let (root, user) = (
-            Caller::default(),
-            Caller {
-                uid: 1001,
-                gid: 1001,
-                ..Caller::default()
-            },
-        );
+        let root = Caller::default();
+        let user = Caller {
+            uid: 1001,
+            gid: 1001,
+            ..Caller::default()
+        };
         let squatters = [(&user, "lost+found", 0o700), (&root, "lost+found.1", 0o750)];
         for (owner, name, mode) in squatters {
             fs.make(owner, fs.root(), name.as_bytes(), NewNode::Directory, mode)

@@ -78,10 +78,8 @@ impl Work<'_> {
 
     /// Drops all parent records of a loaded inode. The caller must write it.
     async fn drop_records(&mut self, ino: Ino) -> Result<parents::Change> {
-        let (inode, mut all) = (
-            self.inodes.get_mut(&ino).ok_or(FsError::Stale)?,
-            parents::Change::default(),
-        );
+        let inode = self.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
+        let mut all = parents::Change::default();
         for record in parents::all(self.tx.source(), inode).await? {
             let change = parents::remove(&mut self.tx, inode, record)
                 .await?
@@ -161,11 +159,10 @@ impl FileSystem {
             Some(winner) if Some(winner) != replaced => return Err(FsError::Exists),
             _ => {}
         }
-        let (is_removed, project) = (
-            work.load_to_revive(ino, generation).await?,
-            work.inode(dir)?.project,
-        );
-        let (mut bucket, now) = (resolved.bucket.clone(), self.now());
+        let is_removed = work.load_to_revive(ino, generation).await?;
+        let project = work.inode(dir)?.project;
+        let mut bucket = resolved.bucket.clone();
+        let now = self.now();
         resolved.settle(&mut bucket);
         let inode = work.inode(ino)?;
         let is_directory = inode.is_directory();
@@ -269,7 +266,9 @@ impl FileSystem {
 
     async fn try_take_attributes(&self, ino: Ino, model: &Model) -> Result<bool> {
         let (_tokens, mut inode) = self.load_to_change(ino).await?;
-        let (mut tx, before, old) = (self.transaction(), rights(&inode), &model.inode);
+        let mut tx = self.transaction();
+        let before = rights(&inode);
+        let old = &model.inode;
         if inode.kind() != old.kind() {
             return Err(FsError::Stale);
         }
@@ -281,8 +280,11 @@ impl FileSystem {
             Ok(())
         };
         let changed = xattr::change_attributes(&mut tx, &mut inode, replace).await?;
-        (inode.mode, inode.uid, inode.gid, inode.atime, inode.mtime) =
-            (old.mode, old.uid, old.gid, old.atime, old.mtime);
+        inode.mode = old.mode;
+        inode.uid = old.uid;
+        inode.gid = old.gid;
+        inode.atime = old.atime;
+        inode.mtime = old.mtime;
         inode.flags =
             inode.flags & !(IMMUTABLE | APPEND_ONLY) | old.flags & (IMMUTABLE | APPEND_ONLY);
         inode.ctime = next_timestamp(self.now(), inode.ctime);

@@ -36,10 +36,9 @@ impl FileSystem {
     pub fn act_for(&self, author: impl Author + 'static, process: Option<u32>) -> Result<()> {
         if let Some(call) = self.call() {
             call.set_author(author);
-            process
-                .and_then(|process| self.receivers().admitted(process))
-                .into_iter()
-                .for_each(|changes| call.set_admitted(changes));
+            if let Some(changes) = process.and_then(|process| self.receivers().admitted(process)) {
+                call.set_admitted(changes);
+            }
         }
         self.require_writable(process)
     }
@@ -75,7 +74,8 @@ mod tests {
         let f = fixture(&[1000]).await;
         let set = |role, changes| {
             f.disk.change_snapshots(|all| {
-                (all.sites.role, all.sites.changes) = (Some(role), RoleChanges(changes))
+                all.sites.role = Some(role);
+                all.sites.changes = RoleChanges(changes);
             })
         };
         let call = |process| {
@@ -90,7 +90,8 @@ mod tests {
         let program = call(1).unwrap();
         set(Role::Replica, 1);
         let _admission = f.fs.receivers().admit(2, RoleChanges(1));
-        let (receiver, refused) = (call(2).unwrap(), Err(FsError::ReadOnly));
+        let receiver = call(2).unwrap();
+        let refused = Err(FsError::ReadOnly);
         assert_eq!(call(1).map(drop), refused);
         assert_eq!(
             [

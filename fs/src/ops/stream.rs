@@ -84,7 +84,8 @@ mod tests {
     fn only_sequential_readers_get_read_ahead() {
         let streams = Streams::default();
         let size = 1 << 30;
-        let (mut ahead, mut at) = (0, 0);
+        let mut ahead = 0;
+        let mut at = 0;
         for _ in 0..200 {
             if let Some((from, to)) = streams.advance(1, at, at + 131_072, size) {
                 assert!(

@@ -454,14 +454,17 @@ async fn concurrent_operations_leave_no_damage() {
     }
     let tasks: Vec<_> = (0..8u64)
         .map(|task| {
-            let (fs, dirs) = (fs.clone(), dirs.clone());
+            let fs = fs.clone();
+            let dirs = dirs.clone();
             tokio::spawn(async move {
                 let mut random = cluster::prng::Prng::new(task);
                 let mut below = |bound: u64| random.below(bound) as usize;
                 for _ in 0..600 {
-                    let (from, to) = (dirs[below(4)], dirs[below(4)]);
+                    let from = dirs[below(4)];
+                    let to = dirs[below(4)];
                     let names: [&[u8]; 6] = [b"x", b"y", b"z", b"a", b"b", b"dir"];
-                    let (old, new) = (names[below(6)], names[below(6)]);
+                    let old = names[below(6)];
+                    let new = names[below(6)];
                     let result = match below(8) {
                         0 | 1 => fs
                             .make(&ROOT, from, old, NewNode::File, 0o644)
@@ -702,7 +705,8 @@ async fn losses_are_reported_to_the_writers() {
 #[tokio::test]
 async fn fsync_reports_each_lost_name() {
     let fs = fresh(&[4096]).await;
-    let (root, lost) = (fs.root(), Err(FsError::Disk(sld::DiskError::Lost)));
+    let root = fs.root();
+    let lost = Err(FsError::Disk(sld::DiskError::Lost));
     let kept = fs
         .make(&ROOT, root, b"kept", NewNode::File, 0o644)
         .await
@@ -1135,7 +1139,8 @@ async fn moves_take_their_ancestors_in_order() {
             .ino
     };
     let top = mkdir(fs.root(), b"top").await;
-    let (from, to) = (mkdir(top, b"from").await, mkdir(top, b"to").await);
+    let from = mkdir(top, b"from").await;
+    let to = mkdir(top, b"to").await;
     mkdir(from, b"job").await;
     assert!(top < from);
     let held = fs.tokens(&[(top.object(), Mode::Exclusive)]).await.unwrap();

@@ -89,9 +89,11 @@ impl Misses {
             || follows(self.asked)
             || (self.removed < hash && hash <= self.asked))
         {
-            (self.removals, self.asked) = (0, 0);
+            self.removals = 0;
+            self.asked = 0;
         }
-        (self.removals, self.removed) = (self.removals + 1, hash);
+        self.removals = self.removals + 1;
+        self.removed = hash;
         self.removals >= MISSES
     }
 }
@@ -164,22 +166,22 @@ impl Walk {
     fn missed(&mut self, need: Need) {
         self.warm = 0;
         if need > self.need {
-            (self.need, self.credit, self.used) = (need, CREDIT_FIRST, 0);
+            self.need = need;
+            self.credit = CREDIT_FIRST;
+            self.used = 0;
             self.todo.clear();
-            self.directories
-                .iter_mut()
-                .for_each(|(_, directory)| directory.is_planned = false);
+            for (_, directory) in self.directories.iter_mut() {
+                directory.is_planned = false;
+            }
             // Another program may have listed the directories above, and a removal may spare them.
             let first = if need == Need::Removal {
                 self.path.len().saturating_sub(1)
             } else {
                 0
             };
-            self.path
-                .clone()
-                .into_iter()
-                .skip(first)
-                .for_each(|dir| self.plan(dir));
+            for dir in self.path.clone().into_iter().skip(first) {
+                self.plan(dir);
+            }
         }
     }
 
@@ -385,11 +387,9 @@ impl Trees {
     /// Notes the last name that this node has prefetched for a removal. The next miss probably
     /// follows it.
     pub(super) fn asked_up_to(&self, dir: Ino, hash: u64) {
-        self.misses
-            .lock()
-            .get_mut(&dir.0)
-            .into_iter()
-            .for_each(|misses| misses.asked = hash);
+        if let Some(misses) = self.misses.lock().get_mut(&dir.0) {
+            misses.asked = hash;
+        }
     }
 
     /// Notes that a program begins to read a file of `blocks` blocks in `dir`.
@@ -484,8 +484,9 @@ mod tests {
     fn walked(dirs: &[u64]) -> Trees {
         let trees = Trees::default();
         trees.opened(Ino(1), Ino(1), 0);
-        dirs.iter()
-            .for_each(|dir| trees.opened(Ino(*dir), Ino(1), 0));
+        for dir in dirs.iter() {
+            trees.opened(Ino(*dir), Ino(1), 0);
+        }
         trees
     }
 

@@ -559,8 +559,9 @@ impl<'a> Work<'a> {
 
     /// Like `commit`, for changes that no program would miss after a crash.
     pub(crate) async fn commit_expendable(mut self) -> Result<Held> {
-        (0..self.tx.len())
-            .for_each(|write| self.tx.classify(WriteId(write), WriteClass::Expendable));
+        for write in 0..self.tx.len() {
+            self.tx.classify(WriteId(write), WriteClass::Expendable);
+        }
         self.commit().await
     }
 
@@ -571,11 +572,13 @@ impl<'a> Work<'a> {
             self.fs.disk.hasten();
         }
         let orphans = || self.inodes.values().filter(|inode| inode.is_orphan());
-        orphans()
-            .filter(|inode| inode.is_directory())
-            .for_each(|dir| self.fs.trees.removed(dir.ino));
+        for dir in orphans().filter(|inode| inode.is_directory()) {
+            self.fs.trees.removed(dir.ino);
+        }
         if let Some(tell) = self.fs.on_removal.get() {
-            orphans().for_each(|inode| tell(&inode.attributes()));
+            for inode in orphans() {
+                tell(&inode.attributes());
+            }
         }
         Ok(self.held)
     }

@@ -83,7 +83,8 @@ fn parse(mut stream: Bytes, at: BlockNo, into: &mut Attributes) -> Result<()> {
         if stream.len() < RECORD_HEAD {
             return Err(bad());
         }
-        let (name_len, value_len) = (usize::from(stream[0]), get_u32(&stream, 1) as usize);
+        let name_len = usize::from(stream[0]);
+        let value_len = get_u32(&stream, 1) as usize;
         if value_len > VALUE_MAX || stream.len() < RECORD_HEAD + name_len + value_len {
             return Err(bad());
         }
@@ -106,7 +107,8 @@ fn encode(name: &[u8], value: &[u8], into: &mut Vec<u8>) {
 
 /// The blocks of an inode's chain, and the stream that they hold.
 pub(crate) async fn chain(source: Source<'_>, inode: &Inode) -> Result<(Vec<BlockNo>, Bytes)> {
-    let (mut blocks, mut stream) = (Vec::new(), Vec::new());
+    let mut blocks = Vec::new();
+    let mut stream = Vec::new();
     let mut next = inode.attribute_block;
     while next != 0 {
         let block = BlockNo::unpack(next);
@@ -181,7 +183,8 @@ pub(crate) async fn expected_flags(source: Source<'_>, inode: &Inode) -> Result<
 fn place(attributes: &Attributes, free_space: usize) -> (Vec<u8>, Vec<u8>) {
     let mut order: Vec<(&Vec<u8>, &Bytes)> = attributes.iter().collect();
     order.sort_by_key(|(name, value)| name.len() + value.len());
-    let (mut inline, mut stream) = (Vec::new(), Vec::new());
+    let mut inline = Vec::new();
+    let mut stream = Vec::new();
     for (name, value) in order {
         let fits = inline.len() + RECORD_HEAD + name.len() + value.len() <= free_space;
         encode(
@@ -204,7 +207,8 @@ async fn write_chain(
     inode: &mut Inode,
     stream: &[u8],
 ) -> Result<(u64, Vec<After>)> {
-    let (mut next, mut after) = (0, Vec::new());
+    let mut next = 0;
+    let mut after = Vec::new();
     for part in stream.chunks(STREAM_LEN).rev() {
         let block = tx.alloc(Some(inode.ino.block()), 1).await?.start;
         inode.blocks += 1;

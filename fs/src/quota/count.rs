@@ -48,7 +48,8 @@ impl FileSystem {
         Box::pin(async move {
             // Afterwards the nodes have only changes that came after the snapshot point.
             self.recall_shares().await?;
-            let (mut sums, mut accounts) = (BTreeMap::new(), BTreeMap::new());
+            let mut sums = BTreeMap::new();
+            let mut accounts = BTreeMap::new();
             for (payer, amount) in self.sum_inodes(snapshot, progress).await? {
                 let projects = QuotaFile::open(self, Mode::Shared)
                     .await?
@@ -115,11 +116,9 @@ impl FileSystem {
         snapshot: &Snapshot,
         progress: Progress<'_>,
     ) -> Result<BTreeMap<Payer, Amount>> {
-        let (mut all, mut sums, source) = (
-            Changed::after(self.disk(), 0),
-            BTreeMap::new(),
-            AsOf::new(self.shared_disk(), snapshot),
-        );
+        let mut all = Changed::after(self.disk(), 0);
+        let mut sums = BTreeMap::new();
+        let source = AsOf::new(self.shared_disk(), snapshot);
         while let Some(batch) = all.next(self.disk()).await? {
             for some in owners_in(&batch).chunks(REQUEST_INODES) {
                 if self.disk().snapshots().counting() != Some(snapshot.number) {

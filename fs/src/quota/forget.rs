@@ -47,7 +47,8 @@ impl FileSystem {
     /// accounts seem to be empty.
     pub fn dead_projects(&self) -> BoxFuture<'_, Result<BTreeSet<u32>>> {
         Box::pin(async move {
-            let (fs, mut dead) = (self.for_look_up(), BTreeSet::new());
+            let fs = self.for_look_up();
+            let mut dead = BTreeSet::new();
             for (id, account) in unused(fs.accounts().await?) {
                 let Some(project) = account.project.filter(|project| !project.is_dissolved) else {
                     dead.insert(id);

@@ -88,7 +88,8 @@ impl FileSystem {
     /// `Invalid` if the directory has no such project; `Stale`, those of the disk.
     pub fn project_for_tenant(&self, dir: Ino) -> BoxFuture<'_, Result<u32>> {
         Box::pin(async move {
-            let (inode, accounts) = (self.for_look_up().inode(dir).await?, self.accounts().await?);
+            let inode = self.for_look_up().inode(dir).await?;
+            let accounts = self.accounts().await?;
             let is_own = |own: &Project| {
                 (own.dir, own.generation, own.is_dissolved) == (dir, inode.generation, false)
             };
@@ -221,7 +222,9 @@ impl FileSystem {
     pub fn dissolve_project(&self, id: u32) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             change_in(self.open_to_split(id).await?, id, &|account, project| {
-                (account.limit, project.is_dissolved, project.is_marked) = (None, true, false);
+                account.limit = None;
+                project.is_dissolved = true;
+                project.is_marked = false;
             })
             .await
         })
@@ -252,15 +255,13 @@ impl FileSystem {
                 } else {
                     (project.parent, id)
                 };
-                let (mut marking, life) = (
-                    Marking {
-                        from,
-                        to,
-                        marked: 0,
-                        inner: BTreeSet::new(),
-                    },
-                    self.disk().life(),
-                );
+                let mut marking = Marking {
+                    from,
+                    to,
+                    marked: 0,
+                    inner: BTreeSet::new(),
+                };
+                let life = self.disk().life();
                 if self
                     .inode(project.dir)
                     .await
@@ -299,7 +300,9 @@ impl FileSystem {
         marking: &mut Marking,
         progress: Progress<'_>,
     ) -> Result<bool> {
-        let (before, mut seen, mut pending) = (marking.marked, 0, Vec::new());
+        let before = marking.marked;
+        let mut seen = 0;
+        let mut pending = Vec::new();
         pending.extend(
             Box::pin(self.mark(None, top, marking))
                 .await?
@@ -348,7 +351,8 @@ impl FileSystem {
             );
             return Ok(inode.project == marking.to);
         }
-        let (from, to) = (marking.from, marking.to);
+        let from = marking.from;
+        let to = marking.to;
         let is_marked =
             damage(self.patiently(|| self.try_mark(dir, ino, from, to)).await)? == Ok(true);
         marking.marked += u64::from(is_marked);
@@ -382,10 +386,8 @@ impl FileSystem {
         if !self.has_quotas() {
             return Ok(());
         }
-        let (from, to) = (
-            self.inode(dir).await?.project,
-            self.inode(above).await?.project,
-        );
+        let from = self.inode(dir).await?.project;
+        let to = self.inode(above).await?.project;
         if from == to {
             return Ok(());
         }

@@ -298,7 +298,9 @@ impl<'a> QuotaFile<'a> {
 
     /// Commits the changes, and makes the quota file durable.
     pub(super) async fn save(self) -> Result<()> {
-        let (fs, ino, life) = (self.work.fs, self.ino(), self.life);
+        let fs = self.work.fs;
+        let ino = self.ino();
+        let life = self.life;
         self.commit().await?;
         fs.flush_quota_file(ino, life).await
     }

@@ -114,7 +114,8 @@ impl FileSystem {
 
     /// Gets the shares for a demand. The caller must hold no token.
     pub(crate) async fn refill(&self, demand: &Demand) -> Result<()> {
-        let (mut recalls, mut has_freed) = (0, false);
+        let mut recalls = 0;
+        let mut has_freed = false;
         loop {
             let (accounts, is_taken) = match self.visit_quota_file(demand).await {
                 Ok(Visit::Covered) => return Ok(()),
@@ -165,7 +166,9 @@ impl FileSystem {
             return Ok(Visit::Covered);
         }
         let mut quota_file = QuotaFile::open(self, Mode::Exclusive).await?;
-        let (ino, life, mut parents) = (quota_file.ino(), quota_file.life, BTreeMap::new());
+        let ino = quota_file.ino();
+        let life = quota_file.life;
+        let mut parents = BTreeMap::new();
         for Transfer(payer, _) in &demand.transfers {
             let chain = quota_file.chain(payer.project).await?.into_iter();
             parents.extend(
@@ -175,7 +178,9 @@ impl FileSystem {
         self.shares.state.lock().follow(life).slot = Some(Instant::now());
         quota_file.set_slot(life, true).await?;
         let nodes = quota_file.slots().await?.len() as i64;
-        let (mut grants, mut short, mut is_taken) = (Vec::new(), Vec::new(), true);
+        let mut grants = Vec::new();
+        let mut short = Vec::new();
+        let mut is_taken = true;
         for (who, need) in demand
             .changes(|project| parents.get(&Who::Project(project)).copied())
             .unwrap_or_default()
@@ -249,9 +254,9 @@ impl FileSystem {
         quota_file.commit().await?;
         let mut state = self.shares.state.lock();
         if state.life == life {
-            settled
-                .into_iter()
-                .for_each(|(who, part)| state.settled(who, part));
+            for (who, part) in settled {
+                state.settled(who, part);
+            }
         }
         Ok(())
     }
@@ -260,8 +265,8 @@ impl FileSystem {
     /// share, and this node forgets it.
     async fn settle_accounts(&self, accounts: Vec<Who>) -> Result<()> {
         for some in accounts.chunks(PORTION) {
-            let (mut quota_file, mut settled) =
-                (QuotaFile::open(self, Mode::Exclusive).await?, Vec::new());
+            let mut quota_file = QuotaFile::open(self, Mode::Exclusive).await?;
+            let mut settled = Vec::new();
             for who in some {
                 let local = self
                     .shares
@@ -296,7 +301,8 @@ impl FileSystem {
 
     /// Ends the spending of one account, or of all. Returns those that this node knows.
     fn drop_terms(&self, only: Option<Who>) -> Vec<Who> {
-        let (mut state, mut known) = (self.shares.state.lock(), Vec::new());
+        let mut state = self.shares.state.lock();
+        let mut known = Vec::new();
         for (who, local) in &mut state.follow(self.disk().life()).accounts {
             if only.is_none_or(|only| only == *who) {
                 local.terms = None;

@@ -24,13 +24,11 @@ struct Nodes {
 impl Nodes {
     /// Switches the quotas on.
     async fn new(count: u32, blocks: u32) -> Nodes {
-        let (first, nodes) = (
-            fresh(&[blocks]).await,
-            Nodes {
-                all: Arc::default(),
-                recalls: Arc::default(),
-            },
-        );
+        let first = fresh(&[blocks]).await;
+        let nodes = Nodes {
+            all: Arc::default(),
+            recalls: Arc::default(),
+        };
         let all = (1..=count).map(|node| nodes.start(&first, Life(NodeId(node), Incarnation(1))));
         *nodes.all.lock() = all.collect();
         let quota_file = first.make_quota_file().await.unwrap();
@@ -42,11 +40,9 @@ impl Nodes {
     }
 
     fn start(&self, like: &Fs, life: Life) -> Arc<Fs> {
-        let (fs, all, recalls) = (
-            like.on(like.memory().of(life)),
-            Arc::downgrade(&self.all),
-            self.recalls.clone(),
-        );
+        let fs = like.on(like.memory().of(life));
+        let all = Arc::downgrade(&self.all);
+        let recalls = self.recalls.clone();
         fs.on_recall(Box::new(move |only| {
             *recalls.lock() += 1;
             let all = Weak::upgrade(&all).unwrap().lock().clone();
@@ -75,14 +71,16 @@ impl Nodes {
 
     /// Counts as the daemon of the first node does. `meanwhile` begins after the snapshot point.
     async fn count(&self, meanwhile: impl Future<Output = ()>) {
-        let (fs, lives) = (self.get(0), self.lives());
+        let fs = self.get(0);
+        let lives = self.lives();
         let slots = fs.open_slots().await.unwrap();
         let number = fs.memory().take_snapshot(Title {
             origin: Origin::Count(lives[0]),
             ..Title::default()
         });
         let had_ended = |life: Life| lives.iter().all(|own| own.0 != life.0 || own.1 > life.1);
-        let (snapshots, progress) = (fs.disk().snapshots(), &mut |_: &str, _, _| {});
+        let snapshots = fs.disk().snapshots();
+        let progress = &mut |_: &str, _, _| {};
         let ((), counted) = tokio::join!(biased; meanwhile, fs.count(snapshots.all.last().unwrap(), &slots, &had_ended, progress));
         counted.unwrap();
         self.delete(number).await;
@@ -128,7 +126,8 @@ impl Nodes {
 
     /// The use of each account, according to the inodes on the disk.
     async fn truth(&self) -> BTreeMap<Who, Amount> {
-        let (fs, mut truth) = (self.get(0), BTreeMap::<Who, Amount>::new());
+        let fs = self.get(0);
+        let mut truth = BTreeMap::<Who, Amount>::new();
         let accounts = BTreeMap::from_iter(fs.accounts().await.unwrap());
         let above = |id: &u32| Some(accounts.get(&Who::Project(*id))?.project?.parent);
         let inodes = fs
@@ -228,10 +227,8 @@ async fn random_operations_overshoot_no_limit() {
             ..Workload::new(seed, vec![root, outer, inner])
         };
         for step in 0..300 {
-            let (node, context) = (
-                workload.random.below(3) as usize,
-                format!("seed {seed}, step {step}"),
-            );
+            let node = workload.random.below(3) as usize;
+            let context = format!("seed {seed}, step {step}");
             match workload.step(&nodes.get(node)).await {
                 Err(FsError::OverQuota) => refusals += 1,
                 done => done.expect(&context),
@@ -286,7 +283,8 @@ async fn nodes_fill_a_quota_to_its_end() {
         }
     );
     // The limit spares root, and a removal on one node makes space on another.
-    let (fs, other) = (nodes.get(0), nodes.get(1));
+    let fs = nodes.get(0);
+    let other = nodes.get(1);
     append(&fs, file(&fs, 0, fs.root(), "large").await.unwrap(), 600)
         .await
         .unwrap();
@@ -306,7 +304,8 @@ async fn nodes_fill_a_quota_to_its_end() {
 async fn a_large_removal_makes_space_at_once() {
     let nodes = Nodes::new(2, 4096).await;
     nodes.limit(Who::User(1), Some(1000), None).await;
-    let (fs, root) = (nodes.get(0), nodes.get(0).root());
+    let fs = nodes.get(0);
+    let root = nodes.get(0).root();
     for remover in [0, 1, 0].map(|node| nodes.get(node)) {
         remover.free_in_background();
         let ino = file(&fs, 1, root, "large").await.unwrap();
@@ -361,7 +360,8 @@ async fn refused_nodes_recall_once_a_second() {
 #[tokio::test(start_paused = true)]
 async fn a_full_account_recalls_no_other() {
     let nodes = Nodes::new(2, 1024).await;
-    let (full, other) = (nodes.get(0), nodes.get(1));
+    let full = nodes.get(0);
+    let other = nodes.get(1);
     nodes.limit(Who::User(Who::EVERY), Some(50), None).await;
     let calm = file(&other, 2, other.root(), "calm").await.unwrap();
     file(&other, 1, other.root(), "takes a share")
@@ -388,13 +388,12 @@ async fn a_full_account_recalls_no_other() {
 #[tokio::test(start_paused = true)]
 async fn moves_and_new_owners_carry_the_charge() {
     let nodes = Nodes::new(1, 1024).await;
-    let (fs, root) = (nodes.get(0), nodes.get(0).root());
+    let fs = nodes.get(0);
+    let root = nodes.get(0).root();
     let outer = nodes.dir(root, "outer").await;
     let inner = nodes.dir(outer, "inner").await;
-    let (small, large) = (
-        file(&fs, 1, root, "small").await.unwrap(),
-        file(&fs, 1, root, "large").await.unwrap(),
-    );
+    let small = file(&fs, 1, root, "small").await.unwrap();
+    let large = file(&fs, 1, root, "large").await.unwrap();
     append(&fs, small, 9)
         .await
         .and(append(&fs, large, 29).await)
@@ -637,7 +636,8 @@ async fn a_full_disk_allows_removals() {
 async fn repairs_mend_the_quota_file_and_recount() {
     for victim in [Kind::Inode, Kind::Extents] {
         let nodes = Nodes::new(1, 1024).await;
-        let (fs, root) = (nodes.get(0), nodes.get(0).root());
+        let fs = nodes.get(0);
+        let root = nodes.get(0).root();
         for uid in 0..150 {
             file(&fs, uid, root, &uid.to_string()).await.unwrap();
         }
@@ -647,9 +647,11 @@ async fn repairs_mend_the_quota_file_and_recount() {
             fs.lookup(root, b"7").await.unwrap().ino.0,
         ];
         let image = fs.memory().image().into_iter();
-        image
-            .filter(|(_, (tag, _))| tag.kind == victim && owners.contains(&tag.owner))
-            .for_each(|(at, _)| fs.memory().damage(at));
+        for (at, _) in
+            image.filter(|(_, (tag, _))| tag.kind == victim && owners.contains(&tag.owner))
+        {
+            fs.memory().damage(at);
+        }
         assert!(
             file(&fs, 1, root, "new")
                 .await
@@ -666,7 +668,8 @@ async fn repairs_mend_the_quota_file_and_recount() {
 #[tokio::test]
 async fn a_rescued_file_leaves_its_quota() {
     let nodes = Nodes::new(1, 4096).await;
-    let (fs, dir) = (nodes.get(0), nodes.dir(nodes.get(0).root(), "dir").await);
+    let fs = nodes.get(0);
+    let dir = nodes.dir(nodes.get(0).root(), "dir").await;
     let project = Who::Project(nodes.project(dir).await);
     let (tag, empty) = fs.memory().image()[&dir.block()].clone();
     let lost = file(&fs, 0, dir, "lost").await.unwrap();
@@ -680,7 +683,8 @@ async fn a_rescued_file_leaves_its_quota() {
 #[tokio::test]
 async fn a_marking_takes_no_space() {
     let nodes = Nodes::new(1, 1024).await;
-    let (fs, dir) = (nodes.get(0), nodes.dir(nodes.get(0).root(), "dir").await);
+    let fs = nodes.get(0);
+    let dir = nodes.dir(nodes.get(0).root(), "dir").await;
     for name in 0..50 {
         file(&fs, 1, dir, &name.to_string()).await.unwrap();
     }
@@ -701,7 +705,8 @@ async fn a_marking_takes_no_space() {
 #[tokio::test]
 async fn a_count_sees_the_old_projects() {
     let nodes = Nodes::new(1, 1024).await;
-    let (fs, dir) = (nodes.get(0), nodes.dir(nodes.get(0).root(), "dir").await);
+    let fs = nodes.get(0);
+    let dir = nodes.dir(nodes.get(0).root(), "dir").await;
     file(&fs, 1, dir, "file").await.unwrap();
     fs.memory().take_snapshot(Title {
         origin: Origin::Count(nodes.lives()[0]),
@@ -721,7 +726,8 @@ async fn a_count_sees_the_old_projects() {
 
 /// Grants the tenancy as the cluster would if all other nodes were down.
 fn grant(fs: &Fs, project: u32, access: Access) {
-    let (node, user) = (fs.disk().life().0, String::from("pod"));
+    let node = fs.disk().life().0;
+    let user = String::from("pod");
     let tenancy = Tenancy {
         node,
         dir: 0,
@@ -755,18 +761,17 @@ impl crate::Author for Program {
 async fn a_lost_tenancy_refuses_each_change() {
     for has_snapshot in [false, true] {
         let nodes = Nodes::new(2, 2048).await;
-        let (fs, root) = (nodes.get(0), nodes.get(0).root());
+        let fs = nodes.get(0);
+        let root = nodes.get(0).root();
         let dir = nodes.dir(root, "volume").await;
         let project = nodes.project(dir).await;
-        let (inside, outside) = (
-            file(&fs, 0, dir, "f").await.unwrap(),
-            file(&fs, 0, root, "f").await.unwrap(),
-        );
+        let inside = file(&fs, 0, dir, "f").await.unwrap();
+        let outside = file(&fs, 0, root, "f").await.unwrap();
         append(&fs, inside, 3).await.unwrap();
         has_snapshot.then(|| fs.memory().take_snapshot(Title::default()));
-        [0, 1]
-            .into_iter()
-            .for_each(|node| grant(&nodes.get(node), project, Access::Exclusive));
+        for node in [0, 1] {
+            grant(&nodes.get(node), project, Access::Exclusive);
+        }
         let program = |node: usize, ino| {
             let fs = nodes.get(node).for_call(None);
             fs.act_for(Program(ino), None).map(|()| fs).unwrap()
@@ -809,7 +814,8 @@ async fn a_new_project_looks_up_no_other() {
             .project(nodes.dir(fs.root(), &number.to_string()).await)
             .await;
     }
-    let (dir, before) = (nodes.dir(fs.root(), "last").await, fs.memory().reads());
+    let dir = nodes.dir(fs.root(), "last").await;
+    let before = fs.memory().reads();
     assert_eq!(nodes.project(dir).await, 151);
     let reads = fs.memory().reads() - before;
     assert!(reads < 100, "{reads} reads");
@@ -836,7 +842,8 @@ async fn projects_nest_at_most_31_deep() {
 #[tokio::test(start_paused = true)]
 async fn no_quota_splits_a_tenancy() {
     let nodes = Nodes::new(1, 2048).await;
-    let (fs, is_invalid) = (nodes.get(0), |error| matches!(error, FsError::Invalid(_)));
+    let fs = nodes.get(0);
+    let is_invalid = |error| matches!(error, FsError::Invalid(_));
     let outer = nodes.dir(fs.root(), "outer").await;
     let inner = nodes.dir(outer, "inner").await;
     let plain = nodes.dir(inner, "plain").await;
@@ -862,7 +869,9 @@ async fn only_exclusive_tenants_get_dead_shares() {
         nodes.limit(Who::Project(project), Some(200), None).await;
         let ino = file(&nodes.get(0), 0, dir, "f").await.unwrap();
         nodes.get(0).tend_shares(false).await.unwrap();
-        [0, 1].into_iter().for_each(|node| nodes.crash(node));
+        for node in [0, 1] {
+            nodes.crash(node);
+        }
         grant(&nodes.get(1), project, access);
         assert_eq!(fill(&nodes.get(1), ino).await, Err(FsError::OverQuota));
         assert_eq!(
@@ -877,7 +886,8 @@ async fn only_exclusive_tenants_get_dead_shares() {
 #[tokio::test(start_paused = true)]
 async fn accounts_go_with_their_last_snapshot() {
     let nodes = Nodes::new(1, 2048).await;
-    let (fs, root) = (nodes.get(0), nodes.get(0).root());
+    let fs = nodes.get(0);
+    let root = nodes.get(0).root();
     let add = async |name| nodes.project(nodes.dir(root, name).await).await;
     let left = async || {
         fs.recall_shares().await.unwrap();
@@ -893,7 +903,8 @@ async fn accounts_go_with_their_last_snapshot() {
             }
         }))
     };
-    let (live, seen) = (add("live").await, add("seen").await);
+    let live = add("live").await;
+    let seen = add("seen").await;
     let snapshot_point = fs.memory().take_snapshot(Title::default());
     let (_, dissolved, last) = (add("gone").await, add("dissolved").await, add("last").await);
     fs.dissolve_project(dissolved).await.unwrap();

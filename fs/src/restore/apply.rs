@@ -99,10 +99,8 @@ impl Restorer<'_> {
     }
 
     async fn copy(&self, ino: Ino, model: &Model, blocks: Range<u64>) -> Result<()> {
-        let (step, end) = (
-            u64::from(sld::RUN_MAX) * BS,
-            model.inode.size.min(blocks.end * BS),
-        );
+        let step = u64::from(sld::RUN_MAX) * BS;
+        let end = model.inode.size.min(blocks.end * BS);
         for at in (blocks.start * BS..end).step_by(step as usize) {
             let data = self
                 .then
@@ -185,7 +183,8 @@ impl Restorer<'_> {
 
     /// The steps for an inode that may be a removed one. `None` if it equals its model.
     async fn difference(&self, old: &Old<'_>, model: &Model) -> Result<Option<Steps>> {
-        let (ino, source) = (model.inode.ino, Source::disk(self.fs.disk()));
+        let ino = model.inode.ino;
+        let source = Source::disk(self.fs.disk());
         self.fs
             .again(async || {
                 let _tokens = self.fs.tokens(&[(ino.object(), Mode::Shared)]).await?;
@@ -203,7 +202,8 @@ impl Restorer<'_> {
 
     /// Gives an open inode its old contents and attributes.
     async fn revert(&mut self, old: &Old<'_>, model: &Model, mut steps: Steps) -> Result<()> {
-        let (ino, now) = (model.inode.ino, self.fs.inode(model.inode.ino).await?);
+        let ino = model.inode.ino;
+        let now = self.fs.inode(model.inode.ino).await?;
         let is_resized = now.size != model.inode.size;
         let is_lifted = (is_resized || !steps.is_empty()) && Flags::of(&now) != Flags::default();
         if is_lifted {
@@ -277,10 +277,8 @@ impl Restorer<'_> {
     }
 
     async fn give_name(&mut self, dir: Ino, item: &Item, inode: (Ino, u64)) -> Result<()> {
-        let (fs, replaced) = (
-            self.fs.clone(),
-            item.now.filter(|now| !now.is_directory()).map(Id::key),
-        );
+        let fs = self.fs.clone();
+        let replaced = item.now.filter(|now| !now.is_directory()).map(Id::key);
         self.instead(
             dir,
             item,
@@ -292,10 +290,8 @@ impl Restorer<'_> {
 
     /// Makes a new inode for an item.
     async fn make(&mut self, dir: Ino, item: &Item) -> Result<(Ino, u64)> {
-        let (fs, model) = (
-            self.fs.clone(),
-            Model::read(&self.then, item.old.ino).await?,
-        );
+        let fs = self.fs.clone();
+        let model = Model::read(&self.then, item.old.ino).await?;
         let made = if item.old.kind == FileKind::File {
             let steps = Old::read(
                 Source::disk(self.then.disk()),
@@ -344,7 +340,8 @@ impl Restorer<'_> {
     }
 
     async fn restore_file(&mut self, dir: Ino, item: &Item) -> Result<()> {
-        let (ino, fs) = (item.old.ino, self.fs.clone());
+        let ino = item.old.ino;
+        let fs = self.fs.clone();
         if let Some(linked) = self.linked.get(&ino) {
             return self.give_name(dir, item, *linked).await;
         }
@@ -366,7 +363,8 @@ impl Restorer<'_> {
             return self.make(dir, item).await.map(drop);
         };
         if may_have_changed(&now, &self.plan.snapshot) {
-            let (then, model) = (self.then.clone(), Model::read(&self.then, ino).await?);
+            let then = self.then.clone();
+            let model = Model::read(&self.then, ino).await?;
             let old = Old::read(
                 Source::disk(then.disk()),
                 &model.inode,
@@ -390,7 +388,8 @@ impl Restorer<'_> {
 
     /// Puts a directory in its place, and returns its live inode.
     async fn restore_directory(&mut self, dir: Ino, item: &Item) -> Result<Ino> {
-        let (ino, fs) = (item.old.ino, self.fs.clone());
+        let ino = item.old.ino;
+        let fs = self.fs.clone();
         match item.way {
             Way::Copy => return self.make(dir, item).await.map(|(ino, _)| ino),
             Way::Revive => self.give_name(dir, item, item.old.key()).await?,
@@ -548,13 +547,15 @@ impl FileSystem {
         progress: Progress<'a>,
     ) -> BoxFuture<'a, Result<Restored>> {
         Box::pin(async move {
-            let (life, before) = (self.disk().life(), self.disk().snapshots());
+            let life = self.disk().life();
+            let before = self.disk().snapshots();
             let directories = plan.extras.iter().filter(|extra| extra.id.is_directory());
             let places = directories
                 .map(|extra| (extra.id.ino, (extra.dir, extra.name.clone())))
                 .collect();
             let (dirs, linked, spared, returned, result) = Default::default();
-            let (fs, then) = (self.for_restore(), self.as_of(&plan.snapshot));
+            let fs = self.for_restore();
+            let then = self.as_of(&plan.snapshot);
             let mut restorer = Restorer {
                 fs,
                 then,

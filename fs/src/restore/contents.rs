@@ -118,7 +118,8 @@ impl<'a> Old<'a> {
                 .extend((self.inode.size > 0 && self.inode.body != now.body).then_some(0..1));
             return Ok(steps);
         }
-        let (mut overwritten, mut shared) = (Vec::new(), 0);
+        let mut overwritten = Vec::new();
+        let mut shared = 0;
         if let Some(history) = History::of(source, now).await? {
             let mut note =
                 |record: Record| match (record.kind, record.place, record.serves(self.snapshot)) {
@@ -153,8 +154,10 @@ impl<'a> Old<'a> {
     /// `overwritten` has the records of the snapshot's blocks that have other contents now, in the
     /// order of the file.
     fn compare(&self, live: &[Run], overwritten: &[Record], points_back: bool) -> Steps {
-        let (mut steps, end) = (Steps::default(), self.inode.size.div_ceil(BS));
-        let (mut returned, mut reach) = (Vec::new(), 0);
+        let mut steps = Steps::default();
+        let end = self.inode.size.div_ceil(BS);
+        let mut returned = Vec::new();
+        let mut reach = 0;
         for record in overwritten
             .iter()
             .filter(|record| points_back && self.shows(record) && Run::of(record).is_among(live))
@@ -175,12 +178,14 @@ impl<'a> Old<'a> {
         let ends = Vec::from_iter(BTreeSet::from_iter(
             all.flat_map(|run| [run.at, run.end()]).chain([end]),
         ));
-        let (mut records, mut reach) = (overwritten.iter().peekable(), 0);
+        let mut records = overwritten.iter().peekable();
+        let mut reach = 0;
         for range in ends.windows(2).map(|pair| pair[0]..pair[1]) {
             while let Some(record) = records.next_if(|record| record.offset <= range.start) {
                 reach = reach.max(Run::of(record).end());
             }
-            let (then, now) = (run_in(&self.runs, &range), run_in(live, &range));
+            let then = run_in(&self.runs, &range);
+            let now = run_in(live, &range);
             let is_overwritten = range.start < reach;
             match then.filter(|then| !then.unwritten && range.start < end) {
                 None if now.is_none_or(|now| now.unwritten && then.is_some()) => {}
@@ -189,8 +194,9 @@ impl<'a> Old<'a> {
                     if run_in(&returned, &range).is_some() || then == now && !is_overwritten => {}
                 Some(then) if points_back && !is_overwritten => {
                     steps.pointed.push(then);
-                    now.into_iter()
-                        .for_each(|_| extend(&mut steps.punched, range.clone()));
+                    if let Some(_) = now {
+                        extend(&mut steps.punched, range.clone());
+                    }
                 }
                 Some(then) => {
                     steps.fresh += if now.is_none() { then.len.into() } else { 0 };

@@ -263,7 +263,8 @@ impl Planner<'_> {
     }
 
     fn cost_of(&mut self, steps: &Steps) -> u64 {
-        let (copied, returning) = (total(&steps.copied), steps.returning());
+        let copied = total(&steps.copied);
+        let returning = steps.returning();
         let pieces = [
             steps.punched.len(),
             steps.pointed.len(),
@@ -300,13 +301,15 @@ impl Planner<'_> {
             Some(now) => self.way_of(now).await?,
             None => Way::Copy,
         };
-        let (mut cost, mut differs) = (0, false);
+        let mut cost = 0;
+        let mut differs = false;
         if way == Way::Copy
             || now
                 .as_ref()
                 .is_some_and(|now| may_have_changed(now, &self.plan.snapshot))
         {
-            let (then, points_back) = (self.then.clone(), self.plan.means.points_back);
+            let then = self.then.clone();
+            let points_back = self.plan.means.points_back;
             let model = Model::read(&then, old.ino).await?;
             let contents = Old::read(
                 Source::disk(then.disk()),
@@ -368,7 +371,8 @@ impl Planner<'_> {
     /// items and extras within it.
     async fn compare(&mut self, at: usize, progress: Progress<'_>) -> Result<()> {
         let Item { old, way, now, .. } = &self.plan.items[at];
-        let (old, is_named) = (*old, *way == Way::Pass);
+        let old = *old;
+        let is_named = *way == Way::Pass;
         let live = if *way == Way::Copy {
             None
         } else {
@@ -376,11 +380,11 @@ impl Planner<'_> {
         };
         let present = live.filter(|_| *way != Way::Revive);
         let is_same = present == Some(old.ino) && !self.may_differ(old.ino);
-        let (model, mut wanted) = (
-            Model::read(&self.then, old.ino).await?,
-            list(&self.then, old.ino).await?,
-        );
-        let (mut found, mut blocks, mut differs) = (Names::new(), 0, !is_named);
+        let model = Model::read(&self.then, old.ino).await?;
+        let mut wanted = list(&self.then, old.ino).await?;
+        let mut found = Names::new();
+        let mut blocks = 0;
+        let mut differs = !is_named;
         if is_same {
             found.clone_from(&wanted);
         } else if let Some(dir) = present {
@@ -388,15 +392,17 @@ impl Planner<'_> {
             let has_attributes = at > 0 || self.plan.scope.only.is_none();
             differs |=
                 has_attributes && !model.matches(Source::disk(self.now.disk()), &inode).await?;
-            (found, blocks) = (list(&self.now, dir).await?, inode.blocks);
+            found = list(&self.now, dir).await?;
+            blocks = inode.blocks;
         }
         if at == 0 {
-            [&mut wanted, &mut found]
-                .into_iter()
-                .for_each(|names| names.retain(|name, _| self.admits(name)));
+            for names in [&mut wanted, &mut found] {
+                names.retain(|name, _| self.admits(name));
+            }
         }
         self.compared += wanted.len() as u64;
-        let (mut names, mut bytes) = (0, 0);
+        let mut names = 0;
+        let mut bytes = 0;
         let mut wanted = Vec::from_iter(
             wanted
                 .into_iter()
@@ -433,7 +439,8 @@ impl Planner<'_> {
                     continue;
                 };
                 if !has_name {
-                    (names, bytes) = (names + 1, bytes + ENTRY_BYTES + name.len() as u64);
+                    names = names + 1;
+                    bytes = bytes + ENTRY_BYTES + name.len() as u64;
                     // A file loses its name to the right inode, and a directory must make way
                     // first.
                     found.extend(
@@ -555,13 +562,14 @@ impl FileSystem {
         progress: Progress<'a>,
     ) -> BoxFuture<'a, Result<Plan>> {
         Box::pin(async move {
-            let (then, now, mut changed) = (self.as_of(snapshot), self.as_of(present), None);
-            let (old, top) = (top_of(&then, scope).await?, top_of(&now, scope).await?);
+            let then = self.as_of(snapshot);
+            let now = self.as_of(present);
+            let mut changed = None;
+            let old = top_of(&then, scope).await?;
+            let top = top_of(&now, scope).await?;
             if top.ino == self.root() && scope.only.is_none() {
-                let (mut all, changed) = (
-                    Changed::after(self.disk(), snapshot.counter),
-                    changed.insert(BTreeSet::new()),
-                );
+                let mut all = Changed::after(self.disk(), snapshot.counter);
+                let changed = changed.insert(BTreeSet::new());
                 while let Some(batch) = all.next(self.disk()).await? {
                     changed.extend(batch.iter().map(|(_, tag)| Ino(tag.owner)));
                     let (done, total) = all.progress();

@@ -31,10 +31,8 @@ fn scope(dir: &'static str) -> Scope {
 fn essence(listing: &Listing) -> Vec<(String, String, bytes::Bytes)> {
     let mut first = std::collections::BTreeMap::new();
     let all = listing.0.iter().map(|(path, (found, contents, xattrs))| {
-        let (first, xattrs) = (
-            first.entry(found.ino).or_insert(path),
-            blake3::hash(&xattrs.concat()),
-        );
+        let first = first.entry(found.ino).or_insert(path);
+        let xattrs = blake3::hash(&xattrs.concat());
         (
             path.clone(),
             format!(
@@ -50,7 +48,8 @@ fn essence(listing: &Listing) -> Vec<(String, String, bytes::Bytes)> {
 impl Scene {
     /// Takes a snapshot of the present, and plans a restore.
     async fn plan(&mut self, snapshot: SnapshotPoint, scope: &Scope, means: Means) -> Plan {
-        let (present, keeps_present) = (self.take_snapshot().await, means.keeps_present);
+        let present = self.take_snapshot().await;
+        let keeps_present = means.keeps_present;
         let all = self.fs.disk().snapshots();
         let [snapshot, taken] =
             [snapshot, present].map(|number| all.first_in(number..=number).unwrap());
@@ -75,10 +74,8 @@ impl Scene {
     /// Restores everything, which must succeed within the planned space. Returns the number of
     /// blocks that this has taken.
     async fn restore(&mut self, snapshot: SnapshotPoint, means: Means, context: &str) -> u64 {
-        let (plan, used) = (
-            self.plan(snapshot, &Scope::default(), means).await,
-            self.used().await,
-        );
+        let plan = self.plan(snapshot, &Scope::default(), means).await;
+        let used = self.used().await;
         assert_eq!(self.apply(&plan).await.failures, [], "{context}");
         self.require_as_in(snapshot, context).await;
         let taken = self.used().await.saturating_sub(used);
@@ -91,10 +88,8 @@ impl Scene {
     }
 
     async fn require_as_in(&self, snapshot: SnapshotPoint, context: &str) {
-        let (found, wanted) = (
-            essence(&Listing::of(&self.fs).await.unwrap()),
-            essence(&self.expected[&snapshot]),
-        );
+        let found = essence(&Listing::of(&self.fs).await.unwrap());
+        let wanted = essence(&self.expected[&snapshot]);
         let differing = found
             .iter()
             .zip(&wanted)
@@ -234,10 +229,8 @@ async fn check_crashes(scene: &mut Scene, context: &str, run: impl AsyncFnOnce(&
         .iter()
         .flat_map(|state| [(state, false), (state, true)])
     {
-        let (mut scene, context) = (
-            scene.crashed(&before, &graph, state),
-            format!("{context}, versions {state:?}, {collects}"),
-        );
+        let mut scene = scene.crashed(&before, &graph, state);
+        let context = format!("{context}, versions {state:?}, {collects}");
         scene.verify(&context).await;
         let report = scene.fs.report().await;
         assert!(report.is_sound(), "{context}: {:?}", report.issues);
@@ -270,10 +263,8 @@ async fn prepare() -> (Scene, Ino) {
 }
 
 async fn crash_restores() {
-    let (length, mut states) = (
-        std::env::var("PULSAR_CRASH_LENGTH").map_or(1, |length| length.parse().unwrap()),
-        0,
-    );
+    let length = std::env::var("PULSAR_CRASH_LENGTH").map_or(1, |length| length.parse().unwrap());
+    let mut states = 0;
     for number in 0..OPERATIONS.pow(length) {
         let operations =
             Vec::from_iter((0..length).map(|digit| number / OPERATIONS.pow(digit) % OPERATIONS));
@@ -351,7 +342,8 @@ fn later_changes_keep_returned_blocks() {
 #[tokio::test]
 async fn removed_trees_return_without_copies() {
     let mut scene = Scene::new(&[4096]).await;
-    let (root, home) = (scene.fs.root(), scene.dir(scene.fs.root(), "home").await);
+    let root = scene.fs.root();
+    let home = scene.dir(scene.fs.root(), "home").await;
     for number in 0..300 {
         scene.file_in(home, &format!("{number}"), number % 3).await;
     }
@@ -392,7 +384,8 @@ async fn overwritten_files_return_without_lasting_space() {
 /// A program overwrites files until the snapshot's copies have filled the file system.
 #[tokio::test]
 async fn overwritten_files_return_without_free_space() {
-    let (mut scene, mut files) = (Scene::new(&[600]).await, Vec::new());
+    let mut scene = Scene::new(&[600]).await;
+    let mut files = Vec::new();
     for number in 0..70 {
         files.push(scene.file(&format!("{number}"), 4).await);
     }
@@ -451,11 +444,10 @@ async fn the_plan_counts_copies() {
 #[tokio::test]
 async fn files_outside_the_scope_stay() {
     let mut scene = Scene::new(&[500]).await;
-    let (root, dir) = (scene.fs.root(), scene.dir(scene.fs.root(), "dir").await);
-    let (moved, inner) = (
-        scene.file_in(dir, "moved", 2).await,
-        scene.dir(dir, "inner").await,
-    );
+    let root = scene.fs.root();
+    let dir = scene.dir(scene.fs.root(), "dir").await;
+    let moved = scene.file_in(dir, "moved", 2).await;
+    let inner = scene.dir(dir, "inner").await;
     scene.file_in(inner, "f", 1).await;
     let guarded = scene.file("guarded", 1).await;
     let snapshot = scene.take_snapshot().await;
@@ -503,7 +495,8 @@ async fn files_outside_the_scope_stay() {
 #[tokio::test]
 async fn a_dead_directory_gets_a_new_inode() {
     let mut scene = Scene::new(&[500]).await;
-    let (root, home) = (scene.fs.root(), scene.dir(scene.fs.root(), "home").await);
+    let root = scene.fs.root();
+    let home = scene.dir(scene.fs.root(), "home").await;
     let file = scene.file_in(home, "f", 100).await;
     let snapshot = scene.take_snapshot().await;
     scene.remove_tree(root, "home").await;

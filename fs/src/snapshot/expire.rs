@@ -55,7 +55,8 @@ async fn has_work(
     finishes: bool,
 ) -> Result<bool> {
     let inode = load_even_removed(source, ino).await?;
-    let (mut needed, mut unneeded) = (0, 0);
+    let mut needed = 0;
+    let mut unneeded = 0;
     if let Some(history) = History::of(source, &inode).await? {
         let mut count = |record: Record| {
             *(if record.is_needed(snapshots) {
@@ -111,9 +112,11 @@ impl FileSystem {
                     .usage()
                     .await
                     .map(|usage| usage.free < usage.blocks / SHORT)?;
-            let (mut changed, mut skipped) = (Changed::after(self.disk(), counter), 0);
+            let mut changed = Changed::after(self.disk(), counter);
+            let mut skipped = 0;
             // The nodes of a large history lie in many batches, and each visit reads all of them.
-            let (life, mut large) = (self.disk().life(), BTreeSet::new());
+            let life = self.disk().life();
+            let mut large = BTreeSet::new();
             while let Some(mut batch) = changed.next(self.disk()).await? {
                 batch.retain(|(_, tag)| {
                     tag.kind != Kind::History || tag.offset == 0 || large.insert(tag.owner)
@@ -147,11 +150,9 @@ impl FileSystem {
     async fn expire_inodes(&self, inodes: BTreeSet<Ino>, finishes: bool) -> Result<u64> {
         let mut report = GcReport::default();
         for some in Vec::from_iter(inodes).chunks(REQUEST_INODES) {
-            let (stored, snapshots, mut due) = (
-                preloaded(self.shared_disk(), some).await,
-                self.disk().snapshots(),
-                Vec::new(),
-            );
+            let stored = preloaded(self.shared_disk(), some).await;
+            let snapshots = self.disk().snapshots();
+            let mut due = Vec::new();
             for ino in some {
                 due.extend(
                     (has_work(Source::disk(&stored), *ino, &snapshots, finishes).await
@@ -209,10 +210,8 @@ async fn expire_portion(
 ) -> Result<Option<u64>> {
     let object = inode.object();
     if let Some(mut history) = History::of(tx.source(), inode).await? {
-        let (records, mut frees) = (
-            history.records(tx.source(), from, PORTION).await?,
-            Vec::new(),
-        );
+        let records = history.records(tx.source(), from, PORTION).await?;
+        let mut frees = Vec::new();
         for (key, record) in records
             .iter()
             .filter(|(_, record)| !record.is_needed(snapshots))
@@ -238,7 +237,8 @@ async fn expire_portion(
         if !history.records(tx.source(), 0, 1).await?.is_empty() {
             return Ok(None);
         }
-        (inode.age.history, inode.flags) = (None, inode.flags & !RETURNED);
+        inode.age.history = None;
+        inode.flags = inode.flags & !RETURNED;
         let unlinked = inode.write_only_after(tx, &[tx.after_block(history.home())]);
         let nodes = history.nodes(tx.source()).await?;
         tx.free_after(object, nodes, unlinked);

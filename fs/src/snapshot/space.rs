@@ -54,10 +54,10 @@ impl Held {
                     + 1,
             );
         }
-        let (Some(history), mut last) = (History::of(source, &inode).await?, inode.age.since)
-        else {
+        let Some(history) = History::of(source, &inode).await? else {
             return Ok(());
         };
+        let mut last = inode.age.since;
         let mut add = |record: Record| {
             last = last.max(record.last);
             self.add(
@@ -85,11 +85,9 @@ impl FileSystem {
             else {
                 return Ok(Held::default());
             };
-            let (mut changed, mut inodes, mut held) = (
-                Changed::after(self.disk(), counter),
-                BTreeSet::new(),
-                Held::default(),
-            );
+            let mut changed = Changed::after(self.disk(), counter);
+            let mut inodes = BTreeSet::new();
+            let mut held = Held::default();
             while let Some(batch) = changed.next(self.disk()).await? {
                 let (done, total) = changed.progress();
                 progress("searching for changes", done, total);

@@ -164,9 +164,9 @@ impl Scene {
                 snapshots: self.fs.disk().snapshots(),
                 ..timeline.clone()
             };
-            durable
-                .iter()
-                .for_each(|version| own.write(graph.versions[*version].block));
+            for version in durable.iter() {
+                own.write(graph.versions[*version].block);
+            }
         });
         Scene {
             fs: self.fs.on(disk),
@@ -311,10 +311,8 @@ async fn random_crashes_change_no_snapshot() {
 #[tokio::test]
 async fn removals_and_reads_copy_no_file() {
     let mut scene = Scene::new(&[4096]).await;
-    let (small, large) = (
-        scene.file("small", 30).await,
-        scene.file("large", 700).await,
-    );
+    let small = scene.file("small", 30).await;
+    let large = scene.file("large", 700).await;
     scene.take_snapshot().await;
     let used = scene.used().await;
     scene.fs.keep_access_times(crate::AccessTimes {
@@ -347,16 +345,19 @@ async fn removals_and_reads_copy_no_file() {
 #[tokio::test]
 async fn an_inode_has_its_own_free() {
     let scene = Scene::new(&[64]).await;
-    let (ino, mut tx) = (scene.file("file", 0).await, scene.fs.transaction());
-    (ino.0 - 1..=ino.0 + 1)
-        .for_each(|block| _ = tx.free(ino.object(), BlockNo::unpack(block), &[]));
+    let ino = scene.file("file", 0).await;
+    let mut tx = scene.fs.transaction();
+    for block in ino.0 - 1..=ino.0 + 1 {
+        tx.free(ino.object(), BlockNo::unpack(block), &[]);
+    }
     assert_eq!(tx.len(), 3);
 }
 
 #[tokio::test]
 async fn a_full_disk_spares_the_snapshot() {
     let mut scene = Scene::new(&[1024]).await;
-    let (old, root) = (scene.file("old", 700).await, scene.fs.root());
+    let old = scene.file("old", 700).await;
+    let root = scene.fs.root();
     let filler = scene.file("filler", 0).await;
     scene.take_snapshot().await;
     assert_eq!(scene.write(old, 0..700, 2).await, Err(FsError::NoSpace));
@@ -366,8 +367,9 @@ async fn a_full_disk_spares_the_snapshot() {
         scene.fs.unlink(&ROOT, root, b"old").await,
         Err(FsError::NoSpace)
     );
-    rest.into_iter()
-        .for_each(|extent| scene.fs.disk().unalloc(extent));
+    for extent in rest {
+        scene.fs.disk().unalloc(extent);
+    }
     scene.verify("full").await;
     scene.require_tidy("full").await;
     scene.end("full").await;
@@ -421,7 +423,8 @@ async fn full_disks_remove_files_under_snapshots() {
 #[tokio::test]
 async fn expiry_finishes_a_removal_that_lacked_space() {
     let mut scene = Scene::new(&[1024]).await;
-    let (old, filler) = (scene.scattered_file().await, scene.file("filler", 0).await);
+    let old = scene.scattered_file().await;
+    let filler = scene.file("filler", 0).await;
     scene.write(old, 400..800, 1).await.unwrap();
     scene.take_snapshot().await;
     scene
@@ -438,8 +441,9 @@ async fn expiry_finishes_a_removal_that_lacked_space() {
     let rest = scene.take_last_blocks().await;
     scene.fs.close(old).await.unwrap();
     assert!(scene.fs.attributes(old).await.is_ok());
-    rest.into_iter()
-        .for_each(|extent| scene.fs.disk().unalloc(extent));
+    for extent in rest {
+        scene.fs.disk().unalloc(extent);
+    }
     scene.verify("full").await;
     scene.end("full").await;
 }
@@ -489,7 +493,8 @@ async fn a_late_sweep_stops_no_writer() {
 async fn deletions_free_what_was_promised() {
     for deleted in 1..8 {
         let mut scene = Scene::new(&[1024]).await;
-        let (kept, _gone) = (scene.file("kept", 40).await, scene.file("gone", 20).await);
+        let kept = scene.file("kept", 40).await;
+        let _gone = scene.file("gone", 20).await;
         scene.take_snapshot().await;
         scene.write(kept, 0..10, 2).await.unwrap();
         scene.take_snapshot().await;
@@ -506,7 +511,8 @@ async fn deletions_free_what_was_promised() {
                 .filter(|number| deleted >> (number - 1) & 1 == 1)
                 .map(SnapshotPoint),
         );
-        let (used, promised) = (scene.used().await, scene.freed_by(&numbers).await);
+        let used = scene.used().await;
+        let promised = scene.freed_by(&numbers).await;
         scene.delete(&numbers);
         scene.expire().await;
         assert!(
@@ -519,7 +525,8 @@ async fn deletions_free_what_was_promised() {
 
 async fn expire_with_an_old_view() {
     let mut scene = Scene::new(&[256]).await;
-    let (kept, _gone) = (scene.file("kept", 4).await, scene.file("gone", 4).await);
+    let kept = scene.file("kept", 4).await;
+    let _gone = scene.file("gone", 4).await;
     let old = scene.fs.disk().snapshots();
     scene.take_snapshot().await;
     scene.write(kept, 0..2, 2).await.unwrap();
@@ -565,10 +572,9 @@ async fn repair_a_tree() {
             .contiguous()
     };
     let before = contents().await;
-    scene
-        .blocks_of(ino, Kind::Extents)
-        .into_iter()
-        .for_each(|leaf| scene.fs.memory().damage(leaf));
+    for leaf in scene.blocks_of(ino, Kind::Extents) {
+        scene.fs.memory().damage(leaf);
+    }
     assert_eq!(scene.fs.repair_all().await.unwrap().issues, []);
     assert!(contents().await == before);
     scene.verify("repaired").await;
@@ -585,7 +591,8 @@ fn a_repair_tells_kept_from_live_blocks() {
 #[tokio::test]
 async fn damaged_histories_spare_the_live_tree() {
     let mut whole = Scene::new(&[1024]).await;
-    let (ino, gone) = (whole.scattered_file().await, whole.file("gone", 3).await);
+    let ino = whole.scattered_file().await;
+    let gone = whole.file("gone", 3).await;
     whole.take_snapshot().await;
     whole.write(ino, 0..300, 2).await.unwrap();
     whole
@@ -593,7 +600,8 @@ async fn damaged_histories_spare_the_live_tree() {
         .unlink(&ROOT, whole.fs.root(), b"gone")
         .await
         .unwrap();
-    let (before, live) = (whole.record(), Listing::of(&whole.fs).await.unwrap());
+    let before = whole.record();
+    let live = Listing::of(&whole.fs).await.unwrap();
     let victims = [
         whole.blocks_of(ino, Kind::History),
         whole.blocks_of(gone, Kind::Removed),
@@ -601,10 +609,8 @@ async fn damaged_histories_spare_the_live_tree() {
     .concat();
     assert!(victims.len() > 3);
     for victim in victims {
-        let (mut scene, context) = (
-            whole.crashed(&before, &Graph::default(), &BTreeSet::new()),
-            format!("block {victim}"),
-        );
+        let mut scene = whole.crashed(&before, &Graph::default(), &BTreeSet::new());
+        let context = format!("block {victim}");
         scene.fs.memory().damage(victim);
         assert!(!scene.fs.report().await.is_sound(), "{context}");
         assert_eq!(scene.fs.repair_all().await.unwrap().issues, [], "{context}");

@@ -438,7 +438,8 @@ async fn readable(
 /// # Errors
 /// Those of the disk; `Corrupt` if a pointer makes no sense.
 pub(crate) async fn damaged(source: Source<'_>, host: &Host) -> Result<(usize, u64)> {
-    let (mut count, mut aux) = (0, 0);
+    let mut count = 0;
+    let mut aux = 0;
     let mut pending = vec![Step {
         block: None,
         node: host.root()?.clone(),
@@ -478,7 +479,8 @@ pub(crate) async fn mend(tx: &mut Transaction<'_>, host: &mut Host, after: After
         high: None,
     }];
     while let Some(mut step) = pending.pop().filter(|_| count < MEND_MAX) {
-        let (mut leaves, mut edges) = (Vec::new(), vec![after]);
+        let mut leaves = Vec::new();
+        let mut edges = vec![after];
         for index in 0..if step.node.level() == 0 {
             0
         } else {

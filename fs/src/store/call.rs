@@ -189,7 +189,8 @@ mod tests {
     #[tokio::test]
     async fn a_refused_commit_changes_nothing() {
         let f = fixture(&[1000]).await;
-        let (root, caller) = (f.fs.root(), Caller::default());
+        let root = f.fs.root();
+        let caller = Caller::default();
         let other =
             f.fs.make(&caller, root, b"other", NewNode::Directory, 0o755)
                 .await
@@ -212,7 +213,8 @@ mod tests {
     #[tokio::test]
     async fn a_reused_inode_number_is_stale() {
         let f = fixture(&[1000]).await;
-        let (root, caller) = (f.fs.root(), Caller::default());
+        let root = f.fs.root();
+        let caller = Caller::default();
         // The root's own tree can take some of the blocks.
         let mut removed = std::collections::BTreeMap::new();
         for name in (0..20).map(|n| format!("old-{n}")) {

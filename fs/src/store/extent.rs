@@ -60,7 +60,8 @@ impl Run {
     /// The part of the run within `from..to`, if there is one.
     #[must_use]
     pub fn clip(&self, from: u64, to: u64) -> Option<Run> {
-        let (first, end) = (self.at.max(from), self.end().min(to));
+        let first = self.at.max(from);
+        let end = self.end().min(to);
         (first < end).then(|| Run {
             at: first,
             start: self.block(first),

@@ -336,7 +336,8 @@ impl Superblock {
     /// Builds a stand-in from the root inode's spare. Returns `None` if the spare is empty, or has
     /// unknown features.
     pub fn from_spare(root: u64, spare: &[u8; SPARE_LEN]) -> Option<Superblock> {
-        let (hash_key, features) = (*spare.first_chunk()?, get_u64(spare, 16));
+        let hash_key = *spare.first_chunk()?;
+        let features = get_u64(spare, 16);
         let is_usable = *spare != [0; SPARE_LEN] && features & !FEATURES_KNOWN == 0;
         is_usable.then(|| Superblock {
             hash_key,
@@ -425,7 +426,8 @@ impl ExtentRecord {
         if bytes.len() != Self::LEN {
             return None;
         }
-        let (start, len) = (BlockNo::unpack(get_u64(bytes, 0)), get_u32(bytes, 8));
+        let start = BlockNo::unpack(get_u64(bytes, 0));
+        let len = get_u32(bytes, 8);
         (len > 0 && start.index.checked_add(len).is_some()).then(|| ExtentRecord {
             start,
             len,

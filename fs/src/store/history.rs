@@ -93,7 +93,8 @@ impl Record {
     /// The part of the record from one block up to another, if there is one. It does not suit a
     /// copy.
     fn part(&self, start: BlockNo, end: BlockNo) -> Option<Record> {
-        let (start, end) = (start.max(self.blocks.start), end.min(self.blocks.end()));
+        let start = start.max(self.blocks.start);
+        let end = end.min(self.blocks.end());
         let offset = || {
             self.offset
                 .wrapping_add((start.index - self.blocks.start.index).into())
@@ -148,11 +149,9 @@ impl Record {
             Place::Lost => 0,
             Place::Returned => u64::MAX,
         };
-        let (first, last, len) = (
-            self.first.0.to_le_bytes(),
-            self.last.0.to_le_bytes(),
-            (self.blocks.len as u16).to_le_bytes(),
-        );
+        let first = self.first.0.to_le_bytes();
+        let last = self.last.0.to_le_bytes();
+        let len = (self.blocks.len as u16).to_le_bytes();
         [
             &first[..],
             &last,
@@ -175,11 +174,9 @@ impl Record {
             place if place.pack() == u64::MAX => Place::Returned,
             place => Place::Copy(place.index.checked_add(blocks.len).map(|_| place)?),
         };
-        let (first, last, kind) = (
-            SnapshotPoint(get_u32(value, 0)),
-            SnapshotPoint(get_u32(value, 4)),
-            Kind::from_u8(*value.get(18)?)?,
-        );
+        let first = SnapshotPoint(get_u32(value, 0));
+        let last = SnapshotPoint(get_u32(value, 4));
+        let kind = Kind::from_u8(*value.get(18)?)?;
         let is_sound = value.len() == RECORD_LEN
             && (1..=WINDOW - blocks.start.index % WINDOW).contains(&blocks.len);
         is_sound.then_some(Record {
@@ -238,10 +235,8 @@ impl Rooted for History {
     fn count_nodes(&mut self, _more: i64) {}
 
     fn write_root(&self, after: &[After]) -> Write {
-        let (content, tag) = (
-            Content::Data(btree::encode_block(&self.root, self.home, self, 0)),
-            Host::node_tag(self, 0),
-        );
+        let content = Content::Data(btree::encode_block(&self.root, self.home, self, 0));
+        let tag = Host::node_tag(self, 0);
         let object = self.owner.0.object();
         Write {
             block: self.home,
@@ -305,13 +300,13 @@ impl History {
         let mut count = 8;
         loop {
             let found = self.records(source, keys.start, count).await?;
-            found
-                .iter()
-                .filter(|(key, _)| *key < keys.end)
-                .for_each(|(_, record)| show(*record));
+            for (_, record) in found.iter().filter(|(key, _)| *key < keys.end) {
+                show(*record);
+            }
             match found.last() {
                 Some((key, _)) if found.len() == count && *key < keys.end => {
-                    (keys.start, count) = (key + 1, PORTION)
+                    keys.start = key + 1;
+                    count = PORTION;
                 }
                 _ => return Ok(()),
             }
@@ -343,7 +338,8 @@ impl History {
         source: Source<'_>,
         blocks: Extent,
     ) -> Result<Vec<(u64, Record)>> {
-        let (mut all, mut from) = (Vec::new(), key_of(window_of(blocks.start)));
+        let mut all = Vec::new();
+        let mut from = key_of(window_of(blocks.start));
         loop {
             let found = self.records(source, from, PORTION).await?;
             let next = found
@@ -371,11 +367,9 @@ impl History {
     ) -> Result<Vec<Option<Found>>> {
         let mut all = Vec::with_capacity(blocks.len());
         for blocks in blocks.chunk_by(|a, b| window_of(*a) == window_of(*b)) {
-            let (first, last, mut found) = (
-                blocks[0],
-                blocks[blocks.len() - 1],
-                vec![None; blocks.len()],
-            );
+            let first = blocks[0];
+            let last = blocks[blocks.len() - 1];
+            let mut found = vec![None; blocks.len()];
             // A database has many records in a window, but each begins at its own block.
             for keys in [keys(first, last), key_of(window_of(first))..key_of(first)] {
                 let mut note = |record: Record| {
@@ -474,10 +468,9 @@ impl History {
         let changed = btree::insert(tx, self, key, &returned.encode(), 0, &after).await?;
         let after =
             Vec::from_iter((!planted::is(Bug::FreeBeforeReturn)).then_some(After::Write(changed)));
-        record
-            .owned(self.owner.0)
-            .into_iter()
-            .for_each(|(copy, _)| _ = tx.free_run(self.owner.0.object(), copy, &after));
+        if let Some((copy, _)) = record.owned(self.owner.0) {
+            tx.free_run(self.owner.0.object(), copy, &after);
+        }
         Ok(())
     }
 
@@ -488,7 +481,8 @@ impl History {
         new: &Record,
         after: &[After],
     ) -> Result<WriteId> {
-        let (snapshots, ino) = (tx.disk().snapshots(), self.owner.0);
+        let snapshots = tx.disk().snapshots();
+        let ino = self.owner.0;
         let mut slots = self
             .records(tx.source(), key_of(new.blocks.start), 1 << SLOT_BITS)
             .await?
@@ -497,9 +491,9 @@ impl History {
             .find(|(_, old)| old.place != Place::Stays && !old.is_needed(&snapshots))
             .ok_or(FsError::NoSpace)?;
         let replaced = btree::insert(tx, self, key, &new.encode(), 0, after).await?;
-        old.owned(ino)
-            .into_iter()
-            .for_each(|(copy, _)| _ = tx.free_run(ino.object(), copy, &[After::Write(replaced)]));
+        if let Some((copy, _)) = old.owned(ino) {
+            tx.free_run(ino.object(), copy, &[After::Write(replaced)]);
+        }
         Ok(replaced)
     }
 

@@ -779,7 +779,8 @@ impl Rooted for Inode {
             .copied()
             .chain(has_data.then(|| After::DataOf(self.object())))
             .collect();
-        let (content, tag) = (Content::Data(self.encode()), self.tag(self.age.kind(), 0));
+        let content = Content::Data(self.encode());
+        let tag = self.tag(self.age.kind(), 0);
         Write {
             block: self.home(),
             len: 1,

@@ -154,7 +154,8 @@ impl Transaction<'_> {
             ObjectId::Inode(ino) if write.tag.kind != Kind::Super => Some(Ino(ino)),
             _ => None,
         };
-        let (mut plans, mut transfers) = (Vec::new(), Vec::new());
+        let mut plans = Vec::new();
+        let mut transfers = Vec::new();
         let tenant = (!snapshots.tenancies.is_empty()).then(|| self.disk().life().0);
         operation.tenanted.clear();
         for ino in BTreeSet::from_iter(operation.writes.iter().filter_map(owner)) {
@@ -354,8 +355,9 @@ impl Transaction<'_> {
         end: Option<usize>,
         has_returned: bool,
     ) -> (Vec<(usize, BlockNo)>, Vec<(usize, Extent)>) {
-        let (mut overwritten, mut freed, mut written) =
-            (Vec::new(), Vec::<(usize, Extent)>::new(), BTreeSet::new());
+        let mut overwritten = Vec::new();
+        let mut freed = Vec::<(usize, Extent)>::new();
+        let mut written = BTreeSet::new();
         for (at, write) in operation
             .writes
             .iter()
@@ -517,16 +519,14 @@ impl Transaction<'_> {
                 );
             }
             for (key, writes) in std::mem::take(&mut plan.returned) {
-                let (history, copies) = (
-                    plan.history.as_mut().ok_or(FsError::Stale)?,
-                    before.entry(writes[0]).or_default(),
-                );
+                let history = plan.history.as_mut().ok_or(FsError::Stale)?;
+                let copies = before.entry(writes[0]).or_default();
                 let gone = btree::remove(self, history, key, copies)
                     .await?
                     .map(After::Write);
-                writes
-                    .into_iter()
-                    .for_each(|at| before.entry(at).or_default().extend(gone));
+                for at in writes {
+                    before.entry(at).or_default().extend(gone);
+                }
             }
         }
         let mut ids: Vec<Vec<WriteId>> = Vec::with_capacity(original.writes.len());
@@ -557,7 +557,9 @@ impl Transaction<'_> {
             .iter()
             .all(|write| write.class == WriteClass::Expendable)
         {
-            (0..self.len()).for_each(|write| self.classify(WriteId(write), WriteClass::Expendable));
+            for write in 0..self.len() {
+                self.classify(WriteId(write), WriteClass::Expendable);
+            }
         }
         Ok(())
     }
@@ -568,8 +570,8 @@ impl Transaction<'_> {
         let is_new = plan.history.is_none();
         if is_new {
             let home = self.alloc(Some(plan.inode.ino.block()), 1).await?.start;
-            (plan.history, plan.age.history) =
-                (Some(History::empty(&plan.inode, home)), Some(home));
+            plan.history = Some(History::empty(&plan.inode, home));
+            plan.age.history = Some(home);
         }
         let mut after = Vec::new();
         if let Some(record) = plan.own {
@@ -587,13 +589,11 @@ impl Transaction<'_> {
             after.push(After::Write(self.push(history.write_root(&[]))));
         }
         // A removed inode must not return before its entry.
-        let (Plan { inode, block, .. }, age) = (
-            &*plan,
-            Age {
-                until: plan.until,
-                ..plan.age
-            },
-        );
+        let Plan { inode, block, .. } = &*plan;
+        let age = Age {
+            until: plan.until,
+            ..plan.age
+        };
         let pointer = self.write(
             inode.object(),
             inode.ino.block(),
@@ -614,7 +614,8 @@ impl Transaction<'_> {
         mut rest: Record,
         mut data: &[Block],
     ) -> Result<Vec<After>> {
-        let (ino, mut edges) = (plan.inode.ino, Vec::new());
+        let ino = plan.inode.ino;
+        let mut edges = Vec::new();
         let history = plan.history.as_mut().ok_or(FsError::Stale)?;
         if data.is_empty() {
             return Ok(vec![After::Write(history.add(self, &rest, &[]).await?)]);
@@ -638,7 +639,8 @@ impl Transaction<'_> {
             };
             let (blocks, tag) = record.owned(ino).ok_or(FsError::Stale)?;
             let content = Content::Data(Bytes::from(data[..place.len as usize].concat()));
-            let (object, class) = (ino.object(), WriteClass::FreshData);
+            let object = ino.object();
+            let class = WriteClass::FreshData;
             let copy = self.push(Write {
                 block: blocks.start,
                 len: blocks.len,
@@ -684,10 +686,14 @@ impl Transaction<'_> {
             *block = plan.age.stamp(block);
             plan.block = block.clone();
         }
-        let (Some(records), Some(history)) = (plan.stays.remove(&at), &mut plan.history) else {
+        let Some(records) = plan.stays.remove(&at) else {
             return Ok(vec![self.push(write)]);
         };
-        let (mut ids, mut next) = (Vec::new(), write.block);
+        let Some(history) = &mut plan.history else {
+            return Ok(vec![self.push(write)]);
+        };
+        let mut ids = Vec::new();
+        let mut next = write.block;
         let mut free_until = |tx: &mut Self, blocks: Extent| {
             let len = blocks.start.index - next.index;
             let free = (len > 0).then(|| {

@@ -103,9 +103,9 @@ impl State {
 
     pub(crate) fn refuse(&mut self, accounts: Vec<Who>) {
         self.refused.retain(|_, at| at.elapsed() < REFUSAL);
-        accounts
-            .into_iter()
-            .for_each(|who| _ = self.refused.entry(who).or_insert_with(Instant::now));
+        for who in accounts {
+            self.refused.entry(who).or_insert_with(Instant::now);
+        }
     }
 
     pub(crate) fn settled(&mut self, who: Who, part: Unsettled) {
@@ -135,13 +135,11 @@ impl Shares {
         is_limited: bool,
         commit: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
-        let (mut state, demand) = (
-            self.state.lock(),
-            Demand {
-                transfers,
-                is_limited,
-            },
-        );
+        let mut state = self.state.lock();
+        let demand = Demand {
+            transfers,
+            is_limited,
+        };
         let Some(changes) = state.follow(life).cover(&demand)? else {
             return if state.is_lax && demand.only_reduces() {
                 commit()
@@ -154,9 +152,9 @@ impl Shares {
         for (who, change) in changes {
             let local = state.accounts.entry(who).or_default();
             local.unsettled.all = local.unsettled.all + change;
-            counting
-                .into_iter()
-                .for_each(|count| add_recent(&mut local.unsettled.recent, (count, change)));
+            if let Some(count) = counting {
+                add_recent(&mut local.unsettled.recent, (count, change));
+            }
             local.terms = local
                 .terms
                 .map(|(free_space, parent)| (free_space - change, parent));

@@ -147,7 +147,9 @@ impl<'a> Transaction<'a> {
         call: Option<&'a Call>,
     ) -> Self {
         let mut tx = Transaction::new(disk);
-        (tx.features, tx.shares, tx.call) = (features, Some(shares), call);
+        tx.features = features;
+        tx.shares = Some(shares);
+        tx.call = call;
         if call.is_some_and(|call| call.is_restore) {
             tx.duty = Duty::Removal;
         }
@@ -330,7 +332,9 @@ impl<'a> Transaction<'a> {
             self.newest.insert(run.start, id);
             return id;
         }
-        let (content, tag, class) = (Content::Free, Tag::default(), WriteClass::Metadata);
+        let content = Content::Free;
+        let tag = Tag::default();
+        let class = WriteClass::Metadata;
         self.push(Write {
             block: run.start,
             len: run.len,
@@ -405,9 +409,9 @@ impl<'a> Transaction<'a> {
         };
         match self.submit(rebuilt, snapshots, transfers) {
             Err(FsError::Disk(DiskError::Outdated(_))) => {
-                self.allocated
-                    .drain(own..)
-                    .for_each(|extent| self.disk.unalloc(extent));
+                for extent in self.allocated.drain(own..) {
+                    self.disk.unalloc(extent);
+                }
                 Err(DiskError::Outdated(op.into()).into())
             }
             committed => committed,

@@ -179,9 +179,9 @@ fn owned(owner: Ino, magic: u32, kind: Kind, at: usize, contents: &[u8]) -> Vec<
 
 fn leaf(value: &[u8], len: usize) -> Node {
     let mut node = Node::empty(0, len);
-    [10, 20, 30]
-        .into_iter()
-        .for_each(|key| node.insert(key, value));
+    for key in [10, 20, 30] {
+        node.insert(key, value);
+    }
     node
 }
 

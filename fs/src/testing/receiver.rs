@@ -58,14 +58,14 @@ impl Drop for Scratch {
 
 fn deliver(dir: &Path, header: Header, steps: &[Step]) -> Result<(), ReceiveError> {
     let mut encoder = Encoder::of_version(2);
-    [&[Step::Begin(Box::new(header), 0)], steps, &[Step::End]]
+    for step in [&[Step::Begin(Box::new(header), 0)], steps, &[Step::End]]
         .concat()
         .iter()
-        .for_each(|step| _ = encoder.add(step));
-    let ((mut stream, beginning), mut target) = (
-        Decoder::begin(&encoder.bytes[..])?,
-        Target::open(dir, &|_| Ok(()))?,
-    );
+    {
+        encoder.add(step);
+    }
+    let (mut stream, beginning) = Decoder::begin(&encoder.bytes[..])?;
+    let mut target = Target::open(dir, &|_| Ok(()))?;
     target.take(&mut stream, &beginning)?;
     target.commit()?;
     target.last_step()?.map_or(Ok(()), |(subject, _)| {
@@ -159,7 +159,8 @@ pub(crate) fn samples() -> Vec<(u8, Vec<Step>)> {
 /// has accepted the steps.
 pub(crate) fn hostile(pick: u8, steps: &[Step]) -> bool {
     let scratch = Scratch::new();
-    let (copy, outside) = (scratch.0.join("copy"), scratch.0.join("outside"));
+    let copy = scratch.0.join("copy");
+    let outside = scratch.0.join("outside");
     [&copy, &outside]
         .into_iter()
         .try_for_each(std::fs::create_dir)
@@ -184,7 +185,8 @@ pub(crate) fn hostile(pick: u8, steps: &[Step]) -> bool {
             outside.read_dir().map(Iterator::count).ok(),
         )
     };
-    let (before, is_whole) = (shown(), pick & 4 != 0);
+    let before = shown();
+    let is_whole = pick & 4 != 0;
     if !is_whole {
         deliver(&copy, Header::default(), &first_steps()).expect("the first stream arrives");
     }

@@ -22,9 +22,11 @@ pub(crate) struct Listing(pub(crate) BTreeMap<String, (Attributes, Bytes, Vec<Ve
 
 impl Listing {
     pub(crate) async fn of(fs: &FileSystem) -> Result<Listing> {
-        let (mut all, mut pending) = (BTreeMap::new(), vec![(String::new(), fs.root())]);
+        let mut all = BTreeMap::new();
+        let mut pending = vec![(String::new(), fs.root())];
         while let Some((path, ino)) = pending.pop() {
-            let (found, mut values) = (fs.attributes(ino).await?, Vec::new());
+            let found = fs.attributes(ino).await?;
+            let mut values = Vec::new();
             for name in fs
                 .list_xattr(ino, true)
                 .await?
@@ -144,7 +146,9 @@ impl Workload {
     }
 
     async fn change_names(&mut self, fs: &FileSystem) -> Result<()> {
-        let ((dir, own), (to, other), caller) = (self.place(), self.place(), self.caller());
+        let (dir, own) = self.place();
+        let (to, other) = self.place();
+        let caller = self.caller();
         let many = (6..6 + self.random.below(90)).map(name);
         match self.random.below(16) {
             0 | 1 => fs
@@ -179,8 +183,8 @@ impl Workload {
             }
             9 => fs.rmdir(&caller, dir, &own).await,
             10 => {
-                let (linked, is_link) =
-                    (fs.lookup(dir, &own).await?.ino, self.random.below(2) == 0);
+                let linked = fs.lookup(dir, &own).await?.ino;
+                let is_link = self.random.below(2) == 0;
                 for name in many {
                     let made = match is_link {
                         true => fs.link(linked, to, &name).await,
@@ -213,8 +217,10 @@ impl Workload {
     }
 
     async fn change_file(&mut self, fs: &FileSystem) -> Result<()> {
-        let ((dir, own), caller) = (self.place(), self.caller());
-        let (random, open) = (&mut self.random, self.open.as_deref().unwrap_or_default());
+        let (dir, own) = self.place();
+        let caller = self.caller();
+        let random = &mut self.random;
+        let open = self.open.as_deref().unwrap_or_default();
         let ino = match (
             open.get(random.below(8) as usize),
             fs.lookup(dir, &own).await,
@@ -226,7 +232,8 @@ impl Workload {
             (None, found) => found?.ino,
         };
         let scale = [1000, 3 * BLOCK, 40 * BLOCK][random.below(3) as usize];
-        let (offset, len) = (random.below(scale), 1 + random.below(scale));
+        let offset = random.below(scale);
+        let len = 1 + random.below(scale);
         let write = async |at, bytes: Vec<u8>| {
             fs.write(ino, at, Payload::new(0, &bytes), false)
                 .await

@@ -234,7 +234,8 @@ impl<'a> Side<'a> {
                 .iter()
                 .filter_map(|(dir, own)| Some((own.as_ref()?.0.dir, *dir))),
         );
-        let (mut order, mut pending) = (BTreeMap::new(), vec![TOP]);
+        let mut order = BTreeMap::new();
+        let mut pending = vec![TOP];
         while let Some(dir) = pending.pop() {
             order.insert(dir, order.len());
             pending.extend(
@@ -282,7 +283,8 @@ impl<'a> Side<'a> {
 
     /// An inode, and its names within the scope.
     async fn named(&mut self, ino: Ino) -> Result<(Option<Inode>, Vec<Name>)> {
-        let (inode, mut names) = (self.inode(ino).await?, Vec::new());
+        let inode = self.inode(ino).await?;
+        let mut names = Vec::new();
         if let Some(inode) = inode.as_ref().filter(|_| ino != self.top) {
             for (dir, name) in self.places(inode).await? {
                 names.extend(self.inside(dir, name).await?);
@@ -333,7 +335,8 @@ impl<'a> Side<'a> {
 
     /// The entries of a directory with keys in a range.
     async fn entries(&self, dir: &Inode, low: u64, high: Option<u64>) -> Result<Vec<Entry>> {
-        let (mut entries, mut next) = (Vec::new(), Some(low));
+        let mut entries = Vec::new();
+        let mut next = Some(low);
         while let Some(from) = next.filter(|from| high.is_none_or(|high| *from < high)) {
             let leaf = btree::leaf(Source::disk(self.view.disk()), dir, from).await?;
             let is_inside = |index: &usize| {
@@ -398,8 +401,9 @@ pub(super) fn pieces(
                 .start,
         )
     };
-    let (mut pieces, mut ranges, mut reach) =
-        (Vec::<Piece>::new(), overwritten.iter().peekable(), 0);
+    let mut pieces = Vec::<Piece>::new();
+    let mut ranges = overwritten.iter().peekable();
+    let mut reach = 0;
     for (start, end) in ends
         .iter()
         .zip(ends.iter().skip(1))
@@ -408,7 +412,8 @@ pub(super) fn pieces(
         while let Some(range) = ranges.next_if(|range| range.start <= *start) {
             reach = reach.max(range.end);
         }
-        let (before, now) = (place(old_runs, *start), place(runs, *start));
+        let before = place(old_runs, *start);
+        let now = place(runs, *start);
         if before == now && (*start >= reach || now.is_none() && !was_inline) {
             continue;
         }
@@ -428,9 +433,11 @@ pub(super) fn pieces(
 
 /// The pieces that give some ranges of a file their contents, whatever the target has there.
 fn pieces_within(file: &Inode, runs: &[Run], ranges: &[Range<u64>]) -> Vec<Piece> {
-    let (data, mut within) = (pieces(None, (file, runs), Vec::new()), Vec::new());
+    let data = pieces(None, (file, runs), Vec::new());
+    let mut within = Vec::new();
     for range in ranges.iter().filter(|_| file.kind() == FileKind::File) {
-        let (mut at, end) = (range.start, range.end.min(file.size));
+        let mut at = range.start;
+        let end = range.end.min(file.size);
         let overlapping = data[data.partition_point(|piece| piece.bytes.end <= at)..].iter();
         for Piece { bytes, .. } in overlapping.take_while(|piece| piece.bytes.start < end) {
             within.push(Piece {
@@ -483,10 +490,8 @@ impl<'a> Pair<'a> {
             Side::open(live, from, scope).await?,
             Side::open(live, to, scope).await?,
         ];
-        let (numbers, older) = (
-            (from.number.min(to.number), from.number.max(to.number)),
-            usize::from(to.number < from.number),
-        );
+        let numbers = (from.number.min(to.number), from.number.max(to.number));
+        let older = usize::from(to.number < from.number);
         Ok(Pair {
             live,
             sides,
@@ -505,7 +510,8 @@ impl<'a> Pair<'a> {
     /// The inodes that have changed after the older snapshot point. A new access time does not
     /// count, and costs one read.
     pub(super) async fn candidates(&self, progress: Progress<'_>) -> Result<BTreeSet<Ino>> {
-        let (disk, mut found) = (self.live.disk(), BTreeSet::new());
+        let disk = self.live.disk();
+        let mut found = BTreeSet::new();
         let mut changed = Changed::after(disk, self.counter);
         while let Some(batch) = changed.next(disk).await? {
             let (inodes, others): (Vec<_>, Vec<_>) = batch
@@ -643,10 +649,9 @@ impl<'a> Pair<'a> {
                 judged.len() as u64,
                 (judged.len() + pending.len()) as u64,
             );
-            let (some, mut found) = (
-                Vec::from_iter(std::iter::from_fn(|| pending.pop_first()).take(REQUEST_INODES)),
-                BTreeSet::new(),
-            );
+            let some =
+                Vec::from_iter(std::iter::from_fn(|| pending.pop_first()).take(REQUEST_INODES));
+            let mut found = BTreeSet::new();
             let blocks = Vec::from_iter(some.iter().map(|ino| ino.block()));
             for side in &self.sides {
                 side.view.disk().preload(&blocks).await;
@@ -683,22 +688,21 @@ impl<'a> Pair<'a> {
             old => (old?, false),
         };
         let (new, new_names) = self.sides[1].named(ino).await?;
-        let (inodes, is_top) = ([old, new], self.sides.iter().all(|side| side.top == ino));
+        let inodes = [old, new];
+        let is_top = self.sides.iter().all(|side| side.top == ino);
         self.absent.extend(
             (0..2)
                 .filter(|side| inodes[*side].is_none())
                 .map(|side| (side, ino)),
         );
         let is_whole = self.whole.contains(&ino) && !is_top;
-        let (mut change, mut is_touched) = (
-            Change {
-                ino,
-                names: [old_names, new_names],
-                is_whole,
-                ..Change::default()
-            },
-            false,
-        );
+        let mut change = Change {
+            ino,
+            names: [old_names, new_names],
+            is_whole,
+            ..Change::default()
+        };
+        let mut is_touched = false;
         let [was_inside, is_inside] = [0, 1].map(|side| !change.names[side].is_empty() || is_top);
         match &inodes {
             [Some(old), Some(new)] if was_inside && is_inside && !is_whole => {
@@ -771,7 +775,9 @@ impl<'a> Pair<'a> {
     async fn records(&self, ino: Ino) -> Result<Vec<Record>> {
         // Both snapshot points have flushed these records, so an absent node has none of them.
         let live = self.live.for_look_up();
-        let (mut records, mut next, source) = (Vec::new(), Some(0), Source::disk(live.disk()));
+        let mut records = Vec::new();
+        let mut next = Some(0);
+        let source = Source::disk(live.disk());
         while let Some(from) = next {
             let _tokens = live.tokens(&[(ino.object(), Mode::Shared)]).await?;
             let Some(history) = History::of(source, &load_even_removed(source, ino).await?).await?
@@ -820,7 +826,8 @@ impl<'a> Pair<'a> {
             ranges.insert((leaf.low, leaf.high));
         }
         for (low, high) in ranges {
-            let (mut sets, mut all) = (Vec::new(), Vec::new());
+            let mut sets = Vec::new();
+            let mut all = Vec::new();
             for (side, dir) in self.sides.iter().zip(dirs) {
                 let entries = side.entries(dir, low, high).await?;
                 sets.push(BTreeSet::from_iter(
@@ -879,7 +886,8 @@ impl FileSystem {
         progress: Progress<'a>,
     ) -> BoxFuture<'a, Result<Vec<Difference>>> {
         Box::pin(async move {
-            let (mut lines, mut pair) = (Vec::new(), Pair::open(self, from, to, scope).await?);
+            let mut lines = Vec::new();
+            let mut pair = Pair::open(self, from, to, scope).await?;
             for change in pair.changes(progress).await? {
                 let sides = &pair.sides;
                 let [mut gone, mut new] =

@@ -132,10 +132,8 @@ fn fates(change: &Change) -> Vec<(&Name, Fate)> {
             .map(|name| (name, Fate::Ends))
             .collect();
     }
-    let (gone, mut is_wanted) = (
-        BTreeSet::from_iter(change.only_in(0)),
-        change.only_in(1).next().is_some(),
-    );
+    let gone = BTreeSet::from_iter(change.only_in(0));
+    let mut is_wanted = change.only_in(1).next().is_some();
     let fate = |name| match (
         gone.contains(name),
         (gone.is_empty() || gone.contains(name)) && std::mem::take(&mut is_wanted),
@@ -204,7 +202,8 @@ impl Writer<'_> {
     /// Goes to a directory that the side has located. It climbs only to the first one that is on
     /// the way already.
     fn go(&mut self, side: &Side<'_>, mut dir: Ino) {
-        let (mut below, mut depth) = (Vec::new(), 0);
+        let mut below = Vec::new();
+        let mut depth = 0;
         while let Some((name, own)) = side.located(dir) {
             if self
                 .way
@@ -282,14 +281,12 @@ impl Writer<'_> {
         known: &mut BTreeSet<Ino>,
         how: Option<Comparison>,
     ) -> Result<bool> {
-        let (view, ino) = (
-            &*side.view,
-            if entry.number == step::TOP {
-                side.top
-            } else {
-                Ino(entry.number)
-            },
-        );
+        let view = &*side.view;
+        let ino = if entry.number == step::TOP {
+            side.top
+        } else {
+            Ino(entry.number)
+        };
         let needs_bytes = !known.contains(&ino) && how.is_none_or(|how| how.is_thorough);
         let read = async {
             let inode = view.inode(ino).await?;
@@ -394,9 +391,8 @@ impl Writer<'_> {
     }
 
     async fn compare(&mut self, side: &mut Side<'_>, lacks: &Lacks, how: Comparison) -> Result<()> {
-        let (mut known, is_doubted) = (BTreeSet::new(), |number| {
-            lacks.get(&number).is_some_and(|lack| lack.is_doubted)
-        });
+        let mut known = BTreeSet::new();
+        let is_doubted = |number| lacks.get(&number).is_some_and(|lack| lack.is_doubted);
         if how.is_thorough || is_doubted(step::TOP) {
             self.visit(side, &Entry::default(), &mut known, Some(how))
                 .await?;
@@ -429,7 +425,8 @@ impl Writer<'_> {
         changes: &[Change],
         lacks: &Lacks,
     ) -> Result<()> {
-        let (order, mut all) = (side.order(), Vec::new());
+        let order = side.order();
+        let mut all = Vec::new();
         for change in changes {
             let named = fates(change).into_iter().enumerate();
             all.extend(named.map(|(at, (name, fate))| {
@@ -487,19 +484,19 @@ impl Writer<'_> {
                 .iter()
                 .flat_map(|change| change.only_in(1).map(move |name| (name, change))),
         );
-        let (order, mut left, mut made) =
-            (side.order(), BTreeMap::<Ino, usize>::new(), BTreeSet::new());
+        let order = side.order();
+        let mut left = BTreeMap::<Ino, usize>::new();
+        let mut made = BTreeSet::new();
         all.sort_by_key(|(name, _)| order.get(&name.dir));
-        all.iter()
-            .for_each(|(_, change)| *left.entry(change.ino).or_default() += 1);
+        for (_, change) in all.iter() {
+            *left.entry(change.ino).or_default() += 1;
+        }
         for some in all.chunks(REQUEST_INODES) {
             preload(side, some.iter().map(|(_, change)| change.ino).collect()).await;
             for (name, change) in some {
                 self.go(side, name.dir);
-                let (entry, left) = (
-                    entry_of(name, change.ino),
-                    left.entry(change.ino).or_insert(1),
-                );
+                let entry = entry_of(name, change.ino);
+                let left = left.entry(change.ino).or_insert(1);
                 *left -= 1;
                 let is_last = *left == 0;
                 if !change.is_new() || !made.insert(change.ino) {
@@ -522,10 +519,8 @@ impl Writer<'_> {
     }
 
     async fn contents(&mut self, side: &Side<'_>, changes: &[Change]) -> Result<()> {
-        let (order, mut all) = (
-            side.order(),
-            Vec::from_iter(changes.iter().filter(|change| !change.names[1].is_empty())),
-        );
+        let order = side.order();
+        let mut all = Vec::from_iter(changes.iter().filter(|change| !change.names[1].is_empty()));
         all.sort_by_key(|change| Reverse(order.get(&change.names[1][0].dir)));
         for some in all.chunks(REQUEST_INODES) {
             preload(side, some.iter().map(|change| change.ino).collect()).await;
@@ -600,13 +595,11 @@ impl FileSystem {
             } else {
                 None
             };
-            let (mut begin, mut changed) = (
-                Header {
-                    answers: step::sum_of(lacks),
-                    ..header.clone()
-                },
-                None,
-            );
+            let mut begin = Header {
+                answers: step::sum_of(lacks),
+                ..header.clone()
+            };
+            let mut changed = None;
             if let Some(from) = from.filter(|_| how.is_none()) {
                 let mut pair = Pair::open(self, from, to, scope).await?;
                 let changes = Box::pin(pair.changes_for(&header.exclude, lacks, progress)).await?;

@@ -89,7 +89,9 @@ impl Exclusions {
 
 /// It returns only to the last `*`, so no name makes it slow.
 fn matches(pattern: &[u8], name: &[u8]) -> bool {
-    let (mut wanted, mut at, mut star) = (0, 0, None);
+    let mut wanted = 0;
+    let mut at = 0;
+    let mut star = None;
     while at < name.len() {
         match (pattern.get(wanted), star) {
             (Some(b'*'), _) => (wanted, star) = (wanted + 1, Some((wanted + 1, at))),
@@ -98,11 +100,17 @@ fn matches(pattern: &[u8], name: &[u8]) -> bool {
                     .iter()
                     .take_while(|byte| **byte & 0xc0 == 0x80)
                     .count();
-                (wanted, at) = (wanted + 1, at + 1 + rest_of_letter);
+                wanted = wanted + 1;
+                at = at + 1 + rest_of_letter;
             }
-            (Some(byte), _) if *byte == name[at] => (wanted, at) = (wanted + 1, at + 1),
+            (Some(byte), _) if *byte == name[at] => {
+                wanted = wanted + 1;
+                at = at + 1;
+            }
             (_, Some((after, from))) => {
-                (wanted, at, star) = (after, from + 1, Some((after, from + 1)))
+                wanted = after;
+                at = from + 1;
+                star = Some((after, from + 1));
             }
             (_, None) => return false,
         }

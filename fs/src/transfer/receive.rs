@@ -484,7 +484,8 @@ impl<'a> Target<'a> {
             header, version, ..
         }: &Beginning,
     ) -> Result<u64> {
-        let (subject, is_in_place) = (&header.subject, self.state.is_in_place());
+        let subject = &header.subject;
+        let is_in_place = self.state.is_in_place();
         let steps = |header: &Header| {
             (
                 header.source,
@@ -513,7 +514,8 @@ impl<'a> Target<'a> {
                 }
             };
             if !may_drop {
-                let (name, command) = (&partial.subject.to.name, partial.command());
+                let name = &partial.subject.to.name;
+                let command = partial.command();
                 let text = format!(
                     "it has a part of {name}; finish that with '{command}', or drop it with \
                      'pulsar receive --drop'"
@@ -553,7 +555,8 @@ impl<'a> Target<'a> {
                 .compare(stream, &beginning.header, how)
                 .map(|()| Omissions::default());
         }
-        let (position, mut beginning) = (self.admit(beginning)?, beginning.clone());
+        let position = self.admit(beginning)?;
+        let mut beginning = beginning.clone();
         if beginning.skipped > position {
             return Err(ReceiveError::Mismatch(format!(
                 "it lacks records of the stream; send it with --resume {position}"
@@ -584,10 +587,12 @@ impl<'a> Target<'a> {
     /// # Errors
     /// If the target refuses.
     pub fn drop_run(&mut self) -> Result<()> {
-        let (is_in_place, was_staged) = (self.state.is_in_place(), self.state.run.take().is_some());
+        let is_in_place = self.state.is_in_place();
+        let was_staged = self.state.run.take().is_some();
         if is_in_place {
             self.state.is_torn = self.state.current.is_some() || !self.is_empty()?;
-            (self.state.running, self.state.compared) = (None, None);
+            self.state.running = None;
+            self.state.compared = None;
             // A full target may need the space of its staging directories first.
             let _ = self.save();
         } else if let Ok(dir) = self.run_directory() {
@@ -612,7 +617,8 @@ impl<'a> Target<'a> {
     /// # Errors
     /// If the target refuses.
     pub fn forget_stream(&mut self) -> Result<()> {
-        (self.state.is_torn, self.state.compared) = (false, None);
+        self.state.is_torn = false;
+        self.state.compared = None;
         if self.state.is_in_place() {
             self.end_stream()
         } else {
@@ -695,15 +701,18 @@ impl<'a> Target<'a> {
                     state.numbered_by
                 };
                 let [_, exclude] = header.exclude;
-                (state.tally, state.exclude) = (tally, exclude);
+                state.tally = tally;
+                state.exclude = exclude;
             }
             None if state.base().is_none_or(|base| base.uuid != version.uuid) => {
                 state.tally.lacks.clear()
             }
             None => {}
         }
-        (state.current, state.source, state.compared, state.is_torn) =
-            (Some(version.clone()), source.clone(), None, false);
+        state.current = Some(version.clone());
+        state.source = source.clone();
+        state.compared = None;
+        state.is_torn = false;
         self.end_stream()?;
         self.keep_spare();
         Ok(())
@@ -711,7 +720,8 @@ impl<'a> Target<'a> {
 
     /// The state comes first, because a stream that continues needs the staging directory.
     fn end_stream(&mut self) -> Result<()> {
-        (self.state.running, self.state.run) = (None, None);
+        self.state.running = None;
+        self.state.run = None;
         self.save()?;
         self.clear(RUN).and_then(|()| self.clear(STAGING))
     }

@@ -175,9 +175,9 @@ pub(super) fn checksum(previous: &Checksum, record: &[u8]) -> Checksum {
 /// Gives an encoded record its frame. Returns the frame's checksum.
 pub(crate) fn frame(bytes: &mut Vec<u8>, previous: &Checksum, record: &[u8]) -> Checksum {
     let sum = checksum(previous, record);
-    [&(record.len() as u32).to_le_bytes()[..], &sum, record]
-        .iter()
-        .for_each(|part| bytes.extend_from_slice(part));
+    for part in [&(record.len() as u32).to_le_bytes()[..], &sum, record].iter() {
+        bytes.extend_from_slice(part);
+    }
     sum
 }
 
@@ -264,15 +264,13 @@ impl<R: Read> Decoder<R> {
     /// # Errors
     /// If the stream is foreign, damaged or cut off.
     pub fn begin(input: R) -> Result<(Self, Beginning), StreamError> {
-        let (mut decoder, mut magic, mut version) = (
-            Decoder {
-                input,
-                bytes: 0,
-                previous: Some([0; 16]),
-            },
-            [0; 8],
-            [0; 4],
-        );
+        let mut decoder = Decoder {
+            input,
+            bytes: 0,
+            previous: Some([0; 16]),
+        };
+        let mut magic = [0; 8];
+        let mut version = [0; 4];
         decoder.fill(&mut magic)?;
         if magic != *MAGIC {
             return Err(StreamError::Foreign);
@@ -360,7 +358,8 @@ impl<R: Read> Decoder<R> {
     }
 
     fn frame<T: DeserializeOwned>(&mut self) -> Result<T, StreamError> {
-        let (mut length, mut sum) = ([0; 4], Checksum::default());
+        let mut length = [0; 4];
+        let mut sum = Checksum::default();
         self.fill(&mut length).and_then(|()| self.fill(&mut sum))?;
         let length =
             Some(u32::from_le_bytes(length) as usize).filter(|length| *length <= RECORD_BYTES_MAX);
@@ -370,10 +369,8 @@ impl<R: Read> Decoder<R> {
             .then(|| postcard::from_bytes(&encoded).ok())
             .flatten();
         let record = record.ok_or(StreamError::Damaged(self.bytes))?;
-        (self.previous, self.bytes) = (
-            self.previous.map(|_| sum),
-            self.bytes + 20 + encoded.len() as u64,
-        );
+        self.previous = self.previous.map(|_| sum);
+        self.bytes = self.bytes + 20 + encoded.len() as u64;
         Ok(record)
     }
 }

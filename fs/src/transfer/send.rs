@@ -166,8 +166,8 @@ impl Sender<'_> {
         let mut first_names = BTreeMap::new();
         // Each directory has its name, the length of the path above, and the cookie of its next
         // entries. Without one, only its attributes are missing.
-        let (mut pending, mut above) =
-            (vec![(side.top, Bytes::new(), 0, Some(0))], Path::default());
+        let mut pending = vec![(side.top, Bytes::new(), 0, Some(0))];
+        let mut above = Path::default();
         while let Some((dir, name, length, cookie)) = pending.pop() {
             above = Path(above.0.slice(..length)).join(&name);
             let Some(cookie) = cookie else {
@@ -183,11 +183,9 @@ impl Sender<'_> {
                 ))
                 .await;
             for entry in entries {
-                let (path, inode) = (
-                    above.join(&entry.name),
-                    present(self.view.inode(entry.ino).await)?
-                        .ok_or_else(|| FsError::lost(entry.ino.block()))?,
-                );
+                let path = above.join(&entry.name);
+                let inode = present(self.view.inode(entry.ino).await)?
+                    .ok_or_else(|| FsError::lost(entry.ino.block()))?;
                 if let Some(first) = first_names.get(&inode.ino).cloned() {
                     self.add(Record::Link(path.clone(), first)).await?;
                     // The receiver lifts the flags of `chattr` for a link.
@@ -214,7 +212,8 @@ impl Sender<'_> {
     async fn send_departures(&mut self, side: &Side<'_>, changes: &[Change]) -> Result<()> {
         let mut records = Vec::<(_, &Name, u64, fn(Path, u64) -> Record)>::new();
         for change in changes {
-            let (mut is_wanted, ino) = (change.only_in(1).next().is_some(), change.ino.0);
+            let mut is_wanted = change.only_in(1).next().is_some();
+            let ino = change.ino.0;
             for name in change.only_in(0) {
                 let record = if std::mem::take(&mut is_wanted) {
                     Record::Take
@@ -346,7 +345,8 @@ impl FileSystem {
                 let mut pair = Pair::open(self, from, to, scope).await?;
                 changes = Some((Box::pin(pair.changes(progress)).await?, pair.sides));
             }
-            let (side, mut encoder) = (Side::open(self, to, scope).await?, Encoder::default());
+            let side = Side::open(self, to, scope).await?;
+            let mut encoder = Encoder::default();
             encoder.add(&Record::Begin(subject, skipped));
             let size = |change: &Change| {
                 let data = change

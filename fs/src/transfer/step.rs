@@ -257,7 +257,8 @@ impl Way {
             .into_iter()
             .chain(self.dirs[self.shared..].iter().cloned().map(Step::Down))
             .collect();
-        (self.shared, self.told) = (self.dirs.len(), Some(self.dirs.len()));
+        self.shared = self.dirs.len();
+        self.told = Some(self.dirs.len());
         steps
     }
 }

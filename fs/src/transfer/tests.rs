@@ -35,15 +35,13 @@ pub(crate) struct Found {
 
 /// All names below a directory, after the directory itself.
 pub(crate) async fn walk(fs: &FileSystem, top: Ino) -> Vec<Found> {
-    let (mut found, mut next) = (
-        vec![Found {
-            path: Path::default(),
-            ino: top,
-            kind: FileKind::Directory,
-            dir: top,
-        }],
-        0,
-    );
+    let mut found = vec![Found {
+        path: Path::default(),
+        ino: top,
+        kind: FileKind::Directory,
+        dir: top,
+    }];
+    let mut next = 0;
     while let Some(Found {
         path,
         ino: dir,
@@ -51,7 +49,8 @@ pub(crate) async fn walk(fs: &FileSystem, top: Ino) -> Vec<Found> {
         ..
     }) = found.get(next)
     {
-        let (above, dir) = (path.clone(), *dir);
+        let above = path.clone();
+        let dir = *dir;
         if *kind == FileKind::Directory {
             let mut take = |entry: crate::DirEntry| {
                 found.push(Found {
@@ -106,7 +105,8 @@ impl Fixture {
     }
 
     pub(crate) async fn move_to(&self, from: &str, to: &str, flags: RenameFlags) {
-        let (from, to) = (self.place_of(from).await, self.place_of(to).await);
+        let from = self.place_of(from).await;
+        let to = self.place_of(to).await;
         self.fs
             .rename(&Caller::default(), from.0, &from.1, to.0, &to.1, flags)
             .await
@@ -172,7 +172,8 @@ impl Fixture {
         rights: Rights,
         keeps: &[&str],
     ) -> crate::Result<()> {
-        let (fs, caller) = (&self.fs, &Caller::default());
+        let fs = &self.fs;
+        let caller = &Caller::default();
         let mut pick = |is_fit: &dyn Fn(&Found) -> bool| {
             let fit = Vec::from_iter(all.iter().filter(|found| is_fit(found)));
             fit.get(random.below(fit.len() as u64) as usize).copied()
@@ -180,23 +181,21 @@ impl Fixture {
         let is_loose = |found: &Found| {
             !found.path.0.is_empty() && !keeps.iter().any(|kept| path(kept) == found.path)
         };
-        let (dir, file) = (
-            pick(&|found| found.kind == FileKind::Directory)
-                .unwrap()
-                .ino,
-            pick(&|found| found.kind == FileKind::File),
-        );
+        let dir = pick(&|found| found.kind == FileKind::Directory)
+            .unwrap()
+            .ino;
+        let file = pick(&|found| found.kind == FileKind::File);
         let plain =
             pick(&|found| matches!(found.kind, FileKind::File | FileKind::Directory)).unwrap();
-        let (one, other) = (pick(&is_loose), pick(&is_loose));
+        let one = pick(&is_loose);
+        let other = pick(&is_loose);
         let last = |found: &Found| found.path.split().unwrap().1;
-        let (name, scale) = (
-            [b'a' + random.below(6) as u8],
-            [50, 5000, 40_000][random.below(3) as usize],
-        );
+        let name = [b'a' + random.below(6) as u8];
+        let scale = [50, 5000, 40_000][random.below(3) as usize];
         let round =
             |random: &mut Prng| random.below(scale) & if random.below(3) == 0 { !4095 } else { !0 };
-        let (offset, len) = (round(random), round(random).max(1));
+        let offset = round(random);
+        let len = round(random).max(1);
         let make = async |node| fs.make(caller, dir, &name, node, 0o777).await.map(drop);
         let set = async |ino, set| fs.set_attributes(caller, ino, set).await.map(drop);
         match (random.below(26), file.map(|file| file.ino), one.zip(other)) {
@@ -278,13 +277,11 @@ impl Fixture {
                 .await
             }
             (22, _, Some((one, _))) => {
-                let (id, time) = (
-                    rights.owners.then_some(len as u32),
-                    Time {
-                        seconds: offset as i64,
-                        nanos: 7,
-                    },
-                );
+                let id = rights.owners.then_some(len as u32);
+                let time = Time {
+                    seconds: offset as i64,
+                    nanos: 7,
+                };
                 set(
                     one.ino,
                     SetAttributes {
@@ -402,13 +399,16 @@ async fn an_increment_carries_only_changed_blocks() {
 #[tokio::test]
 async fn a_read_counts_as_no_change() {
     let f = fixture(&[1000]).await;
-    let (read, written) = (f.file(b"read").await, f.file(b"written").await);
+    let read = f.file(b"read").await;
+    let written = f.file(b"written").await;
     f.write_at(read, 0, b"text").await.unwrap();
-    let (first, before) = (f.snap(), f.fs.attributes(read).await.unwrap().atime);
+    let first = f.snap();
+    let before = f.fs.attributes(read).await.unwrap().atime;
     f.fs.read(read, 0, 4).await.unwrap();
     f.write_at(written, 0, b"text").await.unwrap();
     assert!(f.fs.attributes(read).await.unwrap().atime > before);
-    let (second, scope) = (f.snap(), Scope::default());
+    let second = f.snap();
+    let scope = Scope::default();
     let pair = super::changes::Pair::open(&f.fs, &first, &second, &scope)
         .await
         .unwrap();

@@ -101,7 +101,8 @@ impl FileSystem {
     pub fn check<'a>(&'a self, progress: Progress<'a>) -> BoxFuture<'a, Result<Report>> {
         Box::pin(async move {
             self.sync().await?;
-            let (disk, usage) = (self.disk(), self.disk().usage().await?);
+            let disk = self.disk();
+            let usage = self.disk().usage().await?;
             let mut report = Report {
                 blocks: usage.blocks,
                 ..Report::default()
@@ -109,7 +110,8 @@ impl FileSystem {
             if !self.check_top(&mut report).await? {
                 return Ok(report);
             }
-            let (mut survey, mut sweep) = (Survey::new(self), Sweep::new(disk));
+            let mut survey = Survey::new(self);
+            let mut sweep = Sweep::new(disk);
             let mut pace = Pace::new(SHARE, Some(self.activity()));
             while let Some(batch) = sweep.next(disk).await? {
                 let done = report.blocks_used;
@@ -127,7 +129,9 @@ impl FileSystem {
             let Some(suspects) = survey.suspects() else {
                 return Ok(report);
             };
-            let (mut sweep, mut done, used) = (Sweep::new(disk), 0, report.blocks_used);
+            let mut sweep = Sweep::new(disk);
+            let mut done = 0;
+            let used = report.blocks_used;
             while let Some(batch) = sweep.next(disk).await? {
                 let mut tell = || progress("examining suspects", done, used.max(done));
                 tell();
@@ -166,7 +170,8 @@ impl FileSystem {
     /// Checks the superblock and the root directory. Returns false if the key of the name hash is
     /// lost with them.
     async fn check_top(&self, report: &mut Report) -> Result<bool> {
-        let (stored, block) = (Frozen::of(self.shared_disk()), first_block(self.disk())?);
+        let stored = Frozen::of(self.shared_disk());
+        let block = first_block(self.disk())?;
         let read = async { Superblock::decode(&stored.read(self.whole(), block).await?, block) };
         if let Err(error) = damage(read.await)? {
             report.add(self.root(), Problem::Superblock(error));

@@ -106,7 +106,8 @@ fn of_node(node: &Node, kind: Kind) -> Vec<String> {
         node.aux()
     )];
     for index in 0..node.len() {
-        let (key, value) = (node.key(index), node.value(index).unwrap_or_default());
+        let key = node.key(index);
+        let value = node.value(index).unwrap_or_default();
         if node.level() > 0 {
             lines.push(format!(
                 "{key:#x}: node {}",
@@ -114,10 +115,8 @@ fn of_node(node: &Node, kind: Kind) -> Vec<String> {
             ));
         } else if let Some(bucket) = Bucket::decode(&value).filter(|_| kind == Kind::Directory) {
             lines.extend(bucket.entries.iter().map(|entry| {
-                let (name, flag) = (
-                    String::from_utf8_lossy(&entry.name),
-                    if entry.flagged { ", flagged" } else { "" },
-                );
+                let name = String::from_utf8_lossy(&entry.name);
+                let flag = if entry.flagged { ", flagged" } else { "" };
                 format!(
                     "{key:#x}: {name:?}: {:?}, {}, generation {}, seq {}{flag}",
                     entry.kind, entry.ino, entry.generation, entry.seq

@@ -111,7 +111,9 @@ impl Frozen {
             .iter()
             .zip(self.source.owned(&missing).await.unwrap_or_default())
         {
-            data.into_iter().for_each(|data| self.remember(*key, &data));
+            if let Ok(data) = data {
+                self.remember(*key, &data);
+            }
         }
     }
 

@@ -151,8 +151,9 @@ impl FileSystem {
         if records.len() != inode.links as usize || inode.flags & MENDED != 0 {
             return Err(FsError::corrupt(ino.block(), "the inode needs a repair"));
         }
-        let (is_directory, orphan, lacks_names) =
-            (inode.is_directory(), inode.is_orphan(), inode.lacks_names());
+        let is_directory = inode.is_directory();
+        let orphan = inode.is_orphan();
+        let lacks_names = inode.lacks_names();
         if inode.flags & RESIDUE != 0 && !orphan {
             if !dry_run {
                 self.require_current(ino).await?;
@@ -170,7 +171,9 @@ impl FileSystem {
         if ino == self.root() || inode.is_quota_file() {
             return Ok(());
         }
-        let (mut names, mut stale, mut hidden) = (Vec::new(), Vec::new(), Vec::new());
+        let mut names = Vec::new();
+        let mut stale = Vec::new();
+        let mut hidden = Vec::new();
         for record in &records {
             match self.has_entry(ino, *record).await {
                 Ok(Ok(name)) => names.push((record.hash, name)),

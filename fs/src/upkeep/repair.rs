@@ -167,7 +167,9 @@ impl FileSystem {
         progress: Progress<'a>,
     ) -> BoxFuture<'a, Result<Report>> {
         Box::pin(async move {
-            let (sizes, mut position, mut done) = (Sizes::of(self.disk()), BlockNo::default(), 0);
+            let sizes = Sizes::of(self.disk());
+            let mut position = BlockNo::default();
+            let mut done = 0;
             while let Some(blocks) = sizes.next(position, TAGS_MAX) {
                 if !self.disk().compare(blocks).await? {
                     // A copy may have missed the first request. Other nodes may have cached an
@@ -231,10 +233,8 @@ impl FileSystem {
         progress: Progress<'a>,
     ) -> BoxFuture<'a, Result<(Vec<Tried>, Report)>> {
         Box::pin(async move {
-            let (mut found, mut tried) = (
-                self.take_from_copies(found, progress).await?,
-                Vec::<Tried>::new(),
-            );
+            let mut found = self.take_from_copies(found, progress).await?;
+            let mut tried = Vec::<Tried>::new();
             for _ in 0..ROUNDS_MAX {
                 let mut plan = self.plan_repair(&found).await;
                 plan.retain(|(ino, change)| {
@@ -276,7 +276,8 @@ impl FileSystem {
                 .map(|step| step.0)
                 .collect()
         };
-        let (dirs, files) = (all(Change::Names), all(Change::Extents));
+        let dirs = all(Change::Names);
+        let files = all(Change::Extents);
         let names = if dirs.is_empty() {
             Vec::new()
         } else {
@@ -290,7 +291,8 @@ impl FileSystem {
         let histories = self
             .search_histories(&plan.iter().filter_map(replaced).collect(), progress)
             .await?;
-        let (past, mut tried) = (|ino| histories.get(&ino).copied(), Vec::new());
+        let past = |ino| histories.get(&ino).copied();
+        let mut tried = Vec::new();
         for (ino, change) in plan {
             let result = match &change {
                 Change::Superblock => self.rewrite_superblock().await,

@@ -155,7 +155,9 @@ mod tests {
             ..SetAttributes::default()
         };
         let ask = |who: &Rights, set| change(who, false, &file, set);
-        let (owner, other, root) = (caller(10, 20), caller(11, 20), caller(0, 0));
+        let owner = caller(10, 20);
+        let other = caller(11, 20);
+        let root = caller(0, 0);
         for (who, right) in [(owner, true), (other, false), (root, true)] {
             assert_eq!(ask(who, mode(0o4755)).is_ok(), right);
             assert_eq!(

@@ -194,7 +194,8 @@ mod tests {
             .args(["sleep", "600"])
             .spawn()
             .unwrap();
-        let (process, session) = (Thread(child.id()), SessionId(child.id()));
+        let process = Thread(child.id());
+        let session = SessionId(child.id());
         while process.program().as_deref() != Some("sleep") {
             std::thread::sleep(Duration::from_millis(1));
         }
@@ -244,10 +245,8 @@ mod tests {
 
     #[test]
     fn reports_know_groups_of_version_one() {
-        let (own, unit) = (
-            format!("/docker/{}", "a1".repeat(32)),
-            "/system.slice/a.service",
-        );
+        let own = format!("/docker/{}", "a1".repeat(32));
+        let unit = "/system.slice/a.service";
         let with = |old: &str, unified: &str| {
             group_in(&format!("8:pids:{old}\n0::{unified}\n")).map(String::from)
         };

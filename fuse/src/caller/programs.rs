@@ -153,12 +153,11 @@ impl Actors {
 }
 
 async fn inspect(thread: Thread, session: SessionId, is_service: &IsService) -> Actor {
-    let (status, control_group) = (Status::of(thread.0), thread.control_group());
+    let status = Status::of(thread.0);
+    let control_group = thread.control_group();
     let number = |name| status.as_ref().and_then(|status| status.number(name, 0));
-    let (process, parent) = (
-        number("Tgid").unwrap_or(thread.0),
-        Thread(number("PPid").unwrap_or(0)),
-    );
+    let process = number("Tgid").unwrap_or(thread.0);
+    let parent = Thread(number("PPid").unwrap_or(0));
     let mut program = thread
         .program_group()
         .as_deref()
@@ -204,13 +203,13 @@ impl Census {
             &mut self.sessions
         };
         let all = known.get_or_insert_with(|| {
-            let (mut all, processes) = (HashMap::<_, Vec<_>>::default(), procfs::processes());
+            let mut all = HashMap::<_, Vec<_>>::default();
+            let processes = procfs::processes();
             self.has_failed |= processes.is_none();
             for process in processes.into_iter().flatten().map(Thread) {
-                program
-                    .counterpart(process)
-                    .into_iter()
-                    .for_each(|found| all.entry(found).or_default().push(process));
+                if let Some(found) = program.counterpart(process) {
+                    all.entry(found).or_default().push(process);
+                }
             }
             all
         });

@@ -387,10 +387,8 @@ mod tests {
         assert!(
             !writes(libc::SYS_io_submit) && !writes(libc::SYS_io_uring_enter) && !kernel.writes()
         );
-        let (renames, stats) = (
-            |call| Place::parse(line(call, 0)).renames(),
-            |call| Place::parse(line(call, 0)).stats(),
-        );
+        let renames = |call| Place::parse(line(call, 0)).renames();
+        let stats = |call| Place::parse(line(call, 0)).stats();
         assert!(
             renames(libc::SYS_renameat2)
                 && renames(libc::SYS_renameat)

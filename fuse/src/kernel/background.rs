@@ -105,7 +105,8 @@ impl Background {
     }
 
     fn lend(&self, bytes: u32) -> Option<Lent<'_>> {
-        let (mut places, bytes) = (self.0.lock(), bytes.max(READ_BYTES_MIN));
+        let mut places = self.0.lock();
+        let bytes = bytes.max(READ_BYTES_MIN);
         places.lent_bytes = places
             .lent_bytes
             .checked_add(bytes)

@@ -288,7 +288,8 @@ impl Inode {
     }
 
     fn set_pages(&mut self, pages: Option<u64>) {
-        (self.has_pages, self.pages) = (pages.is_some(), pages.unwrap_or(0));
+        self.has_pages = pages.is_some();
+        self.pages = pages.unwrap_or(0);
     }
 
     /// The version whose attributes a probe found in the kernel. After that the kernel can only get
@@ -298,7 +299,8 @@ impl Inode {
     }
 
     fn set_confirmed(&mut self, version: Option<u64>) {
-        (self.is_confirmed, self.confirmed) = (version.is_some(), version.unwrap_or(0));
+        self.is_confirmed = version.is_some();
+        self.confirmed = version.unwrap_or(0);
     }
 
     /// Whether the kernel may have pages of any other version.
@@ -557,15 +559,14 @@ impl KernelCache {
     ) -> Duration {
         let is_shut = answer.is_directory && self.names().is_shut(ino);
         let mut shard = self.shard(ino).lock();
-        let (was_known, revoked) = (shard.inodes.contains_key(&ino), shard.revoked);
+        let was_known = shard.inodes.contains_key(&ino);
+        let revoked = shard.revoked;
         let inode = shard.inodes.entry(ino).or_insert_with(|| {
             // The kernel creates a new inode from the first reply, whatever was invalidated in the
             // meantime.
             let settled = revoked <= start.0 && !answer.has_siblings;
-            let (is_private, owner) = (
-                settled && answer.how == ReplyKind::New,
-                self.owner_hash(answer.owner),
-            );
+            let is_private = settled && answer.how == ReplyKind::New;
+            let owner = self.owner_hash(answer.owner);
             Box::new(Inode {
                 revoked,
                 settled,
@@ -939,7 +940,8 @@ impl KernelCache {
 
     /// Rolls back look-ups whose reply was never sent.
     pub(crate) fn take_back(&self, ino: u64, lookups: u64) {
-        let (mut names, mut shard) = (self.names(), self.shard(ino).lock());
+        let mut names = self.names();
+        let mut shard = self.shard(ino).lock();
         let Some(inode) = shard.get_mut(&ino) else {
             return;
         };
@@ -1136,7 +1138,8 @@ impl KernelCache {
         let number = self.next_moment();
         names.revoke_all();
         for shard in &self.shards {
-            let (mut shard, mut some) = (shard.lock(), Vec::new());
+            let mut shard = shard.lock();
+            let mut some = Vec::new();
             shard.revoked = number;
             for (ino, inode) in &mut shard.inodes {
                 let forgotten = inode.revoke(number);
@@ -1147,8 +1150,9 @@ impl KernelCache {
                 some.extend((forgotten.attributes || forgotten.pages).then_some((*ino, forgotten)));
             }
             drop(shard);
-            some.into_iter()
-                .for_each(|(ino, forgotten)| act(ino, forgotten));
+            for (ino, forgotten) in some {
+                act(ino, forgotten);
+            }
         }
     }
 }

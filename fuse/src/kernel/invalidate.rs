@@ -288,12 +288,10 @@ impl Invalidator {
         let mut lane = |name: &str, number: Option<usize>| {
             let (sender, jobs) = mpsc::channel(QUEUE_MAX);
             let (ready, started) = std::sync::mpsc::channel();
-            let (fd, cache, probe, threads) = (
-                device.0.as_raw_fd(),
-                cache.clone(),
-                probe.clone(),
-                threads.clone(),
-            );
+            let fd = device.0.as_raw_fd();
+            let cache = cache.clone();
+            let probe = probe.clone();
+            let threads = threads.clone();
             let quiescer = quiescer.clone();
             lanes.push(
                 std::thread::Builder::new()
@@ -333,16 +331,20 @@ impl Invalidator {
         let casual = lane("pulsar-refresh", None)?;
         // The cache owns the descriptor of the mount state, which no lane can close. So its last
         // owner must use the process's table.
-        let (kept, (cache_user, users_gone)) = (cache.clone(), std::sync::mpsc::channel());
+        let kept = cache.clone();
+        let (cache_user, users_gone) = std::sync::mpsc::channel();
         std::thread::Builder::new()
             .name("pulsar-lanes".to_owned())
             .spawn(move || {
-                lanes.into_iter().for_each(|lane| _ = lane.join());
+                for lane in lanes {
+                    let _ = lane.join();
+                }
                 let _ = users_gone.recv();
                 drop(kept);
             })?;
         let refreshes = Arc::new(Semaphore::new(QUEUE_MAX));
-        let (recognises, greeted) = (AtomicBool::new(false), OnceCell::new());
+        let recognises = AtomicBool::new(false);
+        let greeted = OnceCell::new();
         Ok(Invalidator {
             device,
             urgent,
@@ -810,10 +812,8 @@ mod tests {
             Handle::current(),
         )
         .unwrap();
-        let (notifier, (end, ended)) = (
-            Notifier::new(&invalidator, Arc::default()),
-            std::sync::mpsc::channel::<()>(),
-        );
+        let notifier = Notifier::new(&invalidator, Arc::default());
+        let (end, ended) = std::sync::mpsc::channel::<()>();
         let (begin, begun) = oneshot::channel();
         tokio::select! {
             biased;

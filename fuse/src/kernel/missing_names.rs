@@ -57,9 +57,13 @@ mod tests {
     #[test]
     fn chances_do_not_add_up() {
         let trials = Trials::default();
-        (0..100).for_each(|trial| trials.note(trial % 2 == 0));
+        for trial in 0..100 {
+            trials.note(trial % 2 == 0);
+        }
         assert!(!trials.have_passed());
-        (0..PROOFS).for_each(|_| trials.note(true));
+        for _ in 0..PROOFS {
+            trials.note(true);
+        }
         trials.note(false);
         assert!(trials.have_passed());
     }

@@ -223,10 +223,8 @@ impl Names {
             node,
             is_directory,
         });
-        let (name, within) = (
-            Name::from(name),
-            self.directories.entry(directory).or_default(),
-        );
+        let name = Name::from(name);
+        let within = self.directories.entry(directory).or_default();
         if is_suspect || record.target == Target::MISSING {
             within.suspects.insert(name.clone());
         }
@@ -310,10 +308,9 @@ impl Names {
                 .map(|within| within.suspects.insert(name.clone()));
         }
         let event = self.next_event();
-        self.directories
-            .get_mut(&node)
-            .into_iter()
-            .for_each(|within| within.revoke(now, event));
+        if let Some(within) = self.directories.get_mut(&node) {
+            within.revoke(now, event);
+        }
     }
 
     /// Another node may read an inode. Returns whether that shuts a name barrier, because it may
@@ -347,8 +344,9 @@ impl Names {
         let all: SmallVec<[_; 2]> = below
             .chain(self.places.get(&node).into_iter().flatten().cloned())
             .collect();
-        all.into_iter()
-            .for_each(|(directory, name)| _ = self.remove(directory, &name));
+        for (directory, name) in all {
+            self.remove(directory, &name);
+        }
         self.directories.remove(&node);
     }
 
@@ -377,9 +375,9 @@ impl Names {
                 || within.own_change(now).is_some()
                 || within.is_shared(now)
         });
-        expired
-            .into_iter()
-            .for_each(|(directory, name)| _ = self.remove(directory, &name));
+        for (directory, name) in expired {
+            self.remove(directory, &name);
+        }
         self.places.shrink_to(4 * self.places.len());
         self.directories.shrink_to(4 * self.directories.len());
     }
@@ -441,10 +439,9 @@ impl Names {
     }
 
     pub(crate) fn end_check(&mut self, directory: u64) {
-        self.directories
-            .get_mut(&directory)
-            .into_iter()
-            .for_each(|within| within.check = None);
+        if let Some(within) = self.directories.get_mut(&directory) {
+            within.check = None;
+        }
     }
 
     /// Forgets a name that the kernel has lost, unless it has got the name again since.

@@ -36,7 +36,8 @@ pub(crate) struct Notifier {
 
 impl Notifier {
     pub(crate) fn new(invalidator: &Invalidator, quiescer: Arc<Quiescer>) -> Notifier {
-        let (device, cache_user) = (invalidator.device(), invalidator.cache_user.clone());
+        let device = invalidator.device();
+        let cache_user = invalidator.cache_user.clone();
         Notifier {
             device,
             cache_user,
@@ -76,12 +77,11 @@ impl Notifier {
     }
 
     async fn start(&self) -> io::Result<mpsc::Sender<Job>> {
-        let ((thread, jobs), (ready, started)) = (mpsc::channel(), oneshot::channel());
-        let (fd, quiescer, idle) = (
-            self.device.number(),
-            self.quiescer.clone(),
-            Arc::downgrade(&self.idle),
-        );
+        let (thread, jobs) = mpsc::channel();
+        let (ready, started) = oneshot::channel();
+        let fd = self.device.number();
+        let quiescer = self.quiescer.clone();
+        let idle = Arc::downgrade(&self.idle);
         let cache_user = self.cache_user.clone();
         std::thread::Builder::new()
             .name("pulsar-names".to_owned())

@@ -294,13 +294,16 @@ impl Twins {
     pub(crate) fn share(&self, ino: Option<u64>) {
         let of = &mut self.pages.lock().of;
         match ino {
-            Some(ino) => of
-                .get_mut(&ino)
-                .into_iter()
-                .for_each(|file| file.shared_by = self.next_event()),
-            None => of
-                .values_mut()
-                .for_each(|file| file.shared_by = self.next_event()),
+            Some(ino) => {
+                if let Some(file) = of.get_mut(&ino) {
+                    file.shared_by = self.next_event();
+                }
+            }
+            None => {
+                for file in of.values_mut() {
+                    file.shared_by = self.next_event();
+                }
+            }
         }
     }
 

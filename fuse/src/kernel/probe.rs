@@ -182,7 +182,9 @@ fn open_inode(root: &OwnedFd, ino: u64, generation: u64) -> nix::Result<OwnedFd>
         generation: u32,
     }
     const FILEID_INO64_GEN: i32 = 0x81;
-    let (ino_high, ino_low, generation) = ((ino >> 32) as u32, ino as u32, generation as u32);
+    let ino_high = (ino >> 32) as u32;
+    let ino_low = ino as u32;
+    let generation = generation as u32;
     let mut handle = Handle {
         bytes: 12,
         kind: FILEID_INO64_GEN,

@@ -242,7 +242,8 @@ impl RepliesInFlight {
         let spoiled = self.lost.zeros || self.sent.iter().any(Sent::spoils);
         self.sent
             .retain(|s| !matches!(s.kind, Kind::Forced { .. } | Kind::Change(_)));
-        (self.overflowed, self.lost) = (false, Reach::default());
+        self.overflowed = false;
+        self.lost = Reach::default();
         spoiled
     }
 }
@@ -381,7 +382,9 @@ mod tests {
         };
         let mut u = RepliesInFlight::default();
         let fill = |u: &mut RepliesInFlight| {
-            (2..=REPLIES_MAX as u32 + 1).for_each(|thread| u.send(thread, Kind::Directory, false))
+            for thread in 2..=REPLIES_MAX as u32 + 1 {
+                u.send(thread, Kind::Directory, false);
+            }
         };
         u.send(1, Kind::Directory, false);
         fill(&mut u);
@@ -394,7 +397,9 @@ mod tests {
         assert!(!u.give_up() && !u.may_undo(of));
         // However many writes fall off the list, those within the file undo nothing.
         let write = |u: &mut RepliesInFlight, end| {
-            (1..=20).for_each(|thread| u.reach(thread, Reach { end, zeros: false }))
+            for thread in 1..=20 {
+                u.reach(thread, Reach { end, zeros: false });
+            }
         };
         write(&mut u, 10);
         assert!(!u.may_undo(of) && u.may_undo(Data { size: 9, ..of }));

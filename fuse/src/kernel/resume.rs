@@ -93,15 +93,14 @@ impl Greeting {
             None,
             SockFlag::SOCK_CLOEXEC,
         )?;
-        let (mut kernel, unread, readers) = (
-            File::from(kernel),
-            Device::new(socket.try_clone()?),
-            config.n_threads.unwrap_or(1),
-        );
+        let mut kernel = File::from(kernel);
+        let unread = Device::new(socket.try_clone()?);
+        let readers = config.n_threads.unwrap_or(1);
         kernel.write_all(&self.encode())?;
         let session = Session::from_fd(fs, socket, SessionACL::All, config)?;
         let _reply = kernel.read(&mut [0; REPLY_BYTES])?;
-        let (number, _owner) = (session.as_fd().as_raw_fd(), session.notifier());
+        let number = session.as_fd().as_raw_fd();
+        let _owner = session.notifier();
         Ok((
             session,
             Replay {

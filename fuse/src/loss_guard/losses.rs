@@ -221,7 +221,8 @@ impl Losses {
     /// The calls with these facts of `Pending` were lost at this time. Returns the files that have
     /// lost contents.
     pub(super) fn add(&mut self, facts: &[Fact], at: Ticks) -> BTreeSet<Ino> {
-        let (mut unsaved, mut files) = (BTreeSet::new(), BTreeMap::new());
+        let mut unsaved = BTreeSet::new();
+        let mut files = BTreeMap::new();
         for &fact in facts {
             match fact {
                 Fact::Unsaved { ino } | Fact::UnsavedByDriver { ino } => {
@@ -356,7 +357,9 @@ impl Losses {
                 .range((ino, Program(0))..=(ino, Program(u64::MAX)))
                 .map(|(key, _)| *key),
         );
-        ended.iter().for_each(|key| _ = self.witnesses.remove(key));
+        for key in ended.iter() {
+            self.witnesses.remove(key);
+        }
     }
 
     pub(super) fn acknowledge(&mut self) {
@@ -366,9 +369,9 @@ impl Losses {
         self.locks.retain(|_, _| false);
         self.sessions.retain(|_, _| false);
         self.processes.retain(|_, _| false);
-        Vec::from_iter(self.spoiled.keys().copied())
-            .into_iter()
-            .for_each(|handle| self.spoiled.insert(handle, false));
+        for handle in Vec::from_iter(self.spoiled.keys().copied()) {
+            self.spoiled.insert(handle, false);
+        }
         (self.errors, self.refused) = Default::default();
     }
 
@@ -422,7 +425,8 @@ impl Losses {
             .count()
             > 0
         {
-            let (process, control_group) = (actor.process, actor.control_group.as_deref());
+            let process = actor.process;
+            let control_group = actor.control_group.as_deref();
             tracing::warn!(process, control_group, %ino, "a process cannot read a file that has lost data; see 'pulsar losses'");
         }
         if !programs.is_empty() {
@@ -466,7 +470,8 @@ impl Losses {
 
     /// Whether an actor may change nothing. That counts as a refusal.
     pub(super) fn refuses_change(&mut self, actor: &Actor, now: impl FnOnce() -> Ticks) -> bool {
-        let (lock, session) = (self.lost_lock(actor), self.blocked_session(actor));
+        let lock = self.lost_lock(actor);
+        let session = self.blocked_session(actor);
         self.refused
             .extend(lock.map(|program| (BlockReason::LostLock, program)));
         if let Some(session) = session {

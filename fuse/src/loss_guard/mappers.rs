@@ -94,18 +94,16 @@ impl Mappers {
 
     /// The mappers of a file, each with its number from `add`.
     pub(super) fn of(&self, node: u64) -> impl Iterator<Item = (Mapper, u64)> {
-        let (first, last) = (
-            Mapper {
-                node,
-                handle: 0,
-                process: 0,
-            },
-            Mapper {
-                node,
-                handle: u64::MAX,
-                process: u32::MAX,
-            },
-        );
+        let first = Mapper {
+            node,
+            handle: 0,
+            process: 0,
+        };
+        let last = Mapper {
+            node,
+            handle: u64::MAX,
+            process: u32::MAX,
+        };
         self.all
             .range(first..=last)
             .map(|(mapper, deaths)| (*mapper, *deaths))
@@ -121,7 +119,9 @@ impl Mappers {
             .map(|(mapper, _)| mapper)
             .filter(|mapper| mapper.handle == handle)
             .collect();
-        ended.into_iter().for_each(|mapper| self.remove(mapper));
+        for mapper in ended {
+            self.remove(mapper);
+        }
     }
 }
 
@@ -138,7 +138,7 @@ mod tests {
             handle: 1,
             process: 1,
         };
-        (0..2 * PER_FILE_MAX as u32).for_each(|process| {
+        for process in 0..2 * PER_FILE_MAX as u32 {
             mappers.add(
                 Mapper {
                     node: 7,
@@ -147,10 +147,10 @@ mod tests {
                 },
                 0,
             )
-        });
-        [3, 4]
-            .into_iter()
-            .for_each(|deaths| mappers.add(other, deaths));
+        }
+        for deaths in [3, 4] {
+            mappers.add(other, deaths);
+        }
         assert_eq!(
             (mappers.of(7).count(), mappers.of(8).collect()),
             (PER_FILE_MAX, vec![(other, 3)])

@@ -218,9 +218,9 @@ impl LossGuard {
         // A loss must find the reader in one of the two tables.
         let mut pending = self.pending.lock();
         let reader = self.losses().released(handle.0);
-        reader
-            .into_iter()
-            .for_each(|reader| pending.read(Ino(node), reader));
+        if let Some(reader) = reader {
+            pending.read(Ino(node), reader);
+        }
         drop(pending);
         self.mappers.lock().released(node, handle.0);
     }
@@ -279,11 +279,9 @@ impl LossGuard {
     /// Takes a mapped file's time of change, before or after a change by this node. The first time
     /// after a death shows whether another node has changed the file meanwhile.
     pub(super) fn stamp(&self, ino: Ino, changed: Time) {
-        let (mut mappers, changed, deaths) = (
-            self.mappers.lock(),
-            (changed.seconds, changed.nanos),
-            self.deaths.load(SeqCst),
-        );
+        let mut mappers = self.mappers.lock();
+        let changed = (changed.seconds, changed.nanos);
+        let deaths = self.deaths.load(SeqCst);
         if mappers.of(ino.0).next().is_none() {
             return;
         }
@@ -359,9 +357,12 @@ impl LossGuard {
             .is_err()
         {
             let all = self.mappers.lock().all();
-            all.into_iter()
+            for mapper in all
+                .into_iter()
                 .filter(|mapper| !Thread(mapper.process).exists())
-                .for_each(|mapper| self.mappers.lock().remove(mapper));
+            {
+                self.mappers.lock().remove(mapper);
+            }
         }
     }
 

@@ -73,7 +73,9 @@ impl Pending {
         self.mount_states
             .retain(|mount_state| mount_state.strong_count() > 0);
         self.mount_states.push(Arc::downgrade(mount_state));
-        self.facts.keys().for_each(|fact| mount_state.note(*fact));
+        for fact in self.facts.keys() {
+            mount_state.note(*fact);
+        }
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -90,10 +92,9 @@ impl Pending {
             let count = self.facts.entry(fact).or_default();
             *count += 1;
             if *count == 1 {
-                self.mount_states
-                    .iter()
-                    .filter_map(Weak::upgrade)
-                    .for_each(|mount_state| mount_state.note(fact));
+                for mount_state in self.mount_states.iter().filter_map(Weak::upgrade) {
+                    mount_state.note(fact);
+                }
             }
         }
         self.by_others
@@ -124,10 +125,9 @@ impl Pending {
 
     fn remove(&mut self, change: &Change) {
         self.changes.remove(change);
-        change
-            .others
-            .iter()
-            .for_each(|other| _ = self.by_others.remove(&(*other, change.clone())));
+        for other in change.others.iter() {
+            self.by_others.remove(&(*other, change.clone()));
+        }
         for fact in SmallVec::<[Fact; 6]>::from_iter(change.facts())
             .into_iter()
             .rev()
@@ -136,10 +136,9 @@ impl Pending {
             *count -= 1;
             if *count == 0 {
                 self.facts.remove(&fact);
-                self.mount_states
-                    .iter()
-                    .filter_map(Weak::upgrade)
-                    .for_each(|mount_state| mount_state.erase(fact));
+                for mount_state in self.mount_states.iter().filter_map(Weak::upgrade) {
+                    mount_state.erase(fact);
+                }
             }
         }
     }
@@ -162,7 +161,9 @@ impl Pending {
                 .filter(|(_, mark)| **mark <= until)
                 .map(|(change, _)| change.clone()),
         );
-        saved.iter().for_each(|change| self.remove(change));
+        for change in saved.iter() {
+            self.remove(change);
+        }
     }
 
     /// Like `saved`, and the inode's names are durable as well.
@@ -178,7 +179,9 @@ impl Pending {
                 .filter(|change| self.changes[*change] <= until)
                 .cloned(),
         );
-        saved.iter().for_each(|change| self.remove(change));
+        for change in saved.iter() {
+            self.remove(change);
+        }
     }
 
     /// Whether a call that is not durable has changed an inode.
@@ -244,8 +247,8 @@ mod tests {
     const DIR: Ino = Ino(5);
 
     fn pending() -> (Pending, Arc<MountState>) {
-        let (mut pending, mount_state) =
-            (Pending::default(), Arc::new(MountState::create().unwrap()));
+        let mut pending = Pending::default();
+        let mount_state = Arc::new(MountState::create().unwrap());
         pending.add_mount_state(&mount_state);
         (pending, mount_state)
     }
@@ -277,7 +280,9 @@ mod tests {
     fn a_busy_neighbour_keeps_no_session() {
         let (mut pending, mount_state) = pending();
         pending.add(change(1, &[]), CommitMark(10));
-        (11..20).for_each(|mark| pending.add(change(2, &[]), CommitMark(mark)));
+        for mark in 11..20 {
+            pending.add(change(2, &[]), CommitMark(mark));
+        }
         pending.saved(DIR, CommitMark(9));
         assert_eq!(
             (
@@ -346,8 +351,9 @@ mod tests {
     #[test]
     fn distinct_calls_fill_the_table() {
         let mut pending = Pending::default();
-        (1..CHANGES_MAX as u32)
-            .for_each(|session| pending.add(change(session, &[]), CommitMark(1)));
+        for session in 1..CHANGES_MAX as u32 {
+            pending.add(change(session, &[]), CommitMark(1));
+        }
         assert!(!pending.is_full());
         pending.add(change(1, &[7]), CommitMark(2));
         assert!(pending.is_full());

@@ -23,7 +23,8 @@ impl LossGuard {
 
     /// Unblocks the sessions whose time is over, and forgets the programs that have ended.
     pub(super) async fn survey(self: &Arc<Self>) {
-        let (loss_guard, mut elders) = (self.clone(), self.elders.clone().lock_owned().await);
+        let loss_guard = self.clone();
+        let mut elders = self.elders.clone().lock_owned().await;
         let _ =
             tokio::task::spawn_blocking(move || loss_guard.survey_at(Ticks::now(), &mut elders))
                 .await;
@@ -37,7 +38,8 @@ impl LossGuard {
         };
         // One census can miss a process that forks and exits.
         let [mut census, mut second] = [Census::default(), Census::default()];
-        let (known, mut since) = (std::mem::take(elders), BTreeMap::new());
+        let known = std::mem::take(elders);
+        let mut since = BTreeMap::new();
         for (subject, _) in subjects.into_keys() {
             let started = match subject {
                 Subject::Process(process) => Thread(process).started(),
@@ -72,8 +74,9 @@ impl LossGuard {
 
     /// The processes whose calls the mount would refuse.
     pub(crate) fn blocked(&self) -> Vec<BlockedProgram> {
-        let (subjects, mut census, mut all) =
-            (self.losses().subjects(), Census::default(), Vec::new());
+        let subjects = self.losses().subjects();
+        let mut census = Census::default();
+        let mut all = Vec::new();
         for ((subject, reason), (ino, was_refused)) in subjects {
             let members = match subject {
                 Subject::Process(process) => vec![Thread(process)],
@@ -84,11 +87,9 @@ impl LossGuard {
                     .into_iter()
                     .filter(|process| process.fate() != Fate::Gone)
                     .filter_map(|process| {
-                        let (session, name, control_group) = (
-                            process.session()?.0,
-                            process.program()?,
-                            process.reported_group(),
-                        );
+                        let session = process.session()?.0;
+                        let name = process.program()?;
+                        let control_group = process.reported_group();
                         Some(BlockedProgram {
                             session,
                             pid: process.0,

@@ -71,22 +71,20 @@ impl std::ops::Deref for Mount {
 
 impl Mount {
     fn with(mount_state: MountState) -> Mount {
-        let (facts, mount_state) = (mount_state.facts(), Arc::new(mount_state));
-        let (loss_guard, handles) = (
-            Arc::new(LossGuard::new(
-                &mount_state,
-                &Arc::default(),
-                Arc::new(|_| false),
-            )),
-            Handles::new(mount_state.clone()),
-        );
+        let facts = mount_state.facts();
+        let mount_state = Arc::new(mount_state);
+        let loss_guard = Arc::new(LossGuard::new(
+            &mount_state,
+            &Arc::default(),
+            Arc::new(|_| false),
+        ));
+        let handles = Handles::new(mount_state.clone());
         handles.restore(None, &facts);
         loss_guard.restore(&facts);
         loss_guard.undo(&facts, Ticks::now());
-        facts
-            .into_iter()
-            .filter(|fact| fact.is_pending())
-            .for_each(|fact| mount_state.erase(fact));
+        for fact in facts.into_iter().filter(|fact| fact.is_pending()) {
+            mount_state.erase(fact);
+        }
         Mount {
             loss_guard,
             mount_state,
@@ -156,9 +154,9 @@ async fn passes(loss_guard: &Arc<LossGuard>, source: Source) -> bool {
 /// Runs a call that changes only the attributes or the entries of `FILE`.
 async fn touch(loss_guard: &Arc<LossGuard>, source: Source, replaced: Option<Ino>) {
     let author = loss_guard.admit(source, FILE, None).await.unwrap();
-    replaced
-        .into_iter()
-        .for_each(|ino| author.replaces(ino, GENERATION));
+    if let Some(ino) = replaced {
+        author.replaces(ino, GENERATION);
+    }
     author.committed(&[FILE.object()], CommitMark(1));
 }
 
@@ -174,7 +172,9 @@ fn loss_guard() -> Mount {
 
 #[tokio::test]
 async fn a_loss_blocks_only_its_authors() {
-    let (loss_guard, careful, careless) = (loss_guard(), Running::start(), Running::start());
+    let loss_guard = loss_guard();
+    let careful = Running::start();
+    let careless = Running::start();
     let unknown = Source::Thread(Thread(0));
     assert!(passes(&loss_guard, careful.source()).await);
     loss_guard.synced(FILE, CommitMark(1));
@@ -197,7 +197,8 @@ async fn a_loss_blocks_only_its_authors() {
 
 #[tokio::test]
 async fn blocking_outlives_daemons_not_its_session() {
-    let (first, program) = (loss_guard(), Running::start());
+    let first = loss_guard();
+    let program = Running::start();
     assert!(passes(&first, program.source()).await);
     let last = after_crash(&after_crash(&after_crash(&first)));
     last.survey_after(Ticks(10 * BLOCKED_TIME.0));
@@ -212,7 +213,9 @@ async fn blocking_outlives_daemons_not_its_session() {
 
 #[tokio::test]
 async fn a_later_session_is_not_blocked() {
-    let (loss_guard, before, program) = (loss_guard(), Ticks::now().0 - 1, Running::start());
+    let loss_guard = loss_guard();
+    let before = Ticks::now().0 - 1;
+    let program = Running::start();
     loss_guard.restore(&[Fact::Blocked {
         session: program.0.id(),
         at: before,
@@ -225,7 +228,8 @@ async fn a_later_session_is_not_blocked() {
 /// loss gets one error."
 #[tokio::test]
 async fn blocking_ends_after_its_first_error() {
-    let (loss_guard, program) = (loss_guard(), Running::script("fork or ready"));
+    let loss_guard = loss_guard();
+    let program = Running::script("fork or ready");
     let sleeper = Source::Thread(program.1);
     assert!(passes(&loss_guard, program.source()).await);
     loss_guard.cut_off();
@@ -248,16 +252,12 @@ async fn blocking_ends_after_its_first_error() {
 #[tokio::test]
 async fn a_loss_spoils_its_file_for_witnesses() {
     for crashes in [false, true] {
-        let (mut loss_guard, [writer, reader, idle, stranger]) =
-            (loss_guard(), [(); 4].map(|()| Running::start()));
-        let (read, log) = (
-            loss_guard.open(reader.thread(), FILE, O_RDONLY).await,
-            loss_guard.open(writer.thread(), FILE, O_WRONLY).await,
-        );
-        let (both, other) = (
-            loss_guard.open(idle.thread(), FILE, O_RDWR).await,
-            loss_guard.open(idle.thread(), OTHER, O_RDWR).await,
-        );
+        let mut loss_guard = loss_guard();
+        let [writer, reader, idle, stranger] = [(); 4].map(|()| Running::start());
+        let read = loss_guard.open(reader.thread(), FILE, O_RDONLY).await;
+        let log = loss_guard.open(writer.thread(), FILE, O_WRONLY).await;
+        let both = loss_guard.open(idle.thread(), FILE, O_RDWR).await;
+        let other = loss_guard.open(idle.thread(), OTHER, O_RDWR).await;
         loss_guard.close(
             FILE,
             loss_guard.open(stranger.thread(), FILE, O_RDONLY).await,
@@ -315,7 +315,8 @@ async fn a_loss_spoils_its_file_for_witnesses() {
 
 #[tokio::test]
 async fn only_lost_contents_stop_readers() {
-    let (loss_guard, program) = (loss_guard(), Running::start());
+    let loss_guard = loss_guard();
+    let program = Running::start();
     let [read, replaced] = [
         loss_guard.open(program.thread(), FILE, O_RDONLY).await,
         loss_guard.open(program.thread(), OTHER, O_RDONLY).await,
@@ -345,10 +346,8 @@ async fn only_lost_contents_stop_readers() {
 async fn a_forked_session_belongs_to_its_parent() {
     let exec = "exec 'perl', '-e', '$| = 1; print qq($$\\n); <STDIN>'";
     for (child, parent_reads) in [("ready", false), (exec, true)] {
-        let (loss_guard, server) = (
-            loss_guard(),
-            Running::script(&format!("fork or do {{ setsid; {child} }}")),
-        );
+        let loss_guard = loss_guard();
+        let server = Running::script(&format!("fork or do {{ setsid; {child} }}"));
         assert!(passes(&loss_guard, Source::Thread(server.1)).await);
         loss_guard.cut_off();
         assert_eq!(
@@ -369,7 +368,8 @@ async fn a_forked_session_belongs_to_its_parent() {
 
 #[test]
 fn a_restarted_service_is_no_witness() {
-    let (loss_guard, program) = (loss_guard(), Program(u64::MAX));
+    let loss_guard = loss_guard();
+    let program = Program(u64::MAX);
     loss_guard.restore(&[Fact::Witness {
         ino: FILE,
         generation: 0,
@@ -389,11 +389,11 @@ fn a_restarted_service_is_no_witness() {
 /// semantics.md: "The lock's program can change nothing until it has closed the lock's file."
 #[tokio::test]
 async fn a_lost_lock_blocks_until_its_close() {
-    let (loss_guard, job, waiter) = (loss_guard(), Running::start(), Running::start());
-    let (locked, waiting) = (
-        loss_guard.open(job.thread(), OTHER, O_RDONLY).await,
-        loss_guard.open(waiter.thread(), OTHER, O_WRONLY).await,
-    );
+    let loss_guard = loss_guard();
+    let job = Running::start();
+    let waiter = Running::start();
+    let locked = loss_guard.open(job.thread(), OTHER, O_RDONLY).await;
+    let waiting = loss_guard.open(waiter.thread(), OTHER, O_WRONLY).await;
     // The process that took the lock has ended, as `flock 9` does.
     let loss_guard = after_crash(&loss_guard);
     loss_guard.lose_locks(&[OTHER].into(), &[(locked, LostLock::new(OTHER, 0))]);
@@ -413,11 +413,11 @@ async fn a_lost_lock_blocks_until_its_close() {
 
 #[tokio::test]
 async fn a_free_user_keeps_the_pages() {
-    let (loss_guard, blocked, free) = (loss_guard(), Running::start(), Running::start());
-    let (mapped, shared) = (
-        loss_guard.open(blocked.thread(), FILE, O_RDWR).await,
-        loss_guard.open(free.thread(), FILE, O_RDWR).await,
-    );
+    let loss_guard = loss_guard();
+    let blocked = Running::start();
+    let free = Running::start();
+    let mapped = loss_guard.open(blocked.thread(), FILE, O_RDWR).await;
+    let shared = loss_guard.open(free.thread(), FILE, O_RDWR).await;
     loss_guard.mapped(FILE.0, mapped.0, blocked.thread());
     loss_guard.restore(&[Fact::Blocked {
         session: blocked.0.id(),
@@ -438,16 +438,13 @@ async fn a_free_user_keeps_the_pages() {
 
 #[tokio::test]
 async fn handles_of_a_retired_generation_fail() {
-    let (loss_guard, nobody) = (loss_guard(), Thread(0));
-    let (old, other) = (
-        loss_guard.open(nobody, FILE, O_RDWR).await,
-        loss_guard.open(nobody, OTHER, O_RDWR).await,
-    );
+    let loss_guard = loss_guard();
+    let nobody = Thread(0);
+    let old = loss_guard.open(nobody, FILE, O_RDWR).await;
+    let other = loss_guard.open(nobody, OTHER, O_RDWR).await;
     loss_guard.drop_pages(FILE, 0);
-    let (last, new) = (
-        loss_guard.handles.last_opened(),
-        loss_guard.open(nobody, FILE, O_RDWR).await,
-    );
+    let last = loss_guard.handles.last_opened();
+    let new = loss_guard.open(nobody, FILE, O_RDWR).await;
     loss_guard.retire(FILE, last);
     assert!(
         loss_guard.is_spoiled(FILE.0, old)
@@ -464,24 +461,23 @@ async fn handles_of_a_retired_generation_fail() {
         loss_guard.is_spoiled(FILE.0, new),
         "a late retirement undoes no loss"
     );
-    [old, new]
-        .into_iter()
-        .for_each(|handle| loss_guard.close(FILE, handle));
+    for handle in [old, new] {
+        loss_guard.close(FILE, handle);
+    }
     assert!(!loss_guard.has_spoiled(FILE.0));
 }
 
 #[tokio::test]
 async fn each_writer_gets_one_loss_report() {
-    let (loss_guard, nobody) = (loss_guard(), Thread(0));
-    let (one, two) = (
-        loss_guard.open(nobody, FILE, O_WRONLY).await,
-        loss_guard.open(nobody, FILE, O_WRONLY).await,
-    );
-    let (reader, other) = (
-        loss_guard.open(nobody, FILE, O_RDONLY).await,
-        loss_guard.open(nobody, OTHER, O_WRONLY).await,
-    );
-    (0..2).for_each(|_| loss_guard.losses().owe(&[FILE].into()));
+    let loss_guard = loss_guard();
+    let nobody = Thread(0);
+    let one = loss_guard.open(nobody, FILE, O_WRONLY).await;
+    let two = loss_guard.open(nobody, FILE, O_WRONLY).await;
+    let reader = loss_guard.open(nobody, FILE, O_RDONLY).await;
+    let other = loss_guard.open(nobody, OTHER, O_WRONLY).await;
+    for _ in 0..2 {
+        loss_guard.losses().owe(&[FILE].into());
+    }
     let later = loss_guard.open(nobody, FILE, O_WRONLY).await;
     let sent = |handle: FileHandle| loss_guard.losses().owed.remove(&handle.0).is_some();
     assert_eq!(
@@ -496,11 +492,10 @@ async fn each_writer_gets_one_loss_report() {
 /// These are the words that version 1.0 writes.
 #[tokio::test]
 async fn an_older_mount_state_keeps_its_losses() {
-    let (mount_state, [blocked, author]) = (
-        MountState::create().unwrap(),
-        [(); 2].map(|()| Running::start()),
-    );
-    let ([unlocked, later, both], now) = ([1 << 4, 2 << 4, 3 << 4 | 9], Ticks::now().0);
+    let mount_state = MountState::create().unwrap();
+    let [blocked, author] = [(); 2].map(|()| Running::start());
+    let [unlocked, later, both] = [1 << 4, 2 << 4, 3 << 4 | 9];
+    let now = Ticks::now().0;
     let open = [
         [2, unlocked, OTHER.0, 0, 0],
         [2, later, OTHER.0, 0, 0],
@@ -512,9 +507,9 @@ async fn an_older_mount_state_keeps_its_losses() {
         [11, FILE.0, author.0.id().into(), now, 0],
         [8, FILE.0, 0, 0, 0],
     ];
-    open.into_iter()
-        .chain(lost)
-        .for_each(|words| mount_state.note(Fact::decode(words).unwrap()));
+    for words in open.into_iter().chain(lost) {
+        mount_state.note(Fact::decode(words).unwrap());
+    }
     let loss_guard = after_crash(&Mount::with(mount_state));
     let spoiled = [(OTHER, unlocked), (OTHER, later), (FILE, both)]
         .map(|(ino, handle)| loss_guard.is_spoiled(ino.0, FileHandle(handle)));
@@ -536,7 +531,8 @@ async fn an_older_mount_state_keeps_its_losses() {
 async fn only_a_death_stops_killed_programs() {
     for (is_killed, is_declared_dead) in [(true, true), (true, false), (false, true)] {
         for by_mapping in [false, true] {
-            let (loss_guard, program) = (loss_guard(), Running::start());
+            let loss_guard = loss_guard();
+            let program = Running::start();
             loss_guard.mapped(FILE.0, 1, program.thread());
             let source = if by_mapping {
                 Source::Mappings
@@ -562,17 +558,19 @@ async fn only_a_death_stops_killed_programs() {
 #[tokio::test]
 async fn a_survivor_keeps_an_unchanged_file() {
     for (changed, survives, is_written) in [(5, true, true), (6, true, false), (5, false, false)] {
-        let (loss_guard, killed, survivor) = (loss_guard(), Running::start(), Running::start());
+        let loss_guard = loss_guard();
+        let killed = Running::start();
+        let survivor = Running::start();
         let time = |seconds| Time { seconds, nanos: 0 };
-        [&killed, &survivor]
-            .into_iter()
-            .for_each(|program| _ = loss_guard.mapped(FILE.0, 1, program.thread()));
+        for program in [&killed, &survivor] {
+            loss_guard.mapped(FILE.0, 1, program.thread());
+        }
         loss_guard.stamp(FILE, time(5));
         let loss_guard = after_crash(&loss_guard);
         // The second time is that of this node's own write.
-        [changed, 7]
-            .into_iter()
-            .for_each(|seconds| loss_guard.stamp(FILE, time(seconds)));
+        for seconds in [changed, 7] {
+            loss_guard.stamp(FILE, time(seconds));
+        }
         let _survivor = Some(survivor).filter(|_| survives);
         drop(killed);
         assert_eq!(
@@ -585,7 +583,8 @@ async fn a_survivor_keeps_an_unchanged_file() {
 
 #[tokio::test]
 async fn a_write_that_outlives_its_thread_fails() {
-    let (loss_guard, gone) = (loss_guard(), Running::start().source());
+    let loss_guard = loss_guard();
+    let gone = Running::start().source();
     assert!(passes(&loss_guard, gone).await);
     loss_guard.declared_dead();
     assert!(!passes(&loss_guard, gone).await);
@@ -593,7 +592,9 @@ async fn a_write_that_outlives_its_thread_fails() {
 
 #[tokio::test]
 async fn stores_after_the_return_outlive_a_kill() {
-    let (loss_guard, old, new) = (loss_guard(), Running::start(), Running::start());
+    let loss_guard = loss_guard();
+    let old = Running::start();
+    let new = Running::start();
     loss_guard.mapped(FILE.0, 1, old.thread());
     let loss_guard = after_crash(&loss_guard);
     loss_guard.mapped(FILE.0 + 1, 2, new.thread());
@@ -602,7 +603,9 @@ async fn stores_after_the_return_outlive_a_kill() {
         !passes(&loss_guard, Source::Mappings).await
             && !loss_guard.has_dead_mapper(Ino(FILE.0 + 1))
     );
-    (0..=WARY_ROUNDS).for_each(|_| loss_guard.calm_down());
+    for _ in 0..=WARY_ROUNDS {
+        loss_guard.calm_down();
+    }
     assert!(
         loss_guard.mount_state.facts().is_empty() && passes(&loss_guard, Source::Mappings).await
     );
@@ -610,8 +613,10 @@ async fn stores_after_the_return_outlive_a_kill() {
 
 #[test]
 fn refused_services_are_known_after_their_end() {
-    let (loss_guard, path) = (loss_guard(), "/system.slice/db.service");
-    let (session, program) = (Some(SessionId(u32::MAX)), Program(u64::MAX));
+    let loss_guard = loss_guard();
+    let path = "/system.slice/db.service";
+    let session = Some(SessionId(u32::MAX));
+    let program = Program(u64::MAX);
     let actor = Actor {
         process: u32::MAX,
         session,
@@ -698,12 +703,11 @@ fn a_failed_synchronous_write_counts_as_report() {
 
 #[tokio::test]
 async fn a_drivers_loss_alarms_nobody() {
-    let (driver, other) = (
-        Running::script(&format!("$0 = '{}'; ready", crate::DRIVER_NAME)),
-        Running::start(),
-    );
+    let driver = Running::script(&format!("$0 = '{}'; ready", crate::DRIVER_NAME));
+    let other = Running::start();
     for (authors, alarms) in [(vec![&driver], false), (vec![&driver, &other], true)] {
-        let (mount, reported) = (loss_guard(), Vec::from_iter(alarms.then_some(FILE)));
+        let mount = loss_guard();
+        let reported = Vec::from_iter(alarms.then_some(FILE));
         for author in authors {
             assert!(passes(&mount, author.source()).await);
         }
@@ -737,10 +741,8 @@ async fn a_drivers_loss_alarms_nobody() {
 
 #[test]
 fn a_session_leads_to_its_container() {
-    let (mut groups, program) = (
-        groups::RefusedGroups::default(),
-        Program::from(SessionId(7)),
-    );
+    let mut groups = groups::RefusedGroups::default();
+    let program = Program::from(SessionId(7));
     for path in [Some("/docker/first"), Some("/docker/second"), None] {
         groups.meet(&Actor {
             program,

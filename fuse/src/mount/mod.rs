@@ -58,10 +58,9 @@ fn data(fuse: &OwnedFd, options: &MountOptions) -> String {
          max_read={TRANSFER_MAX}"
     );
     if Path::new(SELINUX).exists() {
-        options
-            .labels
-            .iter()
-            .for_each(|label| data.extend([",", label]));
+        for label in options.labels.iter() {
+            data.extend([",", label]);
+        }
     }
     data
 }

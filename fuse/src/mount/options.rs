@@ -73,7 +73,8 @@ impl MountOptions {
     /// # Errors
     /// The first option that is not understood.
     pub fn parse(list: &str) -> Result<Self, UnknownOption> {
-        let (mut flags, mut labels) = (MsFlags::empty(), Vec::new());
+        let mut flags = MsFlags::empty();
+        let mut labels = Vec::new();
         for option in split_options(list) {
             match option {
                 "ro" => flags.insert(MsFlags::MS_RDONLY),

@@ -110,11 +110,9 @@ impl Pausable for Context {
             .ok_or_else(|| io::Error::other("the mount has no shared state"))?;
         // The next daemon could not refuse an incomplete mount state without losing the mount.
         MountState::open(mount_state.as_fd())?;
-        let (opened, removed, twins) = (
-            self.handles.last_opened(),
-            self.cache.all_removed(),
-            self.twins.save(),
-        );
+        let opened = self.handles.last_opened();
+        let removed = self.cache.all_removed();
+        let twins = self.twins.save();
         let saved_mount = SavedMount {
             opened,
             removed,
@@ -138,10 +136,8 @@ impl Paused {
         mount: Arc<dyn Pausable>,
         directory: Option<&Path>,
     ) -> io::Result<Paused> {
-        let (can_resend, paused) = (
-            mount.greeting().is_some_and(Greeting::can_resend),
-            Paused(mount),
-        );
+        let can_resend = mount.greeting().is_some_and(Greeting::can_resend);
+        let paused = Paused(mount);
         let quiescer = paused.0.quiescer();
         quiescer.is_wanted_shut.store(true, SeqCst);
         let attempts = if can_resend { ATTEMPTS } else { usize::MAX };

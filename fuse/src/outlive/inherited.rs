@@ -72,11 +72,13 @@ impl InheritedMount {
     ) -> io::Result<InheritedMount> {
         // An older daemon also notes background work, which continues during the pause. No program
         // relies on it.
-        mount_state
+        for fact in mount_state
             .facts()
             .into_iter()
             .filter(|fact| fact.is_pending())
-            .for_each(|fact| mount_state.erase(fact));
+        {
+            mount_state.erase(fact);
+        }
         Ok(InheritedMount {
             saved_mount: Some(saved_mount),
             unanswered,
@@ -217,10 +219,9 @@ impl Context {
                 .flat_map(|(object, owner)| locks.claims(*object, *owner))
         });
         let held: HashSet<Claim> = held.collect();
-        inherited
-            .locks()
-            .filter(|claim| !held.contains(claim))
-            .for_each(|claim| self.mount_state.erase(Fact::Lock(claim)));
+        for claim in inherited.locks().filter(|claim| !held.contains(claim)) {
+            self.mount_state.erase(Fact::Lock(claim));
+        }
 
         self.loss_guard.inherit_loss(&inherited.facts);
         self.fs.disk().inherit_losses(
@@ -231,11 +232,9 @@ impl Context {
                 .map(ObjectId::Inode)
                 .collect::<Vec<_>>(),
         );
-        inherited
-            .facts
-            .iter()
-            .filter(|fact| fact.is_pending())
-            .for_each(|fact| self.mount_state.erase(*fact));
+        for fact in inherited.facts.iter().filter(|fact| fact.is_pending()) {
+            self.mount_state.erase(*fact);
+        }
         if has_crashed {
             // The kernel keeps access lists until it gets an invalidation, and the crashed daemon
             // has sent none.

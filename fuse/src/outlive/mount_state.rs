@@ -201,10 +201,8 @@ impl Fact {
                 let ObjectId::Inode(ino) = target.object else {
                     unreachable!("programs lock only files")
                 };
-                let (is_flock, is_write) = (
-                    u64::from(target.space == LockSpace::Flock),
-                    u64::from(kind == LockKind::Write),
-                );
+                let is_flock = u64::from(target.space == LockSpace::Flock);
+                let is_write = u64::from(kind == LockKind::Write);
                 [
                     7 | is_flock << 8 | is_write << 9 | u64::from(pid) << 32,
                     ino,
@@ -296,13 +294,11 @@ impl Fact {
                 } else {
                     LockKind::Read
                 };
-                let (target, range) = (
-                    LockTarget {
-                        object: ObjectId::Inode(a),
-                        space,
-                    },
-                    LockRange { start: c, end: d },
-                );
+                let target = LockTarget {
+                    object: ObjectId::Inode(a),
+                    space,
+                };
+                let range = LockRange { start: c, end: d };
                 Fact::Lock(Claim {
                     target,
                     owner: b,
@@ -754,11 +750,11 @@ mod tests {
             Fact::HiddenRoot,
             Fact::Pinned(SnapshotPoint(7)),
         ];
-        let (mount_state, mut slot) = (MountState::create().unwrap(), None);
-        facts
-            .iter()
-            .chain(&facts)
-            .for_each(|fact| mount_state.note(*fact));
+        let mount_state = MountState::create().unwrap();
+        let mut slot = None;
+        for fact in facts.iter().chain(&facts) {
+            mount_state.note(*fact);
+        }
         let inode = Known {
             node: 5,
             generation: u64::MAX,

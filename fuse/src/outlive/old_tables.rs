@@ -44,7 +44,7 @@ impl OldTables {
                 owner,
             })
         });
-        owners
+        for fact in owners
             .chain([Fact::Greeted(self.greeting)])
             .chain(
                 self.files
@@ -63,7 +63,9 @@ impl OldTables {
                     .map(|handle| Fact::Failed { handle }),
             )
             .chain(appendix.into_iter().filter_map(Fact::decode))
-            .for_each(|fact| mount_state.note(fact));
+        {
+            mount_state.note(fact);
+        }
         let mut saved_mount = SavedMount {
             opened: self.opened,
             removed: [].into(),

@@ -84,11 +84,9 @@ impl Slots {
     }
 
     pub(super) fn write(&self, number: u32, words: Words) {
-        self.slot(number)
-            .iter()
-            .zip(words)
-            .rev()
-            .for_each(|(word, value)| word.store(value, Ordering::Release));
+        for (word, value) in self.slot(number).iter().zip(words).rev() {
+            word.store(value, Ordering::Release);
+        }
     }
 
     pub(super) fn clear(&self, number: u32) {

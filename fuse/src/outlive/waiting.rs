@@ -136,10 +136,8 @@ impl HeldRequests {
         suspects: &BTreeSet<u64>,
     ) -> io::Result<HeldRequests> {
         let device = Device::new(clone_device(fuse.as_raw_fd(), OFlag::O_NONBLOCK)?);
-        let (mount_state, mut locks) = (
-            MountState::open(mount_state.as_fd())?,
-            HashMap::<_, Vec<_>>::new(),
-        );
+        let mount_state = MountState::open(mount_state.as_fd())?;
+        let mut locks = HashMap::<_, Vec<_>>::new();
         let mut mappers = HashMap::<_, Vec<_>>::new();
         for fact in mount_state.facts() {
             match fact {
@@ -215,10 +213,9 @@ impl HeldRequests {
                     .locks
                     .remove(&(ObjectId::Inode(request.node), owner))
                     .unwrap_or_default();
-                locks
-                    .into_iter()
-                    .chain([Fact::Owner { handle, owner }])
-                    .for_each(|fact| self.mount_state.erase(fact));
+                for fact in locks.into_iter().chain([Fact::Owner { handle, owner }]) {
+                    self.mount_state.erase(fact);
+                }
                 let has_lost = self.mount_state.has(Fact::Owes { handle })
                     || self.mount_state.has(Fact::Unsaved { ino: request.node });
                 self.answer(
@@ -260,8 +257,11 @@ impl HeldRequests {
     /// If the mount is gone.
     pub fn listen(&mut self, time: Duration) -> io::Result<()> {
         self.device.has_requests_within(time);
-        self.receive()
-            .map(|arrived| arrived.into_iter().for_each(|request| self.admit(request)))
+        self.receive().map(|arrived| {
+            for request in arrived {
+                self.admit(request);
+            }
+        })
     }
 
     /// Lets the threads go that are being killed, or that wait for a lock and have got a signal.
@@ -278,17 +278,17 @@ impl HeldRequests {
             _ => Thread(request.thread).is_killed(),
         };
         let signalled: Vec<Request> = self.waiting.extract_if(.., goes).collect();
-        signalled
-            .into_iter()
-            .for_each(|request| self.refuse(request, Errno::EINTR));
+        for request in signalled {
+            self.refuse(request, Errno::EINTR);
+        }
     }
 
     /// Fails all waiting requests. A thread of the crashed daemon may wait for a page that one of
     /// them has locked.
     pub fn clear(&mut self) {
-        std::mem::take(&mut self.waiting)
-            .into_iter()
-            .for_each(|request| self.refuse(request, Errno::EIO));
+        for request in std::mem::take(&mut self.waiting) {
+            self.refuse(request, Errno::EIO);
+        }
     }
 
     /// The control groups whose threads have got `EIO` since the last call.

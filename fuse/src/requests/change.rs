@@ -88,7 +88,8 @@ impl Context {
             exact_times,
             checked,
         } = asked;
-        let (thread, node) = (caller.thread, self.ino(ino));
+        let thread = caller.thread;
+        let node = self.ino(ino);
         if let Err(error) = self
             .admit_to(Source::Thread(thread), node, change.size.is_some())
             .await
@@ -110,17 +111,16 @@ impl Context {
         }
         let changing = change.size.and_then(|_| self.change(ino.0, thread.0, None));
         let allowed = || !handle.is_some_and(|handle| self.loss_guard.is_spoiled(ino.0, handle));
-        let (is_privileged, is_in_group) = (
-            || permissions::keeps_set_ids(caller),
-            |gid| permissions::acts_as_group(caller, gid),
-        );
+        let is_privileged = || permissions::keeps_set_ids(caller);
+        let is_in_group = |gid| permissions::acts_as_group(caller, gid);
         let terms = Terms {
             kill: change.size.is_some(),
             is_privileged: &is_privileged,
             is_in_group: &is_in_group,
             allowed: &allowed,
         };
-        let (is_empty, matters) = (change == SetAttributes::default(), AtomicBool::new(false));
+        let is_empty = change == SetAttributes::default();
+        let matters = AtomicBool::new(false);
         let permit = |found: &Attributes, set: SetAttributes| {
             let is_other = |to: Option<u32>, from| to.is_some_and(|to| to != from);
             // Before most permission checks the kernel asks for the mode again. It uses its cached

@@ -241,7 +241,8 @@ impl Context {
     pub(crate) fn close_abandoned(&self) {
         for (handle, node) in self.handles.claim_all() {
             let unlocked = self.close_locks(INodeNo(node), self.handles.released(node, handle));
-            let (fs, ino) = (self.fs.clone(), self.ino(INodeNo(node)));
+            let fs = self.fs.clone();
+            let ino = self.ino(INodeNo(node));
             self.runtime.spawn(async move {
                 if let Some(unlocked) = unlocked {
                     unlocked.await;
@@ -412,10 +413,8 @@ impl Context {
         attributes: &Attributes,
         flags: OpenFlags,
     ) -> (FileHandle, FopenFlags) {
-        let (node, writes) = (
-            self.identity.node(attributes.ino),
-            flags.acc_mode() != OpenAccMode::O_RDONLY,
-        );
+        let node = self.identity.node(attributes.ino);
+        let writes = flags.acc_mode() != OpenAccMode::O_RDONLY;
         let handle = self.handles.open(node, writes, flags.0);
         self.loss_guard.opened(attributes.ino, handle, actor);
         if handles::reads_and_writes(handle) && publish::looks_empty(attributes) {

@@ -48,12 +48,11 @@ impl Fuse {
         match polled {
             Ok(Poll::Ready(())) => {}
             Ok(Poll::Pending) => {
-                let (id, thread, waits) = (
-                    request.request_id(),
-                    Thread(request.pid()),
-                    self.0.waits.clone(),
-                );
-                let (waiting, is_told) = (waits.add(id), self.0.is_recent());
+                let id = request.request_id();
+                let thread = Thread(request.pid());
+                let waits = self.0.waits.clone();
+                let waiting = waits.add(id);
+                let is_told = self.0.is_recent();
                 let killed = async move {
                     match on_kill {
                         OnKill::Continue => std::future::pending().await,

@@ -218,16 +218,12 @@ impl fuser::Filesystem for Fuse {
         if let Some(hidden) = self.0.identity.hidden(parent) {
             return hidden.lookup(&self.0.identity, name.as_bytes(), reply);
         }
-        let (name, reply) = (
-            name.as_bytes().to_vec(),
-            EntryReply::new(reply, request.pid()),
-        );
+        let name = name.as_bytes().to_vec();
+        let reply = EntryReply::new(reply, request.pid());
         operation!(self, request, LOOKUP, |cx, start, thread| {
             let _asking = cx.cache.ask();
-            let (dir, nameless) = (
-                cx.ino(parent),
-                Occasion::entry(start, thread, ReplyKind::Ordinary, None),
-            );
+            let dir = cx.ino(parent);
+            let nameless = Occasion::entry(start, thread, ReplyKind::Ordinary, None);
             if name == b"." || name == b".." {
                 // `.` and `..` arrive only for file handles: the caller wants the inode itself, or
                 // its parent. The kernel caches no name for these.
@@ -380,7 +376,8 @@ impl fuser::Filesystem for Fuse {
             mtime: mtime.map(translate::set_time),
             ..SetAttributes::default()
         };
-        let (caller, checked) = (self.rights(request), self.0.cache.checked_owner(ino.0));
+        let caller = self.rights(request);
+        let checked = self.0.cache.checked_owner(ino.0);
         operation!(self, request, SETATTR, |cx, start, thread| {
             let asked = AttributeChange {
                 caller: &caller,
@@ -574,7 +571,8 @@ impl fuser::Filesystem for Fuse {
         let Some(flags) = translate::rename_flags(flags) else {
             return reply.error(Errno::EINVAL);
         };
-        let (name, new_name) = (name.as_bytes().to_vec(), new_name.as_bytes().to_vec());
+        let name = name.as_bytes().to_vec();
+        let new_name = new_name.as_bytes().to_vec();
         operation!(self, request, RENAME, |cx, start, thread| {
             // Only a whiteout needs an owner.
             let caller = maker(owner.unwrap_or(Owner { uid: 0, gid: 0 }), thread, 0);
@@ -659,11 +657,9 @@ impl fuser::Filesystem for Fuse {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        let (name, flags, caller) = (
-            name.as_bytes().to_vec(),
-            OpenFlags(flags),
-            self.rights(request),
-        );
+        let name = name.as_bytes().to_vec();
+        let flags = OpenFlags(flags);
+        let caller = self.rights(request);
         operation!(
             self,
             request,
@@ -724,7 +720,8 @@ impl fuser::Filesystem for Fuse {
             TMPFILE,
             changes(parent, reply),
             |cx, start, thread| {
-                let (actor, flags) = (cx.loss_guard.actor(Thread(thread)).await, OpenFlags(flags));
+                let actor = cx.loss_guard.actor(Thread(thread)).await;
+                let flags = OpenFlags(flags);
                 let made = cx
                     .fs
                     .make_nameless(&maker(owner, thread, umask), cx.ino(parent), mode & 0o7777)
@@ -763,7 +760,9 @@ impl fuser::Filesystem for Fuse {
             READ,
             OnKill::StopUnasked,
             |cx, start, thread| {
-                let (node, size, began) = (cx.ino(ino), size.min(TRANSFER_MAX), cx.twins.begin());
+                let node = cx.ino(ino);
+                let size = size.min(TRANSFER_MAX);
+                let began = cx.twins.begin();
                 if fills_pages
                     && handles::reads_and_writes(handle)
                     && cx.loss_guard.mapped(ino.0, handle.0, Thread(thread))
@@ -830,14 +829,12 @@ impl fuser::Filesystem for Fuse {
         meters::WRITE.moved(data.len());
         // No program gets the error of a mapped page. So `modify` decides when to give one up, and
         // records that.
-        let (on_kill, caller) = (
-            if stored {
-                OnKill::Continue
-            } else {
-                OnKill::StopUnasked
-            },
-            self.rights(request),
-        );
+        let on_kill = if stored {
+            OnKill::Continue
+        } else {
+            OnKill::StopUnasked
+        };
+        let caller = self.rights(request);
         operation!(self, request, WRITE, on_kill, |cx, start, thread| {
             let node = cx.ino(ino);
             let pages = stored.then(|| (cx.twins.begin(), payload.clone()));
@@ -995,7 +992,8 @@ impl fuser::Filesystem for Fuse {
         if self.0.loss_guard.is_spoiled(ino.0, handle) {
             return reply.error(Errno::EIO);
         }
-        let (first, last) = (start, end);
+        let first = start;
+        let last = end;
         operation!(self, request, LOCK, |cx, start, thread| {
             cx.get_lock(ino, owner, first, last, typ, reply).await
         });
@@ -1203,7 +1201,8 @@ impl fuser::Filesystem for Fuse {
         reply: ReplyEmpty,
     ) {
         const BOTH: i32 = nix::libc::XATTR_CREATE | nix::libc::XATTR_REPLACE;
-        let (name, value) = (name.as_bytes().to_vec(), value.to_vec());
+        let name = name.as_bytes().to_vec();
+        let value = value.to_vec();
         let mode = match flags {
             0 => SetMode::Any,
             nix::libc::XATTR_CREATE => SetMode::Create,
@@ -1211,7 +1210,8 @@ impl fuser::Filesystem for Fuse {
             BOTH => SetMode::Both,
             _ => return reply.error(Errno::EINVAL),
         };
-        let (caller, checked) = (self.rights(request), self.0.cache.checked_owner(ino.0));
+        let caller = self.rights(request);
+        let checked = self.0.cache.checked_owner(ino.0);
         operation!(
             self,
             request,
@@ -1248,7 +1248,8 @@ impl fuser::Filesystem for Fuse {
         if ino == SNAPSHOT_DIR {
             return reply.error(errno(&FsError::NoData));
         }
-        let (name, is_live) = (name.as_bytes().to_vec(), !self.0.is_past(ino));
+        let name = name.as_bytes().to_vec();
+        let is_live = !self.0.is_past(ino);
         let is_list = is_live && is_list(&name);
         operation!(self, request, GETXATTR, |cx, start, thread| {
             let mut began = start;
@@ -1295,7 +1296,8 @@ impl fuser::Filesystem for Fuse {
 
     fn removexattr(&self, request: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = name.as_bytes().to_vec();
-        let (caller, checked) = (self.rights(request), self.0.cache.checked_owner(ino.0));
+        let caller = self.rights(request);
+        let checked = self.0.cache.checked_owner(ino.0);
         operation!(
             self,
             request,
@@ -1451,7 +1453,8 @@ impl fuser::Filesystem for Fuse {
                 return reply.error(Errno::EXDEV);
             }
             let change = Change::of(&caller, (to, to_handle), Some((from, from_handle)));
-            let (source, target) = ((cx.ino(from), from_offset), (cx.ino(to), to_offset));
+            let source = (cx.ino(from), from_offset);
+            let target = (cx.ino(to), to_offset);
             let result = cx.modify(change, async |terms| {
                 let copied = cx
                     .fs

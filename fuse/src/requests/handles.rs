@@ -217,15 +217,14 @@ impl Handles {
     /// Makes the mount state show the locks that an owner holds on a file now.
     pub(crate) fn note_locks(&self, ino: u64, owner: LockOwner, held: impl FnOnce() -> Vec<Claim>) {
         let mut noted = self.noted_locks.lock();
-        let (before, now) = (
-            noted.remove(&(ino, owner.0)).unwrap_or_default(),
-            HashSet::from_iter(held()),
-        );
-        now.difference(&before)
-            .for_each(|claim| self.mount_state.note(Fact::Lock(*claim)));
-        before
-            .difference(&now)
-            .for_each(|claim| self.mount_state.erase(Fact::Lock(*claim)));
+        let before = noted.remove(&(ino, owner.0)).unwrap_or_default();
+        let now = HashSet::from_iter(held());
+        for claim in now.difference(&before) {
+            self.mount_state.note(Fact::Lock(*claim));
+        }
+        for claim in before.difference(&now) {
+            self.mount_state.erase(Fact::Lock(*claim));
+        }
         if !now.is_empty() {
             noted.insert((ino, owner.0), now);
         }
@@ -234,7 +233,8 @@ impl Handles {
     /// All owners that may hold locks, each with the kernel's number of the file and with the
     /// handle.
     pub(crate) fn lock_owners(&self) -> Vec<(u64, LockOwner, FileHandle)> {
-        let (files, owners) = (self.files.lock(), self.owners.lock());
+        let files = self.files.lock();
+        let owners = self.owners.lock();
         let by_file = owners.iter().filter_map(|(handle, owners)| {
             Some((*files.get(handle)?, owners, FileHandle(*handle)))
         });
@@ -311,12 +311,12 @@ impl Handles {
             }
         }
         let owners = self.owners.lock().remove(&handle.0).unwrap_or_default();
-        owners.iter().for_each(|&owner| {
+        for &owner in owners.iter() {
             self.mount_state.erase(Fact::Owner {
                 handle: handle.0,
                 owner,
             })
-        });
+        }
         owners.into_iter().map(LockOwner)
     }
 }
@@ -328,10 +328,8 @@ mod tests {
     #[test]
     fn a_handle_keeps_its_flags() {
         let handles = Handles::default();
-        let (before, other) = (
-            handles.open(7, true, 0),
-            handles.open(7, false, nix::libc::O_SYNC),
-        );
+        let before = handles.open(7, true, 0);
+        let other = handles.open(7, false, nix::libc::O_SYNC);
         assert!(
             is_direct(before)
                 && !is_direct(other)
@@ -345,10 +343,8 @@ mod tests {
     #[test]
     fn read_write_handles_allow_shared_mappings() {
         let handles = Handles::default();
-        let (writer, both) = (
-            handles.open(7, true, nix::libc::O_WRONLY),
-            handles.open(7, true, nix::libc::O_RDWR),
-        );
+        let writer = handles.open(7, true, nix::libc::O_WRONLY);
+        let both = handles.open(7, true, nix::libc::O_RDWR);
         assert!(handles.may_be_mapped(7) && !handles.may_be_mapped(8));
         drop(handles.released(7, both));
         assert!(!handles.may_be_mapped(7));
@@ -358,7 +354,8 @@ mod tests {
     #[test]
     fn failed_writes_mark_their_handle() {
         let handles = Handles::default();
-        let (one, two) = (handles.open(7, true, 0), handles.open(7, true, 0));
+        let one = handles.open(7, true, 0);
+        let two = handles.open(7, true, 0);
         handles.write(one).done();
         assert!(!handles.has_failed(one));
         drop(handles.write(one));
@@ -371,7 +368,8 @@ mod tests {
     #[test]
     fn releasing_a_handle_returns_its_lock_owners() {
         let handles = Handles::default();
-        let (one, two) = (handles.open(7, true, 0), handles.open(7, true, 0));
+        let one = handles.open(7, true, 0);
+        let two = handles.open(7, true, 0);
         for (handle, owner) in [(one, 10), (one, 20), (two, 10), (two, 30)] {
             handles.locked(handle, LockOwner(owner));
         }

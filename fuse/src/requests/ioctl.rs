@@ -42,8 +42,8 @@ impl Form {
 
     /// `None` if the bytes ask for anything else.
     fn decode(self, bytes: &[u8]) -> Option<Flags> {
-        let ((length, (immutable, append_only)), word) =
-            (self.layout(), u32::from_ne_bytes(*bytes.first_chunk()?));
+        let (length, (immutable, append_only)) = self.layout();
+        let word = u32::from_ne_bytes(*bytes.first_chunk()?);
         let flags = Flags {
             is_immutable: word & immutable != 0,
             is_append_only: word & append_only != 0,
@@ -190,10 +190,8 @@ mod tests {
             ],
             [append_only; 2]
         );
-        let (no_dump, project) = (
-            set(0x4008_6602, &[0x60]),
-            set(0x401c_5820, &[0, 0, 0, 7, 0, 0, 0]),
-        );
+        let no_dump = set(0x4008_6602, &[0x60]);
+        let project = set(0x401c_5820, &[0, 0, 0, 7, 0, 0, 0]);
         assert_eq!(
             [no_dump, project, set(0x401c_5820, &[0])],
             [Err(Errno::EOPNOTSUPP); 3]

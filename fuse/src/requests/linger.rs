@@ -73,7 +73,8 @@ mod tests {
 
     #[test]
     fn rare_requests_cause_few_attempts() {
-        let (mut prospects, now) = (Prospects::default(), Instant::now());
+        let mut prospects = Prospects::default();
+        let now = Instant::now();
         assert_eq!((0..800).filter(|_| prospects.are_good(now)).count(), 107);
         prospects.note(now, LONGEST, true);
         assert!(prospects.are_good(now));
@@ -81,7 +82,8 @@ mod tests {
 
     #[test]
     fn other_work_causes_a_pause() {
-        let (mut prospects, now) = (Prospects::default(), Instant::now());
+        let mut prospects = Prospects::default();
+        let now = Instant::now();
         prospects.note(now, DISPLACED, true);
         assert_eq!(
             [4, 5].map(|times| prospects.are_good(now + DISPLACED * times)),

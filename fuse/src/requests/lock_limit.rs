@@ -118,9 +118,9 @@ mod tests {
             locks().flat_map(|first| locks().map(move |second| (first.clone(), second)))
         {
             let mut table = LockTable::default();
-            [first, second]
-                .into_iter()
-                .for_each(|lock| table.lock(lock));
+            for lock in [first, second] {
+                table.lock(lock);
+            }
             let held: Vec<_> = table
                 .held()
                 .iter()
@@ -166,9 +166,9 @@ mod tests {
         );
         limit.note((2, 1), 4, || 0);
         assert!(!admits((2, 1), 1000, None));
-        [(1, 1), (2, 1)]
-            .into_iter()
-            .for_each(|key| limit.note(key, 0, || 0));
+        for key in [(1, 1), (2, 1)] {
+            limit.note(key, 0, || 0);
+        }
         let counts = limit.counts.lock();
         assert!(counts.owners.is_empty() && counts.users.is_empty());
     }

@@ -129,12 +129,10 @@ impl Context {
         if typ != F_UNLCK && self.loss_guard.is_spoiled(node.0, handle) {
             return Err(Errno::EIO);
         }
-        let (locks, target, kind, thread) = (
-            self.locks.as_ref().ok_or(Errno::ENOSYS)?,
-            self.target(node, space),
-            kind(typ),
-            caller.thread,
-        );
+        let locks = self.locks.as_ref().ok_or(Errno::ENOSYS)?;
+        let target = self.target(node, space);
+        let kind = kind(typ);
+        let thread = caller.thread;
         let held = || {
             let claims = locks.claims(ObjectId::Inode(node.0), owner.0).into_iter();
             claims
@@ -237,10 +235,9 @@ impl Context {
 
     /// Notes the locks that this daemon has taken over from the previous one.
     pub(crate) fn note_all_locks(&self) {
-        self.handles
-            .lock_owners()
-            .into_iter()
-            .for_each(|(node, owner, _)| self.note_locks(INodeNo(node), owner, None));
+        for (node, owner, _) in self.handles.lock_owners() {
+            self.note_locks(INodeNo(node), owner, None);
+        }
     }
 
     /// This node has lost its locks on these objects. `inherited` are those that a previous daemon
@@ -274,9 +271,9 @@ impl Context {
         if let Some(report) = self.on_loss.get().filter(|_| !lost.is_empty()) {
             report(Lost::Locks(lost.into_iter().collect()));
         }
-        claims
-            .into_iter()
-            .for_each(|claim| self.mount_state.erase(Fact::Lock(claim)));
+        for claim in claims {
+            self.mount_state.erase(Fact::Lock(claim));
+        }
     }
 
     /// Drops outdated pages after a thread acquires a lock, because it will read the previous
@@ -307,7 +304,8 @@ impl Context {
     where
         O: IntoIterator<Item = LockOwner>,
     {
-        let (locks, object) = (self.locks.as_ref()?, ObjectId::Inode(node.0));
+        let locks = self.locks.as_ref()?;
+        let object = ObjectId::Inode(node.0);
         let owners = owners.into_iter().inspect(|owner| {
             self.handles.note_locks(node.0, *owner, Vec::new);
             self.lock_limit.note((node.0, owner.0), 0, || NO_USER);

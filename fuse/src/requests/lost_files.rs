@@ -70,9 +70,9 @@ impl Context {
 
     /// Tells the disk of the reports that the previous daemon still owed.
     pub(crate) fn restore_losses(&self) {
-        self.unreported()
-            .into_iter()
-            .for_each(|ino| self.fs.disk().restore_loss(ino.object()));
+        for ino in self.unreported() {
+            self.fs.disk().restore_loss(ino.object());
+        }
     }
 
     /// Forgets an inode's loss if the disk has: an `fsync` has reported it, or the number belongs
@@ -146,9 +146,9 @@ impl Context {
 
     /// Like `settle_loss`, for all inodes.
     pub(crate) fn settle_losses(&self) {
-        self.unreported()
-            .into_iter()
-            .for_each(|ino| self.settle_loss(ino));
+        for ino in self.unreported() {
+            self.settle_loss(ino);
+        }
     }
 
     /// Whether an inode has an unreported loss that this kind of call meets for the first time.
@@ -196,7 +196,8 @@ impl Context {
         handle: Option<FileHandle>,
         data_only: bool,
     ) -> Result<(), FsError> {
-        let (began, mark) = (self.twins.begin(), self.fs.disk().last_commit());
+        let began = self.twins.begin();
+        let mark = self.fs.disk().last_commit();
         let synced = self.fs.fsync(ino, data_only).await;
         if synced.is_ok() {
             self.twins.durable(began, self.identity.node(ino));

@@ -119,7 +119,8 @@ impl Context {
         ) {
             return;
         }
-        let (cx, mut stop) = (self.clone(), self.stop.clone());
+        let cx = self.clone();
+        let mut stop = self.stop.clone();
         self.runtime.spawn(async move {
             tokio::select! {
                 biased;
@@ -255,7 +256,8 @@ impl Context {
     /// Tells the kernel about the wrong names. Returns false if a reply that is on its way may
     /// still bring one of them.
     async fn notify(&self, directory: INodeNo, verdict: Verdict) -> io::Result<bool> {
-        let (cache, expires) = (self.cache.clone(), self.abilities().expires);
+        let cache = self.cache.clone();
+        let expires = self.abilities().expires;
         let work = move |device: &Device| {
             // The holders of the lock go first. They may replace a wrong name with a right one,
             // which should stay.
@@ -313,7 +315,8 @@ impl Context {
             return true;
         }
         if self.trials.is_due() {
-            let (cx, name) = (self.clone(), Name::from(name));
+            let cx = self.clone();
+            let name = Name::from(name);
             self.runtime.spawn(async move {
                 sleep(missing_names::DELAY).await;
                 // After a change the name may exist, and any kernel would find it.

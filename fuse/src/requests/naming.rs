@@ -88,10 +88,9 @@ impl Context {
         let invalid = self
             .cache
             .record_rename(start, caller.pid, places, [Some(there), back]);
-        invalid
-            .into_iter()
-            .flatten()
-            .for_each(|directory| _ = self.forget_attributes(directory));
+        for directory in invalid.into_iter().flatten() {
+            self.forget_attributes(directory);
+        }
         Ok(())
     }
 }

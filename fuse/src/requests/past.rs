@@ -49,10 +49,8 @@ impl Fuse {
         name: &OsStr,
         reply: ReplyEntry,
     ) {
-        let (name, reply) = (
-            name.as_bytes().to_vec(),
-            EntryReply::new(reply, request.pid()),
-        );
+        let name = name.as_bytes().to_vec();
+        let reply = EntryReply::new(reply, request.pid());
         operation!(self, request, LOOKUP, |cx, start, thread| {
             if dir == SNAPSHOT_DIR {
                 return cx.look_in_snapshot_dir(start, thread, &name, reply).await;
@@ -142,14 +140,12 @@ impl Fuse {
         operation!(self, request, READDIR, |cx, start, thread| {
             let mut has_entries = false;
             let mut add = |entry: &DirEntry, shown: Shown| {
-                let (
-                    Shown {
-                        attributes,
-                        lifetime,
-                        generation,
-                    },
-                    name,
-                ) = (shown, OsStr::from_bytes(&entry.name));
+                let Shown {
+                    attributes,
+                    lifetime,
+                    generation,
+                } = shown;
+                let name = OsStr::from_bytes(&entry.name);
                 let fits = !reply.add_with_ttls(
                     attributes.ino,
                     entry.next_cookie,
@@ -212,7 +208,8 @@ impl Context {
             let snapshot_dir = self.snapshot_dir();
             return Ok((snapshot_dir.lifetime, snapshot_dir.attributes));
         }
-        let (site, lifetime) = (self.site(node, handle)?, self.lease());
+        let site = self.site(node, handle)?;
+        let lifetime = self.lease();
         Ok((
             lifetime,
             self.past_attributes(&site, &site.view.attributes(site.ino).await?),

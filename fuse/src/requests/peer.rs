@@ -82,16 +82,15 @@ impl Peer for Context {
     }
 
     fn undone(&self, facts: &[Fact]) {
-        self.loss_guard
-            .undo(facts, Ticks::now())
-            .into_iter()
-            .for_each(|ino| self.hide_stores(ino));
+        for ino in self.loss_guard.undo(facts, Ticks::now()) {
+            self.hide_stores(ino);
+        }
     }
 
     fn lost(&self, files: &BTreeSet<Ino>) {
-        files
-            .iter()
-            .for_each(|ino| self.twins.lose(self.identity.node(*ino)));
+        for ino in files.iter() {
+            self.twins.lose(self.identity.node(*ino));
+        }
         self.note_losses(files);
     }
 
@@ -176,7 +175,8 @@ impl Peer for Context {
 impl Context {
     /// Returns how long the kernel may still use the attributes that this invalidates.
     fn revoke_all(&self, invalidates: bool) -> Duration {
-        let (mut wait, mut pages) = (Duration::ZERO, Vec::new());
+        let mut wait = Duration::ZERO;
+        let mut pages = Vec::new();
         self.twins.share(None);
         self.cache.revoke_all(|ino, forgotten| {
             if invalidates && forgotten.attributes {

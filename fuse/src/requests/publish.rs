@@ -88,17 +88,14 @@ impl Context {
             place,
             may_cache,
         } = occasion;
-        let (node, mut shown) = (
-            self.identity.node(attributes.ino),
-            self.identity.attributes(attributes),
-        );
-        let (is_directory, generation, data) = (
-            attributes.kind == FileKind::Directory,
-            attributes.generation,
-            Self::data(attributes),
-        );
-        data.into_iter()
-            .for_each(|data| self.twins.truncate(node, data));
+        let node = self.identity.node(attributes.ino);
+        let mut shown = self.identity.attributes(attributes);
+        let is_directory = attributes.kind == FileKind::Directory;
+        let generation = attributes.generation;
+        let data = Self::data(attributes);
+        if let Some(data) = data {
+            self.twins.truncate(node, data);
+        }
         let lease = if may_cache {
             self.lease()
         } else {
@@ -156,15 +153,13 @@ impl Context {
 
     /// Like `publish`, for a name that a thread has just made. It replaces a missing one.
     fn publish_made(&self, occasion: Occasion<'_>, attributes: &Attributes) -> Published {
-        occasion
-            .place
-            .into_iter()
-            .for_each(|(parent, name)| _ = self.cache.names().remove(parent.0, name));
+        if let Some((parent, name)) = occasion.place {
+            self.cache.names().remove(parent.0, name);
+        }
         let published = self.publish(occasion, attributes);
-        occasion
-            .place
-            .into_iter()
-            .for_each(|(parent, _)| self.overtake(parent, occasion.thread));
+        if let Some((parent, _)) = occasion.place {
+            self.overtake(parent, occasion.thread);
+        }
         published
     }
 

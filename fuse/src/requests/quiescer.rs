@@ -108,7 +108,8 @@ impl Quiescer {
         request: Option<&Unanswered>,
         is_ours: impl Fn() -> bool,
     ) -> Pass<'_> {
-        let (barriers, mut listed) = (REPLAYING | CLOSING | request.map_or(0, |_| SIFTING), None);
+        let barriers = REPLAYING | CLOSING | request.map_or(0, |_| SIFTING);
+        let mut listed = None;
         loop {
             let opened = self.opened.notified();
             if let Some(pass) = self.try_enter(barriers, &is_ours) {
@@ -237,8 +238,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn resting_readers_leave_requests_in_the_queue() {
-        let (quiescer, (kernel, queue)) =
-            (Arc::new(Quiescer::default()), std::sync::mpsc::channel());
+        let quiescer = Arc::new(Quiescer::default());
+        let (kernel, queue) = std::sync::mpsc::channel();
         quiescer.readers.set_count(1);
         let reader = std::thread::spawn({
             let quiescer = quiescer.clone();
@@ -273,7 +274,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_quiescer_shuts_only_between_requests() {
-        let (quiescer, request) = (Quiescer::default(), Unanswered::nothing());
+        let quiescer = Quiescer::default();
+        let request = Unanswered::nothing();
         let _pass = quiescer.enter(None, || false).await;
         assert!(!ends(quiescer.shut()).await);
         let mut waiting = Box::pin(quiescer.wait_outside(&request, quiescer.shut()));
@@ -285,12 +287,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_quiescer_lists_all_requests_or_none() {
-        let (quiescer, request) = (Quiescer::default(), Unanswered::nothing());
+        let quiescer = Quiescer::default();
+        let request = Unanswered::nothing();
         quiescer.shut().await;
-        let (mut copied, mut other) = (
-            Box::pin(quiescer.enter(Some(&request), || false)),
-            Box::pin(quiescer.enter(None, || false)),
-        );
+        let mut copied = Box::pin(quiescer.enter(Some(&request), || false));
+        let mut other = Box::pin(quiescer.enter(None, || false));
         assert!(!ends(&mut copied).await);
         assert_eq!(quiescer.unanswered(), Some(vec![request]));
         assert!(!ends(&mut other).await && quiescer.unanswered().is_none());

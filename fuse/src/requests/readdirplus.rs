@@ -77,7 +77,8 @@ impl Context {
         // Nothing below waits: the lifetime of the names begins now.
         let may_cache = !self.cache.is_looked_in(ino.0);
         for entry in listed {
-            let (node, generation) = (INodeNo(identity.node(entry.ino)), generation_of(&entry));
+            let node = INodeNo(identity.node(entry.ino));
+            let generation = generation_of(&entry);
             let attributes = identity.unknown(entry.ino, entry.kind);
             let mut shown = Published {
                 attributes,
@@ -93,7 +94,8 @@ impl Context {
             {
                 // The inode was removed meanwhile, and the kernel has its successor. With the
                 // number 0 it takes only the name.
-                (shown.attributes.ino, counts) = (INodeNo(0), false);
+                shown.attributes.ino = INodeNo(0);
+                counts = false;
             }
             let place = Some((ino, &*entry.name));
             match &entry.attributes {
@@ -119,14 +121,12 @@ impl Context {
                     self.cache.record(start, node.0, answer, Duration::ZERO);
                 }
             }
-            let (
-                name,
-                Published {
-                    attributes,
-                    lifetime,
-                    name_lifetime,
-                },
-            ) = (OsStr::from_bytes(&entry.name), shown);
+            let name = OsStr::from_bytes(&entry.name);
+            let Published {
+                attributes,
+                lifetime,
+                name_lifetime,
+            } = shown;
             if reply.add_with_ttls(
                 node,
                 entry.next_cookie,

@@ -186,10 +186,8 @@ impl Context {
         result: Result<Attributes, FsError>,
     ) -> Result<Attributes, FsError> {
         let attributes = result.inspect_err(|_| self.renames.end(thread))?;
-        let (found, node) = (
-            Found::new(directory.0, name),
-            self.identity.node(attributes.ino),
-        );
+        let found = Found::new(directory.0, name);
+        let node = self.identity.node(attributes.ino);
         let is_directory = attributes.kind == FileKind::Directory;
         let is_confusing = |cached: Found| {
             let has_one_name = if is_directory {
@@ -273,10 +271,9 @@ impl Context {
             {
                 levels.push(next);
             }
-            levels
-                .iter()
-                .rev()
-                .for_each(|level| _ = device.forget_unused(level));
+            for level in levels.iter().rev() {
+                device.forget_unused(level);
+            }
         });
         let _ = forgotten.await;
     }
@@ -290,11 +287,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_repeated_rename_lookup_is_exact() {
-        let (a, b, dir) = (
-            Found::new(1, b"a"),
-            Found::new(1, b"b"),
-            Found::new(3, b"dir"),
-        );
+        let a = Found::new(1, b"a");
+        let b = Found::new(1, b"b");
+        let dir = Found::new(3, b"dir");
         let renames = Renames::default();
         let looked_up = |found, node| renames.looked_up(7, found, node);
         // The name is looked up twice in a row. Then the first name leads to something else.
@@ -321,13 +316,17 @@ mod tests {
         assert_eq!(renames.looked_up(8, b, 9), None);
         tokio::time::advance(MARK_LASTS).await;
         assert_eq!(looked_up(b, 9), None);
-        (0..200).for_each(|thread| renames.restart(thread, HERE, b));
+        for thread in 0..200 {
+            renames.restart(thread, HERE, b);
+        }
         assert_eq!(renames.marks.lock().len(), MARKS_MAX);
     }
 
     #[test]
     fn an_exchange_between_two_lookups_is_seen() {
-        let (a, b, renames) = (Found::new(1, b"a"), Found::new(1, b"b"), Renames::default());
+        let a = Found::new(1, b"a");
+        let b = Found::new(1, b"b");
+        let renames = Renames::default();
         renames.restart(7, HERE, b);
         renames.walked(7);
         let replies = [(a, 8), (b, 9), (b, 8)].map(|(name, node)| renames.looked_up(7, name, node));
@@ -339,7 +338,8 @@ mod tests {
 
     #[test]
     fn a_retry_never_restarts_again() {
-        let (a, b) = (Found::new(1, b"a"), Found::new(1, b"b"));
+        let a = Found::new(1, b"a");
+        let b = Found::new(1, b"b");
         for refused in [a, b] {
             let renames = Renames::default();
             renames.restart(7, HERE, refused);

@@ -214,7 +214,9 @@ mod tests {
         assert!(!is_second(7), "that call has ended");
         vanished.forget(7);
         assert!(!is_second(7) && !is_second(0) && !is_second(0));
-        (0..1000).for_each(|thread| _ = is_second(thread));
+        for thread in 0..1000 {
+            is_second(thread);
+        }
         assert!((1..1000).all(is_second));
         tokio::time::advance(RETRY_LASTS).await;
         assert!(!is_second(7) && vanished.threads.lock().len() == 1);

@@ -89,10 +89,9 @@ impl MountHandle {
     /// this before a stop that cannot write them, or nobody would hear of that loss.
     pub fn give_up_stores(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            self.mount
-                .upgrade()
-                .into_iter()
-                .for_each(|mount| mount.refuse_stores());
+            if let Some(mount) = self.mount.upgrade() {
+                mount.refuse_stores();
+            }
             self.fetch_stores().await;
         })
     }

@@ -97,10 +97,9 @@ impl Server {
     /// Lets all programs change the mounts and open all files again. Spoiled descriptors still
     /// fail, and `fsync` still reports the losses.
     pub fn unblock_programs(&self) {
-        self.mounts
-            .loss_guards()
-            .iter()
-            .for_each(|loss_guard| loss_guard.acknowledge());
+        for loss_guard in self.mounts.loss_guards().iter() {
+            loss_guard.acknowledge();
+        }
     }
 
     /// Sets when reads change access times, for all mounts.
@@ -144,19 +143,15 @@ impl Server {
                 (self.mounts.clone(), options)
             }
         };
-        let ((stop, stopped), directory, threads) = (
-            watch::channel(false),
-            options.directory.clone(),
-            options.threads,
-        );
+        let (stop, stopped) = watch::channel(false);
+        let directory = options.directory.clone();
+        let threads = options.threads;
         let cx = mounts.add(&self.fs, &fuse, options, stopped)?;
         let begun = predecessor.map(|predecessor| {
             // The requests that have waited may need probes at once.
-            directory
-                .as_deref()
-                .and_then(mount::device)
-                .into_iter()
-                .for_each(|found| cx.invalidator.found(found));
+            if let Some(found) = directory.as_deref().and_then(mount::device) {
+                cx.invalidator.found(found);
+            }
             cx.revive(predecessor)
         });
         upkeep::start(&cx, &self.fs, &self.mounts);

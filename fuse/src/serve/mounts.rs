@@ -45,15 +45,14 @@ impl Mounts {
         options: ServeOptions,
         stop: watch::Receiver<bool>,
     ) -> io::Result<Arc<Context>> {
-        let (cache, quiescer) = (
-            Arc::new(KernelCache::new(options.mount_state.clone())),
-            Arc::<Quiescer>::default(),
-        );
+        let cache = Arc::new(KernelCache::new(options.mount_state.clone()));
+        let quiescer = Arc::<Quiescer>::default();
         let identity = Identity::new(
             fs.root(),
             HiddenRoot::of(options.hidden_root, &options.mount_state),
         );
-        let (root, runtime) = (identity.root_node(), Handle::current());
+        let root = identity.root_node();
+        let runtime = Handle::current();
         let invalidator = Invalidator::new(
             fuse.try_clone()?,
             &cache,
@@ -115,9 +114,9 @@ impl Mounts {
             mount,
         });
         self.peers.add(Arc::<Context>::downgrade(&cx));
-        cx.locks
-            .iter()
-            .for_each(|locks| Self::follow_locks(locks, Arc::downgrade(&cx)));
+        for locks in cx.locks.iter() {
+            Self::follow_locks(locks, Arc::downgrade(&cx));
+        }
         Ok(cx)
     }
 
@@ -137,9 +136,11 @@ impl Mounts {
         if self.handles_notices.swap(true, Ordering::SeqCst) {
             return;
         }
-        let (mounts, fs) = (Arc::downgrade(self), Arc::downgrade(fs));
+        let mounts = Arc::downgrade(self);
+        let fs = Arc::downgrade(fs);
         notices.on_notice(Box::new(move |object| {
-            let (mounts, fs) = (mounts.upgrade()?, fs.upgrade()?);
+            let mounts = mounts.upgrade()?;
+            let fs = fs.upgrade()?;
             Some(Box::pin(async move {
                 if object == fs.whole() {
                     // Another node wants everything on the disks. If something fails, the programs
@@ -168,6 +169,8 @@ impl Mounts {
     }
 
     pub(super) fn each(&self, mut call: impl FnMut(&dyn Peer)) {
-        self.peers().iter().for_each(|peer| call(&**peer));
+        for peer in self.peers().iter() {
+            call(&**peer);
+        }
     }
 }

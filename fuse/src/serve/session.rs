@@ -41,13 +41,16 @@ pub(super) fn start(
     directory: Option<PathBuf>,
     stop: watch::Sender<bool>,
 ) -> io::Result<(MountHandle, Delay)> {
-    let (mount, mounted_on, config) = (Arc::downgrade(&cx), directory.clone(), config(threads));
+    let mount = Arc::downgrade(&cx);
+    let mounted_on = directory.clone();
+    let config = config(threads);
     cx.quiescer.readers.set_count(config.n_threads.unwrap_or(1));
-    let ((state, states), (delay, delayed)) =
-        (watch::channel(State::Starting), std::sync::mpsc::channel());
+    let (state, states) = watch::channel(State::Starting);
+    let (delay, delayed) = std::sync::mpsc::channel();
     let thread = std::thread::Builder::new().name("pulsar-fuse".to_owned()).spawn(move || {
         let (greeting, unanswered) = begun.unzip();
-        let (router, device) = (Router(Fuse(cx.clone(), greeting)), Arc::new(OnceLock::new()));
+        let router = Router(Fuse(cx.clone(), greeting));
+let device = Arc::new(OnceLock::new());
         let session = match greeting {
             Some(greeting) => greeting
                 .resume(router, fuse, config)
@@ -58,7 +61,8 @@ pub(super) fn start(
             cx.greeting.get().map(|greeting| cx.abilities.set(greeting.abilities(&cx.invalidator.device())));
             state.send_replace(State::Ready);
             if let Some(directory) = mounted_on.clone() {
-                let (device, cx) = (device.clone(), cx.clone());
+                let device = device.clone();
+let cx = cx.clone();
                 // This runs in a separate thread, because it accesses the mount.
                 std::thread::Builder::new()
                     .name("pulsar-tune".to_owned())
@@ -102,7 +106,8 @@ fn start_replay(cx: &Arc<Context>, replay: Replay, requests: Vec<Unanswered>) ->
         return replay.run(&[], || false);
     }
     tracing::info!("a mount takes over {} waiting request(s)", requests.len());
-    let (quiescer, stop) = (cx.quiescer.clone(), cx.stop.clone());
+    let quiescer = cx.quiescer.clone();
+    let stop = cx.stop.clone();
     quiescer.begin_replay();
     let replaying = move || {
         // The session then finds its socket closed, and fails.

@@ -22,9 +22,9 @@ impl Upcalls for Mounts {
     }
 
     fn reset(&self) {
-        self.loss_guards()
-            .iter()
-            .for_each(|loss_guard| loss_guard.declared_dead());
+        for loss_guard in self.loss_guards().iter() {
+            loss_guard.declared_dead();
+        }
         self.each(|peer| peer.reset());
     }
 
@@ -42,7 +42,9 @@ impl Upcalls for Mounts {
         let call = call.and_then(<dyn Any>::downcast_ref::<Call>);
         call.inspect(|call| call.committed(objects, mark));
         for peer in self.peers.except(call.and_then(|call| call.mount)) {
-            inodes(objects).for_each(|ino| _ = peer.revoked(ino.0, None));
+            for ino in inodes(objects) {
+                peer.revoked(ino.0, None);
+            }
         }
     }
 
@@ -54,9 +56,13 @@ impl Upcalls for Mounts {
         let peers = self.peers.except(None);
         let mut pending = self.pending.lock();
         let facts = Vec::from_iter(inodes(objects).flat_map(|ino| pending.facts(ino)));
-        peers.iter().for_each(|peer| peer.undone(&facts));
+        for peer in peers.iter() {
+            peer.undone(&facts);
+        }
         pending.begin_loss(inodes(objects), &foldhash::HashSet::default());
-        inodes(objects).for_each(|ino| pending.saved(ino, CommitMark::ALL));
+        for ino in inodes(objects) {
+            pending.saved(ino, CommitMark::ALL);
+        }
     }
 
     fn lost(&self, objects: &[ObjectId]) {

@@ -11,12 +11,11 @@ use tokio::sync::watch;
 const TEND: Duration = Duration::from_millis(500);
 
 pub(super) fn start(cx: &Arc<Context>, fs: &Arc<FileSystem>, mounts: &Arc<Mounts>) {
-    let (tending, sweeping) = (
-        cx.loss_guard
-            .clone()
-            .tend(fs.shared_disk(), cx.stuck.clone()),
-        sweep_names(Arc::downgrade(cx)),
-    );
+    let tending = cx
+        .loss_guard
+        .clone()
+        .tend(fs.shared_disk(), cx.stuck.clone());
+    let sweeping = sweep_names(Arc::downgrade(cx));
     let mut stop = cx.stop.clone();
     cx.runtime.spawn(async move {
         tokio::select! {
@@ -51,9 +50,9 @@ async fn tend(fs: Weak<FileSystem>, mounts: Weak<Mounts>, mut stop: watch::Recei
         }
         let changed = fs.set_access_times().await;
         if let Some(mounts) = mounts.upgrade() {
-            changed
-                .into_iter()
-                .for_each(|ino| mounts.each(|peer| peer.changed(ino.0)));
+            for ino in changed {
+                mounts.each(|peer| peer.changed(ino.0));
+            }
             mounts.each(|peer| peer.note_epoch());
         }
     }

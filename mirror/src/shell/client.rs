@@ -160,7 +160,8 @@ impl Client {
                 }
             }
         });
-        let (sender, links) = (Arc::downgrade(&client), Arc::clone(&client.links));
+        let sender = Arc::downgrade(&client);
+        let links = Arc::clone(&client.links);
         tasks.spawn(async move {
             loop {
                 links.has_space.notified().await;
@@ -173,8 +174,9 @@ impl Client {
                         .window
                         .lock()
                         .next_round(|mirror| core.bytes_before_small(mirror));
-                    line.into_iter()
-                        .for_each(|mirror| client.pump_in(core, mirror, lease, out));
+                    for mirror in line {
+                        client.pump_in(core, mirror, lease, out);
+                    }
                 });
                 if !lease {
                     client.wake.notify_one();
@@ -202,9 +204,9 @@ impl Client {
             // The core forgets the groups of a former incarnation and of a deleted mirror, but the
             // peers do not.
             if let Some(writer) = core.writer() {
-                core.completed().for_each(|(mirror, groups)| {
+                for (mirror, groups) in core.completed() {
                     self.server.completions.lock().note(writer, mirror, groups)
-                });
+                }
             }
             core.view(facts, out);
             self.links
@@ -328,7 +330,9 @@ impl Client {
     }
 
     fn send(&self, target: Target, epoch: Epoch, head: WriteHead, data: Vec<Bytes>, bytes: usize) {
-        let (mirror, wseq, disk) = (head.mirror, head.wseq, target.disk);
+        let mirror = head.mirror;
+        let wseq = head.wseq;
+        let disk = target.disk;
         let weak = self.weak.clone();
         let answered = move |reply: Option<Reply>| {
             let Some(client) = weak.upgrade() else { return };

@@ -90,7 +90,8 @@ pub fn decode(bytes: &[u8]) -> Option<(u64, Config)> {
 /// If a copy cannot be read, and the disk has no other one.
 pub fn read(device: &dyn BlockDevice) -> BoxFuture<'_, io::Result<Option<(u64, Config)>>> {
     Box::pin(async move {
-        let (mut found, mut unreadable) = (Vec::new(), None);
+        let mut found = Vec::new();
+        let mut unreadable = None;
         for copy in read_both(device).await {
             match copy {
                 Ok(copy) => found.extend(copy),
@@ -247,21 +248,21 @@ mod tests {
         let device = crate::testing::SimDisk::new(1 << 18, 1);
         crate::format_disk(&device, [1; 16], [2; 16]).await.unwrap();
         let mut config = test_config(3, 2, 1 << 18);
-        let (disk, mirror) = (
-            config.disks.values().next().unwrap().clone(),
-            config.mirrors.values().next().unwrap().clone(),
-        );
+        let disk = config.disks.values().next().unwrap().clone();
+        let mirror = config.mirrors.values().next().unwrap().clone();
         config
             .disks
             .extend((10..1010).map(|id| (cluster::DiskId(id), disk.clone())));
         config
             .mirrors
             .extend((10..8010).map(|id| (cluster::MirrorId(id), mirror.clone())));
-        config
+        for copy in config
             .mirrors
             .values_mut()
             .flat_map(|mirror| &mut mirror.members)
-            .for_each(|copy| copy.base = 1 << 33);
+        {
+            copy.base = 1 << 33;
+        }
         for number in [2, 4] {
             write(&device, &config).await.unwrap();
             assert!(read(&device).await.unwrap() == Some((number, config.clone())));

@@ -75,7 +75,9 @@ pub(crate) fn follow(disk: Arc<Disk>, mut views: watch::Receiver<Arc<View>>, tas
     disk.rounds.served.send_replace((0, false));
     let running = Running(disk);
     tasks.spawn(async move {
-        let (disk, mut last, mut carried) = (&running.0, None, None);
+        let disk = &running.0;
+        let mut last = None;
+        let mut carried = None;
         loop {
             let callers = *asked.borrow_and_update();
             let view = views.borrow_and_update().clone();
@@ -130,8 +132,9 @@ async fn store(
 /// Waits until a disk carries the configuration that this node knows now. Returns false if the disk
 /// cannot take it.
 pub(crate) async fn on_disk(disk: &Disk) -> bool {
-    let (mut served, mut condition, mut caller) =
-        (disk.rounds.served.subscribe(), disk.condition(), 0);
+    let mut served = disk.rounds.served.subscribe();
+    let mut condition = disk.condition();
+    let mut caller = 0;
     disk.rounds.asked.send_modify(|asked| {
         *asked += 1;
         caller = *asked;
@@ -147,7 +150,8 @@ pub(crate) async fn on_disk(disk: &Disk) -> bool {
 /// Like [`on_disk`], for all disks here that the cluster uses. Returns the number of those that
 /// carry the configuration.
 pub(crate) async fn on_own_disks(server: &Server) -> u32 {
-    let (config, mut disks) = (server.view().config.clone(), server.disks());
+    let config = server.view().config.clone();
+    let mut disks = server.disks();
     disks.retain(|(id, _)| config.disks.get(id).is_none_or(|disk| !disk.is_out()));
     let waits = disks
         .iter()
@@ -162,7 +166,8 @@ pub(crate) async fn on_own_disks(server: &Server) -> u32 {
 /// Waits until the disks of all nodes carry the configuration that this node knows now.
 pub(crate) async fn on_all_disks(client: &Client) {
     let config = client.cluster.view().borrow().config.clone();
-    let (position, carried) = (client.cluster.position(), Notify::new());
+    let position = client.cluster.position();
+    let carried = Notify::new();
     let others = config
         .up()
         .into_iter()

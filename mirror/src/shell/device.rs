@@ -70,7 +70,9 @@ impl Lane {
         let (jobs, queue) = mpsc::channel::<Job>();
         let queue = Arc::new(Mutex::new(queue));
         for i in 0..threads {
-            let (file, queue, open) = (Arc::clone(file), Arc::clone(&queue), open.clone());
+            let file = Arc::clone(file);
+            let queue = Arc::clone(&queue);
+            let open = open.clone();
             std::thread::Builder::new()
                 .name(format!("{name}-{i}"))
                 .spawn(move || {
@@ -258,7 +260,8 @@ impl FileDevice {
                 .acquire_owned()
                 .await
                 .map_err(|_| ended())?;
-            let (job, (tx, rx)) = (prepare(), oneshot::channel());
+            let job = prepare();
+            let (tx, rx) = oneshot::channel();
             let job: Job = Box::new(move |file| {
                 let done = job(file);
                 // Release the permit before the caller gets the result, and even if the caller has
@@ -301,7 +304,8 @@ impl FileDevice {
 
     /// Builds the job that performs a flush.
     fn flushing(&self) -> impl FnOnce(&File) -> io::Result<()> + Send + use<> {
-        let (has_lost, expected) = (Arc::clone(&self.has_lost), self.blocks * BLOCK_SIZE as u64);
+        let has_lost = Arc::clone(&self.has_lost);
+        let expected = self.blocks * BLOCK_SIZE as u64;
         move |file| {
             if has_lost.load(Ordering::Acquire) {
                 return Err(io::Error::other("an earlier flush has failed"));
@@ -465,10 +469,8 @@ impl BlockDevice for FileDevice {
     }
 
     fn zero_quickly(&self, at: u64, count: u64) -> BoxFuture<'_, bool> {
-        let (offset, length) = (
-            self.check(at, count),
-            count.saturating_mul(BLOCK_SIZE as u64),
-        );
+        let offset = self.check(at, count);
+        let length = count.saturating_mul(BLOCK_SIZE as u64);
         let done = self.run(WRITE, move |file| {
             zero_quickly(file, offset?.cast_signed(), length.cast_signed())
         });
@@ -476,10 +478,8 @@ impl BlockDevice for FileDevice {
     }
 
     fn discard(&self, at: u64, count: u64) -> BoxFuture<'_, bool> {
-        let (offset, length) = (
-            self.check(at, count),
-            count.saturating_mul(BLOCK_SIZE as u64),
-        );
+        let offset = self.check(at, count);
+        let length = count.saturating_mul(BLOCK_SIZE as u64);
         // A slow discard must not take a thread from the log.
         let done = self.run(READ, move |file| storage::discard(file, offset?, length));
         Box::pin(async { done.await.unwrap_or(false) })

@@ -329,15 +329,13 @@ impl Disk {
     /// For each writer, a number that grows from call to call while its groups wait here, and the
     /// device works.
     pub(crate) fn strides(&self) -> VecMap<NodeId, u64> {
-        let (
-            changes,
-            Queue {
-                work,
-                committing,
-                strides,
-                ..
-            },
-        ) = (self.device.changes(), &mut *self.queue.lock());
+        let changes = self.device.changes();
+        let Queue {
+            work,
+            committing,
+            strides,
+            ..
+        } = &mut *self.queue.lock();
         let queued = work.iter().filter_map(|work| {
             if let Work::Log(group, _) = work {
                 Some(group.head.writer.node)
@@ -418,7 +416,9 @@ impl Disk {
             let (free_space, reserve, tags_full) =
                 self.with(|c| (c.log().free(), c.log().blocks() / 8, c.tags_full()));
             let mut batch = Vec::new();
-            let (mut blocks, mut weight, mut starved) = (0, 0, false);
+            let mut blocks = 0;
+            let mut weight = 0;
+            let mut starved = false;
             {
                 let mut queue = self.queue.lock();
                 queue.committing.clear();
@@ -485,7 +485,8 @@ impl Disk {
             .any(|w| w.head.fresh_data)
             .then(|| writes.clone());
         let result = self.log_writes(writes).await;
-        if let (Err(error), Some(writes)) = (&result, fresh)
+        if let Err(error) = &result
+            && let Some(writes) = fresh
             && is_no_space(error)
         {
             self.again_through_log(writes, dones);
@@ -509,7 +510,9 @@ impl Disk {
         let mut queue = self.queue.lock();
         if self.is_faulted() {
             drop(queue);
-            dones.into_iter().for_each(|done| done(Outcome::Faulted));
+            for done in dones {
+                done(Outcome::Faulted);
+            }
             return;
         }
         for (mut incoming, done) in writes.into_iter().zip(dones).rev() {
@@ -766,7 +769,9 @@ impl Disk {
         after: Option<(Writer, u64)>,
         bytes: usize,
     ) -> Result<(Vec<(WriteHead, Vec<Option<Bytes>>)>, bool), Faulted> {
-        let (mut groups, mut more, mut size) = (Vec::new(), false, 0);
+        let mut groups = Vec::new();
+        let mut more = false;
+        let mut size = 0;
         self.with(|core| {
             for group in core.uncertain_after(mirror, after) {
                 if size > bytes || groups.len() >= 4096 {
@@ -906,7 +911,8 @@ fn runs(
         .peekable();
     std::iter::from_fn(move || {
         let (first, data) = blocks.next()?;
-        let (mut len, mut run) = (data.len() / BLOCK_SIZE, vec![data]);
+        let mut len = data.len() / BLOCK_SIZE;
+        let mut run = vec![data];
         while len < RUN_BLOCKS_MAX
             && let Some((_, data)) = blocks.next_if(|(at, _)| *at == first + len as u64)
         {

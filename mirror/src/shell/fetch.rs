@@ -267,7 +267,8 @@ impl Client {
         first: BlockNo,
         count: u32,
     ) -> Result<Vec<(Tag, Version)>, MirrorError> {
-        let (mirror, count) = (first.mirror, count.min(TAGS_MAX));
+        let mirror = first.mirror;
+        let count = count.min(TAGS_MAX);
         let view = self.ready().await?;
         let end = first.index.checked_add(count);
         if view

@@ -221,11 +221,9 @@ impl Mirror {
     /// Starts the tasks that follow the views. They adopt each view, recover in each epoch, and
     /// resync in each epoch.
     fn follow(self: &Arc<Self>) {
-        let (server, client, cluster) = (
-            Arc::clone(&self.server),
-            Arc::clone(&self.client),
-            Arc::clone(&self.cluster),
-        );
+        let server = Arc::clone(&self.server);
+        let client = Arc::clone(&self.client);
+        let cluster = Arc::clone(&self.cluster);
         let mut views = self.cluster.view();
         self.tasks.spawn(async move {
             loop {
@@ -237,7 +235,8 @@ impl Mirror {
                 }
             }
         });
-        let (server, client) = (Arc::clone(&self.server), Arc::clone(&self.client));
+        let server = Arc::clone(&self.server);
+        let client = Arc::clone(&self.client);
         let mut views = self.cluster.view();
         self.tasks.spawn(async move {
             let mut recovered = None;
@@ -319,11 +318,9 @@ impl Mirror {
             }),
             _ => Ok(core),
         });
-        let (client, server, tasks) = (
-            Arc::downgrade(&self.client),
-            Arc::downgrade(&self.server),
-            Arc::downgrade(&self.tasks),
-        );
+        let client = Arc::downgrade(&self.client);
+        let server = Arc::downgrade(&self.server);
+        let tasks = Arc::downgrade(&self.tasks);
         let on_news = Box::new(move |news| {
             let (Some(server), Some(tasks)) = (server.upgrade(), tasks.upgrade()) else {
                 return;
@@ -370,15 +367,14 @@ impl Mirror {
                 if is_new && !has_copies {
                     // The copies that the disk gets from now on are complete. An image from before
                     // this moment has none of them.
-                    let (disk, copies) = (
-                        Arc::clone(&disk),
-                        recovery::places(&view.config, id, |_| true),
-                    );
+                    let disk = Arc::clone(&disk);
+                    let copies = recovery::places(&view.config, id, |_| true);
                     tasks.spawn(async move {
                         disk.note_epoch(view.epoch(), copies).await;
                     });
                 }
-                let (mut views, upgraded) = (self.cluster.view(), Arc::clone(&disk));
+                let mut views = self.cluster.view();
+                let upgraded = Arc::clone(&disk);
                 tasks.spawn(async move {
                     // Until then, the node may go back to an older program.
                     for (level, feature) in [
@@ -399,7 +395,8 @@ impl Mirror {
                     id,
                     Arc::clone(&disk),
                 ));
-                let (server, client) = (Arc::clone(&self.server), Arc::clone(&self.client));
+                let server = Arc::clone(&self.server);
+                let client = Arc::clone(&self.client);
                 tasks.spawn(async move {
                     tokio::join!(
                         server.follow_condition(id, Arc::clone(&disk)),
@@ -563,7 +560,8 @@ impl Mirror {
                 let (log_used, log_blocks, not_home, conflicts) = disk.counts();
                 let faulted = disk.is_faulted();
                 let Condition { silent, no_space } = disk.condition().borrow().clone();
-                let (errors, copies) = (disk.errors(), copies(id));
+                let errors = disk.errors();
+                let copies = copies(id);
                 let silent = silent || disk.is_held_out.load(Ordering::Acquire);
                 let buffered = disk.device().is_buffered();
                 DiskStatus {
@@ -618,7 +616,8 @@ impl Mirror {
                 ..ScrubReport::default()
             };
         }
-        let (client, report) = (Arc::clone(&self.client), Arc::clone(&self.scrub));
+        let client = Arc::clone(&self.client);
+        let report = Arc::clone(&self.scrub);
         self.tasks.spawn(async move {
             scrub::scrub(&client, &report).await;
             let report = *report.lock();

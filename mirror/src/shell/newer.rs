@@ -25,7 +25,8 @@ pub(super) async fn answer(copy: &Copy, first: u32, counter: u64) -> Reply {
     else {
         return Reply::Faulted;
     };
-    let (mut newer, mut highest) = (Vec::new(), 0);
+    let mut newer = Vec::new();
+    let mut highest = 0;
     for (entry, index) in entries.into_iter().zip((blocks.start - copy.base) as u32..) {
         if entry.is_none_or(|entry| entry.tag.kind.is_tracked()) {
             let own = entry.map_or(u64::MAX, |entry| entry.version.counter());

@@ -139,7 +139,8 @@ pub(crate) async fn open_core(
             expected: hex(&uuid),
         });
     }
-    let (g, uuid) = (label.geometry, label.uuid);
+    let g = label.geometry;
+    let uuid = label.uuid;
     let mut core = DiskCore::new(label, tags_max);
     let mut remade = Vec::new();
     let mut at = 0;
@@ -171,7 +172,9 @@ pub(crate) async fn open_core(
     let mut state = core.log().clone();
     loop {
         // Many records are replayed together, so that their tags can be read in disk order.
-        let (mut records, mut bytes, mut is_end) = (Vec::new(), 0, false);
+        let mut records = Vec::new();
+        let mut bytes = 0;
+        let mut is_end = false;
         loop {
             let head = state.head();
             let next = log.record(head.pos, state.free(), &uuid).await;
@@ -249,7 +252,8 @@ pub(crate) async fn open_core(
         }
     }
     // A record that cannot be read may follow the apparent end of the log.
-    let (end, blocks) = (core.log().head().pos, core.log().blocks());
+    let end = core.log().head().pos;
+    let blocks = core.log().blocks();
     core.is_doubtful |= log
         .unreadable
         .iter()
@@ -305,7 +309,8 @@ pub(crate) async fn read_records(
     core: &DiskCore,
     mut each: impl FnMut(u64, Record),
 ) {
-    let (mut log, mut passed) = (LogReader::new(device, &core.geometry), 0);
+    let mut log = LogReader::new(device, &core.geometry);
+    let mut passed = 0;
     while passed < core.log().used() {
         let pos = (core.log().tail().pos + passed) % log.blocks;
         let record = log
@@ -313,15 +318,17 @@ pub(crate) async fn read_records(
             .await
             .map(|(record, ..)| record);
         passed += record.as_ref().map_or(1, Record::blocks);
-        record
-            .into_iter()
-            .for_each(|record| each(log.start + pos, record));
+        if let Some(record) = record {
+            each(log.start + pos, record);
+        }
     }
 }
 
 /// Removes damaged contents from a record. Their blocks are lost.
 fn without_damaged(mut record: Record, payload: &Bytes) -> (Record, Bytes) {
-    let (mirror, mut at, mut kept) = (record.mirror, 0, BytesMut::new());
+    let mirror = record.mirror;
+    let mut at = 0;
+    let mut kept = BytesMut::new();
     for s in record.slots.iter_mut().filter(|s| s.in_log) {
         let data = payload.slice(at..at + BLOCK_SIZE);
         at += BLOCK_SIZE;
@@ -382,7 +389,8 @@ fn tag_blocks(record: &Record) -> VecSet<u32> {
 /// Loads tag blocks into a core that nobody else uses. If a tag block cannot be read, all its tags
 /// count as damaged.
 pub(crate) async fn load_tags(device: &dyn BlockDevice, core: &mut DiskCore, blocks: VecSet<u32>) {
-    let (start, generation) = (core.geometry.tags_start, core.generation());
+    let start = core.geometry.tags_start;
+    let generation = core.generation();
     let missing: Vec<u32> = blocks
         .into_iter()
         .filter(|block| !core.has_tags(*block))
@@ -425,7 +433,8 @@ pub(crate) async fn read_scattered<'a>(
 /// being written when the power failed. But if a record of a later batch follows, the invalid one
 /// was durable once. Then it is damage, and this returns where the log continues.
 async fn later_record(log: &mut LogReader<'_>, state: &LogState, uuid: &[u8; 16]) -> Option<Mark> {
-    let (head, mut next) = (state.head(), None);
+    let head = state.head();
+    let mut next = None;
     let look = LOOK_AHEAD.min(state.free());
     for i in 0..look {
         let pos = (head.pos + i) % state.blocks();

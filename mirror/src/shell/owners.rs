@@ -100,7 +100,8 @@ pub(crate) async fn refused(
             .iter()
             .find(|claim| refused.range(claim.indexes()).next().is_some())
         {
-            let (block, blocks) = (BlockNo::new(mirror, claim.index), refused.len() as u64);
+            let block = BlockNo::new(mirror, claim.index);
+            let blocks = refused.len() as u64;
             tracing::error!(owner = claim.owner, %block, blocks, "the disks refuse to change blocks through a wrong pointer");
             client.refused.fetch_add(blocks, Ordering::Relaxed);
             let _ = client.events.send(MirrorEvent::WrongPointer {
@@ -121,8 +122,9 @@ async fn ask_copies(
     mirror: MirrorId,
     claims: &[Ownership],
 ) -> Option<BTreeSet<u32>> {
-    let (mut unconfirmed, mut denied, mut have_all_answered) =
-        (None::<BTreeSet<u32>>, BTreeSet::new(), true);
+    let mut unconfirmed = None::<BTreeSet<u32>>;
+    let mut denied = BTreeSet::new();
+    let mut have_all_answered = true;
     for source in client.sources(view, mirror, 0) {
         let request = Request::Owners {
             mirror,

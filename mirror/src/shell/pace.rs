@@ -45,7 +45,8 @@ impl<'a> Pace<'a> {
     }
 
     async fn activity(&self) -> u64 {
-        let (view, mut sum) = (self.client.server.view(), 0u64);
+        let view = self.client.server.view();
+        let mut sum = 0u64;
         for source in sources(&view, self.mirror) {
             let reply = self
                 .client

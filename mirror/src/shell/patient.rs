@@ -151,7 +151,8 @@ impl PatientDevice {
 
     /// Keeps `condition().silent` up to date. Never returns.
     pub(crate) async fn look_after(&self) {
-        let (mut oldest, mut looks) = (None, 0);
+        let mut oldest = None;
+        let mut looks = 0;
         loop {
             tokio::time::sleep(self.limit / LOOKS).await;
             let now = self.oldest_call();
@@ -173,7 +174,8 @@ impl PatientDevice {
                 tokio::time::sleep(SILENT_POLL).await;
             }
             self.set(|c| c.silent = false);
-            (oldest, looks) = (None, 0);
+            oldest = None;
+            looks = 0;
         }
     }
 

@@ -119,7 +119,8 @@ impl Progress {
 
     /// Follows a view that the server adopts. Forgets the places that no longer hold.
     pub(crate) fn follow(&self, view: &View) {
-        let (config, mut runs) = (&view.config, self.0.lock());
+        let config = &view.config;
+        let mut runs = self.0.lock();
         runs.epoch = view.epoch();
         runs.all
             .retain(|job, _| view.member && Job::of(config, job.mirror, job.disk) == Some(*job));
@@ -149,7 +150,8 @@ impl Progress {
         mirror: MirrorId,
         disk: DiskId,
     ) -> Option<Attempt<'_>> {
-        let (job, mut runs) = (Job::of(&view.config, mirror, disk)?, self.0.lock());
+        let job = Job::of(&view.config, mirror, disk)?;
+        let mut runs = self.0.lock();
         if runs.epoch != view.epoch() {
             return None;
         }
@@ -227,7 +229,10 @@ impl Attempt<'_> {
 
 impl Drop for Attempt<'_> {
     fn drop(&mut self) {
-        self.change(|run| (run.pending, run.rate) = (0, 0));
+        self.change(|run| {
+            run.pending = 0;
+            run.rate = 0;
+        });
     }
 }
 
@@ -304,10 +309,8 @@ mod tests {
             agreed: 0,
             intact: 500,
         };
-        let (missing, found) = (
-            Command::DiskMissing { disk: DiskId(2) },
-            Command::DiskFound { disk: DiskId(2) },
-        );
+        let missing = Command::DiskMissing { disk: DiskId(2) };
+        let found = Command::DiskFound { disk: DiskId(2) };
         assert_eq!(place_after(1, &[&restart(2)]), again);
         assert_eq!(place_after(1, &[&apply(missing), &apply(found)]), again);
         assert_eq!(
@@ -321,10 +324,8 @@ mod tests {
 
     #[test]
     fn a_copy_that_missed_writes_starts_again() {
-        let (missing, found) = (
-            Command::DiskMissing { disk: TARGET },
-            Command::DiskFound { disk: TARGET },
-        );
+        let missing = Command::DiskMissing { disk: TARGET };
+        let found = Command::DiskFound { disk: TARGET };
         assert_eq!(
             place_after(1, &[&apply(missing), &apply(found)]),
             Place::default()

@@ -104,11 +104,9 @@ impl DiskReader {
                     writer.node
                 ));
                 for LogSlot { slot, applied, .. } in slots {
-                    let (index, kind, note) = (
-                        slot.index,
-                        slot.tag.kind,
-                        if applied { "" } else { ", skipped" },
-                    );
+                    let index = slot.index;
+                    let kind = slot.tag.kind;
+                    let note = if applied { "" } else { ", skipped" };
                     line(format!(
                         "  {mirror}:{index}, length {}: {kind:?}, version {}{note}",
                         slot.len,

@@ -182,7 +182,8 @@ fn behind(client: &Client, view: &View) -> Vec<(DiskId, Epoch, Epoch)> {
 /// begins, and this call never returns.
 async fn report_behind(client: &Client, disk: DiskId, epoch: Epoch, since: Epoch) {
     loop {
-        let (cluster, events) = (Arc::clone(&client.cluster), client.events.clone());
+        let cluster = Arc::clone(&client.cluster);
+        let events = client.events.clone();
         // The new epoch drops this future, perhaps before the reply arrives.
         let reported = tokio::spawn(async move {
             cluster

@@ -101,7 +101,8 @@ impl Replies {
         let message = Wire::Reply { id, epoch, reply }.encode(parts);
         // Without their heads, two replies of 1 MiB fit into the share.
         let bytes = (message.len() - message.head.len()).max(message.head.len());
-        let (size, mut views) = (Size::of(bytes), self.cluster.view());
+        let size = Size::of(bytes);
+        let mut views = self.cluster.view();
         tokio::select! {
             biased;
             reservation = self.in_link.take((from, size), size.share(), bytes) => {

@@ -98,7 +98,8 @@ pub(crate) async fn resync(client: &Client, view: &Arc<View>) {
             .is_some_and(|p| p.scanned == p.blocks)
     };
     left.sort_by_key(|(mirror, disk, _)| !is_finished(*mirror, *disk));
-    let (mut done, mut due) = (Vec::new(), Instant::now());
+    let mut done = Vec::new();
+    let mut due = Instant::now();
     while !left.is_empty() || !done.is_empty() {
         let mut again = Vec::new();
         for (mirror, disk, copy) in left {
@@ -180,7 +181,8 @@ async fn one(
         attempt: &attempt,
         started: Instant::now(),
     };
-    let (mut told, mut pace) = (work.started, Pace::new(client, mirror, PAUSES_MAX));
+    let mut told = work.started;
+    let mut pace = Pace::new(client, mirror, PAUSES_MAX);
     let mut tell = || {
         if told.elapsed() >= TELL_EVERY {
             told = Instant::now();
@@ -383,7 +385,9 @@ async fn fetch(
             continue;
         };
         let mut parts = with_digests(parts);
-        let (mut slots, mut data, mut rest) = (Vec::new(), Vec::new(), Vec::new());
+        let mut slots = Vec::new();
+        let mut data = Vec::new();
+        let mut rest = Vec::new();
         for (index, found) in std::mem::take(&mut wanted).into_iter().zip(found) {
             if let Found::Block {
                 uncertain: true,
@@ -535,12 +539,9 @@ async fn keep_equal(
             .0
         {
             Reply::Same(same) => {
-                ours.iter()
-                    .zip(same)
-                    .filter(|(_, same)| *same)
-                    .for_each(|((index, _), _)| {
-                        damaged.remove(index);
-                    });
+                for ((index, _), _) in ours.iter().zip(same).filter(|(_, same)| *same) {
+                    damaged.remove(index);
+                }
             }
             _ => return None,
         }
@@ -571,7 +572,8 @@ async fn write(
         fresh_data: true,
         slots,
     };
-    let (base, is_syncing) = (copy.base, copy.is_syncing());
+    let base = copy.base;
+    let is_syncing = copy.is_syncing();
     let incoming = Incoming {
         kind: RecordKind::Write,
         head,

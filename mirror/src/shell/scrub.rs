@@ -44,7 +44,9 @@ pub(crate) async fn scrub(client: &Client, report: &Mutex<ScrubReport>) {
         ..ScrubReport::default()
     };
     for (mirror, _, copy) in copies {
-        let (mut first, mut work, mut pace) = (0, 0, Pace::new(client, mirror, PAUSES_MAX));
+        let mut first = 0;
+        let mut work = 0;
+        let mut pace = Pace::new(client, mirror, PAUSES_MAX);
         while first < copy.blocks {
             let count = (READ_BLOCKS_MAX as u32).min(copy.blocks - first);
             // A block with a damaged tag counts as allocated, so it is checked.
@@ -70,7 +72,8 @@ pub(crate) async fn scrub(client: &Client, report: &Mutex<ScrubReport>) {
         }
     }
     let mut report = report.lock();
-    (report.running, report.finished) = (false, true);
+    report.running = false;
+    report.finished = true;
 }
 
 /// Checks all copies of the blocks in an area of one of this node's disks, and repairs damaged
@@ -86,10 +89,8 @@ pub(crate) async fn repair_area(client: &Client, disk: DiskId, area: Range<u64>)
         .into_iter()
         .filter(|(_, d, c)| *d == disk && c.state == MemberState::InSync);
     for (mirror, _, copy) in copies {
-        let (first, end) = (
-            area.start.max(copy.base),
-            area.end.min(copy.addr(copy.blocks)),
-        );
+        let first = area.start.max(copy.base);
+        let end = area.end.min(copy.addr(copy.blocks));
         if first < end {
             stretch(
                 client,
@@ -115,13 +116,11 @@ pub(crate) async fn compare(
     first: BlockNo,
     count: u32,
 ) -> Result<bool, MirrorError> {
-    let (
-        view,
-        BlockNo {
-            mirror,
-            index: first,
-        },
-    ) = (client.ready().await?, first);
+    let view = client.ready().await?;
+    let BlockNo {
+        mirror,
+        index: first,
+    } = first;
     let mut copies = Vec::new();
     for source in client.sources(&view, mirror, 0) {
         match client

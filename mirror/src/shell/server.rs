@@ -572,8 +572,9 @@ impl Server {
                                     .with(|c| c.is_uncertain(mirror, index, entry.version));
                             let has_data = data.is_some();
                             parts.extend(data);
-                            let (tag, version, checksum) =
-                                (entry.tag, entry.version, entry.checksum);
+                            let tag = entry.tag;
+                            let version = entry.version;
+                            let checksum = entry.checksum;
                             Found::Block {
                                 tag,
                                 version,
@@ -742,10 +743,8 @@ impl Server {
             }
             Request::Activity => Reply::Activity(self.activity.load(Ordering::Relaxed)),
             Request::Knows(newest, position) => {
-                let (carrying, config) = (
-                    config_sync::on_own_disks(self).await,
-                    Arc::clone(&self.view().config),
-                );
+                let carrying = config_sync::on_own_disks(self).await;
+                let config = Arc::clone(&self.view().config);
                 // A disk may have missed the configuration. After a power loss, only its label can
                 // reveal that.
                 for (mirror, disk, copy) in self.copies().into_iter().rev() {
@@ -810,7 +809,8 @@ impl Server {
     /// and the cluster continues without it.
     pub(crate) async fn follow_condition(&self, id: DiskId, disk: Arc<Disk>) {
         let mut conditions = disk.condition();
-        let (mut told, mut probation) = (Condition::default(), Probation::default());
+        let mut told = Condition::default();
+        let mut probation = Probation::default();
         loop {
             let now = conditions.borrow_and_update().clone();
             if now.no_space.is_some() != told.no_space.is_some() {

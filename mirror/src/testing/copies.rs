@@ -85,7 +85,9 @@ impl Writer {
 
     /// Learns that a copy has a group, or that the message or its reply was lost.
     pub fn answered(&mut self, message: &Message, is_written: bool) -> Vec<Message> {
-        let (wseq, disk, epoch) = (message.head.wseq, DiskId(message.copy), message.epoch);
+        let wseq = message.head.wseq;
+        let disk = DiskId(message.copy);
+        let epoch = message.epoch;
         self.step(|core, out| match is_written {
             true => core.written(M, wseq, disk, epoch, out),
             false => core.lost(M, wseq, disk, epoch),
@@ -98,7 +100,8 @@ impl Writer {
     }
 
     fn step(&mut self, step: impl FnOnce(&mut ClientCore, &mut Vec<Output>)) -> Vec<Message> {
-        let (mut out, clock) = (Vec::new(), &mut self.clock);
+        let mut out = Vec::new();
+        let clock = &mut self.clock;
         step(&mut self.core, &mut out);
         let mut next = || {
             *clock += 1;

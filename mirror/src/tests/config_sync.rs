@@ -37,13 +37,11 @@ impl World {
         self.in_sync().await;
         self.group.change(|config| config.level = Level::OWN);
         sleep(Duration::from_secs(1)).await;
-        let (attempt, title) = (
-            self.group.config().attempt(FS),
-            Title {
-                name: "s".into(),
-                ..Title::default()
-            },
-        );
+        let attempt = self.group.config().attempt(FS);
+        let title = Title {
+            name: "s".into(),
+            ..Title::default()
+        };
         self.change_snapshots(SnapshotCommand::Take {
             attempt,
             counter: 1,
@@ -102,10 +100,9 @@ async fn new_mirrors_wait_for_the_disks() {
     let former = world.group.config().mirrors[&MirrorId(3)].clone();
     world.group.change(|config| {
         config.mirrors.remove(&MirrorId(3));
-        config
-            .filesystems
-            .values_mut()
-            .for_each(|fs| fs.mirrors.truncate(2));
+        for fs in config.filesystems.values_mut() {
+            fs.mirrors.truncate(2);
+        }
     });
     world.take_snapshot().await;
     let areas = former
@@ -169,10 +166,8 @@ async fn a_replay_keeps_the_later_copy() {
         ..world.group.config()
     };
     config_copy::write(&world.disks[&3], &later).await.unwrap();
-    let (device, tasks) = (
-        PatientDevice::new(Arc::new(world.disks[&3].clone()), Duration::from_secs(30)),
-        Tasks::default(),
-    );
+    let device = PatientDevice::new(Arc::new(world.disks[&3].clone()), Duration::from_secs(30));
+    let tasks = Tasks::default();
     let disk = Disk::open(
         device,
         Expected {

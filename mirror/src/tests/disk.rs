@@ -62,7 +62,8 @@ fn incoming(wseq: u64, completed_upto: u64, fresh: bool, writes: &[(u32, u64)]) 
         node: NodeId(1),
         incarnation: Incarnation(1),
     };
-    let (mode, clock) = (WriteMode::Normal, crate::replica::counter(version));
+    let mode = WriteMode::Normal;
+    let clock = crate::replica::counter(version);
     let head = WriteHead {
         mirror: M,
         mode,
@@ -113,7 +114,8 @@ async fn lives(seed: u64, blocks: u32, lives: u32, haste: Haste) -> u64 {
     let device = new_disk(seed).await;
     let mut rng = Rng::new(seed);
     let mut base: BTreeMap<u32, u64> = (0..blocks).map(|i| (i, 0)).collect();
-    let (mut wseq, mut next) = (0u64, 1u64);
+    let mut wseq = 0u64;
+    let mut next = 1u64;
     let mut logged = 0;
     for _ in 0..lives {
         let (disk, tasks) = open(&device).await;
@@ -148,7 +150,8 @@ async fn lives(seed: u64, blocks: u32, lives: u32, haste: Haste) -> u64 {
                 logged += writes.len() as u64;
                 let incoming = incoming(wseq, upto, rng.percent(40), &writes);
                 sent.push((wseq, writes));
-                let (acked, number) = (Arc::clone(&acked), wseq);
+                let acked = Arc::clone(&acked);
+                let number = wseq;
                 let done = Box::new(move |outcome| {
                     if outcome == Outcome::Written {
                         let mut acked = acked.lock();
@@ -326,7 +329,8 @@ async fn a_reused_block_tears_no_record() {
 
 #[tokio::test(start_paused = true)]
 async fn only_streams_read_tags_ahead() {
-    let (device, tasks) = (new_disk(5).await, Tasks::default());
+    let device = new_disk(5).await;
+    let tasks = Tasks::default();
     let patient = PatientDevice::new(Arc::new(device.clone()), Duration::from_secs(30));
     let disk = Disk::open(patient, Expected::default(), 4096, Box::new(|_| {}), &tasks)
         .await
@@ -669,7 +673,9 @@ async fn recovery_keeps_resynced_blocks() {
     let (disk, _tasks) = open(&new_disk(41).await).await;
     disk.write_wait(incoming(9, 0, false, &[(1, 90)])).await;
     let mut again = incoming(5, 0, false, &[(1, 50)]);
-    (again.head.mode, again.epoch, again.is_syncing) = (WriteMode::Recover, Epoch(3), true);
+    again.head.mode = WriteMode::Recover;
+    again.epoch = Epoch(3);
+    again.is_syncing = true;
     disk.write_wait(again).await;
     assert_eq!(contents(&disk, 2).await[&1], 90);
 }
@@ -680,7 +686,9 @@ async fn resync_replaces_versions_of_older_epochs() {
     let (disk, _tasks) = open(&new_disk(42).await).await;
     let write = |wseq, value, epoch| {
         let mut write = incoming(wseq, 0, false, &[(1, value)]);
-        (write.head.mode, write.epoch, write.is_syncing) = (WriteMode::Copy, Epoch(epoch), true);
+        write.head.mode = WriteMode::Copy;
+        write.epoch = Epoch(epoch);
+        write.is_syncing = true;
         write
     };
     disk.write_wait(write(9, 90, 1)).await;
@@ -767,7 +775,9 @@ async fn a_repeated_run_spares_newer_blocks() {
     let device = new_disk(1).await;
     let (disk, tasks) = open(&device).await;
     let mut runs = incoming(2, 1, false, &[(0, 0), (100, 0)]);
-    runs.head.slots.iter_mut().for_each(|slot| slot.len = 70);
+    for slot in runs.head.slots.iter_mut() {
+        slot.len = 70;
+    }
     disk.write_wait(incoming(1, 0, false, &[(69, 1), (70, 2), (169, 3)]))
         .await;
     disk.write_wait(runs.clone()).await;

@@ -212,8 +212,9 @@ async fn older_copies_never_replace_damaged_newer_ones() {
     let mut world = world;
     world.group.all_down();
     world.nodes.clear();
-    old.into_iter()
-        .for_each(|(at, data)| world.disks[&2].poke(at, data));
+    for (at, data) in old {
+        world.disks[&2].poke(at, data);
+    }
     world.disks[&2].poke(tags, old_tags);
     for n in 1..=3 {
         world.up(n).await;
@@ -467,10 +468,9 @@ async fn large_areas_clear_in_readable_records() {
             .unwrap();
     }
     world.group.change(|config| {
-        config
-            .mirrors
-            .values_mut()
-            .for_each(|mirror| mirror.members.retain(|copy| copy.disk != DiskId(1)));
+        for mirror in config.mirrors.values_mut() {
+            mirror.members.retain(|copy| copy.disk != DiskId(1));
+        }
         let area = cluster::config::Waste {
             mirror: M,
             base: 0,

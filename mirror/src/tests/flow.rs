@@ -23,17 +23,17 @@ async fn world() -> World {
         };
         config.mirrors.clear();
         for id in 1..=MIRRORS {
-            mirror
-                .members
-                .iter_mut()
-                .for_each(|copy| copy.base = u64::from((id - 1) * BLOCKS));
+            for copy in mirror.members.iter_mut() {
+                copy.base = u64::from((id - 1) * BLOCKS);
+            }
             config.mirrors.insert(MirrorId(id), mirror.clone());
         }
     });
     world.in_sync().await;
-    world
-        .net
-        .set_options(|options| (options.queue_bytes, options.bytes_per_s) = (8 * MIB, RATE));
+    world.net.set_options(|options| {
+        options.queue_bytes = 8 * MIB;
+        options.bytes_per_s = RATE;
+    });
     world
 }
 
@@ -97,7 +97,8 @@ async fn slow_links_carry_each_byte_once() {
     let began = Instant::now();
     ended(fill(&world.at(1), MIRRORS, 7)).await;
     within(60, read_all(world.at(3), 7)).await;
-    let (bytes, time) = (world.net.count(Channel::Mirror).bytes, began.elapsed());
+    let bytes = world.net.count(Channel::Mirror).bytes;
+    let time = began.elapsed();
     assert!(bytes < 2 * ALL * 105 / 100, "{bytes} bytes");
     assert!(
         time.as_secs() <= 2 * ALL / RATE + 2,
@@ -112,7 +113,8 @@ async fn full_windows_in_both_directions_drain() {
     ended(fill(&world.at(1), MIRRORS, 7)).await;
     // Nodes without tokens must not write the same blocks at the same time.
     let stream = |node: u32| -> JoinSet<_> {
-        let (mirror, node) = (MirrorId(node), world.at(node));
+        let mirror = MirrorId(node);
+        let node = world.at(node);
         (0..12)
             .map(|_| {
                 node.submit(
@@ -122,7 +124,9 @@ async fn full_windows_in_both_directions_drain() {
             })
             .collect()
     };
-    let (one, two, three) = (stream(1), stream(2), stream(3));
+    let one = stream(1);
+    let two = stream(2);
+    let three = stream(3);
     tokio::join!(
         ended(one),
         ended(two),
@@ -134,7 +138,8 @@ async fn full_windows_in_both_directions_drain() {
 #[tokio::test(start_paused = true)]
 async fn small_calls_overtake_a_stream() {
     let world = world().await;
-    let (node, last) = (world.at(3), MirrorId(MIRRORS));
+    let node = world.at(3);
+    let last = MirrorId(MIRRORS);
     let stream = fill(&node, MIRRORS - 1, 7);
     for round in 1..=3 {
         within(3, node.submit(last, group(vec![write_to(last, 0, round)])))
@@ -179,7 +184,8 @@ async fn small_calls_overtake_a_stream() {
 #[tokio::test(start_paused = true)]
 async fn a_small_group_speeds_up_its_mirror() {
     let world = world().await;
-    let (node, last) = (world.at(1), MirrorId(MIRRORS));
+    let node = world.at(1);
+    let last = MirrorId(MIRRORS);
     let stream = fill(&node, MIRRORS, 7);
     within(
         ALL / RATE / 2,

@@ -11,17 +11,17 @@ async fn only_new_mirrors_wait_for_laggards() {
     world.group.change(|config| {
         config.level = Level::OWN;
         config.mirrors.remove(&MirrorId(3));
-        config
-            .filesystems
-            .values_mut()
-            .for_each(|fs| fs.mirrors.truncate(2));
+        for fs in config.filesystems.values_mut() {
+            fs.mirrors.truncate(2);
+        }
     });
     let areas: Vec<_> = former
         .members
         .iter()
         .map(|copy| (copy.disk, copy.base))
         .collect();
-    let (writer, laggard) = (areas[0].0.0, 6 - areas[0].0.0 - areas[1].0.0);
+    let writer = areas[0].0.0;
+    let laggard = 6 - areas[0].0.0 - areas[1].0.0;
     within(60, world.at(writer).region_free(M, 0))
         .await
         .unwrap();

@@ -91,10 +91,9 @@ async fn reads_continue_when_all_disks_are_full() {
     let a = world.at(1);
     a.submit(M, group(vec![write(1, 7)])).await.unwrap();
     tokio::time::sleep(Duration::from_secs(10)).await;
-    world
-        .disks
-        .values()
-        .for_each(|disk| disk.inject(Fault::NoSpace));
+    for disk in world.disks.values() {
+        disk.inject(Fault::NoSpace);
+    }
     let fill = |round: u64| {
         a.submit(
             M,
@@ -190,7 +189,8 @@ async fn abandoned_flushes_hide_no_loss() {
 #[tokio::test(start_paused = true)]
 async fn silent_disks_are_missing_until_they_answer() {
     let world = World::new(72, 3, 2).await;
-    let (a, b) = (world.at(1), world.at(2));
+    let a = world.at(1);
+    let b = world.at(2);
     a.submit(M, group(vec![write(1, 7)])).await.unwrap();
     world.disks[&2].freeze();
     let waiting: Vec<_> = (0..200)

@@ -261,7 +261,8 @@ async fn within<T>(seconds: u64, work: impl Future<Output = T>) -> T {
 #[tokio::test(start_paused = true)]
 async fn every_node_reads_each_write() {
     let world = World::new(1, 3, 2).await;
-    let (a, c) = (world.at(1), world.at(3));
+    let a = world.at(1);
+    let c = world.at(3);
     let v1 = within(60, a.submit(M, group(vec![write(5, 50), write(6, 60)])))
         .await
         .unwrap();

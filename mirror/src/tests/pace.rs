@@ -18,7 +18,8 @@ async fn scrubs_yield_to_other_nodes_programs() {
             .unwrap();
     }
     let scrub = async || {
-        let (began, mut events) = (tokio::time::Instant::now(), world.nodes[&1].1.events());
+        let began = tokio::time::Instant::now();
+        let mut events = world.nodes[&1].1.events();
         world.nodes[&1].1.scrub();
         while !matches!(events.recv().await, Ok(MirrorEvent::ScrubFinished { .. })) {}
         began.elapsed()
@@ -42,7 +43,8 @@ async fn empty_space_costs_no_reads() {
     let mut costs = Vec::new();
     for size in [8 * REGION_BLOCKS, 64 * REGION_BLOCKS] {
         let world = World::with_size(1, 2, 2, size).await;
-        let (mirrors, region) = (world.at(1), size / 2);
+        let mirrors = world.at(1);
+        let region = size / 2;
         mirrors
             .submit(M, group(vec![write(region + 7, 1)]))
             .await
@@ -86,7 +88,8 @@ async fn resyncs_yield_to_programs() {
                 .unwrap();
         }
         world.up(2).await;
-        let (began, mirrors) = (tokio::time::Instant::now(), world.at(1));
+        let began = tokio::time::Instant::now();
+        let mirrors = world.at(1);
         tokio::select! {
             biased;
             () = world.in_sync() => times.push(began.elapsed()),
@@ -125,7 +128,8 @@ async fn resync_progress_survives_new_epochs() {
             .resync
     };
     until(|| progress().is_some()).await;
-    let (mut last, mut epochs) = (crate::ResyncProgress::default(), 0);
+    let mut last = crate::ResyncProgress::default();
+    let mut epochs = 0;
     let watch = async {
         while let Some(now) = progress() {
             assert!(

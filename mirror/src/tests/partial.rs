@@ -15,7 +15,8 @@ type Send = (Target, Epoch, WriteHead, Vec<Bytes>);
 /// Returns what a node sends when it submits groups of one block each, in order.
 fn sends(world: &World, node: u32, groups: &[(u32, u64)]) -> Vec<Send> {
     let client = world.nodes[&node].1.client();
-    let (mut core, mut out) = (ClientCore::default(), Vec::new());
+    let mut core = ClientCore::default();
+    let mut out = Vec::new();
     core.view(facts(&client.cluster.view().borrow()), &mut out);
     for (index, byte) in groups {
         core.submit(
@@ -122,10 +123,8 @@ async fn resync_copies_nothing_uncertain() {
             .net
             .set_options(|options| options.delay_us = 2_000..3_000);
         cluster.set_lease(None);
-        let (disk, base) = (
-            world.nodes[&3].1.disk(DiskId(3)),
-            world.group.config().mirrors[&M].members[2].base,
-        );
+        let disk = world.nodes[&3].1.disk(DiskId(3));
+        let base = world.group.config().mirrors[&M].members[2].base;
         let in_sync = || world.group.config().mirrors[&M].members[2].state == MemberState::InSync;
         let copied = async {
             while if finished {

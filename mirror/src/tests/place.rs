@@ -33,9 +33,9 @@ impl World {
                 .mirrors
                 .values_mut()
                 .flat_map(|mirror| &mut mirror.members);
-            copies
-                .filter(|copy| copy.disk == DiskId(2))
-                .for_each(|copy| copy.state = MemberState::Stale { since: Epoch(0) });
+            for copy in copies.filter(|copy| copy.disk == DiskId(2)) {
+                copy.state = MemberState::Stale { since: Epoch(0) };
+            }
         });
     }
 

@@ -43,7 +43,11 @@ impl Run {
         let world = World::new(seed, 3, if seed % 4 == 3 { 3 } else { 2 }).await;
         world.group.set_adopt_ms(seed % 3 * 20);
         let mut domains = Domains::new();
-        (1..=3).for_each(|n| (1..=3).for_each(|m| drop(domains.insert((n, m), Arc::default()))));
+        for n in 1..=3 {
+            for m in 1..=3 {
+                drop(domains.insert((n, m), Arc::default()));
+            }
+        }
         Run {
             world,
             rng: Rng::new(seed),
@@ -145,7 +149,9 @@ impl Run {
     /// injects an event.
     async fn hurry(&mut self) {
         for n in 1..=3 {
-            (0..self.rng.below(3)).for_each(|_| self.burst(n));
+            for _ in 0..self.rng.below(3) {
+                self.burst(n);
+            }
         }
         tokio::time::sleep(Duration::from_millis(self.rng.below(6))).await;
         for (n, (_, mirror)) in &self.world.nodes {
@@ -155,7 +161,9 @@ impl Run {
             }
         }
         if self.rng.percent(50) {
-            (1..=3).for_each(|n| self.burst(n));
+            for n in 1..=3 {
+                self.burst(n);
+            }
         }
         tokio::time::sleep(Duration::from_millis(self.rng.below(9))).await;
     }
@@ -264,7 +272,9 @@ impl Run {
             94..96 => {
                 self.hurry().await;
                 self.crashes += 1;
-                self.domains.values().for_each(|d| d.lock().over = true);
+                for d in self.domains.values() {
+                    d.lock().over = true;
+                }
                 let mut rng = self.rng.fork();
                 self.world.blackout(&mut rng).await;
                 self.check().await;

@@ -97,7 +97,8 @@ async fn a_mirror_waits_for_its_last_copy() {
 #[tokio::test(start_paused = true)]
 async fn the_next_epoch_settles_incomplete_groups() {
     let mut world = World::new(20, 3, 2).await;
-    let (cluster, b) = (Arc::clone(&world.nodes[&2].0), world.at(2));
+    let cluster = Arc::clone(&world.nodes[&2].0);
+    let b = world.at(2);
     b.submit(M, group(vec![write(1, 6)])).await.unwrap();
     world.net.cut(NodeId(1), NodeId(2));
     let lost = b.submit(M, group(vec![write(1, 7)]));
@@ -251,10 +252,8 @@ async fn requests_of_an_older_epoch_are_refused() {
 async fn late_pieces_of_resyncs_are_refused() {
     let world = World::new(6, 3, 2).await;
     assert_eq!(read(&world.at(1), 0).await, 0);
-    let (server, disk) = (
-        Arc::clone(&world.nodes[&1].1.client().server),
-        world.nodes[&1].1.disk(DiskId(1)),
-    );
+    let server = Arc::clone(&world.nodes[&1].1.client().server);
+    let disk = world.nodes[&1].1.disk(DiskId(1));
     let now = world.group.config().epoch;
     let piece = |epoch| crate::replica::Incoming::forget(M, None, epoch);
     assert_eq!(
@@ -322,7 +321,8 @@ async fn the_other_copy_repairs_a_flipped_bit() {
     .await
     .unwrap();
     home(&world).await;
-    let (here, there) = (place(&world, 1, 0, 7), place(&world, 2, 1, 8));
+    let here = place(&world, 1, 0, 7);
+    let there = place(&world, 2, 1, 8);
     world.disks[&1].flip_bit(here, 12_345);
     world.disks[&2].flip_bit(there, 12_345);
     world.disks[&1].inject(Fault::ReadError(here + 2));

@@ -88,7 +88,8 @@ impl Node {
         if how.dry_run {
             return Ok(None);
         }
-        let (node, reverted) = (self.clone(), reverted(&before, &after));
+        let node = self.clone();
+        let reverted = reverted(&before, &after);
         in_full(async move {
             node.propose(command).await?;
             for fs in reverted.keys() {
@@ -168,8 +169,10 @@ impl Node {
         answers: &Answers,
         is_done: impl Fn(&Config) -> bool,
     ) {
-        let (mut views, mut known) = (self.cluster.view(), None::<(Arc<Config>, Config)>);
-        let (mut all, mut done) = (BTreeMap::<Copy, u64>::new(), 0);
+        let mut views = self.cluster.view();
+        let mut known = None::<(Arc<Config>, Config)>;
+        let mut all = BTreeMap::<Copy, u64>::new();
+        let mut done = 0;
         while !answers.is_closed() {
             let config = views.borrow_and_update().config.clone();
             known.take_if(|(of, _)| *of != config);

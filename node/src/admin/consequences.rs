@@ -64,10 +64,9 @@ pub(crate) fn consequences(before: &Config, after: &Config) -> Vec<String> {
             .iter()
             .filter(|copy| !had.contains(&(*id, copy.disk)))
         {
-            after
-                .node_of(copy.disk)
-                .into_iter()
-                .for_each(|node| *made.entry(node).or_default() += size(mirror));
+            if let Some(node) = after.node_of(copy.disk) {
+                *made.entry(node).or_default() += size(mirror);
+            }
         }
         if after.count_copies(mirror, |copy| after.stays(copy.disk)) < usize::from(fs.copies) {
             *lacking.entry(&fs.name).or_default() += size(mirror);
@@ -83,9 +82,9 @@ pub(crate) fn consequences(before: &Config, after: &Config) -> Vec<String> {
             .filter_map(|disk| after.node_of(*disk))
             .collect();
         if holders.len() == 1 && fs.copies > 1 {
-            holders
-                .into_iter()
-                .for_each(|node| *single.entry(node).or_default() += size(mirror));
+            for node in holders {
+                *single.entry(node).or_default() += size(mirror);
+            }
         }
     }
     let each = |sizes: &VecMap<NodeId, u64>| {
@@ -182,12 +181,12 @@ mod tests {
         let before = three();
         let said = |commands: &[Command]| {
             let mut after = before.clone();
-            commands.iter().for_each(|command| {
+            for command in commands.iter() {
                 assert!(
                     !matches!(after.apply(command), Applied::Refused(_)),
                     "{command:?}"
                 )
-            });
+            }
             consequences(&before, &after).join("\n")
         };
         let down = Command::NodesDown {

@@ -51,10 +51,8 @@ impl Node {
             format!("the cluster {event} {kind} {name}"),
         );
         if !how.cancel {
-            let (drains, is_empty) = (
-                |config: &Config| config.has_drain(drainee),
-                |config: &Config| config.is_vacant(drainee),
-            );
+            let drains = |config: &Config| config.has_drain(drainee);
+            let is_empty = |config: &Config| config.is_vacant(drainee);
             self.follow_exit(
                 drainee,
                 &format!("the drain of {name}"),

@@ -25,11 +25,9 @@ fn changing_disks(before: &Config, after: &Config) -> Vec<String> {
             .sum()
     };
     let line = |(id, disk): (&DiskId, &DiskInfo)| {
-        let (now, then, node) = (
-            used(before, *id),
-            used(after, *id),
-            node_name(before, disk.node),
-        );
+        let now = used(before, *id);
+        let then = used(after, *id);
+        let node = node_name(before, disk.node);
         (now != then).then(|| {
             format!(
                 "disk {id} on {node} goes from {} to {}",
@@ -147,7 +145,8 @@ impl Node {
         if let Applied::Refused(why) = after.apply(&command) {
             return Err(Failure::new(why));
         }
-        let (name, reserve) = (after.filesystems[&fs].name.clone(), after.reserve_of(fs));
+        let name = after.filesystems[&fs].name.clone();
+        let reserve = after.reserve_of(fs);
         let is_met = move |config: &Config| config.size_of(fs) >= reserve;
         let plan = move |config: &Config| {
             planner::enlargement(config, fs, Some(reserve.saturating_sub(config.size_of(fs))))
@@ -240,17 +239,16 @@ impl Node {
                 .fs_set(name, FsSetting::Limit(limit), dry_run, answers)
                 .await;
         }
-        let (nodes, blocks) = (
-            before.filesystems[&fs].copies,
-            size.map(|size| size.div_ceil(BLOCK_SIZE as u64)),
-        );
+        let nodes = before.filesystems[&fs].copies;
+        let blocks = size.map(|size| size.div_ceil(BLOCK_SIZE as u64));
         let refusal = move |name: &str, why| {
             format!(
                 "{name} cannot grow: {why}. It needs free space on {nodes} nodes, one for each \
                  copy"
             )
         };
-        let (owned, mut after) = (name.to_owned(), Config::clone(&before));
+        let owned = name.to_owned();
+        let mut after = Config::clone(&before);
         let plan = move |config: &Config| {
             planner::enlargement(config, fs, blocks)
                 .map_err(|why| Failure::new(refusal(&owned, why)))
@@ -260,7 +258,8 @@ impl Node {
         }
         self.require_space_for(name, &before, &after).await?;
         if !dry_run {
-            let (node, old_size) = (self.clone(), before.size_of(fs));
+            let node = self.clone();
+            let old_size = before.size_of(fs);
             in_full(async move {
                 node.carry_out(plan, |config| config.size_of(fs) != old_size)
                     .await

@@ -59,7 +59,8 @@ impl Node {
     /// The join tokens that can still admit a machine.
     pub async fn token_list(&self) -> Outcome<Vec<JoinTokenStatus>> {
         self.until_member().await?;
-        let (config, now) = (self.config(), self.host.wall_ns() / 1_000_000_000);
+        let config = self.config();
+        let now = self.host.wall_ns() / 1_000_000_000;
         let status = |hash, valid_s, uses| JoinTokenStatus {
             id: id(hash),
             valid_s,
@@ -77,7 +78,8 @@ impl Node {
     /// Revokes one join token, or all.
     pub async fn token_revoke(&self, token: Option<&str>) -> Outcome<String> {
         self.until_member().await?;
-        let (config, now) = (self.config(), self.host.wall_ns() / 1_000_000_000);
+        let config = self.config();
+        let now = self.host.wall_ns() / 1_000_000_000;
         // This removes invalid tokens as well, because a node with a slower clock may still accept
         // an expired one.
         let hashes = meant(&config, token)?;

@@ -20,7 +20,8 @@ impl Node {
     ) -> Outcome<String> {
         self.require(Level::PLANNER).await?;
         let before = self.config();
-        let ((node, info), mut after) = (find_node(&before, name)?, (*before).clone());
+        let (node, info) = find_node(&before, name)?;
+        let mut after = (*before).clone();
         let commands = labels.iter().map(|(key, value)| {
             Command::Pool(PoolCommand::Label(node, key.clone(), value.clone()))
         });

@@ -94,7 +94,8 @@ impl Node {
         let Some(info) = config.filesystems.get(&id) else {
             bail!("this node does not know file system {name} yet; try again")
         };
-        let (hash_key, now) = (self.host.random(), time(self.host.wall_ns()));
+        let hash_key = self.host.random();
+        let now = time(self.host.wall_ns());
         let params = FormatParams {
             uuid: info.uuid,
             hash_key,

@@ -101,7 +101,8 @@ impl Accounts {
     /// Whether a user may know the path of a directory. `None` if they may not enter it.
     fn shows_path(&self, dir: u64, uid: u32, groups: &[u32]) -> Option<bool> {
         let (owner, group) = self.directories.get(&dir)?.owners;
-        let (mut at, mut is_listed) = (dir, true);
+        let mut at = dir;
+        let mut is_listed = true;
         // Renames during the reading can make the parents form a cycle.
         for _ in 0..self.directories.len() {
             let directory = self.directories.get(&at)?;

@@ -19,10 +19,8 @@ const SPEC_BYTES_MAX: u32 = 1 << 16;
 
 /// The directory with a volume's files, and whether its description gives it a size.
 async fn describe(fs: &FileSystem, home: Ino) -> fs::Result<(Ino, bool)> {
-    let (data, spec) = (
-        fs.lookup(home, b"data").await?.ino,
-        fs.lookup(home, b"volume.json").await?.ino,
-    );
+    let data = fs.lookup(home, b"data").await?.ino;
+    let spec = fs.lookup(home, b"volume.json").await?.ino;
     let spec = fs
         .read_unnoticed(spec, 0, SPEC_BYTES_MAX)
         .await?
@@ -42,14 +40,11 @@ impl Node {
         name: &str,
         accounts: &Accounts,
     ) -> Outcome<Vec<VolumeStatus>> {
-        let ((id, fs), what) = (self.filesystem(name).await?, || {
-            "cannot list the volumes".to_owned()
-        });
-        let (fs, accounts, mut homes) = (
-            fs.for_purpose(Purpose::LookUp),
-            accounts.directories(),
-            Vec::new(),
-        );
+        let (id, fs) = self.filesystem(name).await?;
+        let what = || "cannot list the volumes".to_owned();
+        let fs = fs.for_purpose(Purpose::LookUp);
+        let accounts = accounts.directories();
+        let mut homes = Vec::new();
         let known = BTreeSet::from_iter(
             accounts
                 .iter()
@@ -78,10 +73,8 @@ impl Node {
         let projects = newest
             .into_iter()
             .filter_map(|(_, account)| account.project.filter(|project| !project.is_dissolved));
-        let (limited, mut all) = (
-            BTreeSet::from_iter(projects.map(|project| project.dir)),
-            Vec::new(),
-        );
+        let limited = BTreeSet::from_iter(projects.map(|project| project.dir));
+        let mut all = Vec::new();
         let is_writable = !self.config().snapshots_of(id).sites.is_read_only();
         for (own, home) in homes {
             if let Some((_, has_size)) = describe(&fs, home)

@@ -274,7 +274,8 @@ fn who(view: &View) -> String {
             .collect();
         names.join(", ")
     };
-    let (up, down) = (names(true), names(false));
+    let up = names(true);
+    let down = names(false);
     match (up.is_empty(), down.is_empty()) {
         (true, _) => format!("no node is up; down: {down}"),
         (false, true) => format!("up: {up}"),
@@ -327,7 +328,8 @@ impl EventLog {
             tracing::info!(?kind, "{text}");
         }
         let mut state = self.state.lock();
-        let (seq, epoch) = (state.next, state.epoch);
+        let seq = state.next;
+        let epoch = state.epoch;
         state.next += 1;
         if state.events.len() == Self::KEPT {
             state.events.pop_front();

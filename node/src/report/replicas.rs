@@ -222,14 +222,12 @@ mod tests {
 
     #[test]
     fn the_worst_state_counts() {
-        let (mut all, mut replica) = (
-            Snapshots::default(),
-            Replica {
-                every: 60,
-                added: 1000,
-                ..Replica::default()
-            },
-        );
+        let mut all = Snapshots::default();
+        let mut replica = Replica {
+            every: 60,
+            added: 1000,
+            ..Replica::default()
+        };
         let states = |all: &Snapshots, replica: &Replica| {
             [1180, 1181].map(|now| Health::of(all, "b2", replica, now).state)
         };

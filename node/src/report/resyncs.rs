@@ -42,7 +42,8 @@ impl Resyncs {
                     .get_mut(&disk)
                     .filter(|run| now.since(run.told) >= TELL_EVERY)?;
                 run.told = now;
-                let (left, copied) = (run.left.len(), size(run.copied + progress.copied));
+                let left = run.left.len();
+                let copied = size(run.copied + progress.copied);
                 let text =
                     format!("disk {disk} is catching up: {copied} copied; copies left: {left}");
                 Some((Kind::CopySyncing, false, text))
@@ -97,7 +98,8 @@ pub(crate) fn progress_of(mirror: u32, disk: u32, progress: &ResyncProgress) -> 
         copied,
         rate,
     } = *progress;
-    let (left, certain) = (blocks.saturating_sub(scanned), found.saturating_sub(copied));
+    let left = blocks.saturating_sub(scanned);
+    let certain = found.saturating_sub(copied);
     // This assumes that the rest differs as often as the scanned blocks did.
     let likely = (left.saturating_mul(copied.min(scanned)) / scanned.max(1)).max(certain);
     let bytes = |blocks: u64| blocks * BLOCK_SIZE as u64;

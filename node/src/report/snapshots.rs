@@ -149,7 +149,7 @@ mod tests {
     #[test]
     fn ranges_include_their_ends() {
         let mut all = Snapshots::default();
-        ["a", "b", "c", "d"].into_iter().for_each(|name| {
+        for name in ["a", "b", "c", "d"] {
             _ = all.add(
                 1,
                 Title {
@@ -157,7 +157,7 @@ mod tests {
                     ..Title::default()
                 },
             )
-        });
+        }
         let numbers = |name: &str| {
             select(&all, &[name.into()]).ok().map(|snapshot_points| {
                 Vec::from_iter(

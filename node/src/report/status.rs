@@ -796,7 +796,9 @@ mod tests {
                 .iter()
                 .all(|p| !p.action.contains("--accept-loss"))
         );
-        config.filesystems.values_mut().for_each(|fs| fs.copies = 1);
+        for fs in config.filesystems.values_mut() {
+            fs.copies = 1;
+        }
         assert!(
             action(&config).contains("run 'pulsar fs delete"),
             "{}",
@@ -862,13 +864,11 @@ mod tests {
 
     #[test]
     fn full_disks_that_left_stop_nothing() {
-        let (mut config, facts) = (
-            three(),
-            Facts {
-                no_space: vec![(NodeId(2), "disk d2".into(), "full".into())],
-                ..facts()
-            },
-        );
+        let mut config = three();
+        let facts = Facts {
+            no_space: vec![(NodeId(2), "disk d2".into(), "full".into())],
+            ..facts()
+        };
         assert_eq!(assess(&view(config.clone()), &facts).worst(), Level::Bad);
         config.apply(&cluster::Command::DiskMissing {
             disk: cluster::DiskId(2),

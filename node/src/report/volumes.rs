@@ -201,7 +201,9 @@ pub fn add_to(status: &mut Status, volumes: Vec<VolumeStatus>, drivers: Vec<Driv
             .reduce(u64::saturating_add)
             .filter(|sum| *sum > fs.size_bytes)
         {
-            let (name, sum, size) = (&fs.name, human(sum), human(fs.size_bytes));
+            let name = &fs.name;
+            let sum = human(sum);
+            let size = human(fs.size_bytes);
             let what =
                 format!("the volumes of {name} may grow to {sum}, but it can hold only {size}");
             let action =
@@ -240,7 +242,8 @@ pub fn add_to(status: &mut Status, volumes: Vec<VolumeStatus>, drivers: Vec<Driv
     status
         .problems
         .sort_by_key(|problem| std::cmp::Reverse(problem.level));
-    (status.volumes, status.drivers) = (volumes, drivers);
+    status.volumes = volumes;
+    status.drivers = drivers;
 }
 
 #[cfg(test)]
@@ -292,10 +295,8 @@ mod tests {
     #[test]
     fn volumes_beyond_their_limits_are_named() {
         let volume = |number: usize| {
-            let (fs, name) = (
-                if number == 0 { "fast" } else { FS_NAME }.into(),
-                format!("v{number}"),
-            );
+            let fs = if number == 0 { "fast" } else { FS_NAME }.into();
+            let name = format!("v{number}");
             VolumeStatus {
                 fs,
                 name,

@@ -95,7 +95,8 @@ impl Node {
     ) -> Outcome<SnapshotList> {
         let (id, fs) = self.filesystem(name).await?;
         let config = self.config();
-        let (all, retention) = (config.snapshots_of(id), config.retention_of(id));
+        let all = config.snapshots_of(id);
+        let retention = config.retention_of(id);
         let user =
             |(Life(node, _), work)| format!("{} on {}", word(work), node_name(&config, node));
         let held = if with_space {
@@ -210,7 +211,8 @@ impl Node {
     }
 
     async fn hold_named(&self, name: &str, names: &[String], tag: String) -> Outcome<String> {
-        let ((id, _), config) = (self.filesystem(name).await?, self.config());
+        let (id, _) = self.filesystem(name).await?;
+        let config = self.config();
         let numbers = find(name, config.snapshots_of(id), names)?;
         let text = format!(
             "holding {} under the tag {tag}",
@@ -223,7 +225,8 @@ impl Node {
     }
 
     async fn release_named(&self, name: &str, names: &[String], tag: String) -> Outcome<String> {
-        let ((id, _), config) = (self.filesystem(name).await?, self.config());
+        let (id, _) = self.filesystem(name).await?;
+        let config = self.config();
         let all = config.snapshots_of(id);
         let mut numbers = find(name, all, names)?;
         numbers.retain(|number| {
@@ -248,10 +251,8 @@ impl Node {
                 .expiry_of(id, own)
                 .is_some_and(|date| date <= self.wall_seconds())
         };
-        let (text, after) = (
-            format!("released {}", names_of(all, &numbers)),
-            self.config(),
-        );
+        let text = format!("released {}", names_of(all, &numbers));
+        let after = self.config();
         numbers.retain(|snapshot_point| {
             surplus.contains(snapshot_point)
                 || all.numbered(*snapshot_point).is_some_and(has_expired)
@@ -293,16 +294,14 @@ impl Node {
         schedule: Schedule,
         at: Option<TimeOfDay>,
     ) -> Outcome<String> {
-        let (
-            (id, _),
-            Schedule {
-                hourly,
-                daily,
-                weekly,
-                monthly,
-                ..
-            },
-        ) = (self.filesystem(name).await?, schedule);
+        let (id, _) = self.filesystem(name).await?;
+        let Schedule {
+            hourly,
+            daily,
+            weekly,
+            monthly,
+            ..
+        } = schedule;
         let sum: u32 = [hourly, daily, weekly, monthly]
             .into_iter()
             .map(u32::from)

@@ -83,7 +83,8 @@ impl Node {
     pub(super) async fn record_holds(&self, fs: FsId) {
         let _lock = self.holds.recording.lock().await;
         let view = self.cluster.view().borrow().clone();
-        let (config, life) = (&view.config, view.config.life_of(view.me));
+        let config = &view.config;
+        let life = view.config.life_of(view.me);
         let is_held = |(own, number, _): &&(FsId, SnapshotPoint, Work)| {
             *own == fs && config.snapshots_of(fs).numbered(*number).is_some()
         };
@@ -157,13 +158,11 @@ mod tests {
 
     #[test]
     fn the_last_common_snapshot_gets_no_date() {
-        let (sent, came) = (
-            |to: &str| Origin::Replication(to.into()),
-            || Origin::Received {
-                dir: "/".into(),
-                is_replica: true,
-            },
-        );
+        let sent = |to: &str| Origin::Replication(to.into());
+        let came = || Origin::Received {
+            dir: "/".into(),
+            is_replica: true,
+        };
         let mut all = Snapshots::default();
         for origin in [
             sent("c"),

@@ -125,17 +125,19 @@ impl Periods {
         let mut surplus = VecSet::from_iter(taken.iter().rev().skip(1).map(|(number, _)| *number));
         for (period, kept) in Period::of(self.schedule) {
             let mut firsts = VecMap::new();
-            taken.iter().for_each(|(number, time)| {
+            for (number, time) in taken.iter() {
                 _ = firsts
                     .entry(period.number(*time, &self.at))
                     .or_insert(*number)
-            });
+            }
             // The order of the snapshot points counts, because a clock may have been far ahead.
-            VecSet::from_iter(firsts.into_values())
+            for first in VecSet::from_iter(firsts.into_values())
                 .iter()
                 .rev()
                 .take(kept.into())
-                .for_each(|first| _ = surplus.remove(first));
+            {
+                surplus.remove(first);
+            }
         }
         surplus
     }

@@ -73,7 +73,8 @@ impl Burst {
 
 /// Handles the reports of a node's mirror layer until it ends.
 pub(crate) async fn follow(node: Weak<Node>, mut reports: Receiver<MirrorEvent>) {
-    let (mut burst, mut resyncs) = (Burst::default(), Resyncs::default());
+    let mut burst = Burst::default();
+    let mut resyncs = Resyncs::default();
     loop {
         let next = if burst.is_empty() {
             Ok(reports.recv().await)
@@ -105,16 +106,13 @@ pub(crate) async fn follow(node: Weak<Node>, mut reports: Receiver<MirrorEvent>)
             Ok(Err(RecvError::Closed)) => return,
             Err(BurstIsOver) => {
                 let burst = std::mem::take(&mut burst);
-                burst
-                    .repairs()
-                    .into_iter()
-                    .for_each(|(kind, bad, text)| node.events().add(kind, bad, text));
+                for (kind, bad, text) in burst.repairs() {
+                    node.events().add(kind, bad, text);
+                }
                 if !burst.lost.is_empty() {
-                    burst
-                        .lost
-                        .values()
-                        .flatten()
-                        .for_each(|block| node.lost_blocks.add(*block));
+                    for block in burst.lost.values().flatten() {
+                        node.lost_blocks.add(*block);
+                    }
                     let weak = std::sync::Arc::downgrade(&node);
                     node.spawn(tell_lost(weak, burst.lost));
                 }
@@ -144,7 +142,8 @@ async fn collect(
 
 /// Reports the files with blocks that no copy can supply.
 async fn tell_lost(node: Weak<Node>, lost: BTreeMap<Ino, Vec<BlockNo>>) {
-    let (files, mut patience) = (lost.len(), PATHS_TIME_MAX);
+    let files = lost.len();
+    let mut patience = PATHS_TIME_MAX;
     for (ino, blocks) in lost.into_iter().take(NAMED_MAX) {
         let Some(node) = node.upgrade() else { return };
         let Some(fs) = blocks

@@ -133,7 +133,8 @@ enum Copies {
 impl Copies {
     fn of(config: &Config, fs: FsId) -> Copies {
         let is_good = |copy: &Member| copy.state == MemberState::InSync && config.serves(copy.disk);
-        let (mut missing, mut is_moving) = (BTreeSet::new(), false);
+        let mut missing = BTreeSet::new();
+        let mut is_moving = false;
         for mirror in config.mirrors.values() {
             let wanted = config
                 .filesystems
@@ -168,10 +169,9 @@ impl Copies {
 /// cleared the vacated space.
 fn will_balance(config: &Config) -> bool {
     let mut cleared = config.clone();
-    cleared
-        .disks
-        .values_mut()
-        .for_each(|disk| disk.waste.clear());
+    for disk in cleared.disks.values_mut() {
+        disk.waste.clear();
+    }
     cluster::planner::next_change(&cleared).is_some()
 }
 
@@ -218,9 +218,8 @@ mod tests {
 
     #[test]
     fn a_missing_copy_prevents_a_repair() {
-        let (good, on) = (MemberState::InSync, |node: &str| {
-            Copies::Missing([node.into()].into())
-        });
+        let good = MemberState::InSync;
+        let on = |node: &str| Copies::Missing([node.into()].into());
         assert_eq!(
             with(&[good, MemberState::Syncing { since: Epoch(0) }]),
             on("n2")

@@ -12,7 +12,8 @@ impl Node {
     /// Plans until the node stops. It waits for each recovery, because only that reveals a disk
     /// that was rolled back.
     pub(crate) async fn follow_plans(self: Arc<Self>) {
-        let (mut views, mut at_rest) = (self.cluster.view(), None::<Arc<Config>>);
+        let mut views = self.cluster.view();
+        let mut at_rest = None::<Arc<Config>>;
         loop {
             let view = views.borrow_and_update().clone();
             let is_due =

@@ -51,14 +51,13 @@ fn may_dangle(found: &Report) -> bool {
 impl Node {
     /// Repairs reverted file systems until the node stops.
     pub(crate) async fn repair_reverted(self: Arc<Self>) {
-        let (mut pauses, mut known) = (VecMap::<FsId, (Duration, Instant)>::new(), Lives::new());
+        let mut pauses = VecMap::<FsId, (Duration, Instant)>::new();
+        let mut known = Lives::new();
         loop {
             sleep(LOOK).await;
             let view = self.cluster().view().borrow().clone();
-            let (config, before) = (
-                &view.config,
-                std::mem::replace(&mut known, lives_of(&view.config)),
-            );
+            let config = &view.config;
+            let before = std::mem::replace(&mut known, lives_of(&view.config));
             pauses.retain(|fs, _| before == known && !config.suspects(*fs).is_empty());
             if !(view.member
                 && view.recovered == Layer::Fs

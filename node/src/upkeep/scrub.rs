@@ -82,7 +82,8 @@ pub(crate) async fn run(node: Arc<Node>, days: u32) {
         if scrub.running {
             ran = true;
         } else if ran && scrub.finished {
-            (schedule.last, ran) = (now(), false);
+            schedule.last = now();
+            ran = false;
             save(&node, schedule.last).await;
         } else if schedule.is_due(now()) {
             node.mirror().scrub();
@@ -99,7 +100,9 @@ fn scrub_report(nodes: impl Iterator<Item = (String, Option<ScrubFacts>)>) -> Ta
         task: "scrub".into(),
         ..TaskReport::default()
     };
-    let (mut running, mut finished, mut all) = (false, false, true);
+    let mut running = false;
+    let mut finished = false;
+    let mut all = true;
     for (name, facts) in nodes {
         let Some(s) = facts else {
             all = false;

@@ -127,10 +127,8 @@ impl Job {
 
     async fn run(self, node: &Arc<Node>, name: &str) -> Outcome<()> {
         let (id, fs) = node.filesystem(name).await?;
-        let (what, quiet) = (
-            || "the accounts are out of reach".to_owned(),
-            &mut |_: &str, _, _| {},
-        );
+        let what = || "the accounts are out of reach".to_owned();
+        let quiet = &mut |_: &str, _, _| {};
         match self {
             Job::Settle => fs.tend_shares(false).await.context(what),
             Job::Schedule => node.follow_schedule(name).await,
@@ -162,10 +160,8 @@ impl Job {
             }
             Job::Expire => {
                 let config = node.config();
-                let (due, has_schedule) = (
-                    expired(&config, id, node.wall_seconds()),
-                    Periods::of(&config, id).is_some(),
-                );
+                let due = expired(&config, id, node.wall_seconds());
+                let has_schedule = Periods::of(&config, id).is_some();
                 // The schedule of a replica may want a snapshot whose date comes before the next
                 // run.
                 for own in config
@@ -233,16 +229,15 @@ impl Node {
 
     pub(crate) async fn follow_schedule(self: &Arc<Self>, name: &str) -> Outcome<()> {
         let (id, fs) = self.filesystem(name).await?;
-        let (config, now) = (self.config(), self.wall_seconds());
+        let config = self.config();
+        let now = self.wall_seconds();
         let Some(periods) = Periods::of(&config, id) else {
             return Ok(());
         };
         let taken = schedule::taken(config.snapshots_of(id));
         self.delete_snapshots(id, periods.surplus(&taken)).await?;
-        let (is_due, may_delete) = (
-            periods.is_due(&taken, now),
-            periods.schedule.deletes_when_full,
-        );
+        let is_due = periods.is_due(&taken, now);
+        let may_delete = periods.schedule.deletes_when_full;
         // A snapshot point could meet a replica in the middle of a stream, and its source could
         // fill it to get its history deleted.
         if config.snapshots_of(id).sites.is_read_only() || !is_due && !may_delete {
@@ -255,7 +250,8 @@ impl Node {
             .usage()
             .await
             .context(|| "the free space is unknown".into())?;
-        let (snapshots, lack) = (config.snapshots_of(id), SpaceUse::of(usage).lack());
+        let snapshots = config.snapshots_of(id);
+        let lack = SpaceUse::of(usage).lack();
         if lack == 0 {
             if is_due
                 && let Err(why) = self
@@ -321,7 +317,9 @@ impl Node {
         {
             return;
         }
-        let (mut tasks, mut running, mut failing) = (JoinSet::new(), VecSet::new(), VecMap::new());
+        let mut tasks = JoinSet::new();
+        let mut running = VecSet::new();
+        let mut failing = VecMap::new();
         loop {
             let config = self.config();
             for (id, info) in config
@@ -333,7 +331,9 @@ impl Node {
                     .into_iter()
                     .filter(|job| job.is_due(&self, &config, *id) && running.insert((*id, *job)))
                 {
-                    let (node, key, name) = (self.clone(), (*id, job), info.name.clone());
+                    let node = self.clone();
+                    let key = (*id, job);
+                    let name = info.name.clone();
                     let last: Option<String> = failing.remove(&key);
                     tasks.spawn(async move {
                         let began = Instant::now();
@@ -375,11 +375,10 @@ mod tests {
 
     #[test]
     fn only_unneeded_snapshots_expire() {
-        let (mut config, id) = (crate::testing::three(), FsId(1));
-        let (all, retention) = (
-            config.snapshots.entry(id).or_default(),
-            config.retention.entry(id).or_default(),
-        );
+        let mut config = crate::testing::three();
+        let id = FsId(1);
+        let all = config.snapshots.entry(id).or_default();
+        let retention = config.retention.entry(id).or_default();
         all.replicas.insert("b".into(), Replica::default());
         let makers = [
             Origin::Manual,

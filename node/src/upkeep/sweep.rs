@@ -200,7 +200,9 @@ async fn save(node: &Node, sweeps: &VecMap<FsId, Sweep>) {
 pub(crate) async fn run(node: Arc<Node>, quiet: Duration) {
     let mut sweeps: VecMap<FsId, Sweep> =
         serde_json::from_slice(&node.host.read(FILE).unwrap_or_default()).unwrap_or_default();
-    let (mut lives, mut changed, mut saved) = (Lives::new(), Instant::now(), Instant::now());
+    let mut lives = Lives::new();
+    let mut changed = Instant::now();
+    let mut saved = Instant::now();
     loop {
         let config = node.config();
         if lives != lives_of(&config) {
@@ -261,7 +263,8 @@ mod tests {
     #[test]
     fn restarts_never_reset_a_running_sweep() {
         let lives = |incarnation| Lives::from([(NodeId(1), Incarnation(incarnation))]);
-        let (mut sweep, next) = (Sweep::default(), Some(BlockNo::new(MirrorId(1), 7)));
+        let mut sweep = Sweep::default();
+        let next = Some(BlockNo::new(MirrorId(1), 7));
         sweep.renew(&lives(1));
         sweep.add(&GcReport {
             next,
@@ -278,7 +281,8 @@ mod tests {
 
     #[test]
     fn only_damage_stops_it() {
-        let (mut sweep, next) = (Sweep::default(), Some(BlockNo::default()));
+        let mut sweep = Sweep::default();
+        let next = Some(BlockNo::default());
         sweep.add(&GcReport {
             rescued: 100_000,
             next,

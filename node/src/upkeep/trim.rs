@@ -74,7 +74,8 @@ impl Node {
         let mut earlier = Mirrors::new();
         loop {
             tokio::time::sleep(LOOK).await;
-            let (config, before) = (self.config(), std::mem::take(&mut earlier));
+            let config = self.config();
+            let before = std::mem::take(&mut earlier);
             let is_mine = config.nodes.keys().next() == Some(&self.cluster().local());
             if !(is_mine && config.can_shrink() && config.nodes.values().all(|node| node.up)) {
                 continue;
@@ -147,11 +148,9 @@ impl Node {
             );
         }
         let blocks = self.trim(fs, dry_run).await?;
-        let (size, reserve, given) = (
-            shown(self.config().size_of(fs)),
-            self.config().reserve_of(fs),
-            shown(blocks),
-        );
+        let size = shown(self.config().size_of(fs));
+        let reserve = self.config().reserve_of(fs);
+        let given = shown(blocks);
         Ok(match blocks {
             0 if reserve > 0 => format!(
                 "file system {name} keeps its {size}, with a reserve of {}",
@@ -180,11 +179,9 @@ impl Node {
         dry_run: bool,
     ) -> Outcome<Option<String>> {
         let config = self.config();
-        let (name, size, limit) = (
-            name_of(&config, fs),
-            config.size_of(fs),
-            limit.next_multiple_of(REGION_BLOCKS.into()),
-        );
+        let name = name_of(&config, fs);
+        let size = config.size_of(fs);
+        let limit = limit.next_multiple_of(REGION_BLOCKS.into());
         if size <= limit {
             return Ok(None);
         }

@@ -36,7 +36,8 @@ impl Snapshot {
                 Effect::Push(key, _, items) => ("RPUSH", key, items),
                 _ => return None,
             };
-            let (mut out, before) = (BytesMut::new(), last.replace(key.clone()));
+            let mut out = BytesMut::new();
+            let before = last.replace(key.clone());
             if before.as_ref().is_none_or(|before| before.db != key.db) {
                 command(&mut out, "SELECT", [key.db.to_string().into()]);
             }

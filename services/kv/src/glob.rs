@@ -57,7 +57,8 @@ impl<'a> Glob<'a> {
     pub(crate) fn matches(&mut self, mut name: &[u8]) -> Outcome<bool> {
         self.steps_left += STEPS_PER_BYTE * (name.len() + 1);
         // Only the last star needs another attempt.
-        let (mut pattern, mut star) = (self.pattern, None::<(&[u8], &[u8])>);
+        let mut pattern = self.pattern;
+        let mut star = None::<(&[u8], &[u8])>;
         loop {
             let (steps, rests) = match (pattern, name) {
                 ([b'*'], _) | ([], []) => return Ok(true),
@@ -80,7 +81,9 @@ impl<'a> Glob<'a> {
             match (rests, star) {
                 (Some(rests), _) => (pattern, name) = rests,
                 (None, Some((rest, [_, tail @ ..]))) => {
-                    (pattern, name, star) = (rest, tail, Some((rest, tail)))
+                    pattern = rest;
+                    name = tail;
+                    star = Some((rest, tail));
                 }
                 (None, _) => return Ok(false),
             }
@@ -105,10 +108,8 @@ fn step(pattern: &[u8], byte: u8) -> (bool, &[u8]) {
             [from, b'-', to, rest @ ..] => (from, to, rest),
             [own, rest @ ..] => (own, own, rest),
         };
-        (is_found, class) = (
-            is_found || (from.min(to)..=from.max(to)).contains(&&byte),
-            rest,
-        );
+        is_found = is_found || (from.min(to)..=from.max(to)).contains(&&byte);
+        class = rest;
     }
 }
 

@@ -88,7 +88,8 @@ impl Parser {
             // The table keeps words for a long time, so they must not share the input's buffer.
             self.words.push(Bytes::copy_from_slice(&input[..length]));
             input.advance(length + 2);
-            (self.missing, self.length) = (self.missing - 1, None);
+            self.missing = self.missing - 1;
+            self.length = None;
         }
         Ok(Some(std::mem::take(&mut self.words)))
     }
@@ -155,14 +156,16 @@ fn split(mut line: &[u8]) -> Option<Vec<Bytes>> {
         if line.is_empty() {
             return Some(words);
         }
-        let (mut word, mut quote) = (Vec::new(), None);
+        let mut word = Vec::new();
+        let mut quote = None;
         loop {
             let (byte, length) = match (quote, line) {
                 (Some(_), []) => return None,
                 (None, []) => break,
                 (None, [byte, ..]) if byte.is_ascii_whitespace() => break,
                 (None, [byte @ (b'"' | b'\''), rest @ ..]) => {
-                    (quote, line) = (Some(*byte), rest);
+                    quote = Some(*byte);
+                    line = rest;
                     continue;
                 }
                 (Some(quote), [byte, rest @ ..]) if *byte == quote => {
@@ -208,8 +211,9 @@ mod tests {
     use proptest::prelude::*;
 
     fn read(bytes: &[u8], piece: usize) -> (Vec<Vec<Bytes>>, Option<String>) {
-        let (mut parser, mut input, mut commands) =
-            (Parser::default(), BytesMut::new(), Vec::new());
+        let mut parser = Parser::default();
+        let mut input = BytesMut::new();
+        let mut commands = Vec::new();
         for piece in bytes.chunks(piece) {
             input.extend_from_slice(piece);
             loop {

@@ -232,7 +232,9 @@ impl Partition {
         Request { work, wall }: &Request,
         scripts: &mut dyn Interpreter,
     ) -> Vec<Reply> {
-        let (mut replies, mut bytes, began) = (Vec::new(), 0, Instant::now());
+        let mut replies = Vec::new();
+        let mut bytes = 0;
+        let began = Instant::now();
         match work {
             Work::Await(..) => {}
             Work::Version => replies.push(Reply::count(self.table.version().0)),

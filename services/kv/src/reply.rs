@@ -111,7 +111,9 @@ impl Reply {
                     (Reply::Map(_), Protocol::Resp3) => head('%', &(items.len() / 2)),
                     _ => head('*', &items.len()),
                 }
-                items.iter().for_each(|item| item.encode(protocol, out));
+                for item in items.iter() {
+                    item.encode(protocol, out);
+                }
             }
         }
     }

@@ -192,7 +192,9 @@ async fn converse(
         .bytes_max
         .saturating_add(parser::REQUEST_BYTES_MAX as u64)
         .max(call.partition.bytes());
-    let (mut written, mut excess, mut was_refused) = (0, None, false);
+    let mut written = 0;
+    let mut excess = None;
+    let mut was_refused = false;
     loop {
         let command = match scripts.exchange(input).await.unwrap_or_else(Output::Failed) {
             Output::Command(words) => Command { db: call.db, words },
@@ -205,10 +207,8 @@ async fn converse(
                 };
             }
         };
-        let (size, admitted) = (
-            parser::size_of(&command.words),
-            call.partition.admit(&command, allowed, REPLY_BYTES_MAX),
-        );
+        let size = parser::size_of(&command.words);
+        let admitted = call.partition.admit(&command, allowed, REPLY_BYTES_MAX);
         written += if admitted
             .as_ref()
             .is_ok_and(|spec| spec.access > Access::Reads)

@@ -132,7 +132,9 @@ impl Session {
         owners: &impl Owners,
         pause: impl Future<Output = ()>,
     ) -> Ending {
-        let (mut pause, mut waiting, mut has_input) = (pin!(pause), None, true);
+        let mut pause = pin!(pause);
+        let mut waiting = None;
+        let mut has_input = true;
         self.is_admitted |= owners.settings().password.is_none();
         loop {
             self.read_ahead();
@@ -305,11 +307,13 @@ impl Session {
                 },
             )
             .await;
-        replies
+        for reply in replies
             .filter(|replies| (1..=count).contains(&replies.len()))
             .ok_or(Unknown)?
             .iter()
-            .for_each(|reply| self.reply(reply));
+        {
+            self.reply(reply);
+        }
         Ok(())
     }
 

@@ -330,16 +330,16 @@ impl Table {
 
     /// Returns the entry that the new one replaces.
     fn insert(&mut self, key: Key, entry: Entry) -> Option<Entry> {
-        let (deadline, shard) = (
-            entry.deadline,
-            Arc::make_mut(&mut self.shards[shard_of(&key)]),
-        );
+        let deadline = entry.deadline;
+        let shard = Arc::make_mut(&mut self.shards[shard_of(&key)]);
         self.bytes += KEY_BYTES + key.name.len() + entry.bytes;
         self.counts[usize::from(key.db) % DATABASES] += 1;
         let (index, old) = shard.insert_full(key, entry);
         // The limit counts a name once, so the deadline must share its bytes.
         let key = shard.keys()[index].clone();
-        old.iter().for_each(|old| self.discount(key.clone(), old));
+        for old in old.iter() {
+            self.discount(key.clone(), old);
+        }
         self.deadlines
             .extend(deadline.map(|deadline| (deadline, key)));
         old
@@ -391,9 +391,9 @@ impl Table {
                 .keys()
                 .rev()
                 .filter(|key| db.is_none_or(|db| key.db == db));
-            Vec::from_iter(keys.cloned())
-                .iter()
-                .for_each(|key| self.remove(key));
+            for key in Vec::from_iter(keys.cloned()).iter() {
+                self.remove(key);
+            }
             if self.shards[shard].is_empty() && self.shards[shard].capacity() > 0 {
                 self.shards[shard] = Shard::default();
             }
@@ -416,12 +416,14 @@ impl Table {
         let Some(entry) = Arc::make_mut(&mut self.shards[shard_of(&key)]).get_mut(&key) else {
             return;
         };
-        let (mut steps, is_noted) = (Vec::new(), self.undos.is_some());
+        let mut steps = Vec::new();
+        let is_noted = self.undos.is_some();
         let (added, removed) = change(&mut entry.value, effect, &mut |step| {
             steps.extend(is_noted.then_some(step))
         });
         let undo = Undo::Edited(key.clone(), steps, entry.bytes, entry.changed);
-        (entry.bytes, entry.changed) = (entry.bytes + added - removed, self.version);
+        entry.bytes = entry.bytes + added - removed;
+        entry.changed = self.version;
         self.bytes = self.bytes + added - removed;
         let is_void = entry.value.is_void();
         if removed > added {
@@ -489,9 +491,12 @@ fn change(value: &mut Value, effect: Effect, note: &mut dyn FnMut(Step)) -> (usi
             (0, old.iter().filter_map(remove).sum())
         }
         (Value::List(items), Effect::Push(_, end, new)) => {
-            let (items, added) = (Arc::make_mut(items), new.iter().map(weight).sum());
+            let items = Arc::make_mut(items);
+            let added = new.iter().map(weight).sum();
             note(Step::Pushed(end, new.len()));
-            new.into_iter().for_each(|item| end.push(items, item));
+            for item in new {
+                end.push(items, item);
+            }
             (added, 0)
         }
         (Value::List(items), Effect::Pop(_, end, count)) => {
@@ -502,7 +507,9 @@ fn change(value: &mut Value, effect: Effect, note: &mut dyn FnMut(Step)) -> (usi
             (0, popped.map(|item| weight(&item)).sum())
         }
         (Value::List(items), Effect::RemoveItems(_, end, count, value)) => {
-            let (items, mut kept, mut depths) = (Arc::make_mut(items), Vec::new(), Vec::new());
+            let items = Arc::make_mut(items);
+            let mut kept = Vec::new();
+            let mut depths = Vec::new();
             while depths.len() < count
                 && let Some(item) = end.pop(items)
             {
@@ -512,9 +519,9 @@ fn change(value: &mut Value, effect: Effect, note: &mut dyn FnMut(Step)) -> (usi
                     kept.push(item)
                 }
             }
-            kept.into_iter()
-                .rev()
-                .for_each(|item| end.push(items, item));
+            for item in kept.into_iter().rev() {
+                end.push(items, item);
+            }
             let freed = depths.len() * weight(&value);
             note(Step::Sifted(end, depths, value));
             (0, freed)
@@ -576,7 +583,8 @@ fn rebuild(key: &Key, entry: &Entry) -> Vec<Effect> {
     fn pieces<'a, const N: usize>(
         groups: impl Iterator<Item = [&'a Bytes; N]>,
     ) -> impl Iterator<Item = Vec<Bytes>> {
-        let (mut pieces, mut bytes) = (Vec::<Vec<Bytes>>::new(), 0);
+        let mut pieces = Vec::<Vec<Bytes>>::new();
+        let mut bytes = 0;
         for group in groups {
             let size: usize = group.into_iter().map(weight).sum();
             if pieces.is_empty() || bytes + size > PIECE_BYTES {
@@ -584,10 +592,9 @@ fn rebuild(key: &Key, entry: &Entry) -> Vec<Effect> {
                 bytes = 0;
             }
             bytes += size;
-            pieces
-                .last_mut()
-                .into_iter()
-                .for_each(|piece| piece.extend(group.into_iter().cloned()));
+            if let Some(piece) = pieces.last_mut() {
+                piece.extend(group.into_iter().cloned());
+            }
         }
         pieces.into_iter()
     }
@@ -626,13 +633,11 @@ mod tests {
 
     #[test]
     fn removed_items_free_their_memory() {
-        let (key, words) = (
-            Key {
-                db: 0,
-                name: "a".into(),
-            },
-            Vec::from_iter((0..1000).map(|n| Bytes::from(n.to_string()))),
-        );
+        let key = Key {
+            db: 0,
+            name: "a".into(),
+        };
+        let words = Vec::from_iter((0..1000).map(|n| Bytes::from(n.to_string())));
         let cases = [
             [
                 Effect::Push(key.clone(), End::Left, words.clone()),
@@ -649,7 +654,9 @@ mod tests {
         ];
         for effects in cases {
             let mut table = Table::default();
-            effects.into_iter().for_each(|effect| table.apply(effect));
+            for effect in effects {
+                table.apply(effect);
+            }
             let free_space = match &table.get(&key).unwrap().value {
                 Value::Hash(fields) => fields.capacity(),
                 Value::List(items) => items.capacity(),

@@ -17,7 +17,8 @@ struct Thread(mpsc::Sender<Input>, mpsc::Receiver<Output>);
 
 impl Thread {
     fn new() -> Thread {
-        let ((inputs, inbox), (outbox, outputs)) = (mpsc::channel(), mpsc::channel());
+        let (inputs, inbox) = mpsc::channel();
+        let (outbox, outputs) = mpsc::channel();
         std::thread::spawn(move || {
             crate::script::serve(move |output| {
                 outbox.send(output).ok().and_then(|()| inbox.recv().ok())
@@ -115,9 +116,9 @@ fn lines(commands: &str) -> String {
 
 fn replayed(effects: impl IntoIterator<Item = Effect>) -> Partition {
     let mut partition = Partition::new(Share { index: 0, count: 1 });
-    effects
-        .into_iter()
-        .for_each(|effect| partition.replay(effect));
+    for effect in effects {
+        partition.replay(effect);
+    }
     partition
 }
 
@@ -220,7 +221,8 @@ async fn a_watch_sees_every_change() {
         ("rpush a x", false),
         ("set b 1", true),
     ] {
-        let (store, mut session) = (Store::new(1), Session::default());
+        let store = Store::new(1);
+        let mut session = Session::default();
         store.send(&mut session, b"watch a\n").await;
         store.ask(change).await;
         let replies = store
@@ -238,7 +240,8 @@ async fn a_watch_sees_every_change() {
 
 #[tokio::test]
 async fn a_snapshot_forgets_no_watched_change() {
-    let (mut store, mut session) = (Store::new(1), Session::default());
+    let mut store = Store::new(1);
+    let mut session = Session::default();
     store
         .send(
             &mut session,
@@ -283,7 +286,8 @@ async fn a_full_store_accepts_only_removals() {
 
 #[tokio::test]
 async fn slow_patterns_are_refused() {
-    let (store, name) = (Store::new(1), "a".repeat(50_000));
+    let store = Store::new(1);
+    let name = "a".repeat(50_000);
     store.ask(&format!("set {name} 1")).await;
     for pattern in [
         format!("*{}b", &name[..1000]),
@@ -302,7 +306,8 @@ async fn slow_patterns_are_refused() {
 #[tokio::test(start_paused = true)]
 async fn a_client_may_send_before_it_reads() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    let (store, (mut client, server)) = (Store::new(1), tokio::io::duplex(1 << 20));
+    let store = Store::new(1);
+    let (mut client, server) = tokio::io::duplex(1 << 20);
     let set = format!(
         "*3\r\n$3\r\nset\r\n$1\r\na\r\n$1000000\r\n{}\r\n",
         "x".repeat(1_000_000)
@@ -326,8 +331,10 @@ async fn a_client_may_send_before_it_reads() {
 
 #[tokio::test(start_paused = true)]
 async fn a_blocked_client_takes_a_later_item() {
-    let (store, (client, server)) = (Store::new(1), tokio::io::duplex(64));
-    let (mut session, (mut reader, mut writer)) = (Session::default(), tokio::io::split(client));
+    let store = Store::new(1);
+    let (client, server) = tokio::io::duplex(64);
+    let mut session = Session::default();
+    let (mut reader, mut writer) = tokio::io::split(client);
     let talk = async move {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
         writer

@@ -127,7 +127,9 @@ mod tests {
         );
         memory.recall(ticket(0, 7, 6));
         assert_eq!(memory.recall(ticket(0, 5, 5)), Recall::Outdated);
-        (0..100).for_each(|began| memory.remember(ticket(began, 9, 9), Bytes::new()));
+        for began in 0..100 {
+            memory.remember(ticket(began, 9, 9), Bytes::new());
+        }
         assert_eq!(memory.0.len(), CALLERS_MAX);
     }
 }

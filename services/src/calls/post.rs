@@ -101,10 +101,8 @@ pub(super) fn listen(calls: &Arc<Calls>) {
 impl Inbox {
     /// Returns the whole after its last piece. A lost piece loses the whole.
     fn assemble(&self, from: Peer, mut message: Message) -> Option<Bytes> {
-        let ((offset, length), piece) = (
-            postcard::from_bytes::<(usize, usize)>(&message.head).ok()?,
-            message.parts.pop()?,
-        );
+        let (offset, length) = postcard::from_bytes::<(usize, usize)>(&message.head).ok()?;
+        let piece = message.parts.pop()?;
         let mut pieces = self.pieces.lock();
         let before = pieces
             .remove(&from.node)
@@ -136,9 +134,8 @@ impl Receiver for Inbox {
     }
 
     fn session_ended(&self, node: NodeId) {
-        self.calls
-            .upgrade()
-            .into_iter()
-            .for_each(|calls| calls.session_ended(node));
+        if let Some(calls) = self.calls.upgrade() {
+            calls.session_ended(node);
+        }
     }
 }

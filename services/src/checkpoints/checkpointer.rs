@@ -98,18 +98,18 @@ impl Checkpointers {
                 .iter()
                 .any(|service| (&service.name, service.born) == (name, *born))
         };
-        self.running
-            .iter()
-            .filter(|(key, _)| !is_wanted(key))
-            .for_each(|(_, task)| task.abort());
+        for (_, task) in self.running.iter().filter(|(key, _)| !is_wanted(key)) {
+            task.abort();
+        }
         self.running.retain(|key, _| is_wanted(key));
         while self.tasks.try_join_next().is_some() {}
         for service in wanted {
             self.running
                 .entry((service.name.clone(), service.born))
                 .or_insert_with(|| {
-                    let (services, service, insides) =
-                        (services.clone(), service.clone(), self.insides.clone());
+                    let services = services.clone();
+                    let service = service.clone();
+                    let insides = self.insides.clone();
                     let checkpointer = Checkpointer {
                         services,
                         service,
@@ -162,14 +162,17 @@ impl Checkpointers {
                 _ if member.state != ServiceState::Running => {}
                 Phase::Running => {}
                 Phase::Unknown => {
-                    (member.state, member.reason) = (ServiceState::Starting, Reason::NotReady)
+                    member.state = ServiceState::Starting;
+                    member.reason = Reason::NotReady;
                 }
                 Phase::Restoring => {
-                    (member.state, member.reason) = (ServiceState::Starting, Reason::Restoring)
+                    member.state = ServiceState::Starting;
+                    member.reason = Reason::Restoring;
                 }
                 Phase::Done => member.state = ServiceState::Done,
                 Phase::Stuck(why) => {
-                    (member.state, member.reason) = (ServiceState::Stuck, why.clone())
+                    member.state = ServiceState::Stuck;
+                    member.reason = why.clone();
                 }
             }
         }

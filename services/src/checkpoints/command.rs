@@ -71,7 +71,8 @@ impl Services {
     /// Waits until each node knows whether its CRIU works. A daemon that has just started would
     /// otherwise refuse a move.
     pub(crate) async fn until_tried(&self, answers: &Answers) -> Outcome<()> {
-        let (mut pace, began) = (Pace::new(answers), Instant::now());
+        let mut pace = Pace::new(answers);
+        let began = Instant::now();
         loop {
             let world = self.look().await?;
             if began.elapsed() >= SLACK
@@ -115,7 +116,8 @@ impl Services {
     /// Waits for a new checkpoint of a service, and of those that stop with it. Returns a further
     /// line for each failure.
     pub(crate) async fn save_before_stop(&self, name: &Name, answers: &Answers) -> Outcome<String> {
-        let (world, mut warnings) = (self.look().await?, String::new());
+        let world = self.look().await?;
+        let mut warnings = String::new();
         let ending = world
             .catalog
             .active(&find(&world.catalog, name)?.group)
@@ -134,7 +136,8 @@ impl Services {
 
     /// Returns why the checkpoint has failed. A program that does not run needs none.
     async fn checkpoint(&self, service: &Service, answers: &Answers) -> Outcome<Option<String>> {
-        let (name, mut pace) = (&service.name, Pace::new(answers));
+        let name = &service.name;
+        let mut pace = Pace::new(answers);
         let mut call = std::pin::pin!(self.calls.call(
             name,
             service.born,

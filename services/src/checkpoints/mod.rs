@@ -113,9 +113,9 @@ pub(crate) async fn attend(checkpointer: Checkpointer) -> Infallible {
             Phase::Unknown => inside.phase = Phase::Stuck(Reason::NoFirstCheckpoint(error.message)),
             _ => trouble = Some(error.message),
         });
-        trouble
-            .into_iter()
-            .for_each(|why| note_trouble(&checkpointer, why));
+        if let Some(why) = trouble {
+            note_trouble(&checkpointer, why);
+        }
         sleep(RETRY.0).await;
     }
 }
@@ -130,7 +130,10 @@ async fn next_part(reader: &mut Reader<'_>) -> Outcome<Option<Part>> {
 
 /// Returns the newest commit, and the numbers of the records of all complete checkpoints.
 async fn survey(reader: &mut Reader<'_>) -> Outcome<(Option<Commit>, Vec<Range<usize>>)> {
-    let (mut newest, mut complete, mut first, mut number) = (None, Vec::new(), 0, 0);
+    let mut newest = None;
+    let mut complete = Vec::new();
+    let mut first = 0;
+    let mut number = 0;
     while let Some(part) = next_part(reader).await? {
         first = if part.opening.is_some() {
             number
@@ -155,11 +158,9 @@ async fn serve(
     unfinished: &mut u64,
 ) -> Outcome<()> {
     let node = &checkpointer.services.node;
-    let (store, key, is_held) = (
-        Store::wait_for(node, &checkpointer.service).await?,
-        checkpointer.service.data_key(),
-        || checkpointer.is_held(),
-    );
+    let store = Store::wait_for(node, &checkpointer.service).await?;
+    let key = checkpointer.service.data_key();
+    let is_held = || checkpointer.is_held();
     let files = Files::open(&store, &key).await?;
     let mut reader = files.read().await?;
     let (newest, complete) = survey(&mut reader).await?;
@@ -176,12 +177,12 @@ async fn serve(
             Some(commit) => send_pieces(files.read().await?, &complete, commit, pipe).await?,
         }
     }
-    let (calls, mut draft, mut due, mut committed) =
-        (&checkpointer.services.calls, None, None, journal.bytes());
-    let (mut inbox, mut callers) = (
-        calls.open(&checkpointer.service.name, checkpointer.term),
-        Vec::new(),
-    );
+    let calls = &checkpointer.services.calls;
+    let mut draft = None;
+    let mut due = None;
+    let mut committed = journal.bytes();
+    let mut inbox = calls.open(&checkpointer.service.name, checkpointer.term);
+    let mut callers = Vec::new();
     loop {
         let message = tokio::select! {
             biased;
@@ -204,7 +205,10 @@ async fn serve(
             Some(FromShim::Begun) => due = Some(Instant::now() + LATE),
             Some(FromShim::Restored(stage)) => {
                 // The program is again one whose checkpoint has worked.
-                checkpointer.report(|inside| (inside.phase, inside.trouble) = (stage.into(), None));
+                checkpointer.report(|inside| {
+                    inside.phase = stage.into();
+                    inside.trouble = None;
+                });
                 failed_checkpoint.take_if(|_| stage == Stage::Alive);
             }
             Some(FromShim::Trouble(why)) => {
@@ -243,7 +247,8 @@ async fn serve(
                     return Err(error);
                 }
                 let Some(commit) = part.commit else { continue };
-                (committed, *unfinished) = (journal.bytes(), 0);
+                committed = journal.bytes();
+                *unfinished = 0;
                 let is_long = journal.bytes() > 2 * journal.base_bytes() + CHANGES_BYTES;
                 let _ = pipe
                     .to
@@ -255,9 +260,9 @@ async fn serve(
                     .await;
                 due = commit.next_in.map(|time| Instant::now() + 2 * time + LATE);
                 note_commit(checkpointer, commit);
-                callers
-                    .drain(..)
-                    .for_each(|caller| calls.answer(&caller, Bytes::new()));
+                for caller in callers.drain(..) {
+                    calls.answer(&caller, Bytes::new());
+                }
             }
         }
     }
@@ -302,10 +307,8 @@ async fn store_part(
     draft: &mut Option<Volume>,
     part: &Part,
 ) -> Outcome<()> {
-    let (writer, record) = (
-        journal.writer,
-        postcard::to_stdvec(part).context(|| "cannot encode a checkpoint".into())?,
-    );
+    let writer = journal.writer;
+    let record = postcard::to_stdvec(part).context(|| "cannot encode a checkpoint".into())?;
     if part.opening.is_some() && draft.take().is_some() {
         writer.free(journal.draft()).await?;
     }
@@ -324,10 +327,8 @@ async fn store_part(
 }
 
 fn note_trouble(checkpointer: &Checkpointer, why: String) {
-    let (name, events) = (
-        &checkpointer.service.name,
-        checkpointer.services.node.events(),
-    );
+    let name = &checkpointer.service.name;
+    let events = checkpointer.services.node.events();
     checkpointer.report(|inside| {
         if inside.trouble.replace(why.clone()).is_none() {
             let text = format!("the checkpoints of service {name} fail: {why}");
@@ -339,7 +340,8 @@ fn note_trouble(checkpointer: &Checkpointer, why: String) {
 fn note_commit(checkpointer: &Checkpointer, commit: Commit) {
     let now = checkpointer.services.node.wall_clock() / 1_000_000_000;
     checkpointer.report(|inside| {
-        (inside.trouble, inside.libraries) = (None, Some(commit.libraries));
+        inside.trouble = None;
+        inside.libraries = Some(commit.libraries);
         let recent = inside
             .checkpoint_at
             .filter(|last| last.abs_diff(now) < PRECISION_S);

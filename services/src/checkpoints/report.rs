@@ -71,10 +71,8 @@ impl World {
         service: &Service,
         status: &ServiceStatus,
     ) -> Option<Problem> {
-        let (name, what) = (
-            &service.name,
-            format!("service {} {}", service.name, status.reason),
-        );
+        let name = &service.name;
+        let what = format!("service {} {}", service.name, status.reason);
         let down = |what, action| {
             Some(Problem {
                 code: "service_down".into(),

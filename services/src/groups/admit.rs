@@ -112,7 +112,8 @@ impl World {
     fn require_start(&self, service: &Service, is_excused: impl Fn(&Lack) -> bool) -> Outcome<()> {
         let mut reasons = Vec::new();
         for (&node, info) in &self.config.nodes {
-            let (means, is_owner) = (self.means(node), self.holder(&service.group) == Some(node));
+            let means = self.means(node);
+            let is_owner = self.holder(&service.group) == Some(node);
             let counts = |lack: &Lack| {
                 !(is_excused(lack) || is_owner && self.absence(node).as_ref() == Some(lack))
             };
@@ -121,7 +122,8 @@ impl World {
             };
             reasons.push(format!("{} {lack}", info.name));
         }
-        let (name, reasons) = (&service.name, reasons.join(", "));
+        let name = &service.name;
+        let reasons = reasons.join(", ");
         Err(Failure::new(format!(
             "service {name} keeps running, because it could not start again: {reasons}; correct \
              that, or run 'pulsar ha stop {name}' first"
@@ -220,10 +222,8 @@ impl Services {
                     .get(&new.name)
                     .is_none_or(|old| old.spec != new.spec)
         };
-        let (drafts, mut after) = (
-            Vec::from_iter(next.services.iter().filter(is_draft).cloned()),
-            world.with(next),
-        );
+        let drafts = Vec::from_iter(next.services.iter().filter(is_draft).cloned());
+        let mut after = world.with(next);
         if drafts.is_empty() {
             return Ok(());
         }

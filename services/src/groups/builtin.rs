@@ -55,7 +55,8 @@ impl<'a> BuiltinTerm<'a> {
         term: Term,
         is_held: Allowed<'a>,
     ) -> BuiltinTerm<'a> {
-        let (spec, reported_at) = (service.spec.clone().into(), Instant::now().into());
+        let spec = service.spec.clone().into();
+        let reported_at = Instant::now().into();
         BuiltinTerm {
             services,
             spec,
@@ -126,13 +127,13 @@ impl<'a> BuiltinTerm<'a> {
         mut progress: Progress,
         mut tell: impl FnMut(&Progress),
     ) -> Result<(), Reason> {
-        let (services, name) = (self.services, &self.service.name);
-        let (mut worlds, mut plans, mut figures) = (
-            services.world.subscribe(),
-            services.plans.subscribe(),
-            self.figures.subscribe(),
-        );
-        let (began, mut figures_at) = (Instant::now(), Instant::now());
+        let services = self.services;
+        let name = &self.service.name;
+        let mut worlds = services.world.subscribe();
+        let mut plans = services.plans.subscribe();
+        let mut figures = self.figures.subscribe();
+        let began = Instant::now();
+        let mut figures_at = Instant::now();
         loop {
             if !(self.is_held)() {
                 return Err(Reason::NodeDead);
@@ -152,10 +153,9 @@ impl<'a> BuiltinTerm<'a> {
                 .zip(service)
                 .filter(|_| !plans.borrow_and_update().closes)
             else {
-                progress
-                    .members
-                    .values_mut()
-                    .for_each(|member| member.runs = None);
+                for member in progress.members.values_mut() {
+                    member.runs = None;
+                }
                 tell(&progress);
                 return Ok(());
             };

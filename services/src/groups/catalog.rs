@@ -184,7 +184,8 @@ impl Catalog {
         }
         let edition = self.edition;
         for name in (0..spec.parts()).map(|index| name.part(index)) {
-            let (spec, home) = (spec.clone(), home.cloned());
+            let spec = spec.clone();
+            let home = home.cloned();
             let Some(known) = self.get_mut(&name) else {
                 self.services.push(Service {
                     group: name.clone(),
@@ -215,7 +216,8 @@ impl Catalog {
             {
                 known.born = edition;
             }
-            (known.spec, known.home) = (spec, home);
+            known.spec = spec;
+            known.home = home;
         }
         Ok(())
     }
@@ -510,12 +512,12 @@ pub(crate) mod tests {
     fn checkpoints_need_a_directory_of_their_own() {
         let refusal = |lines| {
             let mut catalog = catalog(lines).unwrap();
-            catalog.services.iter_mut().for_each(|service| {
+            for service in catalog.services.iter_mut() {
                 service.home = Some(Home {
                     fs: FsId(1),
                     mount: "/m".into(),
                 })
-            });
+            }
             catalog.arrange().err().map(|(_, mistake)| mistake.text)
         };
         assert!(

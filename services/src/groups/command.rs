@@ -80,7 +80,8 @@ impl Services {
         answers: &Answers,
     ) -> Outcome<String> {
         let names: Vec<Name> = entries.iter().map(|entry| entry.name.clone()).collect();
-        let (entries, kept) = (self.locate(Some(file), entries).await?, names.clone());
+        let entries = self.locate(Some(file), entries).await?;
+        let kept = names.clone();
         let change: Change = Box::new(move |_, catalog| {
             if let Some(deletes) = &prune {
                 let goes =
@@ -118,7 +119,8 @@ impl Services {
             .clone();
         let entry = language::amend(&name, &old, pairs)
             .map_err(|why| Failure::new(format!("service {name}: {why}; nothing was changed")))?;
-        let (entries, own) = (self.locate(None, vec![entry]).await?, name.clone());
+        let entries = self.locate(None, vec![entry]).await?;
+        let own = name.clone();
         let change: Change = Box::new(move |_, catalog| {
             if find_as(catalog, &own, Kind::Service)?.spec != old {
                 return Err(Failure::new(format!(
@@ -173,7 +175,8 @@ impl Services {
         if dry_run {
             return Ok("nothing was changed".into());
         }
-        let (before, world) = (world, self.edit(change, answers).await?);
+        let before = world;
+        let world = self.edit(change, answers).await?;
         Box::pin(self.renew_troupes(&before, &world.catalog, answers)).await?;
         let should_run = |name: &Name| {
             world

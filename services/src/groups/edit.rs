@@ -39,7 +39,8 @@ pub(crate) type Change = Box<dyn Fn(&World, &mut Catalog) -> Outcome<()> + Send 
 /// Returns the catalog after a change.
 pub(super) fn preview(world: &World, change: &Change) -> Outcome<Catalog> {
     let mut next = world.catalog.clone();
-    (next.edition, next.retiring) = (Edition(next.edition.0 + 1), BTreeSet::new());
+    next.edition = Edition(next.edition.0 + 1);
+    next.retiring = BTreeSet::new();
     change(world, &mut next)?;
     restart_for_addresses(world, &mut next);
     bring_followers(world, &mut next);
@@ -137,10 +138,9 @@ impl Located {
                 .get(&entry.name)
                 .cloned()
                 .unwrap_or_default();
-            catalog
-                .get_mut(&entry.name)
-                .into_iter()
-                .for_each(|service| service.more_homes.clone_from(&more));
+            if let Some(service) = catalog.get_mut(&entry.name) {
+                service.more_homes.clone_from(&more);
+            }
             Ok(())
         };
         self.entries
@@ -165,11 +165,9 @@ impl Services {
         file: Option<String>,
         entries: Vec<Entry>,
     ) -> Outcome<Located> {
-        let (world, mounts, mut located) = (
-            self.look().await?,
-            self.node.mounts_everywhere().await,
-            Vec::new(),
-        );
+        let world = self.look().await?;
+        let mounts = self.node.mounts_everywhere().await;
+        let mut located = Vec::new();
         let mut more_homes = BTreeMap::new();
         for mut entry in entries {
             match self.locate_one(&world, &mounts, &mut entry).await {
@@ -244,7 +242,8 @@ impl Services {
                 if let Some((unit, fault)) =
                     found.filter(|(_, fault)| **fault != UnitFault::Missing)
                 {
-                    let (node, fault) = (node_name(&world.config, node), fault.describe(unit));
+                    let node = node_name(&world.config, node);
+                    let fault = fault.describe(unit);
                     let text =
                         format!("{node} {fault} (run 'systemctl disable --now {unit}' there)");
                     return Some((entry, Mistake::new("unit", text)));
@@ -378,7 +377,9 @@ impl Services {
             Box::pin(self.admit_options(&world, &next)).await?;
             Box::pin(self.save_work(&world, &next, answers)).await?;
         }
-        let (this, answers, (done, result)) = (self.clone(), answers.clone(), oneshot::channel());
+        let this = self.clone();
+        let answers = answers.clone();
+        let (done, result) = oneshot::channel();
         // The change continues if the client disconnects.
         self.node
             .spawn(async move { drop(done.send(this.edit_under_lock(&change, &answers).await)) });
@@ -413,7 +414,8 @@ impl Services {
                 .await;
             self.gather_offers().await;
             loop {
-                let (life, restart_lock) = (lock::life(&self.node), self.restart_lock.read().await);
+                let life = lock::life(&self.node);
+                let restart_lock = self.restart_lock.read().await;
                 if let Some(life) = life
                     && Lock::CATALOG.take(&self.node, Term::default()).await
                 {
@@ -447,7 +449,8 @@ impl Services {
         Box::pin(self.admit_data(&world.catalog, &mut next, answers)).await?;
         let retiring = world.catalog.must_retire_for(&next);
         if !retiring.is_empty() {
-            (world.catalog.edition, world.catalog.retiring) = (next.edition, retiring.clone());
+            world.catalog.edition = next.edition;
+            world.catalog.retiring = retiring.clone();
             self.publish(&world.catalog, life).await?;
             self.until_down(&world.catalog, &retiring, answers).await?;
             next.edition.0 += 1;
@@ -543,10 +546,9 @@ mod tests {
         run_on(&mut world, 1, &["a"]);
         let mut plan = |level, takes_care| {
             Arc::make_mut(&mut world.config).level = level;
-            world
-                .records
-                .values_mut()
-                .for_each(|record| record.progress.takes_care = takes_care);
+            for record in world.records.values_mut() {
+                record.progress.takes_care = takes_care;
+            }
             world.plan_for(&applied(&world, "a.ip = '::3'")).concat()
         };
         assert_eq!(plan(Level::HOLDS, true), "change a (ip), without a restart");
@@ -584,7 +586,9 @@ mod tests {
             .records
             .values_mut()
             .flat_map(|record| record.progress.members.values_mut());
-        members.for_each(|member| member.state = crate::messages::ServiceState::Waiting);
+        for member in members {
+            member.state = crate::messages::ServiceState::Waiting;
+        }
         let refusal = |lines| {
             world
                 .spare_running(&world.with(&applied(&world, lines)))

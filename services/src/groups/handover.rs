@@ -178,7 +178,8 @@ mod tests {
 
     #[test]
     fn restarts_are_marked_before_they_are_announced() {
-        let (mut tenure, lease) = (Tenure::new(&Timing::default()), Instant(1));
+        let mut tenure = Tenure::new(&Timing::default());
+        let lease = Instant(1);
         let held = tenure.marking(false);
         assert!(
             !tenure

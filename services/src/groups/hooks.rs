@@ -50,15 +50,14 @@ impl Services {
 
     /// Keeps the hooks that the hook of no later start has followed.
     pub(crate) fn judge_hooks(&self, world: &World) {
-        let (here, now) = (self.node.cluster().local(), self.node.cluster().now());
+        let here = self.node.cluster().local();
+        let now = self.node.cluster().now();
         self.late_hooks.lock().retain(|name, hook| {
             let Some(service) = world.catalog.get(name) else {
                 return false;
             };
-            let (starts, is_elsewhere) = (
-                world.starts(service),
-                world.is_ready(name) && world.holder(&service.group) != Some(here),
-            );
+            let starts = world.starts(service);
+            let is_elsewhere = world.is_ready(name) && world.holder(&service.group) != Some(here);
             (is_elsewhere || hook.starts.is_some())
                 && *hook.starts.get_or_insert(starts) == starts
                 && now.since(hook.ended) < MEMORY

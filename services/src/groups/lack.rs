@@ -266,7 +266,8 @@ impl World {
 
     /// The lack that keeps a node from even rehearsing a service.
     pub(super) fn unfitness(&self, node: NodeId, means: &Means, service: &Service) -> Option<Lack> {
-        let (spec, user) = (&service.spec, service.spec.needs_consent_for());
+        let spec = &service.spec;
+        let user = service.spec.needs_consent_for();
         Some(if self.preference(node, spec).is_none() {
             Lack::Selection(spec.on.clone())
         } else if !means.allows(user) {

@@ -37,7 +37,8 @@ impl World {
 
     /// The node that a resource group has left for a move that has failed.
     fn origin(&self, group: &Name) -> Option<NodeId> {
-        let (order, record) = (self.catalog.moves.get(group)?, self.records.get(group)?);
+        let order = self.catalog.moves.get(group)?;
+        let record = self.records.get(group)?;
         order.from.filter(|_| {
             record.term == order.term.next()
                 && record.progress.has_given_up
@@ -51,7 +52,8 @@ impl World {
         let Some(first) = self.catalog.active(group).next() else {
             return Vec::new();
         };
-        let (record, failed) = (self.records.get(group), self.history(group).nodes);
+        let record = self.records.get(group);
+        let failed = self.history(group).nodes;
         let order = self
             .catalog
             .moves
@@ -93,19 +95,17 @@ impl World {
     /// others.
     pub(crate) fn place(&self, node: NodeId) -> BTreeMap<Name, Duration> {
         let mut loads = VecMap::new();
-        self.holders
-            .values()
-            .for_each(|(holder, _)| *loads.entry(*holder).or_default() += 1);
+        for (holder, _) in self.holders.values() {
+            *loads.entry(*holder).or_default() += 1;
+        }
         let mut waits = BTreeMap::new();
         // Some resource groups keep apart, so each choice must see the earlier ones. A node that
         // returns gets its own member of a troupe back.
-        let (mut planned, mut free) = (
-            Cow::Borrowed(self),
-            Vec::from_iter(
-                self.catalog
-                    .groups()
-                    .filter(|group| !self.holders.contains_key(*group)),
-            ),
+        let mut planned = Cow::Borrowed(self);
+        let mut free = Vec::from_iter(
+            self.catalog
+                .groups()
+                .filter(|group| !self.holders.contains_key(*group)),
         );
         free.sort_by_key(|group| {
             self.awaited(group)
@@ -226,7 +226,8 @@ impl World {
     /// The orders of a resource group's owner, as far as other nodes can tell. `None` if it has no
     /// owner that stays.
     pub(crate) fn expected_orders(&self, group: &Name) -> Option<Orders> {
-        let (owner, record) = (*self.holders.get(group)?, self.live(group)?);
+        let owner = *self.holders.get(group)?;
+        let record = self.live(group)?;
         self.orders(group, owner, self.means(owner.0), &record.progress)
     }
 
@@ -289,10 +290,8 @@ impl World {
             reload: service.reload,
             term_lead: self.catalog.terms.lead(&service.name),
         };
-        let (failed, all) = (
-            self.history(group).nodes,
-            self.catalog.active(group).count(),
-        );
+        let failed = self.history(group).nodes;
+        let all = self.catalog.active(group).count();
         let has_tried_all = self
             .offers
             .keys()
@@ -492,10 +491,9 @@ pub(crate) mod tests {
     fn a_standby_prefers_a_node_that_passes() {
         let mut world = world("a.on = 'n2, n1, n3'");
         assert_eq!(fail_once(&mut world), 2);
-        world
-            .records
-            .values_mut()
-            .for_each(|record| record.progress.has_served = true);
+        for record in world.records.values_mut() {
+            record.progress.has_served = true;
+        }
         run_on(&mut world, 1, &["a"]);
         find(&mut world, 3, fault());
         world.catalog.standby.push(NodeId(1));
@@ -624,7 +622,9 @@ pub(crate) mod tests {
     #[test]
     fn an_address_follows_the_healthy_node() {
         let mut world = world("a");
-        (0..99).for_each(|_| _ = fail_once(&mut world));
+        for _ in 0..99 {
+            fail_once(&mut world);
+        }
         find(
             &mut world,
             3,
@@ -636,11 +636,13 @@ pub(crate) mod tests {
         assert_eq!(world.place(NodeId(3))[&a()], PAUSE_WHILE_HEALTHY);
         run_on(&mut world, 1, &["a"]);
         assert!(world.expected_orders(&a()).is_some());
-        world
+        for own in world
             .records
             .values_mut()
             .flat_map(|record| record.progress.members.values_mut())
-            .for_each(|own| own.reason = Reason::FailsCheck);
+        {
+            own.reason = Reason::FailsCheck;
+        }
         assert!(world.expected_orders(&a()).is_none());
     }
 
@@ -691,10 +693,9 @@ pub(crate) mod tests {
     fn consent_names_users_or_root() {
         let mut world = world("a.user = 'www'\nb.user = 'www'\nb.ip = '::2'\nc.user = 'mail'");
         world.offers.retain(|node, _| node.0 == 2);
-        world
-            .offers
-            .values_mut()
-            .for_each(|offer| offer.means = means("www"));
+        for offer in world.offers.values_mut() {
+            offer.means = means("www");
+        }
         assert_eq!(taken(&world), ["", "a", ""]);
         assert!(
             world
@@ -774,10 +775,9 @@ pub(crate) mod tests {
     fn a_shutdown_is_no_failure() {
         let mut world = world("a");
         fail_once(&mut world);
-        world
-            .records
-            .values_mut()
-            .for_each(|record| record.progress.is_leaving = true);
+        for record in world.records.values_mut() {
+            record.progress.is_leaving = true;
+        }
         assert!(world.history(&a()).nodes.is_empty());
     }
 
@@ -786,7 +786,9 @@ pub(crate) mod tests {
         let mut world = world("a");
         assert_eq!([(); 4].map(|()| fail_once(&mut world)), [1, 2, 3, 1]);
         assert_eq!(world.place(NodeId(2))[&a()], Duration::from_secs(2));
-        (0..99).for_each(|_| _ = fail_once(&mut world));
+        for _ in 0..99 {
+            fail_once(&mut world);
+        }
         assert_eq!(world.place(NodeId(2))[&a()], Duration::from_secs(50));
         world.catalog.services[0].edition.0 += 1;
         assert_eq!(

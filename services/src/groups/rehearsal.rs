@@ -58,10 +58,8 @@ impl World {
                 || service.is_stopped
                 || self.catalog.maintained.contains(&service.group)
         });
-        let (mount, is_fit) = (
-            self.mount(means, service).ok().flatten(),
-            self.unfitness(node, means, service).is_none(),
-        );
+        let mount = self.mount(means, service).ok().flatten();
+        let is_fit = self.unfitness(node, means, service).is_none();
         let more_mounts = self.more_mounts(means, service).unwrap_or_default();
         Some(Rehearsal {
             name: service.name.clone(),
@@ -82,11 +80,9 @@ impl Services {
         let Some(world) = self.world.borrow().clone() else {
             return BTreeSet::new();
         };
-        let (means, node, now) = (
-            self.means(),
-            self.node.cluster().local(),
-            self.node.cluster().now(),
-        );
+        let means = self.means();
+        let node = self.node.cluster().local();
+        let now = self.node.cluster().now();
         let mut all = self.rehearsals.lock();
         all.retain(|name, series| {
             series.is_running || world.catalog.get(name).is_some_and(|own| !own.is_builtin())
@@ -197,11 +193,14 @@ impl Services {
 
     /// Rehearses some services of the catalog again, and offers the findings.
     pub(crate) async fn rehearse_again(self: &Arc<Self>, names: &[Name]) {
-        self.rehearsals
+        for (_, series) in self
+            .rehearsals
             .lock()
             .iter_mut()
             .filter(|(name, _)| names.contains(name))
-            .for_each(|(_, series)| series.due = NOW);
+        {
+            series.due = NOW;
+        }
         let is_open = |name| {
             self.rehearsals
                 .lock()
@@ -221,13 +220,11 @@ impl Services {
     /// Rehearses services that the catalog does not have yet. Their checks do not run, because the
     /// change may be a dry run.
     pub(crate) async fn rehearse_drafts(&self, drafts: &[Service]) -> BTreeMap<Name, Findings> {
-        let (world, means) = (
-            World {
-                config: self.node.config(),
-                ..World::default()
-            },
-            self.means(),
-        );
+        let world = World {
+            config: self.node.config(),
+            ..World::default()
+        };
+        let means = self.means();
         let mut all = BTreeMap::new();
         let each = async {
             for mut rehearsal in drafts
@@ -235,7 +232,8 @@ impl Services {
                 .filter_map(|draft| world.rehearsal(self.node.cluster().local(), &means, draft))
             {
                 rehearsal.spec.check = None;
-                let (name, edition) = (rehearsal.name.clone(), rehearsal.edition);
+                let name = rehearsal.name.clone();
+                let edition = rehearsal.edition;
                 all.extend(
                     self.machine
                         .rehearse(rehearsal)

@@ -65,7 +65,8 @@ impl World {
     }
 
     pub(crate) fn status_of(&self, service: &Service) -> ServiceStatus {
-        let (record, (state, reason)) = (self.records.get(&service.group), self.state_of(service));
+        let record = self.records.get(&service.group);
+        let (state, reason) = self.state_of(service);
         let trouble = self
             .trouble(service)
             .filter(|_| state == ServiceState::Running);
@@ -199,7 +200,8 @@ impl World {
     }
 
     pub(crate) fn lacks_standby(&self, service: &Service) -> Option<Problem> {
-        let (group, holder) = (&service.group, self.holder(&service.group)?);
+        let group = &service.group;
+        let holder = self.holder(&service.group)?;
         if service.name != *group || self.others_for(group, holder).next().is_some() {
             return None;
         }

@@ -169,7 +169,8 @@ impl ResourceGroup<'_> {
     }
 
     async fn begin(&self, last: Term, builtin: Option<Service>) -> Outcome<()> {
-        let (services, taken) = (self.services, Instant::now());
+        let services = self.services;
+        let taken = Instant::now();
         let before = self.read().await?;
         if before.term != last {
             return Ok(());
@@ -262,10 +263,8 @@ impl ResourceGroup<'_> {
             let written = async {
                 let before = self.read().await?;
                 let mut record = before.clone();
-                (record.owner, record.mark) = (
-                    Some((self.services.node.cluster().local(), self.life)),
-                    marking.mark,
-                );
+                record.owner = Some((self.services.node.cluster().local(), self.life));
+                record.mark = marking.mark;
                 record.term = progress.term;
                 record.update(progress);
                 // A failed write may be visible without being durable.
@@ -300,19 +299,22 @@ impl ResourceGroup<'_> {
         mut stored: watch::Receiver<Option<Marking>>,
         checkpointers: &mut Checkpointers,
     ) -> Result<(), Reason> {
-        let (services, cluster) = (self.services, self.services.node.cluster());
-        let (mut worlds, mut plans, mut progress) = (
-            services.world.subscribe(),
-            services.plans.subscribe(),
-            word.borrow().1.clone(),
-        );
+        let services = self.services;
+        let cluster = self.services.node.cluster();
+        let mut worlds = services.world.subscribe();
+        let mut plans = services.plans.subscribe();
+        let mut progress = word.borrow().1.clone();
         // The supervisor's own report.
-        let (mut said, mut insides) = (progress.clone(), checkpointers.insides.subscribe());
+        let mut said = progress.clone();
+        let mut insides = checkpointers.insides.subscribe();
         // `yields` is the service lease that went with the last orders of this term.
-        let (mut sent, mut yields, mut confirmed, mut next) =
-            (None::<Orders>, None::<u64>, 0, Instant::now());
+        let mut sent = None::<Orders>;
+        let mut yields = None::<u64>;
+        let mut confirmed = 0;
+        let mut next = Instant::now();
         loop {
-            let (lease, plan) = (cluster.lease_until(), *plans.borrow_and_update());
+            let lease = cluster.lease_until();
+            let plan = *plans.borrow_and_update();
             if !self.is_held() {
                 return Err(Reason::NodeDead);
             }
@@ -332,7 +334,8 @@ impl ResourceGroup<'_> {
                         (self.name, progress.term, self.life),
                     );
                 }
-                let (owner, means) = ((cluster.local(), progress.term), services.means());
+                let owner = (cluster.local(), progress.term);
+                let means = services.means();
                 let mut wanted = world.map(|world| {
                     // A store may have taken the name since.
                     let has_supervisor = world
@@ -354,10 +357,9 @@ impl ResourceGroup<'_> {
                     // No other node could take the resource group.
                     orders.stays_from = Some(0);
                 }
-                wanted
-                    .iter_mut()
-                    .flatten()
-                    .for_each(|orders| checkpointers.describe(orders));
+                for orders in wanted.iter_mut().flatten() {
+                    checkpointers.describe(orders);
+                }
                 let is_last = yields.is_some() || plan.closes || wanted == Some(None);
                 let Progress {
                     term,
@@ -459,17 +461,16 @@ impl ResourceGroup<'_> {
         let (marking, before) = word.borrow().clone();
         let mut last = before.clone();
         if let Some(why) = lost {
-            (last.failures.count, last.failures.last) = (
-                last.failures.count + 1,
-                Some((self.name.clone(), why.clone())),
-            );
+            last.failures.count = last.failures.count + 1;
+            last.failures.last = Some((self.name.clone(), why.clone()));
             last.has_given_up = true;
             for member in last
                 .members
                 .values_mut()
                 .filter(|member| member.runs.is_some())
             {
-                (member.state, member.reason) = (ServiceState::Failing, why.clone());
+                member.state = ServiceState::Failing;
+                member.reason = why.clone();
             }
             self.tell(&before, &last);
             word.send_replace((marking, last.clone()));
@@ -481,7 +482,8 @@ impl ResourceGroup<'_> {
                 .values_mut()
                 .filter(|member| member.runs.is_some())
             {
-                (member.state, member.reason) = (ServiceState::Stuck, Reason::Unkillable);
+                member.state = ServiceState::Stuck;
+                member.reason = Reason::Unkillable;
             }
             word.send_replace((marking, last.clone()));
             cleared.await;

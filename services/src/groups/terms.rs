@@ -55,7 +55,8 @@ impl Terms {
 impl Services {
     /// Sets the leads in `next`. The services that leave their resource groups must have ended.
     pub(super) async fn carry_terms(&self, before: &Catalog, next: &mut Catalog) -> Outcome<()> {
-        let (store, mut terms) = (Store::open(&self.node).await?, next.terms.clone());
+        let store = Store::open(&self.node).await?;
+        let mut terms = next.terms.clone();
         let leave: fn(&mut Terms, &Name, &Record) = Terms::leave;
         for (own, other, step) in [(before, &*next, leave), (&*next, before, Terms::join)] {
             for service in own
@@ -93,10 +94,12 @@ mod tests {
 
     #[test]
     fn terms_rise_across_groups() {
-        let (mut terms, name) = (Terms::default(), "b".parse().unwrap());
+        let mut terms = Terms::default();
+        let name = "b".parse().unwrap();
         let group = |term, mark| {
             let mut record = Record::default();
-            (record.term, record.mark) = (Term(term), mark);
+            record.term = Term(term);
+            record.mark = mark;
             record
         };
         let mut lead_after = |old, new| {

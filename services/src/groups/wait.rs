@@ -104,7 +104,8 @@ impl World {
             .iter()
             .filter(|service| !self.is_ready(&service.name))
         {
-            let (group, failed) = (&service.group, self.history(&service.group));
+            let group = &service.group;
+            let failed = self.history(&service.group);
             let before: Vec<&Name> = self
                 .catalog
                 .services_in(group)
@@ -193,7 +194,9 @@ impl Services {
     /// Waits until these services are ready. Returns a line about each.
     pub(crate) async fn until_ready(&self, names: &[Name], answers: &Answers) -> Outcome<String> {
         let mut pace = Pace::new(answers);
-        let (mut most, mut advanced, mut hoped) = (0, Instant::now(), Instant::now());
+        let mut most = 0;
+        let mut advanced = Instant::now();
+        let mut hoped = Instant::now();
         loop {
             let world = self.look().await?;
             let services = names
@@ -250,7 +253,8 @@ impl Services {
 
     /// Says why a service is not ready, with the last lines of the service that is the cause.
     async fn explain(&self, world: &World, service: &Service, cause: &Service) -> Failure {
-        let (name, status) = (&cause.name, world.status_of(cause));
+        let name = &cause.name;
+        let status = world.status_of(cause);
         let waits = if *name == service.name {
             String::new()
         } else {
@@ -269,10 +273,8 @@ impl Services {
             name.clone()
         };
         let speaker = world.catalog.get(name).unwrap_or(cause);
-        let (group, has_output) = (
-            &speaker.group,
-            !speaker.is_builtin() && world.status_of(speaker).starts > 0,
-        );
+        let group = &speaker.group;
+        let has_output = !speaker.is_builtin() && world.status_of(speaker).starts > 0;
         if let Some(node) = world
             .records
             .get(group)
@@ -315,7 +317,8 @@ impl Services {
         names: &BTreeSet<Name>,
         answers: &Answers,
     ) -> Outcome<()> {
-        let (mut pace, began) = (Pace::new(answers), Instant::now());
+        let mut pace = Pace::new(answers);
+        let began = Instant::now();
         let services: Vec<&Service> = catalog
             .services
             .iter()

@@ -96,7 +96,8 @@ impl Record {
         if basis != self.progress.basis {
             return History::default();
         }
-        let (mut history, own) = (self.history.clone(), &self.progress.failures);
+        let mut history = self.history.clone();
+        let own = &self.progress.failures;
         history.failures.count = history.failures.count.saturating_add(own.count);
         history.failures.last = own.last.clone().or(history.failures.last);
         for (name, count) in &own.late {
@@ -160,7 +161,8 @@ impl Record {
         catalog: &Catalog,
         group: &Name,
     ) -> Record {
-        let (term, basis) = (self.term.next(), catalog.basis(group));
+        let term = self.term.next();
+        let basis = catalog.basis(group);
         Record {
             owner: Some(owner),
             term,
@@ -214,11 +216,14 @@ impl Record {
             .extend(shims.filter(|(_, inside)| inside.checkpoint_at.is_some()));
         self.progress = progress;
         self.users.append(&mut self.progress.users);
-        self.progress
+        for inside in self
+            .progress
             .members
             .values_mut()
             .filter_map(|member| member.inside.as_mut())
-            .for_each(|inside| inside.libraries = None);
+        {
+            inside.libraries = None;
+        }
     }
 }
 
@@ -343,10 +348,8 @@ mod tests {
         let record = serde_json::json!({
             "term": 3, "mark": "later", "progress": { "members": { "a": member } }, "checkpoints": { "a": inside }, "later": 1,
         });
-        let (record, catalog): (Record, _) = (
-            serde_json::from_value(record).unwrap(),
-            catalog("a").unwrap(),
-        );
+        let record: Record = serde_json::from_value(record).unwrap();
+        let catalog = catalog("a").unwrap();
         assert!(record.mark == Mark::Restarting && !record.progress.is_idle());
         let next = record.succeed(
             (NodeId(1), Incarnation(1)),
@@ -366,10 +369,8 @@ mod tests {
     #[test]
     fn a_new_service_counts_its_own_starts() {
         let mut catalog = catalog("a").unwrap();
-        let (old, owner) = (
-            catalog.services[0].clone(),
-            (NodeId(1), Incarnation::default()),
-        );
+        let old = catalog.services[0].clone();
+        let owner = (NodeId(1), Incarnation::default());
         let term = |before: &Record, catalog: &Catalog| {
             let mut record = before.succeed(owner, catalog, &old.name);
             let member = Condition {
@@ -384,7 +385,8 @@ mod tests {
         };
         let last = term(&term(&Record::default(), &catalog), &catalog);
         assert_eq!(last.starts(&old), 4);
-        (catalog.edition, catalog.services) = (Edition(2), Vec::new());
+        catalog.edition = Edition(2);
+        catalog.services = Vec::new();
         catalog.set(&old.name, &old.spec, None).unwrap();
         assert_eq!(
             [&last, &term(&last, &catalog)].map(|record| record.starts(&catalog.services[0])),

@@ -35,7 +35,8 @@ impl Services {
                     loaded = read().await;
                 }
             }
-            let (snapshot, mut piece) = (loaded?.0.snapshot(), Vec::new());
+            let snapshot = loaded?.0.snapshot();
+            let mut piece = Vec::new();
             let mut commands = snapshot.export().peekable();
             while let Some(command) = commands.next() {
                 piece.extend_from_slice(&command);

@@ -26,7 +26,8 @@ const SESSION_BYTES: (usize, usize) = (64 << 10, 512 << 20);
 
 impl Service {
     fn settings(&self) -> Option<Settings> {
-        let (store, password) = (self.spec.store.as_ref()?, self.spec.password.clone());
+        let store = self.spec.store.as_ref()?;
+        let password = self.spec.password.clone();
         Some(Settings {
             name: self.name.to_string(),
             partitions: store.partitions,
@@ -48,7 +49,8 @@ struct Gateway<'a> {
 
 impl Owners for Gateway<'_> {
     fn settings(&self) -> Arc<Settings> {
-        let (world, mut known) = (self.services.world.borrow(), self.settings.lock());
+        let world = self.services.world.borrow();
+        let mut known = self.settings.lock();
         if let Some(catalog) = world
             .as_ref()
             .map(|world| &world.catalog)
@@ -67,10 +69,8 @@ impl Owners for Gateway<'_> {
     }
 
     async fn call(&self, partition: u16, request: Request) -> Option<Vec<Reply>> {
-        let (group, body): (Name, _) = (
-            self.listen_address.name.part(partition),
-            postcard::to_stdvec(&request).ok()?,
-        );
+        let group: Name = self.listen_address.name.part(partition);
+        let body = postcard::to_stdvec(&request).ok()?;
         drop(request);
         postcard::from_bytes(
             &self
@@ -83,10 +83,8 @@ impl Owners for Gateway<'_> {
     }
 
     fn can_hold(&self, bytes: usize) -> bool {
-        let (new, all) = (
-            bytes.saturating_sub(SESSION_BYTES.0),
-            &self.services.session_bytes,
-        );
+        let new = bytes.saturating_sub(SESSION_BYTES.0);
+        let all = &self.services.session_bytes;
         let old = self.shared_bytes.swap(new, Ordering::Relaxed);
         if new < old {
             all.fetch_sub(old - new, Ordering::Relaxed);

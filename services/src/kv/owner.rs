@@ -76,13 +76,11 @@ pub(crate) async fn load(
     service: &Service,
 ) -> Outcome<(Partition, Memory)> {
     let count = service.spec.parts();
-    let (mut partition, mut memory) = (
-        Partition::new(Share {
-            index: service.name.index(),
-            count,
-        }),
-        Memory::default(),
-    );
+    let mut partition = Partition::new(Share {
+        index: service.name.index(),
+        count,
+    });
+    let mut memory = Memory::default();
     while let Some(record) = reader.next().await? {
         let mut rest = &record[..];
         while !rest.is_empty() {
@@ -148,18 +146,14 @@ struct Owner<'a> {
 pub(crate) async fn own(home: &BuiltinTerm<'_>) -> Outcome<Infallible> {
     let services = home.services;
     let mut inbox = services.calls.open(&home.service.name, home.term);
-    let (store, key) = (
-        Store::wait_for(&services.node, &home.service).await?,
-        home.service.data_key(),
-    );
+    let store = Store::wait_for(&services.node, &home.service).await?;
+    let key = home.service.data_key();
     let mut reader = Files::open(&store, &key).await?.read().await?;
     let (partition, memory) = load(&mut reader, &home.service).await?;
     let journal = reader.into_journal(home.is_held, home.seed()).await?;
-    let ((jobs, mut todo), (done, mut results), writer) = (
-        mpsc::unbounded_channel(),
-        mpsc::unbounded_channel(),
-        journal.writer,
-    );
+    let (jobs, mut todo) = mpsc::unbounded_channel();
+    let (done, mut results) = mpsc::unbounded_channel();
+    let writer = journal.writer;
     let _ = jobs.send(BackgroundJob::Reserve(journal.draft()));
     let mut owner = Owner {
         home,
@@ -227,7 +221,8 @@ async fn do_job(writer: Writer<'_>, job: BackgroundJob) -> Outcome<Volume> {
         }
         BackgroundJob::Compact(volume, snapshot, memory) => (volume, snapshot, memory),
     };
-    let (mut record, mut effects) = (Vec::new(), snapshot.effects().peekable());
+    let mut record = Vec::new();
+    let mut effects = snapshot.effects().peekable();
     Entry::Memory(memory).put(&mut record);
     while let Some(effect) = effects.next() {
         Entry::Effect(effect).put(&mut record);
@@ -244,10 +239,8 @@ async fn do_job(writer: Writer<'_>, job: BackgroundJob) -> Outcome<Volume> {
 impl Owner<'_> {
     /// Waits briefly for this many calls beyond those that have arrived.
     async fn gather(&mut self, inbox: &mut mpsc::UnboundedReceiver<Incoming>, count: usize) {
-        let (wanted, until) = (
-            (self.backlog.len() + inbox.len() + count).min(BATCH.1),
-            Instant::now() + GATHER.1,
-        );
+        let wanted = (self.backlog.len() + inbox.len() + count).min(BATCH.1);
+        let until = Instant::now() + GATHER.1;
         while self.backlog.len() < wanted
             && let Ok(Some(call)) = timeout_at(until, inbox.recv()).await
         {
@@ -263,10 +256,9 @@ impl Owner<'_> {
             .iter_mut()
             .filter(|(node, _)| calls.has_space(**node))
         {
-            std::mem::take(deferred)
-                .into_values()
-                .rev()
-                .for_each(|call| self.backlog.push_front(call));
+            for call in std::mem::take(deferred).into_values().rev() {
+                self.backlog.push_front(call);
+            }
         }
         self.deferred.retain(|_, deferred| !deferred.is_empty());
         let sizes = self.backlog.iter().scan(0, |sum, call| {
@@ -282,8 +274,10 @@ impl Owner<'_> {
         )
         .await;
         self.home.until_sure().await?;
-        let (began, mut answers, mut record, mut bytes) =
-            (Instant::now(), Vec::new(), Vec::new(), 0);
+        let began = Instant::now();
+        let mut answers = Vec::new();
+        let mut record = Vec::new();
+        let mut bytes = 0;
         self.partition.bytes_max = self
             .home
             .spec(|spec| spec.store.as_ref().map_or(0, StoreSpec::partition_bytes));
@@ -317,16 +311,14 @@ impl Owner<'_> {
                 later.push(record);
             }
         }
-        answers
-            .into_iter()
-            .for_each(|(call, answer)| self.home.services.calls.answer(&call, answer));
+        for (call, answer) in answers {
+            self.home.services.calls.answer(&call, answer);
+        }
         self.wake_waiters();
         self.begin_compaction();
-        let (keys, bytes, has_space) = (
-            self.partition.keys(),
-            self.partition.bytes(),
-            self.partition.free_space == LogSpace::Plenty,
-        );
+        let keys = self.partition.keys();
+        let bytes = self.partition.bytes();
+        let has_space = self.partition.free_space == LogSpace::Plenty;
         self.home.report(Figures::Store(Usage {
             keys,
             bytes,
@@ -403,7 +395,8 @@ impl Owner<'_> {
 
     /// Wakes one waiter for each item, the oldest ones first.
     fn wake_waiters(&mut self) {
-        let (now, mut promised) = (Instant::now(), BTreeMap::<Key, usize>::new());
+        let now = Instant::now();
+        let mut promised = BTreeMap::<Key, usize>::new();
         self.waiters.retain(|Waiter { call, keys, until }| {
             let key = keys
                 .iter()

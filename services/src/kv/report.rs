@@ -55,7 +55,9 @@ impl World {
         let (node, needed, memory) = parts
             .filter_map(|part| self.holder(&part.group))
             .find_map(excess)?;
-        let (node, needed, memory) = (node_name(&self.config, node), human(needed), human(memory));
+        let node = node_name(&self.config, node);
+        let needed = human(needed);
+        let memory = human(memory);
         Some(Problem {
             code: "kv_too_large".into(),
             level: Level::Warning,
@@ -99,7 +101,10 @@ impl World {
                     summary.reason = "refuses writes".into()
                 }
                 (ServiceState::Running, ServiceState::Running) => {}
-                (ServiceState::Running, _) => (summary.state, summary.reason) = (state, reason),
+                (ServiceState::Running, _) => {
+                    summary.state = state;
+                    summary.reason = reason;
+                }
                 _ => {}
             }
             summary.partitions.push(PartitionStatus {
@@ -115,7 +120,8 @@ impl World {
     }
 
     pub(crate) fn store_problem(&self, part: &Service, status: &ServiceStatus) -> Option<Problem> {
-        let (title, name) = (part.title(), part.name.whole());
+        let title = part.title();
+        let name = part.name.whole();
         if status.state != ServiceState::Running {
             let level = if status.state == ServiceState::Starting {
                 Level::Warning
@@ -171,10 +177,9 @@ mod tests {
             .remove(0);
         world.catalog.services.clear();
         world.catalog.set(&entry.name, &entry.spec, None).unwrap();
-        world
-            .offers
-            .iter_mut()
-            .for_each(|(node, offer)| offer.means.memory_bytes = Some(u64::from(node.0) << 30));
+        for (node, offer) in world.offers.iter_mut() {
+            offer.means.memory_bytes = Some(u64::from(node.0) << 30);
+        }
         assert_eq!(
             world.candidates(&entry.name, &Default::default()),
             [2, 3, 1].map(NodeId)

@@ -101,10 +101,8 @@ async fn start() -> io::Result<(Child, BufReader<tokio::net::UnixStream>)> {
         .stdin(OwnedFd::from(other))
         .stdout(Stdio::null())
         .stderr(Stdio::null());
-    let (child, mut socket) = (
-        command.kill_on_drop(true).spawn()?,
-        BufReader::new(tokio::net::UnixStream::from_std(own)?),
-    );
+    let child = command.kill_on_drop(true).spawn()?;
+    let mut socket = BufReader::new(tokio::net::UnixStream::from_std(own)?);
     drop(command);
     timeout_at(
         Instant::now() + WALL_TIME_MAX,

@@ -45,7 +45,8 @@ impl StoreSpec {
                 format!("it can have 1 to {PARTITIONS_MAX} partitions"),
             )
         } else if self.partition_bytes() < PARTITION_BYTES_MIN {
-            let (given, least) = (human(self.max_memory), human(PARTITION_BYTES_MIN));
+            let given = human(self.max_memory);
+            let least = human(PARTITION_BYTES_MIN);
             Mistake::new(
                 "max_memory",
                 format!("{given} is too little, with {least} for each partition; write 256M or 2G"),

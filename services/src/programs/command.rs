@@ -27,16 +27,13 @@ pub(crate) enum Start {
 
 impl Services {
     pub(crate) async fn stop(self: &Arc<Self>, name: Name, answers: &Answers) -> Outcome<String> {
-        let (warnings, own) = (
-            Box::pin(self.save_before_stop(&name, answers)).await?,
-            name.clone(),
-        );
+        let warnings = Box::pin(self.save_before_stop(&name, answers)).await?;
+        let own = name.clone();
         let change: Change = Box::new(move |_, catalog| {
             find(catalog, &own)?;
-            catalog
-                .get_mut(&own)
-                .into_iter()
-                .for_each(|service| service.is_stopped = true);
+            if let Some(service) = catalog.get_mut(&own) {
+                service.is_stopped = true;
+            }
             Ok(())
         });
         let world = self.edit(change, answers).await?;
@@ -53,7 +50,8 @@ impl Services {
         how: Start,
         answers: &Answers,
     ) -> Outcome<String> {
-        let (own, anew) = (name.clone(), how != Start::IfDown);
+        let own = name.clone();
+        let anew = how != Start::IfDown;
         if anew {
             self.rehearse_group(&name).await?;
         }
@@ -76,7 +74,8 @@ impl Services {
                 .get_mut(&own)
                 .filter(|service| anew || is_down || service.is_stopped)
             {
-                (service.is_stopped, service.edition) = (false, edition);
+                service.is_stopped = false;
+                service.edition = edition;
                 service.born = if how == Start::Anew {
                     edition
                 } else {
@@ -120,9 +119,9 @@ impl Services {
             world.require_no_maintenance(service)?;
             // The administrator may have mended a node, and then names it.
             let mut world = world.clone();
-            to.iter()
-                .zip(world.records.get_mut(&service.group))
-                .for_each(|(to, record)| record.forgive(*to));
+            for (to, record) in to.iter().zip(world.records.get_mut(&service.group)) {
+                record.forgive(*to);
+            }
             if !world
                 .others_for(&service.group, owner)
                 .any(|other| to.is_none_or(|to| to == other))
@@ -178,7 +177,8 @@ impl Services {
                 .filter(|_| holder == Some(owner))
         }) {
             Some(to) if holder != Some(to) => {
-                let (is_up, to) = (now.offers.contains_key(&to), node_name(&world.config, to));
+                let is_up = now.offers.contains_key(&to);
+                let to = node_name(&world.config, to);
                 let why = if is_up {
                     format!("'pulsar ha logs {name} --node {to}' shows why")
                 } else {
@@ -204,7 +204,8 @@ impl Services {
         }
         let own = name.clone();
         let change: Change = Box::new(move |world, catalog| {
-            let (group, edition) = (&find(&world.catalog, &own)?.group, catalog.edition);
+            let group = &find(&world.catalog, &own)?.group;
+            let edition = catalog.edition;
             if cancel {
                 catalog.maintained.remove(group);
                 return Ok(());
@@ -225,10 +226,9 @@ impl Services {
                 world.state_of(own).0 == ServiceState::Failing && !world.is_starting(own)
             };
             for failing in world.catalog.active(group).filter(is_failing) {
-                catalog
-                    .get_mut(&failing.name)
-                    .into_iter()
-                    .for_each(|service| service.edition = edition);
+                if let Some(service) = catalog.get_mut(&failing.name) {
+                    service.edition = edition;
+                }
             }
             Ok(())
         });
@@ -283,7 +283,8 @@ impl Services {
     pub(crate) async fn reload(self: &Arc<Self>, name: Name, answers: &Answers) -> Outcome<String> {
         let own = name.clone();
         let change: Change = Box::new(move |world, catalog| {
-            let (spec, edition) = (&find(&world.catalog, &own)?.spec, catalog.edition);
+            let spec = &find(&world.catalog, &own)?.spec;
+            let edition = catalog.edition;
             if spec.care.reload.is_none() && spec.unit.is_none() {
                 let line = if spec.has_program() {
                     "kill -HUP $MAINPID"
@@ -307,18 +308,15 @@ impl Services {
                     "service {own} does not run; 'pulsar ha status {own}' says why"
                 )));
             }
-            catalog
-                .get_mut(&own)
-                .into_iter()
-                .for_each(|service| service.reload = edition);
+            if let Some(service) = catalog.get_mut(&own) {
+                service.reload = edition;
+            }
             Ok(())
         });
         let before = self.edit(change, answers).await?;
-        let (service, mut pace, began) = (
-            find(&before.catalog, &name)?,
-            Pace::new(answers),
-            Instant::now(),
-        );
+        let service = find(&before.catalog, &name)?;
+        let mut pace = Pace::new(answers);
+        let began = Instant::now();
         let why = loop {
             let world = self.look().await?;
             let result = world

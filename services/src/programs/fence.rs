@@ -101,7 +101,8 @@ impl World {
     /// The units of the catalog, as one node must guard them.
     pub(crate) fn guarded(&self, node: NodeId, means: &Means) -> Vec<Guarded> {
         let guarded = |service @ Service { name, spec, .. }: &Service| {
-            let (is_selected, fence) = (self.preference(node, spec).is_some(), spec.fence);
+            let is_selected = self.preference(node, spec).is_some();
+            let fence = spec.fence;
             Some(Guarded {
                 service: name.clone(),
                 unit: spec.unit.clone()?,
@@ -241,7 +242,8 @@ mod tests {
         world.catalog.services[0].spec.unit = Some("db.service".into());
         for (old, warns) in [(2, true), (3, false)] {
             for (node, offer) in world.offers.iter_mut() {
-                (offer.means.has_systemd, offer.means.has_guards) = (true, node.0 != old);
+                offer.means.has_systemd = true;
+                offer.means.has_guards = node.0 != old;
             }
             assert_eq!(world.unguarded(&world.catalog.services[0]).is_some(), warns);
         }
@@ -258,9 +260,9 @@ mod tests {
                 .any(|problem| problem.code == "service_unfenced")
         };
         assert!(!warns(&world));
-        world.offers.values_mut().for_each(|offer| {
+        for offer in world.offers.values_mut() {
             offer.means.holes.unfenced = [("a".parse().unwrap(), "su".into())].into()
-        });
+        }
         assert!(warns(&world));
         world.catalog.services[0].spec.fence = Fence::Waived;
         assert!(!warns(&world));

@@ -17,7 +17,8 @@ impl World {
         service: &Service,
         status: &ServiceStatus,
     ) -> Option<Problem> {
-        let (name, failures) = (&service.name, self.history(&service.group).failures.count);
+        let name = &service.name;
+        let failures = self.history(&service.group).failures.count;
         let what = format!("service {name} {}", status.reason);
         let logs = format!("'pulsar ha logs {name}' shows its output");
         let failing = |level, what| {
@@ -97,7 +98,8 @@ impl World {
 
     /// The name of a node that could run a follower with its group, if the owner cannot.
     fn better_owner(&self, service: &Service) -> Option<String> {
-        let (group, owner) = (&service.group, self.holder(&service.group)?);
+        let group = &service.group;
+        let owner = self.holder(&service.group)?;
         let place = self
             .catalog
             .active(group)
@@ -131,11 +133,10 @@ impl World {
 
     /// Finds a node that runs a service's unit outside the cluster's control.
     pub(crate) fn stray(&self, service: &Service) -> Option<Problem> {
-        let (unit, node) = (service.spec.unit.as_ref()?, self.stray_node(service)?);
-        let (may_be_own, node) = (
-            self.means(node).holes.unguarded.contains_key(&service.name),
-            node_name(&self.config, node),
-        );
+        let unit = service.spec.unit.as_ref()?;
+        let node = self.stray_node(service)?;
+        let may_be_own = self.means(node).holes.unguarded.contains_key(&service.name);
+        let node = node_name(&self.config, node);
         let what = format!(
             "node {node} runs the unit of service {} by itself, so two servers may share its files",
             service.name

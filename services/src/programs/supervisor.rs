@@ -324,38 +324,44 @@ impl Supervisor {
                     ..service_lease
                 };
                 self.without_daemon_since = None;
-                orders.into_iter().for_each(|orders| self.obey(orders, out));
+                if let Some(orders) = orders {
+                    self.obey(orders, out);
+                }
             }
             Input::DaemonGone => {
                 self.without_daemon_since = self.without_daemon_since.or(Some(self.now))
             }
-            Input::Leave => (self.has_given_up, self.is_leaving) = (true, true),
+            Input::Leave => {
+                self.has_given_up = true;
+                self.is_leaving = true;
+            }
             Input::Started(name) => {
                 let calm = self.calm;
                 if let Some(run) = self.run(&name).filter(|run| run.phase == Phase::Launching) {
-                    (run.phase, run.check) = (Phase::Starting, Check::Due(calm));
+                    run.phase = Phase::Starting;
+                    run.check = Check::Due(calm);
                 }
             }
             Input::Exited(name, why)
                 if self.run(&name).is_some_and(|run| run.member.is_maintained) =>
             {
-                self.run(&name).into_iter().for_each(|run| {
+                if let Some(run) = self.run(&name) {
                     run.is_idle = true;
                     run.phase = if run.phase == Phase::Launching {
                         Phase::Starting
                     } else {
                         run.phase
                     };
-                });
+                }
                 out.push(Action::Note(
                     name.clone(),
                     format!("{name} {why}, during its maintenance"),
                 ));
             }
             Input::Exited(name, why) => {
-                self.run(&name)
-                    .into_iter()
-                    .for_each(|run| run.has_exited = true);
+                if let Some(run) = self.run(&name) {
+                    run.has_exited = true;
+                }
                 self.fail(&name, why, true, out);
             }
             Input::Unreachable(name, why) => self.fail(&name, why, false, out),
@@ -379,8 +385,9 @@ impl Supervisor {
 
     fn obey(&mut self, orders: Orders, out: &mut Vec<Action>) {
         if orders.basis != self.orders.basis {
-            (self.failures, self.struck_at, self.paused_until) =
-                (Failures::default(), None, self.now);
+            self.failures = Failures::default();
+            self.struck_at = None;
+            self.paused_until = self.now;
         }
         for member in &orders.members {
             if let Some(run) = self
@@ -393,7 +400,8 @@ impl Supervisor {
                     !now.all.is_empty() && !now.all.contains(&used.here)
                 });
                 if member.reload > run.member.reload && !run.must_end {
-                    let (line, limit) = (member.spec.care.reload.clone(), member.spec.start_time());
+                    let line = member.spec.care.reload.clone();
+                    let limit = member.spec.start_time();
                     out.push(Action::Reload(
                         member.name.clone(),
                         member.reload,
@@ -408,7 +416,8 @@ impl Supervisor {
             }
         }
         self.orders = orders;
-        let (members, runs) = (&self.orders.members, &self.runs);
+        let members = &self.orders.members;
+        let runs = &self.runs;
         self.reloads
             .retain(|name, _| members.iter().any(|member| member.name == *name));
         // The last orders of a term are empty, and the record keeps its numbers.
@@ -435,7 +444,10 @@ impl Supervisor {
                     run.phase = Phase::Ready;
                 }
             }
-            Err(why) if counts => (run.misses, run.miss) = (run.misses + 1, Some(why)),
+            Err(why) if counts => {
+                run.misses = run.misses + 1;
+                run.miss = Some(why);
+            }
             Err(_) => {}
         }
         run.check = Check::Due(
@@ -465,7 +477,8 @@ impl Supervisor {
         else {
             return;
         };
-        (run.must_end, run.failure) = (true, Some(why.clone()));
+        run.must_end = true;
+        run.failure = Some(why.clone());
         let can_restart = may_pass && run.member.spec.has_program();
         out.push(Action::Note(name.clone(), format!("{name} {why}")));
         // A recovery can need more time than any trial has shown, and would otherwise begin again
@@ -479,7 +492,8 @@ impl Supervisor {
         } else {
             1
         };
-        (self.failures.count, self.quiet_since) = (self.failures.count.saturating_add(1), self.now);
+        self.failures.count = self.failures.count.saturating_add(1);
+        self.quiet_since = self.now;
         let position = self
             .orders
             .members
@@ -505,15 +519,18 @@ impl Supervisor {
 
     /// Runs the checks that are due, and enforces the time limits.
     fn watch(&mut self, out: &mut Vec<Action>) {
-        let (now, calm, is_calm, mut late) = (self.now, self.calm, self.is_calm(), Vec::new());
+        let now = self.now;
+        let calm = self.calm;
+        let is_calm = self.is_calm();
+        let mut late = Vec::new();
         for run in &mut self.runs {
-            let (name, spec, age) = (&run.member.name, &run.member.spec, calm - run.began);
+            let name = &run.member.name;
+            let spec = &run.member.spec;
+            let age = calm - run.began;
             let has_settled = age >= run.limit
                 || matches!(run.check, Check::Due(started) if started + SETTLE <= calm);
-            let (is_done, is_restoring) = (
-                run.member.phase == report::Phase::Done,
-                run.member.phase == report::Phase::Restoring,
-            );
+            let is_done = run.member.phase == report::Phase::Done;
+            let is_restoring = run.member.phase == report::Phase::Restoring;
             match run.phase {
                 Phase::Stopping(since) if now.since(since) >= spec.stop_time() => {
                     run.phase = Phase::Killing(now);
@@ -566,8 +583,9 @@ impl Supervisor {
                 ));
             }
         }
-        late.into_iter()
-            .for_each(|(name, why)| self.fail(&name, why, true, out));
+        for (name, why) in late {
+            self.fail(&name, why, true, out);
+        }
     }
 
     /// Takes the programs back whose maintenance has ended, in their order. A unit that the
@@ -583,8 +601,10 @@ impl Supervisor {
             return;
         };
         if run.member.spec.unit.is_some() {
-            (run.is_idle, run.phase, run.began, run.misses) =
-                (false, Phase::Launching, self.calm, 0);
+            run.is_idle = false;
+            run.phase = Phase::Launching;
+            run.began = self.calm;
+            run.misses = 0;
             out.push(Action::Resume(
                 run.member.name.clone(),
                 run.member.spec.care.before_start.clone(),

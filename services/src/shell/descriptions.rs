@@ -35,9 +35,9 @@ mod tests {
     #[test]
     fn a_new_catalog_spares_the_old_text() {
         let dir = tempfile::tempdir().unwrap();
-        ["1\na", "1\nb", "2\nc", "2\nd"]
-            .iter()
-            .for_each(|text| save(dir.path(), text).unwrap());
+        for text in ["1\na", "1\nb", "2\nc", "2\nd"].iter() {
+            save(dir.path(), text).unwrap();
+        }
         let read = |name| fs::read_to_string(dir.path().join(name)).unwrap();
         assert_eq!(
             ["services.toml.before", "services.toml"].map(read),

@@ -128,7 +128,8 @@ impl Drop for Paused {
 
 impl Listeners {
     pub(super) fn new() -> Listeners {
-        let (sockets, last_client) = (AtomicU64::new(0), AtomicU64::new(0));
+        let sockets = AtomicU64::new(0);
+        let last_client = AtomicU64::new(0);
         let shared = Arc::new(Shared {
             is_paused: watch::Sender::new(false),
             parked: Mutex::default(),
@@ -146,7 +147,8 @@ impl Listeners {
     pub fn inherit(&self, fds: Named) {
         let mut fds = BTreeMap::from_iter(fds);
         let mut read = || {
-            let (mut file, mut bytes) = (File::from(fds.remove(INDEX)?), Vec::new());
+            let mut file = File::from(fds.remove(INDEX)?);
+            let mut bytes = Vec::new();
             file.rewind()
                 .and_then(|()| file.read_to_end(&mut bytes))
                 .ok()?;
@@ -169,7 +171,8 @@ impl Listeners {
     /// # Errors
     /// If the description cannot be written.
     pub async fn pause(&self) -> io::Result<(Paused, Named)> {
-        let (paused, began) = (Paused(self.shared.clone()), Instant::now());
+        let paused = Paused(self.shared.clone());
+        let began = Instant::now();
         self.shared.is_paused.send_replace(true);
         while (self.shared.parked.lock().len() as u64) < self.shared.sockets.load(Ordering::Relaxed)
             && began.elapsed() < DRAIN_TIME_MAX
@@ -208,22 +211,24 @@ impl Listeners {
         listen_addresses: &[ListenAddress],
         services: &Arc<Services>,
     ) -> Vec<Option<String>> {
-        let (mut open, mut inherited) = (
-            self.open.lock(),
-            std::mem::take(&mut *self.inherited.lock()),
-        );
+        let mut open = self.open.lock();
+        let mut inherited = std::mem::take(&mut *self.inherited.lock());
         let is_wanted = |listen_address: &ListenAddress| {
             listen_addresses
                 .iter()
                 .any(|own| own == listen_address || over_ipv6(own).as_ref() == Some(listen_address))
         };
-        open.iter()
+        for (_, listen_address) in open
+            .iter()
             .filter(|(listen_address, _)| !is_wanted(listen_address))
-            .for_each(|(_, listen_address)| listen_address.close());
+        {
+            listen_address.close();
+        }
         open.retain(|listen_address, _| is_wanted(listen_address));
         let mut ensure = |listen_address: &ListenAddress| {
             if !open.contains_key(listen_address) {
-                let (mut listener, mut clients) = (None, Vec::new());
+                let mut listener = None;
+                let mut clients = Vec::new();
                 for (_, session, fd) in inherited.extract_if(.., |(own, ..)| own == listen_address)
                 {
                     match session {
@@ -300,7 +305,9 @@ async fn accept(
     listener: TcpListener,
     inherited: Vec<(TcpStream, Session)>,
 ) {
-    let (most, mut clients, shared) = (clients_max(), JoinSet::new(), &own.0);
+    let most = clients_max();
+    let mut clients = JoinSet::new();
+    let shared = &own.0;
     let serve = |(stream, session)| {
         serve(
             Counted::new(shared),
@@ -310,9 +317,9 @@ async fn accept(
             session,
         )
     };
-    inherited
-        .into_iter()
-        .for_each(|client| _ = clients.spawn(serve(client)));
+    for client in inherited {
+        clients.spawn(serve(client));
+    }
     loop {
         tokio::select! {
             biased;

@@ -152,10 +152,8 @@ impl Linux {
                 .err()
                 .map(|error| format!("cannot make control groups: {error}"))
         };
-        let (has_systemd, memory_bytes) = (
-            unit::has_systemd(),
-            nix::sys::sysinfo::sysinfo().ok().map(|own| own.ram_total()),
-        );
+        let has_systemd = unit::has_systemd();
+        let memory_bytes = nix::sys::sysinfo::sysinfo().ok().map(|own| own.ram_total());
         *self.means.lock() = Means {
             allowed,
             obstacle,
@@ -319,10 +317,8 @@ impl Machine for Linux {
             started
                 .unwrap_or_else(|_| Err(io::Error::other("it does not start")))
                 .map_err(|error| {
-                    let (path, line) = (
-                        log::path(&self.site.logs, &group),
-                        log::note(&format!("{group} has no keeper: {error}")),
-                    );
+                    let path = log::path(&self.site.logs, &group);
+                    let line = log::note(&format!("{group} has no keeper: {error}"));
                     spawn_blocking(move || log::append(&path, line.as_bytes()));
                     error.to_string()
                 })
@@ -347,7 +343,8 @@ impl Machine for Linux {
     }
 
     fn clear(&self, group: &Name) -> BoxFuture<'_, bool> {
-        let (supervisors, group) = (self.site.supervisors.clone(), group.clone());
+        let supervisors = self.site.supervisors.clone();
+        let group = group.clone();
         Box::pin(async move {
             spawn_blocking(move || supervisors.clear(&group))
                 .await

@@ -24,7 +24,9 @@ pub(super) fn survey(
         .filter(|_| unit::has_systemd())
         .collect();
     // A supervisor may start or stop a unit meanwhile.
-    let (before, found, after) = (own(), unit::faults(&units).unwrap_or_default(), own());
+    let before = own();
+    let found = unit::faults(&units).unwrap_or_default();
+    let after = own();
     let is_stray = |id: &String| !before.contains(id) && !after.contains(id);
     let faults = units.iter().zip(found).filter_map(|(name, (id, fault))| {
         Some((

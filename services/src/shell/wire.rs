@@ -36,8 +36,8 @@ where
     Out: Serialize + Send + 'static,
     In: DeserializeOwned + Send + 'static,
 {
-    let ((sender, mut outgoing), (incoming, receiver)) =
-        (mpsc::channel::<Out>(QUEUED_MAX), mpsc::channel(QUEUED_MAX));
+    let (sender, mut outgoing) = mpsc::channel::<Out>(QUEUED_MAX);
+    let (incoming, receiver) = mpsc::channel(QUEUED_MAX);
     let (reader, mut writer) = socket.into_split();
     tokio::spawn(async move {
         while let Some(mut message) = outgoing.recv().await {
@@ -90,8 +90,9 @@ pub(crate) async fn receive_frame<T: DeserializeOwned>(
 
 /// Turns a shim's socket into two short queues. The socket closes when they are dropped.
 pub(super) fn pipe(socket: UnixStream) -> Pipe {
-    let ((to, mut outgoing), (incoming, from), (reader, mut writer)) =
-        (mpsc::channel(1), mpsc::channel(1), socket.into_split());
+    let (to, mut outgoing) = mpsc::channel(1);
+    let (incoming, from) = mpsc::channel(1);
+    let (reader, mut writer) = socket.into_split();
     tokio::spawn(async move {
         while let Some(Ok(frame)) = outgoing.recv().await.map(|message| frame(&message))
             && writer.write_all(&frame).await.is_ok()

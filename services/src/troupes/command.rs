@@ -29,7 +29,9 @@ fn set_command(catalog: &mut Catalog, name: &Name, command: &[String]) {
         .services
         .iter_mut()
         .filter(|part| part.name.whole() == *name);
-    parts.for_each(|part| part.spec.command = command.into());
+    for part in parts {
+        part.spec.command = command.into();
+    }
 }
 
 impl World {
@@ -109,15 +111,11 @@ impl Services {
         accepts_loss: bool,
         answers: &Answers,
     ) -> Outcome<String> {
-        let (old, own) = (
-            find_as(&self.look().await?.catalog, &name, Kind::Troupe)?.clone(),
-            name.clone(),
-        );
+        let old = find_as(&self.look().await?.catalog, &name, Kind::Troupe)?.clone();
+        let own = name.clone();
         let change: Change = Box::new(move |_, catalog| {
-            let (spec, edition) = (
-                find_as(catalog, &own, Kind::Troupe)?.spec.clone(),
-                catalog.edition,
-            );
+            let spec = find_as(catalog, &own, Kind::Troupe)?.spec.clone();
+            let edition = catalog.edition;
             let spec = if command.is_empty() {
                 spec
             } else {
@@ -131,7 +129,7 @@ impl Services {
                 .map_err(|mistake| Failure::new(format!("troupe {own}: {}", mistake.text)))?;
             set_command(catalog, &own, &spec.command);
             let leader = catalog.get_mut(&own).into_iter();
-            leader.for_each(|leader| {
+            for leader in leader {
                 (leader.edition, leader.excused) = (
                     edition,
                     if accepts_loss {
@@ -140,7 +138,7 @@ impl Services {
                         leader.excused
                     },
                 )
-            });
+            }
             Ok(())
         });
         let new = find_as(
@@ -222,7 +220,9 @@ impl Services {
         name: &Name,
         answers: &Answers,
     ) -> Outcome<Option<String>> {
-        let (mut seen, mut advanced, mut told) = (Vec::new(), Instant::now(), Instant::now());
+        let mut seen = Vec::new();
+        let mut advanced = Instant::now();
+        let mut told = Instant::now();
         loop {
             let world = self.look().await?;
             let Some(leader) = world
@@ -263,10 +263,8 @@ impl Services {
                             .map(|(_, applied)| *applied),
                     );
                     if told.elapsed() >= LOOK.1 {
-                        let (text, done) = (
-                            format!("a member of {name} replays the log"),
-                            lagging.first().copied().unwrap_or(0),
-                        );
+                        let text = format!("a member of {name} replays the log");
+                        let done = lagging.first().copied().unwrap_or(0);
                         let _ = answers.try_send(Answer::Progress {
                             text,
                             done,

@@ -87,7 +87,8 @@ impl Services {
         (mut reader, mut writer): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
         pause: impl Future<Output = ()>,
     ) -> Ending {
-        let (mut input, mut pause) = (BytesMut::new(), std::pin::pin!(pause));
+        let mut input = BytesMut::new();
+        let mut pause = std::pin::pin!(pause);
         loop {
             if input.is_empty() {
                 input = BytesMut::with_capacity(1024);
@@ -217,10 +218,8 @@ mod tests {
         };
         let password = PasswordHash::new("t", b"p");
         let status = async |text: &str| {
-            let (mut input, judge) = (
-                BytesMut::from(&*format!("{text}\r\n\r\n")),
-                |head: &Head<'_>, own| judge(head, own, &listen_address, Some(&password)),
-            );
+            let mut input = BytesMut::from(&*format!("{text}\r\n\r\n"));
+            let judge = |head: &Head<'_>, own| judge(head, own, &listen_address, Some(&password));
             let admitted = http::read_head::<HEAD_BYTES_MAX, HEADERS_MAX, _>(
                 &mut tokio::io::empty(),
                 &mut input,

@@ -83,7 +83,8 @@ struct Leader<'a> {
 }
 
 fn entries(record: &[u8]) -> Outcome<Vec<Entry>> {
-    let (mut entries, mut rest) = (Vec::new(), record);
+    let mut entries = Vec::new();
+    let mut rest = record;
     while !rest.is_empty() {
         let entry;
         (entry, rest) = postcard::take_from_bytes(rest)
@@ -130,9 +131,11 @@ impl Replay<'_> {
         {
             self.log.forget(index);
             match self.reader.next().await? {
-                Some(record) => entries(&record)?
-                    .into_iter()
-                    .for_each(|entry| self.log.apply(entry)),
+                Some(record) => {
+                    for entry in entries(&record)? {
+                        self.log.apply(entry);
+                    }
+                }
                 None if self.log.decided > index => break,
                 // The reader may have seen the end before the last records.
                 None if std::mem::replace(&mut has_ended, true) => {
@@ -148,15 +151,11 @@ impl Replay<'_> {
 /// Leads a troupe until a journal fails.
 pub(crate) async fn lead(home: &BuiltinTerm<'_>) -> Outcome<Infallible> {
     let inbox = home.services.calls.open(&home.service.name, home.term);
-    let (store, key) = (
-        Store::wait_for(&home.services.node, &home.service).await?,
-        home.service.data_key(),
-    );
+    let store = Store::wait_for(&home.services.node, &home.service).await?;
+    let key = home.service.data_key();
     let image_key = format!("{key}{}", super::IMAGE_SUFFIX);
-    let (log_files, image_files) = (
-        Files::open(&store, &key).await?,
-        Files::open(&store, &image_key).await?,
-    );
+    let log_files = Files::open(&store, &key).await?;
+    let image_files = Files::open(&store, &image_key).await?;
     let (mut reader, mut log, mut ids) = (log_files.read().await?, Log::default(), Ids::default());
     while let Some(record) = reader.next().await? {
         for entry in entries(&record)? {
@@ -202,7 +201,9 @@ pub(crate) async fn lead(home: &BuiltinTerm<'_>) -> Outcome<Infallible> {
         Box::pin(leader.make_nested_calls()),
         Box::pin(leader.find_old_verdicts(searched)),
     ];
-    (0..replicas).for_each(|member| tasks.push(Box::pin(leader.direct(member))));
+    for member in 0..replicas {
+        tasks.push(Box::pin(leader.direct(member)));
+    }
     std::future::poll_fn(|cx| {
         tasks
             .iter_mut()
@@ -252,10 +253,9 @@ impl<'a> Leader<'a> {
                 .filter(|first| *first.key() < leader_state.voter.log.decided)
             {
                 let answer = answer_in(&leader_state.voter.log, *callers.key());
-                callers
-                    .remove()
-                    .iter()
-                    .for_each(|caller| self.answer(caller, &answer));
+                for caller in callers.remove().iter() {
+                    self.answer(caller, &answer);
+                }
             }
         }
         for (member, fault) in leader_state.voter.news.drain(..) {
@@ -289,13 +289,13 @@ impl<'a> Leader<'a> {
                     .catalog
                     .get(&self.home.service.name)
                     .filter(|own| own.born == self.home.service.born);
-                own.iter().for_each(|own| {
+                for own in own.iter() {
                     leader_state.voter.want(
                         own.edition,
                         &own.spec.command,
                         own.excused == own.edition,
                     )
-                });
+                }
                 for (member, part) in world
                     .catalog
                     .parts(&self.home.service.name)
@@ -328,8 +328,9 @@ impl<'a> Leader<'a> {
         mut inbox: mpsc::UnboundedReceiver<Incoming>,
         searches: mpsc::Sender<Search>,
     ) -> Outcome<Infallible> {
-        let (mut changes, mut next, mut full_until) =
-            (self.changes.subscribe(), None, Instant::now());
+        let mut changes = self.changes.subscribe();
+        let mut next = None;
+        let mut full_until = Instant::now();
         loop {
             let first = match next.take() {
                 Some(first) => first,
@@ -339,10 +340,10 @@ impl<'a> Leader<'a> {
                     .ok_or_else(|| Failure::new("another term has begun"))?,
             };
             let (mut leader_state, mut old) = (self.leader_state.lock().await, Vec::new());
-            let (log, lacks_space) = (&leader_state.voter.log, |journal: &Journal<'_>| {
-                journal.free_space() < SPARE_BYTES
-            });
-            let (mut count, mut bytes) = (log.end() - log.decided, log.bytes_from(log.decided));
+            let log = &leader_state.voter.log;
+            let lacks_space = |journal: &Journal<'_>| journal.free_space() < SPARE_BYTES;
+            let mut count = log.end() - log.decided;
+            let mut bytes = log.bytes_from(log.decided);
             if lacks_space(&leader_state.journal)
                 && full_until <= Instant::now()
                 && leader_state.journal.reserve(SPARE_BYTES).await.is_err()
@@ -372,8 +373,9 @@ impl<'a> Leader<'a> {
             drop(changes.borrow_and_update());
             let has_majority = leader_state.voter.roster().has_majority;
             drop(leader_state);
-            old.into_iter()
-                .for_each(|search| _ = searches.try_send(search));
+            for search in old {
+                let _ = searches.try_send(search);
+            }
             if count >= most || bytes >= UNDECIDED.1 {
                 let _ = changes.changed().await;
                 // Callers repeat their calls, and the copies would take the space that all stores
@@ -400,7 +402,8 @@ impl<'a> Leader<'a> {
             .concat()
             .into()
         });
-        let (log, found) = (&leader_state.voter.log, leader_state.ids.find(id));
+        let log = &leader_state.voter.log;
+        let found = leader_state.ids.find(id);
         let index = found.map_or(log.end(), |(index, _)| index);
         let answer = match found {
             Some((_, known)) if known.line != Digest::of(&call.line) => Err(Refusal::Conflict),
@@ -458,7 +461,8 @@ impl<'a> Leader<'a> {
             let _ = changes.changed().await;
             let wanted = {
                 let LeaderState { voter, .. } = &*self.leader_state.lock().await;
-                let (index, first) = (voter.log.decided, voter.log.get(voter.log.decided));
+                let index = voter.log.decided;
+                let first = voter.log.get(voter.log.decided);
                 voter.nested_call().zip(first).map(|(nested, first)| {
                     (
                         nested.clone(),
@@ -488,7 +492,9 @@ impl<'a> Leader<'a> {
         place: (Index, usize),
         mut callers: Vec<crate::Name>,
     ) -> NestedAnswer {
-        let (services, own, name) = (self.home.services, &self.home.service, &nested.troupe);
+        let services = self.home.services;
+        let own = &self.home.service;
+        let name = &nested.troupe;
         callers.push(own.name.clone());
         if callers.contains(name) {
             return Err(format!("troupe {name} waits for this very call"));
@@ -522,11 +528,10 @@ impl<'a> Leader<'a> {
     }
 
     async fn ask_with(&self, member: usize, act: Act, trial: Option<&Trial>) -> Option<Bytes> {
-        let (own, limit) = (
-            &self.home.service,
-            self.home
-                .spec(|spec| spec.troupe.clone().unwrap_or_default().timeout),
-        );
+        let own = &self.home.service;
+        let limit = self
+            .home
+            .spec(|spec| spec.troupe.clone().unwrap_or_default().timeout);
         let patience = match act {
             Act::Save | Act::Restore(..) => IMAGE_TIME_MAX,
             Act::Quit => TICK,
@@ -597,7 +602,8 @@ impl<'a> Leader<'a> {
             steps: log.steps(0, calls.min(log.decided), version.excused, |_| true),
             command: version.command,
         };
-        let (mut last, mut differs) = (None, None);
+        let mut last = None;
+        let mut differs = None;
         for _ in 0..=REPEATS {
             let answer = self
                 .ask_with(member, Act::Run(0, Vec::new()), Some(&trial))
@@ -618,8 +624,9 @@ impl<'a> Leader<'a> {
     }
 
     async fn direct(&self, member: usize) -> Outcome<Infallible> {
-        let (mut changes, mut replay, mut look_at) =
-            (self.changes.subscribe(), None::<Replay<'_>>, Instant::now());
+        let mut changes = self.changes.subscribe();
+        let mut replay = None::<Replay<'_>>;
+        let mut look_at = Instant::now();
         loop {
             let (plan, trial) = {
                 let LeaderState { voter, trials, .. } = &mut *self.leader_state.lock().await;
@@ -726,7 +733,9 @@ impl<'a> Leader<'a> {
             verified: state.verified,
             replies: state.replies.into(),
         };
-        let (writer, mut volume, mut offset) = (journal.writer, journal.draft(), 0);
+        let writer = journal.writer;
+        let mut volume = journal.draft();
+        let mut offset = 0;
         let mut written = writer.add(&mut volume, &encode(&image)).await;
         while offset < size && written.is_ok() {
             match self
@@ -735,8 +744,8 @@ impl<'a> Leader<'a> {
                 .map(|report| report.image)
             {
                 Some(Ok((whole, piece))) if whole == size && !piece.is_empty() => {
-                    (written, offset) =
-                        (writer.add(&mut volume, &piece).await, offset + piece.len());
+                    written = writer.add(&mut volume, &piece).await;
+                    offset = offset + piece.len();
                 }
                 _ => written = Err(Failure::new("its member has not answered")),
             }

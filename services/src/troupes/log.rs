@@ -102,7 +102,8 @@ impl Log {
             }),
             (Entry::Nested(digest, answer), Some(first)) => first.nested.push((digest, answer)),
             (Entry::Verdict(verdict), Some(first)) => {
-                (first.verdict, self.decided) = (Some(verdict), self.decided + 1)
+                first.verdict = Some(verdict);
+                self.decided = self.decided + 1;
             }
             (Entry::Nested(..) | Entry::Verdict(_), None) => {}
             (Entry::Version(version), _) => self.version = version,
@@ -134,7 +135,8 @@ impl Log {
         excused: Index,
         may_begin: impl Fn(Index) -> bool,
     ) -> Vec<Step> {
-        let (mut steps, mut bytes) = (Vec::new(), 0);
+        let mut steps = Vec::new();
+        let mut bytes = 0;
         for (index, logged) in (first..end)
             .map_while(|index| Some((index, self.get(index)?)))
             .take(BATCH.0)
@@ -203,9 +205,9 @@ impl Ids {
                     .decided
                     .checked_sub(self.base)
                     .and_then(|at| self.known.get_mut(at as usize));
-                known
-                    .into_iter()
-                    .for_each(|known| known.verdict = Some(verdict.clone()));
+                if let Some(known) = known {
+                    known.verdict = Some(verdict.clone());
+                }
             }
             _ => {}
         }

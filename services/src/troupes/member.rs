@@ -260,7 +260,8 @@ impl<P: Program> Member<P> {
     /// Carries out an order, and returns the report. `None` if the member must end.
     pub fn obey(&mut self, order: &[u8], can_copy: bool) -> Option<Bytes> {
         let (Order { serial, limit, act }, rest) = postcard::take_from_bytes(order).ok()?;
-        let (is_new, mut piece) = (self.serial < serial, Bytes::new());
+        let is_new = self.serial < serial;
+        let mut piece = Bytes::new();
         self.serial = self.serial.max(serial);
         if self.state.health == Health::Fine && !self.program.is_alive() {
             self.state.health = Health::Empty;
@@ -343,10 +344,8 @@ impl<P: Program> Member<P> {
         if !self.program.set_aside() {
             return None;
         }
-        let (state, unsaved) = (
-            std::mem::take(&mut self.state),
-            self.program.busy().saturating_sub(self.saved_at),
-        );
+        let state = std::mem::take(&mut self.state);
+        let unsaved = self.program.busy().saturating_sub(self.saved_at);
         let started = self.program.start(&trial.command, limit);
         self.begin(state.version, 0, started);
         self.run(0, &trial.steps, limit);
@@ -421,10 +420,8 @@ impl<P: Program> Member<P> {
 
     /// Continues a call as far as the answers to its nested calls are known.
     fn execute(&mut self, step: &Step, limit: Duration) {
-        let (is_excused, unknown) = (
-            step.expected == Some(Expected::Anything),
-            Err("the first program has not made this call".into()),
-        );
+        let is_excused = step.expected == Some(Expected::Anything);
+        let unknown = Err("the first program has not made this call".into());
         loop {
             let (count, heard) = match (&self.state.waits_for, &step.line) {
                 (Some((count, call)), _) => match step.nested.get(*count) {

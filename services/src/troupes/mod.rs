@@ -134,12 +134,10 @@ impl Services {
 /// Passes the leader's orders on to a member's shim, one at a time.
 pub(crate) async fn relay(checkpointer: Checkpointer) -> Infallible {
     let services = &checkpointer.services;
-    let (mut inbox, mut order) = (
-        services
-            .calls
-            .open(&checkpointer.service.name, checkpointer.term),
-        None,
-    );
+    let mut inbox = services
+        .calls
+        .open(&checkpointer.service.name, checkpointer.term);
+    let mut order = None;
     loop {
         checkpointer.report(|inside| inside.phase = Phase::Unknown);
         let mut pipe = checkpointer.attach().await;

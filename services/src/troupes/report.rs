@@ -166,7 +166,8 @@ impl World {
     }
 
     fn log_problem(&self, leader: &Service) -> Option<Problem> {
-        let (name, bytes) = (&leader.name, self.roster(leader)?.log_bytes);
+        let name = &leader.name;
+        let bytes = self.roster(leader)?.log_bytes;
         let (level, state) = match leader.spec.max_log() {
             Some(most) if bytes >= most => (Level::Bad, "so the troupe refuses calls".into()),
             Some(most) if bytes >= most - most / 5 => (
@@ -186,7 +187,8 @@ impl World {
     }
 
     fn replay_problem(&self, leader: &Service) -> Option<Problem> {
-        let (name, call) = (&leader.name, self.roster(leader)?.differs? + 1);
+        let name = &leader.name;
+        let call = self.roster(leader)?.differs? + 1;
         let what = format!(
             "a replay gives another reply to call {call} of troupe {name}, so it is stuck if most \
              members die"

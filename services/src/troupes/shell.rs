@@ -133,7 +133,8 @@ impl Watch {
 impl Running {
     /// Makes a program on two new pipes.
     fn new(make: impl FnOnce(PipeReader, PipeWriter) -> io::Result<Job>) -> io::Result<Running> {
-        let ((its_input, input), (output, its_output)) = (io::pipe()?, io::pipe()?);
+        let (its_input, input) = io::pipe()?;
+        let (output, its_output) = io::pipe()?;
         [input.as_fd(), output.as_fd()]
             .into_iter()
             .try_for_each(|own| fcntl(own, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).map(drop))?;
@@ -154,7 +155,8 @@ impl Running {
         watch: &mut Watch,
         limit: Duration,
     ) -> Result<Said, String> {
-        let (mut searched, mut buffer) = (0, [0; 16 << 10]);
+        let mut searched = 0;
+        let mut buffer = [0; 16 << 10];
         loop {
             if let Some(end) = self.unread[searched..]
                 .iter()
@@ -221,7 +223,8 @@ impl Running {
 
     /// The program has no privileges, so this trusts no length.
     fn take_call(&mut self, callers: &UnixListener, limit: Duration) -> Option<Nested> {
-        let (mut caller, mut length) = (callers.accept().ok()?.0, [0; 4]);
+        let mut caller = callers.accept().ok()?.0;
+        let mut length = [0; 4];
         caller
             .set_read_timeout(Some(limit))
             .and_then(|()| caller.set_write_timeout(Some(limit)))
@@ -242,7 +245,8 @@ fn why(error: io::Error) -> String {
 
 impl Program for Lines {
     fn start(&mut self, command: &[String], limit: Duration) -> Result<(), String> {
-        (self.running, self.plan.command) = (None, command.into());
+        self.running = None;
+        self.plan.command = command.into();
         let start = if self.resting.is_some() {
             Job::start_second
         } else {
@@ -252,7 +256,8 @@ impl Program for Lines {
         let running = self
             .running
             .insert(running.map_err(|error| format!("cannot start: {}", why(error)))?);
-        let (mut watch, mut idle) = (Watch::new(), 0);
+        let mut watch = Watch::new();
+        let mut idle = 0;
         while idle < IDLE.1 && watch.passed() < limit {
             wait_for([running.job.fd()], IDLE.0);
             if let Some(status) = running.job.status() {
@@ -278,7 +283,8 @@ impl Program for Lines {
     }
 
     fn tell(&mut self, heard: Heard<'_>, limit: Duration) -> Result<Said, String> {
-        let (running, mut watch) = (self.running.as_mut().ok_or("has ended")?, Watch::new());
+        let running = self.running.as_mut().ok_or("has ended")?;
+        let mut watch = Watch::new();
         let line = match heard {
             Heard::Line(line) => [line, b"\n"].concat(),
             Heard::Answer(answer) => {
@@ -308,13 +314,11 @@ impl Program for Lines {
     }
 
     fn save(&mut self) -> Result<Vec<u8>, String> {
-        let (running, bounds) = (
-            self.running.as_mut().ok_or("has ended")?,
-            Bounds {
-                dir: None,
-                addresses: &[],
-            },
-        );
+        let running = self.running.as_mut().ok_or("has ended")?;
+        let bounds = Bounds {
+            dir: None,
+            addresses: &[],
+        };
         let mut save = || {
             let halted = self
                 .criu

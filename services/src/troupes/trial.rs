@@ -54,7 +54,9 @@ impl Trials {
             (PAUSE.0 * (1 << self.count.min(5))).min(PAUSE.1)
         };
         (now >= since + pause).then(|| {
-            (self.count, self.tried, self.next) = (self.count + 1, (calls, pause == PAUSE.1), None);
+            self.count = self.count + 1;
+            self.tried = (calls, pause == PAUSE.1);
+            self.next = None;
             calls
         })
     }
@@ -66,7 +68,8 @@ mod tests {
 
     #[test]
     fn trials_come_soon_and_then_end() {
-        let (mut trials, began) = (Trials::default(), Instant::now());
+        let mut trials = Trials::default();
+        let began = Instant::now();
         let decided = |second| if second < 10 { 1 } else { 500 };
         let due = |second| {
             Some((

@@ -150,14 +150,12 @@ impl ReplyVoter {
     /// Notes the administrator's version. With `accepts_loss`, it needs no trial.
     pub(super) fn want(&mut self, edition: Edition, command: &[String], accepts_loss: bool) {
         if edition != self.wanted.edition {
-            (self.wanted, self.pioneer) = (
-                Version {
-                    edition,
-                    command: command.into(),
-                    ..self.log.version.clone()
-                },
-                None,
-            );
+            self.wanted = Version {
+                edition,
+                command: command.into(),
+                ..self.log.version.clone()
+            };
+            self.pioneer = None;
         }
         let is_decided = self.source.is_none() && self.queued.is_empty();
         if edition > self.log.version.edition
@@ -169,9 +167,11 @@ impl ReplyVoter {
                 oldest_peer: edition,
                 ..self.wanted.clone()
             }));
-            self.slots
-                .iter_mut()
-                .for_each(|slot| (slot.strikes, slot.failure, slot.ended_after) = (0, None, None));
+            for slot in self.slots.iter_mut() {
+                slot.strikes = 0;
+                slot.failure = None;
+                slot.ended_after = None;
+            }
         }
     }
 
@@ -257,9 +257,9 @@ impl ReplyVoter {
             return (ballots, winner);
         }
         // No rebuild could reach this verdict. These members vote again on the new program.
-        ballots
-            .iter_mut()
-            .for_each(|ballot| _ = ballot.take_if(|ballot| Some(*ballot) == winner));
+        for ballot in ballots.iter_mut() {
+            ballot.take_if(|ballot| Some(*ballot) == winner);
+        }
         (ballots, None)
     }
 
@@ -371,14 +371,17 @@ impl ReplyVoter {
 
     /// Takes in a member's report.
     pub(super) fn hear(&mut self, member: usize, state: State, now: Instant) {
-        let (decided, slot) = (self.log.decided, &mut self.slots[member]);
+        let decided = self.log.decided;
+        let slot = &mut self.slots[member];
         let before = slot.state.replace(state.clone());
         slot.is_present = true;
         if before.is_none() {
             slot.goal = Some(decided);
         }
         if slot.struck_at.is_some_and(|at| now >= at + MEMORY) && state.health == Health::Fine {
-            (slot.strikes, slot.struck_at, slot.ended_after) = (0, None, None);
+            slot.strikes = 0;
+            slot.struck_at = None;
+            slot.ended_after = None;
         }
         let fault = match &state.health {
             Health::Fine => {
@@ -431,14 +434,13 @@ impl ReplyVoter {
         if self.pioneer.take_if(|pioneer| *pioneer == member).is_some() {
             // A member whose shim has ended says nothing about the new version.
             if state.version == self.wanted.edition {
-                (self.refused, self.refused_differs) = (
-                    Some((self.wanted.edition, fault)),
-                    state.health == Health::Differs,
-                );
+                self.refused = Some((self.wanted.edition, fault));
+                self.refused_differs = state.health == Health::Differs;
             }
             return;
         }
-        let (slot, is_undecided) = (&mut self.slots[member], state.applied() >= self.log.decided);
+        let slot = &mut self.slots[member];
+        let is_undecided = state.applied() >= self.log.decided;
         match (&state.health, slot.goal) {
             // The call may become void.
             (Health::Died(_), _)
@@ -463,11 +465,13 @@ impl ReplyVoter {
                 // Only the failure of a program that ends by itself may outlast a rebuild that
                 // works.
                 slot.ended_after.take_if(|_| *health != Health::Empty);
-                (slot.failure, slot.shuns_image, self.wants_image) =
-                    (Some(fault), slot.is_restored, true);
+                slot.failure = Some(fault);
+                slot.shuns_image = slot.is_restored;
+                self.wants_image = true;
             }
         }
-        (slot.strikes, slot.struck_at) = (slot.strikes + 1, Some(now));
+        slot.strikes = slot.strikes + 1;
+        slot.struck_at = Some(now);
     }
 
     /// Ends [`Plan::Save`].
@@ -485,9 +489,9 @@ impl ReplyVoter {
                 self.queued
                     .extend(adopted.map(|(_, reply)| Entry::Verdict(Ok(reply.clone()))));
                 self.pardoned = if wins { image.applied() } else { self.pardoned };
-                self.slots
-                    .iter_mut()
-                    .for_each(|slot| slot.shuns_image = false);
+                for slot in self.slots.iter_mut() {
+                    slot.shuns_image = false;
+                }
                 self.image = Some(image);
             }
             Err(why) if wins => {
@@ -519,7 +523,8 @@ impl ReplyVoter {
         let Some(state) = self.slots[member].state.clone() else {
             return Plan::Rest;
         };
-        let (is_pioneer, slot) = (self.pioneer == Some(member), &self.slots[member]);
+        let is_pioneer = self.pioneer == Some(member);
+        let slot = &self.slots[member];
         let is_usable = state.health == Health::Fine && (self.is_peer(&state) || is_pioneer);
         let others = || {
             self.slots
@@ -581,10 +586,8 @@ impl ReplyVoter {
                     .as_ref()
                     .is_some_and(|state| state.health == Health::Fine)
         };
-        let (is_second, has_image) = (
-            self.slots.iter().any(has_begun),
-            self.usable_image().is_some(),
-        );
+        let is_second = self.slots.iter().any(has_begun);
+        let has_image = self.usable_image().is_some();
         let slot = &mut self.slots[member];
         let pause = PAUSE
             .0
@@ -625,7 +628,8 @@ impl ReplyVoter {
         if self.wants_image && can_save && !has_source {
             self.source = Some((member, false));
         }
-        let (is_source, log) = (self.source == Some((member, false)), &self.log);
+        let is_source = self.source == Some((member, false));
+        let log = &self.log;
         if is_source && state.replies.is_empty() && state.waits_for.is_none() {
             return Plan::Save;
         }
@@ -706,17 +710,19 @@ mod tests {
 
     #[test]
     fn a_rebuild_that_works_ends_the_failure() {
-        let (mut log, now) = (Log::default(), Instant::now());
-        (log.base, log.decided) = (1, 1);
+        let mut log = Log::default();
+        let now = Instant::now();
+        log.base = 1;
+        log.decided = 1;
         let mut voter = ReplyVoter::new(log, None, 3);
         let state = |health, verified| State {
             health,
             verified,
             ..State::default()
         };
-        [Health::Fine, Health::Empty]
-            .into_iter()
-            .for_each(|health| voter.hear(0, state(health, 1), now));
+        for health in [Health::Fine, Health::Empty] {
+            voter.hear(0, state(health, 1), now);
+        }
         voter.begin(0, Plan::Start(Version::default()));
         voter.hear(0, state(Health::Differs, 0), now);
         assert!(voter.roster().failure.is_some());
@@ -727,7 +733,8 @@ mod tests {
 
     #[test]
     fn an_absent_member_has_no_vote() {
-        let (mut log, now) = (Log::default(), Instant::now());
+        let mut log = Log::default();
+        let now = Instant::now();
         log.apply(Entry::Call(
             crate::troupes::Call::new(None, b"add").unwrap(),
         ));

@@ -151,7 +151,9 @@ mod tests {
 
     #[test]
     fn courtesy_ends_by_time_exit_or_return() {
-        let (me, other, start) = (NodeId(1), NodeId(2), Instant(0));
+        let me = NodeId(1);
+        let other = NodeId(2);
+        let start = Instant(0);
         let view = |config: &Config| View {
             me,
             config: config.clone().into(),
@@ -159,7 +161,8 @@ mod tests {
             member: true,
         };
         let before = test_config(3, 2, 1000);
-        let (mut down, life) = (before.clone(), before.life_of(other));
+        let mut down = before.clone();
+        let life = before.life_of(other);
         down.apply(&Command::NodesDown {
             nodes: vec![(other, life.1)],
         });
@@ -192,7 +195,8 @@ mod tests {
         });
         courtesy.follow(start, &down, &view(&up), &|_| Vec::new());
         assert!(courtesy.awaited().is_none() && courtesy.is_due());
-        let (mut again, mut flapping) = (up.clone(), courtesy.clone());
+        let mut again = up.clone();
+        let mut flapping = courtesy.clone();
         again.apply(&Command::NodesDown {
             nodes: vec![(other, up.life_of(other).1)],
         });

@@ -79,7 +79,9 @@ mod tests {
         assert_eq!(history.after(Epoch(4)), Some(vec![0]));
         assert_eq!(history.after(Epoch(5)), Some(vec![]));
         history.begin_epoch(Epoch(6));
-        (1..=100).for_each(|key| history.note(key));
+        for key in 1..=100 {
+            history.note(key);
+        }
         assert_eq!(history.after(Epoch(4)), None);
         assert_eq!(history.after(Epoch(5)).map(|list| list.len()), Some(100));
         assert_eq!(history.among([0, 7, 200].iter(), Epoch(5)), Some(vec![7]));

@@ -337,7 +337,8 @@ impl Allocator {
         count: u32,
     ) -> Option<Extent> {
         let before = (self.away.clone(), self.shared);
-        (self.away, self.shared) = (&self.away - mirrors, true);
+        self.away = &self.away - mirrors;
+        self.shared = true;
         let extent = self.alloc(use_, None, count);
         (self.away, self.shared) = before;
         extent
@@ -536,7 +537,9 @@ impl Allocator {
             .copied()
             .filter(|id| !exists(id.0))
             .collect();
-        released.iter().for_each(|id| drop(self.gone(*id)));
+        for id in released.iter() {
+            drop(self.gone(*id));
+        }
         released
     }
 
@@ -837,9 +840,9 @@ impl Allocator {
         self.regions.remove(&id);
         self.growing.retain(|g| g.region != id);
         let range = join(id, 0)..=join(id, REGION_BLOCKS - 1);
-        self.leaving
-            .range_mut(range.clone())
-            .for_each(|(_, is_ours)| *is_ours = false);
+        for (_, is_ours) in self.leaving.range_mut(range.clone()) {
+            *is_ours = false;
+        }
         let reserved: Vec<BlockNo> = self.pending.range(range).map(|(b, _)| b).collect();
         self.reserved.extend(&reserved);
         reserved.into_iter().map(|b| b.index).collect()
@@ -1014,16 +1017,18 @@ impl Allocator {
     /// Like `reset`, but keeps the blocks that the write-behind has. Call this when the node has
     /// lost its tokens.
     pub fn park(&mut self) {
-        let (pending, mut leaving) = (
-            std::mem::take(&mut self.pending),
-            std::mem::take(&mut self.leaving),
-        );
+        let pending = std::mem::take(&mut self.pending);
+        let mut leaving = std::mem::take(&mut self.leaving);
         self.reset();
-        pending
+        for (block, state) in pending
             .iter()
             .filter(|(_, state)| *state == Pending::Written)
-            .for_each(|(block, state)| self.pending.insert(block, state));
-        leaving.values_mut().for_each(|is_ours| *is_ours = false);
+        {
+            self.pending.insert(block, state);
+        }
+        for is_ours in leaving.values_mut() {
+            *is_ours = false;
+        }
         self.leaving = leaving;
     }
 

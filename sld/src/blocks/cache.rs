@@ -343,7 +343,9 @@ impl<W> Cache<W> {
     /// Drops some blocks. The other blocks of their runs stay, as single ones.
     fn evict(&mut self, blocks: Extent) {
         self.split_runs_at(blocks);
-        blocks.blocks().for_each(|block| self.remove(block));
+        for block in blocks.blocks() {
+            self.remove(block);
+        }
     }
 
     /// Replaces the runs at both ends of an extent by their single blocks outside it.
@@ -687,13 +689,17 @@ mod tests {
 
     fn with_tree(bytes_max: usize, files: u32) -> Cache<()> {
         let mut cache = Cache::new(bytes_max);
-        (0..files).for_each(|i| cache.insert(own(i), b(i), Kind::Inode, &sparse(i, 140)));
+        for i in 0..files {
+            cache.insert(own(i), b(i), Kind::Inode, &sparse(i, 140));
+        }
         cache
     }
 
     fn stream(cache: &mut Cache<()>, blocks: u32) {
         let data = Bytes::from(vec![7; BLOCK_SIZE]);
-        (0..blocks).for_each(|i| cache.insert(own(u32::MAX), b(1 << 30 | i), Kind::Data, &data));
+        for i in 0..blocks {
+            cache.insert(own(u32::MAX), b(1 << 30 | i), Kind::Data, &data);
+        }
     }
 
     #[test]
@@ -786,7 +792,8 @@ mod tests {
     #[test]
     fn the_cache_is_bounded() {
         let mut c: Cache<()> = Cache::new(16 * WHOLE_BYTES);
-        let (o, p) = (ObjectId::Inode(1), ObjectId::Inode(2));
+        let o = ObjectId::Inode(1);
+        let p = ObjectId::Inode(2);
         for i in 0..20 {
             c.insert(
                 if i % 2 == 0 { o } else { p },
@@ -806,9 +813,13 @@ mod tests {
     #[test]
     fn sleeping_blocks_leave_first() {
         let mut cache: Cache<()> = Cache::new(16 * WHOLE_BYTES);
-        (0..16).for_each(|i| cache.insert(own(i / 8), b(i), Kind::Data, &sparse(i, 9)));
+        for i in 0..16 {
+            cache.insert(own(i / 8), b(i), Kind::Data, &sparse(i, 9));
+        }
         cache.put_asleep(own(1), 5);
-        (16..19).for_each(|i| cache.insert(own(2), b(i), Kind::Data, &sparse(i, 9)));
+        for i in 16..19 {
+            cache.insert(own(2), b(i), Kind::Data, &sparse(i, 9));
+        }
         cache.wake(own(1), 5, &[]);
         assert!((0..16).filter(|i| !cache.has(own(i / 8), b(*i))).eq(8..11));
     }
@@ -824,7 +835,8 @@ mod tests {
 
     #[test]
     fn fetches_are_shared_and_never_stale() {
-        let (mut c, o) = (Cache::<u32>::new(1 << 20), own(1));
+        let mut c = Cache::<u32>::new(1 << 20);
+        let o = own(1);
         let two = |i| Extent {
             start: b(i),
             len: 2,
@@ -854,7 +866,8 @@ mod tests {
 
     #[test]
     fn a_rewritten_run_releases_its_buffer() {
-        let (mut cache, buffer) = (Cache::<()>::new(32 << 20), Bytes::from(vec![7; 1 << 20]));
+        let mut cache = Cache::<()>::new(32 << 20);
+        let buffer = Bytes::from(vec![7; 1 << 20]);
         cache.insert_written(own(1), b(0), DATA, &buffer);
         assert!(cache.data.len() == 1 && !buffer.is_unique());
         cache.written(Extent {
@@ -867,13 +880,11 @@ mod tests {
 
     #[test]
     fn streams_leave_once_they_are_read() {
-        let (mut cache, far) = (
-            Cache::<()>::new(32 << 20),
-            Tag {
-                offset: 1 << 20,
-                ..DATA
-            },
-        );
+        let mut cache = Cache::<()>::new(32 << 20);
+        let far = Tag {
+            offset: 1 << 20,
+            ..DATA
+        };
         cache.insert_written(own(1), b(0), far, &Bytes::from(vec![7; 1 << 20]));
         assert_eq!(cache.bytes(), 0);
         let id = cache.begin(
@@ -891,13 +902,11 @@ mod tests {
 
     #[test]
     fn small_and_repeated_reads_find_their_run() {
-        let (mut cache, far) = (
-            Cache::<()>::new(32 << 20),
-            Tag {
-                offset: 1 << 20,
-                ..DATA
-            },
-        );
+        let mut cache = Cache::<()>::new(32 << 20);
+        let far = Tag {
+            offset: 1 << 20,
+            ..DATA
+        };
         for stays in [false, true] {
             let id = cache.begin(
                 own(1),

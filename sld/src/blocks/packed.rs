@@ -41,9 +41,9 @@ impl Packed {
     pub fn unpack(&self) -> Block {
         let mut block = vec![0; BLOCK_SIZE];
         let (all, _) = block.as_chunks_mut::<PIECE>();
-        places(self.present)
-            .zip(self.pieces.as_chunks().0)
-            .for_each(|(i, piece)| all[i] = *piece);
+        for (i, piece) in places(self.present).zip(self.pieces.as_chunks().0) {
+            all[i] = *piece;
+        }
         block.into()
     }
 

@@ -59,7 +59,8 @@ impl Recalls {
 
     /// Ends the recall that runs. Call `begin` next.
     pub fn end(&mut self, was_late: bool) {
-        (self.ended, self.was_late) = (self.begun, was_late);
+        self.ended = self.begun;
+        self.was_late = was_late;
     }
 
     /// Whether a recall has ended.

@@ -200,8 +200,14 @@ impl Search {
             Found::Something | Found::Scraps(_) | Found::Unsure => None,
         };
         match next {
-            Next::Lease => (self.began, self.asked_at) = ((now.entered, now.has_suspects), 0),
-            Next::Grow => (self.has_grown, self.asked_at) = (true, now.free_space),
+            Next::Lease => {
+                self.began = (now.entered, now.has_suspects);
+                self.asked_at = 0;
+            }
+            Next::Grow => {
+                self.has_grown = true;
+                self.asked_at = now.free_space;
+            }
             Next::FlushFrees => self.has_flushed = true,
             Next::EnterSuspects => self.is_in_suspects = true,
             _ => {}
@@ -428,7 +434,8 @@ mod tests {
 
     #[test]
     fn only_new_free_blocks_prolong_a_search() {
-        let (mut search, region) = (Search::default(), (MirrorId(1), 0));
+        let mut search = Search::default();
+        let region = (MirrorId(1), 0);
         assert!(search.has_hope(region, 1));
         search.note_spent(region, 2);
         assert!(!search.has_hope(region, 2) && search.has_hope(region, 3));

@@ -442,9 +442,11 @@ impl WriteBack {
     ) -> Settled {
         let start = VersionId(self.next + 1);
         let mut made: Vec<SmallVec<[VersionId; 1]>> = Vec::with_capacity(operation.writes.len());
-        let (mut settled, mut tied) = (Settled::default(), Tied::new());
+        let mut settled = Settled::default();
+        let mut tied = Tied::new();
         for w in operation.writes {
-            let (mut deps, mut data_of) = (BTreeSet::new(), Vec::new());
+            let mut deps = BTreeSet::new();
+            let mut data_of = Vec::new();
             for after in &w.after {
                 match after {
                     After::Write(i) => deps.extend(
@@ -469,13 +471,11 @@ impl WriteBack {
                     }
                 }
             }
-            let (mut ids, mut rest) = (
-                SmallVec::new(),
-                Extent {
-                    start: w.block,
-                    len: w.len,
-                },
-            );
+            let mut ids = SmallVec::new();
+            let mut rest = Extent {
+                start: w.block,
+                len: w.len,
+            };
             tie(
                 &mut tied,
                 data_of.iter().map(|(object, _)| *object).chain([w.object]),
@@ -535,10 +535,9 @@ impl WriteBack {
             }
         }
         for (object, project) in operation.tenanted {
-            self.objects
-                .get_mut(&object)
-                .into_iter()
-                .for_each(|own| own.tenancy = Some(project));
+            if let Some(own) = self.objects.get_mut(&object) {
+                own.tenancy = Some(project);
+            }
         }
         if tied.len() > 1 {
             tied.retain(|object| self.objects.contains_key(object));
@@ -725,7 +724,8 @@ impl WriteBack {
         let before = w.bytes();
         self.frees += v.frees();
         self.frees -= w.frees();
-        (w.content, w.tag) = (v.content, v.tag);
+        w.content = v.content;
+        w.tag = v.tag;
         w.has_claim &= v.has_claim;
         w.deps.extend(v.deps);
         for (o, upto) in v.data_of {
@@ -734,7 +734,8 @@ impl WriteBack {
                 None => w.data_of.push((o, upto)),
             }
         }
-        let (after, wanted) = (w.bytes(), w.wanted);
+        let after = w.bytes();
+        let wanted = w.wanted;
         let object = self.objects.entry(w.object).or_default();
         object.bytes = object.bytes - before + after;
         if v.class.is_essential() && !w.class.is_essential() {
@@ -1049,8 +1050,12 @@ impl WriteBack {
             if std::mem::replace(&mut v.wanted, true) {
                 continue;
             }
-            let (bytes, is_data, block, class, level, object) =
-                (v.bytes(), v.is_data(), v.block, v.class, v.level, v.object);
+            let bytes = v.bytes();
+            let is_data = v.is_data();
+            let block = v.block;
+            let class = v.class;
+            let level = v.level;
+            let object = v.object;
             let weight = v.weight();
             self.unwanted_bytes -= bytes;
             stack.extend(v.deps.iter().copied());

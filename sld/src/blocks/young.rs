@@ -20,7 +20,8 @@ impl Young {
         if self.0.len() >= WORDS_MAX {
             self.0.clear();
         }
-        let (mut at, end) = (blocks.start.pack(), blocks.end().pack());
+        let mut at = blocks.start.pack();
+        let end = blocks.end().pack();
         while at < end {
             let count = (64 - at % 64).min(end - at);
             *self.0.entry(at / 64).or_default() |= u64::MAX >> (64 - count) << (at % 64);
@@ -43,7 +44,8 @@ mod tests {
 
     #[test]
     fn runs_cross_words_exactly() {
-        let (mut young, block) = (Young::default(), |index| BlockNo::new(MirrorId(2), index));
+        let mut young = Young::default();
+        let block = |index| BlockNo::new(MirrorId(2), index);
         young.add(Extent {
             start: block(60),
             len: 133,

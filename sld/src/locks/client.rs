@@ -146,7 +146,9 @@ impl LockClient {
         self.habits.clear();
         self.answered.clear();
         // The new masters start their own searches for all requests that must wait there.
-        self.pending.values_mut().for_each(|p| p.chased.clear());
+        for p in self.pending.values_mut() {
+            p.chased.clear();
+        }
         for master in self.members.clone() {
             self.repeat_to(master, master_of, out);
         }
@@ -273,7 +275,9 @@ impl LockClient {
         loop {
             let rest = locks.split_off(locks.len().min(REASSERT_LOCKS_MAX));
             let last = rest.is_empty();
-            let (epoch, incarnation, pending) = (self.epoch, self.incarnation, tickets.clone());
+            let epoch = self.epoch;
+            let incarnation = self.incarnation;
+            let pending = tickets.clone();
             let message = LockMessage::Reassert {
                 epoch,
                 incarnation,
@@ -439,7 +443,9 @@ impl LockClient {
         master_of: MasterOf<'_>,
         out: &mut Vec<LockOutput>,
     ) {
-        let (epoch, node, incarnation) = (self.epoch, self.me, self.incarnation);
+        let epoch = self.epoch;
+        let node = self.me;
+        let incarnation = self.incarnation;
         for (ticket, p) in self
             .pending
             .iter_mut()

@@ -157,9 +157,9 @@ impl LockMaster {
                     .get(&loan.target)
                     .is_some_and(|lent| (lent.to, lent.loan) == (from, loan))
                 {
-                    locks
-                        .into_iter()
-                        .for_each(|lock| self.restore(from, loan.target, lock));
+                    for lock in locks {
+                        self.restore(from, loan.target, lock);
+                    }
                     self.end_loan(loan.target, out);
                 }
                 None
@@ -246,9 +246,9 @@ impl LockMaster {
             .remove(&target)
             .map(|lent| lent.queue)
             .unwrap_or_default();
-        queue
-            .into_iter()
-            .for_each(|asked| self.admit(target, asked, out));
+        for asked in queue {
+            self.admit(target, asked, out);
+        }
     }
 
     /// Handles a search that has reached a request which may be waiting here. The search continues
@@ -348,8 +348,9 @@ impl LockMaster {
                 .filter(|(_, lent)| lent.to == from)
                 .map(|(target, _)| *target)
                 .collect();
-            lent.into_iter()
-                .for_each(|target| self.end_loan(target, out));
+            for target in lent {
+                self.end_loan(target, out);
+            }
         }
     }
 

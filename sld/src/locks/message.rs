@@ -248,7 +248,8 @@ mod tests {
             kind: LockKind::Write,
             pid: 6,
         };
-        let (epoch, ticket) = (Epoch(7), 8);
+        let epoch = Epoch(7);
+        let ticket = 8;
         let chase = Chase {
             owner,
             ticket,

@@ -95,9 +95,9 @@ mod tests {
                 loans: 0,
                 forgets_lent_locks: false,
             };
-            w.clients
-                .values_mut()
-                .for_each(|client| client.set_may_borrow(true));
+            for client in w.clients.values_mut() {
+                client.set_may_borrow(true);
+            }
             w.change(NODES.iter().map(|n| (*n, Incarnation(1))).collect());
             w
         }
@@ -252,7 +252,8 @@ mod tests {
                     } else {
                         LockSpace::Record
                     };
-                    let (a, b) = (self.below(8) as u64, self.below(8) as u64);
+                    let a = self.below(8) as u64;
+                    let b = self.below(8) as u64;
                     let range = LockRange {
                         start: a.min(b),
                         end: a.max(b),
@@ -483,7 +484,8 @@ mod tests {
         };
         for _ in 0..10 {
             w.settle();
-            let (node, place) = (NODES[w.below(3)], w.up.clone());
+            let node = NODES[w.below(3)];
+            let place = w.up.clone();
             let target = LockTarget {
                 object: ObjectId::Inode(w.below(3) as u64),
                 space: LockSpace::Record,
@@ -516,8 +518,12 @@ mod tests {
                     &place,
                 );
             }
-            (0..150).for_each(|_| w.step());
-            w.up.clone().into_keys().for_each(|node| w.adopt(node));
+            for _ in 0..150 {
+                w.step();
+            }
+            for node in w.up.clone().into_keys() {
+                w.adopt(node);
+            }
             w.drain();
             w.check_waiters();
         }

@@ -148,10 +148,8 @@ impl<O: Clone + Eq + Ord> LockTable<O> {
         if count == 0 {
             return false;
         }
-        let (head, tail) = (
-            self.held[first].clone(),
-            self.held[first + count - 1].clone(),
-        );
+        let head = self.held[first].clone();
+        let tail = self.held[first + count - 1].clone();
         let left = (head.range.start < range.start).then(|| HeldLock {
             range: LockRange {
                 start: head.range.start,

@@ -22,9 +22,9 @@ impl Drop for Held {
         if !self.held.is_empty() {
             self.node.step(|t, now, step| {
                 t.with(now, step, |h, out| {
-                    self.held
-                        .iter()
-                        .for_each(|(object, mode)| h.done(self.generation, *object, *mode, out))
+                    for (object, mode) in self.held.iter() {
+                        h.done(self.generation, *object, *mode, out);
+                    }
                 });
             });
         }

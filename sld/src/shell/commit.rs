@@ -107,7 +107,8 @@ impl DiskShared {
                 .iter_mut()
                 .filter(|w| w.class == WriteClass::Times && !t.holder.is_stamped(w.object))
             {
-                (write.class, stamped) = (WriteClass::Metadata, Some(write.object));
+                write.class = WriteClass::Metadata;
+                stamped = Some(write.object);
             }
             let mut objects = operation.writes.chunk_by(|a, b| a.object == b.object);
             let is_held = objects.all(|writes| {
@@ -160,10 +161,9 @@ impl DiskShared {
                     .filter(|block| state.cache.vouches(w.object, *block))
             });
             let vouched: SmallVec<[BlockNo; 4]> = vouched.collect();
-            operation
-                .writes
-                .iter()
-                .for_each(|write| state.prepare(write));
+            for write in operation.writes.iter() {
+                state.prepare(write);
+            }
             let extents: SmallVec<[Extent; 4]> = operation.writes.iter().map(extent).collect();
             let mut changed: Vec<ObjectId> = operation
                 .writes
@@ -172,7 +172,8 @@ impl DiskShared {
                 .map(|w| w.object)
                 .collect();
             changed.dedup();
-            let (allocator, before) = (&state.allocator, state.wb.dirty_bytes());
+            let allocator = &state.allocator;
+            let before = state.wb.dirty_bytes();
             let settled =
                 state
                     .wb
@@ -183,17 +184,15 @@ impl DiskShared {
             wanted.retain(|object| state.wb.depth_of(*object) >= TIME_SLICE_DEPTH_MAX);
             self.tell_unsaved(state, &changed, true);
             self.tell_unsaved(state, &settled.saved, false);
-            extents
-                .iter()
-                .flat_map(|extent| extent.blocks())
-                .for_each(|block| state.allocator.wrote(block, &mut outcome));
+            for block in extents.iter().flat_map(|extent| extent.blocks()) {
+                state.allocator.wrote(block, &mut outcome);
+            }
             // Each commit asks for a little, so that it holds the lock only briefly. That is more
             // than the commit adds, so it is enough.
-            let (max, unwanted) = (self.node.options.dirty_bytes, state.wb.unwanted_bytes());
-            let (is_due, added) = (
-                unwanted > max / 4,
-                state.wb.dirty_bytes().saturating_sub(before),
-            );
+            let max = self.node.options.dirty_bytes;
+            let unwanted = state.wb.unwanted_bytes();
+            let is_due = unwanted > max / 4;
+            let added = state.wb.dirty_bytes().saturating_sub(before);
             state.commit_barrier.narrowing.add(added);
             if is_due {
                 let portion = (4 * added).max(PORTION_BYTES);
@@ -218,9 +217,9 @@ impl DiskShared {
         if let Some(object) = stamped {
             self.node.look(|t| t.holder.stamp(object, generation));
         }
-        wanted
-            .into_iter()
-            .for_each(|object| self.node.look(|t| t.holder.end_time_slice(object)));
+        for object in wanted {
+            self.node.look(|t| t.holder.end_time_slice(object));
+        }
         if kick {
             self.kick.notify_one();
         }

@@ -143,11 +143,9 @@ impl DiskShared {
         if state.parked.is_none() {
             // The group's flushes end even if the disks have refused some blocks, so that no revoke
             // waits for ever.
-            state
-                .wb
-                .born(ticket)
-                .into_iter()
-                .for_each(|born| self.node.calls.done(born));
+            if let Some(born) = state.wb.born(ticket) {
+                self.node.calls.done(born);
+            }
             let settled = state.wb.acked(ticket);
             self.settle(state, settled);
         }
@@ -212,10 +210,9 @@ impl State {
         for block in settled.durable {
             self.allocator.durable(block, outcome);
         }
-        settled
-            .kept
-            .into_iter()
-            .for_each(|block| self.allocator.stays(block));
+        for block in settled.kept {
+            self.allocator.stays(block);
+        }
         for (block, object, tag, data) in settled
             .clean
             .into_iter()

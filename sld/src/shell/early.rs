@@ -82,12 +82,15 @@ impl Tenure {
 
     /// Ends the allocator's wait for some blocks. After a departure it has forgotten them.
     fn settle(&self, blocks: Extent, are_free: bool) {
-        let (mut state, mut outcome) = (self.disk.state.lock(), Outcome::default());
+        let mut state = self.disk.state.lock();
+        let mut outcome = Outcome::default();
         match (self.lasts(&state), are_free) {
             (true, true) => state.allocator.unalloc(blocks, &mut outcome),
-            (true, false) => blocks
-                .blocks()
-                .for_each(|block| state.allocator.durable(block, &mut outcome)),
+            (true, false) => {
+                for block in blocks.blocks() {
+                    state.allocator.durable(block, &mut outcome);
+                }
+            }
             (false, _) => {}
         }
         drop(state);
@@ -122,9 +125,9 @@ impl EarlyData for Sent {
 
     fn linked(&self) {
         self.is_linked.store(true, Ordering::Relaxed);
-        self.extents
-            .iter()
-            .for_each(|blocks| self.tenure.settle(*blocks, false));
+        for blocks in self.extents.iter() {
+            self.tenure.settle(*blocks, false);
+        }
     }
 }
 
@@ -133,11 +136,9 @@ impl Drop for Sent {
         if *self.is_linked.get_mut() || self.extents.is_empty() {
             return;
         }
-        let (tenure, extents, reverts) = (
-            self.tenure.clone(),
-            std::mem::take(&mut self.extents),
-            self.since.1,
-        );
+        let tenure = self.tenure.clone();
+        let extents = std::mem::take(&mut self.extents);
+        let reverts = self.since.1;
         // A mirror keeps the order, so each free also follows data that is still on its way.
         self.tenure.disk.node.spawn(async move {
             for blocks in extents {
@@ -152,10 +153,8 @@ impl Drop for Sent {
 
 impl PulsarDisk {
     async fn tenure(&self, mode: Mode) -> Result<Tenure, DiskError> {
-        let (disk, wanted) = (
-            self.shared.clone(),
-            [(ObjectId::Task(self.shared.fs.0, TASK), mode)],
-        );
+        let disk = self.shared.clone();
+        let wanted = [(ObjectId::Task(self.shared.fs.0, TASK), mode)];
         loop {
             let generation = disk.node.look(|t| t.holder.generation());
             let token = self.acquire(&wanted).await?;
@@ -207,7 +206,9 @@ impl PulsarDisk {
             shared.state.lock().early_from = shared.node.cluster.now() + REST;
             return None;
         };
-        let (mut rest, mut done, mut writes) = (data, 0, Vec::new());
+        let mut rest = data;
+        let mut done = 0;
+        let mut writes = Vec::new();
         for blocks in &sent.extents {
             writes.push(sent.tenure.submit(
                 *blocks,
@@ -259,7 +260,8 @@ impl PulsarDisk {
                 return None;
             }
             sent.extents.push(blocks);
-            (near, count) = (blocks.end(), count - blocks.len);
+            near = blocks.end();
+            count = count - blocks.len;
         }
         Some(sent)
     }
@@ -269,7 +271,8 @@ impl DiskShared {
     /// Prepares new blocks for early data, as a commit does for other data. Returns false if the
     /// token is gone.
     fn claim(self: &Arc<Self>, tenure: &Tenure, blocks: Extent) -> bool {
-        let (mut state, mut outcome) = (self.state.lock(), Outcome::default());
+        let mut state = self.state.lock();
+        let mut outcome = Outcome::default();
         if !tenure.lasts(&state) {
             return false;
         }

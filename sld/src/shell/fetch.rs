@@ -105,7 +105,8 @@ impl DiskShared {
     fn start_fetches(self: &Arc<Self>, fetches: Vec<Fetch>) {
         let mut fetches = fetches.into_iter().peekable();
         while let Some(first) = fetches.next() {
-            let (mirror, mut count) = (first.blocks.start.mirror, first.blocks.len);
+            let mirror = first.blocks.start.mirror;
+            let mut count = first.blocks.len;
             let mut request = vec![first];
             while let Some(next) = fetches.next_if(|next| {
                 next.blocks.start.mirror == mirror && count + next.blocks.len <= RUN_MAX
@@ -118,7 +119,8 @@ impl DiskShared {
     }
 
     async fn fetch(self: Arc<Self>, request: Vec<Fetch>) {
-        let (_running, began) = (meters::FETCH.begin(), self.node.cluster.now());
+        let _running = meters::FETCH.begin();
+        let began = self.node.cluster.now();
         let mut reads = self
             .read_stored(
                 request
@@ -144,9 +146,9 @@ impl DiskShared {
                 .lock()
                 .cache
                 .fetched(object, blocks.start, id, &good);
-            waiters
-                .into_iter()
-                .for_each(|waiter| drop(waiter.send(results.clone())));
+            for waiter in waiters {
+                drop(waiter.send(results.clone()));
+            }
         }
     }
 

@@ -84,8 +84,12 @@ impl DiskShared {
         }
         if running.is_some() {
             // The disks may have refused some of the data.
-            self.when_told(|state| targets.iter().for_each(|t| lost |= state.losses.report(t)))
-                .await;
+            self.when_told(|state| {
+                for t in targets.iter() {
+                    lost |= state.losses.report(t);
+                }
+            })
+            .await;
         }
         drop(running);
         if lost { Err(DiskError::Lost) } else { Ok(()) }

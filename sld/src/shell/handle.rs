@@ -472,7 +472,8 @@ impl Disk for PulsarDisk {
 
     fn has_tenant(&self, project: u32) -> BoxFuture<'_, Option<bool>> {
         Box::pin(async move {
-            let (cluster, fs) = (&self.shared.node.cluster, self.shared.fs);
+            let cluster = &self.shared.node.cluster;
+            let fs = self.shared.fs;
             let config = || cluster.view().borrow().config.clone();
             if config().level >= Level::TENANCIES {
                 // No user has this name, so the command changes nothing. This node applies it after

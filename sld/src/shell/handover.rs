@@ -72,7 +72,8 @@ impl DiskShared {
 
     /// Returns whether the token can leave at once. Otherwise a task gives it up later.
     fn prepare_revoke(self: &Arc<Self>, token: Revoked) -> bool {
-        let (running, began) = (meters::GIVE_UP.begin(), self.node.cluster.now());
+        let running = meters::GIVE_UP.begin();
+        let began = self.node.cluster.now();
         let mut wait = Duration::ZERO;
         let flush = if let ObjectId::Region(mirror, n) = token.object {
             let mut state = self.state.lock();
@@ -88,7 +89,8 @@ impl DiskShared {
         if flush.is_none() && wait.is_zero() {
             return true;
         }
-        let (disk, until) = (self.clone(), tokio::time::Instant::now() + wait);
+        let disk = self.clone();
+        let until = tokio::time::Instant::now() + wait;
         let revoking = Box::pin(async move {
             let _running = running;
             if let Some(done) = flush {
@@ -140,10 +142,9 @@ impl DiskShared {
 
     fn give_up(self: &Arc<Self>, tokens: &[Revoked]) {
         let is_region = |token: &&Revoked| matches!(token.object, ObjectId::Region(..));
-        tokens
-            .iter()
-            .filter(is_region)
-            .for_each(|token| self.give_up_region(*token));
+        for token in tokens.iter().filter(is_region) {
+            self.give_up_region(*token);
+        }
         if tokens.iter().all(|token| is_region(&token)) {
             return;
         }

@@ -130,7 +130,8 @@ impl DiskShared {
         asking: Asking,
         search: &mut Search,
     ) -> Result<Lease, DiskError> {
-        let (me, steals) = (self.node.cluster.local(), asking == Asking::Rudely);
+        let me = self.node.cluster.local();
+        let steals = asking == Asking::Rudely;
         let offers: BTreeMap<RegionId, u32> = offers(spaces).collect();
         let mine: BTreeSet<RegionId> = offers
             .keys()
@@ -170,7 +171,8 @@ impl DiskShared {
             .take(most)
             .filter(|id| !self.is_released(id.0))
         {
-            let ((answer, answered), (grace, is_done)) = (oneshot::channel(), oneshot::channel());
+            let (answer, answered) = oneshot::channel();
+            let (grace, is_done) = oneshot::channel();
             let before = {
                 let mut state = self.state.lock();
                 // The return takes its regions after its tokens, or it could deadlock with an
@@ -238,7 +240,8 @@ impl DiskShared {
         let ObjectId::Region(mirror, n) = region else {
             return;
         };
-        let (id, (answer, answered)) = ((MirrorId(mirror), n), oneshot::channel());
+        let id = (MirrorId(mirror), n);
+        let (answer, answered) = oneshot::channel();
         {
             let mut state = self.state.lock();
             state.lease_for = state
@@ -268,7 +271,8 @@ impl DiskShared {
         let ObjectId::Region(mirror, n) = region else {
             return 0;
         };
-        let (id, mut state) = ((MirrorId(mirror), n), self.state.lock());
+        let id = (MirrorId(mirror), n);
+        let mut state = self.state.lock();
         if let Some(is_done) = state
             .leases
             .get_mut(&id)
@@ -310,9 +314,9 @@ impl DiskShared {
             return;
         };
         let waiting = self.state.lock().leases.remove(&(MirrorId(mirror), n));
-        waiting
-            .into_iter()
-            .for_each(|applicant| applicant.tell(leased));
+        if let Some(applicant) = waiting {
+            applicant.tell(leased);
+        }
     }
 
     /// Reads the free blocks of a region that was leased.

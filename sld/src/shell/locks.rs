@@ -419,7 +419,8 @@ impl Locks {
     /// The locks that `owner` holds on an object.
     #[must_use]
     pub fn claims(&self, object: ObjectId, owner: u64) -> Vec<Claim> {
-        let (state, mut claims) = (self.node.state.lock(), Vec::new());
+        let state = self.node.state.lock();
+        let mut claims = Vec::new();
         for target in
             [LockSpace::Flock, LockSpace::Record].map(|space| LockTarget { object, space })
         {
@@ -720,7 +721,8 @@ impl Node {
     /// have them by now.
     fn check_loans(&self, state: &mut State) {
         // A new lease can belong to a later epoch, so this reads the lease first.
-        let (has_lease, view) = (self.cluster.lease_valid(), self.cluster.view());
+        let has_lease = self.cluster.lease_valid();
+        let view = self.cluster.view();
         let view = view.borrow();
         state.client.set_may_borrow(
             has_lease && view.epoch() == state.epoch && view.config.level >= Level::SHORTCUTS,

@@ -321,9 +321,9 @@ impl Node {
             }
             if !answers.is_empty() {
                 state.tokens.with(now, step, |h, out| {
-                    answers
-                        .into_iter()
-                        .for_each(|(object, asked)| answer(h, object, asked, out))
+                    for (object, asked) in answers {
+                        answer(h, object, asked, out);
+                    }
                 });
             }
         }
@@ -518,9 +518,9 @@ impl Node {
         loop {
             if changed {
                 let v = view.borrow_and_update().clone();
-                self.disks()
-                    .iter()
-                    .for_each(|disk| disk.look_around(&v.config));
+                for disk in self.disks().iter() {
+                    disk.look_around(&v.config);
+                }
                 self.step_state(|s, now, step| {
                     if v.member {
                         self.uses.lock().begin_epoch(v.epoch());
@@ -635,9 +635,9 @@ impl Sld {
     pub fn keep_open(&self, objects: &[ObjectId]) {
         self.node.step(|t, now, step| {
             t.with(now, step, |h, out| {
-                objects
-                    .iter()
-                    .for_each(|object| h.set_open(*object, true, out))
+                for object in objects.iter() {
+                    h.set_open(*object, true, out);
+                }
             })
         });
     }

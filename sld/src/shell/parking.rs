@@ -182,10 +182,9 @@ impl DiskShared {
         let missed = self.missed(&state);
         state.removed.clear();
         let dropped = state.wb.keep_only(&kept.objects, &missed);
-        dropped
-            .blocks
-            .into_iter()
-            .for_each(|blocks| state.allocator.abandon(blocks));
+        for blocks in dropped.blocks {
+            state.allocator.abandon(blocks);
+        }
         let broken = Vec::from_iter(
             dropped
                 .broken
@@ -194,7 +193,8 @@ impl DiskShared {
         );
         state.broken.extend(broken);
         let (mut settled, again) = state.wb.resume(&|block| kept.counter_of(block));
-        (state.again, state.incarnation) = (again, kept.incarnation);
+        state.again = again;
+        state.incarnation = kept.incarnation;
         if !dropped.lost.is_empty() {
             tracing::error!(fs = %self.fs, blocks = dropped.lost.len(), "this node was cut off, and has lost unwritten data");
         }

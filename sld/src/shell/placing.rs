@@ -33,7 +33,8 @@ impl DiskShared {
     ) -> Result<Extent, DiskError> {
         if let Some(mirror) = self.lacks_peers(use_, near, count) {
             self.state.lock().streams_from = self.node.cluster.now() + REST;
-            let (disk, (done, is_done)) = (self.clone(), oneshot::channel::<()>());
+            let disk = self.clone();
+            let (done, is_done) = oneshot::channel::<()>();
             self.node.spawn(async move {
                 let _done = done;
                 let _ = timeout(
@@ -61,7 +62,8 @@ impl DiskShared {
         near: Option<BlockNo>,
         count: u32,
     ) -> Option<MirrorId> {
-        let (near, state) = (near.filter(|_| use_ == Use::Data)?, self.state.lock());
+        let near = near.filter(|_| use_ == Use::Data)?;
+        let state = self.state.lock();
         (state.allocator.lacks_peers(use_, near, count)
             && self.node.cluster.now() >= state.streams_from)
             .then_some(near.mirror)
@@ -88,13 +90,11 @@ impl DiskShared {
         let extent = self.used(state.allocator.alloc_beside(use_, inode, near, count));
         if extent.is_none() && state.allocator.is_missed_often() {
             drop(state);
-            let (disk, wanted) = (
-                self.clone(),
-                Wanted::Region {
-                    use_,
-                    mirror: inode.mirror,
-                },
-            );
+            let disk = self.clone();
+            let wanted = Wanted::Region {
+                use_,
+                mirror: inode.mirror,
+            };
             self.node.spawn(async move {
                 disk.wish(wanted).await;
             });
@@ -201,9 +201,9 @@ impl DiskShared {
         mut spaces: Vec<(MirrorId, Space)>,
         search: &mut Search,
     ) -> Result<Lease, DiskError> {
-        spaces
-            .iter_mut()
-            .for_each(|(_, space)| space.offers.retain(|(_, free)| *free >= 2 * STRIDE));
+        for (_, space) in spaces.iter_mut() {
+            space.offers.retain(|(_, free)| *free >= 2 * STRIDE);
+        }
         self.lease_among(&spaces, Use::Data, None, Asking::Ahead, search)
             .await
     }
@@ -233,9 +233,9 @@ impl DiskShared {
         if let Some(late) = late {
             return Ok(late.into());
         }
-        spaces
-            .iter_mut()
-            .for_each(|(_, space)| space.offers.retain(|(_, free)| *free > REGION_BLOCKS / 2));
+        for (_, space) in spaces.iter_mut() {
+            space.offers.retain(|(_, free)| *free > REGION_BLOCKS / 2);
+        }
         let lease = self
             .lease_among(&spaces, Use::Scattered, None, Asking::Ahead, search)
             .await?;

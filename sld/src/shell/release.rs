@@ -74,7 +74,8 @@ impl PulsarDisk {
     /// allocation, write or free. Returns `None` unless this node has recovered in the promise's
     /// revision.
     pub fn promise(&self, promise: &Promise) -> Option<VecSet<MirrorId>> {
-        let (shared, revision) = (&self.shared, promise.revision);
+        let shared = &self.shared;
+        let revision = promise.revision;
         let view = shared.node.cluster.view().borrow().clone();
         let is_ready = view.member
             && view.config.revision() == revision
@@ -124,7 +125,8 @@ impl PulsarDisk {
             )
             .await;
             let view = views.borrow().clone();
-            let (config, revision) = (&view.config, view.config.revision());
+            let config = &view.config;
+            let revision = view.config.revision();
             if !(view.member
                 && view.recovered == Layer::Fs
                 && config.can_shrink()
@@ -216,7 +218,8 @@ impl DiskShared {
     /// Leaves out mirrors with a single copy whose tags show blocks in use. No second bitmap would
     /// reveal a damaged one there.
     async fn without_tagged(&self, mirrors: &VecSet<MirrorId>) -> VecSet<MirrorId> {
-        let (config, mut untagged) = (self.config(), mirrors.clone());
+        let config = self.config();
+        let mut untagged = mirrors.clone();
         for (id, mirror) in config
             .mirrors
             .iter()

@@ -147,7 +147,9 @@ async fn follow(node: Arc<Node>, locks: Arc<Locks>, witnesses: Box<dyn Witnesses
                 node.look_state(|state| (state.tokens.holder.generation(), state.absence.clone()));
             // This also ends the node's services, before any call of theirs can continue.
             let parked_locks = locks.parked();
-            let (node, locks, witnesses) = (&node, &*locks, &*witnesses);
+            let node = &node;
+            let locks = &*locks;
+            let witnesses = &*witnesses;
             let returning = Returning {
                 node,
                 locks,
@@ -299,7 +301,8 @@ impl Returning<'_> {
         broken_locks: &BTreeSet<ObjectId>,
         proof: &mut Proof,
     ) -> Result<Candidates, Forfeit> {
-        let (config, mut candidates) = (self.config(), Candidates::new());
+        let config = self.config();
+        let mut candidates = Candidates::new();
         for disk in self.node.disks() {
             let sets = disk
                 .sets(config.filesystems.contains_key(&disk.fs), &|| self.step())
@@ -308,10 +311,8 @@ impl Returning<'_> {
             let (of_services, sets): (Vec<_>, Vec<_>) =
                 sets.into_iter().partition(|set| set.is_of_service);
             proof.forfeit(Forfeit::Service, &of_services);
-            let (me, tenancies) = (
-                self.node.cluster.local(),
-                &config.snapshots_of(disk.fs).tenancies,
-            );
+            let me = self.node.cluster.local();
+            let tenancies = &config.snapshots_of(disk.fs).tenancies;
             let is_evicted = |project: &u32| {
                 tenancies.fences(me, *project) && !self.has(Planted::IgnoresEvictions)
             };
@@ -405,11 +406,10 @@ impl Returning<'_> {
             .flat_map(|(_, sets)| sets)
             .flat_map(TiedSet::needs)
             .collect();
-        let (node, mut used) = (self.node.cluster.local(), BTreeSet::new());
-        let (own, absent) = (
-            self.node.mirrors.completions(node),
-            before.life_of(node).1..self.config().life_of(node).1,
-        );
+        let node = self.node.cluster.local();
+        let mut used = BTreeSet::new();
+        let own = self.node.mirrors.completions(node);
+        let absent = before.life_of(node).1..self.config().life_of(node).1;
         let is_known = |seen: &Completion| {
             !absent.contains(&seen.writer)
                 || own.iter().any(|own| {
@@ -440,8 +440,9 @@ impl Returning<'_> {
         tracing::debug!(?used, "other nodes have used these during the absence");
         candidates.retain_mut(|(_, sets)| {
             if self.has(Planted::IgnoresTies) {
-                sets.iter_mut()
-                    .for_each(|set| set.objects.retain(|object| !used.contains(object)));
+                for set in sets.iter_mut() {
+                    set.objects.retain(|object| !used.contains(object));
+                }
             }
             proof.forfeit(
                 Forfeit::Used,
@@ -454,12 +455,10 @@ impl Returning<'_> {
 
     /// Drops all that is not proved, and lets the programs continue.
     fn conclude(&self, proof: Proof) {
-        let (nothing, disks, mut report, mut losers) = (
-            Kept::default(),
-            self.node.disks(),
-            Return::default(),
-            BTreeSet::new(),
-        );
+        let nothing = Kept::default();
+        let disks = self.node.disks();
+        let mut report = Return::default();
+        let mut losers = BTreeSet::new();
         let kept_by = |disk: &DiskShared| proof.changes.get(&disk.fs).unwrap_or(&nothing);
         for disk in disks
             .iter()
@@ -477,7 +476,8 @@ impl Returning<'_> {
         let claims = self.parked_locks.iter().flat_map(|parked| &parked.claims);
         let locked: BTreeSet<ObjectId> = claims.map(|claim| claim.target.object).collect();
         report.lost_locks = locked.iter().filter(|object| is_lost(**object)).count();
-        (report.kept_locks, report.dropped) = (locked.len() - report.lost_locks, losers.len());
+        report.kept_locks = locked.len() - report.lost_locks;
+        report.dropped = losers.len();
         let is_felt = |object: &Option<ObjectId>| {
             object.map_or(report.dropped + report.lost_locks > 0, |o| {
                 losers.contains(&o)
@@ -490,9 +490,9 @@ impl Returning<'_> {
             .map(|(why, _)| *why)
             .collect();
         self.locks.lose_parked(&is_lost);
-        disks
-            .iter()
-            .for_each(|disk| disk.unpark(self.generation, kept_by(disk)));
+        for disk in disks.iter() {
+            disk.unpark(self.generation, kept_by(disk));
+        }
         let is_back = self.node.look_state(|state| {
             state
                 .absence
@@ -501,10 +501,9 @@ impl Returning<'_> {
         });
         drop(proof.tokens);
         // Changes that are still parked depend on the locks at the first departure.
-        self.parked_locks
-            .iter()
-            .filter(|_| is_back)
-            .for_each(|parked| self.locks.unpark(parked.incarnation));
+        for parked in self.parked_locks.iter().filter(|_| is_back) {
+            self.locks.unpark(parked.incarnation);
+        }
         self.witnesses.returned(Return { why, ..report });
     }
 }

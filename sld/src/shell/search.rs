@@ -74,8 +74,9 @@ impl DiskShared {
         wanted: Wanted,
     ) -> Result<Extent, DiskError> {
         let generation = self.node.look(|t| t.holder.generation());
-        let (mut search, mut last, mut search_lock) =
-            (Search::new(goal), Lease::from(Found::Nothing), None);
+        let mut search = Search::new(goal);
+        let mut last = Lease::from(Found::Nothing);
+        let mut search_lock = None;
         let mut recall = None;
         loop {
             if let Some(extent) = self.take(wanted, &search) {
@@ -92,7 +93,8 @@ impl DiskShared {
             }
             let config = self.config();
             let now = self.situation(&config, goal);
-            let (next, cause) = (search.next(last.found, now), search.cause());
+            let next = search.next(last.found, now);
+            let cause = search.cause();
             search_lock.take_if(|_| !next.has_lock());
             let step = async {
                 match next {
@@ -221,7 +223,8 @@ impl DiskShared {
                 .insert((config.clone(), planned))
                 .clone()
         });
-        let (is_cut_off, may_recall) = (!self.node.serving(), self.may_recall());
+        let is_cut_off = !self.node.serving();
+        let may_recall = self.may_recall();
         let allocator = &mut self.state.lock().allocator;
         Situation {
             is_cut_off,

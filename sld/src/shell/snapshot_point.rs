@@ -85,7 +85,8 @@ impl DiskShared {
     /// Takes over the snapshots of a configuration, and opens the commit barrier if its attempt has
     /// ended.
     pub(super) fn follow_snapshots(&self, config: &Config) {
-        let (attempt, snapshots) = (config.attempt(self.fs), config.snapshots_of(self.fs));
+        let attempt = config.attempt(self.fs);
+        let snapshots = config.snapshots_of(self.fs);
         let mut state = self.state.lock();
         let commit_barrier = &mut state.commit_barrier;
         // A disk starts with the newest view, which the node's task may not have reached.
@@ -104,11 +105,9 @@ impl DiskShared {
             commit_barrier.snapshots = Arc::new(snapshots.clone());
         }
         if attempt != commit_barrier.attempt {
-            (
-                commit_barrier.attempt,
-                commit_barrier.is_closed,
-                commit_barrier.narrowing,
-            ) = (attempt, false, Narrowing::default());
+            commit_barrier.attempt = attempt;
+            commit_barrier.is_closed = false;
+            commit_barrier.narrowing = Narrowing::default();
         }
         commit_barrier.life = config.life_of(self.node.cluster.local());
         state.allocator.set_floor(has_floor(snapshots));
@@ -133,7 +132,8 @@ impl DiskShared {
     }
 
     pub(super) fn maybe_old(&self, blocks: Extent) -> Vec<Extent> {
-        let (state, mut old) = (self.state.lock(), Vec::<Extent>::new());
+        let state = self.state.lock();
+        let mut old = Vec::<Extent>::new();
         for start in blocks
             .blocks()
             .filter(|block| !state.commit_barrier.young.has(*block))
@@ -241,7 +241,9 @@ mod tests {
 
     #[test]
     fn the_limit_falls_with_each_commit() {
-        let (mut narrowing, now, usual) = (Narrowing::default(), Instant(1), 100 * DIRTY_BYTES);
+        let mut narrowing = Narrowing::default();
+        let now = Instant(1);
+        let usual = 100 * DIRTY_BYTES;
         assert!(!narrowing.tighten(40 * DIRTY_BYTES, now));
         narrowing.add(10 * DIRTY_BYTES);
         assert!(!narrowing.tighten(31 * DIRTY_BYTES, now));

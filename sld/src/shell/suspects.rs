@@ -30,9 +30,9 @@ impl DiskShared {
         state.cache.clear();
         let mut regions = state.allocator.regions();
         regions.retain(|region| new.contains(&region.0));
-        regions
-            .iter()
-            .for_each(|region| drop(state.allocator.close(*region)));
+        for region in regions.iter() {
+            drop(state.allocator.close(*region));
+        }
         drop(state);
         self.upcalls.get().inspect(|upcalls| upcalls.reverted());
         for region in regions {

@@ -38,7 +38,8 @@ impl DiskShared {
             let space = self.node.mirrors.space(mirror);
             asking.spawn(async move { (mirror, u64::from(blocks), space.await) });
         }
-        let (mut spaces, until) = (Vec::new(), Instant::now() + PATIENCE);
+        let mut spaces = Vec::new();
+        let until = Instant::now() + PATIENCE;
         while !asking.is_empty() {
             let answer = match timeout_at(until, asking.join_next()).await {
                 Ok(answer) => answer,
@@ -72,7 +73,8 @@ impl DiskShared {
         search: &Search,
     ) -> Result<(Vec<(MirrorId, Space)>, Option<Found>), DiskError> {
         let config = self.config();
-        let (mut spaces, suspects) = (self.spaces(&config).await?, config.suspects(self.fs));
+        let mut spaces = self.spaces(&config).await?;
+        let suspects = config.suspects(self.fs);
         let is_late = |id: &MirrorId| {
             spaces
                 .binary_search_by_key(id, |(heard, _)| *heard)
@@ -133,7 +135,8 @@ impl DiskShared {
             }
         }
         let config = self.config();
-        let (mirrors, pooled) = (self.mirrors_in(&config), config.space_soon_for(self.fs));
+        let mirrors = self.mirrors_in(&config);
+        let pooled = config.space_soon_for(self.fs);
         let (spaces, is_all) = self.free_counts(&config).await?;
         let mut state = self.state.lock();
         let state = &mut *state;
@@ -164,7 +167,8 @@ impl DiskShared {
         } else {
             0
         };
-        (state.usage, state.usage_until) = (usage, now + USAGE_AGE);
+        state.usage = usage;
+        state.usage_until = now + USAGE_AGE;
         Ok(usage)
     }
 }

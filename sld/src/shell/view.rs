@@ -93,7 +93,8 @@ impl DiskShared {
             .copied()
             .filter(|mirror| !is_within_reach(config, *mirror))
             .collect();
-        let (suspects, (peers, _)) = (config.suspects(self.fs), self.homes(config));
+        let suspects = config.suspects(self.fs);
+        let (peers, _) = self.homes(config);
         let mut homes: Vec<MirrorId> = peers.keys().copied().collect();
         // Nodes begin with different mirrors.
         let first = self.node.cluster.local().0 as usize % homes.len().max(1);

@@ -49,7 +49,8 @@ fn tokens(bytes: &[u8]) -> Option<()> {
         recovered: Layer::Mirror,
         member: true,
     };
-    let (mut tokens, mut step) = (Tokens::new(view.me, 16), Step::default());
+    let mut tokens = Tokens::new(view.me, 16);
+    let mut step = Step::default();
     tokens.view(Instant(0), &view, &mut step);
     tokens.receive(Instant(0), PEER, envelope, &mut step);
     tokens.tick(Instant(u64::MAX), &mut step);
@@ -63,7 +64,9 @@ fn locks(bytes: &[u8]) -> Option<()> {
         // Debug builds stop on purpose if re-asserted locks conflict. The locks of one owner never
         // do.
         if let LockMessage::Reassert { locks, .. } = &mut message {
-            locks.iter_mut().for_each(|(_, lock)| lock.owner.id = 1);
+            for (_, lock) in locks.iter_mut() {
+                lock.owner.id = 1;
+            }
         }
         master.receive(PEER, message, &mut Vec::new());
     }

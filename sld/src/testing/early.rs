@@ -65,9 +65,9 @@ impl EarlyData for Sent {
 impl Drop for Sent {
     fn drop(&mut self) {
         if !*self.is_linked.get_mut() {
-            self.extents
-                .iter()
-                .for_each(|blocks| self.write(*blocks, Tag::default(), Content::Free));
+            for blocks in self.extents.iter() {
+                self.write(*blocks, Tag::default(), Content::Free);
+            }
         }
     }
 }
@@ -100,11 +100,9 @@ impl MemoryDisk {
         tag: Tag,
         mut data: Bytes,
     ) -> Option<Box<dyn EarlyData>> {
-        let (token, snapshot_point, mut done) = (
-            self.try_acquire(&[(TOKEN, Mode::Shared)])?,
-            self.snapshots().made,
-            0,
-        );
+        let token = self.try_acquire(&[(TOKEN, Mode::Shared)])?;
+        let snapshot_point = self.snapshots().made;
+        let mut done = 0;
         let mut sent = Sent {
             disk: self.clone(),
             extents: Vec::new(),

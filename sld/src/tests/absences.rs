@@ -76,13 +76,11 @@ impl Scene {
                 )
             })
             .collect();
-        let (others, lost_locks) = (
-            Others {
-                nodes,
-                ..Others::default()
-            },
-            Arc::<Mutex<Vec<ObjectId>>>::default(),
-        );
+        let others = Others {
+            nodes,
+            ..Others::default()
+        };
+        let lost_locks = Arc::<Mutex<Vec<ObjectId>>>::default();
         world
             .n(1)
             .sld
@@ -193,7 +191,8 @@ fn report(kept: usize, dropped: usize, why: &[Forfeit]) -> Return {
 #[tokio::test(start_paused = true)]
 async fn only_the_used_file_loses_its_changes() {
     let scene = Scene::new(1).await;
-    let (disk, [alone, looked_up, was_read, watched]) = (scene.world.disk(1), scene.files().await);
+    let disk = scene.world.disk(1);
+    let [alone, looked_up, was_read, watched] = scene.files().await;
     scene.world.disk(2).set_open(inode(watched), true);
     for file in [alone, looked_up, was_read, watched] {
         change(&disk, file, 7).await;
@@ -237,7 +236,8 @@ async fn only_the_used_file_loses_its_changes() {
 #[tokio::test(start_paused = true)]
 async fn dropped_clean_up_is_no_loss() {
     let scene = Scene::new(11).await;
-    let (disk, [file]) = (scene.world.disk(1), scene.files().await);
+    let disk = scene.world.disk(1);
+    let [file] = scene.files().await;
     scene.world.n(1).told.unmissed.lock().push(inode(file));
     assert_eq!(scene.lock(1, file, 1, Wait::No).await, LockAnswer::Done);
     change(&disk, file, 7).await;
@@ -327,7 +327,8 @@ async fn survivors_avoid_absent_regions_for_a_minute() {
 async fn groups_in_flight_are_written_once() {
     for seed in 0..12 {
         let scene = Scene::new(seed).await;
-        let (disk, [file]) = (scene.world.disk(1), scene.files().await);
+        let disk = scene.world.disk(1);
+        let [file] = scene.files().await;
         scene.world.store.silence(Some(file.mirror));
         for number in 1..=3 {
             change(&disk, file, number).await;
@@ -360,7 +361,8 @@ async fn groups_in_flight_are_written_once() {
 #[tokio::test(start_paused = true)]
 async fn a_surviving_free_spares_the_next_owner() {
     let scene = Scene::new(4).await;
-    let (disk, [file, block]) = (scene.world.disk(1), scene.files().await);
+    let disk = scene.world.disk(1);
+    let [file, block] = scene.files().await;
     scene
         .commit(one(write(inode(file), block, 1, vec![])))
         .await;
@@ -412,7 +414,8 @@ async fn a_surviving_free_spares_the_next_owner() {
 #[tokio::test(start_paused = true)]
 async fn a_surviving_removal_is_no_loss() {
     let scene = Scene::new(4).await;
-    let (disk, [file]) = (scene.world.disk(1), scene.files().await);
+    let disk = scene.world.disk(1);
+    let [file] = scene.files().await;
     scene
         .commit(one(Write {
             content: Content::Free,
@@ -479,7 +482,8 @@ async fn without_proof_the_node_keeps_nothing() {
 #[tokio::test(start_paused = true)]
 async fn a_second_departure_costs_nothing() {
     let scene = Scene::new(6).await;
-    let (disk, [file, used]) = (scene.world.disk(1), scene.files().await);
+    let disk = scene.world.disk(1);
+    let [file, used] = scene.files().await;
     assert_eq!(scene.lock(1, file, 1, Wait::No).await, LockAnswer::Done);
     let new = create(&disk, 7).await;
     for file in [file, used] {
@@ -533,7 +537,8 @@ async fn a_busy_conflict_spares_the_rest() {
 #[tokio::test(start_paused = true)]
 async fn flushes_under_tokens_end_at_the_departure() {
     let scene = Scene::new(7).await;
-    let (disk, [file]) = (scene.world.disk(1), scene.files().await);
+    let disk = scene.world.disk(1);
+    let [file] = scene.files().await;
     change(&disk, file, 7).await;
     scene.world.store.kill(ABSENT);
     let holder = tokio::spawn(async move {
@@ -695,10 +700,8 @@ async fn a_broken_lock_costs_all_changes() {
 #[tokio::test(start_paused = true)]
 async fn kept_changes_outdate_sleeping_blocks() {
     let scene = Scene::new(1).await;
-    let (absent, looker) = (
-        scene.world.disk(1),
-        scene.world.disk(2).for_purpose(Purpose::LookUp).unwrap(),
-    );
+    let absent = scene.world.disk(1);
+    let looker = scene.world.disk(2).for_purpose(Purpose::LookUp).unwrap();
     let file = File::new(&absent).await;
     file.change(&absent, 1, 5).await;
     scene.depart().await;

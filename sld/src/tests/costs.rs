@@ -26,7 +26,8 @@ async fn offers(nodes: u32, regions: u32) -> usize {
 /// Three nodes with 64 GiB each are compared with a hundred that have 1 TiB each.
 #[tokio::test(start_paused = true)]
 async fn leases_cost_the_same_in_large_clusters() {
-    let (small, large) = (offers(3, 1024).await, offers(100, 16_384).await);
+    let small = offers(3, 1024).await;
+    let large = offers(100, 16_384).await;
     assert!(
         small > 0 && large <= 2 * small,
         "{small} offers, and {large} in the large cluster"
@@ -91,7 +92,8 @@ async fn read_fifty_times(world: &World, node: usize, block: BlockNo) {
 #[tokio::test(start_paused = true)]
 async fn readers_wait_only_for_short_slices() {
     let world = slow_world().await;
-    let (block, changes) = (create(&world.disk(1), 0).await, Cell::new(0));
+    let block = create(&world.disk(1), 0).await;
+    let changes = Cell::new(0);
     tokio::select! {
         biased;
         () = keep_changing(&world, 1, block, &changes) => {}
@@ -119,10 +121,8 @@ async fn keep_creating(world: &World, node: usize, block: BlockNo, changes: &Cel
 
 async fn assert_equal_shares(writer: impl AsyncFn(&World, usize, BlockNo, &Cell<u32>)) {
     let world = slow_world().await;
-    let (block, changes) = (
-        create(&world.disk(1), 0).await,
-        [Cell::new(0), Cell::new(0)],
-    );
+    let block = create(&world.disk(1), 0).await;
+    let changes = [Cell::new(0), Cell::new(0)];
     tokio::select! {
         biased;
         () = writer(&world, 1, block, &changes[0]) => {}

@@ -32,7 +32,8 @@ async fn other_nodes_read_each_write() {
 #[tokio::test(start_paused = true)]
 async fn bad_pointers_never_expose_other_files() {
     let w = World::new(2, 4 * REGION, 1).await;
-    let (mine, other) = (create(&w.disk(1), 7).await, create(&w.disk(1), 8).await);
+    let mine = create(&w.disk(1), 7).await;
+    let other = create(&w.disk(1), 8).await;
     assert_eq!(read(&w.disk(2), mine).await, 7);
     let token = w
         .disk(2)
@@ -91,11 +92,9 @@ async fn cached_reads_send_no_messages() {
 #[tokio::test(start_paused = true)]
 async fn survivors_keep_their_tokens() {
     let mut w = World::new(3, 4 * REGION, 3).await;
-    let (a, b, c) = (
-        create(&w.disk(1), 1).await,
-        create(&w.disk(2), 2).await,
-        create(&w.disk(3), 3).await,
-    );
+    let a = create(&w.disk(1), 1).await;
+    let b = create(&w.disk(2), 2).await;
+    let c = create(&w.disk(3), 3).await;
     for i in 1..=3 {
         w.disk(i).flush(&[FlushTarget::All]).await.unwrap();
     }

@@ -43,7 +43,8 @@ fn run<F: Future<Output = ()>>(seed: u64, test: impl FnOnce(FixedGroup, Vec<Arc<
 #[test]
 fn a_lock_excludes_others_until_released() {
     run(1, |_, nodes| async move {
-        let (a, b) = (nodes[0].clone(), nodes[1].clone());
+        let a = nodes[0].clone();
+        let b = nodes[1].clone();
         assert_eq!(
             a.lock(
                 FILE,

@@ -52,7 +52,8 @@ async fn get(disk: &PulsarDisk, file: BlockNo, block: BlockNo) -> u64 {
 
 /// Creates a file whose data block holds 7, and a second file.
 async fn two_files(disk: &PulsarDisk) -> (BlockNo, BlockNo, BlockNo) {
-    let (owner, other) = (create(disk, 1).await, create(disk, 2).await);
+    let owner = create(disk, 1).await;
+    let other = create(disk, 2).await;
     let block = disk.alloc(Use::Data, None, 1).await.unwrap().start;
     put(disk, owner, block, 1, Content::Data(page(7)))
         .await
@@ -134,7 +135,8 @@ async fn wrong_pointers_spare_new_allocations() {
 #[tokio::test(start_paused = true)]
 async fn owners_free_half_written_runs() {
     let world = World::new(1, REGION, 1).await;
-    let (disk, file) = (world.disk(1), create(&world.disk(1), 1).await);
+    let disk = world.disk(1);
+    let file = create(&world.disk(1), 1).await;
     let start = disk.alloc(Use::Data, None, 100).await.unwrap().start;
     put(&disk, file, start, 50, Content::Zeros).await.unwrap();
     disk.flush(ALL).await.unwrap();
@@ -190,7 +192,8 @@ async fn only_repairs_allocate_in_suspect_mirrors() {
         Applied::Ok
     );
     world.recovered().await;
-    let (disk, suspect) = (world.disk(2), MirrorId(2));
+    let disk = world.disk(2);
+    let suspect = MirrorId(2);
     assert_eq!(world.group.config().suspects(FS), [suspect].into());
     let near = Some(BlockNo::new(suspect, 0));
     let full = loop {

@@ -563,6 +563,7 @@ async fn restarting_nodes_match_the_oracle() {
 
 #[tokio::test(start_paused = true)]
 async fn the_same_seed_gives_the_same_run() {
-    let (first, second) = (quiet(31, 200, 3).await, quiet(31, 200, 3).await);
+    let first = quiet(31, 200, 3).await;
+    let second = quiet(31, 200, 3).await;
     assert_eq!(first, second);
 }

@@ -32,7 +32,8 @@ async fn is_full(disk: &PulsarDisk) -> bool {
 #[tokio::test(start_paused = true)]
 async fn the_first_freed_block_ends_the_wait() {
     let w = World::new(2, 64, 1).await;
-    let (disk, began) = (w.disk(1), Instant::now());
+    let disk = w.disk(1);
+    let began = Instant::now();
     let block = fill(&disk).await;
     answer_after(&disk, Duration::from_secs(9));
     let free = async {
@@ -51,10 +52,8 @@ async fn a_full_disk_sends_few_notices() {
     let w = World::new(2, 64, 2).await;
     let disk = w.disk(1);
     fill(&disk).await;
-    let (recalls, began) = (
-        answer_after(&disk, Duration::from_millis(1)),
-        Instant::now(),
-    );
+    let recalls = answer_after(&disk, Duration::from_millis(1));
+    let began = Instant::now();
     assert!(is_full(&disk).await && is_full(&disk).await);
     assert_eq!(
         recalls.load(Relaxed),
@@ -77,10 +76,8 @@ async fn a_silent_node_delays_few_refusals() {
     let w = World::new(2, 64, 3).await;
     let disk = w.disk(1);
     fill(&disk).await;
-    let (recalls, began) = (
-        answer_after(&disk, Duration::from_secs(3600)),
-        Instant::now(),
-    );
+    let recalls = answer_after(&disk, Duration::from_secs(3600));
+    let began = Instant::now();
     for _ in 0..20 {
         assert!(is_full(&disk).await);
     }

@@ -53,7 +53,8 @@ async fn release_all(world: &World) {
 #[tokio::test(start_paused = true)]
 async fn promises_leave_out_unfinished_work() {
     let world = pooled().await;
-    let (disk, promise) = (world.disk(1), promise_of_all(&world));
+    let disk = world.disk(1);
+    let promise = promise_of_all(&world);
     assert_eq!(
         disk.promise(&Promise {
             revision: Revision(promise.revision.0 + 1),
@@ -76,7 +77,8 @@ async fn promises_leave_out_unfinished_work() {
 #[tokio::test(start_paused = true)]
 async fn writers_outwait_a_lost_coordinator() {
     let world = pooled().await;
-    let (disk, promise) = (world.disk(1), promise_of_all(&world));
+    let disk = world.disk(1);
+    let promise = promise_of_all(&world);
     disk.alloc(Use::Data, None, 1).await.unwrap();
     assert!(disk.promise(&promise).is_some());
     timeout(Duration::from_secs(10), disk.alloc(Use::Data, None, 1))
@@ -89,7 +91,9 @@ async fn writers_outwait_a_lost_coordinator() {
 /// Checks that a writer waits for a minute. Returns the causes that it has named, without
 /// repetitions.
 async fn causes_of_writer(world: &World) -> Vec<Cause> {
-    let (disk, calls, mut causes) = (world.disk(1), world.n(1).sld.calls(), Vec::new());
+    let disk = world.disk(1);
+    let calls = world.n(1).sld.calls();
+    let mut causes = Vec::new();
     let mut write = pin!(calls.watch("write", None, Box::pin(disk.alloc(Use::Data, None, 1))));
     let sampled = poll_fn(|context| {
         let polled = write.as_mut().poll(context);
@@ -166,7 +170,8 @@ async fn queued_writers_also_await_the_pool() {
     release_all(&world).await;
     // The pool gets some space, but too little for an extension.
     clear(&world, MirrorId(2));
-    let (config, disk) = (world.group.config(), world.disk(1));
+    let config = world.group.config();
+    let disk = world.disk(1);
     assert!(config.space_for(FS) > 0 && config.is_early_to_extend(FS));
     disk.alloc(Use::Data, None, REGION).await.unwrap();
     tokio::select! {
@@ -202,7 +207,9 @@ async fn writers_name_a_silent_mirror() {
 async fn a_hung_disk_causes_no_growth() {
     let world = pooled().await;
     release_all(&world).await;
-    (2..=3).for_each(|mirror| clear(&world, MirrorId(mirror)));
+    for mirror in 2..=3 {
+        clear(&world, MirrorId(mirror));
+    }
     assert!(world.group.config().space_for(FS) > 0);
     world.store.hang_regions(true);
     causes_of_writer(&world).await;
@@ -221,7 +228,9 @@ async fn a_hung_disk_causes_no_growth() {
 async fn tokens_of_released_inodes_cover_their_blocks() {
     let world = pooled().await;
     release_all(&world).await;
-    let (first, second, gone) = (world.disk(1), world.disk(2), BlockNo::new(MirrorId(2), 7));
+    let first = world.disk(1);
+    let second = world.disk(2);
+    let gone = BlockNo::new(MirrorId(2), 7);
     let block = first.alloc(Use::Data, None, 1).await.unwrap().start;
     let tokens = first
         .acquire(&[(inode(gone), Mode::Exclusive)])

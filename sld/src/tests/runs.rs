@@ -129,7 +129,8 @@ fn a_freed_run_is_never_written() {
 
 #[test]
 fn essential_flushes_skip_new_times() {
-    let (mut wb, object) = (WriteBack::default(), ObjectId::Inode(1));
+    let mut wb = WriteBack::default();
+    let object = ObjectId::Inode(1);
     let inode = |class| Operation {
         revision: 0,
         is_of_service: false,
@@ -157,15 +158,15 @@ fn essential_flushes_skip_new_times() {
 #[test]
 fn overlapping_writes_reach_the_disk_in_order() {
     for seed in 0..100 {
-        let (mut rng, mut wb) = (Rng::new(seed), WriteBack::default());
+        let mut rng = Rng::new(seed);
+        let mut wb = WriteBack::default();
         wb.set_can_mix(seed % 2 == 0);
-        let (mut wanted, mut disk, mut tickets) =
-            (BTreeMap::new(), BTreeMap::new(), VecDeque::new());
+        let mut wanted = BTreeMap::new();
+        let mut disk = BTreeMap::new();
+        let mut tickets = VecDeque::new();
         for step in 1..=60 {
-            let (index, len) = (
-                REGION_BLOCKS - 100 + rng.below(150) as u32,
-                rng.range(1..60) as u32,
-            );
+            let index = REGION_BLOCKS - 100 + rng.below(150) as u32;
+            let len = rng.range(1..60) as u32;
             let run = Content::Data(
                 Vec::from_iter((0..len).flat_map(|n| [(step + n) as u8; BLOCK_SIZE])).into(),
             );

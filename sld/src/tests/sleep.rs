@@ -204,7 +204,8 @@ async fn changes_below_the_level_count() {
 #[tokio::test(start_paused = true)]
 async fn a_reused_inode_wakes_nothing() {
     let world = World::new(3, 4 * REGION, 1).await;
-    let (owner, file) = (world.disk(1), File::new(&world.disk(1)).await);
+    let owner = world.disk(1);
+    let file = File::new(&world.disk(1)).await;
     assert_eq!(file.read(&world.disk(2)).await, (0, 7));
     let writes = (0..8)
         .map(|index| Write {
@@ -260,10 +261,13 @@ async fn numbers_of_former_masters_wake_nothing() {
     for grants in 0..5 {
         let mut world = World::new(6, 4 * REGION, 1).await;
         let all = Membership::of(&world.group.config());
-        (3..=6).for_each(|node| world.down(node));
+        for node in 3..=6 {
+            world.down(node);
+        }
         // For a minute, the others avoid the regions of absent masters.
         sleep(Duration::from_secs(70)).await;
-        let (lessee, writer) = (world.disk(2), world.disk(1));
+        let lessee = world.disk(2);
+        let writer = world.disk(1);
         let file = File::new(&lessee).await;
         let object = inode(file.0[0]);
         let master = all.master(object).unwrap().0.0 as usize;

@@ -125,7 +125,8 @@ async fn soon<T>(f: impl Future<Output = T>) -> T {
 #[tokio::test(start_paused = true)]
 async fn impossible_writes_fail_at_once() {
     let (_cluster, store, _mirrors, sld, disk, told) = alone(Options::default());
-    let (a, b) = (create(&disk, 1).await, create(&disk, 2).await);
+    let a = create(&disk, 1).await;
+    let b = create(&disk, 2).await;
     disk.flush(&[FlushTarget::All]).await.unwrap();
     store.refuse(true);
     change(&disk, a, 11).await;
@@ -167,7 +168,8 @@ async fn disks_opened_after_rejoining_are_writable() {
     let show = |up: bool, life: u64| {
         let node = move |c: &mut Config| {
             let n = c.nodes.get_mut(&NodeId(1)).unwrap();
-            (n.up, n.incarnation) = (up, Incarnation(life));
+            n.up = up;
+            n.incarnation = Incarnation(life);
         };
         cluster.show(node, up);
     };
@@ -186,7 +188,8 @@ async fn disks_opened_after_rejoining_are_writable() {
 #[tokio::test(start_paused = true)]
 async fn cut_off_nodes_drop_their_cache() {
     let (cluster, store, mirrors, sld, disk, told) = alone(Options::default());
-    let (a, b) = (create(&disk, 1).await, create(&disk, 2).await);
+    let a = create(&disk, 1).await;
+    let b = create(&disk, 2).await;
     disk.flush(&[FlushTarget::All]).await.unwrap();
     change(&disk, a, 11).await;
     let old = disk.acquire(&[(inode(b), Mode::Exclusive)]).await.unwrap();
@@ -230,7 +233,8 @@ async fn cut_off_nodes_drop_their_cache() {
     store.revive(&mirrors);
     let up = |c: &mut Config| {
         let n = c.nodes.get_mut(&NodeId(1)).unwrap();
-        (n.up, n.incarnation) = (true, Incarnation(2));
+        n.up = true;
+        n.incarnation = Incarnation(2);
     };
     cluster.show(up, true);
     *cluster.lease.lock() = true;
@@ -457,7 +461,8 @@ async fn one_fetch_serves_many_readers() {
     ));
     let tasks: Vec<_> = (0..8)
         .map(|_| {
-            let (other, blocks) = (other.clone(), blocks.clone());
+            let other = other.clone();
+            let blocks = blocks.clone();
             tokio::spawn(async move { other.read_many(inode(a), &blocks).await.unwrap() })
         })
         .collect();
@@ -504,7 +509,8 @@ async fn regions_move_while_their_blocks_are_held() {
     // There are only two regions, of 64 blocks each. Two nodes that both allocate must take regions
     // from each other.
     let w = World::new(2, 64, 8).await;
-    let (one_, two) = (w.disk(1), w.disk(2));
+    let one_ = w.disk(1);
+    let two = w.disk(2);
     let dir = create(&one_, 1).await;
     // Node 1 is creating a file, and holds its directory.
     let t = one_
@@ -575,7 +581,8 @@ async fn broken_sessions_lose_no_token() {
 #[tokio::test(start_paused = true)]
 async fn reused_inodes_are_new_on_all_nodes() {
     let w = World::new(2, 4 * REGION, 10).await;
-    let (here, there) = (w.disk(1), w.disk(2));
+    let here = w.disk(1);
+    let there = w.disk(2);
     for round in 0..20 {
         let a = create(&here, 1000 + round).await;
         assert_eq!(read(&there, a).await, 1000 + round);
@@ -615,10 +622,8 @@ async fn freed_inodes_keep_tokens_while_dirty() {
         let world = World::new(3, 2 * REGION, 1).await;
         let disk = world.disk(1);
         let own = create(&disk, 1).await;
-        let (file, data) = (
-            inode(own),
-            disk.alloc(Use::Data, None, 1).await.unwrap().start,
-        );
+        let file = inode(own);
+        let data = disk.alloc(Use::Data, None, 1).await.unwrap().start;
         let tokens = disk.acquire(&[(file, Mode::Exclusive)]).await.unwrap();
         disk.commit(one(write(file, data, 2, vec![]))).unwrap();
         disk.flush(&[if is_written {
@@ -680,7 +685,8 @@ async fn hastened_changes_start_within_a_second() {
 #[tokio::test(start_paused = true)]
 async fn freed_inodes_follow_their_entries() {
     let (_cluster, store, _mirrors, _sld, disk, _) = alone(Options::default());
-    let (dir, file) = (create(&disk, 1).await, create(&disk, 2).await);
+    let dir = create(&disk, 1).await;
+    let file = create(&disk, 2).await;
     soon(disk.flush(&[FlushTarget::All])).await.unwrap();
     let _tokens = disk
         .acquire(&[

@@ -257,8 +257,8 @@ impl World {
                                 .as_ref()
                                 .is_some_and(|m| m.since == *grant && m.changes.extents.is_empty())
                         };
-                        if let (Some((_, value)), ObjectId::Inode(p)) =
-                            (node.asleep.remove(&object).filter(is_unchanged), object)
+                        if let Some((_, value)) = node.asleep.remove(&object).filter(is_unchanged)
+                            && let ObjectId::Inode(p) = object
                         {
                             assert!(
                                 node.fenced || self.disk.get(&BlockNo::unpack(p)) == Some(&value),
@@ -387,7 +387,8 @@ impl World {
             4 | 5 => {
                 // Ask for a region, or give it up.
                 let region = ObjectId::Region(1, self.rng.below(u64::from(REGIONS)) as u32);
-                let (steal, give_up) = (self.steal && self.rng.percent(50), self.rng.percent(10));
+                let steal = self.steal && self.rng.percent(50);
+                let give_up = self.rng.percent(10);
                 return self.step(id, |t, now, step| {
                     t.with(now, step, |h, out| {
                         if give_up {
@@ -649,11 +650,9 @@ impl World {
             }
             ObjectId::Inode(p) => {
                 self.flush_block(id, BlockNo::unpack(p));
-                let (now, mut step, node) = (
-                    self.now(),
-                    Step::default(),
-                    self.nodes.get_mut(&id).unwrap(),
-                );
+                let now = self.now();
+                let mut step = Step::default();
+                let node = self.nodes.get_mut(&id).unwrap();
                 let grant = node.tokens.with(now, &mut step, |h, out| {
                     h.flushed_with(generation, object, Vec::new(), out)
                 });
@@ -898,7 +897,8 @@ impl World {
                 }
                 96 | 97 => {
                     let ids = self.up();
-                    let (a, b) = (*self.rng.pick(&ids).unwrap(), *self.rng.pick(&ids).unwrap());
+                    let a = *self.rng.pick(&ids).unwrap();
+                    let b = *self.rng.pick(&ids).unwrap();
                     if a != b && self.rng.percent(30) {
                         self.break_session(a, b);
                     }
@@ -913,7 +913,8 @@ impl World {
         for id in self.config.nodes.keys().copied().collect::<Vec<_>>() {
             if !self.config.nodes[&id].up {
                 let n = self.config.nodes.get_mut(&id).unwrap();
-                (n.up, n.incarnation) = (true, Incarnation(n.incarnation.0 + 1));
+                n.up = true;
+                n.incarnation = Incarnation(n.incarnation.0 + 1);
                 self.nodes.entry(id).or_insert_with(|| World::node(id));
                 self.new_epoch();
             }
@@ -964,7 +965,10 @@ fn seeds(first: u64, count: u64) -> std::ops::Range<u64> {
 
 #[test]
 fn tokens_stay_exclusive_without_starvation() {
-    let (mut served, mut created, mut freed, mut woken) = (0, 0, 0, 0);
+    let mut served = 0;
+    let mut created = 0;
+    let mut freed = 0;
+    let mut woken = 0;
     for seed in seeds(0, 45) {
         print!("seed {seed} ");
         let mut w = World::new(seed, 2 + (seed % 3) as u32);
@@ -982,7 +986,10 @@ fn tokens_stay_exclusive_without_starvation() {
 
 #[test]
 fn tokens_stay_exclusive_when_nodes_die() {
-    let (mut served, mut epochs, mut created, mut kept) = (0, 0, 0, 0);
+    let mut served = 0;
+    let mut epochs = 0;
+    let mut created = 0;
+    let mut kept = 0;
     for seed in seeds(1000, 45) {
         print!("seed {seed} ");
         let mut w = World::new(seed, 2 + (seed % 3) as u32);
@@ -1079,7 +1086,9 @@ impl World {
 /// In a fourth case, the file is closed in the meantime, so it is not open elsewhere.
 #[test]
 fn rejoined_nodes_report_their_open_files() {
-    let (a, b, c) = (NodeId(1), NodeId(2), NodeId(3));
+    let a = NodeId(1);
+    let b = NodeId(2);
+    let c = NodeId(3);
     for region in 0..REGIONS {
         for case in 0..4 {
             let mut w = World::new(u64::from(region), 3);

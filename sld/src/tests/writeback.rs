@@ -113,7 +113,8 @@ impl Model {
             let Some((object, writes)) = self.live.get(&block) else {
                 break;
             };
-            let (object, own) = (*object, writes.last().copied());
+            let object = *object;
+            let own = writes.last().copied();
             let own = logged
                 .iter()
                 .rposition(|l| l.block == block)
@@ -510,7 +511,8 @@ impl Model {
 
 #[test]
 fn crash_states_are_closed_under_after() {
-    let (mut states, mut cancels) = (0, 0);
+    let mut states = 0;
+    let mut cancels = 0;
     for seed in 0..150 {
         let mut m = Model::new(
             seed,
@@ -641,7 +643,8 @@ fn write_groups_are_bounded() {
 fn short_lived_files_cost_no_writes() {
     let mut wb = WriteBack::default();
     let b = |i| BlockNo::new(MirrorId(1), i);
-    let (dir, file) = (ObjectId::Inode(b(1).pack()), ObjectId::Inode(b(2).pack()));
+    let dir = ObjectId::Inode(b(1).pack());
+    let file = ObjectId::Inode(b(2).pack());
     let w = |block, object, n, class, after| Write {
         block,
         len: 1,
@@ -798,7 +801,8 @@ fn late_acknowledgements_keep_the_newest_contents() {
         wb.flush(&[FlushTarget::All]);
         wb.pump().pop().unwrap().ticket
     };
-    let (first, second) = (submit(1), submit(2));
+    let first = submit(1);
+    let second = submit(2);
     assert_eq!(
         wb.acked(second),
         Settled::default(),
@@ -826,10 +830,8 @@ fn pressure_never_splits_a_write() {
     for (at, object) in [(1, ObjectId::Inode(1)), (2, ObjectId::Inode(2))] {
         let mut op = Operation::new();
         for i in 0..10 {
-            let (block, content) = (
-                BlockNo::new(MirrorId(1), at * 100 + i),
-                Content::Data(content(i as usize)),
-            );
+            let block = BlockNo::new(MirrorId(1), at * 100 + i);
+            let content = Content::Data(content(i as usize));
             op.push(Write {
                 block,
                 len: 1,
@@ -854,9 +856,11 @@ fn pressure_never_splits_a_write() {
 
 #[test]
 fn names_never_wait_for_large_data() {
-    let (file, dir) = (ObjectId::Inode(1), ObjectId::Inode(2));
+    let file = ObjectId::Inode(1);
+    let dir = ObjectId::Inode(2);
     let write = |object, index, class, after| {
-        let (block, content) = (BlockNo::new(MirrorId(1), index), Content::Data(content(0)));
+        let block = BlockNo::new(MirrorId(1), index);
+        let content = Content::Data(content(0));
         Write {
             block,
             len: 1,

@@ -276,9 +276,9 @@ mod tests {
             let mut sleepers = Sleepers::default();
             sleepers.released(FILE, A, 1);
             assert_eq!(sleepers.granted(FILE, B, Mode::Exclusive, 2), None);
-            report
-                .into_iter()
-                .for_each(|seq| sleepers.reported(FILE, seq, &apart(3)));
+            if let Some(seq) = report {
+                sleepers.reported(FILE, seq, &apart(3));
+            }
             sleepers.released(FILE, B, 2);
             assert_eq!(
                 sleepers.granted(FILE, A, Mode::Shared, 3),
@@ -299,13 +299,13 @@ mod tests {
 
     #[test]
     fn all_lists_are_bounded() {
-        let (mut written, mut sleepers) = (Written::default(), Sleepers::default());
+        let mut written = Written::default();
+        let mut sleepers = Sleepers::default();
         for (count, is_kept) in [(EXTENTS_MAX, true), (EXTENTS_MAX + 1, false)] {
             written.begin(FILE);
-            apart(count)
-                .extents
-                .into_iter()
-                .for_each(|blocks| written.add(FILE, blocks, false));
+            for blocks in apart(count).extents {
+                written.add(FILE, blocks, false);
+            }
             sleepers.released(FILE, A, 1);
             sleepers.granted(FILE, B, Mode::Exclusive, 2);
             sleepers.reported(FILE, 2, &apart(count));
@@ -331,9 +331,13 @@ mod tests {
                 .into(),
             unreported: None,
         };
-        (0..1000).for_each(|number| sleepers.keep(ObjectId::Inode(number), full.clone()));
+        for number in 0..1000 {
+            sleepers.keep(ObjectId::Inode(number), full.clone());
+        }
         assert!(sleepers.weight <= WEIGHT_MAX && sleepers.objects.len() < 512);
-        (1000..3000).for_each(|number| sleepers.released(ObjectId::Inode(number), A, 1));
+        for number in 1000..3000 {
+            sleepers.released(ObjectId::Inode(number), A, 1);
+        }
         assert_eq!(
             (sleepers.objects.len(), sleepers.weight),
             (OBJECTS_MAX.get(), OBJECTS_MAX.get() * LIST_WEIGHT)

@@ -458,11 +458,9 @@ impl Holder {
     /// Ends a time slice early. An operation must use the token, so that a revoke takes effect with
     /// its `done`.
     pub fn end_time_slice(&mut self, object: ObjectId) {
-        self.objects
-            .get_mut(&object)
-            .filter(|e| e.used())
-            .into_iter()
-            .for_each(|e| e.time_slice = None);
+        if let Some(e) = self.objects.get_mut(&object).filter(|e| e.used()) {
+            e.time_slice = None;
+        }
     }
 
     /// The shell's answer to `Event::TimeSlice`, once the time `until` has come.
@@ -574,7 +572,8 @@ impl Holder {
             }
             let e = self.objects.entry(*object).or_default();
             if e.is_quiet() && e.held < Some(*mode) {
-                (e.ahead, e.is_prefetched) = (Some(*mode), is_prefetch);
+                e.ahead = Some(*mode);
+                e.is_prefetched = is_prefetch;
                 self.idle.pop(object);
                 self.poll(*object, out);
             }
@@ -633,10 +632,14 @@ impl Holder {
             self.held_count += 1;
         }
         if !known {
-            (e.held, e.seq, e.open_elsewhere, e.untold) = (Some(Mode::Exclusive), 0, false, leased);
+            e.held = Some(Mode::Exclusive);
+            e.seq = 0;
+            e.open_elsewhere = false;
+            e.untold = leased;
         }
         // The allocation has counted as a use of the region.
-        (e.writer, e.has_use) = (true, true);
+        e.writer = true;
+        e.has_use = true;
         if !known && !leased {
             self.send(object, Msg::Adopted { object }, out);
         }
@@ -647,7 +650,8 @@ impl Holder {
     pub fn lease(&mut self, region: ObjectId, steal: bool, out: &mut Out) {
         let e = self.objects.entry(region).or_default();
         if e.asked.is_none() {
-            (e.asked, e.steal) = (Some(Mode::Exclusive), steal);
+            e.asked = Some(Mode::Exclusive);
+            e.steal = steal;
             self.send(
                 region,
                 Msg::Request {
@@ -665,7 +669,8 @@ impl Holder {
         if let Some(e) = self.objects.get_mut(&object)
             && e.held.is_some()
         {
-            (e.revoke, e.time_slice) = (Some(None), None);
+            e.revoke = Some(None);
+            e.time_slice = None;
             self.poll(object, out);
         }
     }
@@ -679,7 +684,8 @@ impl Holder {
         if !e.is_quiet() || e.held != Some(Mode::Exclusive) {
             return Forgotten::Kept;
         }
-        let (seq, untold) = (e.seq, e.untold);
+        let seq = e.seq;
+        let untold = e.untold;
         self.idle.pop(&object);
         self.written.end(object);
         self.objects.remove(&object);
@@ -754,10 +760,15 @@ impl Holder {
                     self.held_count += 1;
                 }
                 let asked = e.asked;
-                (e.held, e.seq, e.asked, e.open_elsewhere) =
-                    (Some(mode), seq, None, open_elsewhere);
-                (e.untold, e.is_wanted, e.has_reader, e.has_use, e.operations) =
-                    (false, false, false, false, 0);
+                e.held = Some(mode);
+                e.seq = seq;
+                e.asked = None;
+                e.open_elsewhere = open_elsewhere;
+                e.untold = false;
+                e.is_wanted = false;
+                e.has_reader = false;
+                e.has_use = false;
+                e.operations = 0;
                 e.revoke = None; // it was for an older grant, and the master has decided otherwise
                 e.owed = !e.queue.is_empty();
                 if mode == Mode::Exclusive {
@@ -895,7 +906,9 @@ impl Holder {
                 if e.seq > seq {
                     return; // the revoke has crossed a release and a newer grant
                 }
-                (e.seq, e.untold, e.is_wanted) = (seq, false, true);
+                e.seq = seq;
+                e.untold = false;
+                e.is_wanted = true;
                 self.contention += u64::from(std::mem::take(&mut e.is_prefetched));
                 e.revoke = Some(e.revoke.map_or(keep, |k| k.min(keep)));
                 self.poll(object, out);
@@ -944,19 +957,25 @@ impl Holder {
             .objects
             .get_mut(&object)
             .filter(|_| generation == self.generation)?;
-        let (done, mut asleep) = (e.flushing.take()?, None);
+        let done = e.flushing.take()?;
+        let mut asleep = None;
         // A new master may demand more than the previous one. Then the shell must drop that as
         // well, before it is given up.
         if let Some(keep) = e.revoke.filter(|keep| done <= *keep) {
             e.revoke = None;
-            (e.time_slice, e.is_stamped) = (None, false);
-            let (was, yields) = (e.held, e.yields());
+            e.time_slice = None;
+            e.is_stamped = false;
+            let was = e.held;
+            let yields = e.yields();
             e.held = e.held.and_then(|h| keep.map(|k| k.min(h)));
             self.held_count -= usize::from(was.is_some() && e.held.is_none());
             if std::mem::take(&mut e.has_changed) && e.is_wanted {
                 self.changed.put(object, ());
             }
-            let (seq, held, untold, is_wanted) = (e.seq, e.held, e.untold, e.is_wanted);
+            let seq = e.seq;
+            let held = e.held;
+            let untold = e.untold;
+            let is_wanted = e.is_wanted;
             asleep = (is_wanted && held.is_none() && self.level >= Level::SHARING).then_some(seq);
             if let Some(changes) = self.written.end(object).filter(|_| is_wanted) {
                 self.send(
@@ -1094,7 +1113,9 @@ impl Holder {
                         }
                         _ if e.held > keep => {
                             let keep = keep.filter(|_| !e.yields());
-                            (e.owed, e.revoke, e.flushing) = (false, Some(keep), Some(keep));
+                            e.owed = false;
+                            e.revoke = Some(keep);
+                            e.flushing = Some(keep);
                             out.events.push(Event::Revoke {
                                 object,
                                 keep,
@@ -1104,7 +1125,8 @@ impl Holder {
                         _ => {
                             e.owed = false;
                             e.revoke = None;
-                            let (seq, held) = (e.seq, e.held);
+                            let seq = e.seq;
+                            let held = e.held;
                             self.send_release(object, seq, held, Vec::new(), out);
                             return self.advance(object, out);
                         }
@@ -1131,7 +1153,9 @@ impl Holder {
         });
         let is_prefetch = ask.is_none() && e.is_prefetched;
         let ask = ask.max(e.ahead);
-        if let (Some(_), ObjectId::Inode(p)) = (ask, object) {
+        if let Some(_) = ask
+            && let ObjectId::Inode(p) = object
+        {
             let b = BlockNo::unpack(p);
             let consent = std::mem::take(&mut e.consent);
             let asking = e.asking;
@@ -1152,7 +1176,10 @@ impl Holder {
             } else {
                 mode
             };
-            (e.asked, e.asked_at, e.steal, e.ahead) = (Some(mode), self.now, true, None);
+            e.asked = Some(mode);
+            e.asked_at = self.now;
+            e.steal = true;
+            e.ahead = None;
             let request = match mode {
                 Mode::Shared if is_prefetch && is_sharing => Msg::Prefetch { object },
                 _ => Msg::Request {

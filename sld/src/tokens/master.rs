@@ -648,10 +648,8 @@ impl Master {
                 .map_or(first.mode, |h| h.mode.max(first.mode));
             entry.holders.insert(first.node, Held::new(mode, self.seq));
             let open_elsewhere = entry.opens().any(|n| n != first.node);
-            let (busy, missed) = (
-                self.busy(object),
-                self.sleepers.granted(object, first.node, mode, self.seq),
-            );
+            let busy = self.busy(object);
+            let missed = self.sleepers.granted(object, first.node, mode, self.seq);
             out.extend(missed.map(|missed| {
                 (
                     first.node,
@@ -789,8 +787,10 @@ mod tests {
             epoch: Epoch(epoch),
             up: up.iter().map(|n| (NodeId(*n), Incarnation(1))).collect(),
         };
-        let (me, other) = (NodeId(1), NodeId(2));
-        let (alone, both) = (members(1, &[1]), members(2, &[1, 2]));
+        let me = NodeId(1);
+        let other = NodeId(2);
+        let alone = members(1, &[1]);
+        let both = members(2, &[1, 2]);
         let object = (0..)
             .map(|n| ObjectId::Task(1, n))
             .find(|o| both.master(*o).is_some_and(|m| m.0 == me))
@@ -799,7 +799,8 @@ mod tests {
         history.push(alone);
         history.settle();
         history.push(both.clone());
-        let (mut master, mut out) = (Master::default(), Vec::new());
+        let mut master = Master::default();
+        let mut out = Vec::new();
         master.epoch(me, &both, &history);
         master.mirrors_recovered(&mut out);
         let request = |mode| Msg::Request {

@@ -125,8 +125,11 @@ impl Tokens {
             self.lose_everything(step);
         }
         if view.epoch() > self.epoch || !self.member {
-            (self.epoch, self.member, self.incarnation) = (view.epoch(), true, mine);
-            (self.recovered, self.finished) = (Layer::None, false);
+            self.epoch = view.epoch();
+            self.member = true;
+            self.incarnation = mine;
+            self.recovered = Layer::None;
+            self.finished = false;
             self.enter(membership, step);
         }
         if view.recovered >= Layer::Mirror && self.recovered < Layer::Mirror {
@@ -172,9 +175,9 @@ impl Tokens {
                     .any(|b| history.moved(crate::tokens::message::region_of(*b))),
                 m => m.object().is_some_and(|o| history.moved(o)),
             };
-            link.unacked()
-                .filter(|m| is_meaningless(m))
-                .for_each(|m| *m = Msg::Nothing);
+            for m in link.unacked().filter(|m| is_meaningless(m)) {
+                *m = Msg::Nothing;
+            }
             link.resend();
         }
         for (n, i) in &self.membership.up {
@@ -298,7 +301,8 @@ impl Tokens {
         let complete =
             self.recovered >= Layer::Mirror && self.master.complete() && self.holder.opens_known();
         if self.member && !self.finished && complete {
-            (self.finished, self.serving) = (true, true);
+            self.finished = true;
+            self.serving = true;
             step.finished = Some(self.epoch);
         }
         self.flush_links(now, false, step);
@@ -374,7 +378,8 @@ mod tests {
     /// Counts the grants for a peer that asserts one region of many mirrors, and then asks for it.
     fn grants(region: u32, seq: u64) -> usize {
         let config = cluster::testing::test_config(2, 2, REGION_BLOCKS).into();
-        let (mut node, mut step) = (Tokens::new(NodeId(2), 16), Step::default());
+        let mut node = Tokens::new(NodeId(2), 16);
+        let mut step = Step::default();
         node.view(
             Instant(0),
             &View {
@@ -413,7 +418,8 @@ mod tests {
             seq,
             keep: None,
         }));
-        let (from, to) = (Incarnation(1), Incarnation(1));
+        let from = Incarnation(1);
+        let to = Incarnation(1);
         let envelope = Envelope {
             epoch: Epoch(1),
             clock: 0,

@@ -85,7 +85,7 @@ impl Times {
         compilers: &str,
     ) -> Times {
         let mut all = Times::default();
-        checks.for_each(|(step, name, cost)| {
+        for (step, name, cost) in checks {
             all.add(
                 step,
                 if Work::of(step) == Work::Compiling {
@@ -95,7 +95,7 @@ impl Times {
                 },
                 cost,
             )
-        });
+        }
         for line in compilers.lines() {
             // The shell writes the decimal point of the user's language.
             let line = line.replace(',', ".");
@@ -187,7 +187,7 @@ impl Times {
                 },
             );
         }
-        budget.rows().for_each(|(step, name, seconds)| {
+        for (step, name, seconds) in budget.rows() {
             added.add(
                 step,
                 name,
@@ -196,7 +196,7 @@ impl Times {
                     wall_s: 0.0,
                 },
             )
-        });
+        }
         // Cargo skips the crates that it has built before. That must not pay for growth elsewhere.
         added
             .0

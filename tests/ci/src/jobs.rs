@@ -202,7 +202,9 @@ pub(crate) fn run(
             job,
         )
     };
-    let (mut waiting, mut running, mut done) = (Vec::new(), Vec::new(), Vec::new());
+    let mut waiting = Vec::new();
+    let mut running = Vec::new();
+    let mut done = Vec::new();
     let mut names = Vec::<String>::new();
     let (sender, ends) = std::sync::mpsc::channel();
     std::thread::scope(|scope| {
@@ -215,7 +217,8 @@ pub(crate) fn run(
                 .iter()
                 .position(|(_, demand, _)| may_start(*demand, &running, cores))
             {
-                let ((_, demand, job), sender) = (waiting.remove(at), sender.clone());
+                let (_, demand, job) = waiting.remove(at);
+                let sender = sender.clone();
                 running.push(demand);
                 names.push(job.to_string());
                 scope.spawn(move || _ = sender.send((demand, attempt(job, logs, ""))));
@@ -266,7 +269,8 @@ pub(crate) fn repeat(outcome: Outcome, logs: &Path) -> Outcome {
 fn attempt(job: Job, logs: &Path, suffix: &str) -> Outcome {
     let name = format!("{}-{}", job.step, job.name)
         .replace(|c: char| !c.is_ascii_alphanumeric() && c != '_', "-");
-    let (begun, logs) = (clock(), logs.join(name + suffix));
+    let begun = clock();
+    let logs = logs.join(name + suffix);
     let ended = execute(&job, &logs);
     let output = fs::read(logs.join("output")).unwrap_or_default();
     let (verdict, mut why) = judge(
@@ -332,10 +336,8 @@ fn judge(has_succeeded: bool, explores: bool, output: &str) -> (Verdict, String)
 fn execute(job: &Job, logs: &Path) -> std::io::Result<(bool, f64)> {
     fs::create_dir_all(logs)?;
     // A build may replace this program's file meanwhile.
-    let (mut command, output) = (
-        Command::new("/proc/self/exe"),
-        File::create(logs.join("output"))?,
-    );
+    let mut command = Command::new("/proc/self/exe");
+    let output = File::create(logs.join("output"))?;
     command
         .arg0("ci")
         .arg("--supervise")
@@ -359,7 +361,8 @@ fn execute(job: &Job, logs: &Path) -> std::io::Result<(bool, f64)> {
     unsafe { command.pre_exec(move || begin_session(yields)) };
     let pid = command.spawn()?.id().cast_signed();
     // SAFETY: `rusage` consists of numbers, for which zeros are valid.
-    let (mut status, mut usage) = (0, unsafe { std::mem::zeroed::<nix::libc::rusage>() });
+    let mut status = 0;
+    let mut usage = unsafe { std::mem::zeroed::<nix::libc::rusage>() };
     // SAFETY: both pointers lead to local variables.
     nix::errno::Errno::result(unsafe { nix::libc::wait4(pid, &mut status, 0, &mut usage) })?;
     let seconds = |time: nix::libc::timeval| time.tv_sec as f64 + time.tv_usec as f64 / 1e6;

@@ -46,7 +46,8 @@ impl<'a> Long<'a> {
         dir: &Path,
     ) -> io::Result<Long<'a>> {
         fs::create_dir_all(dir)?;
-        let (mut journal, link) = (Journal::open(&dir.join("journal"))?, dir.join("scratch"));
+        let mut journal = Journal::open(&dir.join("journal"))?;
+        let link = dir.join("scratch");
         if let Ok(scratch) = fs::read_link(&link) {
             supervisor::sweep(&scratch);
             fs::remove_file(&link)?;
@@ -60,9 +61,11 @@ impl<'a> Long<'a> {
             .map(|run: u32| dir.join(format!("logs/{run}")))
             .find(|logs| !logs.exists())
             .unwrap_or_default();
-        let (hasher, begun) = (Hasher::new(&plan.root, &base())?, clock());
-        let (source, progress, passed_on) =
-            (hasher.source()?, Progress::default(), BTreeMap::new());
+        let hasher = Hasher::new(&plan.root, &base())?;
+        let begun = clock();
+        let source = hasher.source()?;
+        let progress = Progress::default();
+        let passed_on = BTreeMap::new();
         Ok(Long {
             plan,
             reuse,
@@ -86,7 +89,8 @@ impl<'a> Long<'a> {
                  them."
             );
         }
-        let (logs, known) = (self.logs.clone(), self.known);
+        let logs = self.logs.clone();
+        let known = self.known;
         let mut outcomes = jobs::run(
             vec![self.plan.build()],
             || Ok(Vec::new()),
@@ -100,7 +104,8 @@ impl<'a> Long<'a> {
         {
             return Ok(outcomes);
         }
-        let (built, mut left) = (outcomes.len(), Vec::new());
+        let built = outcomes.len();
+        let mut left = Vec::new();
         for job in self
             .plan
             .early_jobs()?
@@ -190,7 +195,8 @@ impl<'a> Long<'a> {
             );
         }
         let own = self.source.label.trim_end_matches(CHANGED);
-        let (file, mut list) = (self.logs.join("passed-earlier.txt"), String::new());
+        let file = self.logs.join("passed-earlier.txt");
+        let mut list = String::new();
         for (label, checks) in &self.passed_on {
             let whose = if *label == own {
                 "this source"
@@ -198,11 +204,11 @@ impl<'a> Long<'a> {
                 "ANOTHER SOURCE"
             };
             let mut steps = BTreeMap::<&str, usize>::new();
-            checks.iter().for_each(|check| {
+            for check in checks.iter() {
                 *steps
                     .entry(check.split(' ').next().unwrap_or_default())
                     .or_default() += 1
-            });
+            }
             let steps = Vec::from_iter(steps.iter().map(|(step, count)| format!("{step} {count}")))
                 .join(", ");
             println!(
@@ -237,7 +243,8 @@ impl Watcher for Long<'_> {
             .end(outcome.job.expected(self.known).processor_s);
         if outcome.verdict != Verdict::Skipped {
             self.is_unchanged(LOOK_EVERY);
-            let (has_passed, check) = (outcome.verdict == Verdict::Passed, outcome.job.to_string());
+            let has_passed = outcome.verdict == Verdict::Passed;
+            let check = outcome.job.to_string();
             if let Err(error) = self.journal.add(&Entry {
                 has_passed,
                 source: self.source.clone(),

@@ -157,10 +157,8 @@ fn check(plan: &Plan) -> Result<bool, String> {
     let begun = clock();
     machine::check(plan)?;
     let read = |file| fs::read_to_string(plan.root.join(file)).unwrap_or_default();
-    let (budget, known) = (
-        Times::parse(&read(BUDGET)),
-        Times::parse(&(read(LONG_COSTS) + &read(BUDGET))),
-    );
+    let budget = Times::parse(&read(BUDGET));
+    let known = Times::parse(&(read(LONG_COSTS) + &read(BUDGET)));
     let dir = logs().with_file_name("ci-long");
     let long = plan
         .reuse
@@ -206,10 +204,9 @@ fn check(plan: &Plan) -> Result<bool, String> {
     let has_grown = !account(plan, &outcomes, &budget, &logs)?;
     let is_notable =
         |outcome: &&Outcome| !matches!(outcome.verdict, Verdict::Passed | Verdict::Earlier);
-    outcomes
-        .iter()
-        .filter(is_notable)
-        .for_each(|outcome| println!("{outcome}"));
+    for outcome in outcomes.iter().filter(is_notable) {
+        println!("{outcome}");
+    }
     let has_changed = long.is_some_and(|mut long| !long.summarise(&outcomes));
     println!(
         "logs: {}; the checks took {} s",
@@ -266,10 +263,9 @@ fn summarise(outcomes: &[Outcome], times: &Times) {
     println!("\nThe dearest, in processor seconds:");
     let mut dearest = Vec::from_iter(times.rows());
     dearest.sort_by(|a, b| b.2.total_cmp(&a.2));
-    dearest
-        .iter()
-        .take(10)
-        .for_each(|(step, name, seconds)| println!("{seconds:7.1}  {step:8} {name}"));
+    for (step, name, seconds) in dearest.iter().take(10) {
+        println!("{seconds:7.1}  {step:8} {name}");
+    }
     println!(
         "\n{:10} {:>6} {:>8} {:>12}",
         "step", "checks", "seconds", "processor s"
@@ -312,11 +308,9 @@ fn keeps_budget(times: &Times, budget: &Times) -> bool {
             "WARNING: that is too much. Make checks cheaper, move some to 'ci long', or accept \
              the cost with './ci renew'."
         );
-        growth
-            .rows
-            .iter()
-            .take(10)
-            .for_each(|(seconds, name)| println!("{seconds:+7.1}  {name}"));
+        for (seconds, name) in growth.rows.iter().take(10) {
+            println!("{seconds:+7.1}  {name}");
+        }
     }
     growth.share <= GROWTH_MAX
 }

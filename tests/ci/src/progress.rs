@@ -50,9 +50,9 @@ mod tests {
     #[test]
     fn dear_checks_count_more() {
         let mut progress = Progress::default();
-        [0.0, 10.0, 990.0, 0.0]
-            .into_iter()
-            .for_each(|work_s| progress.expect(work_s));
+        for work_s in [0.0, 10.0, 990.0, 0.0] {
+            progress.expect(work_s);
+        }
         let shown = [0.0, 10.0, 990.0, 0.0].map(|work_s| {
             progress.end(work_s);
             progress.show(Duration::from_secs(150))

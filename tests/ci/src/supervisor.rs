@@ -113,9 +113,9 @@ pub(crate) fn sweep(run: &Path) {
         path.file_name()
             .is_some_and(|name| name.to_string_lossy().starts_with("job."))
     };
-    entries(run)
-        .filter(is_job)
-        .for_each(|job| drop(Scratch(job)));
+    for job in entries(run).filter(is_job) {
+        drop(Scratch(job));
+    }
     if !entries(run).any(|path| is_job(&path)) {
         let _ = fs::remove_dir_all(run);
     }
@@ -133,7 +133,8 @@ fn reap() -> Vec<WaitStatus> {
 
 /// Kills the children of this process, and then their orphans.
 fn kill_descendants() {
-    let (own, end) = (std::process::id().to_string(), clock() + DEATH_TIME);
+    let own = std::process::id().to_string();
+    let end = clock() + DEATH_TIME;
     let is_child = |pid: &i32| {
         let stat = fs::read(format!("/proc/{pid}/stat")).unwrap_or_default();
         String::from_utf8_lossy(&stat)

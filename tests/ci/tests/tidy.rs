@@ -34,10 +34,8 @@ fn collect(dir: &Path, found: &mut Vec<(String, String)>) {
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     for entry in fs::read_dir(dir).expect("the source tree can be read") {
         let entry = entry.expect("the source tree can be read");
-        let (path, name) = (
-            entry.path(),
-            entry.file_name().to_string_lossy().into_owned(),
-        );
+        let path = entry.path();
+        let name = entry.file_name().to_string_lossy().into_owned();
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
             let is_foreign = || {
                 mounts.contains(&format!(" {} ", path.display())) || path.join("dev.json").exists()
@@ -163,7 +161,8 @@ fn unit_tests_live_in_modules_named_tests() {
 /// The words of a source, in lower case, each with its line. Text in quotes, and in backticks
 /// within a comment, may name what users and older versions know, so it is left out.
 fn words_of(text: &str) -> Vec<(usize, String)> {
-    let (mut words, mut is_in_string) = (Vec::new(), false);
+    let mut words = Vec::new();
+    let mut is_in_string = false;
     // Quotes within a raw string do not end it.
     for (at, line) in text
         .lines()
@@ -174,7 +173,9 @@ fn words_of(text: &str) -> Vec<(usize, String)> {
             .iter()
             .fold(line.to_owned(), |line, escape| line.replace(escape, " "));
         let is_comment = !is_in_string && line.trim_start().starts_with("//");
-        let (mut plain, mut is_quoted, mut last) = (String::new(), is_in_string, ' ');
+        let mut plain = String::new();
+        let mut is_quoted = is_in_string;
+        let mut last = ' ';
         for c in line.chars() {
             is_quoted ^= c == '"' || is_comment && c == '`';
             if c.is_ascii_uppercase() && last.is_ascii_lowercase() {
@@ -219,7 +220,8 @@ fn sources_use_the_words_of_the_trade() {
     let mut problems = Vec::new();
     for (name, text) in sources() {
         for pair in words_of(&text).windows(2) {
-            let ((_, before), (line, word)) = (&pair[0], &pair[1]);
+            let (_, before) = &pair[0];
+            let (line, word) = &pair[1];
             let Some((old, new)) = REPLACED
                 .iter()
                 .find(|(old, _)| word.strip_suffix('s').unwrap_or(word) == *old)
@@ -469,7 +471,8 @@ fn optimised_crates_depend_on_optimised_ones() {
         plain.contains(&"pulsar-tools") && tree.contains("pulsar-fs"),
         "the profile or the crates were not found"
     );
-    let (mut path, mut problems) = (Vec::<&str>::new(), Vec::new());
+    let mut path = Vec::<&str>::new();
+    let mut problems = Vec::new();
     for line in tree.lines() {
         let (depth, rest) = line.split_at(line.find(|c: char| !c.is_ascii_digit()).unwrap_or(0));
         let name = rest.split(' ').next().unwrap_or_default();
@@ -595,7 +598,8 @@ fn pages_that_comments_name_exist() {
 #[test]
 fn guides_are_short_and_listed() {
     let readme = fs::read_to_string(root().join("README.md")).expect("the README can be read");
-    let (mut words, mut problems) = (readme.split_whitespace().count(), Vec::new());
+    let mut words = readme.split_whitespace().count();
+    let mut problems = Vec::new();
     for (name, text) in files() {
         let page = name
             .strip_prefix("docs/")
@@ -657,7 +661,8 @@ fn quoted_promises_appear_in_the_manual() {
     let manual = fold(
         &fs::read_to_string(root().join("docs/semantics.md")).expect("the manual can be read"),
     );
-    let (mut problems, mut seen) = (Vec::new(), 0);
+    let mut problems = Vec::new();
+    let mut seen = 0;
     for (name, text) in sources() {
         let comments: Vec<&str> = text
             .lines()
@@ -737,7 +742,8 @@ fn tests_add_no_feature_to_a_library() {
                 .map(|line| line.trim_end_matches(" (*)").to_owned()),
         )
     };
-    let (plain, for_tests) = (libraries("normal,build"), libraries("normal,build,dev"));
+    let plain = libraries("normal,build");
+    let for_tests = libraries("normal,build,dev");
     assert!(plain.len() > 100, "only {plain:?} found");
     check(
         plain

@@ -211,10 +211,8 @@ impl RealCluster {
     #[track_caller]
     pub fn up(options: &Options) -> RealCluster {
         let cluster = Self::none(options.nodes);
-        let (nodes, copies) = (
-            options.nodes.to_string(),
-            options.copies.min(options.nodes).to_string(),
-        );
+        let nodes = options.nodes.to_string();
+        let copies = options.copies.min(options.nodes).to_string();
         let mut args = vec![
             "up",
             "--nodes",

@@ -98,7 +98,8 @@ impl MountDriver {
                     RenameFlag::Whiteout => libc::RENAME_WHITEOUT,
                     RenameFlag::WhiteoutNoReplace => libc::RENAME_WHITEOUT | libc::RENAME_NOREPLACE,
                 };
-                let (from, to) = (at(from), at(to));
+                let from = at(from);
+                let to = at(to);
                 let rename = || crate::sys::rename(&from, &to, flags).map(|()| Reply::Done);
                 let result = match rename() {
                     Err(error)
@@ -128,11 +129,9 @@ impl MountDriver {
                         .map(|path| fs::symlink_metadata(path).ok().filter(fs::Metadata::is_dir));
                     let numbers: Vec<u64> =
                         there.into_iter().flatten().map(|dir| dir.ino()).collect();
-                    (0..self.roots.len())
-                        .filter(|other| *other != node)
-                        .for_each(|other| {
-                            self.moved.entry(other).or_default().extend(&numbers);
-                        });
+                    for other in (0..self.roots.len()).filter(|other| *other != node) {
+                        self.moved.entry(other).or_default().extend(&numbers);
+                    }
                 }
                 result
             }
@@ -238,7 +237,8 @@ impl MountDriver {
                 to_offset,
                 len,
             } => {
-                let (from, to) = (&self.slot(node, *from)?.0, &self.slot(node, *to)?.0);
+                let from = &self.slot(node, *from)?.0;
+                let to = &self.slot(node, *to)?.0;
                 // The kernel copies no further than the file size that it has cached
                 // (docs/semantics.md), so refresh that first.
                 let size = from.metadata()?.len();
@@ -325,11 +325,9 @@ impl MountDriver {
                     XattrHow::Create => libc::XATTR_CREATE,
                     XattrHow::Replace => libc::XATTR_REPLACE,
                 };
-                let (path, name, value) = (
-                    c_path(&at(path))?,
-                    c_str(name)?,
-                    pattern(*fill, 0, *len as usize),
-                );
+                let path = c_path(&at(path))?;
+                let name = c_str(name)?;
+                let value = pattern(*fill, 0, *len as usize);
                 // SAFETY: the strings and the value outlive the call, and the length is the
                 // value's.
                 check(unsafe {
@@ -343,7 +341,9 @@ impl MountDriver {
                 })
             }
             Op::GetXattr { path, name } => {
-                let (path, name, mut value) = (c_path(&at(path))?, c_str(name)?, vec![0u8; 65_536]);
+                let path = c_path(&at(path))?;
+                let name = c_str(name)?;
+                let mut value = vec![0u8; 65_536];
                 // SAFETY: the strings and the buffer outlive the call, and the length is the
                 // buffer's.
                 let n = unsafe {
@@ -358,7 +358,8 @@ impl MountDriver {
                 Ok(Reply::Bytes(value))
             }
             Op::ListXattr { path } => {
-                let (path, mut list) = (c_path(&at(path))?, vec![0u8; 65_536]);
+                let path = c_path(&at(path))?;
+                let mut list = vec![0u8; 65_536];
                 // SAFETY: the path and the buffer outlive the call, and the length is the buffer's.
                 let n =
                     unsafe { libc::listxattr(path.as_ptr(), list.as_mut_ptr().cast(), list.len()) };
@@ -376,11 +377,9 @@ impl MountDriver {
                 Ok(Reply::Attributes(names))
             }
             Op::SetAcl { path, acl, default } => {
-                let (path, name, value) = (
-                    c_path(&at(path))?,
-                    c_str(Acl::attribute(*default))?,
-                    acl.encode(),
-                );
+                let path = c_path(&at(path))?;
+                let name = c_str(Acl::attribute(*default))?;
+                let value = acl.encode();
                 // SAFETY: the strings and the value outlive the call, and the length is the
                 // value's.
                 check(unsafe {
@@ -401,7 +400,8 @@ impl MountDriver {
                 },
             ),
             Op::RemoveXattr { path, name } => {
-                let (path, name) = (c_path(&at(path))?, c_str(name)?);
+                let path = c_path(&at(path))?;
+                let name = c_str(name)?;
                 // SAFETY: the strings outlive the call.
                 check(unsafe { libc::removexattr(path.as_ptr(), name.as_ptr()) })
             }

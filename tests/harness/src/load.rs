@@ -366,7 +366,8 @@ impl Load {
     /// Reads each file that was acknowledged since the last time, on one node each. Returns the
     /// number of files.
     pub fn check_new(&self) -> u64 {
-        let (nodes, mut checked) = (self.shared.nodes.len(), self.checked.lock());
+        let nodes = self.shared.nodes.len();
+        let mut checked = self.checked.lock();
         let files: Vec<(usize, u64)> = self
             .files()
             .into_iter()
@@ -491,7 +492,8 @@ impl Shared {
         what: &'static str,
         body: impl FnOnce() -> io::Result<T>,
     ) -> io::Result<T> {
-        let (begun, thread) = (clock(), std::thread::current().id());
+        let begun = clock();
+        let thread = std::thread::current().id();
         self.open.lock().insert(
             thread,
             Call {
@@ -637,7 +639,8 @@ impl Shared {
             let mut bytes = [0; 8];
             let read = file.read_exact_at(&mut bytes, 0);
             let value = u64::from_le_bytes(bytes);
-            let (number, writer) = (value >> 8, (value & 0xff) as usize);
+            let number = value >> 8;
+            let writer = (value & 0xff) as usize;
             // For up to 1 s, the kernel answers from the cache of a dead mount. After that, it
             // returns errors.
             if (read.is_err() || number < floor) && !same_mount(file, path) {
@@ -653,12 +656,10 @@ impl Shared {
         let mut unsynced_since: BTreeMap<usize, Duration> = BTreeMap::new();
         self.repeat(name, self.pace.small, |count| {
             let at = count as usize % self.registers.len();
-            let (register, path) = (
-                &self.registers[at],
-                self.nodes[node - 1]
-                    .mount
-                    .join(format!("load/register-{}", at + 1)),
-            );
+            let register = &self.registers[at];
+            let path = self.nodes[node - 1]
+                .mount
+                .join(format!("load/register-{}", at + 1));
             // This descriptor stays open, so that the kernel can answer reads from its cached
             // pages.
             let file = match held.remove(&at) {

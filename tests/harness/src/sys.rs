@@ -48,7 +48,8 @@ pub fn handle(path: &Path) -> io::Result<Handle> {
         kind: 0,
         bytes: [0; 128],
     };
-    let (path, mut mount) = (c_path(path)?, 0i32);
+    let path = c_path(path)?;
+    let mut mount = 0i32;
     // SAFETY: the path is a C string, and the handle contains its own capacity.
     let done = unsafe {
         libc::syscall(
@@ -109,11 +110,9 @@ pub fn write_async(file: &File, bytes: &[u8], offset: u64) -> io::Result<usize> 
         result: i64,
         second: i64,
     }
-    let (fd, buffer, len) = (
-        file.as_raw_fd() as u32,
-        bytes.as_ptr() as u64,
-        bytes.len() as u64,
-    );
+    let fd = file.as_raw_fd() as u32;
+    let buffer = bytes.as_ptr() as u64;
+    let len = bytes.len() as u64;
     let mut request = Request {
         opcode: PWRITE,
         fd,
@@ -122,7 +121,8 @@ pub fn write_async(file: &File, bytes: &[u8], offset: u64) -> io::Result<usize> 
         offset: offset as i64,
         ..Request::default()
     };
-    let (mut context, mut event) = (0u64, Event::default());
+    let mut context = 0u64;
+    let mut event = Event::default();
     let none: *const libc::timespec = std::ptr::null();
     // SAFETY: the structures have the kernel's layout, and they and the bytes live until the
     // request has ended.
@@ -171,7 +171,8 @@ impl Acting {
 
 impl Drop for Acting {
     fn drop(&mut self) {
-        let (same, root) = (-1i64, 0i64);
+        let same = -1i64;
+        let root = 0i64;
         // SAFETY: as above. The real user is still root.
         let back = unsafe {
             libc::syscall(libc::SYS_setresuid, same, root, same) == 0
@@ -204,7 +205,8 @@ pub fn copy_range(
     to_offset: u64,
     len: usize,
 ) -> io::Result<usize> {
-    let (mut source, mut target) = (from_offset as i64, to_offset as i64);
+    let mut source = from_offset as i64;
+    let mut target = to_offset as i64;
     // SAFETY: the descriptors are open, and the offsets live as long as the call.
     count(unsafe {
         libc::copy_file_range(
@@ -227,7 +229,8 @@ fn scratched(scratch: &File) -> io::Result<Vec<u8>> {
 
 /// Reads up to `len` bytes of a file with `sendfile`.
 pub fn send_file(file: &File, offset: u64, len: usize) -> io::Result<Vec<u8>> {
-    let (scratch, mut at) = (memory_file()?, offset as i64);
+    let scratch = memory_file()?;
+    let mut at = offset as i64;
     let end = at + len as i64;
     while at < end {
         // SAFETY: the descriptors are open, and the offset lives as long as the call.
@@ -249,11 +252,14 @@ pub fn send_file(file: &File, offset: u64, len: usize) -> io::Result<Vec<u8>> {
 /// Reads up to `len` bytes of a file with `splice`, through a pipe.
 pub fn splice(file: &File, offset: u64, len: usize) -> io::Result<Vec<u8>> {
     let (mut reader, writer) = io::pipe()?;
-    let (mut bytes, mut at, end) = (Vec::new(), offset as i64, offset as i64 + len as i64);
+    let mut bytes = Vec::new();
+    let mut at = offset as i64;
+    let end = offset as i64 + len as i64;
     while at < end {
         // SAFETY: the descriptors are open, and the offset lives as long as the call.
         let n = unsafe {
-            let (from, to) = (file.as_raw_fd(), writer.as_raw_fd());
+            let from = file.as_raw_fd();
+            let to = writer.as_raw_fd();
             libc::splice(
                 from,
                 &mut at,
@@ -263,7 +269,8 @@ pub fn splice(file: &File, offset: u64, len: usize) -> io::Result<Vec<u8>> {
                 0,
             )
         };
-        let (n, had) = (count(n)?, bytes.len());
+        let n = count(n)?;
+        let had = bytes.len();
         if n == 0 {
             break;
         }
@@ -290,11 +297,9 @@ pub fn as_user<T>(user: u32, what: impl FnOnce() -> T) -> T {
 
 /// `linkat` of an open file: gives it a name, even if it was created without one (`O_TMPFILE`).
 pub fn link_open(file: &File, to: &Path) -> io::Result<()> {
-    let (from, to, at) = (
-        CString::new(format!("/proc/self/fd/{}", file.as_raw_fd()))?,
-        c_path(to)?,
-        libc::AT_FDCWD,
-    );
+    let from = CString::new(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
+    let to = c_path(to)?;
+    let at = libc::AT_FDCWD;
     // SAFETY: both paths outlive the call.
     check(unsafe { libc::linkat(at, from.as_ptr(), at, to.as_ptr(), libc::AT_SYMLINK_FOLLOW) })
 }
@@ -323,7 +328,9 @@ pub fn unmount(directory: &Path) -> io::Result<()> {
 
 /// `renameat2`.
 pub fn rename(from: &Path, to: &Path, flags: libc::c_uint) -> io::Result<()> {
-    let (from, to, at) = (c_path(from)?, c_path(to)?, libc::AT_FDCWD);
+    let from = c_path(from)?;
+    let to = c_path(to)?;
+    let at = libc::AT_FDCWD;
     // SAFETY: both paths outlive the call.
     check(unsafe { libc::renameat2(at, from.as_ptr(), at, to.as_ptr(), flags) })
 }
@@ -337,7 +344,8 @@ pub fn seek(file: &File, offset: i64, whence: libc::c_int) -> io::Result<u64> {
 
 /// `setxattr`.
 pub fn set_xattr(path: &Path, name: &str, value: &[u8]) -> io::Result<()> {
-    let (path, name) = (c_path(path)?, CString::new(name)?);
+    let path = c_path(path)?;
+    let name = CString::new(name)?;
     // SAFETY: the strings and the value outlive the call, and the length is the value's.
     check(unsafe {
         libc::setxattr(
@@ -367,14 +375,17 @@ pub fn set_xattr_of(file: &File, name: &str, value: &[u8]) -> io::Result<()> {
 
 /// `removexattr`.
 pub fn remove_xattr(path: &Path, name: &str) -> io::Result<()> {
-    let (path, name) = (c_path(path)?, CString::new(name)?);
+    let path = c_path(path)?;
+    let name = CString::new(name)?;
     // SAFETY: the strings outlive the call.
     check(unsafe { libc::removexattr(path.as_ptr(), name.as_ptr()) })
 }
 
 /// `getxattr`.
 pub fn get_xattr(path: &Path, name: &str) -> io::Result<Vec<u8>> {
-    let (path, name, mut value) = (c_path(path)?, CString::new(name)?, vec![0u8; 65_536]);
+    let path = c_path(path)?;
+    let name = CString::new(name)?;
+    let mut value = vec![0u8; 65_536];
     // SAFETY: the strings and the buffer outlive the call, and the length is the buffer's.
     let n = count(unsafe {
         libc::getxattr(
@@ -390,7 +401,8 @@ pub fn get_xattr(path: &Path, name: &str) -> io::Result<Vec<u8>> {
 
 /// `fgetxattr`.
 pub fn get_xattr_of(file: &File, name: &str) -> io::Result<Vec<u8>> {
-    let (name, mut value) = (CString::new(name)?, vec![0u8; 65_536]);
+    let name = CString::new(name)?;
+    let mut value = vec![0u8; 65_536];
     // SAFETY: the string and the buffer outlive the call, and the length is the buffer's.
     let n = count(unsafe {
         libc::fgetxattr(
@@ -406,7 +418,8 @@ pub fn get_xattr_of(file: &File, name: &str) -> io::Result<Vec<u8>> {
 
 /// `setxattr` with flags (`XATTR_CREATE` …) and a name of any bytes.
 pub fn set_xattr_how(path: &Path, name: &[u8], value: &[u8], flags: libc::c_int) -> io::Result<()> {
-    let (path, name) = (c_path(path)?, CString::new(name)?);
+    let path = c_path(path)?;
+    let name = CString::new(name)?;
     // SAFETY: the strings and the value outlive the call, and the length is the value's.
     check(unsafe {
         libc::setxattr(
@@ -422,7 +435,9 @@ pub fn set_xattr_how(path: &Path, name: &[u8], value: &[u8], flags: libc::c_int)
 /// `getxattr` with a buffer of this size. Returns the result of the call, which is the length of
 /// the value.
 pub fn get_xattr_into(path: &Path, name: &[u8], size: usize) -> io::Result<usize> {
-    let (path, name, mut value) = (c_path(path)?, CString::new(name)?, vec![0u8; size]);
+    let path = c_path(path)?;
+    let name = CString::new(name)?;
+    let mut value = vec![0u8; size];
     let place = if size == 0 {
         std::ptr::null_mut()
     } else {
@@ -435,7 +450,8 @@ pub fn get_xattr_into(path: &Path, name: &[u8], size: usize) -> io::Result<usize
 /// `listxattr` with a buffer of this size. Returns the result of the call, which is the length of
 /// the list.
 pub fn list_xattr_into(path: &Path, size: usize) -> io::Result<usize> {
-    let (path, mut list) = (c_path(path)?, vec![0u8; size]);
+    let path = c_path(path)?;
+    let mut list = vec![0u8; size];
     let place = if size == 0 {
         std::ptr::null_mut()
     } else {
@@ -476,10 +492,8 @@ pub fn path_limit(path: &Path, name: libc::c_int) -> io::Result<i64> {
 /// `statx` of a path, with all fields.
 pub fn statx(path: &Path) -> io::Result<libc::statx> {
     let path = c_path(path)?;
-    let (flags, all) = (
-        libc::AT_SYMLINK_NOFOLLOW,
-        libc::STATX_BASIC_STATS | libc::STATX_BTIME,
-    );
+    let flags = libc::AT_SYMLINK_NOFOLLOW;
+    let all = libc::STATX_BASIC_STATS | libc::STATX_BTIME;
     // SAFETY: zeros are a valid value of this structure, and the path and the structure outlive the
     // call.
     unsafe {
@@ -506,7 +520,8 @@ fn names(list: &[u8]) -> Vec<String> {
 
 /// `listxattr`, sorted.
 pub fn list_xattr(path: &Path) -> io::Result<Vec<String>> {
-    let (path, mut list) = (c_path(path)?, vec![0u8; 65_536]);
+    let path = c_path(path)?;
+    let mut list = vec![0u8; 65_536];
     // SAFETY: the path and the buffer outlive the call, and the length is the buffer's.
     let n = count(unsafe { libc::listxattr(path.as_ptr(), list.as_mut_ptr().cast(), list.len()) })?;
     Ok(names(&list[..n]))

@@ -29,8 +29,12 @@ pub struct Profile {
 
 impl Default for Profile {
     fn default() -> Self {
-        let (data_percent, huge, exotic) = (50, true, true);
-        let (limit, direct, users) = (false, false, false);
+        let data_percent = 50;
+        let huge = true;
+        let exotic = true;
+        let limit = false;
+        let direct = false;
+        let users = false;
         Profile {
             nodes: 1,
             write_max: 20_000,
@@ -333,7 +337,9 @@ impl Generator {
                 data: self.rng.percent(50),
             },
             83 => {
-                let (to, from_offset, to_offset) = (self.slot(), self.offset(), self.offset());
+                let to = self.slot();
+                let from_offset = self.offset();
+                let to_offset = self.offset();
                 Op::Copy {
                     from: slot,
                     from_offset,
@@ -511,7 +517,10 @@ impl Generator {
                     return Op::GetAcl { path, default };
                 }
                 let mut perm = || self.rng.below(8) as u16;
-                let (owner, group, other, named) = (perm(), perm(), perm(), (perm(), perm()));
+                let owner = perm();
+                let group = perm();
+                let other = perm();
+                let named = (perm(), perm());
                 let named = self.rng.percent(70).then_some(named);
                 Op::SetAcl {
                     path,

@@ -166,7 +166,8 @@ impl Client {
         match object {
             Object::Names => self.names(dir),
             Object::Small => {
-                let (at, len) = (self.rng.below(12) * 50, 1 + self.rng.below(300) as u32);
+                let at = self.rng.below(12) * 50;
+                let len = 1 + self.rng.below(300) as u32;
                 self.data(fill, at, len, 700, 2000)
             }
             Object::Large => {
@@ -410,7 +411,8 @@ impl History {
     async fn call(&self, client: &Client, driver: &mut impl Driver, op: Op) {
         let at = {
             let mut records = self.records.lock();
-            let (client, node) = (client.number, client.node);
+            let node = client.node;
+            let client = client.number;
             records.push(Record {
                 client,
                 node,
@@ -439,10 +441,12 @@ impl History {
     pub fn died(&self, node: usize) {
         let now = self.tick();
         let mut records = self.records.lock();
-        records
+        for r in records
             .iter_mut()
             .filter(|r| r.node == node && r.ended.is_none())
-            .for_each(|r| r.ended = Some(now));
+        {
+            r.ended = Some(now);
+        }
     }
 
     /// From now on until [`History::recovered`], a node may lose changes that are not durable.
@@ -458,10 +462,9 @@ impl History {
     /// All losses so far have happened.
     pub fn recovered(&self) {
         let now = self.tick();
-        self.losses
-            .lock()
-            .iter_mut()
-            .for_each(|l| l.ended = l.ended.min(now));
+        for l in self.losses.lock().iter_mut() {
+            l.ended = l.ended.min(now);
+        }
     }
 
     /// Searches for an order that explains all calls.
@@ -557,11 +560,11 @@ impl History {
                     mode: 0o644,
                 },
             );
-            clients.iter().for_each(|client| {
-                self.opens()
-                    .iter()
-                    .for_each(|op| drop(oracle.run(*client, op)))
-            });
+            for client in clients.iter() {
+                for op in self.opens().iter() {
+                    drop(oracle.run(*client, op));
+                }
+            }
         }
         let start = State {
             oracle,
@@ -609,9 +612,10 @@ impl History {
         ends.sort_unstable();
         let until = |end: u64| -> Vec<Record> {
             let mut part: Vec<Record> = records.iter().filter(|r| r.begun < end).cloned().collect();
-            part.iter_mut()
-                .filter(|r| r.ended.is_none_or(|e| e > end))
-                .for_each(|r| (r.ended, r.outcome) = (None, None));
+            for r in part.iter_mut().filter(|r| r.ended.is_none_or(|e| e > end)) {
+                r.ended = None;
+                r.outcome = None;
+            }
             part
         };
         let first = ends.partition_point(|end| !is_wrong(&until(*end)));
@@ -637,7 +641,7 @@ impl History {
                 let _ = writeln!(text, "          made of {}", made_of(bytes, &records));
             }
         }
-        losses.iter().for_each(|l| {
+        for l in losses.iter() {
             _ = writeln!(
                 text,
                 "  n{} may lose something from {} to {}",
@@ -645,7 +649,7 @@ impl History {
                 l.begun,
                 l.ended
             )
-        });
+        }
         if let Verdict::Wrong { stuck, .. } = self.search(&short, losses) {
             let fits: BTreeSet<u64> = {
                 let calls: Vec<(u64, u64)> = short
@@ -683,7 +687,8 @@ fn made_of(bytes: &[u8], records: &[Record]) -> String {
         })
         .collect();
     let equal = |a: &[u8], b: &[u8]| a.iter().zip(b).take_while(|(a, b)| a == b).count();
-    let (mut at, mut text) = (0, String::new());
+    let mut at = 0;
+    let mut text = String::new();
     while at < bytes.len() {
         let rest = &bytes[at..];
         let zeros = (
@@ -869,7 +874,9 @@ fn calls(key: usize, r: &Record, records: &[Record]) -> Vec<Call<Act>> {
         .outcome
         .clone()
         .filter(|o| !matches!(o, Err(errno::EIO | errno::ESTALE)));
-    let (begun, ended, must) = (r.begun, r.ended.unwrap_or(u64::MAX), known.is_some());
+    let begun = r.begun;
+    let ended = r.ended.unwrap_or(u64::MAX);
+    let must = known.is_some();
     let run = What::Run(r.op.clone(), known.clone());
     let find = |path: &String, dir| What::Find {
         path: path.clone(),
@@ -959,7 +966,9 @@ fn calls(key: usize, r: &Record, records: &[Record]) -> Vec<Call<Act>> {
             },
             Some(Ok(Reply::Bytes(bytes))),
         ) => {
-            let (slot, wanted, len) = (*slot, u64::from(*len), bytes.len() as u64);
+            let slot = *slot;
+            let wanted = u64::from(*len);
+            let len = bytes.len() as u64;
             let mut lengths = vec![way(vec![What::Length { slot, len, wanted }])];
             if len.is_multiple_of(PAGE as u64) || is_beside_write(r, records) {
                 let longer = What::AtLeast {
@@ -975,7 +984,9 @@ fn calls(key: usize, r: &Record, records: &[Record]) -> Vec<Call<Act>> {
             let pages = bytes.chunks(PAGE).enumerate();
             let zeros = zeros_beside(r, records);
             let pages = pages.map(|(n, page)| {
-                let (offset, bytes, zeros) = ((n * PAGE) as u64, page.to_vec(), zeros.clone());
+                let offset = (n * PAGE) as u64;
+                let bytes = page.to_vec();
+                let zeros = zeros.clone();
                 vec![way(vec![What::Page {
                     slot,
                     offset,
@@ -1246,15 +1257,15 @@ impl Spec for Posix {
         let numbers = state.oracle.fingerprint(hasher);
         // An inode without a name has no number here, so use the oracle's number.
         let name = |ino: &u64| numbers.get(ino).map_or((1, *ino), |n| (0, *n));
-        state
-            .bound
-            .iter()
-            .for_each(|(ino, real)| (name(ino), real).hash(hasher));
-        state
-            .held
-            .iter()
-            .for_each(|(key, (ino, is_dir))| (key, name(ino), is_dir).hash(hasher));
+        for (ino, real) in state.bound.iter() {
+            (name(ino), real).hash(hasher);
+        }
+        for (key, (ino, is_dir)) in state.held.iter() {
+            (key, name(ino), is_dir).hash(hasher);
+        }
         (state.past.len(), state.by).hash(hasher);
-        state.past.iter().for_each(|past| past.digest.hash(hasher));
+        for past in state.past.iter() {
+            past.digest.hash(hasher);
+        }
     }
 }

@@ -30,9 +30,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
             .map(|command| Vec::from_iter(command.split(' ')))
         {
             bytes += &format!("*{}\r\n", words.len());
-            words
-                .iter()
-                .for_each(|word| bytes += &format!("${}\r\n{word}\r\n", word.len()));
+            for word in words.iter() {
+                bytes += &format!("${}\r\n{word}\r\n", word.len());
+            }
         }
         self.0.write_all(bytes.as_bytes()).await.ok()?;
         let mut last = None;
@@ -43,7 +43,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     }
 
     async fn reply(&mut self) -> Option<String> {
-        let (mut values, mut missing) = (Vec::new(), 1);
+        let mut values = Vec::new();
+        let mut missing = 1;
         while missing > 0 {
             let mut line = String::new();
             self.0.read_line(&mut line).await.ok()?;
@@ -93,10 +94,8 @@ impl Spec for Number {
     type Act = Seen;
 
     fn apply(&self, state: &Option<u64>, (act, reply): &Self::Act) -> Vec<Option<u64>> {
-        let (old, shown) = (
-            state.unwrap_or(0),
-            state.map_or("nil".into(), |value| value.to_string()),
-        );
+        let old = state.unwrap_or(0);
+        let shown = state.map_or("nil".into(), |value| value.to_string());
         let (next, expected) = match *act {
             _ if reply.as_ref().is_some_and(|reply| reply.starts_with("OOM")) => {
                 return vec![*state];

@@ -156,15 +156,18 @@ pub fn check<P: Spec>(
             .copied()
             .collect()
     };
-    let (mut seen, mut gathered) = (HashSet::new(), Gathered::default());
+    let mut seen = HashSet::new();
+    let mut gathered = Gathered::default();
     let mut work: Vec<Next<P::State>> = Vec::new();
     let expand = |node: &Rc<Node<P::State>>, work: &mut Vec<Next<P::State>>| {
         for call in candidates(node) {
             match node.under_way.iter().find(|(c, _, _)| *c == call) {
                 Some((_, way, act)) => work.push((node.clone(), call, *way, *act)),
-                None => (0..calls[call].ways.len())
-                    .rev()
-                    .for_each(|way| work.push((node.clone(), call, way, 0))),
+                None => {
+                    for way in (0..calls[call].ways.len()).rev() {
+                        work.push((node.clone(), call, way, 0));
+                    }
+                }
             }
         }
     };
@@ -186,8 +189,9 @@ pub fn check<P: Spec>(
     while let Some((node, call, way, act)) = work.pop() {
         let acts = &calls[call].ways[way];
         for state in spec.apply(&node.state, &acts[act]) {
-            let (mut done, mut under_way, mut count) =
-                (node.done.clone(), node.under_way.clone(), node.count);
+            let mut done = node.done.clone();
+            let mut under_way = node.under_way.clone();
+            let mut count = node.count;
             under_way.retain(|(c, _, _)| *c != call);
             if act + 1 == acts.len() {
                 done[call / 64] |= 1 << (call % 64);

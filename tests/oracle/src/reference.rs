@@ -177,7 +177,8 @@ impl Oracle {
         let ino = self.next;
         self.next += 1;
         let nlink = if matches!(body, Body::Dir(_)) { 2 } else { 1 };
-        let (tick, User { uid, gid }) = (self.tick, self.actor);
+        let tick = self.tick;
+        let User { uid, gid } = self.actor;
         let node = Node {
             body,
             mode,
@@ -498,7 +499,8 @@ impl Oracle {
                 self.check_chown(ino, *uid, *gid)?;
                 self.drop_set_ids(ino, false);
                 let node = self.node_mut(ino);
-                (node.uid, node.gid) = (*uid, *gid);
+                node.uid = *uid;
+                node.gid = *gid;
                 self.touch_inode(ino);
                 Ok(Reply::Done)
             }
@@ -568,7 +570,8 @@ impl Oracle {
                     true => node.default = Some(*acl),
                     false => {
                         node.set_access(*acl);
-                        let (mode, gid) = (node.mode, node.gid);
+                        let mode = node.mode;
+                        let gid = node.gid;
                         self.node_mut(ino).mode = self.grantable(mode, gid);
                     }
                 }
@@ -668,7 +671,8 @@ impl Oracle {
         self.check(dir, WRITE | SEARCH)?;
         let ino = self.insert_in(dir, Body::File(Contents::default()), mode);
         let made = self.node_mut(ino);
-        (made.nlink, made.nameless) = (0, true);
+        made.nlink = 0;
+        made.nameless = true;
         self.fill_slot(
             node,
             slot,
@@ -848,9 +852,9 @@ impl Oracle {
                 Body::File(contents) => contents.hash(hasher),
                 Body::Dir(entries) => {
                     entries.len().hash(hasher);
-                    entries
-                        .iter()
-                        .for_each(|(name, ino)| (name, number(*ino, &mut order)).hash(hasher));
+                    for (name, ino) in entries.iter() {
+                        (name, number(*ino, &mut order)).hash(hasher);
+                    }
                 }
                 Body::Symlink(target) => target.hash(hasher),
                 Body::Fifo | Body::Whiteout => {}

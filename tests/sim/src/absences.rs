@@ -88,15 +88,18 @@ pub(super) async fn run(world: &mut World, steps: usize, faults: bool) -> Result
             .until("all copies are in sync", World::in_sync)
             .await?;
         let (twist, label) = TWISTS[world.rng.below(TWISTS.len() as u64) as usize];
-        let (first, nodes) = (world.rng.below(world.len() as u64) as usize, world.len());
+        let first = world.rng.below(world.len() as u64) as usize;
+        let nodes = world.len();
         let absent = if twist == Twist::Pair {
             vec![first, (first + nodes - 1) % nodes]
         } else {
             vec![first]
         };
         let witness = (first + 1 + world.rng.below((nodes - absent.len()) as u64) as usize) % nodes;
-        let (name, writers, holders, verdict) =
-            (format!("r{step}"), Vec::new(), Vec::new(), Verdict::Keeps);
+        let name = format!("r{step}");
+        let writers = Vec::new();
+        let holders = Vec::new();
+        let verdict = Verdict::Keeps;
         world.cover(label);
         tracing::info!("absence {step}: {twist:?}");
         let known = world.taps.lock().returns.len();
@@ -214,7 +217,8 @@ impl Round<'_> {
     }
 
     async fn depart(&mut self) -> Result<(), String> {
-        let (node, id) = (self.absent[0], self.world.id(self.absent[0]));
+        let node = self.absent[0];
+        let id = self.world.id(self.absent[0]);
         for writer in &mut self.writers {
             writer.work().await?;
         }
@@ -224,9 +228,9 @@ impl Round<'_> {
                 tokio::spawn(async move { fs.sync().await });
                 self.pause(15).await;
                 // The groups still arrive, but their acknowledgements do not.
-                (0..self.world.len())
-                    .filter(|other| *other != node)
-                    .for_each(|other| self.world.cut_one_way(other, node));
+                for other in (0..self.world.len()).filter(|other| *other != node) {
+                    self.world.cut_one_way(other, node);
+                }
                 self.pause(10).await;
             }
             Twist::LongWrite => {
@@ -373,7 +377,8 @@ impl Round<'_> {
     async fn fill(&mut self) -> Result<(), String> {
         sleep(COURTESY).await;
         self.weaken(Verdict::MayLoseSpace);
-        let (mut shell, mut offset) = (self.shell(self.witness), 0);
+        let mut shell = self.shell(self.witness);
+        let mut offset = 0;
         shell.open("f").await?;
         for len in [1 << 24, 1 << 18, 1 << 12] {
             loop {

@@ -174,7 +174,8 @@ async fn offer(
     device: &Device,
     is_alive: &Arc<AtomicBool>,
 ) -> Result<(), String> {
-    let (config, is_open) = (node.config(), node.has_disk(&device.uuid));
+    let config = node.config();
+    let is_open = node.has_disk(&device.uuid);
     let foreign = device
         .id(&config)
         .filter(|id| config.node_of(*id) != Some(node.cluster().local()));

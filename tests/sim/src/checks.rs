@@ -41,9 +41,9 @@ impl World {
         self.check_files().await?;
         // A disk that hung during the sync has left its mirrors, and must catch up first.
         self.until("all copies are in sync", World::in_sync).await?;
-        self.nodes
-            .iter()
-            .for_each(|machine| *machine.host.level.lock() = Level::OWN);
+        for machine in self.nodes.iter() {
+            *machine.host.level.lock() = Level::OWN;
+        }
         self.until("the cluster has the newest level", |w| {
             w.config().is_some_and(|config| config.level >= Level::OWN)
         })
@@ -102,7 +102,8 @@ impl World {
                             block.is_some_and(|b| b == (Version(0), Tag::default(), 0))
                         };
                         if let Some(at) = blocks.iter().position(|block| !is_new(block)) {
-                            let (block, what) = (from as usize + at, &blocks[at]);
+                            let block = from as usize + at;
+                            let what = &blocks[at];
                             return Err(format!(
                                 "no copy is at block {block} of {id}, but it was written: {what:?}"
                             ));
@@ -168,7 +169,9 @@ impl World {
                     if let Some(at) =
                         (0..copy.len()).find(|i| copy[*i] != known[*i] || copy[*i].is_none())
                     {
-                        let (block, a, b) = (from as usize + at, &known[at], &copy[at]);
+                        let block = from as usize + at;
+                        let a = &known[at];
+                        let b = &copy[at];
                         return Err(format!(
                             "copies of {id}:{block} differ: {other} has {a:?}, {} has {b:?}",
                             member.disk

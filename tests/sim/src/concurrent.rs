@@ -91,19 +91,25 @@ impl Shared {
     pub(super) fn lose(&self, node: usize) {
         self.depart(node, false);
         self.forfeit(node);
-        self.registers_of(node).iter().for_each(|r| r.lock().tell());
+        for r in self.registers_of(node).iter() {
+            r.lock().tell();
+        }
     }
 
     /// A node may drop all its changes.
     fn forfeit(&self, node: usize) {
-        self.registers_of(node).iter().for_each(|r| r.lock().lose());
+        for r in self.registers_of(node).iter() {
+            r.lock().lose();
+        }
     }
 
     /// All nodes that are away may drop all their changes.
     fn end_proofs(&self) {
-        (0..self.uncertain.len())
-            .filter(|node| self.uncertain[*node].load(Ordering::Relaxed))
-            .for_each(|node| self.forfeit(node));
+        for node in
+            (0..self.uncertain.len()).filter(|node| self.uncertain[*node].load(Ordering::Relaxed))
+        {
+            self.forfeit(node);
+        }
     }
 
     /// A node may be declared dead while it lives.
@@ -135,9 +141,9 @@ impl Shared {
     pub(super) fn trust(&self, node: usize) {
         self.uncertain[node].store(false, Ordering::Relaxed);
         self.is_spared[node].store(false, Ordering::Relaxed);
-        self.registers_of(node)
-            .iter()
-            .for_each(|r| r.lock().is_doubtful = false);
+        for r in self.registers_of(node).iter() {
+            r.lock().is_doubtful = false;
+        }
     }
 }
 
@@ -363,7 +369,8 @@ impl Program {
     }
 
     async fn read(&mut self, which: usize) {
-        let (doubts, by_writer) = (self.doubts(), self.shared.owner(which) == self.node);
+        let doubts = self.doubts();
+        let by_writer = self.shared.owner(which) == self.node;
         let _used = (!by_writer).then(|| self.shared.begin_use(which));
         let returns = self.taps.lock().returns.len();
         let (before, len) = {
@@ -678,10 +685,8 @@ impl Programs {
             })
             .collect();
         if let Some(running) = world.node(node).filter(|_| world.is_pooled()) {
-            let (shared, program) = (
-                self.shared.clone(),
-                self.program(world.rng.fork(), node, fs.clone()),
-            );
+            let shared = self.shared.clone();
+            let program = self.program(world.rng.fork(), node, fs.clone());
             let disk = disk_of(&running).expect("the file system is mounted");
             let trim = trim::run(
                 running,
@@ -715,7 +720,8 @@ impl Programs {
     }
 
     fn program(&self, rng: Rng, node: usize, fs: Arc<FileSystem>) -> Program {
-        let (shared, taps) = (self.shared.clone(), self.taps.clone());
+        let shared = self.shared.clone();
+        let taps = self.taps.clone();
         Program {
             shared,
             node,
@@ -735,7 +741,9 @@ impl Programs {
     }
 
     pub(super) fn stop(&mut self, node: usize) {
-        self.tasks[node].drain(..).for_each(|t| t.abort());
+        for t in self.tasks[node].drain(..) {
+            t.abort();
+        }
     }
 }
 
@@ -930,7 +938,9 @@ async fn fault(
         (9, Some(node)) if spare => {
             let other = (node + 1 + world.rng.below(nodes as u64 - 1) as usize) % nodes;
             // The leader decides which of them is declared dead, so it can be any node.
-            (0..nodes).for_each(|n| programs.shared.depart(n, false));
+            for n in 0..nodes {
+                programs.shared.depart(n, false);
+            }
             programs.shared.end_proofs();
             if world.rng.percent(50) {
                 world.cut_one_way(node, other)
@@ -948,7 +958,9 @@ async fn fault(
             for node in world.up() {
                 programs.stop(node);
             }
-            (0..nodes).for_each(|n| programs.shared.lose(n));
+            for n in 0..nodes {
+                programs.shared.lose(n);
+            }
             // A machine whose node has left gets new disks. It would throw the other node's disk
             // away, and nobody would replace it.
             let has_leaver = world.config().is_some_and(|config| {

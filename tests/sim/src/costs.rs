@@ -58,7 +58,8 @@ pub fn run(nodes: usize) -> Result<[Cost; 3], String> {
         let [Some(a), Some(b), Some(c)] = [0, 1, 2].map(|node| world.fs(node)) else {
             return Err("a node is down".into());
         };
-        let (caller, root) = (Caller::default(), a.root());
+        let caller = Caller::default();
+        let root = a.root();
         let save = async |name: &[u8]| {
             let file = a.make(&caller, root, name, NewNode::File, 0o644).await?.ino;
             a.write(file, At::End, Payload::new(0, &[1; 8192]), false)

@@ -167,7 +167,9 @@ async fn replace(world: &mut World, node: usize) -> Result<(), String> {
         return Ok(());
     };
     let device = world.new_device().await?;
-    let (owner, uuid, blocks) = (world.id(node), device.uuid, device.blocks());
+    let owner = world.id(node);
+    let uuid = device.uuid;
+    let blocks = device.blocks();
     if let Err(error) = world.propose(Command::DiskMissing { disk: id }).await {
         let has_left = world
             .config()
@@ -215,10 +217,8 @@ pub(super) async fn mend(world: &mut World, node: usize) -> Result<(), String> {
             report.unrepaired
         ));
     }
-    world
-        .bay(node)
-        .all()
-        .iter()
-        .for_each(|device| device.disk.clear_faults());
+    for device in world.bay(node).all().iter() {
+        device.disk.clear_faults();
+    }
     Ok(())
 }

@@ -730,11 +730,14 @@ impl NodeDriver {
                 if dir.kind != NodeKind::Directory {
                     return Err(ENOTDIR);
                 }
-                let (mut names, mut cookie, mut more) = (Vec::new(), 0, true);
+                let mut names = Vec::new();
+                let mut cookie = 0;
+                let mut more = true;
                 // Use several calls, as with a small buffer.
                 while more {
                     more = false;
-                    let (mut left, from) = (7, cookie);
+                    let mut left = 7;
+                    let from = cookie;
                     let mut take = |entry: DirEntry| {
                         if left == 0 {
                             more = true;

@@ -59,10 +59,8 @@ impl Side {
             NodeDriver::new((0..world.len()).map(|n| world.fs(n)).collect()).below(Some(TOPS[1]));
         for _ in 0..world.rng.below(SIDE_STEPS_MAX) {
             let Step { node, op } = self.generator.next_step_on(nodes);
-            let (right, got) = (
-                self.oracle.run(node, &op),
-                timed(&mut driver, node, &op).await?,
-            );
+            let right = self.oracle.run(node, &op);
+            let got = timed(&mut driver, node, &op).await?;
             self.comparer
                 .compare(&op, &right, &got)
                 .map_err(|e| format!("on n{}, beside an absent node: {e}", node + 1))?;
@@ -119,13 +117,13 @@ pub async fn run(
         None
     };
     let top = side.as_ref().map(|_| TOPS[0]);
-    album.iter_mut().for_each(|album| album.top = top);
+    for album in album.iter_mut() {
+        album.top = top;
+    }
     let driver = NodeDriver::new((0..nodes).map(|n| world.fs(n)).collect()).below(top);
-    let (generator, oracle, comparer) = (
-        Generator::new(seed, profile),
-        Oracle::new(),
-        Comparer::default(),
-    );
+    let generator = Generator::new(seed, profile);
+    let oracle = Oracle::new();
+    let comparer = Comparer::default();
     let mut run = Run {
         world,
         driver,
@@ -345,14 +343,13 @@ impl Run<'_> {
         let others = Vec::from_iter((0..world.len()).filter(|node| *node != victim));
         let (known, before) = (world.taps.lock().returns.len(), 1 + world.rng.below(12));
         // A snapshot needs a tree that stands still.
-        let (taker, has_calls) = (
-            world.node(others[0]).ok_or("a node is down")?,
-            album.is_none() || world.rng.percent(50),
-        );
+        let taker = world.node(others[0]).ok_or("a node is down")?;
+        let has_calls = album.is_none() || world.rng.percent(50);
         let mut work = async |steps| {
             for _ in 0..steps {
                 let Step { node, op } = generator.next_step_on(&[victim]);
-                let (right, got) = (oracle.run(node, &op), timed(driver, node, &op).await?);
+                let right = oracle.run(node, &op);
+                let got = timed(driver, node, &op).await?;
                 comparer
                     .compare(&op, &right, &got)
                     .map_err(|e| format!("on n{}, around its absence: {e}", node + 1))?;
@@ -438,10 +435,8 @@ impl Run<'_> {
             self.oracle.close_all(node);
         }
         // When all nodes are down, only the epochs reveal that a disk was restored.
-        let (node, whole) = (
-            self.world.rng.below(nodes as u64) as usize,
-            self.world.in_sync() && self.world.copies() > 1,
-        );
+        let node = self.world.rng.below(nodes as u64) as usize;
+        let whole = self.world.in_sync() && self.world.copies() > 1;
         let known = self
             .world
             .config()

@@ -323,7 +323,8 @@ impl Writer {
                         .await
                         .map_err(|e| e.to_string())?;
                 }
-                (self.fixed, self.is_missed) = (Some(Some(contents)), true);
+                self.fixed = Some(Some(contents));
+                self.is_missed = true;
                 return Ok(());
             }
         }
@@ -434,13 +435,11 @@ impl Holder {
             })
             .await?;
         let object = ObjectId::Inode(shell.look_up().await?.ok_or("the file is gone")?.0);
-        let (target, kind) = (
-            LockTarget {
-                object,
-                space: LockSpace::Flock,
-            },
-            any_kind(&mut world.rng),
-        );
+        let target = LockTarget {
+            object,
+            space: LockSpace::Flock,
+        };
+        let kind = any_kind(&mut world.rng);
         let holder = Holder {
             node,
             target,
@@ -526,7 +525,8 @@ impl Holder {
 
     /// Checks the lock after the return, and releases it.
     pub(super) async fn judge(&self, world: &World, has_proof: bool) -> Result<(), String> {
-        let (other, is_told) = ((self.node + 1) % world.len(), *self.is_told.lock());
+        let other = (self.node + 1) % world.len();
+        let is_told = *self.is_told.lock();
         let is_free = self.lock(world, other, LockKind::Write).await?;
         self.unlock(world, other).await?;
         self.unlock(world, self.node).await?;

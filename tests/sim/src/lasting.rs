@@ -81,10 +81,8 @@ struct Diary {
 /// Chooses the pool of a run. One in three has a file system of a single region, which the nodes
 /// must take from each other.
 pub(super) fn shape(options: &mut WorldOptions) {
-    let (disk_blocks, regions) = (
-        WorldOptions::new(0, 1).disk_blocks * POOL_FACTOR,
-        options.seed.is_multiple_of(3).then_some(1),
-    );
+    let disk_blocks = WorldOptions::new(0, 1).disk_blocks * POOL_FACTOR;
+    let regions = options.seed.is_multiple_of(3).then_some(1);
     *options = WorldOptions {
         pooled: true,
         has_defaults: true,
@@ -124,7 +122,9 @@ impl Program {
     }
 
     async fn save(&mut self, name: &str, size: u64) -> fs::Result<()> {
-        let (fs, caller, syncs) = (&self.fs, Caller::default(), self.rng.percent(50));
+        let fs = &self.fs;
+        let caller = Caller::default();
+        let syncs = self.rng.percent(50);
         let file = self
             .call(
                 "create",
@@ -152,10 +152,8 @@ impl Program {
     async fn run(mut self) {
         let mut files = VecDeque::<(String, u64)>::new();
         for number in 0.. {
-            let (name, size) = (
-                format!("{}-{number}", self.name),
-                1 + self.rng.below(self.budget / 4),
-            );
+            let name = format!("{}-{number}", self.name);
+            let size = 1 + self.rng.below(self.budget / 4);
             while files.iter().map(|(_, size)| size).sum::<u64>() + size > self.budget
                 && let Some((old, _)) = files.pop_front()
             {
@@ -188,12 +186,15 @@ pub async fn run(world: &mut World, has_faults: bool) -> Result<(), String> {
     let space =
         (config.size_of(world.fs) + config.space_for(world.fs)) * cluster::BLOCK_SIZE as u64;
     let budget = space * 45 / 100 / (world.len() * PROGRAMS) as u64;
-    let (mut tasks, mut diaries) = (Vec::new(), Vec::new());
+    let mut tasks = Vec::new();
+    let mut diaries = Vec::new();
     for node in 0..world.len() {
-        let (fs, mut programs) = (world.fs(node).ok_or("no file system")?, JoinSet::new());
+        let fs = world.fs(node).ok_or("no file system")?;
+        let mut programs = JoinSet::new();
         let calls = world.node(node).ok_or("no node")?.sld().calls().clone();
         for number in 0..PROGRAMS {
-            let (name, diary) = (format!("n{node}-{number}"), Arc::<Mutex<Diary>>::default());
+            let name = format!("n{node}-{number}");
+            let diary = Arc::<Mutex<Diary>>::default();
             diaries.push((node, diary.clone()));
             programs.spawn(
                 Program {
@@ -264,7 +265,8 @@ fn is_too_full(config: &Config) -> bool {
 }
 
 async fn begin(world: &mut World, fault: Fault, victim: usize) -> Result<(), String> {
-    let (id, other) = (world.id(victim), (victim + 1) % world.len());
+    let id = world.id(victim);
+    let other = (victim + 1) % world.len();
     world.has_moved = true;
     match fault {
         Fault::None => {}
@@ -288,7 +290,8 @@ async fn begin(world: &mut World, fault: Fault, victim: usize) -> Result<(), Str
         Fault::OneWayCut => world.cut_one_way(victim, other),
         Fault::SlowLinks if world.planted == Some(Planted::ShortLinks) => {
             world.net.set_options(|options| {
-                (options.bytes_per_s, options.queue_bytes) = (200_000, 16_000)
+                options.bytes_per_s = 200_000;
+                options.queue_bytes = 16_000;
             });
         }
         Fault::SlowLinks => world
@@ -308,9 +311,9 @@ async fn begin(world: &mut World, fault: Fault, victim: usize) -> Result<(), Str
         ),
     }
     if fault == Fault::Restless {
-        (0..world.len())
-            .filter_map(|node| world.disk(node))
-            .for_each(|device| device.disk.inject(SLOW));
+        for device in (0..world.len()).filter_map(|node| world.disk(node)) {
+            device.disk.inject(SLOW);
+        }
     }
     Ok(())
 }
@@ -422,9 +425,9 @@ async fn check_places(world: &World) -> Result<(), String> {
 
 async fn end(world: &mut World, fault: Fault, victim: usize) -> Result<(), String> {
     world.heal();
-    (0..world.len())
-        .filter_map(|node| world.disk(node))
-        .for_each(|device| device.disk.clear_faults());
+    for device in (0..world.len()).filter_map(|node| world.disk(node)) {
+        device.disk.clear_faults();
+    }
     world.net.set_options(|options| options.bytes_per_s = 0);
     match fault {
         Fault::Dead => world.start(victim).await?,
@@ -449,7 +452,8 @@ mod tests {
             let mut options = WorldOptions::new(1, 3);
             shape(&mut options);
             let mut world = World::new(&options).await?;
-            let (fs, caller) = (world.fs(0).unwrap(), Caller::default());
+            let fs = world.fs(0).unwrap();
+            let caller = Caller::default();
             let save = async |name: &[u8], mib: u64| {
                 let file = fs
                     .make(&caller, fs.root(), name, NewNode::File, 0o644)
@@ -511,11 +515,9 @@ mod tests {
     fn a_freed_inode_keeps_no_token() {
         let checked = crate::in_virtual_time(async {
             let world = World::new(&WorldOptions::new(1, 1)).await?;
-            let (fs, node, caller) = (
-                world.fs(0).unwrap(),
-                world.node(0).unwrap(),
-                Caller::default(),
-            );
+            let fs = world.fs(0).unwrap();
+            let node = world.node(0).unwrap();
+            let caller = Caller::default();
             let file = fs
                 .make(&caller, fs.root(), b"file", NewNode::File, 0o644)
                 .await

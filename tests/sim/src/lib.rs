@@ -322,7 +322,8 @@ fn in_virtual_time<T>(what: impl Future<Output = Result<T, String>>) -> Result<T
 pub fn run(plan: &Plan) -> Result<Report, String> {
     in_virtual_time(async {
         let mut options = WorldOptions::new(plan.seed, plan.nodes);
-        (options.planted, options.pooled) = (plan.planted, plan.pooled);
+        options.planted = plan.planted;
+        options.pooled = plan.pooled;
         if plan.pooled {
             options.disk_blocks *= world::POOL_FACTOR;
             options.regions = options.regions.map(|regions| regions * world::POOL_FACTOR);
@@ -345,7 +346,8 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
         }
         let mut world = World::new(&options).await?;
         let result = drive(&mut world, plan).await;
-        let (trace, time) = (world.net.trace(), elapsed());
+        let trace = world.net.trace();
+        let time = elapsed();
         // A failure also replays down to the last message. Its trace shows whether two failures are
         // the same.
         result.map_err(|what| format!("{}\ntrace {trace:016x} after {time:?}", what.trim_end()))?;

@@ -33,7 +33,9 @@ impl Clients {
         for _ in 0..self.per_node {
             self.begun += 1;
             let mut client = Client::new(self.begun, node, world.rng.fork());
-            let (history, fs, pause) = (self.history.clone(), fs.clone(), self.pause);
+            let history = self.history.clone();
+            let fs = fs.clone();
+            let pause = self.pause;
             self.tasks[node].push(tokio::spawn(async move {
                 let mut driver = NodeDriver::new(vec![Some(fs)]);
                 history.open(&mut driver).await?;
@@ -50,7 +52,9 @@ impl Clients {
 
     /// Ends the clients of a node.
     fn stop(&mut self, node: usize) {
-        self.tasks[node].drain(..).for_each(|task| task.abort());
+        for task in self.tasks[node].drain(..) {
+            task.abort();
+        }
         self.history.died(node);
     }
 }
@@ -112,7 +116,9 @@ async fn one(world: &mut World, round: usize, object: Object, faults: bool) -> R
         begun: 0,
         pause,
     };
-    (0..nodes).for_each(|node| clients.start(world, node));
+    for node in 0..nodes {
+        clients.start(world, node);
+    }
     let mut away = BTreeSet::new();
     for _ in 0..STEPS {
         let pause = world.rng.below(900);
@@ -230,7 +236,9 @@ async fn fault(
         (5, Some(node)) if whole && losing => {
             let other = (node + 1 + world.rng.below(nodes as u64 - 1) as usize) % nodes;
             // The leader decides which of them is declared dead, so it can be any node.
-            (0..nodes).for_each(|n| clients.history.loss(n));
+            for n in 0..nodes {
+                clients.history.loss(n);
+            }
             world.cut_one_way(node, other);
             away.insert(node);
         }

@@ -21,7 +21,8 @@ pub(super) struct SimHost {
 
 impl SimHost {
     pub(super) fn new(rng: Rng) -> SimHost {
-        let (wall, level) = (WallClock::default(), Level::OWN.into());
+        let wall = WallClock::default();
+        let level = Level::OWN.into();
         SimHost {
             wall,
             level,

@@ -119,7 +119,8 @@ fn guarded(plan: &Plan) -> Result<Report, String> {
 fn soak(args: &Args, from: u64, to: u64) -> bool {
     let begun = clock();
     let mut coverage = std::collections::BTreeMap::<String, u64>::new();
-    let (mut failed, mut virtual_time) = (Vec::new(), Duration::ZERO);
+    let mut failed = Vec::new();
+    let mut virtual_time = Duration::ZERO;
     for seed in from..to {
         let plan = Plan {
             seed,
@@ -148,7 +149,9 @@ fn soak(args: &Args, from: u64, to: u64) -> bool {
             Err(what) => {
                 println!("seed {seed} FAILED ({:?}): {what}", plan.mode);
                 let mode = format!("{:?}", plan.mode).to_lowercase();
-                let (nodes, steps, faults) = (args.nodes, args.steps, args.faults);
+                let nodes = args.nodes;
+                let steps = args.steps;
+                let faults = args.faults;
                 let reserved = if args.reserved { " --reserved" } else { "" };
                 println!(
                     "replay: sim --seed {seed} --nodes {nodes} --steps {steps} --faults {faults} \
@@ -176,11 +179,9 @@ fn soak(args: &Args, from: u64, to: u64) -> bool {
         .collect();
     println!("covered: {}", shown.join(", "));
     let count = |what| coverage.get(what).copied().unwrap_or_default();
-    let (objects, undecided, overlapping) = (
-        count("object"),
-        count("undecided"),
-        count("overlapping call"),
-    );
+    let objects = count("object");
+    let undecided = count("undecided");
+    let overlapping = count("overlapping call");
     if objects > 0
         && let Err(why) = oracle::history::enough(objects, undecided, overlapping)
     {
@@ -247,7 +248,8 @@ fn planted(args: &Args) -> bool {
 /// data the disks keep.
 fn sweep(args: &Args, every: u64) -> bool {
     let begun = clock();
-    let (mut points, mut failed) = (0, 0);
+    let mut points = 0;
+    let mut failed = 0;
     let seed = args.seed.unwrap_or(1);
     for nodes in if args.after.is_some() { args.nodes } else { 1 }..=args.nodes {
         for before in args
@@ -320,7 +322,8 @@ fn crash_guarded(
 }
 
 fn costs(nodes: usize) -> Result<(), String> {
-    let (small, large) = (sim::costs::run(3)?, sim::costs::run(nodes)?);
+    let small = sim::costs::run(3)?;
+    let large = sim::costs::run(nodes)?;
     let mut has_grown = false;
     for (small, large) in small.into_iter().zip(large) {
         println!("3 nodes: {small:.1?}; {nodes} nodes: {large:.1?}");

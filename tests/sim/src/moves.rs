@@ -199,7 +199,8 @@ impl World {
         {
             return Err("no join token is made".into());
         }
-        let (name, addr) = (format!("n{}", node + 1), format!("sim:{}", node + 1));
+        let name = format!("n{}", node + 1);
+        let addr = format!("sim:{}", node + 1);
         let Applied::Node(id) = self
             .propose(Command::NodeAdmit {
                 name,
@@ -455,7 +456,9 @@ impl World {
         tracing::info!("fault: n{} gets the disks of n{}", to + 1, from + 1);
         let new = self.new_device().await?;
         let old = self.bay(from).take(|_| true);
-        old.into_iter().for_each(|device| self.bay(to).put(device));
+        for device in old {
+            self.bay(to).put(device);
+        }
         self.bay(from).put(new);
         Ok(())
     }
@@ -469,8 +472,12 @@ impl World {
         self.cover("disks swapped");
         tracing::info!("fault: n{} and n{} have each other's disks", a + 1, b + 1);
         let [of_a, of_b] = [a, b].map(|node| self.bay(node).take(|_| true));
-        of_a.into_iter().for_each(|device| self.bay(b).put(device));
-        of_b.into_iter().for_each(|device| self.bay(a).put(device));
+        for device in of_a {
+            self.bay(b).put(device);
+        }
+        for device in of_b {
+            self.bay(a).put(device);
+        }
     }
 
     /// Sets a random clock, or changes its speed.

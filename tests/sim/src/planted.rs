@@ -135,10 +135,9 @@ fn lie(bug: Planted, view: &View) -> Arc<View> {
         Planted::HastyRecovery => view.recovered = Layer::Fs,
         Planted::UnclearedAreas => {
             let config = Arc::make_mut(&mut view.config);
-            config
-                .disks
-                .values_mut()
-                .for_each(|disk| disk.waste.clear());
+            for disk in config.disks.values_mut() {
+                disk.waste.clear();
+            }
             // Each recovery would see that the label lacks these clearings, and order them again.
             config.revisions.cleared = VecMap::new();
         }

@@ -110,7 +110,9 @@ impl<'a> Run<'a> {
     }
 
     pub(super) fn attach_all(&mut self) {
-        (0..self.world.len()).for_each(|node| self.attach(node, false));
+        for node in 0..self.world.len() {
+            self.attach(node, false);
+        }
     }
 
     /// Takes turns between faults and the commands of `administer`.
@@ -251,10 +253,8 @@ impl<'a> Run<'a> {
         else {
             return self.start(node, false).await;
         };
-        let (other, time) = (
-            (node + 1) % self.world.len(),
-            Duration::from_millis(self.world.rng.below(5000)),
-        );
+        let other = (node + 1) % self.world.len();
+        let time = Duration::from_millis(self.world.rng.below(5000));
         match self.world.rng.below(16) {
             0 => self.world.kill(node),
             1 => {

@@ -130,11 +130,9 @@ impl Segments {
         fs: &FileSystem,
         syncs: bool,
     ) -> fs::Result<()> {
-        let (segment, doubts, offset) = (
-            &self.all[node],
-            shared.sure_since(node),
-            (node * LEN) as u64,
-        );
+        let segment = &self.all[node];
+        let doubts = shared.sure_since(node);
+        let offset = (node * LEN) as u64;
         segment.lock().begun += 1;
         let version = segment.lock().begun;
         fs.write(
@@ -174,11 +172,10 @@ impl Segments {
         let written = before
             .written
             .filter(|(_, doubts)| Some(*doubts) == shared.sure_since(owner));
-        let (floor, begun) = (
-            written.map_or(before.synced, |(version, _)| version),
-            self.all[owner].lock().begun,
-        );
-        let (mut versions, mut from) = (Vec::new(), 0);
+        let floor = written.map_or(before.synced, |(version, _)| version);
+        let begun = self.all[owner].lock().begun;
+        let mut versions = Vec::new();
+        let mut from = 0;
         while from < LEN {
             let len = (BLOCK_SIZE - (owner * LEN + from) % BLOCK_SIZE).min(LEN - from);
             let is_it =

@@ -65,7 +65,8 @@ pub async fn run(world: &mut World, seed: u64, steps: usize, faults: bool) -> Re
     if seed.is_multiple_of(2) {
         let gallery = Arc::new(Gallery::default());
         concurrent::run(world, steps, faults, false, Some(gallery.clone())).await?;
-        let (fs, all) = (world.fs(0).ok_or("n1 is down")?, gallery.0.lock().clone());
+        let fs = world.fs(0).ok_or("n1 is down")?;
+        let all = gallery.0.lock().clone();
         for picture in all.values() {
             within("the last read of a snapshot", picture.check(&fs)).await??;
         }
@@ -136,10 +137,8 @@ impl Album {
         oracle: &Oracle,
         comparer: &Comparer,
     ) -> Result<(), String> {
-        let (node, which) = (
-            world.node(on).ok_or("the node is down")?,
-            world.rng.below(self.all.len().max(1) as u64) as usize,
-        );
+        let node = world.node(on).ok_or("the node is down")?;
+        let which = world.rng.below(self.all.len().max(1) as u64) as usize;
         let done = match world.rng.below(16) {
             0 | 1 if self.all.len() > KEPT => {
                 world.cover("snapshot deleted");
@@ -180,10 +179,8 @@ impl Album {
     }
 
     async fn check(&self, world: &mut World, on: usize, which: usize) -> Result<(), String> {
-        let (fs, (snapshot, mut oracle, mut comparer)) = (
-            world.fs(on).ok_or("the node is down")?,
-            self.all[which].clone(),
-        );
+        let fs = world.fs(on).ok_or("the node is down")?;
+        let (snapshot, mut oracle, mut comparer) = self.all[which].clone();
         world.cover("snapshot read");
         let compared = async {
             let mut driver = NodeDriver::new(vec![Some(
@@ -215,10 +212,8 @@ type Files = BTreeMap<String, Vec<u8>>;
 struct Picture(Snapshot, Files);
 
 async fn files_of(view: &FileSystem) -> fs::Result<Files> {
-    let (mut files, mut pending) = (
-        Files::new(),
-        vec![(String::new(), view.root(), FileKind::Directory)],
-    );
+    let mut files = Files::new();
+    let mut pending = vec![(String::new(), view.root(), FileKind::Directory)];
     while let Some((path, ino, kind)) = pending.pop() {
         if kind == FileKind::Directory {
             let mut note = |entry: DirEntry| {
@@ -286,7 +281,8 @@ impl Gallery {
         fs: Arc<FileSystem>,
         mut rng: Rng,
     ) -> [JoinHandle<()>; 2] {
-        let (filled, mut names) = (fs.clone(), rng.fork());
+        let filled = fs.clone();
+        let mut names = rng.fork();
         let filler = async move {
             loop {
                 // The end of the run shows whether a refusal was missing.
@@ -376,13 +372,11 @@ impl Gallery {
 /// Makes a file of the user with the quota. Its tree stays within its inode, so a crash cannot
 /// leave its count too low.
 async fn fill(fs: &FileSystem, blocks: u64, rng: &mut Rng) -> fs::Result<()> {
-    let (caller, name) = (
-        Caller {
-            uid: FILLER,
-            ..Caller::default()
-        },
-        format!("filler-{}", rng.next_u64()),
-    );
+    let caller = Caller {
+        uid: FILLER,
+        ..Caller::default()
+    };
+    let name = format!("filler-{}", rng.next_u64());
     let ino = fs
         .make(&caller, fs.root(), name.as_bytes(), NewNode::File, 0o644)
         .await?
@@ -403,11 +397,9 @@ async fn delete_all(world: &World) -> Result<(), String> {
     loop {
         // The snapshot point of a program that has ended may still be under way.
         sleep(Duration::from_secs(20)).await;
-        let (slots, config, snapshots) = (
-            fs.open_slots().await.map_err(|e| e.to_string())?,
-            node.config(),
-            fs.disk().snapshots(),
-        );
+        let slots = fs.open_slots().await.map_err(|e| e.to_string())?;
+        let config = node.config();
+        let snapshots = fs.disk().snapshots();
         if snapshots.all.is_empty()
             && snapshots.unswept.is_none()
             && !slots.into_iter().any(|slot| config.has_ended(slot))
@@ -445,9 +437,8 @@ async fn used_blocks(world: &World, fs: &FileSystem) -> fs::Result<Vec<(BlockNo,
 }
 
 async fn check_space(world: &mut World, faults: bool) -> Result<(), String> {
-    let (fs, text) = (world.fs(0).ok_or("n1 is down")?, |error: FsError| {
-        format!("at the end: {error}")
-    });
+    let fs = world.fs(0).ok_or("n1 is down")?;
+    let text = |error: FsError| format!("at the end: {error}");
     // A crash can leak the other kinds.
     let is_left =
         |kind| kind == Kind::Removed || !faults && matches!(kind, Kind::History | Kind::Kept);
@@ -468,10 +459,8 @@ async fn check_space(world: &mut World, faults: bool) -> Result<(), String> {
         }
     };
     fs.recall_shares().await.map_err(text)?;
-    let (used, quota_file) = (
-        used_blocks(world, &fs).await.map_err(text)?,
-        fs.disk().snapshots().quota_file,
-    );
+    let used = used_blocks(world, &fs).await.map_err(text)?;
+    let quota_file = fs.disk().snapshots().quota_file;
     let mut sums = BTreeMap::<Who, (i64, i64)>::new();
     for (block, _) in used
         .iter()
@@ -485,7 +474,8 @@ async fn check_space(world: &mut World, faults: bool) -> Result<(), String> {
         let found = Inode::decode(&stored[0].data, Ino(block.pack())).map_err(text)?;
         for who in [Who::Project(0), Who::User(found.uid), Who::Group(found.gid)] {
             let (blocks, files) = sums.entry(who).or_default();
-            (*blocks, *files) = (*blocks + 1 + found.blocks as i64, *files + 1);
+            *blocks = *blocks + 1 + found.blocks as i64;
+            *files = *files + 1;
         }
     }
     let accounts = fs

@@ -72,7 +72,8 @@ impl Stack {
             slowdown,
             saved_locks,
         } = options;
-        let (is_alive, mut devices) = (Arc::new(AtomicBool::new(true)), Vec::new());
+        let is_alive = Arc::new(AtomicBool::new(true));
+        let mut devices = Vec::new();
         for device in bay
             .all()
             .into_iter()
@@ -85,7 +86,8 @@ impl Stack {
                 devices.push(device.open(&is_alive).await?);
             }
         }
-        let (weak, name) = (Arc::downgrade(&cluster), cluster.local().to_string());
+        let weak = Arc::downgrade(&cluster);
+        let name = cluster.local().to_string();
         let small = sld::Options {
             cache_bytes: 1 << 20,
             dirty_bytes: 512 << 10,

@@ -34,11 +34,9 @@ struct Load {
 
 /// Connects to the store on a node. `None` if the node does not listen yet.
 fn connect(node: &node::Node, services: &Arc<Services>) -> Option<Client<DuplexStream>> {
-    let (listen_address, services, (near, far)) = (
-        services.listen_addresses().pop()?,
-        services.clone(),
-        tokio::io::duplex(64 << 10),
-    );
+    let listen_address = services.listen_addresses().pop()?;
+    let services = services.clone();
+    let (near, far) = tokio::io::duplex(64 << 10);
     node.spawn(async move {
         services
             .serve_store(
@@ -97,7 +95,8 @@ impl Load {
 /// # Errors
 /// If a rule is broken.
 pub async fn run(world: &mut World, steps: usize, has_faults: bool) -> Result<(), String> {
-    let (mut run, load) = (Run::new(world), Arc::<Load>::default());
+    let mut run = Run::new(world);
+    let load = Arc::<Load>::default();
     let result = all(&mut run, &load, steps, has_faults).await;
     let replies = load.history.check()?;
     *run.world.coverage.entry("store reply").or_default() += replies;
@@ -110,17 +109,18 @@ async fn all(
     steps: usize,
     has_faults: bool,
 ) -> Result<(), String> {
-    let (mut rng, shared) = (run.world.rng.fork(), load.clone());
+    let mut rng = run.world.rng.fork();
+    let shared = load.clone();
     let partitions = 1 + rng.below(2);
     run.on_attach = Box::new(move |node, services| {
-        (0..2).for_each(|_| {
+        for _ in 0..2 {
             node.spawn(client(
                 node.clone(),
                 services.clone(),
                 shared.clone(),
                 rng.fork(),
             ))
-        });
+        }
     });
     run.attach_all();
     run.order(
@@ -182,10 +182,8 @@ async fn all(
 
 /// Waits until a node sees the store run. Returns the owner of its first partition.
 async fn until_running(run: &Run<'_>, node: usize, limit: Duration) -> Result<usize, String> {
-    let (services, mut said) = (
-        run.services[node].clone().ok_or("a node is down")?,
-        Vec::new(),
-    );
+    let services = run.services[node].clone().ok_or("a node is down")?;
+    let mut said = Vec::new();
     let running = async {
         loop {
             said = services.overview().await.services;

@@ -179,10 +179,12 @@ async fn shared_file(world: &World) -> fs::Result<Ino> {
 #[test]
 fn three_nodes_write_one_file_at_once() {
     with_cluster(3, async |world| {
-        let (file, mut tasks) = (shared_file(world).await?, JoinSet::new());
-        world
-            .net
-            .set_options(|net| (net.bytes_per_s, net.slow_percent) = (10 * MIB, 0));
+        let file = shared_file(world).await?;
+        let mut tasks = JoinSet::new();
+        world.net.set_options(|net| {
+            net.bytes_per_s = 10 * MIB;
+            net.slow_percent = 0;
+        });
         let began = Instant::now();
         for (node, fs) in (0..).zip((0..3).filter_map(|node| world.fs(node))) {
             tasks.spawn(async move {
@@ -221,11 +223,9 @@ async fn write_around(
     world: &mut World,
     meanwhile: impl AsyncFnOnce(&mut World),
 ) -> fs::Result<(Ino, u64)> {
-    let (file, fs, other) = (
-        shared_file(world).await?,
-        world.fs(0).expect("a node"),
-        world.fs(1).expect("a node"),
-    );
+    let file = shared_file(world).await?;
+    let fs = world.fs(0).expect("a node");
+    let other = world.fs(1).expect("a node");
     world.taps.lock().early_delay = Duration::from_secs(20);
     let (written, ()) = tokio::join!(write(&fs, file, 0, 2), async {
         sleep(Duration::from_secs(1)).await;

@@ -229,7 +229,8 @@ impl Floor {
         own: &mpsc::WeakUnboundedSender<News>,
         mut input: Input,
     ) -> Option<(Report, Duration)> {
-        let (host, own) = (&mut self.hosts[node], own.upgrade()?);
+        let host = &mut self.hosts[node];
+        let own = own.upgrade()?;
         let supervisor = host
             .supervisors
             .get_mut(group)
@@ -298,20 +299,16 @@ impl Floor {
                 Action::Note(..) => continue,
                 Action::Abort => return host.supervisors.remove(group).and(None),
             };
-            let (news, delay) = (
-                own.downgrade(),
-                Duration::from_millis(self.rng.below(longest_ms)),
-            );
+            let news = own.downgrade();
+            let delay = Duration::from_millis(self.rng.below(longest_ms));
             tokio::spawn(async move {
                 sleep(delay).await;
                 news.upgrade()
                     .map(|news| news.send(News::Program(answer)).is_ok())
             });
         }
-        let (report, left) = (
-            supervisor.core.report(),
-            supervisor.core.until().since(host.clock.now()),
-        );
+        let report = supervisor.core.report();
+        let left = supervisor.core.until().since(host.clock.now());
         self.check();
         Some((
             report,
@@ -332,7 +329,9 @@ async fn keep(
     own: mpsc::WeakUnboundedSender<News>,
     mut news: mpsc::UnboundedReceiver<News>,
 ) {
-    let (mut daemon, mut pause, mut told) = (None::<Connection>, TICK, None);
+    let mut daemon = None::<Connection>;
+    let mut pause = TICK;
+    let mut told = None;
     loop {
         let is_mute = machine.floor.lock().hosts[machine.node].mute_until > Instant::now();
         let input = tokio::select! {
@@ -383,18 +382,17 @@ pub(super) struct SimMachine {
 
 impl SimMachine {
     fn pipe(&self, group: &Name) -> Option<Pipe> {
-        let ((to, mut orders), (reports, from), floor) =
-            (mpsc::channel(1), mpsc::channel(1), self.floor.lock());
+        let (to, mut orders) = mpsc::channel(1);
+        let (reports, from) = mpsc::channel(1);
+        let floor = self.floor.lock();
         let supervisor = floor.hosts[self.node].supervisors.get(group)?;
         let (member, mut alive) = supervisor
             .shim
             .as_ref()
             .map(|(member, alive)| (member.clone(), alive.subscribe()))?;
-        let (born, machine, group) = (
-            supervisor.programs.get(group)?.born,
-            self.clone(),
-            group.clone(),
-        );
+        let born = supervisor.programs.get(group)?.born;
+        let machine = self.clone();
+        let group = group.clone();
         let serve = async move {
             reports.send(FromShim::Hello(born, None)).await.ok()?;
             while let Some(ToShim::Order(order, may_copy)) = orders.recv().await {
@@ -439,8 +437,8 @@ impl SimMachine {
     }
 
     fn link(&self, group: &Name) -> Result<Link, String> {
-        let ((directives, from_daemon), (to_daemon, reports)) =
-            (mpsc::channel(64), mpsc::channel(64));
+        let (directives, from_daemon) = mpsc::channel(64);
+        let (to_daemon, reports) = mpsc::channel(64);
         let floor = self.floor.lock();
         let supervisor = floor.hosts[self.node]
             .supervisors

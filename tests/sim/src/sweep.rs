@@ -121,8 +121,12 @@ pub async fn run(
                 () = closed(&power_switch) => false,
             };
             if recovered {
-                (0..nodes).for_each(|node| shared.trust(node));
-                (0..nodes).for_each(|node| programs.start_scripts(world, node));
+                for node in 0..nodes {
+                    shared.trust(node);
+                }
+                for node in 0..nodes {
+                    programs.start_scripts(world, node);
+                }
             }
         }
     }
@@ -134,7 +138,9 @@ pub async fn run(
     world
         .until("all copies are in sync", World::in_sync)
         .await?;
-    (0..nodes).for_each(|node| shared.trust(node));
+    for node in 0..nodes {
+        shared.trust(node);
+    }
     for node in 0..nodes {
         programs.read_all(world, node).await?;
     }

@@ -128,25 +128,24 @@ impl Witnesses for Tapped<Box<dyn Witnesses>> {
                     answers = Some(Vec::new())
                 }
                 (Some(Planted::OldMemory), Some(all)) => {
-                    all.iter_mut().for_each(|used| used.completions.clear())
+                    for used in all.iter_mut() {
+                        used.completions.clear();
+                    }
                 }
                 (Some(Planted::UnnotedRegions), Some(all)) => {
-                    all.iter_mut().for_each(|used| {
+                    for used in all.iter_mut() {
                         used.objects
                             .retain(|object| !matches!(object, ObjectId::Region(..)))
-                    });
+                    }
                 }
                 _ => {}
             }
             if std::mem::take(&mut self.tap.taps.lock().passes_one) {
                 return answers;
             }
-            self.tap
-                .taps
-                .lock()
-                .held
-                .iter_mut()
-                .for_each(|held| *held += 1);
+            for held in self.tap.taps.lock().held.iter_mut() {
+                *held += 1;
+            }
             while self.tap.taps.lock().held.is_some() {
                 sleep(Duration::from_millis(10)).await;
             }

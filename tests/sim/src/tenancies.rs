@@ -85,7 +85,8 @@ struct Volume {
 
 impl Volume {
     async fn new(world: &World, node: usize, name: String) -> Result<Volume, String> {
-        let (fs, caller) = (mounted(world, node)?, Caller::default());
+        let fs = mounted(world, node)?;
+        let caller = Caller::default();
         let dir = must(
             "a mkdir",
             fs.make(
@@ -210,10 +211,8 @@ pub(super) async fn run(world: &mut World, steps: usize, faults: bool) -> Result
             Fault::Restart,
             Fault::Reboot,
         ];
-        let (fault, nodes) = (
-            *world.rng.pick(&all).unwrap_or(&Fault::SnapshotPoint),
-            world.len(),
-        );
+        let fault = *world.rng.pick(&all).unwrap_or(&Fault::SnapshotPoint);
+        let nodes = world.len();
         let tenant = world.rng.below(nodes as u64) as usize;
         let successor = (tenant + 1 + world.rng.below(nodes as u64 - 1) as usize) % nodes;
         let wanted = Volume::new(world, tenant, format!("wanted{step}")).await?;
@@ -247,12 +246,11 @@ async fn race_quotas(world: &mut World) -> Result<(), String> {
     let mut spans = [Duration::ZERO; 2];
     for round in 0..RACES {
         let admin = world.rng.below(world.len() as u64) as usize;
-        let (tenant, kind) = ((admin + 1) % world.len(), round % 2);
+        let tenant = (admin + 1) % world.len();
+        let kind = round % 2;
         let delay = spans[kind] * world.rng.below(100) as u32 / 100;
-        let (fs, volume) = (
-            mounted(world, admin)?,
-            Volume::new(world, admin, format!("raced{round}")).await?,
-        );
+        let fs = mounted(world, admin)?;
+        let volume = Volume::new(world, admin, format!("raced{round}")).await?;
         let inner = must(
             "a mkdir",
             fs.make(
@@ -273,7 +271,8 @@ async fn race_quotas(world: &mut World) -> Result<(), String> {
                 files: NewLimit::Same,
             },
         };
-        let (node, begun) = (world.node(admin).ok_or("the node is down")?, Instant::now());
+        let node = world.node(admin).ok_or("the node is down")?;
+        let begun = Instant::now();
         let change = async {
             let changed = within(
                 "a quota",
@@ -308,7 +307,8 @@ async fn race_quotas(world: &mut World) -> Result<(), String> {
 
 /// The account of a removed volume must leave the quota file.
 async fn remove_one(world: &World) -> Result<(), String> {
-    let (fs, caller) = (mounted(world, 0)?, Caller::default());
+    let fs = mounted(world, 0)?;
+    let caller = Caller::default();
     let gone = Volume::new(world, 0, "gone".into()).await?;
     Volume::new(world, 0, "last".into()).await?;
     must("an unlink", fs.unlink(&caller, gone.dir, b"f")).await?;
@@ -330,7 +330,8 @@ async fn remove_one(world: &World) -> Result<(), String> {
 
 impl Round<'_> {
     async fn all(&mut self) -> Result<(), String> {
-        let (tenant, successor) = (self.tenant, self.successor);
+        let tenant = self.tenant;
+        let successor = self.successor;
         let access = if self.world.rng.percent(50) {
             Access::Shared
         } else {
@@ -359,7 +360,8 @@ impl Round<'_> {
         for volume in [&self.wanted, &self.spared] {
             must("a write", append(&fs, volume.file)).await?;
         }
-        let (file, written) = (self.wanted.file, self.written.clone());
+        let file = self.wanted.file;
+        let written = self.written.clone();
         let program = tokio::spawn(async move {
             loop {
                 let is_written = append(&fs, file).await.is_ok();
@@ -429,12 +431,12 @@ impl Round<'_> {
     }
 
     async fn judge(&mut self, seen: Option<(u64, u64)>, stays: bool) -> Result<(), String> {
-        let (world, tenant, successor, wanted) =
-            (&*self.world, self.tenant, self.successor, &self.wanted);
-        let (fs, written) = (
-            mounted(world, tenant)?,
-            self.written.load(Ordering::Relaxed),
-        );
+        let world = &*self.world;
+        let tenant = self.tenant;
+        let successor = self.successor;
+        let wanted = &self.wanted;
+        let fs = mounted(world, tenant)?;
+        let written = self.written.load(Ordering::Relaxed);
         let is_told = within("an fsync", fs.fsync(wanted.file, false))
             .await?
             .is_err();

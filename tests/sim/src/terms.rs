@@ -75,7 +75,8 @@ async fn size_of(fs: &FileSystem, term: &Term) -> fs::Result<u64> {
 
 impl Terms {
     pub(super) async fn new(world: &World, floor: Arc<Mutex<Floor>>) -> Result<Arc<Terms>, String> {
-        let (fs, mut plain) = (world.fs(0).ok_or("n1 is down")?, Vec::new());
+        let fs = world.fs(0).ok_or("n1 is down")?;
+        let mut plain = Vec::new();
         for node in 1..=world.len() {
             let made = fs
                 .make(
@@ -89,10 +90,8 @@ impl Terms {
             plain.push(made.map_err(|e| e.to_string())?.ino);
         }
         fs.sync().await.map_err(|e| e.to_string())?;
-        let (taps, marks_calls) = (
-            world.taps.clone(),
-            world.planted != Some(Planted::UnmarkedServices),
-        );
+        let taps = world.taps.clone();
+        let marks_calls = world.planted != Some(Planted::UnmarkedServices);
         Ok(Arc::new(Terms {
             floor,
             taps,
@@ -105,7 +104,8 @@ impl Terms {
 
     /// Starts the programs of a daemon.
     pub(super) fn start(self: &Arc<Self>, node: &Arc<Node>) {
-        let (terms, running) = (self.clone(), node.clone());
+        let terms = self.clone();
+        let running = node.clone();
         node.spawn(async move {
             let Ok((_, fs)) = Box::pin(running.filesystem(FS_NAME)).await else {
                 return;
@@ -230,7 +230,8 @@ impl Terms {
     pub(super) async fn end(&self, world: &mut World) -> Result<(), String> {
         self.has_ended.store(true, Ordering::Relaxed);
         world.returned().await?;
-        let (fs, sizes) = (world.fs(0).ok_or("n1 is down")?, self.sizes.lock().clone());
+        let fs = world.fs(0).ok_or("n1 is down")?;
+        let sizes = self.sizes.lock().clone();
         for (term, seen) in sizes
             .into_iter()
             .filter_map(|(term, size)| Some((term, size?)))

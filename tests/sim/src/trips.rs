@@ -55,9 +55,10 @@ fn with_slowed_cluster(
         };
         let world = World::new(&options).await?;
         let one_way = ROUND_TRIP.as_micros() as u64 / 2;
-        world
-            .net
-            .set_options(|net| (net.delay_us, net.slow_percent) = (one_way..one_way + 1, 0));
+        world.net.set_options(|net| {
+            net.delay_us = one_way..one_way + 1;
+            net.slow_percent = 0;
+        });
         test(
             &world,
             [0, 1, 2].map(|node| world.fs(node).expect("a node")),
@@ -105,7 +106,9 @@ async fn cost(
             ]
         })
     };
-    let (before, begun, steps) = (counts(), Instant::now(), f64::from(steps));
+    let before = counts();
+    let begun = Instant::now();
+    let steps = f64::from(steps);
     job.await?;
     let trips = begun.elapsed().div_duration_f64(ROUND_TRIP) / steps;
     Ok(Cost {
@@ -344,10 +347,8 @@ fn a_cold_inode_splits_no_small_listing() {
 fn random_writes_leave_a_file_in_order() {
     const MIB: u32 = 8;
     with_cluster(async |world, [writer, reader, _]| {
-        let (file, mut rng) = (
-            make(&writer, writer.root(), "image", NewNode::File).await?,
-            Rng::new(1),
-        );
+        let file = make(&writer, writer.root(), "image", NewNode::File).await?;
+        let mut rng = Rng::new(1);
         write(
             &writer,
             file,

@@ -162,7 +162,9 @@ async fn all(run: &mut Run<'_>, steps: usize, has_faults: bool) -> Result<(), St
     run.heal().await?;
     if has_faults && run.world.rng.percent(50) {
         run.world.blackout();
-        (0..run.world.len()).for_each(|node| run.floor.lock().power_off(node));
+        for node in 0..run.world.len() {
+            run.floor.lock().power_off(node);
+        }
         run.heal().await?;
     }
     let services = run.services[0].clone().ok_or("n1 is down")?;
@@ -199,7 +201,8 @@ async fn all(run: &mut Run<'_>, steps: usize, has_faults: bool) -> Result<(), St
 /// Waits until the members are current, except those of a liar. Returns the node of the first
 /// leader.
 async fn until_whole(services: &Arc<Services>, traits: Traits) -> Result<usize, String> {
-    let (began, least) = (Instant::now(), if traits.liar.is_some() { 2 } else { 3 });
+    let began = Instant::now();
+    let least = if traits.liar.is_some() { 2 } else { 3 };
     loop {
         let said = services.overview().await.services;
         let is_whole = said.iter().all(|troupe| {
@@ -224,7 +227,8 @@ async fn until_whole(services: &Arc<Services>, traits: Traits) -> Result<usize, 
 }
 
 fn check(calls: &[Made], last: [u64; 3], last_of_b: [u64; 3]) -> Result<(), String> {
-    let (mut order, mut passed) = (Vec::new(), (0, 0));
+    let mut order = Vec::new();
+    let mut passed = (0, 0);
     for (
         id,
         Made {

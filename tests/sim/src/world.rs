@@ -182,11 +182,9 @@ impl World {
             world.nodes.push(machine);
         }
         if options.planted == Some(Planted::MissedWrites) {
-            world.nodes[0]
-                .bay
-                .all()
-                .iter()
-                .for_each(|device| device.disk.inject(Fault::LosesWrites(100)));
+            for device in world.nodes[0].bay.all().iter() {
+                device.disk.inject(Fault::LosesWrites(100));
+            }
         }
         *world.nodes[0].host.level.lock() = options.level;
         world.bootstrap(options).await?;
@@ -315,7 +313,9 @@ impl World {
     }
 
     async fn start_stack(&mut self, node: usize) -> Result<(), String> {
-        let (planted, has_defaults, newest) = (self.planted, self.has_defaults, self.newest());
+        let planted = self.planted;
+        let has_defaults = self.has_defaults;
+        let newest = self.newest();
         let Machine {
             process: Some(process),
             bay,
@@ -636,11 +636,9 @@ impl World {
         self.cover("kill");
         tracing::info!("fault: kill n{}", node + 1);
         self.end(node, false);
-        self.nodes[node]
-            .bay
-            .all()
-            .iter()
-            .for_each(|device| device.disk.process_died());
+        for device in self.nodes[node].bay.all().iter() {
+            device.disk.process_died();
+        }
     }
 
     /// Cuts a node's power silently. Data that its disk had not flushed may be lost.
@@ -753,11 +751,9 @@ impl World {
             closed.map_err(|_| format!("n{} does not stop", node + 1))?;
         }
         self.end(node, false);
-        self.nodes[node]
-            .bay
-            .all()
-            .iter()
-            .for_each(|device| device.disk.process_died());
+        for device in self.nodes[node].bay.all().iter() {
+            device.disk.process_died();
+        }
         Ok(())
     }
 

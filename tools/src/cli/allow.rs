@@ -78,7 +78,8 @@ fn ending(place: &Place, node: &str, list: &[String]) -> Outcome<Vec<String>> {
 }
 
 pub(super) fn run(place: &Place, args: &AllowArgs) -> Outcome<u8> {
-    let (client, file) = (place.client()?, place.config_file());
+    let client = place.client()?;
+    let file = place.config_file();
     let Settings {
         name,
         allow: before,
@@ -95,10 +96,8 @@ pub(super) fn run(place: &Place, args: &AllowArgs) -> Outcome<u8> {
         {
             return Err(failure);
         }
-        let (leaving, has_root) = (
-            Vec::from_iter(before.iter().filter(|user| !list.contains(user))),
-            list.iter().any(|user| user == ROOT),
-        );
+        let leaving = Vec::from_iter(before.iter().filter(|user| !list.contains(user)));
+        let has_root = list.iter().any(|user| user == ROOT);
         let ending = match (!leaving.is_empty() && !has_root).then(|| ending(place, &name, &list)) {
             Some(Err(error)) if !args.yes => {
                 bail!(

@@ -243,10 +243,8 @@ fn make<T>(
 
 /// Waits until the cluster has the disks of a new node, because the next command may need them.
 fn wait_for_disks(settings: &Settings) {
-    let (disks, client) = (
-        labels::places(&settings.state_dir),
-        Client::new(&settings.control),
-    );
+    let disks = labels::places(&settings.state_dir);
+    let client = Client::new(&settings.control);
     let has_all = || match client.try_call(Request::Status, QUICK) {
         Ok(Answer::Status(status)) => disks
             .keys()
@@ -347,9 +345,9 @@ pub(super) fn warn_of_setup(place: &Place) {
     let Ok(settings) = Settings::load(&file) else {
         return;
     };
-    daemon::warnings::find(&file, &settings)
-        .iter()
-        .for_each(|warning| eprintln!("warning: {warning}"));
+    for warning in daemon::warnings::find(&file, &settings).iter() {
+        eprintln!("warning: {warning}");
+    }
 }
 
 pub(super) fn stop(place: &Place, unmount: bool) -> Outcome<u8> {
@@ -385,12 +383,14 @@ pub(super) fn stop(place: &Place, unmount: bool) -> Outcome<u8> {
             "warning: these bind mounts still return errors after the next start; restart their \
              containers then, or bind again:"
         );
-        binds.iter().for_each(|bind| eprintln!("  {bind}"));
+        for bind in binds.iter() {
+            eprintln!("  {bind}");
+        }
     }
     if unmount {
-        mounts::take_away(&settings.state_dir)?
-            .iter()
-            .for_each(|dir| say!("{} is unmounted", dir.display()));
+        for dir in mounts::take_away(&settings.state_dir)?.iter() {
+            say!("{} is unmounted", dir.display());
+        }
     }
     let lost: Vec<String> = losses()
         .iter()

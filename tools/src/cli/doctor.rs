@@ -57,9 +57,9 @@ pub(super) fn run(place: &Place, args: &DoctorArgs) -> Outcome<u8> {
         |settings| warnings::find(&config, settings),
     );
     warnings.extend(super::install::updatedb::warning());
-    warnings
-        .iter()
-        .for_each(|warning| eprintln!("warning: {warning}"));
+    for warning in warnings.iter() {
+        eprintln!("warning: {warning}");
+    }
     let report = hide_tokens(
         &(section("warnings", &warnings.join("\n")) + &collect(&config, settings.ok())?),
     );

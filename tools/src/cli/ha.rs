@@ -291,10 +291,8 @@ impl AddArgs {
             .map(|dir| resolve(dir))
             .collect::<Outcome<Vec<_>>>()?
             .into_iter();
-        let (dir, on) = (
-            dirs.next(),
-            on.iter().map(|selector| selector.trim().into()).collect(),
-        );
+        let dir = dirs.next();
+        let on = on.iter().map(|selector| selector.trim().into()).collect();
         let env = env.into_iter().collect();
         let spec = Spec {
             command,
@@ -528,9 +526,9 @@ fn problems(place: &Place, name: Option<&Name>, as_json: bool) -> Outcome<u8> {
         json(&serde_json::json!({ "schema_version": SCHEMA_VERSION, "items": items }))?;
     }
     for item in items.iter().filter(|_| !as_json) {
-        item.problems
-            .iter()
-            .for_each(|problem| say!("{}: {}\n  {}", problem.code, problem.what, problem.action));
+        for problem in item.problems.iter() {
+            say!("{}: {}\n  {}", problem.code, problem.what, problem.action);
+        }
         if item.problems.is_empty() {
             say!("service {} is {}", item.name, item.state);
         }
@@ -591,14 +589,12 @@ pub(super) fn apply(place: &Place, args: &ApplyArgs) -> Outcome<u8> {
         return carry_out(place, Order::Print);
     };
     let is_input = path == Path::new("-");
-    let (file, mut bytes) = (
-        if is_input {
-            "standard input".into()
-        } else {
-            path.display().to_string()
-        },
-        Vec::new(),
-    );
+    let file = if is_input {
+        "standard input".into()
+    } else {
+        path.display().to_string()
+    };
+    let mut bytes = Vec::new();
     let what = || format!("cannot read {file}");
     let source: Box<dyn Read> = if is_input {
         Box::new(std::io::stdin())

@@ -320,10 +320,8 @@ Options and examples:    pulsar COMMAND --help";
 /// The command `pulsar` with its whole help.
 pub(super) fn command() -> Command {
     let command = Cli::command();
-    let (heading, literal) = (
-        command.get_styles().get_header(),
-        command.get_styles().get_literal(),
-    );
+    let heading = command.get_styles().get_header();
+    let literal = command.get_styles().get_literal();
     let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
     for (group, names) in GROUPS {
         let _ = writeln!(template, "\n{heading}{group}:{heading:#}");

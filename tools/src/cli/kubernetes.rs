@@ -213,7 +213,8 @@ fn stored(place: &Place) -> Outcome<Option<Setting>> {
 }
 
 fn enable(place: &Place, kubectl: &Kubectl, is_default_class: bool) -> Outcome<()> {
-    let (old, has_snapshots) = (stored(place)?, kubectl.has_snapshots()?);
+    let old = stored(place)?;
+    let has_snapshots = kubectl.has_snapshots()?;
     let classes = kubectl.items(&["storageclasses"])?;
     let class = classes.iter().find(|class| name_of(class) == Some(NAME));
     if class.is_some_and(|class| class["provisioner"] != DRIVER) {

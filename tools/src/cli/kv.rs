@@ -96,14 +96,12 @@ impl AddArgs {
             .map(|path| spec::password(&name, &read_password(&path)?))
             .transpose()
             .map_err(refuse)?;
-        let (store, on) = (
-            StoreSpec {
-                partitions,
-                max_memory,
-                ..StoreSpec::default()
-            },
-            on.iter().map(|selector| selector.trim().into()).collect(),
-        );
+        let store = StoreSpec {
+            partitions,
+            max_memory,
+            ..StoreSpec::default()
+        };
+        let on = on.iter().map(|selector| selector.trim().into()).collect();
         let spec = Spec {
             store: Some(store),
             listen: Some(listen),
@@ -135,7 +133,9 @@ pub(super) fn delete(place: &Place, kind: Kind, name: Name, is_confirmed: bool) 
 
 /// Carries out a command whose output may be binary.
 pub(super) fn print_output(place: &Place, order: Order) -> Outcome<u8> {
-    let (mut out, mut written, mut waits) = (std::io::stdout().lock(), Ok(()), 0);
+    let mut out = std::io::stdout().lock();
+    let mut written = Ok(());
+    let mut waits = 0;
     ask_with(place, order, |answer| match answer {
         Answer::Output { bytes } if written.is_ok() => {
             written = out.write_all(&Vec::from_iter(bytes.chars().map(|byte| byte as u8)));

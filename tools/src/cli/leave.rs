@@ -34,7 +34,8 @@ pub(super) struct HowToDrain {
 
 /// Sends the request to the daemon, and shows its consequences and its progress.
 pub(super) fn watch(place: &Place, request: Request) -> Outcome<u8> {
-    let (mut told, mut has_notes) = (false, false);
+    let mut told = false;
+    let mut has_notes = false;
     let previews_moves = matches!(
         request,
         Request::Drain { dry_run: true, .. } | Request::DiskRemove { dry_run: true, .. }

@@ -27,7 +27,9 @@ pub(super) struct Login {
 /// Splits a command as a shell does, as far as the daemon uses quotes. `None` if a quote does not
 /// end.
 fn words(command: &str) -> Option<Vec<String>> {
-    let (mut words, mut word, mut letters) = (Vec::new(), None::<String>, command.chars());
+    let mut words = Vec::new();
+    let mut word = None::<String>;
+    let mut letters = command.chars();
     while let Some(letter) = letters.next() {
         match letter {
             ' ' => words.extend(word.take()),
@@ -67,7 +69,8 @@ fn confine(command: &str, dir: &std::path::Path) -> Outcome<ReceiveArgs> {
     if args.login.demote {
         bail!("this key may only receive; run 'pulsar replicate demote' there first");
     }
-    (args.dir, args.login.restrict) = (dir.into(), true);
+    args.dir = dir.into();
+    args.login.restrict = true;
     Ok(args)
 }
 
@@ -119,8 +122,8 @@ mod tests {
             r"pulsar receive --empty-aside '/srv/a b'\''s'",
             "pulsar receive '/srv/a b",
         ];
-        others
-            .into_iter()
-            .for_each(|command| assert!(run(command).is_err(), "{command}"));
+        for command in others {
+            assert!(run(command).is_err(), "{command}");
+        }
     }
 }

@@ -46,10 +46,9 @@ pub(super) fn run(place: &Place, args: &LossesArgs) -> Outcome<u8> {
         Answer::Losses(report) if args.json => json(&report)?,
         Answer::Losses(report) if report.items.is_empty() => say!("no losses"),
         Answer::Losses(report) => {
-            report
-                .items
-                .iter()
-                .for_each(|loss| say!("{}", describe(loss)));
+            for loss in report.items.iter() {
+                say!("{}", describe(loss));
+            }
             for node in &report.silent {
                 eprintln!(
                     "the list lacks the files and the earlier losses of node {node}: it does not \

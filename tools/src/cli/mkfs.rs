@@ -45,15 +45,13 @@ pub(super) fn run(place: &Place, args: &MkfsArgs) -> Outcome<u8> {
                 .code(EXIT_USAGE),
         );
     }
-    let (
-        size_bytes,
-        MkfsArgs {
-            copies,
-            spare,
-            reserve,
-            ..
-        },
-    ) = (args.size.map(|size| size.0), args);
+    let size_bytes = args.size.map(|size| size.0);
+    let MkfsArgs {
+        copies,
+        spare,
+        reserve,
+        ..
+    } = args;
     if let Some(size @ ..Size::LEAST) = size_bytes {
         let text =
             format!("--size {size} means {size} bytes: write {size}G for GiB or {size}M for MiB");

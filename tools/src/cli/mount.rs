@@ -188,7 +188,8 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
             // to do.
             return Ok(());
         }
-        let (name, dir) = (there.name(), dir.display());
+        let name = there.name();
+        let dir = dir.display();
         bail!(
             "{name} is already mounted on {dir}. If it returns errors, pulsard has just started \
              and will soon serve it again; if the errors persist, run 'umount {dir}' and mount it \
@@ -265,9 +266,9 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
         eprintln!("mount.pulsarfs: {e}");
     }
     say("pulsard serves it".into());
-    kernel_lacks()
-        .iter()
-        .for_each(|lack| say!("mount.pulsarfs: on this kernel, {lack}"));
+    for lack in kernel_lacks().iter() {
+        say!("mount.pulsarfs: on this kernel, {lack}");
+    }
     // The kernel passes these calls on only for a mount of a block device.
     let mount = in_namespace(namespace, || mounted_at(&dir))?;
     if kernel_lacks().is_empty() && mount.is_some_and(|mount| !mount.fs_type.starts_with("fuseblk"))
@@ -303,12 +304,11 @@ fn bind_options(options: &MountOptions) -> Outcome<Vec<String>> {
 
 /// Mounts `FS:/PATH`, as a bind mount. So all such mounts of a node share one cache.
 fn mount_directory(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()> {
-    let (handle, options) = (
-        args.name
-            .parse::<volumes::Handle>()
-            .map_err(volume::failure)?,
-        bind_options(options)?,
-    );
+    let handle = args
+        .name
+        .parse::<volumes::Handle>()
+        .map_err(volume::failure)?;
+    let options = bind_options(options)?;
     if args.namespace.is_some() {
         bail!("cannot mount {handle} in another namespace; mount the whole file system there");
     }

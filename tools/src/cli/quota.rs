@@ -273,7 +273,8 @@ struct AllQuotas {
 /// A file system that fails hides no other.
 fn list_all(place: &Place, as_json: bool) -> Outcome<u8> {
     let status = expect_answer!(place.client()?.call(Request::Status, CHANGE)?, Answer::Status(status) => status);
-    let (mut filesystems, mut code) = (BTreeMap::new(), 0);
+    let mut filesystems = BTreeMap::new();
+    let mut code = 0;
     for fs in status.filesystems.into_iter().filter(|fs| fs.formatted) {
         match list(place, fs.name.clone(), None) {
             Ok(list) => filesystems.extend((!list.accounts.is_empty()).then_some((fs.name, list))),
@@ -307,7 +308,8 @@ fn list_all(place: &Place, as_json: bool) -> Outcome<u8> {
 }
 
 pub(super) fn du(place: &Place, args: &DuArgs) -> Outcome<u8> {
-    let ((fs, subject), dir) = (locate(&args.dir)?, args.dir.display());
+    let (fs, subject) = locate(&args.dir)?;
+    let dir = args.dir.display();
     let list = list(place, fs, Some(subject))?;
     let Some(account) = list.accounts.first() else {
         let path = std::path::absolute(&args.dir).unwrap_or_else(|_| args.dir.clone());

@@ -171,14 +171,12 @@ fn report(place: &Place, dir: &Path) -> Outcome<TargetReport> {
         is_staged: !state.is_in_place(),
         is_full: partial.is_full,
     });
-    let (site, flaws) = (
-        if dir.exists() {
-            Site::of(place, dir)?
-        } else {
-            None
-        },
-        flaws(&state),
-    );
+    let site = if dir.exists() {
+        Site::of(place, dir)?
+    } else {
+        None
+    };
+    let flaws = flaws(&state);
     Ok(TargetReport {
         schema_version: SCHEMA_VERSION,
         current: state.current.as_ref().map(SnapshotId::from),
@@ -199,7 +197,8 @@ fn report(place: &Place, dir: &Path) -> Outcome<TargetReport> {
 }
 
 fn print_state(dir: &Path, state: &TargetState) {
-    let (dir, name) = (dir.display(), |text: &str| show_name(text.as_bytes()));
+    let dir = dir.display();
+    let name = |text: &str| show_name(text.as_bytes());
     match (state.partial(), &state.current) {
         (Some(partial), current) => {
             let whole = current
@@ -236,7 +235,8 @@ fn explain(error: ReceiveError) -> Failure {
                 }
                 false => "Delete snapshots there, or add space; --in-place would not fit either",
             };
-            let (needed, free) = (human(needed), human(free));
+            let needed = human(needed);
+            let free = human(free);
             format!(
                 "it needs at least {needed} to stage the stream, and has {free}: No space left on \
                  device. The copy is unchanged. {remedy}"
@@ -272,10 +272,8 @@ fn foreign(mut changes: Vec<DifferenceLine>) -> Vec<DifferenceLine> {
 /// Refuses the first stream of a replication into its own file system. Each run would copy the copy
 /// again.
 fn refuse_own_source(site: &Site, target: &Target<'_>, subject: &Subject) -> Outcome<()> {
-    let (is_first, sent) = (
-        subject.is_replica && subject.from.is_none(),
-        SnapshotId::from(&subject.to),
-    );
+    let is_first = subject.is_replica && subject.from.is_none();
+    let sent = SnapshotId::from(&subject.to);
     let has_come = target.continues(subject)
         || target
             .state
@@ -299,10 +297,8 @@ fn prepare(site: &Site, target: &mut Target<'_>, subject: &Subject, force: bool)
     else {
         return Ok(());
     };
-    let (wanted, is_base) = (
-        SnapshotId::from(from),
-        target.state.base().is_some_and(|own| own.uuid == from.uuid),
-    );
+    let wanted = SnapshotId::from(from);
+    let is_base = target.state.base().is_some_and(|own| own.uuid == from.uuid);
     let Some(SnapshotId { name, .. }) = site
         .bases()?
         .into_iter()
@@ -396,11 +392,10 @@ fn take(
     stream: &mut Decoder<impl Read>,
     beginning: &Beginning,
 ) -> Outcome<String> {
-    let (subject, force) = (&beginning.header.subject, target.may_skip);
-    let (name, compares) = (
-        show_name(subject.to.name.as_bytes()),
-        matches!(beginning.header.purpose, Purpose::Compare(_)),
-    );
+    let subject = &beginning.header.subject;
+    let force = target.may_skip;
+    let name = show_name(subject.to.name.as_bytes());
+    let compares = matches!(beginning.header.purpose, Purpose::Compare(_));
     let completed = match complete(site, target) {
         Err(_) if force && !target.continues(subject) => None,
         completed => completed?,
@@ -459,10 +454,8 @@ fn receive(
     let input = BufReader::with_capacity(256 << 10, Impatient(std::io::stdin(), &patience));
     let (mut stream, mut beginning) =
         Decoder::begin(input).map_err(|error| explain(error.into()))?;
-    let (subject, purpose) = (
-        beginning.header.subject.clone(),
-        &mut beginning.header.purpose,
-    );
+    let subject = beginning.header.subject.clone();
+    let purpose = &mut beginning.header.purpose;
     patience.set(subject.is_replica.then_some(SILENCE_MAX_MS));
     // The replication of an older source has no other way to ask for that.
     if *purpose == Purpose::Stage
@@ -497,12 +490,17 @@ fn drop_partial(
     if target.state.partial().is_some() {
         target.drop_run().map_err(explain)?;
     }
-    let (Some(site), Some(current), true) =
-        (site, target.state.current.clone(), target.state.is_torn)
-    else {
+    let Some(site) = site else {
         return Ok(());
     };
-    let (wanted, source) = (SnapshotId::from(&current), target.state.source.clone());
+    let Some(current) = target.state.current.clone() else {
+        return Ok(());
+    };
+    let true = target.state.is_torn else {
+        return Ok(());
+    };
+    let wanted = SnapshotId::from(&current);
+    let source = target.state.source.clone();
     if let Some(base) = site.bases()?.iter().find(|base| base.uuid == wanted.uuid) {
         let saved = site.restore(&base.name, !only_streams_wrote)?;
         if !only_streams_wrote {
@@ -547,11 +545,10 @@ pub(super) fn settle(place: &Place, dir: &Path, only_streams_wrote: bool) -> Out
 }
 
 pub(super) fn run(place: &Place, args: &ReceiveArgs) -> Outcome<u8> {
-    let (dir, before) = (&args.dir, TargetState::of(&args.dir).unwrap_or_default());
-    let (admit, takes_stream) = (
-        || super::role::admit(place, args, None),
-        !args.state && !args.drop,
-    );
+    let dir = &args.dir;
+    let before = TargetState::of(&args.dir).unwrap_or_default();
+    let admit = || super::role::admit(place, args, None);
+    let takes_stream = !args.state && !args.drop;
     if args.empty_aside {
         if std::io::stdin().is_terminal() {
             super::leave::confirm(&format!(
@@ -631,9 +628,9 @@ pub(super) fn run(place: &Place, args: &ReceiveArgs) -> Outcome<u8> {
              tries them again"
         );
     }
-    flaw_lines(&flaws(&state))
-        .iter()
-        .for_each(|line| eprintln!("warning: {line}"));
+    for line in flaw_lines(&flaws(&state)).iter() {
+        eprintln!("warning: {line}");
+    }
     // A script must learn of the first gap, unless it has allowed gaps.
     Ok((takes_stream
         && !args.force
@@ -649,8 +646,9 @@ mod tests {
 
     #[test]
     fn a_silent_source_ends_the_input() {
-        let ((reader, mut writer), patience, mut all) =
-            (io::pipe().unwrap(), Cell::new(Some(1)), Vec::new());
+        let (reader, mut writer) = io::pipe().unwrap();
+        let patience = Cell::new(Some(1));
+        let mut all = Vec::new();
         io::Write::write_all(&mut writer, b"begin").unwrap();
         let error = Impatient(reader, &patience)
             .read_to_end(&mut all)

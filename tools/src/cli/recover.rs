@@ -65,7 +65,8 @@ fn voting(alive: &[NodeId], reports: &Reports, me: &Survivor) -> Vec<NodeId> {
 
 /// Describes how much of each file system has no current copy on this node.
 fn missing(config: &Config, me: NodeId) -> Vec<String> {
-    let (mut none, mut old) = (BTreeMap::<&str, u64>::new(), BTreeMap::<&str, u64>::new());
+    let mut none = BTreeMap::<&str, u64>::new();
+    let mut old = BTreeMap::<&str, u64>::new();
     for mirror in config.mirrors.values() {
         let Some(fs) = config.filesystems.get(&mirror.fs) else {
             continue;
@@ -123,7 +124,8 @@ pub(super) fn run(place: &Place, args: &RecoverArgs) -> Outcome<u8> {
     let settings = Settings::load(&place.config_file())?;
     let node = Survivor::find(&settings.state_dir, kept(&settings)?)
         .context(|| "cannot use this node's state".into())?;
-    let (me, config) = (node.node(), node.config.clone());
+    let me = node.node();
+    let config = node.config.clone();
     let voters = config.nodes.values().filter(|node| node.voter).count();
     let alive = alive(&config, me);
     say!(
@@ -192,7 +194,9 @@ pub(super) fn run(place: &Place, args: &RecoverArgs) -> Outcome<u8> {
         say!(
             "If the other nodes do not come back, this data is lost or reverts to an older state:"
         );
-        missing.iter().for_each(|line| say!("{line}"));
+        for line in missing.iter() {
+            say!("{line}");
+        }
     }
     if !args.accept_loss {
         say!(
@@ -206,7 +210,8 @@ pub(super) fn run(place: &Place, args: &RecoverArgs) -> Outcome<u8> {
         return Ok(0);
     }
     // The note comes first, so that no crash hides the loss.
-    let (note, dir) = (Note::unbounded(Cause::Accepted), &settings.state_dir);
+    let note = Note::unbounded(Cause::Accepted);
+    let dir = &settings.state_dir;
     let noted = note
         .leave(dir)
         .context(|| format!("cannot write to {}; nothing was changed", dir.display()));

@@ -173,7 +173,8 @@ impl Orders {
             Some(Err(_)) => bail!("--dir must be UTF-8"),
             dir => dir.and_then(Result::ok).map(|dir| format!("/{dir}")),
         };
-        let (target, every_s) = (target.to_string(), every.map(|every| every.as_secs()));
+        let target = target.to_string();
+        let every_s = every.map(|every| every.as_secs());
         let options = ReplicaOptions {
             at,
             rate,
@@ -306,7 +307,8 @@ fn line(replica: &ReplicaStatus) -> String {
 }
 
 fn status(client: &Client, fs: Option<&str>, as_json: bool) -> Outcome<u8> {
-    let (replicas, roles) = (replicas(client, fs)?, roles(client, fs)?);
+    let replicas = replicas(client, fs)?;
+    let roles = roles(client, fs)?;
     if let Some(fs) = fs.filter(|_| replicas.is_empty() && roles.is_empty()) {
         bail!("{fs} has no replication, and is no replica; 'pulsar replicate status' lists them");
     }
@@ -317,17 +319,18 @@ fn status(client: &Client, fs: Option<&str>, as_json: bool) -> Outcome<u8> {
     } else if replicas.is_empty() && roles.is_empty() {
         say!("no file system has a copy at another site; 'pulsar replicate add' orders one");
     } else {
-        roles.iter().for_each(
-            |RoleStatus {
-                 fs,
-                 role,
-                 received_s,
-                 ..
-             }| say!("{fs} is {}", describe_role(*role, *received_s)),
-        );
-        replicas
-            .iter()
-            .for_each(|replica| say!("{}", line(replica)));
+        for RoleStatus {
+            fs,
+            role,
+            received_s,
+            ..
+        } in roles.iter()
+        {
+            say!("{fs} is {}", describe_role(*role, *received_s));
+        }
+        for replica in replicas.iter() {
+            say!("{}", line(replica));
+        }
     }
     Ok(replicas
         .iter()
@@ -341,7 +344,8 @@ fn for_each(
     fs: Option<&str>,
     work: impl Fn(String, String) -> Outcome<u8>,
 ) -> Outcome<u8> {
-    let (own, mut code) = (replicas(client, fs)?, 0);
+    let own = replicas(client, fs)?;
+    let mut code = 0;
     if own.is_empty() {
         bail!(
             "{} has no replication; 'pulsar replicate status' lists them",
@@ -375,9 +379,9 @@ fn verify(client: &Client, fs: String, target: String) -> Outcome<u8> {
         1 => say!("{name}: 1 file differs; --repair sends it"),
         count => say!("{name}: {count} files differ; --repair sends them"),
     }
-    super::receive::flaw_lines(&flaws)
-        .iter()
-        .for_each(|line| say!("  {line}"));
+    for line in super::receive::flaw_lines(&flaws).iter() {
+        say!("  {line}");
+    }
     Ok((!flaws.is_whole()).into())
 }
 

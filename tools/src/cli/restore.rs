@@ -110,11 +110,10 @@ fn device(dir: &Path) -> Outcome<Device> {
 impl Site {
     /// Finds a directory, if it lies on Pulsar.
     pub(super) fn of(place: &Place, dir: &Path) -> Outcome<Option<Site>> {
-        let (device, dir) = (
-            device(dir)?,
-            dir.canonicalize()
-                .context(|| format!("cannot open {}", dir.display()))?,
-        );
+        let device = device(dir)?;
+        let dir = dir
+            .canonicalize()
+            .context(|| format!("cannot open {}", dir.display()))?;
         let above = mounted()?
             .into_iter()
             .filter(|mount| mount.device == device && dir.starts_with(&mount.dir));
@@ -122,12 +121,10 @@ impl Site {
             return Ok(None);
         };
         // The mount may be a bind mount of a subdirectory. The daemon's own one shows the root.
-        let (client, full) = (
-            place.client()?,
-            mount
-                .root
-                .join(dir.strip_prefix(&mount.dir).unwrap_or(&dir)),
-        );
+        let client = place.client()?;
+        let full = mount
+            .root
+            .join(dir.strip_prefix(&mount.dir).unwrap_or(&dir));
         let whole = mounts_of(&client)?
             .into_iter()
             .find(|whole| whole.device == device);
@@ -257,15 +254,13 @@ impl Site {
                 .any(|fs| *fs == self.fs)
                 && !matches!(service.state, ServiceState::Stopped | ServiceState::Done)
         };
-        let (fs, services) = (
-            &self.fs,
-            Vec::from_iter(
-                status
-                    .services
-                    .iter()
-                    .filter(runs_here)
-                    .map(|service| &*service.name),
-            ),
+        let fs = &self.fs;
+        let services = Vec::from_iter(
+            status
+                .services
+                .iter()
+                .filter(runs_here)
+                .map(|service| &*service.name),
         );
         if !services.is_empty() {
             bail!(
@@ -323,7 +318,9 @@ fn print(differences: &[DifferenceLine], as_json: bool) -> Outcome<u8> {
     if as_json {
         json(&serde_json::json!({ "schema_version": SCHEMA_VERSION, "differences": differences }))?;
     } else {
-        differences.iter().for_each(|line| say!("{line}"));
+        for line in differences.iter() {
+            say!("{line}");
+        }
     }
     Ok(0)
 }
@@ -339,7 +336,8 @@ pub(super) fn diff(
     }: DiffArgs,
 ) -> Outcome<u8> {
     let (fs, from, to) = snapshot_names::sides(&fs, from, to)?;
-    let (client, dir) = (place.client()?, dir.unwrap_or_default());
+    let client = place.client()?;
+    let dir = dir.unwrap_or_default();
     let mounts = if dir.is_absolute() {
         mounts_of(&client)?
     } else {
@@ -368,11 +366,12 @@ fn print_result(what: &str, snapshot: &str, report: &RestoreReport) {
         above_limits,
         ..
     } = report;
-    failures
-        .iter()
-        .for_each(|FlawedFile { path, reason }| eprintln!("cannot restore {path}: {reason}"));
+    for FlawedFile { path, reason } in failures.iter() {
+        eprintln!("cannot restore {path}: {reason}");
+    }
     for account in above_limits {
-        let (name, used) = (super::quota::name_of(account), human(account.used_bytes));
+        let name = super::quota::name_of(account);
+        let used = human(account.used_bytes);
         eprintln!(
             "warning: {name} is above its quota now, with {used} in {} files; 'pulsar quota set' \
              raises it",
@@ -413,7 +412,9 @@ pub(super) fn directory(
     dir: &Path,
     no_save: bool,
 ) -> Outcome<u8> {
-    let (fs, snapshot, path) = (fs.into(), Some(snapshot.into()), Some(dir.into()));
+    let fs = fs.into();
+    let snapshot = Some(snapshot.into());
+    let path = Some(dir.into());
     restore(
         place,
         RestoreArgs {
@@ -441,7 +442,8 @@ pub(super) fn restore(place: &Place, args: RestoreArgs) -> Outcome<u8> {
         ..
     } = args;
     let (fs, snapshot, path) = snapshot_names::with_path(&fs, snapshot, path)?;
-    let (client, path) = (place.client()?, path.unwrap_or_else(|| "/".into()));
+    let client = place.client()?;
+    let path = path.unwrap_or_else(|| "/".into());
     let mounts = Vec::from_iter(
         mounts_of(&client)?
             .into_iter()
@@ -467,11 +469,9 @@ pub(super) fn restore(place: &Place, args: RestoreArgs) -> Outcome<u8> {
     if dry_run {
         return print(&site.diff((None, Some(snapshot)))?, as_json);
     }
-    let (inner, path, is_replica) = (
-        Path::new(OsStr::from_bytes(&path.0)),
-        show_path(&path.0),
-        super::role::is_replica(&site.client, &site.fs)?,
-    );
+    let inner = Path::new(OsStr::from_bytes(&path.0));
+    let path = show_path(&path.0);
+    let is_replica = super::role::is_replica(&site.client, &site.fs)?;
     if is_replica && !site.is_root() {
         bail!(
             "{} is a replica, so only a restore of all files can change it; copy the files out of \
@@ -496,9 +496,9 @@ pub(super) fn restore(place: &Place, args: RestoreArgs) -> Outcome<u8> {
     if is_replica {
         // A restore that lacks space must not end the replication.
         site.order_restore(&snapshot, !no_save, true)?;
-        super::role::promote_as_it_is(&site.client, &site.fs)?
-            .into_iter()
-            .for_each(|text| eprintln!("{text}"));
+        if let Some(text) = super::role::promote_as_it_is(&site.client, &site.fs)? {
+            eprintln!("{text}");
+        }
         dir.iter()
             .try_for_each(|dir| super::role::until_unlocked(dir))?;
     }

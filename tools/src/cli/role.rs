@@ -116,7 +116,8 @@ pub(super) fn admit(place: &Place, args: &ReceiveArgs, subject: Option<&Subject>
 
 /// Describes a directory for a source that may want to replicate into it.
 pub(super) fn describe(place: &Place, args: &ReceiveArgs) -> Outcome<PlaceReport> {
-    let (dir, exists) = (&args.dir, args.dir.exists());
+    let dir = &args.dir;
+    let exists = args.dir.exists();
     let above = dir
         .parent()
         .filter(|above| !above.as_os_str().is_empty())

@@ -174,14 +174,17 @@ fn list_one(place: &Place, which: &str, with_space: bool, as_json: bool) -> Outc
             .map(|snapshot| row(snapshot.name.clone(), snapshot))
             .collect(),
     );
-    notes(&list).for_each(|note| say!("{note}"));
+    for note in notes(&list) {
+        say!("{note}");
+    }
     Ok(())
 }
 
 /// A file system that cannot answer does not hide the others.
 fn list_all(place: &Place, with_space: bool, as_json: bool) -> Outcome<()> {
     let status = expect_answer!(place.client()?.call(Request::Status, CHANGE)?, Answer::Status(status) => status);
-    let (mut lists, mut failures) = (Vec::new(), Vec::new());
+    let mut lists = Vec::new();
+    let mut failures = Vec::new();
     for fs in status.filesystems {
         match list(place, fs.name.clone(), with_space) {
             Ok(list) => lists.push((fs.name, list)),
@@ -204,9 +207,11 @@ fn list_all(place: &Place, with_space: bool, as_json: bool) -> Outcome<()> {
                 .map(move |own| row(format!("{fs}@{}", own.name), own))
         });
         show_rows(rows.collect());
-        lists
-            .iter()
-            .for_each(|(fs, list)| notes(list).for_each(|note| say!("{fs}: {note}")));
+        for (fs, list) in lists.iter() {
+            for note in notes(list) {
+                say!("{fs}: {note}");
+            }
+        }
     }
     if !failures.is_empty() {
         bail!("{}", failures.join("; "));
@@ -239,10 +244,8 @@ fn row(name: String, snapshot: &SnapshotStatus) -> Vec<String> {
         None if snapshot.is_common => "not while common".into(),
         None => "never".into(),
     };
-    let (tags, target) = (
-        holds.iter().map(|tag| format!("hold {tag}")),
-        held_by.iter().map(|to| format!("replicate to {to}")),
-    );
+    let tags = holds.iter().map(|tag| format!("hold {tag}"));
+    let target = held_by.iter().map(|to| format!("replicate to {to}"));
     let holders = Vec::from_iter(tags.chain(target).chain(used_by.iter().cloned())).join(", ");
     let age = format!("{} ago", duration(unix_seconds().saturating_sub(*taken)));
     vec![

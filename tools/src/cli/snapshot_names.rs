@@ -147,10 +147,8 @@ mod tests {
             ["data@b", "b", "data"].map(to),
             [Some("b".into()), Some("b".into()), None]
         );
-        let (a, path) = (
-            || Some(PathBuf::from("a")),
-            || Some(PathBuf::from("/me@home")),
-        );
+        let a = || Some(PathBuf::from("a"));
+        let path = || Some(PathBuf::from("/me@home"));
         assert_eq!(
             with_path("data@a", path(), None),
             Ok(("data".into(), "a".into(), path()))

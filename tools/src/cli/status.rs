@@ -115,10 +115,8 @@ pub(super) fn run(place: &Place, args: &StatusArgs) -> Outcome<u8> {
         Err(why) => {
             let mut none = NoStatus::new(&why);
             if let Some(problem) = none.problems.first_mut().filter(|_| place.has_only_dev()) {
-                (problem.what, problem.action) = (
-                    ONLY_DEV.into(),
-                    "run 'pulsar dev status' or 'pulsar dev on 1 status'".into(),
-                );
+                problem.what = ONLY_DEV.into();
+                problem.action = "run 'pulsar dev status' or 'pulsar dev on 1 status'".into();
             }
             if args.json {
                 json(&none)?;
@@ -195,10 +193,8 @@ pub(super) fn nodes(place: &Place, as_json: bool) -> Outcome<u8> {
         } else {
             state
         };
-        let (role, labels) = (
-            role_of(n).unwrap_or("-"),
-            labels_text(n).unwrap_or_else(|| "-".into()),
-        );
+        let role = role_of(n).unwrap_or("-");
+        let labels = labels_text(n).unwrap_or_else(|| "-".into());
         vec![
             n.name.clone(),
             n.addr.clone(),
@@ -230,10 +226,8 @@ pub(super) fn disks(place: &Place, as_json: bool) -> Outcome<u8> {
                 .map_or_else(|| "-".into(), |path| path.display().to_string())
         };
         let state = with_plans(&d.state.to_string(), d.leaving, d.drain.as_deref());
-        let (path, errors) = (
-            d.facts.path.clone().unwrap_or_else(recorded),
-            d.facts.errors.map_or("-".into(), errors_text),
-        );
+        let path = d.facts.path.clone().unwrap_or_else(recorded);
+        let errors = d.facts.errors.map_or("-".into(), errors_text);
         vec![
             format!("d{}", d.id),
             d.node.clone(),
@@ -261,14 +255,12 @@ pub(super) fn disks(place: &Place, as_json: bool) -> Outcome<u8> {
 pub(super) fn filesystems(place: &Place, as_json: bool) -> Outcome<u8> {
     let status = fetched(place)?;
     let rows = status.filesystems.iter().map(|f| {
-        let (used, state) = (
-            f.used_bytes.map_or("-".into(), human),
-            if f.formatted {
-                "ready"
-            } else {
-                "not formatted"
-            },
-        );
+        let used = f.used_bytes.map_or("-".into(), human);
+        let state = if f.formatted {
+            "ready"
+        } else {
+            "not formatted"
+        };
         let limit = f
             .limit_bytes
             .map_or_else(|| if f.reserved { "-" } else { "none" }.into(), human);
@@ -345,7 +337,9 @@ mod tests {
     #[test]
     fn one_copy_is_singular() {
         let mut config = three();
-        config.filesystems.values_mut().for_each(|fs| fs.copies = 1);
+        for fs in config.filesystems.values_mut() {
+            fs.copies = 1;
+        }
         assert!(render(&assess(&view(config), &facts()), false).contains(" 1 copy, "));
     }
 

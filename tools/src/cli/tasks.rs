@@ -84,7 +84,9 @@ fn report(answer: Answer, as_json: bool) -> Outcome<TaskReport> {
     if as_json {
         return json(&report).map(|()| report);
     }
-    report.lines.iter().for_each(|line| say!("{line}"));
+    for line in report.lines.iter() {
+        say!("{line}");
+    }
     let progress = match report.total {
         0 => String::new(),
         total => format!(", {} of {total} blocks", report.done),

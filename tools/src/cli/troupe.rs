@@ -143,22 +143,18 @@ impl AddArgs {
             .map(|path| spec::password(&name, &read_password(&path)?))
             .transpose()
             .map_err(refuse)?;
-        let (dir, on) = (
-            dir.as_deref().map(resolve).transpose()?,
-            on.iter().map(|selector| selector.trim().into()).collect(),
-        );
+        let dir = dir.as_deref().map(resolve).transpose()?;
+        let on = on.iter().map(|selector| selector.trim().into()).collect();
         let max_log = max_log.map(|Size(bytes)| bytes);
-        let (troupe, env) = (
-            Some(TroupeSpec {
-                replicas,
-                spread,
-                timeout,
-                replace_after,
-                max_log,
-                ..TroupeSpec::default()
-            }),
-            env.into_iter().collect(),
-        );
+        let troupe = Some(TroupeSpec {
+            replicas,
+            spread,
+            timeout,
+            replace_after,
+            max_log,
+            ..TroupeSpec::default()
+        });
+        let env = env.into_iter().collect();
         let spec = Spec {
             troupe,
             listen,
@@ -258,10 +254,8 @@ fn show(items: &[ServiceStatus], is_one: bool) {
             .iter()
             .filter(|member| member.state == Standing::Current)
             .count();
-        let (current, calls) = (
-            format!("{current} of {}", members.len()),
-            calls.map_or("-".into(), |calls| calls.to_string()),
-        );
+        let current = format!("{current} of {}", members.len());
+        let calls = calls.map_or("-".into(), |calls| calls.to_string());
         let listen = listen.clone().unwrap_or_default();
         let limit = max_log_bytes
             .map(|most| format!(" of {}", human(most)))

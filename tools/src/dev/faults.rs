@@ -43,9 +43,9 @@ impl Dev {
                         Signal::SIGCONT
                     },
                 )?;
-                nodes
-                    .iter()
-                    .for_each(|node| say!("n{node} {}", if pause { "frozen" } else { "resumed" }));
+                for node in nodes.iter() {
+                    say!("n{node} {}", if pause { "frozen" } else { "resumed" });
+                }
             }
             DevVerb::Cut { nodes, .. } | DevVerb::Slow { nodes, .. } | DevVerb::Heal(nodes) => {
                 self.known(&nodes.nodes)?;
@@ -145,10 +145,8 @@ impl Dev {
     /// Kills the supervisors of a node and their programs, and removes their addresses from its
     /// network.
     fn kill_services(&self, node: usize) -> Outcome<()> {
-        let (supervisors, netns) = (
-            Supervisors::beside(&self.settings(node)?.control),
-            self.netns(node),
-        );
+        let supervisors = Supervisors::beside(&self.settings(node)?.control);
+        let netns = self.netns(node);
         let inside = std::thread::spawn(move || {
             netns
                 .as_deref()

@@ -105,7 +105,9 @@ pub fn run(args: &DevArgs) -> Outcome<u8> {
 /// If the command or a program in it can have its own `--dir`, that must name a local cluster.
 fn without_dir(command: &[OsString]) -> (Option<PathBuf>, Vec<&OsString>) {
     let is_ours = |path: &PathBuf| path.join(RECORD).exists() || !takes_dir(command);
-    let (mut dir, mut rest, mut words) = (None, Vec::new(), command.iter());
+    let mut dir = None;
+    let mut rest = Vec::new();
+    let mut words = command.iter();
     while let Some(word) = words.next() {
         let joined = word
             .to_str()
@@ -351,10 +353,8 @@ impl Dev {
             daemons::start_daemon(&self.exe, &self.config(*node), self.netns(*node).as_deref())?;
             say!("n{node} is running");
         }
-        let (running, all) = (
-            self.all().filter(|n| self.process(*n).is_some()).count(),
-            self.record.nodes,
-        );
+        let running = self.all().filter(|n| self.process(*n).is_some()).count();
+        let all = self.record.nodes;
         if running * 2 <= all {
             let result = if self.has_running_majority() {
                 "they hold a majority of the votes, but may lack copies"
@@ -407,9 +407,8 @@ impl Dev {
     /// The daemon restores the bind mounts just after their mount. Another file system may delay
     /// its report forever.
     fn wait_for_binds(&self, node: usize) -> Outcome<()> {
-        let (client, request) = (Client::of(&self.settings(node)?), || Request::Broken {
-            follow: false,
-        });
+        let client = Client::of(&self.settings(node)?);
+        let request = || Request::Broken { follow: false };
         for _ in 0..200 {
             if !matches!(client.try_call(request(), QUICK), Ok(Answer::Broken(state)) if state.is_restoring)
             {

@@ -68,7 +68,8 @@ impl Dev {
             );
         }
         let nodes = args.nodes.unwrap_or(NODES);
-        let (copies, nodes) = (args.copies.unwrap_or(nodes.min(2)), usize::from(nodes));
+        let copies = args.copies.unwrap_or(nodes.min(2));
+        let nodes = usize::from(nodes);
         if usize::from(copies) > nodes {
             return Err(
                 Failure::new(format!("{copies} copies need {copies} nodes, not {nodes}"))
@@ -89,7 +90,8 @@ impl Dev {
         };
         dev.save()?;
         dev.make(args).map_err(|e| {
-            let (dir, logs) = (dev.dir.display(), dev.dir.join("state/n*/data/pulsard.log"));
+            let dir = dev.dir.display();
+            let logs = dev.dir.join("state/n*/data/pulsard.log");
             let stays = format!(
                 "the unfinished cluster stays for you to inspect (logs: {})",
                 logs.display()
@@ -118,10 +120,8 @@ impl Dev {
                 self.disk(node).display(),
                 args.disk_size.unwrap_or(DISK_SIZE).0
             );
-            let (data, control) = (
-                state.join("data").display().to_string(),
-                state.join("control.sock").display().to_string(),
-            );
+            let data = state.join("data").display().to_string();
+            let control = state.join("control.sock").display().to_string();
             let cache = args.cache_mib.to_string();
             let mut words = match node {
                 1 => vec!["init", "--cluster", "dev", "--timings", &args.timings],
@@ -269,16 +269,14 @@ impl Dev {
     }
 
     fn hints(&self) {
-        let (
-            dir,
-            exe,
-            Record {
-                nodes,
-                copies,
-                netns,
-                ..
-            },
-        ) = (self.dir.display(), self.exe.display(), &self.record);
+        let dir = self.dir.display();
+        let exe = self.exe.display();
+        let Record {
+            nodes,
+            copies,
+            netns,
+            ..
+        } = &self.record;
         say!(
             "\nThe cluster is up: {nodes} nodes, {copies} copies, mounted at {dir}/n1 … n{nodes}. \
              To try:"
@@ -348,9 +346,9 @@ impl Dev {
             );
         }
         // A daemon removes its PID file a moment before it unlocks its state.
-        processes
-            .iter()
-            .for_each(|process| _ = process.wait_gone(Duration::from_secs(5)));
+        for process in processes.iter() {
+            let _ = process.wait_gone(Duration::from_secs(5));
+        }
         for settings in dev.all().filter_map(|node| dev.settings(node).ok()) {
             failures.extend(
                 daemon::volumes::Driver::of(&settings)

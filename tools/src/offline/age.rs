@@ -55,7 +55,8 @@ pub(super) fn describe(config: &Config, given: &VecMap<DiskId, Given>) -> Vec<St
 
 /// The reasons why a file system may have acknowledged writes that the given disks lack.
 pub(super) fn doubts(config: &Config, given: &VecMap<DiskId, Given>, fs: &FsInfo) -> Vec<String> {
-    let (mut doubts, mut absent) = (VecSet::new(), VecSet::new());
+    let mut doubts = VecSet::new();
+    let mut absent = VecSet::new();
     for mirror in fs.mirrors.iter().filter_map(|id| config.mirrors.get(id)) {
         let current = mirror
             .members
@@ -158,7 +159,8 @@ mod tests {
 
     #[test]
     fn one_flawless_copy_is_enough() {
-        let (config, mut disks) = (three(), given(&[1, 2, 3]));
+        let config = three();
+        let mut disks = given(&[1, 2, 3]);
         disks.get_mut(&DiskId(1)).unwrap().has_damaged_log = true;
         assert_eq!(said(&config, &disks), "");
         disks.get_mut(&DiskId(2)).unwrap().epoch = Some(Epoch(6));

@@ -62,7 +62,8 @@ async fn check_all(disks: &[PathBuf], args: &FsckArgs) -> Outcome<u8> {
             say!("{line}")
         }
     }
-    let (mut code, mut any) = (exit::CLEAN, false);
+    let mut code = exit::CLEAN;
+    let mut any = false;
     for (id, info) in disks
         .config
         .filesystems
@@ -176,7 +177,9 @@ async fn check_one(disks: &Arc<Disks>, id: FsId, info: &FsInfo, args: &FsckArgs)
     if args.json {
         crate::show::json(&report)?;
     } else {
-        report.lines.iter().for_each(|line| say!("{line}"));
+        for line in report.lines.iter() {
+            say!("{line}");
+        }
     }
     if let Some(advice) = advice.filter(|_| exit::of(&report) != exit::CORRECTED) {
         eprintln!("fsck.pulsarfs: {name}: {advice}");

@@ -132,19 +132,17 @@ async fn copies(disks: &Disks, block: BlockNo) -> Outcome<()> {
             .pop()
         {
             Some(OfflineBlock::Good { data, tag, version }) => {
-                let (owner, epoch, counter) = (
-                    BlockNo::unpack(tag.owner),
-                    version.epoch(),
-                    version.0 as u64,
-                );
+                let owner = BlockNo::unpack(tag.owner);
+                let epoch = version.epoch();
+                let counter = version.0 as u64;
                 say!(
                     "{place}: {:?}, owner {owner}, offset {}, version {epoch}.{counter}",
                     tag.kind,
                     tag.offset
                 );
-                fs::upkeep::dump::describe(block, tag.kind, &data)
-                    .iter()
-                    .for_each(|line| say!("  {line}"));
+                for line in fs::upkeep::dump::describe(block, tag.kind, &data).iter() {
+                    say!("  {line}");
+                }
             }
             _ => say!("{place}: damaged"),
         }

@@ -174,7 +174,9 @@ impl Source {
                 .read_run(first.mirror, base, first.index, count)
                 .await
             else {
-                damaged.iter_mut().for_each(|damaged| *damaged += 1);
+                for damaged in damaged.iter_mut() {
+                    *damaged += 1;
+                }
                 continue;
             };
             for ((best, damaged), found) in best.iter_mut().zip(&mut damaged).zip(found) {

@@ -40,7 +40,9 @@ impl Carried {
 }
 
 pub(super) async fn open(paths: &[PathBuf]) -> Outcome<Disks> {
-    let (mut opened, mut unusable, mut newest) = (Vec::new(), Vec::new(), None::<Carried>);
+    let mut opened = Vec::new();
+    let mut unusable = Vec::new();
+    let mut newest = None::<Carried>;
     for path in paths {
         let about = |why: &dyn std::fmt::Display| format!("disk {}: {why}", path.display());
         let mut device: Arc<dyn BlockDevice> = match open_unused(path) {
@@ -80,7 +82,9 @@ pub(super) async fn open(paths: &[PathBuf]) -> Outcome<Disks> {
                 .as_ref()
                 .filter(|other| other.config.cluster != config.cluster)
             {
-                let (path, own, other) = (path.display(), &config.name, &other.config.name);
+                let path = path.display();
+                let own = &config.name;
+                let other = &other.config.name;
                 let text = format!(
                     "disk {path} belongs to cluster {own}, the others to {other}; name only disks \
                      of one cluster"
@@ -141,7 +145,8 @@ fn assemble(
     };
     // Of two images of one disk, the later one counts.
     opened.sort_by_key(|(_, reader)| std::cmp::Reverse(reader.label().generation));
-    let (mut readers, mut given) = (VecMap::new(), VecMap::new());
+    let mut readers = VecMap::new();
+    let mut given = VecMap::new();
     for (path, reader) in opened {
         match config
             .disks

@@ -96,7 +96,8 @@ pub(super) struct WritableDisks {
 impl WritableDisks {
     /// Opens the disks. After an error, the file system is unchanged.
     pub(super) async fn open(disks: &Disks, id: FsId, name: &str) -> Outcome<WritableDisks> {
-        let (config, mut epochs) = (&disks.config, VecMap::new());
+        let config = &disks.config;
+        let mut epochs = VecMap::new();
         for (disk, reader) in &disks.readers {
             let reader = reader.lock().await;
             if reader.is_doubtful() || reader.label().epoch == Epoch(0) {
@@ -108,13 +109,11 @@ impl WritableDisks {
             epochs.insert(*disk, reader.label().epoch);
         }
         require_all(config, id, &epochs)?;
-        let (options, mut open) = (
-            MirrorOptions {
-                is_offline: true,
-                ..MirrorOptions::default()
-            },
-            Vec::new(),
-        );
+        let options = MirrorOptions {
+            is_offline: true,
+            ..MirrorOptions::default()
+        };
+        let mut open = Vec::new();
         let copies = config
             .mirrors
             .values()
@@ -237,10 +236,9 @@ mod tests {
     fn repairs_need_all_disks_and_no_daemon() {
         let mut config = node::testing::three();
         config.epoch = Epoch(9);
-        config
-            .nodes
-            .values_mut()
-            .for_each(|node| node.recovered = Epoch(8));
+        for node in config.nodes.values_mut() {
+            node.recovered = Epoch(8);
+        }
         let refusal = |config: &Config, epochs: &[u64]| {
             let given = (1..)
                 .map(DiskId)

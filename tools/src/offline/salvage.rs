@@ -82,9 +82,9 @@ pub fn salvage(what: &What, tell: &Tell) -> Outcome<bool> {
 
 async fn salvage_all(what: &What, tell: &Tell) -> Outcome<bool> {
     let disks = Arc::new(open(&what.disks).await?);
-    age::describe(&disks.config, &disks.given)
-        .iter()
-        .for_each(|line| say!("{line}"));
+    for line in age::describe(&disks.config, &disks.given).iter() {
+        say!("{line}");
+    }
     let wanted = |(_, info): &(&FsId, &FsInfo)| {
         info.formatted && what.fs.as_ref().is_none_or(|name| *name == info.name)
     };
@@ -167,7 +167,9 @@ async fn salvage_one(
         );
     }
     let doubts = disks.doubts(info);
-    doubts.iter().for_each(|doubt| say!("{doubt}"));
+    for doubt in doubts.iter() {
+        say!("{doubt}");
+    }
     // A flush reports only the errors that occur after its descriptor was opened.
     let target = File::open(&top).context(|| format!("cannot open {}", top.display()))?;
     let fs = FileSystem::open_damaged(Arc::new(Frozen::new(source)), Arc::new(Time::default)).await;
@@ -455,10 +457,10 @@ impl Salvage<'_> {
     /// Restores the hard links of a copied file that damaged directories have lost.
     fn link_again(&mut self, first: &Path, names: &[(Ino, Option<Bytes>)]) -> Outcome<()> {
         for (dir, name) in names {
-            let (Some(place), Some(name)) = (
-                self.places.get(dir).filter(|_| self.damaged.contains(dir)),
-                name,
-            ) else {
+            let Some(place) = self.places.get(dir).filter(|_| self.damaged.contains(dir)) else {
+                continue;
+            };
+            let Some(name) = name else {
                 continue;
             };
             let to = place.join(OsStr::from_bytes(name));
@@ -539,10 +541,8 @@ impl Salvage<'_> {
                 }
             },
             _ => {
-                let (kind, mode) = (
-                    SFlag::from_bits_truncate(attributes.mode),
-                    Mode::from_bits_truncate(attributes.mode & 0o600),
-                );
+                let kind = SFlag::from_bits_truncate(attributes.mode);
+                let mode = Mode::from_bits_truncate(attributes.mode & 0o600);
                 mknod(to, kind & SFlag::S_IFMT, mode, attributes.rdev.into())
                     .map_err(io::Error::from)
             }
@@ -576,7 +576,8 @@ impl Salvage<'_> {
 
     async fn copy_data(&mut self, attributes: &Attributes, to: &Path) -> io::Result<()> {
         let file = File::create_new(to)?;
-        let (mut lost, mut unknown) = (0, 0);
+        let mut lost = 0;
+        let mut unknown = 0;
         let mut offset = 0;
         while offset < attributes.size && unknown < UNKNOWN_MAX {
             // Without the location of the data, reading single blocks would fail as well.
@@ -667,7 +668,8 @@ impl Salvage<'_> {
             )?;
         }
         let time = |time: Time| TimeSpec::new(time.seconds, i64::from(time.nanos));
-        let (atime, mtime) = (time(attributes.atime), time(attributes.mtime));
+        let atime = time(attributes.atime);
+        let mtime = time(attributes.mtime);
         let dated = utimensat(
             nix::fcntl::AT_FDCWD,
             to,

@@ -61,7 +61,9 @@ impl Solo {
                 .any(|copy| copy.disk == *id)
         });
         for disk in config.disks.values_mut() {
-            (disk.node, disk.health, disk.waste) = (ME, DiskHealth::Good, Vec::new());
+            disk.node = ME;
+            disk.health = DiskHealth::Good;
+            disk.waste = Vec::new();
         }
         for copy in config
             .mirrors
@@ -154,7 +156,9 @@ impl Cluster for Solo {
                         .members
                         .iter_mut()
                         .filter(|copy| copies.contains(&(*id, copy.disk)));
-                    synced.for_each(|copy| copy.state = MemberState::InSync);
+                    for copy in synced {
+                        copy.state = MemberState::InSync;
+                    }
                 }
             }),
             // The blocks of other file systems look like strays here.
@@ -189,7 +193,8 @@ impl Transport for Loopback {
     }
 
     fn register(&self, channel: Channel, receiver: Arc<dyn Receiver>) {
-        let ((queue, mut messages), from) = (mpsc::unbounded_channel(), self.from);
+        let (queue, mut messages) = mpsc::unbounded_channel();
+        let from = self.from;
         self.queues.lock().insert(channel, queue);
         tokio::spawn(async move {
             while let Some(message) = messages.recv().await {

@@ -94,15 +94,13 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
     } else {
         format!("last recovered layer: {}", layer_name(status.recovered))
     };
-    let (
-        Status {
-            cluster,
-            epoch,
-            node,
-            ..
-        },
-        uptime,
-    ) = (status, duration(status.uptime_s));
+    let Status {
+        cluster,
+        epoch,
+        node,
+        ..
+    } = status;
+    let uptime = duration(status.uptime_s);
     lines.push(format!(
         "\ncluster {cluster}, epoch {epoch}, {leader}, {recovered}; reported by {node}, up for \
          {uptime}"
@@ -170,11 +168,10 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
         } else {
             Level::Bad
         };
-        let (state, plans) = (
-            colour(level, &d.state.to_string()),
-            plans(d.leaving, d.drain.as_deref()),
-        );
-        let (used, size) = (human(d.used_bytes), human(d.size_bytes));
+        let state = colour(level, &d.state.to_string());
+        let plans = plans(d.leaving, d.drain.as_deref());
+        let used = human(d.used_bytes);
+        let size = human(d.size_bytes);
         lines.push(format!(
             "  d{:<11} {:<22} {state}, {used} of {size} allocated to file systems{plans}",
             d.id, d.node
@@ -295,10 +292,8 @@ fn volume_lines(
     let mut lines =
         Vec::from_iter((volumes.len() + drivers.len() > 0).then(|| "\nvolumes".to_owned()));
     if !volumes.is_empty() {
-        let (used, busy) = (
-            volumes.iter().filter_map(|own| own.used_bytes).sum(),
-            volumes.iter().filter(|own| !own.nodes.is_empty()),
-        );
+        let used = volumes.iter().filter_map(|own| own.used_bytes).sum();
+        let busy = volumes.iter().filter(|own| !own.nodes.is_empty());
         lines.push(format!(
             "  {} in all, {} in use, {} used; see 'pulsar volume list'",
             volumes.len(),

@@ -47,7 +47,9 @@ pub struct Bind {
 impl Bind {
     /// A shared and writable bind.
     pub fn new(handle: Handle, target: PathBuf) -> Bind {
-        let (access, options, note) = (Access::Shared, Vec::new(), String::new());
+        let access = Access::Shared;
+        let options = Vec::new();
+        let note = String::new();
         Bind {
             handle,
             target,
@@ -107,10 +109,8 @@ impl Record {
             .then(|| opened.dir.ino())
             .transpose()
             .context(|| format!("cannot open {}", bind.handle))?;
-        let (device, root) = (
-            (opened.mount.device.0, opened.mount.device.1),
-            opened.mount.root.join(bind.handle.path()),
-        );
+        let device = (opened.mount.device.0, opened.mount.device.1);
+        let root = opened.mount.root.join(bind.handle.path());
         Ok(Record {
             user: user.into(),
             client,
@@ -145,7 +145,8 @@ impl Volumes {
     /// Refuses a writable bind of a path in an exclusive volume. It would lack the volume's
     /// tenancy, so two nodes could write.
     fn refuse_bypass(&self, bind: &Bind) -> Result<()> {
-        let (handle, is_writable) = (&bind.handle, !bind.flags()?.is_read_only());
+        let handle = &bind.handle;
+        let is_writable = !bind.flags()?.is_read_only();
         let Some(name) = is_writable
             .then(|| self.exclusive_around(handle))
             .transpose()?
@@ -201,7 +202,8 @@ impl Volumes {
 
     /// Binds a directory for a pod. It does nothing if the bind exists.
     pub fn bind(&self, bind: &Bind) -> Result<()> {
-        let (flags, handle) = (bind.flags()?, &bind.handle);
+        let flags = bind.flags()?;
+        let handle = &bind.handle;
         let what = || format!("cannot create {:?}", bind.target);
         let make = |dir: &Path| {
             std::fs::DirBuilder::new()
@@ -277,7 +279,8 @@ impl Volumes {
 
     /// Lets Docker bind a volume, and returns its path. That path does not exist without the mount.
     pub(crate) fn lend(&self, handle: &Handle, user: &str, expires: Duration) -> Result<PathBuf> {
-        let (bind_lock, opened) = (self.bind_lock(user)?, self.open(handle)?);
+        let bind_lock = self.bind_lock(user)?;
+        let opened = self.open(handle)?;
         let record = Record::new(
             Client::Docker,
             user,
@@ -308,7 +311,8 @@ impl Volumes {
         target: &Path,
         options: Vec<String>,
     ) -> Result<bool> {
-        let ((target, user), opened) = (place(Client::Mount, target)?, self.open(handle)?);
+        let (target, user) = place(Client::Mount, target)?;
+        let opened = self.open(handle)?;
         let bind = Bind {
             options,
             restarts: false,

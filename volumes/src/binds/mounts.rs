@@ -25,10 +25,8 @@ pub fn is_bind_option(option: &str) -> bool {
 pub(super) fn flags(options: &[String], is_read_only: bool) -> Result<Flags> {
     let options = options.iter().flat_map(|list| list.split(','));
     if let Some(option) = options.clone().find(|option| !is_bind_option(option)) {
-        let (shown, known) = (
-            String::from_iter(option.chars().take(100)),
-            bind_flags::options().join(", "),
-        );
+        let shown = String::from_iter(option.chars().take(100));
+        let known = bind_flags::options().join(", ");
         return Err(Error::new(
             Kind::Invalid,
             format!("a volume has no mount option {shown:?}; it has {known}"),

@@ -135,7 +135,8 @@ impl Volumes {
     }
 
     fn users(&self) -> Result<Vec<String>> {
-        let (dir, mut users) = (self.records_dir(), Vec::new());
+        let dir = self.records_dir();
+        let mut users = Vec::new();
         let what = || format!("cannot list {}", dir.display());
         for entry in if_there(std::fs::read_dir(&dir))
             .context(what)?

@@ -92,7 +92,8 @@ fn invalid(text: impl Into<String>) -> Error {
 
 /// Reads a request. Returns its path and its body.
 fn read_request(stream: &mut dyn Read) -> Result<(String, Value)> {
-    let (mut bytes, mut piece) = (Vec::new(), [0; 4096]);
+    let mut bytes = Vec::new();
+    let mut piece = [0; 4096];
     loop {
         let mut headers = [httparse::EMPTY_HEADER; 32];
         let mut request = httparse::Request::new(&mut headers);
@@ -259,13 +260,11 @@ impl Plugin {
     }
 
     fn create(&self, name: &Name, options: &Value) -> Result<()> {
-        let (mut spec, mut from) = (
-            Spec {
-                owner: Client::Docker.name().into(),
-                ..Spec::default()
-            },
-            None::<Handle>,
-        );
+        let mut spec = Spec {
+            owner: Client::Docker.name().into(),
+            ..Spec::default()
+        };
+        let mut from = None::<Handle>;
         for (key, value) in options.as_object().into_iter().flatten() {
             let value = value
                 .as_str()

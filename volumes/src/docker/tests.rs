@@ -11,10 +11,8 @@ impl Engine {
     }
 
     fn send(&self, request: &[u8]) -> std::result::Result<Value, String> {
-        let (mut stream, mut answer) = (
-            UnixStream::connect(&self.0.site.docker_socket).unwrap(),
-            String::new(),
-        );
+        let mut stream = UnixStream::connect(&self.0.site.docker_socket).unwrap();
+        let mut answer = String::new();
         stream
             .write_all(request)
             .and_then(|()| stream.read_to_string(&mut answer))
@@ -51,7 +49,8 @@ impl Engine {
 /// Two engines, and an exclusive volume.
 fn engines() -> (Fake, Engine, Engine) {
     let fake = Fake::new();
-    let (one, two) = (Engine::new(&fake, "n1"), Engine::new(&fake, "n2"));
+    let one = Engine::new(&fake, "n1");
+    let two = Engine::new(&fake, "n2");
     one.call(
         "Create",
         &json!({ "Name": "db", "Opts": { "exclusive": "true", "size": "2000000" } }),
@@ -64,9 +63,9 @@ fn engines() -> (Fake, Engine, Engine) {
 fn an_exclusive_volume_has_one_node() {
     let (fake, one, two) = engines();
     let path = fake.dir(FS_NAME).join("volumes/db/data");
-    ["a", "a", "b"]
-        .into_iter()
-        .for_each(|id| assert_eq!(one.on("Mount", id), Ok(json!({ "Mountpoint": path }))));
+    for id in ["a", "a", "b"] {
+        assert_eq!(one.on("Mount", id), Ok(json!({ "Mountpoint": path })));
+    }
     one.on("Unmount", "a").unwrap();
     assert!(
         ["Mount", "Remove"]

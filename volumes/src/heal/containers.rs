@@ -96,7 +96,8 @@ pub(crate) fn namespaces(records: &[Record]) -> Result<Vec<Container>> {
 /// The containers in these namespaces. The driver kills no other process.
 pub(crate) fn find(records: &[Record]) -> Result<Vec<Container>> {
     // The whole machine may be a container.
-    let (own_id, mut found) = (id_of(std::process::id()), Vec::new());
+    let own_id = id_of(std::process::id());
+    let mut found = Vec::new();
     for whole in namespaces(records)? {
         let mut by_id = BTreeMap::<String, Vec<u32>>::new();
         for (id, pid) in whole
@@ -209,8 +210,9 @@ impl Container {
 
     /// The runtime then starts it again, if its policy says so.
     pub(super) fn kill(&self) {
-        self.left()
-            .for_each(|pid| _ = kill(Pid::from_raw(pid.cast_signed()), Signal::SIGKILL));
+        for pid in self.left() {
+            let _ = kill(Pid::from_raw(pid.cast_signed()), Signal::SIGKILL);
+        }
     }
 
     pub(super) fn is_gone(&self) -> bool {

@@ -49,7 +49,8 @@ impl<'a> Round<'a> {
         tell: &'a dyn Fn(&Bind, &str),
     ) -> Result<Vec<String>> {
         // A record that is newer than the table would seem to have lost its mount.
-        let (records, table) = (volumes.records()?, binds::table()?);
+        let records = volumes.records()?;
+        let table = binds::table()?;
         let mut round = Round {
             volumes,
             broken,
@@ -126,7 +127,8 @@ impl<'a> Round<'a> {
 
     /// Releases the tenancies whose binds or commands have ended while the daemon could not.
     fn release_unused(&self) {
-        let (Volumes { daemon, .. }, own) = (self.volumes, own_prefix());
+        let Volumes { daemon, .. } = self.volumes;
+        let own = own_prefix();
         let is_ours = |user: &str| Client::of(user).is_some() || user.starts_with(&own);
         for fs in BTreeSet::from_iter(
             self.broken
@@ -179,10 +181,10 @@ impl<'a> Round<'a> {
                 .iter()
                 .filter(|(own, _)| own.bind.handle.fs() == fs && !users.contains(&own.user))
             {
-                let (Some(_bind_lock), handle) = (self.bind_lock(record), &record.bind.handle)
-                else {
+                let Some(_bind_lock) = self.bind_lock(record) else {
                     continue;
                 };
+                let handle = &record.bind.handle;
                 let error = match daemon.take(fs, *dir, &record.user, record.bind.access, None) {
                     Ok(grant) if grant.in_the_way.is_empty() => continue,
                     Ok(grant) => in_use(handle, &grant.in_the_way),
@@ -215,11 +217,9 @@ impl<'a> Round<'a> {
             self.volumes.daemon.event(true, &text);
             let is_own =
                 |own: &&Record| container.uses(own) && container.is_in_pod_of(&own.bind.target);
-            self.records
-                .iter()
-                .find(is_own)
-                .into_iter()
-                .for_each(|own| (self.tell)(&own.bind, why));
+            if let Some(own) = self.records.iter().find(is_own) {
+                (self.tell)(&own.bind, why);
+            }
         }
     }
 
@@ -231,7 +231,10 @@ impl<'a> Round<'a> {
                 .any(|(_, user)| *user == record.user)
         };
         for record in Vec::from_iter(self.records.iter().filter(is_fenced).cloned()) {
-            let (Some(_bind_lock), Some(dir)) = (self.bind_lock(&record), record.tenancy) else {
+            let Some(_bind_lock) = self.bind_lock(&record) else {
+                continue;
+            };
+            let Some(dir) = record.tenancy else {
                 continue;
             };
             if let Err(error) = self.regain_one(&record, dir) {
@@ -241,7 +244,8 @@ impl<'a> Round<'a> {
     }
 
     fn regain_one(&mut self, record: &Record, dir: u64) -> Result<()> {
-        let (daemon, Bind { handle, access, .. }) = (&self.volumes.daemon, &record.bind);
+        let daemon = &self.volumes.daemon;
+        let Bind { handle, access, .. } = &record.bind;
         let users = || {
             Result::Ok(Vec::from_iter(
                 containers::find(std::slice::from_ref(record))?
@@ -269,13 +273,13 @@ impl<'a> Round<'a> {
         }
         // A container that starts from now on sees all that the other node has written.
         let users = users()?;
-        users.iter().for_each(|container| {
+        for container in users.iter() {
             self.kill(
                 container,
                 record,
                 "another node has used the volume meanwhile",
             )
-        });
+        }
         if !containers::end(&users) {
             return Err(Error::new(Kind::Busy, "a container survives SIGKILL"));
         }
@@ -365,7 +369,8 @@ impl<'a> Round<'a> {
                 "another node has replaced the volume; stop its containers here",
             ));
         }
-        let (new, table) = (record.moved_to(&opened), binds::table()?);
+        let new = record.moved_to(&opened);
+        let table = binds::table()?;
         let top = linux::mounts::visible(
             Vec::from_iter(mounts::on(&table, &record.bind.target).cloned()),
             &record.bind.target,
@@ -390,7 +395,8 @@ impl<'a> Round<'a> {
     }
 
     fn kill_blocked(&mut self) -> Result<()> {
-        let (now, broken) = (clock::now(), self.broken);
+        let now = clock::now();
+        let broken = self.broken;
         let is_struck = |record: &&Record| {
             broken
                 .blocked

@@ -47,10 +47,8 @@ impl Guest {
             .args(["--mount", "--propagation", "slave", "sh"])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
-        let (mut guest, dir) = (
-            Guest(command.spawn().unwrap()),
-            fake.dir(FS_NAME).canonicalize().unwrap(),
-        );
+        let mut guest = Guest(command.spawn().unwrap());
+        let dir = fake.dir(FS_NAME).canonicalize().unwrap();
         guest.run(&format!("mount -t tmpfs none '{}'", dir.display()));
         let Mounted { device, root, .. } =
             linux::mounts::visible(linux::mounts::of(guest.0.id()).unwrap(), &dir).unwrap();
@@ -129,7 +127,8 @@ fn a_bind_gets_a_missing_tenancy_back() {
 
 #[test]
 fn a_failed_release_blocks_no_volume() {
-    let (fake, name) = (Fake::new(), "db".parse().unwrap());
+    let fake = Fake::new();
+    let name = "db".parse().unwrap();
     let one = fake.node("n1");
     one.create(&name, &Spec::default(), None).unwrap();
     let mut work = || {
@@ -148,9 +147,9 @@ fn only_empty_points_of_subpaths_go() {
     let pod = tempfile::tempdir().unwrap();
     let points = ["db/main/0", "db/main/1/full", "other/main/0"]
         .map(|point| pod.path().join(SUBPATHS).join(point));
-    points
-        .iter()
-        .for_each(|point| std::fs::create_dir_all(point).unwrap());
+    for point in points.iter() {
+        std::fs::create_dir_all(point).unwrap();
+    }
     remove_subpaths(&pod.path().join("volumes/kubernetes.io~csi/db/mount"));
     assert_eq!(points.map(|point| point.exists()), [false, true, true]);
 }

@@ -159,7 +159,9 @@ impl Api {
                 &format!("{list}?limit={PAGE_ITEMS}&continue={}", escape(&next)),
                 None,
             )?;
-            items(&mut page).for_each(|item| visit(&item));
+            for item in items(&mut page) {
+                visit(&item);
+            }
             page["metadata"]["continue"]
                 .as_str()
                 .unwrap_or_default()
@@ -234,10 +236,8 @@ impl Api {
             "PATCH" => "merge-patch+json",
             _ => "json",
         };
-        let (host, body) = (
-            &servers[place],
-            body.map(Value::to_string).unwrap_or_default(),
-        );
+        let host = &servers[place];
+        let body = body.map(Value::to_string).unwrap_or_default();
         let request = format!(
             "{method} {path} HTTP/1.1\r\nHost: {host}\r\nAuthorization: Bearer {token}\r\nUser-Agent: pulsar\r\nConnection: close\r\n\
              Accept: application/json\r\nContent-Type: application/{kind}\r\nContent-Length: {}\r\n\r\n{body}",
@@ -260,11 +260,9 @@ impl Api {
     }
 
     fn connect(&self) -> Answer<(usize, Link)> {
-        let (servers, first, mut failures) = (
-            &self.setting.servers,
-            self.favourite.load(Relaxed),
-            Vec::new(),
-        );
+        let servers = &self.setting.servers;
+        let first = self.favourite.load(Relaxed);
+        let mut failures = Vec::new();
         for place in (0..servers.len()).map(|step| (first + step) % servers.len()) {
             match https::connect(&self.tls, &servers[place]) {
                 Ok(link) => return Ok((place, link)),
@@ -278,13 +276,11 @@ impl Api {
 
 /// Gives the objects of a list their type, which the server states only once.
 fn items(page: &mut Value) -> impl Iterator<Item = Value> {
-    let (version, kind) = (
-        page["apiVersion"].clone(),
-        json!(
-            page["kind"]
-                .as_str()
-                .and_then(|kind| kind.strip_suffix("List"))
-        ),
+    let version = page["apiVersion"].clone();
+    let kind = json!(
+        page["kind"]
+            .as_str()
+            .and_then(|kind| kind.strip_suffix("List"))
     );
     let items = page
         .get_mut("items")

@@ -89,10 +89,8 @@ struct Class {
 
 impl Class {
     fn of(class: &Value) -> Result<Class> {
-        let (options, is_retained) = (
-            class.texts("/mountOptions"),
-            class.text("/reclaimPolicy") != "Delete",
-        );
+        let options = class.texts("/mountOptions");
+        let is_retained = class.text("/reclaimPolicy") != "Delete";
         if let Some(option) = options.iter().find(|option| !is_bind_option(option)) {
             return invalid(format!(
                 "the storage class {} has the mount option {option:?}, which a volume cannot have",
@@ -240,7 +238,8 @@ impl Driver {
         let Some(source) = source_of(claim) else {
             return Ok(None);
         };
-        let (namespace, name) = (claim.namespace(), source.text("/name"));
+        let namespace = claim.namespace();
+        let name = source.text("/name");
         if ![namespace, ""].contains(&source.text("/namespace")) {
             return invalid("Pulsar copies only within one namespace");
         }
@@ -283,13 +282,13 @@ impl Driver {
             return Ok(());
         }
         self.volumes.update(name, &|spec| {
-            pending(spec).into_iter().for_each(|own| {
+            if let Some(own) = pending(spec) {
                 Claimed {
                     is_pending: false,
                     ..own
                 }
                 .write_to(spec)
-            })
+            }
         })
     }
 
@@ -379,14 +378,10 @@ impl Driver {
             {
                 let [namespace, claim, uid] = ["namespace", "name", "uid"]
                     .map(|field| volume["spec"]["claimRef"][field].text("").into());
-                let (modes, options) = (
-                    volume.texts("/spec/accessModes"),
-                    volume.texts("/spec/mountOptions"),
-                );
-                let (since, class) = (
-                    volume.text("/metadata/creationTimestamp").into(),
-                    volume.text("/spec/storageClassName").into(),
-                );
+                let modes = volume.texts("/spec/accessModes");
+                let options = volume.texts("/spec/mountOptions");
+                let since = volume.text("/metadata/creationTimestamp").into();
+                let class = volume.text("/spec/storageClassName").into();
                 bound.insert(
                     name,
                     Claimed {

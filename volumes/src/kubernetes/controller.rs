@@ -125,7 +125,8 @@ impl Driver {
             self.spawn(move |driver| driver.follow(&term, list, need))?;
         }
         log("this node controls the volumes of Kubernetes");
-        let (mut check_due, mut sweep_due) = (Duration::ZERO, Duration::ZERO);
+        let mut check_due = Duration::ZERO;
+        let mut sweep_due = Duration::ZERO;
         while !self.is_stopped.load(Relaxed) {
             let now = clock::now();
             if now >= check_due {
@@ -152,9 +153,11 @@ impl Driver {
             drop(queue);
             let term = term.clone();
             self.spawn(move |driver| {
-                let result = driver
-                    .perform(&task)
-                    .map(|next| next.into_iter().for_each(|next| term.push(next)));
+                let result = driver.perform(&task).map(|next| {
+                    if let Some(next) = next {
+                        term.push(next);
+                    }
+                });
                 term.finish(
                     task,
                     result.inspect_err(|error| log(&error.message)).is_err(),
@@ -180,7 +183,11 @@ impl Driver {
     }
 
     fn follow(&self, term: &Term, list: &'static str, need: Need) {
-        let mut visit = |object: &Value| need(object).into_iter().for_each(|task| term.push(task));
+        let mut visit = |object: &Value| {
+            if let Some(task) = need(object) {
+                term.push(task);
+            }
+        };
         let note = |failure| {
             if !term.is_over.load(Relaxed) {
                 self.health.lock().note(list, failure);

@@ -37,10 +37,8 @@ pub fn all() -> Vec<Decoder> {
     ]
     .concat();
     // The first header is the example of RFC 7541 for its table and its Huffman code.
-    let (indexed, path) = (
-        b"\x41\x8c\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\xf4\xff\xbe",
-        header(":path", PUBLISH),
-    );
+    let indexed = b"\x41\x8c\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\xf4\xff\xbe";
+    let path = header(":path", PUBLISH);
     let frames = [
         frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 9]),
         frame(HEADERS, PADDED, 1, &[&[1], &indexed[..], &[0]].concat()),
@@ -72,7 +70,8 @@ pub fn all() -> Vec<Decoder> {
 /// The calls must not depend on the pieces in which they arrive.
 fn grpc(bytes: &[u8]) -> Option<()> {
     let read = |piece: usize| {
-        let (mut connection, mut calls) = (Connection::new(), Vec::new());
+        let mut connection = Connection::new();
+        let mut calls = Vec::new();
         for piece in [PREFACE, bytes].concat().chunks(piece) {
             calls.extend(connection.receive(piece).ok()?);
         }

@@ -19,7 +19,8 @@ impl Driver {
     /// Passes a result on. Its error becomes an event of the object, unless that has it already.
     pub(super) fn warn<T>(&self, object: &Value, reason: &str, result: Result<T>) -> Result<T> {
         let Err(error) = &result else { return result };
-        let (now, mut warnings) = (clock::now(), self.warnings.lock());
+        let now = clock::now();
+        let mut warnings = self.warnings.lock();
         warnings.0.retain(|_, (_, at)| now < *at + REPEAT);
         let is_new = warnings
             .0

@@ -30,9 +30,8 @@ pub(super) struct Server {
 
 impl Server {
     pub(super) fn start(path: &Path, service: Arc<Service>) -> crate::Result<Server> {
-        let (listener, what) = (Arc::new(crate::socket::listen(path)?), || {
-            format!("cannot serve {}", path.display())
-        });
+        let listener = Arc::new(crate::socket::listen(path)?);
+        let what = || format!("cannot serve {}", path.display());
         let server = Server {
             path: path.into(),
             identity: identity(path).context(what)?,
@@ -69,7 +68,8 @@ fn accept(listener: &UnixListener, service: &Arc<Service>) {
     for socket in listener.incoming() {
         match socket {
             Ok(socket) if Arc::strong_count(&open) <= CONNECTIONS_MAX => {
-                let (service, open) = (service.clone(), open.clone());
+                let service = service.clone();
+                let open = open.clone();
                 let _ = thread::Builder::new()
                     .spawn(move || drop((converse(&socket, &*service), open)));
             }

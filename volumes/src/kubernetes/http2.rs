@@ -205,7 +205,10 @@ impl Connection {
     fn read_frames(&mut self, rest: &mut &[u8]) -> Result<(), Violation> {
         if !self.has_preface {
             match rest.strip_prefix(PREFACE) {
-                Some(frames) => (*rest, self.has_preface) = (frames, true),
+                Some(frames) => {
+                    *rest = frames;
+                    self.has_preface = true;
+                }
                 None if PREFACE.starts_with(rest) => return Ok(()),
                 None => return Err(Violation::Protocol),
             }
@@ -349,10 +352,8 @@ impl Connection {
     }
 
     fn read_data(&mut self, id: u32, flags: u8, padded: &[u8]) -> Result<(), Violation> {
-        let (bytes, used) = (
-            unpadded(flags, padded)?,
-            (padded.len() as u32).to_be_bytes(),
-        );
+        let bytes = unpadded(flags, padded)?;
+        let used = (padded.len() as u32).to_be_bytes();
         if id > self.last_stream {
             return Err(Violation::Protocol);
         }
@@ -390,7 +391,8 @@ impl Connection {
         let Phase::Receiving { method, body } = phase else {
             return;
         };
-        let (method, body) = (std::mem::take(method), std::mem::take(body));
+        let method = std::mem::take(method);
+        let body = std::mem::take(body);
         *phase = Phase::Working { is_reset: false };
         match body.get(5..).filter(|request| envelope(request) == body) {
             Some(request) => self.calls.push(Call {
@@ -420,10 +422,8 @@ impl Connection {
                 };
                 let piece =
                     Vec::from_iter(rest.drain(..free_space.min(rest.len()).min(FRAME_BYTES_MAX)));
-                (self.window, *window) = (
-                    self.window - piece.len() as i64,
-                    *window - piece.len() as i64,
-                );
+                self.window = self.window - piece.len() as i64;
+                *window = *window - piece.len() as i64;
                 self.output.extend(frame(DATA, 0, *id, &piece));
             }
             self.output.extend(frame(
@@ -523,7 +523,8 @@ mod tests {
     /// The kind and the body of each frame that the connection has sent, except for its updates of
     /// windows.
     fn sent(connection: &mut Connection) -> Vec<(u8, Vec<u8>)> {
-        let (output, mut frames) = (connection.take_output(), Vec::new());
+        let output = connection.take_output();
+        let mut frames = Vec::new();
         let mut rest = &output[..];
         while let Some(&[a, b, c, kind, ..]) = rest.split_off(..HEAD_BYTES) {
             frames.push((

@@ -73,10 +73,8 @@ pub(super) fn trusting(pem: &str) -> io::Result<Arc<ClientConfig>> {
     let own: Vec<_> = CertificateDer::pem_slice_iter(pem.as_bytes())
         .collect::<Result<_, _>>()
         .map_err(io::Error::other)?;
-    let (provider, mut roots) = (
-        Arc::new(rustls::crypto::ring::default_provider()),
-        RootCertStore::empty(),
-    );
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(own.clone());
     let signed = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.clone())
         .build()
@@ -143,7 +141,8 @@ pub(super) struct Response<R> {
 
 impl<R: BufRead> Response<R> {
     pub(super) fn read_from(mut source: R) -> io::Result<Response<R>> {
-        let (mut head, mut limited) = (Vec::new(), source.by_ref().take(HEAD_BYTES_MAX));
+        let mut head = Vec::new();
+        let mut limited = source.by_ref().take(HEAD_BYTES_MAX);
         while !head.ends_with(b"\r\n\r\n") && limited.read_until(b'\n', &mut head)? > 0 {}
         let mut headers = [httparse::EMPTY_HEADER; 100];
         let mut parsed = httparse::Response::new(&mut headers);
@@ -186,7 +185,8 @@ impl<R: BufRead> Response<R> {
             match httparse::parse_chunk_size(&line) {
                 _ if line == b"\r\n" => {}
                 Ok(httparse::Status::Complete((_, size))) => {
-                    (self.left, self.has_more_chunks) = (size, size > 0);
+                    self.left = size;
+                    self.has_more_chunks = size > 0;
                     return Ok(());
                 }
                 _ => break,

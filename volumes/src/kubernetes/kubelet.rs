@@ -144,7 +144,8 @@ fn target_of(path: &str) -> Reply<PathBuf> {
 
 fn bind_of(request: &Message<'_>) -> Reply<Bind> {
     let capability = request.message(5)?;
-    let (mount, attribute) = (capability.message(2)?, |key: &str| request.lookup(8, key));
+    let mount = capability.message(2)?;
+    let attribute = |key: &str| request.lookup(8, key);
     if !capability.has(2) {
         return refuse(claims::NO_BLOCKS);
     }
@@ -206,7 +207,8 @@ impl Driver {
     /// Gives each kubelet a socket, or after a stop removes all. A directory may be left from an
     /// earlier Kubernetes, so none wins.
     pub(super) fn find_kubelets(self: &Arc<Self>) {
-        let (site, mut servers) = (&self.volumes.site, self.kubelets.servers.lock());
+        let site = &self.volumes.site;
+        let mut servers = self.kubelets.servers.lock();
         let dirs = match &site.kubelet_dir {
             _ if self.is_stopped.load(Relaxed) => Vec::new(),
             Some(dir) => vec![dir.as_path()],
@@ -225,7 +227,8 @@ impl Driver {
             sockets.contains(socket) && server.as_ref().is_ok_and(Server::is_reachable)
         });
         for socket in sockets {
-            let (driver, own) = (self.clone(), socket.clone());
+            let driver = self.clone();
+            let own = socket.clone();
             let service = move |method: &str, bytes: &[u8]| {
                 driver.answer(&own, Request::parse(method, bytes)?)
             };

@@ -132,10 +132,8 @@ impl Part for Running {
     }
 
     fn restarted(&self, bind: &Bind, why: &str) {
-        let (pod, text) = (
-            kubelet::pod_of(bind),
-            format!("Pulsar has restarted a container: {why}"),
-        );
+        let pod = kubelet::pod_of(bind);
+        let text = format!("Pulsar has restarted a container: {why}");
         let _ = self
             .0
             .spawn(move |driver| driver.tell(&pod, "Warning", "VolumeRestart", &text));

@@ -139,18 +139,15 @@ impl Claimed {
 
     /// Keeps the fields of later versions.
     pub(super) fn write_to(&self, spec: &mut Spec) {
-        let (mut all, own) = (
-            spec.kubernetes
-                .take()
-                .and_then(|old| old.as_object().cloned())
-                .unwrap_or_default(),
-            json!(self),
-        );
+        let mut all = spec
+            .kubernetes
+            .take()
+            .and_then(|old| old.as_object().cloned())
+            .unwrap_or_default();
+        let own = json!(self);
         all.extend(own.as_object().cloned().unwrap_or_default());
-        (spec.owner, spec.kubernetes) = (
-            format!("{}/{}", self.namespace, self.claim),
-            Some(all.into()),
-        );
+        spec.owner = format!("{}/{}", self.namespace, self.claim);
+        spec.kubernetes = Some(all.into());
     }
 
     /// A PersistentVolume for the claim. Without `uid`, it waits for any claim of that name.

@@ -71,7 +71,8 @@ impl Queue {
             .iter_mut()
             .filter(|(task, entry)| is_ready(entry) && has_space(task))
             .min_by_key(|(_, entry)| entry.due)?;
-        (entry.due, entry.is_running) = (None, true);
+        entry.due = None;
+        entry.is_running = true;
         Some(task.clone())
     }
 
@@ -113,7 +114,8 @@ mod tests {
 
     #[test]
     fn failures_lengthen_the_pause() {
-        let (mut queue, mut starts) = (Queue::default(), Vec::new());
+        let mut queue = Queue::default();
+        let mut starts = Vec::new();
         queue.push(NOW, Task::Sweep);
         for now in (0..400).map(Duration::from_secs) {
             if let Some(task) = queue.start(now) {

@@ -38,7 +38,8 @@ pub fn objects(is_default_class: bool, has_snapshots: bool) -> Vec<Value> {
         rule("", "events", &["create"]),
         rule("storage.k8s.io", "storageclasses", &["get"]),
     ];
-    let (named, mut all) = (json!({"name": NAME}), Vec::new());
+    let named = json!({"name": NAME});
+    let mut all = Vec::new();
     if has_snapshots {
         rules.push(rule(SNAPSHOT_GROUP, "volumesnapshots", &["get"]));
         rules.push(rule(
@@ -58,7 +59,8 @@ pub fn objects(is_default_class: bool, has_snapshots: bool) -> Vec<Value> {
     } else {
         named.clone()
     };
-    let (storage, rbac) = ("storage.k8s.io/v1", "rbac.authorization.k8s.io/v1");
+    let storage = "storage.k8s.io/v1";
+    let rbac = "rbac.authorization.k8s.io/v1";
     all.extend([
         json!({
             "apiVersion": storage, "kind": "CSIDriver", "metadata": {"name": DRIVER},

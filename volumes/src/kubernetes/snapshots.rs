@@ -81,11 +81,11 @@ impl Driver {
         // Another group of contents gets another name, so no content gets a snapshot from before
         // its request.
         let mut group = DefaultHasher::new();
-        waiting
-            .iter()
-            .filter(|content| past_of(content).is_none())
-            .for_each(|content| content.uid().hash(&mut group));
-        let (name, mut result) = (format!("{PREFIX}{:016x}", group.finish()), Ok(()));
+        for content in waiting.iter().filter(|content| past_of(content).is_none()) {
+            content.uid().hash(&mut group);
+        }
+        let name = format!("{PREFIX}{:016x}", group.finish());
+        let mut result = Ok(());
         for content in &leaving {
             result =
                 result.and(self.warn(content, "SnapshotDeleteError", self.end_content(content)));
@@ -151,11 +151,9 @@ impl Driver {
 
     fn fill_content(&self, content: &Value, past: &Handle) -> Result<()> {
         let _users = self.snapshot_users.lock();
-        let (daemon, fs, name) = (
-            &self.volumes.daemon,
-            past.fs(),
-            past.snapshot().unwrap_or_default(),
-        );
+        let daemon = &self.volumes.daemon;
+        let fs = past.fs();
+        let name = past.snapshot().unwrap_or_default();
         if !is_imported(content) && self.snapshot(past)?.is_none() {
             if daemon.snapshots(fs)?.len() >= SNAPSHOTS_MAX {
                 return invalid(format!(
@@ -216,7 +214,8 @@ impl Driver {
     /// Users that leave too do not count. Otherwise two of them could leave the snapshot to each
     /// other.
     fn leave_snapshot_as(&self, uid: &str, past: &Handle) -> Result<()> {
-        let (_users, mut is_used) = (self.snapshot_users.lock(), false);
+        let _users = self.snapshot_users.lock();
+        let mut is_used = false;
         let is_same = |other: Option<Handle>| {
             other
                 .is_some_and(|other| (other.fs(), other.snapshot()) == (past.fs(), past.snapshot()))

@@ -38,9 +38,11 @@ pub(super) struct State {
 
 fn merge(old: &mut Value, patch: &Value) {
     match patch.as_object() {
-        Some(fields) => fields
-            .iter()
-            .for_each(|(key, value)| merge(&mut old[key], value)),
+        Some(fields) => {
+            for (key, value) in fields.iter() {
+                merge(&mut old[key], value);
+            }
+        }
         None => *old = patch.clone(),
     }
 }
@@ -211,10 +213,8 @@ impl Server {
                 .filter(|_| !shared.state().is_away)
             {
                 socket.set_nodelay(true).unwrap();
-                let (server, link) = (
-                    shared.clone(),
-                    StreamOwned::new(ServerConnection::new(tls.clone()).unwrap(), socket),
-                );
+                let server = shared.clone();
+                let link = StreamOwned::new(ServerConnection::new(tls.clone()).unwrap(), socket);
                 thread::spawn(move || server.converse(BufReader::new(link)));
             }
         });
@@ -256,7 +256,8 @@ impl Server {
         } else {
             ("", &steps[..])
         };
-        let (resource, name) = (steps[0], steps.get(1).copied().unwrap_or_default());
+        let resource = steps[0];
+        let name = steps.get(1).copied().unwrap_or_default();
         let verb = match (method, name) {
             ("GET", "") if query.contains_key("watch") => "watch".into(),
             ("GET", "") => "list".into(),

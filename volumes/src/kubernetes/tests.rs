@@ -74,7 +74,8 @@ impl World {
     }
 
     fn bind(&self, claim: &str) {
-        let (volume, mut state) = (name_of(claim).to_string(), self.server.state());
+        let volume = name_of(claim).to_string();
+        let mut state = self.server.state();
         let status =
             json!({"phase": "Bound", "capacity": state.get(VOLUMES, &volume)["spec"]["capacity"]});
         state.change(VOLUMES, &volume, &json!({"status": {"phase": "Bound"}}));
@@ -93,7 +94,8 @@ impl World {
     }
 
     fn release(&self, claim: &str) -> Task {
-        let (volume, mut state) = (name_of(claim).to_string(), self.server.state());
+        let volume = name_of(claim).to_string();
+        let mut state = self.server.state();
         state.delete(CLAIMS, claim);
         state.change(VOLUMES, &volume, &json!({"status": {"phase": "Released"}}));
         Task::Reclaim(volume)
@@ -167,12 +169,12 @@ impl World {
                 .flatten()
                 .flatten()
         };
-        entries().for_each(|entry| {
+        for entry in entries() {
             fs::File::open(entry.path())
                 .unwrap()
                 .set_modified(std::time::UNIX_EPOCH)
                 .unwrap()
-        });
+        }
         self.driver.volumes.tidy(FS_NAME).unwrap();
         let mut names =
             Vec::from_iter(entries().map(|entry| entry.file_name().into_string().unwrap()));
@@ -200,7 +202,8 @@ impl World {
 /// Runs a story with a crash at each of its steps. The story calls its second argument with the
 /// task that crashes.
 fn with_each_crash(story: impl Fn(&World, &dyn Fn(&Task))) {
-    let (server, has_crashed) = (Server::start(), AtomicBool::new(true));
+    let server = Server::start();
+    let has_crashed = AtomicBool::new(true);
     let run = |steps: u32| {
         let world = World::with(server.clone());
         story(&world, &|task| {
@@ -259,9 +262,9 @@ fn a_vanished_claim_leaves_no_volume() {
 #[test]
 fn a_deletion_survives_each_crash() {
     with_each_crash(|world, crash| {
-        ["gone", "kept"]
-            .iter()
-            .for_each(|claim| world.filled(claim));
+        for claim in ["gone", "kept"].iter() {
+            world.filled(claim);
+        }
         let task = world.release("gone");
         crash(&task);
         assert!(
@@ -287,7 +290,9 @@ fn growth_survives_each_crash() {
         );
         let need = || claims::need_of_claim(&world.server.state().get(CLAIMS, "db"));
         crash(&need().unwrap());
-        need().iter().for_each(|task| world.run(task).unwrap());
+        for task in need().iter() {
+            world.run(task).unwrap();
+        }
         assert_eq!(
             Vec::from_iter(world.fake.state().limits.values().copied()),
             [Some(1_000_000_000)]
@@ -341,7 +346,8 @@ fn only_its_own_volumes_are_removed() {
 fn a_volume_in_use_stays() {
     let world = World::new();
     world.filled("db");
-    let (other, task) = (world.fake.node("n2"), world.release("db"));
+    let other = world.fake.node("n2");
+    let task = world.release("db");
     let dir = *world
         .fake
         .state()
@@ -462,14 +468,12 @@ fn a_class_shapes_its_volumes() {
             &json!({"storageClassName": "fast", "accessModes": ["ReadOnlyMany", "ReadWriteMany"]}),
         ))
         .unwrap();
-    let (volume, spec) = (
-        world.volume("db"),
-        world
-            .driver
-            .volumes
-            .spec(&"fast:pvc-uid-db".parse().unwrap())
-            .unwrap(),
-    );
+    let volume = world.volume("db");
+    let spec = world
+        .driver
+        .volumes
+        .spec(&"fast:pvc-uid-db".parse().unwrap())
+        .unwrap();
     assert_eq!(
         (
             &*spec.owner,
@@ -493,7 +497,9 @@ fn a_class_shapes_its_volumes() {
 #[test]
 fn a_rebuilt_kubernetes_gets_its_volumes() {
     let world = World::new();
-    ["old", "db"].iter().for_each(|claim| world.filled(claim));
+    for claim in ["old", "db"].iter() {
+        world.filled(claim);
+    }
     world.snapshot("monday", "db", "Delete");
     world.run(&Task::Snapshots).unwrap();
     // An administrator has given this volume to a later claim of the other name.
@@ -572,9 +578,9 @@ fn the_last_user_deletes_a_snapshot() {
         (fs::read(world.file("copy")).unwrap(), world.remains().len()),
         (b"a".into(), 3)
     );
-    ["of-a", "of-b"]
-        .iter()
-        .for_each(|name| world.delete_snapshot(name));
+    for name in ["of-a", "of-b"].iter() {
+        world.delete_snapshot(name);
+    }
     world.run(&Task::Snapshots).unwrap();
     assert!(
         world.server.state().all(CONTENTS).is_empty()
@@ -616,13 +622,13 @@ fn a_retained_snapshot_outlives_its_content() {
     let world = World::new();
     world.filled("db");
     let policies = [("a", "Delete"), ("b", "Retain"), ("c", "Delete")];
-    policies
-        .iter()
-        .for_each(|(name, policy)| world.snapshot(name, "db", policy));
+    for (name, policy) in policies.iter() {
+        world.snapshot(name, "db", policy);
+    }
     world.run(&Task::Snapshots).unwrap();
-    policies
-        .iter()
-        .for_each(|(name, _)| world.delete_snapshot(name));
+    for (name, _) in policies.iter() {
+        world.delete_snapshot(name);
+    }
     world.run(&Task::Snapshots).unwrap();
     assert_eq!(
         (world.holds(), world.server.state().all(CONTENTS).len()),
@@ -660,7 +666,9 @@ fn too_many_snapshots_are_refused() {
 fn the_controller_outlasts_its_server() {
     let world = World::new();
     let has_volumes = |count: usize| soon(|| world.server.state().all(VOLUMES).len() == count);
-    (0..10).for_each(|n| _ = world.claim(&format!("early{n}"), &json!({})));
+    for n in 0..10 {
+        world.claim(&format!("early{n}"), &json!({}));
+    }
     let mut counts = std::collections::BTreeMap::<String, u32>::new();
     world.server.state().hook = Some(Box::new(move |_, verb, resource| {
         let count = counts.entry(format!("{verb} {resource}")).or_default();
@@ -674,7 +682,9 @@ fn the_controller_outlasts_its_server() {
     let [first, second] = ["n1", "n2"].map(|node| world.start(node));
     has_volumes(10);
     assert_eq!(world.driver.volumes.list(FS_NAME).unwrap().len(), 10);
-    (0..10).for_each(|n| world.bind(&format!("early{n}")));
+    for n in 0..10 {
+        world.bind(&format!("early{n}"));
+    }
 
     let mut state = world.server.state();
     let mut unseen = state.get(CLAIMS, "early0");
@@ -704,7 +714,8 @@ fn the_controller_outlasts_its_server() {
 
 #[test]
 fn the_token_reaches_no_stranger() {
-    let (server, stranger) = (Server::start(), Server::start());
+    let server = Server::start();
+    let stranger = Server::start();
     let servers = [&stranger, &server].map(|own| own.setting.servers[0].clone());
     Setting {
         servers: servers.clone().into(),
@@ -755,10 +766,8 @@ fn a_restart_becomes_an_event() {
 #[test]
 fn the_socket_follows_its_directory() {
     let world = World::new();
-    let (part, registry) = (
-        world.start("n1"),
-        world.fake.node("n1").site.run_dir.join("plugins_registry"),
-    );
+    let part = world.start("n1");
+    let registry = world.fake.node("n1").site.run_dir.join("plugins_registry");
     fs::remove_dir_all(&registry)
         .and_then(|()| fs::create_dir(&registry))
         .unwrap();
@@ -812,14 +821,14 @@ fn a_publication_is_checked() {
         attribute("csi.storage.k8s.io/ephemeral", "true"),
         number(1, 1),
     ];
-    wrong.into_iter().for_each(|more| {
+    for more in wrong {
         assert_eq!(
             parse(5, more.clone()),
             Err(Code::InvalidArgument),
             "{}",
             more.escape_ascii()
         )
-    });
+    }
     assert_eq!(
         Request::parse("/csi.v1.Node/NodeStageVolume", &[])
             .unwrap_err()

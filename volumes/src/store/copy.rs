@@ -42,7 +42,8 @@ struct Walk<'a> {
 }
 
 pub(super) fn tree(from: Dir, to: Dir) -> io::Result<()> {
-    let (top, failure) = (to.enter("")?, Mutex::new(None));
+    let top = to.enter("")?;
+    let failure = Mutex::new(None);
     let (files, queue) = sync_channel::<(Arc<Pair>, OsString)>(THREADS);
     let queue = Mutex::new(queue);
     let next = || queue.lock().recv().ok();
@@ -149,12 +150,11 @@ fn leave(pair: Arc<Pair>) -> io::Result<()> {
 }
 
 fn file(pair: &Pair, name: &OsStr) -> io::Result<()> {
-    let (from, to) = (
-        pair.from.open(name, OFlags::NONBLOCK)?,
-        pair.to.create(name)?,
-    );
+    let from = pair.from.open(name, OFlags::NONBLOCK)?;
+    let to = pair.to.create(name)?;
     let size = from.metadata()?.len();
-    let (mut piece, mut offset) = (vec![0; size.min(PIECE_BYTES) as usize], 0);
+    let mut piece = vec![0; size.min(PIECE_BYTES) as usize];
+    let mut offset = 0;
     while offset < size {
         offset = match fs::seek(&from, SeekFrom::Data(offset)) {
             Err(Errno::NXIO) => break,

@@ -323,7 +323,8 @@ impl Volumes {
     /// The volumes of a file system. A damaged description counts as an empty one, so that it hides
     /// no volume.
     pub fn list(&self, fs: &str) -> Result<Vec<(Name, Spec)>> {
-        let (names, mut all) = (self.names(fs)?, Vec::new());
+        let names = self.names(fs)?;
+        let mut all = Vec::new();
         let Some(top) = if_found(self.top(fs))? else {
             return Ok(all);
         };
@@ -375,10 +376,8 @@ impl Volumes {
         spec: &Spec,
         from: Option<&Handle>,
     ) -> Result<bool> {
-        let (what, new) = (
-            || format!("cannot create the volume {name}"),
-            format!("{NEW}{id}"),
-        );
+        let what = || format!("cannot create the volume {name}");
+        let new = format!("{NEW}{id}");
         let home = top.make(&new).context(what)?;
         // The lock tells `tidy` that this process still works.
         let file = home.create(SPEC).context(what)?;
@@ -474,7 +473,8 @@ impl Volumes {
         access: Access,
         pid: Option<u32>,
     ) -> Result<Grant> {
-        let (fs, what) = (handle.fs(), || format!("cannot open {handle}"));
+        let fs = handle.fs();
+        let what = || format!("cannot open {handle}");
         let dir = opened.dir.ino().context(what)?;
         let grant = match (self.daemon.take(fs, dir, user, access, pid), &opened.spec) {
             // A volume that came from a backup has no quota yet.

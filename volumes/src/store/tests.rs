@@ -68,7 +68,9 @@ fn a_creation_survives_each_crash() {
         for steps in 0.. {
             let fake = Fake::new();
             let volumes = fake.node("n1");
-            from.iter().for_each(|_| _ = filled(&volumes, "old"));
+            for _ in from.iter() {
+                filled(&volumes, "old");
+            }
             let is_whole = || {
                 let data = volumes.path(&handle("new")).unwrap();
                 limit_of(&fake, &data) == SIZE
@@ -214,7 +216,8 @@ fn a_clone_keeps_all_attributes() {
 #[test]
 fn a_tenant_prevents_the_removal() {
     let fake = Fake::new();
-    let (one, two) = (fake.node("n1"), fake.node("n2"));
+    let one = fake.node("n1");
+    let two = fake.node("n2");
     let data = filled(&one, "db");
     one.lend(&handle("db"), "docker-1", Duration::MAX).unwrap();
     assert_eq!(
@@ -232,7 +235,8 @@ fn a_tenant_prevents_the_removal() {
 fn links_lead_nowhere() {
     let fake = Fake::new();
     let volumes = fake.node("n1");
-    let (data, other) = (filled(&volumes, "db"), filled(&volumes, "other"));
+    let data = filled(&volumes, "db");
+    let other = filled(&volumes, "other");
     symlink(&other, data.join("dir/out")).unwrap();
     volumes
         .regroup(
@@ -288,10 +292,8 @@ fn the_trash_takes_any_depth() {
 fn tidy_spares_a_builder_at_work() {
     let fake = Fake::new();
     filled(&fake.node("n1"), "db");
-    let (top, new) = (
-        fake.node("n1").top(FS_NAME).unwrap(),
-        format!("{NEW}{}", new_id().unwrap()),
-    );
+    let top = fake.node("n1").top(FS_NAME).unwrap();
+    let new = format!("{NEW}{}", new_id().unwrap());
     let file = top.make(&new).and_then(|home| home.create(SPEC)).unwrap();
     assert!(try_lock(&file).unwrap());
     top.make(".trash-of-a-user").unwrap();
@@ -322,8 +324,11 @@ fn unfinished_volumes_go_without_other_trash() {
 fn tidy_spares_what_has_left_the_trash() {
     let fake = Fake::new();
     let volumes = fake.node("n1");
-    let (data, top) = (filled(&volumes, "db"), fake.dir(FS_NAME).join(TOP));
-    (0..20).for_each(|number| fs::write(data.join(number.to_string()), "").unwrap());
+    let data = filled(&volumes, "db");
+    let top = fake.dir(FS_NAME).join(TOP);
+    for number in 0..20 {
+        fs::write(data.join(number.to_string()), "").unwrap();
+    }
     volumes.remove(&name("db")).unwrap();
     let trash = fs::read_dir(&top).unwrap().next().unwrap().unwrap().path();
     meet_after(
@@ -386,10 +391,8 @@ fn a_full_file_system_empties_its_trash() {
     let volumes = fake.node("n1");
     filled(&volumes, "db");
     volumes.remove(&name("db")).unwrap();
-    let (top, new) = (
-        volumes.top(FS_NAME).unwrap(),
-        format!("{NEW}{}", new_id().unwrap()),
-    );
+    let top = volumes.top(FS_NAME).unwrap();
+    let new = format!("{NEW}{}", new_id().unwrap());
     sized()
         .write(&top.make(&new).and_then(|home| home.create(SPEC)).unwrap())
         .unwrap();
@@ -476,7 +479,8 @@ fn other_file_systems_are_remembered() {
 #[test]
 fn a_restore_keeps_removals_and_tenants_out() {
     let fake = Fake::new();
-    let (one, two) = (fake.node("n1"), fake.node("n2"));
+    let one = fake.node("n1");
+    let two = fake.node("n2");
     let data = ["db", "db2"].map(|name| filled(&one, name));
     let is_busy = |text| {
         let lent = two.lend(&handle(text), "docker-1", Duration::MAX).map(drop);
@@ -577,7 +581,8 @@ fn no_path_bypasses_an_exclusive_volume() {
 fn a_lost_change_of_group_is_repeated() {
     let volumes = Fake::new().node("n1");
     let data = filled(&volumes, "db");
-    let (file, group) = (data.join("dir/file"), data.metadata().unwrap().gid());
+    let file = data.join("dir/file");
+    let group = data.metadata().unwrap().gid();
     let lost = file.clone();
     let loss = move || fs::set_permissions(lost, fs::Permissions::from_mode(0o600)).unwrap();
     meet_after(0, loss, || {

@@ -117,7 +117,8 @@ fn remove(
 /// Removes a volume without a rename. Its description goes last, so that the caller can repeat
 /// this.
 pub(super) fn remove_in_place(top: &Dir, name: &str) -> io::Result<()> {
-    let (home, check) = (top.enter(name)?, || top.point_to(name.as_ref()).map(drop));
+    let home = top.enter(name)?;
+    let check = || top.point_to(name.as_ref()).map(drop);
     remove(&home, DATA.as_ref(), None, 1, &check)?;
     for entry in Vec::from_iter(
         home.names()?
@@ -189,10 +190,8 @@ impl Volumes {
     /// Moves the volumes whose builders have ended into the trash, and returns their ids. Without
     /// space for that, it removes them.
     fn discard_abandoned(&self, top: &Dir) -> Result<Vec<String>> {
-        let (what, mut discarded) = (
-            || "cannot remove the unfinished volumes".to_owned(),
-            Vec::new(),
-        );
+        let what = || "cannot remove the unfinished volumes".to_owned();
+        let mut discarded = Vec::new();
         for id in ids(top, NEW).context(what)? {
             let new = format!("{NEW}{id}");
             let found =

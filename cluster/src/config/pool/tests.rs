@@ -79,7 +79,9 @@ fn pooled(disks: &[u64], limit: Option<u64>) -> Config {
             name: "test".into(),
         },
     );
-    disks.iter().for_each(|regions| join(&mut config, *regions));
+    for regions in disks.iter() {
+        join(&mut config, *regions);
+    }
     assert!(!run(
         &mut config,
         Command::Pool(PoolCommand::Enable([NodeId(1)].into()))
@@ -153,10 +155,9 @@ fn add_disk(config: &mut Config, node: NodeId, regions: u64) -> DiskId {
 }
 
 fn clear_waste(config: &mut Config) {
-    config
-        .disks
-        .values_mut()
-        .for_each(|disk| disk.waste.clear());
+    for disk in config.disks.values_mut() {
+        disk.waste.clear();
+    }
 }
 
 fn extend(config: &mut Config) -> bool {
@@ -238,9 +239,11 @@ fn one_new_node_helps_a_full_cluster() {
 #[test]
 fn random_commands_keep_all_copies() {
     for seed in 0..60 {
-        let (mut rng, mut config) = (Rng::new(seed), pooled(&[20, 30, 20], None));
+        let mut rng = Rng::new(seed);
+        let mut config = pooled(&[20, 30, 20], None);
         for _ in 0..150 {
-            let (config, node) = (&mut config, NodeId(rng.range(1..7) as u32));
+            let config = &mut config;
+            let node = NodeId(rng.range(1..7) as u32);
             match rng.below(20) {
                 0 if config.next.node < 7 => join(config, rng.range(10..60)),
                 1 => down(config, node),
@@ -291,7 +294,8 @@ fn random_commands_keep_all_copies() {
 
 #[test]
 fn only_a_death_interrupts_a_membership() {
-    let (mut config, node) = (pooled(&[20; 3], None), NodeId(2));
+    let mut config = pooled(&[20; 3], None);
+    let node = NodeId(2);
     let before = config.epoch;
     extend(&mut config);
     up(&mut config, node);

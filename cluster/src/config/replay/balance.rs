@@ -54,7 +54,8 @@ impl Config {
         if pool.is_stopped || self.is_zeroing() || self.lacking().next().is_some() {
             return None;
         }
-        let (free_space, gap) = (self.space_of_nodes(), self.average_disk().1 / GAP_PARTS);
+        let free_space = self.space_of_nodes();
+        let gap = self.average_disk().1 / GAP_PARTS;
         let space_at = |disk| free_space.get(&self.node_of(disk)?).copied();
         let mut moves = Vec::new();
         for (id, mirror) in self

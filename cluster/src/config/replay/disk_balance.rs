@@ -57,7 +57,8 @@ impl Config {
         if !self.can_shrink() {
             return None;
         }
-        let (fills, free) = (self.fills(), layout::free_space(self));
+        let fills = self.fills();
+        let free = layout::free_space(self);
         let mut moves = Vec::new();
         for (id, mirror) in self
             .mirrors

@@ -25,8 +25,10 @@ impl Config {
 
     /// The number of blocks that a file system can still take from the pool.
     fn old_space_for(&self, fs: FsId) -> u64 {
-        let (Some(allowed), Some(info)) = (self.allowed_regions(fs), self.filesystems.get(&fs))
-        else {
+        let Some(allowed) = self.allowed_regions(fs) else {
+            return 0;
+        };
+        let Some(info) = self.filesystems.get(&fs) else {
             return 0;
         };
         let free_space = self.space_of_nodes();
@@ -52,7 +54,8 @@ impl Config {
     /// Adds as many mirrors as there are disks, so that all disks share the work. This doubles a
     /// small file system.
     pub(in crate::config) fn extend(&mut self, fs: FsId) -> Result<(), Applied> {
-        let (next, before) = (self.epoch.next(), self.size_of(fs));
+        let next = self.epoch.next();
+        let before = self.size_of(fs);
         let (disks, regions) = self.old_extension(before);
         self.heal_all(self.neediest_first());
         let copies = usize::from(self.filesystem(fs)?.copies);
@@ -76,7 +79,8 @@ impl Config {
 
     /// Places a mirror of up to `regions` on the nodes with the most space, running ones first.
     pub(in crate::config) fn plan_mirror(&self, copies: usize, regions: u64) -> Option<Planned> {
-        let (free_space, mut nodes) = (self.space_of_nodes(), VecSet::new());
+        let free_space = self.space_of_nodes();
+        let mut nodes = VecSet::new();
         let mut free: Vec<Free> = layout::free_space_on(self, |disk| self.is_pooled(disk));
         let fills = self.fills();
         // A copy on the emptiest disk of its node does not have to move later.

@@ -185,7 +185,8 @@ impl Config {
                     (1, Reverse(since))
                 }
             });
-            let (mut nodes, mut surplus) = (VecSet::new(), VecSet::new());
+            let mut nodes = VecSet::new();
+            let mut surplus = VecSet::new();
             for member in staying {
                 if nodes.len() >= wanted || !nodes.insert(self.node_of(member.disk)) {
                     surplus.insert(member.disk);

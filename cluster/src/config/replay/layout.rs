@@ -127,7 +127,8 @@ pub(crate) fn free_space_on(config: &Config, on: impl Fn(DiskId) -> bool) -> Vec
         );
         areas.sort_unstable();
         areas.push((disk.blocks, disk.blocks));
-        let (mut base, last) = (0, areas.len() - 1);
+        let mut base = 0;
+        let last = areas.len() - 1;
         for (at, (start, end)) in areas.into_iter().enumerate() {
             let regions = start.saturating_sub(base) / u64::from(REGION_BLOCKS);
             if regions > 0 || at == last {
@@ -176,9 +177,9 @@ fn join(free: &[Free], copies: usize, slot: u64, limit: u64) -> Vec<Vec<usize>> 
     while (mirrors.len() as u64) < limit {
         // Count by node first: a node with many small disks must not crowd out the others.
         let mut of_node: VecMap<NodeId, u64> = VecMap::new();
-        free.iter()
-            .zip(&left)
-            .for_each(|(f, slots)| *of_node.entry(f.node).or_default() += slots);
+        for (f, slots) in free.iter().zip(&left) {
+            *of_node.entry(f.node).or_default() += slots;
+        }
         let mut chosen: Vec<usize> = Vec::new();
         while chosen.len() < copies {
             let next = (0..free.len())

@@ -26,9 +26,9 @@ fn clear_all(config: &mut Config) {
         .iter()
         .flat_map(|(id, d)| d.waste.iter().map(|w| (*id, *w)))
         .collect();
-    areas
-        .into_iter()
-        .for_each(|(disk, area)| ok(config, Command::AreaCleared { disk, area }));
+    for (disk, area) in areas {
+        ok(config, Command::AreaCleared { disk, area });
+    }
 }
 
 fn disk(config: &mut Config, node: u32, uuid: u8, regions: u32) -> DiskId {

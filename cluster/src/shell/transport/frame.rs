@@ -92,7 +92,8 @@ impl Hello {
             .into_iter()
             .find(|s| *s as u8 == rest[2])
             .ok_or_else(|| invalid("unknown channel"))?;
-        let (theirs, ours) = (rest[3], channel.version());
+        let theirs = rest[3];
+        let ours = channel.version();
         if theirs != ours {
             let what = format!(
                 "the peer speaks version {theirs} of the {channel:?} messages, this node version \
@@ -280,7 +281,8 @@ mod tests {
                 refused(4, 1),
                 "the peer speaks version 1 of the framing, this node version 3"
             );
-            let (old, ours) = (channel.version() - 1, channel.version());
+            let old = channel.version() - 1;
+            let ours = channel.version();
             let expected = format!(
                 "the peer speaks version {old} of the {channel:?} messages, this node version \
                  {ours}"

@@ -90,7 +90,8 @@ impl Link {
 
     /// Takes the chunks of the next messages from the queue, with their receipts.
     fn take(&self, channel: Channel) -> io::Result<(Vec<bytes::Bytes>, Vec<Receipt>)> {
-        let (mut chunks, mut receipts) = (Vec::new(), Vec::new());
+        let mut chunks = Vec::new();
+        let mut receipts = Vec::new();
         let mut bytes = 0;
         let mut q = self.queue.lock();
         while bytes < BATCH_BYTES {
@@ -168,7 +169,8 @@ pub(super) async fn run(
     link: std::sync::Arc<Link>,
 ) {
     // The number of sessions and attempts that may have lost messages.
-    let (mut losses, mut pause) = (0, TELL_AFTER);
+    let mut losses = 0;
+    let mut pause = TELL_AFTER;
     let mut tcp = true;
     loop {
         while link.is_empty() {
@@ -208,9 +210,9 @@ pub(super) async fn run(
         if !tcp {
             tracing::warn!(peer = %node, "data over TCP does not arrive, and goes over QUIC now; check the MTU of the network");
         }
-        connection
-            .iter()
-            .for_each(|connection| shared.note_end(connection));
+        for connection in connection.iter() {
+            shared.note_end(connection);
+        }
         tracing::debug!(peer = %node, ?channel, "the session is over: {why}");
         if link.clear() || began {
             losses += 1;

@@ -39,7 +39,8 @@ pub(super) async fn run(
     links: Links,
     dead: Duration,
 ) {
-    let (gap, mut seen) = (dead / PACKETS_PER_DEAD, 0);
+    let gap = dead / PACKETS_PER_DEAD;
+    let mut seen = 0;
     loop {
         let began = tokio::time::Instant::now();
         let Some(strong) = shared.upgrade().filter(|shared| shared.has_peer(node)) else {
@@ -91,7 +92,8 @@ async fn send_batch(
     shortest: Duration,
 ) -> Option<Batch> {
     let before = connection.stats().path;
-    let (mut now, mut queues) = (before, Duration::ZERO);
+    let mut now = before;
+    let mut queues = Duration::ZERO;
     for _ in 0..BATCH_PACKETS {
         connection
             .send_datagram(Bytes::from_static(&DATAGRAM))
@@ -102,10 +104,8 @@ async fn send_batch(
         tokio::time::sleep(gap.max(queue * 2)).await;
         now = connection.stats().path;
     }
-    let (sent, lost) = (
-        now.sent_packets - before.sent_packets,
-        now.lost_packets - before.lost_packets,
-    );
+    let sent = now.sent_packets - before.sent_packets;
+    let lost = now.lost_packets - before.lost_packets;
     Some(Batch {
         sent,
         lost,

@@ -70,7 +70,9 @@ impl Shared {
         };
         self.sessions.close(node);
         peer.redial.notify_waiters();
-        peer.links.iter().for_each(|link| link.stir());
+        for link in peer.links.iter() {
+            link.stir();
+        }
         for slot in peer.connections {
             if let Ok(connection) = slot.connection.try_lock()
                 && let Some(connection) = &*connection
@@ -154,9 +156,9 @@ impl Shared {
             return true;
         };
         tracing::warn!(claimed = %node, from = ?connection.map(quinn::Connection::remote_address), "refused a connection: {why}");
-        connection
-            .iter()
-            .for_each(|connection| connection.close(code.into(), why.as_bytes()));
+        for connection in connection.iter() {
+            connection.close(code.into(), why.as_bytes());
+        }
         false
     }
 

@@ -198,15 +198,11 @@ impl QuicTransport {
         Box::pin(async move {
             let idle = options.timing.dead.max(IDLE_MIN);
             let transport = Arc::new(tls::transport_config(idle)?);
-            let (server, client) = (
-                tls::server_tls(&options.identity)?,
-                tls::client_tls(&options.identity)?,
-            );
+            let server = tls::server_tls(&options.identity)?;
+            let client = tls::client_tls(&options.identity)?;
             let (acceptor, connector) = tls::for_records(server.clone(), client.clone());
-            let (server, client) = (
-                tls::server_config(server, transport.clone())?,
-                tls::client_config(client, transport)?,
-            );
+            let server = tls::server_config(server, transport.clone())?;
+            let client = tls::client_config(client, transport)?;
             let mut gauge_client = client.clone();
             gauge_client.transport_config(Arc::new(measure::transport_config(idle)?));
             let listener = patiently(|| tokio::net::TcpListener::bind(options.listen)).await?;
@@ -668,8 +664,9 @@ async fn connection(shared: Weak<Shared>, incoming: quinn::Incoming) -> io::Resu
     };
     let mut tasks = JoinSet::new();
     let end = loop {
-        let (shared, connection, certificate) =
-            (shared.clone(), connection.clone(), certificate.clone());
+        let shared = shared.clone();
+        let connection = connection.clone();
+        let certificate = certificate.clone();
         tokio::select! {
             biased;
             stream = connection.accept_uni() => match stream {

@@ -67,7 +67,8 @@ pub(super) async fn run(shared: Weak<Shared>, node: NodeId, path: Arc<Path>, dea
         let Some(strong) = shared.upgrade().filter(|shared| shared.has_peer(node)) else {
             return;
         };
-        let (me, patience) = (strong.me, strong.idle * 2);
+        let me = strong.me;
+        let patience = strong.idle * 2;
         let connection = strong.connect(node, Line::Layers).await;
         drop(strong);
         let Ok(connection) = connection else {

@@ -82,10 +82,12 @@ impl Key {
 
     fn next_nonce(&mut self) -> io::Result<Nonce> {
         let mut nonce = self.iv;
-        nonce[NONCE_LEN - 8..]
+        for (iv, sequence) in nonce[NONCE_LEN - 8..]
             .iter_mut()
             .zip(self.sequence.to_be_bytes())
-            .for_each(|(iv, sequence)| *iv ^= sequence);
+        {
+            *iv ^= sequence;
+        }
         self.sequence = self
             .sequence
             .checked_add(1)
@@ -106,7 +108,8 @@ impl Key {
         out.push(kind);
         let (place, body) = out[start..].split_at_mut(HEADER_BYTES);
         let [high, low] = ((body.len() + self.cipher.algorithm().tag_len()) as u16).to_be_bytes();
-        let (header, nonce) = ([APPLICATION_DATA, 3, 3, high, low], self.next_nonce()?);
+        let header = [APPLICATION_DATA, 3, 3, high, low];
+        let nonce = self.next_nonce()?;
         place.copy_from_slice(&header);
         let tag = self
             .cipher
@@ -129,7 +132,8 @@ async fn shake_hands<Side>(
     tls: &mut UnbufferedConnectionCommon<Side>,
     process: Process<Side>,
 ) -> io::Result<()> {
-    let (mut input, mut output) = (Vec::new(), Vec::new());
+    let mut input = Vec::new();
+    let mut output = Vec::new();
     loop {
         while advance(tls, process, &mut input, &mut output)? {}
         stream.write_all(&std::mem::take(&mut output)).await?;
@@ -284,15 +288,15 @@ impl Opener {
     /// Decrypts the whole records in `bytes`, and gathers their data at its start. Returns the
     /// length of the data, and the start of the incomplete record.
     fn open(&mut self, bytes: &mut [u8]) -> io::Result<(usize, usize)> {
-        let (mut key, mut data, mut next) = (
-            self.key
-                .take()
-                .ok_or_else(|| invalid("an earlier record was bad"))?,
-            0,
-            0,
-        );
+        let mut key = self
+            .key
+            .take()
+            .ok_or_else(|| invalid("an earlier record was bad"))?;
+        let mut data = 0;
+        let mut next = 0;
         while let Some(header) = bytes[next..].first_chunk().copied() {
-            let (body, end) = (next + HEADER_BYTES, next + HEADER_BYTES + body_len(header));
+            let body = next + HEADER_BYTES;
+            let end = next + HEADER_BYTES + body_len(header);
             if header[0] != APPLICATION_DATA || body_len(header) > BODY_MAX {
                 return Err(invalid("the header of a record is malformed"));
             }
@@ -391,7 +395,8 @@ impl AsyncRead for Reader {
         while Range::is_empty(data) {
             buffer.copy_within(partial.clone(), 0);
             *partial = 0..partial.len();
-            let (kept, free_space) = (partial.end, out.remaining().min(BATCH_BYTES));
+            let kept = partial.end;
+            let free_space = out.remaining().min(BATCH_BYTES);
             let is_direct = free_space > buffer.len();
             let target = if is_direct {
                 out.initialize_unfilled_to(free_space)

@@ -69,7 +69,8 @@ pub(super) async fn accept(
         keep_alive(&stream, idle);
         while tasks.try_join_next().is_some() {}
         if let Ok(permit) = held.clone().try_acquire_owned() {
-            let (shared, acceptor) = (shared.clone(), acceptor.clone());
+            let shared = shared.clone();
+            let acceptor = acceptor.clone();
             tasks.spawn(async move {
                 if matches!(stream.peek(&mut [0]).await, Ok(1))
                     && let Err(e) = bulk::serve(shared, acceptor, stream).await

@@ -76,7 +76,8 @@ pub(super) fn is_signed_by(
     let Ok(anchor) = webpki::anchor_from_trusted_cert(authority) else {
         return false;
     };
-    let (anchors, usage) = ([anchor], webpki::KeyUsage::client_auth());
+    let anchors = [anchor];
+    let usage = webpki::KeyUsage::client_auth();
     webpki::EndEntityCert::try_from(certificate).is_ok_and(|certificate| {
         certificate
             .verify_for_usage(
@@ -254,7 +255,8 @@ pub(super) fn for_records(
     mut server: rustls::ServerConfig,
     mut client: rustls::ClientConfig,
 ) -> (Arc<rustls::ServerConfig>, Arc<rustls::ClientConfig>) {
-    (server.enable_secret_extraction, server.send_tls13_tickets) = (true, 0);
+    server.enable_secret_extraction = true;
+    server.send_tls13_tickets = 0;
     (client.enable_secret_extraction, client.resumption) =
         (true, rustls::client::Resumption::disabled());
     (Arc::new(server), Arc::new(client))

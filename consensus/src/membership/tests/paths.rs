@@ -31,7 +31,7 @@ impl Leader {
     fn change(&mut self, change: impl FnOnce(&mut Config)) {
         change(&mut self.config);
         self.step(self.clock, Input::Config(Arc::new(self.config.clone())));
-        LAYERS.into_iter().for_each(|layer| {
+        for layer in LAYERS {
             self.step(
                 self.clock,
                 Input::Finish {
@@ -39,7 +39,7 @@ impl Leader {
                     layer,
                 },
             )
-        });
+        }
     }
 
     fn make_witness(&mut self, node: u32) {
@@ -318,8 +318,9 @@ fn a_witness_leaves_before_a_data_node() {
 fn mounts_and_services_outweigh_the_leadership() {
     let action = |own: &[Role], other: Option<&[Role]>| {
         let mut leader = Leader::with_data(3, 2);
-        own.iter()
-            .for_each(|role| leader.step(leader.clock, Input::Role(*role, true)));
+        for role in own.iter() {
+            leader.step(leader.clock, Input::Role(*role, true));
+        }
         leader
             .roles
             .extend(other.map(|roles| (2, roles.iter().copied().collect())));

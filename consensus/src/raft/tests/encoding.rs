@@ -127,14 +127,12 @@ fn each_level_keeps_its_encoding() {
                 config.pool.reserves = [(FS, 6)].into();
             }
             11 => {
-                let (access, standing, term) = (
-                    Access::Exclusive,
-                    Standing::Held,
-                    Term {
-                        boot: 9,
-                        process: None,
-                    },
-                );
+                let access = Access::Exclusive;
+                let standing = Standing::Held;
+                let term = Term {
+                    boot: 9,
+                    process: None,
+                };
                 let tenancy = Tenancy {
                     node: NodeId(2),
                     dir: 7,

@@ -24,13 +24,10 @@ impl World {
     }
 
     fn lose_to(&self, sick: u32, percent: u8) {
-        self.nodes
-            .keys()
-            .filter(|node| **node != sick)
-            .for_each(|node| {
-                self.net
-                    .lose(NodeId(*node), NodeId(sick), PacketLoss(percent))
-            });
+        for node in self.nodes.keys().filter(|node| **node != sick) {
+            self.net
+                .lose(NodeId(*node), NodeId(sick), PacketLoss(percent))
+        }
     }
 }
 
@@ -53,7 +50,9 @@ async fn a_node_with_a_lossy_link_leaves() {
 async fn a_moderate_loss_excludes_no_node() {
     let (world, nodes @ [leader, _, _]) = World::with_roles(51).await;
     let epoch = world.view(leader).unwrap().epoch();
-    nodes.into_iter().for_each(|node| world.lose_to(node, 15));
+    for node in nodes {
+        world.lose_to(node, 15);
+    }
     world.pass(Duration::from_secs(20)).await;
     assert_eq!(
         (world.view(leader).unwrap().epoch(), world.leader()),
@@ -74,10 +73,8 @@ async fn a_leading_witness_leaves_first() {
 async fn a_witness_hands_over_without_a_pause() {
     let (world, [_, a, b]) = World::with_roles(53).await;
     world.store_on(&[a, b]).await;
-    let (epoch, end) = (
-        world.view(a).unwrap().epoch(),
-        tokio::time::Instant::now() + Duration::from_secs(15),
-    );
+    let epoch = world.view(a).unwrap().epoch();
+    let end = tokio::time::Instant::now() + Duration::from_secs(15);
     let has_leases = |w: &World| w.nodes.values().all(|node| node.lease_valid());
     world
         .until("time passes", |w| {

@@ -28,7 +28,9 @@ async fn the_disks_continue_once_all_answer() {
         let backup = world.backup(1).await;
         let before = world.keep_only_disks(&[2, 3, 4]).await;
         world.stores.insert(1, backup);
-        (2..=4).for_each(|id| world.start(id));
+        for id in 2..=4 {
+            world.start(id);
+        }
         assert_eq!(world.waits(2).await, Obstacle::Silent(vec!["n1".into()]));
         world.start(1);
         world
@@ -56,11 +58,17 @@ async fn crashes_do_not_stop_a_new_log() {
     for crash_ms in (0..2500).step_by(125) {
         let mut world = World::of(crash_ms, 3).await;
         let before = world.keep_only_disks(&[1, 2, 3]).await;
-        (1..=3).for_each(|id| world.start(id));
+        for id in 1..=3 {
+            world.start(id);
+        }
         tokio::time::sleep(Duration::from_millis(crash_ms)).await;
         let victims = if crash_ms % 250 == 0 { 1..=1 } else { 1..=3 };
-        victims.clone().for_each(|id| world.kill(id, true));
-        victims.for_each(|id| world.start(id));
+        for id in victims.clone() {
+            world.kill(id, true);
+        }
+        for id in victims {
+            world.start(id);
+        }
         world.settled(3).await;
         assert!(
             world
@@ -87,7 +95,9 @@ async fn old_stores_readmit_no_newer_disk() {
     }
     world.keep_only_disks(&[1]).await;
     world.stores.extend(backups);
-    (1..=3).for_each(|id| world.start(id));
+    for id in 1..=3 {
+        world.start(id);
+    }
     assert_eq!(
         world.waits(1).await,
         Obstacle::Stores(vec!["n2".into(), "n3".into()])
@@ -126,7 +136,9 @@ async fn a_restored_witness_reports_its_store() {
 async fn two_survivors_report_each_other() {
     for has_third in [false, true] {
         let mut world = World::of(22, 3).await;
-        (1..=3).for_each(|id| world.kill(id, true));
+        for id in 1..=3 {
+            world.kill(id, true);
+        }
         for id in 1..=2 {
             let store = &world.stores[&id];
             store

@@ -40,9 +40,9 @@ impl Scene {
             units: RefCell::default(),
             calls: RefCell::default(),
         };
-        [DB, WEB]
-            .into_iter()
-            .for_each(|unit| scene.set(unit, "active"));
+        for unit in [DB, WEB] {
+            scene.set(unit, "active");
+        }
         (
             scene,
             Restarts::new(vec!["*".to_owned().try_into().unwrap()]),
@@ -57,7 +57,9 @@ impl Scene {
 
     /// Takes some steps at one time. Returns their calls.
     fn run(&self, restarts: &mut Restarts, seconds: u64) -> Vec<String> {
-        (0..3).for_each(|_| drop(restarts.step(self, Duration::from_secs(seconds))));
+        for _ in 0..3 {
+            drop(restarts.step(self, Duration::from_secs(seconds)));
+        }
         self.calls.take()
     }
 }

@@ -143,7 +143,8 @@ impl FileSystem {
                 drop(tokens);
                 return self.hide(ino, end).await;
             }
-            let (from, to) = (blocks_of(inode.size), blocks_of(end));
+            let from = blocks_of(inode.size);
+            let to = blocks_of(end);
             if !has_blocks(Source::disk(self.disk()), &inode, from, to).await? {
                 return Ok(());
             }
@@ -161,7 +162,8 @@ impl FileSystem {
         loop {
             let (_tokens, mut inode) = self.load_to_change(ino).await?;
             let mut tx = self.transaction();
-            let (first, to) = (blocks_of(inode.size).max(from), end.div_ceil(BS));
+            let first = blocks_of(inode.size).max(from);
+            let to = end.div_ceil(BS);
             let mut runs: Vec<Run> = Vec::new();
             let mut at = first;
             while runs.len() < RUNS_MAX && matches!(inode.body, Body::Tree(_)) {

@@ -34,7 +34,8 @@ impl FileSystem {
         terms: Terms<'a>,
     ) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
-            let ((from, from_offset), (to, to_offset)) = (source, target);
+            let (from, from_offset) = source;
+            let (to, to_offset) = target;
             let disjoint = from_offset.saturating_add(len) <= to_offset
                 || to_offset.saturating_add(len) <= from_offset;
             if from == to && !disjoint {

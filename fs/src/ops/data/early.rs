@@ -108,7 +108,8 @@ impl FileSystem {
             .lock()
             .get(&ino)
             .filter(|known| known.credit > 0)?;
-        let (first, end) = (blocks_of(offset), offset.checked_add(len)? / BS);
+        let first = blocks_of(offset);
+        let end = offset.checked_add(len)? / BS;
         // Another node waits for the last link, which must not queue behind this data. The next
         // `fsync` reports any loss.
         let _ = self
@@ -166,11 +167,9 @@ impl FileSystem {
                 };
             }
             (Some(true), None) => {
-                let (generation, data_version, tag) = (
-                    inode.generation,
-                    inode.data_version,
-                    inode.tag(Kind::Data, 0),
-                );
+                let generation = inode.generation;
+                let data_version = inode.data_version;
+                let tag = inode.tag(Kind::Data, 0);
                 files.put(
                     inode.ino,
                     Known {

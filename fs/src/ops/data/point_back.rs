@@ -93,11 +93,9 @@ impl FileSystem {
         self.show_in_tags(ino).await?;
         let mut inode = self.load(work.tx.source(), ino).await?;
         check_file(&inode)?;
-        let (mut history, mut taken, mut refused) = (
-            History::of(work.tx.source(), &inode).await?,
-            Vec::new(),
-            Vec::new(),
-        );
+        let mut history = History::of(work.tx.source(), &inode).await?;
+        let mut taken = Vec::new();
+        let mut refused = Vec::new();
         for run in runs {
             let is_hole = inode.root().is_ok()
                 && inode.flags & RESIDUE == 0
@@ -132,7 +130,8 @@ impl FileSystem {
         released.dedup();
         released.retain(|_| !planted::is(Bug::PointerBeforeRelease));
         let _held = work.commit().await?;
-        let (mut tx, mut after) = (self.transaction(), Vec::new());
+        let mut tx = self.transaction();
+        let mut after = Vec::new();
         for run in &taken {
             inode.blocks += u64::from(run.len);
             after.extend(

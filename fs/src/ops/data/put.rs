@@ -19,7 +19,8 @@ fn write_data(
     data: Bytes,
     class: WriteClass,
 ) {
-    let (tag, len) = (inode.tag(Kind::Data, at), (data.len() / BLOCK_SIZE) as u32);
+    let tag = inode.tag(Kind::Data, at);
+    let len = (data.len() / BLOCK_SIZE) as u32;
     tx.push(Write {
         block,
         len,
@@ -54,7 +55,8 @@ pub(super) async fn put(
     fill: Fill<'_>,
     early: &[Run],
 ) -> Result<Put> {
-    let (size, had_tree) = (inode.size, matches!(inode.body, Body::Tree(_)));
+    let size = inode.size;
+    let had_tree = matches!(inode.body, Body::Tree(_));
     if let Body::Inline(bytes) = &inode.body
         && to <= BODY_LEN as u64
     {
@@ -82,7 +84,8 @@ pub(super) async fn put(
     }
     let mut inline = leave_inline(inode);
     let object = inode.object();
-    let (mut first, end) = (from / BS, blocks_of(to));
+    let mut first = from / BS;
+    let end = blocks_of(to);
     let reserves = matches!(fill, Fill::Reserve);
     if !inline.is_empty() && (first > 0 || reserves) {
         // The bytes from the inode go to block 0, wherever the range is.
@@ -112,11 +115,9 @@ pub(super) async fn put(
         let was_there = !run.fresh && !run.run.unwritten;
         if stays_empty(run) {
             if run.fresh {
-                let (block, len, tag) = (
-                    run.run.start,
-                    run.run.len,
-                    inode.tag(Kind::Data, run.run.at),
-                );
+                let block = run.run.start;
+                let len = run.run.len;
+                let tag = inode.tag(Kind::Data, run.run.at);
                 let class = WriteClass::FreshData;
                 tx.push(Write {
                     block,
@@ -156,8 +157,10 @@ pub(super) async fn put(
                 places.start = at + whole;
                 continue;
             }
-            let (begin, limit) = (at * BS, (at + 1) * BS);
-            let (start, stop) = (from.max(begin), to.min(limit));
+            let begin = at * BS;
+            let limit = (at + 1) * BS;
+            let start = from.max(begin);
+            let stop = to.min(limit);
             let is_whole = start == begin && stop == limit;
             let block = run.run.block(at);
             let data = match fill {
@@ -261,7 +264,8 @@ async fn fill_holes(
     has_contents: bool,
 ) -> Result<(Vec<Place>, u64)> {
     let mut all: Vec<Place> = Vec::new();
-    let (mut at, mut fresh) = (first, 0);
+    let mut at = first;
+    let mut fresh = 0;
     let mut near = None;
     let mut mapped = mapped.iter().peekable();
     while at < end {

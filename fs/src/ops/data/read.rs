@@ -63,7 +63,8 @@ impl FileSystem {
             data.push_zeros(end - offset - data.len());
             return Ok(data);
         }
-        let (first, last) = (offset / BS, (end - 1) / BS);
+        let first = offset / BS;
+        let last = (end - 1) / BS;
         let runs = extent::map(Source::disk(self.disk()), inode, first, last + 1).await?;
         extent::check_places(self.disk(), inode, runs.iter().copied()).await?;
         let places: Vec<BlockNo> = written_blocks(&runs).collect();

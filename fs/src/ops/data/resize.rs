@@ -274,7 +274,8 @@ impl FileSystem {
             tx.commit().await?;
             return Ok(true);
         }
-        let (first, last) = (offset.div_ceil(BS), end / BS);
+        let first = offset.div_ceil(BS);
+        let last = end / BS;
         if edges_left {
             let head = offset..end.min(offset.next_multiple_of(BS));
             let tail = offset.max(last * BS)..end;

@@ -250,7 +250,8 @@ fn fragments_deepen_the_tree_temporarily() {
     run(async {
         let f = fixture(&[40_000]).await;
         let free = f.disk_free().await;
-        let (a, b) = (f.file(b"a").await, f.file(b"b").await);
+        let a = f.file(b"a").await;
+        let b = f.file(b"b").await;
         for i in 0..3000u64 {
             // Write every other block, and alternate between two files, so that no runs can be
             // merged.
@@ -508,7 +509,8 @@ fn a_write_stores_what_fits() {
     run(async {
         const MIB: u64 = 1 << 20;
         let f = fixture(&[600]).await;
-        let (ino, other) = (f.file(b"a").await, f.file(b"b").await);
+        let ino = f.file(b"a").await;
+        let other = f.file(b"b").await;
         f.fs.allocate(other, Allocate::Reserve, 0, 100 * BS, false)
             .await
             .unwrap();

@@ -28,7 +28,8 @@ pub(super) async fn place(
     if !has_contents || appends || count >= RUN_MAX || inode.size.max(at * BS) < SIZE_MIN {
         return Ok(None);
     }
-    let (first, offset) = (at - at % WINDOW, (at % WINDOW) as u32);
+    let first = at - at % WINDOW;
+    let offset = (at % WINDOW) as u32;
     let around = extent::map(source, inode, first.saturating_sub(1), first + WINDOW).await?;
     let inside = || {
         around

@@ -83,7 +83,10 @@ impl FileSystem {
             ..terms
         };
         let appends = at == At::End;
-        let (mut at, mut done, mut began, mut most) = (at, 0, None, CHUNK);
+        let mut at = at;
+        let mut done = 0;
+        let mut began = None;
+        let mut most = CHUNK;
         let mut lack = FsError::NoSpace;
         while done < payload.len() {
             // Parts end at block boundaries, so that no block is written twice.
@@ -218,10 +221,8 @@ impl FileSystem {
         };
         let mut tx = self.transaction();
         let before = (inode.size, inode.mode, inode.flags);
-        let (found, early) = (
-            inode.data_version,
-            early.map_or(Ok(Vec::new()), |early| early.link(&mut tx, &inode))?,
-        );
+        let found = inode.data_version;
+        let early = early.map_or(Ok(Vec::new()), |early| early.link(&mut tx, &inode))?;
         let Put {
             mut after,
             is_overwrite,

@@ -106,7 +106,9 @@ fn apply(names: &mut Names, op: Op, created: Option<(Ino, u64)>) {
             names.extend(created.map(|id| (from, id)));
         }
         Op::Exchange(a, b) => {
-            if let (Some(x), Some(y)) = (names.get(&a).copied(), names.get(&b).copied()) {
+            if let Some(x) = names.get(&a).copied()
+                && let Some(y) = names.get(&b).copied()
+            {
                 names.insert(a, y);
                 names.insert(b, x);
             }
@@ -204,7 +206,8 @@ async fn perform(
             vec![at]
         }
         Op::Rename(from, to) | Op::Exchange(from, to) | Op::Whiteout(from, to) => {
-            let ((dir, old), (new_dir, new)) = (name(from), name(to));
+            let (dir, old) = name(from);
+            let (new_dir, new) = name(to);
             to_dir = to.0;
             let flags = match op {
                 Op::Exchange(..) => RenameFlags::Exchange,
@@ -580,7 +583,8 @@ async fn random_sequences(count: usize, states: usize) {
             while checker.states < checker.limit {
                 let length = 3 + checker.rng.below(2) as usize;
                 let mut sequence = Vec::new();
-                let (mut names, mut dir2) = (Names::new(), None);
+                let mut names = Names::new();
+                let mut dir2 = None;
                 let mut fresh = 100;
                 for op in start {
                     fresh += 1;
@@ -617,7 +621,9 @@ async fn crashes_keep_directory_changes_legal() {
 /// Checks sequences that would leave illegal names if a rule of [`crate::ops`] were missing.
 #[tokio::test]
 async fn known_counterexamples_never_happen() {
-    let (a, b, c) = ((0, 0), (0, 1), (1, 1));
+    let a = (0, 0);
+    let b = (0, 1);
+    let c = (1, 1);
     let cases: &[&[Op]] = &[
         &[
             Op::Create(a),

@@ -200,7 +200,9 @@ async fn every_crash_of_short_workloads_is_harmless() {
     fs.write(file, At::Offset(0), Payload::new(0, &[9; 5000]), false)
         .await
         .unwrap();
-    let (base, mut workloads, mut states) = (fs.memory().image(), 0, 0);
+    let base = fs.memory().image();
+    let mut workloads = 0;
+    let mut states = 0;
     // The crash states of a sequence include those of its beginnings.
     'workloads: for number in 0..OPERATIONS.pow(length) {
         let operations: Vec<usize> = (0..length)

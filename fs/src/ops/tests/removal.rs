@@ -207,7 +207,8 @@ async fn unlink_returns_before_large_files_are_freed() {
     assert_eq!(f.fs.stat_fs().await.unwrap().free, free);
     assert!(!f.fs.free_removed().await);
     // A damaged file is removed anyway, and does not keep others from being freed.
-    let (bad, good) = (f.file(b"bad").await, f.file(b"good").await);
+    let bad = f.file(b"bad").await;
+    let good = f.file(b"good").await;
     for ino in [bad, good] {
         for at in 0..600 {
             f.fs.write(
@@ -316,7 +317,8 @@ async fn others_finish_a_killed_callers_removal() {
 #[tokio::test]
 async fn uncommitted_operations_restart_after_disconnection() {
     let f = fixture(&[4000]).await;
-    let (fs, root) = (&f.fs, f.fs.root());
+    let fs = &f.fs;
+    let root = f.fs.root();
     let times = 3;
     let refuse = || f.disk.refuse_commits(times);
     refuse();
@@ -400,7 +402,8 @@ async fn uncommitted_operations_restart_after_disconnection() {
         fs.read(file, 0, 100).await.unwrap().contiguous().to_vec(),
         b"bytesmo"
     );
-    let (long, permit) = (vec![9; 3 << 20], |_: &Attributes, set| Ok(set));
+    let long = vec![9; 3 << 20];
+    let permit = |_: &Attributes, set| Ok(set);
     let source = fs
         .make(&ROOT, root, b"source", NewNode::File, 0o644)
         .await
@@ -527,7 +530,8 @@ async fn eexist_comes_before_enoent() {
 async fn small_removals_overtake_large_ones() {
     let f = fixture(&[16_384]).await;
     f.fs.free_in_background();
-    let (large, small) = (f.file(b"large").await, f.file(b"small").await);
+    let large = f.file(b"large").await;
+    let small = f.file(b"small").await;
     for (name, ino, blocks) in [(b"large", large, 10_000), (b"small", small, 600)] {
         f.fs.allocate(ino, Allocate::Reserve, 0, blocks * BLOCK_SIZE as u64, false)
             .await
@@ -567,7 +571,8 @@ async fn df_respects_the_pauses_of_freeing() {
     .await
     .unwrap();
     f.unlink(b"large").await;
-    let (before, pause) = (f.disk_free().await, f.fs.removed.pace.lock().await);
+    let before = f.disk_free().await;
+    let pause = f.fs.removed.pace.lock().await;
     f.fs.free_for_a_moment().await;
     assert_eq!(f.disk_free().await, before);
     drop(pause);
@@ -582,7 +587,8 @@ async fn partly_freed_files_never_open() {
     // The second file has a tree with leaves.
     for (runs, blocks) in [(1, 1200), (600, 1)] {
         let f = fixture(&[8000]).await;
-        let (file, data) = (f.file(b"large").await, vec![7; blocks * BLOCK_SIZE]);
+        let file = f.file(b"large").await;
+        let data = vec![7; blocks * BLOCK_SIZE];
         for run in 0..runs {
             f.fs.write(
                 file,
@@ -593,7 +599,8 @@ async fn partly_freed_files_never_open() {
             .await
             .unwrap();
         }
-        let (base, size) = (f.disk.image(), f.fs.attributes(file).await.unwrap().size);
+        let base = f.disk.image();
+        let size = f.fs.attributes(file).await.unwrap().size;
         f.disk.record();
         f.unlink(b"large").await;
         let graph = Graph::new(&f.disk.recorded());

@@ -62,10 +62,8 @@ async fn check_crashes(
 }
 
 async fn crash_workloads() {
-    let (length, mut states) = (
-        std::env::var("PULSAR_CRASH_LENGTH").map_or(1, |length| length.parse().unwrap()),
-        0,
-    );
+    let length = std::env::var("PULSAR_CRASH_LENGTH").map_or(1, |length| length.parse().unwrap());
+    let mut states = 0;
     for number in 0..OPERATIONS.pow(length) {
         let operations =
             Vec::from_iter((0..length).map(|digit| number / OPERATIONS.pow(digit) % OPERATIONS));

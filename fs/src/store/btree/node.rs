@@ -36,11 +36,9 @@ impl Node {
     /// Decodes a node. Returns `None` if the header is impossible.
     pub fn decode(bytes: Bytes) -> Option<Node> {
         let node = Node { bytes };
-        let (count, heap, live) = (
-            node.len(),
-            node.heap(),
-            usize::from(get_u16(&node.bytes, 6)),
-        );
+        let count = node.len();
+        let heap = node.heap();
+        let live = usize::from(get_u16(&node.bytes, 6));
         let fits = HEADER + count * SLOT <= heap
             && heap <= node.bytes.len()
             && live <= node.bytes.len() - heap;
@@ -91,17 +89,16 @@ impl Node {
             return None;
         }
         let slot = HEADER + index * SLOT;
-        let (at, len) = (
-            usize::from(get_u16(&self.bytes, slot + 8)),
-            usize::from(get_u16(&self.bytes, slot + 10)),
-        );
+        let at = usize::from(get_u16(&self.bytes, slot + 8));
+        let len = usize::from(get_u16(&self.bytes, slot + 10));
         (at >= self.heap() && at + len <= self.bytes.len()).then_some(at..at + len)
     }
 
     /// Searches for a key. Returns its position, or as an error the position where it would be
     /// inserted.
     pub fn search(&self, key: u64) -> Result<usize, usize> {
-        let (mut low, mut high) = (0, self.len());
+        let mut low = 0;
+        let mut high = self.len();
         while low < high {
             let middle = (low + high) / 2;
             match self.key(middle).cmp(&key) {
@@ -161,7 +158,8 @@ impl Node {
             self.compact(self.bytes.len());
         }
         let index = self.search(key).unwrap_or_else(|i| i);
-        let (count, heap) = (self.len(), self.heap() - value.len());
+        let count = self.len();
+        let heap = self.heap() - value.len();
         self.edit(|bytes| {
             let slot = HEADER + index * SLOT;
             bytes.copy_within(slot..HEADER + count * SLOT, slot + SLOT);
@@ -181,7 +179,8 @@ impl Node {
         let Ok(index) = self.search(key) else {
             return false;
         };
-        let (count, len) = (self.len(), self.value(index).map_or(0, |v| v.len()));
+        let count = self.len();
+        let len = self.value(index).map_or(0, |v| v.len());
         self.edit(|bytes| {
             let slot = HEADER + index * SLOT;
             bytes.copy_within(slot + SLOT..HEADER + count * SLOT, slot);
@@ -229,7 +228,8 @@ impl Node {
     pub fn part(&self, from: usize, to: usize, len: usize) -> Node {
         let mut node = Node::empty(self.level(), len);
         let mut bytes = node.bytes.to_vec();
-        let (mut heap, mut live) = (len, 0);
+        let mut heap = len;
+        let mut live = 0;
         let mut count = 0;
         for (index, value) in (from..to).filter_map(|i| self.value(i).map(|v| (i, v))) {
             if heap < HEADER + (count + 1) * SLOT + value.len() {
@@ -255,7 +255,8 @@ impl Node {
     /// Position at which to split the node, so that both halves take about the same number of
     /// bytes. It is between 1 and `len - 1`.
     pub fn middle(&self) -> usize {
-        let (mut sum, half) = (0, self.used() / 2);
+        let mut sum = 0;
+        let half = self.used() / 2;
         for index in 0..self.len() {
             sum += SLOT + self.value(index).map_or(0, |v| v.len());
             if sum >= half {

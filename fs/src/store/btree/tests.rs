@@ -259,7 +259,8 @@ fn a_crash_keeps_durable_keys() {
             for _ in 0..rng.below(120) {
                 change(&disk, &mut inode, &mut rng, &mut model, false, 1).await;
             }
-            let (base, before) = (disk.image(), model.clone());
+            let base = disk.image();
+            let before = model.clone();
             disk.record();
             let removing = seed % 2 == 0;
             let mut changes = Vec::new();

@@ -137,7 +137,8 @@ impl Comparer {
             // The contents matter more than a time that differs too.
             self.found.lacks.remove(&open.number);
             self.found.lack(open.number, open.note, |lack| {
-                (lack.is_whole, lack.ranges) = (is_whole, open.ranges)
+                lack.is_whole = is_whole;
+                lack.ranges = open.ranges;
             });
         }
         Ok(())
@@ -218,7 +219,8 @@ impl Comparer {
     }
 
     fn listed(&mut self) -> io::Result<()> {
-        let (seen, number) = (std::mem::take(self.seen()), self.cursor.number());
+        let seen = std::mem::take(self.seen());
+        let number = self.cursor.number();
         let Ok(dir) = self
             .cursor
             .dir()
@@ -292,7 +294,8 @@ impl Comparer {
                     .and_then(|dir| inode_in(&dir, &entry.name))
                     .is_err();
                 self.found.lack(entry.number, note, |lack| {
-                    (lack.is_skipped, lack.is_whole) = (true, is_missing)
+                    lack.is_skipped = true;
+                    lack.is_whole = is_missing;
                 });
             }
             Step::Listed => self.listed().map_err(failed)?,
@@ -340,12 +343,10 @@ impl Target<'_> {
                 break;
             }
         }
-        let (
-            Tally {
-                mut lacks, refused, ..
-            },
-            state,
-        ) = (comparer.found, &mut self.state);
+        let Tally {
+            mut lacks, refused, ..
+        } = comparer.found;
+        let state = &mut self.state;
         if !how.mends {
             // No repair would mend what the target is known to refuse.
             if refused.attributes <= state.tally.refused.attributes {
@@ -371,15 +372,17 @@ impl Target<'_> {
             return self.save();
         }
         if how.is_thorough {
-            (state.tally.refused, state.differences, state.has_gaps) =
-                (refused, Default::default(), false);
+            state.tally.refused = refused;
+            state.differences = Default::default();
+            state.has_gaps = false;
             let is_current = !state.is_torn
                 && state
                     .current
                     .as_ref()
                     .is_some_and(|own| own.uuid == header.subject.to.uuid);
             state.compared = (!is_current).then(|| header.subject.to.clone());
-            (state.source, state.exclude) = (header.subject.dir.clone(), header.exclude[1].clone());
+            state.source = header.subject.dir.clone();
+            state.exclude = header.exclude[1].clone();
         } else {
             for (number, known) in std::mem::take(&mut state.tally.lacks) {
                 let lack = lacks.entry(number).or_insert_with(|| Lack {
@@ -392,7 +395,8 @@ impl Target<'_> {
                 }
             }
         }
-        (state.tally.lacks, state.numbered_by) = (lacks, header.source);
+        state.tally.lacks = lacks;
+        state.numbered_by = header.source;
         self.save().and_then(|()| {
             if self.state.run.is_some() {
                 self.drop_run()

@@ -97,7 +97,8 @@ impl Cursor {
 
     /// A note about a name in the directory at a depth.
     pub(super) fn note(&self, depth: usize, name: &[u8], reason: String) -> Note {
-        let (mut path, mut above) = (name.to_vec(), self.way.dirs[..depth].iter().rev());
+        let mut path = name.to_vec();
+        let mut above = self.way.dirs[..depth].iter().rev();
         while path.len() < NOTE_BYTES
             && let Some(dir) = above.next()
         {
@@ -152,7 +153,8 @@ impl Cursor {
                 below => below?,
             };
             self.inodes.push(fs::fstat(&below)?.st_ino);
-            (self.open, self.valid) = (below, self.valid + 1);
+            self.open = below;
+            self.valid = self.valid + 1;
         }
         io::dup(&self.open)
     }

@@ -165,7 +165,8 @@ fn copy_data(from: &OwnedFd, to: &File) -> io::Result<()> {
         fs::OFlags::RDONLY | fs::OFlags::CLOEXEC,
         fs::Mode::empty(),
     )?);
-    let (mut at, mut buffer) = (0, vec![0; 1 << 20]);
+    let mut at = 0;
+    let mut buffer = vec![0; 1 << 20];
     loop {
         at = match fs::seek(&from, SeekFrom::Data(at)) {
             Err(Errno::NXIO) => return Ok(()),
@@ -228,7 +229,8 @@ impl Effects<'_> {
     fn skip(&mut self, verb: &str, entry: &Entry, error: Errno) -> Result<()> {
         let reason = self.refusal(verb, &entry.name, error)?;
         self.lack(entry, reason, |lack| {
-            (lack.is_whole, lack.is_skipped) = (true, true)
+            lack.is_whole = true;
+            lack.is_skipped = true;
         });
         self.file = None;
         Ok(())
@@ -240,7 +242,8 @@ impl Effects<'_> {
             Ok(dir) => return Ok(Some(dir)),
             Err(error) => error,
         };
-        let (reason, depth) = (self.refusal("open", b"", error)?, self.cursor.reached());
+        let reason = self.refusal("open", b"", error)?;
+        let depth = self.cursor.reached();
         // In the older snapshot, an earlier attempt may have removed the directory.
         if let Some(dir) = self
             .cursor
@@ -481,7 +484,9 @@ impl Effects<'_> {
         new: Option<(&NewInode, u64)>,
         is_last: bool,
     ) -> io::Result<()> {
-        let (name, number, present) = (&entry.name[..], entry.number, stat_of(dir, &entry.name));
+        let name = &entry.name[..];
+        let number = entry.number;
+        let present = stat_of(dir, &entry.name);
         let parked = || {
             self.cursor
                 .find(number, &self.cursor.above(usize::MAX).ok()?)
@@ -568,7 +573,8 @@ impl Effects<'_> {
             None => {}
         }
         // The receiver would delete an old tree with its staging directory.
-        let (waiting, old) = (io::dup(&self.cursor.waiting), entry.number.to_string());
+        let waiting = io::dup(&self.cursor.waiting);
+        let old = entry.number.to_string();
         let is_tree = new.is_none()
             && stat_of(&self.cursor.waiting, old.as_bytes())
                 .is_some_and(|stat| is_kind(&stat, FileKind::Directory));
@@ -663,7 +669,8 @@ impl Effects<'_> {
                     _ => entry.clone(),
                 };
                 self.lack(&entry, reason, |lack| {
-                    (lack.is_whole, lack.is_skipped) = (true, true)
+                    lack.is_whole = true;
+                    lack.is_skipped = true;
                 });
                 self.file = None;
             }

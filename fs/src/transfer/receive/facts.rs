@@ -44,10 +44,8 @@ pub struct Refused {
 
 impl Refused {
     pub(super) fn add(&mut self, other: Refused) {
-        (self.owners, self.attributes) = (
-            self.owners + other.owners,
-            self.attributes + other.attributes,
-        );
+        self.owners = self.owners + other.owners;
+        self.attributes = self.attributes + other.attributes;
     }
 
     pub(super) fn subtract(&mut self, other: Refused) {
@@ -69,8 +67,10 @@ pub(super) fn has_time(stat: &Stat, time: Time) -> bool {
 
 /// The mode of an inode that may lack its owner, its group or its access list.
 fn narrowed(facts: &Facts, stat: &Stat, has_list: bool) -> u32 {
-    let (mask, has_group) = (facts.mode >> 3 & 7, stat.st_gid == facts.gid);
-    let (mut group, mut other) = (mask, facts.mode & 7);
+    let mask = facts.mode >> 3 & 7;
+    let has_group = stat.st_gid == facts.gid;
+    let mut group = mask;
+    let mut other = facts.mode & 7;
     if let Some(list) = facts
         .xattrs
         .get(ACCESS_LIST)
@@ -79,7 +79,10 @@ fn narrowed(facts: &Facts, stat: &Stat, has_list: bool) -> u32 {
         for entry in list.get(4..).unwrap_or_default().chunks_exact(8) {
             let rights = u32::from(entry[2]) & mask;
             match entry[0] {
-                NAMED_USER => (group, other) = (group & rights, other & rights),
+                NAMED_USER => {
+                    group = group & rights;
+                    other = other & rights;
+                }
                 OWNING_GROUP => group &= rights,
                 NAMED_GROUP => other &= rights,
                 _ => {}
@@ -185,11 +188,9 @@ pub(super) fn compare(
     inode: &OwnedFd,
     facts: &Facts,
 ) -> io::Result<(Refused, Option<&'static str>)> {
-    let (stat, lacks, xattrs) = (
-        fs::fstat(inode)?,
-        lacking(inode, rights_of(facts))?,
-        xattrs_of(inode)?,
-    );
+    let stat = fs::fstat(inode)?;
+    let lacks = lacking(inode, rights_of(facts))?;
+    let xattrs = xattrs_of(inode)?;
     let is_refused = !rustix::process::geteuid().is_root()
         && xattrs
             .get(OWNER_ATTRIBUTE)
@@ -261,7 +262,8 @@ fn set_owner(inode: &OwnedFd, facts: &Facts) -> io::Result<()> {
 
 /// Sets all but the size. Returns what the target has refused.
 pub(super) fn set(inode: &OwnedFd, facts: &Facts) -> io::Result<Refused> {
-    let (mut stat, at) = (fs::fstat(inode)?, reopened(inode));
+    let mut stat = fs::fstat(inode)?;
+    let at = reopened(inode);
     // The times come first, because they reveal a flag that forbids all the rest.
     insist(&[(inode, b"")], || {
         fs::utimensat(
@@ -275,11 +277,9 @@ pub(super) fn set(inode: &OwnedFd, facts: &Facts) -> io::Result<Refused> {
         set_owner(inode, facts)?;
         stat = fs::fstat(inode)?;
     }
-    let (has_owner, mut is_whole, mut has_list) = (
-        (stat.st_uid, stat.st_gid) == (facts.uid, facts.gid),
-        true,
-        true,
-    );
+    let has_owner = (stat.st_uid, stat.st_gid) == (facts.uid, facts.gid);
+    let mut is_whole = true;
+    let mut has_list = true;
     for name in names_of(&at)?
         .iter()
         .filter(|name| !facts.xattrs.contains_key(&name[..]))
@@ -292,10 +292,8 @@ pub(super) fn set(inode: &OwnedFd, facts: &Facts) -> io::Result<Refused> {
         if !set_xattr(inode, name, Some(value))? {
             // An older value could grant more.
             set_xattr(inode, name, None)?;
-            (is_whole, has_list) = (
-                is_whole && is_targets_own(name),
-                has_list && name != ACCESS_LIST,
-            );
+            is_whole = is_whole && is_targets_own(name);
+            has_list = has_list && name != ACCESS_LIST;
         }
     }
     let is_link = is_kind(&stat, FileKind::Symlink);
@@ -335,10 +333,8 @@ mod tests {
                     [2, 0, 0, 0].into_iter().chain(entries).collect(),
                 )
             });
-            let (uid, gid) = (
-                stat.st_uid + u32::from(!has_owner),
-                stat.st_gid + u32::from(!has_group),
-            );
+            let uid = stat.st_uid + u32::from(!has_owner);
+            let gid = stat.st_gid + u32::from(!has_group);
             narrowed(
                 &Facts {
                     mode,
@@ -351,7 +347,8 @@ mod tests {
                 has_list,
             )
         };
-        let (no_list, no_group) = ([true, true, false], [true, false, true]);
+        let no_list = [true, true, false];
+        let no_group = [true, false, true];
         assert_eq!(
             mode(0o6660, &[(NAMED_USER, 6), (OWNING_GROUP, 0)], [true; 3]),
             0o6660

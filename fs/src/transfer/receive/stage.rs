@@ -305,16 +305,15 @@ impl Target<'_> {
             cursor.follows_moves = matches!(run.phase, Phase::Taking | Phase::Removing);
             rustix::io::Result::Ok((dir, cursor))
         };
-        let ((dir, cursor), name) = (
-            open().map_err(cannot("write in it"))?,
-            &run.header.subject.to.name,
-        );
+        let (dir, cursor) = open().map_err(cannot("write in it"))?;
+        let name = &run.header.subject.to.name;
         let label = if check_name(name.as_bytes()).is_ok() && !name.starts_with('.') {
             name.clone()
         } else {
             "unnamed".into()
         };
-        let (is_torn, is_copy) = (self.state.is_torn, run.phase > Phase::Staging);
+        let is_torn = self.state.is_torn;
+        let is_copy = run.phase > Phase::Staging;
         Ok(Work {
             dir,
             effects: Effects {
@@ -365,13 +364,13 @@ impl Target<'_> {
         {
             // Only a comparison ends a doubt.
             tally.lacks.retain(|_, lack| lack.is_doubted);
-            tally.lacks.values_mut().for_each(|lack| {
+            for lack in tally.lacks.values_mut() {
                 *lack = Lack {
                     is_doubted: true,
                     note: lack.note.take(),
                     ..Lack::default()
                 }
-            });
+            }
         } else if version > 1 && header.source != self.state.numbered_by && !tally.lacks.is_empty()
         {
             tally.lacks = [(
@@ -407,10 +406,8 @@ impl Target<'_> {
         let dropped = self.drop_run();
         let free = free_bytes(&self.own).ok().flatten().unwrap_or(0);
         let fits = self.step_bytes == 0 || header.bytes[0].saturating_add(header.bytes[1]) < free;
-        let (needed, may_fit_in_place) = (
-            needed.max(free + BLOCK_BYTES),
-            fits && header.purpose == Purpose::Stage,
-        );
+        let needed = needed.max(free + BLOCK_BYTES);
+        let may_fit_in_place = fits && header.purpose == Purpose::Stage;
         dropped.err().unwrap_or(ReceiveError::NoSpace {
             needed,
             free,
@@ -466,7 +463,9 @@ impl Target<'_> {
                     self.no_space(header, needed.max(stream.bytes.saturating_add(run.needs)))
                 );
             }
-            self.state.run.iter_mut().for_each(|run| run.is_full = true);
+            for run in self.state.run.iter_mut() {
+                run.is_full = true;
+            }
             let _ = self.save();
         }
         Err(error)
@@ -527,21 +526,25 @@ impl Target<'_> {
         let Work { dir, mut effects } = self.work(&own, run)?;
         let open =
             |at: usize| Log::open(&dir, LOGS[at], run.logs[at]).map_err(cannot("stage the stream"));
-        let (mut logs, mut number) = ([open(0)?, open(1)?], skipped);
+        let mut logs = [open(0)?, open(1)?];
+        let mut number = skipped;
         // A stream that stays after it has filled the target must leave the space in which a later
         // one drops it.
         let mut has_spare = run.header.purpose == Purpose::Stage && !run.is_whole();
         let mut saved = self.store_run(run)?;
         loop {
             let step = stream.step();
-            let (is_last, mut is_named) = (matches!(step, Ok(Step::End) | Err(_)), false);
+            let is_last = matches!(step, Ok(Step::End) | Err(_));
+            let mut is_named = false;
             match &step {
                 Ok(Step::End) | Err(_) => {}
                 Ok(step) if effects.cursor.follow(step)? => {
-                    logs.iter_mut().for_each(|log| match step {
-                        Step::Down(dir) => log.way.dirs.push(dir.clone()),
-                        _ => log.way.truncate(effects.cursor.way.dirs.len()),
-                    })
+                    for log in logs.iter_mut() {
+                        match step {
+                            Step::Down(dir) => log.way.dirs.push(dir.clone()),
+                            _ => log.way.truncate(effects.cursor.way.dirs.len()),
+                        }
+                    }
                 }
                 Ok(_) if number < run.position => number += 1,
                 Ok(step) => {
@@ -566,15 +569,16 @@ impl Target<'_> {
                         _ => return Err(misfit("a name after its contents")),
                     };
                     run.needs += needs.map_or(0, |bytes| bytes + self.step_bytes);
-                    (number, run.position) = (number + 1, run.position + 1);
+                    number = number + 1;
+                    run.position = run.position + 1;
                     is_named = *step == Step::Named && run.header.purpose == Purpose::InPlace;
                 }
             }
             if is_last || is_named || saved.elapsed() >= self.save_every {
                 // A write that a file still holds back must precede the position.
                 effects.file = None;
-                (run.logs, run.tally) =
-                    ([logs[0].flush()?, logs[1].flush()?], effects.tally.clone());
+                run.logs = [logs[0].flush()?, logs[1].flush()?];
+                run.tally = effects.tally.clone();
                 if is_named || matches!(step, Ok(Step::End)) && run.phase == Phase::Staging {
                     self.judge_again(run)?;
                 }
@@ -618,8 +622,10 @@ impl Target<'_> {
     fn run_phase(&mut self, run: &mut Run, next: Phase) -> Result<()> {
         let own = self.own()?;
         let Work { dir, mut effects } = self.work(&own, run)?;
-        let (phase, at) = (run.phase, usize::from(run.phase == Phase::Filling));
-        let (mut log, mut saved) = (read_log(&dir, LOGS[at])?, Instant::now());
+        let phase = run.phase;
+        let at = usize::from(run.phase == Phase::Filling);
+        let mut log = read_log(&dir, LOGS[at])?;
+        let mut saved = Instant::now();
         let with_reserve =
             |effects: &mut Effects<'_>, step: &dyn Fn(&mut Effects<'_>) -> Result<()>| loop {
                 match step(effects) {
@@ -651,12 +657,15 @@ impl Target<'_> {
             with_reserve(&mut effects, &|effects| apply(effects, phase, &step))?;
             if saved.elapsed() >= self.save_every {
                 effects.file = None;
-                (run.applied, run.tally) = (log.bytes, effects.tally.clone());
+                run.applied = log.bytes;
+                run.tally = effects.tally.clone();
                 saved = self.store_run(run)?;
             }
         }
         effects.file = None;
-        (run.phase, run.applied, run.tally) = (next, 0, effects.tally);
+        run.phase = next;
+        run.applied = 0;
+        run.tally = effects.tally;
         self.store_run(run).map(drop)
     }
 

@@ -64,7 +64,8 @@ impl Sandbox {
     }
 
     fn probe(&self) -> Rights {
-        let (probe, device) = (self.0.0.join("probe"), self.0.0.join("device"));
+        let probe = self.0.0.join("probe");
+        let device = self.0.0.join("device");
         let file = File::create(&probe).unwrap();
         let flags = rustix::fs::ioctl_getflags(&file).unwrap_or(IFlags::empty());
         Rights {
@@ -88,10 +89,8 @@ impl Sandbox {
     }
 
     fn receive_in_place(&self, stream: &[u8]) -> Result<()> {
-        let ((mut stream, mut beginning), mut target) = (
-            Decoder::begin(stream)?,
-            Target::open(&self.copy(), NO_SYNC)?,
-        );
+        let (mut stream, mut beginning) = Decoder::begin(stream)?;
+        let mut target = Target::open(&self.copy(), NO_SYNC)?;
         beginning.header.purpose = Purpose::InPlace;
         target
             .take(&mut stream, &beginning)
@@ -106,10 +105,8 @@ impl Sandbox {
 /// Applies the records of any stream of version 1, whatever the target has received.
 fn apply(target: &Target<'_>, stream: &[u8]) -> Result<()> {
     target.clear(STAGING)?;
-    let (mut stream, mut tree) = (
-        Decoder::open(stream)?.0,
-        Tree::new(&target.root, &target.own, STAGING).unwrap(),
-    );
+    let mut stream = Decoder::open(stream)?.0;
+    let mut tree = Tree::new(&target.root, &target.own, STAGING).unwrap();
     loop {
         match stream.record()? {
             Record::End => return target.clear(STAGING),
@@ -141,10 +138,8 @@ async fn of_snapshot(
     rights: Rights,
 ) -> Listing {
     let view = f.fs.as_of(snapshot);
-    let (mut all, mut firsts) = (
-        walk(&view, view.lookup_path(&dir.0).await.unwrap().ino).await,
-        BTreeMap::new(),
-    );
+    let mut all = walk(&view, view.lookup_path(&dir.0).await.unwrap().ino).await;
+    let mut firsts = BTreeMap::new();
     all.sort_by(|a, b| a.path.cmp(&b.path));
     let mut listing = Listing::new();
     for found in all {
@@ -178,22 +173,20 @@ async fn of_snapshot(
         listing.insert(found.path, shown);
     }
     // Without the owner, the receiver drops the set-id bits.
-    listing
-        .values_mut()
-        .filter(|_| !rights.owners)
-        .for_each(|shown| shown.mode &= !0o6000);
+    for shown in listing.values_mut().filter(|_| !rights.owners) {
+        shown.mode &= !0o6000;
+    }
     listing
 }
 
 fn of_directory(top: &Path, rights: Rights) -> Listing {
-    let (mut pending, mut listing, mut firsts) = (
-        std::collections::BTreeSet::from([path("")]),
-        Listing::new(),
-        BTreeMap::new(),
-    );
+    let mut pending = std::collections::BTreeSet::from([path("")]);
+    let mut listing = Listing::new();
+    let mut firsts = BTreeMap::new();
     while let Some(inner) = pending.pop_first() {
         let at = top.join(OsStr::from_bytes(&inner.0));
-        let (stat, mut buffer) = (at.symlink_metadata().unwrap(), [0; 4096]);
+        let stat = at.symlink_metadata().unwrap();
+        let mut buffer = [0; 4096];
         if stat.is_dir() {
             let names = at
                 .read_dir()
@@ -249,10 +242,8 @@ async fn assert_equal(
     sandbox: &Sandbox,
     case: &str,
 ) {
-    let (wanted, got) = (
-        of_snapshot(f, snapshot, &scope.dir, sandbox.rights()).await,
-        of_directory(&sandbox.copy(), sandbox.rights()),
-    );
+    let wanted = of_snapshot(f, snapshot, &scope.dir, sandbox.rights()).await;
+    let got = of_directory(&sandbox.copy(), sandbox.rights());
     for name in wanted.keys().chain(got.keys()) {
         assert_eq!(
             wanted.get(name),
@@ -303,19 +294,15 @@ async fn receive_in_parts(
 #[tokio::test]
 async fn random_trees_arrive_equal() {
     for seed in 0..std::env::var("FS_TRANSFER_SEEDS").map_or(8, |seeds| seeds.parse().unwrap()) {
-        let (f, sandbox, mut random, case) = (
-            fixture(&[6000]).await,
-            Sandbox::new(),
-            Prng::new(seed),
-            format!("seed {seed}"),
-        );
-        let (scope, rights) = (
-            Scope {
-                dir: path(["", "sub"][seed as usize % 2]),
-                only: None,
-            },
-            sandbox.rights(),
-        );
+        let f = fixture(&[6000]).await;
+        let sandbox = Sandbox::new();
+        let mut random = Prng::new(seed);
+        let case = format!("seed {seed}");
+        let scope = Scope {
+            dir: path(["", "sub"][seed as usize % 2]),
+            only: None,
+        };
+        let rights = sandbox.rights();
         for dir in ["sub", "sub/a", "sub/b"] {
             f.make_at(dir, NewNode::Directory).await;
         }
@@ -357,14 +344,12 @@ async fn random_trees_arrive_equal() {
 /// The directories have several leaves, and one becomes the top.
 #[tokio::test]
 async fn large_directories_swap_and_shrink() {
-    let (f, sandbox, scope) = (
-        fixture(&[6000]).await,
-        Sandbox::new(),
-        Scope {
-            dir: path("top"),
-            only: None,
-        },
-    );
+    let f = fixture(&[6000]).await;
+    let sandbox = Sandbox::new();
+    let scope = Scope {
+        dir: path("top"),
+        only: None,
+    };
     for dir in ["top", "top/a", "top/b"] {
         f.make_at(dir, NewNode::Directory).await;
     }
@@ -400,9 +385,13 @@ async fn large_directories_swap_and_shrink() {
 
 #[tokio::test]
 async fn a_target_refuses_streams_that_misfit() {
-    let (f, sandbox, whole) = (fixture(&[1000]).await, Sandbox::new(), Scope::default());
+    let f = fixture(&[1000]).await;
+    let sandbox = Sandbox::new();
+    let whole = Scope::default();
     f.make_at("d", NewNode::Directory).await;
-    let (a, b, c) = (f.snap(), f.snap(), f.snap());
+    let a = f.snap();
+    let b = f.snap();
+    let c = f.snap();
     let stream = async |from, to| f.try_stream((from, to), &whole, 0).await.unwrap();
     let refuses = |stream: Vec<u8>, why: &str| {
         let error = sandbox.receive(&stream).unwrap_err().to_string();
@@ -446,7 +435,8 @@ async fn a_target_refuses_streams_that_misfit() {
 
 #[tokio::test]
 async fn restoring_one_name_spares_the_others() {
-    let (f, sandbox) = (fixture(&[1000]).await, Sandbox::new());
+    let f = fixture(&[1000]).await;
+    let sandbox = Sandbox::new();
     let files = [f.file(b"wanted").await, f.file(b"other").await];
     let old = f.snap();
     for file in files {
@@ -498,7 +488,8 @@ async fn restoring_one_name_spares_the_others() {
 fn force_skips_a_refused_file_for_good() {
     let sandbox = Sandbox::new();
     let receive = |may_skip, records: &[Record]| {
-        let (mut encoder, subject) = (Encoder::default(), Subject::default());
+        let mut encoder = Encoder::default();
+        let subject = Subject::default();
         assert!(
             [
                 &[Record::Begin(subject.clone(), 0)],
@@ -595,7 +586,8 @@ fn force_skips_a_refused_file_for_good() {
 #[test]
 fn no_record_reaches_outside_the_target() {
     let sandbox = Sandbox::new();
-    let (outside, rights) = (sandbox.0.0.join("outside"), sandbox.rights());
+    let outside = sandbox.0.0.join("outside");
+    let rights = sandbox.rights();
     std::fs::create_dir(&outside).unwrap();
     std::fs::write(outside.join("f"), "mine").unwrap();
     let before = of_directory(&outside, rights);
@@ -660,9 +652,9 @@ fn no_record_reaches_outside_the_target() {
             let result = apply(&target, &encoder.bytes);
             assert!(result.is_err() || !leaving.contains(&text), "{attempt:?}");
             assert_eq!(of_directory(&outside, rights), before, "{attempt:?}");
-            ["dir", "file", "own", "alias"]
-                .iter()
-                .for_each(|name| tree::remove_all(&target.root, name.as_bytes()).unwrap());
+            for name in ["dir", "file", "own", "alias"].iter() {
+                tree::remove_all(&target.root, name.as_bytes()).unwrap();
+            }
         }
     }
 }

@@ -244,7 +244,8 @@ pub(super) fn open_within(dir: &OwnedFd, name: &[u8], flags: OFlags) -> io::Resu
 pub(super) fn remove_all(top: &OwnedFd, name: &[u8]) -> io::Result<()> {
     // Each level has the names that are left in its directory. The last of them leads to the next
     // level.
-    let (mut dir, mut levels) = (io::dup(top)?, vec![vec![name.to_vec()]]);
+    let mut dir = io::dup(top)?;
+    let mut levels = vec![vec![name.to_vec()]];
     while let Some(names) = levels.last_mut() {
         let Some(name) = names.last() else {
             levels.pop();
@@ -318,12 +319,10 @@ pub(super) fn punch(file: &File, offset: u64, len: u64) -> io::Result<()> {
         Err(Errno::OPNOTSUPP) if len <= ZEROS_MAX => {}
         punched => return punched,
     }
-    let (end, zeros) = (
-        offset
-            .saturating_add(len)
-            .min(fs::fstat(file)?.st_size as u64),
-        vec![0; 1 << 20],
-    );
+    let end = offset
+        .saturating_add(len)
+        .min(fs::fstat(file)?.st_size as u64);
+    let zeros = vec![0; 1 << 20];
     let write = |at| file.write_all_at(&zeros[..zeros.len().min((end - at) as usize)], at);
     (offset..end)
         .step_by(zeros.len())
@@ -494,7 +493,8 @@ impl Tree {
 
     /// The directories above a path, the highest first.
     fn above(&self, path: &Path) -> io::Result<Vec<OwnedFd>> {
-        let (mut dirs, names) = (vec![io::dup(&self.root)?], Vec::from_iter(path.names()));
+        let mut dirs = vec![io::dup(&self.root)?];
+        let names = Vec::from_iter(path.names());
         for (level, name) in names[..names.len().saturating_sub(1)].iter().enumerate() {
             dirs.push(open_within(&dirs[level], name, HANDLE | OFlags::DIRECTORY)?);
         }
@@ -532,7 +532,8 @@ impl Tree {
             Err(Errno::NOENT | Errno::NAMETOOLONG) => return Ok(()),
             place => place?,
         };
-        (self.dir, self.file) = (None, None);
+        self.dir = None;
+        self.file = None;
         if fs::statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW).err() == Some(Errno::NAMETOOLONG) {
             return Ok(());
         }
@@ -559,7 +560,8 @@ impl Tree {
     }
 
     fn put(&mut self, path: &Path, number: u64) -> io::Result<()> {
-        let ((dir, name), staged) = (self.place(path)?, number.to_string());
+        let (dir, name) = self.place(path)?;
+        let staged = number.to_string();
         if fs::statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW).is_ok() {
             return Ok(());
         }
@@ -610,11 +612,9 @@ impl Tree {
     }
 
     fn link(&mut self, path: &Path, existing: &Path) -> io::Result<()> {
-        let (inode, (from, old), (dir, name)) = (
-            self.inode(existing)?,
-            self.place(existing)?,
-            self.place(path)?,
-        );
+        let inode = self.inode(existing)?;
+        let (from, old) = self.place(existing)?;
+        let (dir, name) = self.place(path)?;
         done_if(
             Errno::EXIST,
             insist(&[(&inode, b""), (&dir, name)], || {

@@ -85,13 +85,14 @@ impl<'a> Examiner<'a> {
             }
         };
         drop(tokens);
-        let (mut walk, mut records, mut has_names) =
-            (Walk::new(&inode, self.fs.hash), Vec::new(), false);
+        let mut walk = Walk::new(&inode, self.fs.hash);
+        let mut records = Vec::new();
+        let mut has_names = false;
         while let Some(part) = walk.next(self.fs.disk()).await? {
             records.extend(part.records);
-            part.problems
-                .into_iter()
-                .for_each(|problem| self.report.add(ino, problem));
+            for problem in part.problems {
+                self.report.add(ino, problem);
+            }
             for pointer in part.pointers {
                 self.pointer(ino, part.place, pointer).await?;
             }
@@ -102,9 +103,9 @@ impl<'a> Examiner<'a> {
             }
             tell();
         }
-        walk.miscount()
-            .into_iter()
-            .for_each(|problem| self.report.add(ino, problem));
+        if let Some(problem) = walk.miscount() {
+            self.report.add(ino, problem);
+        }
         if ino == self.fs.root() || inode.is_quota_file() || inode.age.until.is_some() {
             Ok(())
         } else if inode.is_orphan() {
@@ -119,9 +120,9 @@ impl<'a> Examiner<'a> {
     pub(super) async fn pointers(&mut self, inode: &Inode, blocks: u32) -> Result<()> {
         let mut walk = Walk::new(inode, self.fs.hash);
         while let Some(part) = walk.next(self.fs.disk()).await? {
-            part.problems
-                .into_iter()
-                .for_each(|problem| self.report.add(inode.ino, problem));
+            for problem in part.problems {
+                self.report.add(inode.ino, problem);
+            }
             for mut pointer in part.pointers {
                 pointer.blocks.len = blocks.min(pointer.blocks.len);
                 self.pointer(inode.ino, part.place, pointer).await?;
@@ -300,7 +301,9 @@ impl<'a> Examiner<'a> {
 
     /// Looks for the entries of an inode's parent records.
     async fn records(&mut self, inode: &Inode, records: &[Parent], has_names: bool) -> Result<()> {
-        let (ino, mut missing, mut is_named) = (inode.ino, 0, false);
+        let ino = inode.ino;
+        let mut missing = 0;
+        let mut is_named = false;
         for record in records.iter().copied().collect::<BTreeSet<_>>() {
             let _tokens = self.tokens(&[ino, Ino(record.dir)]).await?;
             if damage(

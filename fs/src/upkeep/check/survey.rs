@@ -115,7 +115,8 @@ impl<'a> Survey<'a> {
         report: &mut Report,
         tell: &mut (dyn FnMut() + Send),
     ) -> Result<()> {
-        let (ino, mut walk) = (inode.ino, Walk::new(inode, self.fs.hash));
+        let ino = inode.ino;
+        let mut walk = Walk::new(inode, self.fs.hash);
         let is_live = inode.age.until.is_none() && !inode.is_quota_file();
         let mut is_suspect =
             is_live && (inode.is_orphan() || (inode.is_directory() && inode.links > 1));

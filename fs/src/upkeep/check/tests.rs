@@ -372,10 +372,8 @@ async fn collector_saves_files_of_damaged_directories() {
     let make =
         async |dir, name: &[u8], node| fs.make(&ROOT, dir, name, node, 0o755).await.unwrap().ino;
     let dir = make(fs.root(), b"dir", NewNode::Directory).await;
-    let (file, linked) = (
-        make(dir, b"file", NewNode::File).await,
-        make(dir, b"linked", NewNode::File).await,
-    );
+    let file = make(dir, b"file", NewNode::File).await;
+    let linked = make(dir, b"linked", NewNode::File).await;
     fs.link(linked, fs.root(), b"link").await.unwrap();
     let sub = make(dir, b"sub", NewNode::Directory).await;
     make(sub, b"below", NewNode::File).await;

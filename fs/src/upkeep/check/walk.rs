@@ -147,12 +147,11 @@ impl Part {
         let visit = btree::visit(source, inode, from).await;
         self.next = visit.next;
         self.points_to(visit.entered, inode.tag(inode.node_kind(), 0));
-        let (leaf, bad) = (
-            visit.leaf?,
-            FsError::corrupt(inode.ino.block(), "its tree has a damaged entry"),
-        );
+        let leaf = visit.leaf?;
+        let bad = FsError::corrupt(inode.ino.block(), "its tree has a damaged entry");
         for index in leaf.search(from).unwrap_or_else(|index| index)..leaf.len() {
-            let (key, value) = (leaf.key(index), leaf.value(index).ok_or(bad.clone())?);
+            let key = leaf.key(index);
+            let value = leaf.value(index).ok_or(bad.clone())?;
             if inode.is_directory() {
                 let bucket = Bucket::decode(&value).ok_or(bad.clone())?;
                 self.names.extend(bucket.names().map(|all| Listed {
@@ -292,7 +291,9 @@ impl<'a> Walk<'a> {
             .or(inode.age.history.map(|_| Place::History(0)));
         if inode.age.until.is_some() {
             // Its names count only in snapshots.
-            (part.records, part.names, self.is_inexact) = (Vec::new(), Vec::new(), true);
+            part.records = Vec::new();
+            part.names = Vec::new();
+            self.is_inexact = true;
             part.problems
                 .retain(|problem| matches!(problem, Problem::Tree(_) | Problem::Fields(_)));
         }
@@ -348,7 +349,9 @@ pub(super) async fn way_up(
     dir: &Inode,
     mut is_known: impl FnMut(Ino) -> bool,
 ) -> Result<Vec<(Ino, Parent)>> {
-    let (mut way, mut seen, mut at) = (Vec::new(), std::collections::BTreeSet::new(), dir.clone());
+    let mut way = Vec::new();
+    let mut seen = std::collections::BTreeSet::new();
+    let mut at = dir.clone();
     while let [record] = at.parents[..]
         && at.is_directory()
         && at.age.until.is_none()

@@ -59,7 +59,8 @@ impl FileSystem {
     /// Counts the blocks and directories of an inode, and corrects its counts. Returns true if they
     /// were wrong.
     pub(super) async fn collect_counts(&self, ino: Ino, dry_run: bool) -> Result<bool> {
-        let (mut began, mut counted) = (None, Counted::default());
+        let mut began = None;
+        let mut counted = Counted::default();
         loop {
             let _tokens = self.tokens(&[(ino.object(), Mode::Shared)]).await?;
             let source = Source::disk(self.disk());
@@ -96,7 +97,8 @@ impl FileSystem {
         }
         if !dry_run {
             let inode = work.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
-            (inode.blocks, inode.subdirs) = (counted.blocks, counted.subdirs);
+            inode.blocks = counted.blocks;
+            inode.subdirs = counted.subdirs;
             inode.write(&mut work.tx, &[]);
             work.commit().await?;
         }

@@ -82,7 +82,8 @@ impl FileSystem {
 
     /// Returns those of the blocks that their owner does not use.
     pub(crate) async fn leaks(&self, owner: Ino, blocks: &[(BlockNo, Tag)]) -> Result<Tagged> {
-        let (mut suspects, mut rest) = (Vec::new(), blocks);
+        let mut suspects = Vec::new();
+        let mut rest = blocks;
         while !rest.is_empty() {
             let _tokens = self.tokens(&[(owner.object(), Mode::Shared)]).await?;
             let Some(inode) = self.owner(owner).await? else {
@@ -169,17 +170,17 @@ impl FileSystem {
                 leaks.remove(&block);
             }
             if let Some(history) = History::of(source, &inode).await? {
-                history
-                    .nodes(source)
-                    .await?
-                    .iter()
-                    .for_each(|node| _ = leaks.remove(node));
+                for node in history.nodes(source).await?.iter() {
+                    leaks.remove(node);
+                }
                 let mut keep = |record: Record| {
                     let kept = record
                         .owned(owner)
                         .into_iter()
                         .flat_map(|(blocks, _)| blocks.blocks());
-                    kept.for_each(|block| _ = leaks.remove(&block));
+                    for block in kept {
+                        leaks.remove(&block);
+                    }
                 };
                 history.visit(source, 0..u64::MAX, &mut keep).await?;
             }
@@ -245,7 +246,8 @@ impl FileSystem {
 
 /// The range from the first block to the last one.
 fn span(blocks: &[(BlockNo, Tag)]) -> Option<Extent> {
-    let (start, last) = (blocks.first()?.0, blocks.last()?.0);
+    let start = blocks.first()?.0;
+    let last = blocks.last()?.0;
     Some(Extent {
         start,
         len: last.index - start.index + 1,

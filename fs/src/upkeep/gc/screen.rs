@@ -27,7 +27,9 @@ impl FileSystem {
         batch: &[(BlockNo, Tag)],
     ) -> (Vec<Ino>, Vec<(u64, Tagged)>) {
         let stored = Frozen::of(self.shared_disk());
-        let (source, mut inodes, mut owners) = (Source::disk(&stored), Vec::new(), Vec::new());
+        let source = Source::disk(&stored);
+        let mut inodes = Vec::new();
+        let mut owners = Vec::new();
         for some in inodes_in(batch).chunks(REQUEST_INODES) {
             stored.preload(some).await;
             for ino in some.iter().map(|block| Ino(block.pack())) {

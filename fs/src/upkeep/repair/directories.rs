@@ -45,8 +45,9 @@ impl FileSystem {
         dirs: &BTreeSet<Ino>,
         progress: Progress<'_>,
     ) -> Result<LostNames> {
-        let (mut missing, mut seen, mut sweep) =
-            (Vec::new(), BTreeMap::new(), Sweep::new(self.disk()));
+        let mut missing = Vec::new();
+        let mut seen = BTreeMap::new();
+        let mut sweep = Sweep::new(self.disk());
         while let Some(batch) = sweep.next(self.disk()).await? {
             for (block, tag) in batch {
                 let done = match tag.kind {
@@ -204,7 +205,8 @@ impl FileSystem {
         dirs: &BTreeSet<Ino>,
         names: &LostNames,
     ) -> Result<u64> {
-        let (mut restored, life) = (0, self.disk().life());
+        let mut restored = 0;
+        let life = self.disk().life();
         for (record, ino, name) in names {
             match self.restore_name(*ino, *record, name).await {
                 Ok(true) => restored += 1,

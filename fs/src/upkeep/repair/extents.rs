@@ -86,12 +86,10 @@ impl FileSystem {
     /// the blocks that it has replaced. Blocks of the same age all stay. The runs must be in the
     /// order of the file.
     async fn newest(&self, runs: Vec<Run>) -> Result<Vec<Run>> {
-        let (mut later, mut rivals, mut newest, mut at) = (
-            runs.into_iter().peekable(),
-            Vec::<Run>::new(),
-            Vec::new(),
-            0,
-        );
+        let mut later = runs.into_iter().peekable();
+        let mut rivals = Vec::<Run>::new();
+        let mut newest = Vec::new();
+        let mut at = 0;
         while let Some(first) = rivals.first().or(later.peek()) {
             at = first.at.max(at);
             rivals.extend(std::iter::from_fn(|| later.next_if(|run| run.at <= at)));
@@ -112,9 +110,9 @@ impl FileSystem {
                     let counter = |tags: &[(Tag, u64)]| tags.get(n).map(|(_, counter)| *counter);
                     let latest = dated.iter().filter_map(|(_, tags)| counter(tags)).max();
                     let winners = dated.iter().filter(|(_, tags)| counter(tags) == latest);
-                    winners
-                        .filter_map(|(part, _)| part.clip(at, at + 1))
-                        .for_each(|block| append(&mut newest, block));
+                    for block in winners.filter_map(|(part, _)| part.clip(at, at + 1)) {
+                        append(&mut newest, block);
+                    }
                 }
             }
             at = end;
@@ -125,7 +123,8 @@ impl FileSystem {
 
     /// Reads what is left of a closed file's tree.
     async fn old_records(&self, inode: &Inode) -> Result<Vec<Known>> {
-        let (mut records, mut next) = (Vec::new(), Some(0));
+        let mut records = Vec::new();
+        let mut next = Some(0);
         while let Some(from) = next {
             let _tokens = self.tokens(&[(inode.object(), Mode::Shared)]).await?;
             let visit = btree::visit(Source::disk(self.disk()), inode, from).await;
@@ -151,7 +150,8 @@ impl FileSystem {
 
     async fn kept_in_place(&self, ino: Ino) -> Result<BTreeMap<BlockNo, BlockNo>> {
         let _tokens = self.tokens(&[(ino.object(), Mode::Shared)]).await?;
-        let (source, mut kept) = (Source::disk(self.disk()), BTreeMap::new());
+        let source = Source::disk(self.disk());
+        let mut kept = BTreeMap::new();
         if let Ok(Some(history)) =
             damage(async { History::of(source, &self.load(source, ino).await?).await }.await)?
         {
@@ -212,10 +212,8 @@ impl FileSystem {
             Some(self.disk().lock_out_early_data().await?)
         };
         // An inode that a repair has replaced may have a mark in its generation.
-        let (mut sweep, marks) = (
-            Sweep::new(self.disk()),
-            (u64::from(self.disk().snapshots().made.0) + 1).next_power_of_two(),
-        );
+        let mut sweep = Sweep::new(self.disk());
+        let marks = (u64::from(self.disk().snapshots().made.0) + 1).next_power_of_two();
         while !found.is_empty()
             && let Some(batch) = sweep.next(self.disk()).await?
         {
@@ -248,9 +246,9 @@ impl FileSystem {
             }
             progress("searching for blocks", sweep.swept, sweep.sizes.blocks());
         }
-        found
-            .values_mut()
-            .for_each(|file| file.is_partial = sweep.lost > 0);
+        for file in found.values_mut() {
+            file.is_partial = sweep.lost > 0;
+        }
         Ok(found)
     }
 

@@ -49,7 +49,8 @@ impl Past {
     /// generation.
     pub(super) fn pass_to(self, inode: &mut Inode) {
         if [self.generation, u64::from(self.generation as u32)].contains(&inode.generation) {
-            (inode.generation, inode.age.history) = (self.generation, Some(self.root));
+            inode.generation = self.generation;
+            inode.age.history = Some(self.root);
         }
     }
 }
@@ -61,7 +62,8 @@ impl FileSystem {
         inodes: &BTreeSet<Ino>,
         progress: Progress<'_>,
     ) -> Result<BTreeMap<Ino, Past>> {
-        let (mut found, mut all) = (BTreeMap::new(), Changed::after(self.disk(), 0));
+        let mut found = BTreeMap::new();
+        let mut all = Changed::after(self.disk(), 0);
         while !inodes.is_empty()
             && !self.disk().snapshots().all.is_empty()
             && let Some(batch) = all.next(self.disk()).await?

@@ -156,7 +156,9 @@ impl FileSystem {
                 name.map_or(&[], |(_, name)| &name.entry.name),
             ),
         }
-        past.into_iter().for_each(|past| past.pass_to(&mut inode));
+        if let Some(past) = past {
+            past.pass_to(&mut inode);
+        }
         store(work, &inode, is_whole).await
     }
 
@@ -166,7 +168,8 @@ impl FileSystem {
         past: Option<Past>,
         is_whole: IsWhole<'_>,
     ) -> Result<()> {
-        let (root, now) = (self.root(), self.now());
+        let root = self.root();
+        let now = self.now();
         let generation = self
             .generation_in_tree(root)
             .await?
@@ -199,7 +202,9 @@ impl FileSystem {
             ..empty
         };
         inode.parents.push(own_parent(root));
-        past.into_iter().for_each(|past| past.pass_to(&mut inode));
+        if let Some(past) = past {
+            past.pass_to(&mut inode);
+        }
         raise(&mut inode, now.as_nanos().saturating_add(COUNTER_MARGIN));
         store(work, &inode, is_whole).await
     }
@@ -227,7 +232,8 @@ impl FileSystem {
 
     pub(super) async fn mend_fields(&self, ino: Ino, is_whole: IsWhole<'_>) -> Result<()> {
         let (work, mut inode) = self.edit(ino).await?;
-        let (source, was_named) = (work.tx.source(), !inode.is_orphan());
+        let source = work.tx.source();
+        let was_named = !inode.is_orphan();
         inode.links = inode.parents.len() as u32;
         for block in std::mem::take(&mut inode.overflow) {
             if let Ok(records) =

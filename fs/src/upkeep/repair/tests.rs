@@ -102,11 +102,9 @@ async fn repair_restores_names_in_damaged_directories() {
     for every in [1, 2, 7, 1000] {
         let d = prepare().await;
         // The last blocks are the highest nodes.
-        d.blocks
-            .iter()
-            .rev()
-            .step_by(every)
-            .for_each(|block| d.fs.memory().damage(*block));
+        for block in d.blocks.iter().rev().step_by(every) {
+            d.fs.memory().damage(*block);
+        }
         assert_eq!(
             d.fs.plan_repair(&d.issues().await).await,
             [(d.dir, Change::Names)]
@@ -124,9 +122,9 @@ async fn repair_restores_names_in_damaged_directories() {
 #[tokio::test]
 async fn interrupted_repairs_resume() {
     let d = prepare().await;
-    d.blocks
-        .iter()
-        .for_each(|block| d.fs.memory().damage(*block));
+    for block in d.blocks.iter() {
+        d.fs.memory().damage(*block);
+    }
     d.fs.mend_directory(d.dir, &|| true).await.unwrap();
     // The collector must not treat the inodes as lost.
     d.fs.collect(GcOptions::default(), &mut |_| true)
@@ -165,9 +163,9 @@ async fn repair_restores_names_from_unreachable_leaves() {
 #[tokio::test]
 async fn repair_preserves_newly_created_names() {
     let d = prepare().await;
-    d.blocks
-        .iter()
-        .for_each(|block| d.fs.memory().damage(*block));
+    for block in d.blocks.iter() {
+        d.fs.memory().damage(*block);
+    }
     let dirs = BTreeSet::from([d.dir]);
     let lost = d.fs.lost_names(&dirs, &mut |_, _, _| {}).await.unwrap();
     d.fs.mend_directory(d.dir, &|| true).await.unwrap();

@@ -18,10 +18,11 @@ pub(crate) struct Renaming<'a>(&'a KernelCache, [u64; 2]);
 
 impl Drop for Renaming<'_> {
     fn drop(&mut self) {
-        let (mut names, now) = (self.0.names(), Instant::now());
-        self.1
-            .iter()
-            .for_each(|directory| names.end_change(now, *directory));
+        let mut names = self.0.names();
+        let now = Instant::now();
+        for directory in self.1.iter() {
+            names.end_change(now, *directory);
+        }
     }
 }
 
@@ -47,7 +48,8 @@ impl KernelCache {
         target: Target,
         ttl: Duration,
     ) -> Duration {
-        let (mut names, now) = (self.names(), Instant::now());
+        let mut names = self.names();
+        let now = Instant::now();
         if ttl.is_zero() || !names.admits(now, place.0) || !self.is_undisturbed(start, place.0) {
             // The next daemon would revive an expired record, and take this name for the wrong one.
             if names
@@ -69,9 +71,9 @@ impl KernelCache {
         if from.0 == to.0 {
             names.begin_change(from.0, &[from.1, to.1]);
         } else {
-            [from, to]
-                .into_iter()
-                .for_each(|(directory, name)| names.begin_change(directory, &[name]));
+            for (directory, name) in [from, to] {
+                names.begin_change(directory, &[name]);
+            }
         }
         Renaming(self, [from.0, to.0])
     }
@@ -93,7 +95,10 @@ impl KernelCache {
             places.map(|(directory, _)| self.overtake(directory, thread).then_some(directory));
         let records = places.map(|(directory, name)| names.remove(directory, name));
         for (source, target, place) in [(0, 1, to), (1, 0, from)] {
-            let (Some(node), Some((record, is_suspect))) = (moved[source], records[source]) else {
+            let Some(node) = moved[source] else {
+                continue;
+            };
+            let Some((record, is_suspect)) = records[source] else {
                 continue;
             };
             // A suspect is still right if no name barrier stands between the kernel and the truth.

@@ -504,7 +504,8 @@ fn a_lookup_marks_its_directory() {
         TTL,
     );
     assert!(cache.look_in(2).is_none());
-    let (one, other) = (cache.look_in(1), cache.look_in(1));
+    let one = cache.look_in(1);
+    let other = cache.look_in(1);
     drop(one);
     cache.processed(1, 5);
     assert!(cache.is_looked_in(1));

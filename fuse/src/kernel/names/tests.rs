@@ -121,7 +121,8 @@ fn a_short_reply_shortens_no_record() {
 
 #[test]
 fn records_end_with_lifetime_or_inode() {
-    let (now, mount_state) = (Instant::now(), Arc::new(MountState::create().unwrap()));
+    let now = Instant::now();
+    let mount_state = Arc::new(MountState::create().unwrap());
     let mut names = filled(now, mount_state.clone());
     names.sweep(now + SHORT + LATE);
     assert_eq!(
@@ -141,7 +142,8 @@ fn records_end_with_lifetime_or_inode() {
 
 #[test]
 fn the_next_daemon_suspects_all_names() {
-    let (now, mount_state) = (Instant::now(), Arc::new(MountState::create().unwrap()));
+    let now = Instant::now();
+    let mount_state = Arc::new(MountState::create().unwrap());
     let long = "n".repeat(255);
     filled(now, mount_state.clone()).tell(
         now,

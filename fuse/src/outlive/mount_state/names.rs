@@ -70,8 +70,9 @@ impl MountState {
     }
 
     pub(crate) fn erase_name(&self, first: Option<Slot>) {
-        self.chain(first)
-            .for_each(|(slot, _)| self.vacate(Some(slot)));
+        for (slot, _) in self.chain(first) {
+            self.vacate(Some(slot));
+        }
     }
 
     pub(crate) fn names(&self) -> Vec<(Slot, CachedName<'static>)> {
@@ -122,9 +123,9 @@ mod tests {
             .map(|length| (mount_state.note_name(&name(length)).unwrap(), name(length)))
             .collect();
         assert_eq!(mount_state.reopen().unwrap().names(), noted);
-        noted
-            .iter()
-            .for_each(|(slot, _)| mount_state.erase_name(Some(*slot)));
+        for (slot, _) in noted.iter() {
+            mount_state.erase_name(Some(*slot));
+        }
         assert!(
             mount_state
                 .slots

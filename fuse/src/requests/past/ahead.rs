@@ -57,12 +57,15 @@ impl Ahead {
             self.streams
                 .advance(node_in(site.slot, site.ino).0, offset.min(end), end, size)
         {
-            (from.div_ceil(PIECE_BYTES)..to.div_ceil(PIECE_BYTES))
-                .for_each(|index| self.begin(site, index, size));
+            for index in from.div_ceil(PIECE_BYTES)..to.div_ceil(PIECE_BYTES) {
+                self.begin(site, index, size);
+            }
         }
-        let (mut parts, mut at) = (Vec::new(), offset);
+        let mut parts = Vec::new();
+        let mut at = offset;
         while at < end {
-            let (index, within) = (at / PIECE_BYTES, at % PIECE_BYTES);
+            let index = at / PIECE_BYTES;
+            let within = at % PIECE_BYTES;
             let length = (end - at).min(PIECE_BYTES - within);
             let piece = match self.take((site.number, site.ino, index), length) {
                 Some(data) => data
@@ -84,15 +87,15 @@ impl Ahead {
 
     /// Starts to fetch a piece of a file of this size, if there is space.
     fn begin(self: &Arc<Self>, site: &Site, index: u64, size: u64) {
-        let (key, offset, mut pieces) = (
-            (site.number, site.ino, index),
-            index * PIECE_BYTES,
-            self.pieces.lock(),
-        );
+        let key = (site.number, site.ino, index);
+        let offset = index * PIECE_BYTES;
+        let mut pieces = self.pieces.lock();
         if pieces.len() >= PIECES_MAX || pieces.contains_key(&key) {
             return;
         }
-        let (this, site, data) = (self.clone(), site.clone(), Arc::new(OnceCell::new()));
+        let this = self.clone();
+        let site = site.clone();
+        let data = Arc::new(OnceCell::new());
         pieces.insert(
             key,
             Piece {

@@ -176,7 +176,8 @@ impl Context {
     }
 
     pub(super) fn show(&self, site: &Site, found: &Attributes) -> Shown {
-        let (attributes, lifetime) = (self.past_attributes(site, found), self.lease());
+        let attributes = self.past_attributes(site, found);
+        let lifetime = self.lease();
         if self.pinned.is_some() && found.ino == self.fs.root() {
             let (attributes, lifetime) = self.identity.entry(attributes, found.ino, lifetime);
             return Shown {

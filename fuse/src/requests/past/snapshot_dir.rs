@@ -113,10 +113,8 @@ impl Context {
     }
 
     async fn find_in_snapshot_dir(&self, name: &[u8]) -> Result<Shown> {
-        let (disk, name) = (
-            self.fs.disk(),
-            str::from_utf8(name).map_err(|_| FsError::NotFound)?,
-        );
+        let disk = self.fs.disk();
+        let name = str::from_utf8(name).map_err(|_| FsError::NotFound)?;
         if disk.snapshots().named(name).is_none() {
             disk.until_snapshot_point().await;
         }
@@ -150,11 +148,9 @@ impl Context {
     /// Lists the snapshots, oldest first. A damaged one does not hide the others.
     pub(super) async fn list_snapshot_dir(&self, offset: u64, detail: Detail, sink: Sink<'_>) {
         self.fs.disk().until_snapshot_point().await;
-        let (all, root, kind) = (
-            self.fs.disk().snapshots(),
-            self.fs.root(),
-            FileKind::Directory,
-        );
+        let all = self.fs.disk().snapshots();
+        let root = self.fs.root();
+        let kind = FileKind::Directory;
         let mut pass_on = |name: &str, next_cookie, shown| {
             let name = Bytes::copy_from_slice(name.as_bytes());
             next_cookie <= offset

@@ -17,7 +17,8 @@ impl Disk {
     pub(crate) fn discard(self: &Arc<Self>, blocks: Range<Addr>) -> JoinHandle<bool> {
         self.discards
             .send_modify(|running| running.push(blocks.clone()));
-        let (disk, start) = (Arc::clone(self), self.with(|core| core.geometry.data_start));
+        let disk = Arc::clone(self);
+        let start = self.with(|core| core.geometry.data_start);
         tokio::spawn(async move {
             let is_wanted = disk
                 .device

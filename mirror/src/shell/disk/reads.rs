@@ -41,7 +41,8 @@ impl Disk {
     /// Tests the disk: writes the current label over the older copy, and reads it.
     async fn try_out(&self) -> io::Result<()> {
         let labelling = Arc::clone(&self.labelling).lock_owned().await;
-        let (device, label) = (Arc::clone(&self.device), self.with(|c| c.label().clone()));
+        let device = Arc::clone(&self.device);
+        let label = self.with(|c| c.label().clone());
         // This runs in a task of its own, as in `relabel`.
         let tried = tokio::spawn(async move {
             let _labelling = labelling;

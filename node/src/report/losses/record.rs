@@ -171,10 +171,9 @@ impl Record {
     /// Acknowledges all losses that this node knows. Returns the last one of each node.
     pub fn acknowledge(&mut self) -> Vec<Loss> {
         let open = self.marks.open().map(|(_, loss)| loss.clone()).collect();
-        self.marks
-            .0
-            .values_mut()
-            .for_each(|mark| mark.acknowledged_ms = mark.acknowledged_ms.max(mark.last.time_ms));
+        for mark in self.marks.0.values_mut() {
+            mark.acknowledged_ms = mark.acknowledged_ms.max(mark.last.time_ms);
+        }
         self.own.clear();
         open
     }
@@ -228,7 +227,8 @@ mod tests {
 
     #[test]
     fn acknowledgements_spare_unknown_losses() {
-        let (mut a, mut b) = (Record::default(), Record::default());
+        let mut a = Record::default();
+        let mut b = Record::default();
         a.add(A, "a", loss(10, 1), None);
         b.merge(B, a.marks());
         assert!(
@@ -248,7 +248,8 @@ mod tests {
 
     #[test]
     fn absent_nodes_revive_no_acknowledged_loss() {
-        let (mut a, mut b) = (Record::default(), Record::default());
+        let mut a = Record::default();
+        let mut b = Record::default();
         a.add(A, "a", loss(10, 1), Some("key".into()));
         b.merge(B, a.marks());
         b.acknowledge();

@@ -76,7 +76,9 @@ pub(super) fn describe(status: &mut Status, view: &View, facts: &Facts) {
         .iter()
         .flat_map(|(from, found)| found.reach.without_tcp.iter().map(move |to| (*to, *from)));
     let mut callers: VecMap<NodeId, Vec<String>> = VecMap::new();
-    without_tcp.for_each(|(to, from)| callers.entry(to).or_default().push(node_name(config, from)));
+    for (to, from) in without_tcp {
+        callers.entry(to).or_default().push(node_name(config, from));
+    }
     status
         .problems
         .extend(callers.into_iter().map(|(to, from)| Problem {
@@ -319,10 +321,8 @@ fn config_differs(config: &Config, findings: &VecMap<NodeId, Findings>) -> Optio
         .collect();
     sides.sort_by_key(|side| (side.len(), side.clone()));
     let (most, rest) = sides.split_last()?;
-    let (has_majority, rest) = (
-        rest.iter().all(|side| side.len() < most.len()),
-        list(rest.concat()),
-    );
+    let has_majority = rest.iter().all(|side| side.len() < most.len());
+    let rest = list(rest.concat());
     let odd = if has_majority {
         &rest
     } else {

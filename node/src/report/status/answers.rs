@@ -245,7 +245,8 @@ pub(super) fn can_lose_domain(config: &Config, key: &str, quorums: &[Quorum]) ->
     } else {
         String::new()
     };
-    let (mut must_stay, mut reasons) = (BTreeSet::new(), BTreeSet::new());
+    let mut must_stay = BTreeSet::new();
+    let mut reasons = BTreeSet::new();
     for value in values {
         let remains =
             |node: NodeId| up.contains(&node) && config.label_of(node, key) != Some(value);

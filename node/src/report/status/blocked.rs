@@ -62,7 +62,8 @@ impl BlockedStatus {
                     reason,
                 };
                 let group = groups.entry(key).or_insert_with(first);
-                (group.processes, group.reason) = (group.processes + 1, group.reason.min(reason));
+                group.processes = group.processes + 1;
+                group.reason = group.reason.min(reason);
             }
         }
         groups.into_values().take(REPORTED_MAX).collect()

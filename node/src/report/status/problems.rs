@@ -35,11 +35,9 @@ fn of_nodes(view: &View, facts: &Facts, add: Add<'_>) {
         .iter()
         .filter(|(id, n)| !n.up && !starts_here(**id))
     {
-        let (name, addr, port) = (
-            &node.name,
-            &node.addr,
-            node.addr.rsplit(':').next().unwrap_or("?"),
-        );
+        let name = &node.name;
+        let addr = &node.addr;
+        let port = node.addr.rsplit(':').next().unwrap_or("?");
         let (code, state) = if node.incarnation.0 == 0 {
             ("node_never_up", "has not started yet")
         } else {

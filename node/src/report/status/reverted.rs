@@ -45,7 +45,8 @@ pub(super) fn add_problems(config: &Config, out: &mut Vec<Problem>) {
                 action,
             });
         }
-        let (suspects, nodes) = (config.suspects(id).len(), awaited(config, id));
+        let suspects = config.suspects(id).len();
+        let nodes = awaited(config, id);
         if suspects == 0 {
             continue;
         }

@@ -79,7 +79,8 @@ pub(super) fn add_problems(config: &Config, facts: &Facts, out: &mut Vec<Problem
         })
     };
     for (id, info) in &config.filesystems {
-        let (name, snapshots) = (&info.name, config.snapshots_of(*id));
+        let name = &info.name;
+        let snapshots = config.snapshots_of(*id);
         let delete =
             format!("delete snapshots ('pulsar snapshot list {name}' shows what each frees)");
         let behind = match schedule::lateness(snapshots, facts.now_s) {
@@ -106,10 +107,8 @@ pub(super) fn add_problems(config: &Config, facts: &Facts, out: &mut Vec<Problem
             );
         }
         for (target, replica) in &snapshots.replicas {
-            let (health, lag) = (
-                Health::of(snapshots, target, replica, facts.now_s),
-                duration(lag(replica, facts.now_s)),
-            );
+            let health = Health::of(snapshots, target, replica, facts.now_s);
+            let lag = duration(lag(replica, facts.now_s));
             let age = if replica.last.is_some() {
                 "is behind by"
             } else {

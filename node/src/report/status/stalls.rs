@@ -153,10 +153,8 @@ fn waits_for_disks(on: Awaited) -> bool {
 impl Watch {
     /// Takes the next sample.
     pub fn observe(&mut self, now: Instant, sample: Sample) {
-        let (before, creeping) = (
-            std::mem::take(&mut self.records),
-            self.creeping(now, sample.disks),
-        );
+        let before = std::mem::take(&mut self.records);
+        let creeping = self.creeping(now, sample.disks);
         self.places = sample.places;
         if std::mem::replace(&mut self.cleared, sample.cleared) < sample.cleared {
             self.cleared_at = Some(now);
@@ -193,7 +191,8 @@ impl Watch {
                     ..new
                 };
             } else if let Some(at) = came_nearer {
-                (record.achieved, record.advanced) = (at, record.advanced.max(at));
+                record.achieved = at;
+                record.advanced = record.advanced.max(at);
             } else if creeps && now.since(record.achieved) < CHAIN_MAX {
                 record.advanced = now;
             }
@@ -226,13 +225,16 @@ impl Watch {
             .map(|record| record.advanced)
         {
             let behind = self.records.range_mut(Waiter::Recovery..);
-            behind.for_each(|(_, record)| record.advanced = record.advanced.max(advanced));
+            for (_, record) in behind {
+                record.advanced = record.advanced.max(advanced);
+            }
         }
     }
 
     /// Returns the disks that have crept since the last sample.
     fn creeping(&mut self, now: Instant, disks: VecMap<DiskId, Motion>) -> VecSet<DiskId> {
-        let (before, mut creeping) = (std::mem::take(&mut self.disks), VecSet::new());
+        let before = std::mem::take(&mut self.disks);
+        let mut creeping = VecSet::new();
         for (disk, motion) in disks {
             let (last, replied) = before
                 .get(&disk)
@@ -314,7 +316,9 @@ impl Watch {
             _ => false,
         };
         let stall = |(waiter, record): (&Waiter, &Record), slow: Option<Duration>| {
-            let (waiter, on, idle) = (*waiter, record.wait.on, now.since(record.advanced));
+            let waiter = *waiter;
+            let on = record.wait.on;
+            let idle = now.since(record.advanced);
             let is_held_up =
                 waits_for_work(waiter, on) && slow.is_some_and(|slow| idle <= slow + CHAIN_MAX);
             (idle >= STALL && !is_held_up).then_some(Stall { waiter, on, idle })
@@ -426,7 +430,8 @@ impl Names<'_> {
                 FOLLOW_CHAIN,
             ),
         };
-        let (node, seconds) = (node_name(self.config, self.me), stall.idle.as_secs());
+        let node = node_name(self.config, self.me);
+        let seconds = stall.idle.as_secs();
         let more = if more > 0 {
             format!(" (and {more} more)")
         } else {

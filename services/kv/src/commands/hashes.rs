@@ -98,11 +98,10 @@ pub(super) fn remove(call: &mut Call<'_>) -> Outcome {
 }
 
 pub(super) fn add(call: &mut Call<'_>) -> Outcome {
-    let (step, old) = (
-        call.whole(3)?,
-        call.field(2)?
-            .map_or(Some(0), |text| numbers::integer(text)),
-    );
+    let step = call.whole(3)?;
+    let old = call
+        .field(2)?
+        .map_or(Some(0), |text| numbers::integer(text));
     let sum = numbers::sum(
         old.ok_or_else(|| Reply::error("ERR hash value is not an integer"))?,
         step,

@@ -138,7 +138,8 @@ pub(super) fn rename_new(call: &mut Call<'_>) -> Outcome {
 }
 
 pub(super) fn expire(call: &mut Call<'_>, form: Form) -> Outcome {
-    let (options, names) = (&call.words[3..], ["nx", "xx", "gt", "lt"]);
+    let options = &call.words[3..];
+    let names = ["nx", "xx", "gt", "lt"];
     if let Some(other) = options
         .iter()
         .find(|option| !names.iter().any(|name| is(option, name)))

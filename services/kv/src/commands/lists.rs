@@ -39,7 +39,9 @@ impl Call<'_> {
 
     /// The items between the third and the fourth word. Negative numbers count from the end.
     fn span(&self) -> Outcome<Range<usize>> {
-        let (first, last, length) = (self.whole(2)?, self.whole(3)?, self.items()? as i64);
+        let first = self.whole(2)?;
+        let last = self.whole(3)?;
+        let length = self.items()? as i64;
         let [first, last] = [first, last].map(|at| if at < 0 { at + length } else { at });
         let first = first.clamp(0, length);
         Ok(first as usize..last.saturating_add(1).clamp(first, length) as usize)
@@ -72,7 +74,8 @@ pub(super) fn range(call: &mut Call<'_>) -> Outcome {
 }
 
 pub(super) fn trim(call: &mut Call<'_>) -> Outcome {
-    let (span, length) = (call.span()?, call.items()?);
+    let span = call.span()?;
+    let length = call.items()?;
     for (end, count) in [(End::Left, span.start), (End::Right, length - span.end)] {
         if count > 0 {
             call.apply(Effect::Pop(call.key(1), end, count));
@@ -91,7 +94,8 @@ pub(super) fn pop(call: &mut Call<'_>, end: End) -> Outcome {
     match &call.words[2..] {
         [] => Ok(Reply::value(call.take(1, end, 1)?.first())),
         [count] => {
-            let (count, exists) = (numbers::count(count)?, call.exists(1));
+            let count = numbers::count(count)?;
+            let exists = call.exists(1);
             Ok(if exists {
                 Reply::Array(Reply::values(&call.take(1, end, count)?))
             } else {
@@ -144,7 +148,8 @@ pub(super) fn transfer(call: &mut Call<'_>, from: End, to: End) -> Outcome {
 }
 
 pub(super) fn remove(call: &mut Call<'_>) -> Outcome {
-    let (count, value) = (call.whole(2)?, &call.words[3]);
+    let count = call.whole(2)?;
+    let value = &call.words[3];
     let most = usize::try_from(count.unsigned_abs())
         .ok()
         .filter(|most| *most > 0)

@@ -66,8 +66,11 @@ pub(super) fn all_keys(call: &mut Call<'_>) -> Outcome {
 }
 
 pub(super) fn keys(call: &mut Call<'_>) -> Outcome {
-    let (mut next, mut options) = (cursor(&call.words[1])?, options(&call.words[2..])?);
-    let (share, mut seen, mut found) = (call.share(), 0, Vec::new());
+    let mut next = cursor(&call.words[1])?;
+    let mut options = options(&call.words[2..])?;
+    let share = call.share();
+    let mut seen = 0;
+    let mut found = Vec::new();
     while next / SHARDS == usize::from(share.index) && seen < options.count {
         for (name, value) in call.table().shard(next % SHARDS, call.db) {
             seen += 1;
@@ -92,7 +95,8 @@ pub(super) fn keys(call: &mut Call<'_>) -> Outcome {
 /// The next places in a hash or a set. A removal moves the last element to an earlier place, so the
 /// scan runs backwards.
 fn places<'a>(call: &Call<'a>, length: usize) -> Outcome<(Range<usize>, Glob<'a>)> {
-    let (cursor, options) = (cursor(&call.words[2])?, options(&call.words[3..])?);
+    let cursor = cursor(&call.words[2])?;
+    let options = options(&call.words[3..])?;
     let end = if cursor == 0 {
         length
     } else {

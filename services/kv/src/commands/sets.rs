@@ -90,17 +90,13 @@ pub(super) fn pop(call: &mut Call<'_>) -> Outcome {
 
 /// Takes the first steps of a shuffle, without a copy of the set.
 fn choose(members: &IndexSet<Bytes>, count: usize, seed: &[u8]) -> Vec<Bytes> {
-    let (mut random, mut moved) = (
-        blake3::Hasher::new().update(seed).finalize_xof(),
-        BTreeMap::new(),
-    );
+    let mut random = blake3::Hasher::new().update(seed).finalize_xof();
+    let mut moved = BTreeMap::new();
     let pick = |last: usize| {
         let mut bytes = [0; 8];
         random.fill(&mut bytes);
-        let (at, filler) = (
-            (u64::from_le_bytes(bytes) % (last as u64 + 1)) as usize,
-            *moved.get(&last).unwrap_or(&last),
-        );
+        let at = (u64::from_le_bytes(bytes) % (last as u64 + 1)) as usize;
+        let filler = *moved.get(&last).unwrap_or(&last);
         members[moved.insert(at, filler).unwrap_or(at)].clone()
     };
     (0..members.len()).rev().take(count).map(pick).collect()

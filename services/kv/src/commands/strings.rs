@@ -66,7 +66,8 @@ pub(super) fn get_and_expire(call: &mut Call<'_>) -> Outcome {
             get(call).and_then(|old| keys::persist(call).map(|_| old))
         }
         [option, time] => {
-            let (form, old) = (Form::of(option).ok_or(SYNTAX)?, get(call)?);
+            let form = Form::of(option).ok_or(SYNTAX)?;
+            let old = get(call)?;
             if old != Reply::Nil {
                 call.end_at(call.later_deadline(form, time)?);
             }
@@ -77,7 +78,10 @@ pub(super) fn get_and_expire(call: &mut Call<'_>) -> Outcome {
 }
 
 pub(super) fn set(call: &mut Call<'_>) -> Outcome {
-    let (mut must_exist, mut gets, mut keeps, mut time) = (None, false, false, None);
+    let mut must_exist = None;
+    let mut gets = false;
+    let mut keeps = false;
+    let mut time = None;
     let mut options = call.words[3..].iter();
     while let Some(option) = options.next() {
         match Form::of(option) {
@@ -129,13 +133,13 @@ fn pairs(call: &Call<'_>) -> Outcome<impl Iterator<Item = usize> + use<>> {
 }
 
 pub(super) fn set_many(call: &mut Call<'_>) -> Outcome {
-    pairs(call)?.for_each(|word| {
+    for word in pairs(call)? {
         call.apply(Effect::Set(
             call.key(word),
             call.words[word + 1].clone(),
             None,
         ))
-    });
+    }
     Ok(OK)
 }
 

@@ -51,16 +51,19 @@ pub(super) async fn spread(
     merge: Merge,
     owners: &impl Owners,
 ) -> Result<Reply, Unknown> {
-    let (Command { db, words }, partitions) = (command, owners.settings().partitions);
+    let Command { db, words } = command;
+    let partitions = owners.settings().partitions;
     // The places of each partition's words.
     let mut parts: BTreeMap<u16, Vec<usize>> = BTreeMap::new();
     match spec.reach {
-        Reach::Each(_) => (1..words.len()).for_each(|at| {
-            parts
-                .entry(Slot::of(&words[at]).partition(partitions))
-                .or_default()
-                .push(at)
-        }),
+        Reach::Each(_) => {
+            for at in 1..words.len() {
+                parts
+                    .entry(Slot::of(&words[at]).partition(partitions))
+                    .or_default()
+                    .push(at)
+            }
+        }
         _ => parts.extend((0..partitions).map(|partition| (partition, (1..words.len()).collect()))),
     }
     let mut whole =
@@ -85,16 +88,18 @@ pub(super) async fn spread(
             (Some(Reply::Integer(sum)), Reply::Integer(part), Merge::Sum) => *sum += part,
             (Some(Reply::Array(all)), Reply::Array(part), Merge::Join) => all.extend(part),
             (Some(Reply::Array(all)), Reply::Array(part), Merge::ByKey) => {
-                places
-                    .iter()
-                    .zip(part)
-                    .for_each(|(at, item)| all[at - 1] = item);
+                for (at, item) in places.iter().zip(part) {
+                    all[at - 1] = item;
+                }
             }
             (Some(Reply::Array(all)), Reply::Array(part), Merge::Agree) => {
-                all.iter_mut()
+                for (all, flag) in all
+                    .iter_mut()
                     .zip(part)
                     .filter(|(_, flag)| *flag == Reply::Integer(0))
-                    .for_each(|(all, flag)| *all = flag);
+                {
+                    *all = flag;
+                }
             }
             (_, reply, _) => whole = Some(reply),
         }

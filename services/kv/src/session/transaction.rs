@@ -125,7 +125,10 @@ impl Session {
         match (step, self.transaction.opened_in) {
             (Step::Multi, None) => self.transaction.opened_in = Some(self.db),
             (Step::Unwatch, None) => self.transaction = Transaction::default(),
-            (Step::Discard, Some(db)) => (self.db, self.transaction) = (db, Transaction::default()),
+            (Step::Discard, Some(db)) => {
+                self.db = db;
+                self.transaction = Transaction::default();
+            }
             (Step::Watch, None) => return self.watch(&words[1..], owners).await,
             (Step::Exec, Some(db)) => return self.exec(db, owners).await.map(Ok),
             (Step::Unwatch, Some(_)) => {

@@ -71,7 +71,9 @@ impl Step {
                 members.swap_indices(index, last);
             }
             (Step::Pushed(end, count), Value::List(items)) => {
-                (0..count).for_each(|_| _ = end.pop(Arc::make_mut(items)))
+                for _ in 0..count {
+                    end.pop(Arc::make_mut(items));
+                }
             }
             (Step::Popped(end, item), Value::List(items)) => end.push(Arc::make_mut(items), item),
             (Step::Sifted(end, depths, item), Value::List(items)) => {
@@ -80,14 +82,14 @@ impl Step {
                     std::iter::from_fn(|| end.pop(items)).take(depths.last().copied().unwrap_or(0)),
                 );
                 for depth in depths.into_iter().rev() {
-                    kept.drain(depth..)
-                        .rev()
-                        .for_each(|other| end.push(items, other));
+                    for other in kept.drain(depth..).rev() {
+                        end.push(items, other);
+                    }
                     end.push(items, item.clone());
                 }
-                kept.into_iter()
-                    .rev()
-                    .for_each(|other| end.push(items, other));
+                for other in kept.into_iter().rev() {
+                    end.push(items, other);
+                }
             }
             _ => unreachable!("a step belongs to the value that it has changed"),
         }
@@ -112,7 +114,8 @@ impl Table {
     }
 
     pub(crate) fn undo(&mut self, point: Point) {
-        let (mut undos, mut edited) = (self.undos.take().unwrap_or_default(), BTreeSet::new());
+        let mut undos = self.undos.take().unwrap_or_default();
+        let mut edited = BTreeSet::new();
         for undo in undos.drain(point.undos.unwrap_or(0)..).rev() {
             match undo {
                 Undo::Put(key, old) => _ = self.put_back(key, old),
@@ -126,12 +129,12 @@ impl Table {
                 }
                 Undo::Edited(key, steps, bytes, changed) => {
                     let entry = &mut Arc::make_mut(&mut self.shards[shard_of(&key)])[&key];
-                    steps
-                        .into_iter()
-                        .rev()
-                        .for_each(|step| step.undo(&mut entry.value));
+                    for step in steps.into_iter().rev() {
+                        step.undo(&mut entry.value);
+                    }
                     self.bytes = self.bytes + bytes - entry.bytes;
-                    (entry.bytes, entry.changed) = (bytes, changed);
+                    entry.bytes = bytes;
+                    entry.changed = changed;
                     edited.insert(key);
                 }
             }
@@ -146,8 +149,9 @@ impl Table {
                 value => value.into_iter().for_each(Value::shrink),
             }
         }
-        (self.undos, self.now, self.version) =
-            (point.undos.map(|_| undos), point.now, point.version);
+        self.undos = point.undos.map(|_| undos);
+        self.now = point.now;
+        self.version = point.version;
     }
 
     pub(super) fn note(&mut self, undo: Undo) {

@@ -183,7 +183,8 @@ impl Criu {
         meanwhile: impl FnOnce() -> io::Result<()>,
     ) -> io::Result<Job> {
         inputs::admit_growth(&self.images)?;
-        let (mut command, mut copies) = (self.command("restore")?, Vec::new());
+        let mut command = self.command("restore")?;
+        let mut copies = Vec::new();
         command
             .arg("--restore-detached")
             .args(knows(ANY_MODE).then_some(ANY_MODE));

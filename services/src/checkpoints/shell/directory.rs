@@ -99,7 +99,8 @@ fn open_to_write(path: &Path) -> io::Result<File> {
 /// Gives a file the contents of another one. It writes only the pieces that differ.
 fn overwrite(file: &File, wanted: &File) -> io::Result<()> {
     let size = wanted.metadata()?.len();
-    let (mut old, mut new) = (vec![0; PIECE_BYTES], vec![0; PIECE_BYTES]);
+    let mut old = vec![0; PIECE_BYTES];
+    let mut new = vec![0; PIECE_BYTES];
     file.set_len(size)?;
     for offset in (0..size).step_by(PIECE_BYTES) {
         let length = (size - offset).min(PIECE_BYTES as u64) as usize;
@@ -165,15 +166,18 @@ impl Directory {
 
     /// Leaves out other mounts, sockets, pipes and devices.
     pub(super) fn list(&self) -> io::Result<Entries> {
-        let (_user, device) = (self.act(), fs::metadata(&self.root)?.dev());
-        let (mut entries, mut todo, mut first_names) =
-            (Entries::new(), vec![PathBuf::new()], BTreeMap::new());
+        let _user = self.act();
+        let device = fs::metadata(&self.root)?.dev();
+        let mut entries = Entries::new();
+        let mut todo = vec![PathBuf::new()];
+        let mut first_names = BTreeMap::new();
         while let Some(dir) = todo.pop() {
             for entry in fs::read_dir(self.root.join(&dir))
                 .map_err(self.cannot("list", dir.as_os_str().as_bytes()))?
             {
                 let entry = entry?;
-                let (path, found) = (dir.join(entry.file_name()), entry.metadata()?);
+                let path = dir.join(entry.file_name());
+                let found = entry.metadata()?;
                 let name = path.as_os_str().as_bytes().to_vec();
                 let kind = match found.file_type() {
                     _ if found.dev() != device || name == STAGING.as_bytes() => continue,
@@ -192,11 +196,9 @@ impl Directory {
                     },
                 };
                 todo.extend((kind == Kind::Directory).then_some(path));
-                let (mode, owner, modified) = (
-                    found.mode() & 0o7777,
-                    (found.uid(), found.gid()),
-                    (found.mtime(), found.mtime_nsec()),
-                );
+                let mode = found.mode() & 0o7777;
+                let owner = (found.uid(), found.gid());
+                let modified = (found.mtime(), found.mtime_nsec());
                 entries.insert(
                     name,
                     Entry {
@@ -233,7 +235,8 @@ impl Directory {
         suspects: &BTreeSet<Vec<u8>>,
     ) -> io::Result<Restore<'a>> {
         self.remove_staging();
-        let (present, _user) = (self.list()?, self.act());
+        let present = self.list()?;
+        let _user = self.act();
         let stays = |name: &Vec<u8>, entry: &Entry| match (present.get(name), &entry.kind) {
             (
                 Some(Entry {
@@ -268,16 +271,15 @@ impl Directory {
 
     /// Gives the entries their owners, modes and times, as far as the user may.
     fn describe(&self, wanted: &Entries) -> io::Result<()> {
-        let (present, _user) = (self.list()?, self.act());
+        let present = self.list()?;
+        let _user = self.act();
         for (name, entry) in wanted
             .iter()
             .rev()
             .filter(|(name, entry)| present.get(*name) != Some(entry))
         {
-            let (path, time) = (
-                self.path(name),
-                TimeSpec::new(entry.modified.0, entry.modified.1),
-            );
+            let path = self.path(name);
+            let time = TimeSpec::new(entry.modified.0, entry.modified.1);
             let _ = std::os::unix::fs::lchown(&path, Some(entry.owner.0), Some(entry.owner.1));
             let _ = utimensat(
                 nix::fcntl::AT_FDCWD,
@@ -314,10 +316,9 @@ impl Restore<'_> {
         else {
             return Ok(());
         };
-        let (free_space, _user) = (
-            usize::try_from(entry.stamp.1.saturating_sub(offset)).unwrap_or(usize::MAX),
-            self.dir.act(),
-        );
+        let free_space =
+            usize::try_from(entry.stamp.1.saturating_sub(offset)).unwrap_or(usize::MAX);
+        let _user = self.dir.act();
         let written = self
             .open(name)
             .and_then(|file| file.write_all_at(&bytes[..bytes.len().min(free_space)], offset));
@@ -349,20 +350,23 @@ impl Restore<'_> {
 
     fn move_aside(&self) -> io::Result<Vec<String>> {
         let dir = self.dir;
-        let (present, _user) = (dir.list()?, dir.act());
+        let present = dir.list()?;
+        let _user = dir.act();
         let place = (1..)
             .map(|number| format!("{ASIDE}/{number}"))
             .find(|place| {
                 !present.contains_key(place.as_bytes())
                     && !self.wanted.contains_key(place.as_bytes())
             });
-        let (place, mut lines) = (PathBuf::from(place.unwrap_or_default()), Vec::new());
+        let place = PathBuf::from(place.unwrap_or_default());
+        let mut lines = Vec::new();
         // The entries of a directory move with it.
         for name in present
             .keys()
             .filter(|name| self.is_new(name) && dir.path(name).symlink_metadata().is_ok())
         {
-            let (from, to) = (OsStr::from_bytes(name), place.join(OsStr::from_bytes(name)));
+            let from = OsStr::from_bytes(name);
+            let to = place.join(OsStr::from_bytes(name));
             let made = fs::create_dir_all(dir.root.join(to.parent().unwrap_or(&place)));
             made.and_then(|()| fs::rename(dir.path(name), dir.root.join(&to)))
                 .map_err(dir.cannot("move aside", name))?;
@@ -375,7 +379,8 @@ impl Restore<'_> {
 
     fn replace(&self) -> io::Result<Vec<String>> {
         let dir = self.dir;
-        let (present, _user) = (dir.list()?, dir.act());
+        let present = dir.list()?;
+        let _user = dir.act();
         for (name, _) in self
             .missing
             .iter()
@@ -484,9 +489,9 @@ mod tests {
         );
         for _ in 0..2 {
             let restore = dir.prepare(&wanted, &BTreeSet::new()).unwrap();
-            [b"b".to_vec(), b"same".to_vec()]
-                .iter()
-                .for_each(|name| restore.fill(name, 0, b"old\nmore").unwrap());
+            for name in [b"b".to_vec(), b"same".to_vec()].iter() {
+                restore.fill(name, 0, b"old\nmore").unwrap();
+            }
             restore.finish(false).unwrap();
         }
         run("grep -q same same; test ! -e .pulsar-restore");

@@ -83,15 +83,16 @@ impl Rules {
             .try_for_each(|(program, words)| run(program, &words))?;
         // The closing sockets of an earlier program would end the connections that the next one
         // restores.
-        self.addresses
-            .iter()
-            .for_each(|ip| _ = run("ss", &format!("--kill --tcp src [{ip}]")));
+        for ip in self.addresses.iter() {
+            let _ = run("ss", &format!("--kill --tcp src [{ip}]"));
+        }
         Ok(())
     }
 
     pub(crate) fn remove(&self) {
-        self.each('D')
-            .for_each(|(program, words)| while run(program, &words).is_ok() {});
+        for (program, words) in self.each('D') {
+            while run(program, &words).is_ok() {}
+        }
     }
 }
 

@@ -45,10 +45,8 @@ pub(super) fn admit_growth(images: &Path) -> io::Result<()> {
     let Ok(list) = fs::read(images.join(LIST)) else {
         return Ok(());
     };
-    let (inputs, mut image): (Vec<Input>, _) = (
-        postcard::from_bytes(&list).map_err(io::Error::other)?,
-        fs::read(images.join(FILES))?,
-    );
+    let inputs: Vec<Input> = postcard::from_bytes(&list).map_err(io::Error::other)?;
+    let mut image = fs::read(images.join(FILES))?;
     for Input { path, inode, size } in &inputs {
         match fs::metadata(path) {
             Ok(now) if now.ino() == *inode && now.len() >= *size => hide_size(&mut image, path),

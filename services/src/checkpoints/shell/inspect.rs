@@ -35,7 +35,8 @@ pub(crate) fn fingerprint(path: &str) -> String {
             .read(true)
             .custom_flags(nix::libc::O_NONBLOCK)
             .open(path)?;
-        let (mut hasher, found) = (blake3::Hasher::new(), file.metadata()?);
+        let mut hasher = blake3::Hasher::new();
+        let found = file.metadata()?;
         hasher
             .update(&found.len().to_le_bytes())
             .update_reader(file.take(if found.is_file() {
@@ -159,10 +160,8 @@ impl Bounds<'_> {
                 .take(all.len())
                 .any(|pid| pid == first)
         };
-        let (own, mut found) = (
-            Vec::from_iter(all.keys().copied().filter(is_own)),
-            Findings::default(),
-        );
+        let own = Vec::from_iter(all.keys().copied().filter(is_own));
+        let mut found = Findings::default();
         for &pid in &own {
             self.inspect_mappings(pid, &mut found)?;
             let mut seen = BTreeSet::new();

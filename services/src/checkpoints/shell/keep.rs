@@ -101,7 +101,8 @@ fn digest(sums: &[[u8; 16]]) -> [u8; 32] {
 }
 
 fn digest_of(file: &File) -> io::Result<[u8; 32]> {
-    let (mut sums, mut bytes) = (Vec::new(), Vec::new());
+    let mut sums = Vec::new();
+    let mut bytes = Vec::new();
     while file.take(READ_BYTES).read_to_end(&mut bytes)? > 0 {
         sums.extend(sums_of(&bytes));
         bytes.clear();
@@ -119,11 +120,9 @@ impl Draft {
         kept: usize,
         daemon: &mut Daemon,
     ) -> io::Result<u64> {
-        let (old, mut sums, mut offset) = (
-            self.before.sums.remove(&blob).unwrap_or_default(),
-            Vec::new(),
-            0,
-        );
+        let old = self.before.sums.remove(&blob).unwrap_or_default();
+        let mut sums = Vec::new();
+        let mut offset = 0;
         let zeros = sums_of(&[0; BLOCK_BYTES]).next();
         loop {
             let mut bytes = Vec::with_capacity(READ_BYTES as usize);
@@ -161,13 +160,11 @@ impl Draft {
     }
 
     fn send(&mut self, commit: Option<Commit>, daemon: &mut Daemon) -> io::Result<()> {
-        let (mut part, mut bytes) = (
-            Part {
-                opening: self.opening.take(),
-                ..Part::default()
-            },
-            0,
-        );
+        let mut part = Part {
+            opening: self.opening.take(),
+            ..Part::default()
+        };
+        let mut bytes = 0;
         for piece in std::mem::take(&mut self.pieces) {
             if bytes >= PART_BYTES {
                 daemon.send(&FromShim::Part(std::mem::take(&mut part)));
@@ -282,12 +279,11 @@ pub(super) fn run(
     while shim.stage == Some(Stage::Done) && !must_end() {
         shim.look_around(TICK, None);
         // The end of the program is durable, so its last packets may leave.
-        shim.queues.iter_mut().for_each(|queues| {
-            queues
-                .admit()
-                .into_iter()
-                .for_each(|output| queues.release(output))
-        });
+        for queues in shim.queues.iter_mut() {
+            if let Some(output) = queues.admit() {
+                queues.release(output);
+            }
+        }
     }
     Ok(())
 }
@@ -295,13 +291,12 @@ pub(super) fn run(
 impl<'a> Shim<'a> {
     /// Waits for any event, and greets a new daemon.
     fn look_around(&mut self, time: Duration, job: Option<&Job>) {
-        let (supervisor, packets) = (
-            io::stdout(),
-            self.queues
-                .as_ref()
-                .filter(|_| self.stage > Some(Stage::Unborn))
-                .map(Queues::fd),
-        );
+        let supervisor = io::stdout();
+        let packets = self
+            .queues
+            .as_ref()
+            .filter(|_| self.stage > Some(Stage::Unborn))
+            .map(Queues::fd);
         let supervisor = (!must_end()).then(|| supervisor.as_fd());
         wait_for(
             self.daemon
@@ -438,8 +433,9 @@ impl<'a> Shim<'a> {
             )
         };
         let job = (commit.stage == Stage::Alive).then(restore).transpose()?;
-        job.iter()
-            .for_each(|_| eprintln!("pulsar: the program continues from its checkpoint"));
+        for _ in job.iter() {
+            eprintln!("pulsar: the program continues from its checkpoint");
+        }
         self.stage = Some(commit.stage);
         self.daemon.send(&FromShim::Restored(commit.stage));
         Ok(job)
@@ -449,25 +445,23 @@ impl<'a> Shim<'a> {
     fn live(&mut self, criu: &Criu, mut job: Job) -> io::Result<()> {
         // After a restore, the newest checkpoint is as good as a new one.
         let mut has_checkpoint = self.stage.replace(Stage::Alive) == Some(Stage::Alive);
-        let (now, first) = (
-            Instant::now(),
-            if has_checkpoint {
-                self.every
-            } else {
-                Some(FIRST)
-            },
-        );
-        let (mut due, mut again, mut search, mut trouble) =
-            (first.map(|time| now + time), now, now + SEARCH_EVERY, None);
+        let now = Instant::now();
+        let first = if has_checkpoint {
+            self.every
+        } else {
+            Some(FIRST)
+        };
+        let mut due = first.map(|time| now + time);
+        let mut again = now;
+        let mut search = now + SEARCH_EVERY;
+        let mut trouble = None;
         let mut last_chance = None;
         loop {
             if let Some(status) = job.status() {
                 return self.finish(job, status, has_checkpoint);
             }
-            let (is_last, has_output) = (
-                must_end(),
-                self.queues.as_mut().and_then(Queues::admit).is_some(),
-            );
+            let is_last = must_end();
+            let has_output = self.queues.as_mut().and_then(Queues::admit).is_some();
             if is_last && self.is_obsolete {
                 job.ask_to_end(GRACE);
                 break;
@@ -496,20 +490,19 @@ impl<'a> Shim<'a> {
                 continue;
             }
             // An obstacle that is still there needs no halt of the program.
-            let (began, searched) = (
-                Instant::now(),
-                trouble
-                    .iter()
-                    .try_for_each(|_| self.bounds().search(job.pid)),
-            );
+            let began = Instant::now();
+            let searched = trouble
+                .iter()
+                .try_for_each(|_| self.bounds().search(job.pid));
             let result = searched.and_then(|()| self.checkpoint(criu, &job, is_last));
             let rested = Instant::now() + STRETCH * began.elapsed();
             search = search.max(rested);
             match result {
                 Ok(_) if is_last => break,
                 Ok(next_in) => {
-                    (due, trouble, has_checkpoint) =
-                        (next_in.map(|time| Instant::now() + time), None, true)
+                    due = next_in.map(|time| Instant::now() + time);
+                    trouble = None;
+                    has_checkpoint = true;
                 }
                 Err(error)
                     if error.kind() == io::ErrorKind::NotConnected
@@ -613,7 +606,8 @@ impl<'a> Shim<'a> {
         if self.daemon.stream.is_none() || self.is_obsolete {
             return Ok(false);
         }
-        let (mut draft, dir) = (self.draft(), self.dir.as_ref().filter(|_| with_directory));
+        let mut draft = self.draft();
+        let dir = self.dir.as_ref().filter(|_| with_directory);
         let added = dir
             .iter()
             .try_for_each(|dir| draft.add_directory(dir, &Findings::default(), &mut self.daemon));
@@ -632,8 +626,11 @@ impl<'a> Shim<'a> {
         job: &Job,
         is_last: bool,
     ) -> io::Result<Option<Duration>> {
-        self.queues.iter().for_each(|_| std::thread::sleep(GATHER));
-        let (output, began) = (self.queues.as_mut().and_then(Queues::admit), Instant::now());
+        for _ in self.queues.iter() {
+            std::thread::sleep(GATHER);
+        }
+        let output = self.queues.as_mut().and_then(Queues::admit);
+        let began = Instant::now();
         let bounds = self.bounds();
         self.daemon.send(&FromShim::Begun);
         // CRIU's own words seldom name the obstacle.
@@ -661,10 +658,9 @@ impl<'a> Shim<'a> {
             halted.map(criu::Halted::resume);
             return Err(error);
         }
-        self.queues
-            .iter_mut()
-            .zip(output)
-            .for_each(|(queues, output)| queues.release(output));
+        for (queues, output) in self.queues.iter_mut().zip(output) {
+            queues.release(output);
+        }
         Ok(next_in)
     }
 

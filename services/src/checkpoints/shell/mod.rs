@@ -113,10 +113,12 @@ pub(crate) fn main() -> io::Result<()> {
 /// Closes what the daemon's own parent has left open, because CRIU would find that in the program.
 /// Call this before any `open`.
 fn close_inherited() -> io::Result<()> {
-    linux::procfs::descriptors()?
+    for fd in linux::procfs::descriptors()?
         .into_iter()
         .filter(|fd| *fd > 2)
-        .for_each(|fd| _ = nix::unistd::close(fd));
+    {
+        let _ = nix::unistd::close(fd);
+    }
     Ok(())
 }
 

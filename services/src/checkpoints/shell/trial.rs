@@ -36,13 +36,11 @@ pub(crate) fn verdict() -> Option<Result<(), String>> {
     let Some(path) = criu::find() else {
         return Some(Err("has no CRIU (install the package criu)".into()));
     };
-    let (version, mut last) = (
-        (
-            path.clone(),
-            path.metadata().and_then(|file| file.modified()).ok(),
-        ),
-        LAST.lock(),
+    let version = (
+        path.clone(),
+        path.metadata().and_then(|file| file.modified()).ok(),
     );
+    let mut last = LAST.lock();
     let known = match last.take().filter(|(tried, ..)| *tried == version) {
         Some((_, began, result)) if began.elapsed() < AGAIN || result == Some(Ok(())) => {
             return last.insert((version, began, result)).2.clone();
@@ -54,10 +52,13 @@ pub(crate) fn verdict() -> Option<Result<(), String>> {
     std::thread::spawn(move || {
         let result =
             try_once().map_err(|error| format!("has a CRIU that fails its trial: {error}"));
-        LAST.lock()
+        for (.., known) in LAST
+            .lock()
             .iter_mut()
             .filter(|(tried, ..)| *tried == version)
-            .for_each(|(.., known)| *known = Some(result.clone()));
+        {
+            *known = Some(result.clone());
+        }
     });
     known
 }
@@ -88,10 +89,8 @@ pub(super) fn run(plan: Plan) -> io::Result<()> {
     furnish()?;
     // CRIU knows no file that was opened among other mounts.
     nix::unistd::dup2_stderr(std::fs::File::create("/dev/null")?)?;
-    let (criu, socket) = (
-        Criu::new(true)?,
-        OwnedFd::from(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?),
-    );
+    let criu = Criu::new(true)?;
+    let socket = OwnedFd::from(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?);
     let job = Job::start(&plan, socket.into(), Stdio::null())?;
     let pid = job.pid;
     while std::fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name != b"sleep\n")

@@ -68,9 +68,9 @@ fn bits(ip: IpAddr) -> (u128, u32) {
 /// could not reach the next owner, and would wait for many minutes. It gets an error instead.
 pub(super) fn give_up(addresses: &[Placed]) {
     addresses.iter().for_each(Placed::remove);
-    addresses
-        .iter()
-        .for_each(|placed| _ = netlink::abort_inner_connections(placed.ip));
+    for placed in addresses.iter() {
+        let _ = netlink::abort_inner_connections(placed.ip);
+    }
 }
 
 impl Assigned {
@@ -86,7 +86,8 @@ impl Assigned {
     }
 
     fn covers(&self, ip: IpAddr) -> bool {
-        let ((own, length), (other, other_length)) = (bits(self.local), bits(ip));
+        let (own, length) = bits(self.local);
+        let (other, other_length) = bits(ip);
         length == other_length
             && (own ^ other)
                 .checked_shr(length.saturating_sub(self.prefix))
@@ -304,9 +305,9 @@ impl Addresses {
                 && has_service_lease()
             {
                 // The next announcement follows soon.
-                working
-                    .iter()
-                    .for_each(|card| _ = announce(placed.ip, &card.interface));
+                for card in working.iter() {
+                    let _ = announce(placed.ip, &card.interface);
+                }
             }
             *renewals = renewals.wrapping_add(1);
             result = result.and(renewed.map(drop));

@@ -128,10 +128,8 @@ fn arp(sender: Ipv4Addr, ip: Ipv4Addr, mac: Mac, index: u32) -> io::Result<Socke
         sll_halen: 6,
         sll_addr: [0xff; 8],
     };
-    let (to, length) = (
-        (&raw const everybody).cast(),
-        size_of_val(&everybody) as libc::socklen_t,
-    );
+    let to = (&raw const everybody).cast();
+    let length = size_of_val(&everybody) as libc::socklen_t;
     // SAFETY: both pointers are valid for their lengths during the call, and the kernel only reads
     // through them.
     let sent = unsafe {

@@ -100,9 +100,9 @@ impl Cgroup {
 
     /// Sends a signal to all processes in this group and below it.
     pub(super) fn signal(&self, signal: Signal) {
-        self.processes()
-            .into_iter()
-            .for_each(|pid| _ = kill(Pid::from_raw(pid.cast_signed()), signal));
+        for pid in self.processes() {
+            let _ = kill(Pid::from_raw(pid.cast_signed()), signal);
+        }
     }
 
     /// The processes in this group and below it.
@@ -143,7 +143,9 @@ impl Cgroup {
 
     /// Removes this group and those below it, as far as they are empty.
     pub(super) fn remove(&self) {
-        self.children().for_each(|child| child.remove());
+        for child in self.children() {
+            child.remove();
+        }
         let _ = std::fs::remove_dir(&self.0);
     }
 }

@@ -72,10 +72,8 @@ impl Descendants {
             .open(LOCKS)
             .ok()?;
         let lock = |value: u32| {
-            let (l_type, l_whence) = (
-                libc::F_WRLCK as libc::c_short,
-                libc::SEEK_SET as libc::c_short,
-            );
+            let l_type = libc::F_WRLCK as libc::c_short;
+            let l_whence = libc::SEEK_SET as libc::c_short;
             fcntl(
                 &file,
                 FcntlArg::F_OFD_SETLK(&libc::flock {
@@ -90,10 +88,8 @@ impl Descendants {
         };
         // The processes of an earlier start may have outlived it. A container has other locks, so
         // the search begins anywhere.
-        let (used, first) = (
-            BTreeSet::from_iter(slacks().map(|(_, slack)| slack)),
-            (wire::boot_time().0 % u64::from(SLACKS)) as u32,
-        );
+        let used = BTreeSet::from_iter(slacks().map(|(_, slack)| slack));
+        let first = (wire::boot_time().0 % u64::from(SLACKS)) as u32;
         let mut values = (0..SLACKS).map(|step| SLACK_MIN_NS + 2 * ((first + step) % SLACKS));
         let slack_ns = values.find(|value| !used.contains(value) && lock(*value))?;
         Some((

@@ -97,7 +97,8 @@ fn reload_if(has_changed: bool) {
 
 /// A guard must be whole at the boot after a power failure.
 fn write(path: &Path, text: &str) -> io::Result<()> {
-    let (dir, new) = (path.with_file_name(""), path.with_extension("new"));
+    let dir = path.with_file_name("");
+    let new = path.with_extension("new");
     std::fs::create_dir_all(&dir)?;
     let mut file = std::fs::File::create(&new)?;
     file.set_permissions(PermissionsExt::from_mode(0o644))?;
@@ -230,7 +231,8 @@ impl Guards {
     /// See [`crate::Machine::guard`].
     pub(crate) fn want(self: &Arc<Self>, wanted: Wanted) -> BoxFuture<'static, ()> {
         *self.wanted.lock() = wanted;
-        let (early, late) = (self.clone(), self.clone());
+        let early = self.clone();
+        let late = self.clone();
         if let Ok(mut last) = self.last.clone().try_lock_owned() {
             spawn_blocking(move || early.settle(&mut last));
         }
@@ -290,22 +292,18 @@ impl Guards {
             .own()
             .into_iter()
             .filter(|path| std::fs::read_to_string(path).is_ok_and(|text| !is_needed(text)));
-        let (mut has_changed, mut units) = (
-            old.filter(|path| remove_guard(path).is_ok()).count() > 0,
-            Vec::new(),
-        );
+        let mut has_changed = old.filter(|path| remove_guard(path).is_ok()).count() > 0;
+        let mut units = Vec::new();
         let mut first_guards = Vec::new();
         for guarded in all {
             let Ok((unit, found)) = Unit::look(&guarded.unit, guarded.fence) else {
                 continue;
             };
-            let (path, was) = (
-                self.path(&unit),
-                before
-                    .iter()
-                    .find(|seen| seen.unit.name == unit.name)
-                    .map(|seen| seen.standing),
-            );
+            let path = self.path(&unit);
+            let was = before
+                .iter()
+                .find(|seen| seen.unit.name == unit.name)
+                .map(|seen| seen.standing);
             let facts = Facts::of(guarded, &unit, &found, path.exists(), was);
             let mut report = |why: &str| {
                 let is_open = guarded.is_selected
@@ -377,10 +375,9 @@ impl Guards {
             let standing = Standing::Own {
                 runs_since: Some(Instant::now()),
             };
-            units
-                .iter_mut()
-                .filter(|seen| seen.unit == unit)
-                .for_each(|seen| seen.standing = standing);
+            for seen in units.iter_mut().filter(|seen| seen.unit == unit) {
+                seen.standing = standing;
+            }
         }
         units
     }
@@ -419,21 +416,19 @@ mod tests {
     #[test]
     fn a_node_finds_only_its_own_guards() {
         let root = tempfile::tempdir().unwrap();
-        let (dir, nodes) = (
-            root.path().join(UNITS).join("db.service.d"),
-            ["/a", "/b"].map(Path::new),
-        );
-        nodes
-            .iter()
-            .for_each(|node| write(&dir.join(file_name(node)), "").unwrap());
+        let dir = root.path().join(UNITS).join("db.service.d");
+        let nodes = ["/a", "/b"].map(Path::new);
+        for node in nodes.iter() {
+            write(&dir.join(file_name(node)), "").unwrap();
+        }
         write(&dir.join("override.conf"), "").unwrap();
         assert_eq!(
             guards(root.path(), Some(nodes[0])),
             [dir.join(file_name(nodes[0]))]
         );
-        guards(root.path(), None)
-            .iter()
-            .for_each(|path| remove_guard(path).unwrap());
+        for path in guards(root.path(), None).iter() {
+            remove_guard(path).unwrap();
+        }
         assert_eq!(
             Vec::from_iter(
                 dir.read_dir()
@@ -446,10 +441,8 @@ mod tests {
 
     #[test]
     fn only_a_second_server_is_claimed() {
-        let (guarded, own) = (
-            Some(Standing::Guarded { is_written: false }),
-            Some(Standing::Own { runs_since: None }),
-        );
+        let guarded = Some(Standing::Guarded { is_written: false });
+        let own = Some(Standing::Own { runs_since: None });
         let runs = Facts {
             is_selected: true,
             is_busy: true,
@@ -517,7 +510,9 @@ mod tests {
             root.path().join(UNITS).join("db.service.d/guard"),
             unit::no_stop_file(root.path(), "db.service.d".as_ref()),
         ];
-        files.iter().for_each(|path| write(path, "").unwrap());
+        for path in files.iter() {
+            write(path, "").unwrap();
+        }
         remove_guard(&files[0]).unwrap();
         assert!(!files[1].exists());
     }

@@ -109,7 +109,9 @@ mod tests {
     fn logs_stay_small_and_stay_text() {
         let dir = tempfile::tempdir().unwrap();
         let path = path(dir.path(), &"a.b".parse().unwrap());
-        (0..20).for_each(|_| append(&path, &[b'\n'; 1 << 20]).unwrap());
+        for _ in 0..20 {
+            append(&path, &[b'\n'; 1 << 20]).unwrap();
+        }
         append(&path, b"one\n\x1b[2Jtwo\tx\r\nhalf").unwrap();
         let sizes = std::fs::read_dir(&dir)
             .unwrap()

@@ -90,10 +90,8 @@ fn exchange(
         Type::DGRAM,
         Some(Protocol::from(protocol)),
     )?;
-    let (length, flags) = (
-        (HEADER + body.len()) as u32,
-        (flags | libc::NLM_F_REQUEST | libc::NLM_F_ACK) as u16,
-    );
+    let length = (HEADER + body.len()) as u32;
+    let flags = (flags | libc::NLM_F_REQUEST | libc::NLM_F_ACK) as u16;
     socket.send(
         &[
             &length.to_ne_bytes()[..],
@@ -197,10 +195,8 @@ pub(super) fn cards() -> io::Result<Vec<NetInterface>> {
 pub(super) fn card_named(name: &str) -> io::Result<NetInterface> {
     let mut value = name.as_bytes().to_vec();
     value.resize(libc::IFNAMSIZ, 0);
-    let (body, mut found) = (
-        [vec![0; 16], attribute(libc::IFLA_IFNAME, &value)].concat(),
-        None,
-    );
+    let body = [vec![0; 16], attribute(libc::IFLA_IFNAME, &value)].concat();
+    let mut found = None;
     exchange(
         libc::NETLINK_ROUTE,
         libc::RTM_GETLINK,
@@ -213,7 +209,8 @@ pub(super) fn card_named(name: &str) -> io::Result<NetInterface> {
 
 /// The index of the interface through which this machine reaches an address.
 pub(super) fn route_to(ip: IpAddr) -> Option<u32> {
-    let ((family, bytes), mut index) = (encode(ip), None);
+    let (family, bytes) = encode(ip);
+    let mut index = None;
     let body = [
         &[family, bytes.len() as u8 * 8][..],
         &[0; 10],
@@ -308,9 +305,9 @@ pub(super) fn abort_inner_connections(ip: IpAddr) -> io::Result<()> {
             },
         )?;
         // A socket may have closed meanwhile.
-        orders.iter().for_each(|order| {
+        for order in orders.iter() {
             _ = exchange(libc::NETLINK_SOCK_DIAG, SOCK_DESTROY, 0, order, |_| {})
-        });
+        }
     }
     Ok(())
 }
@@ -321,11 +318,9 @@ mod tests {
 
     #[test]
     fn the_kernel_describes_its_loopback() {
-        let (own, all, one) = (
-            IpAddr::from([127, 0, 0, 1]),
-            cards().unwrap(),
-            card_named("lo").unwrap(),
-        );
+        let own = IpAddr::from([127, 0, 0, 1]);
+        let all = cards().unwrap();
+        let one = card_named("lo").unwrap();
         let listed = all
             .iter()
             .find(|card| card.interface == one.interface)

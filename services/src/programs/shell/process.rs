@@ -59,10 +59,9 @@ impl Shared {
         self.is_frozen.store(is_frozen, Ordering::Relaxed);
         let traces = self.traces.lock();
         // The group of a unit exists only while the unit has processes.
-        traces
-            .units
-            .iter()
-            .for_each(|unit| _ = unit.cgroup.freeze(is_frozen));
+        for unit in traces.units.iter() {
+            let _ = unit.cgroup.freeze(is_frozen);
+        }
         traces.programs().freeze(is_frozen)
     }
 
@@ -114,7 +113,8 @@ pub(crate) fn main(setup: &OsStr) -> io::Result<()> {
     setup.site.supervisors.save(&setup.group, &traces)?;
     traces.cgroup.child("keeper").add(std::process::id())?;
     traces.programs().create()?;
-    let (clock, (inputs, inbox)) = (Arc::new(BootClock::default()), mpsc::unbounded_channel());
+    let clock = Arc::new(BootClock::default());
+    let (inputs, inbox) = mpsc::unbounded_channel();
     let addresses = Addresses::new(clock.clone());
     let shared = Arc::new(Shared {
         setup,
@@ -163,10 +163,8 @@ type Connection = (mpsc::Sender<Report>, mpsc::Receiver<Directive>);
 impl Process {
     /// Returns when the supervisor must kill whatever is left, and exit.
     async fn run(mut self, mut inbox: mpsc::UnboundedReceiver<Input>) -> io::Result<()> {
-        let (mut terminate, _hangup) = (
-            signal(SignalKind::terminate())?,
-            signal(SignalKind::hangup())?,
-        );
+        let mut terminate = signal(SignalKind::terminate())?;
+        let _hangup = signal(SignalKind::hangup())?;
         let (path, _directory) = self
             .shared
             .setup
@@ -175,7 +173,8 @@ impl Process {
             .socket(&self.shared.setup.group)?;
         let _ = std::fs::remove_file(&path);
         let listener = UnixListener::bind(path)?;
-        let (mut daemon, mut told) = (None::<Connection>, None);
+        let mut daemon = None::<Connection>;
+        let mut told = None;
         loop {
             let left = self.core.until().since(self.clock.now());
             let is_connected = daemon.is_some();
@@ -259,10 +258,9 @@ impl Process {
             Action::Note(name, text) => (name, Task::Note(text)),
             Action::Abort => return Ok(()),
         };
-        self.tasks
-            .get(&name)
-            .into_iter()
-            .for_each(|tasks| _ = tasks.send(task.clone()));
+        if let Some(tasks) = self.tasks.get(&name) {
+            let _ = tasks.send(task.clone());
+        }
         Ok(())
     }
 }

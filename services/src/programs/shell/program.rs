@@ -118,11 +118,9 @@ pub(super) async fn run(
     term: Term,
     mut tasks: mpsc::UnboundedReceiver<Task>,
 ) {
-    let (name, site, term) = (
-        member.name.clone(),
-        &shared.setup.site,
-        Term(term.0.saturating_add(member.term_lead)),
-    );
+    let name = member.name.clone();
+    let site = &shared.setup.site;
+    let term = Term(term.0.saturating_add(member.term_lead));
     let own = [
         ("PULSAR_SERVICE", name.whole().to_string()),
         ("PULSAR_NODE", site.node.clone()),
@@ -277,14 +275,14 @@ impl Program {
 
     /// Adds the addresses, and prepares the unit.
     fn prepare(&self) -> io::Result<()> {
-        let (spec, shared) = (&self.member.spec, &self.shared);
-        let (placed, unit) = (
-            addresses::place(&spec.ip, shared.setup.site.address)?,
-            spec.unit
-                .as_deref()
-                .map(|unit| Unit::find(unit, spec.fence))
-                .transpose()?,
-        );
+        let spec = &self.member.spec;
+        let shared = &self.shared;
+        let placed = addresses::place(&spec.ip, shared.setup.site.address)?;
+        let unit = spec
+            .unit
+            .as_deref()
+            .map(|unit| Unit::find(unit, spec.fence))
+            .transpose()?;
         *self.taken.lock() = (placed.clone(), unit.clone());
         if spec.has_program() {
             // The sessions of a unit such as sshd have always outlived it.
@@ -319,12 +317,14 @@ impl Program {
 
     /// Replaces the addresses. Those that stay are not touched.
     fn readdress(&self, next: &[spec::Address]) -> io::Result<()> {
-        let (shared, old) = (&self.shared, self.taken.lock().0.clone());
+        let shared = &self.shared;
+        let old = self.taken.lock().0.clone();
         let placed = addresses::replace(&old, next, shared.setup.site.address)?;
         let lacking = |all: &[Placed], others: &[Placed]| {
             Vec::from_iter(all.iter().filter(|own| !others.contains(own)).cloned())
         };
-        let (new, gone) = (lacking(&placed, &old), lacking(&old, &placed));
+        let new = lacking(&placed, &old);
+        let gone = lacking(&old, &placed);
         shared.trace(|traces| traces.addresses.extend(new.iter().cloned()))?;
         self.taken.lock().0 = placed;
         self.give_up(&gone);
@@ -602,7 +602,8 @@ impl Program {
             shim,
             slack_ns,
         };
-        let ((mut socket, theirs), mut refusal) = (UnixStream::pair()?, String::new());
+        let (mut socket, theirs) = UnixStream::pair()?;
+        let mut refusal = String::new();
         let theirs = theirs.into_std()?;
         theirs.set_nonblocking(false)?;
         let child = Command::new(OWN_PROGRAM)
@@ -749,14 +750,13 @@ impl Program {
         }
         self.unit().iter().for_each(Unit::stop);
         // A stopped process would not see the request.
-        [Signal::SIGTERM, Signal::SIGCONT]
-            .into_iter()
-            .for_each(|signal| self.cgroup.child("main").signal(signal));
+        for signal in [Signal::SIGTERM, Signal::SIGCONT] {
+            self.cgroup.child("main").signal(signal);
+        }
         // The commands of a unit may use `su` for its stop.
-        self.descendants()
-            .filter(|_| self.unit().is_none())
-            .iter()
-            .for_each(|own| _ = own.signal(Some(Signal::SIGTERM)));
+        for own in self.descendants().filter(|_| self.unit().is_none()).iter() {
+            own.signal(Some(Signal::SIGTERM));
+        }
         Ok(())
     }
 
@@ -765,9 +765,9 @@ impl Program {
         if is_forced {
             self.cgroup.kill()
         } else {
-            [CHECK, BEFORE_START, RELOAD]
-                .into_iter()
-                .for_each(|group| self.cgroup.child(group).kill());
+            for group in [CHECK, BEFORE_START, RELOAD] {
+                self.cgroup.child(group).kill();
+            }
         }
         let ((placed, unit), descendants) = (self.taken.lock().clone(), self.descendants());
         let has_escaped = |signal| descendants.as_ref().is_some_and(|own| own.signal(signal));

@@ -65,18 +65,16 @@ struct Outline {
 }
 
 pub(crate) async fn run(site: &Site, rehearsal: Rehearsal) -> Option<Findings> {
-    let (
-        Rehearsal {
-            name,
-            spec,
-            lines,
-            mount,
-            more_mounts,
-            is_fit,
-            ..
-        },
-        own,
-    ) = (rehearsal, site.address);
+    let Rehearsal {
+        name,
+        spec,
+        lines,
+        mount,
+        more_mounts,
+        is_fit,
+        ..
+    } = rehearsal;
+    let own = site.address;
     let copy = spec.clone();
     let Outline {
         mut found,
@@ -364,7 +362,8 @@ async fn launch(
     };
     let group = Pid::from_raw(child.id()?.cast_signed());
     let run = async {
-        let (mut refusal, mut said) = (String::new(), String::new());
+        let mut refusal = String::new();
+        let mut said = String::new();
         socket.write_all(&serde_json::to_vec(plan)?).await?;
         socket.shutdown().await?;
         (&mut socket)

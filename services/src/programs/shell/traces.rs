@@ -216,13 +216,13 @@ impl Supervisors {
 
     /// Kills a supervisor together with its programs. It would otherwise start them again.
     pub(crate) fn strike(&self, group: &Name) {
-        self.load(group)
-            .iter()
-            .for_each(|traces| traces.cgroup.kill());
+        for traces in self.load(group).iter() {
+            traces.cgroup.kill();
+        }
         // The supervisor may have listed another unit until then.
-        self.load(group)
-            .iter()
-            .for_each(|traces| _ = traces.strike_outside());
+        for traces in self.load(group).iter() {
+            traces.strike_outside();
+        }
     }
 
     /// Like `strike`, and removes all traces. Returns false if a process is still there.
@@ -236,9 +236,9 @@ impl Supervisors {
             }
             traces.cgroup.remove();
         }
-        ["sock", "cell", "new", "json"]
-            .into_iter()
-            .for_each(|extension| _ = std::fs::remove_file(self.file(group, extension)));
+        for extension in ["sock", "cell", "new", "json"] {
+            let _ = std::fs::remove_file(self.file(group, extension));
+        }
         true
     }
 

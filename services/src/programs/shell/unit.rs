@@ -95,7 +95,8 @@ impl Properties {
 
     /// Says that the unit has no process, and where its server may be.
     pub(super) fn without_process(&self) -> String {
-        let (id, stem) = (self.get("Id"), self.get("Id").trim_end_matches(".service"));
+        let id = self.get("Id");
+        let stem = self.get("Id").trim_end_matches(".service");
         let pulled = PULLED
             .iter()
             .flat_map(|name| self.get(name).split(' '))

@@ -51,10 +51,8 @@ impl Dirs {
     /// Whether a process has a file in them open for writing. Its working directory counts only if
     /// it `is_server`.
     pub(super) fn are_used_by(&self, pid: u32, is_server: bool) -> bool {
-        let (paths, root) = (
-            self.paths(&mounts::of(pid).unwrap_or_default()),
-            procfs::link(pid, "root").unwrap_or_default(),
-        );
+        let paths = self.paths(&mounts::of(pid).unwrap_or_default());
+        let root = procfs::link(pid, "root").unwrap_or_default();
         let is_inside = |target: PathBuf| {
             target.strip_prefix(&root).is_ok_and(|rest| {
                 paths

@@ -42,7 +42,8 @@ impl Bench {
             reload: Edition(0),
         };
         let members = names.iter().map(member).collect();
-        let (supervisor, now) = (Supervisor::new(Instant(0)), Instant(0));
+        let supervisor = Supervisor::new(Instant(0));
+        let now = Instant(0);
         Bench {
             supervisor,
             now,
@@ -86,7 +87,9 @@ impl Bench {
                 other => (format!("{other:?}"), None),
             };
             self.done.extend(Some(word).filter(|word| !word.is_empty()));
-            answer.into_iter().for_each(|answer| self.step(answer));
+            if let Some(answer) = answer {
+                self.step(answer);
+            }
         }
     }
 
@@ -190,10 +193,8 @@ fn a_shutdown_without_a_majority_ends() {
 fn programs_restart_when_their_mount_vanishes() {
     let mut bench = Bench::new(&["a"], None);
     let mut with_mounts = |all: &[&str]| {
-        let (here, all) = (
-            all.last().copied().unwrap_or("/b").into(),
-            all.iter().map(|dir| (*dir).into()).collect(),
-        );
+        let here = all.last().copied().unwrap_or("/b").into();
+        let all = all.iter().map(|dir| (*dir).into()).collect();
         bench.members[0].mount = Some(Mount {
             here,
             expected: "/a".into(),
@@ -252,7 +253,8 @@ fn programs_freeze_without_a_lease() {
 fn an_unkillable_program_counts_as_stuck() {
     let mut bench = Bench::new(&["a"], None);
     bench.pass(2);
-    (bench.obeys, bench.members) = (false, Vec::new());
+    bench.obeys = false;
+    bench.members = Vec::new();
     assert_eq!((bench.pass(30), bench.pass(11)), ("-a".into(), "!a".into()));
     assert_eq!(
         bench.supervisor.report().progress.members[&name("a")].state,
@@ -288,7 +290,8 @@ fn a_failing_follower_restarts_only_itself() {
 fn a_stall_counts_against_no_service() {
     let mut bench = Bench::new(&["a"], Some("true"));
     bench.members[0].spec.dir = Some("/mnt".into());
-    (bench.rules.stalled, bench.is_healthy) = ([name("a")].into(), false);
+    bench.rules.stalled = [name("a")].into();
+    bench.is_healthy = false;
     assert_eq!(bench.pass(100), "Thaw +a");
     bench.is_healthy = true;
     bench.pass(1);
@@ -326,14 +329,15 @@ fn maintenance_neither_checks_nor_restarts() {
     bench.pass(2);
     let maintain = |bench: &mut Bench, is_maintained: bool| {
         bench.is_healthy = !is_maintained;
-        bench
-            .members
-            .iter_mut()
-            .for_each(|member| member.is_maintained = is_maintained);
+        for member in bench.members.iter_mut() {
+            member.is_maintained = is_maintained;
+        }
         bench.pass(100)
     };
     assert_eq!(maintain(&mut bench, true), "");
-    ["a", "b"].into_iter().for_each(|name| bench.exit(name));
+    for name in ["a", "b"] {
+        bench.exit(name);
+    }
     assert_eq!(
         (
             bench.pass(100),
@@ -361,7 +365,8 @@ fn checks_and_reloads_follow_the_orders() {
         bench.members[0].spec.care.check_misses,
     ) = (Some(100 * STEP), Some(5));
     assert_eq!(bench.pass(1), "Thaw +a");
-    (bench.is_healthy, bench.members[0].reload) = (false, Edition(2));
+    bench.is_healthy = false;
+    bench.members[0].reload = Edition(2);
     assert_eq!([bench.pass(48), bench.pass(2)], ["~a", "-a +a"]);
     assert_eq!(
         bench.supervisor.report().progress.reloads[&name("a")],
@@ -373,22 +378,22 @@ fn checks_and_reloads_follow_the_orders() {
 fn a_maintenance_ends_in_order() {
     let mut bench = Bench::new(&["a", "b", "c"], Some("true"));
     for member in &mut bench.members {
-        (member.spec.unit, member.is_maintained) =
-            ((member.name != name("c")).then(|| "unit".into()), true);
+        member.spec.unit = (member.name != name("c")).then(|| "unit".into());
+        member.is_maintained = true;
     }
     assert_eq!(bench.pass(2), "Thaw +a +b +c");
-    bench
-        .members
-        .iter_mut()
-        .for_each(|member| member.is_maintained = false);
-    (bench.members[0].permission, bench.is_healthy) =
-        (RunPermission::Wait(Reason::WaitsFor("x".into())), false);
+    for member in bench.members.iter_mut() {
+        member.is_maintained = false;
+    }
+    bench.members[0].permission = RunPermission::Wait(Reason::WaitsFor("x".into()));
+    bench.is_healthy = false;
     assert_eq!(bench.pass(100), "");
     assert_eq!(
         bench.supervisor.condition(&name("a")).reason,
         Reason::WaitsFor("x".into())
     );
-    (bench.members[0].permission, bench.is_calm) = (RunPermission::Open, false);
+    bench.members[0].permission = RunPermission::Open;
+    bench.is_calm = false;
     assert_eq!(bench.pass(5), "");
     bench.is_calm = true;
     assert_eq!(bench.pass(5), "=a");
@@ -403,7 +408,8 @@ fn new_addresses_restart_nothing() {
     bench.pass(2);
     bench.members[0].spec.ip.clone_from(&one);
     assert_eq!(bench.pass(2), "@a");
-    (bench.obeys, bench.members[0].spec.ip) = (false, two);
+    bench.obeys = false;
+    bench.members[0].spec.ip = two;
     assert_eq!(
         (
             bench.pass(2),

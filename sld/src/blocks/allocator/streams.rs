@@ -120,10 +120,8 @@ impl Allocator {
         let due = at
             .map(|at| &self.streams.all[at])
             .filter(|stream| self.is_due(stream));
-        let (is_due, next) = (
-            due.is_some(),
-            due.and_then(|stream| self.best_place(stream)),
-        );
+        let is_due = due.is_some();
+        let next = due.and_then(|stream| self.best_place(stream));
         let extent = self.alloc_near(use_, next.or(near), count)?;
         let stream = at.and_then(|at| self.streams.all.remove(at));
         if !self.has_small(split(extent.start).0)

@@ -166,7 +166,8 @@ fn allocation_skips_unreachable_mirrors() {
 
 #[test]
 fn promises_last_until_the_next_epoch() {
-    let (mut allocator, mirrors) = (lease_both(), VecSet::from([MirrorId(1)]));
+    let mut allocator = lease_both();
+    let mirrors = VecSet::from([MirrorId(1)]);
     allocator.enter(Revision(5), |_| true);
     assert!(
         !allocator.withhold(Revision(4), &mirrors) && !allocator.withhold(Revision(6), &mirrors)
@@ -304,7 +305,9 @@ fn small_files_never_follow_large_ones() {
 fn directories_stay_in_few_mirrors() {
     let mut allocator = Allocator::default();
     allocator.set_compact(true);
-    (1..=4).for_each(|mirror| lease_empty(&mut allocator, mirror, Use::Meta));
+    for mirror in 1..=4 {
+        lease_empty(&mut allocator, mirror, Use::Meta);
+    }
     lease_empty(&mut allocator, 9, Use::Data);
     allocator.set_mirrors(VecSet::new(), &[MirrorId(9)]);
     let used: VecSet<u32> = (0..20)
@@ -321,9 +324,8 @@ fn only_removals_pass_the_floor() {
     allocator.set_floor(true);
     let load = allocator.leased(REGION, Use::Data, &[]);
     assert!(allocator.loaded(REGION, load, 256, &[!0; 4]));
-    let (first, len) = (join(REGION, 0), |extent: Option<Extent>| {
-        extent.map(|extent| extent.len)
-    });
+    let first = join(REGION, 0);
+    let len = |extent: Option<Extent>| extent.map(|extent| extent.len);
     assert_eq!(
         allocator.clone().alloc_beside(Use::Data, first, first, 253),
         None
@@ -356,7 +358,9 @@ fn only_removals_pass_the_floor() {
 fn with_peers(peers: &[u32]) -> Allocator {
     let mut allocator = Allocator::default();
     allocator.set_compact(true);
-    (1..=peers.len() as u32).for_each(|mirror| lease_empty(&mut allocator, mirror, Use::Data));
+    for mirror in 1..=peers.len() as u32 {
+        lease_empty(&mut allocator, mirror, Use::Data);
+    }
     allocator.set_peers(
         (1..)
             .map(MirrorId)

@@ -29,10 +29,8 @@ impl WriteBack {
         // The last run of fresh data for each mirror.
         let mut runs: VecMap<MirrorId, Fresh> = VecMap::new();
         for (block, id) in std::mem::take(&mut self.fresh) {
-            let (run, blocks) = (
-                runs.entry(block.mirror).or_default(),
-                self.versions.get(&id).map_or(0, |v| v.weight()),
-            );
+            let run = runs.entry(block.mirror).or_default();
+            let blocks = self.versions.get(&id).map_or(0, |v| v.weight());
             if run.blocks + blocks > RUN_MAX as usize {
                 let full = std::mem::take(run);
                 self.submit(full.ids, full.blocks, &mut out);
@@ -124,7 +122,8 @@ impl WriteBack {
     ) {
         let fresh_data = fresh_blocks > FRESH_LOGGED;
         let ticket = Ticket(self.id());
-        let (mut writes, mut claims) = (Vec::with_capacity(ids.len()), Vec::new());
+        let mut writes = Vec::with_capacity(ids.len());
+        let mut claims = Vec::new();
         let mut mirror = MirrorId(0);
         for id in &ids {
             if let Some(v) = self.versions.get_mut(id) {
@@ -178,11 +177,9 @@ impl WriteBack {
             && self.acked_early.remove(&first)
         {
             self.counters.remove(&first);
-            self.tickets
-                .remove(&first)
-                .into_iter()
-                .flatten()
-                .for_each(|id| self.settle_version(id, settled));
+            for id in self.tickets.remove(&first).into_iter().flatten() {
+                self.settle_version(id, settled);
+            }
         }
     }
 

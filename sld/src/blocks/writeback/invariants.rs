@@ -10,7 +10,8 @@ impl WriteBack {
     /// Panics if an invariant is broken.
     pub fn check_invariants(&self) {
         let mut batches: BTreeMap<(MirrorId, u64), usize> = BTreeMap::new();
-        let (mut bytes, mut unwanted) = (0, 0);
+        let mut bytes = 0;
+        let mut unwanted = 0;
         for (id, v) in &self.versions {
             bytes += v.bytes();
             if !v.wanted {
@@ -114,7 +115,8 @@ impl WriteBack {
         for (block, chain) in &self.chains {
             chained += chain.len();
             for (a, b) in chain.iter().zip(chain.iter().skip(1)) {
-                let (va, vb) = (&self.versions[a], &self.versions[b]);
+                let va = &self.versions[a];
+                let vb = &self.versions[b];
                 assert!(a < b && va.block == *block && vb.block == *block);
                 assert!(
                     va.ticket.is_some() || (vb.ticket.is_none() && va.level < vb.level),

@@ -23,7 +23,10 @@ pub(super) fn needs_claim(
 
 impl Version {
     pub(super) fn add_claim(&self, claims: &mut Vec<Ownership>) {
-        let (true, ObjectId::Inode(owner)) = (self.has_claim, self.object) else {
+        let true = self.has_claim else {
+            return;
+        };
+        let ObjectId::Inode(owner) = self.object else {
             return;
         };
         match claims.last_mut() {
@@ -139,23 +142,17 @@ mod tests {
 
     #[test]
     fn only_its_owner_sees_a_copy() {
-        let (mut wb, mut operation, block) = (
-            WriteBack::default(),
-            Operation::new(),
-            BlockNo::new(cluster::MirrorId(1), 7),
-        );
-        let (object, content) = (
-            ObjectId::Inode(3),
-            Content::Data(vec![1; cluster::BLOCK_SIZE].into()),
-        );
-        let (tag, class) = (
-            Tag {
-                kind: Kind::Kept,
-                owner: 3,
-                ..Tag::default()
-            },
-            WriteClass::FreshData,
-        );
+        let mut wb = WriteBack::default();
+        let mut operation = Operation::new();
+        let block = BlockNo::new(cluster::MirrorId(1), 7);
+        let object = ObjectId::Inode(3);
+        let content = Content::Data(vec![1; cluster::BLOCK_SIZE].into());
+        let tag = Tag {
+            kind: Kind::Kept,
+            owner: 3,
+            ..Tag::default()
+        };
+        let class = WriteClass::FreshData;
         operation.push(Write {
             block,
             len: 1,

@@ -89,10 +89,8 @@ impl WriteBack {
         );
         let mut sets: BTreeMap<SetId, TiedSet> = BTreeMap::new();
         for (id, v) in &self.versions {
-            let (set, own) = (
-                sets.entry(self.ties.set_of(v.object)).or_default(),
-                self.objects.get(&v.object),
-            );
+            let set = sets.entry(self.ties.set_of(v.object)).or_default();
+            let own = self.objects.get(&v.object);
             set.objects.insert(v.object);
             set.allocates_in
                 .extend(is_new(v.extent()).then(|| region_of(v.block)));
@@ -141,7 +139,9 @@ impl WriteBack {
     /// Drops the versions of all objects but the `kept` ones, which must be whole sets. Only the
     /// `missed` ones count as lost. The caller must then call `resume`.
     pub fn keep_only(&mut self, kept: &BTreeSet<ObjectId>, missed: &BTreeSet<ObjectId>) -> Dropped {
-        let (mut dropped, mut lost, mut ids) = (Dropped::default(), BTreeMap::new(), Vec::new());
+        let mut dropped = Dropped::default();
+        let mut lost = BTreeMap::new();
+        let mut ids = Vec::new();
         for (id, v) in self
             .versions
             .iter()
@@ -176,14 +176,13 @@ impl WriteBack {
     /// ticket. The caller must submit these before any others. `counter_of` has the counters on the
     /// disks for all blocks `in_doubt`.
     pub fn resume(&mut self, counter_of: &dyn Fn(BlockNo) -> u64) -> (Settled, Vec<Submission>) {
-        let (mut settled, mut again, counters) = (
-            Settled::default(),
-            Vec::new(),
-            std::mem::take(&mut self.counters),
-        );
+        let mut settled = Settled::default();
+        let mut again = Vec::new();
+        let counters = std::mem::take(&mut self.counters);
         self.acked_early.clear();
         for (ticket, ids) in std::mem::take(&mut self.tickets) {
-            let (mut rest, mut fresh_blocks) = (Vec::new(), 0);
+            let mut rest = Vec::new();
+            let mut fresh_blocks = 0;
             for id in ids {
                 let Some(v) = self.versions.get(&id) else {
                     continue;

@@ -85,7 +85,8 @@ impl LockClient {
                 incarnation: self.incarnation,
                 ticket,
             };
-            (habit.patience, habit.asked) = (REQUESTS_BETWEEN, Some(loan));
+            habit.patience = REQUESTS_BETWEEN;
+            habit.asked = Some(loan);
             out.push(LockOutput::Send(
                 master_of(target.object),
                 LockMessage::Borrow(loan),

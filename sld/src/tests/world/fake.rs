@@ -303,8 +303,11 @@ impl Mirrors for FakeMirrors {
                 .push_back((n, counter, group));
             n
         };
-        let (delay, back) = (self.delay(), self.delay());
-        let (store, node, life) = (self.store.clone(), self.node, self.life);
+        let delay = self.delay();
+        let back = self.delay();
+        let store = self.store.clone();
+        let node = self.node;
+        let life = self.life;
         Box::pin(async move {
             store.answers(mirror).await;
             tokio::time::sleep(delay).await;
@@ -343,7 +346,8 @@ impl Mirrors for FakeMirrors {
         mirror: MirrorId,
         claims: Vec<Ownership>,
     ) -> BoxFuture<'static, Result<BTreeSet<u32>, MirrorError>> {
-        let (store, delay) = (self.store.clone(), self.delay());
+        let store = self.store.clone();
+        let delay = self.delay();
         Box::pin(async move {
             store.answers(mirror).await;
             tokio::time::sleep(delay).await;
@@ -369,7 +373,8 @@ impl Mirrors for FakeMirrors {
         blocks: Vec<BlockNo>,
     ) -> BoxFuture<'static, Result<Vec<BlockRead>, MirrorError>> {
         let delay = self.delay();
-        let (store, node) = (self.store.clone(), self.node);
+        let store = self.store.clone();
+        let node = self.node;
         let alive = self.alive();
         Box::pin(async move {
             alive?;
@@ -434,7 +439,8 @@ impl Mirrors for FakeMirrors {
         region: u32,
     ) -> BoxFuture<'static, Result<RegionFree, MirrorError>> {
         let delay = self.delay();
-        let (store, node) = (self.store.clone(), self.node);
+        let store = self.store.clone();
+        let node = self.node;
         Box::pin(async move {
             store.answers(mirror).await;
             while store.0.lock().hangs_regions {

@@ -21,7 +21,8 @@ impl Holder {
             self.doubts = membership.up.keys().copied().collect();
         }
         self.membership = membership.clone();
-        (self.carried, self.missed) = (None, None);
+        self.carried = None;
+        self.missed = None;
         self.unasserted = Some(history.clone());
         let moved: Vec<ObjectId> = self
             .objects

@@ -5,12 +5,16 @@ use cluster::{Epoch, Incarnation};
 
 #[test]
 fn wanted_inodes_are_never_forgotten() {
-    let (master, wanted, other) = (NodeId(1), ObjectId::Inode(7), ObjectId::Inode(8));
+    let master = NodeId(1);
+    let wanted = ObjectId::Inode(7);
+    let other = ObjectId::Inode(8);
     let membership = Membership {
         epoch: Epoch(1),
         up: [(master, Incarnation(1))].into(),
     };
-    let (mut holder, mut history, mut out) = (Holder::new(10), History::default(), Out::default());
+    let mut holder = Holder::new(10);
+    let mut history = History::default();
+    let mut out = Out::default();
     history.push(membership.clone());
     holder.epoch(&membership, &history, &mut out);
     holder.reassert(&mut out);
@@ -34,7 +38,8 @@ fn tokens_asked_ahead_need_no_wait() {
     };
     let mut history = History::default();
     history.push(membership.clone());
-    let (mut holder, mut out) = (Holder::new(10), Out::default());
+    let mut holder = Holder::new(10);
+    let mut out = Out::default();
     holder.epoch(&membership, &history, &mut out);
     holder.reassert(&mut out);
     out = Out::default();
@@ -54,9 +59,9 @@ fn tokens_asked_ahead_need_no_wait() {
     }
     assert!(holder.try_acquire(&wants) && out.events.is_empty());
     // The holder releases an idle token as soon as another node wants it.
-    wants
-        .iter()
-        .for_each(|(object, mode)| holder.done(0, *object, *mode, &mut out));
+    for (object, mode) in wants.iter() {
+        holder.done(0, *object, *mode, &mut out);
+    }
     holder.receive(
         master,
         Msg::Revoke {
@@ -78,7 +83,8 @@ fn tokens_asked_ahead_need_no_wait() {
 
 #[test]
 fn a_stricter_revoke_needs_a_second_flush() {
-    let (object, master) = (ObjectId::Task(1, 1), NodeId(1));
+    let object = ObjectId::Task(1, 1);
+    let master = NodeId(1);
     let mut holder = Holder::new(10);
     let mut history = History::default();
     let mut enter = |holder: &mut Holder, epoch| {
@@ -167,7 +173,9 @@ fn after_first_use(mode: Mode) -> Holder {
         epoch: Epoch(1),
         up: [(MASTER, Incarnation(1))].into(),
     };
-    let (mut holder, mut history, mut out) = (Holder::new(10), History::default(), Out::default());
+    let mut holder = Holder::new(10);
+    let mut history = History::default();
+    let mut out = Out::default();
     history.push(membership.clone());
     holder.epoch(&membership, &history, &mut out);
     holder.reassert(&mut out);
@@ -192,10 +200,11 @@ fn after_first_use(mode: Mode) -> Holder {
 
 /// Counts the operations that a node runs after these messages, one in 0.1 ms.
 fn operations_in_slice(mode: Mode, messages: &[Msg]) -> usize {
-    let (mut holder, mut out) = (after_first_use(mode), Out::default());
-    messages
-        .iter()
-        .for_each(|msg| holder.receive(MASTER, msg.clone(), &mut out));
+    let mut holder = after_first_use(mode);
+    let mut out = Out::default();
+    for msg in messages.iter() {
+        holder.receive(MASTER, msg.clone(), &mut out);
+    }
     let runs = |tenths: &u64| {
         holder.pass_time(Instant(tenths * 100_000));
         holder
@@ -208,17 +217,15 @@ fn operations_in_slice(mode: Mode, messages: &[Msg]) -> usize {
 
 #[test]
 fn busy_slices_end_sooner_for_a_reader() {
-    let (revoke, reader) = (
-        Msg::Revoke {
-            object: FILE,
-            seq: 1,
-            keep: None,
-        },
-        Msg::ReaderWaits {
-            object: FILE,
-            seq: 1,
-        },
-    );
+    let revoke = Msg::Revoke {
+        object: FILE,
+        seq: 1,
+        keep: None,
+    };
+    let reader = Msg::ReaderWaits {
+        object: FILE,
+        seq: 1,
+    };
     assert_eq!(
         operations_in_slice(Mode::Shared, std::slice::from_ref(&revoke)),
         30
@@ -232,9 +239,9 @@ fn busy_slices_end_sooner_for_a_reader() {
 
 #[test]
 fn writers_keep_slices_for_later_tokens() {
-    let (earlier, later, ms) = (ObjectId::Inode(6), ObjectId::Inode(8), |ms: u64| {
-        Instant(ms * 1_000_000)
-    });
+    let earlier = ObjectId::Inode(6);
+    let later = ObjectId::Inode(8);
+    let ms = |ms: u64| Instant(ms * 1_000_000);
     // The columns: the mode of the time slice, the awaited token, when that comes, and when the
     // slice ends.
     let cases = [
@@ -244,7 +251,8 @@ fn writers_keep_slices_for_later_tokens() {
         (Mode::Shared, later, None, Instant(200_000)),
     ];
     for (mode, object, granted, end) in cases {
-        let (mut holder, mut out) = (after_first_use(mode), Out::default());
+        let mut holder = after_first_use(mode);
+        let mut out = Out::default();
         holder.wait(object, mode, &mut out);
         holder.receive(
             MASTER,
@@ -290,7 +298,8 @@ fn writers_keep_slices_for_later_tokens() {
 
 #[test]
 fn only_one_slow_operation_prolongs_a_slice() {
-    let (mut holder, mut out) = (after_first_use(Mode::Exclusive), Out::default());
+    let mut holder = after_first_use(Mode::Exclusive);
+    let mut out = Out::default();
     holder.receive(
         MASTER,
         Msg::Revoke {
@@ -313,7 +322,8 @@ fn only_one_slow_operation_prolongs_a_slice() {
 #[test]
 fn only_readers_get_a_changed_token_whole() {
     for (has_reader, keep) in [(true, None), (false, Some(Mode::Shared))] {
-        let (mut holder, mut out) = (after_first_use(Mode::Exclusive), Out::default());
+        let mut holder = after_first_use(Mode::Exclusive);
+        let mut out = Out::default();
         if has_reader {
             holder.receive(
                 MASTER,

@@ -116,7 +116,8 @@ fn fails(failing: &Failing, offset: u64, length: usize) -> Result<(), Errno> {
     let Some((error, blocks)) = failing else {
         return Ok(());
     };
-    let (first, end) = (offset / BLOCK, (offset + length as u64).div_ceil(BLOCK));
+    let first = offset / BLOCK;
+    let end = (offset + length as u64).div_ceil(BLOCK);
     if blocks
         .iter()
         .any(|range| *range.start() < end && first <= *range.end())
@@ -158,7 +159,8 @@ impl Disk {
     }
 
     fn write(&mut self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let (first, skip) = (offset / BLOCK, (offset % BLOCK) as usize);
+        let first = offset / BLOCK;
+        let skip = (offset % BLOCK) as usize;
         let end = (offset + data.len() as u64).div_ceil(BLOCK);
         // Keep the other bytes of the first and the last block.
         let mut whole = self.read(first * BLOCK, ((end - first) * BLOCK) as usize)?;
@@ -200,7 +202,8 @@ impl Server {
             CONTROL => (FileType::RegularFile, 0o600, self.control().len() as u64),
             _ => return None,
         };
-        let (time, blksize) = (UNIX_EPOCH, BLOCK as u32);
+        let time = UNIX_EPOCH;
+        let blksize = BLOCK as u32;
         Some(FileAttr {
             ino,
             size,

@@ -109,7 +109,9 @@ fn remove(dir: &Path, name: &str) -> Result<(), String> {
 /// once, and nothing twice.
 fn list(dir: &Path, count: u64, others: bool) -> Result<u64, String> {
     let mut directory = Directory::open(dir).map_err(|e| e.to_string())?;
-    let (mut seen, mut found, mut strangers) = (vec![false; count as usize], 0, HashSet::new());
+    let mut seen = vec![false; count as usize];
+    let mut found = 0;
+    let mut strangers = HashSet::new();
     while let Some((name, _)) = directory.next_entry().map_err(|e| e.to_string())? {
         let name = String::from_utf8_lossy(&name).into_owned();
         if name == "." || name == ".." {
@@ -156,7 +158,8 @@ fn look_up(dir: &Path, count: u64, times: u64) -> Result<(), String> {
 
 /// Lists on one node while the other changes the temporary entries.
 fn list_beside_changes(run: &Run) -> Result<u64, String> {
-    let (done, changes) = (AtomicBool::new(false), AtomicU64::new(0));
+    let done = AtomicBool::new(false);
+    let changes = AtomicU64::new(0);
     let window = (run.args.count / 10).clamp(10, 1000);
     std::thread::scope(|scope| {
         let changer = scope.spawn(|| {

@@ -194,7 +194,8 @@ fn expect(what: &str, got: &[u8], right: &[u8]) -> Result<(), Wrong> {
         None => Ok(()),
         Some(at) => {
             let wrong = got.iter().zip(right).filter(|(a, b)| a != b).count();
-            let (byte, instead) = (got[at], right[at]);
+            let byte = got[at];
+            let instead = right[at];
             Err(Wrong::Difference(format!(
                 "{what}: {wrong} wrong bytes, the first at +{at}: {byte:#04x} instead of \
                  {instead:#04x}"
@@ -204,7 +205,8 @@ fn expect(what: &str, got: &[u8], right: &[u8]) -> Result<(), Wrong> {
 }
 
 fn read_fully(file: &File, at: usize, len: usize) -> io::Result<Vec<u8>> {
-    let (mut bytes, mut done) = (vec![0; len], 0);
+    let mut bytes = vec![0; len];
+    let mut done = 0;
     while done < len {
         match file.read_at(&mut bytes[done..], (at + done) as u64)? {
             0 => break,
@@ -288,7 +290,8 @@ fn run(node: &mut Node, op: Op, fill: u32, model: &mut Vec<u8>, max: usize) -> R
                 grow(model, at + len);
             }
             if !matches!(op, Op::Allocate(..)) {
-                let (start, end) = (at.min(model.len()), (at + len).min(model.len()));
+                let start = at.min(model.len());
+                let end = (at + len).min(model.len());
                 model[start..end].fill(0);
             }
             Ok(())
@@ -340,10 +343,8 @@ fn run(node: &mut Node, op: Op, fill: u32, model: &mut Vec<u8>, max: usize) -> R
         }
         Op::Sync => Ok(node.plain.sync_all()?),
         Op::Reopen => {
-            let (dir, name) = (
-                node.path.parent().unwrap_or(Path::new("/")),
-                node.path.file_name().unwrap_or_default(),
-            );
+            let dir = node.path.parent().unwrap_or(Path::new("/"));
+            let name = node.path.file_name().unwrap_or_default();
             *node = Node::open(dir, &name.to_string_lossy(), max)?;
             Ok(())
         }

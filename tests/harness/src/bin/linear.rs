@@ -78,8 +78,10 @@ fn object(
     std::thread::scope(|scope| {
         for number in 0..clients {
             let node = number % args.mounts.len();
-            let (mut client, mut driver) = (Client::new(number, node, rng.fork()), driver(node));
-            let (history, barrier) = (&history, &barrier);
+            let mut client = Client::new(number, node, rng.fork());
+            let mut driver = driver(node);
+            let history = &history;
+            let barrier = &barrier;
             scope.spawn(move || {
                 let opened = block_on(history.open(&mut driver));
                 barrier.wait();
@@ -96,8 +98,8 @@ fn object(
         }
     });
     for node in 0..args.mounts.len() {
-        let (mut client, mut driver) =
-            (Client::new(clients + node, node, rng.fork()), driver(node));
+        let mut client = Client::new(clients + node, node, rng.fork());
+        let mut driver = driver(node);
         block_on(history.open(&mut driver))
             .map_err(|e| format!("opening at the end: errno {e}"))?;
         block_on(history.look(&mut client, &mut driver));
@@ -107,19 +109,15 @@ fn object(
 
 fn main() -> ExitCode {
     let args = Args::parse();
-    let (mut rng, end) = (
-        Rng::new(args.seed),
-        clock() + Duration::from_secs(args.seconds),
-    );
-    let (
-        mut objects,
-        mut calls,
-        mut overlapping,
-        mut configurations,
-        mut undecided,
-        mut stale,
-        mut wrong,
-    ) = (0, 0, 0, 0, 0, 0, 0);
+    let mut rng = Rng::new(args.seed);
+    let end = clock() + Duration::from_secs(args.seconds);
+    let mut objects = 0;
+    let mut calls = 0;
+    let mut overlapping = 0;
+    let mut configurations = 0;
+    let mut undecided = 0;
+    let mut stale = 0;
+    let mut wrong = 0;
     while clock() < end && wrong < 3 {
         let kind = [Object::Names, Object::Small, Object::Large][objects % 3];
         let dir = format!("linear-{}-{objects}", std::process::id());

@@ -103,7 +103,8 @@ impl Bench {
         for (near, far) in self.pairs() {
             for kind in KINDS {
                 let file = self.file();
-                let (mut a, mut b) = (self.worker(&[&file[near]]), self.worker(&[&file[far]]));
+                let mut a = self.worker(&[&file[near]]);
+                let mut b = self.worker(&[&file[far]]);
                 for held in ["sh", "ex"] {
                     for wished in ["sh", "ex"] {
                         same(
@@ -145,7 +146,8 @@ impl Bench {
             for held in KINDS {
                 for wished in KINDS {
                     let file = self.file();
-                    let (mut a, mut b) = (self.worker(&[&file[near]]), self.worker(&[&file[far]]));
+                    let mut a = self.worker(&[&file[near]]);
+                    let mut b = self.worker(&[&file[far]]);
                     let meet = (held == "flock") == (wished == "flock");
                     let what = |who: &str| {
                         format!("nodes {near} and {far}: {held} is held, {who} asks for {wished}")
@@ -221,11 +223,9 @@ impl Bench {
         for (near, far) in self.pairs() {
             for (waited, other) in [("flock", "fcntl"), ("fcntl", "flock")] {
                 let file = self.file();
-                let (mut a, mut b, mut c) = (
-                    self.worker(&[&file[near]]),
-                    self.worker(&[&file[far]]),
-                    self.worker(&[&file[near]]),
-                );
+                let mut a = self.worker(&[&file[near]]);
+                let mut b = self.worker(&[&file[far]]);
+                let mut c = self.worker(&[&file[near]]);
                 same("locking", a.ask(&format!("{waited} 0 ex")), ok())?;
                 same("locking", c.ask(&format!("{other} 0 ex")), ok())?;
                 b.tell(&format!("{waited} 0 ex 0 0 wait"));
@@ -269,7 +269,8 @@ impl Bench {
     fn conversion(&self) -> Checked {
         for (near, far) in self.pairs() {
             let file = self.file();
-            let (mut a, mut b) = (self.worker(&[&file[near]]), self.worker(&[&file[far]]));
+            let mut a = self.worker(&[&file[near]]);
+            let mut b = self.worker(&[&file[far]]);
             for worker in [&mut a, &mut b] {
                 same("sharing", worker.ask("flock 0 sh"), ok())?;
             }
@@ -317,7 +318,8 @@ impl Bench {
         for (near, far) in self.pairs() {
             for kind in ["fcntl", "ofd"] {
                 let file = self.file();
-                let (mut a, mut b) = (self.worker(&[&file[near]]), self.worker(&[&file[far]]));
+                let mut a = self.worker(&[&file[near]]);
+                let mut b = self.worker(&[&file[far]]);
                 same("a range", a.ask(&format!("{kind} 0 ex 10 20")), ok())?;
                 for (start, len, right) in [
                     (0, 10, ok()),
@@ -397,11 +399,9 @@ impl Bench {
         for (near, far) in self.pairs() {
             for kind in KINDS {
                 let file = self.file();
-                let (mut a, mut b, mut c) = (
-                    self.worker(&[&file[near]]),
-                    self.worker(&[&file[far]]),
-                    self.worker(&[&file[near]]),
-                );
+                let mut a = self.worker(&[&file[near]]);
+                let mut b = self.worker(&[&file[far]]);
+                let mut c = self.worker(&[&file[near]]);
                 same("locking", a.ask(&format!("{kind} 0 ex 0 0 wait")), ok())?;
                 b.tell(&format!("{kind} 0 sh 0 0 wait"));
                 c.tell(&format!("{kind} 0 sh 0 0 wait"));
@@ -434,11 +434,9 @@ impl Bench {
         for (near, far) in self.pairs() {
             for kind in KINDS {
                 let file = self.file();
-                let (mut a, mut b, mut c) = (
-                    self.worker(&[&file[near]]),
-                    self.worker(&[&file[far]]),
-                    self.worker(&[&file[far]]),
-                );
+                let mut a = self.worker(&[&file[near]]);
+                let mut b = self.worker(&[&file[far]]);
+                let mut c = self.worker(&[&file[far]]);
                 same("locking", a.ask(&format!("{kind} 0 ex")), ok())?;
                 b.tell(&format!("{kind} 0 ex 0 0 wait"));
                 same(&format!("{kind}: waiting"), b.answer(NEVER), None)?;
@@ -512,7 +510,8 @@ impl Bench {
         for (near, far) in self.pairs() {
             for kind in KINDS {
                 let file = self.file();
-                let (mut a, mut b) = (self.worker(&[&file[near]]), self.worker(&[&file[far]]));
+                let mut a = self.worker(&[&file[near]]);
+                let mut b = self.worker(&[&file[far]]);
                 same("locking", a.ask(&format!("{kind} 0 ex")), ok())?;
                 b.tell(&format!("{kind} 0 ex 0 0 wait"));
                 same(&format!("{kind}: waiting"), b.answer(NEVER), None)?;
@@ -564,7 +563,8 @@ impl Bench {
     fn circles(&self) -> Checked {
         for (near, far) in self.pairs() {
             for kind in ["flock", "ofd"] {
-                let (f, g) = (self.file(), self.file());
+                let f = self.file();
+                let g = self.file();
                 let mut a = self.worker(&[&f[near], &g[near]]);
                 let mut b = self.worker(&[&f[far], &g[far]]);
                 same("locking", a.ask(&format!("{kind} 0 ex")), ok())?;
@@ -585,7 +585,8 @@ impl Bench {
                 if kind == "ofd" {
                     // Two processes hold ranges of one file, and each waits for the other's range.
                     let h = self.file();
-                    let (mut a, mut b) = (self.worker(&[&h[near]]), self.worker(&[&h[far]]));
+                    let mut a = self.worker(&[&h[near]]);
+                    let mut b = self.worker(&[&h[far]]);
                     same("locking", a.ask("ofd 0 ex 100 1"), ok())?;
                     same("locking", b.ask("ofd 0 ex 101 1"), ok())?;
                     a.tell("ofd 0 ex 101 1 wait");
@@ -605,7 +606,8 @@ impl Bench {
 
     /// Checks that cycles of `fcntl` waiters are broken, over one file and over several.
     fn deadlocks(&self) -> Checked {
-        let (f, g) = (self.file(), self.file());
+        let f = self.file();
+        let g = self.file();
         for (near, far) in self.pairs() {
             for two_files in [false, true] {
                 // Use the ranges 0+1 and 1+1 of one file, or the first byte of two files.
@@ -623,7 +625,8 @@ impl Bench {
                 a.tell(&format!("fcntl {} wait", what(1)));
                 same("waiting", a.answer(NEVER), None)?;
                 b.tell(&format!("fcntl {} wait", what(0)));
-                let (first, second) = (b.answer(SOON), a.answer(NEVER));
+                let first = b.answer(SOON);
+                let second = a.answer(NEVER);
                 let files = if two_files {
                     "over two files"
                 } else {

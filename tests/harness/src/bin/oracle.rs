@@ -60,7 +60,10 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     }
-    let (begun, nodes, count, ops) = (clock(), args.mounts.len(), Cell::new(0), Cell::new(0));
+    let begun = clock();
+    let nodes = args.mounts.len();
+    let count = Cell::new(0);
+    let ops = Cell::new(0);
     // Each run has its own directory, which is removed afterwards.
     let run = |steps: &[Step]| {
         let name = format!(

@@ -156,11 +156,9 @@ impl Shared {
     /// Another node reads samples.
     pub(super) fn scatter(&self, node: usize, rng: &mut Prng) -> io::Result<()> {
         let Large(pieces) = &mut *self.large[node - 1].lock();
-        let (name, size, number) = (
-            format!("load/n{node}/large"),
-            pieces.len() as u64,
-            self.next_write(),
-        );
+        let name = format!("load/n{node}/large");
+        let size = pieces.len() as u64;
+        let number = self.next_write();
         let places: Vec<u64> = (0..=rng.below(size.div_ceil(2)))
             .map(|_| rng.below(size))
             .collect();
@@ -170,16 +168,17 @@ impl Shared {
                 .open(self.nodes[node - 1].mount.join(&name))
         })?;
         for place in &places {
-            let (known, bytes) = (&mut pieces[*place as usize], piece(number, *place));
+            let known = &mut pieces[*place as usize];
+            let bytes = piece(number, *place);
             *known = *known.start()..=number;
             self.call(node, "overwrite", || {
                 file.write_all_at(&bytes, place * PIECE as u64)
             })?;
         }
         self.call(node, LONG_CALL, || file.sync_all())?;
-        places
-            .iter()
-            .for_each(|place| pieces[*place as usize] = number..=number);
+        for place in places.iter() {
+            pieces[*place as usize] = number..=number;
+        }
         let samples = (0..SAMPLES)
             .map(|_| rng.below(size))
             .map(|place| (place, pieces[place as usize].clone()));
@@ -201,7 +200,8 @@ impl Shared {
             let (node, path) = self.pool_file(at);
             return self.call(node, "removal", || fs::remove_file(path));
         }
-        let ((node, path), number) = (self.pool_file(pool.files.len()), self.next_write());
+        let (node, path) = self.pool_file(pool.files.len());
+        let number = self.next_write();
         let file = self.call(node, "create", || File::create(&path))?;
         for place in 0..FILE_PIECES {
             let bytes = piece(number, place);
@@ -247,10 +247,9 @@ impl Shared {
             );
         }
         let pool = self.pool.lock();
-        pool.files
-            .iter()
-            .enumerate()
-            .for_each(|(at, number)| drop(self.check_pool_file(at, *number)));
+        for (at, number) in pool.files.iter().enumerate() {
+            drop(self.check_pool_file(at, *number));
+        }
         (self.large.len() + pool.files.len()) as u64
     }
 }

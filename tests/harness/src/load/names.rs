@@ -67,7 +67,8 @@ impl Shared {
     pub(super) fn turn_trees(&self, node: usize, number: u64) -> io::Result<()> {
         let Trees(trees) = &mut *self.nodes[node - 1].trees.lock();
         while trees.len() >= TREES {
-            let (remover, oldest) = (self.next_node(node), &mut trees[0]);
+            let remover = self.next_node(node);
+            let oldest = &mut trees[0];
             self.check_tree(remover, node, oldest)?;
             oldest.is_acknowledged = false;
             let path = self.tree(remover, node, oldest.number);
@@ -79,10 +80,8 @@ impl Shared {
             })?;
             trees.pop_front();
         }
-        let (new, path) = (
-            dir(&self.nodes[node - 1].mount, node).join("tree"),
-            self.tree(node, node, number),
-        );
+        let new = dir(&self.nodes[node - 1].mount, node).join("tree");
+        let path = self.tree(node, node, number);
         self.call(node, "removal of a tree", || {
             unless_absent(fs::remove_dir_all(&new))
         })?;

@@ -77,7 +77,8 @@ mod tests {
 
     /// When the watch complains of a call that begins at 0 s, if its node reports once a second.
     fn complaint(what: &'static str, problems: &[&str], written_per_s: u64) -> Option<u64> {
-        let (mut watch, ok) = (Watch::default(), json!({"level": "ok"}));
+        let mut watch = Watch::default();
+        let ok = json!({"level": "ok"});
         (1..60).find(|second| {
             let dirty = (100 << 20) - second * written_per_s;
             let status =
@@ -95,10 +96,8 @@ mod tests {
             begun: Duration::ZERO,
             ended: Duration::from_millis(ended),
         };
-        let (mut watch, open) = (
-            Watch::default(),
-            [call(LONG_CALL, 20_000), call("rename", 20_001)],
-        );
+        let mut watch = Watch::default();
+        let open = [call(LONG_CALL, 20_000), call("rename", 20_001)];
         for dirty in [100 << 20, 50 << 20] {
             assert_eq!(
                 watch.judge(1, Some(&json!({"dirty_bytes": dirty})), &open),

@@ -18,7 +18,8 @@ fn median(mut values: Vec<f64>) -> f64 {
 /// values, sorted by time. `None` if there are too few samples.
 #[must_use]
 pub fn growth(samples: &[(f64, f64)]) -> Option<f64> {
-    let (first, last) = (samples.first()?.0, samples.last()?.0);
+    let first = samples.first()?.0;
+    let last = samples.last()?.0;
     let half = &samples[samples.partition_point(|(time, _)| *time < first.midpoint(last))..];
     if half.len() < WINDOWS * WINDOW_SAMPLES_MIN {
         return None;

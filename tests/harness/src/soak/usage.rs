@@ -34,7 +34,8 @@ impl Processes {
     /// Adds a process, unless it has ended.
     fn add(&mut self, pid: u32) -> Option<()> {
         let read = |name: &str| fs::read_to_string(format!("/proc/{pid}/{name}")).ok();
-        let (status, stat) = (read("status")?, read("stat")?);
+        let status = read("status")?;
+        let stat = read("stat")?;
         let field = |name| {
             status.lines().find_map(|line| {
                 line.strip_prefix(name)?
@@ -44,7 +45,8 @@ impl Processes {
                     .ok()
             })
         };
-        let (anon_kib, threads) = (field("RssAnon:")?, field("Threads:")?);
+        let anon_kib = field("RssAnon:")?;
+        let threads = field("Threads:")?;
         let ticks = stat
             .rsplit_once(')')?
             .1
@@ -63,7 +65,8 @@ impl Processes {
     /// The processes that a node's daemon has started under names of their own. Their arguments
     /// name the node's directory.
     fn helpers(home: &Path) -> Processes {
-        let (mut helpers, home) = (Processes::default(), format!("{}/", home.display()));
+        let mut helpers = Processes::default();
+        let home = format!("{}/", home.display());
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
         for pid in entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok()) {
             let read =
@@ -292,8 +295,10 @@ mod tests {
             ["the daemon's memory in MiB"]
         );
         assert!(
-            leaks(120, |one, minute| (one.daemon.anon_mib, one.cache_mib) =
-                (minute, minute))
+            leaks(120, |one, minute| {
+                one.daemon.anon_mib = minute;
+                one.cache_mib = minute;
+            })
             .is_empty()
         );
         assert!(leaks(120, |one, minute| one.cache_mib = 500.0 - minute).is_empty());
@@ -302,7 +307,8 @@ mod tests {
     #[test]
     fn short_runs_judge_descriptors_but_not_memory() {
         let found = leaks(10, |one, minute| {
-            (one.daemon.anon_mib, one.daemon.descriptors) = (50.0 * minute, 5.0 * minute)
+            one.daemon.anon_mib = 50.0 * minute;
+            one.daemon.descriptors = 5.0 * minute;
         });
         assert_eq!(found, ["the daemon's descriptors"]);
     }

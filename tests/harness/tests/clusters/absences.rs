@@ -164,7 +164,8 @@ fn files_open_on_rejoined_nodes_survive_unlink() {
         ("large", 300_000),
         ("large-twice", 300_000),
     ];
-    let (near, far) = (cluster.mount(1), cluster.mount(2));
+    let near = cluster.mount(1);
+    let far = cluster.mount(2);
     write_synced(&near.join("other"), b"other");
     // The kernel must not cache any data of these files, so nothing reads them before they are
     // removed.
@@ -340,9 +341,9 @@ fn syncfs_reports_a_loss_to_each_process() {
     assert_eq!(closing.ask("write 0 perhaps"), ok());
     // These files are written and closed, but not on the disks when the others continue without
     // this node.
-    (0..8).for_each(|i| {
+    for i in 0..8 {
         fs::write(mount.join(format!("lossy-{i}")), "perhaps").expect("the write succeeds")
-    });
+    }
     pause_at_once(&cluster, 3);
     cluster.wait_status(1, "a node is gone", Duration::from_secs(20), |s| {
         s["can_lose_node"]["level"] != "ok"
@@ -419,13 +420,11 @@ fn absent_blocks_stop_no_other_read() {
     while !other.is_finished() && clock() < end {
         std::thread::sleep(Duration::from_millis(50));
     }
-    let (has_read, waiting) = (
-        other.is_finished(),
-        readers
-            .iter()
-            .filter(|reader| !reader.is_finished())
-            .count(),
-    );
+    let has_read = other.is_finished();
+    let waiting = readers
+        .iter()
+        .filter(|reader| !reader.is_finished())
+        .count();
     cluster.start(&[3]);
     assert!(
         has_read && waiting > 128,
@@ -433,8 +432,8 @@ fn absent_blocks_stop_no_other_read() {
     );
     assert!(other.join().expect("no panic").expect("the read succeeds") == near);
     within(LONG, "the reads that have waited", move || {
-        readers
-            .into_iter()
-            .for_each(|reader| reader.join().expect("no panic").expect("the read succeeds"));
+        for reader in readers {
+            reader.join().expect("no panic").expect("the read succeeds");
+        }
     });
 }

@@ -210,10 +210,8 @@ fn an_acknowledged_loss_fails_only_fsync() {
 #[ignore = "needs root and /dev/fuse"]
 fn an_acknowledgement_reaches_a_restarting_node() {
     let Some(cluster) = cluster() else { return };
-    let (mut script, state) = (
-        Session::start(&cluster),
-        cluster.dir().join("state/n1/data"),
-    );
+    let mut script = Session::start(&cluster);
+    let state = cluster.dir().join("state/n1/data");
     assert_eq!(
         script.run(&format!("mkdir n1/lock; kill -9 {}", daemon(&cluster, 1))),
         Ok(())
@@ -275,7 +273,8 @@ fn a_returning_node_overwrites_nothing() {
         netns: true,
         ..Options::default()
     });
-    let (near, far) = (cluster.mount(1), cluster.mount(2));
+    let near = cluster.mount(1);
+    let far = cluster.mount(2);
     sh(
         &near,
         "echo old | tee written mapped kept > log; sync written mapped kept log",
@@ -305,9 +304,9 @@ fn a_returning_node_overwrites_nothing() {
     writer.tell("write 0 bad");
     assert_eq!(writer.answer(Duration::from_millis(300)), None);
     cluster.verb("pause", &[2]);
-    [&writer, &mapper].into_iter().for_each(|w| {
+    for w in [&writer, &mapper] {
         kill(Pid::from_raw(w.pid().cast_signed()), Signal::SIGKILL).expect("it runs")
-    });
+    }
     cluster.verb("heal", &[2]);
     cluster.verb("resume", &[2]);
     cluster.wait_healthy();
@@ -429,20 +428,21 @@ fn survivors_keep_their_pages_or_fail() {
         "echo old | tee kept changed > open; sync kept changed open",
     );
     let workers = || ["kept", "changed", "open"].map(|name| worker(&cluster.mount(1).join(name)));
-    let (mut killed, mut survivors) = (workers(), workers());
+    let mut killed = workers();
+    let mut survivors = workers();
     for survivor in &mut survivors[..2] {
         assert_eq!(
             [survivor.ask("store 0 one"), survivor.ask("sync 0")],
             [ok(), ok()]
         );
     }
-    killed
-        .iter_mut()
-        .for_each(|mapper| assert_eq!(mapper.ask("store 0 two"), ok()));
+    for mapper in killed.iter_mut() {
+        assert_eq!(mapper.ask("store 0 two"), ok());
+    }
     crash_at_once(&cluster, 1);
-    killed.iter().for_each(|mapper| {
+    for mapper in killed.iter() {
         kill(Pid::from_raw(mapper.pid().cast_signed()), Signal::SIGKILL).expect("it runs")
-    });
+    }
     assert!(killed[2].kill().is_ok());
     sh(
         &cluster.mount(2),
@@ -471,7 +471,8 @@ fn survivors_keep_their_pages_or_fail() {
 #[ignore = "needs root and /dev/fuse"]
 fn old_descriptors_reach_no_new_file() {
     let Some(cluster) = cluster() else { return };
-    let (mount, other) = (cluster.mount(1), cluster.mount(2));
+    let mount = cluster.mount(1);
+    let other = cluster.mount(2);
     // The second node removes files that the first one holds: by their paths, and open while its
     // daemon is down.
     sh(

@@ -86,7 +86,9 @@ fn a_user_exhausts_only_its_own_locks() {
     cluster.start(&[1]);
     let [first, second, other] =
         ["first", "second", "other"].map(|name| open(&cluster.mount(1).join(name)));
-    (0..10).for_each(|n| lock(1001, &first, F_WRLCK, (n * 10, 5)).expect("a lock"));
+    for n in 0..10 {
+        lock(1001, &first, F_WRLCK, (n * 10, 5)).expect("a lock");
+    }
     assert_eq!(lock(1001, &second, F_WRLCK, (0, 1)), Err(Errno::ENOLCK));
     lock(1002, &other, F_WRLCK, (0, 1)).expect("another user's lock");
     lock(1001, &first, F_RDLCK, (0, 5)).expect("a downgrade");

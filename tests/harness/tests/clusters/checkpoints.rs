@@ -86,7 +86,8 @@ fn assert_undisturbed(cluster: &RealCluster) {
 /// The kills come at random moments after the job has got a node, so some hit a restore, and some a
 /// checkpoint.
 fn survive_kills(count: usize) {
-    let (cluster, mut rng) = (with_network(), Rng::new(clock().as_nanos() as u64));
+    let cluster = with_network();
+    let mut rng = Rng::new(clock().as_nanos() as u64);
     on(&cluster, 1, &make_job(&cluster));
     let mut last = 0;
     for _ in 0..count {
@@ -146,14 +147,16 @@ fn moves_and_restarts_lose_no_step() {
         journal.display()
     );
     add(&cluster, "count --keep 1h --on n1,n2", "sh", &script);
-    [
+    for line in [
         "restart",
         "ha move count",
         "ha stop count",
         "ha start count",
     ]
     .iter()
-    .for_each(|line| _ = on(&cluster, 1, line));
+    {
+        on(&cluster, 1, line);
+    }
     fs::write(journal.with_extension("end"), "").unwrap();
     soon("it is done", || {
         service(&cluster, 3, "count")["state"] == "done"
@@ -196,10 +199,8 @@ fn obstacles_are_named() {
         return;
     }
     let cluster = with_network();
-    let (outside, library) = (
-        cluster.dir().join("state/outside"),
-        cluster.dir().join("state/sleep"),
-    );
+    let outside = cluster.dir().join("state/outside");
+    let library = cluster.dir().join("state/sleep");
     assert!(
         add(
             &cluster,
@@ -228,9 +229,9 @@ fn obstacles_are_named() {
     let connects = "import socket, time; s = socket.create_server(('127.0.0.1', 0)); c = \
                     socket.create_connection(s.getsockname()); time.sleep(999)";
     assert!(add(&cluster, "c --keep 1s", "/usr/bin/python3", connects).contains("needs --hold"));
-    ["a", "b", "c"]
-        .iter()
-        .for_each(|name| _ = on(&cluster, 1, &format!("ha remove {name}")));
+    for name in ["a", "b", "c"].iter() {
+        on(&cluster, 1, &format!("ha remove {name}"));
+    }
 
     fs::copy("/bin/sleep", &library).unwrap();
     on(
@@ -254,7 +255,8 @@ fn first_mistakes_and_late_obstacles_lose_nothing() {
         return;
     }
     let cluster = with_network();
-    let (dir, state) = (cluster.dir().join("n1/job"), cluster.dir().join("state"));
+    let dir = cluster.dir().join("n1/job");
+    let state = cluster.dir().join("state");
     let script = "cat input || exit 1; while [ ! -e $1/go ]; do sleep 0.1; done; exec sleep 999 \
                   3>$1/outside";
     fs::create_dir(&dir).unwrap();
@@ -458,11 +460,13 @@ fn count_through(faults: &[&str]) -> Duration {
         .get_ref()
         .set_read_timeout(Some(SOON))
         .expect("a socket");
-    let (is_over, mut term) = (std::sync::atomic::AtomicBool::new(false), 0);
+    let is_over = std::sync::atomic::AtomicBool::new(false);
+    let mut term = 0;
     let count = || {
         let mut longest = Duration::ZERO;
         for expected in (1..).take_while(|_| !is_over.load(std::sync::atomic::Ordering::Relaxed)) {
-            let (began, mut line) = (clock(), String::new());
+            let began = clock();
+            let mut line = String::new();
             client
                 .get_mut()
                 .write_all(b"\n")
@@ -501,11 +505,11 @@ fn count_through(faults: &[&str]) -> Duration {
             .unwrap_or_else(|_| panic!("{}", cluster.logs()));
         disturbed.expect("the faults work");
         on(&cluster, 1, "ha remove count");
-        (2..=3).for_each(|node| {
+        for node in 2..=3 {
             soon("the rules are gone", || {
                 !inside(&cluster, node, "iptables -t mangle -S").contains("NFQUEUE")
             })
-        });
+        }
         longest
     })
 }

@@ -85,7 +85,8 @@ fn aborted_mounts_release_files_and_locks() {
 #[test]
 #[ignore = "long: takes much processor time"]
 fn checks_beside_programs_find_no_damage() {
-    let (cluster, stop) = (RealCluster::up(&Options::default()), AtomicBool::new(false));
+    let cluster = RealCluster::up(&Options::default());
+    let stop = AtomicBool::new(false);
     let work = "for i in $(seq 30); do mkdir -p a$$/$i; head -c 70K /dev/zero > a$$/$i/f; mv \
                 a$$/$i/f a$$/g; done; sync a$$; rm -r a$$";
     let outputs: Vec<_> = std::thread::scope(|scope| {
@@ -274,8 +275,9 @@ fn old_images_cost_no_file() {
                 .any(|(at, bytes)| read(*at, bytes.len() as u64).1 != *bytes),
             "{what} did not change"
         );
-        old.iter()
-            .for_each(|(at, bytes)| disk.write_all_at(bytes, *at).expect("a write"));
+        for (at, bytes) in old.iter() {
+            disk.write_all_at(bytes, *at).expect("a write");
+        }
         cluster.start(&[1]);
         cluster.wait_in_sync();
         for (command, codes) in [
@@ -294,9 +296,9 @@ fn old_images_cost_no_file() {
             &cluster.mount(1),
             "head -c 20M /dev/urandom > new; sync new",
         );
-        (1..=3).for_each(|node| {
+        for node in 1..=3 {
             assert_eq!(sums(&cluster, node, "big"), before, "{what}, node {node}")
-        });
+        }
     }
 }
 

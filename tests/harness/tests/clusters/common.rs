@@ -89,7 +89,8 @@ impl Joined {
     ) -> (Joined, Output) {
         // The cluster searches this directory for running daemons when the test ends.
         let dir = cluster.dir().join(format!("state/joined-{name}"));
-        let (config, mount) = (dir.join("pulsar.toml"), dir.join("mnt"));
+        let config = dir.join("pulsar.toml");
+        let mount = dir.join("mnt");
         fs::create_dir_all(&mount).expect("a directory for the node");
         let node = Joined {
             pulsar: cluster.program().to_path_buf(),
@@ -101,7 +102,8 @@ impl Joined {
             .into_iter()
             .flat_map(|size| ["--disk".into(), format!("{}:{size}", at("disk.img"))])
             .collect();
-        let (state, control) = (at("data"), at("control.sock"));
+        let state = at("data");
+        let control = at("control.sock");
         let mut args = vec![
             "join",
             token.trim(),

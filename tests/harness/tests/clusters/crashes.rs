@@ -59,7 +59,8 @@ fn readers_lose_nothing_in_a_crash() {
 #[ignore = "needs root and /dev/fuse"]
 fn files_and_locks_survive_a_crash() {
     let Some(cluster) = cluster() else { return };
-    let (mount, other) = (cluster.mount(1), cluster.mount(2));
+    let mount = cluster.mount(1);
+    let other = cluster.mount(2);
     sh(
         &mount,
         "mkdir d; touch d/a d/b; echo old | tee read > reread; echo kept > removed",
@@ -170,7 +171,8 @@ fn files_and_locks_survive_a_crash() {
 #[ignore = "needs root and /dev/fuse"]
 fn a_crash_reports_what_it_loses() {
     let Some(cluster) = cluster() else { return };
-    let (mount, other) = (cluster.mount(1), cluster.mount(2));
+    let mount = cluster.mount(1);
+    let other = cluster.mount(2);
     sh(
         &mount,
         "mkdir names; echo old | tee log both draft > closed",
@@ -185,9 +187,9 @@ fn a_crash_reports_what_it_loses() {
     let [mut log, mut closed, mut new] =
         ["log", "closed", "names/new"].map(|name| append_only(&mount.join(name), 0));
     let mut both = locked(&mount.join("both"));
-    [&mut log, &mut closed, &mut both]
-        .into_iter()
-        .for_each(|file| file.write_all(b"lost").expect("a write"));
+    for file in [&mut log, &mut closed, &mut both] {
+        file.write_all(b"lost").expect("a write");
+    }
     drop(closed);
     crash();
     // None of these clears a report: the closes of a child, the close of a later writer, a restart
@@ -241,7 +243,8 @@ fn programs_outlive_crashes() {
     let Some(cluster) = cluster() else { return };
     let crashes =
         std::env::var("PULSAR_CRASHES").map_or(6, |count| count.parse().expect("a number"));
-    let (mount, other) = (cluster.mount(1), cluster.mount(2));
+    let mount = cluster.mount(1);
+    let other = cluster.mount(2);
     sh(
         &mount,
         "mkdir many; cd many; for n in $(seq 0 999); do echo $n > $n; done; touch ../log; head -c \
@@ -251,10 +254,8 @@ fn programs_outlive_crashes() {
     let files: Vec<File> = (0..1000)
         .map(|n| open(&mount.join(format!("many/{n}"))))
         .collect();
-    let (done, mut log) = (
-        AtomicBool::new(false),
-        append_only(&mount.join("log"), libc::O_DSYNC),
-    );
+    let done = AtomicBool::new(false);
+    let mut log = append_only(&mount.join("log"), libc::O_DSYNC);
     let rounds = || (1u64..).take_while(|_| !done.load(Ordering::Relaxed));
     let reads @ [of_count, of_many] = &[AtomicU64::new(0), AtomicU64::new(0)];
     // A read that is in flight in two crashes fails by design, so each reader ends its read between
@@ -288,7 +289,8 @@ fn programs_outlive_crashes() {
         });
         let reading = scope.spawn(|| {
             let timed_read = |n: u64| {
-                let (began, n) = (clock(), n as usize % files.len());
+                let began = clock();
+                let n = n as usize % files.len();
                 assert_eq!(
                     contents(&files[n]).expect("a read"),
                     format!("{n}\n").as_bytes()

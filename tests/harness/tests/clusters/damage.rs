@@ -14,7 +14,8 @@ use std::time::Duration;
 /// Visits all blocks of a disk image, with their offsets.
 fn look(image: &Path, mut at_block: impl FnMut(u64, &[u8])) {
     let mut file = File::open(image).expect("the disk's file");
-    let (len, mut at) = (file.metadata().expect("the disk's file").len(), 0);
+    let len = file.metadata().expect("the disk's file").len();
+    let mut at = 0;
     let mut buffer = vec![0; 1 << 20];
     while at < len {
         // Skip the parts of a sparse file that were never written.
@@ -24,10 +25,9 @@ fn look(image: &Path, mut at_block: impl FnMut(u64, &[u8])) {
         at = data as u64 / 4096 * 4096;
         file.seek(SeekFrom::Start(at)).expect("a seek");
         let n = file.read(&mut buffer).expect("a read");
-        buffer[..n]
-            .chunks(4096)
-            .enumerate()
-            .for_each(|(i, part)| at_block(at + i as u64 * 4096, part));
+        for (i, part) in buffer[..n].chunks(4096).enumerate() {
+            at_block(at + i as u64 * 4096, part);
+        }
         at += n.max(1) as u64;
     }
 }

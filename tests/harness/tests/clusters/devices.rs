@@ -246,9 +246,11 @@ fn partition(image: &Path) {
 #[ignore = "needs root and /dev/fuse"]
 fn disks_are_found_under_new_names() {
     let mut machines = Machines::new();
-    let (whole, parted) = (machines.image("whole"), machines.image("parted"));
+    let whole = machines.image("whole");
+    let parted = machines.image("parted");
     partition(&parted);
-    let (first, second) = (machines.attach(&whole), machines.attach(&parted));
+    let first = machines.attach(&whole);
+    let second = machines.attach(&parted);
     machines.add(1, Some(&first));
     machines.add(2, Some(&format!("{second}p1")));
     // The third node has no disk, and only provides a majority.

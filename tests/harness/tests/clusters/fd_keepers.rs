@@ -25,7 +25,8 @@ fn fd_keepers(cluster: &RealCluster) -> Vec<i32> {
 #[ignore = "needs root and /dev/fuse"]
 fn a_failed_restart_loses_nothing() {
     let Some(cluster) = cluster() else { return };
-    let (mount, other) = (cluster.mount(1), cluster.mount(2));
+    let mount = cluster.mount(1);
+    let other = cluster.mount(2);
     let settings = fs::read_to_string(cluster.config(1)).expect("the settings");
     let listen = |new: &str| {
         let old = settings
@@ -38,11 +39,9 @@ fn a_failed_restart_loses_nothing() {
     let taken = UdpSocket::bind("127.0.0.1:0").expect("a socket");
     let address = taken.local_addr().expect("its address");
     let _also_taken = TcpListener::bind(address);
-    let (mut log, mut kept, done) = (
-        open(&mount.join("log")),
-        locked(&mount.join("kept")),
-        AtomicBool::new(false),
-    );
+    let mut log = open(&mount.join("log"));
+    let mut kept = locked(&mount.join("kept"));
+    let done = AtomicBool::new(false);
     kept.write_all(b"not synced").expect("a write");
 
     let appended = std::thread::scope(|scope| {
@@ -61,10 +60,8 @@ fn a_failed_restart_loses_nothing() {
         });
         let failed = restarting.join();
         done.store(true, Ordering::Relaxed);
-        let (appended, failed) = (
-            appending.join().expect("no append fails"),
-            failed.expect("a start"),
-        );
+        let appended = appending.join().expect("no append fails");
+        let failed = failed.expect("a start");
         assert!(
             failed.code != 0 && failed.errors.contains("failed to start"),
             "{failed:?}"

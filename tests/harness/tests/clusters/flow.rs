@@ -35,10 +35,8 @@ fn a_restart_waits_while_writes_advance() {
         netns: true,
         ..Options::default()
     });
-    let (file, data) = (
-        File::create(cluster.mount(1).join("file")).expect("a new file"),
-        vec![b'x'; 20 * MIB as usize],
-    );
+    let file = File::create(cluster.mount(1).join("file")).expect("a new file");
+    let data = vec![b'x'; 20 * MIB as usize];
     shape(
         &cluster,
         "add dev eth0 root tbf rate 10mbit burst 512k latency 50ms",
@@ -76,20 +74,18 @@ fn a_slow_network_only_slows_programs() {
     let before = epoch();
     let tc = |line| shape(&cluster, line);
     tc("add dev eth0 root tbf rate 10mbit burst 512k latency 50ms");
-    let (places, path) = (
-        (0..115).map(|n| n * 12 * MIB),
-        cluster.mount(1).join("image"),
-    );
+    let places = (0..115).map(|n| n * 12 * MIB);
+    let path = cluster.mount(1).join("image");
     let written = places.clone();
     let writer = std::thread::spawn(move || {
         let file = File::options()
             .write(true)
             .open(path)
             .expect("the file exists");
-        written.for_each(|at| {
+        for at in written {
             file.write_all_at(&vec![b'x'; MIB as usize], at)
                 .expect("the write succeeds")
-        });
+        }
         file.sync_all().expect("the flush succeeds");
     });
     std::thread::sleep(Duration::from_secs(6));
@@ -110,7 +106,8 @@ fn a_slow_network_only_slows_programs() {
     assert_eq!(epoch(), before, "no node and no disk has dropped out");
     let path = cluster.mount(2).join("image");
     within(Duration::from_secs(60), "the reads", move || {
-        let (file, mut last) = (File::open(path).expect("the file exists"), [0]);
+        let file = File::open(path).expect("the file exists");
+        let mut last = [0];
         for at in places {
             file.read_exact_at(&mut last, at + MIB - 1)
                 .expect("the read succeeds");
@@ -145,7 +142,8 @@ fn a_drain_ends_despite_frequent_epochs() {
         &["disk", "add", &disk.image().display().to_string()],
     );
     disk.order("slow 40");
-    let (end, mut epochs) = (clock() + SOON, 0);
+    let end = clock() + SOON;
+    let mut epochs = 0;
     std::thread::scope(|scope| {
         let drain = scope.spawn(|| pulsar(&cluster, 1, &["disk", "drain", "d1"]));
         while !drain.is_finished() && clock() < end {

@@ -36,9 +36,8 @@ fn script(cluster: &RealCluster, lines: &str) -> String {
 #[ignore = "needs root and /dev/fuse"]
 fn disks_on_pulsar_mounts_are_refused() {
     let cluster = small(1);
-    let (why, at) = ("stored on the Pulsar mount", |name: &str| {
-        cluster.dir().join(name).display().to_string()
-    });
+    let why = "stored on the Pulsar mount";
+    let at = |name: &str| cluster.dir().join(name).display().to_string();
     script(
         &cluster,
         "truncate -s 100M n1/old.img; ln -s n1 dir; ln -s n1/old.img link",

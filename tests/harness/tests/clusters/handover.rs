@@ -47,7 +47,8 @@ fn programs_outlive_restarts() {
     let cluster = RealCluster::up(&Options::default());
     let restarts =
         std::env::var("PULSAR_RESTARTS").map_or(5, |count| count.parse().expect("a number"));
-    let (mount, other) = (cluster.mount(1), cluster.mount(2));
+    let mount = cluster.mount(1);
+    let other = cluster.mount(2);
     sh(
         &mount,
         "mkdir shell many; sqlite3 db 'pragma journal_mode=wal; create table t(n)'",
@@ -73,9 +74,13 @@ fn programs_outlive_restarts() {
                 "{each_round}; mkdir d; echo $n > d/f; mv d e; [ $(cat e/f) = $n ]; rm -r e; done"
             )),
         ];
-        let restarting =
-            scope.spawn(|| (0..restarts).for_each(|_| drop(pulsar(&cluster, 1, &["restart"]))));
-        let (mut rounds, mut longest) = (0, Duration::ZERO);
+        let restarting = scope.spawn(|| {
+            for _ in 0..restarts {
+                drop(pulsar(&cluster, 1, &["restart"]));
+            }
+        });
+        let mut rounds = 0;
+        let mut longest = Duration::ZERO;
         while !restarting.is_finished() {
             for mut file in &files {
                 let began = clock();
@@ -104,12 +109,12 @@ fn programs_outlive_restarts() {
         "grep \"stay in the kernel's queue\" state/n*/data/pulsard.log",
     );
     let expected: Vec<u8> = (0..rounds).map(|round| round as u8).collect();
-    (0..1000).for_each(|n| {
+    for n in 0..1000 {
         assert_eq!(
             fs::read(other.join(format!("many/{n}"))).expect("a file"),
             expected
         )
-    });
+    }
     assert_eq!(
         sh(
             &other,
@@ -124,11 +129,13 @@ fn programs_outlive_restarts() {
 #[ignore = "needs root and /dev/fuse"]
 fn locks_and_caches_stay_right() {
     let Some(cluster) = cluster() else { return };
-    let (mount, other) = (cluster.mount(1), cluster.mount(2));
+    let mount = cluster.mount(1);
+    let other = cluster.mount(2);
     sh(&mount, "echo old > read; echo kept > removed");
     let [read, removed] =
         ["read", "removed"].map(|name| File::open(mount.join(name)).expect("a file"));
-    let (mut ours, theirs) = (locked(&mount.join("ours")), locked(&other.join("theirs")));
+    let mut ours = locked(&mount.join("ours"));
+    let theirs = locked(&other.join("theirs"));
     let waiters = [other.join("ours"), mount.join("theirs")]
         .map(|path| std::thread::spawn(move || drop(locked(&path))));
     for text in ["new", "newer"] {
@@ -143,9 +150,9 @@ fn locks_and_caches_stay_right() {
     assert!(waiters.iter().all(|waiter| !waiter.is_finished()));
     drop((ours, theirs));
     harness::cluster::within(SOON, "the locks", || {
-        waiters
-            .into_iter()
-            .for_each(|waiter| waiter.join().expect("its lock"))
+        for waiter in waiters {
+            waiter.join().expect("its lock");
+        }
     });
 
     let edit = |change: &str| {
@@ -160,10 +167,8 @@ fn locks_and_caches_stay_right() {
 
     // A pipe in place of this file holds the new daemon up, until the others have given its lock
     // away.
-    let (state, mut ours) = (
-        cluster.dir().join("state/n1/data"),
-        locked(&mount.join("ours")),
-    );
+    let state = cluster.dir().join("state/n1/data");
+    let mut ours = locked(&mount.join("ours"));
     sh(&state, "mv disks.json saved; mkfifo disks.json");
     std::thread::scope(|scope| {
         scope.spawn(|| refused(&cluster, 1, &["restart"], "file locks are lost"));
@@ -204,17 +209,19 @@ fn released_locks_never_come_back() {
     let set = |file: &File, mode, start, len, wait| {
         sys::lock(file, LockKind::OpenFile, mode, start, len, wait)
     };
-    let (ours, theirs) = (files(1), files(2));
-    ours.iter()
-        .for_each(|file| set(file, LockMode::Write, 0, 10, false).expect("a lock"));
-    theirs
-        .iter()
-        .for_each(|file| set(file, LockMode::Write, 10, 10, false).expect("a lock"));
+    let ours = files(1);
+    let theirs = files(2);
+    for file in ours.iter() {
+        set(file, LockMode::Write, 0, 10, false).expect("a lock");
+    }
+    for file in theirs.iter() {
+        set(file, LockMode::Write, 10, 10, false).expect("a lock");
+    }
     // Some of these locks grow during the pause.
     std::thread::scope(|scope| {
-        ours.iter().for_each(|file| {
+        for file in ours.iter() {
             drop(scope.spawn(move || set(file, LockMode::Write, 10, 10, true).expect("a lock")))
-        });
+        }
         let waiters = || pulsar(&cluster, 1, &["locks"]).matches("wait").count();
         cluster.wait_status(1, "all locks wait", SOON, |_| waiters() >= ours.len());
         // The pause lasts until a cached name has expired.
@@ -225,15 +232,16 @@ fn released_locks_never_come_back() {
             set(file, LockMode::Unlock, 0, 0, false).expect("an unlock");
         }
     });
-    ours.iter()
-        .for_each(|file| set(file, LockMode::Unlock, 0, 0, false).expect("an unlock"));
+    for file in ours.iter() {
+        set(file, LockMode::Unlock, 0, 0, false).expect("an unlock");
+    }
     sh(&cluster.mount(1), "sync -f .");
     cluster.verb("crash", &[1]);
     cluster.start(&[1]);
     ours[0].metadata().expect("the mount continues");
-    theirs
-        .iter()
-        .for_each(|file| set(file, LockMode::Write, 0, 0, false).expect("nobody holds a lock"));
+    for file in theirs.iter() {
+        set(file, LockMode::Write, 0, 0, false).expect("nobody holds a lock");
+    }
 }
 
 /// Each `stat` needs a probe, which is a further request. Before Linux 6.9, a restart has no other
@@ -245,11 +253,9 @@ fn busy_readers_need_no_resend() {
     let over = AtomicBool::new(false);
     let restarts = std::thread::scope(|scope| {
         for name in (0..12).map(|n| n.to_string()) {
-            let (mut theirs, ours, over) = (
-                open(&cluster.mount(2).join(&name)),
-                open(&cluster.mount(1).join(&name)),
-                &over,
-            );
+            let mut theirs = open(&cluster.mount(2).join(&name));
+            let ours = open(&cluster.mount(1).join(&name));
+            let over = &over;
             scope.spawn(move || {
                 while !over.load(SeqCst) {
                     theirs.write_all(b"x").expect("a write");

@@ -23,7 +23,8 @@ os.write(log, b'late'); os.kill(daemon, signal.SIGSTOP); time.sleep(9999)
 #[ignore = "needs root and /dev/fuse"]
 fn look_ups_and_snapshots_cost_nothing() {
     let cluster = RealCluster::up(&Options::default());
-    let (near, far) = (cluster.mount(1), cluster.mount(2));
+    let near = cluster.mount(1);
+    let far = cluster.mount(2);
     sh(&far, "mkdir own other; touch own/log own/lock; sync -f .");
     pulsar(
         &cluster,
@@ -108,7 +109,8 @@ os.closerange(3, 99); os.kill(int(sys.argv[1]), signal.SIGSTOP)
 #[ignore = "needs root and /dev/fuse"]
 fn a_conflict_spares_calls_with_their_fsync() {
     let cluster = RealCluster::up(&Options::default());
-    let (near, far) = (cluster.mount(1), cluster.mount(2));
+    let near = cluster.mount(1);
+    let far = cluster.mount(2);
     sh(&far, "mkdir -p spool/tmp; echo old >spool/old; sync -f .");
     fs::write(cluster.dir().join("writer.py"), CAREFUL_WRITER).expect("the write succeeds");
     // The reader uses the replaced file, whose removal is a lazy step.
@@ -131,10 +133,12 @@ fn a_conflict_spares_calls_with_their_fsync() {
 #[ignore = "needs root and /dev/fuse"]
 fn only_a_service_loses_its_changes() {
     let cluster = RealCluster::up(&Options::default());
-    let (own, other) = (cluster.mount(1), cluster.mount(2));
+    let own = cluster.mount(1);
+    let other = cluster.mount(2);
     sh(&own, "mkdir service; touch log; sync -f .");
     sh(cluster.dir(), "mkfifo pipe");
-    let (dir, pipe) = (own.join("service"), cluster.dir().join("pipe"));
+    let dir = own.join("service");
+    let pipe = cluster.dir().join("pipe");
     let script = PRIVATE_WRITER.replace("PIPE", &pipe.display().to_string());
     add(
         &cluster,

@@ -20,7 +20,8 @@ fn identities(root: &Path) -> BTreeMap<PathBuf, (u64, u32, u64, u64, u32)> {
     while let Some(dir) = next.pop() {
         for entry in fs::read_dir(root.join(&dir)).expect("a directory") {
             let entry = entry.expect("an entry");
-            let (path, name) = (entry.path(), dir.join(entry.file_name()));
+            let path = entry.path();
+            let name = dir.join(entry.file_name());
             let m = fs::symlink_metadata(&path).expect("the file exists");
             assert_eq!(
                 std::os::unix::fs::DirEntryExt::ino(&entry),
@@ -99,10 +100,8 @@ fn round(mount: &Path, other: &Path, seen: &mut BTreeMap<u64, BTreeSet<u32>>) ->
     for file in 0..40 {
         let name = format!("file-{file}");
         let made = File::create(mount.join(&name)).expect("a file");
-        let (ino, generation) = (
-            made.metadata().expect("the file exists").ino(),
-            sys::generation(&made).expect("a generation"),
-        );
+        let ino = made.metadata().expect("the file exists").ino();
+        let generation = sys::generation(&made).expect("a generation");
         let there = File::open(other.join(&name)).expect("it is there, too");
         assert_eq!(
             sys::generation(&there).expect("a generation"),
@@ -134,7 +133,8 @@ fn reused_inode_numbers_get_new_generations() {
         nodes: 2,
         ..Options::default()
     });
-    let (mut seen, mut again) = (BTreeMap::new(), 0);
+    let mut seen = BTreeMap::new();
+    let mut again = 0;
     let end = clock() + Duration::from_secs(60);
     // A new inode takes the first free block after its directory, if its node leases that region.
     // The root's may be another one.
@@ -161,7 +161,8 @@ fn stale_handles_never_open_reused_inodes() {
         nodes: 2,
         ..Options::default()
     });
-    let (here, there) = (cluster.mount(1), cluster.mount(2));
+    let here = cluster.mount(1);
+    let there = cluster.mount(2);
     fs::create_dir(here.join("old")).expect("a directory");
     // Hold the directory like a working directory: the kernel knows it, but no node has it open.
     let held = File::options()
@@ -186,8 +187,9 @@ fn stale_handles_never_open_reused_inodes() {
                 break 'again dir.clone();
             }
         }
-        dirs.iter()
-            .for_each(|dir| fs::remove_dir(dir).expect("the removal succeeds"));
+        for dir in dirs.iter() {
+            fs::remove_dir(dir).expect("the removal succeeds");
+        }
     };
     let stale = |what: io::Result<()>| {
         assert_eq!(
@@ -225,11 +227,14 @@ fn file_handles_work_on_every_node() {
         nodes: 2,
         ..Options::default()
     });
-    let (here, there) = (cluster.mount(1), cluster.mount(2));
+    let here = cluster.mount(1);
+    let there = cluster.mount(2);
     fs::create_dir_all(here.join("a/b")).expect("directories");
     fs::write(here.join("a/b/f"), "found").expect("a file");
     let handle = |name: &str| sys::handle(&here.join(name)).expect("a handle");
-    let (file, dir, top) = (handle("a/b/f"), handle("a/b"), handle("."));
+    let file = handle("a/b/f");
+    let dir = handle("a/b");
+    let top = handle(".");
     let root = |mount: &Path| File::open(mount).expect("the root");
     let mut restarted = false;
     // The other node's kernel does not know the files yet. After the restart, neither kernel does.
@@ -269,10 +274,8 @@ fn file_handles_work_on_every_node() {
 
 /// The `st_dev` of a node's mount, and the source that the kernel shows for it.
 fn device(cluster: &RealCluster, node: usize) -> (u64, String) {
-    let (mount, number) = (
-        cluster.mount(node),
-        fs::metadata(cluster.mount(node)).expect("the root").dev(),
-    );
+    let mount = cluster.mount(node);
+    let number = fs::metadata(cluster.mount(node)).expect("the root").dev();
     let mounts = fs::read_to_string("/proc/self/mounts").expect("the mounts");
     let line = mounts
         .lines()
@@ -326,7 +329,8 @@ fn killed_daemons_exit_in_their_own_namespace() {
         ..Options::default()
     });
     cluster.stop(&[1]);
-    let (program, config) = (cluster.program().display(), cluster.config(1));
+    let program = cluster.program().display();
+    let config = cluster.config(1);
     sh(
         cluster.dir(),
         &format!(
@@ -350,13 +354,16 @@ fn birth_times_never_change() {
         nodes: 2,
         ..Options::default()
     });
-    let (here, there) = (cluster.mount(1), cluster.mount(2));
+    let here = cluster.mount(1);
+    let there = cluster.mount(2);
     let born = |path: &Path| {
         fs::symlink_metadata(path)
             .and_then(|found| found.created())
             .expect("a time")
     };
-    let (file, dir, link) = (here.join("file"), here.join("dir"), here.join("link"));
+    let file = here.join("file");
+    let dir = here.join("dir");
+    let link = here.join("link");
     fs::write(&file, "1").expect("a file");
     fs::create_dir(&dir).expect("a directory");
     symlink("file", &link).expect("a link");

@@ -53,10 +53,8 @@ fn synced_data_survives_killing_all_daemons() {
     sys::set_mtime(&marked, 1_000_000_000_123_456_789).expect("a time");
     let marks = |node: usize| {
         let path = cluster.mount(node).join("marked");
-        let (m, big) = (
-            fs::metadata(&path).expect("the file exists"),
-            sys::get_xattr(&path, "user.big").expect("an attribute"),
-        );
+        let m = fs::metadata(&path).expect("the file exists");
+        let big = sys::get_xattr(&path, "user.big").expect("an attribute");
         let list = sys::get_xattr(&path, "system.posix_acl_access").expect("an access list");
         (
             m.mode(),
@@ -122,14 +120,12 @@ impl Load {
         let stop = Arc::new(AtomicBool::new(false));
         let flag = stop.clone();
         let thread = std::thread::spawn(move || {
-            let (mut done, mut last) = (
-                Done {
-                    count: 0,
-                    longest: Duration::ZERO,
-                    sum: 0,
-                },
-                clock(),
-            );
+            let mut done = Done {
+                count: 0,
+                longest: Duration::ZERO,
+                sum: 0,
+            };
+            let mut last = clock();
             while !flag.load(Ordering::Relaxed) {
                 done.sum += step(done.count);
                 done.count += 1;
@@ -192,12 +188,14 @@ fn kill_under_load(cluster: &RealCluster, victim: usize) {
     let dir = cluster.mount(others[0]).join(format!("v{victim}"));
     fs::create_dir(&dir).expect("a directory");
     let acknowledged = Arc::new(AtomicU64::new(0));
-    let (count, made) = (acknowledged.clone(), dir.clone());
+    let count = acknowledged.clone();
+    let made = dir.clone();
     let writer = Load::start(move |i| {
         write_synced(&made.join(format!("new{i}")), &pattern(i as u32, 0, NEW));
         count.store(i + 1, Ordering::Relaxed);
     });
-    let (old, begun) = (cluster.mount(others[1]), Arc::new(AtomicU64::new(0)));
+    let old = cluster.mount(others[1]);
+    let begun = Arc::new(AtomicU64::new(0));
     let count = begun.clone();
     let reader = Load::start(move |i| {
         count.store(i + 1, Ordering::Relaxed);
@@ -247,7 +245,8 @@ fn kill_under_load(cluster: &RealCluster, victim: usize) {
     // The node comes back and gets only the changes, which is less than all data. Meanwhile the
     // status shows the resync.
     let watched = {
-        let (config, pulsar) = (cluster.config(others[1]), cluster.program().to_owned());
+        let config = cluster.config(others[1]);
+        let pulsar = cluster.program().to_owned();
         Load::start_counting(move |_| {
             let output = Command::new(&pulsar)
                 .arg("--config")
@@ -264,10 +263,8 @@ fn kill_under_load(cluster: &RealCluster, victim: usize) {
     let told = watched.finish_counting("status");
     assert!(told > 0, "no status reported the resync");
     let (copied, resyncs) = resynced(cluster, victim);
-    let (away, all) = (
-        (writes - before) * NEW as u64,
-        (OLD * (4 << 20)) as f64 + (writes * NEW as u64) as f64,
-    );
+    let away = (writes - before) * NEW as u64;
+    let all = (OLD * (4 << 20)) as f64 + (writes * NEW as u64) as f64;
     eprintln!(
         "{resyncs} resyncs copied {copied} bytes, of {all}; {away} were written while n{victim} \
          was away"
@@ -281,10 +278,8 @@ fn kill_under_load(cluster: &RealCluster, victim: usize) {
         "{copied} bytes copied, though only {away} were written meanwhile"
     );
 
-    let (dir, n) = (
-        cluster.mount(victim).join(format!("v{victim}")),
-        acknowledged.load(Ordering::Relaxed),
-    );
+    let dir = cluster.mount(victim).join(format!("v{victim}"));
+    let n = acknowledged.load(Ordering::Relaxed);
     within(LONG, "reading on the node that came back", move || {
         for i in 0..n {
             let bytes =

@@ -42,10 +42,8 @@ fn call(kubelet: &Path, method: &str, fields: &[Vec<u8>]) -> Result<Vec<u8>, Str
         ]
         .concat()
     };
-    let (path, request) = (
-        [&[4, method.len() as u8], method.as_bytes()].concat(),
-        fields.concat(),
-    );
+    let path = [&[4, method.len() as u8], method.as_bytes()].concat();
+    let request = fields.concat();
     let message = [&[0], &(request.len() as u32).to_be_bytes()[..], &request].concat();
     let frames = [
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".into(),
@@ -56,10 +54,9 @@ fn call(kubelet: &Path, method: &str, fields: &[Vec<u8>]) -> Result<Vec<u8>, Str
     let converse = || {
         // The whole path may be too long for a socket's address.
         let dir = std::fs::File::open(kubelet.join("plugins_registry"))?;
-        let (mut socket, mut reply) = (
-            UnixStream::connect(format!("/proc/self/fd/{}/pulsarfs.sock", dir.as_raw_fd()))?,
-            None,
-        );
+        let mut socket =
+            UnixStream::connect(format!("/proc/self/fd/{}/pulsarfs.sock", dir.as_raw_fd()))?;
+        let mut reply = None;
         socket.set_read_timeout(Some(SOON))?;
         socket.write_all(&frames.concat())?;
         loop {
@@ -84,7 +81,8 @@ fn a_kubelet_gets_its_volumes() {
         nodes: 1,
         ..Options::default()
     });
-    let (dir, kubelet) = (cluster.dir(), cluster.dir().join("kubelet"));
+    let dir = cluster.dir();
+    let kubelet = cluster.dir().join("kubelet");
     let settings = std::fs::read_to_string(cluster.config(1)).expect("the settings");
     std::fs::write(
         cluster.config(1),
@@ -140,7 +138,9 @@ fn a_kubelet_gets_its_volumes() {
             &[field(1, "db"), field(2, target(pod))],
         )
     };
-    let (for_one_pod, for_readers, data) = (6, 3, target("a"));
+    let for_one_pod = 6;
+    let for_readers = 3;
+    let data = target("a");
     publish("a", for_one_pod)
         .and_then(|_| publish("a", for_one_pod))
         .expect("a bind");

@@ -19,7 +19,8 @@ fn destroy(cluster: &RealCluster, node: usize) {
 fn replace(choose: impl FnOnce(&RealCluster) -> usize) {
     let cluster = RealCluster::up(&Options::default());
     let lost = choose(&cluster);
-    let (stays, other) = (lost % 3 + 1, (lost + 1) % 3 + 1);
+    let stays = lost % 3 + 1;
+    let other = (lost + 1) % 3 + 1;
     let name = format!("n{lost}");
     let load = Load::start(cluster.mount(stays).join("load"));
     let listen = address(&cluster, stays, &name);

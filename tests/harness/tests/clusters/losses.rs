@@ -147,10 +147,8 @@ fn a_stop_that_loses_stores_fails() {
             true,
         )
     };
-    let (mut dirty, clean) = (
-        map("n1/secret").expect("mmap succeeds"),
-        map("n1/clean").expect("mmap succeeds"),
-    );
+    let mut dirty = map("n1/secret").expect("mmap succeeds");
+    let clean = map("n1/clean").expect("mmap succeeds");
     assert_eq!(clean.load(0, 1).expect("a load"), b"1");
     dirty.store(0, b"lost").expect("a store");
     cluster.kill(&[2, 3]);

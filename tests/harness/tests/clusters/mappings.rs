@@ -201,11 +201,11 @@ fn one_page_keeps_stores_of_two_nodes() {
         }
         // The nodes store alternate bytes.
         for at in [0, 1] {
-            (0..100).for_each(|n| {
+            for n in 0..100 {
                 maps[at]
                     .store(PAGE + 700 + 2 * n + at, &[bytes[at]])
                     .expect("a store")
-            });
+            }
         }
         let first = usize::from(round) % 2;
         for at in [first, 1 - first] {
@@ -508,14 +508,15 @@ fn copies_into_a_page_keep_its_stores() {
                 let found = [0, 3 * PAGE - 1].map(|at| map.load(at, 1).expect("a load")[0]);
                 assert!(found == last, "round {round}: a store is lost");
                 last = [round as u8; 2];
-                [0, 3 * PAGE - 1]
-                    .into_iter()
-                    .for_each(|at| map.store(at, &last[..1]).expect("a store"));
+                for at in [0, 3 * PAGE - 1] {
+                    map.store(at, &last[..1]).expect("a store");
+                }
             }
         });
         for _ in 0..500 {
             // Copy from the middle of the first page into the last one.
-            let (mut done, len) = (0, 2 * PAGE);
+            let mut done = 0;
+            let len = 2 * PAGE;
             while done < len {
                 let at = 1000 + done as u64;
                 done += sys::copy_range(&source, done as u64, &s.files[0], at, len - done)

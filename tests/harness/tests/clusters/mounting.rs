@@ -28,7 +28,8 @@ fn single() -> RealCluster {
 #[ignore = "needs root and /dev/fuse"]
 fn flags_and_inner_mounts_survive_a_stop() {
     let cluster = single();
-    let (dir, _tree) = (cluster.dir(), Tree(cluster.mount(1)));
+    let dir = cluster.dir();
+    let _tree = Tree(cluster.mount(1));
     sh(
         dir,
         "mkdir n1/memory n1/bound n1/same other; echo outside > other/file; mount --bind -o ro \
@@ -94,7 +95,8 @@ fn flags_and_inner_mounts_survive_a_stop() {
 #[ignore = "needs root and /dev/fuse"]
 fn a_name_may_also_be_a_directory() {
     let cluster = single();
-    let (dir, _tree) = (cluster.dir(), Tree(cluster.dir().join("files")));
+    let dir = cluster.dir();
+    let _tree = Tree(cluster.dir().join("files"));
     sh(dir, "mkdir files; ln -s files dev; echo here > n1/file");
     // mount(8) passes the path that the name leads to, and `mount -a` does so again when the file
     // system is mounted.
@@ -120,7 +122,8 @@ fn a_name_may_also_be_a_directory() {
 #[ignore = "needs root and /dev/fuse"]
 fn the_helper_waits_for_a_starting_daemon() {
     let cluster = single();
-    let (dir, state) = (cluster.dir(), cluster.dir().join("state/n1/data"));
+    let dir = cluster.dir();
+    let state = cluster.dir().join("state/n1/data");
     pulsar(&cluster, 1, &["stop", "--unmount"]);
     let mount = cluster.mount(1).display().to_string();
     refused(&cluster, 1, &["mount", "dev", &mount], "not running");
@@ -149,7 +152,8 @@ fn the_helper_waits_for_a_starting_daemon() {
 /// How many access lists the kernel asks for in one second, while an ordinary user walks through
 /// the root.
 fn lists_per_second(cluster: &RealCluster) -> f64 {
-    let (program, config) = (cluster.program().display(), cluster.config(1));
+    let program = cluster.program().display();
+    let config = cluster.config(1);
     let line = format!(
         "chmod 755 .; touch file
          setpriv --reuid 65534 --regid 65534 --clear-groups sh -c 'while test -e file; do :; done' &

@@ -49,12 +49,13 @@ fn changes_are_seen(
         fs::create_dir(dir(3, change)).expect("a directory");
         sh(&dir(3, change), "mkdir sub; touch x y sub/z; sync . sub");
     }
-    (0..CHANGES.len()).for_each(|change| _ = [0, 1].map(|_| look_at_all(&dir(1, change))));
+    for change in 0..CHANGES.len() {
+        let _ = [0, 1].map(|_| look_at_all(&dir(1, change)));
+    }
     pause();
-    CHANGES
-        .iter()
-        .enumerate()
-        .for_each(|(change, line)| _ = sh(&dir(2, change), line));
+    for (change, line) in CHANGES.iter().enumerate() {
+        sh(&dir(2, change), line);
+    }
     resume();
     for (change, line) in CHANGES.iter().enumerate() {
         assert_eq!(
@@ -121,13 +122,11 @@ fn changes_leave_paths_and_inner_mounts_alone() {
         stat ../x ../open ../over >/dev/null; chmod 700 $top/n2/cwd $top/n2/over $top/n2/open; rm $top/n2/x
         [ ! -e ../x ]; [ -e ../over/mark ]; readlink /proc/self/cwd /proc/self/fd/7
         mv $top/n2/cwd $top/n2/moved; [ -e $top/n1/open ]; readlink /proc/self/cwd";
-    let (seen, top) = (
-        sh(
-            cluster.dir(),
-            &format!("unshare -m --propagation slave sh -ec '{line}'"),
-        ),
-        cluster.mount(1),
+    let seen = sh(
+        cluster.dir(),
+        &format!("unshare -m --propagation slave sh -ec '{line}'"),
     );
+    let top = cluster.mount(1);
     assert_eq!(
         seen.lines().map(PathBuf::from).collect::<Vec<_>>(),
         ["cwd", "open", "cwd"].map(|name| top.join(name))
@@ -163,9 +162,9 @@ fn beside<T>(jobs: &[&(dyn Fn(u64) + Sync)], main: impl FnOnce() -> T) -> T {
     let is_over = &AtomicBool::new(false);
     scope(|scope| {
         let _stop = Stop(is_over);
-        jobs.iter().for_each(|job| {
+        for job in jobs.iter() {
             _ = scope.spawn(move || (0..).take_while(|_| !is_over.load(SeqCst)).for_each(job))
-        });
+        }
         main()
     })
 }
@@ -213,10 +212,8 @@ fn blocked_barriers_leak_no_old_name() {
     let [here, there] = [1, 2].map(|node| cluster.mount(node));
     sh(&cluster.mount(3), "touch x y; sync .");
     look_at_all(&here);
-    let (_in_use, dir) = (
-        File::open(here.join("x")).expect("a file"),
-        File::open(&here).expect("the root"),
-    );
+    let _in_use = File::open(here.join("x")).expect("a file");
+    let dir = File::open(&here).expect("the root");
     fs::rename(there.join("y"), there.join("x")).expect("a rename");
     scope(|scope| {
         scope.spawn(|| {
@@ -264,7 +261,8 @@ fn hundreds_of_threads_pass_one_barrier() {
     let start = std::sync::Barrier::new(601);
     scope(|scope| {
         for thread in 0..600 {
-            let (start, path) = (&start, here.join(thread.to_string()));
+            let start = &start;
+            let path = here.join(thread.to_string());
             scope.spawn(move || {
                 (
                     start.wait(),
@@ -380,6 +378,8 @@ fn saving_by_rename_never_fails() {
         fs::read_dir(&dir).expect("a listing").for_each(drop);
     };
     beside(&[&|_| save(2), &|_| save(3)], || {
-        (0..300).for_each(|_| save(1))
+        for _ in 0..300 {
+            save(1);
+        }
     });
 }

@@ -186,7 +186,8 @@ fn renames_fail_for_moved_directories_in_use() {
         nodes: 2,
         ..Options::default()
     });
-    let (one, two) = (cluster.mount(1), cluster.mount(2));
+    let one = cluster.mount(1);
+    let two = cluster.mount(2);
     let rename =
         |root: &Path, from: &str, to: &str| std::fs::rename(root.join(from), root.join(to));
     let moves: Do = &|dir| rename(dir, "A/x", "B/x");
@@ -234,7 +235,8 @@ fn renames_fail_for_moved_directories_in_use() {
                 std::fs::create_dir_all(one.join(&name).join(dir)).expect("directories");
             }
             File::create(one.join(&name).join("A/f")).expect("a file");
-            let (here, there) = (two.join(&name), one.join(&name));
+            let here = two.join(&name);
+            let there = one.join(&name);
             // Node 2 knows the moved objects, and in some cases keeps them open.
             let known =
                 ["A/x", "A/f"].map(|path| File::open(here.join(path)).expect("the file exists"));
@@ -378,7 +380,8 @@ fn a_dead_node_loses_only_its_locks() {
     let files = file(&cluster, "locked");
     for kind in ["flock", "fcntl", "ofd"] {
         for victim in [3, 1] {
-            let (dying, living) = (files[victim - 1].clone(), files[1].clone());
+            let dying = files[victim - 1].clone();
+            let living = files[1].clone();
             let third = files[3 - victim].clone();
             // Lock one range on the node that will die, and one on a living node. `flock` locks
             // whole files only.
@@ -460,7 +463,8 @@ fn a_cut_off_node_loses_its_locks() {
     // Use one file for each kind of lock.
     let mut all = ["fcntl", "flock", "ofd"].map(|kind| {
         let files = file(&cluster, kind);
-        let (mut holder, mut waiter) = (locker(&files[1]), locker(&files[0]));
+        let mut holder = locker(&files[1]);
+        let mut waiter = locker(&files[0]);
         assert_eq!(holder.ask(&format!("{kind} 0 ex 0 10")), ok());
         assert_eq!(holder.ask("write 0 mine"), ok());
         waiter.tell(&format!("{kind} 0 ex 0 10 wait"));
@@ -511,7 +515,9 @@ fn a_cut_off_node_loses_its_locks() {
             "{kind}: a node that is cut off wrote"
         );
     }
-    others.iter_mut().for_each(|(what, other)| other.tell(what));
+    for (what, other) in others.iter_mut() {
+        other.tell(what);
+    }
     cluster.verb("heal", &[2]);
     for (kind, _, holder, _) in &mut all {
         assert_eq!(
@@ -583,10 +589,8 @@ fn a_cut_off_node_loses_its_locks() {
 #[ignore = "long: takes much processor time"]
 fn a_working_directory_survives_changes_by_others() {
     let cluster = RealCluster::up(&Options::default());
-    let (here, there) = (
-        cluster.mount(1).join("a/b/c"),
-        cluster.mount(3).join("a/b/c"),
-    );
+    let here = cluster.mount(1).join("a/b/c");
+    let there = cluster.mount(3).join("a/b/c");
     std::fs::create_dir_all(&here).expect("a directory");
     File::create(here.join("file")).expect("a file");
     std::env::set_current_dir(&here).expect("a working directory");
@@ -621,9 +625,11 @@ fn a_working_directory_survives_changes_by_others() {
 fn count_beside(cluster: &RealCluster, name: &str, change: impl Fn(&File, u64) + Sync) {
     use std::os::unix::fs::FileExt;
     use std::sync::atomic::AtomicU64;
-    let (here, there) = (cluster.mount(1).join(name), cluster.mount(2).join(name));
+    let here = cluster.mount(1).join(name);
+    let there = cluster.mount(2).join(name);
     std::fs::write(&here, [0; 8192]).expect("a file");
-    let (written, done) = (AtomicU64::new(0), AtomicBool::new(false));
+    let written = AtomicU64::new(0);
+    let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             let file = File::options()
@@ -645,9 +651,9 @@ fn count_beside(cluster: &RealCluster, name: &str, change: impl Fn(&File, u64) +
                 .append(true)
                 .open(&here)
                 .expect("the file exists");
-            (0..)
-                .take_while(|_| !done.load(Ordering::SeqCst))
-                .for_each(|n| change(&file, n));
+            for n in (0..).take_while(|_| !done.load(Ordering::SeqCst)) {
+                change(&file, n);
+            }
         });
         let file = File::open(&here).expect("the file exists");
         let mut bytes = [0; 8];
@@ -727,7 +733,8 @@ fn open_checks_the_current_mode_during_writes() {
         nodes: 2,
         ..Options::default()
     });
-    let (here, there) = (cluster.mount(1).join("f"), cluster.mount(2).join("f"));
+    let here = cluster.mount(1).join("f");
+    let there = cluster.mount(2).join("f");
     std::fs::write(&here, [7; 4096]).expect("a file");
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -790,7 +797,9 @@ fn every_node_applies_a_new_owner() {
                 .join(format!("sticky-{round}"))
                 .join(name)
         };
-        let (mine, removed, lost) = (there("mine"), there("removed"), there("lost"));
+        let mine = there("mine");
+        let removed = there("removed");
+        let lost = there("lost");
         let mut user = Worker::start_as(
             Some(USER),
             Path::new(env!("CARGO_BIN_EXE_locks")),
@@ -865,14 +874,16 @@ fn busy_nodes_find_moved_directories() {
         nodes: 2,
         ..Options::default()
     });
-    let (one, two) = (cluster.mount(1), cluster.mount(2));
+    let one = cluster.mount(1);
+    let two = cluster.mount(2);
     for dir in ["tmp", "done"] {
         std::fs::create_dir(one.join(dir)).expect("a directory");
     }
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for worker in 0..4 {
-            let (stop, name) = (&stop, two.join("tmp").join(format!("busy-{worker}")));
+            let stop = &stop;
+            let name = two.join("tmp").join(format!("busy-{worker}"));
             scope.spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
                     File::create(&name)
@@ -883,7 +894,8 @@ fn busy_nodes_find_moved_directories() {
         }
         let failed: Vec<_> = (0..40)
             .filter_map(|round| {
-                let (from, to) = (format!("tmp/{round}"), format!("done/{round}"));
+                let from = format!("tmp/{round}");
+                let to = format!("done/{round}");
                 std::fs::create_dir_all(one.join(&from).join("a/b")).expect("directories");
                 std::fs::metadata(two.join(&from).join("a/b")).expect("the file exists");
                 std::fs::rename(one.join(&from), one.join(&to)).expect("it is moved");
@@ -904,7 +916,8 @@ fn renames_pass_through_moved_directories() {
         nodes: 2,
         ..Options::default()
     });
-    let (one, two) = (cluster.mount(1), cluster.mount(2));
+    let one = cluster.mount(1);
+    let two = cluster.mount(2);
     for round in 0..20 {
         let at = |mount: &Path, path: &str| mount.join(round.to_string()).join(path);
         for dir in ["p/a", "p/b", "p/c", "q", "r"] {
@@ -961,7 +974,8 @@ fn one_of_two_concurrent_renames_succeeds() {
         nodes: 2,
         ..Options::default()
     });
-    let (done, gone) = (None, Some(libc::ENOENT));
+    let done = None;
+    let gone = Some(libc::ENOENT);
     for (what, from, to) in [
         ("another directory", "q", "done"),
         ("a directory", "q", "q"),
@@ -1011,7 +1025,8 @@ fn one_of_two_concurrent_renames_succeeds() {
     let dir = |node| cluster.mount(node);
     std::fs::write(dir(1).join("x"), "x").expect("a file");
     std::fs::write(dir(1).join("y"), "y").expect("a file");
-    let (mut exchanged, mut both) = (false, 0);
+    let mut exchanged = false;
+    let mut both = 0;
     for round in 0..ROUNDS {
         let outcome = at_once(1, |node, _| {
             harness::sys::rename(
@@ -1048,7 +1063,8 @@ fn swapped_links_never_vanish() {
         nodes: 2,
         ..Options::default()
     });
-    let (here, there) = (cluster.mount(1), cluster.mount(2));
+    let here = cluster.mount(1);
+    let there = cluster.mount(2);
     sh(&here, "mkdir release; ln -s release current");
     let swaps = std::thread::spawn(move || {
         sh(

@@ -119,10 +119,8 @@ fn the_image_joins_as_a_witness() {
 #[test]
 #[ignore = "long: builds a release; alone, because it emulates two processors"]
 fn a_cluster_runs_on_arm64() {
-    let (guest, unpacked) = (
-        source("target/tools/arm64"),
-        tempfile::tempdir_in(base()).expect("a directory"),
-    );
+    let guest = source("target/tools/arm64");
+    let unpacked = tempfile::tempdir_in(base()).expect("a directory");
     assert!(
         guest.exists(),
         "'tests/fetch.sh arm64 target/tools' gets the kernel"
@@ -159,7 +157,8 @@ fn a_cluster_runs_on_arm64() {
 #[test]
 #[ignore = "long: builds a release"]
 fn a_candidate_ranks_between_its_neighbours() {
-    let (dir, own) = (built("tests/release.sh", &[CPU]), env!("CARGO_PKG_VERSION"));
+    let dir = built("tests/release.sh", &[CPU]);
+    let own = env!("CARGO_PKG_VERSION");
     let deb = sh(
         &dir,
         "dpkg-deb --field pulsarfs_*_$(dpkg --print-architecture).deb Version",

@@ -45,9 +45,8 @@ fn damaged_files_destroy_no_new_ones() {
         has_problem(status, "data_lost") && names_old_files()
     });
 
-    let (mounts, data) = ([cluster.mount(1), cluster.mount(2)], |n: usize| {
-        vec![n as u8 + 1; 2 << 20]
-    });
+    let mounts = [cluster.mount(1), cluster.mount(2)];
+    let data = |n: usize| vec![n as u8 + 1; 2 << 20];
     within(SOON, "old and new files", move || {
         for n in 0..8 {
             let mut file = File::create(mounts[n % 2].join(format!("new{n}"))).expect("a new file");
@@ -62,12 +61,12 @@ fn damaged_files_destroy_no_new_ones() {
         );
         sh(&mounts[0], "rm old4 old5 old6; sync -f .");
         // The other node has none of these blocks in its cache.
-        (0..8).for_each(|n| {
+        for n in 0..8 {
             assert!(
                 fs::read(mounts[1 - n % 2].join(format!("new{n}"))).expect("readable") == data(n),
                 "new{n}"
             )
-        });
+        }
     });
     pulsar(&cluster, 1, &["fsck", "dev"]);
     pulsar(&cluster, 2, &["losses", "ack"]);
@@ -115,11 +114,11 @@ fn many_mappings_show_the_reverted_contents() {
                 .truncate(false)
                 .open(path(3, n))
         };
-        (0..1500).for_each(|n| {
+        for n in 0..1500 {
             open(n)
                 .and_then(|mut file| file.write_all(&[byte; 8192]))
                 .expect("a write")
-        });
+        }
         sh(&cluster.mount(3), "sync -f .");
     };
     sh(&cluster.mount(3), "mkdir d0 d1 d2 d3");

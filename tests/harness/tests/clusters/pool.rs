@@ -12,7 +12,8 @@ fn mib(mount: &Path) -> u64 {
 #[ignore = "needs root and /dev/fuse"]
 fn file_systems_share_the_pool() {
     let cluster = RealCluster::up(&Options::default());
-    let (all, mount) = (mib(&cluster.mount(1)), cluster.dir().join("other"));
+    let all = mib(&cluster.mount(1));
+    let mount = cluster.dir().join("other");
     pulsar(&cluster, 2, &["mkfs", "first", "--size", "128M"]);
     pulsar(&cluster, 2, &["fs", "rename", "first", "other"]);
     sh(cluster.dir(), "mkdir other");
@@ -123,7 +124,8 @@ fn a_cluster_moves_to_other_machines() {
 #[ignore = "needs root and /dev/fuse"]
 fn removed_files_make_space_for_others() {
     let cluster = RealCluster::up(&Options::default());
-    let (first, other) = (cluster.mount(1), cluster.dir().join("other"));
+    let first = cluster.mount(1);
+    let other = cluster.dir().join("other");
     pulsar(&cluster, 2, &["mkfs", "other"]);
     sh(cluster.dir(), "mkdir other");
     pulsar(&cluster, 2, &["mount", "other", &other.to_string_lossy()]);

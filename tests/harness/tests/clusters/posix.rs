@@ -36,7 +36,9 @@ fn removed_files_keep_their_attributes_while_held() {
         fs::create_dir(here.join(name)).expect("a directory");
     }
     fs::write(here.join("file"), "some").expect("a file");
-    let (dir, replaced, file) = (hold("dir"), hold("replaced"), hold("file"));
+    let dir = hold("dir");
+    let replaced = hold("replaced");
+    let file = hold("file");
     fs::remove_dir(here.join("dir")).expect("the removal succeeds");
     fs::rename(here.join("new"), here.join("replaced")).expect("it can be replaced");
     fs::remove_file(here.join("file")).expect("the removal succeeds");
@@ -77,7 +79,8 @@ fn o_noatime_reads_keep_the_access_time() {
     // only once.
     let read = |file, flags| {
         let open = |name| sys::open(&here.join(name), false, flags).expect("it opens");
-        let (dir, mut file) = (open("dir"), open(file));
+        let dir = open("dir");
+        let mut file = open(file);
         let within = sys::Directory::of(dir)
             .and_then(|mut dir| dir.names())
             .expect("it can be listed")
@@ -172,7 +175,8 @@ fn remote_renames_invalidate_old_names() {
         nodes: 2,
         ..Options::default()
     });
-    let (here, there) = (cluster.mount(1), cluster.mount(2));
+    let here = cluster.mount(1);
+    let there = cluster.mount(2);
     for turn in 0..10 {
         for dir in ["tmp", "new", "cur"] {
             fs::create_dir(here.join(format!("{dir}{turn}"))).expect("a directory");
@@ -197,7 +201,8 @@ fn failed_asynchronous_writes_keep_other_nodes_data() {
         disk_size: "256M",
         ..Options::default()
     });
-    let (here, there) = (cluster.mount(1), cluster.mount(2));
+    let here = cluster.mount(1);
+    let there = cluster.mount(2);
     let file = File::options()
         .read(true)
         .write(true)
@@ -271,7 +276,8 @@ fn a_file_has_5468_names_at_most() {
         nodes: 2,
         ..Options::default()
     });
-    let (here, there) = (cluster.mount(1), cluster.mount(2));
+    let here = cluster.mount(1);
+    let there = cluster.mount(2);
     let name = |n: u64| format!("name-{n}");
     fs::write(here.join(name(1)), "one file").expect("a file");
     for n in 2..=NAMES {
@@ -348,7 +354,9 @@ fn directory_positions_survive_changes_by_other_nodes() {
     let dirs = [1, 2].map(|node| cluster.mount(node).join("places"));
     fs::create_dir(&dirs[0]).expect("a directory");
     let make = |dir: &Path, name: &str| drop(File::create(dir.join(name)).expect("a file"));
-    (0..NAMES).for_each(|n| make(&dirs[0], &format!("name-{n}")));
+    for n in 0..NAMES {
+        make(&dirs[0], &format!("name-{n}"));
+    }
     // List first on a node that makes no changes, and then on the node that makes them.
     for (at, changing) in [(1, 0), (0, 0)] {
         let mut listing = sys::Directory::open(&dirs[at]).expect("it opens");
@@ -397,7 +405,8 @@ fn directory_positions_survive_changes_by_other_nodes() {
             };
             for k in [0, 1, 2, 3, 700, 1500, 1501, 2222, NAMES, NAMES + 1] {
                 let found = rest(Some(before[k].0));
-                let (stayed, right) = (staying(&found), staying(&before[k..]));
+                let stayed = staying(&found);
+                let right = staying(&before[k..]);
                 let lost: Vec<_> = stayed.symmetric_difference(&right).collect();
                 assert!(
                     lost.is_empty(),
@@ -468,7 +477,8 @@ fn access_lists_are_never_outdated() {
         nodes: 2,
         ..Options::default()
     });
-    let (here, there) = (cluster.mount(1).join("file"), cluster.mount(2).join("file"));
+    let here = cluster.mount(1).join("file");
+    let there = cluster.mount(2).join("file");
     fs::write(&here, "bytes").expect("a file");
     let held = File::open(&there).expect("it opens");
     for round in 0..60u32 {
@@ -526,9 +536,9 @@ fn appended_records_of_two_nodes_stay_whole() {
             }
         })
     });
-    writers
-        .into_iter()
-        .for_each(|writer| writer.join().expect("the appending thread succeeds"));
+    for writer in writers {
+        writer.join().expect("the appending thread succeeds");
+    }
     for node in [1, 2] {
         let log = fs::read(path(node)).expect("the read succeeds");
         assert_eq!(log.len(), 2 * RECORDS * RECORD);
@@ -574,7 +584,9 @@ fn appended_records_of_two_nodes_stay_whole() {
                     .open(path(node))
                     .expect("it opens");
                 scope.spawn(move || {
-                    (0..50).for_each(|n| append(&log, &vec![(node * 100 + n) as u8; len]))
+                    for n in 0..50 {
+                        append(&log, &vec![(node * 100 + n) as u8; len]);
+                    }
                 });
             }
         });
@@ -639,7 +651,8 @@ fn previous_owners_cannot_change_attributes() {
         nodes: 2,
         ..Options::default()
     });
-    let (here, there) = (cluster.mount(1), cluster.mount(2));
+    let here = cluster.mount(1);
+    let there = cluster.mount(2);
     let changes = [
         "chmod 0 4755".to_owned(),
         "chmod 0 600".to_owned(),
@@ -661,7 +674,8 @@ fn previous_owners_cannot_change_attributes() {
         assert_eq!(owner.ask(change), ok(), "{change}");
         assert_eq!(owner.ask("chmod 0 666"), ok());
         give(&path, 0);
-        let (mode, m) = (mode(&path), fs::metadata(&path).expect("the file exists"));
+        let mode = mode(&path);
+        let m = fs::metadata(&path).expect("the file exists");
         assert_eq!(
             owner.ask(change),
             Err(libc::EPERM),
@@ -692,10 +706,8 @@ fn any_change_removes_set_id_bits() {
         nodes: 2,
         ..Options::default()
     });
-    let (here, there) = (
-        cluster.mount(1).join("program"),
-        cluster.mount(2).join("program"),
-    );
+    let here = cluster.mount(1).join("program");
+    let there = cluster.mount(2).join("program");
     fs::write(&here, vec![1; 20_000]).expect("a file");
     set_mode(&here, 0o666);
     let source = cluster.mount(2).join("source");
@@ -738,7 +750,9 @@ fn said<T>(result: io::Result<T>, value: impl Fn(T) -> usize) -> Said {
 /// Returns the results of extended attribute calls on a new file, a directory and a link. The last
 /// calls need more space than some file systems have for attributes.
 fn xattr_calls(dir: &Path) -> Vec<(String, Said)> {
-    let (file, sub, link) = (dir.join("file"), dir.join("sub"), dir.join("link"));
+    let file = dir.join("file");
+    let sub = dir.join("sub");
+    let link = dir.join("link");
     fs::write(&file, "bytes").expect("a file");
     fs::create_dir(&sub).expect("a directory");
     symlink("file", &link).expect("a link");
@@ -748,7 +762,8 @@ fn xattr_calls(dir: &Path) -> Vec<(String, Said)> {
     };
     let get = |path: &Path, name: &[u8], size| said(sys::get_xattr_into(path, name, size), |n| n);
     let list = |path: &Path, size| said(sys::list_xattr_into(path, size), |n| n);
-    let (create, replace) = (libc::XATTR_CREATE, libc::XATTR_REPLACE);
+    let create = libc::XATTR_CREATE;
+    let replace = libc::XATTR_REPLACE;
     let long = [b"user.".to_vec(), vec![b'n'; 250]].concat();
     let longer = [&long[..], b"n"].concat();
     {
@@ -945,13 +960,12 @@ fn contradictory_renames_are_refused() {
         nodes: 1,
         ..Options::default()
     });
-    let (a, b) = (cluster.mount(1).join("a"), cluster.mount(1).join("b"));
+    let a = cluster.mount(1).join("a");
+    let b = cluster.mount(1).join("b");
     fs::write(&a, "a").expect("a file");
     fs::write(&b, "b").expect("a file");
-    let (exchange, others) = (
-        libc::RENAME_EXCHANGE,
-        [libc::RENAME_NOREPLACE, libc::RENAME_WHITEOUT],
-    );
+    let exchange = libc::RENAME_EXCHANGE;
+    let others = [libc::RENAME_NOREPLACE, libc::RENAME_WHITEOUT];
     for flags in others
         .map(|other| exchange | other)
         .into_iter()

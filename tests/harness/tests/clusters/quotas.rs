@@ -14,7 +14,8 @@ const MIB: u64 = 1 << 20;
 
 /// Appends until a write fails, and returns its error.
 fn fill(path: &Path) -> Option<i32> {
-    let (mut file, chunk) = (File::create(path).expect("a new file"), vec![7; 1 << 18]);
+    let mut file = File::create(path).expect("a new file");
+    let chunk = vec![7; 1 << 18];
     std::iter::repeat_with(|| file.write_all(&chunk))
         .find_map(Result::err)?
         .raw_os_error()
@@ -104,11 +105,9 @@ fn users_and_monitors_see_the_quotas() {
         copies: 1,
         ..Options::default()
     });
-    let (mount, program, config) = (
-        cluster.mount(1),
-        cluster.program().display(),
-        cluster.config(1),
-    );
+    let mount = cluster.mount(1);
+    let program = cluster.program().display();
+    let config = cluster.config(1);
     let script = format!(
         r#"set -e; export PULSAR_CONFIG={}; cp {program} ../pulsar
         as() {{ setpriv --reuid 4321 --regid 4321 --groups 77 "$@"; }}
@@ -260,10 +259,8 @@ fn a_restore_passes_borders() {
         copies: 1,
         ..Options::default()
     });
-    let (mount, limited) = (
-        cluster.mount(1),
-        cluster.mount(1).join("q").display().to_string(),
-    );
+    let mount = cluster.mount(1);
+    let limited = cluster.mount(1).join("q").display().to_string();
     sh(&mount, "mkdir -p q out/dir; echo kept > out/dir/file");
     let before = sh(&mount, LIST);
     pulsar(&cluster, 1, &["snapshot", "create", "dev", "s"]);
@@ -285,9 +282,8 @@ fn a_restore_lists_accounts_above_their_limits() {
         copies: 1,
         ..Options::default()
     });
-    let (mount, path) = (cluster.mount(1), |dir| {
-        cluster.mount(1).join(dir).display().to_string()
-    });
+    let mount = cluster.mount(1);
+    let path = |dir| cluster.mount(1).join(dir).display().to_string();
     sh(&mount, "mkdir -p top/in; cd top/in; mkdir a b c d e f g h");
     pulsar(
         &cluster,

@@ -67,7 +67,9 @@ fn creates_succeed_despite_a_lost_mirror() {
                 write_synced(&dir.join("0"), &contents(0));
             });
             took("the others", || {
-                (1..FILES).for_each(|i| write_synced(&dir.join(i.to_string()), &contents(i)))
+                for i in 1..FILES {
+                    write_synced(&dir.join(i.to_string()), &contents(i));
+                }
             });
         });
         let mount = cluster.mount(node);
@@ -92,9 +94,9 @@ fn creates_succeed_despite_a_lost_mirror() {
     cluster.wait_healthy();
     for node in left {
         let dir = cluster.mount(lost[0]).join(format!("of-{node}"));
-        (0..FILES).for_each(|i| {
+        for i in 0..FILES {
             assert!(fs::read(dir.join(i.to_string())).expect("the file exists") == contents(i))
-        });
+        }
     }
     cluster.fsck(1);
 }

@@ -154,7 +154,8 @@ fn script(nodes: usize, script: &str) {
         nodes,
         ..Options::default()
     });
-    let (program, config) = (cluster.program().display(), cluster.config(1));
+    let program = cluster.program().display();
+    let config = cluster.config(1);
     let script = format!(
         "program='{program}'; export PULSAR_CONFIG='{}'{PREAMBLE}{script}",
         config.display()
@@ -247,5 +248,7 @@ fn a_cut_off_site_overwrites_nothing() {
         output.errors,
         sites.each_ref().map(RealCluster::logs).concat()
     );
-    sites.iter().for_each(|site| site.fsck(1));
+    for site in sites.iter() {
+        site.fsck(1);
+    }
 }

@@ -79,7 +79,8 @@ impl Counter<'_> {
 
     /// Runs a job, which may send `most` requests for each of its files.
     fn count(&mut self, job: &'static str, files: usize, most: f64, run: impl FnOnce(&Self)) {
-        let (before, begun) = (self.read(), clock());
+        let before = self.read();
+        let begun = clock();
         run(self);
         let seconds = clock().saturating_sub(begun).as_secs_f64();
         // `close` does not wait for its RELEASE.
@@ -89,10 +90,8 @@ impl Counter<'_> {
             .into_iter()
             .map(|(kind, count)| ((count - before[&kind]) as f64, kind))
             .collect();
-        let (all, files) = (
-            sent.iter().map(|(count, _)| count).sum::<f64>(),
-            files as f64,
-        );
+        let all = sent.iter().map(|(count, _)| count).sum::<f64>();
+        let files = files as f64;
         assert!(
             all > 0.0 || most < 1.0,
             "the meters have missed the requests of {job}"
@@ -171,10 +170,8 @@ impl Counter<'_> {
             fs::read(path("c", i)).map(drop)
         });
 
-        let (wide, repository) = (
-            WideTree::new(&dir.join("wide"), WIDE_FILES),
-            dir.join("repository"),
-        );
+        let wide = WideTree::new(&dir.join("wide"), WIDE_FILES);
+        let repository = dir.join("repository");
         self.call(|| wide.create().and_then(|()| fs::create_dir(&repository)));
         let tar = format!("tar xf {}", source.archive().display());
         // The tree also has a directory for every ten files.
@@ -194,10 +191,8 @@ impl Counter<'_> {
 }
 
 fn check(user: u32) {
-    let (cluster, source) = (
-        RealCluster::up(&Options::default()),
-        SourceTree::new().expect("a source tree"),
-    );
+    let cluster = RealCluster::up(&Options::default());
+    let source = SourceTree::new().expect("a source tree");
     let mut counter = Counter {
         cluster: &cluster,
         user,
@@ -243,10 +238,8 @@ fn an_ordinary_user_sends_few_requests() {
 #[ignore = "needs root and /dev/fuse"]
 fn neighbours_leave_the_cache_alone() {
     let cluster = RealCluster::up(&Options::default());
-    let (second, file) = (
-        cluster.dir().join("second"),
-        cluster.mount(1).join("dir/below/file"),
-    );
+    let second = cluster.dir().join("second");
+    let file = cluster.mount(1).join("dir/below/file");
     sh(
         cluster.dir(),
         "mkdir -p second n1/dir/below; touch n1/dir/below/file",
@@ -271,7 +264,11 @@ fn neighbours_leave_the_cache_alone() {
         user: 0,
         best: Vec::new(),
     };
-    counter.count("stat", 1000, 0.0, |_| (0..1000).for_each(|_| _ = look()));
+    counter.count("stat", 1000, 0.0, |_| {
+        for _ in 0..1000 {
+            look();
+        }
+    });
     sh(
         cluster.dir(),
         "echo new >second/dir/below/file; umount second",

@@ -109,11 +109,11 @@ fn synced_records_survive_restarts() {
     for (writer, acknowledged) in cluster.mounts().iter().zip(written) {
         let text = fs::read_to_string(log_of(writer, &cluster.mount(1))).expect("the file exists");
         let mut times = std::collections::BTreeMap::<u32, u32>::new();
-        text.lines().for_each(|line| {
+        for line in text.lines() {
             *times
                 .entry(line.parse().expect("a whole record"))
                 .or_default() += 1
-        });
+        }
         let wrong: Vec<_> = acknowledged
             .iter()
             .filter(|record| times.get(record) != Some(&1))

@@ -90,9 +90,9 @@ fn agreeing_disks_continue_with_all_members() {
     let cluster = backed_up();
     kill_in_agreement(&cluster);
     sh(cluster.dir(), "tar -xf backup.tar");
-    [1, 2]
-        .iter()
-        .for_each(|node| drop(pulsar(&cluster, *node, &["start"])));
+    for node in [1, 2].iter() {
+        drop(pulsar(&cluster, *node, &["start"]));
+    }
     assert!(advice(&cluster, 1, "no answer from n3").contains("pulsar recover"));
     is_whole(&cluster, "file", "after the backup");
 }
@@ -105,9 +105,9 @@ fn differing_disks_continue_after_recover() {
     write_synced(&cluster.mount(2).join("late"), b"without n1");
     cluster.stop(&[2, 3]);
     sh(cluster.dir(), "tar -xf backup.tar");
-    [1, 2, 3]
-        .iter()
-        .for_each(|node| drop(pulsar(&cluster, *node, &["start"])));
+    for node in [1, 2, 3].iter() {
+        drop(pulsar(&cluster, *node, &["start"]));
+    }
     let advice = advice(&cluster, 1, "the disks do not all carry the same");
     let newest = [2, 3]
         .into_iter()
@@ -142,9 +142,9 @@ fn recover_refuses_a_store_behind_running_disks() {
     write_synced(&cluster.mount(2).join("late"), b"without n1");
     cluster.stop(&[2, 3]);
     sh(cluster.dir(), "rm state/n[23]/data/raft.redb");
-    [2, 3]
-        .iter()
-        .for_each(|node| drop(pulsar(&cluster, *node, &["start"])));
+    for node in [2, 3].iter() {
+        drop(pulsar(&cluster, *node, &["start"]));
+    }
     refused(
         &cluster,
         1,
@@ -203,7 +203,9 @@ fn lost_snapshots_leave_later_ones_correct() {
         config_copy::write(&device, &config).await.expect("a write");
     };
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    (1..=3).for_each(|node| runtime.block_on(forget(node)));
+    for node in 1..=3 {
+        runtime.block_on(forget(node));
+    }
     sh(cluster.dir(), "rm state/n?/data/raft.redb");
     cluster.start(&[1, 2, 3]);
     cluster.wait_healthy();

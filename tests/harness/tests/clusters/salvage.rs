@@ -137,10 +137,8 @@ fn salvage_recovers_all_files_from_one_disk() {
 #[track_caller]
 fn both_say(cluster: &RealCluster, disks: &[&Path], code: i32, text: &str) -> String {
     let to = tempfile::tempdir_in(cluster.dir()).expect("a directory");
-    let (mut salvage, mut fsck) = (
-        Command::new(cluster.program()),
-        Command::new(cluster.program()),
-    );
+    let mut salvage = Command::new(cluster.program());
+    let mut fsck = Command::new(cluster.program());
     salvage
         .arg("salvage")
         .args(disks)
@@ -224,10 +222,9 @@ fn repairs_refuse_a_configuration_without_growth() {
                     .expect("a configuration");
                 config.next.mirror = known + 1;
                 config.mirrors.retain(|id, _| id.0 <= known);
-                config
-                    .filesystems
-                    .values_mut()
-                    .for_each(|fs| fs.mirrors.retain(|id| id.0 <= known));
+                for fs in config.filesystems.values_mut() {
+                    fs.mirrors.retain(|id| id.0 <= known);
+                }
                 mirror::config_copy::write(&device, &config)
                     .await
                     .expect("a write");
@@ -254,7 +251,8 @@ fn protected_and_damaged_disks_are_read() {
         disk_size: "256M",
         ..Options::default()
     });
-    let (disk, mount) = (cluster.disk(1), cluster.mount(1));
+    let disk = cluster.disk(1);
+    let mount = cluster.mount(1);
     // After a restart, both copies of the configuration know the file system, and the log is empty.
     sh(&mount, "touch f; sync f .");
     cluster.stop(&[1]);

@@ -158,7 +158,8 @@ grep text copy/f
 
 fn run(script: &str) {
     let cluster = RealCluster::up(&Options::default());
-    let (program, config) = (cluster.program().display(), cluster.config(1));
+    let program = cluster.program().display();
+    let config = cluster.config(1);
     let script = format!(
         "program='{program}'; export PULSAR_CONFIG='{}'{PREAMBLE}{script}",
         config.display()

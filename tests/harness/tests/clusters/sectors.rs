@@ -21,11 +21,9 @@ fn contents(file: u64, block: u64) -> Vec<u8> {
 
 /// Finds the blocks of the files on a disk.
 fn places(image: &Path) -> BTreeMap<(u64, u64), u64> {
-    let (file, mut found, mut data) = (
-        File::open(image).expect("an image"),
-        BTreeMap::new(),
-        vec![0; BLOCK],
-    );
+    let file = File::open(image).expect("an image");
+    let mut found = BTreeMap::new();
+    let mut data = vec![0; BLOCK];
     for at in 0..file.metadata().expect("its size").len() / BLOCK as u64 {
         file.read_exact_at(&mut data, at * BLOCK as u64)
             .expect("a block");
@@ -90,9 +88,9 @@ fn new_disks_get_all_readable_blocks() {
     cluster.start(&[]);
     cluster.wait_healthy();
     // The last node to stop has the current copies.
-    [loses, third, keeps]
-        .into_iter()
-        .for_each(|node| cluster.stop(&[node]));
+    for node in [loses, third, keeps] {
+        cluster.stop(&[node]);
+    }
     let both: Vec<_> = on[keeps - 1]
         .iter()
         .filter(|(block, _)| on[loses - 1].contains_key(block))
@@ -145,7 +143,8 @@ fn new_disks_get_all_readable_blocks() {
     let lost: BTreeSet<_> = chosen.into_keys().copied().collect();
     let check = |nodes: &[usize]| {
         for node in nodes {
-            let (mount, lost) = (cluster.mount(*node), lost.clone());
+            let mount = cluster.mount(*node);
+            let lost = lost.clone();
             within(Duration::from_secs(60), "reading all files", move || {
                 assert_eq!(unreadable(&mount), lost)
             });

@@ -168,7 +168,8 @@ fn addresses_follow_their_service() {
         ("kill", "start"),
         ("stop", "start"),
     ] {
-        let (old, client) = (owner, owner % 3 + 1);
+        let old = owner;
+        let client = owner % 3 + 1;
         let pid = ask(&cluster, client, "10.77.0.80").split_off(3);
         cluster.verb(fault, &[old]);
         (owner, term) = owner_after(&cluster, client, "echo", term);
@@ -223,7 +224,8 @@ fn an_old_owner_changes_no_file() {
     );
     let (mut owner, mut term) = owner_after(&cluster, 1, "writer", 0);
     for (fault, remedy) in [("pause", "resume"), ("cut", "heal"), ("crash", "start")] {
-        let (old, other) = (owner, owner % 3 + 1);
+        let old = owner;
+        let other = owner % 3 + 1;
         cluster.verb(fault, &[old]);
         // The successor changes each file once, so it would not hide a late change.
         sh(&cluster.mount(other), "touch rest; sync rest");
@@ -304,7 +306,9 @@ print(*answers, end='')",
 #[ignore = "needs root and /dev/fuse"]
 fn nodes_run_only_what_they_allow() {
     let cluster = RealCluster::up(&Options::default());
-    (1..=3).for_each(|node| _ = on(&cluster, node, "allow --none"));
+    for node in 1..=3 {
+        on(&cluster, node, "allow --none");
+    }
     assert_eq!(
         on(&cluster, 1, "ha status"),
         "no services; 'pulsar ha add' makes one\n"
@@ -416,10 +420,8 @@ fn failures_restart_a_service_then_move_it() {
             hooks.display()
         ),
     );
-    let (dir, sick) = (
-        cluster.mount(1),
-        "test -e sick-$PULSAR_NODE && exit 3; echo $$ >pid; exec sleep 999",
-    );
+    let dir = cluster.mount(1);
+    let sick = "test -e sick-$PULSAR_NODE && exit 3; echo $$ >pid; exec sleep 999";
     pulsar(
         &cluster,
         1,
@@ -586,7 +588,8 @@ fn services_end_in_order_with_their_cluster() {
 #[ignore = "long: takes much processor time"]
 fn apply_changes_only_what_differs() {
     let cluster = RealCluster::up(&Options::default());
-    let (dir, file) = (cluster.mount(1), cluster.dir().join("state/services.toml"));
+    let dir = cluster.mount(1);
+    let file = cluster.dir().join("state/services.toml");
     let section = |name: &str, rest: &str| {
         let command = "trap 'echo -$PULSAR_SERVICE >>diary; exit' TERM; echo +$PULSAR_SERVICE \
                        >>diary; sleep 999 & wait";
@@ -775,9 +778,8 @@ fn addresses_change_without_a_restart() {
 #[ignore = "needs root and /dev/fuse"]
 fn the_administrator_tunes_and_repairs_a_service() {
     let cluster = RealCluster::up(&Options::default());
-    let (dir, code) = (cluster.mount(1), |line: &str| {
-        cluster.pulsar(2, &words(line)).unwrap().code
-    });
+    let dir = cluster.mount(1);
+    let code = |line: &str| cluster.pulsar(2, &words(line)).unwrap().code;
     let diary = || sh(&dir, "touch diary; cat diary; rm diary").replace('\n', " ");
     let script = "trap 'echo reload >>diary' HUP; trap 'echo int >>diary; exit' USR1; echo $$ \
                   >pid; while :; do sleep 999 & wait; done";

@@ -62,7 +62,9 @@ fn all_nodes_see_the_same_trees() {
     let scratch = tempfile::tempdir().expect("a directory");
     make_tree(scratch.path());
     let source = scratch.path().display();
-    let (n1, n2, n3) = (cluster.mount(1), cluster.mount(2), cluster.mount(3));
+    let n1 = cluster.mount(1);
+    let n2 = cluster.mount(2);
+    let n3 = cluster.mount(3);
 
     // The other nodes see a copied tree at once.
     sh(&n1, &format!("cp -r {source}/include inc"));
@@ -165,7 +167,8 @@ fn appends_from_two_nodes_all_arrive() {
                     .append(true)
                     .open(path)
                     .expect("the file can be opened");
-                let (mut n, end) = (0u64, clock() + Duration::from_secs(SECONDS));
+                let mut n = 0u64;
+                let end = clock() + Duration::from_secs(SECONDS);
                 while clock() < end {
                     let record = format!("<{node}:{n}:{}>\n", "x".repeat((n % 300) as usize));
                     file.write_all(record.as_bytes())
@@ -189,10 +192,8 @@ fn appends_from_two_nodes_all_arrive() {
             .expect("a whole record")
             .split(':')
             .collect();
-        let (node, n): (u64, u64) = (
-            fields[0].parse().expect("a number"),
-            fields[1].parse().expect("a number"),
-        );
+        let node: u64 = fields[0].parse().expect("a number");
+        let n: u64 = fields[1].parse().expect("a number");
         assert_eq!(fields[2].len() as u64, n % 300, "torn: {line}");
         let expected = next.get_mut(&node).expect("a writer");
         assert_eq!(n, *expected, "record lost, duplicated or out of order");

@@ -46,12 +46,11 @@ fn snapshots_show_old_files_until_deleted() {
         nodes: 2,
         ..Options::default()
     });
-    let (one, two, pinned) = (
-        cluster.mount(1),
-        cluster.mount(2),
-        cluster.dir().join("pinned"),
-    );
-    let (old, place) = (two.join(".snapshots/s"), pinned.display().to_string());
+    let one = cluster.mount(1);
+    let two = cluster.mount(2);
+    let pinned = cluster.dir().join("pinned");
+    let old = two.join(".snapshots/s");
+    let place = pinned.display().to_string();
     sh(&one, FILL);
     let before = described(&one);
     assert!(!two.join(".snapshots").exists());
@@ -125,7 +124,8 @@ fn snapshots_show_old_files_until_deleted() {
             .open(dir.join("a/small"))
             .expect("it opens")
     };
-    let (files, mut buffer) = ([open(&old), open(&pinned)], [0; 4]);
+    let files = [open(&old), open(&pinned)];
+    let mut buffer = [0; 4];
     let mut read = |file: &File| file.read_exact_at(&mut buffer, 0).map(|()| buffer);
     pulsar(&cluster, 2, &["restart"]);
     assert!(
@@ -157,7 +157,8 @@ fn salvage_copies_a_snapshot() {
         copies: 1,
         ..Options::default()
     });
-    let (mount, to) = (cluster.mount(1), cluster.dir().join("saved"));
+    let mount = cluster.mount(1);
+    let to = cluster.dir().join("saved");
     sh(&mount, FILL);
     // The accounts are an inode without a name, but no lost file.
     pulsar(
@@ -197,7 +198,8 @@ fn flags_bind_open_files_on_other_nodes() {
         nodes: 2,
         ..Options::default()
     });
-    let (one, two) = (cluster.mount(1), cluster.mount(2));
+    let one = cluster.mount(1);
+    let two = cluster.mount(2);
     sh(
         &one,
         "echo text > file; mkdir dir; touch dir/in; chown 77 file",
@@ -264,15 +266,13 @@ fn no_snapshot_has_a_gap() {
     const SNAPSHOTS: usize = 6;
     let cluster = RealCluster::up(&Options::default());
     let mounts = cluster.mounts();
-    mounts.iter().enumerate().for_each(|(node, mount)| {
+    for (node, mount) in mounts.iter().enumerate() {
         fs::create_dir(mount.join(node.to_string())).expect("a directory")
-    });
+    }
     within(SOON, "the chain", move || {
-        let (written, is_over, path) = (
-            AtomicUsize::new(0),
-            AtomicBool::new(false),
-            |link: usize| format!("{}/{link}", link % 3),
-        );
+        let written = AtomicUsize::new(0);
+        let is_over = AtomicBool::new(false);
+        let path = |link: usize| format!("{}/{link}", link % 3);
         let bounds = std::thread::scope(|scope| {
             scope.spawn(|| {
                 for link in (0..20_000).take_while(|_| !is_over.load(SeqCst)) {

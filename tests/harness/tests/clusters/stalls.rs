@@ -53,9 +53,9 @@ fn sync_and_stat(cluster: &RealCluster, mib: usize, harm: impl FnOnce()) -> [Joi
 
 fn finish(calls: [JoinHandle<()>; 2]) {
     within(SOON, "the calls", || {
-        calls
-            .into_iter()
-            .for_each(|call| call.join().expect("the call succeeds"))
+        for call in calls {
+            call.join().expect("the call succeeds");
+        }
     });
 }
 

@@ -44,13 +44,11 @@ struct Caller(tokio::runtime::Runtime, Client<tokio::net::TcpStream>);
 
 impl Caller {
     fn try_new(cluster: &RealCluster, node: usize) -> Option<Caller> {
-        let (runtime, stream) = (
-            tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()
-                .ok()?,
-            connect(cluster, node)?,
-        );
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .ok()?;
+        let stream = connect(cluster, node)?;
         stream.set_nonblocking(true).ok()?;
         let stream = runtime
             .block_on(async { tokio::net::TcpStream::from_std(stream) })
@@ -97,7 +95,8 @@ fn histories_are_linearizable_through_deaths() {
         1,
         "kv add s --listen 6379 --partitions 2 --on n2,n3",
     );
-    let (history, is_over) = (History::default(), AtomicBool::new(false));
+    let history = History::default();
+    let is_over = AtomicBool::new(false);
     let client = |node: usize, seed: u64| {
         let mut rng = Rng::new(seed);
         while !is_over.load(Ordering::Relaxed) {
@@ -132,7 +131,9 @@ fn histories_are_linearizable_through_deaths() {
                 cluster.verb(cure, &[owner]);
                 cluster.wait_in_sync();
             }
-            (1..=3).for_each(|node| _ = on(&cluster, node, "restart"));
+            for node in 1..=3 {
+                on(&cluster, node, "restart");
+            }
             probe.ask("dbsize");
         });
         let ended = faults.join();
@@ -160,10 +161,8 @@ fn sessions_outlive_a_restart() {
             cluster.dir().display()
         ),
     );
-    let (mut caller, mut blocked) = (
-        Caller::new(&cluster, 2),
-        BufReader::new(connect(&cluster, 2).unwrap()),
-    );
+    let mut caller = Caller::new(&cluster, 2);
+    let mut blocked = BufReader::new(connect(&cluster, 2).unwrap());
     assert!(caller.ask("get a").starts_with("NOAUTH"));
     assert_eq!(
         caller.ask("auth secret;select 3;set a 1 ex 1000;multi;incr a"),
@@ -173,7 +172,9 @@ fn sessions_outlive_a_restart() {
         .get_mut()
         .write_all(b"auth secret\r\nblpop queue 0\r\n")
         .unwrap();
-    (1..=3).for_each(|node| _ = on(&cluster, node, "restart"));
+    for node in 1..=3 {
+        on(&cluster, node, "restart");
+    }
     assert_eq!(caller.ask("exec"), "2");
     assert!((900..=1000).contains(&caller.ask("ttl a").parse().unwrap()));
     caller.ask("select 0;rpush queue item");
@@ -232,9 +233,12 @@ fn scripts_run_as_nobody_within_limits() {
 fn slow_reads_and_large_replies_harm_nobody() {
     let cluster = with_network();
     on(&cluster, 1, "kv add s --listen 6379 --on n1");
-    let (mut caller, mut pipe) = (Caller::new(&cluster, 2), connect(&cluster, 3).unwrap());
+    let mut caller = Caller::new(&cluster, 2);
+    let mut pipe = connect(&cluster, 3).unwrap();
     let name = "a".repeat(1000);
-    (0..1000).for_each(|number| _ = caller.ask(&format!("set {name}{number} x")));
+    for number in 0..1000 {
+        caller.ask(&format!("set {name}{number} x"));
+    }
     pipe.write_all(
         format!("keys *{}b*\r\n", &name[..20])
             .repeat(150)
@@ -248,7 +252,9 @@ fn slow_reads_and_large_replies_harm_nobody() {
     assert!(!on(&cluster, 2, "events").contains("is down"));
 
     // The owner remembers this reply, although the store is empty.
-    (0..30).for_each(|_| _ = caller.ask(&format!("rpush q {}", "x".repeat(1 << 20))));
+    for _ in 0..30 {
+        caller.ask(&format!("rpush q {}", "x".repeat(1 << 20)));
+    }
     assert!(caller.ask("lpop q 30").len() > 30 << 20);
     let written = || -> u64 {
         let all = cluster
@@ -294,13 +300,11 @@ fn answers_wait_for_a_slow_link() {
         all.filter_map(|text| text.lines().find_map(peak))
             .sum::<u64>()
     };
-    let (before, mut clients) = (
-        peak_kib(),
-        Vec::from_iter((0..300).map(|_| connect(&cluster, 2).unwrap())),
-    );
-    clients
-        .iter_mut()
-        .for_each(|client| client.write_all(b"get k\r\n").unwrap());
+    let before = peak_kib();
+    let mut clients = Vec::from_iter((0..300).map(|_| connect(&cluster, 2).unwrap()));
+    for client in clients.iter_mut() {
+        client.write_all(b"get k\r\n").unwrap();
+    }
     std::thread::scope(|scope| {
         for client in clients {
             scope.spawn(|| {
@@ -338,16 +342,15 @@ fn a_store_lives_from_add_to_remove() {
     assert!(refusal(&cluster, "fs delete pulsar.journals --yes").contains("remove them first"));
     assert!(refusal(&cluster, "allow --none").contains("the listener of store s"));
     assert!(connect_to(&cluster, 2, "[::1]:6379").is_some());
-    let (mut caller, value) = (Caller::new(&cluster, 3), "x".repeat(600_000));
+    let mut caller = Caller::new(&cluster, 3);
+    let value = "x".repeat(600_000);
     caller.ask(&format!(
         "hset h f v;rpush {{a}}l 1 2;set {{a}}1 {value};set {{a}}2 {value}"
     ));
     assert!(caller.ask("set {a}3 x").starts_with("OOM"));
     soon("status tells", || codes(&cluster, 2) == ["kv_full"]);
-    let (export, file) = (
-        on(&cluster, 2, "kv export s"),
-        cluster.dir().join("state/services.toml"),
-    );
+    let export = on(&cluster, 2, "kv export s");
+    let file = cluster.dir().join("state/services.toml");
 
     fs::write(&file, on(&cluster, 1, "apply --print").replace("3M", "30M")).unwrap();
     assert!(
@@ -373,7 +376,8 @@ fn a_store_lives_from_add_to_remove() {
     soon("the port is closed", || connect(&cluster, 3).is_none());
 
     on(&cluster, 1, "kv add s --listen 6379");
-    let (mut caller, mut pipe) = (Caller::new(&cluster, 1), connect(&cluster, 2).unwrap());
+    let mut caller = Caller::new(&cluster, 1);
+    let mut pipe = connect(&cluster, 2).unwrap();
     assert_eq!(caller.ask("dbsize"), "0");
     pipe.write_all(format!("{}\r\nquit\r\n", export.trim_end()).as_bytes())
         .unwrap();
@@ -397,8 +401,11 @@ fn a_full_pool_refuses_only_growth() {
         ..Options::default()
     });
     on(&cluster, 1, "kv add s --listen 6379");
-    let (mut caller, value) = (Caller::new(&cluster, 2), "x".repeat(1 << 20));
-    (0..20).for_each(|number| _ = caller.ask(&format!("set early{number} {value}")));
+    let mut caller = Caller::new(&cluster, 2);
+    let value = "x".repeat(1 << 20);
+    for number in 0..20 {
+        caller.ask(&format!("set early{number} {value}"));
+    }
     inside(
         &cluster,
         1,

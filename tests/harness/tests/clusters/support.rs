@@ -61,7 +61,8 @@ fn doctor_reports_mistakes_but_no_secrets() {
         "{report}"
     );
     cluster.start(&[1]);
-    let (events, start) = (sh("\"$P\" events"), sh("\"$P\" start 2>&1"));
+    let events = sh("\"$P\" events");
+    let start = sh("\"$P\" start 2>&1");
     for warning in ["remains n1", "exceeds this machine's memory", "chmod go-rw"] {
         assert!(
             events.contains(warning) && report.contains(warning),

@@ -40,7 +40,8 @@ fn order(cluster: &RealCluster, node: usize, order: &Value) -> Value {
 #[ignore = "needs root and /dev/fuse"]
 fn only_a_taken_volume_gets_a_fence() {
     let cluster = RealCluster::up(&Options::default());
-    let (near, far) = (cluster.mount(1), cluster.mount(2));
+    let near = cluster.mount(1);
+    let far = cluster.mount(2);
     let volume = |name: &str| {
         sh(&near, &format!("mkdir {name}"));
         pulsar(
@@ -72,7 +73,8 @@ fn only_a_taken_volume_gets_a_fence() {
         );
         !told.is_empty()
     };
-    let (taken, spared) = (volume("taken"), volume("spared"));
+    let taken = volume("taken");
+    let spared = volume("spared");
     assert!(is_granted(take(2, taken, None)) && is_granted(take(2, spared, None)));
     assert_eq!(take(1, taken, None)["in_the_way"][0]["node"], "n2");
     refused(

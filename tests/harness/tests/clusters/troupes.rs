@@ -132,9 +132,9 @@ fn sums_survive_deaths_lies_and_repetitions() {
 #[ignore = "long: takes much processor time"]
 fn a_nested_call_happens_once() {
     let cluster = with_network();
-    ["a", "b --replicas 1"]
-        .iter()
-        .for_each(|options| add(&cluster, options));
+    for options in ["a", "b --replicas 1"].iter() {
+        add(&cluster, options);
+    }
     assert_eq!(
         [call(&cluster, 2, "a", "b 5"), call(&cluster, 3, "a", "b 2")],
         ["5 5", "7 7"]
@@ -172,10 +172,8 @@ fn a_restart_stops_at_another_reply() {
         )
         .contains("another reply to call 2")
     );
-    let (file, old) = (
-        cluster.dir().join("state/all.toml"),
-        on(&cluster, 1, "apply --print"),
-    );
+    let file = cluster.dir().join("state/all.toml");
+    let old = on(&cluster, 1, "apply --print");
     fs::write(&file, old.replace("\"1\"]", "\"2\"]")).unwrap();
     assert!(refusal(&cluster, &format!("apply {}", file.display())).contains("--accept-loss"));
     assert_eq!(
@@ -261,7 +259,9 @@ fn status_warns_of_clocks_and_long_logs() {
     );
 
     let line = "x".repeat(120_000);
-    (0..9).for_each(|_| _ = call(&cluster, 1, "a", &line));
+    for _ in 0..9 {
+        call(&cluster, 1, "a", &line);
+    }
     assert!(refusal(&cluster, "troupe call a x").contains("no effect"));
     soon("status tells", || codes(&cluster, 2) == ["troupe_full"]);
     let file = cluster.dir().join("state/all.toml");

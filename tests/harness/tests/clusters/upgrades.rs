@@ -86,7 +86,8 @@ fn helpers_and_daemons_of_both_versions_agree() {
         return;
     };
     let (installed, cluster) = running(&previous);
-    let (dir, new) = (cluster.dir(), cluster.program().display().to_string());
+    let dir = cluster.dir();
+    let new = cluster.program().display().to_string();
     let mount = |helper: &str| {
         sh(
             dir,
@@ -137,7 +138,8 @@ fn an_upgrade_keeps_a_mounts_source() {
         return;
     };
     let (installed, cluster) = running(&previous);
-    let (dir, new) = (cluster.dir(), cluster.program().display().to_string());
+    let dir = cluster.dir();
+    let new = cluster.program().display().to_string();
     let shown = |node| {
         sh(
             dir,
@@ -203,17 +205,17 @@ fn new_features_wait_for_the_last_node() {
     sh(dir, "echo one > n3/file");
     upgrade(1);
     upgrade(2);
-    first_uses
-        .iter()
-        .for_each(|command| refused(&cluster, 1, command, "upgrade or start n3"));
+    for command in first_uses.iter() {
+        refused(&cluster, 1, command, "upgrade or start n3");
+    }
     sh(
         dir,
         "chattr +i n1/file 2>&1 | grep 'not supported'; echo two >> n3/file",
     );
     upgrade(3);
-    first_uses
-        .iter()
-        .for_each(|command| drop(pulsar(&cluster, 1, command)));
+    for command in first_uses.iter() {
+        drop(pulsar(&cluster, 1, command));
+    }
     sh(
         dir,
         "echo three >> n3/file; chattr +i n1/file; rm n3/file 2>&1 | grep 'not permitted'; chattr \
@@ -259,9 +261,9 @@ fn nodes_upgrade_one_by_one() {
                 .into_iter()
                 .map(|(other, load)| (other, load.stop()))
                 .collect();
-            written
-                .into_iter()
-                .for_each(|(other, files)| check(cluster.mount(node).join(name(other)), files));
+            for (other, files) in written {
+                check(cluster.mount(node).join(name(other)), files);
+            }
         }
         pulsar(&cluster, 2, &["fs", "set", "dev", "limit=none"]);
         cluster.fsck(2);
@@ -272,7 +274,8 @@ fn nodes_upgrade_one_by_one() {
 fn upgrade_the_package_of(commit: &str) {
     let Some(_) = release(commit) else { return };
     let dir = tempfile::tempdir_in(harness::cluster::base()).expect("a directory");
-    let (build, program) = (source("packaging/debian/build"), harness::cluster::pulsar());
+    let build = source("packaging/debian/build");
+    let program = harness::cluster::pulsar();
     let package = sh(
         dir.path(),
         &format!(

@@ -41,10 +41,8 @@ fn docker(
     // The whole path may be too long for a socket's address.
     let dir = std::fs::File::open(run_dir(cluster, node)).expect("the driver's directory");
     let socket = format!("/proc/self/fd/{}/docker.sock", dir.as_raw_fd());
-    let (body, mut answer) = (
-        json!({ "Name": "db", "ID": "c1", "Opts": options }).to_string(),
-        String::new(),
-    );
+    let body = json!({ "Name": "db", "ID": "c1", "Opts": options }).to_string();
+    let mut answer = String::new();
     let request = format!(
         "POST /VolumeDriver.{call} HTTP/1.1\r\nContent-Length: {}\r\n\r\n{body}",
         body.len()

@@ -149,16 +149,14 @@ mod tests {
             len: 1,
             fill: 1,
         };
-        let (chmod, utimes) = (
-            Op::Chmod {
-                path: path(),
-                mode: 0o600,
-            },
-            Op::Utimes {
-                path: path(),
-                mtime: 7,
-            },
-        );
+        let chmod = Op::Chmod {
+            path: path(),
+            mode: 0o600,
+        };
+        let utimes = Op::Utimes {
+            path: path(),
+            mtime: 7,
+        };
         let stat = Op::Stat { path: path() };
         oracle
             .run(
@@ -176,26 +174,25 @@ mod tests {
             let mut comparer = Comparer::with(traits);
             let mut result = Ok(());
             for (before, mtime, ctime) in steps {
-                before
-                    .iter()
-                    .for_each(|op| drop(oracle.run(0, op).unwrap()));
+                for op in before.iter() {
+                    drop(oracle.run(0, op).unwrap());
+                }
                 let right = oracle.run(0, &stat).unwrap();
                 let Reply::Stat(mut got) = right.clone() else {
                     panic!("not a stat")
                 };
-                (got.mtime, got.ctime) = ((*mtime, 0), (*ctime, 0));
+                got.mtime = (*mtime, 0);
+                got.ctime = (*ctime, 0);
                 result = result
                     .and_then(|()| comparer.compare(&stat, &Ok(right), &Ok(Reply::Stat(got))));
             }
             result
         };
-        let (fine, coarse) = (
-            Traits::default(),
-            Traits {
-                coarse_times: true,
-                ..Traits::default()
-            },
-        );
+        let fine = Traits::default();
+        let coarse = Traits {
+            coarse_times: true,
+            ..Traits::default()
+        };
         seen(
             fine,
             &[
@@ -261,15 +258,13 @@ mod tests {
                 },
             )
             .unwrap();
-        let (write, stat) = (
-            Op::Write {
-                slot: 0,
-                offset: 0,
-                len: 1,
-                fill: 1,
-            },
-            Op::Stat { path: path() },
-        );
+        let write = Op::Write {
+            slot: 0,
+            offset: 0,
+            len: 1,
+            fill: 1,
+        };
+        let stat = Op::Stat { path: path() };
         // Each step says whether the file is written first, and then the atime. All changes are
         // made in second 50.
         let mut seen = |steps: &[(bool, i64)]| {
@@ -286,7 +281,9 @@ mod tests {
                 let Reply::Stat(mut got) = right.clone() else {
                     panic!("not a stat")
                 };
-                (got.mtime, got.ctime, got.atime) = ((50, 0), (50, 0), (*atime, 0));
+                got.mtime = (50, 0);
+                got.ctime = (50, 0);
+                got.atime = (*atime, 0);
                 result = comparer.compare(&stat, &Ok(right), &Ok(Reply::Stat(got)));
             }
             result

@@ -172,7 +172,9 @@ impl Hash for Contents {
             .pages
             .iter()
             .filter_map(|(page, data)| Some((page, data.digest()?)));
-        pages.for_each(|page| page.hash(hasher));
+        for page in pages {
+            page.hash(hasher);
+        }
         u64::MAX.hash(hasher);
     }
 }

@@ -43,7 +43,8 @@ impl Oracle {
     /// A file in a set-group-id directory gets the directory's group. A subdirectory also gets the
     /// bit.
     pub(super) fn inherit_group(&mut self, ino: u64, dir: u64) {
-        let (mode, gid) = (self.node(dir).mode, self.node(dir).gid);
+        let mode = self.node(dir).mode;
+        let gid = self.node(dir).gid;
         if mode & 0o2000 != 0 {
             let node = self.node_mut(ino);
             node.gid = gid;

@@ -75,7 +75,8 @@ impl Oracle {
     /// user nor the owner of the directory owns it. This holds for root and with `O_NOFOLLOW`. It
     /// is the part of `protected_regular` and `protected_fifos` that always applies.
     pub(super) fn check_sticky_link(&self, dir: u64, link: u64) -> Result<(), i32> {
-        let (dir, owner) = (self.node(dir), self.node(link).uid);
+        let dir = self.node(dir);
+        let owner = self.node(link).uid;
         let foreign = owner != dir.uid && owner != self.actor.uid;
         if foreign && dir.mode & STICKY != 0 && dir.mode & 0o002 != 0 {
             Err(EACCES)
@@ -99,7 +100,8 @@ impl Oracle {
 
     /// Checks that the user can set this owner and group.
     pub(super) fn check_chown(&self, ino: u64, uid: u32, gid: u32) -> Result<(), i32> {
-        let (node, actor) = (self.node(ino), self.actor);
+        let node = self.node(ino);
+        let actor = self.actor;
         let own = node.uid == actor.uid && uid == node.uid && (gid == node.gid || gid == actor.gid);
         if actor.is_root() || own {
             Ok(())

@@ -252,9 +252,9 @@ impl Model for LeaseModel {
         match action {
             Action::Pass => {
                 state.step += 1;
-                (1..=NODES)
-                    .map(NodeId)
-                    .for_each(|id| state.input(id, Input::Tick));
+                for id in (1..=NODES).map(NodeId) {
+                    state.input(id, Input::Tick);
+                }
             }
             Action::Deliver => {
                 let ((from, to), wire) = state.wires.pop_first()?;
@@ -268,7 +268,9 @@ impl Model for LeaseModel {
                 state.elections -= 1;
                 let term = state.term() + 1;
                 if inherits {
-                    state.declared.iter_mut().for_each(|(of, _)| *of = term);
+                    for (of, _) in state.declared.iter_mut() {
+                        *of = term;
+                    }
                 } else {
                     state.declared.clear();
                 }

@@ -174,7 +174,8 @@ impl Model for GroupModel {
     }
 
     fn next_state(&self, last: &State, action: Action) -> Option<State> {
-        let (mut state, timing) = (last.clone(), Timing::default());
+        let mut state = last.clone();
+        let timing = Timing::default();
         match action {
             Action::Pass => {
                 state.catch_up();
@@ -183,10 +184,8 @@ impl Model for GroupModel {
             }
             Action::ServiceLease => {
                 let daemon = state.daemon.as_mut().filter(|_| last.wire.is_none())?;
-                (state.service_leases, state.lease_until) = (
-                    state.service_leases.checked_sub(1)?,
-                    state.now + timing.lease,
-                );
+                state.service_leases = state.service_leases.checked_sub(1)?;
+                state.lease_until = state.now + timing.lease;
                 let is_early = self.bug == Some(Bug::EarlyWarning);
                 let stored = if is_early {
                     Some(daemon.tenure.marking(daemon.wants_restart))
@@ -220,26 +219,26 @@ impl Model for GroupModel {
             Action::Land => {
                 let daemon = state.daemon.as_mut()?;
                 let marking = daemon.writing.take()?;
-                (daemon.stored, state.mark) = (Some(marking), marking.mark);
+                daemon.stored = Some(marking);
+                state.mark = marking.mark;
             }
             Action::End(arrives) => {
                 // Only a supervisor that has confirmed the warning is left on purpose, and only
                 // then does the lock pass on.
                 state.has_resumed |= !state.daemon.take()?.tenure.is_warned();
-                (state.wire, state.is_closing) = (state.wire.filter(|_| arrives), true);
+                state.wire = state.wire.filter(|_| arrives);
+                state.is_closing = true;
             }
             Action::Resume if state.daemon.is_none() && !state.has_resumed => {
                 state.catch_up();
                 let tenure = Tenure::resume(&timing, state.supervisor.report().serial);
-                (state.daemon, state.has_resumed) = (
-                    Some(Daemon {
-                        tenure,
-                        wants_restart: false,
-                        stored: None,
-                        writing: None,
-                    }),
-                    true,
-                );
+                state.daemon = Some(Daemon {
+                    tenure,
+                    wants_restart: false,
+                    stored: None,
+                    writing: None,
+                });
+                state.has_resumed = true;
             }
             Action::Resume => return None,
             Action::Take => {
@@ -254,7 +253,9 @@ impl Model for GroupModel {
                     _ => state.mark,
                 };
                 (state.daemon, state.successor) = (None, Some(state.now + mark.delay(&timing)));
-                (state.steps, state.service_leases, state.plans) = (0, 0, 0);
+                state.steps = 0;
+                state.service_leases = 0;
+                state.plans = 0;
             }
         }
         Some(state)

@@ -191,8 +191,9 @@ impl State {
 
     fn grow(&mut self) -> Found {
         if self.pool == Pool::Ready {
-            (self.pool, self.block, self.revision) =
-                (Pool::Empty, Block::Unleased, self.revision + 1);
+            self.pool = Pool::Empty;
+            self.block = Block::Unleased;
+            self.revision = self.revision + 1;
         }
         Found::Something
     }
@@ -236,16 +237,15 @@ impl State {
 
     /// Returns `None` if the event cannot happen now.
     fn disturb(&mut self, action: Action) -> Option<()> {
-        let (is_entered, is_open) = (
-            self.entered == self.revision,
-            !matches!(self.block, Block::Suspect | Block::Away),
-        );
+        let is_entered = self.entered == self.revision;
+        let is_open = !matches!(self.block, Block::Suspect | Block::Away);
         match (action, self.block, self.pool) {
             (Action::Clear, _, Pool::Zeroing | Pool::Scarce) => self.pool = Pool::Ready,
             // The end of a repair begins no revision.
             (Action::Return, Block::Suspect, _) => self.block = Block::Unleased,
             (Action::Return, Block::Away, _) => {
-                (self.block, self.revision) = (Block::Unleased, self.revision + 1)
+                self.block = Block::Unleased;
+                self.revision = self.revision + 1;
             }
             (Action::OtherGrows, Block::Nowhere, Pool::Ready) => drop(self.grow()),
             (Action::OtherLeases, Block::Mine | Block::OtherUse | Block::Unleased, _) => {
@@ -260,8 +260,9 @@ impl State {
                 Block::Mine | Block::Unleased | Block::Foreign,
                 Pool::Empty,
             ) if is_entered && self.is_withholding => {
-                (self.block, self.pool, self.revision) =
-                    (Block::Nowhere, Pool::Zeroing, self.revision + 1);
+                self.block = Block::Nowhere;
+                self.pool = Pool::Zeroing;
+                self.revision = self.revision + 1;
             }
             (Action::HangOrThaw, ..) => self.is_hung ^= true,
             (Action::LoseOrRegainLease, ..) => self.is_cut_off ^= true,
@@ -345,7 +346,10 @@ impl Model for SpaceModel {
         let mut state = last.clone();
         match action {
             Action::Search => state.advance(self.bug),
-            Action::Enter => (state.entered, state.is_withholding) = (state.revision, false),
+            Action::Enter => {
+                state.entered = state.revision;
+                state.is_withholding = false;
+            }
             _ => {
                 state.disturb(action)?;
                 state.steps = 0;
@@ -436,9 +440,9 @@ mod tests {
             .checker()
             .spawn_bfs()
             .join();
-            properties.iter().for_each(|property| {
+            for property in properties.iter() {
                 assert!(checker.discovery(property).is_some(), "{bug:?}: {property}")
-            });
+            }
         };
         finds(Bug::LateIsNothing, &[NO_VAIN_GROWTH, TRUE_CAUSE]);
         finds(Bug::NoRevisions, &[TRULY_FULL]);

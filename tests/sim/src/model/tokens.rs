@@ -184,7 +184,8 @@ impl TokenModel {
         let Some(node) = state.nodes.get_mut(&id) else {
             return;
         };
-        let (mut step, mut has_written) = (Step::default(), false);
+        let mut step = Step::default();
+        let mut has_written = false;
         act(node, &mut step);
         while !step.events.is_empty() {
             for event in std::mem::take(&mut step.events) {
@@ -250,10 +251,9 @@ impl TokenModel {
             .iter_mut()
             .filter(|(other, _)| has_written && **other != id)
         {
-            other
-                .cached
-                .iter_mut()
-                .for_each(|cached| cached.is_current = false);
+            for cached in other.cached.iter_mut() {
+                cached.is_current = false;
+            }
         }
         for (to, envelope) in step.envelopes {
             state.has_yielded |= envelope
@@ -444,10 +444,11 @@ impl Model for TokenModel {
                 match node.tokens.with(NOW, step, |h, out| {
                     h.flushed_with(generation, object, Vec::new(), out)
                 }) {
-                    Some(grant) => node
-                        .cached
-                        .iter_mut()
-                        .for_each(|cached| cached.asleep = Some(grant)),
+                    Some(grant) => {
+                        for cached in node.cached.iter_mut() {
+                            cached.asleep = Some(grant);
+                        }
+                    }
                     None => node.cached = node.cached.filter(|_| keep.is_some()),
                 }
             }),
@@ -460,10 +461,8 @@ impl Model for TokenModel {
                     node.tokens.receive(NOW, from, envelope, step);
                     if self.early_release && node.using.is_some() {
                         // The operation counts as finished although it still runs.
-                        let (mode, generation) = (
-                            node.using.unwrap_or(Mode::Shared),
-                            node.tokens.holder.generation(),
-                        );
+                        let mode = node.using.unwrap_or(Mode::Shared);
+                        let generation = node.tokens.holder.generation();
                         node.tokens
                             .with(NOW, step, |h, out| h.done(generation, OBJECT, mode, out));
                     }
@@ -523,10 +522,9 @@ impl Model for TokenModel {
                 !held.contains(&Mode::Exclusive) || held.len() == 1
             }),
             Property::always("the cores' invariants hold", |_, state: &State| {
-                state
-                    .nodes
-                    .values()
-                    .for_each(|n| n.tokens.check_invariants());
+                for n in state.nodes.values() {
+                    n.tokens.check_invariants();
+                }
                 true
             }),
             Property::always("each request is granted", |model, state: &State| {

@@ -27,10 +27,8 @@ impl Times {
     async fn of<T>(&self, call: impl Future<Output = fs::Result<T>>) -> fs::Result<T> {
         let began = Instant::now();
         let result = call.await;
-        let (took, mut all) = (
-            began.elapsed().div_duration_f64(MILLISECOND),
-            self.0.borrow_mut(),
-        );
+        let took = began.elapsed().div_duration_f64(MILLISECOND);
+        let mut all = self.0.borrow_mut();
         let place = all.partition_point(|other| *other < took);
         all.insert(place, took);
         result
@@ -78,7 +76,9 @@ async fn on_all(program: impl AsyncFn(usize) -> fs::Result<()>) -> fs::Result<()
 fn with_kernels(test: impl AsyncFnOnce(&World, &[Kernel; 3]) -> fs::Result<()>) {
     let solid_state = disks(25 * u64::from(SLOWDOWN), 500 * u64::from(SLOWDOWN));
     with_slowed_cluster(SLOWDOWN, solid_state, async |world, nodes| {
-        nodes.iter().for_each(|fs| fs.keep_replaced());
+        for fs in nodes.iter() {
+            fs.keep_replaced();
+        }
         let kernels = nodes.map(|fs| Kernel {
             fs,
             delay: Duration::from_micros(25) * SLOWDOWN,
@@ -107,10 +107,8 @@ fn uploads_do_not_stall_a_listing() {
         kernels[1].fs.sync().await?;
         let [uploads, removals, listings, stats] = <[Times; 4]>::default();
         let upload = async |node: usize, n: usize| {
-            let (draft, path) = (
-                format!("top/.part{node}.{n}"),
-                format!("top/{node}.{}", n + 100),
-            );
+            let draft = format!("top/.part{node}.{n}");
+            let path = format!("top/{node}.{}", n + 100);
             uploads
                 .of(save(&kernels[node], &draft, &path, 16 << 10))
                 .await?;
@@ -250,7 +248,8 @@ fn moves_at_two_depths_never_stall() {
 fn links_and_removals_never_stall() {
     with_kernels(async |_, kernels| {
         // The token of this file comes before that of the directory.
-        let (dir, file) = ("top/dir", "file");
+        let dir = "top/dir";
+        let file = "file";
         assert!(kernels[0].put(file, 0).await? < kernels[0].make(dir, NewNode::Directory).await?);
         let calls = Times::default();
         let step = async |node: usize| {
@@ -276,7 +275,8 @@ fn workers_share_a_queue() {
             kernels[0].make(dir, NewNode::Directory).await?;
         }
         let deliver = async |node: usize, n: usize| {
-            let (kernel, draft) = (&kernels[node], format!("top/tmp/{node}.{n}"));
+            let kernel = &kernels[node];
+            let draft = format!("top/tmp/{node}.{n}");
             kernel
                 .fs
                 .fsync(kernel.put(&draft, 2048).await?, false)
@@ -286,11 +286,9 @@ fn workers_share_a_queue() {
         for n in 0..30 {
             deliver(n % 3, 1000 + n).await?;
         }
-        let (jobs, rng, candidates) = (
-            Times::default(),
-            RefCell::new(Rng::new(1)),
-            <[RefCell<Vec<String>>; 3]>::default(),
-        );
+        let jobs = Times::default();
+        let rng = RefCell::new(Rng::new(1));
+        let candidates = <[RefCell<Vec<String>>; 3]>::default();
         let take = async |node: usize| loop {
             if candidates[node].borrow().is_empty() {
                 let mut names = kernels[node].list("top/new").await?;
@@ -333,7 +331,8 @@ fn workers_share_a_queue() {
 #[test]
 fn writers_share_a_directory_evenly() {
     with_kernels(async |_, kernels| {
-        let ([stats, removals], creates) = (<[Times; 2]>::default(), <[Times; 3]>::default());
+        let [stats, removals] = <[Times; 2]>::default();
+        let creates = <[Times; 3]>::default();
         let create = async |node: usize, n| {
             creates[node]
                 .of(kernels[node].put(&format!("top/{node}.{n}"), 0))
@@ -352,9 +351,9 @@ fn writers_share_a_directory_evenly() {
             Ok(())
         })
         .await?;
-        creates
-            .iter()
-            .for_each(|times| times.assert_no_stall("a create"));
+        for times in creates.iter() {
+            times.assert_no_stall("a create");
+        }
         stats.assert_no_stall("a stat");
         removals.assert_no_stall("a removal");
         assert!(creates.iter().all(|times| times.per_second() >= 800));
@@ -372,7 +371,8 @@ fn nodes_read_only_changed_pages_again() {
         for kernel in kernels {
             kernel.read(file, 0, PAGES as u32 * 4096).await?;
         }
-        let (calls, rng) = (Times::default(), RefCell::new(Rng::new(1)));
+        let calls = Times::default();
+        let rng = RefCell::new(Rng::new(1));
         let call = async |kernel: &Kernel| {
             let at = rng.borrow_mut().below(PAGES) * 4096;
             let is_write = rng.borrow_mut().percent(30);

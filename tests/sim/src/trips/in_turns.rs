@@ -48,7 +48,8 @@ async fn trips(
 
 /// A request of PHP: it locks the file of its session, reads it, and writes it back.
 async fn session(world: &World, kernels: &[Kernel], node: usize) -> fs::Result<()> {
-    let (kernel, (locks, _)) = (&kernels[node], world.node(node).expect("a node").locks());
+    let kernel = &kernels[node];
+    let (locks, _) = world.node(node).expect("a node").locks();
     let file = kernel.open("top/session").await?;
     let target = LockTarget {
         object: file.object(),
@@ -130,11 +131,9 @@ fn a_queue_takes_six_hand_overs() {
             } else {
                 before
             };
-            let (kernel, draft, claimed) = (
-                &kernels[n % 3],
-                format!("top/tmp/{n}"),
-                format!("top/cur/{n}"),
-            );
+            let kernel = &kernels[n % 3];
+            let draft = format!("top/tmp/{n}");
+            let claimed = format!("top/cur/{n}");
             kernel
                 .fs
                 .fsync(kernel.put(&draft, 2048).await?, false)

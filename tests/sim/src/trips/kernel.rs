@@ -39,9 +39,11 @@ impl Kernel {
 
     /// Follows a path up to its last name.
     async fn walk<'a>(&self, path: &'a str) -> Result<(Ino, &'a str)> {
-        let (mut dir, mut rest) = (self.fs.root(), path);
+        let mut dir = self.fs.root();
+        let mut rest = path;
         while let Some((name, below)) = rest.split_once('/') {
-            (dir, rest) = (self.find(dir, name).await?.ok_or(FsError::NotFound)?, below);
+            dir = self.find(dir, name).await?.ok_or(FsError::NotFound)?;
+            rest = below;
             self.check_permissions(dir).await?;
         }
         Ok((dir, rest))
@@ -122,7 +124,8 @@ impl Kernel {
     }
 
     pub(super) async fn link(&self, from: &str, to: &str) -> Result<()> {
-        let (file, (dir, name)) = (self.stat(from).await?, self.walk(to).await?);
+        let file = self.stat(from).await?;
+        let (dir, name) = self.walk(to).await?;
         self.find(dir, name).await?;
         self.check_permissions(dir).await?;
         self.request(self.fs.link(file, dir, name.as_bytes()))
@@ -131,12 +134,14 @@ impl Kernel {
     }
 
     pub(super) async fn rename(&self, from: &str, to: &str) -> Result<()> {
-        let ((dir, name), (new_dir, new_name)) = (self.walk(from).await?, self.walk(to).await?);
+        let (dir, name) = self.walk(from).await?;
+        let (new_dir, new_name) = self.walk(to).await?;
         self.find(dir, name).await?.ok_or(FsError::NotFound)?;
         self.find(new_dir, new_name).await?;
         self.check_permissions(dir).await?;
         self.check_permissions(new_dir).await?;
-        let (caller, flags) = (Caller::default(), RenameFlags::Replace);
+        let caller = Caller::default();
+        let flags = RenameFlags::Replace;
         self.request(self.fs.rename(
             &caller,
             dir,
@@ -150,14 +155,13 @@ impl Kernel {
 
     /// The names in a directory, without its dots.
     pub(super) async fn list(&self, path: &str) -> Result<Vec<String>> {
-        let (dir, mut entries) = (self.open(path).await?, Vec::<DirEntry>::new());
+        let dir = self.open(path).await?;
+        let mut entries = Vec::<DirEntry>::new();
         for (detail, most) in std::iter::once((Detail::AtHand, LISTED[0]))
             .chain(std::iter::repeat((Detail::Names, LISTED[1])))
         {
-            let (cookie, before) = (
-                entries.last().map_or(0, |last| last.next_cookie),
-                entries.len(),
-            );
+            let cookie = entries.last().map_or(0, |last| last.next_cookie);
+            let before = entries.len();
             let mut sink = |entry| {
                 entries.push(entry);
                 entries.len() < before + most

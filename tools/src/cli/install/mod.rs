@@ -132,10 +132,9 @@ pub(super) fn uninstall(args: &InstallArgs) -> Outcome<u8> {
         return Ok(0);
     }
     if args.dry_run {
-        guards(&args.root, None)
-            .iter()
-            .chain(&paths)
-            .for_each(|path| say!("would remove {}", path.display()));
+        for path in guards(&args.root, None).iter().chain(&paths) {
+            say!("would remove {}", path.display());
+        }
         updatedb::set(&args.root, false, true);
         return Ok(0);
     }
@@ -176,7 +175,8 @@ fn stop_node(args: &InstallArgs) -> Outcome<()> {
     driver.iter().for_each(super::volume::unmount_unused);
     // After a forced unmount, programs would write into the directory below.
     if let Some(mount) = daemon::mounts::table::mounted().unwrap_or_default().first() {
-        let (name, dir) = (mount.name(), mount.dir.display());
+        let name = mount.name();
+        let dir = mount.dir.display();
         bail!("{name} is still mounted on {dir}; unmount it first, and remove it from /etc/fstab");
     }
     if args.no_stop {

@@ -87,7 +87,8 @@ fn write(file: &Path, text: &str) -> io::Result<()> {
 /// Adds the types to the list, or removes them. A failure is only a warning, because Pulsar works
 /// without this.
 pub(super) fn set(root: &Path, is_listed: bool, dry_run: bool) {
-    let (file, types) = (root.join(FILE), MOUNT_TYPES.join(" and "));
+    let file = root.join(FILE);
+    let types = MOUNT_TYPES.join(" and ");
     let change = if is_listed {
         format!("add {types} to PRUNEFS")
     } else {

@@ -39,10 +39,8 @@ pub(super) fn serve(place: &Place, detach: bool) -> Outcome<u8> {
             .map(|_| 0)
             .context(|| "cannot start the driver".into());
     }
-    let (volumes, driver) = (
-        open(place)?,
-        Driver::of(&Settings::load(&place.config_file())?),
-    );
+    let volumes = open(place)?;
+    let driver = Driver::of(&Settings::load(&place.config_file())?);
     umask(Mode::S_IRWXG | Mode::S_IRWXO);
 
     let _ = getrlimit(Resource::RLIMIT_NOFILE)
@@ -69,10 +67,8 @@ pub(super) fn serve(place: &Place, detach: bool) -> Outcome<u8> {
 
 /// Removes the mounts that only the volumes have needed.
 pub(in crate::cli) fn unmount_unused(driver: &Driver) {
-    let (all, own) = (
-        table::mounted().unwrap_or_default(),
-        driver.run_dir.canonicalize().unwrap_or_default(),
-    );
+    let all = table::mounted().unwrap_or_default();
+    let own = driver.run_dir.canonicalize().unwrap_or_default();
     // Docker binds in its own namespaces. All other binds are in the table, and their records can
     // outlast them for some seconds.
     let mut records = std::fs::read_dir(own.join("binds"))
@@ -161,7 +157,8 @@ pub(in crate::cli) fn enable(place: &Place, part: &str, setting: &str) -> Outcom
 
 /// Fails while a container has a volume through a part of the driver.
 pub(in crate::cli) fn require_unused(place: &Place, part: &str) -> Outcome<()> {
-    let (volumes, mut nodes) = (open(place)?, BTreeSet::new());
+    let volumes = open(place)?;
+    let mut nodes = BTreeSet::new();
     for fs in volumes.filesystems().map_err(failure)? {
         let all = volumes.daemon.tenancies(&fs).or_else(|error| {
             if error.kind == Kind::NotFound {

@@ -73,7 +73,8 @@ fn tenancy(
 impl Link {
     /// Sends a request. A restart of the daemon only delays it.
     fn ask(&self, request: &Request) -> Result<Answer> {
-        let (mut patience, mut has_told) = (PATIENCE.0, false);
+        let mut patience = PATIENCE.0;
+        let mut has_told = false;
         // The snapshot of a clone waits up to a minute for an absent node.
         let mut tell = |answer: Answer| {
             if let Answer::Progress { text, total: 0, .. } = answer
@@ -185,9 +186,8 @@ impl Daemon for Link {
             return Ok(mount);
         }
         self.require_filesystem(fs)?;
-        let (dir, what) = (self.mounts.join(fs), || {
-            format!("cannot mount {fs} below {}", self.mounts.display())
-        });
+        let dir = self.mounts.join(fs);
+        let what = || format!("cannot mount {fs} below {}", self.mounts.display());
         std::fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
@@ -444,7 +444,8 @@ impl Daemon for Link {
     }
 
     fn hold_snapshot(&self, fs: &str, name: &str, tag: &str, holds: bool) -> Result<()> {
-        let (names, tag) = (vec![name.into()], tag.into());
+        let names = vec![name.into()];
+        let tag = tag.into();
         self.snapshot_order(
             fs,
             if holds {

@@ -140,7 +140,8 @@ pub(super) fn failure(error: Error) -> Failure {
 }
 
 fn link(place: &Place) -> Outcome<(Link, Settings)> {
-    let (client, config) = (place.client()?, place.config_file());
+    let client = place.client()?;
+    let config = place.config_file();
     if !nix::unistd::geteuid().is_root() {
         bail!("this command needs root; try with sudo");
     }
@@ -274,12 +275,10 @@ pub(super) fn run(place: &Place, command: VolumeCommand) -> Outcome<u8> {
                     "This returns all files of the volume {name} to {snapshot}. {present}."
                 ))?;
             }
-            let (path, mut code) = (
-                volumes
-                    .path(&Handle::Volume(name.clone()))
-                    .map_err(failure)?,
-                Ok(0),
-            );
+            let path = volumes
+                .path(&Handle::Volume(name.clone()))
+                .map_err(failure)?;
+            let mut code = Ok(0);
             let mut restore = || {
                 code = super::restore::directory(place, name.fs(), &snapshot, &path, no_save);
                 Ok(())
@@ -319,10 +318,8 @@ pub(super) fn docker(place: &Place, command: &DockerCommand) -> Outcome<u8> {
 }
 
 fn create(volumes: &Volumes, new: &NewVolume, from: Option<&str>) -> Outcome<()> {
-    let (name, from) = (
-        &new.name,
-        from.map(|from| resolve(volumes, from)).transpose()?,
-    );
+    let name = &new.name;
+    let from = from.map(|from| resolve(volumes, from)).transpose()?;
     let spec = Spec {
         size_bytes: new.size,
         is_exclusive: new.exclusive,
@@ -503,10 +500,8 @@ fn list(volumes: &Volumes, as_json: bool) -> Outcome<()> {
     let row = |own: &Listed| {
         let nodes = or_dash(Vec::from_iter(own.nodes.iter().cloned()).join(", "))
             + if own.is_exclusive { " (exclusive)" } else { "" };
-        let (used, size) = (
-            own.used_bytes.map(human).unwrap_or_default(),
-            own.size_bytes.map_or_else(|| "none".into(), human),
-        );
+        let used = own.used_bytes.map(human).unwrap_or_default();
+        let size = own.size_bytes.map_or_else(|| "none".into(), human);
         vec![
             own.name.clone(),
             or_dash(own.owner.escape_debug().to_string()),

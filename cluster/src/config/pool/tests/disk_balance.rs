@@ -31,8 +31,12 @@ fn holders(config: &Config) -> VecMap<MirrorId, usize> {
 /// it.
 fn with_siblings() -> (Config, MirrorId, NodeId) {
     let mut config = shrinkable(&[100; 3]);
-    (0..6).for_each(|_| _ = extend(&mut config));
-    (1..=3).for_each(|node| _ = add_disk(&mut config, NodeId(node), 100));
+    for _ in 0..6 {
+        extend(&mut config);
+    }
+    for node in 1..=3 {
+        add_disk(&mut config, NodeId(node), 100);
+    }
     run(&mut config, Command::Pool(PoolCommand::Balance));
     sync_all(&mut config);
     let (id, mirror) = config
@@ -112,14 +116,16 @@ fn sibling_disks_replace_no_drained_node() {
 fn random_changes_keep_copies_on_different_nodes() {
     let mut siblings = 0;
     for seed in 0..150 {
-        let (mut rng, mut config) = (Rng::new(seed), shrinkable(&[40, 60, 40]));
-        (0..6).for_each(|_| _ = extend(&mut config));
+        let mut rng = Rng::new(seed);
+        let mut config = shrinkable(&[40, 60, 40]);
+        for _ in 0..6 {
+            extend(&mut config);
+        }
         for _ in 0..200 {
-            let (config, node) = (&mut config, NodeId(rng.range(1..6) as u32));
-            let (disk, before) = (
-                DiskId(rng.range(1..u64::from(config.next.disk)) as u32),
-                holders(config),
-            );
+            let config = &mut config;
+            let node = NodeId(rng.range(1..6) as u32);
+            let disk = DiskId(rng.range(1..u64::from(config.next.disk)) as u32);
+            let before = holders(config);
             let choice = rng.below(60);
             match choice {
                 0 => down(config, node),

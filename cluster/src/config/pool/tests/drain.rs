@@ -7,7 +7,9 @@ const THIRD: Drainee = Drainee::Node(NodeId(3));
 #[test]
 fn drained_nodes_stay_empty_until_cancelled() {
     let mut config = shrinkable(&[100; 3]);
-    (0..4).for_each(|_| _ = extend(&mut config));
+    for _ in 0..4 {
+        extend(&mut config);
+    }
     assert!(drain(&mut config, THIRD, true));
     assert!(!config.is_vacant(THIRD) && !config.is_at_rest() && config.lacking().next().is_none());
     sync_all(&mut config);

@@ -26,7 +26,8 @@ fn released_space_serves_other_file_systems() {
     let mut config = shrinkable(&[100; 3]);
     create_other(&mut config, None);
     fill(&mut config);
-    let (mirrors, size) = (config.releasable(FS), config.size_of(FS));
+    let mirrors = config.releasable(FS);
+    let size = config.size_of(FS);
     let blocks = config.blocks_in(&mirrors);
     assert!(release(&mut config, mirrors.clone()));
     assert!(
@@ -48,18 +49,16 @@ fn released_space_serves_other_file_systems() {
 #[test]
 fn slow_zeroing_costs_no_space() {
     let mut config = shrinkable(&[100; 3]);
-    let (all, mirrors) = (fill(&mut config), config.releasable(FS));
+    let all = fill(&mut config);
+    let mirrors = config.releasable(FS);
     release(&mut config, mirrors);
-    config
-        .disks
-        .values_mut()
-        .for_each(|disk| _ = disk.waste.remove(0));
+    for disk in config.disks.values_mut() {
+        disk.waste.remove(0);
+    }
     assert!(config.space_for(FS) > 0 && config.is_early_to_extend(FS));
-    config
-        .disks
-        .values_mut()
-        .take(2)
-        .for_each(|disk| disk.waste.clear());
+    for disk in config.disks.values_mut().take(2) {
+        disk.waste.clear();
+    }
     while !config.is_early_to_extend(FS) {
         assert!(extend(&mut config));
     }

@@ -56,7 +56,8 @@ fn reverted_mirrors_await_repair_and_acknowledgement() {
     assert!(enable(&mut config));
     let before = config.epoch;
     revert(&mut config);
-    let (suspects, epoch) = (config.suspects(FS), config.epoch);
+    let suspects = config.suspects(FS);
+    let epoch = config.epoch;
     assert_eq!(suspects.len(), 1);
     let bytes = config
         .append_sections(postcard::to_allocvec(&config).unwrap())

@@ -48,14 +48,12 @@ impl Pair {
 
     /// Returns whether the write has sent early data.
     async fn write(&mut self, node: u64, offset: u64, bytes: &[u8]) -> bool {
-        let (fs, end) = (
-            if node == 0 {
-                &self.scene.fs
-            } else {
-                &self.other
-            },
-            offset as usize + bytes.len(),
-        );
+        let fs = if node == 0 {
+            &self.scene.fs
+        } else {
+            &self.other
+        };
+        let end = offset as usize + bytes.len();
         let before = fs.memory().early_count();
         fs.write(
             self.ino,
@@ -74,10 +72,11 @@ impl Pair {
     async fn write_around(&self, bytes: &[u8], meanwhile: impl Future<Output = ()>) -> Result<u64> {
         let fs = &self.scene.fs;
         fs.memory().delay_early(Duration::from_secs(2));
-        let (before, meanwhile) = (fs.memory().early_count(), async {
+        let before = fs.memory().early_count();
+        let meanwhile = async {
             tokio::time::sleep(Duration::from_secs(1)).await;
             meanwhile.await;
-        });
+        };
         let (written, ()) = tokio::join!(
             fs.write(self.ino, At::Offset(0), Payload::new(0, bytes), false),
             meanwhile
@@ -113,7 +112,8 @@ async fn only_shared_writers_send_early() {
     }
     assert_eq!(early, [false, true, true, false, false, false, true, true]);
     assert!(!pair.write(0, 0, &large(1)[1..]).await);
-    let (fs, before) = (pair.scene.fs.clone(), pair.scene.fs.memory().early_count());
+    let fs = pair.scene.fs.clone();
+    let before = pair.scene.fs.memory().early_count();
     for at in [At::End, At::Within(0)] {
         fs.write(pair.ino, at, Payload::new(0, &large(2)), false)
             .await
@@ -135,14 +135,16 @@ async fn only_shared_writers_send_early() {
 #[tokio::test]
 async fn early_writes_match_a_vector() {
     for seed in 0..3 {
-        let (mut pair, mut random, mut early) = (Pair::new(BLOCKS).await, Prng::new(seed), 0);
+        let mut pair = Pair::new(BLOCKS).await;
+        let mut random = Prng::new(seed);
+        let mut early = 0;
         for step in 0..40 {
             let unit = if random.below(2) == 0 { 1 } else { BS };
-            let (at, len) = (
-                random.below(600_000) / unit * unit,
-                (EARLY_MIN + random.below(100_000)) / unit * unit,
-            );
-            let (fs, ino, size) = (pair.scene.fs.clone(), pair.ino, pair.bytes.len() as u64);
+            let at = random.below(600_000) / unit * unit;
+            let len = (EARLY_MIN + random.below(100_000)) / unit * unit;
+            let fs = pair.scene.fs.clone();
+            let ino = pair.ino;
+            let size = pair.bytes.len() as u64;
             match random.below(12) {
                 0 => {
                     let size = at * random.below(2);
@@ -273,13 +275,11 @@ async fn data_before_a_snapshot_is_written_again() {
 async fn a_refused_link_leaks_nothing() {
     let mut pair = Pair::new(BLOCKS).await;
     pair.write(0, 0, &large(1)).await;
-    let (fs, terms) = (
-        &pair.scene.fs,
-        Terms {
-            allowed: &|| false,
-            ..Terms::NONE
-        },
-    );
+    let fs = &pair.scene.fs;
+    let terms = Terms {
+        allowed: &|| false,
+        ..Terms::NONE
+    };
     assert!(
         fs.write_with(pair.ino, At::Offset(0), Payload::new(0, &large(2)), terms)
             .await
@@ -313,7 +313,8 @@ async fn a_refused_link_leaks_nothing() {
 async fn a_full_file_system_still_overwrites() {
     for spare in [0, 64] {
         let mut pair = Pair::new(1000).await;
-        let (fs, mut count) = (pair.scene.fs.clone(), 0);
+        let fs = pair.scene.fs.clone();
+        let mut count = 0;
         pair.write(0, 0, &vec![1; 100 * BS as usize]).await;
         while fs
             .inode(pair.ino)
@@ -349,7 +350,8 @@ async fn filling_a_reservation_needs_no_space() {
         if has_snapshot {
             pair.scene.take_snapshot().await;
         }
-        let (before, mut early) = (pair.scene.used().await, 0);
+        let before = pair.scene.used().await;
+        let mut early = 0;
         for n in 1..8 {
             early += u32::from(pair.write(n % 2, n * EARLY_MIN, &large(2)).await);
         }
@@ -378,7 +380,8 @@ async fn leaked_early_data_prevents_no_repair() {
         for at in (0..300).step_by(2).chain((1..300).step_by(2)) {
             pair.write(0, at * BS, &[1; BS as usize]).await;
         }
-        let (fs, ino) = (pair.scene.fs.clone(), pair.ino);
+        let fs = pair.scene.fs.clone();
+        let ino = pair.ino;
         let tag = fs.inode(ino).await.unwrap().tag(Kind::Data, 10);
         let leaked = fs
             .disk()
@@ -393,10 +396,9 @@ async fn leaked_early_data_prevents_no_repair() {
         });
         leaked.linked();
         drop(leaked);
-        pair.scene
-            .blocks_of(ino, kind)
-            .into_iter()
-            .for_each(|block| fs.memory().damage(block));
+        for block in pair.scene.blocks_of(ino, kind) {
+            fs.memory().damage(block);
+        }
         assert_eq!(fs.repair_all().await.unwrap().issues, []);
         pair.bytes[10 * BS as usize..][..EARLY_MIN as usize].fill(1 + u8::from(is_newer));
         assert!(contents(&fs, ino).await == pair.bytes);
@@ -409,7 +411,8 @@ async fn leaked_early_data_prevents_no_repair() {
 async fn reverted_pointers_reach_no_other_place() {
     let mut pair = Pair::new(BLOCKS).await;
     pair.write(0, 0, &large(1)).await;
-    let (fs, ino) = (pair.scene.fs.clone(), pair.ino);
+    let fs = pair.scene.fs.clone();
+    let ino = pair.ino;
     let inode = fs.inode(ino).await.unwrap();
     let runs = extent::map(Source::disk(fs.disk()), &inode, 0, 2)
         .await

@@ -59,12 +59,11 @@ impl Sites {
     }
 
     async fn stream(&self, to: &Snapshot, purpose: Purpose, skipped: u64) -> Vec<u8> {
-        let (state, from) = (
-            self.state(),
-            self.last
-                .as_ref()
-                .filter(|_| !matches!(purpose, Purpose::Compare(_))),
-        );
+        let state = self.state();
+        let from = self
+            .last
+            .as_ref()
+            .filter(|_| !matches!(purpose, Purpose::Compare(_)));
         let subject = Subject {
             from: from.map(version),
             to: version(to),
@@ -77,14 +76,12 @@ impl Sites {
             exclude: [state.exclude, self.exclude.clone()],
             ..Header::default()
         };
-        let (request, (sink, mut batches)) = (
-            Request {
-                header,
-                lacks: state.tally.lacks,
-                skipped,
-            },
-            tokio::sync::mpsc::channel(1 << 20),
-        );
+        let request = Request {
+            header,
+            lacks: state.tally.lacks,
+            skipped,
+        };
+        let (sink, mut batches) = tokio::sync::mpsc::channel(1 << 20);
         self.f
             .fs
             .send_steps((from, to), &self.scope, &request, &sink, &mut |_, _, _| {})
@@ -150,11 +147,10 @@ impl Sites {
     /// Kills the receiver before its first call, then before its second, and so on. It counts anew
     /// after each progress.
     async fn send_with_deaths(&mut self, format: u32, purpose: Purpose, save_every: Duration) {
-        let (to, old) = (
-            self.f.snap(),
-            of_directory(&self.sandbox.copy(), self.sandbox.rights()),
-        );
-        let (mut calls, mut stream) = (0, (u64::MAX, Vec::new()));
+        let to = self.f.snap();
+        let old = of_directory(&self.sandbox.copy(), self.sandbox.rights());
+        let mut calls = 0;
+        let mut stream = (u64::MAX, Vec::new());
         loop {
             let before = self.state();
             let position = before.partial().map_or(0, |partial| partial.position);
@@ -214,7 +210,8 @@ fn seeds(usual: u64) -> std::ops::Range<u64> {
 #[tokio::test]
 async fn no_death_leaves_half_a_copy() {
     for seed in seeds(6) {
-        let (mut sites, mut random) = (Sites::new().await, Prng::new(seed));
+        let mut sites = Sites::new().await;
+        let mut random = Prng::new(seed);
         let (format, purpose) = [
             (2, Purpose::Stage),
             (2, Purpose::InPlace),
@@ -239,8 +236,10 @@ async fn no_death_leaves_half_a_copy() {
 #[tokio::test]
 async fn random_steps_arrive_equal() {
     for seed in seeds(8) {
-        let (mut sites, mut random) = (Sites::new().await, Prng::new(seed));
-        let (rights, case) = (sites.sandbox.rights(), format!("seed {seed}"));
+        let mut sites = Sites::new().await;
+        let mut random = Prng::new(seed);
+        let rights = sites.sandbox.rights();
+        let case = format!("seed {seed}");
         for dir in ["sub", "sub/a", "sub/b"] {
             sites.f.make_at(dir, NewNode::Directory).await;
         }
@@ -284,11 +283,13 @@ async fn random_steps_arrive_equal() {
             });
             let mut got = of_directory(&sites.sandbox.copy(), rights);
             // An excluded name can be the first one of its inode.
-            wanted
+            for shown in wanted
                 .values_mut()
                 .chain(got.values_mut())
                 .filter(|_| seed % 4 >= 2)
-                .for_each(|shown| shown.first = path(""));
+            {
+                shown.first = path("");
+            }
             assert_eq!(wanted, got, "{case}");
             assert_eq!(sites.state().tally.lacks, Default::default(), "{case}");
         }
@@ -300,7 +301,8 @@ async fn random_steps_arrive_equal() {
 #[tokio::test]
 async fn a_repair_mends_any_copy() {
     for seed in seeds(8) {
-        let (mut sites, mut random) = (Sites::new().await, Prng::new(seed));
+        let mut sites = Sites::new().await;
+        let mut random = Prng::new(seed);
         let rights = Rights {
             flags: false,
             ..sites.sandbox.rights()
@@ -365,9 +367,9 @@ async fn a_run_notices_foreign_changes() {
     ];
     sites.write("d/replaced", b"old").await;
     sites.run().await;
-    ["d/edited", "d/replaced"]
-        .iter()
-        .for_each(|name| std::fs::write(sites.at(name), "foreign").unwrap());
+    for name in ["d/edited", "d/replaced"].iter() {
+        std::fs::write(sites.at(name), "foreign").unwrap();
+    }
     std::fs::remove_file(sites.at("removed")).unwrap();
     for file in files {
         sites.f.write_at(file, 9000, b"more").await.unwrap();
@@ -425,9 +427,9 @@ async fn changes_during_a_break_survive() {
 
     let names = ["edited", "removed", "link", "d/new"];
     std::fs::remove_file(sites.at("link")).unwrap();
-    names
-        .iter()
-        .for_each(|name| std::fs::write(sites.at(name), "foreign").unwrap());
+    for name in names.iter() {
+        std::fs::write(sites.at(name), "foreign").unwrap();
+    }
     let rest = sites
         .stream(
             &to,
@@ -455,10 +457,8 @@ async fn changes_during_a_break_survive() {
 #[tokio::test]
 async fn a_new_link_unlocks_no_directory() {
     let mut sites = Sites::new().await;
-    let (dir, file) = (
-        sites.f.make_at("d", NewNode::Directory).await,
-        sites.write("d/f", b"text").await,
-    );
+    let dir = sites.f.make_at("d", NewNode::Directory).await;
+    let file = sites.write("d/f", b"text").await;
     let locked = Flags {
         is_immutable: sites.sandbox.rights().flags,
         is_append_only: false,
@@ -497,9 +497,9 @@ async fn a_comparison_ignores_excluded_names() {
     sites.exclude = Exclusions::new(&["/d/scratch".into(), "*.tmp".into()]).unwrap();
     sites.f.make_at("d", NewNode::Directory).await;
     sites.run().await;
-    ["d/scratch", "d/x.tmp", "scratch"]
-        .iter()
-        .for_each(|name| std::fs::write(sites.at(name), "mine").unwrap());
+    for name in ["d/scratch", "d/x.tmp", "scratch"].iter() {
+        std::fs::write(sites.at(name), "mine").unwrap();
+    }
     sites.send(REPAIR).await;
     assert_eq!(
         Vec::from_iter(
@@ -565,10 +565,8 @@ async fn a_skipped_file_is_tried_again() {
     sites.f.chmod(link, 0o777).await;
     sites.write("d/other", b"text").await;
     let to = sites.f.snap();
-    let (stream, mut encoder) = (
-        sites.stream(&to, Purpose::Stage, 0).await,
-        Encoder::of_version(2),
-    );
+    let stream = sites.stream(&to, Purpose::Stage, 0).await;
+    let mut encoder = Encoder::of_version(2);
     let (mut stream, beginning) = Decoder::begin(&stream[..]).unwrap();
     encoder.add(&Step::Begin(Box::new(beginning.header), 0));
     while let Ok(mut step) = stream.step() {
@@ -673,7 +671,8 @@ async fn a_lost_inode_is_damage() {
     sites.assert_whole("the dead name").await;
     assert_eq!(sites.state().tally.moved_aside, 1);
 
-    (sites.sandbox, sites.last) = (Sandbox::new(), None);
+    sites.sandbox = Sandbox::new();
+    sites.last = None;
     sites
         .sandbox
         .receive(&sites.stream(&old, Purpose::Stage, 0).await)
@@ -685,7 +684,8 @@ async fn a_lost_inode_is_damage() {
 async fn deep_trees_cost_linear_time() {
     let mut sites = Sites::new().await;
     sites.run().await;
-    let (mut dir, name) = (sites.f.fs.root(), [b'd'; 255]);
+    let mut dir = sites.f.fs.root();
+    let name = [b'd'; 255];
     for _ in 0..300 {
         dir = sites
             .f
@@ -719,13 +719,11 @@ fn no_step_reaches_outside_the_target() {
             } else {
                 5
             };
-            let (entry, is_last) = (
-                entry(
-                    receiver::NAMES[random.below(names) as usize],
-                    random.below(7),
-                ),
-                random.below(2) == 0,
+            let entry = entry(
+                receiver::NAMES[random.below(names) as usize],
+                random.below(7),
             );
+            let is_last = random.below(2) == 0;
             let kind = [
                 FileKind::File,
                 FileKind::Directory,
@@ -796,7 +794,9 @@ fn no_step_reaches_outside_the_target() {
 #[tokio::test]
 async fn streams_follow_restores() {
     for seed in 0..std::env::var("FS_TRANSFER_SEEDS").map_or(4, |seeds| seeds.parse().unwrap()) {
-        let (mut sites, mut random, mut taken) = (Sites::new().await, Prng::new(seed), Vec::new());
+        let mut sites = Sites::new().await;
+        let mut random = Prng::new(seed);
+        let mut taken = Vec::new();
         let rights = sites.sandbox.rights();
         for round in 0..4 {
             for _ in 0..2 {
@@ -806,10 +806,8 @@ async fn streams_follow_restores() {
                     sites.run().await;
                 }
             }
-            let (present, wanted) = (
-                sites.f.snap(),
-                &taken[random.below(taken.len() as u64) as usize],
-            );
+            let present = sites.f.snap();
+            let wanted = &taken[random.below(taken.len() as u64) as usize];
             let means = crate::restore::Means {
                 points_back: true,
                 keeps_present: true,

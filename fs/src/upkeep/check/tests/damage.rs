@@ -49,7 +49,8 @@ impl Planted {
 
     fn change_entry(&self, change: impl FnOnce(&mut crate::store::directory::Entry)) {
         self.rewrite(self.fs.root(), |inode| {
-            let (root, hash) = (root_of(inode), self.fs.hash.of(b"file"));
+            let root = root_of(inode);
+            let hash = self.fs.hash.of(b"file");
             let mut bucket =
                 Bucket::decode(&root.value(root.search(hash).unwrap()).unwrap()).unwrap();
             change(&mut bucket.entries[0]);
@@ -193,10 +194,9 @@ async fn repairs_undo_planted_damage_across_crashes() {
                     .iter()
                     .any(|version| graph.versions[*version].block == block)
             };
-            damaged
-                .iter()
-                .filter(|block| !is_rewritten(***block))
-                .for_each(|block| disk.damage(**block));
+            for block in damaged.iter().filter(|block| !is_rewritten(***block)) {
+                disk.damage(**block);
+            }
             let p = Planted {
                 fs: FileSystem::mount(Arc::new(disk), clock()).await.unwrap(),
                 ..p
@@ -253,13 +253,11 @@ async fn a_rebuilt_root_reads_its_leaves() {
 async fn intact_leaves_keep_their_holes() {
     let p = planted().await;
     p.scatter(0..PIECES).await;
-    let (contents, leak) = (
-        p.contents().await,
-        Tag {
-            offset: 2 * PIECES + 1,
-            ..p.tag(p.block_of(Kind::Data, p.file))
-        },
-    );
+    let contents = p.contents().await;
+    let leak = Tag {
+        offset: 2 * PIECES + 1,
+        ..p.tag(p.block_of(Kind::Data, p.file))
+    };
     p.fs.memory().overwrite(
         BlockNo::new(MirrorId(1), 4000),
         leak,
@@ -320,7 +318,8 @@ async fn outdated_copies_cost_no_file() {
             .await
             .unwrap();
         }
-        let (current, block) = (p.fs.memory().image(), blocks[case / 2]);
+        let current = p.fs.memory().image();
+        let block = blocks[case / 2];
         p.fs.memory().set_back(block, old[&block].clone());
         assert!(!p.fs.report().await.is_clean(), "{case}");
         if case % 2 == 0 {
@@ -336,7 +335,8 @@ async fn outdated_copies_cost_no_file() {
 #[tokio::test]
 async fn repair_opens_a_cycle_of_directories() {
     let p = planted().await;
-    let (fs, root) = (&p.fs, p.fs.root());
+    let fs = &p.fs;
+    let root = p.fs.root();
     let inner = fs
         .make(&ROOT, p.dir, b"inner", NewNode::Directory, 0o755)
         .await
@@ -371,14 +371,13 @@ async fn a_busy_file_system_is_clean() {
     let checker = FileSystem::mount(Arc::new(CutOff::new(p.fs.memory().clone())), clock())
         .await
         .unwrap();
-    let (fs, mut random) = (&p.fs, Prng::new(1));
+    let fs = &p.fs;
+    let mut random = Prng::new(1);
     let work = async {
         loop {
             let [a, b] = [(); 2].map(|()| format!("{:0>100}", random.below(90)).into_bytes());
-            let (dir, offset) = (
-                [p.dir, fs.root()][random.below(2) as usize],
-                random.below(400) << 13,
-            );
+            let dir = [p.dir, fs.root()][random.below(2) as usize];
+            let offset = random.below(400) << 13;
             let _ = match random.below(12) {
                 0..3 => fs
                     .make(&ROOT, dir, &a, NewNode::File, 0o644)

@@ -80,7 +80,8 @@ async fn images() -> (Image, Image) {
 type Files = BTreeMap<String, (crate::Ino, Bytes)>;
 
 async fn read_all(fs: &FileSystem) -> Files {
-    let (mut files, mut seen) = (Files::new(), BTreeSet::from([fs.root()]));
+    let mut files = Files::new();
+    let mut seen = BTreeSet::from([fs.root()]);
     let mut pending = vec![(fs.root(), String::new())];
     while let Some((dir, path)) = pending.pop() {
         let mut entries: Vec<DirEntry> = Vec::new();

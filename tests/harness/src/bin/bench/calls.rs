@@ -47,7 +47,8 @@ impl Calls {
 
     fn end(&mut self, begun: Duration, ended: Duration) -> Duration {
         let took = ended.saturating_sub(begun);
-        (self.ended, self.longest) = (ended, self.longest.max(took));
+        self.ended = ended;
+        self.longest = self.longest.max(took);
         took
     }
 
@@ -59,10 +60,9 @@ impl Calls {
 
     /// Adds the calls of a program that has run at the same time.
     pub(crate) fn join(mut self, other: Calls) -> Calls {
-        other
-            .steps
-            .into_iter()
-            .for_each(|(nanos, steps)| *self.steps.entry(nanos).or_default() += steps);
+        for (nanos, steps) in other.steps {
+            *self.steps.entry(nanos).or_default() += steps;
+        }
         Calls {
             begun: self.begun.min(other.begun),
             ended: self.ended.max(other.ended),
@@ -89,7 +89,8 @@ impl Calls {
 
     /// The median time of a step.
     pub(crate) fn median_ms(&self) -> f64 {
-        let (half, mut seen) = (self.steps() / 2, 0);
+        let half = self.steps() / 2;
+        let mut seen = 0;
         let middle = self.steps.iter().find(|(_, steps)| {
             seen += **steps;
             seen > half
@@ -105,8 +106,11 @@ mod tests {
     #[test]
     fn programs_share_one_span_and_median() {
         let ms = Duration::from_millis;
-        let (mut fast, mut slow) = (Calls::since(ms(0)), Calls::since(ms(0)));
-        (0..3).for_each(|step| fast.count(ms(step * 10), ms(step * 10 + 10)));
+        let mut fast = Calls::since(ms(0));
+        let mut slow = Calls::since(ms(0));
+        for step in 0..3 {
+            fast.count(ms(step * 10), ms(step * 10 + 10));
+        }
         slow.count(ms(0), ms(500));
         slow.end(ms(500), ms(2000));
         let both = fast.join(slow);

@@ -43,11 +43,10 @@ impl Switch {
         }
         let failed =
             |e: io::Error| format!("cannot delay the frames in {}: {e}", namespace.display());
-        let (file, one_way) = (
-            File::open(namespace).map_err(failed)?,
-            Duration::from_secs_f64(round_trip_ms / 2e3),
-        );
-        let (is_stopped, (tell, started)) = (Arc::new(AtomicBool::new(false)), mpsc::channel());
+        let file = File::open(namespace).map_err(failed)?;
+        let one_way = Duration::from_secs_f64(round_trip_ms / 2e3);
+        let is_stopped = Arc::new(AtomicBool::new(false));
+        let (tell, started) = mpsc::channel();
         let stop = is_stopped.clone();
         let thread = std::thread::spawn(move || match take_over(&file) {
             Ok(ports) => {
@@ -157,7 +156,8 @@ fn open_port(index: libc::c_int) -> io::Result<OwnedFd> {
 
 fn forward(ports: &[OwnedFd], one_way: Duration, is_stopped: &AtomicBool) {
     let mut queue: VecDeque<(Duration, usize, Vec<u8>)> = VecDeque::new();
-    let (mut buffer, mut addresses) = (vec![0; FRAME_MAX], vec![[0; 6]; ports.len()]);
+    let mut buffer = vec![0; FRAME_MAX];
+    let mut addresses = vec![[0; 6]; ports.len()];
     let mut polled: Vec<PollFd> = ports
         .iter()
         .map(|port| PollFd::new(port.as_fd(), PollFlags::POLLIN))

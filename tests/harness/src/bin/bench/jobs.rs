@@ -281,7 +281,8 @@ fn large_file(work: &Work) -> io::Result<Vec<Figure>> {
 
 /// Reads a file that repeats `piece`.
 fn read_in_order(path: &Path, piece: &[u8]) -> io::Result<Calls> {
-    let (mut buffer, mut file) = (vec![0; PIECE], File::open(path)?);
+    let mut buffer = vec![0; PIECE];
+    let mut file = File::open(path)?;
     let reads = each(0..file.metadata()?.len() / PIECE as u64, |_| {
         file.read_exact(&mut buffer)
     })?;
@@ -293,7 +294,8 @@ fn read_in_order(path: &Path, piece: &[u8]) -> io::Result<Calls> {
 
 /// Fills a file in random order, as a download does, and then reads it in order.
 fn sparse_file(work: &Work) -> io::Result<Vec<Figure>> {
-    let (piece, mut prng) = (random(PIECE, 1), Prng::new(1));
+    let piece = random(PIECE, 1);
+    let mut prng = Prng::new(1);
     let length = (work.effort.bytes / 4).next_multiple_of(PIECE as u64);
     let mut places: Vec<u64> = (0..length).step_by(BLOCK).collect();
     places.sort_by_cached_key(|_| prng.next_u64());
@@ -311,7 +313,8 @@ fn sparse_file(work: &Work) -> io::Result<Vec<Figure>> {
 }
 
 fn log(work: &Work) -> io::Result<Vec<Figure>> {
-    let (mut file, block) = (File::create(work.dir.join("log"))?, random(BLOCK, 5));
+    let mut file = File::create(work.dir.join("log"))?;
+    let block = random(BLOCK, 5);
     file.write_all(&random(4 * PIECE, 5))?;
     file.sync_all()?;
     let calls = work.repeat(u64::MAX, |_| {
@@ -329,10 +332,8 @@ fn threads(
     step: impl Fn(&File, &mut Prng) -> io::Result<()> + Sync,
 ) -> io::Result<Figure> {
     in_threads(job, count, |thread| {
-        let (file, mut prng) = (
-            open.open(work.dir.join(format!("blocks{thread}")))?,
-            Prng::new(thread as u64),
-        );
+        let file = open.open(work.dir.join(format!("blocks{thread}")))?;
+        let mut prng = Prng::new(thread as u64);
         work.repeat(u64::MAX, |_| step(&file, &mut prng))
     })
 }
@@ -357,10 +358,8 @@ fn blocks(work: &Work) -> io::Result<Vec<Figure>> {
             write(file, prng)
         }
     };
-    let (reads, writes) = (
-        File::options().read(true).clone(),
-        File::options().read(true).write(true).clone(),
-    );
+    let reads = File::options().read(true).clone();
+    let writes = File::options().read(true).write(true).clone();
     Ok(vec![
         threads(
             "write 4 KiB at random + fdatasync",

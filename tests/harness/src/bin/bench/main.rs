@@ -264,7 +264,8 @@ fn run(args: &Args) -> Result<ExitCode, String> {
                 );
                 Ok(())
             };
-        let (mut waiting, mut _awake) = (Vec::new(), keep_awake());
+        let mut waiting = Vec::new();
+        let mut _awake = keep_awake();
         for suite in &suites {
             for place in &places {
                 // The dirty data of the last job must not slow this one.

@@ -60,7 +60,8 @@ impl Meters {
 }
 
 fn count(socket: &Path, (layer, name): Meter) -> io::Result<u64> {
-    let (mut socket, mut line) = (UnixStream::connect(socket)?, String::new());
+    let mut socket = UnixStream::connect(socket)?;
+    let mut line = String::new();
     socket.set_read_timeout(Some(ANSWER_MAX))?;
     writeln!(
         socket,

@@ -52,7 +52,9 @@ fn source_tree(work: &Work) -> io::Result<Vec<Figure>> {
         path.to_str()
             .ok_or_else(|| io::Error::other("a path is not UTF-8"))
     });
-    let (archive, source, copy) = (archive?, source?, copy?);
+    let archive = archive?;
+    let source = source?;
+    let copy = copy?;
     let unit = Unit::Seconds;
     let mut figures = Vec::new();
     let mut timed = |job, program: &str, args: &[&str]| -> io::Result<()> {

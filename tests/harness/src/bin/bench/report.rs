@@ -57,7 +57,8 @@ impl Job {
 
     /// A file system's speed relative to the baseline.
     fn ratio(&self, label: &str, base: &str) -> Option<f64> {
-        let (value, base) = (self.median(label)?, self.median(base)?);
+        let value = self.median(label)?;
+        let base = self.median(base)?;
         match self.unit {
             Unit::MegabytesPerSecond | Unit::PerSecond => Some(value / base),
             Unit::Seconds | Unit::Milliseconds => Some(base / value),
@@ -127,7 +128,8 @@ impl Figures {
     /// A Markdown table of the medians and the longest calls, and a list of the wrong results. All
     /// but the first file system also show their ratio to the first.
     pub(crate) fn table(&self, labels: &[&str]) -> String {
-        let (names, rules) = (labels.join(" | "), "---|".repeat(2 * labels.len()));
+        let names = labels.join(" | ");
+        let rules = "---|".repeat(2 * labels.len());
         let mut text =
             format!("| job | unit | {names} | longest call, ms: {names} |\n|---|---|{rules}");
         for job in &self.jobs {
@@ -223,14 +225,12 @@ impl Figures {
                 };
                 // A factor of 100 fills each half.
                 let length = (ratio.log10() / 2.0).clamp(-1.0, 1.0) * HALF;
-                let (from, after) = (
-                    middle + length.min(0.0),
-                    if length < 0.0 {
-                        middle + 4.0
-                    } else {
-                        middle + length + 4.0
-                    },
-                );
+                let from = middle + length.min(0.0);
+                let after = if length < 0.0 {
+                    middle + 4.0
+                } else {
+                    middle + length + 4.0
+                };
                 let _ = writeln!(
                     bars,
                     r#"<rect x="{from:.1}" y="{y:.1}" width="{:.1}" height="{}" class="c{}"/><text x="{after:.1}" y="{:.1}">{} ×</text>"#,
@@ -267,7 +267,8 @@ impl Figures {
             cell(0, top - 6.0, "longest call"),
             cell(1, top - 6.0, labels[0]),
         ]);
-        let (width, height) = (columns[1] + 10.0, y + 10.0);
+        let width = columns[1] + 10.0;
+        let height = y + 10.0;
         format!(
             r#"<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}">
 <style>
@@ -331,9 +332,9 @@ mod tests {
     #[test]
     fn wrong_results_add_up_over_runs() {
         let mut figures = Figures::default();
-        [1, 2]
-            .into_iter()
-            .for_each(|times| figures.add_wrong("lax", "log", [("zeros".into(), times)].into()));
+        for times in [1, 2] {
+            figures.add_wrong("lax", "log", [("zeros".into(), times)].into());
+        }
         assert_eq!(
             (figures.is_wrong("lax"), figures.is_wrong("strict")),
             (true, false)

@@ -43,7 +43,8 @@ impl User {
 
     /// Runs a closure as the user. All threads change, and so do the programs that they start.
     pub(crate) fn act<T>(self, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        let (root, group) = (Uid::from_raw(0), Gid::effective());
+        let root = Uid::from_raw(0);
+        let group = Gid::effective();
         unistd::setgroups(&[])?;
         unistd::setresgid(self.gid, self.gid, group)?;
         // The saved id is the way back. A program that this process starts does not inherit it.

@@ -114,7 +114,9 @@ pub(crate) fn prepare(what: &str, dir: &Path) -> io::Result<()> {
 }
 
 pub(crate) fn change(what: &str, dir: &Path, turn: u32) -> io::Result<()> {
-    let (f, g, absent) = (dir.join("f"), dir.join("g"), dir.join("absent"));
+    let f = dir.join("f");
+    let g = dir.join("g");
+    let absent = dir.join("absent");
     let new = pattern(turn.wrapping_mul(2) + 1, 0, CHANGED);
     let writable = |flags| sys::open(&f, true, flags);
     match what {
@@ -180,12 +182,10 @@ pub(crate) fn change(what: &str, dir: &Path, turn: u32) -> io::Result<()> {
 }
 
 pub(crate) fn undo(what: &str, dir: &Path, turn: u32) -> io::Result<()> {
-    let (f, f2, g, absent) = (
-        dir.join("f"),
-        dir.join("f2"),
-        dir.join("g"),
-        dir.join("absent"),
-    );
+    let f = dir.join("f");
+    let f2 = dir.join("f2");
+    let g = dir.join("g");
+    let absent = dir.join("absent");
     let writable = || sys::open(&f, true, 0);
     let mode = || fs::set_permissions(&f, fs::Permissions::from_mode(0o644));
     match what {

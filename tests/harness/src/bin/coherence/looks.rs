@@ -149,8 +149,11 @@ fn read_mapped(file: &File, offset: u64, len: usize) -> io::Result<Vec<u8>> {
 }
 
 fn stat(m: fs::Metadata) -> Found {
-    let (mtime, ctime) = ((m.mtime(), m.mtime_nsec()), (m.ctime(), m.ctime_nsec()));
-    let (mode, nlink, size) = (m.mode(), m.nlink(), m.size());
+    let mtime = (m.mtime(), m.mtime_nsec());
+    let ctime = (m.ctime(), m.ctime_nsec());
+    let mode = m.mode();
+    let nlink = m.nlink();
+    let size = m.size();
     // A directory's link count is not reliable.
     let nlink = if m.is_dir() { 0 } else { nlink };
     format!(

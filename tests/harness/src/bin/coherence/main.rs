@@ -227,7 +227,8 @@ impl Matrix<'_> {
         thorough: bool,
     ) -> io::Result<()> {
         ground.turn += 1;
-        let (what, turn) = (cells[0].what, ground.turn);
+        let what = cells[0].what;
+        let turn = ground.turn;
         let mut views: Vec<Option<&mut View>> = ground.views.iter_mut().map(Some).collect();
         let mut view = |role: usize| views[roles[role]].take().expect("nobody has two roles");
         let near = view(0);
@@ -253,9 +254,9 @@ impl Matrix<'_> {
             };
             let right: Vec<Found> = all().map(|how| near.look(how)).collect();
             for (far, _) in &mut far {
-                all()
-                    .zip(&right)
-                    .for_each(|(how, right)| self.agree(what, how, right, &far.look(how)));
+                for (how, right) in all().zip(&right) {
+                    self.agree(what, how, right, &far.look(how));
+                }
             }
         }
         let here: Vec<Found> = cells
@@ -264,7 +265,8 @@ impl Matrix<'_> {
             .collect();
 
         let barrier = Barrier::new(far.len());
-        let (others, (first, how)) = (far.split_off(1), far.remove(0));
+        let others = far.split_off(1);
+        let (first, how) = far.remove(0);
         let (changed, seen) = thread::scope(|scope| {
             let barrier = &barrier;
             let follow = |(far, how): (_, &'static str)| {
@@ -334,7 +336,8 @@ impl Matrix<'_> {
             }
             let mut here = ground.take().map_or_else(|| self.grounds.take(), Ok)?;
             // Every node makes changes in turn, and every other node does each look.
-            let (changer, turned) = (round as usize % nodes, round as usize / nodes % (nodes - 1));
+            let changer = round as usize % nodes;
+            let turned = round as usize / nodes % (nodes - 1);
             let mut others: Vec<usize> = (1..nodes).map(|n| (changer + n) % nodes).collect();
             others.rotate_left(turned);
             let roles: Vec<usize> = iter::once(changer).chain(others).collect();
@@ -403,7 +406,8 @@ impl Matrix<'_> {
                 .chain(loud.chunks(1));
             lock(queue).extend(groups.map(|group| (number, group.to_vec())));
         }
-        let (matrix, [ordinary, waiting]) = (&*self, &self.queues);
+        let matrix = &*self;
+        let [ordinary, waiting] = &self.queues;
         thread::scope(|scope| {
             let queues = iter::repeat_n(ordinary, self.args.jobs)
                 .chain(iter::repeat_n(waiting, self.args.waiting_jobs));
@@ -448,9 +452,11 @@ impl Matrix<'_> {
         let stale = promised.iter().filter(|cell| cell.stale > 0).count();
         let rounds: u64 = promised.iter().map(|cell| u64::from(cell.rounds)).sum();
         let least = promised.iter().map(|cell| cell.rounds).min().unwrap_or(0);
-        let (cells, made) = (promised.len(), self.grounds.made());
+        let cells = promised.len();
+        let made = self.grounds.made();
         let apart = |count: fn(&Cell) -> u32| promised.iter().map(|cell| count(cell)).sum::<u32>();
-        let (held_up, old) = (apart(|cell| cell.held_up), apart(|cell| cell.held_up_stale));
+        let held_up = apart(|cell| cell.held_up);
+        let old = apart(|cell| cell.held_up_stale);
         if held_up > 0 {
             println!(
                 "{held_up} rounds do not count, since a thread was held up before the change; \
@@ -483,9 +489,9 @@ impl Matrix<'_> {
         if self.args.deaf && stale < cells {
             lacking.push(format!("{} cells cannot fail", cells - stale));
         }
-        lacking
-            .iter()
-            .for_each(|what| eprintln!("coherence: {what}"));
+        for what in lacking.iter() {
+            eprintln!("coherence: {what}");
+        }
         match stale > 0 || disagreements > 0 {
             // A stale result counts even if some cells were not tested.
             true if lacking.is_empty() || !self.args.deaf => FOUND,
@@ -507,16 +513,16 @@ impl Row {
                 .iter()
                 .filter(move |c| c.stale > 0 && looks::is_promised(c.how) == promised)
         };
-        let (cells, bad, each) = (
-            self.done.len(),
-            stale(true).count(),
-            changing / rounds.max(1),
-        );
+        let cells = self.done.len();
+        let bad = stale(true).count();
+        let each = changing / rounds.max(1);
         println!(
             "{what}: {cells} cells, {rounds} rounds, {bad} stale; a change took {} ms",
             each.as_millis()
         );
-        stale(true).for_each(|cell| println!("  {}", cell.line()));
+        for cell in stale(true) {
+            println!("  {}", cell.line());
+        }
     }
 }
 

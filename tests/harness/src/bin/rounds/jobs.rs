@@ -163,7 +163,8 @@ fn digest(path: &Path, hasher: &mut DefaultHasher) -> io::Result<()> {
         paths.sort();
         return paths.iter().try_for_each(|path| digest(path, hasher));
     }
-    let (file, mut piece) = (File::open(path)?, Vec::new());
+    let file = File::open(path)?;
+    let mut piece = Vec::new();
     while (&file).take(1 << 20).read_to_end(&mut piece)? > 0 {
         hasher.write(&piece);
         piece.clear();
@@ -295,14 +296,10 @@ impl<'a> Jobs<'a> {
     /// Writes each file once. Then all nodes read them in turn, so that their caches fill and
     /// evict.
     fn archive(&self, turn: usize) -> Outcome {
-        let (dir, at) = (
-            self.cluster.mount(self.node(turn)).join("archive"),
-            turn / self.nodes % ARCHIVE_FILES,
-        );
-        let (path, bytes) = (
-            dir.join(at.to_string()),
-            pattern(at as u32, 0, ARCHIVE_FILE_BYTES),
-        );
+        let dir = self.cluster.mount(self.node(turn)).join("archive");
+        let at = turn / self.nodes % ARCHIVE_FILES;
+        let path = dir.join(at.to_string());
+        let bytes = pattern(at as u32, 0, ARCHIVE_FILE_BYTES);
         if !self.archived.lock()[at] {
             fs::write(&path, &bytes)?;
             File::open(&path)?.sync_all()?;
@@ -322,12 +319,11 @@ impl<'a> Jobs<'a> {
 
     /// Reads a part of a snapshot.
     fn digest_snapshot(&self, node: usize, turn: usize) -> io::Result<u64> {
-        let (load, mut hasher) = (
-            self.cluster
-                .mount(node)
-                .join(format!(".snapshots/turn-{turn}/load")),
-            DefaultHasher::new(),
-        );
+        let load = self
+            .cluster
+            .mount(node)
+            .join(format!(".snapshots/turn-{turn}/load"));
+        let mut hasher = DefaultHasher::new();
         let large = format!("n{}/large", self.node(turn / self.nodes));
         ["trees", "log", &large]
             .into_iter()
@@ -337,7 +333,8 @@ impl<'a> Jobs<'a> {
 
     /// Verifies on another node that the last snapshot has not changed, and replaces it.
     fn snapshots(&self, turn: usize) -> Outcome {
-        let (node, last) = (self.node(turn), self.snapshot.lock().take());
+        let node = self.node(turn);
+        let last = self.snapshot.lock().take();
         if let Some((taken, digest)) = last
             && self.digest_snapshot(node, taken)? != digest
         {
@@ -355,7 +352,8 @@ impl<'a> Jobs<'a> {
     }
 
     fn restore(&self, turn: usize) -> Outcome {
-        let (node, name) = (self.node(turn), format!("restore-{turn}"));
+        let node = self.node(turn);
+        let name = format!("restore-{turn}");
         let dir = |turn| self.cluster.mount(self.node(turn)).join("restore");
         self.delete_snapshots(node, "restore-")?;
         write_set(&dir(turn), turn)?;
@@ -372,10 +370,8 @@ impl<'a> Jobs<'a> {
 
     /// Writes until the quota refuses.
     fn quota(&self, turn: usize) -> Outcome {
-        let (path, piece) = (
-            self.cluster.mount(self.node(turn)).join("quota/file"),
-            pattern(turn as u32, 0, 1 << 20),
-        );
+        let path = self.cluster.mount(self.node(turn)).join("quota/file");
+        let piece = pattern(turn as u32, 0, 1 << 20);
         let mut file = File::create(&path)?;
         let written = (0..2 * QUOTA_MIB).try_for_each(|_| file.write_all(&piece));
         drop(file);
@@ -395,7 +391,8 @@ impl<'a> Jobs<'a> {
     }
 
     fn volumes(&self, turn: usize) -> Outcome {
-        let (node, other) = (self.node(turn), self.node(turn + 1));
+        let node = self.node(turn);
+        let other = self.node(turn + 1);
         let path = |node, name| {
             self.on(node, &["volume", "path", name])
                 .map(|path| PathBuf::from(path.trim()))
@@ -403,7 +400,8 @@ impl<'a> Jobs<'a> {
         for name in self.names(node, &["status", "--json"], "volumes")? {
             self.on(node, &["volume", "remove", &name, "--yes"])?;
         }
-        let (first, second) = (format!("first-{turn}"), format!("second-{turn}"));
+        let first = format!("first-{turn}");
+        let second = format!("second-{turn}");
         self.on(node, &["volume", "create", &first, "--size", "16M"])?;
         write_set(&path(node, &first)?, turn)?;
         self.on(other, &["volume", "clone", &first, &second])?;

@@ -248,7 +248,8 @@ impl Rounds {
 
     /// Watches the calls that take long. Returns how many of them broke a rule.
     fn watch(&self) -> u64 {
-        let (mut watch, mut found) = (Watch::default(), 0);
+        let mut watch = Watch::default();
+        let mut found = 0;
         self.meanwhile(|| {
             let older_than = |age| {
                 self.load
@@ -294,7 +295,9 @@ impl Rounds {
     /// Gives the empty space back to the pool, again and again. Prints how often the file system
     /// has grown and shrunk.
     fn trim(&self) {
-        let (mut last, mut grown, mut shrunk) = (None, 0, 0);
+        let mut last = None;
+        let mut grown = 0;
+        let mut shrunk = 0;
         self.meanwhile(|| {
             // A trim fails while a node is away.
             drop(self.cluster.pulsar(1, &["fs", "trim", "dev"]));
@@ -347,10 +350,8 @@ impl Rounds {
                 cluster.verb(end, &[victim]);
             }
             Fault::Pair => {
-                let (one, other) = (
-                    victim.to_string(),
-                    (victim % self.nodes.len() + 1).to_string(),
-                );
+                let one = victim.to_string();
+                let other = (victim % self.nodes.len() + 1).to_string();
                 let cut = ["cut", &one, "--from", &other];
                 cluster.dev(
                     &cut.into_iter()
@@ -375,10 +376,9 @@ impl Rounds {
             }
             Fault::Power => {
                 cluster.kill(&self.nodes);
-                self.disks
-                    .iter()
-                    .zip(1..)
-                    .for_each(|(disk, at)| disk.order(&format!("lose {}", turn * 16 + at)));
+                for (disk, at) in self.disks.iter().zip(1..) {
+                    disk.order(&format!("lose {}", turn * 16 + at));
+                }
                 cluster.start(&self.nodes);
             }
         }
@@ -413,7 +413,9 @@ impl Rounds {
             .status(victim)
             .and_then(|status| Some(status["leader"].as_str()? == format!("n{victim}")));
         let lost = self.load.complaints().0;
-        victims.iter().for_each(|node| self.load.excuse(*node));
+        for node in victims.iter() {
+            self.load.excuse(*node);
+        }
         drop(self.load.take_calls());
         let begun = clock();
         self.fault(fault, victim, turn)?;
@@ -483,7 +485,8 @@ impl Rounds {
             (0..).take_while(|round| end.map_or(*round < args.rounds, |end| clock() < end));
         let faults = args.faults();
         let result = rounds.try_for_each(|round| {
-            let (fault, turn) = (faults[round % faults.len()], round / faults.len());
+            let fault = faults[round % faults.len()];
+            let turn = round / faults.len();
             self.round(
                 fault,
                 turn % self.nodes.len() + 1,
@@ -505,7 +508,8 @@ impl Rounds {
         let real = nix::time::clock_gettime(nix::time::ClockId::CLOCK_REALTIME)
             .map(Duration::from)
             .unwrap_or_default();
-        let (real, now) = (of_day(real), clock());
+        let real = of_day(real);
+        let now = clock();
         let mut epochs = BTreeMap::new();
         for node in &self.nodes {
             let log = std::fs::read(self.log(*node)).unwrap_or_default();
@@ -535,7 +539,9 @@ impl Rounds {
 /// Reads the time of day from a log line that starts like `2030-01-31T23:59:59.123456Z`.
 fn time_of_day(line: &str) -> Option<Duration> {
     let mut parts = line.split_once('T')?.1.split_once('Z')?.0.split(':');
-    let (hours, minutes, seconds) = (parts.next()?, parts.next()?, parts.next()?);
+    let hours = parts.next()?;
+    let minutes = parts.next()?;
+    let seconds = parts.next()?;
     let whole = hours.parse::<u64>().ok()? * 3600 + minutes.parse::<u64>().ok()? * 60;
     Duration::try_from_secs_f64(seconds.parse().ok()?)
         .ok()
@@ -559,7 +565,8 @@ fn run(args: &Args) -> Result<u64, String> {
     if args.soak {
         args.check_soak()?;
     }
-    let (rounds, found) = (Rounds::start(args)?, AtomicU64::new(0));
+    let rounds = Rounds::start(args)?;
+    let found = AtomicU64::new(0);
     let mut tallies: BTreeMap<Fault, Tally> = BTreeMap::new();
     let (mut result, stuck) = std::thread::scope(|scope| {
         let watch = scope.spawn(|| rounds.watch());
@@ -601,7 +608,8 @@ fn run(args: &Args) -> Result<u64, String> {
             stalls,
             epochs,
         } = tally;
-        let (fault, count) = (format!("{fault:?}").to_lowercase(), epochs.len());
+        let fault = format!("{fault:?}").to_lowercase();
+        let count = epochs.len();
         println!(
             "{fault:8} {rounds:6} {files:8} {losses:6} {:>20} {count:7} {:>20}",
             summary(stalls),
@@ -635,10 +643,9 @@ fn run(args: &Args) -> Result<u64, String> {
     match result {
         Err(why) if found == 0 => Err(why),
         result => {
-            result
-                .err()
-                .iter()
-                .for_each(|why| eprintln!("rounds: {why}"));
+            for why in result.err().iter() {
+                eprintln!("rounds: {why}");
+            }
             Ok(found)
         }
     }

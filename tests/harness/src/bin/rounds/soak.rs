@@ -138,7 +138,8 @@ impl Soak<'_> {
 
     /// Measures all nodes until the run ends. Returns the samples of each.
     fn measure(&self, mut csv: File) -> Vec<Vec<Sample>> {
-        let (mut all, mut shown) = (vec![Vec::new(); self.rounds.nodes.len()], clock());
+        let mut all = vec![Vec::new(); self.rounds.nodes.len()];
+        let mut shown = clock();
         while self.wait(SAMPLE_PAUSE.min(self.length / 100)) {
             for (node, samples) in (1..).zip(&mut all) {
                 let Some(sample) = Sample::take(&self.rounds.cluster, node, clock() - self.begun)
@@ -183,11 +184,10 @@ impl Soak<'_> {
 
     /// Applies the faults in turn until the time is over. Returns the number of rounds that failed.
     fn apply_faults(&self, faults: &[Fault], tallies: &mut BTreeMap<Fault, Tally>) -> u32 {
-        let (rounds, calm) = (
-            self.rounds,
-            (self.pause * CALM_PAUSES).min(self.length / 20),
-        );
-        let (mut failed, mut in_a_row) = (0, 0);
+        let rounds = self.rounds;
+        let calm = (self.pause * CALM_PAUSES).min(self.length / 20);
+        let mut failed = 0;
+        let mut in_a_row = 0;
         for (round, fault) in faults.iter().copied().cycle().enumerate() {
             if in_a_row == FAILED_ROUNDS_MAX
                 || !self.wait(calm)
@@ -195,7 +195,8 @@ impl Soak<'_> {
             {
                 break;
             }
-            let (turn, count) = (round / faults.len(), rounds.nodes.len());
+            let turn = round / faults.len();
+            let count = rounds.nodes.len();
             let victim = if fault.ends_daemon() {
                 count
             } else {

@@ -114,7 +114,8 @@ impl fuser::Filesystem for Null {
         }
         let attr = &mut inode.attr;
         attr.perm = mode.map_or(attr.perm, |mode| (mode & 0o7777) as u16);
-        (attr.uid, attr.gid) = (uid.unwrap_or(attr.uid), gid.unwrap_or(attr.gid));
+        attr.uid = uid.unwrap_or(attr.uid);
+        attr.gid = gid.unwrap_or(attr.gid);
         if let Some(TimeOrNow::SpecificTime(time)) = mtime {
             attr.mtime = time;
         }

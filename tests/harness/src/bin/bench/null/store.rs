@@ -86,9 +86,11 @@ impl Store {
         name: &OsStr,
     ) -> Result<FileAttr, Errno> {
         self.last_place += 1;
-        let (place, inode) = (self.last_place, self.inode(ino)?);
+        let place = self.last_place;
+        let inode = self.inode(ino)?;
         inode.attr.nlink += 1;
-        let (attr, dir) = (inode.attr, self.inode(parent)?);
+        let attr = inode.attr;
+        let dir = self.inode(parent)?;
         dir.places.insert(name.into(), place);
         dir.entries.insert(place, (name.into(), ino, attr.kind));
         Ok(attr)
@@ -159,7 +161,8 @@ mod tests {
 
     #[test]
     fn a_rename_replaces_only_empty_targets() {
-        let (mut store, root) = (Store::default(), INodeNo::ROOT);
+        let mut store = Store::default();
+        let root = INodeNo::ROOT;
         let [a, b, c] = ["a", "b", "c"].map(OsStr::new);
         let mut make = |parent, name| {
             let ino = store
@@ -168,11 +171,14 @@ mod tests {
                 .ino;
             store.link(ino, parent, name).unwrap().ino
         };
-        let (full, empty) = (make(root, a), make(root, b));
+        let full = make(root, a);
+        let empty = make(root, b);
         make(full, c);
         assert_eq!(store.rename(root, b, root, a), Err(Errno::ENOTEMPTY));
         store.rename(root, a, root, b).unwrap();
-        [full, empty].into_iter().for_each(|ino| store.forget(ino));
+        for ino in [full, empty] {
+            store.forget(ino);
+        }
         assert_eq!(store.find(root, b).unwrap().attr.ino, full);
         assert!(store.find(root, a).is_err() && store.inode(empty).is_err());
     }

@@ -59,8 +59,10 @@ pub(super) fn log(team: &Team) -> io::Result<Vec<Figure>> {
         })
     };
     let follow = |program: &mut Program| {
-        let (file, mut offset, mut counts, mut checked) =
-            (File::open(program.path("log"))?, 0, [0; NODES], Ok(()));
+        let file = File::open(program.path("log"))?;
+        let mut offset = 0;
+        let mut counts = [0; NODES];
+        let mut checked = Ok(());
         program.repeat(u64::MAX, |program, _| {
             std::thread::sleep(PAUSE);
             let lines = program.step(FOLLOW, || read_from(&file, offset))?;
@@ -144,10 +146,8 @@ pub(super) fn sessions(team: &Team) -> io::Result<Vec<Figure>> {
 pub(super) fn pages(team: &Team) -> io::Result<Vec<Figure>> {
     const CALL: &str = "pages: read and write 4 KiB of one file (70:30)";
     const PAGES: u64 = 4096;
-    let (noise, versions) = (
-        random(BLOCK, 14),
-        Vec::from_iter((0..PAGES).map(|_| AtomicU64::new(0))),
-    );
+    let noise = random(BLOCK, 14);
+    let versions = Vec::from_iter((0..PAGES).map(|_| AtomicU64::new(0)));
     let page = |index: u64, version: u64| {
         [&version.to_le_bytes(), &index.to_le_bytes(), &noise[16..]].concat()
     };
@@ -166,7 +166,8 @@ pub(super) fn pages(team: &Team) -> io::Result<Vec<Figure>> {
         CALL,
         ("pages: disk reads for each call", DISK_READS),
         |program| {
-            let (file, mut found) = (open(&program.path(""))?, [0; BLOCK]);
+            let file = open(&program.path(""))?;
+            let mut found = [0; BLOCK];
             program.repeat(u64::MAX, |program, step| {
                 if program.prng.below(10) < 3 {
                     let index = program.prng.below(PAGES / NODES as u64) * NODES as u64
@@ -217,18 +218,14 @@ fn streams(
     job: &'static str,
     place: fn(usize, u64) -> (String, u64),
 ) -> io::Result<Vec<Figure>> {
-    let (noise, pieces) = (
-        random(PIECE, 15),
-        team.work.effort.bytes / (NODES * PIECE) as u64,
-    );
+    let noise = random(PIECE, 15);
+    let pieces = team.work.effort.bytes / (NODES * PIECE) as u64;
     let place = |role| place(role, pieces * PIECE as u64);
     (0..NODES).try_for_each(|role| fs::write(team.dir(role).join(place(role).0), ""))?;
     let timed = team.run(NODES, |program| {
         let (name, start) = place(program.role);
-        let (file, mut piece) = (
-            File::options().write(true).open(program.path(name))?,
-            noise.clone(),
-        );
+        let file = File::options().write(true).open(program.path(name))?;
+        let mut piece = noise.clone();
         for number in 0..pieces {
             piece[..BLOCK].copy_from_slice(&stamped(
                 &noise[..BLOCK],
@@ -242,7 +239,8 @@ fn streams(
     })?;
     // On a slow link, reading everything would take as long as the job.
     team.run(NODES, |program| {
-        let (writer, mut found) = ((program.role + 1) % NODES, [0; BLOCK]);
+        let writer = (program.role + 1) % NODES;
+        let mut found = [0; BLOCK];
         let (name, start) = place(writer);
         let file = File::open(program.path(name))?;
         [0, pieces / 2, pieces - 1]

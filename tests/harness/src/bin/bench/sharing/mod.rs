@@ -61,13 +61,11 @@ mod tests {
     /// Runs each suite on these three directories. Returns its name, its figures and its number of
     /// wrong results.
     fn run_all(dirs: [&Path; 3]) -> Vec<(&'static str, Vec<Figure>, u64)> {
-        let (effort, tree) = (
-            Effort {
-                time: Duration::from_millis(20),
-                bytes: 3 << 20,
-            },
-            SourceTree::new().unwrap(),
-        );
+        let effort = Effort {
+            time: Duration::from_millis(20),
+            bytes: 3 << 20,
+        };
+        let tree = SourceTree::new().unwrap();
         let place = Place {
             label: "local".into(),
             dirs: dirs.map(Path::to_owned).into(),
@@ -75,10 +73,9 @@ mod tests {
         };
         let run = |suite: &Suite| {
             let work = Work::new(&place, 0, effort, &tree).unwrap();
-            work.other
-                .iter()
-                .chain(&work.third)
-                .for_each(|dir| std::fs::create_dir_all(dir).unwrap());
+            for dir in work.other.iter().chain(&work.third) {
+                std::fs::create_dir_all(dir).unwrap();
+            }
             let figures = (suite.run)(&work).unwrap_or_else(|e| panic!("{}: {e}", suite.name));
             (suite.name, figures, work.wrong.lock().values().sum())
         };

@@ -103,13 +103,12 @@ pub(super) fn queue(team: &Team) -> io::Result<Vec<Figure>> {
     const CANDIDATES: usize = 5;
     /// After this many lost races, a worker delivers again.
     const CLAIMS_MAX: usize = 20;
-    let (noise, waiting) = (random(2 << 10, 12), Mutex::new(BTreeSet::new()));
+    let noise = random(2 << 10, 12);
+    let waiting = Mutex::new(BTreeSet::new());
     let deliver = |dir: &Path, name: String| {
-        let (draft, contents, path) = (
-            dir.join("tmp").join(&name),
-            stamped(&noise, &name),
-            dir.join("new").join(&name),
-        );
+        let draft = dir.join("tmp").join(&name);
+        let contents = stamped(&noise, &name);
+        let path = dir.join("new").join(&name);
         let mut file = File::create_new(&draft)?;
         file.write_all(&contents)?;
         file.sync_all()?;
@@ -152,7 +151,8 @@ pub(super) fn queue(team: &Team) -> io::Result<Vec<Figure>> {
         JOB,
         ("queue: hand-overs for each message", HAND_OVERS),
         |program| {
-            let (dir, mut candidates) = (program.path(""), Vec::new());
+            let dir = program.path("");
+            let mut candidates = Vec::new();
             program.repeat(u64::MAX, |program, step| {
                 let name = name(program.role, BACKLOG + step);
                 program.step(JOB, || deliver(&dir, name))?;
@@ -178,7 +178,8 @@ pub(super) fn mdtest(team: &Team) -> io::Result<Vec<Figure>> {
         ("mdtest: stat", |path| Ok(stat(path).map(drop)?)),
         ("mdtest: remove", |path| fs::remove_file(path)),
     ];
-    let (made, mut figures) = ([const { AtomicU64::new(0) }; NODES], Vec::new());
+    let made = [const { AtomicU64::new(0) }; NODES];
+    let mut figures = Vec::new();
     for (phase, (job, call)) in PHASES.into_iter().enumerate() {
         let timed = team.run(NODES, |program| {
             let maker = (program.role + phase) % NODES;

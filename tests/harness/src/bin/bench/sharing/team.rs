@@ -133,7 +133,9 @@ impl<'a> Team<'a> {
                 .map(|meters| meters.count(meter))
                 .transpose()
         };
-        let (before, timed, after) = (read()?, self.run(NODES, body)?, read()?);
+        let before = read()?;
+        let timed = self.run(NODES, body)?;
+        let after = read()?;
         let each = |(before, after): (u64, u64)| {
             after.saturating_sub(before) as f64 / timed.steps(job).max(1) as f64
         };
