@@ -29,6 +29,7 @@ fn main() {
     {
         println!("cargo::rerun-if-changed={file}");
     }
+
     let commit = std::env::var("PULSAR_COMMIT")
         .ok()
         .or_else(|| git(&["rev-parse", "--short=7", "HEAD"]));

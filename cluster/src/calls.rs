@@ -129,6 +129,7 @@ mod tests {
         calls.replied(answered.number, 2, "of another node");
         calls.fail(|node| *node == 2);
         assert!(answered.is_waiting() && !lost.is_waiting());
+
         calls.replied(lost.number, 2, "too late");
         for reply in ["first", "second"] {
             calls.replied(answered.number, 1, reply);

@@ -178,6 +178,7 @@ mod tests {
             0,
             Duration::ZERO,
         );
+
         assert!(gauge.is_in_doubt() && gauge.loss() == PacketLoss(0));
         gauge.record(Batch::default(), 8_000_000, Duration::from_secs(2));
         assert!(

@@ -122,6 +122,7 @@ impl<M: Weighed> Link<M> {
                 messages,
             });
         };
+
         let mut batch = Vec::new();
         let mut bytes = 0;
         let mut first = 0;
@@ -136,12 +137,14 @@ impl<M: Weighed> Link<M> {
                 bytes = 0;
             }
         }
+
         let due = self.received - self.acked_to_peer >= ACK_EVERY
             || (ack && self.acked_to_peer < self.received);
         let sent_any = start < self.unacked.len();
         if !batch.is_empty() || (due && !sent_any) {
             envelope(first, batch, self.received);
         }
+
         if sent_any || due {
             self.acked_to_peer = self.received;
         }
@@ -161,6 +164,7 @@ impl<M: Weighed> Link<M> {
         {
             self.unacked.pop_front();
         }
+
         let mut fresh = Vec::new();
         for (n, msg) in (envelope.first..=u64::MAX).zip(envelope.messages) {
             if n == self.received + 1 {
@@ -172,6 +176,7 @@ impl<M: Weighed> Link<M> {
             // A gap means that a session has broken in between. The sender will send everything
             // again.
         }
+
         fresh
     }
 }
@@ -201,9 +206,11 @@ mod tests {
                 sent += 1;
                 a.push(sent);
             }
+
             if pick == 4 {
                 a.resend();
             }
+
             let ack = a.tick(now);
             let mut out = Vec::new();
             a.envelopes(now, Epoch(1), Incarnation(1), ack, &mut out);
@@ -212,6 +219,7 @@ mod tests {
                     got.extend(b.receive(e));
                 }
             }
+
             let ack = b.tick(now);
             let mut out = Vec::new();
             b.envelopes(now, Epoch(1), Incarnation(1), ack, &mut out);
@@ -221,6 +229,7 @@ mod tests {
                 }
             }
         }
+
         assert_eq!(got, (1..=sent).collect::<Vec<_>>());
         assert!(a.unacked.is_empty());
     }

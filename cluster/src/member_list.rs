@@ -116,6 +116,7 @@ impl MemberList {
                 None => {}
             }
         }
+
         self.epoch = self.epoch.max(other.epoch);
         self.next = self.next.max(other.next);
     }

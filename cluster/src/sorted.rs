@@ -456,6 +456,7 @@ mod tests {
                     tree.entry(key).or_insert(value)
                 ),
             }
+
             let bytes = postcard::to_stdvec(&(&tree, &tree_set)).unwrap();
             assert_eq!(postcard::to_stdvec(&(&map, &set)).unwrap(), bytes);
             assert_eq!(

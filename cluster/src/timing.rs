@@ -90,12 +90,14 @@ impl Timing {
                 self.dead
             ));
         }
+
         if self.lease < self.heartbeat.saturating_mul(4) {
             return Err(format!(
                 "`lease` ({:?}) must be at least four times `heartbeat` ({:?})",
                 self.lease, self.heartbeat
             ));
         }
+
         if self.heartbeat.is_zero() || self.raft_tick.is_zero() || self.election_ticks < 3 {
             return Err(
                 "`heartbeat` and `raft_tick` must not be zero, and `election_ticks` at least 3"

@@ -170,6 +170,7 @@ impl<T> Receiver<T> {
                     return Err(Closed);
                 }
             }
+
             wake.await;
         }
     }
@@ -218,6 +219,7 @@ mod tests {
                 })
             })
             .collect();
+
         tokio::task::yield_now().await;
         for round in 1..4 {
             sender.send_replace(round);
@@ -225,6 +227,7 @@ mod tests {
             assert_eq!(*order.lock(), (0..20).collect::<Vec<_>>());
             order.lock().clear();
         }
+
         drop(sender);
         for task in tasks {
             task.await.unwrap();
@@ -241,6 +244,7 @@ mod tests {
         assert_eq!(sender.send_replace(3), 2);
         assert_eq!(receiver.changed().await, Ok(()));
         assert_eq!((*receiver.borrow(), *sender.borrow()), (3, 3));
+
         let mut late = sender.subscribe();
         drop(sender);
         assert_eq!(receiver.changed().await, Err(Closed));

@@ -55,6 +55,7 @@ async fn run(
     for _ in 0..depth {
         client.send(NodeId(2), Channel::Mirror, m.clone());
     }
+
     let start = Instant::now();
     let mut n = 0u32;
     while start.elapsed() < time {
@@ -64,6 +65,7 @@ async fn run(
         n += 1;
         client.send(NodeId(2), Channel::Mirror, m.clone());
     }
+
     let rate = f64::from(n) / start.elapsed().as_secs_f64();
     for _ in 0..depth {
         answers.recv().await;
@@ -89,6 +91,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             timing: cluster::Timing::default(),
         });
         let node = node.await?;
+
         peers.insert(
             node.local(),
             PeerAddr {
@@ -99,9 +102,11 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         );
         nodes.push(node);
     }
+
     for n in &nodes {
         n.configure(Incarnation(1), &MemberList::from(peers.clone()));
     }
+
     let (send, mut answers) = mpsc::unbounded_channel();
     nodes[0].register(Channel::Mirror, Arc::new(Client(send)));
     nodes[1].register(Channel::Mirror, Arc::new(Server(nodes[1].clone())));
@@ -114,6 +119,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         head: "bulk".into(),
         parts: vec![page; 256],
     };
+
     run(&nodes[0], &mut answers, &small, 1, time / 4).await;
     println!(
         "4 KiB echoed, one at a time: {:.0}/s",

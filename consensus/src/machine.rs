@@ -85,15 +85,18 @@ impl Machine {
                 ..Answers::default()
             };
         }
+
         if request.life < answers.life || request.number <= answers.floor {
             return None;
         }
+
         answers.floor = answers.floor.max(request.done.min(request.number - 1));
         let floor = answers.floor;
         answers.known.retain(|number, _| *number > floor);
         if let Some(applied) = answers.known.get(&request.number) {
             return Some(applied.clone());
         }
+
         let applied = self.config.apply(&request.command);
         answers.known.insert(request.number, applied.clone());
         while answers.known.len() > ANSWERS_MAX {
@@ -139,6 +142,7 @@ mod tests {
             cluster: [1; 16],
             name: "c".into(),
         });
+
         let first = machine.apply(&request(1, 1, 0, "a"));
         assert_eq!(first, Some(Applied::Node(NodeId(1))));
         machine

@@ -418,6 +418,7 @@ impl Membership {
                     self.gone.insert(node, upto);
                     self.next_heartbeat = now;
                 }
+
                 if self.raft.leader == Some(node) {
                     out.push(Output::LeaderGone(node));
                 }
@@ -506,6 +507,7 @@ impl Membership {
                 .get(node)
                 .is_some_and(|n| n.up && n.incarnation == incarnation)
         };
+
         self.gone.retain(|node, upto| {
             config
                 .nodes
@@ -513,6 +515,7 @@ impl Membership {
                 .is_some_and(|n| n.up && n.incarnation <= *upto)
         });
         self.paths.on_config(now, &old, &config);
+
         if was && !self.member() {
             tracing::warn!(
                 "the cluster declared this node dead (epoch {}); the node will ask to rejoin",
@@ -521,6 +524,7 @@ impl Membership {
             self.set_lease(Instant(0), out);
             self.next_up = now;
         }
+
         if let Some(lead) = &mut self.lead {
             lead.declaring
                 .retain(|node, (incarnation, _)| up_as(node, *incarnation));
@@ -534,6 +538,7 @@ impl Membership {
                 }
             }
         }
+
         // The configuration is adopted. From now on, requests of older epochs are rejected.
         let epoch = self.config.epoch;
         self.finish(now, epoch, Layer::Cluster, out);
@@ -544,11 +549,13 @@ impl Membership {
         if status == self.raft {
             return;
         }
+
         let elected = status.leading && !(self.raft.leading && self.raft.term == status.term);
         let other_leader = status.leader != self.raft.leader;
         if self.raft.leading {
             self.support.give(now, self.raft.term);
         }
+
         if !status.quorums.is_empty() && status.quorums != self.voters.0 {
             self.voters = (status.quorums.clone(), now);
         }
@@ -570,6 +577,7 @@ impl Membership {
                 announced: (Epoch(0), Layer::None),
             });
         }
+
         if other_leader {
             self.next_heartbeat = now;
             self.next_up = now;
@@ -598,6 +606,7 @@ impl Membership {
         if now < self.next_heartbeat {
             return;
         }
+
         self.next_heartbeat = now + self.timing.heartbeat;
         let (epoch, layer) = self.report();
         let unbound = self
@@ -636,12 +645,14 @@ impl Membership {
             out.push(Output::NewIncarnation(info.incarnation));
             return;
         }
+
         let addr = self.addr.clone().unwrap_or_else(|| info.addr.clone());
         // The others already wait for a node that is up. A node that has moved cannot learn which
         // nodes are up.
         if !info.up && addr == info.addr && !self.paths.may_enter(now, &self.config) {
             return;
         }
+
         self.next_up = now + self.timing.retry;
         out.push(Output::Propose(Command::NodeUp {
             node: self.me,
@@ -665,6 +676,7 @@ impl Membership {
                 self.beat(now, out);
             }
         }
+
         // A time stamp from the future does not come from this process.
         let lease = grant.lease.min(self.timing.lease);
         if grant.incarnation == self.incarnation
@@ -675,6 +687,7 @@ impl Membership {
             let until = self.lease_until.max(grant.sent + lease);
             self.set_lease(until, out);
         }
+
         self.on_recovered(grant.epoch, grant.recovered, out);
     }
 

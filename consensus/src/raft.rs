@@ -207,6 +207,7 @@ impl RaftCore {
             max_election_tick: usize::MAX / 2 + 1,
             ..raft::Config::default()
         };
+
         let logger = slog::Logger::root(TracingDrain, slog::o!());
         let raw = RawNode::new(&config, log, &logger).map_err(|e| RaftError(e.to_string()))?;
         let mut core = RaftCore {
@@ -267,6 +268,7 @@ impl RaftCore {
         let Some(snapshot) = refound::with_all(config, node(self.raw.raft.id), reports) else {
             return;
         };
+
         // The core adopts and saves it like a snapshot from a leader, which needs no reply.
         let mut message = Message {
             to: self.raw.raft.id,
@@ -293,6 +295,7 @@ impl RaftCore {
         let quorums = sets
             .map(|set| Quorum::of(set, &self.machine.config))
             .collect();
+
         RaftStatus {
             term: raft.term,
             leader: (raft.leader_id != raft::INVALID_ID).then(|| node(raft.leader_id)),
@@ -343,6 +346,7 @@ impl RaftCore {
         {
             return;
         }
+
         raft.leader_id = raft::INVALID_ID;
         self.hurried = HURRIED_ELECTIONS;
         let me = raft.id;
@@ -354,6 +358,7 @@ impl RaftCore {
             .iter()
             .filter(|v| *v < me && node(*v) != gone)
             .count() as u64;
+
         // The voters stand for election one after the other, so that the first one runs unopposed.
         self.patience = raft.election_elapsed as u64 + 1 + 2 * before;
     }
@@ -371,6 +376,7 @@ impl RaftCore {
                 message.to
             );
         }
+
         let is_heartbeat = message.get_msg_type() == MessageType::MsgHeartbeat;
         let leads = self.raw.raft.state == StateRole::Leader;
         if is_heartbeat
@@ -383,10 +389,12 @@ impl RaftCore {
         {
             self.other_leader = Some(from);
         }
+
         if message.to != self.raw.raft.id {
             // The message is for an earlier Raft state of this node, which is lost.
             return;
         }
+
         let last = self.raw.raft.raft_log.last_index();
         if is_heartbeat {
             self.lacks_entries = message.commit > last;
@@ -400,6 +408,7 @@ impl RaftCore {
                 message.commit
             );
         }
+
         if let Err(e) = self.raw.step(message) {
             tracing::debug!("ignored a raft message from {from}: {e}");
         }
@@ -439,6 +448,7 @@ impl RaftCore {
         {
             return;
         }
+
         let cs = raft.prs().conf().to_conf_state();
         if let Some(successor) = self.successor().filter(|_| cs.voters_outgoing.is_empty()) {
             tracing::debug!(
@@ -447,9 +457,11 @@ impl RaftCore {
             );
             return self.raw.transfer_leader(successor);
         }
+
         let Some(change) = next_change(&cs, &self.machine.config, raft.id) else {
             return;
         };
+
         let next = voters_after(&cs, &change);
         let speaks =
             |id: &u64| *id == raft.id || raft.prs().get(*id).is_some_and(|peer| peer.recent_active);
@@ -457,6 +469,7 @@ impl RaftCore {
             // Without a majority of the next voters the cluster would have no leader.
             return;
         }
+
         if let Err(e) = self.raw.propose_conf_change(Vec::new(), change) {
             tracing::debug!("cannot propose a voter change: {e}");
         }
@@ -486,6 +499,7 @@ impl RaftCore {
         if votes(raft.id) {
             return None;
         }
+
         let conf = raft.prs().conf().to_conf_state();
         let others = raft
             .prs()
@@ -506,9 +520,11 @@ impl RaftCore {
                 ..Work::default()
             });
         }
+
         if let Some(snapshot) = self.restore.take() {
             return Some(self.take_over(&snapshot));
         }
+
         if !self.committed.is_empty() {
             if self.may_apply() {
                 return Some(self.apply_committed());
@@ -529,9 +545,11 @@ impl RaftCore {
                 });
             }
         }
+
         if let Some(work) = self.snapshot() {
             return Some(work);
         }
+
         // Only a leader continues while a batch is being made durable. The messages of other nodes
         // promise that it is durable.
         let leads = self.raw.raft.state == StateRole::Leader;
@@ -539,6 +557,7 @@ impl RaftCore {
         if !may || !self.raw.has_ready() {
             return None;
         }
+
         self.led = leads;
         Some(self.take_ready())
     }
@@ -554,6 +573,7 @@ impl RaftCore {
         };
         let log = self.raw.mut_store();
         let mut snapshot = None;
+
         if !ready.snapshot().is_empty() {
             let data = from_snapshot(ready.snapshot());
             log.reset(data.clone());
@@ -561,6 +581,7 @@ impl RaftCore {
             save.reset_log = true;
             snapshot = Some(Box::new(data));
         }
+
         log.append(ready.entries());
         save.entries = ready.entries().iter().map(from_entry).collect();
         let mut commit = 0;
@@ -568,6 +589,7 @@ impl RaftCore {
             log.hard = hs.clone();
             commit = if ready.must_sync() { hs.commit } else { 0 };
         }
+
         self.committed.extend(ready.take_committed_entries());
         let messages = ready.take_persisted_messages();
         self.saving.push_back(Saving::Ready {
@@ -616,6 +638,7 @@ impl RaftCore {
                 };
             }
         }
+
         // The snapshot contains the effects of all older entries.
         self.committed.retain(|e| e.index > snapshot.index);
         self.raw.advance_apply_to(snapshot.index);
@@ -656,6 +679,7 @@ impl RaftCore {
         if !due || !self.saving.is_empty() || !self.committed.is_empty() {
             return None;
         }
+
         let machine = encode_machine(&self.machine)?;
         let log = self.raw.store();
         let term = raft::Storage::term(log, applied).ok()?;
@@ -669,6 +693,7 @@ impl RaftCore {
         let compact_to = applied
             .saturating_sub(TRAILING_ENTRIES)
             .max(log.compacted.0);
+
         self.saving.push_back(Saving::Compact(compact_to));
         self.raw.mut_store().snapshot = snapshot.clone();
         self.snapshot_due = false;
@@ -677,6 +702,7 @@ impl RaftCore {
             compact_to: Some(compact_to),
             ..Batch::default()
         };
+
         Some(Work {
             save: Some(save),
             ..Work::default()
@@ -760,6 +786,7 @@ pub fn bootstrap(config: Config, first: NodeId) -> Batch {
         voters: vec![voter(first, 0)],
         ..Voters::default()
     };
+
     // The cluster begins with a snapshot instead of an empty log, so that every other node begins
     // with a snapshot as well.
     let snapshot = SnapshotData {
@@ -836,12 +863,14 @@ pub(crate) fn decode_machine(bytes: &[u8]) -> Result<Machine, RaftError> {
             )));
         }
     };
+
     if features & !FEATURES_KNOWN != 0 {
         let unknown = features & !FEATURES_KNOWN;
         return Err(RaftError(format!(
             "a newer program has written it (unknown features {unknown:#x}); use that one"
         )));
     }
+
     let with_sections =
         |(mut machine, rest): (Machine, _)| machine.config.read_sections(rest).map(|()| machine);
     let machine = if *version < 3 {

@@ -161,12 +161,14 @@ impl Saved {
         if let Some(snapshot) = snapshot {
             self.snapshot = snapshot;
         }
+
         if reset_log {
             self.entries.clear();
         }
         if let Some(to) = compact_to {
             self.entries.retain(|e| e.index > to);
         }
+
         if let Some(first) = entries.first() {
             let first = first.index;
             self.entries.retain(|e| e.index < first);

@@ -41,6 +41,7 @@ fn parse(text: &str, port: u16) -> Result<Written<'_>, String> {
     {
         return Ok(Written::Numeric(numeric));
     }
+
     let (host, port) = match text.rsplit_once(':') {
         Some((host, port)) => (
             host,
@@ -49,6 +50,7 @@ fn parse(text: &str, port: u16) -> Result<Written<'_>, String> {
         ),
         None => (text, port),
     };
+
     // The resolver would read a mistyped 10.0.1 as 10.0.0.1.
     if !host.contains(char::is_alphabetic)
         || !host
@@ -59,6 +61,7 @@ fn parse(text: &str, port: u16) -> Result<Written<'_>, String> {
             "write a host name or an address, such as node1, 10.0.0.1 or 10.0.0.1:{port}"
         ));
     }
+
     Ok(Written::Named(host, port))
 }
 

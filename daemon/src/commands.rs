@@ -262,6 +262,7 @@ impl Commands {
                 let served =
                     in_full(async move { mounts.mount(&fs, &dir, options, fd, hidden_root).await });
                 tokio::pin!(served);
+
                 loop {
                     tokio::select! {
                         biased;

@@ -83,6 +83,7 @@ mod tests {
             tokio::spawn(async move { idle.wait_for_client(std::future::pending::<()>()).await });
         sleep(10 * GRACE).await;
         assert!(!idle.is_finished(), "nobody needs its ticket");
+
         let mut prompt = timeout(GRACE, connection_limit.take()).await.unwrap();
         assert!(idle.await.unwrap().is_err());
         let (served, next) = tokio::join!(

@@ -71,6 +71,7 @@ impl Commands {
                 "the name {name} belongs to the state of the services; choose another one"
             )))
         };
+
         match request {
             Request::Mount { fs, options, .. } if is_writable(options) => read_only(fs),
             Request::Remount { dir, options } if is_writable(options) => self

@@ -91,6 +91,7 @@ fn hint_body(bytes: &[u8]) -> Option<()> {
         ]
         .concat(),
     )?;
+
     inspect(&config);
     assert_eq!(
         config_copy::encode(&config, number, u64::MAX)
@@ -118,6 +119,7 @@ fn settings(bytes: &[u8]) -> Option<()> {
     let again = toml::to_string_pretty(&settings)
         .ok()
         .and_then(|text| toml::from_str(&text).ok());
+
     // The daemon reads `timings`, but never writes it.
     assert_eq!(
         again,

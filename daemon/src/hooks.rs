@@ -61,6 +61,7 @@ pub(crate) async fn tell(
     for refusal in refusals.iter() {
         tracing::warn!("{refusal}");
     }
+
     for event in news.iter().filter(|_| !safe.is_empty()) {
         for program in &safe {
             run(program, event, cluster, node).await;
@@ -87,12 +88,14 @@ pub(crate) fn programs(directory: &Path) -> Programs {
                 .metadata()
                 .is_ok_and(|file| file.is_file() && file.mode() & 0o111 != 0)
     };
+
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let mut paths: Vec<PathBuf> = entries
         .map(|entry| entry.path())
         .filter(is_program)
         .collect();
     paths.sort();
+
     // Even with the sticky bit, other users could add a hard link to one of root's programs.
     let is_shared = directory
         .metadata()
@@ -110,6 +113,7 @@ pub(crate) fn programs(directory: &Path) -> Programs {
             )),
         }
     }
+
     programs
 }
 
@@ -123,15 +127,18 @@ fn require_safe(path: &Path) -> io::Result<()> {
         let Some(step) = steps.next() else {
             return Ok(());
         };
+
         place.push(step);
         rest = steps.as_path().to_owned();
         let file = place.symlink_metadata()?;
+
         // The sticky bit keeps other users from replacing the next step.
         let is_sticky = file.is_dir() && file.mode() & 0o1000 != 0;
         let is_shared = file.mode() & 0o022 != 0 && !is_sticky && !file.is_symlink();
         if is_shared || file.uid() != 0 && file.uid() != nix::unistd::geteuid().as_raw() {
             return Err(changeable(&place));
         }
+
         if file.is_symlink() {
             links += 1;
             if links > LINKS_MAX {
@@ -171,6 +178,7 @@ async fn run(program: &Path, event: &Event, cluster: &str, node: &str) {
         .stdin(Stdio::null())
         .kill_on_drop(true)
         .status();
+
     let program = program.display();
     match tokio::time::timeout(TIME_MAX, started).await {
         Ok(Ok(status)) if status.success() => {}
@@ -213,6 +221,7 @@ mod tests {
         for dir in [&hooks, &bin] {
             std::fs::create_dir(dir).unwrap();
         }
+
         write(&bin.join("mail"), 0o755);
         std::os::unix::fs::symlink("../bin/mail", hooks.join("10")).unwrap();
         for (modes, runs) in [
@@ -247,6 +256,7 @@ mod tests {
         ] {
             write(&dir.path().join(name), mode);
         }
+
         let log = EventLog::new(Arc::new(|| 5));
         log.add(Kind::NodeDown, true, "$(n1) is; down");
         log.add(Kind::Daemon, false, "2");
@@ -257,10 +267,12 @@ mod tests {
                 .lines()
                 .count()
         };
+
         tokio::select! {
             () = follow(&log, dir.path(), "c", "n1", |_| {}) => {}
             () = async { while lines() < 4 { tokio::time::sleep(Duration::from_millis(5)).await } } => {}
         }
+
         let place = dir.path().display();
         let expected = [
             "10-a 1 node_down $(n1) is; down",

@@ -96,6 +96,7 @@ pub fn run(
         // This fails only if the process leads a group already. Then it is detached anyway.
         let _ = nix::unistd::setsid();
     }
+
     before_threads()?;
     // After a broken invariant, the daemon must not continue with half-changed state. It exits, and
     // the other nodes continue. An abort could hang, because a core dump waits for threads that
@@ -108,6 +109,7 @@ pub fn run(
         report(panic);
         std::process::exit(EXIT_PANIC);
     }));
+
     let settings = Settings::load(config)?;
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
     // The logger drops a line if its file system is full. Reporting that to the same file would
@@ -117,6 +119,7 @@ pub fn run(
         .with_writer(std::io::stderr)
         .with_ansi(false);
     log.log_internal_errors(false).init();
+
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("pulsard")
@@ -125,6 +128,7 @@ pub fn run(
     if is_started_by_systemd() {
         watchdog::start(runtime.handle()).context(|| "cannot start".into())?;
     }
+
     let ended = runtime.block_on(live(config, settings, commit, inherited));
     // Threads that hang in a system call must not keep the process alive.
     runtime.shutdown_timeout(Duration::from_secs(2));
@@ -143,6 +147,7 @@ fn prepare_for_pressure() {
             "pulsard: cannot set PR_SET_IO_FLUSHER ({e}); pulsard may hang when memory is short"
         );
     }
+
     // If the kernel killed the daemon, all programs would lose their mounts. A score that was set
     // on purpose stays.
     let score = "/proc/self/oom_score_adj";

@@ -151,11 +151,13 @@ mod tests {
             ..this
         };
         assert!(!stranger.alive());
+
         stranger.signal(Signal::SIGKILL).unwrap();
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("pid");
         this.write(&path).unwrap();
         assert_eq!(Process::read(&path), Some(this));
+
         // A full state directory keeps the file of an earlier daemon.
         let second = dir.path().join("run/pid");
         stranger.write(&path).unwrap();
@@ -186,6 +188,7 @@ mod tests {
         while !process.paused() {
             std::thread::sleep(Duration::from_millis(1));
         }
+
         process.signal(Signal::SIGKILL).unwrap();
         assert!(process.wait_gone(Duration::from_secs(5)));
         child.wait().unwrap();

@@ -65,6 +65,7 @@ impl Report {
                 .iter()
                 .find(|m| (&m.layer, &m.name) == (&now.layer, &now.name));
             let grown = now.since(same.unwrap_or(&Reading::default()));
+
             // A call that hangs adds time, but no count.
             (grown.count() > 0 || grown.nanos > 0).then(|| Row {
                 layer: now.layer.clone(),
@@ -76,6 +77,7 @@ impl Report {
                 at_once: grown.nanos as f64 / 1e9 / seconds,
             })
         };
+
         // The counts of a node that has answered only once say nothing about this interval.
         let waits = now
             .waits
@@ -94,6 +96,7 @@ impl Report {
                     per_s,
                 })
             });
+
         Report {
             schema_version: SCHEMA_VERSION,
             node: now.node.clone(),

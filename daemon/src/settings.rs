@@ -301,6 +301,7 @@ pub fn write_atomically(path: &Path, contents: &[u8], mode: u32) -> std::io::Res
         .write(true)
         .mode(mode)
         .open(&new)?;
+
     file.write_all(contents)?;
     file.sync_all()?;
     std::fs::rename(&new, path)?;
@@ -388,6 +389,7 @@ mod tests {
             Settings::load(&path)
                 .is_err_and(|e| e.message.contains("cash_mib") && !e.message.contains("timings"))
         );
+
         std::fs::write(&path, "name = \"a\"\nlisten =\u{a0}\"x:1\"\n").unwrap();
         assert!(Settings::load(&path).is_err_and(|e| e.message.contains("no-break space")));
         for (line, advice) in [
@@ -403,6 +405,7 @@ mod tests {
                 "{line}"
             );
         }
+
         assert!(
             Settings::load(&dir.path().join("none"))
                 .unwrap_err()

@@ -53,6 +53,7 @@ mod tests {
             None,
             "older kernels have no limits"
         );
+
         set("default_request_timeout", "0\n");
         assert_eq!(find(sysctls.path(), "a"), None);
         set("max_request_timeout", "30\n");

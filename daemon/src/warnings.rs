@@ -21,6 +21,7 @@ pub fn find(config: &Path, settings: &Settings) -> Vec<String> {
             settings.name, node.name
         ));
     }
+
     found.extend(
         crate::units::obstacle()
             .filter(|_| !settings.restart_units.is_empty())
@@ -31,6 +32,7 @@ pub fn find(config: &Path, settings: &Settings) -> Vec<String> {
                 )
             }),
     );
+
     let memory = nix::sys::sysinfo::sysinfo().map_or(u64::MAX, |machine| machine.ram_total());
     if u64::from(settings.cache_mib) << 20 > memory {
         let cache = settings.cache_mib;
@@ -40,6 +42,7 @@ pub fn find(config: &Path, settings: &Settings) -> Vec<String> {
             config.display()
         ));
     }
+
     let damaged = settings.state_dir.join(state::DAMAGED_STORE);
     if damaged.exists() {
         found.push(format!(
@@ -48,6 +51,7 @@ pub fn find(config: &Path, settings: &Settings) -> Vec<String> {
             damaged.display()
         ));
     }
+
     let key = settings.state_dir.join("identity");
     let disks = settings
         .disks
@@ -58,6 +62,7 @@ pub fn find(config: &Path, settings: &Settings) -> Vec<String> {
         (&settings.state_dir, 0o022, "go-w"),
         (&key, 0o066, "go-rw"),
     ];
+
     for (path, forbidden, change) in own.into_iter().chain(disks) {
         let Ok(file) = path.metadata() else { continue };
         if file.uid() != 0 && file.uid() != nix::unistd::geteuid().as_raw() {
@@ -67,6 +72,7 @@ pub fn find(config: &Path, settings: &Settings) -> Vec<String> {
                 path.display()
             ));
         }
+
         if file.mode() & forbidden != 0 {
             found.push(format!(
                 "other users have access to {}; run 'chmod {change}' on it",
@@ -74,11 +80,13 @@ pub fn find(config: &Path, settings: &Settings) -> Vec<String> {
             ));
         }
     }
+
     if !settings.allow.is_empty() && crate::volumes::Driver::of(settings).owns_machine {
         found.extend(automounts(&String::from_utf8_lossy(
             &std::fs::read("/etc/fstab").unwrap_or_default(),
         )));
     }
+
     found.extend(hooks::programs(&hooks::directory(config)).refusals);
     found
 }

@@ -58,6 +58,7 @@ mod tests {
         let (freeze, frozen) = channel();
         let (_answer, disk) = channel::<()>();
         let (thaw, thawed) = channel::<()>();
+
         runtime.spawn_blocking(move || disk.recv());
         repeat(runtime.handle(), Duration::from_millis(1), move || {
             _ = ping.send(())

@@ -64,6 +64,7 @@ impl Acl {
         if !(bytes.len() - HEAD).is_multiple_of(ENTRY) {
             return Err(BAD);
         }
+
         let entries: Vec<Entry> = bytes[HEAD..]
             .chunks_exact(ENTRY)
             .map(|e| {
@@ -83,6 +84,7 @@ impl Acl {
         if entries.is_empty() {
             return Ok(None);
         }
+
         let count = |tag| entries.iter().filter(|e| e.tag == tag).count();
         let named = count(USER) + count(GROUP);
         let known = [USER_OBJ, USER, GROUP_OBJ, GROUP, MASK, OTHER];
@@ -97,6 +99,7 @@ impl Acl {
                 .into_iter()
                 .all(|tag| count(tag) == 1)
             && (count(MASK) == 1 || named == 0 && count(MASK) == 0);
+
         if right {
             Ok(Some(Acl { entries }))
         } else {
@@ -138,6 +141,7 @@ impl Acl {
         let masked = of(&|e| e.tag == USER && e.id == uid)
             .or_else(of_groups)
             .map(|perm| perm & mask);
+
         of(&|e| e.tag == USER_OBJ && uid == owner)
             .or(masked)
             .or_else(|| of(&|e| e.tag == OTHER))
@@ -248,6 +252,7 @@ mod tests {
         assert!(Acl::decode(&bytes[..4]).unwrap().is_none());
         assert!(Acl::decode(&bytes[..bytes.len() - 1]).is_err());
         assert_eq!(Acl::decode(&[1, 0, 0, 0]), Err(FsError::NotSupported));
+
         for left_out in 0..FULL.len() {
             let mut entries = FULL.to_vec();
             let tag = entries.remove(left_out).0;
@@ -257,6 +262,7 @@ mod tests {
                 "without {tag}"
             );
         }
+
         let mut disordered = FULL.to_vec();
         disordered.swap(0, 1);
         assert!(Acl::decode(&acl(&disordered)).is_err());
@@ -301,6 +307,7 @@ mod tests {
             changed.entries[2].perm, 5,
             "the owning group's own entry stays"
         );
+
         let plain = Acl::decode(&acl(&[
             (USER_OBJ, 7, NO_ID),
             (GROUP_OBJ, 5, NO_ID),
@@ -323,6 +330,7 @@ mod tests {
             inherited.entries[1].perm, 6,
             "named entries are inherited as they are"
         );
+
         let plain = Acl::decode(&acl(&[
             (USER_OBJ, 7, NO_ID),
             (GROUP_OBJ, 5, NO_ID),

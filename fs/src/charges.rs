@@ -151,6 +151,7 @@ impl Demand {
             [Who::User(payer.uid), Who::Group(payer.gid), Who::Project(0)]
                 .into_iter()
                 .for_each(&mut add);
+
             let mut project = payer.project;
             for _ in 0..DEPTH_MAX {
                 if project != 0 {
@@ -159,6 +160,7 @@ impl Demand {
                 }
             }
         }
+
         Some(changes)
     }
 

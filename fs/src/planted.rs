@@ -50,6 +50,7 @@ pub(crate) fn require_found(bugs: &[Bug], test: impl AsyncFn()) {
             .block_on(test())
     };
     run();
+
     for bug in bugs {
         PLANTED.set(Some(*bug));
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(run));

@@ -105,6 +105,7 @@ impl FileSystem {
                 stat.free = tightest[0];
                 stat.available = stat.available.min(tightest[0]);
             }
+
             if let Some(files) = limit
                 .files
                 .filter(|limit| free_space(*limit, used.files) < tightest[1])
@@ -115,6 +116,7 @@ impl FileSystem {
                 stat.files = files - tightest[1] + stat.files_free;
             }
         }
+
         Ok(stat)
     }
 }

@@ -47,6 +47,7 @@ impl FileSystem {
             )))))
         };
         let view = known.map_or_else(open, |(_, view)| view);
+
         view.is_snapshot.get_or_init(|| ());
         if views.len() == VIEWS_MAX {
             views.remove(0);
@@ -184,6 +185,7 @@ impl AsOf {
                 }
             }
         }
+
         misses.retain(|_, blocks| !blocks.is_empty());
         Ok(())
     }
@@ -212,6 +214,7 @@ impl AsOf {
                 } else {
                     self.places(Source::disk(&stored), *ino, &blocks).await?
                 };
+
                 places.extend(
                     blocks
                         .into_iter()
@@ -219,8 +222,10 @@ impl AsOf {
                         .filter_map(|(block, copy)| Some((*ino, block, copy?))),
                 );
             }
+
             self.take(places, &mut misses, results).await?;
         }
+
         Ok(())
     }
 }
@@ -256,6 +261,7 @@ impl BlockSource for AsOf {
                     Err(DiskError::Corrupt(block))
                 }));
             }
+
             if !misses.is_empty() {
                 Box::pin(self.find_copies(stored, misses, &mut results)).await?;
             }

@@ -24,6 +24,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         mode: 0o755,
         now: now(),
     };
+
     FileSystem::format(&disk, &params).await?;
     let fs = Arc::new(FileSystem::mount(Arc::new(disk), Arc::new(now)).await?);
     let server = Server::new(fs);
@@ -38,6 +39,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         handle.ready().await?;
         handles.push(handle);
     }
+
     println!("ready");
     tokio::select! {
         biased;

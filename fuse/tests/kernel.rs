@@ -37,6 +37,7 @@ impl Mounted {
             eprintln!("NOT RUN: no right to mount");
             return None;
         }
+
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
             .enable_all()
@@ -58,6 +59,7 @@ impl Mounted {
                     nanos: 0,
                 },
             };
+
             FileSystem::format(&disk, &params).await.unwrap();
             let ticks = AtomicU64::new(2_000_000_000_000_000_000);
             let clock =
@@ -87,8 +89,10 @@ impl Mounted {
                 handle.ready().await.unwrap();
                 handles.push(handle);
             }
+
             (handles, fs)
         });
+
         Some(Mounted {
             handles,
             mount_state,
@@ -115,6 +119,7 @@ fn a_mount_follows_posix_semantics() {
     let Some(mounted) = Mounted::new(1) else {
         return;
     };
+
     let root = mounted.path(0);
     assert_eq!(root.metadata().unwrap().ino(), 1);
     let file = root.join("file");
@@ -126,11 +131,13 @@ fn a_mount_follows_posix_semantics() {
         .write_all(b" world")
         .unwrap();
     assert_eq!(std::fs::read(&file).unwrap(), b"hello world");
+
     let large: Vec<u8> = (0..3_000_000u32).map(|i| (i / 5) as u8).collect();
     std::fs::write(root.join("large"), &large).unwrap();
     assert!(std::fs::read(root.join("large")).unwrap() == large);
     std::fs::copy(root.join("large"), root.join("copy")).unwrap();
     assert!(std::fs::read(root.join("copy")).unwrap() == large);
+
     File::options()
         .write(true)
         .open(root.join("copy"))
@@ -144,10 +151,12 @@ fn a_mount_follows_posix_semantics() {
     assert!(!file.exists());
     std::fs::hard_link(root.join("a/b/c/file"), &file).unwrap();
     assert_eq!(file.metadata().unwrap().nlink(), 2);
+
     symlink("a/b/c/file", root.join("link")).unwrap();
     assert_eq!(std::fs::read(root.join("link")).unwrap(), b"hello world");
     std::fs::set_permissions(&file, PermissionsExt::from_mode(0o640)).unwrap();
     assert_eq!(root.join("link").metadata().unwrap().mode(), 0o100_640);
+
     for number in 0..500 {
         File::create(root.join(format!("a/{number}"))).unwrap();
     }
@@ -159,6 +168,7 @@ fn a_mount_follows_posix_semantics() {
             .all(|e| e.unwrap().metadata().is_ok())
     );
     assert!(std::fs::remove_dir(root.join("a")).is_err());
+
     std::fs::remove_dir_all(root.join("a")).unwrap();
     assert_eq!(file.metadata().unwrap().nlink(), 1);
 
@@ -178,6 +188,7 @@ fn two_mounts_stay_coherent() {
     let Some(mounted) = Mounted::new(2) else {
         return;
     };
+
     let paths = [mounted.path(0).join("file"), mounted.path(1).join("file")];
     std::fs::write(&paths[0], vec![0; 5000]).unwrap();
     let readers = paths.each_ref().map(|p| File::open(p).unwrap());
@@ -199,6 +210,7 @@ fn two_mounts_stay_coherent() {
             assert_eq!(path.metadata().unwrap().len(), 5000);
         }
     }
+
     std::fs::rename(&paths[0], paths[0].with_extension("new")).unwrap();
     assert!(!paths[1].exists() && paths[1].with_extension("new").exists());
 }
@@ -211,6 +223,7 @@ fn a_killed_look_up_keeps_inner_mounts() {
     let Some(mounted) = Mounted::new(1) else {
         return;
     };
+
     let inner = mounted.path(0).join("inner");
     std::fs::create_dir(&inner).unwrap();
     let token = [(
@@ -225,10 +238,12 @@ fn a_killed_look_up_keeps_inner_mounts() {
         None::<&str>,
     )
     .unwrap();
+
     let held = mounted
         .runtime
         .block_on(mounted.fs.disk().acquire(&token))
         .unwrap();
+
     // The kernel's name expires meanwhile.
     let mut waiting = std::process::Command::new("sh")
         .args(["-c", "sleep 1.2; cd \"$0\""])
@@ -246,6 +261,7 @@ fn a_killed_look_up_keeps_inner_mounts() {
         );
         std::thread::sleep(Duration::from_millis(50));
     }
+
     // The kernel itself takes back a request that no thread has read yet.
     std::thread::sleep(Duration::from_millis(200));
     waiting.kill().unwrap();
@@ -260,10 +276,12 @@ fn dropping_the_handle_removes_the_mount() {
     let Some(mut mounted) = Mounted::new(1) else {
         return;
     };
+
     let path = mounted.path(0);
     std::fs::write(path.join("file"), b"x").unwrap();
     let open = File::open(path.join("file")).unwrap();
     assert!(is_mounted(&path));
+
     mounted.handles.clear();
     assert!(!is_mounted(&path));
     assert!(
@@ -282,6 +300,7 @@ fn dead_mounts_are_replaced_and_never_uncovered() {
         let path = dir.path().to_owned();
         std::fs::write(path.join("below"), "").expect("a file");
         drop(mount("replaced", &path, &MountOptions::default()).expect("it can be mounted"));
+
         let done = AtomicBool::new(false);
         std::thread::scope(|scope| {
             let looking = scope.spawn(|| {
@@ -291,6 +310,7 @@ fn dead_mounts_are_replaced_and_never_uncovered() {
                 }
                 seen
             });
+
             // Only a daemon can attach a mount with a hidden root.
             // `a_start_never_uncovers_the_directory` has one.
             let mut options = MountOptions::default();
@@ -305,12 +325,14 @@ fn dead_mounts_are_replaced_and_never_uncovered() {
             );
             replaced.expect("it can be replaced");
         });
+
         let mounts = || std::fs::read_to_string("/proc/self/mountinfo").expect("the read succeeds");
         let left = mounts()
             .lines()
             .filter(|line| line.contains(&*path.to_string_lossy()))
             .count();
         assert_eq!(left, if beneath { 1 } else { 2 });
+
         for _ in 0..left {
             unmount(&path, Unmount::Abort).expect("it can be unmounted");
         }
@@ -330,6 +352,7 @@ fn change_at_random(root: &Path, random: &mut impl FnMut(u64) -> u64) -> Vec<Pat
     });
     let size = random(300_000);
     let open = || OpenOptions::new().read(true).write(true).open(&path);
+
     // A rename between two names of one file changes nothing.
     let is_same = || {
         path.metadata()
@@ -370,6 +393,7 @@ fn synced_calls_leave_nothing_to_lose() {
     let Some(mounted) = Mounted::new(2) else {
         return;
     };
+
     let mut state = 1u64;
     let mut changes = 0;
     let mut random = |below: u64| {
@@ -389,11 +413,13 @@ fn synced_calls_leave_nothing_to_lose() {
             File::open(path).and_then(|file| file.sync_all()).unwrap();
             changes += 1;
         }
+
         assert_eq!(
             mounted.mount_state.unsaved(),
             [].into(),
             "step {step}: {paths:?}"
         );
     }
+
     assert!(changes > 300, "only {changes} calls have succeeded");
 }

@@ -69,6 +69,7 @@ impl Flags {
         };
         let fd = mount.as_raw_fd();
         let size = size_of_val(&change);
+
         // SAFETY: the kernel only reads the empty path and `size` bytes of `change`, which outlive
         // the call.
         let result = unsafe {
@@ -81,6 +82,7 @@ impl Flags {
                 size,
             )
         };
+
         if result == 0 {
             Ok(())
         } else {

@@ -56,6 +56,7 @@ impl Mounted {
         let fs_type = words.next()?;
         let source = words.next()?;
         let common = words.next()?;
+
         // The kernel shows some flags for the mount, and some for its file system. It has no word
         // for `strictatime`.
         let common = common
@@ -122,6 +123,7 @@ fn unescape(word: &[u8]) -> Vec<u8> {
             rest = tail;
         }
     }
+
     out
 }
 

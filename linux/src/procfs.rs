@@ -108,6 +108,7 @@ impl Stat {
         let text = String::from_utf8_lossy(text);
         let (name, rest) = text.split_once('(')?.1.rsplit_once(')')?;
         let fields: Vec<&str> = rest.split_whitespace().collect();
+
         // The numbers are those of proc_pid_stat(5).
         let field = |number: usize| fields.get(number - 3);
         Some(Stat {

@@ -48,6 +48,7 @@ pub fn receive(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<(usize, Vec<O
             );
         }
     }
+
     Ok((message.bytes, fds))
 }
 
@@ -78,6 +79,7 @@ impl Peer {
                     &raw mut bytes,
                 )
             };
+
             match Errno::result(result) {
                 // The kernel has told the size, and the groups of a connection never change.
                 Err(Errno::ERANGE) if groups.is_empty() => {
@@ -87,6 +89,7 @@ impl Peer {
                 Ok(_) => break,
             }
         }
+
         groups.push(credentials.gid());
         Ok(Peer {
             uid: credentials.uid(),
@@ -111,6 +114,7 @@ pub fn short_path(path: &Path) -> io::Result<(PathBuf, Option<File>)> {
     let Some(name) = path.file_name() else {
         return Ok((path.to_path_buf(), None));
     };
+
     let dir = OpenOptions::new()
         .read(true)
         .custom_flags(libc::O_PATH | libc::O_DIRECTORY)

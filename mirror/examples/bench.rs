@@ -59,6 +59,7 @@ async fn measure<F>(
             })
         })
         .collect();
+
     tokio::time::sleep(Duration::from_secs(seconds)).await;
     let n = done.load(Ordering::Relaxed);
     tasks.iter().for_each(tokio::task::JoinHandle::abort);
@@ -83,6 +84,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     };
     let net = SimNet::with_options(1, options);
     let group_ = FixedGroup::new(&net, test_config(2, 2, BLOCKS));
+
     group_.set_auto(&[Layer::Sld, Layer::Fs]);
     let clusters: Vec<_> = (1..=2).map(|n| group_.node(NodeId(n))).collect();
     let mut nodes = Vec::new();
@@ -93,6 +95,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         if n == 1 {
             println!("direct I/O: {}", !mirror::BlockDevice::is_buffered(&device));
         }
+
         format_disk(&device, [7; 16], [n as u8; 16]).await?;
         let device: Arc<dyn BlockDevice> = Arc::new(device);
         nodes.push(
@@ -104,6 +107,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             .await?,
         );
     }
+
     let mirrors: Arc<dyn Mirrors> = nodes[0].mirrors();
     let write = |count: u32, fresh: bool, random: bool| {
         let mirrors = Arc::clone(&mirrors);
@@ -117,6 +121,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             async move { assert!(done.await.is_ok()) }
         }
     };
+
     measure(
         "1 MiB fresh, 4 at a time",
         seconds,
@@ -125,6 +130,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         write(256, true, false),
     )
     .await;
+
     measure(
         "1 MiB over old, 4 at a time",
         seconds,
@@ -133,6 +139,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         write(256, false, false),
     )
     .await;
+
     measure(
         "4 KiB random, 1 at a time",
         seconds,
@@ -141,6 +148,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         write(1, false, true),
     )
     .await;
+
     measure(
         "4 KiB random, 32 at a time",
         seconds,
@@ -149,6 +157,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         write(1, false, true),
     )
     .await;
+
     let read = |count: u32| {
         let mirrors = Arc::clone(&mirrors);
         move |i: u64| {
@@ -163,6 +172,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     for node in nodes {
         node.shutdown().await;
     }
+
     for n in 1..=2 {
         std::fs::remove_file(dir.join(format!("mirror-bench-{n}")))?;
     }

@@ -251,6 +251,7 @@ impl Space {
             });
             offers.truncate(Self::OFFERS_MAX);
         }
+
         Space {
             blocks: u64::from(blocks),
             free,

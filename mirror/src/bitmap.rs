@@ -157,6 +157,7 @@ mod tests {
                 rng.percent(60),
             );
         }
+
         let stored: Vec<u8> = bitmap
             .take_dirty()
             .into_iter()
@@ -164,6 +165,7 @@ mod tests {
             .collect();
         let mut loaded = Bitmap::new(2);
         loaded.load(0, &stored);
+
         for base in [0, 100, REGION_BLOCKS] {
             let blocks: Vec<u32> = (base..base + 40_000).collect();
             let count = |region: &[u32]| {

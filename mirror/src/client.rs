@@ -158,6 +158,7 @@ impl Group {
                 }
             }));
         }
+
         WriteHead {
             mirror,
             mode: WriteMode::Normal,
@@ -225,6 +226,7 @@ impl ClientCore {
             ));
             return;
         }
+
         let queue = self.queues.entry(mirror).or_default();
         queue.last_wseq += 1;
         let wseq = queue.last_wseq;
@@ -273,6 +275,7 @@ impl ClientCore {
         if !self.facts.ready || !lease {
             return;
         }
+
         let epoch = self.facts.epoch;
         let mut is_behind = false;
         for target in targets {
@@ -290,6 +293,7 @@ impl ClientCore {
                     is_behind = true;
                     break;
                 }
+
                 group.waiting.insert(target.disk, Attempt::InFlight);
                 let head = group.head(mirror, writer, epoch, queue.completed, self.last_counter);
                 out.push(Output::Send {
@@ -301,9 +305,11 @@ impl ClientCore {
                 });
             }
         }
+
         if is_behind {
             return;
         }
+
         while let Some(group) = queue.groups.get_mut(queue.sent) {
             let bytes = group.bytes;
             let is_full = queue.sent > 0
@@ -311,6 +317,7 @@ impl ClientCore {
             if is_full || group.digests.is_none() || !take_space(targets, bytes) {
                 break;
             }
+
             if group.counter == 0 {
                 group.counter = clock();
                 self.last_counter = self.last_counter.max(group.counter);
@@ -322,6 +329,7 @@ impl ClientCore {
             queue.sent += 1;
             queue.in_flight += bytes;
             queue.announced = queue.completed;
+
             let group = &queue.groups[queue.sent - 1];
             let head = group.head(mirror, writer, epoch, queue.completed, self.last_counter);
             for (target, head) in targets.iter().zip(std::iter::repeat_n(head, targets.len())) {
@@ -351,6 +359,7 @@ impl ClientCore {
         let Some(queue) = self.queues.get_mut(&mirror) else {
             return;
         };
+
         let sent = queue.sent;
         if let Some(group) = queue.groups.iter_mut().take(sent).find(|g| g.wseq == wseq) {
             group.waiting.remove(&disk);
@@ -396,6 +405,7 @@ impl ClientCore {
                 }));
             }
         }
+
         // No copy will ever acknowledge the groups of a mirror that no longer exists.
         for mirror in self
             .facts
@@ -417,6 +427,7 @@ impl ClientCore {
                 )
             }));
         }
+
         if facts.epoch != self.facts.epoch {
             for queue in self.queues.values_mut() {
                 queue.sent = 0;
@@ -427,6 +438,7 @@ impl ClientCore {
                 }
             }
         }
+
         self.facts = facts;
     }
 
@@ -500,11 +512,13 @@ impl ClientCore {
         let true = lease else {
             return;
         };
+
         let epoch = self.facts.epoch;
         for (mirror, queue) in &mut self.queues {
             let Some(targets) = self.facts.mirrors.get(mirror) else {
                 continue;
             };
+
             queue.broken.clear();
             if queue.sent == 0 && queue.announced < queue.completed {
                 queue.announced = queue.completed;
@@ -551,6 +565,7 @@ impl ClientCore {
             .filter(|t| written.contains(&t.disk))
             .map(|t| t.node)
             .collect();
+
         self.queues
             .iter()
             .filter(|_| self.facts.ready)
@@ -562,6 +577,7 @@ impl ClientCore {
                     .mirrors
                     .get(mirror)
                     .filter(|targets| !targets.is_empty());
+
                 // A group that is not sent yet waits for space in the links. If other groups have
                 // that space, they show the progress.
                 let is_next = targets
@@ -618,6 +634,7 @@ impl ClientCore {
                     .map(|group| group.bytes)
                     .sum::<usize>()
             );
+
             let mut last = (queue.completed, 0);
             for (i, group) in queue.groups.iter().enumerate() {
                 assert_eq!(group.wseq, last.0 + 1, "groups are queued in order");

@@ -18,6 +18,7 @@ impl Completions {
         if groups == 0 {
             return;
         }
+
         let lives = self.0.entry(writer.node).or_default();
         let known = lives
             .entry(writer.incarnation)

@@ -46,6 +46,7 @@ impl Contents {
             }
             at = end;
         }
+
         Some(Contents { parts: all })
     }
 
@@ -114,6 +115,7 @@ mod tests {
         let part =
             |values: &[u8]| Bytes::from_iter(values.iter().flat_map(|value| [*value; BLOCK_SIZE]));
         assert!(Contents::of(&slots, vec![part(&[1, 2, 3, 4])]).is_none());
+
         let contents =
             Contents::of(&slots, vec![part(&[1, 2, 3, 4]), Bytes::new(), part(&[5])]).unwrap();
         assert!(
@@ -121,6 +123,7 @@ mod tests {
                 .within(1..7)
                 .eq([(1, part(&[2])), (3, part(&[3, 4])), (5, part(&[5]))])
         );
+
         let each = Vec::from_iter(
             (0..8).map(|slot| (contents.has(slot), contents.get(slot).map(|block| block[0]))),
         );

@@ -63,11 +63,13 @@ fn roots(platform: Platform, blocks: &[&[u8]]) -> Nodes {
         );
         nodes
     };
+
     let parent = |left: Nodes, right: Nodes, flags: u8| {
         let mut pairs = [[0; 2 * OUT_LEN]; LANES];
         for (lane, pair) in pairs.iter_mut().enumerate() {
             pair.copy_from_slice([left[lane], right[lane]].as_flattened());
         }
+
         let mut nodes = Nodes::default();
         platform.hash_many(
             &pairs.each_ref(),
@@ -81,6 +83,7 @@ fn roots(platform: Platform, blocks: &[&[u8]]) -> Nodes {
         );
         nodes
     };
+
     parent(
         parent(chunk(0), chunk(1), PARENT),
         parent(chunk(2), chunk(3), PARENT),

@@ -190,6 +190,7 @@ impl Geometry {
         if blocks < DISK_BLOCKS_MIN || !is_log {
             return None;
         }
+
         let rest = blocks.checked_sub(log_start)?.checked_sub(log_blocks)?;
         // 1 data block costs 1 + 1/64 + 1/32768 blocks; the quotient is at most a few blocks too
         // high.
@@ -203,10 +204,12 @@ impl Geometry {
         while data > 0 && cost(data) > rest {
             data -= 1;
         }
+
         let data = data.min(data_max);
         if data == 0 {
             return None;
         }
+
         let bitmap_start = log_start + log_blocks;
         let bitmap_blocks = data.div_ceil(u64::from(BITS_PER_BLOCK));
         let tags_start = bitmap_start + bitmap_blocks;
@@ -326,6 +329,7 @@ impl Label {
         put(&mut b, 8, &FORMAT_VERSION.to_le_bytes());
         put(&mut b, 16, &self.cluster);
         put(&mut b, 32, &self.uuid);
+
         let g = &self.geometry;
         let words = [
             self.generation,
@@ -345,6 +349,7 @@ impl Label {
         for (i, word) in words.iter().enumerate() {
             put(&mut b, 48 + 8 * i, &word.to_le_bytes());
         }
+
         put(&mut b, 160, &self.tail_chain);
         put(&mut b, 176, &self.features.to_le_bytes());
         put(&mut b, 184, &self.epoch.0.to_le_bytes());
@@ -352,6 +357,7 @@ impl Label {
         put(&mut b, 200, &self.cleared.to_le_bytes());
         put(&mut b, 208, &self.newest.0.to_le_bytes());
         put(&mut b, LABEL_ZONES_AT, &self.zones.encode());
+
         let sum = blake3::hash(&b[..LABEL_SUM_AT]);
         put(&mut b, LABEL_SUM_AT, sum.as_bytes());
         b.into()
@@ -368,10 +374,12 @@ impl Label {
         if blake3::hash(&b[..LABEL_SUM_AT]).as_bytes()[..] != b[LABEL_SUM_AT..] {
             return Err(OpenError::LabelDamaged);
         }
+
         let version = get_u32(b, 8);
         if !FORMATS_READ.contains(&version) {
             return Err(OpenError::Version { found: version });
         }
+
         // Both words are zero in version 1.
         let features = get_u64(b, 176);
         let epoch = Epoch(get_u64(b, 184));
@@ -379,6 +387,7 @@ impl Label {
         if unknown != 0 {
             return Err(OpenError::Features { unknown });
         }
+
         let word = |i: usize| get_u64(b, 48 + 8 * i);
         let data_max = if word(9) == DATA_BLOCKS_MAX_2 {
             DATA_BLOCKS_MAX_2
@@ -396,6 +405,7 @@ impl Label {
             word(8),
             word(9),
         );
+
         let g = &geometry;
         let made = (
             g.log_start,
@@ -406,6 +416,7 @@ impl Label {
             g.data_start,
             g.data_blocks,
         );
+
         let label = Label {
             cluster: get(b, 16),
             uuid: get(b, 32),
@@ -422,6 +433,7 @@ impl Label {
             newest: MirrorId(get_u32(b, 208)),
             zones: Zones::decode(g, &b[LABEL_ZONES_AT..]),
         };
+
         // The limit leaves space for sequence and generation to grow forever.
         let high = u64::MAX / 2;
         if stored != made
@@ -447,6 +459,7 @@ pub fn format_disk(
     Box::pin(async move {
         let blocks = device.blocks();
         let geometry = Geometry::for_disk(blocks).ok_or(OpenError::TooSmall { found: blocks })?;
+
         // The label is cleared first, so that a half-formatted disk is not mistaken for a complete
         // one.
         let zero = Bytes::from(vec![0; 256 * BLOCK_SIZE]);
@@ -460,6 +473,7 @@ pub fn format_disk(
                 clear(device, start, end, &zero).await?;
             }
         }
+
         // The chain and the disk's identity already exclude records of an old log. Zeros are
         // written to allocate the log's space in a sparse file. Then a flush after an append need
         // not wait for the file system's own journal.
@@ -471,6 +485,7 @@ pub fn format_disk(
                 .await?;
             at += count;
         }
+
         device.flush().await?;
         let label = Label {
             cluster,
@@ -488,6 +503,7 @@ pub fn format_disk(
             newest: MirrorId(0),
             zones: Zones::empty(&geometry),
         };
+
         device.write(0, vec![label.encode(); 2]).await?;
         device.flush().await?;
         Ok(label)
@@ -523,6 +539,7 @@ pub fn read_label(device: &dyn BlockDevice) -> BoxFuture<'_, Result<Label, OpenE
         if device.blocks() < DISK_BLOCKS_MIN {
             return Err(OpenError::NotPulsar);
         }
+
         // The copies are read separately, so that an unreadable one does not hide the other.
         let first = read_copy(device, 0).await;
         let second = read_copy(device, 1).await;
@@ -542,6 +559,7 @@ pub fn read_label(device: &dyn BlockDevice) -> BoxFuture<'_, Result<Label, OpenE
             (Ok(label), Err(_)) | (Err(_), Ok(label)) => label,
             (Err(OpenError::NotPulsar), Err(e)) | (Err(e), _) => return Err(e),
         };
+
         if label.geometry.blocks > device.blocks() {
             return Err(OpenError::Shrunk {
                 found: device.blocks(),
@@ -615,6 +633,7 @@ impl TagEntry {
         if self.version == Version(0) {
             return b;
         }
+
         put(&mut b, 0, &self.checksum);
         put_version(&mut b, [16, 48], self.version);
         put(&mut b, 24, &self.tag.owner.to_le_bytes());
@@ -622,6 +641,7 @@ impl TagEntry {
         put(&mut b, 40, &self.tag.birth.to_le_bytes());
         b[44] = self.tag.kind as u8;
         b[45] = u8::from(self.has_data) | u8::from(self.lost) << 1;
+
         let check = Self::check(&b, addr);
         put(&mut b, 56, &check);
         b
@@ -657,6 +677,7 @@ impl TagEntry {
         if Self::check(b, addr)[..] != b[56..] {
             return None;
         }
+
         Some(TagEntry {
             version: get_version(b, [16, 48]),
             tag: Tag {
@@ -700,6 +721,7 @@ pub fn seal(
     b[36] = tag.kind as u8;
     b[37] = u8::from(digest.is_some());
     put(&mut b, 40, digest.unwrap_or(&[0; 32]));
+
     // Formats 1 and 2 have no second word of the version, and their checksums must stay valid.
     let len = if get_u64(&b, 72) == 0 { 72 } else { 80 };
     get(blake3::hash(&b[..len]).as_bytes(), 0)
@@ -754,6 +776,7 @@ mod tests {
             assert!(end <= blocks, "{g:?}");
             assert!(blocks - end < 4, "wasted {} of {blocks}", blocks - end);
         }
+
         assert_eq!(Geometry::for_disk(DISK_BLOCKS_MIN - 1), None);
         assert!(Geometry::for_disk(u64::MAX).is_some());
     }
@@ -820,15 +843,18 @@ mod tests {
             lost: true,
             checksum: [9; 16],
         };
+
         let b = e.encode(12);
         assert_eq!(TagEntry::decode(&b, 12), Some(e));
         assert_eq!(TagEntry::decode(&b, 13), None);
         assert_eq!(TagEntry::decode(&b, 1 << 32 | 12), None);
+
         for bit in 0..TAG_BYTES * 8 {
             let mut bad = b;
             bad[bit / 8] ^= 1 << (bit % 8);
             assert_eq!(TagEntry::decode(&bad, 12), None);
         }
+
         assert_eq!(
             TagEntry::decode(&[0; TAG_BYTES], 5),
             Some(TagEntry::default())
@@ -857,6 +883,7 @@ mod tests {
                     .all(|at| disk.peek_durable(*at) == label().encode())
             );
         }
+
         disk.poke(0, in_format(FORMAT_VERSION + 1));
         assert!(matches!(
             read_label(&disk).await,

@@ -158,6 +158,7 @@ impl Record {
             self.slots.len() <= WriteGroup::BLOCKS_MAX,
             "a replay would take this record for the end of the log"
         );
+
         let mut b = vec![0; head_blocks(self.slots.len(), self.skipped.0.len()) * BLOCK_SIZE];
         put(&mut b, 0, &MAGIC.to_le_bytes());
         put(&mut b, 4, &VERSION.to_le_bytes());
@@ -178,6 +179,7 @@ impl Record {
         put(&mut b, 88, &self.durable.to_le_bytes());
         put(&mut b, 96, &(self.skipped.0.len() as u32).to_le_bytes());
         put(&mut b, FIXED + self.slots.len() * SLOT, &self.skipped.0);
+
         for (i, s) in self.slots.iter().enumerate() {
             let at = FIXED + i * SLOT;
             put(&mut b, at, &s.slot.index.to_le_bytes());
@@ -193,6 +195,7 @@ impl Record {
             put_version(&mut b, [at + 32, at + 56], s.slot.version);
             put(&mut b, at + 40, &s.slot.checksum);
         }
+
         let sum = checksum(&b, uuid);
         put(&mut b, SUM_AT, &sum);
         (b.into(), sum)
@@ -224,6 +227,7 @@ impl Record {
         if sum[..] != b[SUM_AT..SUM_AT + 16] {
             return None;
         }
+
         let kind = match b[6] {
             1 => RecordKind::Write,
             2 => RecordKind::Forget,
@@ -253,6 +257,7 @@ impl Record {
                 applied: flags & 4 != 0,
             });
         }
+
         let record = Record {
             kind,
             sequence: get_u64(b, 8),
@@ -270,6 +275,7 @@ impl Record {
             skipped: Skipped(b[FIXED + slots.len() * SLOT..][..get_u32(b, 96) as usize].to_vec()),
             slots,
         };
+
         let weight: usize = record
             .slots
             .iter()
@@ -420,6 +426,7 @@ mod tests {
                 lost: i % 5 == 3 && data.is_none(),
                 checksum,
             };
+
             slots.push(LogSlot {
                 slot,
                 in_log: data.is_some(),
@@ -427,6 +434,7 @@ mod tests {
             });
             payload.extend(data.unwrap_or_default());
         }
+
         let writer = Writer {
             node: NodeId(1),
             incarnation: Incarnation(4),
@@ -465,17 +473,20 @@ mod tests {
             );
             assert!(r.payload_is_right(&payload));
             assert_eq!(Record::decode(&bytes, &[4; 16]), None);
+
             for bit in (0..bytes.len() * 8).step_by(37 + n as usize * 11) {
                 let mut bad = bytes.to_vec();
                 bad[bit / 8] ^= 1 << (bit % 8);
                 assert_eq!(Record::decode(&bad, &uuid), None, "bit {bit}");
             }
+
             if let Some(byte) = payload.len().checked_sub(1000) {
                 let mut bad = payload.clone();
                 bad[byte] ^= 1;
                 assert!(!r.payload_is_right(&bad));
             }
         }
+
         assert_eq!(Record::measure(&[0; BLOCK_SIZE]), None);
     }
 
@@ -488,6 +499,7 @@ mod tests {
         };
         let mut log = LogState::new(100, start);
         assert_eq!((log.used(), log.free()), (0, 99));
+
         let mut marks = Vec::new();
         for i in 0..200u64 {
             let n = i % 7 + 1;
@@ -499,6 +511,7 @@ mod tests {
             assert_eq!(log.used(), before + n);
             marks.push(log.head());
         }
+
         log.release(log.head());
         assert_eq!(log.used(), 0);
     }

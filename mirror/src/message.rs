@@ -403,6 +403,7 @@ impl Wire {
         {
             return None;
         }
+
         let expected = match &wire {
             Wire::Request {
                 request: Request::Write(head),

@@ -68,11 +68,13 @@ mod tests {
             [49, 50].map(|counter| recency.first_of(all.clone(), counter).1),
             [true, false]
         );
+
         recency.learn(REGION..2 * REGION, 7);
         assert_eq!(
             recency.first_of(all.clone(), 7),
             (REGION..2 * REGION, false)
         );
+
         recency.note(REGION + 5, 60);
         recency.learn(REGION..2 * REGION, 7);
         assert!(recency.first_of(all, 59).1);

@@ -359,6 +359,7 @@ impl DiskCore {
         if let Some(tags) = self.tags.peek_mut(&block) {
             fill(&mut tags.bytes);
         }
+
         let mut new = new.to_vec();
         fill(&mut new);
         new.into()
@@ -427,6 +428,7 @@ impl DiskCore {
         } else {
             debug_assert!(false, "tag block not loaded");
         }
+
         self.bitmap.set(addr, entry.is_allocated());
         self.zones.note(addr, entry.version.epoch());
         if entry.tag.kind.is_tracked() {
@@ -447,6 +449,7 @@ impl DiskCore {
                 missed += 1;
             }
         }
+
         if missed > 0 {
             tracing::error!(
                 "the disk's bitmap lacked {missed} blocks that are in use; it has them again"
@@ -482,6 +485,7 @@ impl DiskCore {
             *of = epoch;
             *accepted = VecMap::new();
         }
+
         let last = accepted.entry((head.mirror, head.writer)).or_default();
         let follows = head.wseq <= head.completed_upto.max(*last).saturating_add(1);
         if follows {
@@ -507,10 +511,12 @@ impl DiskCore {
             _ if now.version == Version(0) => return true,
             _ => {}
         }
+
         // No source has the contents. If this copy has the same write, it is the only intact one.
         if slot.lost && !now.lost && counter(now.version) == counter(slot.version) {
             return false;
         }
+
         // While this copy is being synced, a write replaces contents of older epochs, whatever the
         // counters say. The copies in sync agreed on these when the epoch recovered, and this copy
         // may have something else. A write of recovery does not: resync may have copied something
@@ -522,11 +528,13 @@ impl DiskCore {
             // This includes the same version, because its contents may be damaged here.
             return true;
         }
+
         // An interrupted offline repair may have left writes of this same epoch. No writer runs
         // beside an offline resync.
         if self.is_offline && write.head.mode == WriteMode::Copy {
             return true;
         }
+
         let old = counter(now.version);
         let new = counter(slot.version);
         // A lower counter is valid if the writer itself issued the higher one, in a later group. It
@@ -540,6 +548,7 @@ impl DiskCore {
             );
             self.conflicts += 1;
         }
+
         new > old || (new == old && slot.version > now.version)
     }
 
@@ -560,6 +569,7 @@ impl DiskCore {
         {
             return false;
         }
+
         let mut fresh = BTreeSet::new();
         are_apart
             || writes.iter().all(|write| {
@@ -589,6 +599,7 @@ impl DiskCore {
         let start = self.log.head();
         let mut sequence = start.sequence;
         let mut chain = start.chain;
+
         // The planned entries matter only if a block occurs twice.
         let mut batch = BTreeMap::<Addr, TagEntry>::new();
         let are_apart = are_apart(&writes);
@@ -602,10 +613,12 @@ impl DiskCore {
         };
         #[cfg(test)]
         let is_hasty = is_hasty && !self.hides_haste;
+
         for write in writes {
             let mut skipped = Skipped::default();
             let mut bits = 0..;
             let mut slots = Vec::with_capacity(write.head.slots.len());
+
             // The slots whose contents go directly home.
             let mut payload = Vec::new();
             let mut home = Vec::<Range<usize>>::new();
@@ -623,6 +636,7 @@ impl DiskCore {
                             batch.insert(addr, slot.entry());
                         }
                     }
+
                     slots.push(LogSlot {
                         slot,
                         in_log: false,
@@ -630,6 +644,7 @@ impl DiskCore {
                     });
                     continue;
                 }
+
                 let now = self.planned_entry(&batch, addr);
                 let applied = write.kind == RecordKind::Write && self.replaces(&write, &slot, now);
                 tracing::trace!(
@@ -647,6 +662,7 @@ impl DiskCore {
                     now.map(|n| (n.version.epoch(), counter(n.version))),
                     if applied { "written" } else { "left" },
                 );
+
                 // Contents go directly home only if they overwrite nothing durable there, and if no
                 // older contents are being written there.
                 let is_empty = now.is_some_and(|now| !now.has_data && !now.lost);
@@ -658,6 +674,7 @@ impl DiskCore {
                 if applied && !are_apart {
                     batch.insert(addr, slot.entry());
                 }
+
                 let goes_home = applied && direct;
                 match home
                     .last_mut()
@@ -667,6 +684,7 @@ impl DiskCore {
                     Some(run) => run.end += 1,
                     None => home.push(i..i + 1),
                 }
+
                 // A repeated group is uncertain again. After a restart, other copies need it as its
                 // writer sent it.
                 let in_log = !goes_home && (applied || write.head.wseq != 0) && write.data.has(i);
@@ -677,9 +695,11 @@ impl DiskCore {
                     applied,
                 });
             }
+
             let home = home.into_iter().flat_map(|run| write.data.within(run));
             plan.home
                 .extend(home.map(|(i, part)| (write.head.slots[i].addr(write.base), part)));
+
             // The group may have become certain while its carry record was queued. A replay must
             // not make it uncertain again.
             let key = (write.head.writer, write.head.wseq);
@@ -702,6 +722,7 @@ impl DiskCore {
                 slots,
                 skipped,
             };
+
             let (head, sum) = record.encode(&self.uuid, &chain);
             plan.parts.push(head);
             plan.parts.append(&mut payload);
@@ -709,6 +730,7 @@ impl DiskCore {
             sequence += 1;
             chain = sum;
         }
+
         plan
     }
 
@@ -730,6 +752,7 @@ impl DiskCore {
             .iter()
             .map(|s| counter(s.slot.version))
             .fold(self.clock, u64::max);
+
         let is_mixed = record.direct().next().is_some();
         for (i, n) in record.applied() {
             let s = &record.slots[i];
@@ -757,6 +780,7 @@ impl DiskCore {
                 }
             }
         }
+
         let key = (record.mirror, record.writer);
         match record.kind {
             RecordKind::Forget => {
@@ -776,10 +800,12 @@ impl DiskCore {
                         group.sequence = record.sequence;
                         return;
                     }
+
                     if record.kind == RecordKind::Carry && live {
                         // The group became certain while its carry record was being written.
                         return;
                     }
+
                     let head = WriteHead {
                         mirror: record.mirror,
                         mode: WriteMode::Normal,
@@ -919,11 +945,13 @@ impl DiskCore {
             .map(|(addr, p)| (*addr, p.data.clone(), p.sequence))
             .collect();
         self.writing_home = home.iter().map(|(addr, ..)| *addr).collect();
+
         let dirty = self.tags.iter().filter(|(_, t)| t.dirty != 0);
         let mut dirty: Vec<_> = dirty
             .map(|(b, t)| (*b, Bytes::copy_from_slice(&t.bytes), t.dirty))
             .collect();
         dirty.sort_unstable_by_key(|(b, ..)| *b);
+
         let tag_marks = dirty.iter().map(|(.., mark)| *mark).collect();
         let tags = dirty.into_iter().map(|(b, bytes, _)| (b, bytes)).collect();
         let bitmap = self.bitmap.take_dirty();
@@ -947,6 +975,7 @@ impl DiskCore {
                 self.overlay.remove(addr);
             }
         }
+
         self.writing_home.clear();
         for ((block, _), mark) in checkpoint.tags.iter().zip(&checkpoint.tag_marks) {
             if let Some(tags) = self.tags.peek_mut(block)
@@ -956,6 +985,7 @@ impl DiskCore {
                 self.tags_dirty -= 1;
             }
         }
+
         self.generation += 1;
         let pinned = self
             .uncertain
@@ -970,12 +1000,14 @@ impl DiskCore {
         if upto <= first {
             return None;
         }
+
         let mark = self
             .marks
             .get((upto - first) as usize)
             .copied()
             .unwrap_or(self.log.head());
         debug_assert_eq!(mark.sequence, upto);
+
         let mut label = self.label.clone();
         label.generation += 1;
         label.tail_pos = mark.pos;
@@ -1085,6 +1117,7 @@ impl DiskCore {
             self.marks.len() as u64,
             self.log.head().sequence - self.log.tail().sequence
         );
+
         if let Some(first) = self.marks.front() {
             assert_eq!(*first, self.log.tail());
         }
@@ -1094,6 +1127,7 @@ impl DiskCore {
                 "an uncertain group's record was released"
             );
         }
+
         for pending in self.overlay.values() {
             assert!(
                 pending.sequence >= self.log.tail().sequence,

@@ -274,6 +274,7 @@ impl SimDisk {
         };
         let old = state.durable.get(block).cloned().unwrap_or_else(zero);
         state.durable.insert(block, flip(&old));
+
         if let Some(new) = state.newest.get(&block).map(flip) {
             state.newest.insert(block, new.clone());
             if let Some(last) = state.pending.iter_mut().rev().find(|(b, _)| *b == block) {
@@ -363,6 +364,7 @@ impl SimDisk {
             )
         };
         tokio::time::sleep(delay).await;
+
         let frozen = *self.shared.frozen.borrow();
         if frozen {
             // The sender cannot go away: it lives in `shared`, which this future borrows.
@@ -373,6 +375,7 @@ impl SimDisk {
                 .wait_for(|frozen| !*frozen)
                 .await;
         }
+
         life
     }
 
@@ -423,12 +426,14 @@ impl State {
                 out[start..start + BLOCK_SIZE].copy_from_slice(data);
             }
         };
+
         for (block, data) in all
             .clone()
             .filter_map(|block| Some((block, self.durable.get(block)?)))
         {
             put(block, data);
         }
+
         for (block, data) in self.newest.range(all) {
             put(*block, data);
         }
@@ -503,6 +508,7 @@ impl BlockDevice for SimDisk {
             if state.gone || state.bad.range(at..at + count as u64).next().is_some() {
                 return Err(eio("read error"));
             }
+
             Ok(if count == 1 {
                 state.current(at)
             } else {
@@ -518,6 +524,7 @@ impl BlockDevice for SimDisk {
                 parts.iter().all(|p| p.len() % BLOCK_SIZE == 0),
                 "whole blocks only"
             );
+
             let count = (length / BLOCK_SIZE) as u64;
             self.check(at, count)?;
             self.pass().await;
@@ -530,12 +537,14 @@ impl BlockDevice for SimDisk {
                 if state.gone {
                     return Err(eio("write error"));
                 }
+
                 if state.full
                     && (at..at + count)
                         .any(|b| !state.newest.contains_key(&b) && state.durable.get(b).is_none())
                 {
                     return Err(io::ErrorKind::StorageFull.into());
                 }
+
                 let fault = state.take_fault(|f| {
                     matches!(
                         f,
@@ -555,6 +564,7 @@ impl BlockDevice for SimDisk {
                     Some(Fault::MisdirectedWrite(by)) => by,
                     _ => 0,
                 };
+
                 for (i, data) in blocks.enumerate() {
                     let keep = match fault {
                         Some(Fault::WriteError) => state.rng.percent(50),
@@ -566,11 +576,13 @@ impl BlockDevice for SimDisk {
                         state.put(block, data);
                     }
                 }
+
                 if fault == Some(Fault::WriteError) {
                     return Err(eio("write error"));
                 }
                 state.life
             };
+
             self.take_time(|o| o.write_us.clone()).await;
             self.hang_if_dead(life).await;
             Ok(())
@@ -604,11 +616,13 @@ impl BlockDevice for SimDisk {
             let life = self.take_time(|o| o.flush_us.clone()).await;
             self.hang_if_dead(life).await;
             self.pass().await;
+
             let mut state = self.shared.state.lock();
             state.counts.flushes += 1;
             if state.gone {
                 return Err(eio("flush failed"));
             }
+
             if state
                 .take_fault(|f| matches!(f, Fault::FlushError))
                 .is_some()
@@ -616,6 +630,7 @@ impl BlockDevice for SimDisk {
                 state.pending.clear();
                 return Err(eio("flush failed"));
             }
+
             if state
                 .take_fault(|f| matches!(f, Fault::FlushNoSpace))
                 .is_some()
@@ -623,13 +638,16 @@ impl BlockDevice for SimDisk {
                 state.pending.clear();
                 return Err(io::ErrorKind::StorageFull.into());
             }
+
             if state.lying {
                 return Ok(());
             }
+
             let upto = written
                 .saturating_sub(state.flushed)
                 .min(state.pending.len());
             state.flushed += upto;
+
             let done: Vec<_> = state.pending.drain(..upto).collect();
             for (block, data) in done {
                 state.durable.insert(block, data);
@@ -638,6 +656,7 @@ impl BlockDevice for SimDisk {
                 state.newest.clear();
                 return Ok(());
             }
+
             let still: BTreeSet<u64> = state.pending.iter().map(|(block, _)| *block).collect();
             state.newest.retain(|block, _| still.contains(block));
             Ok(())
@@ -666,12 +685,14 @@ mod tests {
                 [block(3), block(4)].concat()
             );
             assert_eq!(disk.unflushed(), [0, 1]);
+
             disk.crash(seed);
             let a = disk.peek(0)[0];
             let b = disk.peek(1)[0];
             assert!([1, 3].contains(&a) && [2, 4].contains(&b));
             torn += u32::from((a == 3) != (b == 4));
         }
+
         assert!(torn > 0);
     }
 
@@ -681,23 +702,28 @@ mod tests {
         disk.inject(Fault::LostWrite);
         disk.write(0, vec![block(1)]).await.unwrap();
         assert_eq!(disk.peek(0), block(0));
+
         disk.inject(Fault::MisdirectedWrite(5));
         disk.write(0, vec![block(1)]).await.unwrap();
         assert_eq!((disk.peek(0), disk.peek(5)), (block(0), block(1)));
         disk.inject(Fault::ReadError(5));
         assert!(disk.read(4, 4).await.is_err());
+
         disk.write(5, vec![block(2)]).await.unwrap();
         assert!(disk.read(4, 4).await.is_ok());
         disk.inject(Fault::FlushError);
         assert!(disk.flush().await.is_err());
+
         disk.crash(0);
         assert_eq!(disk.peek(5), block(0));
         disk.flip_bit(7, 9);
         assert_eq!(disk.peek(7)[1], 2);
+
         disk.inject(Fault::LosesWrites(3));
         for at in 20..50 {
             disk.write(at, vec![block(1)]).await.unwrap();
         }
+
         let lost = (20..50).filter(|at| disk.peek(*at) == block(0)).count();
         assert!((1..25).contains(&lost), "lost {lost} of 30");
         disk.clear_faults();
@@ -705,6 +731,7 @@ mod tests {
         disk.write(9, vec![block(9)]).await.unwrap();
         disk.flush().await.unwrap();
         assert_eq!((disk.peek(9), disk.peek_durable(9)), (block(9), block(0)));
+
         disk.freeze();
         let late = tokio::time::timeout(Duration::from_secs(60), disk.read(0, 1)).await;
         assert!(late.is_err());

@@ -76,11 +76,13 @@ impl Window {
                 fits &= share.promised == Some(mirror);
             }
         }
+
         if !fits {
             self.last_place += 1;
             self.line.entry(mirror).or_insert(self.last_place);
             return false;
         }
+
         self.line.remove(&mirror);
         for ((peer, of), share) in &mut self.shares {
             share.promised.take_if(|promised| *promised == mirror);
@@ -114,8 +116,10 @@ impl Window {
         for share in self.shares.values_mut() {
             share.used -= std::mem::take(&mut share.freed);
         }
+
         let mut line: Vec<MirrorId> = self.line.keys().copied().collect();
         self.rounds += 1;
+
         // Plain alternation could fall into step with two links, and give all turns of one link to
         // small groups.
         let favours = self.rounds.count_ones() % 2 == 1;
@@ -176,6 +180,7 @@ mod tests {
         let mut window = filled(&peers);
         let sent: Vec<u32> = (0..6).flat_map(|_| leave(&mut window, A, &peers)).collect();
         assert_eq!(sent, [0, 1, 2, 0, 1, 2]);
+
         window.give_back(A, MIB);
         assert!(
             !window.take(MirrorId(3), &[A], MIB),
@@ -204,6 +209,7 @@ mod tests {
                 "{sent:?}"
             );
         }
+
         assert!(window.shares.values().all(|share| share.used <= 4 * MIB));
     }
 

@@ -116,6 +116,7 @@ mod tests {
             !zones.are_older(first.clone(), Epoch(9)),
             "an older program has written the label"
         );
+
         zones.limit(Epoch(4));
         zones.note(ZONE, Epoch(7));
         zones.note(ZONE, Epoch(3));

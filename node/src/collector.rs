@@ -84,6 +84,7 @@ fn of_all(nodes: impl Iterator<Item = (String, Option<TaskReport>)>) -> TaskRepo
             lines.push(format!("{name}: no answer"));
             continue;
         };
+
         if report.state == TaskState::Idle && report.lines.is_empty() {
             lines.push(format!("{name}: no run since its daemon started"));
         } else {
@@ -93,10 +94,12 @@ fn of_all(nodes: impl Iterator<Item = (String, Option<TaskReport>)>) -> TaskRepo
                 report.lines.join("; ")
             ));
         }
+
         if shown.as_ref().is_none_or(|s| s.state < report.state) {
             shown = Some(report);
         }
     }
+
     let idle = TaskReport {
         schema_version: SCHEMA_VERSION,
         task: "gc".into(),
@@ -150,6 +153,7 @@ impl Collector {
                     .map(|(name, facts)| (name, facts.map(|reply| reply.gc))),
             ));
         }
+
         node.explaining(
             answers,
             |_| true,
@@ -174,11 +178,13 @@ impl Collector {
             if !state.running {
                 return Ok(report(&state));
             }
+
             let progress = Answer::Progress {
                 text: state.fs,
                 done: state.report.swept,
                 total: state.report.blocks,
             };
+
             // A slow client may miss steps, but not the end.
             let _ = answers.try_send(progress);
             states
@@ -227,12 +233,14 @@ impl Collector {
                 ..State::default()
             });
         }
+
         let tokens = Self::task_lock(&fs, id, &name)
             .await
             .inspect_err(|_| self.state.send_modify(|s| s.running = false));
         if tokens.is_err() && !node.is_in_majority() {
             bail!("cannot start the collector: this node has no majority; see 'pulsar status'");
         }
+
         let tokens = tokens?;
         let this = self.clone();
         let weak = Arc::downgrade(node);
@@ -250,6 +258,7 @@ impl Collector {
                 .for_purpose(sld::Purpose::Upkeep)
                 .collect(options, &mut progress)
                 .await;
+
             this.state.send_modify(|s| {
                 s.running = false;
                 match &done {
@@ -257,6 +266,7 @@ impl Collector {
                     Err(e) => s.failed = Some(format!("{name}: {e}")),
                 }
             });
+
             if let Some(node) = weak.upgrade() {
                 let report = report(&this.state.borrow());
                 let text = format!("collector: {}; {}", report.state, report.lines.join("; "));
@@ -297,6 +307,7 @@ mod tests {
             ("n1: no run since its daemon started", "n3: no answer")
         );
         assert!(all.lines[1].starts_with("n2: running; data: "));
+
         let all = of_all(names().zip([
             Some(ran(false, None, 5)),
             Some(ran(false, Some("no"), 1)),

@@ -50,6 +50,7 @@ impl Node {
         {
             return;
         }
+
         let works = |d: &mirror::DiskStatus| !d.faulted && !d.silent && d.no_space.is_none();
         for disk in self
             .mirror
@@ -106,6 +107,7 @@ impl Node {
         let node = self.cluster.local();
         self.own.lock().insert(uuid, None);
         self.paths.lock().insert(uuid, name.clone());
+
         // Before that, this node may know an old configuration, from before it had this disk or had
         // joined.
         let is_member = self.cluster.view().wait_for(|view| view.member).await;
@@ -120,10 +122,12 @@ impl Node {
         let Applied::Disk(id) = applied else {
             bail!("disk {name}: unexpected reply from the cluster: {applied:?}")
         };
+
         if let Err(e) = self.mirror.add_open(id, disk) {
             self.give_up(id).await;
             return Err(e).context(|| name);
         }
+
         self.own.lock().insert(uuid, Some(id));
         // The cluster may have given the disk up while it was being opened.
         self.take_back(false).await;
@@ -208,12 +212,14 @@ impl Node {
             {
                 return Err(refusal);
             }
+
             self.propose(Command::DiskLeave {
                 disk: old,
                 leave: true,
             })
             .await?;
         }
+
         self.events.add(
             Kind::DiskAdded,
             false,
@@ -247,6 +253,7 @@ pub(crate) async fn follow(weak: Weak<Node>, mut views: watch::Receiver<Arc<View
     if views.wait_for(|view| view.member).await.is_err() {
         return;
     }
+
     // A restart gives failed disks another chance. A command from this node's last incarnation may
     // arrive at any time. It can report again that a disk is missing, or adopt one that has moved
     // on.
@@ -261,6 +268,7 @@ pub(crate) async fn follow(weak: Weak<Node>, mut views: watch::Receiver<Arc<View
         for disk in missing {
             node.give_up(disk).await;
         }
+
         node.take_back(std::mem::take(&mut is_first)).await;
         drop(node);
         if views.changed().await.is_err() {

@@ -47,6 +47,7 @@ impl Node {
                 if action == TaskAction::Start {
                     self.mirror.scrub();
                 }
+
                 let ScrubReport {
                     running,
                     finished,
@@ -155,6 +156,7 @@ impl Node {
             buffered: d.buffered,
         };
         let level = self.host.level();
+
         NodeFacts {
             level,
             build: Build {
@@ -238,11 +240,13 @@ impl Node {
             now_s,
             ..Facts::default()
         };
+
         for id in config.filesystems.keys() {
             let disk = self.sld.disk(*id).status();
             facts.dirty_bytes += disk.dirty_bytes;
             facts.cached_bytes += disk.cached_bytes;
         }
+
         let me = self.cluster.local();
         let others: Vec<NodeId> = config.up().into_iter().filter(|n| *n != me).collect();
         let peers = async {
@@ -254,6 +258,7 @@ impl Node {
             self.ask_within::<NodeFacts>(asked, (), PEERS_TIME_MAX)
                 .await
         };
+
         let space = async {
             if view.member && lease_valid {
                 self.space(config).await
@@ -268,18 +273,21 @@ impl Node {
         );
         facts.space = space;
         facts.unhealable = unhealable;
+
         let unheard = others.iter().filter(|node| !peers.contains_key(node));
         facts.stalls.extend(
             unheard
                 .filter_map(|node| self.stalls.heard(*node, self.cluster.now()))
                 .flat_map(|last| last.stalls),
         );
+
         for (node, known) in peers.into_iter().chain([(me, self.facts())]) {
             facts.resync.extend(known.resync);
             facts.stalls.extend(known.progress.stalls);
             if node == me {
                 facts.stalled_s = known.progress.stalled_s;
             }
+
             facts.disk_errors.extend(
                 known
                     .disk_errors
@@ -290,6 +298,7 @@ impl Node {
             for marks in known.loss_marks.iter() {
                 self.hear_of_losses(marks);
             }
+
             facts.blocked.extend(known.blocked);
             facts.disks.extend(known.disks);
             facts.silent.extend(known.silent);
@@ -302,6 +311,7 @@ impl Node {
                     .map(|(what, why)| (node, what, why)),
             );
         }
+
         facts.name = self.name.get().cloned();
         facts.losses = self
             .losses
@@ -328,6 +338,7 @@ impl Node {
                 )
             });
         }
+
         let known = |(name, usage)| {
             if let Ok(Ok(usage)) = usage {
                 Some((name, SpaceUse::of(usage)))
@@ -355,6 +366,7 @@ impl Node {
         for (waiter, holder, times) in facts.into_values().flat_map(|known| known.waits) {
             *waits.entry((waiter, holder)).or_default() += times;
         }
+
         let name = |node: u32| status::node_name(&config, NodeId(node));
         let waits = waits.into_iter().map(|((node, held), times)| Waits {
             node: name(node),

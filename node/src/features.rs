@@ -24,6 +24,7 @@ impl Node {
             {
                 return Ok(());
             }
+
             let facts = self
                 .ask::<NodeFacts>(&Vec::from_iter(config.up()), ())
                 .await;
@@ -52,6 +53,7 @@ impl Node {
                 Level::TENANCIES => "a version that knows volumes",
                 _ => "a version that knows reserves",
             };
+
             bail!(
                 "this needs {version} on all nodes; upgrade or start {}",
                 behind.join(", ")

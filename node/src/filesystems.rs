@@ -31,11 +31,13 @@ impl Node {
                 .map(|(id, _)| id)
         };
         let mut views = self.cluster.view();
+
         // Before this node is a member, it does not know which file systems there are.
         views
             .wait_for(|v| v.member || known(v).is_some())
             .await
             .context(|| format!("cannot open {name}"))?;
+
         // Another node may have just created the file system.
         let found =
             tokio::time::timeout(NEWS_TIME_MAX, views.wait_for(|v| known(v).is_some())).await;
@@ -61,6 +63,7 @@ impl Node {
                 config.name
             );
         };
+
         let open = self.open.lock().entry(id).or_default().clone();
         let opened = open.get_or_try_init(async || {
             let host = self.host.clone();

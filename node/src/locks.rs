@@ -25,6 +25,7 @@ impl Node {
             let ObjectId::Inode(inode) = lock.target.object else {
                 return None;
             };
+
             let mirror = config.mirrors.get(&Ino(inode).block().mirror)?;
             Some(Lock {
                 fs: config.filesystems.get(&mirror.fs)?.name.clone(),
@@ -49,6 +50,7 @@ impl Node {
                 end: (lock.range.end != u64::MAX).then_some(lock.range.end),
             })
         };
+
         let all = service.list();
         let locks = all.iter().take(LISTED_MAX).filter_map(describe).collect();
         LockReport {
@@ -73,6 +75,7 @@ impl Node {
                 None => report.silent.push(node),
             }
         }
+
         report
             .locks
             .sort_by_key(|lock| (lock.inode, lock.waits, std::cmp::Reverse(lock.age_ms)));

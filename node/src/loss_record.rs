@@ -74,6 +74,7 @@ impl LossRecord {
         let Some(host) = self.host.get().cloned() else {
             return Ok(());
         };
+
         let mut remove_notes = self.remove_notes.clone().lock_owned().await;
         let text = serde_json::to_vec(&*self.record.lock())?;
         // The lock must outlast a caller that gives up, or an older record could replace a newer
@@ -143,20 +144,24 @@ impl Node {
                 Record::default()
             }
         };
+
         self.losses.change(|heard| {
             record.merge(self.cluster().local(), heard.marks());
             *heard = record;
         });
+
         let is_new = !found.is_empty();
         for (key, loss) in found {
             self.add_loss_as(name, loss, key);
         }
         *self.losses.remove_notes.lock().await = Some(remove_notes);
+
         let _ = self.losses.host.set(self.host.clone());
         if is_new {
             // A mount erases the loss from its mount state when it continues.
             let _ = self.losses.save().await;
         }
+
         let unnamed: Vec<Loss> = self.losses.record.lock().unnamed().cloned().collect();
         for loss in unnamed {
             self.spawn(find_paths(self.clone(), loss));
@@ -221,12 +226,14 @@ impl Node {
         let before = record.marks().clone();
         let own = record.own().count();
         record.merge(self.cluster().local(), theirs);
+
         let is_news = *record.marks() != before;
         let is_acknowledged = record.own().count() < own;
         drop(record);
         if is_acknowledged {
             self.losses.unblock_programs();
         }
+
         if is_news {
             self.losses.changed.send_replace(());
         }
@@ -271,6 +278,7 @@ impl Node {
         for (_, theirs) in heard() {
             self.hear_of_losses(theirs);
         }
+
         let marks = self.losses.marks();
         let behind: Vec<NodeId> = heard()
             .filter(|(_, theirs)| **theirs != marks)
@@ -296,6 +304,7 @@ impl Node {
                     .map_or(Vec::new(), |fs| blocklist.blocked(fs));
             }
         }
+
         losses
     }
 
@@ -307,6 +316,7 @@ impl Node {
         ) else {
             return Vec::new();
         };
+
         let name = node_name(&config, self.cluster().local());
         BlockedStatus::sum_up(
             &name,
@@ -326,6 +336,7 @@ impl Node {
             self.share_losses().await;
             up = self.config().up();
         }
+
         let marks = self.losses.marks();
         let others: Vec<NodeId> = marks
             .open()
@@ -338,6 +349,7 @@ impl Node {
             current,
             ..LossReport::default()
         };
+
         for (node, last) in marks.open() {
             let listed = if node == me {
                 Some(self.local_losses())
@@ -347,6 +359,7 @@ impl Node {
             report
                 .silent
                 .extend(listed.is_none().then(|| last.node.clone()));
+
             // A node that has lost its record knows only its mark, from the others.
             report.items.extend(
                 listed
@@ -354,6 +367,7 @@ impl Node {
                     .unwrap_or_else(|| vec![last.clone()]),
             );
         }
+
         report.items.sort();
         report
     }
@@ -372,6 +386,7 @@ impl Node {
                     .into(),
             );
         }
+
         if acknowledged.is_empty() {
             return Ok(if has_reverted {
                 "acknowledged the accepted loss"
@@ -380,6 +395,7 @@ impl Node {
             }
             .into());
         }
+
         self.events().add(
             Kind::Daemon,
             false,
@@ -387,6 +403,7 @@ impl Node {
         );
         self.share_losses().await;
         self.losses.save().await?;
+
         let lines = acknowledged
             .iter()
             .map(|loss| format!("acknowledged, with all earlier losses of that node: {loss}"));

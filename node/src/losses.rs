@@ -37,6 +37,7 @@ pub fn tell_locks(node: &Arc<Node>, fs: &str, locks: Vec<(Ino, LockHolder)>) {
     if locks.is_empty() {
         return;
     }
+
     let has_crashed = node
         .losses
         .inherited
@@ -52,6 +53,7 @@ pub fn tell_locks(node: &Arc<Node>, fs: &str, locks: Vec<(Ino, LockHolder)>) {
         .into_iter()
         .map(|(ino, holder)| (ino.0, holder))
         .collect();
+
     if let Some(loss) = node.add_loss(Loss::of_locks(
         node.host.wall_ns() / 1_000_000,
         cause,
@@ -146,6 +148,7 @@ pub(crate) async fn name_files(node: &Node, fs: &FileSystem, loss: &Loss, mut pa
         }
         paths.push(path.as_deref().map(show_path));
     }
+
     if let Some(more) = loss
         .file_count
         .and_then(|count| count.checked_sub(NAMED_MAX))
@@ -158,6 +161,7 @@ pub(crate) async fn name_files(node: &Node, fs: &FileSystem, loss: &Loss, mut pa
             format!("{name}: {more} more files lost {what}; see 'pulsar losses'"),
         );
     }
+
     node.losses
         .change(|record| record.name(loss.time_ms, paths));
 }

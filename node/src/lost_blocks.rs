@@ -45,6 +45,7 @@ impl LostBlocks {
                 self.added.notified().await;
                 continue;
             };
+
             // Each failed read causes an event, so the next one waits for a new tag or a new epoch.
             let epoch = || cluster.view().borrow().epoch();
             let before = (epoch(), mirrors.tags(block, 1).await.ok());
@@ -55,6 +56,7 @@ impl LostBlocks {
                 self.blocks.lock().remove(&block);
                 continue;
             }
+
             let changed = async {
                 while before.0 == epoch()
                     && (before.1.is_none() || before.1 == mirrors.tags(block, 1).await.ok())

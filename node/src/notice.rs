@@ -138,6 +138,7 @@ mod tests {
                 Some(Notice::Recall(FsId(1 << FS_BITS)))
             );
         }
+
         assert_eq!(
             [1, u32::MAX - 2].map(|number| Notice::of(ObjectId::Task(number, 1))),
             [None, None]

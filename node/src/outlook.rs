@@ -39,6 +39,7 @@ impl Outlook {
             };
             let _ = tokio::time::timeout(PATIENCE, host.compute(Box::new(job))).await;
         }
+
         self.known.lock().as_ref().map(|(_, nodes)| nodes.clone())
     }
 }

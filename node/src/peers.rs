@@ -140,6 +140,7 @@ impl Peers {
             }
             _ => return None,
         };
+
         let transport = self.transport.clone();
         self.runtime.spawn(async move {
             transport.send(
@@ -174,6 +175,7 @@ impl Peers {
                 .collect();
             answers.extend(self.ask_once(&rest, question, end).await);
         }
+
         answers
     }
 
@@ -199,6 +201,7 @@ impl Peers {
             );
             asked.push((*node, call));
         }
+
         let mut answers = VecMap::new();
         for (node, call) in asked {
             // An answer that has arrived counts even after the end, so a silent node hides no other

@@ -87,6 +87,7 @@ async fn status_of(fs: &FileSystem, who: Who, account: &Account) -> Option<Quota
         Who::User(user) => (Subject::User(id(user)), None),
         Who::Group(group) => (Subject::Group(id(group)), None),
     };
+
     let [blocks, files] =
         [account.used.blocks, account.used.files].map(|used| used.try_into().unwrap_or(0));
     let limit_bytes = limit.blocks.map(|blocks| blocks.saturating_mul(BLOCK));
@@ -191,6 +192,7 @@ impl Node {
             }
             QuotaOrder::Recount | QuotaOrder::Remove(_) => None,
         };
+
         let node = self.clone();
         let changed = fs.clone();
         let answers = answers.clone();
@@ -238,17 +240,20 @@ impl Node {
         if !fs.has_quotas() {
             return Ok(list);
         }
+
         let wanted = if let Some(subject) = only {
             Some(who_is(fs, subject).await?)
         } else {
             None
         };
         fs.recall_shares().await.context(what)?;
+
         for (who, account) in fs.accounts().await.context(what)? {
             if wanted.is_none_or(|wanted| wanted == Some(who)) {
                 list.accounts.extend(status_of(fs, who, &account).await);
             }
         }
+
         Ok(QuotaList {
             is_counting: self.needs_count(fs).await.context(what)?,
             ..list
@@ -273,6 +278,7 @@ impl Node {
             };
             fs.change_limit(who, &change).await.context(what)
         };
+
         // After a crash, refusals come early until the count ends. So a higher limit must not wait
         // for that count.
         if let QuotaOrder::Set {
@@ -285,6 +291,7 @@ impl Node {
             set(who, bytes, files).await?;
             return fs.recall_shares().await.context(what);
         }
+
         // An older daemon would change projects under the token of the count.
         if let QuotaOrder::Set {
             subject: Subject::Directory(dir),
@@ -303,6 +310,7 @@ impl Node {
             .await?;
             return fs.recall_shares().await.context(what);
         }
+
         let _lock = Task::Quotas.task_lock(id, fs, progress).await?;
         match order {
             QuotaOrder::Set {
@@ -315,6 +323,7 @@ impl Node {
                     self.snapshot_for_count(id, Some(fs.make_quota_file().await.context(what)?))
                         .await?;
                 }
+
                 // A new project may lie in one whose marking a crash has interrupted. And a count
                 // that fails now leaves no border.
                 self.complete_accounts(id, fs, progress).await?;
@@ -350,6 +359,7 @@ impl Node {
             }
             QuotaOrder::List(_) => {}
         }
+
         fs.recall_shares().await.context(what)
     }
 
@@ -382,6 +392,7 @@ impl Node {
         if dead.is_empty() {
             return Ok(());
         }
+
         let _lock = Task::Quotas.task_lock(id, fs, &mut |_, _, _| {}).await?;
         // Only an exact account proves that no inode names its project.
         fs.recall_shares().await.context(what)?;
@@ -415,6 +426,7 @@ impl Node {
         if !slots.iter().any(|slot| before.has_ended(*slot)) {
             return Ok(());
         }
+
         require_space_to_count(fs).await?;
         let counted = async {
             let snapshot = self.snapshot_for_count(id, None).await?;

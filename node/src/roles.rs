@@ -39,6 +39,7 @@ impl Node {
             };
             self.events().add(Kind::Task, false, text);
         }
+
         Ok(())
     }
 

@@ -85,6 +85,7 @@ impl Node {
         let all = open
             .iter()
             .filter_map(|(id, fs)| entry(id, fs.get()?.clone()));
+
         Written {
             cluster: self.cluster.clone(),
             filesystems: all.collect(),
@@ -113,6 +114,7 @@ impl Node {
                 };
             }
         };
+
         let done = tokio::select! {
             biased;
             _ = async { tokio::join!(self.close_accounts(), self.write_back_everywhere()) } => true,
@@ -197,6 +199,7 @@ impl Written {
                 );
             }
         }
+
         for (fs, loss) in &losses {
             name_files(
                 node,
@@ -206,6 +209,7 @@ impl Written {
             )
             .await;
         }
+
         !losses.is_empty()
     }
 }

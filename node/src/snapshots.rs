@@ -137,6 +137,7 @@ impl Node {
                 }
             }
         };
+
         tokio::select! {
             biased;
             answer = command => answer,
@@ -169,6 +170,7 @@ impl Node {
             taken: 0,
             origin,
         };
+
         // A typing error must not switch the feature on.
         self.config()
             .admit_snapshot(id, &title, expiry)
@@ -243,6 +245,7 @@ impl Node {
                 began = Instant::now();
                 attempts = 0;
             }
+
             self.config()
                 .admit_snapshot(fs, title, wanted.expiry)
                 .map_err(Failure::new)?;
@@ -253,6 +256,7 @@ impl Node {
                 self.spread_revision(&config, fs).await;
                 return Ok(made.clone());
             }
+
             // One long drain may use up the time, and another snapshot point may then come first.
             attempts += 1;
             if began.elapsed() > TRYING_MAX
@@ -265,6 +269,7 @@ impl Node {
                 );
                 bail!("no snapshot was taken: {why}; see 'pulsar status', and try again");
             }
+
             sleep(PAUSE).await;
         }
     }
@@ -276,6 +281,7 @@ impl Node {
             obstacle(&view, fs)
                 .map_or_else(|| Ok(view.config.clone()), |why| Err(Failure::new(why)))
         };
+
         // Each request keeps the quick nodes ready, too.
         let began = Instant::now();
         while let Err(slow) = self
@@ -287,11 +293,13 @@ impl Node {
             }
             sleep(PAUSE).await;
         }
+
         let config = ready()?;
         // The epoch has recovered, so the shared disk knows who is absent in it.
         if self.sld.awaited().is_some() {
             return Ok(());
         }
+
         let attempt = config.attempt(fs);
         let taken = async {
             let counter = self
@@ -315,6 +323,7 @@ impl Node {
                     )
                     .await;
             }
+
             self.change_retention(
                 fs,
                 RetentionCommand::Take {
@@ -327,6 +336,7 @@ impl Node {
             )
             .await
         };
+
         let taken = taken.await;
         if taken.is_err() {
             self.commit(Command::Pool(PoolCommand::Snapshots(
@@ -335,6 +345,7 @@ impl Node {
             )))
             .await?;
         }
+
         self.until_ended(fs, attempt).await;
         taken
     }
@@ -394,6 +405,7 @@ impl Node {
             }
         };
         let view = self.cluster.view();
+
         Box::pin(async move {
             // The coordinator has given up by then.
             let clock = timeout(FLUSH_MAX, clock).await.ok().flatten();
@@ -459,6 +471,7 @@ impl Node {
         let Some(counter) = snapshots.unswept else {
             return Ok(0);
         };
+
         if !config.suspects(id).is_empty() {
             bail!("the repair after the accepted loss must end first");
         }
@@ -468,6 +481,7 @@ impl Node {
             FLUSH_MAX,
         )
         .await?;
+
         let are_all_up = config.up().len() == config.nodes.len();
         let skipped = fs
             .for_purpose(Purpose::Upkeep)

@@ -92,6 +92,7 @@ pub(crate) async fn ask_others(node: Weak<Node>) {
         };
         let (facts, holders) = tokio::join!(node.ask::<NodeFacts>(&up, ()), holders);
         let now = node.cluster().now();
+
         {
             let mut known = node.stalls.0.lock();
             known.holders = holders
@@ -107,6 +108,7 @@ pub(crate) async fn ask_others(node: Weak<Node>) {
                 .others
                 .retain(|other, _| *other != node.cluster().local() && up.contains(other));
         }
+
         drop(node);
         sleep(ASK_EVERY).await;
     }
@@ -118,10 +120,12 @@ impl Node {
         let Some((at, progress)) = self.stalls.0.lock().own.clone() else {
             return Progress::default();
         };
+
         let idle = self.cluster().now().since(at);
         if idle < STALL {
             return progress;
         }
+
         self.describe(
             &[Stall {
                 waiter: Waiter::Threads,
@@ -174,6 +178,7 @@ impl Node {
         let strides = self.strides(&backlog);
         let cleared = backlog.cleared;
         watch.observe(now, self.sample(&backlog, &strides));
+
         let mut known = self.stalls.0.lock();
         let current = known
             .others
@@ -193,6 +198,7 @@ impl Node {
             .own
             .as_ref()
             .is_some_and(|(_, before)| !before.stalls.is_empty());
+
         match progress.stalls.first() {
             Some(first) if !was_stalled => self.events().add(Kind::Stall, true, first.what.clone()),
             None if was_stalled => {
@@ -201,6 +207,7 @@ impl Node {
             }
             _ => {}
         }
+
         let config = self.config();
         known.held_up = config
             .filesystems
@@ -228,6 +235,7 @@ impl Node {
                 )
             }));
         }
+
         strides
     }
 
@@ -250,6 +258,7 @@ impl Node {
                 },
             );
         }
+
         let known = self.stalls.0.lock();
         let all = known
             .others
@@ -270,6 +279,7 @@ impl Node {
         let mut waits = BTreeMap::new();
         let mut add = |waiter, on, steps| waits.insert(waiter, Wait { on, steps });
         add(Waiter::Threads, Awaited::Itself, calls.thread_steps);
+
         let places = calls
             .waiting
             .iter()
@@ -282,6 +292,7 @@ impl Node {
                 trace.steps,
             );
         }
+
         // Outside the majority, the other work waits for the majority alone, and the status says
         // so.
         if view.member && self.cluster().lease_valid() {
@@ -292,12 +303,14 @@ impl Node {
                     backlog.written.get(&disk).copied().unwrap_or(0),
                 );
             }
+
             for &mirror in &backlog.unreachable {
                 add(Waiter::MirrorWrites(mirror), Awaited::Itself, 0);
             }
             if let Some(on) = self.recovery_awaits(&view) {
                 add(Waiter::Recovery, on, backlog.compared);
             }
+
             let disks = self.mirror().status().disks;
             let resyncs = || {
                 disks
@@ -314,6 +327,7 @@ impl Node {
                         .sum(),
                 );
             }
+
             let has_waste = |disk| {
                 view.config.serves(disk)
                     && view
@@ -325,6 +339,7 @@ impl Node {
             if disks.iter().any(|disk| has_waste(disk.disk)) {
                 add(Waiter::Zeroing, Awaited::Itself, backlog.cleared);
             }
+
             let known = self.stalls.0.lock();
             for other in view
                 .config
@@ -339,6 +354,7 @@ impl Node {
                 );
             }
         }
+
         let cleared = self
             .stalls
             .0

@@ -96,6 +96,7 @@ impl Node {
             between,
             inherited: (locks, open),
         } = parts;
+
         // This configuration may be old. The ids of this node's disks are certain only when it is a
         // member in its new incarnation.
         let config = cluster.view().borrow().config.clone();
@@ -109,12 +110,14 @@ impl Node {
             .collect();
         let mut known = Vec::new();
         let mut new = Vec::new();
+
         for device in devices {
             match disk_id(&config, cluster.local(), &device.uuid) {
                 Some(id) => known.push((id, device.disk)),
                 None => new.push(device),
             }
         }
+
         let mirror = Mirror::start_open(cluster.clone(), known, mirror_options)
             .context(|| "cannot start".into())?;
         let sld = Sld::start(
@@ -123,6 +126,7 @@ impl Node {
             sld_options,
         );
         sld.keep_open(&open);
+
         let locks = sld::Locks::resume(cluster.clone(), locks);
         let notices = sld::Notices::start(cluster.clone());
         let clock = host.clone();
@@ -155,6 +159,7 @@ impl Node {
             mirror,
             sld,
         });
+
         node.listen(&*between);
         for device in new {
             let weak = Arc::downgrade(&node);
@@ -169,6 +174,7 @@ impl Node {
                 }
             });
         }
+
         Ok(node)
     }
 
@@ -184,6 +190,7 @@ impl Node {
                 }
             }))
         }));
+
         let weak = Arc::downgrade(self);
         let answer = Arc::new(move |question| {
             weak.upgrade()
@@ -193,6 +200,7 @@ impl Node {
         let weak = Arc::downgrade(self);
         let step = Arc::new(move |step| weak.upgrade().map(|node| node.take_step(step)));
         let _ = self.peers.set(Peers::start(&*self.cluster, answer, step));
+
         self.sld.keep_across_absences(
             self.locks.clone(),
             between.witnesses(Box::new(Witnesses(Arc::downgrade(self)))),
@@ -219,6 +227,7 @@ impl Node {
         if !upkeep.collect_after.is_zero() {
             self.spawn(sweep::run(self.clone(), upkeep.collect_after));
         }
+
         self.spawn(self.clone().raise_level_soon());
         self.spawn(self.clone().follow_plans());
         self.spawn(self.clone().trim_regularly());

@@ -127,6 +127,7 @@ impl Node {
                 if self.config().level < Level::TENANCIES {
                     self.require(Level::TENANCIES).await?;
                 }
+
                 let new = Tenancy {
                     node,
                     dir,
@@ -171,6 +172,7 @@ impl Node {
             }
             TenancyOrder::List => None,
         };
+
         Ok(answer(
             self.tenancies(id)
                 .into_iter()
@@ -204,6 +206,7 @@ impl Node {
             if !in_the_way.is_empty() {
                 return Ok(in_the_way);
             }
+
             // A change of the quotas may have come between the look and the grant. No later one
             // passes the tenancy.
             let now = fs.project_for_tenant(Ino(new.dir)).await;
@@ -218,6 +221,7 @@ impl Node {
                 }
                 Err(_) => {}
             }
+
             project = now.context(what)?;
         }
     }
@@ -246,6 +250,7 @@ impl Node {
                 self.follow_revision(id).await;
                 return Ok(Vec::new());
             }
+
             let others = config.in_the_way(id, project, new);
             if !others.is_empty() {
                 return Ok(others
@@ -253,6 +258,7 @@ impl Node {
                     .map(|other| self.describe_tenancy(&config, other))
                     .collect());
             }
+
             let take = command(id, TenancyCommand::Take(project, new.clone()));
             let mut after = (*config).clone();
             after.apply(&take);
@@ -319,6 +325,7 @@ impl Node {
                         self.events.add(Kind::Lost, true, text);
                     }
                 }
+
                 for term in terms {
                     has_process |= term.process.is_some();
                     if self.is_over(term).await {
@@ -329,6 +336,7 @@ impl Node {
                     }
                 }
             }
+
             told = if view.member { lost } else { told };
             tokio::select! {
                 biased;

@@ -30,6 +30,7 @@ pub fn three() -> Config {
                 ..NodeInfo::default()
             },
         );
+
         config.disks.insert(
             DiskId(i),
             DiskInfo {
@@ -39,6 +40,7 @@ pub fn three() -> Config {
                 ..DiskInfo::default()
             },
         );
+
         let member = |d| Member {
             disk: DiskId(d),
             base: 0,
@@ -53,6 +55,7 @@ pub fn three() -> Config {
             },
         );
     }
+
     let mirrors = config.mirrors.keys().copied().collect();
     config.filesystems.insert(
         FsId(1),
@@ -94,6 +97,7 @@ pub fn peers_decoder() -> Decoder {
     fn open<R: Reply>(fields: &Envelope) {
         let _ = serde_json::from_value::<R>(fields.clone().into());
     }
+
     let decode = |bytes: &[u8]| {
         if let Wire::Facts { facts, .. } = serde_json::from_slice(bytes).ok()? {
             for open in [
@@ -110,6 +114,7 @@ pub fn peers_decoder() -> Decoder {
         }
         Some(())
     };
+
     let questions = variants().map(|question| Wire::Question { id: 1, question });
     let replies = [
         ones::<NodeFacts>().seal(),

@@ -44,6 +44,7 @@ impl Node {
             }
             answers.extend(self.ask(&missing, about.clone()).await);
         }
+
         Some(answers.into_values().collect())
     }
 
@@ -85,6 +86,7 @@ impl sld::Witnesses for Witnesses {
             if !versions.iter().all(|reply| reply.knows_uses) {
                 return None;
             }
+
             node.ask_witnesses::<UsedReply>(epoch, question)
                 .await?
                 .into_iter()
@@ -115,6 +117,7 @@ fn describe(report: &Return) -> String {
     if report.why.is_empty() {
         return kept;
     }
+
     let why = Vec::from_iter(report.why.iter().map(ToString::to_string)).join("; ");
     format!(
         "{kept}. It has lost {}: {why}",

@@ -200,6 +200,7 @@ impl Services {
                 },
             )?;
         }
+
         let text = match order {
             Order::Add(name, spec) => self.add(name, *spec, answers).await?,
             Order::Apply {
@@ -290,6 +291,7 @@ impl Services {
         let Some((id, _)) = own.filter(|_| is_reserved(fs)) else {
             return Ok(());
         };
+
         let needs =
             |service: &Service| fs == FS_NAME || service.has_data() && service.journals == Some(id);
         match self.refresh().await {
@@ -322,6 +324,7 @@ impl Services {
                 tokio::time::sleep(self.timing.heartbeat).await;
             }
         };
+
         let why = tokio::select! {
             biased;
             read = self.refresh() => return read,

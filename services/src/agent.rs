@@ -192,6 +192,7 @@ impl Services {
             }
             true
         }));
+
         let weak = Arc::downgrade(self);
         self.node.notices().on_notice(Box::new(move |object| {
             let this = weak.upgrade()?;
@@ -204,6 +205,7 @@ impl Services {
                 }
             }))
         }));
+
         let weak = Arc::downgrade(self);
         self.node.answer_for_services(Arc::new(move |question| {
             let this = weak.upgrade();
@@ -274,6 +276,7 @@ impl Services {
                 .wait_for(|view| is_recovered(view))
                 .await;
         }
+
         let life = lock::life(&self.node);
         for group in &left {
             let life = life.filter(|life| Lock::of(group).is_held(&self.node, *life));
@@ -284,12 +287,14 @@ impl Services {
             self.node
                 .spawn(self.clone().continue_group(group.clone(), life));
         }
+
         for lock in Lock::all(&self.node)
             .into_iter()
             .filter(|lock| left.iter().all(|group| Lock::of(group) != *lock))
         {
             lock.release(&self.node).await;
         }
+
         self.plans.send_modify(|plans| plans.has_resumed = true);
         self.follow_consent();
     }
@@ -371,12 +376,14 @@ impl Services {
         let Some(world) = self.world.borrow().clone() else {
             return;
         };
+
         let libraries = world
             .catalog
             .services
             .iter()
             .flat_map(|service| world.libraries(service))
             .map(|(path, _)| path.clone());
+
         // A trial of CRIU and a look at any file need consent.
         let is_trusted = self.machine.means().allows(ROOT);
         let libraries = BTreeSet::from_iter(libraries.filter(|_| is_trusted));
@@ -387,6 +394,7 @@ impl Services {
         if world.catalog.edition == old.edition && now.since(taken) < age_max && is_complete {
             return;
         }
+
         let specs = world
             .catalog
             .services
@@ -406,6 +414,7 @@ impl Services {
                 }
             })
             .collect();
+
         let found = timeout(SURVEY_TIME_MAX, self.machine.survey(specs, libraries)).await;
         let mut last = self.survey.lock();
         *last = (
@@ -440,6 +449,7 @@ impl Services {
                 )
             })
             .0;
+
         let world = Box::pin(World::load(&self.node)).await.map(Arc::new);
         *self.unread.lock() = world
             .as_ref()
@@ -513,12 +523,14 @@ impl Services {
             means: self.means(),
             is_closing: self.plans.borrow().closes,
         };
+
         if offered
             .as_ref()
             .is_some_and(|(known, last)| (*known, last) == (fs, &offer))
         {
             return Ok(false);
         }
+
         *offered = None;
         store
             .put(&Offer::key(self.node.cluster().local()), &offer, &|| true)
@@ -541,6 +553,7 @@ impl Services {
             self.node
                 .cluster()
                 .set_role(Role::Services, has_resource_groups);
+
             if !has_state {
                 self.world.send_replace(Some(Arc::new(World {
                     config: view.config.clone(),
@@ -557,6 +570,7 @@ impl Services {
                     }
                 }
             }
+
             idle = tokio::select! {
                 biased;
                 changed = views.changed() => if changed.is_ok() { TICKS_MAX } else { return },
@@ -582,6 +596,7 @@ impl Services {
         for world in world.iter().flatten() {
             self.judge_hooks(world);
         }
+
         let unrehearsed = self.rehearse();
         // A new offer wakes this task again, and can change the choice.
         if !self.offer().await?
@@ -619,6 +634,7 @@ impl Services {
             } else {
                 wait
             };
+
             if now.since(since) >= wait && !is_busy {
                 self.set_stage(&group, Stage::Passing);
                 let builtin = world
@@ -629,6 +645,7 @@ impl Services {
                 self.node
                     .spawn(self.clone().take_group(group, key.1, builtin));
             }
+
             free.insert(key, since);
         }
     }
@@ -638,6 +655,7 @@ impl Services {
         if !store::exists(&self.node.config()) || !self.node.cluster().lease_valid() {
             return Overview::default();
         }
+
         let fresh = async {
             let one = self.reading.clone().lock_owned().await;
             let this = self.clone();
@@ -648,6 +666,7 @@ impl Services {
         };
         let _ = timeout(REPORT_TIME_MAX, fresh).await;
         let now = self.node.cluster().now();
+
         if let Some((_, why)) = self
             .unread
             .lock()
@@ -656,6 +675,7 @@ impl Services {
         {
             return Overview::unknown(why);
         }
+
         let world = self.world.borrow().clone();
         let unread = || {
             store::require_within_reach(&self.node.config())
@@ -679,6 +699,7 @@ impl Services {
         } else {
             store::require_within_reach(&self.node.config())
         };
+
         // A change that has stopped services must also start them again.
         let _editing = timeout(OFFER_TIME_MAX, self.editing.clone().lock_owned())
             .await
@@ -689,12 +710,14 @@ impl Services {
                 Failure::new("a command on this node is changing the services; try again after it")
             })?;
         }
+
         let restarting = Restarting {
             services: self.clone(),
             _editing,
             _restart_lock: self.restart_lock.clone().write_owned().await,
         };
         self.plans.send_modify(|plans| plans.restarts = true);
+
         if can_mark.is_ok() {
             let _ = self
                 .groups
@@ -712,6 +735,7 @@ impl Services {
         if !self.plans.borrow().has_resumed || !store::exists(&self.node.config()) {
             return self.strike_all();
         }
+
         // Without a service lease the programs are frozen, and cannot end.
         let is_alone = async {
             let cluster = self.node.cluster();
@@ -727,11 +751,13 @@ impl Services {
             let _ = timeout(OFFER_TIME_MAX, groups.wait_for(BTreeMap::is_empty)).await;
         };
         let ended = async { tokio::join!(self.renew_offer(), own, self.outlast_others()) };
+
         tokio::select! {
             biased;
             _ = timeout(CLOSE_TIME_MAX, ended) => {}
             () = is_alone => {}
         }
+
         let left: Vec<Name> = self.groups.borrow().keys().cloned().collect();
         for group in &left {
             self.machine.clear(group).await;
@@ -758,6 +784,7 @@ impl Services {
             if !may_stop && !stops {
                 return;
             }
+
             sleep(TICK / 5).await;
         }
     }

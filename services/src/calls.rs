@@ -123,6 +123,7 @@ impl Line {
         else {
             return Vec::new();
         };
+
         let due = self
             .pending
             .range_mut(from..)
@@ -188,6 +189,7 @@ impl Calls {
                 .get(group)
                 .is_some_and(|route| route.born == line.route.born)
         });
+
         for (group, route) in routes {
             let line = state.lines.entry(group.clone()).or_insert(Line {
                 route,
@@ -197,6 +199,7 @@ impl Calls {
                 notes.extend(line.attempt(&group, self.caller(), 0, |_| true));
             }
         }
+
         drop(state);
         for (node, note) in notes {
             self.send(node, note);
@@ -218,6 +221,7 @@ impl Calls {
         while owner().is_some_and(|node| !self.has_space(node)) && now.elapsed() < patience {
             sleep(SPACE_AGAIN).await;
         }
+
         let notes = {
             let State {
                 lines,
@@ -228,6 +232,7 @@ impl Calls {
                 .get_mut(group)
                 .filter(|line| line.route.born == born)?;
             *last_number += 1;
+
             let call = Pending {
                 body,
                 done,
@@ -240,11 +245,13 @@ impl Calls {
             if !std::mem::replace(is_ticking, true) {
                 self.node.spawn(self.clone().tick());
             }
+
             line.attempt(group, self.caller(), *last_number, |_| true)
         };
         for (node, note) in notes {
             self.send(node, note);
         }
+
         answer.await.ok()
     }
 
@@ -260,10 +267,12 @@ impl Calls {
                     .retain(|_, call| now < call.give_up_at && !call.done.is_closed());
                 notes.extend(line.attempt(group, self.caller(), 0, |call| call.repeat_at <= now));
             }
+
             state.is_ticking = state.lines.values().any(|line| !line.pending.is_empty());
             if !state.is_ticking {
                 return;
             }
+
             drop(state);
             for (node, note) in notes {
                 self.send(node, note);
@@ -316,6 +325,7 @@ impl Calls {
                 let Ok(_space) = self.free_space.clone().try_acquire_many_owned(bytes) else {
                     return;
                 };
+
                 let call = Incoming {
                     ticket,
                     body,
@@ -327,6 +337,7 @@ impl Calls {
                     .lock()
                     .get(&group)
                     .is_some_and(|(own, inbox)| *own == term && inbox.send(call).is_ok());
+
                 if !is_taken {
                     self.send(
                         ticket.caller.node,
@@ -348,6 +359,7 @@ impl Calls {
                 let Some(line) = state.lines.values_mut().find(is_awaited) else {
                     return;
                 };
+
                 match body {
                     Some(body) => {
                         _ = line

@@ -18,6 +18,7 @@ impl World {
                 .skip_while(|service| is_allowed(after, service))
                 .map(Service::title)
         });
+
         let staying = self.catalog.listen_addresses(after);
         let closing = self
             .catalog

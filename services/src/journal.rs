@@ -101,6 +101,7 @@ impl Volume {
         {
             framed.put_slice(part);
         }
+
         framed.resize(framed.len().next_multiple_of(ALIGN), 0);
         framed
     }
@@ -157,6 +158,7 @@ impl<'a> Files<'a> {
                     .context(|| self.cannot("read"))?,
             );
         }
+
         match found
             .iter()
             .filter_map(|(volume, _)| *volume)
@@ -204,6 +206,7 @@ impl<'a> Reader<'a> {
                 more if more.is_empty() => return Ok(false),
                 more => self.buffer.extend_from_slice(&more),
             }
+
             // Reads from the cache never wait.
             tokio::task::yield_now().await;
         }
@@ -215,6 +218,7 @@ impl<'a> Reader<'a> {
         if !self.fill(volume, HEAD_BYTES).await? || self.buffer[..8] != volume.mark(volume.end) {
             return Ok(None);
         }
+
         let length = usize::try_from((&self.buffer[8..]).get_u64_le())
             .unwrap_or(usize::MAX)
             .min(isize::MAX as usize);
@@ -225,6 +229,7 @@ impl<'a> Reader<'a> {
         {
             return Ok(None);
         }
+
         self.volume = Some(Volume {
             end: volume.end + total as u64,
             ..volume
@@ -246,6 +251,7 @@ impl<'a> Reader<'a> {
         if let Some(record) = self.take(volume).await? {
             return Ok(Some(record));
         }
+
         if self
             .files
             .newest()
@@ -257,6 +263,7 @@ impl<'a> Reader<'a> {
                 self.files.cannot("read")
             )));
         }
+
         if volume.end < volume.base || self.has_later_record(volume).await? {
             // The owner may have added both records since the first look.
             return self
@@ -265,6 +272,7 @@ impl<'a> Reader<'a> {
                 .map(Some)
                 .ok_or_else(|| self.files.damage(volume.end));
         }
+
         Ok(None)
     }
 
@@ -304,6 +312,7 @@ impl<'a> Reader<'a> {
                 first
             }
         };
+
         let journal = Journal { writer, volume };
         // The last owner may have died during a switch.
         writer.free(journal.draft()).await?;
@@ -414,6 +423,7 @@ impl Writer<'_> {
             reserving.await.context(|| self.files.cannot("enlarge"))?;
             volume.reserved = to;
         }
+
         Ok(())
     }
 }

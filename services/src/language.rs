@@ -109,6 +109,7 @@ pub fn read_with(bytes: &[u8], read_file: ReadFile<'_>) -> Result<Vec<Entry>, Li
     if bytes.len() > BYTES_MAX {
         return Err((1, format!("the file exceeds {} KiB", BYTES_MAX >> 10)));
     }
+
     let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
     let lines = Lines::of(bytes);
     let text = std::str::from_utf8(bytes).map_err(|error| {
@@ -122,6 +123,7 @@ pub fn read_with(bytes: &[u8], read_file: ReadFile<'_>) -> Result<Vec<Entry>, Li
             format!("the file has {encoding}; save it as UTF-8"),
         )
     })?;
+
     let top = DeTable::parse(text).map_err(|error| {
         let at = error.span().map_or(0, |span| span.start);
         let line = text.lines().nth(lines.at(at) - 1).unwrap_or_default();
@@ -130,6 +132,7 @@ pub fn read_with(bytes: &[u8], read_file: ReadFile<'_>) -> Result<Vec<Entry>, Li
             format!("{}{}", error.message(), pasting_advice(line)),
         )
     })?;
+
     let mut sections = Vec::new();
     for (key, value) in top.get_ref() {
         match (
@@ -153,6 +156,7 @@ pub fn read_with(bytes: &[u8], read_file: ReadFile<'_>) -> Result<Vec<Entry>, Li
             }
         }
     }
+
     sections.sort_by_key(|(name, ..)| name.span().start);
     let mut entries: Vec<Entry> = Vec::new();
     for (name, section, kind, keys) in sections {
@@ -161,12 +165,14 @@ pub fn read_with(bytes: &[u8], read_file: ReadFile<'_>) -> Result<Vec<Entry>, Li
         if entries.iter().any(|entry| entry.name == name) {
             return Err((line, format!("{name} has two sections")));
         }
+
         if entries.len() == SERVICES_MAX {
             return Err((
                 line,
                 format!("a cluster can have at most {SERVICES_MAX} services"),
             ));
         }
+
         entries.push(entry(
             Entry::empty(name, kind, line),
             section,
@@ -175,6 +181,7 @@ pub fn read_with(bytes: &[u8], read_file: ReadFile<'_>) -> Result<Vec<Entry>, Li
             read_file,
         )?);
     }
+
     Ok(entries)
 }
 
@@ -197,6 +204,7 @@ fn entry(
             ),
         ));
     };
+
     let mut pairs = Vec::from_iter(pairs);
     pairs.sort_by_key(|(key, _)| key.span().start);
     for (key, value) in pairs {
@@ -218,10 +226,12 @@ fn entry(
                 )));
             }
         }
+
         if entry.lines.insert(key.clone(), line).is_some() {
             return Err(mistake(format!("{key} stands twice")));
         }
     }
+
     match entry.spec.clone().complete() {
         Ok(spec) => Ok(Entry { spec, ..entry }),
         Err(mistake) => Err((
@@ -308,6 +318,7 @@ fn set(
         }
         _ => return Err(format!("the key {key:?} is unknown")),
     }
+
     Ok(())
 }
 
@@ -382,6 +393,7 @@ pub(crate) fn write(name: &Name, spec: &Spec) -> String {
         let items: Vec<String> = items.iter().map(|item| quote(&item.to_string())).collect();
         (!items.is_empty()).then(|| format!("[{}]", items.join(", ")))
     }
+
     let one = |text: Option<&str>| text.map(quote);
     let time =
         |time: Option<_>| time.map(|time| quote(&humantime::format_duration(time).to_string()));
@@ -475,6 +487,7 @@ pub(crate) fn write(name: &Name, spec: &Spec) -> String {
             spec.password.as_ref().map(|hash| quote(&hash.to_string())),
         ),
     ];
+
     let name = if name.as_str().contains('.') {
         quote(name.as_str())
     } else {
@@ -485,12 +498,14 @@ pub(crate) fn write(name: &Name, spec: &Spec) -> String {
         .find(|(kind, ..)| *kind == spec.kind())
         .map_or("", |(_, word, _)| word);
     let mut section = format!("[{word}.{name}]");
+
     for (key, value) in pairs
         .into_iter()
         .filter_map(|(key, value)| Some((key, value?)))
     {
         let _ = write!(section, "\n{key} = {value}");
     }
+
     if let Some(key) = spec.unknown_key() {
         let _ = write!(
             section,
@@ -536,6 +551,7 @@ pub(crate) fn amend(name: &Name, spec: &Spec, pairs: &[(String, String)]) -> Res
             }
         }
     }
+
     // The file's reader then judges the result, so both ways have the same keys and rules.
     let old = write(name, &spec.complete().map_err(|mistake| mistake.text)?);
     let kept = old
@@ -552,6 +568,7 @@ pub(crate) fn amend(name: &Name, spec: &Spec, pairs: &[(String, String)]) -> Res
     });
     let entries = read(Vec::from_iter(kept.chain(new)).join("\n").as_bytes());
     let title = format!("service {name}: ");
+
     entries
         .map_err(|(_, why)| why.trim_start_matches(&title).to_owned())?
         .pop()
@@ -578,6 +595,7 @@ mod tests {
             ),
             ("z", 2, 120)
         );
+
         assert_eq!(
             (
                 second.line("env"),
@@ -586,6 +604,7 @@ mod tests {
             ),
             (Some(8), Some(5), "7")
         );
+
         for entry in entries {
             let printed = write(&entry.name, &entry.spec);
             let again = read(printed.as_bytes()).unwrap().remove(0);
@@ -618,6 +637,7 @@ mod tests {
             (b"\n# \xe4", 2, "UTF-8"),
             (deep.as_bytes(), 2, ""),
         ];
+
         for (bytes, line, words) in wrong {
             let found = read(bytes).unwrap_err();
             assert!(
@@ -643,6 +663,7 @@ mod tests {
                 .unwrap()
                 .spec;
         let changed = Vec::from_iter(spec.differences(&new).into_iter().map(|(key, _)| key));
+
         assert_eq!(
             changed,
             ["ip", "dir", "env", "check_every", "check_misses", "stop"]
@@ -659,6 +680,7 @@ mod tests {
                 ..spec.clone()
             }
         );
+
         let wrong = [
             ("chek=x", "the keys are"),
             ("check= check_every=1s", "needs a check"),

@@ -111,6 +111,7 @@ impl World {
         else {
             return Listeners::default();
         };
+
         let tried = |node: &NodeId| {
             Some(
                 &self
@@ -123,6 +124,7 @@ impl World {
                     .1,
             )
         };
+
         let host = |node: &NodeId| {
             self.config
                 .nodes
@@ -157,6 +159,7 @@ impl World {
                 }
             }
         }
+
         found
     }
 
@@ -191,6 +194,7 @@ impl Services {
                 let Some(service) = world.catalog.get(name) else {
                     break Default::default();
                 };
+
                 let listeners = world.listeners(service);
                 if !listeners.are_late || began.elapsed() >= LISTEN_TIME.0 {
                     break (
@@ -200,8 +204,10 @@ impl Services {
                         listeners,
                     );
                 }
+
                 sleep(LISTEN_TIME.1).await;
             };
+
             let Some(address) = address else { continue };
             if listeners.open.is_empty() {
                 let why = listeners
@@ -215,6 +221,7 @@ impl Services {
                      choose another one with 'pulsar apply'"
                 )));
             }
+
             note(
                 answers,
                 format!(
@@ -227,6 +234,7 @@ impl Services {
                 note(answers, format!("warning: {fault}")).await;
             }
         }
+
         Ok(())
     }
 }

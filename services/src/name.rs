@@ -71,6 +71,7 @@ impl FromStr for Name {
                  _ -, and begin with no - or ."
             ));
         }
+
         if text == "pulsard" {
             return Err("the daemon's own log has the name pulsard; choose another name".into());
         }
@@ -106,6 +107,7 @@ mod tests {
                 "{text:?}"
             );
         }
+
         assert!(
             "a@1".parse::<Name>().is_err()
                 && serde_json::from_value::<Name>("a@1".into())

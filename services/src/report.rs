@@ -106,11 +106,13 @@ impl World {
             GroupKind::Partition => self.add_partitions(whole, &mut summary),
             GroupKind::Leader => self.add_members(whole, &mut summary),
         }
+
         if let Some(faults) = Some(self.listeners(whole).faults)
             .filter(|faults| !faults.is_empty() && summary.reason.is_empty())
         {
             summary.reason = format!("runs, but {}", faults.join(", "));
         }
+
         if whole.spec.fence == Fence::Waived
             && summary.state == ServiceState::Running
             && summary.reason.is_empty()
@@ -156,6 +158,7 @@ mod tests {
             starts: 1,
             inside: None,
         };
+
         record.progress.members.insert(a.clone(), running);
         world.records.insert(a.clone(), record);
         let codes = |world: &World| {
@@ -168,27 +171,32 @@ mod tests {
             )
         };
         assert_eq!(codes(&world), ["service_down"]);
+
         world.holders.insert(a.clone(), (NodeId(1), Term(2)));
         assert_eq!(
             codes(&world),
             ["service_down"],
             "the same node has crashed, and waits in its next term"
         );
+
         world.holders.insert(a, (NodeId(1), Term(1)));
         assert!(codes(&world).is_empty());
         world.offers.retain(|node, _| node.0 == 1);
         assert_eq!(codes(&world), ["no_standby_node"]);
+
         world.catalog.services[0].spec.unit = Some("db.service".into());
         for offer in world.offers.values_mut() {
             offer.means.survey.units = [("db.service".into(), UnitFault::Active)].into()
         }
         assert_eq!(codes(&world), ["no_standby_node", "unit_not_managed"]);
+
         world
             .offers
             .insert(NodeId(2), world.offers[&NodeId(1)].clone());
         for offer in world.offers.values_mut() {
             offer.means.has_systemd = true;
         }
+
         assert!(
             world
                 .overview()
@@ -208,6 +216,7 @@ mod tests {
         for offer in world.offers.values_mut() {
             offer.means.survey.criu = Some(Trial::Passed);
         }
+
         let after = |world: &mut World, failure: &str| {
             let record = serde_json::json!({
                 "owner": [1, 1], "term": 1, "mark": "released",
@@ -217,6 +226,7 @@ mod tests {
             world
                 .records
                 .insert(a.clone(), serde_json::from_value(record).unwrap());
+
             let Overview {
                 services, problems, ..
             } = world.overview();
@@ -229,6 +239,7 @@ mod tests {
                     .count(),
             )
         };
+
         let useless = "cannot continue from its checkpoint: CRIU says: no";
         let other = "cannot start: no checkpoint";
         assert_eq!(
@@ -239,9 +250,11 @@ mod tests {
             after(&mut world, other),
             (ServiceState::Failing, other.into(), 0)
         );
+
         for offer in world.offers.values_mut() {
             offer.means.survey.libraries = [("/lib/c".into(), "new".into())].into()
         }
+
         let (state, reason, advised) = after(&mut world, other);
         assert_eq!((state, advised), (ServiceState::Stuck, 2));
         assert!(

@@ -108,6 +108,7 @@ impl Services {
                  'pulsar fs delete {JOURNALS_NAME}' first"
             );
         }
+
         self.create(
             FS_NAME,
             Some(STATE_BYTES),
@@ -129,6 +130,7 @@ impl Services {
         if let Some((id, _)) = config.fs_named(name).filter(|(_, fs)| fs.formatted) {
             return Ok(id);
         }
+
         let (copies, spread) = wanted(&config);
         let copies = copies.max(config.fs_named(FS_NAME).map_or(0, |(_, fs)| fs.copies));
         // After the loss of most machines, the services must come back before new machines do.
@@ -145,6 +147,7 @@ impl Services {
         if made.is_ok() {
             note(answers, format!("created file system {name} for {purpose}")).await;
         }
+
         if made.is_ok() && possible < copies {
             note(
                 answers,
@@ -155,6 +158,7 @@ impl Services {
             )
             .await;
         }
+
         let advice = "It needs 64 MiB on each of its disks. A reserved file system gives space \
                       back after 'pulsar fs set NAME reserve=none' and 'pulsar fs trim NAME'";
         // Another node may create it at the same time.
@@ -191,6 +195,7 @@ impl Services {
         if new.is_empty() {
             return Ok(());
         }
+
         self.node.require(Level::CALLS).await?;
         // Older nodes look for all journals beside the catalog.
         let fs = match self.node.require(Level::HOLDS).await {
@@ -215,6 +220,7 @@ impl Services {
                 None
             }
         };
+
         let config = self.node.config();
         if let Some(fs) = fs {
             store::require_copies(&config, fs)?;
@@ -228,6 +234,7 @@ impl Services {
             )
             .await?;
         }
+
         for service in new {
             service.journals = fs;
         }
@@ -241,12 +248,14 @@ impl Services {
         let Some((name, setting)) = next_raise(&world.config).filter(|_| is_first) else {
             return;
         };
+
         let (node, Ok(one)) = (
             self.node.clone(),
             self.safety.raising.clone().try_lock_owned(),
         ) else {
             return;
         };
+
         self.node.spawn(async move {
             let (answers, _) = mpsc::channel(1);
             if let Err(error) = Box::pin(node.fs_set(name, setting, false, &answers)).await {
@@ -268,14 +277,17 @@ impl Services {
         ) else {
             return;
         };
+
         let version = (fs, world.catalog.edition);
         if *saved == Some(version) || version.1 == Edition(0) {
             return;
         }
+
         let stopped = world.catalog.wholes().filter(|service| service.is_stopped);
         let notes: String = stopped
             .map(|service| format!("# {} is stopped.\n", service.title()))
             .collect();
+
         // The first line tells the text of a lost catalog from an earlier one of the same catalog.
         let text = format!(
             "# The services in file system {}, for 'pulsar apply'.\n{notes}\n{}\n",
@@ -309,11 +321,13 @@ mod tests {
         own.formatted = true;
         config.filesystems.insert(FsId(9), own);
         assert!(next_raise(&config).is_none());
+
         config.filesystems.values_mut().next().unwrap().copies = 3;
         assert!(matches!(
             next_raise(&config),
             Some((FS_NAME, FsSetting::Copies(3)))
         ));
+
         for fs in config.filesystems.values_mut() {
             fs.copies = 1;
         }
@@ -321,6 +335,7 @@ mod tests {
             next_raise(&config),
             Some((FS_NAME, FsSetting::Copies(2)))
         ));
+
         for node in config.nodes.values_mut().skip(1) {
             node.up = false;
         }

@@ -61,10 +61,12 @@ impl Services {
         if config.fs_named(name).is_some_and(|(_, fs)| fs.formatted) {
             return Ok(None);
         }
+
         let (copies, spread) = safety::wanted(&config);
         let Err(error) = self.node.mkfs(name, copies, space, spread).await else {
             return Ok(Some(copies));
         };
+
         // Another node may create it at the same time.
         let made = Box::pin(self.node.filesystem(name)).await;
         made.map(|_| None)

@@ -61,12 +61,14 @@ impl FromStr for Address {
                  the route"
             ));
         }
+
         let ip: IpAddr = ip.parse().map_err(|_| {
             format!("{ip:?} is no address; write one like 10.0.0.100 or fd00::80%eth0")
         })?;
         if ip.is_unspecified() || ip.is_multicast() || ip == IpAddr::from([255; 4]) {
             return Err(format!("no machine can have the address {ip}"));
         }
+
         let is_plain = |name: &str| {
             name.bytes()
                 .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
@@ -78,6 +80,7 @@ impl FromStr for Address {
                 "{name:?} is no name of an interface; 'ip link' lists them"
             ));
         }
+
         Ok(Address {
             ip,
             interface: interface.map(str::to_owned),
@@ -381,6 +384,7 @@ impl Spec {
             ("max_log", false, self.max_log() == other.max_log()),
             ("max_memory", false, self.store == other.store),
         ];
+
         keys.into_iter()
             .filter(|(.., is_same)| !is_same)
             .map(|(key, restarts, _)| (key, restarts))
@@ -409,6 +413,7 @@ impl Spec {
                 ),
             ));
         }
+
         if let Some(key) = self.unknown_key() {
             return Err(Mistake::new(
                 "",
@@ -417,6 +422,7 @@ impl Spec {
                 ),
             ));
         }
+
         if self.store.is_none() && (self.troupe.is_none() || !self.command.is_empty()) {
             self.check_program()?;
         }
@@ -425,24 +431,28 @@ impl Spec {
         self.troupe
             .iter()
             .try_for_each(|troupe| troupe.check(&self))?;
+
         if self.is_kept() && self.command.is_empty() {
             return Err(Mistake::new(
                 if self.hold { "hold" } else { "keep" },
                 "checkpoints need a command; they cannot keep a unit",
             ));
         }
+
         if self.fence == Fence::Waived && (self.is_kept() || !self.has_program()) {
             return Err(Mistake::new(
                 "unfenced",
                 "--unfenced needs a command or a unit, and no checkpoints",
             ));
         }
+
         if self.hold && self.ip.is_empty() {
             return Err(Mistake::new(
                 "hold",
                 "--hold needs an address; give the service one with --ip",
             ));
         }
+
         self.check_texts()?;
         self.check_care()?;
         if self.ip.len() > ADDRESSES_MAX {
@@ -451,6 +461,7 @@ impl Spec {
                 format!("a service can have at most {ADDRESSES_MAX} addresses"),
             ));
         }
+
         for (key, time) in [
             ("start_time", self.start_time),
             ("stop_time", self.stop_time),
@@ -463,6 +474,7 @@ impl Spec {
                 ));
             }
         }
+
         if let Some(unit) = self
             .unit
             .as_mut()
@@ -470,6 +482,7 @@ impl Spec {
         {
             unit.push_str(".service");
         }
+
         for dir in self.dir.iter_mut().chain(&mut self.care.more_dirs) {
             let steps: Vec<&str> = dir
                 .split('/')
@@ -483,6 +496,7 @@ impl Spec {
             }
             *dir = format!("/{}", steps.join("/"));
         }
+
         Ok(self)
     }
 
@@ -499,6 +513,7 @@ impl Spec {
                 _ => Ok(()),
             };
         };
+
         let other_kinds = [
             ".socket", ".target", ".timer", ".mount", ".path", ".slice", ".scope",
         ];
@@ -533,6 +548,7 @@ impl Spec {
         {
             return Err(Mistake::new(key, "no program can take the character NUL"));
         }
+
         if self
             .check
             .as_ref()
@@ -543,6 +559,7 @@ impl Spec {
                 "the check is empty; write a command, or leave the check out",
             ));
         }
+
         let is_word = |text: &str, others: &[u8]| {
             !text.is_empty()
                 && text
@@ -559,12 +576,14 @@ impl Spec {
                 format!("{key:?} is no name of a variable: use a-z A-Z 0-9 _"),
             ));
         }
+
         if let Some(user) = self.user.as_ref().filter(|user| !is_word(user, b"-_.@$")) {
             return Err(Mistake::new(
                 "user",
                 format!("{user:?} is no name of a user"),
             ));
         }
+
         let is_selector = |text: &str| text.splitn(2, '=').all(|part| is_word(part, b"-_."));
         match self.on.iter().find(|selector| !is_selector(selector)) {
             Some(text) => Err(Mistake::new(
@@ -679,6 +698,7 @@ mod tests {
                 },
             ),
         ];
+
         for (key, spec) in wrong {
             assert_eq!(
                 spec.clone().complete().map_err(|mistake| mistake.key),
@@ -686,6 +706,7 @@ mod tests {
                 "{spec:?}"
             );
         }
+
         let whole = Spec {
             dir: Some("//a/./b/".into()),
             ..unit("db@1")

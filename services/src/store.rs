@@ -160,12 +160,14 @@ impl Store {
         config
             .fs_named(name)
             .map_or(Ok(()), |(fs, _)| require_copies(&config, fs))?;
+
         let (_, fs) = Box::pin(node.filesystem(name)).await?;
         // Readers would otherwise take the tokens from each other.
         fs.keep_access_times(AccessTimes {
             policy: AccessPolicy::Never,
             not_directories: true,
         });
+
         // Nothing of an old owner may reach a file after this node's absence.
         let fs = fs.for_call(None);
         fs.call().inspect(|call| call.set_of_service());
@@ -205,6 +207,7 @@ impl Store {
             // An earlier write may have been given up before its flush. Its loss concerns nobody.
             let _ = self.0.fsync(file, false).await;
         }
+
         let [a, b] = self
             .read_both(key)
             .await?
@@ -226,6 +229,7 @@ impl Store {
         if written < bytes.len() as u64 {
             return Err(FsError::NoSpace);
         }
+
         self.0.fsync(file, false).await
     }
 
@@ -251,6 +255,7 @@ impl Store {
         };
         fs.read_directory(fs.root(), 0, &mut note, fs::ops::Detail::Names)
             .await?;
+
         for name in names.iter().filter(|name| {
             str::from_utf8(name)
                 .ok()
@@ -262,6 +267,7 @@ impl Store {
                 removed => removed?,
             }
         }
+
         fs.fsync_directory(fs.root()).await
     }
 

@@ -742,6 +742,7 @@ pub trait Disk: Any + Send + Sync {
             };
             let all = blocks.blocks().zip(self.dated_tags(blocks).await?);
             let newer = all.filter(|(_, (tag, own))| tag.kind.is_tracked() && *own > counter);
+
             Ok(Newer {
                 blocks: newer.map(|(block, (tag, _))| (block, tag)).collect(),
                 next: blocks.end().index,

@@ -147,6 +147,7 @@ impl Calls {
             calls.now.lock().waiting.insert(*number, (name, fs, trace));
         };
         publish(Trace::default());
+
         let polls = poll_fn(move |context| {
             trace(|trace| trace.cause = Cause::Unnamed);
             let polled = Pin::new(&mut call).poll(context);
@@ -209,6 +210,7 @@ mod tests {
                 .map(|(.., trace)| trace)
                 .collect::<Vec<_>>()
         };
+
         let (flushed, flush) = oneshot::channel::<()>();
         let call = Box::pin(async {
             let _ = waiting_for(Cause::Space, pin!(waiting_for(Cause::Writes, flush))).await;
@@ -224,6 +226,7 @@ mod tests {
                 steps: 0
             }]
         );
+
         drop(flushed);
         yield_now().await;
         assert_eq!(
@@ -233,6 +236,7 @@ mod tests {
                 steps: 1
             }]
         );
+
         task.abort();
         let _ = task.await;
         assert_eq!(traces(), []);

@@ -153,6 +153,7 @@ impl State {
                 }
                 return Some(extent);
             }
+
             if self.lease(use_, near) {
                 continue;
             }
@@ -179,12 +180,14 @@ impl State {
         let candidates = self
             .allocator
             .candidates(&spaces, near.map(|n| n.mirror), |_| true);
+
         let Some(id) = candidates
             .into_iter()
             .find(|id| !self.allocator.is_leased(*id))
         else {
             return false;
         };
+
         let load = self.allocator.leased(id, use_, &[]);
         self.mirrors
             .get(&id.0)
@@ -234,6 +237,7 @@ impl MemoryDisk {
                 state.blocks.insert(block, value);
             }
         }
+
         let zeros = Bytes::from(vec![0; BLOCK_SIZE]);
         let shared = Arc::new(Shared {
             state: Mutex::new(state),
@@ -445,6 +449,7 @@ fn in_single_blocks(operation: Operation) -> Operation {
         };
         ids.push(write.blocks().zip(0..).map(single).collect());
     }
+
     split
 }
 
@@ -549,6 +554,7 @@ impl Disk for MemoryDisk {
                 space.set(index, false);
             }
         }
+
         state.allocator.unalloc(extent, &mut Outcome::default());
     }
 
@@ -578,6 +584,7 @@ impl Disk for MemoryDisk {
         if operation.revision != state.timeline.snapshots.revision {
             return Err(DiskError::Outdated(Box::new(operation)));
         }
+
         let operation = in_single_blocks(operation);
         for (position, write) in operation.writes.iter().enumerate() {
             for after in &write.after {
@@ -589,11 +596,13 @@ impl Disk for MemoryDisk {
                     );
                 }
             }
+
             state.damaged.remove(&write.block);
             state.newer.remove(&write.block);
             if state.timeline.snapshots.made.0 > 0 {
                 state.timeline.write(write.block);
             }
+
             let space = state.mirrors.get_mut(&write.block.mirror);
             let Some(space) = space.filter(|s| write.block.index < s.blocks) else {
                 panic!("a write to block {}, which does not exist", write.block);
@@ -622,6 +631,7 @@ impl Disk for MemoryDisk {
                         "a write to block {}, which is free",
                         write.block
                     );
+
                     if !space.is_used(write.block.index) {
                         space.set(write.block.index, true);
                         state.allocator.known(write.block);
@@ -644,12 +654,14 @@ impl Disk for MemoryDisk {
                 }
             }
         }
+
         state.commits += 1;
         if let Some(upcalls) = &state.upcalls {
             let objects: BTreeSet<ObjectId> =
                 operation.writes.iter().map(|write| write.object).collect();
             upcalls.committed(&Vec::from_iter(objects), CommitMark(state.commits), call);
         }
+
         match &mut state.recorded {
             Some(recorded) => recorded.push(operation),
             None => _ = state.come_back(),
@@ -671,6 +683,7 @@ impl Disk for MemoryDisk {
             state
                 .lost
                 .retain(|lost| !targets.iter().any(|target| whole(target) == *lost));
+
             if state.lost.len() == before {
                 Ok(())
             } else {
@@ -755,6 +768,7 @@ impl Disk for MemoryDisk {
             else {
                 return Err(DiskError::NoSuchBlock(first));
             };
+
             let end = first.index.saturating_add(count).min(space.blocks);
             let mut tags = vec![Tag::default(); (end - first.index) as usize];
             let range = first..BlockNo::new(first.mirror, end);
@@ -864,10 +878,12 @@ mod tests {
                 extent.start
             );
         }
+
         assert_eq!(
             disk.alloc(Use::Meta, None, 1).await,
             Err(DiskError::NoSpace)
         );
+
         let block = BlockNo::new(MirrorId(2), 7);
         let mut operation = Operation::new();
         operation.push(write(block, 9));
@@ -882,6 +898,7 @@ mod tests {
                 .count(),
             1
         );
+
         let mut operation = Operation::new();
         operation.push(Write {
             content: Content::Free,
@@ -897,6 +914,7 @@ mod tests {
                 ..Usage::default()
             }
         );
+
         assert_eq!(
             disk.alloc(Use::Data, Some(block), 4).await.unwrap(),
             Extent {
@@ -904,6 +922,7 @@ mod tests {
                 len: 1
             }
         );
+
         disk.unalloc(Extent {
             start: block,
             len: 1,
@@ -928,16 +947,19 @@ mod tests {
         assert!(disk.try_acquire(&[(a, Mode::Shared)]).is_none());
         assert!(disk.try_acquire(&[(b, Mode::Exclusive)]).is_none());
         assert!(disk.try_acquire(&[(b, Mode::Shared)]).is_some());
+
         drop(held);
         assert!(
             disk.try_acquire(&[(a, Mode::Exclusive), (b, Mode::Exclusive)])
                 .is_some()
         );
+
         let adopted = disk.adopt(ObjectId::Inode(3));
         assert!(
             disk.try_acquire(&[(ObjectId::Inode(3), Mode::Shared)])
                 .is_none()
         );
+
         drop(adopted);
         assert!(
             disk.try_acquire(&[(ObjectId::Inode(3), Mode::Shared)])

@@ -34,6 +34,7 @@ let copies = 1 + rng.below(3);
     else {
         return json!({"NodeJoin": {"name": name, "addr": addr}});
     };
+
     let up =
         json!({"NodeUp": {"node": node, "incarnation": info.incarnation.0 + 1, "addr": info.addr}});
     let add = json!({"DiskAdd": {"node": node, "uuid": id, "blocks": (50 + n) * REGION}});
@@ -46,11 +47,13 @@ let copies = 1 + rng.below(3);
     let Some((mirror, of)) = pick(rng, config.mirrors.iter()) else {
         return if often { up } else { create };
     };
+
     let fs = of.fs;
 let other = pick(rng, config.disks.keys());
 let nodes = Vec::from_iter(config.nodes.keys());
     let mirrors = config.filesystems[&fs].mirrors.len();
 let base = rng.below(200) * REGION;
+
     // Only later releases count growths beside the epoch.
     let revision = epoch.0 + rng.below(3);
     let steps = |step: Value| json!({"Steps": [revision, [step]]});
@@ -84,6 +87,7 @@ let base = rng.below(200) * REGION;
         json!({"SetReserve": [fs, n * REGION]}),
         json!({"Snapshots": [fs, if often { take } else { json!({"Delete": [1]}) }]}),
     ];
+
     let rare = [
         json!({"NodeJoin": {"name": name, "addr": addr}}),
         json!({"TokenAdd": {"hash": key, "expires_unix": n}}),
@@ -109,6 +113,7 @@ let base = rng.below(200) * REGION;
         json!("Heal"),
         json!("HealNeediestFirst"),
     ];
+
     let copies = config
         .mirrors
         .iter()
@@ -146,11 +151,13 @@ let mut entries = Vec::new();
         cluster: [1; 16],
         name: "stored".into(),
     });
+
     let first = stored(&config);
     while entries.len() < ENTRIES {
         let Ok(command) = serde_json::from_value::<Command>(draw(&mut rng, &config)) else {
             continue;
         };
+
         let before = config.clone();
         let is_refused = matches!(config.apply(&command), Applied::Refused(_));
         // A command without an effect must stay so, but a few of them are enough.
@@ -166,6 +173,7 @@ let mut entries = Vec::new();
             entries.push(postcard::to_allocvec(&request).unwrap());
         }
     }
+
     (first, entries, stored(&config))
 }
 

@@ -40,6 +40,7 @@ fn follow_start(client: &Client, mut ended: impl FnMut() -> bool) -> Start {
         std::thread::sleep(STEP);
         waited += STEP;
     }
+
     Start::Late
 }
 
@@ -51,6 +52,7 @@ pub(crate) fn runs(settings: &Settings) -> Outcome<bool> {
     let Some(process) = daemon_of(settings) else {
         return Ok(false);
     };
+
     let client = Client::new(&settings.control);
     if !process.paused() {
         if client.try_call(Request::Ping, QUICK).is_ok() {
@@ -66,6 +68,7 @@ pub(crate) fn runs(settings: &Settings) -> Outcome<bool> {
             Start::Late => {}
         }
     }
+
     let pid = process.pid;
     let log = log_file(settings).display().to_string();
     Err(Failure::new(format!(
@@ -99,6 +102,7 @@ pub(crate) fn start_daemon(exe: &Path, config: &Path, netns: Option<&Path>) -> O
         .try_clone()
         .context(|| format!("cannot write the log {}", log.display()))?;
     let mut command = Command::new(exe);
+
     command
         .arg("daemon")
         .arg("--config")
@@ -107,6 +111,7 @@ pub(crate) fn start_daemon(exe: &Path, config: &Path, netns: Option<&Path>) -> O
     if let Some(netns) = netns {
         command.arg("--in-netns").arg(netns);
     }
+
     // systemd meant this variable for the calling process, not for the daemon.
     command
         .env_remove("NOTIFY_SOCKET")
@@ -114,6 +119,7 @@ pub(crate) fn start_daemon(exe: &Path, config: &Path, netns: Option<&Path>) -> O
         .stdin(Stdio::null())
         .stdout(output)
         .stderr(errors);
+
     let mut child = command
         .spawn()
         .context(|| format!("cannot start {}", exe.display()))?;
@@ -129,11 +135,13 @@ pub(crate) fn start_daemon(exe: &Path, config: &Path, netns: Option<&Path>) -> O
             .get(lines.len().saturating_sub(12)..)
             .unwrap_or_default()
             .join("\n  ");
+
         Failure::new(format!(
             "pulsard {why}; its log, {}, ends:\n  {tail}",
             log.display()
         ))
     };
+
     let mut status = None;
     let start = follow_start(&client, || {
         status = child.try_wait().ok().flatten();
@@ -161,10 +169,12 @@ pub(crate) fn start_daemon(exe: &Path, config: &Path, netns: Option<&Path>) -> O
 pub(crate) fn stop_daemon(settings: &Settings, limit: Duration) -> Outcome<bool> {
     let stopped = end_daemon(settings, limit);
     let noted = FdKeepers::of(settings).give_up();
+
     // A killed program can wait for its mount until the descriptor keeper has ended.
     if !Supervisors::beside(&settings.control).clear_all() {
         eprintln!("warning: a process of a service survives SIGKILL; see 'dmesg'");
     }
+
     let stopped = stopped?;
     noted.map(|()| stopped).context(|| {
         format!(
@@ -178,6 +188,7 @@ fn end_daemon(settings: &Settings, limit: Duration) -> Outcome<bool> {
     let Some(process) = daemon_of(settings) else {
         return Ok(false);
     };
+
     process.signal(Signal::SIGTERM)?;
     process.signal(Signal::SIGCONT)?;
     let usual = limit.min(Duration::from_secs(20));
@@ -187,6 +198,7 @@ fn end_daemon(settings: &Settings, limit: Duration) -> Outcome<bool> {
             limit.as_secs()
         );
     }
+
     if !process.wait_gone(limit - usual) {
         process.signal(Signal::SIGKILL)?;
         if !process.wait_gone(Duration::from_secs(10)) {
@@ -196,5 +208,6 @@ fn end_daemon(settings: &Settings, limit: Duration) -> Outcome<bool> {
             );
         }
     }
+
     Ok(true)
 }

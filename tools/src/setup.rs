@@ -73,6 +73,7 @@ impl<'a> Making<'a> {
             ),
             Err(e) => return Err(e).context(|| "cannot create a node".into()),
         }
+
         // A command that was killed in its last step has also left its settings.
         let is_left = dir.exists()
             && Settings::load(file).is_ok_and(|left| left.state_dir == settings.state_dir);
@@ -81,11 +82,13 @@ impl<'a> Making<'a> {
                 "{shown} exists, but {place} holds no node. To make a new node, remove that file"
             );
         }
+
         let labels = Labels::load(&dir);
         let left = dir.join("identity");
         if left.exists() {
             std::fs::remove_file(&left).context(|| format!("cannot remove {}", left.display()))?;
         }
+
         Ok(Making {
             file,
             settings,
@@ -107,6 +110,7 @@ impl<'a> Making<'a> {
                     .code(EXIT_USAGE),
             );
         }
+
         backing::refuse_pulsar(&wanted.path).await?;
         let judge = |label: &mirror::format::Label| {
             if self.labels.has(&label.uuid) {
@@ -157,6 +161,7 @@ impl<'a> Making<'a> {
             disk.label(cluster, uuid, tell).await?;
             say!("disk {} prepared, {}", disk.path.display(), disk.size());
         }
+
         self.settings.disks = self
             .disks
             .iter()
@@ -164,6 +169,7 @@ impl<'a> Making<'a> {
                 path: disk.path.clone(),
             })
             .collect();
+
         let paths: Vec<&Path> = self.disks.iter().map(|disk| disk.path.as_path()).collect();
         self.labels.keep(&paths);
         self.labels.save(&self.settings.state_dir)?;
@@ -176,9 +182,11 @@ impl<'a> Making<'a> {
             let synced = moved.and_then(|()| File::open(&self.settings.state_dir)?.sync_all());
             synced.context(|| format!("cannot write {}", place.display()))?;
         }
+
         for disk in self.disks {
             drop(disk.keep());
         }
+
         let _ = std::fs::remove_dir_all(&self.dir);
         Ok(self.settings)
     }
@@ -208,6 +216,7 @@ pub(crate) fn listen_address(given: Option<&str>, towards: Option<SocketAddr>) -
             });
         return Ok(SocketAddr::new(own?, PORT).to_string());
     };
+
     let refuse =
         |why: String| Err(Failure::new(format!("--listen {text}: {why}")).code(EXIT_USAGE));
     let address = match daemon::address::resolve(text, PORT) {
@@ -221,6 +230,7 @@ pub(crate) fn listen_address(given: Option<&str>, towards: Option<SocketAddr>) -
                 .into(),
         );
     }
+
     // The cluster would keep a wrong address for good.
     if let Some(other) = towards {
         if !has_address(address.ip()) {
@@ -236,6 +246,7 @@ pub(crate) fn listen_address(given: Option<&str>, towards: Option<SocketAddr>) -
             ));
         }
     }
+
     Ok(address.to_string())
 }
 
@@ -281,6 +292,7 @@ mod tests {
         assert_eq!(said("10.0.0.1", None), format!("10.0.0.1:{PORT}"));
         assert_eq!(said("[fd97::1]:7", None), "[fd97::1]:7");
         assert_eq!(said("127.0.0.1:7", Some("127.0.0.1:7440")), "127.0.0.1:7");
+
         for any in ["0.0.0.0", "0.0.0.0:7440", "::", "[::]:7440"] {
             assert!(said(any, None).contains("'ip address'"), "{any}");
         }

@@ -62,23 +62,27 @@ impl Systemd {
         if config != Path::new(CONFIG_FILE) || !self.runs.exists() || !has_unit() {
             return Ok(false);
         }
+
         let args: &[&str] = if enable {
             &["enable", "--now", UNIT]
         } else {
             &["start", UNIT]
         };
+
         // `systemctl` returns when the daemon is ready, and the daemon may wait for disks and an
         // address.
         say!(
             "systemd is starting pulsard; if that takes long, 'journalctl -u pulsard' shows what \
              it is waiting for"
         );
+
         let output = self
             .systemctl(args)
             .context(|| "cannot run systemctl".into())?;
         if output.status.success() {
             return Ok(true);
         }
+
         let command = args.join(" ");
         let why = String::from_utf8_lossy(&output.stderr).trim().to_string();
         Err(Failure::new(format!(
@@ -128,6 +132,7 @@ mod tests {
             std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
             let _ = std::fs::remove_file(dir.path().join("calls"));
         };
+
         let calls = || std::fs::read_to_string(dir.path().join("calls")).unwrap_or_default();
         let path = Some(format!("{}:/bin:/usr/bin", dir.path().display()).into());
         let systemd = Systemd {

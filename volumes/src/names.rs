@@ -25,6 +25,7 @@ fn check(what: &str, text: &str, first: &str, others: &str) -> Result<String> {
     {
         return Ok(text.into());
     }
+
     let shown = String::from_iter(text.chars().take(NAME_BYTES_MAX));
     let rule = format!(
         "use 1 to {NAME_BYTES_MAX} letters, digits and {others:?}, and begin with a letter or a \
@@ -185,6 +186,7 @@ impl FromStr for Handle {
                 Handle::Volume(name)
             });
         };
+
         let (fs, snapshot) = with_snapshot(source)?;
         let steps = path.split('/').filter(|step| !["", "."].contains(step));
         if path.len() > 4000
@@ -197,6 +199,7 @@ impl FromStr for Handle {
                 format!("{shown:?} names no directory: write a plain path, without '..'"),
             ));
         }
+
         Ok(Handle::Directory {
             fs: fs_name(fs)?,
             snapshot,
@@ -272,6 +275,7 @@ mod tests {
             let Ok(handle) = text.parse::<Handle>() else {
                 continue;
             };
+
             let path = handle.path();
             assert!(
                 path.components()
@@ -285,6 +289,7 @@ mod tests {
             assert_eq!(handle.to_string().parse(), Ok(handle));
             accepted += 1;
         }
+
         assert!(accepted > 500, "{accepted}");
         assert!(
             [".trash", "-v", &"a".repeat(201)]

@@ -81,12 +81,14 @@ pub fn serve(volumes: Volumes) -> Result<bool> {
             .spawn(move || job(&driver))
             .context(|| "cannot start a thread".into())?;
     }
+
     let mut has_served = false;
     loop {
         driver.follow_settings()?;
         let (report, records) = driver.report()?;
         driver.volumes.daemon.report(&report);
         has_served |= !report.parts.is_empty();
+
         // The mounts of fstab need only one round after each start of the daemon.
         let is_healed = driver.healed.lock().as_ref().is_some_and(Vec::is_empty);
         if report.parts.is_empty()
@@ -96,6 +98,7 @@ pub fn serve(volumes: Volumes) -> Result<bool> {
         {
             return Ok(has_served);
         }
+
         driver.failure.lock().take().map_or(Ok(()), Err)?;
         std::thread::sleep(STEP);
     }
@@ -135,6 +138,7 @@ impl Driver {
                 parts.extend(wanted.map(|setting| (*name, started(setting))));
             }
         }
+
         Ok(())
     }
 
@@ -157,6 +161,7 @@ impl Driver {
             };
             ((*name).to_owned(), report)
         };
+
         let parts = self.parts.lock().iter().map(describe).collect();
         Ok((
             Report {
@@ -181,6 +186,7 @@ impl Driver {
                 part.restarted(bind, why);
             }
         };
+
         loop {
             // Nothing can heal without the daemon.
             if let Ok(broken) = self.volumes.daemon.broken() {
@@ -194,6 +200,7 @@ impl Driver {
                         "the driver has lost data, and must start afresh",
                     ));
                 }
+
                 if broken != last || !broken.fenced.is_empty() || clock::now() >= due {
                     let round = Round::run(&self.volumes, &broken, &tell);
                     let troubles = round.clone().unwrap_or_else(|error| vec![error.message]);
@@ -226,6 +233,7 @@ impl Driver {
             }
             result
         };
+
         loop {
             std::thread::sleep(STEP);
             if has_trash.swap(false, Ordering::Relaxed) || clock::now() >= due {

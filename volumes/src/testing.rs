@@ -100,6 +100,7 @@ impl Fake {
         std::fs::create_dir_all(&run_dir)
             .and_then(|()| std::fs::create_dir_all(&state_dir))
             .unwrap();
+
         let settings = state_dir.join("settings");
         let docker_socket = run_dir.join("docker.sock");
         let site = Site {
@@ -205,6 +206,7 @@ impl Daemon for Fake {
         if self.usage(fs, Some(dir))?.is_empty() {
             return Err(Error::new(Kind::Failed, "the directory has no quota"));
         }
+
         let all = Vec::from_iter(
             self.tenancies(fs)?
                 .into_iter()
@@ -221,6 +223,7 @@ impl Daemon for Fake {
                 .filter(excludes)
                 .cloned(),
         );
+
         if in_the_way.is_empty() && !all.iter().any(|own| self.is_own(own, user)) {
             self.state().tenancies.push((
                 fs.into(),
@@ -228,6 +231,7 @@ impl Daemon for Fake {
                 pid.is_some(),
             ));
         }
+
         Ok(Grant {
             in_the_way,
             is_fenced: all.iter().any(|own| own.is_here && !own.is_held),
@@ -304,12 +308,14 @@ impl Daemon for Fake {
                     .unwrap()
                     .success()
             );
+
             all.push(Snapshot {
                 name: name.into(),
                 taken_s: crate::clock::unix_seconds(),
                 holds: Vec::new(),
             });
         }
+
         Ok(())
     }
 

@@ -33,6 +33,7 @@ impl Config {
             // The node was admitted already, but the reply was lost.
             return Ok(Applied::Node(*id));
         }
+
         let uses = self
             .tokens
             .get(token)
@@ -41,6 +42,7 @@ impl Config {
         if uses == Some(0) {
             return Err(refuse("the token is used up"));
         }
+
         // A join that failed after this point is retried with another key. Members may have stored
         // the first key, so the node gets a new id.
         let never_up = |node: &NodeInfo| {
@@ -53,10 +55,12 @@ impl Config {
         if let Some(id) = failed.map(|(id, _)| *id) {
             self.nodes.remove(&id);
         }
+
         let joined = self.node_join(name, addr)?;
         if let Applied::Node(id) = joined {
             self.nodes.entry(id).and_modify(|node| node.key = Some(key));
         }
+
         // A used-up token is kept until it expires, because the last machine may have to retry.
         self.tokens
             .entry(*token)
@@ -107,6 +111,7 @@ mod tests {
             matches!(admit(&mut config, "a"), Applied::Refused(_)),
             "there is no token"
         );
+
         config.apply(&Command::TokenIssue {
             hash: [7; 32],
             expires_unix: 10,
@@ -148,6 +153,7 @@ mod tests {
             expires_unix: 10,
             uses: None,
         });
+
         let again = |key| Command::NodeAdmit {
             name: "a".into(),
             addr: "a:1".into(),
@@ -157,6 +163,7 @@ mod tests {
         assert_eq!(config.apply(&again(1)), Applied::Node(NodeId(1)));
         assert_eq!(config.apply(&again(2)), Applied::Node(NodeId(2)));
         assert_eq!(config.nodes.len(), 1);
+
         config.apply(&Command::NodeUp {
             node: NodeId(2),
             incarnation: Incarnation(1),

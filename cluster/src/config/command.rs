@@ -306,6 +306,7 @@ impl Config {
                         self.name
                     )));
                 }
+
                 check_name("cluster", name)?;
                 self.cluster = *cluster;
                 self.name = name.clone();

@@ -14,6 +14,7 @@ impl Config {
         if !self.nodes.contains_key(&node) {
             return Err(refuse(format!("there is no node {node}")));
         }
+
         if let Some((id, disk)) = self.disks.iter().find(|(_, d)| d.uuid == uuid) {
             if disk.node == node && disk.blocks == blocks {
                 return Ok(Applied::Disk(*id));
@@ -23,11 +24,13 @@ impl Config {
                 disk.node, disk.blocks
             )));
         }
+
         if self.retired.contains(&uuid) {
             return Err(refuse(
                 "this disk was removed from the cluster; erase it to use it as a new one",
             ));
         }
+
         if blocks < u64::from(REGION_BLOCKS) {
             let mib = blocks / 256;
             let least = REGION_BLOCKS / 256;
@@ -36,6 +39,7 @@ impl Config {
                  {least} MiB"
             )));
         }
+
         let id = DiskId(self.next.disk);
         self.next.disk += 1;
         self.disks.insert(
@@ -62,6 +66,7 @@ impl Config {
             }
             return Ok(Applied::Ok);
         }
+
         disk.health = health;
         // The other in-sync copy may be on a node that is down. It holds every acknowledged write,
         // so the mirror waits for it.
@@ -78,12 +83,14 @@ impl Config {
         if disk.health != DiskHealth::Missing {
             return Ok(Applied::Ok);
         }
+
         disk.health = DiskHealth::Good;
         self.epoch = self.epoch.next();
         if let Some(node) = self.nodes.get_mut(&disk.node) {
             // Rejects late reports of a resync from before the disk was missing.
             node.changed = self.epoch;
         }
+
         self.wake_copies();
         Ok(Applied::Ok)
     }
@@ -100,6 +107,7 @@ impl Config {
             .map(|(id, _)| *id)
             .collect();
         let mut changed = false;
+
         for mirror in self.mirrors.values_mut() {
             let better = mirror
                 .members
@@ -123,11 +131,13 @@ impl Config {
                 changed = true;
             }
         }
+
         if !changed {
             return Err(refuse(format!(
                 "no other copy of the data on {id} is in sync"
             )));
         }
+
         self.epoch = self.epoch.next();
         if let Some(node) = self.nodes.get_mut(&node) {
             // Rejects late reports of a resync that compared fewer epochs.
@@ -145,12 +155,14 @@ impl Config {
         if disk.health != DiskHealth::Failed {
             return Ok(Applied::Ok);
         }
+
         if seems_replaced {
             // The disk's old contents must never be mistaken for those of a new mirror.
             return Err(refuse(format!(
                 "{id} was replaced; erase it to use it as a new disk"
             )));
         }
+
         // The disk's record of its contents cannot be trusted, so its copies need a full resync. A
         // last in-sync copy stays in sync, because there is no better one.
         let copies = self
@@ -161,6 +173,7 @@ impl Config {
         for copy in copies.filter(|m| m.state != MemberState::InSync) {
             copy.state = MemberState::Stale { since: Epoch(0) };
         }
+
         disk.health = DiskHealth::Missing;
         self.disk_found(id)
     }
@@ -173,17 +186,20 @@ impl Config {
         };
         let from = disk(old)?;
         let to = disk(new)?;
+
         if !from.is_out() {
             return Err(refuse(format!(
                 "{old} works: only a failed disk can be replaced"
             )));
         }
+
         if to.is_out() || to.node != from.node {
             return Err(refuse(format!(
                 "{new} cannot take the place of {old}: it must be a working disk of {}",
                 from.node
             )));
         }
+
         let on = |id: DiskId| {
             self.mirrors.iter().flat_map(move |(m, info)| {
                 info.members
@@ -198,6 +214,7 @@ impl Config {
             }
             return Ok(Applied::Ok);
         }
+
         if on(new).next().is_some() || to.leaving {
             return Err(refuse(format!(
                 "{new} holds data, or is being removed: a disk that replaces another must be empty"
@@ -213,6 +230,7 @@ impl Config {
                 "{new} is still being cleared of old data; try again in a minute"
             )));
         }
+
         let need = on(old)
             .map(|(_, info, copy)| copy.base + u64::from(info.blocks))
             .max()
@@ -224,11 +242,13 @@ impl Config {
                 need.div_ceil(256)
             )));
         }
+
         if let Some((mirror, ..)) = on(old).find(|(.., copy)| copy.state == MemberState::InSync) {
             return Err(refuse(format!(
                 "{old} has the only current copy of {mirror}: without it that data would be lost"
             )));
         }
+
         let since = Epoch(0);
         let up = self.nodes.get(&to.node).is_some_and(|n| n.up);
         let state = if up {
@@ -245,12 +265,14 @@ impl Config {
             member.disk = new;
             member.state = state;
         }
+
         // If the disk was only missing, its contents are useless from now on.
         if self.has_safeguards() {
             self.retire(old);
         } else if let Some(old) = self.disks.get_mut(&old) {
             old.health = DiskHealth::Failed;
         }
+
         self.epoch = self.epoch.next();
         Ok(Applied::Ok)
     }
@@ -312,6 +334,7 @@ impl Config {
                 }
             }
         }
+
         for (mirror, at, state) in &changes {
             if let Some(member) = self
                 .mirrors
@@ -321,6 +344,7 @@ impl Config {
                 member.state = *state;
             }
         }
+
         !changes.is_empty()
     }
 
@@ -338,6 +362,7 @@ impl Config {
                 return Err(refuse(format!("{mirror} has no copy on {disk}")));
             }
         }
+
         let mut changed = false;
         let out: VecSet<DiskId> = self
             .disks
@@ -353,6 +378,7 @@ impl Config {
             let Some(info) = self.mirrors.get_mut(mirror) else {
                 continue;
             };
+
             for member in info.members.iter_mut().filter(|m| m.disk == *disk) {
                 // A copy becomes `Syncing` when its node comes up, which `began` covers, or as the
                 // first copy on a new disk. In the second case there are no older reports.
@@ -364,6 +390,7 @@ impl Config {
                     changed = true;
                 }
             }
+
             // The last in-sync copy stays in sync when its disk goes out of service, and writes
             // wait for it. Now another copy is in sync, so this one becomes stale. Epochs may have
             // recovered without it, so it needs a full resync.
@@ -382,6 +409,7 @@ impl Config {
                 }
             }
         }
+
         if changed {
             self.epoch = self.epoch.next();
             self.shed();

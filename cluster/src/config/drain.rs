@@ -73,6 +73,7 @@ impl Config {
                 _ => id.to_string(),
             },
         };
+
         let drains = &mut self.drains;
         let is_change = match (drainee, drain) {
             (Drainee::Node(node), true) => drains.nodes.insert(node),
@@ -83,6 +84,7 @@ impl Config {
         if !is_change {
             return Ok(());
         }
+
         let disks = self
             .disks
             .keys()

@@ -24,6 +24,7 @@ impl Config {
         for mirror in plan {
             let id = MirrorId(self.next.mirror);
             self.next.mirror += 1;
+
             // An empty area is a valid older state, so `--accept-loss` can fall back to it.
             let state = |disk| {
                 if self.serves(disk) {
@@ -41,6 +42,7 @@ impl Config {
                     state: state(disk),
                 })
                 .collect();
+
             self.mirrors.insert(
                 id,
                 MirrorInfo {
@@ -51,6 +53,7 @@ impl Config {
             );
             ids.push(id);
         }
+
         ids
     }
 }

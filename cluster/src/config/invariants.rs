@@ -12,11 +12,13 @@ impl Config {
                 id.0 > 0 && id.0 < self.next.mirror,
                 "{id}: id was never allocated"
             );
+
             let fs = self.filesystems.get(&mirror.fs);
             assert!(
                 fs.is_some_and(|f| f.mirrors.contains(id)),
                 "{id}: not listed by its file system"
             );
+
             let stay = mirror.members.iter().filter(|m| self.stays(m.disk));
             // The planner drops a surplus a moment after it has come about.
             let moving = if self.is_planned() {
@@ -33,28 +35,33 @@ impl Config {
                 "{id}: size {}",
                 mirror.blocks
             );
+
             let in_sync: Vec<_> = mirror
                 .members
                 .iter()
                 .filter(|m| m.state == MemberState::InSync)
                 .collect();
             assert!(!in_sync.is_empty(), "{id}: no copy in sync");
+
             let is_out = in_sync.iter().any(|m| self.disks[&m.disk].is_out());
             assert!(
                 !is_out || in_sync.len() == 1,
                 "{id}: writes wait for a disk that is out"
             );
+
             let nodes: VecSet<_> = stay.clone().map(|m| self.node_of(m.disk)).collect();
             assert!(
                 stay.count() <= nodes.len() + if self.can_shrink() { moving } else { 0 },
                 "{id}: two copies on one node"
             );
+
             let disks: VecSet<_> = mirror.members.iter().map(|m| m.disk).collect();
             assert_eq!(
                 disks.len(),
                 mirror.members.len(),
                 "{id}: two copies on one disk"
             );
+
             for member in &mirror.members {
                 let able = self.serves(member.disk);
                 match member.state {
@@ -72,16 +79,19 @@ impl Config {
                 }
             }
         }
+
         for (id, disk) in &self.disks {
             assert!(
                 id.0 > 0 && id.0 < self.next.disk && self.nodes.contains_key(&disk.node),
                 "{id}"
             );
+
             let mut areas: Vec<(u64, u64)> = Vec::new();
             for mirror in self.mirrors.values() {
                 let on_it = mirror.members.iter().filter(|m| m.disk == *id);
                 areas.extend(on_it.map(|m| (m.base, m.base + u64::from(mirror.blocks))));
             }
+
             areas.extend(
                 disk.waste
                     .iter()
@@ -91,6 +101,7 @@ impl Config {
                 !self.retired.contains(&disk.uuid),
                 "{id}: retired but still listed"
             );
+
             areas.sort_unstable();
             assert!(
                 areas.windows(2).all(|w| w[0].1 <= w[1].0),
@@ -101,6 +112,7 @@ impl Config {
                 "{id}: area beyond its end"
             );
         }
+
         for (id, node) in &self.nodes {
             assert!(id.0 > 0 && id.0 < self.next.node, "{id}");
             assert!(
@@ -112,6 +124,7 @@ impl Config {
                 "{id}: up without an incarnation"
             );
         }
+
         for (id, fs) in &self.filesystems {
             assert!(
                 id.0 > 0 && id.0 < self.next.fs && !fs.mirrors.is_empty(),
@@ -124,6 +137,7 @@ impl Config {
                 "{id}: lists a foreign mirror"
             );
         }
+
         let names: VecSet<_> = self.nodes.values().map(|n| &n.name).collect();
         let addrs: VecSet<_> = self.nodes.values().map(|n| &n.addr).collect();
         assert!(
@@ -131,6 +145,7 @@ impl Config {
             "duplicate name or address"
         );
         assert!(self.tokens.len() <= TOKENS_MAX);
+
         let Drains { nodes, disks } = &self.drains;
         assert!(
             nodes.iter().all(|node| self.nodes.contains_key(node)),

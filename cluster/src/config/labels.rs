@@ -87,16 +87,19 @@ impl Config {
             .name;
         check_name("label", key)?;
         value.iter().try_for_each(|value| check_name(key, value))?;
+
         let labels = self.placement.labels.entry(node).or_default();
         match value {
             Some(value) => labels.insert(key.into(), value.into()),
             None => labels.remove(key),
         };
+
         if labels.len() > LABELS_MAX {
             return Err(refuse(format!(
                 "{name} has {LABELS_MAX} labels already; remove one with 'KEY='"
             )));
         }
+
         self.placement.labels.retain(|_, labels| !labels.is_empty());
         Ok(())
     }

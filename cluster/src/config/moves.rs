@@ -169,9 +169,11 @@ impl Config {
                 node.name
             )));
         }
+
         if node.voter && !self.nodes.iter().any(|(other, n)| *other != id && n.voter) {
             return Err(refuse(format!("{} is the only voter", node.name)));
         }
+
         let name = node.name.clone();
         let disks: VecSet<DiskId> = self
             .disks
@@ -192,6 +194,7 @@ impl Config {
                 .iter()
                 .filter(|m| !disks.contains(&m.disk) && works(m.disk) && since(m) > Epoch(0));
             let best = others.max_by_key(|m| (since(m), self.serves(m.disk), m.disk));
+
             let Some(best) = best else {
                 let text = format!(
                     "{name} has the only copy of a part of file system {fs}: bring it back, or \
@@ -199,6 +202,7 @@ impl Config {
                 );
                 return Err(refuse(text));
             };
+
             if !accept_loss {
                 let text = format!(
                     "{name} has the only current copy of a part of file system {fs}: bring it \
@@ -208,6 +212,7 @@ impl Config {
             }
             promoted.push((mirror, best.disk));
         }
+
         for (mirror, disk) in promoted {
             self.note_reverted(mirror);
             let members = self.mirrors.get_mut(&mirror).map(|m| &mut m.members);
@@ -222,12 +227,14 @@ impl Config {
                 };
             }
         }
+
         for mirror in self.mirrors.values_mut() {
             mirror.members.retain(|m| !disks.contains(&m.disk));
         }
         for disk in disks {
             self.retire(disk);
         }
+
         self.nodes.remove(&id);
         self.returns.remove(&id);
         self.placement.labels.remove(&id);
@@ -269,6 +276,7 @@ impl Config {
                 node.name
             )));
         }
+
         let was = std::mem::replace(&mut node.leaving, leave);
         let name = node.name.clone();
         let on: VecSet<DiskId> = self
@@ -284,6 +292,7 @@ impl Config {
             }
             return Err(refuse(format!("{name} cannot leave: {why}")));
         }
+
         Ok(Applied::Ok)
     }
 
@@ -300,6 +309,7 @@ impl Config {
             }
             return Err(refuse(format!("{id} cannot leave: {why}")));
         }
+
         Ok(Applied::Ok)
     }
 
@@ -311,6 +321,7 @@ impl Config {
         if !self.nodes.get(&to).is_some_and(|n| n.up) {
             return Err(refuse(format!("{to} is not up")));
         }
+
         if self.serves(id) {
             let owner = self
                 .nodes
@@ -320,6 +331,7 @@ impl Config {
                 "{id} is in use on {owner}: stop pulsard there first"
             )));
         }
+
         let failed = disk.health == DiskHealth::Failed;
         if !disk.is_out() {
             self.demote(|disk, _| disk == id, |_, disk| !disk.is_out());
@@ -329,6 +341,7 @@ impl Config {
             disk.health = DiskHealth::Missing;
             disk.leaving = false;
         }
+
         if failed {
             // A failed disk cannot be trusted, so its copies are compared in full. A last current
             // copy stays in sync, because there is no other.
@@ -341,6 +354,7 @@ impl Config {
                 m.state = MemberState::Stale { since: Epoch(0) };
             }
         }
+
         self.disk_found(id)?;
         // If the node already has a copy of the same mirror, the more complete one stays.
         self.drop_surplus();
@@ -368,6 +382,7 @@ impl Config {
                 ));
             }
         }
+
         if !areas.is_empty() {
             self.note_waste(areas);
             self.epoch = self.epoch.next();
@@ -410,6 +425,7 @@ impl Config {
             let Some(mirror) = self.mirrors.remove(&id) else {
                 continue;
             };
+
             left.extend(mirror.members.iter().map(|m| {
                 (
                     m.disk,
@@ -421,6 +437,7 @@ impl Config {
                 )
             }));
         }
+
         self.note_waste(left);
     }
 }

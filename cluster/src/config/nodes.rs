@@ -20,6 +20,7 @@ impl Config {
                 "{addr:?} is not an address of the form host:port"
             )));
         }
+
         for (id, node) in &self.nodes {
             if node.name == name
                 && node.addr == addr
@@ -30,12 +31,14 @@ impl Config {
                 // so no other machine uses this id.
                 return Ok(Applied::Node(*id));
             }
+
             if node.name == name {
                 return Err(refuse(format!(
                     "a node named {name:?} is a member already ({id}, at {})",
                     node.addr
                 )));
             }
+
             if node.addr == addr {
                 return Err(refuse(format!(
                     "{} ({id}) already uses the address {addr}",
@@ -43,6 +46,7 @@ impl Config {
                 )));
             }
         }
+
         let id = NodeId(self.next.node);
         self.next.node += 1;
         self.nodes.insert(
@@ -71,6 +75,7 @@ impl Config {
                 "{id} cannot be at {addr}: that is the address of {other}"
             )));
         }
+
         let next = self.epoch.next();
         let node = self
             .nodes
@@ -82,6 +87,7 @@ impl Config {
                 node.incarnation
             )));
         }
+
         if !std::mem::replace(&mut node.up, true) && self.level >= super::Level::POOL {
             self.returns.insert(id, next);
         }
@@ -114,12 +120,14 @@ impl Config {
             .filter(|id| self.nodes.get(id).is_some_and(|n| n.up))
             .collect();
         let next = self.epoch.next();
+
         for id in &newly {
             if let Some(node) = self.nodes.get_mut(id) {
                 node.up = false;
                 node.changed = next;
             }
         }
+
         let is_good = |config: &Config, disk: &DiskInfo| {
             config
                 .nodes

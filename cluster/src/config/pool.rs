@@ -195,6 +195,7 @@ impl Config {
                 limit / 256
             )));
         }
+
         self.pool.limits.insert(fs, limit);
         self.pool.reserves.insert(fs, reserve);
         Ok(())

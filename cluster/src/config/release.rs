@@ -27,6 +27,7 @@ impl Config {
             !self.has_reverted(*id)
                 && copies.all(|copy| copy.state == MemberState::InSync && self.serves(copy.disk))
         };
+
         let fits = |id: &MirrorId| self.blocks_in(&[*id].into()) <= surplus;
         info.into_iter()
             .flat_map(|info| &info.mirrors)
@@ -96,6 +97,7 @@ impl Config {
         if revision != self.revision() {
             return;
         }
+
         let gone: Vec<MirrorId> = self
             .filesystems
             .keys()
@@ -104,6 +106,7 @@ impl Config {
         for fs in self.filesystems.values_mut() {
             fs.mirrors.retain(|mirror| !gone.contains(mirror));
         }
+
         self.discard(gone);
         self.revise();
         self.shed();

@@ -153,6 +153,7 @@ impl Config {
         if self.level < Level::HOLDS {
             return all.admit(title);
         }
+
         let shown = all.shown().count();
         let (count, limit) = match title.origin {
             Origin::Comparison(_) | Origin::Count(_) => (all.all.len() - shown, PASSING_MAX),
@@ -203,6 +204,7 @@ impl Config {
                 "not all nodes have reported a version with holds yet",
             ));
         }
+
         self.filesystem(fs)?;
         if let RetentionCommand::Take {
             attempt,
@@ -216,6 +218,7 @@ impl Config {
             }
             self.admit_snapshot(fs, title, *expiry).map_err(refuse)?;
         }
+
         let all = self.snapshots.entry(fs).or_default();
         let own = self.retention.entry(fs).or_default();
         match command {
@@ -292,6 +295,7 @@ impl Config {
                 }
             }
         }
+
         self.tidy_retention(fs);
         Ok(())
     }
@@ -396,6 +400,7 @@ mod tests {
                 && change(&mut config, Delete(all()))
         );
         assert!(left(&config).is_empty() && config.retention_of(FS).owes_space);
+
         config
             .change_snapshots(FS, &SnapshotCommand::Swept(u64::MAX))
             .unwrap();
@@ -417,6 +422,7 @@ mod tests {
                 .count()
         });
         assert_eq!(taken, [250, 32, 48, 254]);
+
         let slots = config
             .snapshots_of(FS)
             .with_slots()
@@ -432,6 +438,7 @@ mod tests {
                 .iter()
                 .all(|end| take(&mut config, &Origin::Manual, *end))
         );
+
         let dates = |config: &Config| {
             Vec::from_iter(
                 config
@@ -469,6 +476,7 @@ mod tests {
             .into_iter()
             .all(|it| change(&mut config, it))
         );
+
         let mut read = Config {
             filesystems: config.filesystems.clone(),
             ..Config::default()

@@ -112,6 +112,7 @@ impl Config {
                 .wrapping_add(1)
                 .to_le_bytes();
         }
+
         if self.has_safeguards() {
             self.safeguards.suspect.insert(mirror, self.epoch.next());
             self.safeguards

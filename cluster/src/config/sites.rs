@@ -172,6 +172,7 @@ impl Config {
                 "not all nodes have reported a version with the roles of replicas yet",
             ));
         }
+
         self.filesystem(fs)?;
         let own = self.snapshots.entry(fs).or_default();
         match command {
@@ -209,6 +210,7 @@ impl Config {
                 }
             }
         }
+
         Ok(())
     }
 }
@@ -247,6 +249,7 @@ mod tests {
         let demote = SiteCommand::Demote(RoleChanges(0));
         let replica = change(&mut config, &demote);
         assert_eq!(change(&mut config, &demote), replica);
+
         let may_write = |own: &Snapshots| {
             [None, Some(replica.sites.changes)].map(|admitted| own.sites.lets_write(admitted))
         };
@@ -280,6 +283,7 @@ mod tests {
             },
         );
         let replica = change(&mut config, &SiteCommand::Demote(RoleChanges(0)));
+
         assert_eq!(
             replica.last_whole().map(|whole| whole.number),
             Some(received)
@@ -288,12 +292,14 @@ mod tests {
             change(&mut config, &SiteCommand::Promote).last_whole(),
             None
         );
+
         let sent = snapshot_point(&mut config, Origin::Replication("a1".into()));
         let order = SiteCommand::Replicate("a1".into(), Box::default());
         assert_eq!(change(&mut config, &order).ways_back().count(), 0);
         config
             .change_snapshots(FS, &SnapshotCommand::Replicate("a1".into(), None))
             .unwrap();
+
         let own = config.snapshots_of(FS);
         assert_eq!(
             (
@@ -313,6 +319,7 @@ mod tests {
             ..own.clone()
         };
         assert_eq!(postcard::to_stdvec(&own), postcard::to_stdvec(&plain));
+
         let mut read = Config {
             filesystems: config.filesystems.clone(),
             ..Config::default()

@@ -364,9 +364,11 @@ impl Snapshots {
                  0-9 . _ - : +"
             ));
         }
+
         if !is_passing && self.named(name).is_some() {
             return Err(format!("there is a snapshot named {name} already"));
         }
+
         if !has_space {
             return Err(format!(
                 "a file system has at most {SNAPSHOTS_MAX} snapshots; 'pulsar snapshot delete' \
@@ -392,6 +394,7 @@ impl Snapshots {
         }
         self.made = self.made.next();
         self.revision = self.revision + 1;
+
         let counter = self
             .all
             .last()
@@ -482,6 +485,7 @@ impl Config {
                 "not all nodes have reported a version with snapshots yet",
             ));
         }
+
         self.filesystem(fs)?;
         let current = self.attempt(fs);
         let own = self.snapshots.entry(fs).or_default();
@@ -515,6 +519,7 @@ impl Config {
                         "a file system has at most {REPLICAS_MAX} targets"
                     )));
                 }
+
                 let failure = ReplicaFailure {
                     stopped_by: None,
                     ..old.failure
@@ -549,6 +554,7 @@ impl Config {
                 }
             }
         }
+
         self.tidy_retention(fs);
         Ok(())
     }
@@ -613,6 +619,7 @@ mod tests {
             let attempt = config.attempt(FS);
             take(&mut config, attempt, name).unwrap();
         }
+
         let mut change = |command| {
             config
                 .change_snapshots(FS, &command)
@@ -642,6 +649,7 @@ mod tests {
                 replica.last,
             )
         };
+
         let order = || SnapshotCommand::Replicate(target(), Some(Replica::default()));
         let failed = || SnapshotCommand::Ran(target(), Err("no route".into()));
         change(order());
@@ -696,6 +704,7 @@ mod tests {
             let slots = VecSet::from_iter(all.all.iter().map(|snapshot| snapshot.slot));
             assert!(slots.len() == all.all.len() && slots.iter().all(|slot| SLOTS.contains(slot)));
         }
+
         assert_eq!(all.all.len(), SNAPSHOTS_MAX);
     }
 

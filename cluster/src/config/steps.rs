@@ -82,6 +82,7 @@ impl Config {
         if revision != self.revision() {
             return Err(refuse("the cluster has changed meanwhile; try again"));
         }
+
         let mut applied = Applied::Ok;
         for step in steps {
             if let Step::AddFs {
@@ -94,6 +95,7 @@ impl Config {
                     .try_for_each(|key| super::check_name("label", key))?;
                 applied = Applied::Fs(*fs);
             }
+
             if !self.is_safe(step) {
                 return Err(refuse(format!(
                     "the step {step:?} is not safe now; try again"
@@ -101,9 +103,11 @@ impl Config {
             }
             self.take_step(step);
         }
+
         if self.filesystems.values().any(|fs| fs.mirrors.is_empty()) {
             return Err(refuse("a file system needs a mirror"));
         }
+
         self.retire_empty();
         if steps
             .iter()
@@ -113,6 +117,7 @@ impl Config {
         } else {
             self.epoch = self.epoch.next();
         }
+
         Ok(applied)
     }
 
@@ -167,6 +172,7 @@ impl Config {
                 let Some(mirror) = self.mirrors.get_mut(id) else {
                     return;
                 };
+
                 let gone = mirror.members.extract_if(.., |copy| copy.disk == *disk);
                 let areas = gone
                     .map(|copy| {
@@ -240,6 +246,7 @@ impl Config {
         else {
             return false;
         };
+
         let copies = self.mirrors.values().flat_map(|mirror| {
             mirror
                 .members

@@ -40,6 +40,7 @@ impl Config {
         if self.level >= Level::SHRINKING {
             bytes = postcard::to_extend(&self.drains, bytes)?;
         }
+
         if self.level >= Level::SAFEGUARDS {
             bytes = postcard::to_extend(&self.safeguards, bytes)?;
         }
@@ -53,16 +54,19 @@ impl Config {
                 tagged.insert(REVISIONS, postcard::to_allocvec(&self.revisions)?);
                 tagged.insert(RESERVES, postcard::to_allocvec(&self.pool.reserves)?);
             }
+
             if self.level >= Level::SNAPSHOTS {
                 tagged.insert(SNAPSHOTS, postcard::to_allocvec(&self.snapshots)?);
             }
             if !self.retention.is_empty() {
                 tagged.insert(RETENTION, postcard::to_allocvec(&self.retention)?);
             }
+
             if self.level >= Level::HOLDS {
                 let sites = Vec::from_iter(self.snapshots.iter().map(|(fs, own)| (fs, &own.sites)));
                 tagged.insert(SITES, postcard::to_allocvec(&sites)?);
             }
+
             let tenancies = self.snapshots.iter().map(|(fs, own)| (fs, &own.tenancies));
             let tenancies = Vec::from_iter(tenancies.filter(|(_, own)| !own.is_empty()));
             if !tenancies.is_empty() {
@@ -70,6 +74,7 @@ impl Config {
             }
             bytes = postcard::to_extend(&(self.level, tagged), bytes)?;
         }
+
         Ok(bytes)
     }
 
@@ -83,6 +88,7 @@ impl Config {
             (self.pool, self.returns) = next(rest)?;
             self.level = Level::POOL;
         }
+
         if !rest.is_empty() {
             self.drains = next(rest)?;
             self.level = Level::SHRINKING;
@@ -91,6 +97,7 @@ impl Config {
             self.safeguards = next(rest)?;
             self.level = Level::SAFEGUARDS;
         }
+
         if !rest.is_empty() {
             let (level, tagged): (Level, VecMap<u32, Vec<u8>>) = next(rest)?;
             self.level = level.max(Level::PLANNER);
@@ -121,6 +128,7 @@ impl Config {
                 }
             }
         }
+
         Ok(())
     }
 }
@@ -195,6 +203,7 @@ impl From<Config2> for Config {
                 },
             )
         });
+
         let disks = disks.into_iter().map(|(id, disk)| {
             let Disk2 {
                 node,
@@ -213,6 +222,7 @@ impl From<Config2> for Config {
                 },
             )
         });
+
         Config {
             cluster,
             name,

@@ -169,6 +169,7 @@ impl Tenancies {
         for other in all.iter_mut().filter(|other| evicted.contains(&other.node)) {
             other.standing = Standing::Lost;
         }
+
         all.retain(|other| !other.is_from_before(&new));
         let has_gap = all
             .iter()
@@ -221,6 +222,7 @@ impl Config {
                 "not all nodes have reported a version with tenancies yet",
             ));
         }
+
         self.filesystem(fs)?;
         let mut all = self.snapshots_of(fs).tenancies.clone();
         match command {
@@ -267,6 +269,7 @@ impl Config {
                 all.end(&|own| (own.node, own.term) == (*node, *term))
             }
         }
+
         if all != self.snapshots_of(fs).tenancies {
             let own = self.snapshots.entry(fs).or_default();
             own.tenancies = all;
@@ -307,6 +310,7 @@ mod tests {
                 )
             })
             .collect();
+
         Config {
             level: Level::TENANCIES,
             filesystems: [(FS, info)].into(),
@@ -378,6 +382,7 @@ mod tests {
                 && !is_fenced(&config)
         );
         assert_eq!(take(&mut config, 2, "b", Shared), [(1, Lost), (2, Held)]);
+
         set_up(&mut config, 1, true);
         assert_eq!(take(&mut config, 1, "a", Exclusive), [(1, Lost), (2, Held)]);
         assert_eq!(
@@ -419,6 +424,7 @@ mod tests {
             process: None,
         };
         take(&mut config, 1, "a", Sole);
+
         let later = Tenancy {
             term,
             ..tenancy(1, "b", Shared)
@@ -427,6 +433,7 @@ mod tests {
             change(&mut config, &Take(PROJECT, later)).unwrap(),
             [(1, Held)]
         );
+
         take(&mut config, 2, "c", Shared);
         assert_eq!(
             change(&mut config, &Expire(NodeId(1), Term::default()))
@@ -434,6 +441,7 @@ mod tests {
                 .len(),
             2
         );
+
         config.nodes.remove(&NodeId(2));
         config.forget_removed_tenants();
         assert_eq!(change(&mut config, &Expire(NodeId(1), term)).unwrap(), []);
@@ -450,6 +458,7 @@ mod tests {
             )
             .is_none())
         );
+
         take(&mut config, 1, "a", Sole);
         let mut read = Config {
             filesystems: config.filesystems.clone(),

@@ -15,12 +15,14 @@ fn cluster(nodes: u32, regions: u32) -> Config {
             name: "test".into(),
         },
     );
+
     for n in 1..=nodes {
         let joined = config.apply(&Command::NodeJoin {
             name: format!("n{n}"),
             addr: format!("10.0.0.{n}:7000"),
         });
         assert_eq!(joined, Applied::Node(NodeId(n)));
+
         up(&mut config, n, 1);
         if regions > 0 {
             let added = config.apply(&Command::DiskAdd {
@@ -31,6 +33,7 @@ fn cluster(nodes: u32, regions: u32) -> Config {
             assert_eq!(added, Applied::Disk(DiskId(n)));
         }
     }
+
     settle(&mut config);
     config
 }
@@ -163,6 +166,7 @@ fn names_and_addresses_are_unique() {
             addr: "x:1".into(),
         },
     );
+
     let join = Command::NodeJoin {
         name: "n3".into(),
         addr: "x:1".into(),
@@ -173,6 +177,7 @@ fn names_and_addresses_are_unique() {
         Applied::Node(NodeId(3)),
         "a repeated join of a node that never was up"
     );
+
     refused(
         &mut config,
         Command::NodeUp {
@@ -189,6 +194,7 @@ fn member_changes_begin_epochs() {
     assert_eq!(config.epoch, Epoch(3));
     down(&mut config, &[(2, 1), (3, 1)]);
     assert_eq!((config.epoch, config.up().len()), (Epoch(4), 1));
+
     down(&mut config, &[(2, 1)]);
     assert_eq!(config.epoch, Epoch(4), "down already");
     refused(
@@ -199,6 +205,7 @@ fn member_changes_begin_epochs() {
             addr: "10.0.0.2:7000".into(),
         },
     );
+
     up(&mut config, 2, 2);
     down(&mut config, &[(2, 1)]);
     assert_eq!(
@@ -219,6 +226,7 @@ fn two_copies_balance_across_three_nodes() {
         info.mirrors.len()
     );
     assert_eq!(info.mirrors[0], MirrorId(1));
+
     let mut pairs: VecMap<Vec<u32>, usize> = VecMap::new();
     let mut first: VecMap<DiskId, usize> = VecMap::new();
     let mut used = 0;
@@ -234,6 +242,7 @@ fn two_copies_balance_across_three_nodes() {
         *first.entry(mirror.members[0].disk).or_default() += 1;
         used += mirror.blocks / REGION;
     }
+
     assert_eq!(used, 120, "all space is used");
     assert_eq!(pairs.len(), 3);
     assert!(
@@ -260,6 +269,7 @@ fn mirrors_fit_small_and_uneven_disks() {
             blocks: None,
         },
     );
+
     assert!(why.contains("too little"), "{why}");
 
     let mut config = cluster(2, 10);
@@ -270,6 +280,7 @@ fn mirrors_fit_small_and_uneven_disks() {
     };
     config.apply(&big);
     create(&mut config, "two", 2, None);
+
     let space: u32 = config.mirrors.values().map(|m| m.blocks / REGION).sum();
     assert_eq!(space, 10, "no more than the smaller node has");
 
@@ -277,6 +288,7 @@ fn mirrors_fit_small_and_uneven_disks() {
     create(&mut config, "a", 3, Some(20 * u64::from(REGION)));
     let space: u32 = config.mirrors.values().map(|m| m.blocks / REGION).sum();
     assert!((20..=26).contains(&space), "{space}");
+
     create(&mut config, "b", 1, None);
     refused(
         &mut config,
@@ -287,6 +299,7 @@ fn mirrors_fit_small_and_uneven_disks() {
             blocks: None,
         },
     );
+
     refused(
         &mut config,
         Command::FsCreate {
@@ -296,6 +309,7 @@ fn mirrors_fit_small_and_uneven_disks() {
             blocks: None,
         },
     );
+
     let why = refused(
         &mut config,
         Command::FsCreate {
@@ -338,10 +352,12 @@ fn file_systems_grow_into_free_space() {
         mirrors,
         blocks,
     };
+
     assert!(
         refused(&mut config, grow(None)).contains("there is no file system"),
         "its mkfs has not finished"
     );
+
     ok(&mut config, Command::FsFormatted { fs });
     assert!(refused(&mut config, grow(None)).contains("too little free space"));
     let size = |config: &Config| {
@@ -352,6 +368,7 @@ fn file_systems_grow_into_free_space() {
             .sum::<u64>()
     };
     let before = (size(&config), config.filesystems[&fs].mirrors.clone());
+
     for n in [1, 2] {
         config.apply(&Command::DiskAdd {
             node: NodeId(n),
@@ -365,12 +382,14 @@ fn file_systems_grow_into_free_space() {
             );
         }
     }
+
     ok(&mut config, grow(Some(u64::from(4 * REGION))));
     assert!(
         (before.0 + 4..before.0 + 8).contains(&size(&config)),
         "{}",
         size(&config)
     );
+
     let once = config.clone();
     ok(&mut config, grow(None));
     assert_eq!(config, once, "a duplicate command does nothing");
@@ -383,6 +402,7 @@ fn file_systems_grow_into_free_space() {
             blocks: None,
         },
     );
+
     assert_eq!(size(&config), before.0 + 16);
     assert!(
         config.filesystems[&fs].mirrors.starts_with(&before.1),
@@ -400,12 +420,14 @@ fn a_returning_node_syncs_from_its_epoch() {
         states(&config, 1),
         [(1, InSync), (2, Stale { since: Epoch(2) })]
     );
+
     settle(&mut config);
     up(&mut config, 2, 2);
     assert_eq!(
         states(&config, 1),
         [(1, InSync), (2, Syncing { since: Epoch(2) })]
     );
+
     settle(&mut config);
     down(&mut config, &[(2, 2)]);
     assert_eq!(
@@ -413,6 +435,7 @@ fn a_returning_node_syncs_from_its_epoch() {
         Stale { since: Epoch(2) },
         "it has not caught up, so `since` stays"
     );
+
     up(&mut config, 2, 3);
     let synced = |epoch| Command::MembersSynced {
         copies: vec![(MirrorId(1), DiskId(2))],
@@ -424,6 +447,7 @@ fn a_returning_node_syncs_from_its_epoch() {
         Syncing { since: Epoch(2) },
         "reported by an earlier incarnation"
     );
+
     ok(&mut config, synced(6));
     assert_eq!((states(&config, 1)[1].1, config.epoch), (InSync, Epoch(7)));
     ok(&mut config, synced(6));
@@ -440,6 +464,7 @@ fn the_last_current_copy_stays() {
         states(&config, 1),
         [(1, InSync), (2, Stale { since: Epoch(2) })]
     );
+
     up(&mut config, 2, 2);
     assert_eq!(
         states(&config, 1),
@@ -454,6 +479,7 @@ fn copies_stopped_together_stay_in_sync() {
     create(&mut config, "fs", 2, None);
     down(&mut config, &[(1, 1), (2, 1)]);
     assert_eq!(states(&config, 1), [(1, InSync), (2, InSync)]);
+
     up(&mut config, 1, 2);
     settle(&mut config);
     assert_eq!(
@@ -461,9 +487,11 @@ fn copies_stopped_together_stay_in_sync() {
         [(1, InSync), (2, InSync)],
         "writes wait for n2"
     );
+
     let epoch = config.epoch;
     down(&mut config, &[(2, 1)]);
     assert_eq!(config.epoch, epoch.next());
+
     // Not an epoch in which n2 was down, because n1 may have settled unfinished writes of epoch 2
     // alone.
     assert_eq!(
@@ -500,6 +528,7 @@ fn a_faulted_disk_leaves_and_stays_out() {
     create(&mut config, "fs", 2, None);
     ok(&mut config, Command::DiskFault { disk: DiskId(3) });
     assert_eq!(config.epoch, Epoch(4));
+
     let stale = config
         .mirrors
         .values()
@@ -507,6 +536,7 @@ fn a_faulted_disk_leaves_and_stays_out() {
         .filter(|m| matches!(m.state, Stale { .. }))
         .count();
     assert!(stale > 0);
+
     down(&mut config, &[(3, 1)]);
     up(&mut config, 3, 2);
     assert!(
@@ -525,9 +555,11 @@ fn a_missing_disk_returns_with_its_data() {
     let first = DiskId(1);
     let second = DiskId(2);
     ok(&mut config, Command::DiskMissing { disk: second });
+
     let Stale { since } = states(&config, 1)[1].1 else {
         panic!("{:?}", states(&config, 1))
     };
+
     // This disk has the last in-sync copy.
     ok(&mut config, Command::DiskMissing { disk: first });
     assert_eq!(states(&config, 1), [(1, InSync), (2, Stale { since })]);
@@ -535,6 +567,7 @@ fn a_missing_disk_returns_with_its_data() {
     ok(&mut config, Command::DiskFound { disk: second });
     ok(&mut config, Command::DiskFound { disk: first });
     assert_eq!(states(&config, 1), [(1, InSync), (2, Syncing { since })]);
+
     ok(
         &mut config,
         Command::MembersSynced {
@@ -547,6 +580,7 @@ fn a_missing_disk_returns_with_its_data() {
         Syncing { since },
         "reported before it was found"
     );
+
     // While the last in-sync copy is missing, the other one turns out to be up to date.
     ok(&mut config, Command::DiskMissing { disk: first });
     assert_eq!(states(&config, 1)[0], (1, InSync));
@@ -562,8 +596,10 @@ fn a_missing_disk_returns_with_its_data() {
         states(&config, 1),
         [(1, Stale { since: Epoch(0) }), (2, InSync)]
     );
+
     ok(&mut config, Command::DiskFound { disk: first });
     assert_eq!(states(&config, 1)[0], (1, Syncing { since: Epoch(0) }));
+
     // A failed disk is not found again, even if it was missing before.
     for disk in [first, second] {
         ok(&mut config, Command::DiskMissing { disk });
@@ -587,6 +623,7 @@ fn a_failed_disk_is_restored_in_full() {
         states(&config, 1),
         [(1, InSync), (2, Syncing { since: Epoch(0) })]
     );
+
     // The disk was replaced, so its old contents must not come back as those of a new mirror.
     let Applied::Disk(new) = config.apply(&Command::DiskAdd {
         node: NodeId(2),
@@ -595,6 +632,7 @@ fn a_failed_disk_is_restored_in_full() {
     }) else {
         panic!()
     };
+
     ok(&mut config, Command::DiskFault { disk: second });
     ok(&mut config, Command::DiskReplace { old: second, new });
     assert!(refused(&mut config, Command::DiskRestored { disk: second }).contains("erase"));
@@ -615,6 +653,7 @@ fn a_new_disk_replaces_a_failed_one() {
         };
         id
     };
+
     let old = DiskId(3);
     let copies = |config: &Config, disk| -> Vec<(MirrorId, u64, MemberState)> {
         let all = config
@@ -625,6 +664,7 @@ fn a_new_disk_replaces_a_failed_one() {
             .map(|(id, m)| (id, m.base, m.state))
             .collect()
     };
+
     let replace = |new| Command::DiskReplace {
         old: DiskId(3),
         new,
@@ -637,17 +677,20 @@ fn a_new_disk_replaces_a_failed_one() {
     for wrong in [small, elsewhere, DiskId(1), DiskId(99), old] {
         refused(&mut config, replace(wrong));
     }
+
     let epoch = config.epoch;
     let before = copies(&config, old);
     assert!(!before.is_empty());
     ok(&mut config, replace(right));
     assert_eq!(config.epoch, epoch.next());
+
     let after = copies(&config, right);
     let moved: Vec<_> = before
         .iter()
         .map(|(id, base, _)| (*id, *base, Syncing { since: Epoch(0) }))
         .collect();
     assert_eq!((after, copies(&config, old)), (moved.clone(), Vec::new()));
+
     ok(&mut config, replace(right));
     assert_eq!(config.epoch, epoch.next(), "done already");
     let synced = moved.iter().map(|(id, ..)| (*id, right)).collect();
@@ -667,6 +710,7 @@ fn a_new_disk_replaces_a_failed_one() {
         config.disks[&old].is_out(),
         "the replaced disk stays out of service"
     );
+
     let missing = DiskId(2);
     let spare = add(&mut config, 2, 94, 8);
     ok(&mut config, Command::DiskMissing { disk: missing });
@@ -691,12 +735,14 @@ fn empty_disks_never_replace_current_copies() {
     down(&mut config, &[(2, 1)]);
     ok(&mut config, Command::DiskFault { disk: DiskId(1) });
     assert_eq!(states(&config, 1)[0], (1, InSync));
+
     let added = config.apply(&Command::DiskAdd {
         node: NodeId(1),
         uuid: [9; 16],
         blocks: u64::from(9 * REGION),
     });
     assert_eq!(added, Applied::Disk(DiskId(3)));
+
     let why = refused(
         &mut config,
         Command::DiskReplace {
@@ -719,6 +765,7 @@ fn tokens_are_bounded() {
             },
         );
     }
+
     assert_eq!(
         (config.tokens.len(), config.tokens.contains_key(&[99; 32])),
         (TOKENS_MAX, true)
@@ -904,11 +951,13 @@ fn invariants_hold_under_random_commands() {
             copies: 2,
             blocks: Some(1 << 17),
         });
+
         for _ in 0..300 {
             let command = random(&mut rng, &config);
             let before = config.clone();
             let applied = config.apply(&command);
             config.check_invariants();
+
             let sets = |c: &Config| -> Vec<MemberState> {
                 c.mirrors
                     .values()
@@ -921,6 +970,7 @@ fn invariants_hold_under_random_commands() {
             };
             let steps = config.epoch.0 - before.epoch.0;
             assert!(steps <= 1);
+
             let joined = matches!(command, Command::NodeJoin { .. } | Command::FsCreate { .. });
             let left = before.disks.len().saturating_sub(config.disks.len());
             moved += usize::from(left > 0 && !matches!(command, Command::NodeRemove { .. }));
@@ -931,6 +981,7 @@ fn invariants_hold_under_random_commands() {
                     "changed without an epoch: {command:?}"
                 );
             }
+
             if matches!(applied, Applied::Refused(_)) {
                 assert_eq!(before, config);
             }
@@ -938,6 +989,7 @@ fn invariants_hold_under_random_commands() {
             synced += usize::from(matches!(command, Command::MembersSynced { .. }) && steps == 1);
         }
     }
+
     assert!(
         created > 100 && synced > 100 && moved > 50,
         "too little coverage: {created} {synced} {moved}"
@@ -987,6 +1039,7 @@ fn disks_that_are_behind_must_resync() {
         },
     );
     assert_eq!(config.epoch, epoch.next());
+
     let copies: Vec<_> = config
         .mirrors
         .values()
@@ -1000,6 +1053,7 @@ fn disks_that_are_behind_must_resync() {
                 .iter()
                 .all(|s| *s == MemberState::Syncing { since: Epoch(2) })
     );
+
     config.check_invariants();
     // The same epoch again changes nothing, but an older one does. The last in-sync copy stays in
     // sync.
@@ -1017,6 +1071,7 @@ fn disks_that_are_behind_must_resync() {
             epoch: Epoch(1),
         },
     );
+
     for other in config.disks.keys().copied().collect::<Vec<_>>() {
         config.apply(&Command::DiskBehind {
             disk: other,
@@ -1033,6 +1088,7 @@ fn newly_started_nodes_supersede_no_copies() {
     create(&mut config, "f", 2, None);
     up(&mut config, 1, 2);
     down(&mut config, &[(2, 1)]);
+
     let kept = config
         .mirrors
         .values()
@@ -1042,6 +1098,7 @@ fn newly_started_nodes_supersede_no_copies() {
         kept.clone().count() > 0 && kept.into_iter().all(|c| c.state == InSync),
         "the mirror of nodes 1 and 2"
     );
+
     settle(&mut config);
     down(&mut config, &[(2, 1)]);
     assert!(
@@ -1065,6 +1122,7 @@ fn disks_above_16_tib_are_filled() {
                 blocks,
             });
         }
+
         let mut cleared = config.clone();
         ok(&mut cleared, Command::ClearFreeSpace { disk: DiskId(1) });
         assert_eq!(
@@ -1075,6 +1133,7 @@ fn disks_above_16_tib_are_filled() {
                 .sum::<u64>(),
             blocks
         );
+
         config.apply(&Command::FsCreate {
             name: "large".into(),
             uuid: [1; 16],

@@ -107,6 +107,7 @@ impl Switch {
         let [month @ 1..=12, week @ 1..=5, weekday @ 0..=6] = numbers[..] else {
             return None;
         };
+
         Some(Switch {
             month,
             week,
@@ -160,6 +161,7 @@ impl Zone {
             }
             _ => return None,
         };
+
         (name.len() <= super::NAME_BYTES_MAX).then(|| Zone {
             name: name.into(),
             offset_s,
@@ -177,6 +179,7 @@ impl Zone {
         else {
             return standard;
         };
+
         // No zone changes its clocks around New Year, so the average length of a year is exact
         // enough.
         let year = 1970 + time.div_euclid(31_556_952);
@@ -261,6 +264,7 @@ mod tests {
             assert_eq!([at.last(pair[1] - 1), at.last(pair[1])], pair);
             assert_eq!(at.day(pair[1]), at.day(pair[0]) + 1);
         }
+
         let mut moves = Vec::from_iter(
             times
                 .iter()

@@ -28,6 +28,7 @@ impl Draft {
         if config.pool.is_stopped || config.is_zeroing() || !config.is_at_rest() {
             return;
         }
+
         let pooled = config
             .mirrors
             .iter()
@@ -41,6 +42,7 @@ impl Draft {
         let copies: Vec<Movable> = copies
             .filter(|(_, disk, _)| self.space.0.contains_key(disk))
             .collect();
+
         if let Some(((mirror, from, _), place)) = self
             .between_nodes(copies.clone())
             .or_else(|| self.within_node(&copies))
@@ -57,6 +59,7 @@ impl Draft {
         let most = free_space.values().max()?;
         copies.retain(|(_, disk, size)| free_space[&node_of(*disk)] + size < *most);
         copies.sort_by_key(|(_, disk, size)| (free_space[&node_of(*disk)], Reverse(*size)));
+
         let mut verdicts = VecMap::new();
         copies.into_iter().find_map(|copy @ (id, disk, size)| {
             let fs = self.config.mirrors[&id].fs;
@@ -69,6 +72,7 @@ impl Draft {
                 })
             };
             let targets: Vec<NodeId> = free_space.keys().copied().filter(pays).collect();
+
             Some((
                 copy,
                 self.place_move(&self.space, id, disk, |to| targets.contains(&node_of(to)))?,
@@ -107,6 +111,7 @@ impl Draft {
                 }
             }
         }
+
         moves
             .into_iter()
             .max_by_key(|(worth, ..)| *worth)

@@ -103,6 +103,7 @@ impl Draft {
         let mut disks: Vec<_> = roomy
             .filter(|(disk, _)| allows(**disk) && self.config.can_take(**disk, id))
             .collect();
+
         disks.sort_by_cached_key(|(_, pool_disk)| {
             let is_apart = self
                 .config
@@ -113,6 +114,7 @@ impl Draft {
                 pool_disk.fill(),
             )
         });
+
         disks
             .into_iter()
             .find_map(|(disk, pool_disk)| Some((*disk, pool_disk.fit(size)?)))

@@ -25,6 +25,7 @@ pub(super) fn finish_work(config: &mut Config) {
         copies: copies.collect(),
         epoch: config.epoch,
     });
+
     // The old balancing never ends while a disk that is away has waste.
     let serving: Vec<DiskId> = config
         .disks
@@ -76,6 +77,7 @@ pub(super) fn without(config: &Config, node: NodeId) -> Config {
     for fs in lost {
         drop(config.apply(&Command::FsDelete { fs }));
     }
+
     for node in config.nodes.values_mut() {
         node.voter = false;
         node.recovered = node.changed;
@@ -124,6 +126,7 @@ pub fn preview(before: &Config, command: &Command) -> Result<Preview, String> {
     if let Applied::Refused(why) = after.apply(command) {
         return Err(why);
     }
+
     let end = mended(&after);
     require_space(before, &after, &end, command)?;
     let disks = |members: &[Member]| VecSet::from_iter(members.iter().map(|copy| copy.disk));
@@ -142,6 +145,7 @@ pub fn preview(before: &Config, command: &Command) -> Result<Preview, String> {
             ..copy.clone()
         }));
     }
+
     Ok(Preview { after, mirrors })
 }
 
@@ -200,8 +204,10 @@ fn require_space(
         }
         _ => return Ok(()),
     };
+
     let is_stuck =
         |copy: &Member| end.covers(drainee, copy.disk) && !end.disks[&copy.disk].is_out();
+
     // The wish can also take the place on which an earlier drain counts.
     let lacked = LazyCell::new(|| VecSet::from_iter(mended(before).lacking()));
     let stuck = end

@@ -107,6 +107,7 @@ pub fn creation(config: &Config, new: &NewFs) -> Result<Command, String> {
         spread,
     } = new.clone();
     config.require_mirror_numbers()?;
+
     if !config.is_planned() {
         return Ok(match sizing {
             Sizing::Pooled(limit) => Command::Pool(PoolCommand::Create {
@@ -123,6 +124,7 @@ pub fn creation(config: &Config, new: &NewFs) -> Result<Command, String> {
             },
         });
     }
+
     let has_names = config
         .check_fs_name(&name)
         .and_then(|()| spread.iter().try_for_each(|key| check_name("label", key)));
@@ -132,6 +134,7 @@ pub fn creation(config: &Config, new: &NewFs) -> Result<Command, String> {
     if copies == 0 {
         return Err("a file system needs at least one copy of every block".into());
     }
+
     let mut draft = Draft::after_repairs(config);
     let fs = FsId(config.next.fs);
     draft.push(Step::AddFs {
@@ -142,11 +145,13 @@ pub fn creation(config: &Config, new: &NewFs) -> Result<Command, String> {
         sizing,
         spread,
     });
+
     draft.require_domains(fs)?;
     match sizing {
         Sizing::Pooled(_) => draft.extend(fs),
         Sizing::Reserved(blocks) => draft.reserve(fs, blocks)?,
     }
+
     let has_mirror = draft.config.size_of(fs) > 0;
     draft
         .command()
@@ -165,6 +170,7 @@ pub fn enlargement(config: &Config, fs: FsId, blocks: Option<u64>) -> Result<Com
         .filter(|info| info.formatted)
         .ok_or_else(|| format!("there is no file system {fs}"))?;
     config.require_mirror_numbers()?;
+
     if !config.is_planned() {
         return Ok(Command::FsGrow {
             fs,
@@ -172,6 +178,7 @@ pub fn enlargement(config: &Config, fs: FsId, blocks: Option<u64>) -> Result<Com
             blocks,
         });
     }
+
     let mut draft = Draft::after_repairs(config);
     draft.require_domains(fs)?;
     draft.reserve(fs, blocks)?;
@@ -193,6 +200,7 @@ impl Draft {
     fn after_repairs(config: &Config) -> Draft {
         let mut draft = Draft::of(config);
         draft.repair();
+
         // A heal that needs space takes several rounds, and its window is free long before the last
         // one.
         if draft.config.lacking().next().is_some() {
@@ -203,6 +211,7 @@ impl Draft {
                 }
             }
         }
+
         Draft {
             steps: Vec::new(),
             ..draft
@@ -224,6 +233,7 @@ impl Draft {
             .into_iter()
             .filter_map(|node| config.domain_of(fs, node))
             .collect();
+
         domains.sort_unstable();
         domains.dedup();
         match (domains.len(), config.placement.spreads.get(&fs)) {
@@ -281,6 +291,7 @@ impl Draft {
                 "too little free space: {wanted} MiB requested, {free} MiB available{zeroing}"
             ));
         }
+
         let (disks, size) = self.config.extension(wanted.saturating_mul(REGION));
         self.add_mirrors(
             fs,
@@ -298,6 +309,7 @@ impl Draft {
             let disks: Vec<_> = mirror.members.iter().map(|copy| copy.disk).collect();
             self.note_pairs(&mut pairs, &disks, u64::from(mirror.blocks) / REGION);
         }
+
         for _ in 0..count.min(NUMBERS_MARGIN.into()) {
             let sizes =
                 std::iter::successors(Some(power_below(size.min(total))), |size| Some(size / 2));
@@ -313,6 +325,7 @@ impl Draft {
             for (disk, start) in places.iter() {
                 self.space.take(*disk, *start..start + size);
             }
+
             let areas = places
                 .into_iter()
                 .map(|(disk, start)| (disk, start * REGION))
@@ -348,6 +361,7 @@ impl Draft {
             .values()
             .filter(|free_space| **free_space > 0)
             .count();
+
         [2 * size, 0].into_iter().find_map(|slack| {
             let mut left = offers.clone();
             let mut chosen = Vec::<Offer>::new();
@@ -368,6 +382,7 @@ impl Draft {
                 after.change(next.domain, next.serves, -size.cast_signed());
                 chosen.push(next);
             }
+
             let is_safe = chosen.iter().filter(|offer| offer.serves).count()
                 >= running.min(chosen.len()).max(1);
             let is_thrifty = after.deliverable(copies) + size >= domain_space.deliverable(copies)
@@ -387,6 +402,7 @@ impl Draft {
             ) else {
                 continue;
             };
+
             let node = pool_disk.node;
             let serves = pool_disk.serves;
             let free_space = if serves {
@@ -405,12 +421,14 @@ impl Draft {
                 pool_disk.fill(),
             ));
         }
+
         offers.sort_by_key(|(offer, fill)| {
             (
                 Reverse((offer.serves, offer.free_space, nodes[&offer.node])),
                 *fill,
             )
         });
+
         let mut seen = VecSet::new();
         offers
             .into_iter()

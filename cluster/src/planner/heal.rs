@@ -35,6 +35,7 @@ impl Draft {
                 mirror.blocks,
             ))
         });
+
         let mut homeless = Vec::new();
         for id in lacking {
             let mut kept = self.kept(id, &VecMap::new());
@@ -53,6 +54,7 @@ impl Draft {
                         .any(|copy| copy.disk == *disk && self.is_void(copy))
                 });
             }
+
             let voids = before - kept.len();
             while kept.len() < wanted {
                 let Some(place) = self.place(&self.space, id, &kept, |_| true) else {
@@ -64,6 +66,7 @@ impl Draft {
                 kept.push(place.0);
             }
         }
+
         homeless
     }
 
@@ -79,15 +82,18 @@ impl Draft {
             .filter(|(_, mirror)| !self.config.is_spread(mirror))
             .map(|(id, m)| (*id, m.clone()))
             .collect();
+
         for (id, mirror) in crowded {
             // Each move takes space from writers until it ends.
             if self.config.placement.moves.len() >= self.config.disks.len() {
                 return;
             }
+
             let mut all: Vec<DiskId> = mirror.members.iter().map(|copy| copy.disk).collect();
             let before = self.domains_of(&mirror, &all).len();
             let free_space = self.space.by_node();
             all.sort_by_key(|disk| free_space.get(&self.config.disks[disk].node));
+
             let gains = |from: &DiskId| {
                 let place = self.place_move(&self.space, id, *from, |_| true)?;
                 let after: Vec<DiskId> = all

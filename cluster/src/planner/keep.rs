@@ -33,6 +33,7 @@ impl Draft {
             .iter()
             .filter(|copy| config.stays(copy.disk))
             .collect();
+
         staying.sort_by_key(|copy| {
             let disk = &config.disks[&copy.disk];
             let is_useful = !disk.is_out() || copy.state == MemberState::InSync;
@@ -44,6 +45,7 @@ impl Draft {
                 free_space.get(&disk.node),
             ))
         });
+
         let mut kept = Vec::new();
         let mut nodes = VecSet::new();
         let mut domains = VecSet::new();
@@ -65,6 +67,7 @@ impl Draft {
                 }
             }
         }
+
         kept
     }
 
@@ -77,6 +80,7 @@ impl Draft {
             let mut extras = mirror.members.clone();
             extras.retain(|copy| !kept.contains(&copy.disk));
             extras.sort_by_key(|copy| (self.config.stays(copy.disk), age(copy)));
+
             for extra in extras {
                 if self.can_drop(&self.config.mirrors[&id], &extra, kept.len()) {
                     *free_space
@@ -109,6 +113,7 @@ impl Draft {
             let must_go = !config.stays(extra.disk) && config.is_complete(mirror);
             return config.can_spare(mirror, extra.disk) && (keeps_domains || must_go);
         }
+
         // An outdated copy catches up quickly, and `--accept-loss` can fall back to it.
         let is_useless = config.disks[&extra.disk].is_out() && !config.stays(extra.disk)
             || age(extra) == Epoch(0) && kept >= wanted;

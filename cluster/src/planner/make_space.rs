@@ -39,6 +39,7 @@ impl Draft {
         if homeless.is_empty() || is_moving || config.is_zeroing() {
             return;
         }
+
         let mut areas = self.areas();
         let mut hopeless = VecSet::new();
         let mut emptied = 0;
@@ -47,6 +48,7 @@ impl Draft {
             if emptied == WINDOWS_MAX || hopeless.contains(&need) {
                 continue;
             }
+
             match self
                 .windows(*id, kept, &areas)
                 .into_iter()
@@ -80,6 +82,7 @@ impl Draft {
                     .push((start..start + regions_of(mirror), can_move.then_some(*id)));
             }
         }
+
         areas
     }
 
@@ -99,6 +102,7 @@ impl Draft {
             let Some(areas) = areas.get(disk) else {
                 continue;
             };
+
             let starts: VecSet<u64> = areas
                 .iter()
                 .flat_map(|(area, _)| [area.start, area.end])
@@ -125,6 +129,7 @@ impl Draft {
                 }
             }
         }
+
         windows.sort_by_key(|window| (window.cost, window.mirrors.len()));
         windows
     }
@@ -148,6 +153,7 @@ impl Draft {
         if self.steps.iter().any(|step| self.fills(step, window)) {
             return false;
         }
+
         let mut space = self.space.clone();
         let mut places = Vec::new();
         for id in &window.mirrors {
@@ -162,6 +168,7 @@ impl Draft {
             space.take(disk, start..start + regions_of(mirror));
             places.push((*id, (disk, start)));
         }
+
         for (id, place) in places {
             self.add_copy(id, place, Some(window.disk));
         }

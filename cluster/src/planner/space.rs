@@ -101,6 +101,7 @@ impl Space {
                 .push(gap.base / REGION..gap.base / REGION + gap.regions);
             pool_disk.free += gap.regions;
         }
+
         Space(pool_disks)
     }
 
@@ -134,6 +135,7 @@ impl Space {
         {
             domains = nodes().map(|node| (node, node)).collect();
         }
+
         let mut domain_space = DomainSpace {
             domains,
             ..DomainSpace::default()
@@ -146,6 +148,7 @@ impl Space {
             *domain_space.serving.entry(domain).or_default() +=
                 if pool_disk.serves { pool_disk.free } else { 0 };
         }
+
         domain_space
     }
 }
@@ -173,6 +176,7 @@ impl DomainSpace {
             spend(&mut absent, regions, copies - running);
             sum += regions;
         }
+
         sum.min(capacity(&self.all, copies))
     }
 
@@ -214,6 +218,7 @@ impl Config {
         let Some(info) = self.filesystems.get(&fs) else {
             return 0;
         };
+
         allowed.min(
             Space::of(self)
                 .domain_space(self, fs)

@@ -38,6 +38,7 @@ impl Config {
         let Applied::Fs(fs) = config.apply(&command) else {
             return None;
         };
+
         let size = config
             .mirrors
             .values()
@@ -51,6 +52,7 @@ impl Config {
         let Some((_, (config, fs))) = self.trial(new, Some(blocks)) else {
             return false;
         };
+
         let heals = |after: Config| {
             after.filesystems.contains_key(&fs)
                 && after
@@ -82,6 +84,7 @@ mod tests {
             spread: None,
         };
         let size = config.size_with_spare(&new(2)).unwrap() / u64::from(REGION_BLOCKS);
+
         // There are four disks of 128 regions. Any three of them must be able to hold all copies.
         assert!((150..=192).contains(&size), "{size} of 256 regions");
         assert_eq!(

@@ -100,6 +100,7 @@ fn cluster(disks: &[u64], level: Level) -> Config {
     for regions in disks.iter() {
         join(&mut config, *regions);
     }
+
     raise(&mut config, level);
     config
 }
@@ -176,6 +177,7 @@ fn growth_and_trims_begin_no_epoch() {
             run(&mut config, growth.clone()) && !run(&mut config, growth),
             "a plan counts once"
         );
+
         trim(&mut config);
         assert_eq!(
             (
@@ -207,6 +209,7 @@ fn trims_leave_the_reserve() {
         &mut config,
         PoolCommand::SetReserve(FS, 21 * REGION - 1)
     ));
+
     trim(&mut config);
     assert!(
         (21..25).contains(&(config.size_of(FS) / REGION)),
@@ -268,6 +271,7 @@ fn reservations_are_exact() {
         let rest = enlargement(&config, FS, None).unwrap();
         assert!(run(&mut config, rest) && config.size_of(FS) == 1500 * REGION);
     }
+
     let refusal = create(
         &mut cluster(&[16; 2], Level::OWN),
         Sizing::Reserved(Some(17 * REGION)),
@@ -318,6 +322,7 @@ fn a_fragmented_pool_drains_and_heals() {
                 * 100
                 / (3 * LARGE / 2)
         };
+
         for goal in [50, 20, 80, 30, 70, 40, 90, 60] {
             while used(&config) < goal && grow(&mut config, *rng.pick(&all).unwrap()) {}
             while used(&config) > goal {
@@ -330,6 +335,7 @@ fn a_fragmented_pool_drains_and_heals() {
             }
             config = mended(&config);
         }
+
         assert_eq!(unhealable(&config), [], "seed {seed}");
         let drain = Command::Pool(PoolCommand::Drain(Drainee::Node(NodeId(1)), true));
         assert_eq!(preview(&config, &drain).err(), None, "seed {seed}");
@@ -371,10 +377,12 @@ fn growth_leaves_emptied_windows_alone() {
             revision: config.revision(),
             mirrors,
         };
+
         pool(&mut config, release);
         config = mended(&config);
         lose(&mut config, NodeId(4));
         add_disk(&mut config, NodeId(1), 40);
+
         let expected = mended(&config).lacking().count();
         while let Some(change) = next_repair(&config) {
             run(&mut config, change);
@@ -382,6 +390,7 @@ fn growth_leaves_emptied_windows_alone() {
             super::foresight::finish_work(&mut config);
             fill(&mut config);
         }
+
         assert!(
             config.lacking().count() <= expected,
             "seed {seed}: {} instead of {expected}",
@@ -440,6 +449,7 @@ fn a_later_spread_moves_the_copies() {
                 .mirrors
                 .is_empty()
     );
+
     run(&mut config, spread("rack"));
     let config = balanced(&config);
     assert!(
@@ -474,6 +484,7 @@ fn too_few_racks_cost_no_copies() {
             PoolCommand::Drain(Drainee::Node(NodeId(node)), true)
         ))
     }
+
     let mut config = mended(&config);
     assert_eq!(
         (
@@ -506,6 +517,7 @@ fn a_drain_outlives_its_target() {
         &mut config,
         PoolCommand::Drain(Drainee::Node(NodeId(2)), true),
     );
+
     let change = next_change(&config).unwrap();
     run(&mut config, change);
     let mut copies = config
@@ -545,6 +557,7 @@ fn the_log_refuses_unsafe_steps() {
         base,
         from: None,
     };
+
     for step in [
         Step::DropCopy(mirror, first),
         add(first, free),
@@ -560,6 +573,7 @@ fn the_log_refuses_unsafe_steps() {
             "{step:?}"
         );
     }
+
     assert!(!pool(
         &mut config,
         PoolCommand::Steps(
@@ -667,6 +681,7 @@ fn plans_are_safe_and_end() {
         };
         let mut config = cluster(&[60, 90, 50], level);
         create(&mut config, Sizing::Pooled(None), None).unwrap();
+
         for round in 0..200 {
             if round == 60 {
                 raise(&mut config, Level::OWN);
@@ -676,6 +691,7 @@ fn plans_are_safe_and_end() {
                 assert!(run(&mut config, change.clone()), "seed {seed}: {change:?}");
             }
         }
+
         let mut rounds = 0;
         loop {
             for _ in 0..8 {
@@ -684,15 +700,18 @@ fn plans_are_safe_and_end() {
             for disk in config.disks.values_mut().filter(|disk| !disk.is_out()) {
                 disk.waste.clear();
             }
+
             let Some(change) = next_change(&config) else {
                 break;
             };
+
             rounds += 1;
             assert!(
                 run(&mut config, change.clone()) && rounds < 300,
                 "seed {seed} never rests: {change:?}"
             );
         }
+
         for mirror in config
             .mirrors
             .values()

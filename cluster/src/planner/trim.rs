@@ -15,6 +15,7 @@ impl Config {
         if !self.is_zeroing() && self.placement.moves.is_empty() {
             return self.space_for(fs);
         }
+
         let mut soon = self.clone();
         for (_, disk) in soon.disks.iter_mut().filter(|(id, _)| self.serves(**id)) {
             disk.waste.clear();
@@ -33,6 +34,7 @@ impl Config {
                 mirror.members.retain(|copy| copy.disk != going.from);
             }
         }
+
         soon.space_for(fs)
     }
 
@@ -43,6 +45,7 @@ impl Config {
         if !self.is_zeroing() {
             return false;
         }
+
         let (mirrors, regions) = self.extension(self.size_of(fs));
         let is_scarce = self.space_for(fs)
             < self
@@ -72,6 +75,7 @@ impl Config {
         } else {
             mirrors * regions * REGION
         };
+
         while reserve > 0
             && let Some(kept) = empty.pop_first()
         {

@@ -81,11 +81,13 @@ async fn sleep_exactly(time: Duration) -> std::io::Result<()> {
         ClockId::CLOCK_BOOTTIME,
         TimerFlags::TFD_NONBLOCK | TimerFlags::TFD_CLOEXEC,
     )?;
+
     // A time of zero would stop the timer.
     timer.set(
         Expiration::OneShot(time.max(Duration::from_nanos(1)).into()),
         TimerSetTimeFlags::empty(),
     )?;
+
     // The timer becomes readable as a pipe does, and only a pipe joins the runtime without
     // `unsafe`.
     pipe::Receiver::from_owned_fd_unchecked(timer.as_fd().try_clone_to_owned()?)?
@@ -122,6 +124,7 @@ impl Clock for BootClock {
                 self.compared.store(boot, Ordering::Relaxed);
             }
         }
+
         Instant(boot + self.unseen.load(Ordering::Acquire))
     }
 }

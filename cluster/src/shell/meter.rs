@@ -232,6 +232,7 @@ mod tests {
         for _ in 0..98 {
             took(1);
         }
+
         took(90);
         took(90);
         METER.moved(4096);

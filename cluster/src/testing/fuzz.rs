@@ -74,6 +74,7 @@ pub fn check(decoders: &[Decoder]) {
                 hex(sample)
             );
         }
+
         let mut rng = Prng::new(1);
         for mut input in samples.iter().cycle().take(ROUNDS).cloned() {
             for _ in 0..=rng.below(3) {
@@ -92,6 +93,7 @@ fn mutate(bytes: &mut Vec<u8>, rng: &mut Prng) {
     if bytes.is_empty() {
         return;
     }
+
     // Blocks keep their counts and lengths near the start.
     let reach = if rng.one_in(2) {
         bytes.len().min(256)

@@ -38,6 +38,7 @@ pub fn test_config(nodes: u32, copies: u32, mirror_blocks: u32) -> Config {
             ..NodeInfo::default()
         };
         config.nodes.insert(NodeId(n), info);
+
         let disk = DiskInfo {
             node: NodeId(n),
             uuid: [n as u8; 16],
@@ -46,6 +47,7 @@ pub fn test_config(nodes: u32, copies: u32, mirror_blocks: u32) -> Config {
         };
         config.disks.insert(DiskId(n), disk);
     }
+
     for m in 1..=nodes {
         let members = (0..copies)
             .map(|c| Member {
@@ -63,6 +65,7 @@ pub fn test_config(nodes: u32, copies: u32, mirror_blocks: u32) -> Config {
             },
         );
     }
+
     let fs = FsInfo {
         name: "fs".into(),
         uuid: [9; 16],
@@ -189,6 +192,7 @@ impl FixedGroup {
         }));
         let lease = Arc::new(Mutex::new(None));
         let adopted = state.config.epoch;
+
         // A new node does not undo the epoch's recovery progress. `up` starts a new epoch for it.
         state.members.insert(
             node,
@@ -200,6 +204,7 @@ impl FixedGroup {
                 finished: recovered,
             },
         );
+
         state.raise();
         drop(state);
         Arc::new(FixedCluster {
@@ -282,6 +287,7 @@ impl FixedGroup {
             .get(&node)
             .map(|n| (n.incarnation, n.addr.clone()));
         let (incarnation, addr) = known.unwrap_or_default();
+
         // Add the node to the group first, so that the new epoch waits for it.
         let mut state = self.state.lock();
         let command = Command::NodeUp {
@@ -291,6 +297,7 @@ impl FixedGroup {
         };
         let _ = state.config.apply(&command);
         drop(state);
+
         let cluster = self.node(node);
         self.new_epoch();
         cluster
@@ -323,6 +330,7 @@ impl FixedGroup {
         for member in state.members.values_mut() {
             member.finished = Layer::None;
         }
+
         if state.adopt_ms == 0 {
             let epoch = state.config.epoch;
             for member in state.members.values_mut() {
@@ -332,6 +340,7 @@ impl FixedGroup {
             state.raise();
             return;
         }
+
         let epoch = state.config.epoch;
         let nodes: Vec<_> = state.members.keys().copied().collect();
         for node in nodes {
@@ -362,6 +371,7 @@ impl GroupState {
             if member.adopted != self.config.epoch || self.lagging == Some(*node) {
                 continue;
             }
+
             let is_member = self
                 .config
                 .nodes
@@ -393,6 +403,7 @@ impl GroupState {
         {
             return;
         }
+
         let mut reached = self.recovered;
         for layer in LAYERS {
             let done = layer == Layer::Cluster
@@ -407,6 +418,7 @@ impl GroupState {
             }
             reached = reached.max(layer);
         }
+
         if reached != self.recovered && !self.members.is_empty() {
             self.recovered = reached;
             if reached >= Layer::Mirror {

@@ -218,6 +218,7 @@ mod tests {
         for i in 0..100 {
             a.send(NodeId(2), Channel::Token, message(i));
         }
+
         tokio::time::sleep(Duration::from_secs(1)).await;
         let got: Vec<u8> = log_b.got.lock().iter().map(|g| g.2).collect();
         assert_eq!(got, (0..100).collect::<Vec<u8>>());
@@ -229,10 +230,12 @@ mod tests {
         assert_eq!(log_b.got.lock().len(), 100);
         assert_eq!(log_a.ended.lock().as_slice(), [NodeId(2)]);
         assert_eq!(log_b.ended.lock().as_slice(), [NodeId(1)]);
+
         net.heal(NodeId(1), NodeId(2));
         b.send(NodeId(1), Channel::Token, message(7));
         a.send(NodeId(1), Channel::Token, message(8));
         tokio::time::sleep(Duration::from_secs(1)).await;
+
         let mut bytes: Vec<u8> = log_a.got.lock().iter().map(|g| g.2).collect();
         bytes.sort_unstable();
         assert_eq!(bytes, [7, 8]);
@@ -254,10 +257,12 @@ mod tests {
         a.send(NodeId(2), Channel::Raft, message(3));
         tokio::time::sleep(Duration::from_millis(100)).await;
         assert_eq!(log_a.ended.lock().as_slice(), [NodeId(2)]);
+
         let b = net.endpoint(NodeId(2), Incarnation(2));
         b.register(Channel::Raft, log_b.clone());
         b.send(NodeId(1), Channel::Raft, message(4));
         tokio::time::sleep(Duration::from_millis(100)).await;
+
         let got = log_a.got.lock().clone();
         assert_eq!(got.iter().map(|g| g.2).collect::<Vec<_>>(), [1, 4]);
         assert!(got[0].1 < got[1].1);
@@ -281,6 +286,7 @@ mod tests {
             for end in &ends {
                 end.register(Channel::Mirror, Arc::new(Log::default()));
             }
+
             for i in 0..200u8 {
                 ends[usize::from(i) % 3].send(
                     NodeId(u32::from(i / 3) % 3 + 1),
@@ -289,9 +295,11 @@ mod tests {
                 );
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
+
             tokio::time::sleep(Duration::from_secs(2)).await;
             traces.push(net.trace());
         }
+
         assert_eq!(traces[0], traces[1]);
     }
 
@@ -301,14 +309,17 @@ mod tests {
         let group = FixedGroup::new(&net, test_config(3, 2, 1024));
         let nodes: Vec<_> = (1..=3).map(|n| group.node(NodeId(n))).collect();
         assert_eq!(group.recovered(), Layer::Cluster);
+
         for n in nodes.iter() {
             n.finish(Epoch(1), Layer::Mirror);
         }
         assert_eq!(group.recovered(), Layer::Mirror);
+
         group.down(NodeId(2));
         assert_eq!(group.recovered(), Layer::Cluster);
         let view = nodes[0].view().borrow().clone();
         assert_eq!(view.epoch(), Epoch(2));
+
         let stale = view
             .config
             .mirrors
@@ -317,12 +328,14 @@ mod tests {
             .filter(|m| m.state != MemberState::InSync)
             .count();
         assert_eq!(stale, 2);
+
         nodes[0].finish(Epoch(2), Layer::Fs);
         nodes[2].finish(Epoch(2), Layer::Sld);
         assert_eq!(group.recovered(), Layer::Sld);
         let two = group.up(NodeId(2));
         assert_eq!(two.view().borrow().epoch(), Epoch(3));
         assert!(two.view().borrow().member);
+
         let synced = Command::MembersSynced {
             copies: vec![(MirrorId(2), DiskId(2))],
             epoch: Epoch(3),

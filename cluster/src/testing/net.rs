@@ -236,6 +236,7 @@ impl SimNet {
             wake: Arc::new(Notify::new()),
             start: tokio::time::Instant::now(),
         });
+
         let weak = Arc::downgrade(&shared);
         let wake = Arc::clone(&shared.wake);
         let start = shared.start;
@@ -271,6 +272,7 @@ impl SimNet {
             let now = self.shared.now();
             state.silent.remove(&node);
             state.sequence += 1;
+
             let process = state.sequence;
             let new = NodeState {
                 process,
@@ -284,6 +286,7 @@ impl SimNet {
             state.break_all(node, now, false);
             (old, process)
         };
+
         drop(old);
         self.shared.wake.notify_one();
         Arc::new(SimEndpoint {
@@ -311,6 +314,7 @@ impl SimNet {
             if silently {
                 state.silent.insert(node);
             }
+
             let old = state.nodes.remove(&node);
             state.break_all(node, now, silently);
             if let (Some(old), false) = (&old, silently) {
@@ -328,8 +332,10 @@ impl SimNet {
                     );
                 }
             }
+
             old
         };
+
         // The receivers may own whole layers, which can send messages when they are dropped. So
         // drop them without the lock.
         drop(old);
@@ -539,6 +545,7 @@ impl NetState {
             self.landed(&flight);
             return;
         }
+
         if self.options.break_one_in > 0 && self.rng.below(self.options.break_one_in) == 0 {
             self.break_pair(ordered(from, to), now, false);
         }
@@ -563,6 +570,7 @@ impl NetState {
         {
             delay += RESEND_NS;
         }
+
         let last = self.last.entry(key).or_default();
         let sending = (flight.message.len() as u64 * 1_000_000_000)
             .checked_div(self.options.bytes_per_s)
@@ -586,6 +594,7 @@ impl NetState {
         if let Some(session) = *pair.side(low) {
             return session;
         }
+
         let session = match pair.live {
             Some(session) => session,
             None => {
@@ -604,9 +613,11 @@ impl NetState {
                         self.suspect(key, session, now);
                     }
                 }
+
                 session
             }
         };
+
         *pair.side(low) = Some(session);
         self.pairs.insert(key, pair);
         session
@@ -640,6 +651,7 @@ impl NetState {
         let Some(session) = pair.live.take() else {
             return;
         };
+
         let pair = *pair;
         for (at, peer, side) in [
             (key.0, key.1, pair.low_side),
@@ -655,6 +667,7 @@ impl NetState {
                 self.at(time, What::End { at, peer, session });
             }
         }
+
         for direction in [key, (key.1, key.0)] {
             for flight in self.held.remove(&direction).unwrap_or_default() {
                 self.landed(&flight);
@@ -685,6 +698,7 @@ impl NetState {
                 {
                     self.break_pair(pair, now, false);
                 }
+
                 Vec::new()
             }
             What::Gone { at, node, upto } => {
@@ -697,6 +711,7 @@ impl NetState {
                     self.at(now + 200_000_000, What::Gone { at, node, upto });
                     return Vec::new();
                 }
+
                 let watcher = self.nodes.get(&at).and_then(|n| n.watcher.clone());
                 watcher
                     .map(|w| Call::Gone(w, node, upto))
@@ -721,6 +736,7 @@ impl NetState {
                     node.early.push(flight);
                     return Vec::new();
                 }
+
                 let counts = matches!(
                     flight.channel,
                     Channel::Mirror | Channel::Reply | Channel::Token | Channel::Lock
@@ -731,6 +747,7 @@ impl NetState {
                 } else {
                     !power_switch.is_closed()
                 };
+
                 if passes {
                     self.deliver(flight, event.time)
                 } else {
@@ -751,6 +768,7 @@ impl NetState {
             message,
             ..
         } = flight;
+
         let mut calls = Vec::new();
         let Some(pair) = self.pairs.get_mut(&ordered(from, to)) else {
             return calls;
@@ -761,20 +779,24 @@ impl NetState {
         if !self.nodes.contains_key(&to) {
             return calls;
         }
+
         let side = pair.side(to <= from);
         let outdated = side.is_some_and(|known| known != session) && from != to;
         *side = Some(session);
         if outdated {
             calls.extend(self.ended(to, from));
         }
+
         let Some(node) = self.nodes.get(&to) else {
             return calls;
         };
+
         if let Some(receiver) = node.receivers.get(&channel) {
             *self.received.entry(to).or_default() += message.len() as u64;
             let count = self.counts.entry(channel).or_default();
             count.messages += 1;
             count.bytes += message.len() as u64;
+
             let mut hash = self.trace;
             let mut mix = |bytes: &[u8]| {
                 for byte in bytes {
@@ -797,6 +819,7 @@ impl NetState {
                 message,
             ));
         }
+
         calls
     }
 }
@@ -834,10 +857,12 @@ impl Transport for SimEndpoint {
             "message of {} bytes for {channel:?} is too long",
             message.len()
         );
+
         let mut state = self.net.state.lock();
         let Some(incarnation) = self.own(&mut state).map(|n| n.incarnation) else {
             return;
         };
+
         let now = self.net.now();
         let session = state.session(self.node, to, now);
         let flight = Flight {
@@ -859,12 +884,14 @@ impl Transport for SimEndpoint {
         let Some(own) = self.own(&mut state) else {
             return;
         };
+
         let old = own.receivers.insert(channel, receiver);
         let early = std::mem::take(&mut own.early);
         // With time 0, these messages arrive before all other events.
         for flight in early {
             state.at(0, What::Deliver(flight));
         }
+
         drop(state);
         drop(old);
         self.net.wake.notify_one();
@@ -876,6 +903,7 @@ impl Transport for SimEndpoint {
         let Some(own) = self.own(&mut state) else {
             return;
         };
+
         for node in member_list.nodes.keys().filter(|node| **node != self.node) {
             own.answers.entry(*node).or_default();
         }
@@ -890,6 +918,7 @@ impl Transport for SimEndpoint {
                 state.break_pair(pair, now, false);
             }
         }
+
         drop(state);
         self.net.wake.notify_one();
     }
@@ -904,6 +933,7 @@ impl Transport for SimEndpoint {
         else {
             return VecMap::new();
         };
+
         for (peer, until) in &mut answers {
             if state.nodes.contains_key(peer)
                 && !state.cuts.contains(&(me, *peer))
@@ -912,6 +942,7 @@ impl Transport for SimEndpoint {
                 *until = now + ANSWER_NS;
             }
         }
+
         let silent = answers
             .iter()
             .filter(|(_, until)| **until <= now)

@@ -25,11 +25,13 @@ impl Membership {
         {
             out.push(Output::Propose(Command::Recovered { epoch }));
         }
+
         out.extend(
             voters_wanted(&self.config, self.me)
                 .into_iter()
                 .map(Output::Propose),
         );
+
         let left = |id: &NodeId, n: &NodeInfo| {
             n.leaving && !n.up && !n.voter && !self.config.has_copies(*id)
         };
@@ -39,6 +41,7 @@ impl Membership {
                 accept_loss: false,
             }));
         }
+
         let blocking = blocking(&self.config);
         let timing = self.timing;
         let Some(lead) = &mut self.lead else { return };
@@ -46,6 +49,7 @@ impl Membership {
         for node in blocking.keys() {
             lead.absent.entry(*node).or_insert(now);
         }
+
         let is_late = |node: &NodeId| {
             lead.absent
                 .get(node)
@@ -59,12 +63,14 @@ impl Membership {
             tracing::warn!("continuing without {given_up:?}, which did not come back");
             out.push(Output::Propose(Command::NodesDown { nodes: given_up }));
         }
+
         let config = &self.config;
         lead.voters_down
             .retain(|node, _| config.nodes.get(node).is_some_and(|n| n.voter && !n.up));
         for (node, _) in config.nodes.iter().filter(|(_, n)| n.voter && !n.up) {
             lead.voters_down.entry(*node).or_insert(now);
         }
+
         let lost = lead
             .voters_down
             .iter()
@@ -103,6 +109,7 @@ fn blocking(config: &Config) -> VecMap<NodeId, Incarnation> {
                 .map(|n| (disk.node, config.serves(m.disk), n.up, n.incarnation))
         };
         let found: Vec<_> = in_sync.filter_map(of).collect();
+
         if found.iter().any(|(_, serves, _, _)| *serves) {
             nodes.extend(
                 found
@@ -112,6 +119,7 @@ fn blocking(config: &Config) -> VecMap<NodeId, Incarnation> {
             );
         }
     }
+
     nodes
 }
 
@@ -131,6 +139,7 @@ pub fn voters_of(config: &Config, nodes: usize) -> usize {
     let Some(key) = config.voters_spread() else {
         return voters_among(nodes);
     };
+
     let mut sizes = VecMap::<NodeId, usize>::new();
     for domain in config
         .nodes
@@ -139,6 +148,7 @@ pub fn voters_of(config: &Config, nodes: usize) -> usize {
     {
         *sizes.entry(domain).or_default() += 1;
     }
+
     let voter_count: usize = sizes.values().map(|size| 2.min(*size)).sum();
     if sizes.len() >= 3 && voter_count < 5 {
         voters_among(nodes).min(3)
@@ -167,6 +177,7 @@ pub(crate) fn voters_wanted(config: &Config, leader: NodeId) -> Vec<Command> {
     for (id, _) in staying().filter(|(_, n)| n.voter) {
         *voter_count.entry(domain(id)).or_default() += 1;
     }
+
     let mut spare: Vec<NodeId> = staying()
         .filter(|(_, n)| n.up && !n.voter)
         .map(|(id, _)| *id)
@@ -181,6 +192,7 @@ pub(crate) fn voters_wanted(config: &Config, leader: NodeId) -> Vec<Command> {
         *voter_count.entry(domain(&spare[at])).or_default() += 1;
         Some(spare.remove(at))
     };
+
     if voters < wanted {
         // Add all missing voters or none: two voters are worse than one.
         let new: Option<Vec<NodeId>> = (voters..wanted)
@@ -192,6 +204,7 @@ pub(crate) fn voters_wanted(config: &Config, leader: NodeId) -> Vec<Command> {
             .map(|node| Command::SetVoter { node, voter: true })
             .collect();
     }
+
     // One domain has the majority. Another one gets a voter, and the next round removes the
     // surplus.
     if voters == wanted && voter_count.values().any(|count| *count > 1.max(wanted / 2)) {
@@ -202,6 +215,7 @@ pub(crate) fn voters_wanted(config: &Config, leader: NodeId) -> Vec<Command> {
             return vec![Command::SetVoter { node, voter: true }];
         }
     }
+
     if let Some(node) = config
         .nodes
         .get(&leader)
@@ -217,6 +231,7 @@ pub(crate) fn voters_wanted(config: &Config, leader: NodeId) -> Vec<Command> {
             Vec::new()
         };
     }
+
     // An even number of voters tolerates no more losses than the odd number below it. Among the
     // remaining voters, remove a voter that is down first, then one of the largest domain, and the
     // leader last.
@@ -236,6 +251,7 @@ pub(crate) fn voters_wanted(config: &Config, leader: NodeId) -> Vec<Command> {
             .and_modify(|count| *count -= 1);
         surplus.push(remaining.remove(0));
     }
+
     let leaving = config
         .nodes
         .iter()

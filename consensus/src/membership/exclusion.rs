@@ -88,6 +88,7 @@ impl Survey {
                     .filter(|node| self.alive.contains(node))
                     .collect()
             };
+
             let mut counts = VecMap::new();
             for mirror in config.mirrors.values() {
                 *counts.entry(of(mirror)).or_default() += 1;
@@ -130,6 +131,7 @@ impl Membership {
         let Some(lead) = self.lead.as_ref().filter(|lead| now >= lead.exclusion.next) else {
             return;
         };
+
         let mut new = Exclusion {
             next: now + self.timing.heartbeat,
             ..Exclusion::default()
@@ -139,8 +141,10 @@ impl Membership {
         let timing = self.timing;
         let survey = self.survey(now, lead);
         let blamed = self.blame(now, lead, &survey);
+
         new.suspects = old.suspects.after(now, &blamed, &self.config, timing);
         new.unwelcome = new.suspects.unwelcome(now, timing);
+
         // The nodes that leave if this one keeps leading, and a better choice that includes this
         // one.
         let (mut leaving, better) = if survey.broken.is_empty() {
@@ -161,6 +165,7 @@ impl Membership {
             let is_better = price(&with_me) < price(&without_me);
             (without_me, is_better.then_some(with_me))
         };
+
         // A lossy link slows the hand-over down, and may allow it at a later attempt.
         let is_weak = !partners(&survey.weak(), me).is_empty();
         let limit = if is_weak { timing.absent } else { timing.lease };
@@ -168,6 +173,7 @@ impl Membership {
         new.yielding = old
             .yielding
             .filter(|since| is_unsettled && (!is_weak || now.since(*since) < limit * 2));
+
         let may_yield = |heir: &NodeId| {
             (now.since(lead.elected) >= timing.dead
                 || !self.config.has_copies(me) && self.config.has_copies(*heir))
@@ -195,6 +201,7 @@ impl Membership {
                 out.push(Output::HandOver(heir));
             }
         }
+
         for node in leaving.iter().filter(|node| !old.banned.contains_key(node)) {
             let partners = partners(&(&survey.broken | &survey.weak()), *node);
             tracing::warn!(
@@ -202,10 +209,12 @@ impl Membership {
                  more leases"
             );
         }
+
         new.banned = leaving
             .into_iter()
             .map(|node| (node, old.banned.get(&node).copied().unwrap_or(now)))
             .collect();
+
         let is_out = |node: &&NodeId| {
             lead.declaring.contains_key(node) || self.config.nodes.get(node).is_some_and(|n| !n.up)
         };
@@ -217,6 +226,7 @@ impl Membership {
             .chain(new.banned.keys())
             .copied()
             .collect();
+
         new.unreached = survey.unreached;
         self.paths.on_told(now, lossy::worst(&survey.lossy));
         if let Some(lead) = &mut self.lead {
@@ -234,6 +244,7 @@ impl Membership {
         let Some(Lead { exclusion, .. }) = &self.lead else {
             return false;
         };
+
         // The members cannot reach a node that has moved until this command has told them its
         // address.
         let has_moved = self
@@ -266,6 +277,7 @@ impl Membership {
             if has_ended || lead.declaring.contains_key(id) || self.restarts(now, *id, info) {
                 continue;
             }
+
             members.insert(*id);
             let last = peer
                 .filter(|peer| peer.incarnation == info.incarnation)
@@ -284,6 +296,7 @@ impl Membership {
                 broken.insert(pair(me, *id));
             }
         }
+
         for (node, report) in &reports {
             let is_current = |(peer, life): &(&NodeId, _)| {
                 self.config
@@ -299,12 +312,14 @@ impl Membership {
                     .map(|(peer, _)| pair(*node, *peer)),
             );
         }
+
         let answers = |node: &NodeId| {
             heard.contains_key(node) || reports.values().any(|report| !report.silent.contains(node))
         };
         let alive: Nodes = members.into_iter().filter(answers).chain([me]).collect();
         let answering = self.config.nodes.keys().copied().filter(answers).collect();
         broken.retain(|(a, b)| a != b && alive.contains(a) && alive.contains(b));
+
         let unreached = reports
             .values()
             .flat_map(|report| &report.silent)
@@ -338,6 +353,7 @@ impl Membership {
                 })
                 .count()
         };
+
         Price {
             stranded: count(&|of| of.is_subset(nodes)),
             restless: nodes
@@ -431,6 +447,7 @@ impl Membership {
         if self.has_disks(self.me) || self.raft.quorums.is_empty() || !is_at_rest() {
             return None;
         }
+
         let keeps_vote = |node: &NodeId| {
             self.config
                 .nodes
@@ -473,6 +490,7 @@ pub(super) fn choices(broken: &Pairs, first: Nodes) -> Vec<Nodes> {
         for node in open.iter().flat_map(|(a, b)| [*a, *b]) {
             *counts.entry(node).or_default() += 1;
         }
+
         match counts.into_iter().max_by_key(|(_, count)| *count) {
             None => found.push(out),
             // Either this node leaves, or all nodes that it cannot reach do.
@@ -481,5 +499,6 @@ pub(super) fn choices(broken: &Pairs, first: Nodes) -> Vec<Nodes> {
             }
         }
     }
+
     found
 }

@@ -21,6 +21,7 @@ impl Membership {
         let Some(info) = self.config.nodes.get(&from) else {
             return;
         };
+
         let gone: Vec<_> = heartbeat
             .gone
             .iter()
@@ -36,6 +37,7 @@ impl Membership {
             let unbound = now - heartbeat.unbound;
             peer.unbound = Some(peer.unbound.map_or(unbound, |known| known.min(unbound)));
         }
+
         if heartbeat.incarnation > peer.incarnation {
             peer.first_heard = now;
         }
@@ -47,6 +49,7 @@ impl Membership {
             peer.rates = heartbeat.rates;
             peer.roles = heartbeat.roles;
         }
+
         let alive = info.up && info.incarnation == heartbeat.incarnation;
         for (node, upto) in gone {
             if self
@@ -58,6 +61,7 @@ impl Membership {
                 self.gone.insert(node, upto);
             }
         }
+
         self.count_quorum(now);
         let Some(lead) = &self.lead else { return };
         let leaves =
@@ -111,11 +115,13 @@ impl Membership {
         if self.lead.is_none() {
             return;
         }
+
         self.count_quorum(now);
         self.own_lease(out);
         self.barrier(out);
         self.exclude(now, out);
         self.declare(now, out);
+
         let timing = self.timing;
         let Some(lead) = &mut self.lead else { return };
         if self.raft.ready && now >= lead.next_duty {
@@ -143,6 +149,7 @@ impl Membership {
         if !self.raft.ready {
             return;
         }
+
         let reached = |(id, info): (&NodeId, &NodeInfo)| {
             let peer = lead
                 .peers
@@ -161,6 +168,7 @@ impl Membership {
                 _ => Layer::None,
             }
         };
+
         let layer = self
             .config
             .nodes
@@ -172,6 +180,7 @@ impl Membership {
         if layer == Layer::None {
             return;
         }
+
         self.on_recovered(epoch, layer, out);
         let recovered = self.recovered();
         let me = self.me;
@@ -221,11 +230,13 @@ impl Membership {
         let timing = self.timing;
         let Some(lead) = &self.lead else { return };
         let unbound = self.unbound(lead);
+
         // Without a majority the command would get stuck, and would be out of date later.
         let supported = lead.quorum.is_some_and(|q| now.since(q) < timing.lease);
         if !self.raft.ready || !supported {
             return;
         }
+
         // Returns how long a node has been silent, and the limit for that. A node that has sent
         // this leader no heartbeat in its current incarnation has no lease from it. Such a node is
         // dead when the leases of earlier leaders have expired.
@@ -237,6 +248,7 @@ impl Membership {
                 // stay in sync.
                 return (now.since(peer.first_heard), timing.retry * 2);
             }
+
             let base = peer.map_or(lead.since, |p| p.up_since.max(lead.since));
             match peer
                 .filter(|p| p.incarnation == incarnation)
@@ -255,6 +267,7 @@ impl Membership {
                 }
             }
         };
+
         let is_excluded = |id: &NodeId| {
             let base = lead
                 .peers
@@ -294,6 +307,7 @@ impl Membership {
         if !due {
             return;
         }
+
         // Nodes that fell silent together are declared dead together, in one epoch. Their last
         // heartbeats may be up to one interval apart.
         let nodes: Vec<(NodeId, Incarnation)> = up()
@@ -307,6 +321,7 @@ impl Membership {
             })
             .map(|(id, n)| (*id, n.incarnation))
             .collect();
+
         for (id, incarnation) in nodes
             .iter()
             .filter(|(id, _)| !lead.declaring.contains_key(id))
@@ -321,6 +336,7 @@ impl Membership {
             };
             tracing::warn!("declaring {id} dead ({incarnation}): {why}");
         }
+
         if let Some(lead) = &mut self.lead {
             lead.declaring.extend(
                 nodes

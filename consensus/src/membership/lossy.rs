@@ -67,6 +67,7 @@ impl Suspects {
                 })
                 .last = now;
         }
+
         all.retain(|node, suspect| {
             let is_up = config.nodes.get(node).is_some_and(|info| info.up);
             let has_left = std::mem::replace(&mut suspect.is_up, is_up)
@@ -177,6 +178,7 @@ impl Membership {
         if survey.lossy.is_empty() {
             return Nodes::new();
         }
+
         let waiting = survey
             .answering
             .iter()
@@ -191,6 +193,7 @@ impl Membership {
             .copied()
             .filter(|node| self.is_only_full(now, lead, *node))
             .collect();
+
         sets.retain(|set| {
             Some(set.len()) == fewest && set.is_disjoint(&full) && self.can_spare(set, survey)
         });
@@ -200,6 +203,7 @@ impl Membership {
         else {
             return Nodes::new();
         };
+
         let staying = &survey.alive - &set;
         let harms = |node: &NodeId| {
             let has_left = !survey.alive.contains(node)

@@ -129,11 +129,13 @@ impl Paths {
         if stalled {
             self.awake = now;
         }
+
         let misses =
             |node: &NodeId| self.lasts(now, *node, Some(PathFault::Silent)) && is_up(config, *node);
         if !self.faults.keys().any(misses) || self.reach(now, config).reached.is_empty() {
             return;
         }
+
         let doublings = match self.parted {
             Some((last, doublings)) if now.since(last) < self.timing.lease / 2 => doublings,
             Some((last, doublings))

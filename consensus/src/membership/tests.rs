@@ -36,6 +36,7 @@ fn config(nodes: u32) -> Config {
             voter: true,
         });
     }
+
     config.apply(&Command::Recovered {
         epoch: config.epoch,
     });
@@ -91,6 +92,7 @@ impl Leader {
             rates,
             roles,
         };
+
         leader.step(0, Input::Tick);
         leader.step(0, Input::Config(Arc::new(leader.config.clone())));
         leader.step(0, Input::Raft(status(5, 1, 1, ready, nodes)));
@@ -133,6 +135,7 @@ impl Leader {
             rates,
             roles,
         };
+
         self.out.clear();
         self.step(
             at,
@@ -141,6 +144,7 @@ impl Leader {
                 wire: Wire::Heartbeat(heartbeat),
             },
         );
+
         let grant = self.out.iter().find_map(|o| match o {
             Output::Send(to, Wire::Grant(grant)) if *to == NodeId(from) => Some(grant.clone()),
             _ => None,
@@ -179,12 +183,14 @@ fn leases_end_without_a_majority() {
         Duration::ZERO,
         "two of five"
     );
+
     // At 160 the leader has its own support, the stamp of 120 from n3, and the stamp of 100 from
     // n2. So a majority supported it at 100.
     assert_eq!(
         leader.beat(160, 3, 5, Some(120)),
         Duration::from_millis(2000 - 60)
     );
+
     // Only n2 continues. The last support of a majority stays at 120.
     assert_eq!(
         leader.beat(1000, 2, 5, Some(900)),
@@ -195,10 +201,12 @@ fn leases_end_without_a_majority() {
         leader.core.lease_until() <= ms(120 + 2000),
         "nor does its own lease last longer"
     );
+
     // A node that takes part in a later term does not support the leader of this one.
     assert_eq!(leader.beat(2600, 4, 6, Some(2600)), Duration::ZERO);
     assert_eq!(leader.beat(2600, 5, 6, Some(2600)), Duration::ZERO);
     assert_eq!(leader.beat(2650, 2, 5, Some(2640)), Duration::ZERO);
+
     // A time stamp from the future does not come from this leader.
     assert_eq!(leader.beat(2700, 3, 5, Some(99_999)), Duration::ZERO);
 }
@@ -231,6 +239,7 @@ fn silent_nodes_die_after_leases_expire() {
         leader.beat(at + 10, 3, 5, Some(at));
         at += 200;
     }
+
     let last = leader.clock;
     // n2 continues, and n3 falls silent.
     let mut declared = Vec::new();
@@ -239,14 +248,17 @@ fn silent_nodes_die_after_leases_expire() {
         let now = leader.clock;
         leader.beat(now + 1, 2, 5, Some(now));
     }
+
     let (when, who) = declared.remove(0);
     assert_eq!(who, [3]);
     assert!((last + 3000..last + 3100).contains(&when), "{when}");
+
     // From now on n3 gets no lease, whatever it sends.
     assert_eq!(
         leader.beat(leader.clock + 1, 3, 5, Some(leader.clock)),
         Duration::ZERO
     );
+
     // The leader repeats the declaration until the members agree on it.
     let again = leader.declared(leader.clock + 700);
     assert_eq!(again.len(), 1);
@@ -256,6 +268,7 @@ fn silent_nodes_die_after_leases_expire() {
     });
     leader.config = config.clone();
     leader.step(leader.clock + 1, Input::Config(Arc::new(config)));
+
     let now = leader.clock;
     leader.beat(now + 1, 2, 5, Some(now));
     assert_eq!(leader.declared(leader.clock + 1000), []);
@@ -285,6 +298,7 @@ fn after_silence(voters_change: bool, unbound: u64) -> u64 {
         Input::Raft(status(6, 2, 1, false, 3)),
         &mut leader.out,
     );
+
     let epoch = leader.config.epoch;
     let lease = Duration::from_secs(2);
     let incarnation = Incarnation(1);
@@ -300,6 +314,7 @@ fn after_silence(voters_change: bool, unbound: u64) -> u64 {
         recovered: Layer::Fs,
         lossy: Vec::new(),
     });
+
     leader.step(
         1000,
         Input::Message {
@@ -310,6 +325,7 @@ fn after_silence(voters_change: bool, unbound: u64) -> u64 {
     if voters_change {
         leader.step(2400, Input::Raft(status(6, 2, 1, false, 2)));
     }
+
     leader.step(2500, Input::Raft(status(7, 1, 1, true, 3)));
     loop {
         let now = leader.clock + 40;
@@ -326,6 +342,7 @@ fn after_silence(voters_change: bool, unbound: u64) -> u64 {
             rates: VecMap::new(),
             roles: None,
         };
+
         leader.out.clear();
         leader.step(
             now,
@@ -334,6 +351,7 @@ fn after_silence(voters_change: bool, unbound: u64) -> u64 {
                 wire: Wire::Heartbeat(heartbeat),
             },
         );
+
         let down = Command::NodesDown {
             nodes: vec![(NodeId(2), incarnation)],
         };
@@ -367,6 +385,7 @@ fn a_paused_leader_declares_nobody_dead() {
     leader.beat(60, 3, 5, None);
     leader.beat(100, 2, 5, Some(50));
     leader.beat(110, 3, 5, Some(60));
+
     // There are no ticks for 20 s. Messages that arrive meanwhile wait in the sockets.
     leader.clock = 20_000;
     leader.out.clear();
@@ -377,6 +396,7 @@ fn a_paused_leader_declares_nobody_dead() {
             .iter()
             .any(|o| matches!(o, Output::Propose(Command::NodesDown { .. })))
     );
+
     leader.beat(20_010, 2, 5, Some(110));
     leader.beat(20_020, 3, 5, Some(110));
     leader.beat(20_030, 2, 5, Some(20_010));
@@ -391,6 +411,7 @@ fn only_exited_incarnations_are_declared_dead() {
             leader.beat(at + u64::from(n), n, 5, Some(at));
         }
     }
+
     leader.out.clear();
     leader.step(
         300,
@@ -399,6 +420,7 @@ fn only_exited_incarnations_are_declared_dead() {
             upto: Incarnation(1),
         },
     );
+
     let down = Command::NodesDown {
         nodes: vec![(NodeId(3), Incarnation(1))],
     };
@@ -408,6 +430,7 @@ fn only_exited_incarnations_are_declared_dead() {
         leader.out
     );
     assert_eq!(leader.beat(310, 3, 5, Some(300)), Duration::ZERO);
+
     // The end of an old incarnation does not affect the current one.
     leader.out.clear();
     leader.step(
@@ -434,11 +457,13 @@ fn a_follower_validates_its_grants() {
     let mut out = Vec::new();
     core.step(ms(0), Input::Config(Arc::clone(&config)), &mut out);
     core.step(ms(0), Input::Raft(status(5, 1, 2, false, 3)), &mut out);
+
     let sent: Vec<_> = out
         .iter()
         .filter(|o| matches!(o, Output::Send(NodeId(1), Wire::Heartbeat(_))))
         .collect();
     assert_eq!(sent.len(), 1, "at once, when it learns of a leader");
+
     let grant = |sent: u64, lease: u64, incarnation: u64| {
         Wire::Grant(Grant {
             term: 5,
@@ -451,6 +476,7 @@ fn a_follower_validates_its_grants() {
             lossy: Vec::new(),
         })
     };
+
     let mut give = |core: &mut Membership, at: u64, wire: Wire| {
         core.step(
             ms(at),
@@ -463,6 +489,7 @@ fn a_follower_validates_its_grants() {
         core.check_invariants(ms(at));
         core.lease_until()
     };
+
     assert_eq!(give(&mut core, 10, grant(0, 1800, 1)), ms(1800));
     assert_eq!(core.recovered(), Layer::Mirror);
     assert_eq!(
@@ -485,10 +512,12 @@ fn a_follower_validates_its_grants() {
         ms(2030),
         "capped at the lease duration"
     );
+
     let mut dead = Config::clone(&config);
     dead.apply(&Command::NodesDown {
         nodes: vec![(NodeId(2), Incarnation(1))],
     });
+
     let mut out = Vec::new();
     core.step(ms(50), Input::Config(Arc::new(dead)), &mut out);
     assert_eq!(core.lease_until(), Instant(0));
@@ -496,6 +525,7 @@ fn a_follower_validates_its_grants() {
         out.contains(&Output::NewIncarnation(Incarnation(1))),
         "{out:?}"
     );
+
     core.step(ms(60), Input::Incarnation(Incarnation(2)), &mut out);
     out.clear();
     core.step(ms(61), Input::Tick, &mut out);
@@ -518,14 +548,17 @@ fn copies_that_block_writes_are_dropped() {
             blocks: 1 << 20,
         });
     }
+
     config.apply(&Command::FsCreate {
         name: "fs".into(),
         uuid: [1; 16],
         copies: 2,
         blocks: None,
     });
+
     let nodes = vec![(NodeId(1), Incarnation(1)), (NodeId(2), Incarnation(1))];
     config.apply(&Command::NodesDown { nodes });
+
     // Only n1 comes back. It is the only voter here, so it can lead.
     config.apply(&Command::NodeUp {
         node: NodeId(1),
@@ -544,6 +577,7 @@ fn copies_that_block_writes_are_dropped() {
     leader.step(2, Input::Config(Arc::new(config)));
     leader.step(3, Input::Raft(status(5, 1, 1, true, 1)));
     leader.nodes = 1;
+
     let declared = leader.declared(14_000);
     assert!((10_000..11_000).contains(&declared[0].0), "{declared:?}");
     assert_eq!(declared[0].1, [2]);
@@ -565,6 +599,7 @@ fn voter_count_is_one_three_or_five() {
             (n.voter, n.leaving) = (voters.contains(&id.0), leaving.contains(&id.0));
             n.up &= !down.contains(&id.0);
         }
+
         let commands = voters_wanted(&config, NodeId(1))
             .into_iter()
             .map(|c| match c {
@@ -573,18 +608,22 @@ fn voter_count_is_one_three_or_five() {
             });
         commands.collect()
     };
+
     let wanted = |nodes, voters, leaving, down| with_copies(nodes, voters, leaving, down, false);
     assert_eq!(wanted(2, &[1], &[], &[]), []);
     assert_eq!(wanted(3, &[1], &[], &[]), [(2, true), (3, true)]);
     assert_eq!(wanted(4, &[1, 2, 3], &[], &[2]), []);
     assert_eq!(wanted(6, &[1, 2, 4], &[], &[]), [(3, true), (5, true)]);
+
     // One of three voters was removed, or one of five.
     assert_eq!(wanted(2, &[1, 2], &[], &[]), [(2, false)]);
     assert_eq!(wanted(4, &[1, 2, 3, 4], &[], &[3]), [(3, false)]);
+
     // The other nodes become voters before a leaving one stops voting.
     assert_eq!(wanted(2, &[1], &[1], &[]), [(2, true)]);
     assert_eq!(wanted(2, &[1, 2], &[1], &[]), [(1, false)]);
     assert_eq!(wanted(3, &[1, 2, 3], &[2], &[]), [(2, false), (3, false)]);
+
     // If the leader leaves, it first hands over. Its successor keeps its own vote.
     assert_eq!(wanted(3, &[1, 2, 3], &[1], &[]), [(1, false)]);
     assert_eq!(wanted(3, &[2, 3], &[1], &[]), []);
@@ -642,6 +681,7 @@ fn heartbeats_cross_between_releases() {
         Layer,
         Vec<(NodeId, Incarnation)>,
     );
+
     let earlier: Earlier = (
         0,
         Incarnation(2),
@@ -657,6 +697,7 @@ fn heartbeats_cross_between_releases() {
     else {
         panic!("no heartbeat")
     };
+
     assert_eq!((&heartbeat.gone, &heartbeat.paths), (&earlier.8, &None));
     let paths = Some(PathReport {
         silent: [NodeId(4)].into(),
@@ -668,6 +709,7 @@ fn heartbeats_cross_between_releases() {
         Wire::decode(&postcard::to_allocvec(&with_paths).unwrap()),
         Ok(Wire::Heartbeat(heartbeat.clone()))
     );
+
     let rates = [(
         NodeId(4),
         Rates {
@@ -676,6 +718,7 @@ fn heartbeats_cross_between_releases() {
         },
     )]
     .into();
+
     let roles = Some([Role::Mounts].into());
     let wire = Wire::Heartbeat(Heartbeat {
         rates,
@@ -705,6 +748,7 @@ fn grants_cross_between_releases() {
     let Ok(Wire::Grant(grant)) = Wire::decode(&postcard::to_allocvec(&earlier).unwrap()) else {
         panic!("no grant")
     };
+
     assert_eq!((grant.recovered, &grant.lossy[..]), (Layer::Fs, &[][..]));
     let wire = Wire::Grant(Grant {
         lossy: vec![PathLoss {
@@ -730,6 +774,7 @@ fn an_excluded_node_awaits_all_members() {
         lost: [(NodeId(3), Incarnation(1))].into(),
     };
     leader.paths = [(2, PathReport::default()), (3, PathReport::default())].into();
+
     let mut granted = 0;
     let mut declared = Vec::new();
     while declared.is_empty() && leader.clock < 5000 {
@@ -743,14 +788,17 @@ fn an_excluded_node_awaits_all_members() {
         }
         declared = leader.declared(now + 100);
     }
+
     assert!(
         granted >= 900 && declared[0].0 > granted + 2000 && declared[0].1 == [3],
         "{granted} {declared:?}"
     );
+
     leader.config.apply(&Command::NodesDown {
         nodes: vec![(NodeId(3), Incarnation(1))],
     });
     leader.step(leader.clock, Input::Config(Arc::new(leader.config.clone())));
+
     let up = |addr: &str| Command::NodeUp {
         node: NodeId(3),
         incarnation: Incarnation(2),
@@ -785,6 +833,7 @@ fn no_rack_has_most_voters() {
         for (id, node) in config.nodes.iter_mut() {
             node.voter = *id == NodeId(1);
         }
+
         for (node, rack) in (1..).zip(layout.chars()) {
             run(
                 &mut config,
@@ -795,6 +844,7 @@ fn no_rack_has_most_voters() {
                 )),
             );
         }
+
         let elect = |config: &mut Config| {
             for _ in 0..10 {
                 for command in voters_wanted(config, NodeId(1)) {
@@ -809,6 +859,7 @@ fn no_rack_has_most_voters() {
             Command::Pool(PoolCommand::SetSpread(FsId(1), Some("rack".into()))),
         );
         elect(&mut config);
+
         let voter_count: Vec<char> = layout
             .chars()
             .zip(config.nodes.values())

@@ -124,6 +124,7 @@ impl Log {
         {
             return Err(RaftError(format!("entry {index} of the log is missing")));
         }
+
         let last = snapshot.index + entries.len() as u64;
         if saved.hard.commit > last {
             return Err(RaftError(format!(
@@ -131,6 +132,7 @@ impl Log {
                 saved.hard.commit
             )));
         }
+
         let Hard { term, vote, commit } = saved.hard;
         let hard = HardState {
             term,
@@ -197,6 +199,7 @@ impl raft::Storage for Log {
         if high > self.last() + 1 {
             return Err(raft::Error::Store(RaftStorageError::Unavailable));
         }
+
         let at = |index: u64| (index - self.compacted.0 - 1) as usize;
         let mut entries: Vec<Entry> = self
             .entries
@@ -214,6 +217,7 @@ impl raft::Storage for Log {
         if index == self.snapshot.index {
             return Ok(self.snapshot.term);
         }
+
         let at = index
             .checked_sub(self.compacted.0 + 1)
             .ok_or(raft::Error::Store(RaftStorageError::Compacted))?;

@@ -119,6 +119,7 @@ pub fn judge(config: Option<&Config>, reports: &VecMap<NodeId, Report>) -> Verdi
     let Some(config) = config else {
         return Verdict::Wait(LostState::default());
     };
+
     let name = |node: &NodeId| {
         config
             .nodes
@@ -142,6 +143,7 @@ pub fn judge(config: Option<&Config>, reports: &VecMap<NodeId, Report>) -> Verdi
     if has_usable_store && decide(&stored) {
         return Verdict::Readmit;
     }
+
     let silent: Vec<String> = config
         .nodes
         .keys()
@@ -172,6 +174,7 @@ pub fn judge(config: Option<&Config>, reports: &VecMap<NodeId, Report>) -> Verdi
             _ => Obstacle::DisksDiffer,
         }
     };
+
     let newest = newest.map(|(node, _)| name(node)).unwrap_or_default();
     Verdict::Wait(LostState {
         lost: lost.into_iter().map(name).collect(),
@@ -284,6 +287,7 @@ mod tests {
             hash: [1; 32],
             expires_unix: 1,
         });
+
         let later_epoch = labelled(2, 6, 1, Some(config()));
         let later_mirror = labelled(2, 5, 4, Some(config()));
         for second in [
@@ -296,6 +300,7 @@ mod tests {
         ] {
             waits(&[second, empty()], Obstacle::DisksDiffer, "n1");
         }
+
         waits(&[lost(2, at(6)), empty()], Obstacle::DisksDiffer, "n2");
         waits(
             &[lost(2, config()), lost(9, at(6))],
@@ -317,6 +322,7 @@ mod tests {
             Obstacle::DisksDiffer,
             "n2",
         );
+
         let reports = [lost(1, later.clone()), stored(5), stored(5)];
         assert!(
             matches!(verdict(&later, &reports), Verdict::Wait(_)),

@@ -45,6 +45,7 @@ pub(crate) fn with_config(saved: &Saved, config: Config) -> Option<Saved> {
         term: end,
         ..Hard::default()
     };
+
     Some(Saved {
         snapshot,
         hard,
@@ -70,6 +71,7 @@ fn skip_numbers(config: &mut Config) {
     ] {
         *number += NUMBERS;
     }
+
     // A later snapshot with the number of a lost one would show the blocks that the disks have kept
     // for that one.
     for fs in config
@@ -102,6 +104,7 @@ pub(super) fn with_all(
         };
         set.push(voter(*id, node.memory));
     }
+
     skip_numbers(&mut config);
     Some(SnapshotData {
         index: end,
@@ -115,6 +118,7 @@ fn machine(saved: &Saved) -> Result<Machine, RaftError> {
     if saved.snapshot.index == 0 {
         return Err(RaftError("this node has never been a member".into()));
     }
+
     let mut machine = decode_machine(&saved.snapshot.machine)?;
     let later = saved
         .entries
@@ -138,17 +142,20 @@ pub fn refound(saved: &Saved, me: NodeId) -> Result<Batch, RaftError> {
     if !config.nodes.contains_key(&me) {
         return Err(RaftError("this node was removed from the cluster".into()));
     }
+
     config.go_on_with(me);
     config
         .nodes
         .entry(me)
         .and_modify(|node| node.memory = saved.memory);
+
     // The lost majority may have taken its first snapshot. Each release that knows calls also knows
     // snapshots.
     if config.level >= Level::CALLS {
         config.level = config.level.max(Level::SNAPSHOTS);
     }
     skip_numbers(config);
+
     let last = saved
         .entries
         .last()
@@ -173,6 +180,7 @@ pub fn refound(saved: &Saved, me: NodeId) -> Result<Batch, RaftError> {
         vote: 0,
         commit: index,
     };
+
     Ok(Batch {
         snapshot: Some(snapshot),
         reset_log: true,

@@ -31,6 +31,7 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Message, String> {
             }
         }
     }
+
     Ok(message)
 }
 
@@ -49,6 +50,7 @@ fn check(mut bytes: &[u8], shape: &Shape) -> Option<()> {
         if let Some((_, inner)) = shape.0.iter().find(|(number, _)| *number == tag >> 3) {
             (tag & 7 == 2).then(|| check(field, inner))??;
         }
+
         bytes = rest;
     }
     Some(())
@@ -106,6 +108,7 @@ mod tests {
         for path in [&[][..], &[7], &[9], &[9, 2], &[9, 2, 1]] {
             assert!(parse(&within(path)).is_err(), "{path:?}");
         }
+
         assert!(parse(&entry(EntryType::EntryConfChange, within(&[]))).is_err());
         assert!(parse(&entry(EntryType::EntryConfChangeV2, within(&[2]))).is_err());
         assert_eq!(

@@ -84,12 +84,14 @@ impl Net {
                 );
                 core.check_invariants();
             }
+
             if self.slow.as_mut().is_some_and(|rng| !rng.one_in(3)) {
                 return;
             }
             let Some(batch) = unsaved.pop_front() else {
                 return;
             };
+
             self.stores.get_mut(&id).unwrap().apply(batch);
             core.saved();
         }
@@ -104,6 +106,7 @@ impl Net {
                 core.reconcile();
                 self.work(id);
             }
+
             while let Some((from, to, wire)) = self.queue.pop_front() {
                 if self.cut.contains(&from)
                     || self.cut.contains(&to.0)
@@ -184,6 +187,7 @@ impl Net {
             );
             self.start(n);
         }
+
         self.run(10);
         for n in 2..=3 {
             self.propose(
@@ -194,6 +198,7 @@ impl Net {
                 },
             );
         }
+
         self.run(20);
     }
 }
@@ -214,6 +219,7 @@ fn nodes_without_raft_state_never_vote() {
     let behind = others[0];
     let forgets = others[1];
     net.cut.insert(behind);
+
     // Only the leader and the node that will lose its state have this entry.
     net.propose(
         40,
@@ -237,6 +243,7 @@ fn nodes_without_raft_state_never_vote() {
         net.cores[&forgets].machine().config.nodes.is_empty(),
         "the leader still addresses the lost Raft state"
     );
+
     net.reintroduce(41);
     net.run(60);
     assert_eq!(
@@ -274,6 +281,7 @@ fn lost_voters_count_towards_quorum_size() {
         });
         config
     };
+
     let quorum = Quorum::of(&[1, 2, 3], &config(7));
     let speak = |nodes: &'static [u32]| move |node: NodeId| nodes.contains(&node.0).then_some(());
     assert_eq!(
@@ -301,6 +309,7 @@ fn one_node_restarts_with_its_state() {
         },
     );
     assert_eq!(net.answers, [(1, 1, Applied::Node(NodeId(2)))]);
+
     let before = net.cores[&1].machine().clone();
     net.start(1);
     net.run(30);
@@ -313,9 +322,11 @@ fn three_nodes_become_voters_and_lose_one() {
     net.grow();
     let quorums = net.cores[&1].status().quorums;
     assert_eq!(quorums, [quorum(&[1, 2, 3])]);
+
     for n in 1..=3 {
         assert_eq!(net.cores[&n].machine(), net.cores[&1].machine());
     }
+
     let old = net.leader().unwrap();
     net.cut.insert(old);
     net.run(60);
@@ -325,6 +336,7 @@ fn three_nodes_become_voters_and_lose_one() {
         !net.cores[&old].status().leading,
         "a leader without a majority steps down"
     );
+
     net.propose(
         20,
         Command::TokenAdd {
@@ -377,18 +389,21 @@ fn a_late_node_gets_a_snapshot() {
         net.work(leader);
         net.run(1);
     }
+
     net.run(20);
     assert!(
         net.stores[&1].entries.len() < 400,
         "{}",
         net.stores[&1].entries.len()
     );
+
     net.cut.clear();
     net.run(60);
     assert_eq!(net.cores[&3].machine(), net.cores[&1].machine());
     for n in 1..=3 {
         net.start(n);
     }
+
     net.run(60);
     assert!(net.leader().is_some());
     assert_eq!(net.cores[&3].machine(), net.cores[&1].machine());
@@ -401,6 +416,7 @@ fn random_crashes_and_cuts_keep_one_history() {
         let mut net = Net::new();
         net.grow();
         net.slow = Some(Prng::new(seed + 1000));
+
         let mut number = 100;
         for _ in 0..60 {
             match rng.below(5) {
@@ -414,6 +430,7 @@ fn random_crashes_and_cuts_keep_one_history() {
                 2 => net.cut.clear(),
                 _ => {}
             }
+
             if let Some(leader) = net.leader() {
                 number += 1;
                 let command = Command::TokenAdd {
@@ -430,12 +447,15 @@ fn random_crashes_and_cuts_keep_one_history() {
                 net.cores.get_mut(&leader).unwrap().propose(&request);
                 net.work(leader);
             }
+
             net.run(rng.below(25) as u32);
         }
+
         net.cut.clear();
         net.slow = None;
         net.run(80);
         assert!(net.leader().is_some(), "seed {seed}");
+
         for n in 2..=3 {
             assert_eq!(
                 net.cores[&n].machine(),
@@ -452,6 +472,7 @@ fn states_of_older_versions_are_read() {
     machine.config.clone_from(&first_config());
     let bytes = encode_machine(&machine).unwrap();
     assert_eq!(decode_machine(&bytes).unwrap().config, machine.config);
+
     // The configuration without any replies.
     let body = [cluster::config::stored::encode_2(&machine.config), vec![0]].concat();
     for head in [&[1][..], &[2, 0, 0, 0, 0, 0, 0, 0, 0]] {
@@ -463,6 +484,7 @@ fn states_of_older_versions_are_read() {
             head[0]
         );
     }
+
     for (at, value) in [(0, MACHINE_VERSION + 1), (8, 0x80)] {
         let mut newer = bytes.clone();
         newer[at] = value;
@@ -484,11 +506,13 @@ fn leader_that_leaves_hands_over() {
         },
     );
     net.run(60);
+
     let new = net.leader().unwrap();
     assert_ne!(new, old);
     let quorums = net.cores[&new].status().quorums;
     let stay: Vec<u32> = (1..=3).filter(|n| *n != old).collect();
     assert_eq!(quorums, [quorum(&stay)]);
+
     // The leader loses its vote, so the only voter that is left becomes the leader.
     net.propose(
         21,
@@ -497,6 +521,7 @@ fn leader_that_leaves_hands_over() {
             voter: true,
         },
     );
+
     for n in (1..=3).filter(|n| *n != old) {
         net.propose(
             21 + u64::from(n),
@@ -506,6 +531,7 @@ fn leader_that_leaves_hands_over() {
             },
         )
     }
+
     net.run(60);
     assert_eq!(net.leader(), Some(old));
 }
@@ -533,6 +559,7 @@ fn silent_node_never_gets_the_decisive_vote() {
         Some(leader),
         "the leader still has the vote of the node that leaves"
     );
+
     net.propose(
         21,
         Command::SetVoter {

@@ -89,6 +89,7 @@ pub(super) fn next_change(cs: &ConfState, config: &Config, leader: u64) -> Optio
         // An empty change completes the last one: it leaves the joint state.
         return Some(change);
     }
+
     let mut steps = Vec::new();
     let mut step = |change_type, node_id| {
         steps.push(ConfChangeSingle {
@@ -100,6 +101,7 @@ pub(super) fn next_change(cs: &ConfState, config: &Config, leader: u64) -> Optio
     if !config.nodes.values().any(|n| n.voter) {
         return None;
     }
+
     for (id, info) in &config.nodes {
         let id = voter(*id, info.memory);
         match (
@@ -113,19 +115,23 @@ pub(super) fn next_change(cs: &ConfState, config: &Config, leader: u64) -> Optio
             _ => {}
         }
     }
+
     for id in cs.voters.iter().chain(&cs.learners) {
         if !is_current(*id, config) && *id != leader {
             step(ConfChangeType::RemoveNode, *id);
         }
     }
+
     if steps.is_empty() {
         return None;
     }
+
     if steps.len() > 1 {
         // The joint state is left explicitly, because the crate forgets to leave it if the leader
         // changes meanwhile.
         change.set_transition(ConfChangeTransition::Explicit);
     }
+
     change.set_changes(steps.into());
     Some(change)
 }

@@ -158,6 +158,7 @@ pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
         timing,
     } = options;
     timing.check().map_err(StartError::Timing)?;
+
     let saved = store.load()?;
     let life = Incarnation(saved.incarnation.0 + 1);
     let raft_timing = RaftTiming {
@@ -197,6 +198,7 @@ pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
         requests: Mutex::new(Requests::default()),
         slots: Semaphore::new(REQUESTS_MAX),
     });
+
     let receiver = |channel| {
         Arc::new(Incoming {
             channel,
@@ -210,6 +212,7 @@ pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
         .transport
         .register(Channel::Membership, receiver(Channel::Membership));
     shared.transport.watch(receiver(Channel::Membership));
+
     let task = RaftTask {
         shared: Arc::clone(&shared),
         core,
@@ -223,6 +226,7 @@ pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
         disks,
         reports: VecMap::new(),
     };
+
     Ok(Arc::new(ClusterNode {
         shared,
         task: Mutex::new(Some(tokio::spawn(task.run(life)))),
@@ -341,6 +345,7 @@ impl Cluster for ClusterNode {
             .lock()
             .filter(|(_, first, last)| last.since(*first) >= RIVAL_TIME)
             .map(|(node, ..)| node);
+
         Findings {
             reach,
             digest: applied.and_then(|(index, config)| digest(&config, index)),
@@ -369,6 +374,7 @@ impl Shared {
             if self.stopped.load(Ordering::Acquire) {
                 return;
             }
+
             core.step(now, input, &mut out);
             for output in out {
                 match output {
@@ -380,6 +386,7 @@ impl Shared {
                 }
             }
         }
+
         for output in later {
             match output {
                 Output::Send(to, wire) => self.send(to, Channel::Membership, &wire),
@@ -478,9 +485,11 @@ impl Shared {
                 if changed {
                     *view = Arc::new(new);
                 }
+
                 changed
             });
         }
+
         self.step(Input::Config(Arc::clone(config)));
     }
 
@@ -504,6 +513,7 @@ impl Shared {
             requests.waiting.insert(number, waiting);
             requests.open.insert(number);
         }
+
         let done = requests.open.first().map_or(number, |first| *first) - 1;
         Request {
             origin: self.me,
@@ -553,10 +563,12 @@ impl Shared {
                 "only the leader declares nodes dead, when their leases have run out".into(),
             ));
         }
+
         let deadline = tokio::time::Instant::now() + self.timing.propose;
         let Ok(Ok(_slot)) = tokio::time::timeout_at(deadline, self.slots.acquire()).await else {
             return Err(ProposeError::Unavailable);
         };
+
         let (waiting, mut answer) = oneshot::channel();
         let request = self.request(command, Some(waiting));
         let _open = OpenRequest {
@@ -699,6 +711,7 @@ impl RaftTask {
                 })
                 .await?;
             shared.configure_transport(&self.core.machine().config);
+
             // Applies committed entries before the first tick.
             self.work();
             let ticks = tick_membership(
@@ -708,6 +721,7 @@ impl RaftTask {
             let _ticks = AbortOnDrop(tokio::spawn(ticks));
             self.serve().await
         };
+
         if let Err(e) = result.await {
             tracing::error!("this node no longer takes part in the cluster: {e}");
             self.shared.stop();
@@ -757,6 +771,7 @@ impl RaftTask {
         if !stuck || shared.silent.load(Ordering::Acquire) {
             return;
         }
+
         let held_up = {
             let membership = shared.membership.lock();
             // The others can continue only if they have a majority without this node.
@@ -781,10 +796,12 @@ impl RaftTask {
         if now < self.next_reintroduction {
             return;
         }
+
         self.next_reintroduction = now + self.shared.timing.retry;
         self.reports
             .retain(|_, (_, came)| now.since(*came) < self.shared.timing.retry * REPORTS_MISSED);
         self.follow_rival(now);
+
         let lost_state = self.compare_reports();
         *self.shared.lost_state.lock() = lost_state;
         if let Some(command) = self.core.reintroduction() {
@@ -827,6 +844,7 @@ impl RaftTask {
                 ..LostState::default()
             });
         }
+
         let stored = &self.core.machine().config;
         let first_known = self.shared.peers.keys().filter(|_| stored.nodes.is_empty());
         let known: VecSet<NodeId> = stored
@@ -843,6 +861,7 @@ impl RaftTask {
                 .map(|node| (node, RaftWire::Report(own.clone())))
                 .collect(),
         );
+
         let config = if stored.nodes.is_empty() {
             self.disks.config.as_ref()
         } else {
@@ -859,6 +878,7 @@ impl RaftTask {
             }
             Verdict::Refound(_) | Verdict::Readmit => {}
         }
+
         None
     }
 
@@ -879,6 +899,7 @@ impl RaftTask {
                 "this node has saved the cluster's state, and takes part in the cluster again"
             );
         }
+
         match what {
             Saved::Core => self.core.saved(),
             Saved::Incarnation(new) => {
@@ -957,6 +978,7 @@ impl RaftTask {
                 self.shared.show_status(&self.core);
                 self.perform(work);
             }
+
             let config = Arc::clone(&self.shared.view.borrow().config);
             *self.shared.applied.lock() = Some((self.core.applied(), config));
             if self.saving.is_some() {
@@ -969,6 +991,7 @@ impl RaftTask {
                 self.saved(what);
                 continue;
             }
+
             let store = Arc::clone(&self.store);
             self.saving_since = self.shared.clock.now();
             self.saving = Some(Box::pin(async move { (store.save(batch).await, what) }));
@@ -989,16 +1012,19 @@ impl RaftTask {
                 .failed
                 .send_replace(Some(format!("this program does not understand {what}")));
         }
+
         self.send(send);
         self.batches.extend(save.map(|batch| (batch, Saved::Core)));
         if changed {
             self.adopt();
         }
+
         for (origin, life, number, applied) in answers {
             if origin == self.shared.me && life == self.shared.life {
                 self.shared.answer(number, applied);
             }
         }
+
         if restored {
             self.answer_restored();
         }
@@ -1028,6 +1054,7 @@ impl RaftTask {
             .keys()
             .copied()
             .collect();
+
         let machine: &Machine = self.core.machine();
         for number in numbers {
             if let Some(applied) = machine.answer(self.shared.me, self.shared.life, number) {

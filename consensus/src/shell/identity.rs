@@ -271,6 +271,7 @@ impl JoinToken {
         if text.starts_with(FORMER_PREFIX) {
             return Err(IdentityError::FormerToken);
         }
+
         let text = text
             .strip_prefix(TOKEN_PREFIX)
             .ok_or(IdentityError::JoinToken("it has the wrong prefix"))?;
@@ -281,11 +282,13 @@ impl JoinToken {
             .checked_sub(TOKEN_CHECK_BYTES)
             .ok_or(IdentityError::JoinToken("it is too short"))?;
         let (body, check) = bytes.split_at(at);
+
         if &blake3::hash(body).as_bytes()[..TOKEN_CHECK_BYTES] != check {
             return Err(IdentityError::JoinToken(
                 "a part of it is missing or changed",
             ));
         }
+
         postcard::from_bytes(body)
             .map_err(|_| IdentityError::JoinToken("its contents cannot be decoded"))
     }
@@ -339,6 +342,7 @@ fn unbase64url(text: &str) -> Option<Vec<u8>> {
             bits &= (1 << have) - 1;
         }
     }
+
     // The remaining bits must be zero, so that every byte string has exactly one encoding.
     (bits == 0).then_some(bytes)
 }
@@ -357,6 +361,7 @@ mod tests {
         .unwrap();
         let text = token.print();
         assert_eq!(JoinToken::parse(&format!(" {text}\n")).unwrap(), token);
+
         for at in 0..text.len() {
             let mut changed = text.clone().into_bytes();
             changed[at] = if changed[at] == b'A' { b'B' } else { b'A' };
@@ -366,6 +371,7 @@ mod tests {
             );
             assert!(JoinToken::parse(&text[..at]).is_err());
         }
+
         assert!(!format!("{token:?}").contains(&hex(&token.secret)));
     }
 

@@ -44,6 +44,7 @@ fn check(bytes: &[u8]) -> Result<(), redb::Error> {
     copy.write(0, bytes)?;
     let mut database = Database::builder().create_with_backend(copy)?;
     database.check_integrity()?;
+
     // Every store has a version. An emptied one would otherwise pass for that of a new node, and
     // vote a second time.
     let has_version = database

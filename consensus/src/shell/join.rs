@@ -133,6 +133,7 @@ impl JoinServer {
         let (mut send, mut recv) = connection.accept_bi().await.map_err(|e| e.to_string())?;
         let mut proof = [0u8; PROOF_BYTES];
         let read = tokio::time::timeout(PROOF_TIME, recv.read_exact(&mut proof)).await;
+
         read.map_err(|_| "no proof arrived")?
             .map_err(|e| e.to_string())?;
         let proof: Proof = postcard::from_bytes(&proof).map_err(|e| e.to_string())?;
@@ -156,9 +157,11 @@ impl JoinServer {
                        one with `pulsar token` on a member";
             Answer::Refused(why.into())
         };
+
         let bytes = postcard::to_allocvec(&answer).map_err(|e| e.to_string())?;
         send.write_all(&bytes).await.map_err(|e| e.to_string())?;
         send.finish().map_err(|e| e.to_string())?;
+
         // The new node closes the connection when it has read the whole reply.
         connection.closed().await;
         Ok(())
@@ -175,6 +178,7 @@ impl JoinServer {
         if level < cluster.view().borrow().config.level {
             return too_old(&name);
         }
+
         if let Some(other) = lookalike(&cluster.view().borrow().config, &name) {
             let why = format!(
                 "the name {name} differs only in case from node {other}; choose another with \
@@ -182,6 +186,7 @@ impl JoinServer {
             );
             return Answer::Refused(why);
         }
+
         let node = match cluster
             .propose(Command::NodeAdmit {
                 name: name.clone(),
@@ -196,6 +201,7 @@ impl JoinServer {
             Err(ProposeError::Refused(why)) => return Answer::Refused(why),
             Err(e) => return Answer::Refused(e.to_string()),
         };
+
         let view = cluster.view().borrow().clone();
         // The cluster may have switched a feature on just before the admission. After it, features
         // wait for the new node.
@@ -213,6 +219,7 @@ impl JoinServer {
             }
             return too_old(&name);
         }
+
         tracing::info!("{name} at {addr} joins as {node}");
         let cluster_name = view.config.name.clone();
         let members = MemberList::from(&*view.config).nodes;
@@ -308,6 +315,7 @@ pub async fn join(
         },
         Level::OWN,
     );
+
     let mut tried = Vec::new();
     for member in &token.members {
         let at = &member.addr;
@@ -320,6 +328,7 @@ pub async fn join(
                     timing,
                     members,
                 } = *welcome;
+
                 // Creates the store now, because the daemon would later treat a missing store as a
                 // loss of state.
                 drop(new.store()?);
@@ -347,6 +356,7 @@ pub async fn join(
             Err(_) => tried.push(format!("{at}: no answer")),
         }
     }
+
     Err(JoinError::Unreachable(tried.join("; ")))
 }
 
@@ -379,6 +389,7 @@ async fn ask(
     if !key.is_some_and(|key| member.has(&key)) {
         return Err("the node at this address does not have the key that the token names".into());
     }
+
     let (mut send, mut recv) = connection.open_bi().await.map_err(|e| text(&e))?;
     let proof = token
         .prove(&shared_value(&connection)?)
@@ -391,6 +402,7 @@ async fn ask(
             .await
             .map_err(|e| text(&e))?;
     }
+
     send.finish().map_err(|e| text(&e))?;
     let bytes = recv
         .read_to_end(ANSWER_BYTES_MAX)
@@ -441,6 +453,7 @@ mod tests {
             .unwrap();
         let cluster = &running.cluster;
         let member = &token.members[0];
+
         cluster.view().wait_for(|view| view.member).await.unwrap();
         let nodes = || {
             cluster
@@ -452,6 +465,7 @@ mod tests {
                 .copied()
                 .collect()
         };
+
         assert!(matches!(
             ask(&token, member, &request(2)).await,
             Ok(Answer::Welcome(_))
@@ -461,6 +475,7 @@ mod tests {
             .propose(Command::Pool(PoolCommand::Enable(nodes())))
             .await
             .unwrap();
+
         let before = nodes();
         let answer = ask(&token, member, &request(3)).await;
         assert!(matches!(answer, Ok(Answer::Refused(why)) if why.contains("install version")));

@@ -81,6 +81,7 @@ pub async fn launch(
         addr: listen,
         source,
     })?;
+
     let key = identity.key_hash();
     let cluster = start(Options {
         me: identity.node,
@@ -93,6 +94,7 @@ pub async fn launch(
         seed: u64::from_le_bytes(random()?),
         timing: identity.timing,
     })?;
+
     join.serve(&cluster);
     if let Some(key) = key {
         tokio::spawn(register_key(Arc::downgrade(&cluster), identity.node, key));
@@ -126,6 +128,7 @@ async fn register_key(cluster: Weak<ClusterNode>, node: NodeId, key: [u8; 32]) {
         let Some(cluster) = cluster.upgrade().filter(|_| !is_known) else {
             return;
         };
+
         match cluster.propose(Command::NodeKey { node, key }).await {
             Err(ProposeError::Unavailable) => {}
             Err(ProposeError::Refused(why)) => {
@@ -159,6 +162,7 @@ impl Running {
             Vec::from_iter(up.filter_map(|(id, node)| {
                 Some(Contact::new(*id, &node.addr, &key_of(id, node.key)?))
             }));
+
         // This node comes first, because it is known to be running.
         members.sort_by_key(|contact| (contact.node != me, contact.node));
         let refused = |e: IdentityError| ProposeError::Refused(e.to_string());

@@ -64,6 +64,7 @@ impl RedbStore {
         let space_wait = Arc::<SpaceWait>::default();
         let file = PatientFile::new(file, Arc::clone(&space_wait)).map_err(at)?;
         let mut database = Database::builder().create_with_backend(file).map_err(at)?;
+
         // This also mends the record of free pages, which is no damage to the contents.
         database.check_integrity().map_err(at)?;
         let write = begin(&database)?;
@@ -86,11 +87,13 @@ impl RedbStore {
                     return Err(StoreError(text));
                 }
             }
+
             // The tables are the same. But an older program would not know newer commands in the
             // log, so this keeps it out.
             meta.insert("version", encode(&VERSION)?.as_slice())
                 .map_err(failed)?;
         }
+
         write.commit().map_err(failed)?;
         Ok(RedbStore {
             database: Arc::new(database),
@@ -129,6 +132,7 @@ fn upgrade_first(log: &mut Table<'_, u64, &[u8]>) -> Result<(), StoreError> {
             });
         }
     }
+
     changed.iter().try_for_each(|entry| {
         log.insert(entry.index, encode(entry)?.as_slice())
             .map(drop)
@@ -155,6 +159,7 @@ fn save(database: &Database, batch: Batch) -> Result<(), StoreError> {
         hard,
         lazy,
     } = batch;
+
     let mut write = begin(database)?;
     if lazy {
         write.set_durability(Durability::None).map_err(failed)?;
@@ -177,6 +182,7 @@ fn save(database: &Database, batch: Batch) -> Result<(), StoreError> {
             .try_for_each(|snapshot| put("snapshot", encode(snapshot)?))?;
         hard.iter()
             .try_for_each(|hard| put("hard", encode(hard)?))?;
+
         let mut log = write.open_table(LOG).map_err(failed)?;
         if reset_log {
             log.retain(|_, _| false).map_err(failed)?;
@@ -184,6 +190,7 @@ fn save(database: &Database, batch: Batch) -> Result<(), StoreError> {
         if let Some(to) = compact_to {
             log.retain_in(..=to, |_, _| false).map_err(failed)?;
         }
+
         if let Some(first) = entries.first() {
             log.retain_in(first.index.., |_, _| false).map_err(failed)?;
         }
@@ -192,6 +199,7 @@ fn save(database: &Database, batch: Batch) -> Result<(), StoreError> {
                 .map_err(failed)?;
         }
     }
+
     write.commit().map_err(failed)
 }
 
@@ -208,6 +216,7 @@ impl Store for RedbStore {
                 .map_or_else(|| Ok(SnapshotData::default()), |v| decode(v.value()))?,
             entries: Vec::new(),
         };
+
         for item in read
             .open_table(LOG)
             .map_err(failed)?
@@ -225,6 +234,7 @@ impl Store for RedbStore {
             }
             saved.entries.push(entry);
         }
+
         Ok(saved)
     }
 
@@ -254,6 +264,7 @@ mod tests {
         let logs: Vec<(Encoded, Vec<Encoded>, Encoded)> =
             decode(&std::fs::read(file).unwrap()).unwrap();
         assert!(!logs.is_empty());
+
         for (number, (machine, entries, last)) in logs.into_iter().enumerate() {
             let dir = tempfile::tempdir().unwrap();
             let open = || RedbStore::open(&dir.path().join("raft.redb")).unwrap();
@@ -270,6 +281,7 @@ mod tests {
                 ..SnapshotData::default()
             });
             let store = open();
+
             store
                 .save_blocking(Batch {
                     snapshot,
@@ -277,6 +289,7 @@ mod tests {
                     ..Batch::default()
                 })
                 .unwrap();
+
             let write = begin(&store.database).unwrap();
             write
                 .open_table(META)
@@ -285,6 +298,7 @@ mod tests {
                 .unwrap();
             write.commit().unwrap();
             drop(store);
+
             for start in 1..=2 {
                 let replayed = newest(&open().load().unwrap()).unwrap();
                 assert_eq!(
@@ -359,6 +373,7 @@ mod tests {
                             .collect();
                     }
                 }
+
                 expected.apply(batch.clone());
                 store.save_blocking(batch).unwrap();
             }

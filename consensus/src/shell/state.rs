@@ -148,15 +148,18 @@ impl NewState {
             .mode(0o700)
             .create(dir)
             .map_err(io(dir))?;
+
         let lock = lock(dir)?;
         if dir.join("identity").exists() {
             return Err(StateError::Occupied(dir.to_owned()));
         }
+
         let store = dir.join("raft.redb");
         if store.exists() {
             // An earlier attempt failed before it wrote the identity.
             std::fs::remove_file(&store).map_err(io(&store))?;
         }
+
         Ok(NewState {
             dir: dir.to_owned(),
             _lock: lock,
@@ -182,6 +185,7 @@ impl NewState {
             .mode(0o600)
             .open(&new)
             .map_err(io(&new))?;
+
         file.write_all(&bytes)
             .and_then(|()| file.sync_all())
             .map_err(io(&new))?;
@@ -215,6 +219,7 @@ pub fn open(dir: &Path) -> Result<StateDir, StateError> {
     if !path.exists() {
         return Err(StateError::Empty(dir.to_owned()));
     }
+
     let lock = lock(dir)?;
     let identity = read_identity(&path)?;
     let file = dir.join("raft.redb");
@@ -228,6 +233,7 @@ pub fn open(dir: &Path) -> Result<StateDir, StateError> {
         );
         std::fs::rename(&file, dir.join(DAMAGED_STORE)).map_err(io(&file))?;
     }
+
     let store = if file.exists() {
         RedbStore::open(&file)?
     } else {
@@ -257,8 +263,10 @@ fn begin_memory(dir: &Path) -> Result<RedbStore, StateError> {
             Err(io(&new)(e))
         }
     })?;
+
     let store = RedbStore::open(&new)?;
     let memory = u32::from_le_bytes(random()?).max(1);
+
     // The other nodes know earlier incarnations of this node. The seconds since 1970 are greater
     // than all of these.
     let incarnation = Incarnation(cluster::shell::clock::unix_seconds());
@@ -303,6 +311,7 @@ impl StateDir {
             if !is_outdated(config, me, seen) && later.is_none() {
                 return Ok(self);
             }
+
             tracing::warn!(
                 "{} holds an old state, of epoch {}; this node's disks know a later one",
                 dir.display(),
@@ -315,10 +324,12 @@ impl StateDir {
         } else if kept.is_some_and(|config| !others_vote(config, me)) {
             return Err(StateError::Forgotten(dir.to_owned()));
         }
+
         tracing::warn!(
             "this node has lost its copy of the cluster's state: it asks the other nodes to admit \
              it as a new voter"
         );
+
         let mut member_list = MemberList::default();
         for config in known.as_ref().into_iter().chain(kept) {
             member_list.learn(&MemberList::from(config));
@@ -341,6 +352,7 @@ pub fn put_aside(dir: &Path) -> Result<PathBuf, StateError> {
         .mode(0o700)
         .create(&aside)
         .map_err(io(&aside))?;
+
     // The identity goes first, because without it the directory holds no node.
     for name in ["identity", "raft.redb", "disks.json", "mounts.json"] {
         match std::fs::rename(dir.join(name), aside.join(name)) {
@@ -350,6 +362,7 @@ pub fn put_aside(dir: &Path) -> Result<PathBuf, StateError> {
             _ => {}
         }
     }
+
     File::open(dir)
         .and_then(|d| d.sync_all())
         .map_err(io(dir))?;
@@ -394,6 +407,7 @@ pub(crate) fn decode_identity(bytes: &[u8], path: &Path) -> Result<Identity, Sta
     else {
         return Err(StateError::Foreign(path.to_owned()));
     };
+
     let (version, check) = header[MAGIC.len()..].split_at(2);
     let found = u16::from_le_bytes([version[0], version[1]]);
     if found != VERSION {
@@ -402,9 +416,11 @@ pub(crate) fn decode_identity(bytes: &[u8], path: &Path) -> Result<Identity, Sta
             found,
         });
     }
+
     if blake3::hash(body).as_bytes() != check {
         return Err(StateError::Damaged(path.to_owned()));
     }
+
     let damaged = |_| StateError::Damaged(path.to_owned());
     let (mut identity, members) = postcard::take_from_bytes::<Identity>(body).map_err(damaged)?;
     identity.members = if members.is_empty() {
@@ -467,11 +483,13 @@ pub fn init(
             expires_unix,
         },
     ];
+
     for command in &commands {
         if let Applied::Refused(why) = config.apply(command) {
             return Err(StateError::Refused(why));
         }
     }
+
     let new = NewState::prepare(dir)?;
     new.store()?.save_blocking(bootstrap(config, me))?;
     new.finish(&Identity {
@@ -507,6 +525,7 @@ mod tests {
             init(&dir, "n1", "127.0.0.1:7440", "test", Timing::default()),
             Err(StateError::Occupied(_))
         ));
+
         let state = open(&dir).unwrap();
         assert!(matches!(open(&dir), Err(StateError::InUse(_))));
         assert_eq!(
@@ -542,6 +561,7 @@ mod tests {
                 ..Batch::default()
             })
             .unwrap();
+
         let saved = state.store.load().unwrap();
         let crashed = std::fs::read(dir.join("raft.redb")).unwrap();
         drop(state);
@@ -589,6 +609,7 @@ mod tests {
                 }
                 assert_eq!(reopen(dir.path(), &bad), None, "{part:?}");
             }
+
             for length in [0, 100, good.len() / 2] {
                 assert_eq!(
                     reopen(dir.path(), &good[..length]),
@@ -597,6 +618,7 @@ mod tests {
                 );
             }
         }
+
         let lost = open(dir.path())
             .unwrap()
             .check_memory(dir.path(), carrying(&newest(&saved).unwrap()));
@@ -620,6 +642,7 @@ mod tests {
                 .check_memory(dir.path(), carrying(kept))
                 .map(drop)
         };
+
         assert!(start(&own).is_ok() && matches!(start(&later), Err(StateError::Outdated(_))));
         let survivor =
             crate::shell::survivor::Survivor::find(dir.path(), Some(later.clone())).unwrap();
@@ -662,6 +685,7 @@ mod tests {
             Timing::default(),
         )
         .unwrap();
+
         let good = std::fs::read(&path).unwrap();
         std::fs::write(&path, b"hello").unwrap();
         assert!(matches!(open(dir.path()), Err(StateError::Foreign(_))));
@@ -672,6 +696,7 @@ mod tests {
             open(dir.path()),
             Err(StateError::Version { found: 9, .. })
         ));
+
         let mut damaged = good.clone();
         damaged[60] ^= 1;
         std::fs::write(&path, &damaged).unwrap();

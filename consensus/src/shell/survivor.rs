@@ -69,6 +69,7 @@ impl Survivor {
         {
             saved = with_config;
         }
+
         let config = newest(&saved).map_err(|e| StateError::Refused(e.to_string()))?;
         Ok(Survivor {
             dir: dir.to_owned(),
@@ -107,6 +108,7 @@ impl Survivor {
             };
             let transport = QuicTransport::start(options).await?;
             let heard = Arc::new(Heard::default());
+
             transport.register(Channel::Raft, heard.clone());
             transport.configure(incarnation, &MemberList::from(&self.config));
             let inquiry = Message::new(
@@ -125,6 +127,7 @@ impl Survivor {
                 }
                 tokio::time::sleep(INQUIRY_PAUSE).await;
             }
+
             transport.shutdown().await;
             Ok(heard.0.lock().clone())
         })

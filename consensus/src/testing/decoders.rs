@@ -130,6 +130,7 @@ fn raft_message(bytes: &[u8]) -> Option<()> {
                 }
             }
         }
+
         message
             .write_to_bytes()
             .expect("protobuf encodes every message");
@@ -197,6 +198,7 @@ fn membership(bytes: &[u8]) -> Option<()> {
                 Input::Tick,
             ]
         });
+
         for (beat, input) in (0..).zip([Input::Raft(status)].into_iter().chain(messages)) {
             core.step(
                 Instant(0) + Timing::default().heartbeat * beat,
@@ -205,6 +207,7 @@ fn membership(bytes: &[u8]) -> Option<()> {
             );
         }
     }
+
     Some(())
 }
 

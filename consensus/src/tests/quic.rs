@@ -83,6 +83,7 @@ async fn settled(nodes: &[&Running], up: usize) {
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
+
     let views: Vec<_> = nodes
         .iter()
         .map(|n| {
@@ -107,6 +108,7 @@ async fn three_machines_survive_losing_one() {
         .print();
     let token = JoinToken::parse(&token).unwrap();
     let one = run(&dirs[0], at[0]).await;
+
     settled(&[&one], 1).await;
 
     assert_eq!(
@@ -115,8 +117,10 @@ async fn three_machines_survive_losing_one() {
             .unwrap(),
         NodeId(2)
     );
+
     let two = run(&dirs[1], at[1]).await;
     settled(&[&one, &two], 2).await;
+
     // This token is created later, by a node that joined.
     let token = two.token(Duration::from_secs(60), None).await.unwrap();
     for name in ["n2", "N2"] {
@@ -126,12 +130,14 @@ async fn three_machines_survive_losing_one() {
             "{taken:?}"
         );
     }
+
     assert_eq!(
         join(&dirs[2], &token, "n3", &at[2].to_string())
             .await
             .unwrap(),
         NodeId(3)
     );
+
     let three = run(&dirs[2], at[2]).await;
     settled(&[&one, &two, &three], 3).await;
     assert!(
@@ -146,6 +152,7 @@ async fn three_machines_survive_losing_one() {
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
+
     tokio::time::sleep(Duration::from_millis(500)).await;
     let epoch = view(&two).epoch();
     let gone = tokio::time::Instant::now();
@@ -153,6 +160,7 @@ async fn three_machines_survive_losing_one() {
     drop(one);
     settled(&[&two, &three], 2).await;
     assert!(view(&two).epoch() > epoch);
+
     // The time depends on the machine, so it is only printed. The checks above make sure that it
     // happens.
     println!(
@@ -171,6 +179,7 @@ async fn three_machines_survive_losing_one() {
         })
         .await
         .unwrap();
+
     // One node moves to another address.
     one.shutdown().await;
     drop(one);
@@ -184,16 +193,19 @@ async fn three_machines_survive_losing_one() {
         view(&three).config.nodes[&NodeId(1)].addr,
         moved.to_string()
     );
+
     // All nodes stop, and start again with their state.
     for node in [&one, &two, &three] {
         node.shutdown().await;
     }
     drop((one, two, three));
+
     let again = tokio::time::Instant::now();
     let mut nodes = Vec::new();
     for n in 0..3 {
         nodes.push(run(&dirs[n], at[n]).await);
     }
+
     settled(&nodes.iter().collect::<Vec<_>>(), 3).await;
     println!("a restarted cluster recovered after {:?}", again.elapsed());
     for node in &nodes {
@@ -213,6 +225,7 @@ async fn unauthenticated_nodes_are_refused() {
         timing(),
     )
     .unwrap();
+
     let one = run(&dir.path().join("n1"), at[0]).await;
     settled(&[&one], 1).await;
 
@@ -233,6 +246,7 @@ async fn unauthenticated_nodes_are_refused() {
         timing(),
     )
     .unwrap();
+
     let running = run(&dir.path().join("o1"), at[2]).await;
     let mut misled = token.clone();
     misled.members[0].addr.clone_from(&other.members[0].addr);
@@ -278,6 +292,7 @@ async fn unauthenticated_nodes_are_refused() {
         }
         Err(e) => e,
     };
+
     assert!(
         matches!(ended, quinn::ConnectionError::ApplicationClosed(_)),
         "{ended:?}"

@@ -102,6 +102,7 @@ impl World {
             node: NodeId(1),
             voter: true,
         });
+
         let store = Arc::new(MemoryStore::new());
         store.save(bootstrap(config, NodeId(1))).await.unwrap();
         let mut world = World {
@@ -116,6 +117,7 @@ impl World {
             reports: Reports::default(),
             layers: true,
         };
+
         world.start(1);
         world
             .until("n1 is up", |w| w.view(1).is_some_and(|v| v.member))
@@ -138,6 +140,7 @@ impl World {
             world.stores.insert(id, Arc::new(MemoryStore::new()));
             world.start(id);
         }
+
         world.settled(n as usize).await;
         let voters = n.min(if n < 3 {
             1
@@ -202,6 +205,7 @@ impl World {
             timing: Timing::default(),
         })
         .unwrap();
+
         if self.layers {
             let weak = Arc::downgrade(&node);
             let mut view = node.view();
@@ -223,6 +227,7 @@ impl World {
                             node.finish(now.epoch(), layer);
                         }
                     }
+
                     drop(node);
                     if view.changed().await.is_err() {
                         return;
@@ -230,6 +235,7 @@ impl World {
                 }
             });
         }
+
         self.nodes.insert(id, node);
     }
 
@@ -272,11 +278,13 @@ impl World {
             };
             self.nodes[&1].propose(disk).await.unwrap();
         }
+
         tokio::time::sleep(Duration::from_secs(2)).await;
         let config = self.view(1).unwrap().config.clone();
         for id in Vec::from_iter(self.nodes.keys().copied()) {
             self.kill(id, true);
         }
+
         for id in with_disks {
             self.forget(*id).await;
             self.disks.insert(*id, OnDisks::default());
@@ -287,6 +295,7 @@ impl World {
                 Some(Config::clone(&config)),
             );
         }
+
         config
     }
 
@@ -372,6 +381,7 @@ impl World {
                 );
             }
         }
+
         let reports = self.reports.lock();
         for a in &views {
             for b in views.iter().filter(|b| b.epoch() == a.epoch()) {
@@ -404,6 +414,7 @@ impl World {
                     a.epoch(),
                     self.dump()
                 );
+
                 let reported = a.recovered == Layer::Cluster
                     || reports.contains(&(*id, info.incarnation, a.epoch(), a.recovered));
                 assert!(
@@ -437,6 +448,7 @@ impl World {
                 up.join("; ")
             );
         }
+
         text
     }
 }
@@ -458,6 +470,7 @@ async fn one_node_forms_a_cluster() {
         (Epoch(1), Layer::Fs, true)
     );
     assert_eq!(view.config.nodes[&NodeId(1)].recovered, Epoch(1));
+
     let refused = world.nodes[&1]
         .propose(Command::NodeJoin {
             name: "n1".into(),
@@ -482,6 +495,7 @@ async fn any_of_three_nodes_can_propose() {
             })
             .await;
         assert!(matches!(added, Ok(Applied::Disk(_))), "{added:?}");
+
         let seen = world
             .view(id)
             .unwrap()
@@ -491,6 +505,7 @@ async fn any_of_three_nodes_can_propose() {
             .any(|d| d.node == NodeId(id));
         assert!(seen, "applied here when it resolves");
     }
+
     let down = world.nodes[&2]
         .propose(Command::NodesDown {
             nodes: vec![(NodeId(1), Incarnation(9))],
@@ -530,9 +545,11 @@ async fn a_missing_voter_is_replaced() {
         world.view(leader).unwrap().config.nodes[&NodeId(lost)].voter,
         "the voter is not replaced early"
     );
+
     tokio::time::sleep(Duration::from_secs(40)).await;
     let nodes = &world.view(leader).unwrap().config.nodes;
     assert!(nodes[&NodeId(spare)].voter && !nodes[&NodeId(lost)].voter);
+
     // Now another of the old voters can fail as well.
     let other = (1..=4).find(|n| ![spare, lost].contains(n)).unwrap();
     world.kill(other, true);
@@ -596,6 +613,7 @@ async fn one_is_full(seed: u64, leader_is_full: bool) {
     world.full[&full].send_replace(true);
     world.kill(third, true);
     world.start(third);
+
     let serve = |w: &World, id: u32| {
         w.view(id)
             .is_some_and(|v| v.member && v.recovered == Layer::Fs && v.config.up().len() == 2)
@@ -649,6 +667,7 @@ async fn a_quick_restart_costs_one_epoch() {
         })
         .await;
     world.settled(3).await;
+
     let after = world.view(leader).unwrap();
     assert_eq!(after.epoch(), before.epoch().next());
     assert!(
@@ -668,12 +687,14 @@ async fn the_configuration_survives_a_full_restart() {
         })
         .await;
     assert!(added.is_ok());
+
     let epoch = world.view(1).unwrap().epoch();
     for id in 1..=3 {
         let node = world.nodes.remove(&id).unwrap();
         node.shutdown();
         world.net.kill(NodeId(id));
     }
+
     for id in 1..=3 {
         world.start(id);
     }
@@ -720,6 +741,7 @@ impl World {
         ] {
             self.nodes[&node].propose(command).await.unwrap();
         }
+
         for other in self.nodes.keys().filter(|other| **other != node) {
             let disk = Command::DiskAdd {
                 node: NodeId(*other),
@@ -728,6 +750,7 @@ impl World {
             };
             self.nodes[&node].propose(disk).await.unwrap();
         }
+
         self.settled(self.nodes.len()).await;
     }
 
@@ -756,11 +779,13 @@ impl World {
         let took = self
             .until("the others continue", |_| others.iter().all(serves))
             .await;
+
         assert!(took < Duration::from_secs(8), "{took:?}");
         let epoch = || self.view(others.first().unwrap().0).unwrap().epoch();
         let first = epoch();
         self.pass(Duration::from_secs(25)).await;
         assert_eq!(epoch(), first, "the node stays outside");
+
         self.net.heal_all();
         let back = self.settled(self.nodes.len()).await;
         assert_eq!(lives(), before, "no other node was declared dead");
@@ -774,6 +799,7 @@ async fn digests_reveal_a_changed_configuration() {
     let digests = |w: &World| [1, 2, 3].map(|node| w.nodes[&node].findings().digest.unwrap());
     assert_eq!(digests(&world), [digests(&world)[0]; 3]);
     world.kill(3, true);
+
     let mut saved = world.stores[&3].load().unwrap();
     let name = saved
         .snapshot
@@ -786,6 +812,7 @@ async fn digests_reveal_a_changed_configuration() {
     world.start(3);
     world.settled(3).await;
     world.pass(Duration::from_secs(2)).await;
+
     let [one, two, three] = digests(&world);
     assert!(
         one == two && one.index == three.index && one.hash != three.hash,
@@ -813,6 +840,7 @@ async fn the_barrier_awaits_all_nodes_and_layers() {
         .await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(world.view(1).unwrap().recovered, Layer::Cluster);
+
     let two = Arc::clone(&world.nodes[&2]);
     two.finish(Epoch(1), Layer::Mirror);
     two.finish(Epoch(2), Layer::Sld);
@@ -822,6 +850,7 @@ async fn the_barrier_awaits_all_nodes_and_layers() {
         Layer::Cluster,
         "an old report, and one with a gap"
     );
+
     two.finish(Epoch(2), Layer::Mirror);
     world
         .until("n1's earlier report counts", |w| {
@@ -864,6 +893,7 @@ async fn a_failing_store_stops_the_node() {
             self.0.save(batch)
         }
     }
+
     let mut config = Config::default();
     config.apply(&Command::Init {
         cluster: [3; 16],
@@ -877,6 +907,7 @@ async fn a_failing_store_stops_the_node() {
         node: NodeId(1),
         voter: true,
     });
+
     let store = Failing(MemoryStore::new(), Mutex::new(8));
     store.save(bootstrap(config, NodeId(1))).await.unwrap();
     let net = SimNet::new(1);
@@ -892,6 +923,7 @@ async fn a_failing_store_stops_the_node() {
         timing: Timing::quick(),
     })
     .unwrap();
+
     for n in 2..20 {
         let _ = tokio::time::timeout(
             Duration::from_secs(1),
@@ -902,6 +934,7 @@ async fn a_failing_store_stops_the_node() {
         )
         .await;
     }
+
     assert!(node.failure().borrow().is_some());
     assert!(!node.lease_valid());
 }
@@ -915,6 +948,7 @@ async fn malformed_messages_are_ignored() {
         fn receive(&self, _: Peer, _: Message) {}
         fn session_ended(&self, _: NodeId) {}
     }
+
     rogue.register(Channel::Admin, Arc::new(Nobody));
     let mut rng = cluster::prng::Prng::new(1);
     for _ in 0..2000 {
@@ -932,6 +966,7 @@ async fn malformed_messages_are_ignored() {
             Message::new(Bytes::from(bytes)),
         );
     }
+
     tokio::time::sleep(Duration::from_secs(5)).await;
     world.settled(3).await;
 }
@@ -956,6 +991,7 @@ async fn faults(seed: u64, nodes: u32) {
     let mut rng = Rng::new(seed ^ 77);
     let mut tokens = 0u8;
     world.slow = seed.is_multiple_of(2);
+
     // A majority of the nodes keeps its stores.
     let mut may_forget = (nodes - 1) / 2;
     for _ in 0..40 {
@@ -990,6 +1026,7 @@ async fn faults(seed: u64, nodes: u32) {
             }
             _ => world.net.heal_all(),
         }
+
         if let Some(node) = world.nodes.get(&b).cloned() {
             tokens = tokens.wrapping_add(1);
             let command = Command::TokenAdd {
@@ -998,11 +1035,13 @@ async fn faults(seed: u64, nodes: u32) {
             };
             tokio::spawn(async move { node.propose(command).await });
         }
+
         for _ in 0..rng.below(400) {
             tokio::time::sleep(Duration::from_millis(7)).await;
             world.check();
         }
     }
+
     world.net.heal_all();
     for id in 1..=nodes {
         if !world.nodes.contains_key(&id) {

@@ -69,11 +69,13 @@ async fn start_as(node: u32, identity: TlsIdentity) -> Node {
     })
     .await
     .unwrap();
+
     let (send, events) = mpsc::unbounded_channel();
     for channel in Channel::ALL {
         transport.register(channel, Arc::new(Listener(send.clone())));
     }
     transport.watch(Arc::new(Listener(send)));
+
     let addr = PeerAddr {
         addr: transport.local_addr().unwrap().to_string(),
         incarnation: Incarnation(1),
@@ -129,6 +131,7 @@ async fn messages_arrive_in_order_with_their_parts() {
             },
         );
     }
+
     for i in 0..2000u32 {
         let Event::Message(from, life, m) = next(&mut b).await else {
             panic!("a session ended")
@@ -138,6 +141,7 @@ async fn messages_arrive_in_order_with_their_parts() {
         assert!(m.parts.iter().all(|p| p.len() % 4096 == 0));
         assert!(m.parts.concat() == vec![i as u8; 4096 * (i % 4) as usize]);
     }
+
     a.transport
         .send(NodeId(1), Channel::Token, Message::new("to myself"));
     let mut a = a;
@@ -155,11 +159,13 @@ async fn peers_notice_a_transport_shutdown() {
     b.transport
         .send(NodeId(1), Channel::Token, Message::new("x"));
     assert!(matches!(next(&mut a).await, Event::Message(..)));
+
     a.transport
         .send(NodeId(2), Channel::Token, Message::new("y"));
     assert!(matches!(next(&mut b).await, Event::Message(..)));
     b.transport.shutdown().await;
     drop(b);
+
     let mut seen = (false, false);
     while seen != (true, true) {
         match next(&mut a).await {
@@ -175,6 +181,7 @@ async fn unregistered_nodes_need_the_old_authority() {
     let authority = Authority::new([7; 16]).unwrap();
     let other = Authority::new([7; 16]).unwrap();
     let mut a = start_as(1, authority.identity(NodeId(1)).unwrap()).await;
+
     // One certificate is from another authority, and one from the node itself. The third one is
     // valid, but for another node.
     let stranger = start_as(2, other.identity(NodeId(2)).unwrap()).await;
@@ -182,10 +189,12 @@ async fn unregistered_nodes_need_the_old_authority() {
     let pretender = start_as(3, authority.identity(NodeId(4)).unwrap()).await;
     let honest = start_as(5, authority.identity(NodeId(5)).unwrap()).await;
     let mut nodes = [stranger, upstart, pretender, honest];
+
     // No key is registered yet.
     for node in nodes.iter_mut().chain([&mut a]) {
         node.addr.key = None;
     }
+
     let [stranger, upstart, pretender, honest] = &mut nodes;
     introduce(&[&a, stranger, upstart, pretender, honest]);
     for refused in [stranger, upstart, pretender] {
@@ -194,6 +203,7 @@ async fn unregistered_nodes_need_the_old_authority() {
             .send(NodeId(1), Channel::Token, Message::new("let me in"));
         assert_eq!(next(refused).await, Event::Ended(NodeId(1)));
     }
+
     honest
         .transport
         .send(NodeId(1), Channel::Token, Message::new("honest"));
@@ -214,10 +224,12 @@ async fn a_restart_ends_old_sessions() {
         next(&mut b).await,
         Event::Message(NodeId(1), Incarnation(1), _)
     ));
+
     a.transport.configure(Incarnation(2), &VecMap::new().into());
     assert_eq!(next(&mut a).await, Event::Ended(NodeId(2)));
     a.transport
         .send(NodeId(2), Channel::Token, Message::new("second life"));
+
     let message = Event::Message(NodeId(1), Incarnation(2), Message::new("second life"));
     all_of(
         &mut b,
@@ -238,11 +250,13 @@ async fn an_address_is_free_when_shutdown_returns() {
     a.transport
         .send(NodeId(2), Channel::Token, Message::new("x"));
     assert!(matches!(next(&mut b).await, Event::Message(..)));
+
     b.transport
         .send(NodeId(1), Channel::Token, Message::new("y"));
     assert!(matches!(next(&mut a).await, Event::Message(..)));
     let addr = a.transport.local_addr().unwrap();
     a.transport.shutdown().await;
+
     // The test still holds the transport and calls it. Neither may keep the address in use.
     a.transport.configure(
         Incarnation(2),
@@ -251,6 +265,7 @@ async fn an_address_is_free_when_shutdown_returns() {
     a.transport
         .send(NodeId(2), Channel::Token, Message::new("late"));
     std::net::UdpSocket::bind(addr).expect("UDP");
+
     // Bind TCP like the daemon does. Connections that have ended do not block the address.
     tokio::net::TcpListener::bind(addr).await.expect("TCP");
 }
@@ -284,6 +299,7 @@ async fn the_local_message_queue_is_bounded() {
             listener: Listener(send),
         }),
     );
+
     {
         let _closed = mutex.lock().unwrap();
         for _ in 0..200_000 {
@@ -291,11 +307,13 @@ async fn the_local_message_queue_is_bounded() {
                 .send(NodeId(1), Channel::Token, Message::new("too many"));
         }
     }
+
     let mut delivered = 0;
     while next(&mut a).await != Event::Ended(NodeId(1)) {
         delivered += 1;
     }
     assert!(delivered < 200_000);
+
     // The node's other messages were not delayed, and the next session works.
     a.transport
         .send(NodeId(1), Channel::Token, Message::new("again"));
@@ -328,6 +346,7 @@ async fn both_sides_learn_of_early_losses() {
         Incarnation(1),
         &VecMap::from([(NodeId(1), a.addr.clone())]).into(),
     );
+
     // No node listens at this address.
     let nobody = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let elsewhere = PeerAddr {
@@ -345,12 +364,14 @@ async fn both_sides_learn_of_early_losses() {
         Message::new("an answer that somebody waits for"),
     );
     assert_eq!(next(&mut a).await, Event::Ended(NodeId(2)));
+
     // `a` sends nothing more, but now it can reach the peer.
     a.transport.configure(
         Incarnation(1),
         &VecMap::from([(NodeId(2), b.addr.clone())]).into(),
     );
     assert_eq!(next(&mut b).await, Event::Ended(NodeId(1)));
+
     a.transport
         .send(NodeId(2), Channel::Mirror, Message::new("the next"));
     assert_eq!(
@@ -374,6 +395,7 @@ async fn messages_wait_for_their_service() {
     })
     .await
     .unwrap();
+
     let (send, events) = mpsc::unbounded_channel();
     // When the messages of the other channel arrive, the first ones have arrived as well.
     late.register(Channel::Token, Arc::new(Listener(send.clone())));
@@ -387,15 +409,18 @@ async fn messages_wait_for_their_service() {
         events,
         addr,
     };
+
     introduce(&[&a, &b]);
     for channel in [Channel::Mirror, Channel::Token] {
         a.transport
             .send(NodeId(2), channel, Message::new(format!("{channel:?}")));
     }
+
     assert_eq!(
         next(&mut b).await,
         Event::Message(NodeId(1), Incarnation(1), Message::new("Token"))
     );
+
     b.transport
         .register(Channel::Mirror, Arc::new(Listener(send)));
     assert_eq!(
@@ -441,6 +466,7 @@ async fn a_refusing_peer_is_retried_slowly() {
     };
     a.transport
         .configure(Incarnation(1), &VecMap::from([(NodeId(2), addr)]).into());
+
     let mut tethers = 0;
     let _ = tokio::time::timeout(Duration::from_secs(2), async {
         loop {
@@ -472,6 +498,7 @@ async fn certificates_with_other_keys_are_refused() {
     let members = member_list(&[&a, &b], 3);
     a.transport.configure(Incarnation(1), &members);
     forged.transport.configure(Incarnation(1), &members);
+
     // The first message travels over QUIC, the second over TCP.
     for channel in [Channel::Lock, Channel::Mirror] {
         forged
@@ -479,6 +506,7 @@ async fn certificates_with_other_keys_are_refused() {
             .send(NodeId(1), channel, Message::new("forged"));
         assert_eq!(next(&mut forged).await, Event::Ended(NodeId(1)));
     }
+
     b.transport.configure(Incarnation(1), &members);
     b.transport
         .send(NodeId(1), Channel::Token, Message::new("real"));
@@ -493,6 +521,7 @@ async fn peers_refresh_outdated_member_lists() {
     let mut a = start(1).await;
     let b = start(2).await;
     let c = start(3).await;
+
     // Node 1 was away when node 3 joined.
     a.transport
         .configure(Incarnation(1), &member_list(&[&a, &b], 3));
@@ -518,11 +547,13 @@ async fn removed_nodes_learn_of_their_removal() {
         next(&mut a).await,
         Event::Message(NodeId(2), Incarnation(1), Message::new("hello"))
     );
+
     let removed = MemberList {
         epoch: Epoch(2),
         ..member_list(&[&a], 3)
     };
     a.transport.configure(Incarnation(1), &removed);
+
     // The node is refused even on a connection that is already open.
     b.transport
         .send(NodeId(1), Channel::Lock, Message::new("let me in"));
@@ -540,12 +571,14 @@ async fn bulk_data_falls_back_to_quic() {
     // Node 2 is behind a firewall that forwards UDP, and never answers over TCP.
     let _silent = behind_firewall(&a, &mut b, Arc::new(AtomicUsize::new(usize::MAX))).await;
     introduce(&[&a, &b]);
+
     let message = Message {
         head: Bytes::from("blocks"),
         parts: vec![Bytes::from(vec![7; 4096]); 256],
     };
     a.transport
         .send(NodeId(2), Channel::Mirror, message.clone());
+
     let received = loop {
         if let Event::Message(NodeId(1), Incarnation(1), received) = next(&mut b).await {
             break received;
@@ -593,6 +626,7 @@ async fn behind_relay(
         .await
         .unwrap();
     inside.addr.addr = tcp.local_addr().unwrap().to_string();
+
     let [outside, inside] = [outside, inside].map(|node| node.transport.local_addr().unwrap());
     tokio::spawn(async move {
         let mut packet = vec![0; 1 << 16];
@@ -636,6 +670,7 @@ async fn the_sender_measures_lost_packets() {
         !(is_inward && len > 500 && rng.percent(dropped.load(Ordering::Relaxed) as u64))
     };
     let _tcp = behind_relay(&a, &mut b, passes).await;
+
     introduce(&[&a, &b]);
     until_fault(&a, 2, None).await;
     let loss = |node: &Node| {
@@ -646,6 +681,7 @@ async fn the_sender_measures_lost_packets() {
             .max()
             .unwrap_or_default()
     };
+
     for (now, expected) in [
         (45, PacketLoss::SEVERE..PacketLoss(60)),
         (0, PacketLoss(0)..PacketLoss::HIGH),
@@ -673,8 +709,10 @@ async fn a_rejecting_firewall_proves_no_death() {
     let mut b = start(2).await;
     let tcp = behind_firewall(&a, &mut b, Arc::new(AtomicUsize::new(usize::MAX))).await;
     introduce(&[&a, &b]);
+
     let (tether, _) = tcp.accept().await.unwrap();
     until_fault(&a, 2, None).await;
+
     // The firewall resets the tether, and refuses new ones.
     socket2::SockRef::from(&tether)
         .set_linger(Some(Duration::ZERO))

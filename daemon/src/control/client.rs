@@ -183,12 +183,14 @@ fn converse(
     }?;
     let mut line = serde_json::to_vec(&RequestLine::new(request))
         .map_err(|e| NoAnswer::Broken(e.to_string()))?;
+
     line.push(b'\n');
     let mut sent = 0;
     while let Some(rest) = line.get(sent..).filter(|r| !r.is_empty()) {
         sent += linux::socket::send(&stream, rest, fd.as_ref().map(AsFd::as_fd)).map_err(broken)?;
         fd = None;
     }
+
     for line in BufReader::new(stream).lines() {
         let line: AnswerLine = serde_json::from_str(&line.map_err(broken)?)
             .map_err(|e| NoAnswer::Broken(format!("cannot decode its answer: {e}")))?;
@@ -197,6 +199,7 @@ fn converse(
             return Ok(());
         }
     }
+
     Err(NoAnswer::Broken("end of file".into()))
 }
 
@@ -229,6 +232,7 @@ mod tests {
                 None,
             ),
         ];
+
         for (message, cause) in cases {
             let said = if cause == Some(Cause::UnknownRequest) {
                 TOO_OLD.into()

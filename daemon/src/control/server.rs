@@ -73,6 +73,7 @@ impl Server {
             Err(e) if e.kind() != std::io::ErrorKind::NotFound => bail!("{}: {e}", what()),
             _ => {}
         }
+
         let (short, _dir) = linux::socket::short_path(path).context(what)?;
         let listener = UnixListener::bind(short).context(what)?;
         std::fs::set_permissions(
@@ -136,6 +137,7 @@ async fn serve(
         }
         Ok(Err(_)) | Err(_) => return,
     };
+
     let peer = match Peer::of(&stream) {
         Ok(peer) => peer,
         Err(e) => return tracing::warn!("cannot identify a client of the control socket: {e}"),
@@ -207,15 +209,18 @@ async fn read_request(stream: &mut UnixStream) -> Result<(Request, Option<OwnedF
         } else {
             stream.read(&mut buffer).await
         };
+
         let n = read.map_err(|e| e.to_string())?;
         if n == 0 {
             return Err("it ended too soon".into());
         }
+
         line.extend_from_slice(buffer.get(..n).unwrap_or_default());
         if line.len() > REQUEST_BYTES_MAX {
             return Err("it is too long".into());
         }
     }
+
     let line: RequestLine = serde_json::from_slice(&line).map_err(|e| e.to_string())?;
     if line.schema_version != SCHEMA_VERSION {
         return Err(format!(
@@ -270,6 +275,7 @@ mod tests {
         // Longer than a socket address may be.
         let deep = dir.path().join("d".repeat(100)).join("e".repeat(100));
         std::fs::create_dir_all(&deep).unwrap();
+
         let path = deep.join("control.sock");
         let client = Client::new(&path);
         assert!(matches!(
@@ -298,6 +304,7 @@ mod tests {
         let fd = OwnedFd::from(std::fs::File::open(&file).unwrap());
         let answer = client.call_with(Request::Ping, Some(fd), QUICK, |_| steps += 1);
         assert_eq!((answer, steps), (Ok(Answer::done("hello")), 1));
+
         let frozen = client.try_call(Request::Sync, Duration::from_millis(50));
         assert!(matches!(frozen, Err(NoAnswer::TimedOut(_))));
         task.abort();

@@ -30,6 +30,7 @@ fn judge(config: &Config, label: &Label, old: Option<DiskId>) -> Verdict {
     if label.cluster != config.cluster {
         return Verdict::Ask;
     }
+
     let Some((id, _)) = config
         .disks
         .iter()
@@ -41,6 +42,7 @@ fn judge(config: &Config, label: &Label, old: Option<DiskId>) -> Verdict {
             Verdict::Unfinished
         };
     };
+
     let has_copies = config
         .mirrors
         .values()
@@ -81,6 +83,7 @@ impl Commands {
                 wanted.path.display()
             );
         }
+
         let (_, size) = self.take(wanted, None, tell).await?;
         let path = wanted.path.display();
         Ok(format!(
@@ -106,10 +109,12 @@ impl Commands {
             Some(label) => label.uuid,
             None => self.take(wanted, Some(old), tell).await?.0,
         };
+
         self.node.replace_disk(old, &uuid).await?;
         if let Some(path) = old_path {
             self.forget(&path, &uuid)?;
         }
+
         let path = wanted.path.display();
         Ok(format!(
             "{path} replaces {old} and receives all its copies; 'pulsar status' shows the progress"
@@ -138,6 +143,7 @@ impl Commands {
             },
             old,
         )?;
+
         disk.label(config.cluster, uuid, tell).await?;
 
         let settings = Settings::load(&self.config)?;
@@ -148,6 +154,7 @@ impl Commands {
         let size = disk.size();
         let name = path.display().to_string();
         self.node.disk_forgotten(&name);
+
         let options = settings.mirror_options();
         let added = async {
             let disk = OpenDisk::open(disk.keep(), config.cluster, options)
@@ -166,6 +173,7 @@ impl Commands {
             remove_disk(&self.config, &path)?;
             return Err(e);
         }
+
         Ok((uuid, size))
     }
 
@@ -186,6 +194,7 @@ impl Commands {
                 None => unknown.push(path),
             }
         }
+
         Ok(unknown.pop().filter(|_| unknown.is_empty()))
     }
 
@@ -196,6 +205,7 @@ impl Commands {
         if labels.of(path) == Some(*new) {
             return Ok(());
         }
+
         self.node.disk_forgotten(&path.display().to_string());
         settings.disks.retain(|disk| disk.path != path);
         remove_disk(&self.config, path)?;

@@ -31,6 +31,7 @@ impl Commands {
         if label.cluster != config.cluster {
             bail!("{}: it is a disk of another cluster", what());
         }
+
         let Some((id, info)) = config
             .disks
             .iter()
@@ -40,9 +41,11 @@ impl Commands {
                 "the cluster has removed it; to erase it and use it again, run 'pulsar disk add'";
             bail!("{}: {text}", what());
         };
+
         if info.node == me && !info.is_out() {
             bail!("{} is already disk {id} of this node", path.display());
         }
+
         let command = Command::DiskAdopt {
             disk: *id,
             node: me,
@@ -63,9 +66,11 @@ impl Commands {
                 "{id} would become a disk of this node; nothing was changed"
             ));
         }
+
         if let Applied::Refused(why) = Config::clone(&config).apply(&command) {
             return Err(Failure::new(why));
         }
+
         // The disk must be open before the cluster relies on it.
         let settings = Settings::load(&self.config)?;
         let options = settings.mirror_options();
@@ -74,11 +79,13 @@ impl Commands {
             .await
             .context(what)?;
         labels::record(&settings.state_dir, path, label.uuid)?;
+
         let is_new = add_disk(&self.config, path)?;
         let made = self.node.adopt(*id, label.uuid, answers).await;
         if made.is_err() && is_new {
             remove_disk(&self.config, path)?;
         }
+
         let made = made?;
         let name = path.display().to_string();
         self.node.disk_forgotten(&name);
@@ -90,6 +97,7 @@ impl Commands {
                 disk,
             })
             .await?;
+
         self.node.follow(&made, answers, |_| true).await;
         Ok(format!(
             "{id} is now a disk of this node, with all its data"
@@ -116,12 +124,14 @@ impl Commands {
                          settings: {e}"
                     );
                 }
+
                 self.node.events().add(
                     Kind::DiskRemoved,
                     false,
                     format!("disk {name} has left the cluster and is closed"),
                 );
             }
+
             if views.changed().await.is_err() {
                 return;
             }

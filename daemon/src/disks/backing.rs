@@ -24,6 +24,7 @@ pub async fn refuse_pulsar(path: &Path) -> Outcome<()> {
     let Some(mount) = mounts.iter().find(|mount| devices.contains(&mount.device)) else {
         return Ok(());
     };
+
     let path = path.display();
     let dir = mount.dir.display();
     bail!(
@@ -41,6 +42,7 @@ fn devices_below(path: &Path) -> BTreeSet<Device> {
         if !found.insert(device) {
             continue;
         }
+
         let parts = std::fs::read_dir(dir.join("slaves"))
             .into_iter()
             .flatten()
@@ -51,12 +53,14 @@ fn devices_below(path: &Path) -> BTreeSet<Device> {
             .chain(whole)
             .filter_map(|lower| std::fs::read_to_string(lower.join("dev")).ok());
         pending.extend(numbers.filter_map(|number| Device::parse(number.trim_end())));
+
         if let Ok(file) = std::fs::read(dir.join("loop/backing_file")) {
             pending.extend(device_of(Path::new(OsStr::from_bytes(
                 file.strip_suffix(b"\n").unwrap_or(&file),
             ))));
         }
     }
+
     found
 }
 

@@ -44,6 +44,7 @@ pub(crate) async fn look(path: &Path, device: &FileDevice) -> Outcome<Contents> 
         Err(e @ OpenError::Io(_)) => return Err(e).context(what),
         Err(e) => return Ok(Contents::Other(format!("Pulsar data ({e})"))),
     }
+
     Ok(match ask_blkid(path).await {
         Some(Some(known)) => Contents::Other(known),
         // Any data in a file needs confirmation. A device may hold remnants of earlier use, which
@@ -69,6 +70,7 @@ async fn ask_blkid(path: &Path) -> Option<Option<String>> {
         else {
             continue;
         };
+
         return match output.status.code() {
             // Another program of this name may return the same code, but it prints something else.
             Some(0) if String::from_utf8_lossy(&output.stdout).contains("DEVNAME=") => {
@@ -97,6 +99,7 @@ fn in_words(text: &str) -> Option<String> {
             .get("PTTYPE")
             .map(|table| format!("a partition table ({table})"));
     };
+
     let what = match found.get("USAGE") {
         Some(&"filesystem") => "a file system",
         Some(&"raid") => "a member of a RAID, a pool or a volume group",
@@ -155,6 +158,7 @@ fn user_of_file(path: &Path) -> Option<String> {
     {
         return Some("it is used as swap space".into());
     }
+
     let holds = |device: &std::fs::DirEntry| {
         let file = std::fs::read_to_string(device.path().join("loop/backing_file"));
         file.is_ok_and(|file| Path::new(file.trim_end()) == path)
@@ -174,6 +178,7 @@ fn user_of_device(path: &Path) -> Option<String> {
         .filter_map(|entry| entry.file_name().into_string().ok())
         .collect();
     names.insert(name.to_owned());
+
     let is_it = |source: &str| {
         let source = Path::new(source)
             .canonicalize()
@@ -186,6 +191,7 @@ fn user_of_device(path: &Path) -> Option<String> {
                 .is_some_and(|name| names.contains(name))
         })
     };
+
     let find = |file: &str| {
         first_columns(file)
             .into_iter()
@@ -197,6 +203,7 @@ fn user_of_device(path: &Path) -> Option<String> {
     if let Some((source, _)) = find("/proc/swaps") {
         return Some(format!("{source} is used as swap space"));
     }
+
     names.iter().find_map(|name| {
         let holder = entries(&block.join(name).join("holders"))
             .next()?

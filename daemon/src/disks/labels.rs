@@ -155,6 +155,7 @@ fn block_devices() -> Vec<PathBuf> {
             ),
         )
     };
+
     let mut all: Vec<PathBuf> = large.filter_map(device).collect();
     all.sort();
     all
@@ -172,6 +173,7 @@ mod tests {
         labels.set(Path::new("/dev/sdb"), [0; 16]);
         labels.set(Path::new("/srv/a"), [7; 16]);
         labels.save(dir.path()).unwrap();
+
         let mut loaded = Labels::load(dir.path());
         assert_eq!(loaded, labels);
         loaded.keep(&[Path::new("/srv/a")]);

@@ -68,6 +68,7 @@ pub(crate) async fn open_all(
     let mut labels = known.clone();
     let mut opened = Opened::default();
     let mut found = Vec::new();
+
     for disk in &settings.disks {
         let path = &disk.path;
         match open(path, cluster, &known, &mut patience).await {
@@ -88,6 +89,7 @@ pub(crate) async fn open_all(
             Err(why) => opened.unusable.push((path.display().to_string(), why)),
         }
     }
+
     labels.keep(
         &settings
             .disks
@@ -95,11 +97,13 @@ pub(crate) async fn open_all(
             .map(|disk| disk.path.as_path())
             .collect::<Vec<_>>(),
     );
+
     if labels != known
         && let Err(e) = labels.save(&settings.state_dir)
     {
         tracing::warn!("pulsard will not find its disks if their device names change: {e}");
     }
+
     let options = settings.mirror_options();
     // The logs are replayed in parallel, because a hard disk may take a minute for its log.
     let replays: Vec<_> = found
@@ -111,6 +115,7 @@ pub(crate) async fn open_all(
             )
         })
         .collect();
+
     for (name, replay) in replays {
         match replay.await.unwrap_or_else(|e| Err(e.to_string())) {
             Ok((device, config)) => {
@@ -125,6 +130,7 @@ pub(crate) async fn open_all(
             Err(why) => opened.unusable.push((name, why)),
         }
     }
+
     opened
 }
 
@@ -190,6 +196,7 @@ async fn open(
         let is_here = expected.is_none_or(|uuid| here == Some((cluster, uuid)));
         let last = patience.is_zero() || waited >= FOR_COMMANDS && path.exists();
         looks += 1;
+
         let mut places = Vec::new();
         if is_here {
             places.push(path.to_path_buf());
@@ -198,6 +205,7 @@ async fn open(
         {
             places = labels::search(cluster, uuid).await;
         }
+
         // A device that is part of another one shows the same label. It is in use, so it cannot be
         // opened.
         let mut devices = Vec::new();
@@ -208,6 +216,7 @@ async fn open(
                 Err(e) => failed = Some(e),
             }
         }
+
         if devices.len() > 1 {
             let places: Vec<String> = devices
                 .iter()
@@ -218,11 +227,13 @@ async fn open(
                 places.join(" and ")
             ));
         }
+
         if let Some((device, place)) = devices.pop() {
             return check_label(path, device, cluster)
                 .await
                 .map(|device| (device, place));
         }
+
         let may_come = failed
             .as_ref()
             .is_none_or(|e| matches!(e.kind(), ErrorKind::NotFound | ErrorKind::ResourceBusy));
@@ -232,6 +243,7 @@ async fn open(
                 None => open_other(path, cluster, known).await,
             };
         }
+
         tokio::time::sleep(POLL).await;
         waited += POLL;
         *patience = patience.saturating_sub(POLL);

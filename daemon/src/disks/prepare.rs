@@ -115,6 +115,7 @@ pub async fn check(
         }
         (Ok(_), Some(_)) => return refuse("only a new file takes a size; omit it".into()),
     };
+
     let device = Arc::new(open(path).await?);
     if let Some(bytes) = device.large_sectors() {
         return refuse(format!(
@@ -122,9 +123,11 @@ pub async fn check(
              device with sectors of up to 4 KiB"
         ));
     }
+
     let Some(geometry) = usable(device.blocks()) else {
         return refuse(too_small(device.blocks() * BLOCK_SIZE as u64));
     };
+
     if made.0.is_none() {
         let holds = match contents::look(path, &device).await? {
             Contents::Free => None,
@@ -140,6 +143,7 @@ pub async fn check(
                 "it holds {text}. To erase that and use the disk, add --overwrite"
             ));
         }
+
         if path.is_file() && !wanted.sparse {
             let file = OpenOptions::new().write(true).open(path).context(what)?;
             // The space is not filled with zeros here, because the file may hold data and the
@@ -147,6 +151,7 @@ pub async fn check(
             reserve(&file, path, device.blocks() * BLOCK_SIZE as u64).context(what)?;
         }
     }
+
     Ok(Candidate {
         path: stable_name(path),
         device,
@@ -191,6 +196,7 @@ fn not_there(path: &Path) -> String {
              {file}:100G, for example"
         );
     }
+
     if let Some(size) = path
         .file_name()
         .and_then(|name| name.to_str())
@@ -201,6 +207,7 @@ fn not_there(path: &Path) -> String {
              example"
         );
     }
+
     if path.starts_with("/dev") {
         return "there is no such device; 'lsblk' lists the devices of this machine".into();
     }
@@ -213,6 +220,7 @@ pub async fn open(path: &Path) -> Outcome<FileDevice> {
     if let Some(user) = contents::used_for(path) {
         return Err(in_use(user));
     }
+
     let mut waited = Duration::ZERO;
     loop {
         match FileDevice::open(path) {
@@ -233,10 +241,12 @@ fn make_file(path: &Path, size: u64, sparse: bool, tell: &Tell) -> Result<(), St
     if !parent.is_dir() {
         return Err(format!("there is no directory {}", parent.display()));
     }
+
     let size = whole(size);
     if size < least() {
         return Err(too_small(size));
     }
+
     let text = |e: io::Error| e.to_string();
     let file = OpenOptions::new()
         .write(true)
@@ -252,6 +262,7 @@ fn make_file(path: &Path, size: u64, sparse: bool, tell: &Tell) -> Result<(), St
             .and_then(|()| fill(&file, size, &|done| tell("reserving space", done, size)))
             .map_err(text)?;
     }
+
     file.sync_all().map_err(text)?;
     // The file's name must survive a power failure as well.
     File::open(parent)
@@ -280,11 +291,13 @@ fn reserve(file: &File, path: &Path, size: u64) -> Result<bool, String> {
              or add --sparse"
         )
     };
+
     // The check comes first, so that other programs on that file system do not run out of space
     // meanwhile.
     if free < size.saturating_sub(has) {
         return Err(no_space());
     }
+
     loop {
         let length = i64::try_from(size).map_err(|_| no_space())?;
         match fallocate(file, FallocateFlags::empty(), 0, length) {
@@ -324,16 +337,19 @@ fn stable_name_in(names: &Path, path: &Path) -> PathBuf {
     else {
         return path.into();
     };
+
     let links = std::fs::read_dir(names)
         .into_iter()
         .flatten()
         .flatten()
         .filter_map(|entry| entry.file_name().into_string().ok());
+
     // Some links are named after the disk's contents, which are about to change.
     let lasting = links.filter(|name| {
         !name.starts_with("lvm-pv-uuid-")
             && names.join(name).canonicalize().is_ok_and(|d| d == device)
     });
+
     // People recognize a model and serial number more easily than a plain number.
     let is_number = |name: &str| {
         ["wwn-", "nvme-eui.", "nvme-uuid.", "dm-uuid-", "md-uuid-"]
@@ -375,6 +391,7 @@ impl Candidate {
                 .context(what)?
                 .context(what)?;
         }
+
         let measured = Measured {
             device: self.device.clone(),
             geometry: self.geometry,
@@ -474,11 +491,13 @@ mod tests {
         for name in ["wwn-0x5", "lvm-pv-uuid-1", "ata-Disk_of_7_TB", "ata-Disk_7"] {
             std::os::unix::fs::symlink(device, dir.path().join(name)).unwrap();
         }
+
         std::os::unix::fs::symlink("/dev/zero", dir.path().join("ata-1")).unwrap();
         assert_eq!(
             stable_name_in(dir.path(), device),
             dir.path().join("ata-Disk_7")
         );
+
         // Keep a link that the user chose.
         let chosen = dir.path().join("wwn-0x5");
         assert_eq!(stable_name_in(dir.path(), &chosen), chosen);
@@ -518,10 +537,12 @@ mod tests {
             };
             check(&wanted, &tell, |_| Verdict::Ask).await
         };
+
         let said =
             |checked: Outcome<Candidate>| checked.err().map(|e| e.message).unwrap_or_default();
         assert!(said(check("large", Some(1 << 50)).await).contains("free"));
         assert!(said(check("small", Some(1 << 20)).await).contains("too small"));
+
         drop(check("dropped", Some(least())).await.unwrap());
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
         let kept = check("kept", Some(least())).await.unwrap();
@@ -530,6 +551,7 @@ mod tests {
             least(),
             "its space is reserved"
         );
+
         drop(kept.keep());
         // A repeated command finds the file that it has created.
         drop(check("kept", Some(least())).await.unwrap());

@@ -63,6 +63,7 @@ pub(super) async fn start(
         mounts: handed,
         sockets,
     } = inherited.unwrap_or_default();
+
     // The lock of the state directory keeps a second daemon out.
     let state =
         state::open(&settings.state_dir).context(|| "cannot use the state directory".into())?;
@@ -82,6 +83,7 @@ pub(super) async fn start(
             Outcome::Ok((held, opened))
         } => opened?,
     };
+
     let open_files = opens
         .values()
         .flat_map(Opens::objects)
@@ -105,6 +107,7 @@ pub(super) async fn start(
         &left.held,
     )
     .await?;
+
     keep_up(&node, &settings, &running);
     let mounts = Mounts::new(node.clone(), &settings, fd_keepers);
     let commands = commands(
@@ -117,6 +120,7 @@ pub(super) async fn start(
         sockets,
     );
     run_hooks(&commands, &running);
+
     let server = Server::bind(&settings.control)?;
     let stopped = commands.stop.subscribe();
     monitor::start(&commands, &settings);
@@ -128,6 +132,7 @@ pub(super) async fn start(
             env!("CARGO_PKG_VERSION")
         ),
     );
+
     // From now on the daemon accepts mount requests. If systemd started the daemon, it waits for
     // this message.
     if let Err(e) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
@@ -136,6 +141,7 @@ pub(super) async fn start(
     if let Some(text) = failed_handover {
         commands.mounts.note_failed_handover(text);
     }
+
     let restore = restore(&commands, &settings, left);
     node.spawn(commands.clone().follow_leavers());
     node.spawn(commands.clone().follow_replicas());
@@ -178,15 +184,18 @@ async fn wait_for_address(listen: SocketAddr, has_fd_keepers: bool) -> Outcome<(
                 listen.ip()
             );
         }
+
         if patience.is_some_and(|patience| waited >= patience) {
             bail!(
                 "listen = \"{listen}\": this machine has no such address; 'ip address' lists its \
                  addresses"
             );
         }
+
         tokio::time::sleep(POLL).await;
         waited += POLL;
     }
+
     Ok(())
 }
 
@@ -239,6 +248,7 @@ async fn start_node(
         inherited,
     })
     .await?;
+
     let _ = node.name.set(running.identity.name.clone());
     loss_notes::hand_to(
         &node,
@@ -250,6 +260,7 @@ async fn start_node(
     for (path, why) in opened.unusable {
         node.disk_failed(path, why);
     }
+
     for text in opened.moved {
         node.events().add(Kind::Daemon, false, text);
     }
@@ -318,6 +329,7 @@ fn commands(
             .map(|mounts| mounts.list())
             .unwrap_or_default()
     });
+
     let machine = consent::machine(node, &mounts, settings, address, is_started_by_systemd());
     machine.listeners.inherit(
         sockets
@@ -367,6 +379,7 @@ fn restore(
     let services = commands.services.clone();
     let calls = commands.node.sld().calls().clone();
     mounts.note_fd_keepers(&handed, &held);
+
     let restarts = units::restart_blocked(
         settings.clone(),
         mounts.blocklist.clone(),

@@ -30,12 +30,14 @@ impl Daemon {
         self.restore.abort();
         node.events()
             .add(Kind::Daemon, false, "pulsard is stopping");
+
         let began = if let Cause::FailedRestart(asked) = cause {
             asked
         } else {
             self.running.cluster.now()
         };
         self.commands.services.close().await;
+
         let time_left = END_TIME_MAX.saturating_sub(self.running.cluster.now().since(began));
         let written = node.written();
         tokio::select! {
@@ -45,9 +47,11 @@ impl Daemon {
                 tracing::warn!("the clean shutdown took too long, and pulsard stops without finishing it; acknowledged data is safe");
             }
         }
+
         let told = *node.events().newest().borrow();
         let has_lost = written.tell_lost(node).await;
         loss_notes::save_at_last(node, &self.settings).await;
+
         // Until here, the descriptor keepers would have reported a crash during the last flush.
         // After a failed start, they keep the mounts for the next daemon.
         if !matches!(cause, Cause::Failed(_)) || mounts.leave_untouched().await.is_none() {
@@ -56,11 +60,13 @@ impl Daemon {
         if has_lost {
             self.tell_of_loss(&node.events().since(told)).await;
         }
+
         if matches!(cause, Cause::Left) {
             // The connections close after this, and only then does the cluster consider this node
             // gone.
             put_aside(&self.commands.config, &self.settings)?;
         }
+
         if tokio::time::timeout(LEAVE_TIME_MAX, self.running.shutdown())
             .await
             .is_err()
@@ -69,6 +75,7 @@ impl Daemon {
                 "the connections did not close in time, and pulsard stops without waiting for them"
             );
         }
+
         for file in pid_files(&self.settings) {
             let _ = std::fs::remove_file(file);
         }
@@ -132,6 +139,7 @@ fn put_aside(config: &Path, settings: &Settings) -> Outcome<()> {
         settings.state_dir.join(RECORD_FILE),
         state.join(RECORD_FILE),
     );
+
     // The driver ends without this file, which can hold a token of Kubernetes.
     let _ = std::fs::remove_file(crate::volumes::Driver::of(settings).settings);
     let mut name = config.as_os_str().to_owned();

@@ -78,6 +78,7 @@ async fn answer(
     else {
         return Ok(());
     };
+
     let found = match path {
         Ok(path) => monitor.get(&path).await.ok_or(UNKNOWN),
         Err(refusal) => Err(refusal),
@@ -97,10 +98,12 @@ async fn answer(
     } else {
         &body
     };
+
     ticket
         .wait_for_client(stream.write_all((head + body).as_bytes()))
         .await??;
     stream.shutdown().await?;
+
     // Unread input would reset the connection, and the client could lose the answer.
     ticket
         .wait_for_client(tokio::io::copy(&mut stream, &mut tokio::io::sink()))
@@ -124,6 +127,7 @@ fn path_of(request: &Head<'_>, local: bool) -> Result<String, Refusal> {
     if !matches!(request.method, Some("GET" | "HEAD")) {
         return Err(READ_ONLY);
     }
+
     // A web site could point its own name to 127.0.0.1, and read the page through a visitor's
     // browser.
     if local
@@ -131,6 +135,7 @@ fn path_of(request: &Head<'_>, local: bool) -> Result<String, Refusal> {
     {
         return Err(FOREIGN);
     }
+
     Ok(request
         .path
         .and_then(|path| path.split('?').next())

@@ -96,6 +96,7 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
         writes_accepted,
         ..
     } = status;
+
     for (question, answer) in [
         ("data_safe", data_safe),
         ("can_lose_node", can_lose_node),
@@ -108,6 +109,7 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
             number(answer.level),
         );
     }
+
     for (key, answer) in &status.can_lose_domain {
         let help = "Whether all nodes with one value of this label can be lost now.";
         out.gauge(
@@ -117,10 +119,12 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
             answer.level == Level::Ok,
         );
     }
+
     if let Some(answer) = &status.can_heal_node {
         let help = "Whether the other nodes have room for the copies of any one node.";
         out.gauge("can_heal_node", help, &[cluster], answer.level == Level::Ok);
     }
+
     // The worst problem of each code comes last, and stays.
     let problems: BTreeMap<&str, Level> = status
         .problems
@@ -136,6 +140,7 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
             number(level),
         );
     }
+
     out.gauge("epoch", "The current epoch.", &[cluster], status.epoch);
     let left: u64 = status.resync.iter().map(|copy| copy.left_bytes).sum();
     out.gauge(
@@ -144,6 +149,7 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
         &[cluster],
         left,
     );
+
     let behind = status
         .mirrors
         .iter()
@@ -156,6 +162,7 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
         &[cluster],
         behind as u64,
     );
+
     for node in &status.nodes {
         out.gauge(
             "node_up",
@@ -164,6 +171,7 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
             node.up,
         );
     }
+
     for disk in &status.disks {
         let labels = [
             cluster,
@@ -189,6 +197,7 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
             disk.used_bytes,
         );
     }
+
     for service in &status.services {
         let labels @ [_, name, _] = [cluster, ("name", &service.name), ("seat", &service.group)];
         let own =
@@ -215,6 +224,7 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
                 state == ServiceState::Running,
             );
         }
+
         if let Some(count) = service.disagreements {
             let current = service
                 .members
@@ -234,6 +244,7 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
                 count,
             );
         }
+
         for part in &service.partitions {
             let labels = [cluster, name, ("seat", &part.group)];
             out.gauge("kv_keys", "The keys of the partition.", &labels, part.keys);
@@ -245,6 +256,7 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
                 part.max_bytes,
             );
         }
+
         let is_wanted = !matches!(service.state, ServiceState::Stopped | ServiceState::Done);
         out.gauge(
             "seat_wanted",
@@ -252,6 +264,7 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
             &labels,
             is_wanted,
         );
+
         if let Some(at) = service
             .checkpoint_at
             .filter(|_| service.state != ServiceState::Done)
@@ -264,6 +277,7 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
                 age,
             );
         }
+
         out.counter(
             "seat_starts_total",
             "The starts of the service on all nodes.",
@@ -271,6 +285,7 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
             service.starts,
         );
     }
+
     for volume in &status.volumes {
         let labels = [cluster, ("fs", &volume.fs), ("volume", &volume.name)];
         if let Some(used) = volume.used_bytes {
@@ -281,6 +296,7 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
                 used,
             );
         }
+
         if let Some(size) = volume.size_bytes {
             out.gauge(
                 "volume_size_bytes",
@@ -289,6 +305,7 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
                 size,
             );
         }
+
         out.gauge(
             "volume_nodes",
             "The nodes that use the volume.",
@@ -296,18 +313,21 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
             volume.nodes.len() as u64,
         );
     }
+
     for fs in &status.filesystems {
         let labels = [cluster, ("fs", &fs.name)];
         out.gauge("fs_size_bytes", "The usable size.", &labels, fs.size_bytes);
         if let Some(used) = fs.used_bytes {
             out.gauge("fs_used_bytes", "The space in use.", &labels, used);
         }
+
         out.gauge(
             "fs_snapshots",
             "The number of snapshots.",
             &labels,
             fs.snapshots.count,
         );
+
         if let Some(age) = fs.snapshots.age_s {
             out.gauge(
                 "snapshot_age_seconds",
@@ -316,6 +336,7 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
                 age,
             );
         }
+
         of_sites(out, labels, &fs.snapshots);
     }
 }
@@ -334,6 +355,7 @@ fn of_sites(
         &labels,
         is_replica,
     );
+
     if let Some(age) = summary.received_s {
         out.gauge(
             "received_age_seconds",
@@ -342,6 +364,7 @@ fn of_sites(
             age,
         );
     }
+
     for replica in &summary.replicas {
         let target = ("target", &*replica.target);
         let lacks = replica.health.lacks;
@@ -351,6 +374,7 @@ fn of_sites(
             &[cluster, fs, target],
             replica.lag_s,
         );
+
         for state in ReplicaState::ALL {
             let labels = [cluster, fs, target, ("state", state.name())];
             out.gauge(
@@ -360,6 +384,7 @@ fn of_sites(
                 state == replica.health.state,
             );
         }
+
         let counts = [
             ("files", lacks.files),
             ("owners", lacks.owners),
@@ -396,6 +421,7 @@ pub(super) fn of_quotas(cluster: &str, quotas: &Fullest) -> String {
             ("kind", kind),
             ("id", &id),
         ];
+
         if let Some(limit) = account.limit_bytes {
             out.gauge(
                 "quota_used_bytes",
@@ -410,6 +436,7 @@ pub(super) fn of_quotas(cluster: &str, quotas: &Fullest) -> String {
                 limit,
             );
         }
+
         if let Some(limit) = account.limit_files {
             out.gauge(
                 "quota_used_files",
@@ -425,6 +452,7 @@ pub(super) fn of_quotas(cluster: &str, quotas: &Fullest) -> String {
             );
         }
     }
+
     out.0.into_values().collect()
 }
 
@@ -466,6 +494,7 @@ fn of_node(out: &mut Metrics, status: &Status, work: &Work) {
         &me,
         status.cached_bytes,
     );
+
     for (peer, percent) in status
         .nodes
         .iter()
@@ -482,6 +511,7 @@ fn of_node(out: &mut Metrics, status: &Status, work: &Work) {
             f64::from(percent) / 100.0,
         );
     }
+
     for disk in status.disks.iter().filter(|disk| disk.node == status.node) {
         let Some(errors) = disk.facts.errors else {
             continue;
@@ -505,6 +535,7 @@ fn of_node(out: &mut Metrics, status: &Status, work: &Work) {
             );
         }
     }
+
     for meter in &work.meters {
         let labels @ [.., layer, op] = [
             cluster,
@@ -518,6 +549,7 @@ fn of_node(out: &mut Metrics, status: &Status, work: &Work) {
             &labels,
             meter.bytes,
         );
+
         let mut times = out.metric(
             "histogram",
             "op_duration_seconds",
@@ -529,6 +561,7 @@ fn of_node(out: &mut Metrics, status: &Status, work: &Work) {
                 meter.faster_than(micros),
             )
         });
+
         for (bound, count) in buckets.into_iter().chain([("+Inf".into(), meter.count())]) {
             times.sample(
                 "_bucket",
@@ -536,6 +569,7 @@ fn of_node(out: &mut Metrics, status: &Status, work: &Work) {
                 count,
             );
         }
+
         times.sample("_sum", &labels, meter.ended_nanos as f64 / 1e9);
         times.sample("_count", &labels, meter.count());
     }
@@ -579,6 +613,7 @@ mod tests {
                 ..Default::default()
             },
         );
+
         let text = render(&assess(&view(config), &facts()), &Work::default());
         let states = Vec::from_iter(
             text.lines()

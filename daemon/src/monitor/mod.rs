@@ -91,6 +91,7 @@ pub(super) fn start(commands: &Arc<Commands>, settings: &Settings) {
             format!("only root can run 'pulsar status': {e}"),
         ),
     }
+
     let wanted = match &settings.http {
         None => None,
         Some(Http::At(address)) => Some(address.clone()),
@@ -156,12 +157,14 @@ impl Monitor {
         {
             return fresh.clone();
         }
+
         let scrub = timeout(SCRUB_TIME_MAX, node.scrub(TaskAction::Status));
         let (mut status, work, scrub) = tokio::join!(self.commands.status(), node.work(), scrub);
         status
             .problems
             .iter_mut()
             .for_each(node::report::status::Problem::hide_names);
+
         let tasks = scrub
             .into_iter()
             .flatten()
@@ -175,6 +178,7 @@ impl Monitor {
         let mut events: Vec<Event> = events.map(without_names).collect();
         events.dedup_by(|a, b| a.text == b.text);
         events.truncate(EVENTS_MAX);
+
         let snapshot = Snapshot {
             status,
             rates: Report::new(

@@ -86,6 +86,7 @@ impl Quotas {
         state.send_if_modified(|state| {
             has_volumes && !std::mem::replace(&mut state.has_volumes, true)
         });
+
         let is_due = |state: &State| {
             !state.is_reading
                 && state
@@ -110,6 +111,7 @@ impl Quotas {
                         .await
                         .unwrap_or_default();
                 }
+
                 let last = Some(Arc::new(Reading {
                     ended: Instant::now(),
                     accounts,
@@ -122,6 +124,7 @@ impl Quotas {
                 });
             });
         }
+
         state.subscribe()
     }
 
@@ -142,6 +145,7 @@ impl Quotas {
                     .map(|reading| (name.clone(), reading.fullest.clone())),
             );
         }
+
         fullest
     }
 
@@ -164,6 +168,7 @@ impl Quotas {
             let Some(reading) = newest(state, until, AGE_MAX).await else {
                 continue;
             };
+
             let mut nodes = BTreeMap::<u64, BTreeSet<String>>::new();
             for tenancy in node
                 .tenancies(id)
@@ -172,6 +177,7 @@ impl Quotas {
             {
                 nodes.entry(tenancy.dir).or_default().insert(tenancy.node);
             }
+
             let describe = |account: QuotaStatus| {
                 let Subject::Directory(dir) = account.subject else {
                     return None;
@@ -190,6 +196,7 @@ impl Quotas {
                     lacks_limit: false,
                 })
             };
+
             all.extend(
                 reading
                     .accounts
@@ -199,6 +206,7 @@ impl Quotas {
             );
             all.extend(reading.without_quota.iter().cloned());
         }
+
         all.sort_by(|a, b| (&a.fs, &a.name).cmp(&(&b.fs, &b.name)));
         all
     }
@@ -216,6 +224,7 @@ impl Quotas {
         let Some((id, _)) = config.fs_named(name) else {
             bail!("there is no such file system; see 'pulsar fs list'")
         };
+
         let list = |accounts: &Accounts| {
             accounts.of_user(
                 peer.uid,
@@ -227,6 +236,7 @@ impl Quotas {
         if config.snapshots_of(id).quota_file.is_none() {
             return Ok(list(&Accounts::default()));
         }
+
         let reading = newest(
             self.renew(node, id, name, false),
             Instant::now() + USER_WAIT,

@@ -58,6 +58,7 @@ impl Anchor {
             .arg0(NAME)
             .arg(&self.dir)
             .arg(std::path::absolute(&self.socket)?);
+
         let status = command
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -96,6 +97,7 @@ impl Anchor {
             .collect();
         let what = || format!("cannot listen on {}", self.socket.display());
         self.dismiss();
+
         let listener = short_path(&self.socket)
             .and_then(|(short, _directory)| UnixListener::bind(short))
             .context(what)?;
@@ -122,6 +124,7 @@ impl Anchor {
             {
                 return Ok(());
             }
+
             // One look can miss a mount while the table changes.
             misses = if has_mount() { 0 } else { misses + 1 };
             if misses == 2 {
@@ -129,6 +132,7 @@ impl Anchor {
                 return Ok(());
             }
         }
+
         let _daemon = listener.accept().context(what)?;
         for (dir, copy) in copies {
             let flags =
@@ -139,6 +143,7 @@ impl Anchor {
                 open(dir).and_then(|place| move_mount(copy, "", place, "", flags)),
             );
         }
+
         Ok(())
     }
 }

@@ -51,12 +51,14 @@ pub fn main() -> Outcome<()> {
         .try_clone_to_owned()
         .context(what)?;
     let child = Detached(mount).wait(&dir).context(what)?;
+
     if table::mounted_at(&dir)?.map(|there| there.device) != cover {
         bail!(
             "a user has changed the mounts on {} meanwhile",
             dir.display()
         );
     }
+
     if cover.is_some() {
         child.replace(&dir)
     } else {

@@ -78,6 +78,7 @@ pub(super) fn of(own: &Mounted, nested: &BTreeSet<u32>, driver: &Driver) -> Vec<
             if is_drivers(mount, pid == std::process::id()) {
                 continue;
             }
+
             let inner = Vec::from_iter(
                 all.iter()
                     .filter(|inner| inner.ids.1 == mount.ids.0 && inner.ids != mount.ids),
@@ -91,6 +92,7 @@ pub(super) fn of(own: &Mounted, nested: &BTreeSet<u32>, driver: &Driver) -> Vec<
             else {
                 continue;
             };
+
             let obstacle = if !inner.is_empty() || nested.contains(&mount.ids.0) {
                 Some("it has mounts inside")
             } else {
@@ -116,6 +118,7 @@ pub(super) fn of(own: &Mounted, nested: &BTreeSet<u32>, driver: &Driver) -> Vec<
             });
         }
     }
+
     found
 }
 
@@ -152,6 +155,7 @@ pub fn doomed(settings: &Settings, unmounts: bool) -> Vec<String> {
             .iter()
             .any(|known| known.dir == mount.dir && known.is(mount))
     });
+
     let binds = own
         .iter()
         .flat_map(|own| of(own, &nested, &Driver::of(settings)))
@@ -238,6 +242,7 @@ mod tests {
                 Some("0123456789ab")
             );
         }
+
         assert_eq!(container("0::/lxc.payload.web/init.scope\n"), Some("web"));
         assert_eq!(
             container("0::/machine.slice/systemd-nspawn@mail.service/payload\n"),

@@ -114,6 +114,7 @@ impl MountBlocklist {
                 });
             }
         }
+
         let groups = found
             .refused
             .clone()
@@ -151,6 +152,7 @@ impl MountBlocklist {
                     .or_default()
                     .extend(server.blocked().into_iter().map(describe));
             }
+
             let mut found = self.found.lock();
             for unit in groups.iter().filter_map(|(_, group)| units::unit_of(group)) {
                 found.blocked_units.add(unit);
@@ -158,6 +160,7 @@ impl MountBlocklist {
             found
                 .refused
                 .retain(|_, at| begun.saturating_sub(*at) < REFUSAL);
+
             let free_space = REFUSED_MAX.saturating_sub(found.refused.len());
             found.refused.extend(
                 groups
@@ -176,6 +179,7 @@ impl Found {
         if begun < self.as_of {
             return;
         }
+
         for unit in programs
             .values()
             .flatten()
@@ -183,12 +187,14 @@ impl Found {
         {
             self.blocked_units.add(unit);
         }
+
         for programs in programs.values_mut() {
             programs
                 .sort_by_key(|(program, _)| (program.pid, !program.was_refused, program.reason));
             programs.dedup_by_key(|(program, _)| program.pid);
             programs.truncate(LISTED_MAX);
         }
+
         self.programs = programs;
         self.as_of = begun;
     }

@@ -29,6 +29,7 @@ impl Mounts {
         });
         let mounts = mounts.collect();
         let is_restoring = !state.has_restored;
+
         Broken {
             schema_version: SCHEMA_VERSION,
             more,
@@ -54,6 +55,7 @@ impl Mounts {
             }
             tokio::time::sleep(LOOK).await;
         }
+
         Answer::Broken(self.broken(false))
     }
 }

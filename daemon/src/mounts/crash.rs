@@ -51,6 +51,7 @@ impl Held {
                     recorded,
                 })
         };
+
         fd_keepers
             .find(&inherited)
             .into_iter()
@@ -105,6 +106,7 @@ impl Mounts {
             .clone();
         let fs = &mounted.fs;
         let dir = mounted.dir.display();
+
         match self
             .revive(Held {
                 mounted: mounted.clone(),
@@ -151,6 +153,7 @@ impl Mounts {
         // unmount.
         self.until_recovered().await?;
         self.server(mounted.source().fs).await?;
+
         let (_, fs) = self.node.filesystem(mounted.source().fs).await?;
         block_in_place(|| fd_keeper.take()).context(what)?;
         let refused = self.fd_keepers.take_refused_units(fd_keeper.process());
@@ -163,6 +166,7 @@ impl Mounts {
             .0
             .reclaim(claims, Box::pin(self.node.grants_after(inherited.epoch())))
             .await;
+
         lost.extend(inherited.spoiled());
         let _recorded = Inherited::new(&self.node, mounted.source().fs, recorded);
         let session = Session {

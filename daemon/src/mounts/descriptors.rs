@@ -36,6 +36,7 @@ pub(crate) fn close_strays() {
         };
         *number > 2 && !info.is_empty() && (!has_heritage || is_in_mount())
     };
+
     for number in linux::procfs::descriptors()
         .unwrap_or_default()
         .into_iter()
@@ -63,6 +64,7 @@ pub(crate) fn exec(program: &Path, fds: &Named) -> io::Error {
         VARIABLE,
         serde_json::json!([std::process::id(), numbers]).to_string(),
     );
+
     match fds
         .iter()
         .try_for_each(|(_, fd)| fcntl(fd, FcntlArg::F_SETFD(FdFlag::empty())).map(drop))
@@ -95,6 +97,7 @@ pub(crate) fn take_inherited() -> Named {
         // If systemd kept them, programs would wait forever after a crash.
         let _ = sd_notify::notify(&[NotifyState::FdStoreRemove, NotifyState::FdName(name)]);
     }
+
     let passed: Option<(u32, Vec<(RawFd, String)>)> = std::env::var(VARIABLE)
         .ok()
         .and_then(|text| serde_json::from_str(&text).ok());

@@ -86,6 +86,7 @@ impl MountFds {
         let fuse = descriptor()?;
         let mount_state = descriptor()?;
         let mut length = [0; 4];
+
         socket.read_exact(&mut length)?;
         let mut label = vec![0; u32::from_le_bytes(length) as usize];
         socket.read_exact(&mut label)?;
@@ -158,6 +159,7 @@ impl FdKeepers {
             .recursive(true)
             .mode(0o700)
             .create(&self.directory)?;
+
         let (socket, theirs) = UnixStream::pair()?;
         // This path leads to the running program, even if an upgrade has replaced its file.
         Command::new("/proc/self/exe")
@@ -168,6 +170,7 @@ impl FdKeepers {
             .stdin(OwnedFd::from(theirs))
             .stdout(Stdio::null())
             .status()?;
+
         let mut pid = [0; 4];
         socket.set_read_timeout(Some(ANSWER_MAX))?;
         (&socket).read_exact(&mut pid).map_err(silent)?;
@@ -317,6 +320,7 @@ pub fn main() -> io::Result<()> {
     ) else {
         return Err(io::Error::other("only pulsard starts this program"));
     };
+
     // The daemon then has no child to wait for, and signals to its process group miss the
     // descriptor keeper.
     nix::unistd::daemon(false, true)?;
@@ -324,10 +328,12 @@ pub fn main() -> io::Result<()> {
     let daemon = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let process = Process::this();
     (&daemon).write_all(&process.pid.to_ne_bytes())?;
+
     let mount_fds = MountFds::receive(&daemon)?;
     let path = Path::new(&directory).join(name_of(process));
     let listener = short_path(&path).and_then(|(short, _directory)| UnixListener::bind(short))?;
     listener.set_nonblocking(true)?;
+
     let holding = Holding {
         mount_fds,
         listener,
@@ -335,6 +341,7 @@ pub fn main() -> io::Result<()> {
         patience: Duration::from_secs(seconds),
     };
     let held = holding.run(daemon);
+
     // The socket stays until the note exists, so a daemon that starts now finds one of them.
     if held.is_err()
         && let Some((note, state_dir)) = Note::of(&holding.mount_fds).zip(args.next())
@@ -343,6 +350,7 @@ pub fn main() -> io::Result<()> {
         let what = "a crash of pulsard has lost data, and the state directory takes no note of it";
         let _ = writeln!(std::io::stderr(), "{NAME}: {what}: {error}");
     }
+
     let _ = std::fs::remove_file(&path);
     match held {
         // The mount is gone.
@@ -371,6 +379,7 @@ impl Holding<'_> {
             if heard.ends_with(&[RELEASE]) {
                 return Ok(());
             }
+
             let mut held_requests =
                 HeldRequests::open(&self.mount_fds.fuse, &self.mount_fds.mount_state, &suspects)?;
             let mut refused = BlockedUnits::default();
@@ -394,6 +403,7 @@ impl Holding<'_> {
         let clock = BootClock::default();
         let mut next = None::<UnixStream>;
         let mut waited = Duration::ZERO;
+
         // Without its socket, no daemon could find this descriptor keeper.
         while waited < self.patience && self.path.exists() {
             held_requests.release_signalled();
@@ -405,6 +415,7 @@ impl Holding<'_> {
                     refused.add_at(unit, units::now());
                 }
             }
+
             match next.take().or_else(|| self.greet()) {
                 Some(mut daemon) => match daemon.read(&mut [0]) {
                     Ok(1) => return daemon.set_nonblocking(false).map(|()| daemon),
@@ -413,6 +424,7 @@ impl Holding<'_> {
                 },
                 None => waited += clock.now().since(began),
             }
+
             if crashed
                 .take_if(|_| waited >= EXIT_MAX)
                 .is_some_and(Process::alive)
@@ -420,6 +432,7 @@ impl Holding<'_> {
                 held_requests.clear();
             }
         }
+
         Err(io::Error::other(
             "pulsard has not come back, so its mount returns errors from now on",
         ))

@@ -76,9 +76,11 @@ impl Mounts {
         if let Some(previous) = hold.fd_keeper.take() {
             self.fd_keepers.retire(previous.process());
         }
+
         let Some((fd_keeper, mount_state)) = started else {
             return Ok(());
         };
+
         let fd_keeper = fd_keeper?;
         let mount_fds = MountFds {
             fuse: hold.fuse.try_clone()?,
@@ -109,12 +111,14 @@ impl Mounts {
                     .fd_keeper
                     .as_ref()
                     .is_none_or(|fd_keeper| !self.fd_keepers.has(fd_keeper));
+
                 // Commands end the descriptor keepers just before the daemon, so it takes two looks
                 // to miss one.
                 let was_missed = std::mem::replace(&mut hold.is_missed, is_missing);
                 if !(is_missing && was_missed) {
                     continue;
                 }
+
                 let had_one = hold.fd_keeper.is_some();
                 match self.renew(hold) {
                     Ok(()) if hold.fd_keeper.is_some() => {

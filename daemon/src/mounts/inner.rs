@@ -55,6 +55,7 @@ impl Mounts {
                 }
             });
         }
+
         starting.join_all().await;
     }
 
@@ -74,6 +75,7 @@ impl Mounts {
             tokio::task::block_in_place(|| fuse::remount(dir, &options.parsed))
                 .context(|| "it stays read-only".into())?;
         }
+
         for gone in before.difference(&table::inner(dir)?) {
             let text = format!(
                 "the mount on {gone:?} is gone, and programs see the directory below it; mount it \

@@ -64,6 +64,7 @@ impl Note {
         else {
             return Some(Note::unbounded(Cause::Crash));
         };
+
         let unsaved = mount_state.unsaved();
         let file = |(ino, generation): (&u64, &Option<u64>)| LostFile {
             inode: *ino,
@@ -76,6 +77,7 @@ impl Note {
             &mounted.fs,
             unsaved.iter().map(file).collect(),
         );
+
         // A daemon crashes only once, and all its mount states of a file system have the same
         // inodes.
         let identity = format!(

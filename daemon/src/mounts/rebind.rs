@@ -65,6 +65,7 @@ impl Mounts {
         let Some(Device(major, minor)) = live.map(|live| live.device) else {
             return;
         };
+
         let order = Order {
             dir: mounted.dir.clone(),
             live: (major, minor),
@@ -90,6 +91,7 @@ impl Mounts {
                 .write_all(&postcard::to_allocvec(&order).map_err(io::Error::other)?)
                 .await?;
             drop(input);
+
             let mut lines = BufReader::new(output).lines();
             let mut told = 0;
             while let Some(line) = lines.next_line().await? {
@@ -100,6 +102,7 @@ impl Mounts {
                     tracing::warn!("{line}")
                 }
             }
+
             let status = child.wait().await?;
             if status.success() {
                 Ok(())
@@ -107,6 +110,7 @@ impl Mounts {
                 Err(io::Error::other(status.to_string()))
             }
         };
+
         if let Err(e) = tokio::time::timeout(TIME_MAX, run)
             .await
             .unwrap_or_else(|late| Err(late.into()))
@@ -133,6 +137,7 @@ pub fn main() -> Outcome<()> {
     if io::stdin().read_to_end(&mut input).context(what)? == 0 {
         return Ok(());
     }
+
     let mut order: Order = postcard::from_bytes(&input).context(what)?;
     let binds = std::mem::take(&mut order.binds);
     let order = Arc::new(order);
@@ -155,6 +160,7 @@ pub fn main() -> Outcome<()> {
             late.push(ended);
         }
     }
+
     for ended in late.iter() {
         let _ = ended.recv();
     }
@@ -216,12 +222,14 @@ impl Order {
         if !bind.has_user() || ![self.live, self.dead].contains(&device(&old)) {
             return Ok(());
         }
+
         let gone = || "its source is gone".into();
         let (mount, _) = open(CWD, &self.dir, ResolveFlags::empty()).context(gone)?;
         let inside = ResolveFlags::BENEATH | ResolveFlags::NO_XDEV;
         let (source, new) =
             open(mount, &Path::new(".").join(&bind.source), inside).context(gone)?;
         let flags = Flags::among(&bind.flags);
+
         // The kernel changes a mount only for a caller in its namespace.
         let its_namespace = PathBuf::from(format!("/proc/self/fd/{}", namespace.as_raw_fd()));
         if device(&old) == self.live {
@@ -239,12 +247,14 @@ impl Order {
             }
             return Ok(());
         }
+
         if let Some(obstacle) = &bind.obstacle {
             bail!("{obstacle}");
         }
         if (device(&new), new.stx_ino) != (self.live, old.stx_ino) {
             bail!("another file has the name of its source");
         }
+
         let what = || "the kernel refuses a new one".into();
         let mut mount = copy(source, "").context(what)?;
         // No mount of a container may appear in the node's own mount.
@@ -258,12 +268,14 @@ impl Order {
                 },
             )
             .context(what)?;
+
         if procfs::has_other_owner(&namespace).context(what)? {
             mount = lock_flags(
                 &mount,
                 FileType::from_raw_mode(new.stx_mode.into()).is_dir(),
             )?;
         }
+
         let descriptors = File::open("/proc/self/fd").context(what)?;
         in_namespace(Some(&its_namespace), || {
             replace(&target, &mount, flags, &descriptors).context(what)
@@ -276,6 +288,7 @@ impl Order {
 fn lock_flags(mount: &OwnedFd, is_directory: bool) -> Outcome<OwnedFd> {
     let mut command = command();
     let what = || "pulsard cannot lock its flags".into();
+
     // SAFETY: the closure makes one system call, and allocates nothing.
     unsafe {
         command.pre_exec(|| {
@@ -284,6 +297,7 @@ fn lock_flags(mount: &OwnedFd, is_directory: bool) -> Outcome<OwnedFd> {
             )?)
         })
     };
+
     // This process only lends its namespace, from which no mount spreads. It ends with its input.
     let mut lender = command.spawn().context(what)?;
     let locked = in_namespace(
@@ -323,6 +337,7 @@ fn replace(dead: &OwnedFd, mount: &OwnedFd, flags: Flags, descriptors: &File) ->
         rustix::process::fchdir(descriptors)?;
         return Ok(unmount(dead.as_raw_fd().to_string(), UnmountFlags::DETACH)?);
     }
+
     // Before Linux 6.5, the dead mount stays below. It must not pass the new one on to binds with
     // other flags.
     flags.apply(dead, libc::MS_PRIVATE)?;

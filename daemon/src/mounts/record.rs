@@ -99,6 +99,7 @@ impl Record {
         let mut record = serde_json::from_slice::<Record>(&text)
             .inspect_err(damaged)
             .ok()?;
+
         // A mount in another namespace can have the same directory as one here.
         let mut seen = BTreeSet::new();
         record
@@ -135,6 +136,7 @@ pub fn take_away(state_dir: &Path) -> Outcome<Vec<PathBuf>> {
             gone.push(left.dir.clone());
         }
     }
+
     gone.dedup();
     Ok(gone)
 }
@@ -157,6 +159,7 @@ impl Mounts {
             }
         };
         let text = serde_json::to_vec_pretty(&record).unwrap_or_default();
+
         if let Err(e) = write_atomically(&self.file, &text, 0o600) {
             let file = self.file.display();
             tracing::warn!(

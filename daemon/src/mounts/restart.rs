@@ -111,6 +111,7 @@ pub(crate) fn inherit() -> io::Result<Inherited> {
         // locks.
         let _ = fuse::requeue(fuse);
     }
+
     let mut take = |is_wanted: &dyn Fn(&str) -> bool| {
         fds.iter()
             .position(|(name, _)| is_wanted(name))
@@ -119,6 +120,7 @@ pub(crate) fn inherit() -> io::Result<Inherited> {
     let Some(mut file) = take(&|name| name == "state").map(|(_, fd)| File::from(fd)) else {
         return Ok(Inherited::default());
     };
+
     let mut bytes = Vec::new();
     file.rewind().and_then(|()| file.read_to_end(&mut bytes))?;
     let known = bytes
@@ -139,6 +141,7 @@ pub(crate) fn inherit() -> io::Result<Inherited> {
         if *version > PREVIOUS {
             unanswered = postcard::from_bytes(rest).map_err(io::Error::other)?;
         }
+
         let with_mount_state = |(number, (mounted, saved_mount))| {
             let (_, mount_state) =
                 take(&|name| name == format!("ledger-{number}")).ok_or_else(missing)?;
@@ -165,6 +168,7 @@ pub(crate) fn inherit() -> io::Result<Inherited> {
             },
             rest,
         ) = postcard::take_from_bytes(body).map_err(io::Error::other)?;
+
         // Version 1 has no appendices.
         let mut appendices = postcard::from_bytes::<Vec<_>>(rest)
             .unwrap_or_default()
@@ -181,6 +185,7 @@ pub(crate) fn inherit() -> io::Result<Inherited> {
             mounts.into_iter().map(convert).collect::<io::Result<_>>()?,
         )
     };
+
     let mut mounts = Vec::new();
     let mut unanswered = unanswered.into_iter();
     for (number, (mounted, (mount_state, saved_mount))) in saved.into_iter().enumerate() {
@@ -195,6 +200,7 @@ pub(crate) fn inherit() -> io::Result<Inherited> {
             saved_mount,
             unanswered.next().unwrap_or_default(),
         )?);
+
         mounts.push(Handed {
             mounted,
             session: Session {
@@ -206,6 +212,7 @@ pub(crate) fn inherit() -> io::Result<Inherited> {
             },
         });
     }
+
     Ok(Inherited {
         locks,
         opens,
@@ -241,6 +248,7 @@ async fn successor() -> Outcome<(PathBuf, u8)> {
             return Ok((program, version));
         }
     }
+
     bail!(
         "{} cannot take over mounts from this version",
         program.display()
@@ -253,6 +261,7 @@ impl Mounts {
         let holds = self.holds().await;
         let mut live = Vec::from_iter(self.state.lock().live.clone());
         let mut passing = Vec::new();
+
         // The daemon reaches an inner mount through the outer one, so the inner one pauses first.
         live.sort_by(|(_, (a, _)), (_, (b, _))| a.dir.cmp(&b.dir));
         for (id, (mounted, handle)) in live.into_iter().rev() {
@@ -272,6 +281,7 @@ impl Mounts {
                 },
             );
         }
+
         Ok((passing, holds))
     }
 }
@@ -295,6 +305,7 @@ impl Commands {
         {
             return refuse(format!("the disk {}, which does not exist", path.display()));
         }
+
         // A name server may take its time.
         let listen = tokio::task::block_in_place(|| settings.address())?;
         if !has_address(listen.ip()) {
@@ -335,6 +346,7 @@ impl Commands {
             }
             Err(e) => return Err(e),
         }
+
         std::process::exit(0)
     }
 
@@ -343,6 +355,7 @@ impl Commands {
         let end = tokio::time::Instant::now() + HANDOVER_TIME_MAX;
         // A daemon that is about to join can still pass its locks and its services on.
         let _ = tokio::time::timeout(JOIN_MAX, self.mounts.resumed()).await;
+
         // Wrong settings may be what keeps this daemon out of its cluster, so this restart needs no
         // majority.
         if let Some(holds) = self.mounts.leave_untouched().await {
@@ -355,9 +368,11 @@ impl Commands {
                 _services: None,
             });
         }
+
         let late = || {
             Failure::new("this node cannot finish its programs' requests now; see 'pulsar status'")
         };
+
         // Programs keep running while most of their data reaches the disks.
         let written = self.node.mirror().backlog().written;
         let is_flushed = tokio::time::timeout(HEAD_START, self.node.write_back())
@@ -366,6 +381,7 @@ impl Commands {
         if !is_flushed && written == self.node.mirror().backlog().written {
             return Err(late());
         }
+
         // A disk that hangs must not prevent the restart.
         let _ = tokio::time::timeout(IDLE_MAX, self.node.mirror().checkpoint()).await;
         tokio::select! {
@@ -386,6 +402,7 @@ impl Commands {
                 .filter(|node| node.up)
                 .map(|node| node.incarnation)
         };
+
         self.mounts.resumed().await;
         // A new daemon knows only the incarnation of its predecessor at first.
         self.node.until_member().await?;
@@ -399,12 +416,14 @@ impl Commands {
             .context(|| "cannot save the clients of the stores".into())?;
         let services = (self.services.expect_restart(must).await?, clients);
         let (passing, holds) = self.mounts.pause().await?;
+
         for fs in passing.iter().map(|passing| passing.mounted.source().fs) {
             opens.insert(
                 fs.to_owned(),
                 self.node.filesystem(fs).await?.1.save_opens().await,
             );
         }
+
         self.node.close_accounts().await;
         self.node.write_back().await;
         self.node
@@ -415,6 +434,7 @@ impl Commands {
             .wait_for(|view| view.recovered == Layer::Fs)
             .await
             .context(what)?;
+
         let mut saved = Saved {
             locks: self.node.locks().0.save_locks(),
             opens,
@@ -453,9 +473,11 @@ impl Commands {
             saved.mounts.push((mounted, saved_mount));
             all_paused.push(paused);
         }
+
         if before.is_none() || before != life() {
             bail!("this node was cut off from its cluster; try again");
         }
+
         let mut file =
             File::from(memfd_create("pulsar-handover", MFdFlags::MFD_CLOEXEC).context(what)?);
         file.write_all(&postcard::to_extend(&(saved, requests), vec![version]).context(what)?)

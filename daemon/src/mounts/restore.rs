@@ -91,6 +91,7 @@ impl Mounts {
                 ));
             }
         }
+
         // An administrator may have acknowledged a loss while the blocked programs were on their
         // way to this daemon.
         self.node.unblock_programs();
@@ -99,9 +100,11 @@ impl Mounts {
                         restart the programs that held them";
             self.note_failed_handover(text.into());
         }
+
         self.state.lock().has_resumed.send_replace(true);
         let mut missing = self.state.lock().missing.clone();
         missing.retain(|missing| held.iter().all(|held| !held.mounted.is_same(missing)));
+
         // Restore them concurrently, so that an unreachable file system does not delay the others.
         let mut restoring = tokio::task::JoinSet::new();
         for nest in inner::nests(missing) {
@@ -112,6 +115,7 @@ impl Mounts {
                 }
             });
         }
+
         for held in held {
             restoring.spawn(self.clone().revive_or_replace(held));
         }
@@ -165,8 +169,10 @@ impl Mounts {
             None if !stays => {}
             _ => return Ok(()),
         }
+
         self.server(mounted.source().fs).await?;
         mounted.source().pin(&self.node).await?;
+
         // Meanwhile the user may have unmounted it, or mounted it again.
         let dead = there()?;
         if dead.as_ref().map(|dead| dead.ids) != before.map(|before| before.ids) {
@@ -201,8 +207,10 @@ impl Mounts {
             }
             None => return Ok(()),
         }
+
         self.remember();
         let inner = table::inner(&mounted.dir)?;
+
         // Once the dead mount is gone, another file system can get its device number.
         let nested = self.state.lock().nested.clone();
         let binds = dead.as_ref().map(|dead| {
@@ -219,6 +227,7 @@ impl Mounts {
             &Vec::from_iter(options.kept.iter().cloned().chain(read_only)),
             true,
         )?;
+
         at_first.parsed.is_read_only_at_first = !options.parsed.is_read_only();
         let fs = mounted.fs.clone();
         let dir = mounted.dir.clone();
@@ -233,6 +242,7 @@ impl Mounts {
         let attacher = detached
             .map(|mount| attacher::start(mount, &mounted.dir, cover))
             .transpose()?;
+
         self.serve(
             &mounted.fs,
             &mounted.dir,
@@ -244,12 +254,14 @@ impl Mounts {
             // It keeps the mount busy.
             let _ = attacher.wait().await;
         }
+
         if let Err(e) = tokio::task::block_in_place(|| utab::note(&mounted.dir, &options.kept)) {
             tracing::warn!(
                 "cannot note the option _netdev of {}: {e}",
                 mounted.dir.display()
             );
         }
+
         self.restore_inner(&mounted.dir, &options, inner).await?;
         if let Some((dead, binds)) = binds {
             self.rebind(&mounted, dead, binds).await;

@@ -101,6 +101,7 @@ impl Mounts {
         if self.node.is_leaving() {
             bail!("this node is leaving its cluster: 'pulsar node remove NAME --cancel' keeps it");
         }
+
         // An earlier mount in this place must not come back, unless this one fails.
         let before: Vec<Remembered> = self
             .state
@@ -115,6 +116,7 @@ impl Mounts {
             Ok(()) => self.anchor(dir).dismiss(),
             Err(_) => self.state.lock().missing.extend(before),
         }
+
         served
     }
 
@@ -132,6 +134,7 @@ impl Mounts {
             None => source.pin(&self.node).await?,
             inherited => inherited,
         };
+
         // That may have taken long, and the user may have unmounted it meanwhile.
         if session.predecessor.is_none() && is_unmounted(&session.fuse) {
             bail!(
@@ -139,6 +142,7 @@ impl Mounts {
                 dir.display()
             );
         }
+
         let (fs_id, opened) = self.node.filesystem(source.fs).await?;
         let snapshot_hold = match pinned {
             // Programs wait for a mount that continues, and the hold of the last daemon still
@@ -149,6 +153,7 @@ impl Mounts {
             Some(number) => Some(self.node.hold_snapshot(fs_id, number, Work::Mount).await),
             None => None,
         };
+
         let serve =
             self.serve_options(self.node.sld().disk(fs_id), dir, &options, &session, pinned)?;
         let serve = ServeOptions {
@@ -173,6 +178,7 @@ impl Mounts {
             handle: Some(handle),
             opens_devices,
         });
+
         if let Err(failure) = until_greeted(fs, &handle).await {
             drop(delay);
             // A detached mount ends with its last descriptor. A mount on its directory is another
@@ -182,12 +188,14 @@ impl Mounts {
             }
             return Err(failure);
         }
+
         if continues {
             self.blocklist.lost();
             // The mount does not know the units of inherited handles. So the search must see a
             // program before its first error.
             let _ = tokio::time::timeout(SEARCH_TIME_MAX, self.blocklist.clone().search()).await;
         }
+
         let mut holds = self.holds().await;
         let mut delay = Some(delay);
         if let Some(hidden_root) = hidden_root {
@@ -195,6 +203,7 @@ impl Mounts {
             delay = None;
             until_attached(fs, dir, &hidden_root, &handle).await?;
         }
+
         let mounted = Remembered::find(fs, dir, options)?;
         let hold = self.hold(
             &mounted,
@@ -299,6 +308,7 @@ impl Mounts {
             .remove(&id)
             .and_then(|hold| hold.fd_keeper);
         tokio::spawn(crash::release_when_saved(fd_keeper, fs, mount_state));
+
         let gone = {
             let mut state = this.state.lock();
             let gone = if state.stopping {
@@ -313,6 +323,7 @@ impl Mounts {
             }
             gone
         };
+
         let Some((mounted, _)) = gone else { return };
         this.remember();
         let fs = &mounted.fs;
@@ -327,6 +338,7 @@ impl Mounts {
             }
             return;
         };
+
         this.events().add(
             Kind::Mount,
             true,
@@ -354,6 +366,7 @@ impl Mounts {
                 .store(parsed.opens_devices(), Ordering::Relaxed);
             mounted.fs.clone()
         };
+
         self.remember();
         if Source::of(&fs).snapshot.is_none() {
             self.server(&fs)
@@ -388,11 +401,13 @@ async fn until_attached(
         _ = handle.ended() => "the process that mounts has given up",
         () = tokio::time::sleep(GREETING) => "the process that mounts did not finish in time",
     };
+
     // The process may have died between attaching and saying so.
     let is_ours = |there: Mounted| there.name() == fs && there.root != Path::new("/");
     if handle.is_ended() || !table::mounted_at(dir)?.is_some_and(is_ours) {
         return Err(why).context(|| format!("cannot mount {fs} on {}", dir.display()));
     }
+
     hidden_root.attach();
     Ok(())
 }

@@ -23,14 +23,17 @@ impl Mounts {
             };
             fs.require_root().await.context(what)?;
         }
+
         let mut servers = self.servers.lock().await;
         if let Some(server) = servers.get(&id) {
             return Ok(server.clone());
         }
+
         let node = Arc::downgrade(&self.node);
         let runtime = Handle::current();
         let server = Arc::new(Server::new(fs));
         self.blocklist.add(&name, &server);
+
         let blocklist = Arc::downgrade(&self.blocklist);
         server.on_loss(Box::new(move |lost| {
             // Any thread may report a loss.

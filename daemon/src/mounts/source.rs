@@ -37,6 +37,7 @@ impl<'a> Source<'a> {
         else {
             return Ok(None);
         };
+
         let opened = node.filesystem(fs).await?.1;
         // Another node may have taken the snapshot just now.
         opened.disk().until_snapshot_point().await;

@@ -27,6 +27,7 @@ impl Mounts {
             self.state.lock().nested = nested;
             self.remember();
         }
+
         self.keep_inner(live.iter().map(|(mounted, _)| &*mounted.dir).collect())
             .await;
         let mut ending = tokio::task::JoinSet::new();
@@ -66,6 +67,7 @@ async fn save_stores(node: &Node, mounted: &Remembered, handle: &Served) {
         }
         handle.fetch_stores().await;
     };
+
     let is_fetched = node.cluster().lease_valid()
         && tokio::select! {
             biased;
@@ -92,6 +94,7 @@ pub(super) async fn end(dir: &Path, device: Option<&String>, handle: Arc<Served>
             dir.display()
         );
     }
+
     let abort = {
         let handle = handle.clone();
         tokio::task::spawn_blocking(move || handle.unmount(Unmount::Keep))

@@ -45,6 +45,7 @@ pub fn check_possible() -> Outcome<()> {
     if !nix::unistd::geteuid().is_root() {
         bail!("mounting needs root; try with sudo");
     }
+
     let Err(e) = std::fs::OpenOptions::new()
         .read(true)
         .write(true)
@@ -52,6 +53,7 @@ pub fn check_possible() -> Outcome<()> {
     else {
         return Ok(());
     };
+
     let hint = match e.kind() {
         ErrorKind::NotFound => {
             "; load the kernel module with 'modprobe fuse' (a container needs --device /dev/fuse)"
@@ -108,6 +110,7 @@ pub fn in_namespace<T: Send>(
     let Some(namespace) = namespace else {
         return body();
     };
+
     let what = || format!("cannot enter the mount namespace {}", namespace.display());
     let enter = || {
         let file = std::fs::File::open(namespace).context(what)?;

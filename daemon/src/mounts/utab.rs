@@ -25,6 +25,7 @@ pub fn note(dir: &Path, options: &[String]) -> io::Result<()> {
     else {
         return Ok(());
     };
+
     let head = format!(
         "SRC={} TARGET={} ROOT={} ",
         mount.source,
@@ -35,6 +36,7 @@ pub fn note(dir: &Path, options: &[String]) -> io::Result<()> {
         .recursive(true)
         .mode(0o755)
         .create(DIRECTORY)?;
+
     // libmount takes the same lock, and systemd reads the file again when a process closes the
     // lock.
     let lock = File::options()
@@ -43,6 +45,7 @@ pub fn note(dir: &Path, options: &[String]) -> io::Result<()> {
         .mode(0o644)
         .open(file.with_extension("lock"))?;
     flock(&lock, FlockOperation::LockExclusive)?;
+
     let old = std::fs::read(&file).or_else(|e| {
         if e.kind() == io::ErrorKind::NotFound {
             Ok(Vec::new())
@@ -57,9 +60,11 @@ pub fn note(dir: &Path, options: &[String]) -> io::Result<()> {
     if is_wanted {
         new.extend(format!("{head}OPTS=_netdev\n").bytes());
     }
+
     if new == old {
         return Ok(());
     }
+
     write_atomically(&file, &new, 0o644)?;
     std::fs::set_permissions(&file, PermissionsExt::from_mode(0o644))
 }

@@ -33,6 +33,7 @@ impl Mounts {
                 *state.has_resumed.borrow(),
             )
         };
+
         let now = self.node.cluster().now();
         let mut detached = self.detached.lock();
         if now.since(detached.looked) >= LOOK
@@ -54,12 +55,14 @@ impl Mounts {
                 .copied()
                 .filter(|id| detached.missed.contains(id))
                 .collect();
+
             *detached = Detached {
                 looked: now,
                 missed,
                 gone,
             };
         }
+
         let config = self.node.config();
         let is_replica = |fs: &str| {
             config
@@ -76,6 +79,7 @@ impl Mounts {
         let usable = live
             .into_iter()
             .filter(|(id, mounted)| !detached.gone.contains(id) && is_writable(mounted));
+
         (
             usable
                 .filter_map(|(_, mounted)| Some((mounted.fs, mounted.dir.to_str()?.to_owned())))

@@ -43,6 +43,7 @@ fn with_users(text: &str, users: &[String]) -> Option<String> {
             format!("{before}{end}allow = {list}{rest}")
         });
     };
+
     Some(format!(
         "{}{list}{}",
         text.get(..old.span().start)?,

@@ -53,6 +53,7 @@ fn with_disk(text: &str, disk: &Path) -> Option<String> {
         let last = if text.ends_with('\n') { "" } else { end };
         return Some(format!("{text}{last}{end}[[disk]]{end}{pair}{end}"));
     };
+
     let (at, comma) = array
         .get_ref()
         .last()
@@ -70,6 +71,7 @@ fn without_disk(text: &str, disk: &Path) -> Option<String> {
         .map(Spanned::into_inner)
         .unwrap_or_default();
     let mut text = text.to_owned();
+
     // The last entry goes first, so that the places of the others stay right.
     for entry in entries
         .iter()
@@ -89,6 +91,7 @@ fn without_disk(text: &str, disk: &Path) -> Option<String> {
             remove_span(&mut text, heading)?;
         }
     }
+
     Some(text)
 }
 
@@ -135,6 +138,7 @@ mod tests {
             ),
             (Ok(true), Ok(false))
         );
+
         let added = std::fs::read_to_string(&file).unwrap();
         remove_disk(&link, Path::new("/a")).unwrap();
         assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);

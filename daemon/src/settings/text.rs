@@ -28,6 +28,7 @@ pub(super) fn edit(
         Failure::new("write each disk there as a section [[disk]], and try again")
     })?;
     let mark = &old[..old.len() - text.len()];
+
     Ok(write_atomically(
         &file,
         [mark, &new].concat().as_bytes(),

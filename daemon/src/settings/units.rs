@@ -16,6 +16,7 @@ impl TryFrom<String> for UnitPattern {
                 r#"{text:?} is no name of a unit; write names such as "nginx" or "postgresql@*", or "*" for all"#
             ));
         }
+
         if [
             ".scope", ".slice", ".socket", ".target", ".timer", ".mount", ".path",
         ]
@@ -26,6 +27,7 @@ impl TryFrom<String> for UnitPattern {
                 "pulsard restarts only services, and {text} is none"
             ));
         }
+
         Ok(UnitPattern(text))
     }
 }
@@ -42,6 +44,7 @@ pub(crate) fn matches_unit(pattern: &str, unit: &str) -> bool {
         let Some((start, rest)) = pattern.split_once('*') else {
             return pattern == name;
         };
+
         let (middle, end) = rest.rsplit_once('*').unwrap_or(("", rest));
         let between = name
             .strip_prefix(start)
@@ -77,6 +80,7 @@ mod tests {
                 "{pattern}"
             );
         }
+
         for pattern in ["db", "main", "db@main*main", "*x*", "*ice"] {
             assert!(!matches_unit(pattern, "db@main.service"), "{pattern}");
         }

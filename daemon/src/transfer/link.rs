@@ -64,6 +64,7 @@ impl FromStr for Address {
         if text.len() > ADDRESS_BYTES_MAX || text.contains(char::is_control) {
             return Err(bad("the target is too long, or has a control character"));
         }
+
         let (authority, path) = match text.strip_prefix("ssh://") {
             Some(rest) => rest
                 .find('/')
@@ -76,6 +77,7 @@ impl FromStr for Address {
                 _ => return Err(bad(&format!("{text:?} is no target"))),
             },
         };
+
         let remote = authority.map(|authority| {
             remote(authority).ok_or_else(|| bad(&format!("{authority:?} is no host")))
         });
@@ -175,6 +177,7 @@ impl Link {
             command.arg("receive").args(options).arg(&self.address.path);
             return command;
         };
+
         let mut words = self.ssh.as_deref().unwrap_or_default().split_whitespace();
         let mut command = Command::new(words.next().unwrap_or("ssh"));
         command
@@ -270,6 +273,7 @@ pub(super) async fn converse<T, F: Future<Output = Outcome<T>>>(
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .kill_on_drop(true);
+
     // The receiver is no part of systemd's service.
     let mut child = command.env_remove("NOTIFY_SOCKET").spawn().context(what)?;
     let pipes = child
@@ -294,6 +298,7 @@ pub(super) async fn converse<T, F: Future<Output = Outcome<T>>>(
             end = &mut ending, if ended.is_none() => ended = Some(end),
         }
     };
+
     drop(feeding);
     if ended.is_none() {
         ended = tokio::time::timeout(
@@ -307,12 +312,14 @@ pub(super) async fn converse<T, F: Future<Output = Outcome<T>>>(
         .await
         .ok();
     }
+
     let Some((status, output, errors)) = ended else {
         return fed.and(Err(Failure::new(format!(
             "the receiver has not answered within {} s",
             patience.as_secs()
         ))));
     };
+
     let lines = errors
         .split(|byte| b"\r\n".contains(byte))
         .filter(|line| !line.is_empty());
@@ -325,6 +332,7 @@ pub(super) async fn converse<T, F: Future<Output = Outcome<T>>>(
     } else {
         format!("the target says: {warnings}")
     };
+
     match fed {
         Ok(fed) if status.success() => Ok((fed, Printed { output, warnings })),
         Ok(_)
@@ -353,6 +361,7 @@ mod tests {
             "ssh://h",
             "ssh://h:x/p",
         ];
+
         for text in bad.into_iter().chain([
             "h:p",
             "-h:/p",
@@ -365,6 +374,7 @@ mod tests {
         ]) {
             assert!(text.parse::<Address>().is_err(), "{text}");
         }
+
         for text in [
             "/a b",
             "ssh://h/",
@@ -374,6 +384,7 @@ mod tests {
         ] {
             assert_eq!(text.parse::<Address>().unwrap().to_string(), text);
         }
+
         assert_eq!(
             ["u@h:/p", "[::1]:/p"].map(str::parse::<Address>),
             ["ssh://u@h/p", "ssh://[::1]/p"].map(str::parse)

@@ -158,6 +158,7 @@ impl Wish {
             in_place: new.in_place || kept.in_place && !self.stages,
             program: new.program.or(kept.program),
         };
+
         let every = every.unwrap_or(if options.at.is_some() { DAY_S } else { EVERY_S });
         let ssh = self.ssh.clone().or(old.ssh);
         if every == 0 {
@@ -171,6 +172,7 @@ impl Wish {
                 "--ssh and --remote-program need a target on another machine",
             ));
         }
+
         if [&ssh, &options.program, &options.dir]
             .into_iter()
             .flatten()
@@ -180,6 +182,7 @@ impl Wish {
                 "--ssh, --remote-program and --dir have at most {TEXT_BYTES_MAX} bytes"
             )));
         }
+
         Ok((
             Replica {
                 every,
@@ -269,6 +272,7 @@ impl Commands {
         if !reads_steps(&report) && (start == Start::Adopt || !options.exclude.is_empty()) {
             bail!("{NEEDS_STAGING}");
         }
+
         let advise =
             |why: String| Vec::from_iter([why].into_iter().chain(misfit.clone())).join(". ");
         fs.judge(&report, |pair| {
@@ -279,6 +283,7 @@ impl Commands {
                 pair.check_role().and_then(|()| pair.turns_by_itself())
             });
         }
+
         let is_replica = fs.judge(&report, |pair| {
             pair.check_reversal()
                 .map_err(advise)
@@ -292,6 +297,7 @@ impl Commands {
                  Let a run bring them first, or give them up with 'pulsar replicate promote' here"
             );
         }
+
         meter.set("making the target a replica", 0, 0);
         let report = if is_replica {
             report
@@ -313,6 +319,7 @@ impl Commands {
         if others.is_empty() || config.level < Level::HOLDS {
             return Vec::new();
         }
+
         let mut replies = self
             .node
             .ask_for_target(&others, serde_json::json!(route), TRIAL_TIME_MAX)
@@ -336,6 +343,7 @@ impl Commands {
                 },
             )
         });
+
         let lines = Vec::from_iter(lines);
         if lines.is_empty() {
             vec!["no other node may take over; repeat this command there to allow it".into()]
@@ -395,6 +403,7 @@ impl Commands {
                     .then(|| format!("the runs still leave out {:?}", orders.1.exclude)),
             );
         }
+
         if wish.start == Start::Plain
             && old
                 .as_ref()
@@ -405,6 +414,7 @@ impl Commands {
                  {name} --repair'"
             ));
         }
+
         let route = fs.route(&target, &orders);
         let is_known = old.is_some_and(|old| fs.route(&target, &old).consent(&settings).exists());
         for (option, given, used) in [
@@ -418,6 +428,7 @@ impl Commands {
                 )));
             }
         }
+
         let replica = Replica {
             node,
             added: now(&self.node),
@@ -430,11 +441,13 @@ impl Commands {
                 bail!("{name} has no directory {dir}; --dir takes a path from its root");
             }
         }
+
         let is_plain = options == ReplicaOptions::default() && wish.start != Start::Reverse;
         let link = self.link(&route)?;
         if !is_plain {
             self.node.require(Level::HOLDS).await?;
         }
+
         match Box::pin(Self::try_target(fs, &link, &options, wish.start, meter)).await {
             Ok(false) => {}
             Ok(true) => notes.push(link.promote(name).await?),
@@ -446,6 +459,7 @@ impl Commands {
             }
             Err(why) => bail!("cannot copy {name} to {target}: {why}"),
         }
+
         self.node.require(Level::SNAPSHOTS).await?;
         // The timetable must not begin the first run, if that is a special one.
         let task_lock = if wish.start == Start::Plain {
@@ -454,6 +468,7 @@ impl Commands {
             Some(fs.wait_for_task_lock(&target, meter).await?)
         };
         route.record_consent(&settings)?;
+
         let every = duration(replica.every);
         if self.node.config().level >= Level::HOLDS {
             self.node
@@ -466,6 +481,7 @@ impl Commands {
             fs.change(SnapshotCommand::Replicate(target.clone(), Some(replica)))
                 .await?;
         }
+
         if task_lock.is_some() {
             let trigger = if wish.start == Start::Adopt {
                 Trigger::Repair
@@ -474,10 +490,12 @@ impl Commands {
             };
             notes.push(Box::pin(self.replicate(fs, &target, trigger, meter)).await?);
         }
+
         if address.is_remote() {
             meter.set("asking the other nodes", 0, 0);
             notes.extend(self.try_from_others(&route).await);
         }
+
         let node = node_name(&self.node.config(), node);
         let done = format!(
             "{node} copies {name} to {target} every {every}; 'pulsar replicate status' shows the \
@@ -492,6 +510,7 @@ impl Commands {
             .consent(&Settings::load(&self.config)?);
         fs.change(SnapshotCommand::Replicate(target.into(), None))
             .await?;
+
         // Another node may have got the order.
         let _ = std::fs::remove_file(file);
         let all = fs.snapshots();
@@ -531,6 +550,7 @@ impl Commands {
                 fs.name
             );
         }
+
         fs.demote(fs.snapshots().sites.changes).await?;
         let mut lines = vec![format!(
             "{0} is a replica: programs can only read it, until 'pulsar replicate promote {0}'",
@@ -564,6 +584,7 @@ mod tests {
         .applied_to(None, true)
         .unwrap();
         assert_eq!(first.0.every, EVERY_S);
+
         let at_night = Wish {
             options: ReplicaOptions {
                 at: Some(TimeOfDay::default()),
@@ -585,6 +606,7 @@ mod tests {
                 }
             )
         );
+
         let in_place = (
             second.0.clone(),
             ReplicaOptions {
@@ -600,6 +622,7 @@ mod tests {
             stages: true,
             ..Wish::default()
         };
+
         assert_eq!(
             lifts.applied_to(Some(in_place), true).unwrap().1,
             ReplicaOptions {
@@ -607,6 +630,7 @@ mod tests {
                 ..second.1.clone()
             }
         );
+
         let reset = Wish {
             reset: true,
             ..Wish::default()

@@ -146,6 +146,7 @@ impl Opened {
             differences,
         };
         let known = self.snapshots().sites.lacks.remove(target);
+
         if known.unwrap_or_default() != lacks && self.node.config().level >= Level::HOLDS {
             self.node
                 .change_sites(self.id, SiteCommand::Lacks(target.into(), lacks))
@@ -182,6 +183,7 @@ impl Commands {
                  replicate add' here"
             ),
         }
+
         let dir = dir_of(&options);
         let ReplicaOptions {
             exclude,
@@ -225,6 +227,7 @@ impl Commands {
             if before.failure.stopped_by.is_none() {
                 self.node.events().add(Kind::Task, true, text.clone());
             }
+
             if before.failure.stopped_by.as_ref() != Some(&why)
                 && let Err(error) = self
                     .node
@@ -234,6 +237,7 @@ impl Commands {
                 tracing::warn!("cannot record the failure of a replication: {error}");
             }
         }
+
         Failure::new(text)
     }
 
@@ -264,6 +268,7 @@ impl Commands {
             Ok(ended) => ended,
             Err(why) => return Err(self.record_failure((fs.id, &fs.name), target, why).await),
         };
+
         let lacks = fs.record_flaws(target, &flaws).await?;
         let is_whole = !has_gaps && flaws.is_whole();
         let state = if is_whole {
@@ -291,6 +296,7 @@ impl Commands {
                 .chain(has_warned.then_some(warnings)),
         )
         .join("; ");
+
         if before.state != after.state {
             self.node.events().add(Kind::Task, !is_whole, text.clone());
         } else if has_warned {
@@ -378,12 +384,14 @@ impl Commands {
             while let Some(Ok(ended)) = runs.try_join_next() {
                 busy.remove(&ended);
             }
+
             let cluster = self.node.cluster();
             let config = self.node.config();
             for (id, fs, target, replica, options) in all(&config).filter(|_| cluster.lease_valid())
             {
                 let is_own =
                     replica.node == cluster.local() || !config.up().contains(&replica.node);
+
                 // New orders end the pause after a failure.
                 let key = (id, target.clone(), replica.added);
                 if is_own
@@ -441,6 +449,7 @@ mod tests {
             }),
             ..Replica::default()
         };
+
         let at = TimeOfDay {
             minute: 120,
             ..TimeOfDay::default()

@@ -86,6 +86,7 @@ impl Opened {
         })?;
         let unknown = || "the free space is unknown".into();
         let usage = self.fs.disk().usage().await.context(unknown)?;
+
         // A full file system needs a restore most. Half of the last blocks must remain for
         // removals.
         let spare = usage.for_removals.min(usage.free) / 2;
@@ -110,6 +111,7 @@ impl Opened {
             } else {
                 ". It needs far less once all nodes have this version"
             };
+
             bail!(
                 "the restore needs about {needed}, and {name} has {free} free; nothing was \
                  changed. {save} a smaller path, remove files, or delete snapshots other than \
@@ -117,6 +119,7 @@ impl Opened {
                 order.snapshot
             );
         }
+
         Ok(plan)
     }
 
@@ -148,6 +151,7 @@ impl Opened {
         if plan.is_err() || !saves {
             self.delete([&present.1].into_iter()).await?;
         }
+
         let plan = plan?;
         let saved = saves.then(|| present.1.title.name.clone());
         let fs::restore::Counts {
@@ -167,6 +171,7 @@ impl Opened {
         if order.only_plans {
             return Ok(report);
         }
+
         let _saved_hold = if saves {
             Some(self.hold(&present.1, Work::Restore).await)
         } else {
@@ -193,12 +198,14 @@ impl Opened {
                 "the restore has stopped halfway: {why}. Run it again{kept}"
             ))
         })?;
+
         let notices = self.node.notices();
         for (done, ino) in (0..).zip(&restored.reowned) {
             meter.set("announcing new owners", done, restored.reowned.len() as u64);
             notices.heed(ino.object()).await;
             notices.tell(ino.object()).await;
         }
+
         let failures = restored.failures.iter().map(|(path, why)| FlawedFile {
             path: show_path(&path.0),
             reason: reason(why),

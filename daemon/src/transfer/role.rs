@@ -188,6 +188,7 @@ impl Opened {
         if sites.role != Some(role) {
             bail!("{PROMOTED}");
         }
+
         let peer = socket
             .peer_cred()
             .context(|| "cannot identify the receiver".into())?;
@@ -201,6 +202,7 @@ impl Opened {
         let admission = self.fs.receivers().admit(process, sites.changes);
         let id = self.id;
         let mut views = self.node.cluster().view();
+
         self.node.spawn(async move {
             let (mut input, mut output) = socket.split();
             let ousted = async {
@@ -240,6 +242,7 @@ mod tests {
                 },
             );
         }
+
         all.sites.role = role;
         all.sites.since = SnapshotPoint(1);
         all
@@ -283,6 +286,7 @@ mod tests {
             [&first(9), &first(1), &next].map(|one| judge(&all, one)),
             [Terms::NewReplica, Terms::AsItIs, Terms::AsItIs].map(Ok)
         );
+
         all.replicas.insert("b2".into(), Replica::default());
         assert!(
             judge(

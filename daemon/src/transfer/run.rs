@@ -77,6 +77,7 @@ fn plan(own: &Snapshots, target: &TargetReport, has_run: bool, force: bool) -> O
             id.name
         ))
     };
+
     let find = |id: &SnapshotId| {
         own.shown()
             .find(|snapshot| is(snapshot, id))
@@ -98,9 +99,11 @@ fn plan(own: &Snapshots, target: &TargetReport, has_run: bool, force: bool) -> O
             ));
         }
     }
+
     if let Some(compared) = &target.compared {
         return find(compared).map(|compared| Plan::Advance(Some(compared)));
     }
+
     // A snapshot that has come from the target is common too. That is so after a fail-over, and
     // after the way back.
     let is_common = |snapshot: &&Snapshot| {
@@ -276,6 +279,7 @@ impl Runner<'_> {
                 self.meter,
             )
         };
+
         let (bytes, printed) = Box::pin(converse(receiver, END_TIME_MAX, feed)).await?;
         (course.run.bytes, course.run.seconds) = (
             course.run.bytes + bytes,
@@ -297,6 +301,7 @@ impl Runner<'_> {
             .record_flaws(self.target, &course.report.flaws)
             .await?;
         course.run.as_of = stream.to.title.taken;
+
         let target = self.target.into();
         let run = course.run;
         let ran = if course.report.has_gaps {
@@ -349,6 +354,7 @@ impl Runner<'_> {
         {
             bail!("the source is full; remove some files");
         }
+
         Ok(())
     }
 
@@ -364,6 +370,7 @@ impl Runner<'_> {
         {
             bail!("it has a part of a stream; let 'pulsar replicate run' end that first");
         }
+
         let common = self.common(&course.report).ok().flatten();
         let how = Comparison {
             is_thorough: true,
@@ -393,12 +400,14 @@ impl Runner<'_> {
         let Some(partial) = course.report.partial.clone() else {
             return Ok(());
         };
+
         if reads_steps(&course.report) && gives_up(&self.fs.snapshots(), &partial, self.trigger) {
             return self
                 .accept(self.link.drop_partial().await?)
                 .await
                 .map(|report| course.report = report);
         }
+
         if let Plan::Resume(from, to, position) = self.plan(&course.report)? {
             let stream = self.stream(
                 &course.report,
@@ -417,6 +426,7 @@ impl Runner<'_> {
             )
             .await?;
         }
+
         Ok(())
     }
 
@@ -435,6 +445,7 @@ impl Runner<'_> {
             Err(_) if repairs || report.compared.is_some() => None,
             common => Some(common?),
         };
+
         // Version 1 does not tell which files it has skipped.
         let is_unknown =
             report.has_gaps && report.flaws.skipped == 0 || wants.source != self.fs.uuid();
@@ -449,6 +460,7 @@ impl Runner<'_> {
                 (self.take_snapshot().await?, false)
             }
         };
+
         self.compare(
             course,
             (&with, is_common),
@@ -470,6 +482,7 @@ impl Runner<'_> {
         {
             bail!("{NEEDS_STAGING}");
         }
+
         Box::pin(self.end_partial(&mut course)).await?;
         for round in 0..ROUNDS_MAX {
             let (common, lacks) =
@@ -483,6 +496,7 @@ impl Runner<'_> {
                 break;
             }
         }
+
         let RunProgress {
             run,
             report: TargetReport {
@@ -539,6 +553,7 @@ mod tests {
                 },
             );
         }
+
         let at = |number: usize| own.all[number].clone();
         let has = |current: Option<u8>, snapshots: &[u8]| TargetReport {
             current: current.map(id),
@@ -556,6 +571,7 @@ mod tests {
             }),
             ..has(Some(0), &[0])
         };
+
         let next = |target, force| plan(&own, &target, true, force).ok();
         assert_eq!(
             next(has(Some(0), &[]), false),
@@ -601,6 +617,7 @@ mod tests {
                 ..Title::default()
             },
         );
+
         let drops = |from: Option<u8>, to, is_full| {
             let partial = PartialStream {
                 from: from.map(id),

@@ -111,6 +111,7 @@ impl Opened {
         if self.kind(Some(snapshot), dir).await? == Some(FileKind::Directory) {
             return Ok(());
         }
+
         let at = if snapshot.passing_for().is_some() {
             String::new()
         } else {
@@ -132,6 +133,7 @@ impl Opened {
         let from = self.side(from.as_deref()).await?;
         let to = self.side(to.as_deref()).await?;
         let mut holds = Vec::new();
+
         // Nothing may keep a snapshot of the present beyond the comparison.
         for side in [&from.1, &to.1]
             .into_iter()
@@ -139,6 +141,7 @@ impl Opened {
         {
             holds.push(self.hold(side, Work::Diff).await);
         }
+
         self.require_directory(&from.1, &scope.dir).await?;
         self.require_directory(&to.1, &scope.dir).await?;
         let differences = self
@@ -148,6 +151,7 @@ impl Opened {
             })
             .await;
         let differences = differences.map_err(|error| self.explain("compare", error))?;
+
         Ok(differences
             .iter()
             .map(|difference| line(difference, scope))
@@ -177,6 +181,7 @@ impl Opened {
                  changes"
             );
         };
+
         let stays_directory =
             then == FileKind::Directory && self.kind(None, path).await? == Some(then);
         let Some((dir, name)) = path.split().filter(|_| !stays_directory) else {
@@ -185,12 +190,14 @@ impl Opened {
                 only: None,
             });
         };
+
         if self.kind(None, &dir).await? != Some(FileKind::Directory) {
             bail!(
                 "the directory {} is gone; restore that, or create it first",
                 show_path(&dir.0)
             );
         }
+
         Ok(Scope {
             dir,
             only: Some(name),
@@ -207,6 +214,7 @@ impl Opened {
     ) -> Outcome<Stream> {
         let from = from.map(|name| self.named(name)).transpose()?;
         let to = self.named(to)?;
+
         // The other site knows such a snapshot as the contents of that directory, and the whole
         // file system would not fit it.
         if let Some(Snapshot { title, .. }) = from.as_ref().filter(|_| scope.is_none())
@@ -217,6 +225,7 @@ impl Opened {
             let whole = "or '--dir /' for the whole file system";
             bail!("{name} has arrived in the directory {dir}; add '--dir {dir}', {whole}");
         }
+
         Ok(Stream {
             from,
             to,
@@ -247,6 +256,7 @@ impl Opened {
             }
             self.require_directory(snapshot, &scope.dir).await?;
         }
+
         let is_replica = matches!(stream.to.title.origin, Origin::Replication(_));
         let subject = Subject {
             from: from.as_ref().map(version),
@@ -286,6 +296,7 @@ impl Opened {
             };
             sent.map_err(|error| self.explain("send", error))
         };
+
         let writing = async {
             while let Some(batch) = batches.recv().await {
                 let stalled = |_| {

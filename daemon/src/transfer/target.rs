@@ -58,6 +58,7 @@ impl Opened {
             }
             Ok::<_, FsError>(serde_json::from_slice::<TargetState>(&text).unwrap_or_default())
         };
+
         match read.await {
             Err(FsError::NotFound) => Ok(TargetState::default()),
             state => state.context(|| {
@@ -106,12 +107,14 @@ impl Opened {
             {
                 break;
             }
+
             let Origin::Received { dir: here, .. } = &own.title.origin else {
                 continue;
             };
             if report.snapshots.iter().all(|id| id.uuid != uuid) {
                 continue;
             }
+
             let why = if has_arrived_in(own, dir) == Some(true) {
                 let carried = show_path(&self.carried_by(own, dir).await?.0);
                 if report
@@ -122,6 +125,7 @@ impl Opened {
                 {
                     continue;
                 }
+
                 format!(
                     "This is a copy of its directory {carried}, so the way back needs that as the \
                      target"
@@ -132,6 +136,7 @@ impl Opened {
             report.snapshots.retain(|id| id.uuid != uuid);
             said.get_or_insert(why);
         }
+
         Ok(said)
     }
 
@@ -146,6 +151,7 @@ impl Opened {
         let Some(whole) = whole.filter(|_| all.sites.is_read_only()) else {
             return Ok(true);
         };
+
         let sides = (
             Some(whole.title.name.clone()),
             Some(taken.title.name.clone()),
@@ -178,6 +184,7 @@ impl Opened {
                     .filter(|own| has_arrived_in(own, dir) == Some(true)),
             )
         };
+
         // A receiver that was killed after this step repeats it.
         let taken = match own()
             .pop()
@@ -193,6 +200,7 @@ impl Opened {
                     .await?
             }
         };
+
         // Programs may have written before the snapshot point, so the snapshot must not keep the
         // source's identity.
         if taken.has_arrived_whole() && self.snapshots().sites.role == Some(Role::Promoted) {
@@ -201,6 +209,7 @@ impl Opened {
                 .await?;
             bail!("{}", node::report::replicas::PROMOTED);
         }
+
         let mut replicas = own();
         replicas.retain(|own| {
             matches!(
@@ -214,11 +223,13 @@ impl Opened {
         for old in &replicas[..replicas.len().saturating_sub(REPLICAS_KEPT)] {
             self.node.retire_received(self.id, old).await?;
         }
+
         let all = self.snapshots();
         let from = subject
             .from
             .as_ref()
             .and_then(|from| all.shown().find(|own| own.title.uuid == from.uuid));
+
         // The first stream of this replica builds on what it has sent, so the direction has turned.
         let is_first = all.sites.is_read_only()
             && all.in_this_role().find(|own| own.has_arrived_whole()) == Some(&taken);
@@ -229,6 +240,7 @@ impl Opened {
             self.change(SnapshotCommand::Replicate(target.into(), None))
                 .await?;
         }
+
         self.node.note_common(self.id, from, &taken).await?;
         Ok(taken.title.name)
     }

@@ -61,6 +61,7 @@ impl Pair<'_> {
                 .iter()
                 .any(|uuid| self.has(uuid) && !site.sent.contains(uuid))
         };
+
         match self.role() {
             None | Some(Role::Replica) => Ok(()),
             Some(Role::Promoted) if !is_restricted && self.site().is_some_and(leads_back) => Ok(()),
@@ -80,6 +81,7 @@ impl Pair<'_> {
         if let Some(why) = place.as_ref().and_then(|place| place.obstacle.as_ref()) {
             return Err(format!("the target says: {why}"));
         }
+
         if place
             .as_ref()
             .and_then(|place| place.site.as_ref())
@@ -91,6 +93,7 @@ impl Pair<'_> {
                     .into(),
             );
         }
+
         let has_files = current.is_some()
             || partial.is_some()
             || place.as_ref().is_some_and(|place| !place.is_empty);
@@ -102,6 +105,7 @@ impl Pair<'_> {
                     .into(),
             );
         }
+
         Ok(())
     }
 
@@ -251,6 +255,7 @@ mod tests {
             .check_place(true)
             .is_err()
         );
+
         assert_eq!(
             pair(&own, &TargetReport::default()).check_place(false),
             Ok(())
@@ -285,6 +290,7 @@ mod tests {
             pair(&own, &target(demoted, &[1], &[1], &[1])).check_hand_over(),
             Ok(())
         );
+
         let turns = |target| pair(&own, &target).turns_by_itself().ok();
         let targets = [
             target(None, &[1], &[], &[1]),

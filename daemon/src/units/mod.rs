@@ -117,6 +117,7 @@ pub(crate) async fn restart_blocked(
     if settings.restart_units.is_empty() || obstacle().is_some() {
         return;
     }
+
     // If the daemon ends between a kill and a start, the next one finds the unit here. A reboot
     // empties this directory.
     let file = settings.control.with_extension("units");
@@ -129,6 +130,7 @@ pub(crate) async fn restart_blocked(
         lost_at: Duration::ZERO,
         units: noted.clone(),
     });
+
     loop {
         restarts.add(blocklist.take_blocked_units());
         if restarts.is_busy() || !noted.is_empty() {
@@ -147,12 +149,14 @@ pub(crate) async fn restart_blocked(
                 for (bad, text) in restarts.step(&Machine, now()) {
                     events.add(Kind::Daemon, bad, text);
                 }
+
                 note(restarts.unfinished());
                 (restarts, noted)
             });
             let Ok(state) = step.await else { return };
             (restarts, noted) = state;
         }
+
         tokio::time::sleep(STEP).await;
     }
 }

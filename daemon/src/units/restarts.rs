@@ -123,6 +123,7 @@ impl Restarts {
             let Ok(unit) = systemd.show(&name) else {
                 continue;
             };
+
             let state = unit.get("ActiveState");
             let has_job = !unit.get("Job").is_empty();
             let is_late = now.saturating_sub(since) >= OTHERS_TIME_MAX;
@@ -161,6 +162,7 @@ impl Restarts {
                 Stage::Ending { .. } | Stage::Starting => {}
             }
         }
+
         // The kills follow each other at once, because the end of one unit can make another one
         // stop in order.
         for (name, group) in &doomed {
@@ -168,6 +170,7 @@ impl Restarts {
                 self.finish(name, true, format!("cannot kill {name}: {error}"));
             }
         }
+
         for (name, _) in ended
             .into_iter()
             .filter(|(_, is_late)| are_all_gone && doomed.is_empty() || *is_late)
@@ -179,6 +182,7 @@ impl Restarts {
                 }
             }
         }
+
         std::mem::take(&mut self.news)
     }
 
@@ -204,6 +208,7 @@ impl Restarts {
             self.stages.remove(name);
             return None;
         }
+
         self.decided.insert(name.to_owned());
         let is_frequent = self
             .recent
@@ -214,6 +219,7 @@ impl Restarts {
         let why = objection(unit)
             .or((state == "inactive").then_some("it was stopped, or has ended without a failure"))
             .or(is_frequent.then_some("it has restarted too often in the last ten minutes"));
+
         if let Some(why) = why {
             self.finish(
                 name,
@@ -222,11 +228,13 @@ impl Restarts {
             );
             return None;
         }
+
         self.news.push((
             true,
             format!("a loss has barred {name}, so pulsard kills it and starts it again"),
         ));
         self.recent.push((name.to_owned(), now));
+
         let ending = |unit: &Properties, group| {
             (
                 Stage::Ending {
@@ -236,6 +244,7 @@ impl Restarts {
                 now,
             )
         };
+
         // systemd stops these when the unit ends, and would not start them again.
         for bound in unit
             .get("BoundBy")
@@ -252,6 +261,7 @@ impl Restarts {
                     .or_insert(ending(&other, None));
             }
         }
+
         // A unit that has failed has no group any more.
         let group =
             Some(unit.get("ControlGroup").to_owned()).filter(|group| unit_of(group) == Some(name));

@@ -63,6 +63,7 @@ pub(super) fn objection(unit: &Properties) -> Option<&'static str> {
             "its failure would end the machine (FailureAction=)",
         ),
     ];
+
     objections
         .into_iter()
         .find_map(|(applies, why)| applies.then_some(why))
@@ -87,6 +88,7 @@ mod tests {
             objection(&service("TriggeredBy=db.socket\nStandardInput=null")),
             None
         );
+
         let vital = [
             "ssh",
             "sshd@1-a",
@@ -97,6 +99,7 @@ mod tests {
             "pulsard",
             "systemd-logind",
         ];
+
         let others = [
             "Names=gdm.service display-manager.service",
             "DropInPaths=/run/systemd/system/db.service.d/zz-pulsar.conf",
@@ -109,6 +112,7 @@ mod tests {
             "CanStart=no",
             "FailureAction=reboot",
         ];
+
         for property in vital
             .map(|name| format!("Names={name}.service"))
             .into_iter()

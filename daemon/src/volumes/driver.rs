@@ -160,12 +160,14 @@ impl Driver {
                 .map(drop)
                 .context(what);
         }
+
         self.end()?;
         let log = std::fs::OpenOptions::new()
             .create(true)
             .append(true)
             .mode(0o600)
             .open(&self.log);
+
         // This path leads to the running program, even if an upgrade has replaced its file.
         let mut command = Command::new("/proc/self/exe");
         command

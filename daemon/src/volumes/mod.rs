@@ -165,6 +165,7 @@ impl Commands {
             VolumeOrder::Exists(name) if exists(name) => {}
             _ => self.node.until_member().await?,
         }
+
         let this = self.clone();
         let answers = answers.clone();
         match order {
@@ -218,6 +219,7 @@ impl Commands {
                     .add(Kind::Volume, is_bad, show_name(text.as_bytes()))
             }
         }
+
         Ok(Answer::done(""))
     }
 
@@ -246,6 +248,7 @@ impl Commands {
         else {
             return Ok(());
         };
+
         // Settings that no node can read any more must not stay for ever.
         if [FS_NAME, services::FS_NAME].contains(&&**fs)
             && let Ok(Ok(settings)) = timeout(SILENCE_MAX, self.volume_settings()).await
@@ -270,6 +273,7 @@ impl Commands {
             let Ok(settings) = self.volume_settings().await else {
                 continue;
             };
+
             if !is_saved || settings != volumes.state.lock().settings {
                 let saved = tokio::task::block_in_place(|| volumes.save(&parts(&settings)));
                 let was_enabled = volumes.is_enabled();
@@ -283,6 +287,7 @@ impl Commands {
                 (state.settings, state.failures[1]) =
                     (settings, saved.err().map(|error| error.message));
             }
+
             // The last report of a disabled driver is empty, or the next `enable` would believe it.
             let report = volumes.is_enabled().then(|| volumes.own_report());
             if published != report {
@@ -315,6 +320,7 @@ impl Commands {
             if volumes.state.lock().heard > next {
                 pause = LOOK;
             }
+
             must_start |= is_enabled && Instant::now() >= next && driver.process().is_none();
             if must_start || is_enabled != was_enabled {
                 let result = tokio::task::block_in_place(|| {
@@ -333,6 +339,7 @@ impl Commands {
                 pause = (pause * 2).min(PAUSE_MAX);
                 (was_enabled, next) = (is_enabled, Instant::now() + pause);
             }
+
             sleep(if must_start { pause } else { LOOK }).await;
         }
     }
@@ -356,11 +363,13 @@ impl Commands {
                 }
             }
         };
+
         let _ = timeout(REPORT_TIME_MAX, read).await;
         let own = self.volumes.own_report();
         let mut state = self.volumes.state.lock();
         state.others.retain(|id, _| config.nodes.contains_key(id));
         state.others.insert(me, own);
+
         let report = |id| state.others.get(id).cloned().unwrap_or_default();
         config
             .nodes
@@ -378,6 +387,7 @@ impl Commands {
         if !self.node.cluster().lease_valid() {
             return (Vec::new(), Vec::new());
         }
+
         let known = self.volumes.state.lock().settings.clone();
         let has_volumes =
             |name: &str| name == FS_NAME || known.contains_key(&format!("{FS_KEY}{name}"));

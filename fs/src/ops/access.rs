@@ -174,6 +174,7 @@ impl FileSystem {
             }
             return;
         }
+
         let ino = access.ino;
         // A read does not wait for space for dirty data.
         let mut admit = pin!(self.disk().admit());
@@ -181,6 +182,7 @@ impl FileSystem {
             Poll::Ready(matches!(admit.as_mut().poll(cx), Poll::Ready(Ok(()))))
         })
         .await;
+
         // A node that waits for the token would also have to wait for the flush of this time.
         if admitted
             && let Some(_tokens) = self.disk().try_acquire(&[(ino.object(), Mode::Exclusive)])
@@ -192,6 +194,7 @@ impl FileSystem {
             }
             return;
         }
+
         let mut pending = self.accesses.pending.lock();
         if pending.len() < PENDING_MAX {
             pending.insert(ino, access);
@@ -269,10 +272,12 @@ mod tests {
             }),
             "as old as the last change"
         );
+
         inode.atime = at(1001);
         assert_eq!(relative(&inode, 5000), None);
         inode.ctime = at(1002);
         assert_eq!(relative(&inode, 5000), Some(at(5000)));
+
         // Another node's clock is ahead. The access must still be later than the change.
         inode.mtime = at(5010);
         assert_eq!(
@@ -282,12 +287,14 @@ mod tests {
                 nanos: 1
             })
         );
+
         inode.atime = at(5011);
         assert_eq!(relative(&inode, 5011 + OLD_SECONDS - 1), None);
         assert_eq!(
             relative(&inode, 5011 + OLD_SECONDS),
             Some(at(5011 + OLD_SECONDS))
         );
+
         // A change time in the far future must not make every read a write.
         inode.mtime = at(9_000_000);
         assert_eq!(relative(&inode, 6000), Some(at(6000)));
@@ -297,6 +304,7 @@ mod tests {
             (None, Some(at(6001)))
         );
         assert_eq!(due(AccessPolicy::Never, &inode, at(7_000_000)), None);
+
         (inode.mtime, inode.ctime, inode.atime) = (at(1000), at(1000), at(6000));
         assert_eq!(due(AccessPolicy::Always, &inode, at(6001)), Some(at(6001)));
         assert_eq!(due(AccessPolicy::Always, &inode, at(6000)), None);
@@ -317,6 +325,7 @@ mod tests {
             .await
             .unwrap()
             .ino;
+
         f.fs.write(file, At::Offset(0), Payload::new(0, b"bytes"), false)
             .await
             .unwrap();
@@ -332,6 +341,7 @@ mod tests {
                             .unwrap()
                     }
                 }
+
                 let after = f.fs.attributes(ino).await.unwrap();
                 assert_eq!(after.atime > before.atime, round == 0, "round {round}");
                 assert!(after.atime > after.mtime.max(after.ctime));
@@ -354,6 +364,7 @@ mod tests {
         f.fs.write(file, At::Offset(0), Payload::new(0, b"bytes"), false)
             .await
             .unwrap();
+
         let changes = |times: AccessTimes| {
             f.fs.keep_access_times(times);
             let fs = &f.fs;
@@ -369,6 +380,7 @@ mod tests {
                     fs.set_attributes(&Caller::default(), ino, long_ago)
                         .await
                         .unwrap();
+
                     if ino == file {
                         drop(fs.read(ino, 0, 10).await.unwrap());
                     } else {
@@ -376,12 +388,15 @@ mod tests {
                             .await
                             .unwrap();
                     }
+
                     fs.set_access_times().await;
                     *seen = fs.attributes(ino).await.unwrap().atime != at(1);
                 }
+
                 seen
             }
         };
+
         for (policy, is_set) in [
             (AccessPolicy::Relative, true),
             (AccessPolicy::Always, true),
@@ -413,6 +428,7 @@ mod tests {
         f.fs.write(file, At::Offset(0), Payload::new(0, b"bytes"), false)
             .await
             .unwrap();
+
         let before = f.fs.attributes(file).await.unwrap();
         let shared = f.fs.tokens(&[(file.object(), Mode::Shared)]).await.unwrap();
         f.fs.read(file, 0, 10).await.unwrap();
@@ -421,11 +437,13 @@ mod tests {
         assert_eq!(f.fs.set_access_times().await, [file]);
         assert!(f.fs.attributes(file).await.unwrap().atime > before.atime);
         assert_eq!(f.fs.set_access_times().await, []);
+
         // The time was set meanwhile, so nothing is left to do.
         f.chmod(file, 0o600).await;
         let shared = f.fs.tokens(&[(file.object(), Mode::Shared)]).await.unwrap();
         f.fs.read(file, 0, 10).await.unwrap();
         drop(shared);
+
         let time = Some(SetTime::To(at(1 << 40)));
         f.fs.set_attributes(
             &Caller::default(),
@@ -462,6 +480,7 @@ mod tests {
             .unwrap();
         assert_eq!(f.fs.set_access_times().await, []);
         assert_eq!(f.fs.attributes(file).await.unwrap().atime, at(1));
+
         // A read of the current state counts, even if a read of an earlier state is still
         // remembered.
         read_shared(&f, file).await;
@@ -483,6 +502,7 @@ mod tests {
             .unwrap();
         assert_eq!(f.fs.set_access_times().await, []);
         assert_eq!(f.fs.attributes(file).await.unwrap().atime, before.atime);
+
         // Without a change, the access time is that of the read, not that of the call that sets it.
         read_shared(&f, file).await;
         let later = (0..100).map(|_| f.fs.now()).max().unwrap();

@@ -126,6 +126,7 @@ impl FileSystem {
                 self.truncate_with(ino, size, terms).await?;
                 parts.done();
             }
+
             let is_sized = set.size.is_some();
             let truncated_program = is_sized && self.inode(ino).await?.flags & HAS_CAPABILITY != 0;
             let set = SetAttributes {
@@ -136,6 +137,7 @@ impl FileSystem {
             if is_sized && set.is_empty() && !truncated_program {
                 return self.attributes(ino).await;
             }
+
             self.again_if(terms.allowed, || {
                 self.try_set_attributes(ino, set, truncated_program, terms, permit)
             })
@@ -155,10 +157,12 @@ impl FileSystem {
         let mut work = self.begin(&mut locks).await?;
         let now = self.now();
         work.load(ino).await?;
+
         let inode = work.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
         if !(terms.allowed)() {
             return Err(FsError::Disk(sld::DiskError::Lost));
         }
+
         let set = permit(&inode.attributes(), set)?;
         // Linux lets `touch` pass on a file that may only grow.
         let is_touch = set
@@ -172,6 +176,7 @@ impl FileSystem {
         } else {
             IMMUTABLE | APPEND_ONLY
         })?;
+
         let kind = inode.kind();
         let mut changed = Vec::new();
         // An empty change counts as a `chown` to the current owner.
@@ -184,20 +189,24 @@ impl FileSystem {
             inode.uid = set.uid.unwrap_or(inode.uid);
             inode.gid = set.gid.unwrap_or(inode.gid);
         }
+
         if truncated_program {
             changed.push(xattr::drop_capability(&mut work.tx, inode).await?);
         }
         if set.kill {
             inode.kill_set_ids(terms.is_in_group);
         }
+
         if let Some(mode) = set.mode {
             inode.mode = inode.mode & libc::S_IFMT | mode & 0o7777;
             changed.push(xattr::follow_mode(&mut work.tx, inode).await?);
         }
+
         let time = time_of_change(now, &set, inode);
         inode.atime = set.atime.map_or(inode.atime, |to| to.at(time));
         inode.mtime = set.mtime.map_or(inode.mtime, |to| to.at(time));
         inode.ctime = set.ctime.unwrap_or(time);
+
         let attributes = inode.attributes();
         let after: Vec<After> = changed
             .iter()
@@ -207,6 +216,7 @@ impl FileSystem {
         for changed in changed {
             changed.free(&mut work.tx, inode, written);
         }
+
         work.commit().await?;
         Ok(attributes)
     }
@@ -231,6 +241,7 @@ mod tests {
             ..SetAttributes::default()
         };
         let now = f.fs.now().seconds;
+
         // The current times come from this clock, or from clocks that are ahead of it.
         for (atime, mtime, ctime) in [
             (1, 1, 1),
@@ -247,12 +258,14 @@ mod tests {
             f.fs.set_attributes(&Caller::default(), file, before)
                 .await
                 .unwrap();
+
             let after =
                 f.fs.set_attributes(&Caller::default(), file, touch)
                     .await
                     .unwrap();
             assert_eq!((after.atime, after.mtime), (after.ctime, after.ctime));
             assert!(after.ctime > at(atime.max(mtime).max(ctime)), "{after:?}");
+
             // Only times that are set count. An access time ahead of the clock does not move the
             // time of a mode change ahead.
             f.fs.set_attributes(&Caller::default(), file, before)
@@ -269,6 +282,7 @@ mod tests {
             assert_eq!((after.atime, after.mtime), (at(atime), at(mtime)));
             assert!(after.ctime > at(ctime) && after.ctime < at(now.max(ctime) + 1));
         }
+
         // A time too far ahead for any clock is ignored, even if another time lies between it and
         // now.
         let ahead = SetAttributes {
@@ -279,11 +293,13 @@ mod tests {
         f.fs.set_attributes(&Caller::default(), file, ahead)
             .await
             .unwrap();
+
         let after =
             f.fs.set_attributes(&Caller::default(), file, touch)
                 .await
                 .unwrap();
         assert!(after.ctime > at(now + 50) && after.ctime < at(now + 60));
+
         // A time far ahead was set by a program, so the change gets the current time.
         let ahead = SetAttributes {
             mtime: Some(SetTime::To(at(now + 7200))),
@@ -293,6 +309,7 @@ mod tests {
         f.fs.set_attributes(&Caller::default(), file, ahead)
             .await
             .unwrap();
+
         let after =
             f.fs.set_attributes(&Caller::default(), file, touch)
                 .await

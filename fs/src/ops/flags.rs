@@ -91,6 +91,7 @@ mod tests {
                 .await
                 .unwrap()
                 .ino;
+
             fs.link(other, dir, b"in").await.unwrap();
             let write = async |at| {
                 fs.write(file, at, Payload::new(0, b"text"), false)
@@ -102,6 +103,7 @@ mod tests {
                 .await
                 .and(fs.set_flags(dir, flags).await)
                 .unwrap();
+
             let rename = async |from: (Ino, &[u8]), to: (Ino, &[u8])| {
                 fs.rename(&caller, from.0, from.1, to.0, to.1, RenameFlags::Replace)
                     .await
@@ -134,12 +136,14 @@ mod tests {
                 rename((root, b"other"), (root, b"f")).await,
                 rename((dir, b"in"), (root, b"g")).await,
             ];
+
             assert!(
                 refused
                     .iter()
                     .all(|result| *result == Err(FsError::NotPermitted)),
                 "{refused:?}"
             );
+
             let additions = [
                 write(At::End).await,
                 fs.make(&caller, dir, b"new", NewNode::File, 0o644)
@@ -154,6 +158,7 @@ mod tests {
                     .all(|result| result.is_err() == is_immutable),
                 "{additions:?}"
             );
+
             fs.set_flags(file, Flags::default())
                 .await
                 .and(fs.unlink(&caller, root, b"f").await)

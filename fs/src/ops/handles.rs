@@ -183,6 +183,7 @@ impl FileSystem {
         if oldest.is_empty() {
             return Ok(());
         }
+
         let blocks: BTreeSet<BlockNo> = oldest
             .iter()
             .flat_map(|(_, blocks)| blocks)
@@ -195,6 +196,7 @@ impl FileSystem {
             Err(DiskError::Lost) => {}
             Err(error) => return Err(error.into()),
         }
+
         Ok(())
     }
 
@@ -248,6 +250,7 @@ impl FileSystem {
         if inode.flags & PARTLY_FREED != 0 && inode.is_orphan() {
             return Err(FsError::Stale);
         }
+
         if flags.write {
             inode.refuse_if(if flags.append {
                 IMMUTABLE
@@ -255,6 +258,7 @@ impl FileSystem {
                 IMMUTABLE | APPEND_ONLY
             })?;
         }
+
         self.count_open(ino);
         if inode.flags & RESIDUE != 0 {
             self.found_tail(ino);
@@ -311,6 +315,7 @@ impl FileSystem {
                     None => return Ok(()),
                 }
             }
+
             if present(self.for_look_up().inode(ino).await)?.is_some_and(|inode| inode.is_orphan())
             {
                 self.free_later(vec![ino]).await;
@@ -350,6 +355,7 @@ impl FileSystem {
             if matches!(result, Ok(()) | Err(FsError::Disk(DiskError::Lost))) {
                 remembered.doubtful.remove(&ino.0);
             }
+
             if result.is_ok() {
                 remembered.durable(&[(ino.0, names)]);
             }
@@ -378,6 +384,7 @@ impl FileSystem {
                 _ => break,
             }
         }
+
         flushed
     }
 
@@ -412,6 +419,7 @@ impl FileSystem {
         let Some(records) = present(self.records(ino).await)? else {
             return Ok(false);
         };
+
         for record in records {
             if self.is_lost_and_found(Ino(record.dir)).await? {
                 return Ok(false);
@@ -422,6 +430,7 @@ impl FileSystem {
                 return Ok(false);
             }
         }
+
         Ok(true)
     }
 
@@ -462,6 +471,7 @@ impl FileSystem {
                 Err(DiskError::Lost) => {}
                 Err(error) => return Err(error.into()),
             }
+
             Ok(())
         })
     }
@@ -489,6 +499,7 @@ mod tests {
         .await
         .unwrap();
         fs.names.lock().max = 10;
+
         let mut made = Vec::new();
         for number in 0..100 {
             let name = format!("{number:0>100}");
@@ -503,12 +514,14 @@ mod tests {
                 .await
                 .unwrap()
                 .ino;
+
             made.push((file, fs.name_blocks(file), disk.flushed.lock().len()));
             assert!(
                 fs.names.lock().order.len() <= 13,
                 "the list of entry blocks is bounded"
             );
         }
+
         let flushed = disk.flushed.lock();
         for (file, blocks, before) in made {
             let is_durable = flushed[before..].contains(&FlushTarget::Block(blocks[0]));

@@ -115,11 +115,13 @@ mod tests {
         )
         .await
         .unwrap();
+
         f.fs.let_go(false).await;
         assert_eq!(f.fs.open(old, OpenFlags::default()).await.unwrap().nlink, 0);
         tokio::time::advance(super::MOMENT).await;
         f.fs.let_go(false).await;
         assert_eq!(f.disk_free().await, free, "it is open");
+
         f.fs.close(old).await.unwrap();
         assert_eq!(f.disk_free().await, free + 1);
         assert_eq!(
@@ -136,9 +138,11 @@ mod tests {
             if in_background {
                 f.fs.free_in_background();
             }
+
             f.file(b"a").await;
             let root = f.fs.root();
             let len = 2500 * BLOCK_SIZE as u64;
+
             // Save a file by rename, again and again, on a file system with space for one more
             // copy.
             for round in 0..4 {
@@ -160,6 +164,7 @@ mod tests {
                 .await
                 .unwrap();
             }
+
             // An open file stays, and the caller gets the error.
             let open = f.file(b"open").await;
             f.fs.allocate(open, Allocate::Reserve, 0, len, false)
@@ -176,6 +181,7 @@ mod tests {
             )
             .await
             .unwrap();
+
             let new = f.file(b"new").await;
             assert_eq!(
                 f.fs.allocate(new, Allocate::Reserve, 0, len, false).await,

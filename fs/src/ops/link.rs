@@ -46,6 +46,7 @@ impl FileSystem {
                 locks.retry(work);
                 continue;
             }
+
             let dir = work.load_dir(new_parent).await?;
             dir.refuse_if(IMMUTABLE)?;
             let project = dir.project;
@@ -53,6 +54,7 @@ impl FileSystem {
             if inode.is_directory() {
                 return Err(FsError::NotPermitted);
             }
+
             inode.refuse_if(IMMUTABLE | APPEND_ONLY)?;
             let is_orphan = inode.is_orphan();
             if is_orphan {
@@ -60,6 +62,7 @@ impl FileSystem {
             } else if inode.project != project && !self.is_receiver() {
                 return Err(FsError::CrossesBorder);
             }
+
             // An inode that has lost its last name cannot get another one.
             let is_gone = is_orphan && !self.is_nameless(ino);
             let Some(resolved) = work.resolve(new_parent, new_name, Mode::Shared).await? else {
@@ -69,10 +72,12 @@ impl FileSystem {
             if resolved.winner().is_some() {
                 return Err(FsError::Exists);
             }
+
             // Check this last, as the kernel does.
             if is_gone {
                 return Err(FsError::NotFound);
             }
+
             let (attributes, entry) = work.attach(ino, &resolved).await?;
             let entry_block = work.tx.block_of(entry);
             let _held = work.commit().await?;
@@ -97,15 +102,18 @@ impl Work<'_> {
         let now = self.fs.now();
         let seq = resolved.counter + 1;
         let flagged = Entry::new(self.inode(ino)?, seq, true, &resolved.name);
+
         // Rule 4: write a flagged entry. The same write drops losing candidates (rule 7).
         let mut before = self.before_entry(parent, now, flagged.kind == FileKind::Directory)?;
         before.extend(resolved.judged().chain(self.name_of_dir(parent)));
         let mut bucket = resolved.bucket.clone();
         resolved.settle(&mut bucket);
         bucket.add(flagged)?;
+
         let tentative = self
             .put(parent, resolved.hash, &bucket, seq, &before)
             .await?;
+
         // Then add the inode's record: the commit. It goes after the entries of the inode's other
         // names (rule 9).
         let record = Parent {
@@ -116,12 +124,15 @@ impl Work<'_> {
         let inode = self.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
         let change = parents::add(&mut self.tx, inode, record, &resolved.name).await?;
         inode.ctime = next_timestamp(now, inode.ctime);
+
         let attributes = inode.attributes();
         let mut after = change.after;
         after.push(After::Write(tentative));
         after.extend(self.fs.name_blocks(ino).into_iter().map(After::Block));
+
         let commit = inode.write(&mut self.tx, &after);
         self.tx.free_after(ino.object(), change.free, commit);
+
         // Then clear the flag, in the same operation (rule 8).
         bucket.flag(&resolved.name, seq, false);
         let entry = self

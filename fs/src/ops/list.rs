@@ -100,6 +100,7 @@ impl FileSystem {
                 if position >= next {
                     continue;
                 }
+
                 let attributes = if plus {
                     self.attributes(target).await.ok()
                 } else {
@@ -118,8 +119,10 @@ impl FileSystem {
                     return Ok(None);
                 }
             }
+
             position = 2;
         }
+
         let mut again = 0;
         let mut shown_names = self.trees.listing(ino);
         let fs = self.for_look_up();
@@ -134,6 +137,7 @@ impl FileSystem {
             let Some(children) = children else {
                 return Ok(access);
             };
+
             let is_gone = |((_, entry), child): (&(u64, Option<Entry>), &Child)| {
                 entry.is_some() && matches!(child, Child::Gone)
             };
@@ -143,11 +147,13 @@ impl FileSystem {
                 again += 1;
                 continue;
             }
+
             for (index, (next, entry)) in listed.iter().enumerate() {
                 position = *next;
                 let Some(entry) = entry else {
                     continue; // No candidate is valid.
                 };
+
                 let attributes = match children.get(index) {
                     Some(Child::Gone) => continue,
                     Some(Child::Known(attributes)) => Some(*attributes),
@@ -164,8 +170,10 @@ impl FileSystem {
                 if !sink(shown) {
                     return Ok(access);
                 }
+
                 shown_names.count += 1;
             }
+
             if end {
                 return Ok(access);
             }
@@ -186,6 +194,7 @@ impl FileSystem {
             if !dir.is_directory() {
                 return Err(FsError::NotDirectory);
             }
+
             let dir = work.inodes.get(&ino).ok_or(FsError::Stale)?;
             let listed: Vec<Listed> =
                 directory::list(work.tx.source(), dir, position, BATCH).await?;
@@ -213,6 +222,7 @@ impl FileSystem {
                 };
                 shown.push((name.position, entry));
             }
+
             return Ok((shown, end, access));
         }
     }
@@ -246,6 +256,7 @@ impl FileSystem {
                 return Ok(None);
             }
         }
+
         let wants = Vec::from_iter(entries().map(|entry| (entry.ino.object(), Mode::Shared)));
         // A listing that must wait uses one token at a time, so that one slow inode does not hold
         // up the writers of the others.
@@ -256,17 +267,20 @@ impl FileSystem {
                 drop(self.tokens(&[want]).await?);
             }
         }
+
         self.disk().read_ahead(&Vec::from_iter(
             missing
                 .iter()
                 .map(|entry| (entry.ino.object(), entry.ino.block())),
         ));
+
         let mut children = Vec::with_capacity(listed.len());
         for (_, entry) in listed {
             let Some(entry) = entry else {
                 children.push(Child::Gone);
                 continue;
             };
+
             let _token = if all.is_none() {
                 Some(self.tokens(&[(entry.ino.object(), Mode::Shared)]).await?)
             } else {
@@ -283,6 +297,7 @@ impl FileSystem {
                 Err(error) => return Err(error),
             });
         }
+
         Ok(Some(children))
     }
 }

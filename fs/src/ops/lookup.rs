@@ -65,6 +65,7 @@ impl FileSystem {
         loop {
             let mut work = self.begin_read(&mut locks).await?;
             work.load_dir(parent).await?;
+
             // Rule 2: judge all candidates, flagged or not.
             if let Some(resolved) = work.resolve(parent, name, Mode::Shared).await? {
                 let winner = resolved.winner().ok_or(FsError::NotFound)?.ino;
@@ -73,6 +74,7 @@ impl FileSystem {
                 }
                 return Ok(work.inode(winner)?.attributes());
             }
+
             if !std::mem::replace(&mut has_missed, true) {
                 work.missed(parent, name, Need::Attributes).await;
                 let hash = self.hash.of(name);
@@ -97,6 +99,7 @@ impl FileSystem {
                     }
                 }
             }
+
             locks.retry(work);
         }
     }
@@ -183,6 +186,7 @@ impl FileSystem {
                 let Some(entry) = resolved.damaged.first() else {
                     return Ok(None);
                 };
+
                 let inode = Inode::new(
                     entry.ino,
                     entry.generation,
@@ -251,6 +255,7 @@ impl FileSystem {
                 }
                 at = dir;
             }
+
             names.reverse();
             Ok(Some(names.join(&b'/')))
         })
@@ -276,6 +281,7 @@ impl FileSystem {
                 );
                 at = dir;
             }
+
             names.reverse();
             Some(names.join(&b'/'))
         })
@@ -303,6 +309,7 @@ impl FileSystem {
             if !inode.is_directory() {
                 continue;
             }
+
             let (bucket, _) = directory::bucket(source, &inode, record.hash).await?;
             if let Some(entry) = bucket
                 .entries
@@ -333,6 +340,7 @@ impl FileSystem {
         if inode.kind() != FileKind::Symlink {
             return Err(FsError::Invalid("not a symbolic link"));
         }
+
         let target = match &inode.body {
             Body::Inline(target) => target.clone(),
             _ => {

@@ -63,6 +63,7 @@ impl FileSystem {
             if name == b"." || name == b".." {
                 return Err(FsError::Exists);
             }
+
             if let NewNode::Symlink(target) = node {
                 if target.len() > TARGET_MAX {
                     return Err(FsError::NameTooLong);
@@ -71,6 +72,7 @@ impl FileSystem {
                     return Err(FsError::NotFound);
                 }
             }
+
             self.again(|| self.try_make(caller, parent, name, node, mode))
                 .await
         })
@@ -95,6 +97,7 @@ impl FileSystem {
             if resolved.winner().is_some() {
                 return Err(FsError::Exists);
             }
+
             let now = self.now();
             let is_directory = node.kind() == FileKind::Directory;
             let (mut inode, _adopted) = self
@@ -110,6 +113,7 @@ impl FileSystem {
                 },
                 name,
             );
+
             match node {
                 NewNode::Special {
                     rdev,
@@ -128,6 +132,7 @@ impl FileSystem {
                 }
                 _ => {}
             }
+
             let dir = work.inodes.get(&parent).ok_or(FsError::Stale)?;
             let inherited = xattr::inherit(&mut work.tx, dir, &mut inode, caller.umask).await?;
             // Rule 3: write the inode first. The entry then needs no flag.
@@ -136,6 +141,7 @@ impl FileSystem {
             after.push(After::Write(write));
             after.extend(resolved.judged());
             after.extend(work.name_of_dir(parent));
+
             let mut bucket = resolved.bucket.clone();
             resolved.settle(&mut bucket);
             bucket.add(Entry::new(&inode, seq, false, name))?;
@@ -143,6 +149,7 @@ impl FileSystem {
                 .put(parent, resolved.hash, &bucket, seq, &after)
                 .await?;
             work.after_entry(parent, now, 0, entry)?;
+
             let entry_block = work.tx.block_of(entry);
             let _held = work.commit().await?;
             self.remember_name(ino, entry_block);
@@ -179,6 +186,7 @@ impl FileSystem {
             .begin(&mut Locks::new([(parent.object(), Mode::Shared)]))
             .await?;
         work.load_dir(parent).await?;
+
         let now = self.now();
         let (mut inode, _adopted) = self
             .new_inode(&mut work, caller, parent, FileKind::File, mode, now)
@@ -186,6 +194,7 @@ impl FileSystem {
         let dir = work.inodes.get(&parent).ok_or(FsError::Stale)?;
         let inherited = xattr::inherit(&mut work.tx, dir, &mut inode, caller.umask).await?;
         inode.write(&mut work.tx, &inherited.after);
+
         let _held = work.commit().await?;
         // No other node can look for the inode before this node gives up its token.
         self.open_nameless(inode.ino);
@@ -213,6 +222,7 @@ impl FileSystem {
         };
         let ino = Ino(work.tx.alloc(near, 1).await?.start.pack());
         let adopted = self.disk().adopt(ino.object());
+
         self.forget_names(ino);
         let dir = work.inode(parent)?;
         let mut gid = caller.gid;
@@ -225,6 +235,7 @@ impl FileSystem {
                 mode |= libc::S_ISGID;
             }
         }
+
         Ok((
             Inode {
                 project: dir.project,

@@ -210,6 +210,7 @@ impl FileSystem {
             let root = root_after(block);
             let object = ObjectId::Inode(block.pack());
             disk.admit().await?;
+
             let _tokens = disk
                 .acquire(&[(object, Mode::Exclusive), (root.object(), Mode::Exclusive)])
                 .await?;
@@ -221,9 +222,11 @@ impl FileSystem {
                 label: params.label.clone(),
                 features: FEATURES_KNOWN,
             };
+
             let generation = params.now.as_nanos().max(1);
             let mode = 0o040_000 | params.mode & 0o7777;
             let mut inode = Inode::new(root, generation, mode, params.uid, params.gid, params.now);
+
             // The root's only parent record names the root itself. No entry leads to it.
             inode.parents.push(Parent {
                 dir: root.0,
@@ -232,6 +235,7 @@ impl FileSystem {
             });
             inode.links = 1;
             inode.spare = superblock.spare();
+
             let mut tx = Transaction::new(disk);
             let write = inode.write(&mut tx, &[]);
             let tag = Tag {
@@ -266,6 +270,7 @@ impl FileSystem {
             let tokens = disk.acquire(&[(object, Mode::Shared)]).await?;
             let read = async { Superblock::decode(&disk.read(object, block).await?, block) }.await;
             drop(tokens);
+
             let superblock = match read {
                 Err(error) if error.is_damage() => {
                     tracing::error!(%error, "the superblock is damaged; trying its spare in the root directory");
@@ -307,6 +312,7 @@ impl FileSystem {
                 None => spare_superblock(&*disk, root_after(block)).await,
                 intact => intact,
             };
+
             let root = root_after(block).0;
             let superblock = superblock.unwrap_or_else(|| Superblock {
                 root,
@@ -343,6 +349,7 @@ impl FileSystem {
             on_removal: OnceLock::new(),
             dead_directories: OnceLock::new(),
         };
+
         let look_up = disk
             .for_purpose(Purpose::LookUp)
             .unwrap_or_else(|| disk.clone());

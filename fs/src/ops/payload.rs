@@ -71,6 +71,7 @@ impl Twin {
         {
             merged[at] = new[at];
         }
+
         for (at, merged) in merged
             .iter_mut()
             .enumerate()
@@ -79,6 +80,7 @@ impl Twin {
         {
             *merged = old[at];
         }
+
         Bytes::from(merged)
     }
 }
@@ -131,6 +133,7 @@ impl Payload {
                 None => new,
             });
         }
+
         merged
     }
 
@@ -166,6 +169,7 @@ impl Payload {
         {
             return part.slice_ref(piece);
         }
+
         let mut piece = Vec::with_capacity(len as usize);
         let mut skip = at - self.begins.get(index).copied().unwrap_or(at);
         while (piece.len() as u64) < len {
@@ -178,6 +182,7 @@ impl Payload {
             skip = 0;
             index += 1;
         }
+
         piece.resize(len as usize, 0);
         Bytes::from(piece)
     }
@@ -269,6 +274,7 @@ mod tests {
             old[BLOCK_SIZE + 9],
         ) = (7, 8, 9);
         old.push(4);
+
         let twin = Some(Twin::new(Bytes::from(page(1))));
         let payload =
             Payload::new(0, &new).with_twins(vec![None, twin.clone(), twin.clone(), twin]);
@@ -280,6 +286,7 @@ mod tests {
             right[2 * BLOCK_SIZE],
         ) = (7, 9, 8);
         assert!(merged.piece(0, merged.len()) == right);
+
         let later = payload.merge(
             2 * BLOCK_SIZE as u64,
             BLOCK_SIZE as u64 + 1,

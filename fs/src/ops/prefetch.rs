@@ -34,6 +34,7 @@ impl Work<'_> {
         let Some(inode) = self.inodes.get(&dir) else {
             return;
         };
+
         let fs = self.fs;
         let hash = self.fs.hash.of(name);
         if need != Need::Removal {
@@ -48,6 +49,7 @@ impl Work<'_> {
                 need = Need::Names;
             }
         }
+
         if !fs.trees.missed_name(
             dir,
             need,
@@ -57,11 +59,13 @@ impl Work<'_> {
         ) {
             return;
         }
+
         // The workers of a queue each take a few files. The others would have to take these tokens
         // back.
         if need != Need::Removal && fs.disk.is_changed_in_turns(dir.object()) {
             return;
         }
+
         let entries = self.following(inode, hash).await;
         let mode = if need == Need::Removal {
             Mode::Exclusive
@@ -71,6 +75,7 @@ impl Work<'_> {
         fs.disk.ask_ahead(&Vec::from_iter(
             entries.iter().map(|(_, entry)| (entry.ino.object(), mode)),
         ));
+
         match entries.last() {
             Some((last, _)) if need == Need::Removal => fs.trees.asked_up_to(dir, *last),
             _ => fs.disk.read_ahead(&Vec::from_iter(
@@ -142,6 +147,7 @@ impl FileSystem {
             let entries = names.iter().flat_map(|name| name.candidates.last());
             let is_needed =
                 |entry: &&Entry| batch.need > Need::Names || entry.kind == FileKind::Directory;
+
             inodes.extend(entries.clone().filter(is_needed).map(|entry| entry.ino));
             fetched.names += names.len();
             fetched.next.extend(
@@ -149,6 +155,7 @@ impl FileSystem {
                     .filter(|entry| entry.kind == FileKind::Directory)
                     .map(|entry| ((entry.ino, 0), false)),
             );
+
             if names.len() >= free_space {
                 fetched.next.push((
                     (place.0, names.last().map_or(place.1, |name| name.position)),
@@ -156,6 +163,7 @@ impl FileSystem {
                 ));
             }
         }
+
         fetched.cold += self
             .fetch_inodes(
                 &inodes,
@@ -166,6 +174,7 @@ impl FileSystem {
                 },
             )
             .await?;
+
         if batch.need == Need::Data {
             let mut blocks = Vec::new();
             for ino in inodes {
@@ -174,6 +183,7 @@ impl FileSystem {
             fetched.cold += blocks.len();
             self.disk.read_ahead(&blocks);
         }
+
         Ok(fetched)
     }
 
@@ -194,6 +204,7 @@ impl FileSystem {
         for ino in &cold {
             drop(self.tokens(&[(ino.object(), Mode::Shared)]).await?);
         }
+
         self.disk.read_ahead(&Vec::from_iter(
             cold.iter().map(|ino| (ino.object(), ino.block())),
         ));
@@ -222,10 +233,12 @@ impl FileSystem {
         let Some(_tokens) = self.disk.try_acquire(&[(object, Mode::Shared)]) else {
             return Ok(Vec::new());
         };
+
         let inode = self.load(source, ino).await?;
         if inode.kind() != FileKind::File || !matches!(inode.body, Body::Tree(_)) {
             return Ok(Vec::new());
         }
+
         let runs = extent::map(source, &inode, 0, HEAD_BLOCKS).await?;
         let missing =
             written_blocks(&runs).filter(|block| self.disk.try_read(object, *block).is_none());

@@ -110,6 +110,7 @@ pub(crate) async fn attribute_blocks(source: Source<'_>, inode: &Inode) -> Resul
                 "a chain of extended attributes does not end",
             ));
         }
+
         let bytes = source.read(inode.object(), block).await?;
         check_header(&bytes, magic::ATTRIBUTES, block)?;
         if get_u64(&bytes, 16) != inode.ino.0 || get_u64(&bytes, 24) != inode.generation {
@@ -118,9 +119,11 @@ pub(crate) async fn attribute_blocks(source: Source<'_>, inode: &Inode) -> Resul
                 "extended attributes of another inode",
             ));
         }
+
         blocks.push(block);
         next = get_u64(&bytes, ATTRIBUTES_NEXT_AT);
     }
+
     Ok(blocks)
 }
 
@@ -133,12 +136,14 @@ pub(crate) async fn owned_blocks(
     if inode.blocks > FREE_MAX as u64 {
         return Ok(None);
     }
+
     let mut owned: Vec<BlockNo> = inode
         .overflow
         .iter()
         .map(|block| BlockNo::unpack(*block))
         .collect();
     owned.extend(attribute_blocks(source, inode).await?);
+
     if let Body::Tree(_) = &inode.body {
         if inode.kind() == FileKind::File {
             for run in extent::map(source, inode, 0, u64::MAX).await? {
@@ -150,6 +155,7 @@ pub(crate) async fn owned_blocks(
         }
         owned.extend(btree::blocks(source, inode, FREE_MAX).await?);
     }
+
     Ok((owned.len() <= 2 * FREE_MAX).then_some(owned))
 }
 
@@ -196,6 +202,7 @@ impl FileSystem {
                 )
                 .await;
             }
+
             while timeout(STEP_TIME_MAX, self.free_next(1))
                 .await
                 .is_ok_and(|batch| batch != Batch::Idle)
@@ -245,18 +252,21 @@ impl FileSystem {
         if self.removed.jobs.lock().is_empty() {
             return Batch::Idle;
         }
+
         let _owner = self.removed.owner.lock().await;
         let first = self.removed.jobs.lock().front().copied();
         // Another task may have finished the job meanwhile.
         let Some(job @ (Job::Inode(ino) | Job::Tail(ino))) = first else {
             return Batch::Finished;
         };
+
         let is_finished = self.free(job, operations).await;
         let mut jobs = self.removed.jobs.lock();
         jobs.pop_front();
         if is_finished {
             return Batch::Finished;
         }
+
         jobs.push_back(job);
         Batch::Unfinished(ino)
     }
@@ -285,6 +295,7 @@ impl FileSystem {
                 tracing::warn!(%ino, %error, "the blocks of a removed or truncated file are not free yet")
             }
         }
+
         true
     }
 
@@ -293,6 +304,7 @@ impl FileSystem {
             self.free(job, usize::MAX).await;
             return;
         }
+
         let many = {
             let mut jobs = self.removed.jobs.lock();
             jobs.push_back(job);
@@ -370,6 +382,7 @@ impl FileSystem {
                 Err(lack @ (FsError::NoSpace | FsError::OverQuota)) => lack,
                 result => return result,
             };
+
             portions += u32::from(lack == FsError::OverQuota);
             if portions > PORTIONS_MAX || !Box::pin(self.make_space(&mut replaced)).await {
                 return Err(lack);
@@ -443,6 +456,7 @@ impl FileSystem {
             {
                 return Ok(Some(false));
             }
+
             match self.disk().open_elsewhere(ino.object()) {
                 Some(true) => return Ok(Some(false)),
                 Some(false) => {}
@@ -452,6 +466,7 @@ impl FileSystem {
                     continue;
                 }
             }
+
             if work.inode(ino)?.is_directory() {
                 match work.is_empty(ino).await? {
                     Some(true) => {}
@@ -465,10 +480,12 @@ impl FileSystem {
                     }
                 }
             }
+
             if work.free_small(ino, &[]).await? {
                 work.commit_expendable().await?;
                 return Ok(Some(true));
             }
+
             let inode = work.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
             if inode.kind() == FileKind::File && matches!(inode.body, Body::Tree(_)) {
                 inode.flags |= PARTLY_FREED;
@@ -487,6 +504,7 @@ impl FileSystem {
                     &after,
                 )
                 .await?;
+
                 if removed.extents.is_empty() {
                     // The tree leads to no data, so the inode's count of blocks is wrong, as a
                     // crash can leave it. Without this correction the inode would never count as
@@ -497,10 +515,12 @@ impl FileSystem {
             } else {
                 free_entries(&mut work.tx, inode).await?;
             }
+
             work.commit_expendable().await?;
             locks = Locks::new([(ino.object(), Mode::Exclusive)]);
             operations -= 1;
         }
+
         Ok(None)
     }
 }

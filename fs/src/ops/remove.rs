@@ -76,6 +76,7 @@ impl FileSystem {
                 locks.retry(work);
                 continue;
             };
+
             let winner = resolved.winner().map(|entry| entry.ino);
             let is_directory = match (winner, &resolved.damage) {
                 (Some(winner), damage) => match (work.inode(winner)?.is_directory(), damage) {
@@ -90,6 +91,7 @@ impl FileSystem {
                 work.inode(ino)?
                     .refuse_if(self.forbidding(IMMUTABLE | APPEND_ONLY))?;
             }
+
             match (is_directory, directory) {
                 (true, false) => return Err(FsError::IsDirectory),
                 (false, true) => return Err(FsError::NotDirectory),
@@ -103,10 +105,12 @@ impl FileSystem {
                 },
                 (false, false) => {}
             }
+
             let now = self.now();
             // Rule 5: remove all candidates in one block write (rule 10: after their inodes), then
             // the record of each inode.
             work.before_entry(parent, now, false)?;
+
             let mut bucket = resolved.bucket.clone();
             let all: Vec<u64> = bucket.of(name).map(|entry| entry.seq).collect();
             bucket.remove(name, &all);
@@ -115,11 +119,13 @@ impl FileSystem {
                 .put(parent, resolved.hash, &bucket, resolved.counter, &after)
                 .await?;
             work.after_entry(parent, now, u32::from(directory), gone)?;
+
             let mut orphans = Vec::new();
             if let Some(entry) = resolved.winner() {
                 work.inode(entry.ino)?
                     .keep_records_of_directory(&[entry.record(parent, resolved.hash)]);
             }
+
             for entry in &resolved.valid {
                 let record = entry.record(parent, resolved.hash);
                 orphans.extend(work.drop_record(entry.ino, record, now, gone).await?);
@@ -147,11 +153,13 @@ impl Work<'_> {
         let Some(change) = parents::remove(&mut self.tx, inode, record).await? else {
             return Ok(None);
         };
+
         inode.ctime = next_timestamp(now, inode.ctime);
         let mut after = change.after;
         after.push(After::Write(gone));
         let open_elsewhere = self.fs.disk().open_elsewhere(ino.object());
         let mut unused = inode.is_orphan() && !self.fs.is_open(ino) && open_elsewhere != Some(true);
+
         // If it is unknown whether another node has the inode open, `reclaim` waits for the answer
         // and frees it.
         let freed = unused
@@ -166,12 +174,14 @@ impl Work<'_> {
                 }
                 freed => freed?,
             };
+
         if freed {
             // The inode no longer owns overflow blocks that the change replaced, so `free_small`
             // has not freed them.
             self.tx.free_after(ino.object(), change.free, gone);
             return Ok(None);
         }
+
         let inode = self.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
         let write = inode.write(&mut self.tx, &after);
         self.tx.free_after(ino.object(), change.free, write);

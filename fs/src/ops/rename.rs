@@ -95,12 +95,14 @@ impl FileSystem {
             if [name, new_name].iter().any(|n| *n == b"." || *n == b"..") {
                 return Err(FsError::Busy);
             }
+
             let (orphans, moved) = self
                 .again(|| self.try_rename(caller, parent, name, new_parent, new_name, flags))
                 .await?;
             if self.lingers_too_much() {
                 self.let_go(false).await;
             }
+
             self.free_later(orphans).await;
             Ok(moved)
         })
@@ -137,12 +139,14 @@ impl FileSystem {
                 locks.retry(work);
                 continue;
             };
+
             let moved = old.winner().ok_or(FsError::NotFound)?.clone();
             let displaced = new.winner().cloned();
             let exchange = flags == RenameFlags::Exchange;
             if (displaced.is_some() || new.damage.is_some()) && !exchange && !flags.replaces() {
                 return Err(FsError::Exists);
             }
+
             // A damaged inode can be replaced, but not moved.
             if let Some(error) = new.damage.clone().filter(|_| exchange) {
                 return Err(error);
@@ -153,15 +157,18 @@ impl FileSystem {
             if displaced.as_ref().is_some_and(|d| d.ino == moved.ino) {
                 return Ok((Vec::new(), None)); // Rule 6: two names of one inode.
             }
+
             work.permit_rename(
                 (parent, moved.ino),
                 (new_parent, displaced.as_ref().map(|entry| entry.ino)),
                 exchange,
             )?;
+
             let moves_directory = work.inode(moved.ino)?.is_directory();
             if moves_directory && new.damage.is_some() {
                 return Err(FsError::NotDirectory);
             }
+
             if moves_directory
                 && parent != new_parent
                 && !self.may_move(&mut work, moved.ino, new_parent).await?
@@ -169,12 +176,14 @@ impl FileSystem {
                 locks.retry(work);
                 continue;
             }
+
             let mut displaces_directory = false;
             if let Some(target) = &displaced {
                 displaces_directory = work.inode(target.ino)?.is_directory();
                 if let Some(error) = new.damage.clone().filter(|_| displaces_directory) {
                     return Err(error);
                 }
+
                 match (moves_directory, displaces_directory) {
                     (_, true) if exchange => {
                         if parent != new_parent
@@ -198,6 +207,7 @@ impl FileSystem {
                     (false, false) => {}
                 }
             }
+
             // An exchange can move either inode. Prefer to move a directory, so that it never has
             // two records.
             let swapped = exchange && displaces_directory && !moves_directory;
@@ -213,11 +223,13 @@ impl FileSystem {
                 }
                 _ => StandIn::Nobody,
             };
+
             let done = work.rename(&old, &new, stand_in).await?;
             let held = work.commit().await?;
             for (ino, block) in done.names {
                 self.remember_name(ino, block);
             }
+
             drop((held, adopted));
             new.tell_damage();
             let back = displaced
@@ -255,6 +267,7 @@ impl FileSystem {
                 self.now(),
             )
         };
+
         let dir = work.inodes.get(&parent).ok_or(FsError::Stale)?;
         let inherited = xattr::inherit(&mut work.tx, dir, &mut inode, caller.umask).await?;
         Ok((inode, inherited.after))
@@ -278,6 +291,7 @@ impl FileSystem {
             if at == self.root() {
                 return Ok(complete);
             }
+
             let up = if work.want_ancestor(at) {
                 work.load(at).await?;
                 let up = work.above(at).await?;
@@ -289,12 +303,14 @@ impl FileSystem {
                 complete = false;
                 self.peek_parent(at).await
             };
+
             match up {
                 Some(parent) => at = Ino(parent.dir),
                 None if complete => return Err(FsError::NotFound),
                 None => return Ok(false),
             }
         }
+
         Err(FsError::corrupt(
             into.block(),
             "the directories above it form a cycle",
@@ -350,6 +366,7 @@ impl Work<'_> {
             // It moves only directories across a border, and marks them afterwards.
             return Ok(());
         }
+
         self.inode(to)?.refuse_if(IMMUTABLE)?;
         for ino in [from, moved]
             .into_iter()
@@ -357,6 +374,7 @@ impl Work<'_> {
         {
             self.inode(ino)?.refuse_if(IMMUTABLE | APPEND_ONLY)?;
         }
+
         let project = self.inode(to)?.project;
         let keeps_links = self.fs.is_receiver();
         if self.inode(from)?.project != project {
@@ -407,6 +425,7 @@ impl Work<'_> {
                 .await?
                 .unwrap_or_default();
         }
+
         let added = parents::add(&mut self.tx, inode, to, name).await?;
         inode.ctime = next_timestamp(now, inode.ctime);
         let mut edges: Vec<After> = after
@@ -416,6 +435,7 @@ impl Work<'_> {
             .chain(added.after)
             .collect();
         edges.retain(|edge| *edge != After::Block(ino.block()));
+
         let write = inode.write(&mut self.tx, &edges);
         self.tx
             .free_after(ino.object(), [change.free, added.free].concat(), write);
@@ -438,6 +458,7 @@ impl Work<'_> {
             Some(entry) => self.inode(entry.ino)?.is_directory(),
             None => false,
         };
+
         // Sequence numbers: `hidden` for the stand-in's entry, `second` for a second entry of the
         // moved inode under the old name, `seq` for the new name. The stand-in loses at first,
         // because `hidden` is lower than `second`.
@@ -466,6 +487,7 @@ impl Work<'_> {
                 .chain(new.judged())
                 .chain(self.name_of_dir(new.dir)),
         );
+
         let mut buckets = Buckets::of(old, new);
         buckets.old.flag(&old.name, moved.seq, true);
         if let Some(entry) = stand_in.entry() {
@@ -486,6 +508,7 @@ impl Work<'_> {
                 ..moved.clone()
             })?;
         }
+
         buckets.target().add(Entry {
             seq,
             flagged: true,
@@ -493,6 +516,7 @@ impl Work<'_> {
             name: Bytes::copy_from_slice(&new.name),
             ..moved.clone()
         })?;
+
         let (flagged, tentative) = self.put_both(old, new, &buckets, seq, &after).await?;
         let mut names = vec![(moved.ino, self.tx.block_of(tentative))];
 
@@ -513,6 +537,7 @@ impl Work<'_> {
                 .swap_record(moved.ino, from, (to, &old.name), now, &after)
                 .await?;
             from = to;
+
             let shown = new.winner().map(|entry| entry.record(new.dir, new.hash));
             let write = self
                 .add_hidden(stand_in, shown, (hidden_record, &old.name), now, renumbered)
@@ -520,6 +545,7 @@ impl Work<'_> {
             after.push(After::Write(write));
             names.push((ino, self.tx.block_of(flagged)));
         }
+
         // Commit: the moved inode swaps its record, in one block write.
         let commit = self
             .swap_record(moved.ino, from, (new_record, &new.name), now, &after)
@@ -537,6 +563,7 @@ impl Work<'_> {
             .collect();
         buckets.target().remove(&new.name, &displaced);
         buckets.target().flag(&new.name, seq, false);
+
         let (old_clean, new_clean) = self
             .put_both(old, new, &buckets, seq, &[After::Write(commit)])
             .await?;
@@ -571,6 +598,7 @@ impl Work<'_> {
             }
             orphans.extend(self.drop_record(entry.ino, record, now, new_clean).await?);
         }
+
         for (resolved, gone) in [(new, new_clean), (old, old_clean)] {
             for entry in resolved.valid.iter().skip(1) {
                 if entry.kind == FileKind::File {
@@ -580,6 +608,7 @@ impl Work<'_> {
                 orphans.extend(self.drop_record(entry.ino, record, now, gone).await?);
             }
         }
+
         Ok(Renamed { orphans, names })
     }
 

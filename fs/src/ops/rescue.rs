@@ -50,10 +50,12 @@ impl FileSystem {
                 .iter()
                 .map(|record| (Ino(record.dir).object(), Mode::Shared)),
         );
+
         let mut locks = Locks::new(wants);
         loop {
             let mut work = self.begin_for(Duty::Upkeep, &mut locks).await?;
             work.load_dir(home).await?;
+
             // A user who may change the root directory can have replaced it meanwhile.
             if !is_private(&work.inode(home)?.attributes()) {
                 return Err(FsError::NotDirectory);
@@ -61,6 +63,7 @@ impl FileSystem {
             if present(work.load(ino).await)?.is_none() {
                 return Ok(false);
             }
+
             let inode = work.inodes.get(&ino).ok_or(FsError::Stale)?;
             if parents::all(work.tx.source(), inode).await? != records {
                 return Ok(false);
@@ -70,6 +73,7 @@ impl FileSystem {
                     return Ok(false);
                 }
             }
+
             let own = records
                 .iter()
                 .find_map(|record| inode.name_of(*record))
@@ -93,6 +97,7 @@ impl FileSystem {
                 locks.retry(work);
                 continue;
             };
+
             if resolved.winner().is_some() {
                 if is_numbered {
                     return Err(FsError::Exists);
@@ -100,6 +105,7 @@ impl FileSystem {
                 is_taken = true;
                 continue;
             }
+
             // Users could neither see nor remove the file, if it kept its place in their
             // directory's quota.
             let project = work.inode(home)?.project;
@@ -110,6 +116,7 @@ impl FileSystem {
             {
                 inode.project = project;
             }
+
             let (_, entry) = work.attach(ino, &resolved).await?;
             let entry_block = work.tx.block_of(entry);
             let _held = work.commit().await?;
@@ -130,6 +137,7 @@ impl FileSystem {
         if !present(work.load(ino).await)?.is_some_and(|inode| inode.lacks_names()) {
             return Ok(());
         }
+
         let inode = work.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
         inode.names = names;
         inode.write(&mut work.tx, &[]);
@@ -226,6 +234,7 @@ mod tests {
                 .await
                 .unwrap();
         }
+
         fs.make(&root, fs.root(), b"lost+found.2", NewNode::File, 0o600)
             .await
             .unwrap();

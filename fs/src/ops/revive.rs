@@ -151,6 +151,7 @@ impl FileSystem {
                 None => locks.retry(work),
             }
         };
+
         match resolved
             .winner()
             .map(|winner| (winner.ino, winner.generation))
@@ -159,16 +160,19 @@ impl FileSystem {
             Some(winner) if Some(winner) != replaced => return Err(FsError::Exists),
             _ => {}
         }
+
         let is_removed = work.load_to_revive(ino, generation).await?;
         let project = work.inode(dir)?.project;
         let mut bucket = resolved.bucket.clone();
         let now = self.now();
         resolved.settle(&mut bucket);
+
         let inode = work.inode(ino)?;
         let is_directory = inode.is_directory();
         if is_directory && !is_removed && !inode.is_orphan() {
             return Err(FsError::Exists);
         }
+
         let is_free = |seq| resolved.bucket.entries.iter().all(|entry| entry.seq != seq);
         let fits = |old: &Parent| {
             is_removed
@@ -197,12 +201,14 @@ impl FileSystem {
             parents::Change::default()
         };
         let inode = work.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
+
         if old.is_none() {
             let added = parents::add(&mut work.tx, inode, record, name).await?;
             change.after.extend(added.after);
             change.free.extend(added.free);
             inode.ctime = next_timestamp(now, inode.ctime);
         }
+
         if !is_directory {
             inode.project = project;
             inode.flags &= !PARTLY_FREED;
@@ -213,6 +219,7 @@ impl FileSystem {
         change
             .after
             .extend(self.name_blocks(ino).into_iter().map(After::Block));
+
         let commit = inode.write(&mut work.tx, &change.after);
         work.tx.free_after(ino.object(), change.free, commit);
 
@@ -228,6 +235,7 @@ impl FileSystem {
                     .map(|entry| entry.seq),
             ),
         );
+
         bucket.flag(name, record.seq, false);
         let entry = work
             .put(
@@ -239,6 +247,7 @@ impl FileSystem {
             )
             .await?;
         work.after_entry(dir, now, 0, entry)?;
+
         let mut orphans = Vec::new();
         for displaced in &resolved.valid {
             orphans.extend(
@@ -251,6 +260,7 @@ impl FileSystem {
                 .await?,
             );
         }
+
         let entry_block = work.tx.block_of(entry);
         let _held = work.commit().await?;
         self.remember_name(ino, entry_block);
@@ -275,6 +285,7 @@ impl FileSystem {
         if model.matches(tx.source(), &inode).await? {
             return Ok(false);
         }
+
         let replace = |_: &mut Inode, all: &mut xattr::Attributes| {
             all.clone_from(&model.xattrs);
             Ok(())

@@ -88,6 +88,7 @@ mod tests {
                 .map(drop)
         };
         let program = call(1).unwrap();
+
         set(Role::Replica, 1);
         let _admission = f.fs.receivers().admit(2, RoleChanges(1));
         let receiver = call(2).unwrap();
@@ -101,6 +102,7 @@ mod tests {
             ],
             [refused.clone(), Ok(()), Ok(())]
         );
+
         set(Role::Promoted, 2);
         assert_eq!(
             [make(&program, b"a").await, make(&receiver, b"d").await],

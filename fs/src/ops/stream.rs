@@ -39,6 +39,7 @@ impl Streams {
         if size <= AHEAD_MIN / 4 {
             return None;
         }
+
         let mut streams = self.0.lock();
         let Some(stream) = streams.get_mut(&file) else {
             // A file that is read from its beginning will probably be read to its end.
@@ -54,6 +55,7 @@ impl Streams {
             );
             return (ahead > to).then_some((to, ahead));
         };
+
         if from.abs_diff(stream.next) > DISORDER
             || (from < stream.next && to + DISORDER < stream.next)
         {
@@ -64,11 +66,13 @@ impl Streams {
             };
             return None;
         }
+
         stream.next = stream.next.max(to);
         stream.ahead = stream.ahead.max(stream.next);
         if stream.ahead >= size || stream.ahead - stream.next > stream.window / 2 {
             return None;
         }
+
         stream.window = (stream.window * 2).clamp(AHEAD_MIN, AHEAD_MAX);
         let begin = stream.ahead;
         stream.ahead = (stream.next + stream.window).min(size);
@@ -97,6 +101,7 @@ mod tests {
             at += 131_072;
             assert!(ahead >= at && ahead <= at + AHEAD_MAX + 131_072);
         }
+
         assert!(
             streams
                 .advance(1, 1 << 29, (1 << 29) + 4096, size)

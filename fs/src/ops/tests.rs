@@ -63,6 +63,7 @@ async fn names_are_created_listed_and_removed() {
         (FileKind::Directory, 2, 0o040_755)
     );
     assert_eq!(fs.attributes(root).await.unwrap().nlink, 3);
+
     let file = fs
         .make(&ROOT, dir.ino, b"file", NewNode::File, 0o644)
         .await
@@ -75,6 +76,7 @@ async fn names_are_created_listed_and_removed() {
     assert_eq!(fs.lookup(dir.ino, b"other").await, Err(FsError::NotFound));
     assert_eq!(fs.lookup(dir.ino, b"..").await.unwrap().ino, root);
     assert_eq!(fs.lookup(file.ino, b"x").await, Err(FsError::NotDirectory));
+
     let long = vec![b'x'; 4000];
     let link = fs
         .make(&ROOT, dir.ino, b"long", NewNode::Symlink(&long), 0o777)
@@ -84,6 +86,7 @@ async fn names_are_created_listed_and_removed() {
         (link.size, fs.read_link(link.ino).await.unwrap().to_vec()),
         (4000, long)
     );
+
     let link = fs
         .make(&ROOT, dir.ino, b"short", NewNode::Symlink(b"target"), 0o777)
         .await
@@ -100,10 +103,12 @@ async fn names_are_created_listed_and_removed() {
         Err(FsError::NotDirectory)
     );
     assert_eq!(fs.rmdir(&ROOT, root, b"dir").await, Err(FsError::NotEmpty));
+
     for name in [&b"file"[..], b"long", b"short"] {
         fs.unlink(&ROOT, dir.ino, name).await.unwrap();
     }
     assert_eq!(fs.lookup(root, b"second").await.unwrap().nlink, 1);
+
     fs.rmdir(&ROOT, root, b"dir").await.unwrap();
     assert_eq!(fs.attributes(root).await.unwrap().nlink, 2);
     fs.unlink(&ROOT, root, b"second").await.unwrap();
@@ -144,6 +149,7 @@ async fn rename_moves_replaces_and_exchanges() {
         let fs = &fs;
         async move { fs.rename(&ROOT, p, n, q, m, flags).await }
     };
+
     use RenameFlags::{Exchange, NoReplace, Replace};
     assert_eq!(go(a, b"f", b, b"g", NoReplace).await, Err(FsError::Exists));
     go(a, b"f", b, b"g", Replace).await.unwrap();
@@ -154,6 +160,7 @@ async fn rename_moves_replaces_and_exchanges() {
         go(root, b"a", a, b"x", Replace).await,
         Err(FsError::Invalid(_))
     ));
+
     go(root, b"a", b, b"sub", Replace).await.unwrap();
     assert_eq!(
         (
@@ -178,6 +185,7 @@ async fn rename_moves_replaces_and_exchanges() {
         go(root, b"none", b, b"sub", Replace).await,
         Err(FsError::NotFound)
     );
+
     go(b, b"g", b, b"sub", Exchange).await.unwrap();
     assert_eq!(
         (
@@ -187,11 +195,13 @@ async fn rename_moves_replaces_and_exchanges() {
         (f, a)
     );
     assert_eq!(fs.attributes(f).await.unwrap().nlink, 1);
+
     fs.link(f, root, b"again").await.unwrap();
     go(root, b"again", b, b"sub", Replace).await.unwrap();
     assert_eq!(fs.attributes(f).await.unwrap().nlink, 2);
     go(b, b"g", root, b"g", Replace).await.unwrap();
     assert_eq!(fs.lookup(a, b"..").await.unwrap().ino, root);
+
     fs.rmdir(&ROOT, root, b"g").await.unwrap();
     fs.unlink(&ROOT, root, b"again").await.unwrap();
     fs.unlink(&ROOT, b, b"sub").await.unwrap();
@@ -212,17 +222,20 @@ async fn an_open_file_survives_its_unlink() {
     for _ in 0..2 {
         fs.open(f, OpenFlags::default()).await.unwrap();
     }
+
     fs.unlink(&ROOT, root, b"f").await.unwrap();
     assert_eq!(fs.attributes(f).await.unwrap().nlink, 0);
     assert_eq!(fs.link(f, root, b"g").await, Err(FsError::NotFound));
     fs.close(f).await.unwrap();
     assert!(fs.attributes(f).await.is_ok());
+
     fs.memory().set_open_elsewhere(f.object(), true);
     fs.close(f).await.unwrap();
     assert!(fs.attributes(f).await.is_ok());
     fs.memory().set_open_elsewhere(f.object(), false);
     assert!(fs.reclaim(f).await.unwrap());
     assert_eq!(fs.stat_fs().await.unwrap().free, free);
+
     // The removal waits until it is known whether another node has the file open.
     for open in [true, false] {
         let f = fs
@@ -231,6 +244,7 @@ async fn an_open_file_survives_its_unlink() {
             .unwrap()
             .ino;
         fs.memory().set_in_doubt(true);
+
         let known = async {
             tokio::task::yield_now().await;
             assert_eq!(fs.attributes(f).await.unwrap().nlink, 0);
@@ -262,6 +276,7 @@ async fn an_inode_supports_thousands_of_links() {
             i + 2
         );
     }
+
     for i in 0..300 {
         fs.rename(
             &ROOT,
@@ -274,12 +289,14 @@ async fn an_inode_supports_thousands_of_links() {
         .await
         .unwrap();
     }
+
     assert_eq!(names(&fs, root).await.len(), 301);
     for i in 0..300 {
         fs.unlink(&ROOT, root, format!("m{i}").as_bytes())
             .await
             .unwrap();
     }
+
     assert_eq!(fs.lookup(root, b"f").await.unwrap().nlink, 1);
     fs.unlink(&ROOT, root, b"f").await.unwrap();
     assert_eq!(fs.stat_fs().await.unwrap().free, free);
@@ -294,6 +311,7 @@ async fn a_listing_is_a_snapshot() {
             .await
             .unwrap();
     }
+
     let b = fs.lookup(root, b"b").await.unwrap().ino;
     // The listing has read the names, and waits for the token of `b` to read its attributes.
     let held = fs
@@ -327,6 +345,7 @@ async fn the_operations_may_move_between_threads() {
     fn send<T: Send>(value: T) -> T {
         value
     }
+
     let fs = fresh(&[4096]).await;
     let root = fs.root();
     let mut sink = |_: DirEntry| true;
@@ -368,6 +387,7 @@ async fn changing_directories_are_listed_completely() {
         .await
         .unwrap()
         .ino;
+
     for i in 0..COUNT {
         fs.make(
             &ROOT,
@@ -379,6 +399,7 @@ async fn changing_directories_are_listed_completely() {
         .await
         .unwrap();
     }
+
     let mut seen = std::collections::BTreeSet::new();
     let mut cookie = 0;
     let mut round = 0;
@@ -400,6 +421,7 @@ async fn changing_directories_are_listed_completely() {
         )
         .await
         .unwrap();
+
         // The sink refused the last entry, so the next listing returns it again.
         let full = got.len() == 997;
         if full {
@@ -411,14 +433,17 @@ async fn changing_directories_are_listed_completely() {
                 assert!(seen.insert(entry.name.clone()), "{:?} twice", entry.name);
             }
         }
+
         if !full {
             break;
         }
+
         for i in 0..20 {
             fs.link(target, dir, format!("new-{round}-{i}").as_bytes())
                 .await
                 .unwrap();
         }
+
         for i in 0..10 {
             fs.unlink(&ROOT, dir, format!("new-{round}-{i}").as_bytes())
                 .await
@@ -426,6 +451,7 @@ async fn changing_directories_are_listed_completely() {
         }
         round += 1;
     }
+
     assert_eq!(seen.len(), COUNT);
     assert_eq!(fs.rmdir(&ROOT, root, b"big").await, Err(FsError::NotEmpty));
     for i in (0..COUNT).filter(|i| i % 10 != 0) {
@@ -452,6 +478,7 @@ async fn concurrent_operations_leave_no_damage() {
                 .ino,
         );
     }
+
     let tasks: Vec<_> = (0..8u64)
         .map(|task| {
             let fs = fs.clone();
@@ -501,6 +528,7 @@ async fn concurrent_operations_leave_no_damage() {
                             fs.rename(&ROOT, from, old, to, new, flags).await
                         }
                     };
+
                     if let Err(
                         error @ (FsError::Corrupt { .. } | FsError::Disk(_) | FsError::Again),
                     ) = result
@@ -514,6 +542,7 @@ async fn concurrent_operations_leave_no_damage() {
     for task in tasks {
         task.await.unwrap();
     }
+
     assert_clean(&fs).await;
     // It must be possible to remove everything, and nothing may be left.
     let mut pending = vec![root];
@@ -530,12 +559,14 @@ async fn concurrent_operations_leave_no_damage() {
             .await
             .unwrap();
     }
+
     for (dir, name, kind) in order.into_iter().rev() {
         match kind {
             FileKind::Directory => fs.rmdir(&ROOT, dir, &name).await.unwrap(),
             _ => fs.unlink(&ROOT, dir, &name).await.unwrap(),
         }
     }
+
     assert_clean(&fs).await;
     assert_eq!(fs.stat_fs().await.unwrap().free, free);
 }
@@ -561,6 +592,7 @@ async fn a_full_disk_refuses_and_recovers() {
             Err(error) => break error,
         }
     };
+
     assert_eq!(error, FsError::NoSpace);
     assert!(count > 100);
     assert_clean(&fs).await;
@@ -572,6 +604,7 @@ async fn a_full_disk_refuses_and_recovers() {
             Err(error) => break assert_eq!(error, FsError::NoSpace),
         }
     }
+
     for i in 0..linked {
         let new = format!("{i:0>250}");
         let moved = fs
@@ -585,6 +618,7 @@ async fn a_full_disk_refuses_and_recovers() {
             )
             .await;
         assert!(matches!(moved, Ok(()) | Err(FsError::NoSpace)));
+
         for (place, name) in [(dir, format!("link{i}")), (root, new)] {
             assert!(matches!(
                 fs.unlink(&ROOT, place, name.as_bytes()).await,
@@ -592,12 +626,14 @@ async fn a_full_disk_refuses_and_recovers() {
             ));
         }
     }
+
     assert_clean(&fs).await;
     for i in 0..count {
         fs.unlink(&ROOT, dir, name(i).as_bytes()).await.unwrap();
     }
     fs.rmdir(&ROOT, root, b"dir").await.unwrap();
     assert_clean(&fs).await;
+
     // The root keeps at most one leaf of its tree.
     assert!(free - fs.stat_fs().await.unwrap().free <= 1);
 }
@@ -618,6 +654,7 @@ async fn large_files_are_freed_in_bounded_operations() {
             .await
             .unwrap();
     }
+
     assert_eq!(fs.attributes(file).await.unwrap().blocks512, 12 * 2048);
     fs.memory().record();
     fs.unlink(&ROOT, root, b"f").await.unwrap();
@@ -647,10 +684,12 @@ async fn a_named_inode_has_a_path() {
         .await
         .unwrap()
         .ino;
+
     assert_eq!(fs.path_of(file).await, Ok(Some(b"d/f".to_vec())));
     fs.link(file, root, b"g").await.unwrap();
     fs.unlink(&ROOT, dir, b"f").await.unwrap();
     assert_eq!(fs.path_of(file).await, Ok(Some(b"g".to_vec())));
+
     fs.open(
         file,
         OpenFlags {
@@ -674,15 +713,18 @@ async fn losses_are_reported_to_the_writers() {
         .unwrap()
         .ino;
     let lost = Err(FsError::Disk(sld::DiskError::Lost));
+
     // A part of the entry block was lost, but this name is there.
     fs.memory().lose(FlushTarget::Block(root.block()));
     assert_eq!(fs.fsync(file, false).await, Ok(()));
+
     // The file's own data was lost. One fsync reports it, even after a sync has made everything
     // durable.
     fs.memory().lose(FlushTarget::Object(file.object()));
     assert_eq!(fs.sync().await, Ok(()));
     assert_eq!(fs.fsync(file, false).await, lost);
     assert_eq!(fs.fsync(file, false).await, Ok(()));
+
     // The name was lost: the directory is as it was before.
     let before = fs.memory().image()[&root.block()].clone();
     let other = fs
@@ -693,8 +735,10 @@ async fn losses_are_reported_to_the_writers() {
     fs.memory().overwrite(root.block(), before.0, before.1);
     fs.memory().lose(FlushTarget::Block(root.block()));
     assert_eq!(fs.fsync(other, false).await, lost);
+
     fs.memory().lose(FlushTarget::Object(root.object()));
     assert_eq!(fs.fsync_directory(root).await, lost);
+
     // A close sees the loss, and only an fsync clears it.
     fs.memory().lose(FlushTarget::Object(file.object()));
     assert!(fs.disk().has_loss(file.object()));
@@ -714,6 +758,7 @@ async fn fsync_reports_each_lost_name() {
         .ino;
     let before = fs.memory().image()[&root.block()].clone();
     let mut files = Vec::new();
+
     for name in [&b"rescued"[..], b"first", b"second"] {
         files.push(
             fs.make(&ROOT, root, name, NewNode::File, 0o644)
@@ -722,8 +767,10 @@ async fn fsync_reports_each_lost_name() {
                 .ino,
         );
     }
+
     fs.memory().overwrite(root.block(), before.0, before.1);
     fs.memory().lose(FlushTarget::Block(root.block()));
+
     // Another node's collector comes before the fsync.
     let other = FileSystem::mount(fs.shared_disk(), std::sync::Arc::new(Time::default))
         .await
@@ -734,6 +781,7 @@ async fn fsync_reports_each_lost_name() {
             .await,
         Ok(true)
     );
+
     for file in files {
         assert_eq!(
             (fs.fsync(file, false).await, fs.fsync(file, false).await),
@@ -762,6 +810,7 @@ fn acl(owner: u16, named: u16, group: u16, mask: u16, other: u16) -> Vec<u8> {
         bytes.extend([(tag as u16).to_le_bytes(), perm.to_le_bytes()].concat());
         bytes.extend(u32::to_le_bytes(id));
     }
+
     bytes
 }
 
@@ -783,6 +832,7 @@ async fn acl_and_mode_stay_in_sync() {
         mode: Some(mode),
         ..SetAttributes::default()
     };
+
     fs.set_xattr(f, ACCESS, &acl(6, 7, 5, 6, 0), Any)
         .await
         .unwrap();
@@ -791,12 +841,14 @@ async fn acl_and_mode_stay_in_sync() {
         0o660,
         "the mask is what the group's bits show"
     );
+
     fs.set_attributes(&ROOT, f, chmod(0o2751)).await.unwrap();
     assert_eq!(fs.get_xattr(f, ACCESS).await.unwrap(), acl(7, 7, 5, 5, 1));
     assert_eq!(
         fs.list_xattr(f, false).await.unwrap(),
         b"system.posix_acl_access\0"
     );
+
     // A list that grants the same rights as a mode becomes the mode.
     fs.set_xattr(f, ACCESS, &acl(6, 0, 4, 9, 0), Any)
         .await
@@ -805,6 +857,7 @@ async fn acl_and_mode_stay_in_sync() {
         (mode(f).await, fs.get_xattr(f, ACCESS).await),
         (0o2640, Err(FsError::NoData))
     );
+
     fs.remove_xattr(f, ACCESS).await.unwrap();
     fs.set_attributes(&ROOT, f, chmod(0o600)).await.unwrap();
     assert_eq!(mode(f).await, 0o600);
@@ -816,6 +869,7 @@ async fn acl_and_mode_stay_in_sync() {
         fs.set_xattr(f, ACCESS, b"nonsense", Any).await,
         Err(FsError::NotSupported)
     ));
+
     let link = fs
         .make(&ROOT, fs.root(), b"l", NewNode::Symlink(b"f"), 0o777)
         .await
@@ -841,11 +895,13 @@ async fn new_files_inherit_the_default_acl() {
         .make(&caller, fs.root(), b"dir", NewNode::Directory, 0o777)
         .await
         .unwrap();
+
     assert_eq!(
         dir.mode & 0o777,
         0o700,
         "without a default list the umask counts"
     );
+
     let default = acl(7, 7, 5, 7, 4);
     fs.set_xattr(dir.ino, DEFAULT, &default, Any).await.unwrap();
     assert_eq!(
@@ -853,6 +909,7 @@ async fn new_files_inherit_the_default_acl() {
         0o700,
         "a default list does not affect its directory"
     );
+
     let file = fs
         .make(&caller, dir.ino, b"file", NewNode::File, 0o666)
         .await
@@ -863,12 +920,14 @@ async fn new_files_inherit_the_default_acl() {
         acl(6, 7, 5, 6, 4)
     );
     assert_eq!(fs.get_xattr(file.ino, DEFAULT).await, Err(FsError::NoData));
+
     let sub = fs
         .make(&caller, dir.ino, b"sub", NewNode::Directory, 0o777)
         .await
         .unwrap();
     assert_eq!(sub.mode & 0o777, 0o774);
     assert_eq!(fs.get_xattr(sub.ino, DEFAULT).await.unwrap(), default);
+
     let below = fs
         .make(&caller, sub.ino, b"below", NewNode::File, 0o600)
         .await
@@ -877,6 +936,7 @@ async fn new_files_inherit_the_default_acl() {
         fs.get_xattr(below.ino, ACCESS).await.unwrap(),
         acl(6, 7, 5, 0, 0)
     );
+
     // A default list that grants the same rights as a mode limits the mode, and leaves no list.
     fs.set_xattr(dir.ino, DEFAULT, &acl(7, 0, 5, 9, 0), Any)
         .await
@@ -889,12 +949,14 @@ async fn new_files_inherit_the_default_acl() {
         (plain.mode & 0o777, fs.get_xattr(plain.ino, ACCESS).await),
         (0o640, Err(FsError::NoData))
     );
+
     // A default list does not apply to symbolic links.
     let link = fs
         .make(&caller, dir.ino, b"link", NewNode::Symlink(b"x"), 0o777)
         .await
         .unwrap();
     assert_eq!(link.mode & 0o777, 0o777);
+
     for (parent, name) in [
         (sub.ino, &b"below"[..]),
         (dir.ino, b"file"),
@@ -903,6 +965,7 @@ async fn new_files_inherit_the_default_acl() {
     ] {
         fs.unlink(&ROOT, parent, name).await.unwrap();
     }
+
     fs.rmdir(&ROOT, dir.ino, b"sub").await.unwrap();
     fs.rmdir(&ROOT, fs.root(), b"dir").await.unwrap();
     assert_eq!(fs.stat_fs().await.unwrap().free, free);
@@ -920,6 +983,7 @@ async fn a_whiteout_inherits_the_default_acl() {
         .await
         .unwrap()
         .ino;
+
     fs.set_xattr(dir, DEFAULT, &acl(7, 2, 4, 3, 1), Any)
         .await
         .unwrap();
@@ -933,6 +997,7 @@ async fn a_whiteout_inherits_the_default_acl() {
         fs.rename(&ROOT, dir, name, fs.root(), name, flags)
             .await
             .unwrap();
+
         let whiteout = fs.lookup(dir, name).await.unwrap();
         assert_eq!(
             (whiteout.kind, whiteout.mode & 0o7777),
@@ -945,6 +1010,7 @@ async fn a_whiteout_inherits_the_default_acl() {
         fs.unlink(&ROOT, dir, name).await.unwrap();
         fs.unlink(&ROOT, fs.root(), name).await.unwrap();
     }
+
     fs.rmdir(&ROOT, fs.root(), b"dir").await.unwrap();
     assert_eq!(
         fs.stat_fs().await.unwrap().free,
@@ -966,11 +1032,13 @@ async fn changing_a_program_removes_its_capabilities() {
             .await
             .unwrap()
             .ino;
+
         // Add a long attribute, so that some attributes are in blocks of their own.
         fs.set_xattr(f, b"user.long", &vec![7; 65_536], Any)
             .await
             .unwrap();
         fs.set_xattr(f, CAPABILITY, &[1; 20], Any).await.unwrap();
+
         let set = SetAttributes::default();
         match number {
             0 => drop(
@@ -1033,11 +1101,13 @@ async fn changing_a_program_removes_its_capabilities() {
                 .unwrap(),
             ),
         }
+
         assert_eq!(
             fs.attributes(f).await.unwrap().mode & 0o7777,
             mode,
             "change {number}"
         );
+
         let kept = fs.get_xattr(f, CAPABILITY).await.is_ok();
         assert_eq!(kept, number == 5, "change {number}");
         assert_eq!(
@@ -1045,6 +1115,7 @@ async fn changing_a_program_removes_its_capabilities() {
             vec![7; 65_536]
         );
     }
+
     assert_eq!(
         fs.set_xattr(fs.root(), b"user.long", &vec![7; 65_537], Any)
             .await,
@@ -1064,11 +1135,13 @@ async fn listings_include_damaged_inodes() {
                 .ino,
         );
     }
+
     let mut image = fs.memory().image();
     let (tag, bytes) = image[&inodes[1].block()].clone();
     let mut bytes = bytes.to_vec();
     bytes[4] = 99; // No version of Pulsar knows this one.
     image.insert(inodes[1].block(), (tag, bytes.into()));
+
     let fs = FileSystem::mount(Arc::new(MemoryDisk::from_image(&[4096], image)), clock())
         .await
         .unwrap();
@@ -1090,6 +1163,7 @@ async fn listings_include_damaged_inodes() {
         )
         .await
         .unwrap();
+
         listed.sort_unstable();
         let expected: Vec<_> = inodes
             .iter()
@@ -1097,6 +1171,7 @@ async fn listings_include_damaged_inodes() {
             .collect();
         assert_eq!(listed, expected);
     }
+
     assert_eq!(
         fs.lookup(fs.root(), b"b").await.unwrap_err().errno(),
         nix::libc::EIO
@@ -1141,6 +1216,7 @@ async fn moves_take_their_ancestors_in_order() {
     let top = mkdir(fs.root(), b"top").await;
     let from = mkdir(top, b"from").await;
     let to = mkdir(top, b"to").await;
+
     mkdir(from, b"job").await;
     assert!(top < from);
     let held = fs.tokens(&[(top.object(), Mode::Exclusive)]).await.unwrap();
@@ -1153,6 +1229,7 @@ async fn moves_take_their_ancestors_in_order() {
         );
         drop(held);
     };
+
     let (moved, ()) = tokio::join!(biased; fs.rename(&ROOT, from, b"job", to, b"job", crate::RenameFlags::Replace), other);
     assert_eq!(
         (moved, names(&fs, to).await),

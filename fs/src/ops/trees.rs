@@ -173,6 +173,7 @@ impl Walk {
             for (_, directory) in self.directories.iter_mut() {
                 directory.is_planned = false;
             }
+
             // Another program may have listed the directories above, and a removal may spare them.
             let first = if need == Need::Removal {
                 self.path.len().saturating_sub(1)
@@ -273,6 +274,7 @@ impl Trees {
         let mut walks = self.walks.lock();
         let number = walks.iter().map(|walk| walk.number + 1).max().unwrap_or(0);
         walks.retain(|walk| now.saturating_sub(walk.at) <= PAUSE);
+
         // A program that lists the root of a walk again begins a new one.
         let leads_here = |walk: &Walk| dir != above && walk.path.contains(&above);
         let mut walk = match walks.iter().rposition(leads_here) {
@@ -280,6 +282,7 @@ impl Trees {
             None => Walk::new(number),
         };
         walks.retain(|other| other.path.first() != Some(&dir));
+
         let left = walk.path.split_off(
             walk.path
                 .iter()
@@ -297,6 +300,7 @@ impl Trees {
         } else if walk.need == Need::Removal {
             walk.plan(above);
         }
+
         let is_new = !std::mem::replace(
             &mut walk
                 .directories
@@ -313,6 +317,7 @@ impl Trees {
         if walks.len() == WALKS_MAX {
             walks.remove(0);
         }
+
         walks.push(walk);
     }
 
@@ -367,6 +372,7 @@ impl Trees {
         if need == Need::Names {
             return false;
         }
+
         let mut all = self.misses.lock();
         let misses = all.get_or_insert_mut(dir.0, Misses::default);
         *misses = Misses {
@@ -380,6 +386,7 @@ impl Trees {
         if need == Need::Removal {
             return misses.removes_all(names, hash);
         }
+
         misses.visits += 1;
         misses.visits >= MISSES.max(names / PART) || self.has_listed(dir, now)
     }
@@ -431,6 +438,7 @@ impl Trees {
             .todo
             .drain(..walk.todo.len().min(names_max / 4))
             .collect();
+
         Some(PrefetchBatch {
             walk: walk.number,
             need: walk.need,
@@ -457,15 +465,18 @@ impl Trees {
         else {
             return;
         };
+
         let Some(fetched) = fetched else {
             return walk.is_stopped = true;
         };
+
         walk.credit -= fetched.cold as i64;
         walk.warm = if fetched.cold > 0 {
             0
         } else {
             walk.warm + fetched.names + batch.places.len()
         };
+
         for (place, is_rest) in fetched.next.into_iter().rev() {
             if is_rest {
                 walk.todo.push_front(place);
@@ -504,6 +515,7 @@ mod tests {
             (5, 3, 0)
         );
         assert!(!visit(1, 30, 3 * MISS_PAUSE), "the first one after a pause");
+
         let gap = i64::MAX as u64 / 100;
         let removals = |dir, places: [u64; 5]| {
             places.map(|at| trees.missed_name(Ino(dir), Need::Removal, at * gap, 100, MISS_PAUSE))
@@ -512,6 +524,7 @@ mod tests {
             removals(4, [10, 12, 13, 15, 16]),
             [false, false, false, true, true]
         );
+
         trees.asked_up_to(Ino(4), 60 * gap);
         assert_eq!(
             removals(4, [17, 40, 61, 62, 90]),
@@ -552,22 +565,26 @@ mod tests {
         assert_eq!(trees.try_batch().unwrap().need, Need::Attributes);
         trees.removed(Ino(2));
         trees.missed(Ino(3), Need::Removal);
+
         let batch = trees.try_batch().unwrap();
         assert_eq!(
             (batch.need, batch.places),
             (Need::Removal, vec![(Ino(3), 0)])
         );
+
         trees.removed(Ino(3));
         assert!(
             trees.try_batch().is_none(),
             "the root may belong to an earlier `ls`"
         );
+
         trees.opened(Ino(4), Ino(1), 0);
         let batch = trees.try_batch().unwrap();
         assert_eq!(
             (batch.need, batch.places),
             (Need::Removal, vec![(Ino(4), 0), (Ino(1), 0)])
         );
+
         trees.opened(Ino(5), Ino(1), 0);
         assert_eq!(
             trees.try_batch().unwrap().need,
@@ -594,6 +611,7 @@ mod tests {
                 }),
             );
         }
+
         assert_eq!(total, CREDIT_MAX as usize);
     }
 }

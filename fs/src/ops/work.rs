@@ -70,6 +70,7 @@ impl Locks {
         let extra = Vec::from_iter(self.extra.iter().map(|(object, mode)| (*object, *mode)));
         let mut modes = VecMap::new();
         add_wants(&mut modes, self.base.iter().chain(&extra).copied());
+
         // An operation that needs a stronger mode of its base would wait for itself.
         let is_apart = !self
             .base
@@ -88,6 +89,7 @@ impl Locks {
                     modes,
                 });
             }
+
             if let Some(more) = fs.disk.acquire_more(&extra, self.failures).await {
                 return Ok(Held {
                     base,
@@ -97,6 +99,7 @@ impl Locks {
             }
             self.failures += 1;
         }
+
         // In their order, the tokens cause no deadlock.
         let all = fs.tokens(&[&self.base[..], &extra[..]].concat()).await?;
         Ok(Held {
@@ -225,9 +228,11 @@ impl FileSystem {
         if locks.attempts > ATTEMPTS_MAX {
             return Err(FsError::Again);
         }
+
         if locks.attempts > ATTEMPTS_BEFORE_YIELD {
             tokio::task::yield_now().await;
         }
+
         let held = locks.take(self).await?;
         Ok(Work {
             fs: self,
@@ -330,6 +335,7 @@ impl<'a> Work<'a> {
         if !complete {
             return Ok(None);
         }
+
         let mut judged = Judged::default();
         for entry in candidates {
             match self.is_alive(dir, hash, entry).await {
@@ -342,6 +348,7 @@ impl<'a> Work<'a> {
                 Err(error) => return Err(error),
             }
         }
+
         judged
             .valid
             .sort_by_key(|entry| std::cmp::Reverse(entry.seq));
@@ -398,6 +405,7 @@ impl<'a> Work<'a> {
         let Some(judged) = self.judge_all(dir, hash, &candidates, mode).await? else {
             return Ok(None);
         };
+
         let Judged {
             valid,
             invalid,
@@ -431,6 +439,7 @@ impl<'a> Work<'a> {
             if !present(self.load(dir).await)?.is_some_and(|inode| inode.is_directory()) {
                 continue;
             }
+
             let inode = self.inodes.get(&dir).ok_or(FsError::Stale)?;
             let (bucket, _) = directory::bucket(self.tx.source(), inode, record.hash).await?;
             let Some(entry) = bucket
@@ -440,6 +449,7 @@ impl<'a> Work<'a> {
             else {
                 continue;
             };
+
             let candidates: Vec<Entry> = bucket.of(&entry.name).cloned().collect();
             match self
                 .judge(dir, record.hash, &candidates, Mode::Shared)
@@ -450,6 +460,7 @@ impl<'a> Work<'a> {
                 Some(_) => {}
             }
         }
+
         Ok(Some(first))
     }
 
@@ -461,10 +472,12 @@ impl<'a> Work<'a> {
             if inode.flags & MENDED != 0 {
                 return Ok(Some(false));
             }
+
             let listed = directory::list(self.tx.source(), inode, position, 16).await?;
             let Some(last) = listed.last() else {
                 return Ok(Some(true));
             };
+
             position = last.position;
             for name in listed {
                 if !name.flagged() {
@@ -571,6 +584,7 @@ impl<'a> Work<'a> {
         if self.changes_names {
             self.fs.disk.hasten();
         }
+
         let orphans = || self.inodes.values().filter(|inode| inode.is_orphan());
         for dir in orphans().filter(|inode| inode.is_directory()) {
             self.fs.trees.removed(dir.ino);

@@ -83,11 +83,13 @@ fn parse(mut stream: Bytes, at: BlockNo, into: &mut Attributes) -> Result<()> {
         if stream.len() < RECORD_HEAD {
             return Err(bad());
         }
+
         let name_len = usize::from(stream[0]);
         let value_len = get_u32(&stream, 1) as usize;
         if value_len > VALUE_MAX || stream.len() < RECORD_HEAD + name_len + value_len {
             return Err(bad());
         }
+
         let name = stream.slice(RECORD_HEAD..RECORD_HEAD + name_len).to_vec();
         into.insert(
             name,
@@ -95,6 +97,7 @@ fn parse(mut stream: Bytes, at: BlockNo, into: &mut Attributes) -> Result<()> {
         );
         stream = stream.slice(RECORD_HEAD + name_len + value_len..);
     }
+
     Ok(())
 }
 
@@ -118,6 +121,7 @@ pub(crate) async fn chain(source: Source<'_>, inode: &Inode) -> Result<(Vec<Bloc
                 "the chain of extended attributes has no end",
             ));
         }
+
         let bytes = source.read(inode.object(), block).await?;
         check_header(&bytes, magic::ATTRIBUTES, block)?;
         let len = get_u32(&bytes, ATTRIBUTES_AT) as usize;
@@ -130,10 +134,12 @@ pub(crate) async fn chain(source: Source<'_>, inode: &Inode) -> Result<(Vec<Bloc
                 "extended attributes of another inode",
             ));
         }
+
         stream.extend_from_slice(&bytes[STREAM_AT..STREAM_AT + len]);
         blocks.push(block);
         next = get_u64(&bytes, ATTRIBUTES_NEXT_AT);
     }
+
     Ok((blocks, Bytes::from(stream)))
 }
 
@@ -144,6 +150,7 @@ pub(crate) async fn all(source: Source<'_>, inode: &Inode) -> Result<Attributes>
         inode.ino.block(),
         &mut attributes,
     )?;
+
     if inode.attribute_block != 0 {
         let (_, stream) = chain(source, inode).await?;
         parse(
@@ -152,6 +159,7 @@ pub(crate) async fn all(source: Source<'_>, inode: &Inode) -> Result<Attributes>
             &mut attributes,
         )?;
     }
+
     Ok(attributes)
 }
 
@@ -197,6 +205,7 @@ fn place(attributes: &Attributes, free_space: usize) -> (Vec<u8>, Vec<u8>) {
             },
         );
     }
+
     (inline, stream)
 }
 
@@ -219,6 +228,7 @@ async fn write_chain(
         put_u64(&mut bytes, ATTRIBUTES_NEXT_AT, next);
         put_u32(&mut bytes, ATTRIBUTES_AT, part.len() as u32);
         bytes[STREAM_AT..STREAM_AT + part.len()].copy_from_slice(part);
+
         let tag = inode.tag(Kind::Attribute, 0);
         after.push(After::Write(tx.write(
             inode.object(),
@@ -229,6 +239,7 @@ async fn write_chain(
         )));
         next = block.pack();
     }
+
     Ok((next, after))
 }
 
@@ -306,12 +317,14 @@ impl FileSystem {
             if value.len() > VALUE_MAX {
                 return Err(FsError::TooBig);
             }
+
             let change = |inode: &mut Inode, attributes: &mut Attributes| {
                 match (mode, attributes.contains_key(name)) {
                     (SetMode::Create | SetMode::Both, true) => return Err(FsError::Exists),
                     (SetMode::Replace | SetMode::Both, false) => return Err(FsError::NoData),
                     _ => {}
                 }
+
                 if name == acl::ACCESS || name == acl::DEFAULT {
                     let loses_group = permit(&inode.attributes())?;
                     set_acl(inode, attributes, name, value)?;
@@ -320,6 +333,7 @@ impl FileSystem {
                     }
                     return Ok(());
                 }
+
                 attributes.insert(name.to_vec(), Bytes::copy_from_slice(value));
                 Ok(())
             };
@@ -406,11 +420,13 @@ pub(super) async fn change_attributes(
     if stream.len() > ATTRIBUTE_BLOCKS_MAX * STREAM_LEN {
         return Err(FsError::NoSpace);
     }
+
     let (old_blocks, old_stream) = chain(tx.source(), inode).await?;
     inode.attributes_inline = Bytes::from(inline);
     if stream == old_stream {
         return Ok(Changed::default());
     }
+
     let (first, after) = write_chain(tx, inode, &stream).await?;
     inode.attribute_block = first;
     inode.blocks = inode.blocks.saturating_sub(old_blocks.len() as u64);
@@ -436,6 +452,7 @@ fn set_acl(
         _ if is_default && list.is_some() => return Err(FsError::AccessDenied),
         _ => {}
     }
+
     if !is_default && let Some(list) = &list {
         inode.mode = list.mode(inode.mode);
     }
@@ -480,6 +497,7 @@ pub(super) async fn inherit(
     if inode.kind() == FileKind::Symlink {
         return Ok(Changed::default());
     }
+
     let default = match dir.flags & HAS_DEFAULT_ACL {
         0 => None,
         _ => list_of(&all(tx.source(), dir).await?, acl::DEFAULT)?,
@@ -488,6 +506,7 @@ pub(super) async fn inherit(
         inode.mode &= !(umask & 0o777);
         return Ok(Changed::default());
     };
+
     let (mode, list) = default.inherit(inode.mode);
     inode.mode = mode;
     change_attributes(tx, inode, |inode, attributes| {
@@ -529,6 +548,7 @@ mod tests {
         attributes.insert(b"user.a".to_vec(), Bytes::from_static(b"1"));
         attributes.insert(b"user.big".to_vec(), Bytes::from(vec![7; 5000]));
         attributes.insert(b"security.capability".to_vec(), Bytes::from(vec![9; 20]));
+
         let (inline, stream) = place(&attributes, 160);
         assert!(inline.len() <= 160 && stream.len() > 5000);
         let block = BlockNo::new(MirrorId(1), 5);
@@ -536,6 +556,7 @@ mod tests {
         parse(Bytes::from(inline), block, &mut again).unwrap();
         parse(Bytes::from(stream.clone()), block, &mut again).unwrap();
         assert_eq!(again, attributes);
+
         for len in 1..40 {
             assert!(
                 parse(

@@ -63,6 +63,7 @@ impl FileSystem {
                         .or_insert(amount);
                 }
             }
+
             accounts.extend(
                 QuotaFile::open(self, Mode::Shared)
                     .await?
@@ -71,18 +72,21 @@ impl FileSystem {
                     .into_iter()
                     .map(|(who, _)| (who, Amount::ZERO)),
             );
+
             accounts.extend(sums);
             for some in Vec::from_iter(accounts).chunks(REQUEST_INODES) {
                 let mut quota_file = QuotaFile::open(self, Mode::Exclusive).await?;
                 if self.disk().snapshots().counting() != Some(snapshot.number) {
                     return Err(FsError::Again);
                 }
+
                 for (who, counted) in some {
                     let mut account: Account = quota_file.account(*who).await?;
                     // A later count has overtaken this one, and has ended.
                     if account.recent.0 > snapshot.number {
                         return Err(FsError::Again);
                     }
+
                     let is_recent =
                         account.recent.0 == snapshot.number && !planted::is(Bug::CountDropsRecent);
                     account.used = if is_recent {
@@ -93,8 +97,10 @@ impl FileSystem {
                     account.shares.retain(|(holder, _)| !had_ended(*holder));
                     quota_file.set(*who, &account).await?;
                 }
+
                 quota_file.save().await?;
             }
+
             let mut quota_file = QuotaFile::open(self, Mode::Exclusive).await?;
             let closing = if planted::is(Bug::ClosesLaterSlots) {
                 quota_file.slots().await?
@@ -107,6 +113,7 @@ impl FileSystem {
             {
                 quota_file.set_slot(slot, false).await?;
             }
+
             quota_file.save().await
         })
     }
@@ -124,12 +131,14 @@ impl FileSystem {
                 if self.disk().snapshots().counting() != Some(snapshot.number) {
                     return Err(FsError::Again);
                 }
+
                 let (done, total) = all.progress();
                 progress("counting files", done, total);
                 let inodes = Vec::from_iter(
                     some.iter()
                         .map(|block| (ObjectId::Inode(block.pack()), *block)),
                 );
+
                 // A damaged inode costs nothing.
                 for (payer, blocks) in source
                     .owned(&inodes)
@@ -147,6 +156,7 @@ impl FileSystem {
                 }
             }
         }
+
         Ok(sums)
     }
 }

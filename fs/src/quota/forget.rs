@@ -54,6 +54,7 @@ impl FileSystem {
                     dead.insert(id);
                     continue;
                 };
+
                 let _tokens = fs.tokens(&[(project.dir.object(), Mode::Shared)]).await?;
                 let is_gone = match load_even_removed(Source::disk(fs.disk()), project.dir).await {
                     Err(FsError::Stale) => {
@@ -64,6 +65,7 @@ impl FileSystem {
                 };
                 dead.extend(is_gone.then_some(id));
             }
+
             Ok(dead)
         })
     }
@@ -81,6 +83,7 @@ impl FileSystem {
                 if some.is_empty() {
                     return Ok(());
                 }
+
                 for id in some {
                     quota_file
                         .set(Who::Project(id), &Account::default())

@@ -42,6 +42,7 @@ async fn change_in(
         // Its use moves to other accounts, although no inode changes.
         quota_file.call_for_count().await?;
     }
+
     quota_file
         .set(
             Who::Project(id),
@@ -65,6 +66,7 @@ impl FileSystem {
             if !inode.is_directory() {
                 return Err(FsError::NotDirectory);
             }
+
             let is_own = |own: Project| {
                 (own.dir, own.generation, own.is_dissolved) == (dir, inode.generation, false)
             };
@@ -101,6 +103,7 @@ impl FileSystem {
                     inner.parent == inode.project && (other.used.files != 0 || !inner.is_marked)
                 })
             };
+
             match own.and_then(|(_, account)| account.project).filter(is_own) {
                 None => Err(FsError::Invalid(
                     "it has no quota of its own; see 'pulsar quota set'",
@@ -194,10 +197,12 @@ impl FileSystem {
                 .max()
                 .unwrap_or(0);
             let id = parents.last_key_value().map_or(1, |(last, _)| last + 1);
+
             // All projects beside the new one might lie below it.
             if quota_file.chain(inode.project).await?.len() + inner_depth >= DEPTH_MAX {
                 return Err(FsError::Invalid("quotas nest at most 31 deep"));
             }
+
             let project = Project {
                 dir,
                 generation: inode.generation,
@@ -250,6 +255,7 @@ impl FileSystem {
                 else {
                     continue;
                 };
+
                 let (from, to) = if project.is_dissolved {
                     (id, project.parent)
                 } else {
@@ -262,6 +268,7 @@ impl FileSystem {
                     inner: BTreeSet::new(),
                 };
                 let life = self.disk().life();
+
                 if self
                     .inode(project.dir)
                     .await
@@ -269,6 +276,7 @@ impl FileSystem {
                 {
                     while self.mark_tree(project.dir, &mut marking, progress).await? {}
                 }
+
                 self.recall_shares().await?;
                 for inner in marking.inner {
                     let adopt = |_: &mut Account, inner: &mut Project| {
@@ -280,12 +288,14 @@ impl FileSystem {
                     };
                     let _ = damage(self.change_project(inner, &adopt).await)?;
                 }
+
                 self.recall_shares().await?;
                 // An earlier loss of a program is no reason to mark again.
                 let _ = self.disk().flush_quietly(&[sld::FlushTarget::All]).await;
                 if self.disk().life() != life {
                     return Err(sld::DiskError::Lost.into());
                 }
+
                 self.change_project(id, &|_, project| project.is_marked = true)
                     .await?;
             }
@@ -308,6 +318,7 @@ impl FileSystem {
                 .await?
                 .then_some((top, 2)),
         );
+
         while let Some((dir, cookie)) = pending.pop() {
             let mut entries = Vec::new();
             let mut take = |entry| {
@@ -321,12 +332,14 @@ impl FileSystem {
                 Ok(_) | Err(FsError::NotDirectory) => {}
                 Err(error) => return Err(error),
             }
+
             pending.extend(
                 entries
                     .last()
                     .filter(|_| entries.len() == PORTION)
                     .map(|last| (dir, last.next_cookie)),
             );
+
             for entry in entries {
                 if Box::pin(self.mark(Some(dir), entry.ino, marking)).await?
                     && entry.kind == FileKind::Directory
@@ -337,6 +350,7 @@ impl FileSystem {
                 progress("marking files", seen, 0);
             }
         }
+
         Ok(marking.marked > before)
     }
 
@@ -345,12 +359,14 @@ impl FileSystem {
         let Ok(inode) = damage(self.inode(ino).await)? else {
             return Ok(false);
         };
+
         if inode.project != marking.from {
             marking.inner.extend(
                 (inode.project != marking.to && inode.is_directory()).then_some(inode.project),
             );
             return Ok(inode.project == marking.to);
         }
+
         let from = marking.from;
         let to = marking.to;
         let is_marked =
@@ -373,6 +389,7 @@ impl FileSystem {
         {
             return Ok(false);
         }
+
         inode.project = to;
         inode.write(&mut work.tx, &[]);
         work.commit_expendable().await.map(|_| true)
@@ -386,11 +403,13 @@ impl FileSystem {
         if !self.has_quotas() {
             return Ok(());
         }
+
         let from = self.inode(dir).await?.project;
         let to = self.inode(above).await?.project;
         if from == to {
             return Ok(());
         }
+
         let mut marking = Marking {
             from,
             to,
@@ -401,6 +420,7 @@ impl FileSystem {
         if is_own {
             marking.inner.insert(from);
         }
+
         while !is_own && self.mark_tree(dir, &mut marking, &mut |_, _, _| {}).await? {}
         for inner in marking.inner {
             let chain = QuotaFile::open(self, Mode::Shared).await?.chain(to).await?;
@@ -417,6 +437,7 @@ impl FileSystem {
             self.recall_shares().await?;
             let _ = damage(self.change_project(inner, &adopt).await)?;
         }
+
         Ok(())
     }
 }

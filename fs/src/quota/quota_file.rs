@@ -133,6 +133,7 @@ impl FileSystem {
             if !is_whole() {
                 return Err(FsError::Again);
             }
+
             work.commit().await?;
             if replaced == 0 {
                 return Ok(());
@@ -167,6 +168,7 @@ impl<'a> QuotaFile<'a> {
             fs.begin(&mut locks).await?
         };
         work.tx.set_duty(Duty::Bare);
+
         let inode = fs.load(work.tx.source(), ino).await?;
         Ok(QuotaFile {
             work,
@@ -248,6 +250,7 @@ impl<'a> QuotaFile<'a> {
             }
             project = parent;
         }
+
         Err(FsError::corrupt(
             self.inode.ino.block(),
             "the projects of the quotas form a cycle",

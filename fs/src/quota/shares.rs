@@ -62,6 +62,7 @@ impl Account {
                 files: -ENDLESS,
             };
         }
+
         let limit = limit.as_amount();
         let counts = |holder: &Life| holder.0 != life.0 || !planted::is(Bug::DeadShareIsFree);
         let held = self.shares.iter().filter(|(holder, _)| counts(holder));
@@ -75,6 +76,7 @@ impl Account {
             limit,
             |share, limit| if limit == ENDLESS { 0 } else { share },
         );
+
         self.shares
             .extend((limit.blocks != ENDLESS || limit.files != ENDLESS).then_some((life, share)));
         share.zip(
@@ -130,6 +132,7 @@ impl FileSystem {
                 }
                 Err(error) => return Err(error),
             };
+
             // Only a recall shows the removals on other nodes.
             let is_current = has_freed
                 || accounts
@@ -139,10 +142,12 @@ impl FileSystem {
                 self.shares.state.lock().refuse(accounts);
                 return Err(FsError::OverQuota);
             }
+
             if !is_taken {
                 let _ = tokio::time::timeout(FREEING_ELSEWHERE, self.disk().recall_frees()).await;
                 has_freed = true;
             }
+
             // A recall of all accounts would cost each other user a durable write, as long as this
             // one keeps trying.
             for who in accounts {
@@ -165,6 +170,7 @@ impl FileSystem {
         {
             return Ok(Visit::Covered);
         }
+
         let mut quota_file = QuotaFile::open(self, Mode::Exclusive).await?;
         let ino = quota_file.ino();
         let life = quota_file.life;
@@ -175,6 +181,7 @@ impl FileSystem {
                 chain.map(|(who, account)| (who, account.project.unwrap_or_default().parent)),
             );
         }
+
         self.shares.state.lock().follow(life).slot = Some(Instant::now());
         quota_file.set_slot(life, true).await?;
         let nodes = quota_file.slots().await?.len() as i64;
@@ -197,8 +204,10 @@ impl FileSystem {
                 local.terms = None;
                 local.unsettled
             };
+
             let mut account = quota_file.account(who).await?;
             account.settle(life, unsettled);
+
             // A successor must not wait for the count. Until that ends, the account can exceed its
             // limit by these shares.
             if matches!(who, Who::Project(id) if self.disk().snapshots().tenancies.is_alone(life.0, id))
@@ -207,15 +216,18 @@ impl FileSystem {
                     .shares
                     .retain(|(holder, _)| !self.disk().has_ended(*holder));
             }
+
             let limit = quota_file.limit_of(who, &account).await?;
             let free_space = account.grant(life, limit, need, nodes);
             if demand.is_limited && need.exceeds(free_space) {
                 short.push(who);
                 is_taken &= !need.exceeds(limit.as_amount() - account.used);
             }
+
             quota_file.set(who, &account).await?;
             grants.push((who, unsettled, free_space));
         }
+
         self.commit_settled(
             quota_file,
             grants
@@ -224,11 +236,13 @@ impl FileSystem {
                 .collect(),
         )
         .await?;
+
         self.flush_quota_file(ino, life).await?;
         let mut state = self.shares.state.lock();
         if state.life != life {
             return Err(DiskError::Lost.into());
         }
+
         for (who, _, free_space) in grants {
             if is_taken || !short.contains(&who) {
                 state.refused.remove(&who);
@@ -236,6 +250,7 @@ impl FileSystem {
             state.accounts.entry(who).or_default().terms =
                 Some((free_space, parents.get(&who).copied().unwrap_or(0)));
         }
+
         Ok(if short.is_empty() {
             Visit::Covered
         } else {
@@ -279,6 +294,7 @@ impl FileSystem {
                 let Some((unsettled, terms)) = local else {
                     continue;
                 };
+
                 let mut account = quota_file.account(*who).await?;
                 let rest = account
                     .settle(quota_file.life, unsettled)
@@ -289,8 +305,10 @@ impl FileSystem {
                 quota_file.set(*who, &account).await?;
                 settled.push((*who, unsettled));
             }
+
             self.commit_settled(quota_file, settled).await?;
         }
+
         self.shares
             .state
             .lock()
@@ -335,6 +353,7 @@ impl FileSystem {
                     .await
                     .inspect_err(|_| self.shares.state.lock().is_lax = true)?;
             }
+
             let life = self.disk().life();
             let (changed, slot) = {
                 let mut state = self.shares.state.lock();
@@ -345,6 +364,7 @@ impl FileSystem {
                     .filter(|(_, local)| local.unsettled.all != Amount::ZERO);
                 (Vec::from_iter(changed.map(|(who, _)| *who)), state.slot)
             };
+
             match slot {
                 None => return Ok(()),
                 Some(last) if !must_close && last.elapsed() < IDLE => {
@@ -352,6 +372,7 @@ impl FileSystem {
                 }
                 Some(_) => {}
             }
+
             self.settle_accounts(self.drop_terms(None)).await?;
             // The accounts now say what programs have done, and a crash must not undo either.
             let _ = self.disk().flush_quietly(&[FlushTarget::All]).await;

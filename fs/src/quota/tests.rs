@@ -31,6 +31,7 @@ impl Nodes {
         };
         let all = (1..=count).map(|node| nodes.start(&first, Life(NodeId(node), Incarnation(1))));
         *nodes.all.lock() = all.collect();
+
         let quota_file = first.make_quota_file().await.unwrap();
         first
             .memory()
@@ -146,6 +147,7 @@ impl Nodes {
                     };
             }
         }
+
         truth
     }
 
@@ -222,6 +224,7 @@ async fn random_operations_overshoot_no_limit() {
         for (who, blocks, files) in limits {
             nodes.limit(who, Some(blocks), Some(files)).await;
         }
+
         let mut workload = Workload {
             open: None,
             ..Workload::new(seed, vec![root, outer, inner])
@@ -233,6 +236,7 @@ async fn random_operations_overshoot_no_limit() {
                 Err(FsError::OverQuota) => refusals += 1,
                 done => done.expect(&context),
             }
+
             match workload.random.below(60) {
                 0..6 => nodes.get(node).tend_shares(step % 4 == 0).await.unwrap(),
                 6..16 => tokio::time::advance(Duration::from_secs(1)).await,
@@ -241,6 +245,7 @@ async fn random_operations_overshoot_no_limit() {
                 18 => _ = nodes.get(0).memory().take_snapshot(Title::default()),
                 _ => {}
             }
+
             let truth = nodes.truth().await;
             for (who, blocks, files) in limits {
                 let used = truth.get(&who).copied().unwrap_or_default();
@@ -250,12 +255,14 @@ async fn random_operations_overshoot_no_limit() {
                 );
             }
         }
+
         if nodes.calls_for_count().await {
             nodes.count(async {}).await;
         }
         nodes.require_exact(&format!("seed {seed}")).await;
         assert_eq!(nodes.get(0).report().await.issues, []);
     }
+
     assert!(refusals > 20, "{refusals}");
 }
 
@@ -274,6 +281,7 @@ async fn nodes_fill_a_quota_to_its_end() {
             Err(FsError::OverQuota)
         );
     };
+
     tokio::join!(biased; write(0), write(1), write(2));
     assert_eq!(
         nodes.truth().await[&Who::User(7)],
@@ -282,6 +290,7 @@ async fn nodes_fill_a_quota_to_its_end() {
             files: 3
         }
     );
+
     // The limit spares root, and a removal on one node makes space on another.
     let fs = nodes.get(0);
     let other = nodes.get(1);
@@ -330,6 +339,7 @@ async fn an_own_limit_keeps_the_common_one() {
     })
     .await
     .unwrap();
+
     assert_eq!(
         fill(&fs, file(&fs, 7, fs.root(), "file").await.unwrap()).await,
         Err(FsError::OverQuota)
@@ -344,6 +354,7 @@ async fn refused_nodes_recall_once_a_second() {
         .await
         .unwrap();
     assert_eq!(fill(&nodes.get(0), ino).await, Err(FsError::OverQuota));
+
     *nodes.recalls.lock() = 0;
     for round in 0..20 {
         assert_eq!(
@@ -351,6 +362,7 @@ async fn refused_nodes_recall_once_a_second() {
             Err(FsError::OverQuota)
         );
     }
+
     assert!(*nodes.recalls.lock() <= 2);
     nodes.limit(Who::User(1), Some(150), None).await;
     assert_eq!(fill(&nodes.get(1), ino).await, Err(FsError::OverQuota));
@@ -363,6 +375,7 @@ async fn a_full_account_recalls_no_other() {
     let full = nodes.get(0);
     let other = nodes.get(1);
     nodes.limit(Who::User(Who::EVERY), Some(50), None).await;
+
     let calm = file(&other, 2, other.root(), "calm").await.unwrap();
     file(&other, 1, other.root(), "takes a share")
         .await
@@ -372,6 +385,7 @@ async fn a_full_account_recalls_no_other() {
         Err(FsError::OverQuota)
     );
     assert_eq!(nodes.truth().await[&Who::User(1)].blocks, 50);
+
     other.memory().record();
     append(&other, calm, 2).await.unwrap();
     let quota_file = Ino(other.disk().snapshots().quota_file.unwrap()).object();
@@ -398,12 +412,14 @@ async fn moves_and_new_owners_carry_the_charge() {
         .await
         .and(append(&fs, large, 29).await)
         .unwrap();
+
     // The outer project comes later, and adopts the inner one.
     let [inner_id, outer_id] = [nodes.project(inner).await, nodes.project(outer).await];
     nodes.count(async {}).await;
     nodes.limit(Who::Project(outer_id), Some(20), None).await;
     nodes.limit(Who::User(2), Some(20), None).await;
     nodes.dir(root, "dir").await;
+
     let enter = async |name: &str| {
         fs.rename(
             &ROOT,
@@ -415,6 +431,7 @@ async fn moves_and_new_owners_carry_the_charge() {
         )
         .await
     };
+
     assert_eq!(
         fs.link(small, inner, b"link").await,
         Err(FsError::CrossesBorder)
@@ -423,6 +440,7 @@ async fn moves_and_new_owners_carry_the_charge() {
         [enter("dir").await, enter("large").await],
         [Err(FsError::CrossesBorder), Err(FsError::OverQuota)]
     );
+
     enter("small").await.unwrap();
     let give = async |ino| {
         fs.set_attributes(
@@ -435,10 +453,12 @@ async fn moves_and_new_owners_carry_the_charge() {
         )
         .await
     };
+
     assert_eq!(
         [give(large).await.err(), give(small).await.err()],
         [Some(FsError::OverQuota), None]
     );
+
     nodes.require_exact("moved").await;
     let truth = nodes.truth().await;
     let accounts = [
@@ -448,16 +468,19 @@ async fn moves_and_new_owners_carry_the_charge() {
         Who::User(2),
     ];
     assert_eq!(accounts.map(|who| truth[&who].blocks), [12, 11, 30, 10]);
+
     let stat = fs.stat_fs_at(small).await.unwrap();
     assert_eq!((stat.blocks, stat.available), (20, 8));
     nodes
         .limit(Who::Project(outer_id), Some(1 << 30), Some(1 << 30))
         .await;
+
     let stat = fs.stat_fs_at(small).await.unwrap();
     assert!(
         stat.blocks - stat.free == 12 && stat.files - stat.files_free == 3 && stat.available < 1024,
         "{stat:?}"
     );
+
     fs.dissolve_project(outer_id)
         .await
         .and(fs.mark_projects(&mut |_, _, _| {}).await)
@@ -480,6 +503,7 @@ async fn a_lowered_limit_allows_only_removals() {
         .unwrap();
     fs.truncate(ino, 200 * BLOCK_SIZE as u64).await.unwrap();
     assert_eq!(append(&fs, ino, 1).await, Err(FsError::OverQuota));
+
     fs.truncate(ino, 50 * BLOCK_SIZE as u64).await.unwrap();
     assert_eq!(fill(&fs, ino).await, Err(FsError::OverQuota));
     assert_eq!(nodes.truth().await[&Who::User(1)].blocks, 100);
@@ -494,6 +518,7 @@ async fn crash_and_count() {
     nodes.crash(1);
     assert_eq!(fill(&nodes.get(1), ino).await, Err(FsError::OverQuota));
     assert!(nodes.truth().await[&Who::User(1)].blocks <= 100 && nodes.calls_for_count().await);
+
     let mut workload = Workload {
         open: None,
         ..Workload::new(1, vec![root])
@@ -516,9 +541,11 @@ async fn crash_and_count() {
             tokio::task::yield_now().await;
         }
     };
+
     nodes.count(write).await;
     assert!(!nodes.calls_for_count().await);
     nodes.require_exact("counted").await;
+
     // A node that dies during a count calls for another one.
     let die = async {
         file(&nodes.get(2), 5, root, "late").await.unwrap();
@@ -553,6 +580,7 @@ async fn a_count_spares_a_later_dead_slot() {
         nodes.crash(1);
     };
     live_and_die("first").await;
+
     let meanwhile = async {
         live_and_die("second").await;
         file(&nodes.get(1), 1, nodes.get(1).root(), "third")
@@ -571,6 +599,7 @@ async fn an_overtaken_count_changes_nothing() {
         origin: Origin::Count(nodes.lives()[0]),
         ..Title::default()
     });
+
     let slow = fs.disk().snapshots().all[0].clone();
     nodes
         .count(async { _ = file(&fs, 0, fs.root(), "file").await.unwrap() })
@@ -603,6 +632,7 @@ async fn a_full_disk_allows_removals() {
     let fs = nodes.get(0);
     let filler = file(&fs, 1, fs.root(), "filler").await.unwrap();
     assert_eq!(fill(&fs, filler).await, Err(FsError::NoSpace));
+
     fs.tend_shares(true).await.unwrap();
     for id in 2.. {
         if fs
@@ -613,6 +643,7 @@ async fn a_full_disk_allows_removals() {
             break;
         }
     }
+
     // Each digit more leaves less space for a slot.
     for blocks in (0..9).map(|digits| Some(1 << (7 * digits))) {
         let _ = fs
@@ -624,6 +655,7 @@ async fn a_full_disk_allows_removals() {
             })
             .await;
     }
+
     assert_eq!(fs.call_for_count().await, Err(FsError::NoSpace));
     fs.unlink(&ROOT, fs.root(), b"filler").await.unwrap();
     fs.tend_shares(false).await.unwrap();
@@ -641,6 +673,7 @@ async fn repairs_mend_the_quota_file_and_recount() {
         for uid in 0..150 {
             file(&fs, uid, root, &uid.to_string()).await.unwrap();
         }
+
         fs.tend_shares(true).await.unwrap();
         let owners = [
             fs.disk().snapshots().quota_file.unwrap(),
@@ -652,12 +685,14 @@ async fn repairs_mend_the_quota_file_and_recount() {
         {
             fs.memory().damage(at);
         }
+
         assert!(
             file(&fs, 1, root, "new")
                 .await
                 .is_err_and(|error| error.is_damage())
         );
         assert_eq!(fs.repair_all().await.unwrap().issues, [], "{victim:?}");
+
         file(&fs, 1, root, "new").await.unwrap();
         assert!(nodes.calls_for_count().await);
         nodes.count(async {}).await;
@@ -688,10 +723,12 @@ async fn a_marking_takes_no_space() {
     for name in 0..50 {
         file(&fs, 1, dir, &name.to_string()).await.unwrap();
     }
+
     fs.memory().take_snapshot(Title::default());
     let before = fs.disk().usage().await.unwrap().free;
     let id = nodes.project(dir).await;
     assert_eq!(nodes.truth().await[&Who::Project(id)].files, 51);
+
     fs.dissolve_project(id)
         .await
         .and(fs.mark_projects(&mut |_, _, _| {}).await)
@@ -772,6 +809,7 @@ async fn a_lost_tenancy_refuses_each_change() {
         for node in [0, 1] {
             grant(&nodes.get(node), project, Access::Exclusive);
         }
+
         let program = |node: usize, ino| {
             let fs = nodes.get(node).for_call(None);
             fs.act_for(Program(ino), None).map(|()| fs).unwrap()
@@ -798,6 +836,7 @@ async fn a_lost_tenancy_refuses_each_change() {
                 .map(drop),
             append(&fs.for_restore(), inside, 1).await,
         ];
+
         assert_eq!(results, [const { Err(FsError::Refused) }; 7]);
         append(&program(0, outside), outside, 1).await.unwrap();
         append(&program(1, inside), inside, 1).await.unwrap();
@@ -831,6 +870,7 @@ async fn projects_nest_at_most_31_deep() {
         dir = nodes.dir(dir, "inner").await;
         nodes.project(dir).await;
     }
+
     for dir in [above, nodes.dir(dir, "below").await] {
         assert!(matches!(
             fs.add_project(dir).await,
@@ -848,11 +888,13 @@ async fn no_quota_splits_a_tenancy() {
     let inner = nodes.dir(outer, "inner").await;
     let plain = nodes.dir(inner, "plain").await;
     nodes.project(outer).await;
+
     let project = nodes.project(inner).await;
     for dir in [fs.root(), outer, plain] {
         assert!(fs.project_for_tenant(dir).await.is_err_and(is_invalid));
     }
     assert_eq!(fs.project_for_tenant(inner).await, Ok(project));
+
     grant(&fs, project, Access::Shared);
     assert!(
         fs.add_project(plain).await.is_err_and(is_invalid)
@@ -867,11 +909,13 @@ async fn only_exclusive_tenants_get_dead_shares() {
         let dir = nodes.dir(nodes.get(0).root(), "volume").await;
         let project = nodes.project(dir).await;
         nodes.limit(Who::Project(project), Some(200), None).await;
+
         let ino = file(&nodes.get(0), 0, dir, "f").await.unwrap();
         nodes.get(0).tend_shares(false).await.unwrap();
         for node in [0, 1] {
             nodes.crash(node);
         }
+
         grant(&nodes.get(1), project, access);
         assert_eq!(fill(&nodes.get(1), ino).await, Err(FsError::OverQuota));
         assert_eq!(
@@ -903,6 +947,7 @@ async fn accounts_go_with_their_last_snapshot() {
             }
         }))
     };
+
     let live = add("live").await;
     let seen = add("seen").await;
     let snapshot_point = fs.memory().take_snapshot(Title::default());
@@ -912,6 +957,7 @@ async fn accounts_go_with_their_last_snapshot() {
     for name in ["seen", "gone", "last"] {
         fs.rmdir(&ROOT, root, name.as_bytes()).await.unwrap();
     }
+
     assert_eq!(left().await, [live, seen, last]);
     nodes.delete(snapshot_point).await;
     assert_eq!(add("new").await, last + 1);

@@ -92,6 +92,7 @@ impl Restorer<'_> {
                 ))
                 .await;
         }
+
         for (ino, records) in all {
             present(self.fs.drop_copies(ino, &records).await)?;
         }
@@ -132,6 +133,7 @@ impl Restorer<'_> {
                 )
                 .await?;
         }
+
         let parts = |run: Run| {
             (run.at..run.end())
                 .step_by(POINTED_MAX.0 as usize)
@@ -155,6 +157,7 @@ impl Restorer<'_> {
             );
             pointed = rest;
         }
+
         for record in returned {
             let contents = self
                 .then
@@ -169,12 +172,14 @@ impl Restorer<'_> {
                 copied.push(record.offset..Run::of(&record).end());
                 continue;
             }
+
             self.returned.0.entry(ino).or_default().push(record);
             self.returned.1 += u64::from(record.blocks.len);
             if self.returned.1 >= RETURN_BLOCKS {
                 self.drop_copies().await?;
             }
         }
+
         for blocks in copied {
             self.copy(ino, model, blocks).await?;
         }
@@ -209,6 +214,7 @@ impl Restorer<'_> {
         if is_lifted {
             self.fs.set_flags(ino, Flags::default()).await?;
         }
+
         let filled = async {
             if is_resized {
                 self.fs.truncate(ino, model.inode.size).await?;
@@ -222,6 +228,7 @@ impl Restorer<'_> {
         if is_lifted && is_reowned.is_err() {
             self.fs.set_flags(ino, Flags::of(&now)).await?;
         }
+
         self.result
             .reowned
             .extend((is_reowned? && !now.is_orphan()).then_some(ino));
@@ -242,6 +249,7 @@ impl Restorer<'_> {
         if self.fs.leads_to(dir, &item.name).await? != Some(now.key()) {
             return Ok(None);
         }
+
         let aside = Bytes::from(format!(
             ".pulsar-restore.{}.{}",
             now.ino.0, self.plan.snapshot.number.0
@@ -273,6 +281,7 @@ impl Restorer<'_> {
             Some((aside, now)) if !now.is_directory() => self.fs.unlink(&ROOT, dir, &aside).await?,
             _ => {}
         }
+
         placed
     }
 
@@ -322,6 +331,7 @@ impl Restorer<'_> {
                     rdev: model.inode.rdev,
                 },
             };
+
             let made = self
                 .instead(
                     dir,
@@ -336,6 +346,7 @@ impl Restorer<'_> {
             self.linked
                 .insert(item.old.ino, (made.ino, made.generation));
         }
+
         Ok((made.ino, made.generation))
     }
 
@@ -345,6 +356,7 @@ impl Restorer<'_> {
         if let Some(linked) = self.linked.get(&ino) {
             return self.give_name(dir, item, *linked).await;
         }
+
         let read = async || {
             let _tokens = fs.tokens(&[(ino.object(), Mode::Shared)]).await?;
             present(load_even_removed(Source::disk(fs.disk()), ino).await)
@@ -354,6 +366,7 @@ impl Restorer<'_> {
         } else {
             fs.again(read).await?
         };
+
         // An earlier item may have taken the inode's last name.
         let is_usable = |now: &crate::Inode| {
             self.plan.means.points_back || now.age.until.is_none() && !now.is_orphan()
@@ -362,6 +375,7 @@ impl Restorer<'_> {
         else {
             return self.make(dir, item).await.map(drop);
         };
+
         if may_have_changed(&now, &self.plan.snapshot) {
             let then = self.then.clone();
             let model = Model::read(&self.then, ino).await?;
@@ -383,6 +397,7 @@ impl Restorer<'_> {
                 return named.await.and(fs.close(ino).await);
             }
         }
+
         self.give_name(dir, item, item.old.key()).await
     }
 
@@ -409,6 +424,7 @@ impl Restorer<'_> {
             }
             _ => return Ok(item.now.unwrap_or(item.old).ino),
         }
+
         fs.join_project(ino, dir).await?;
         // The files that come back must not lie open meanwhile.
         self.date_directory(ino, item).await.map(|()| ino)
@@ -445,6 +461,7 @@ impl Restorer<'_> {
             self.spared
                 .extend(item.now.iter().chain([&item.old]).map(|id| id.ino));
         }
+
         done.or_else(|error| self.note(Above::Item(at), error))
     }
 
@@ -497,6 +514,7 @@ impl Restorer<'_> {
                 Err(FsError::Interrupted)
             }
         };
+
         for at in 0..items.len() {
             step("restoring files", at)?;
             if at.is_multiple_of(REQUEST_INODES) {
@@ -510,6 +528,7 @@ impl Restorer<'_> {
             }
             self.restore_item(at).await?;
         }
+
         self.drop_copies().await?;
         for (done, (at, is_spared)) in self
             .spared_extras()
@@ -523,6 +542,7 @@ impl Restorer<'_> {
                 self.note(Above::Extra(at), error)?;
             }
         }
+
         for (at, ino) in std::mem::take(&mut self.dirs) {
             step("dating directories", items.len() + extras.len())?;
             let is_due = items[at].way != Way::Pass && (at > 0 || scope.only.is_none());
@@ -567,11 +587,13 @@ impl FileSystem {
                 returned,
                 result,
             };
+
             // The other nodes have not waited for the restore of a node that was declared dead.
             let goes_on = || goes_on() && self.disk().life() == life;
             let ended = Box::pin(restorer.run(&goes_on, progress))
                 .await
                 .and(restorer.drop_copies().await);
+
             // A snapshot between an inode's removal and its revival shows the inode. A count on
             // that snapshot charges it twice.
             if self.has_quotas()
@@ -579,6 +601,7 @@ impl FileSystem {
             {
                 self.call_for_count().await?;
             }
+
             // An earlier loss of a program is no failure of the restore.
             let _ = self.disk().flush_quietly(&[FlushTarget::All]).await;
             if self.disk().life() == life {

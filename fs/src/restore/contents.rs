@@ -109,6 +109,7 @@ impl<'a> Old<'a> {
         if now.kind() != FileKind::File {
             return Ok(steps);
         }
+
         // A file that is small enough for its inode needs at most one write.
         if matches!(self.inode.body, Body::Inline(_))
             || matches!(now.body, Body::Inline(_)) && self.inode.size <= BS / 2
@@ -118,6 +119,7 @@ impl<'a> Old<'a> {
                 .extend((self.inode.size > 0 && self.inode.body != now.body).then_some(0..1));
             return Ok(steps);
         }
+
         let mut overwritten = Vec::new();
         let mut shared = 0;
         if let Some(history) = History::of(source, now).await? {
@@ -129,6 +131,7 @@ impl<'a> Old<'a> {
                 };
             history.visit(source, 0..u64::MAX, &mut note).await?;
         }
+
         if let Some(lost) = overwritten
             .iter()
             .find(|record| record.place == Place::Lost && self.shows(record))
@@ -138,6 +141,7 @@ impl<'a> Old<'a> {
                 "the snapshot has lost this block",
             ));
         }
+
         overwritten.sort_by_key(|record| record.offset);
         Ok(Steps {
             shared,
@@ -169,6 +173,7 @@ impl<'a> Old<'a> {
                 steps.returned.push(*record);
             }
         }
+
         let all = self
             .runs
             .iter()
@@ -180,10 +185,12 @@ impl<'a> Old<'a> {
         ));
         let mut records = overwritten.iter().peekable();
         let mut reach = 0;
+
         for range in ends.windows(2).map(|pair| pair[0]..pair[1]) {
             while let Some(record) = records.next_if(|record| record.offset <= range.start) {
                 reach = reach.max(Run::of(record).end());
             }
+
             let then = run_in(&self.runs, &range);
             let now = run_in(live, &range);
             let is_overwritten = range.start < reach;
@@ -204,6 +211,7 @@ impl<'a> Old<'a> {
                 }
             }
         }
+
         steps
     }
 }

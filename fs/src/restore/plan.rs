@@ -136,6 +136,7 @@ impl Plan {
             names.push(&name[..]);
             place = above;
         }
+
         names.extend(self.scope.dir.names().collect::<Vec<_>>().into_iter().rev());
         names.reverse();
         Path(names.join(&b'/').into())
@@ -158,6 +159,7 @@ async fn list(view: &FileSystem, dir: Ino) -> Result<Names> {
         );
         true
     };
+
     view.read_directory_unnoticed(dir, 2, &mut note, Detail::Names)
         .await?;
     Ok(names)
@@ -212,6 +214,7 @@ impl Planner<'_> {
         let Some(inode) = present(self.now.inode(ino).await)? else {
             return Ok(Vec::new());
         };
+
         let mut places = Vec::new();
         for record in parents::all(Source::disk(self.now.disk()), &inode).await? {
             let Ok(name) = self.now.find_entry(ino, record).await? else {
@@ -221,6 +224,7 @@ impl Planner<'_> {
                 places.push((Ino(record.dir), name));
             }
         }
+
         Ok(places)
     }
 
@@ -234,6 +238,7 @@ impl Planner<'_> {
             if let Some(known) = self.inside.get(&dir) {
                 break *known;
             }
+
             // This also ends the way around a cycle.
             self.inside.insert(dir, false);
             way.push(dir);
@@ -242,6 +247,7 @@ impl Planner<'_> {
                 None => break false,
             }
         };
+
         self.inside
             .extend(way.into_iter().map(|dir| (dir, is_inside)));
         Ok(is_inside)
@@ -273,6 +279,7 @@ impl Planner<'_> {
         ]
         .iter()
         .sum::<usize>() as u64;
+
         self.returning += returning;
         let nodes =
             2 * (pieces + (total(&steps.punched) + copied) / u64::from(sld::RUN_MAX)) / PER_NODE;
@@ -318,6 +325,7 @@ impl Planner<'_> {
             )
             .await?;
             let is_first = model.inode.links == 1 || self.counted.insert(old.ino);
+
             match now.as_ref().filter(|_| way != Way::Copy) {
                 None if is_first => cost = 1 + model.inode.blocks,
                 None => {}
@@ -335,6 +343,7 @@ impl Planner<'_> {
                 }
             }
         }
+
         let keeps_record = |now: &Inode| {
             now.age.until.is_some() && now.parents.first().map(|record| Ino(record.dir)) == dir
         };
@@ -354,6 +363,7 @@ impl Planner<'_> {
         if has_name {
             return Ok(Some((Way::Pass, 0)));
         }
+
         let now = damage(load_even_removed(stored, old.ino).await)?
             .ok()
             .filter(|now| now.generation == old.generation);
@@ -385,6 +395,7 @@ impl Planner<'_> {
         let mut found = Names::new();
         let mut blocks = 0;
         let mut differs = !is_named;
+
         if is_same {
             found.clone_from(&wanted);
         } else if let Some(dir) = present {
@@ -395,11 +406,13 @@ impl Planner<'_> {
             found = list(&self.now, dir).await?;
             blocks = inode.blocks;
         }
+
         if at == 0 {
             for names in [&mut wanted, &mut found] {
                 names.retain(|name, _| self.admits(name));
             }
         }
+
         self.compared += wanted.len() as u64;
         let mut names = 0;
         let mut bytes = 0;
@@ -408,6 +421,7 @@ impl Planner<'_> {
                 .into_iter()
                 .map(|(name, old)| (found.remove(&name), name, old)),
         );
+
         wanted.retain(|(now, _, old)| {
             *now != Some(*old) || old.is_directory() || self.may_differ(old.ino)
         });
@@ -426,6 +440,7 @@ impl Planner<'_> {
                     || now.is_ok_and(|now| may_have_changed(&now, &self.plan.snapshot));
                 changed.extend(is_needed.then_some(old.ino.block()));
             }
+
             self.then.disk().preload(&changed).await;
             for (now, name, old) in some {
                 let has_name = *now == Some(*old);
@@ -438,6 +453,7 @@ impl Planner<'_> {
                 else {
                     continue;
                 };
+
                 if !has_name {
                     names = names + 1;
                     bytes = bytes + ENTRY_BYTES + name.len() as u64;
@@ -448,6 +464,7 @@ impl Planner<'_> {
                             .map(|now| (name.clone(), now)),
                     );
                 }
+
                 let counts = &mut self.plan.counts;
                 counts.blocks += cost;
                 counts.added += u64::from(now.is_none());
@@ -461,6 +478,7 @@ impl Planner<'_> {
                 });
             }
         }
+
         names += found.len() as u64;
         if differs || names > 0 {
             self.plan.counts.blocks +=
@@ -470,6 +488,7 @@ impl Planner<'_> {
                 self.plan.counts.modified += u64::from(differs && names == 0);
             }
         }
+
         let dir = present.unwrap_or_default();
         self.plan
             .extras
@@ -504,6 +523,7 @@ impl Planner<'_> {
                 .disk()
                 .preload(&Vec::from_iter(some.iter().map(|id| id.ino.block())))
                 .await;
+
             for (at, id) in (next..)
                 .zip(&some)
                 .filter(|(_, id)| !moved.contains(&id.ino))
@@ -513,6 +533,7 @@ impl Planner<'_> {
                 let Ok(inode) = damage(self.now.inode(id.ino).await)? else {
                     continue;
                 };
+
                 if self.plan.means.keeps_present
                     && (id.is_directory() || inode.links > 1 || inode.blocks > REMOVED_AT_ONCE)
                 {
@@ -523,6 +544,7 @@ impl Planner<'_> {
                     };
                     self.plan.counts.blocks += INODE_COST + nodes;
                 }
+
                 if id.is_directory() {
                     let names = damage(list(&self.now, id.ino).await)?
                         .unwrap_or_default()
@@ -535,8 +557,10 @@ impl Planner<'_> {
                     }));
                 }
             }
+
             next += some.len();
         }
+
         Ok(())
     }
 }
@@ -576,6 +600,7 @@ impl FileSystem {
                     progress("searching for changes", done, total);
                 }
             }
+
             let is_newer =
                 |other: &Snapshot| other.number > snapshot.number && other.number != present.number;
             let pays_for_overwrites =
@@ -595,6 +620,7 @@ impl FileSystem {
                 items,
                 extras: Vec::new(),
             };
+
             let (inside, counted) = Default::default();
             let mut planner = Planner {
                 live: self,
@@ -609,6 +635,7 @@ impl FileSystem {
                 returning: 0,
                 compared: 0,
             };
+
             for at in 0.. {
                 match planner.plan.items.get(at) {
                     None => break,
@@ -623,6 +650,7 @@ impl FileSystem {
                     }
                 }
             }
+
             planner.list_extras(progress).await?;
             if pays_for_overwrites {
                 planner.plan.counts.blocks += planner.returning.min(2 * RETURN_BLOCKS);

@@ -61,6 +61,7 @@ impl Scene {
         if !keeps_present {
             self.delete(&[present].into());
         }
+
         plan
     }
 
@@ -133,6 +134,7 @@ impl Scene {
                 .await
                 .unwrap();
         }
+
         self.fs.rmdir(&ROOT, above, name.as_bytes()).await.unwrap();
     }
 
@@ -157,6 +159,7 @@ async fn restore_randomly(seed: u64) {
                 scene.take_snapshot().await;
             }
         }
+
         let all = Vec::from_iter(scene.all());
         let snapshot = all[workload.random.below(all.len() as u64) as usize];
         let means = Means {
@@ -175,12 +178,14 @@ async fn restore_randomly(seed: u64) {
                 &graph.random_closed(workload.random.below(u64::MAX)),
             );
             workload.open = Some(Vec::new());
+
             let report = scene.fs.report().await;
             assert!(report.is_sound(), "{context}: {:?}", report.issues);
             if workload.random.below(2) == 0 {
                 scene.collect().await;
             }
         }
+
         scene.restore(snapshot, means, &context).await;
         scene.verify(&context).await;
         scene.delete(
@@ -192,6 +197,7 @@ async fn restore_randomly(seed: u64) {
         );
         scene.expire().await;
         scene.verify(&context).await;
+
         let live = Listing::of(&scene.fs)
             .await
             .unwrap()
@@ -204,6 +210,7 @@ async fn restore_randomly(seed: u64) {
             .take(4)
             .collect();
     }
+
     let context = format!("seed {seed}");
     workload.close_all(&scene.fs).await;
     scene.collect().await;
@@ -234,10 +241,12 @@ async fn check_crashes(scene: &mut Scene, context: &str, run: impl AsyncFnOnce(&
         scene.verify(&context).await;
         let report = scene.fs.report().await;
         assert!(report.is_sound(), "{context}: {:?}", report.issues);
+
         if collects {
             scene.collect().await;
             scene.restore(SnapshotPoint(1), POINTS_BACK, &context).await;
         }
+
         // A record that shares a block with the file goes wrong when the file overwrites the block,
         // and frees it.
         if let Ok(file) = scene.fs.lookup(scene.fs.root(), b"a").await {
@@ -250,6 +259,7 @@ async fn check_crashes(scene: &mut Scene, context: &str, run: impl AsyncFnOnce(&
         scene.verify(&context).await;
         scene.end(&context).await;
     }
+
     states.len()
 }
 
@@ -272,6 +282,7 @@ async fn crash_restores() {
         for (operation, byte) in operations.iter().zip(2..) {
             let _ = perform(&scene.fs, dir, *operation, byte).await;
         }
+
         let plan = scene
             .plan(SnapshotPoint(1), &Scope::default(), POINTS_BACK)
             .await;
@@ -280,6 +291,7 @@ async fn crash_restores() {
         })
         .await;
     }
+
     println!("{states} crash states");
     assert!(states > 100);
 }
@@ -302,6 +314,7 @@ fn crashed_revivals_leave_no_orphans() {
             .await;
         let before = scene.record();
         scene.apply(&plan).await;
+
         let graph = Graph::new(&scene.fs.memory().recorded());
         for state in graph.all_closed(1000).unwrap() {
             let scene = scene.crashed(&before, &graph, &state);
@@ -347,6 +360,7 @@ async fn removed_trees_return_without_copies() {
     for number in 0..300 {
         scene.file_in(home, &format!("{number}"), number % 3).await;
     }
+
     let large = scene.file_in(home, "large", 3000).await;
     let snapshot = scene.take_snapshot().await;
     scene.remove_tree(root, "home").await;
@@ -368,8 +382,10 @@ async fn overwritten_files_return_without_lasting_space() {
     {
         scene.write(*file, block..block + 20, 7).await.unwrap();
     }
+
     assert!(scene.restore(snapshot, POINTS_BACK, "").await < 10);
     scene.verify("").await;
+
     // A second restore finds nothing to do.
     assert_eq!(
         scene
@@ -389,11 +405,13 @@ async fn overwritten_files_return_without_free_space() {
     for number in 0..70 {
         files.push(scene.file(&format!("{number}"), 4).await);
     }
+
     let snapshot = scene.take_snapshot().await;
     let mut spoiled = 0;
     while scene.write(files[spoiled], 0..4, 7).await.is_ok() {
         spoiled += 1;
     }
+
     let plan = scene
         .plan(
             snapshot,
@@ -449,6 +467,7 @@ async fn files_outside_the_scope_stay() {
     let moved = scene.file_in(dir, "moved", 2).await;
     let inner = scene.dir(dir, "inner").await;
     scene.file_in(inner, "f", 1).await;
+
     let guarded = scene.file("guarded", 1).await;
     let snapshot = scene.take_snapshot().await;
     for name in [&b"moved"[..], b"inner"] {
@@ -458,6 +477,7 @@ async fn files_outside_the_scope_stay() {
             .await
             .unwrap();
     }
+
     scene.write(moved, 0..1, 9).await.unwrap();
     scene.fs.link(guarded, dir, b"link").await.unwrap();
     let immutable = Flags {
@@ -467,6 +487,7 @@ async fn files_outside_the_scope_stay() {
     for ino in [guarded, dir] {
         scene.fs.set_flags(ino, immutable).await.unwrap();
     }
+
     let plan = scene.plan(snapshot, &scope("dir"), POINTS_BACK).await;
     assert_eq!(scene.apply(&plan).await.failures, []);
     let wanted = [
@@ -480,6 +501,7 @@ async fn files_outside_the_scope_stay() {
         "/inner/f",
         "/moved",
     ];
+
     assert_eq!(scene.paths().await, wanted);
     let listing = Listing::of(&scene.fs).await.unwrap().0;
     assert_eq!(
@@ -520,10 +542,12 @@ async fn a_failed_restore_keeps_the_present_file() {
     let root = scene.fs.root();
     scene.file("large", 400).await;
     scene.file("small", 1).await;
+
     let snapshot = scene.take_snapshot().await;
     for name in ["large", "small"] {
         scene.fs.unlink(&ROOT, root, name.as_bytes()).await.unwrap();
     }
+
     let newer = scene.file("large", 1).await;
     scene
         .fs
@@ -536,6 +560,7 @@ async fn a_failed_restore_keeps_the_present_file() {
         )
         .await
         .unwrap();
+
     let plan = scene
         .plan(snapshot, &Scope::default(), Means::default())
         .await;
@@ -555,10 +580,12 @@ async fn names_after_the_plan_stay() {
     scene.file("a", 1).await;
     let snapshot = scene.take_snapshot().await;
     scene.fs.unlink(&ROOT, root, b"a").await.unwrap();
+
     let newer = scene.dir(root, "newer").await;
     let plan = scene.plan(snapshot, &Scope::default(), POINTS_BACK).await;
     scene.file("a", 2).await;
     scene.file_in(newer, "unsaved", 1).await;
+
     let failures = scene.apply(&plan).await.failures;
     assert_eq!(
         failures,

@@ -67,6 +67,7 @@ async fn has_work(
         };
         history.visit(source, 0..u64::MAX, &mut count).await?;
     }
+
     let is_surplus = unneeded > 0 || needed == 0 && inode.age.history.is_some();
     Ok(is_surplus || is_unseen(inode.age, snapshots) || finishes && is_unfinished(&inode))
 }
@@ -114,6 +115,7 @@ impl FileSystem {
                     .map(|usage| usage.free < usage.blocks / SHORT)?;
             let mut changed = Changed::after(self.disk(), counter);
             let mut skipped = 0;
+
             // The nodes of a large history lie in many batches, and each visit reads all of them.
             let life = self.disk().life();
             let mut large = BTreeSet::new();
@@ -127,6 +129,7 @@ impl FileSystem {
                     skipped += self.expire_inodes(with_past(some), finishes).await?;
                 }
             }
+
             // An earlier loss of a program is no reason to sweep again.
             let _ = self.disk().flush_quietly(&[FlushTarget::All]).await;
             if self.disk().life() == life {
@@ -160,6 +163,7 @@ impl FileSystem {
                     .then_some(*ino),
                 );
             }
+
             self.disk().ask_ahead(&Vec::from_iter(
                 due.iter().map(|ino| (ino.object(), Mode::Exclusive)),
             ));
@@ -171,6 +175,7 @@ impl FileSystem {
                 )?;
             }
         }
+
         Ok(report.skipped)
     }
 
@@ -196,6 +201,7 @@ impl FileSystem {
             self.patiently(|| self.trim(ino, usize::MAX)).await?;
             self.reclaim(ino).await?;
         }
+
         Ok(())
     }
 }
@@ -227,6 +233,7 @@ async fn expire_portion(
                     .map(|(blocks, _)| (blocks, gone)),
             );
         }
+
         // The frees come last, so that the writes of one leaf merge.
         for (blocks, gone) in frees {
             tx.free_run(object, blocks, &Vec::from_iter(gone.map(After::Write)));
@@ -237,12 +244,14 @@ async fn expire_portion(
         if !history.records(tx.source(), 0, 1).await?.is_empty() {
             return Ok(None);
         }
+
         inode.age.history = None;
         inode.flags = inode.flags & !RETURNED;
         let unlinked = inode.write_only_after(tx, &[tx.after_block(history.home())]);
         let nodes = history.nodes(tx.source()).await?;
         tx.free_after(object, nodes, unlinked);
     }
+
     if is_unseen(inode.age, snapshots) {
         // The collector finds the blocks of a damaged inode.
         let owned = damage(owned_blocks(tx.source(), inode).await)?
@@ -251,5 +260,6 @@ async fn expire_portion(
         let freed = tx.free(object, inode.ino.block(), &[]);
         tx.free_after(object, owned, freed);
     }
+
     Ok(None)
 }

@@ -54,9 +54,11 @@ impl Held {
                     + 1,
             );
         }
+
         let Some(history) = History::of(source, &inode).await? else {
             return Ok(());
         };
+
         let mut last = inode.age.since;
         let mut add = |record: Record| {
             last = last.max(record.last);
@@ -85,6 +87,7 @@ impl FileSystem {
             else {
                 return Ok(Held::default());
             };
+
             let mut changed = Changed::after(self.disk(), counter);
             let mut inodes = BTreeSet::new();
             let mut held = Held::default();
@@ -93,6 +96,7 @@ impl FileSystem {
                 progress("searching for changes", done, total);
                 inodes.extend(with_past(&batch));
             }
+
             let inodes = Vec::from_iter(inodes);
             for (done, some) in (0..)
                 .step_by(REQUEST_INODES)
@@ -105,6 +109,7 @@ impl FileSystem {
                     let _ = damage(held.add_inode(Source::disk(&stored), *ino).await)?;
                 }
             }
+
             Ok(held)
         })
     }

@@ -168,6 +168,7 @@ impl Scene {
                 own.write(graph.versions[*version].block);
             }
         });
+
         Scene {
             fs: self.fs.on(disk),
             expected: self.expected.clone(),
@@ -234,6 +235,7 @@ async fn run_randomly(seed: u64, crashes: bool) {
         if workload.random.below(4) > 0 {
             scene.take_snapshot().await;
         }
+
         let before = scene.record();
         for _ in 0..workload.random.below(60) {
             workload.step(&scene.fs).await.expect(&context);
@@ -250,6 +252,7 @@ async fn run_randomly(seed: u64, crashes: bool) {
                 _ => {}
             }
         }
+
         let graph = Graph::new(&scene.fs.memory().recorded());
         if crashes && workload.random.below(2) == 0 {
             scene = scene.crashed(
@@ -259,6 +262,7 @@ async fn run_randomly(seed: u64, crashes: bool) {
             );
             workload.open = Some(Vec::new());
         }
+
         let report = scene.fs.report().await;
         assert!(
             if crashes {
@@ -269,6 +273,7 @@ async fn run_randomly(seed: u64, crashes: bool) {
             "{context}: {:?}",
             report.issues
         );
+
         scene.verify(&context).await;
         // No program can reach a directory whose name a crash has taken.
         let live = Listing::of(&scene.fs)
@@ -283,6 +288,7 @@ async fn run_randomly(seed: u64, crashes: bool) {
             .take(4)
             .collect();
     }
+
     let context = format!("seed {seed}");
     workload.close_all(&scene.fs).await;
     scene.expire().await;
@@ -290,6 +296,7 @@ async fn run_randomly(seed: u64, crashes: bool) {
         scene.collect().await;
         scene.verify(&context).await;
     }
+
     scene.require_tidy(&context).await;
     scene.end(&context).await;
 }
@@ -314,15 +321,18 @@ async fn removals_and_reads_copy_no_file() {
     let small = scene.file("small", 30).await;
     let large = scene.file("large", 700).await;
     scene.take_snapshot().await;
+
     let used = scene.used().await;
     scene.fs.keep_access_times(crate::AccessTimes {
         policy: AccessPolicy::Always,
         ..Default::default()
     });
+
     let before = scene.fs.attributes(small).await.unwrap().atime;
     scene.fs.read(small, 0, 1).await.unwrap();
     scene.fs.set_access_times().await;
     assert!(scene.fs.attributes(small).await.unwrap().atime > before && scene.used().await == used);
+
     for name in ["small", "large"] {
         scene
             .fs
@@ -330,6 +340,7 @@ async fn removals_and_reads_copy_no_file() {
             .await
             .unwrap();
     }
+
     // The root and the large file each get a copy of the inode, and a history.
     assert_eq!(scene.used().await, used + 4);
     assert_eq!(
@@ -362,11 +373,13 @@ async fn a_full_disk_spares_the_snapshot() {
     scene.take_snapshot().await;
     assert_eq!(scene.write(old, 0..700, 2).await, Err(FsError::NoSpace));
     assert_eq!(scene.write(filler, 0..9, 2).await, Err(FsError::NoSpace));
+
     let rest = scene.take_last_blocks().await;
     assert_eq!(
         scene.fs.unlink(&ROOT, root, b"old").await,
         Err(FsError::NoSpace)
     );
+
     for extent in rest {
         scene.fs.disk().unalloc(extent);
     }
@@ -391,6 +404,7 @@ async fn full_disks_remove_files_under_snapshots() {
         .make(&ROOT, dir, b"small", crate::NewNode::File, 0o644)
         .await
         .unwrap();
+
     let (_, log, filler) = (
         scene.file("large", 600).await,
         scene.file("log", 20).await,
@@ -406,10 +420,12 @@ async fn full_disks_remove_files_under_snapshots() {
             .map(|stat| (stat.available, stat.free)),
         Ok((0, 32))
     );
+
     assert_eq!(
         scene.fs.truncate(log, 21 * BLOCK).await,
         Err(FsError::NoSpace)
     );
+
     scene.fs.truncate(log, 0).await.unwrap();
     scene.fs.unlink(&ROOT, dir, b"small").await.unwrap();
     scene.fs.rmdir(&ROOT, root, b"dir").await.unwrap();
@@ -438,12 +454,14 @@ async fn expiry_finishes_a_removal_that_lacked_space() {
         .await
         .unwrap();
     assert_eq!(scene.write(filler, 0..1024, 2).await, Err(FsError::NoSpace));
+
     let rest = scene.take_last_blocks().await;
     scene.fs.close(old).await.unwrap();
     assert!(scene.fs.attributes(old).await.is_ok());
     for extent in rest {
         scene.fs.disk().unalloc(extent);
     }
+
     scene.verify("full").await;
     scene.end("full").await;
 }
@@ -464,6 +482,7 @@ async fn expiry_spares_a_crashed_daemons_open_file() {
         .unlink(&ROOT, scene.fs.root(), b"file")
         .await
         .unwrap();
+
     let mut scene = scene.crashed(&scene.record(), &Graph::default(), &BTreeSet::new());
     scene.delete(&scene.all());
     scene.expire().await;
@@ -506,6 +525,7 @@ async fn deletions_free_what_was_promised() {
             .unwrap();
         scene.take_snapshot().await;
         scene.fs.truncate(kept, 8 * BLOCK).await.unwrap();
+
         let numbers = VecSet::from_iter(
             (1..=3)
                 .filter(|number| deleted >> (number - 1) & 1 == 1)
@@ -535,6 +555,7 @@ async fn expire_with_an_old_view() {
         .unlink(&ROOT, scene.fs.root(), b"gone")
         .await
         .unwrap();
+
     let new = scene
         .fs
         .memory()
@@ -563,6 +584,7 @@ async fn repair_a_tree() {
             .await
             .unwrap();
     }
+
     let contents = async || {
         scene
             .fs
@@ -575,6 +597,7 @@ async fn repair_a_tree() {
     for leaf in scene.blocks_of(ino, Kind::Extents) {
         scene.fs.memory().damage(leaf);
     }
+
     assert_eq!(scene.fs.repair_all().await.unwrap().issues, []);
     assert!(contents().await == before);
     scene.verify("repaired").await;
@@ -600,6 +623,7 @@ async fn damaged_histories_spare_the_live_tree() {
         .unlink(&ROOT, whole.fs.root(), b"gone")
         .await
         .unwrap();
+
     let before = whole.record();
     let live = Listing::of(&whole.fs).await.unwrap();
     let victims = [
@@ -608,12 +632,14 @@ async fn damaged_histories_spare_the_live_tree() {
     ]
     .concat();
     assert!(victims.len() > 3);
+
     for victim in victims {
         let mut scene = whole.crashed(&before, &Graph::default(), &BTreeSet::new());
         let context = format!("block {victim}");
         scene.fs.memory().damage(victim);
         assert!(!scene.fs.report().await.is_sound(), "{context}");
         assert_eq!(scene.fs.repair_all().await.unwrap().issues, [], "{context}");
+
         live.require_in(&scene.fs, &context).await;
         let view = scene.fs.as_of(&scene.fs.disk().snapshots().all[0]);
         assert!(
@@ -636,6 +662,7 @@ async fn a_write_replaces_a_damaged_old_block() {
         .memory()
         .damage(scene.blocks_of(ino, Kind::Data)[1]);
     scene.write(ino, 0..3, 2).await.unwrap();
+
     let view = scene.fs.as_of(&scene.fs.disk().snapshots().all[0]);
     let read = async |block| {
         view.read_unnoticed(ino, block * BLOCK, 1)

@@ -141,6 +141,7 @@ pub fn decode_block(bytes: &Bytes, block: BlockNo, host: &Host) -> Result<Node> 
             "the tree node belongs to another inode",
         ));
     }
+
     let len = if block == host.home() {
         BODY_LEN
     } else {
@@ -202,18 +203,21 @@ async fn descend_into(
         if level == 0 {
             return Ok(());
         }
+
         if path.len() > LEVELS_MAX || last.node.is_empty() {
             return Err(FsError::corrupt(
                 at,
                 "the tree's inner nodes are inconsistent",
             ));
         }
+
         let (index, low, high) = last.child_for(key);
         let block = child_of(&last.node, index, at)?;
         let mut node = decode_block(&source.read(host.object(), block).await?, block, host)?;
         if node.level() + 1 != level {
             return Err(FsError::corrupt(block, "a tree node at the wrong level"));
         }
+
         if let Some(high) = high {
             node.truncate(high);
         }
@@ -263,6 +267,7 @@ pub(crate) async fn visit(source: Source<'_>, host: &Host, key: u64) -> Visit {
             "keys out of order",
         ));
     }
+
     let next = path.last().and_then(|last| {
         if last.node.level() == 0 {
             last.high
@@ -305,6 +310,7 @@ pub(crate) async fn floor(
                 .ok_or(FsError::corrupt(leaf.block, "damaged slot in a tree"))?;
             return Ok(Some((leaf.node.key(index - 1), value)));
         }
+
         if leaf.low == 0 {
             return Ok(None);
         }
@@ -336,6 +342,7 @@ pub(crate) async fn range(
                     .ok_or(FsError::corrupt(leaf.block, "damaged slot in a tree"))?,
             ));
         }
+
         match leaf.high {
             Some(high) if found.len() < max && high > from => from = high,
             _ => return Ok(found),
@@ -361,12 +368,14 @@ pub(crate) async fn blocks(source: Source<'_>, host: &Host, max: usize) -> Resul
         if node.level() == 0 || found.len() > max {
             continue;
         }
+
         if found.len() > BLOCKS_MAX {
             return Err(FsError::corrupt(
                 at,
                 "the tree exceeds the maximum number of nodes",
             ));
         }
+
         for index in 0..node.len() {
             let block = child_of(&node, index, at)?;
             found.push(block);
@@ -385,6 +394,7 @@ pub(crate) async fn blocks(source: Source<'_>, host: &Host, max: usize) -> Resul
             }
         }
     }
+
     found.reverse();
     Ok(found)
 }
@@ -410,6 +420,7 @@ async fn readable(
     } else {
         parent.high
     };
+
     match source
         .read(host.object(), block)
         .await
@@ -460,6 +471,7 @@ pub(crate) async fn damaged(source: Source<'_>, host: &Host) -> Result<(usize, u
             }
         }
     }
+
     Ok((count, aux))
 }
 
@@ -490,6 +502,7 @@ pub(crate) async fn mend(tx: &mut Transaction<'_>, host: &mut Host, after: After
                 pending.push(child);
                 continue;
             }
+
             let low = if index == 0 {
                 step.low
             } else {
@@ -498,12 +511,14 @@ pub(crate) async fn mend(tx: &mut Transaction<'_>, host: &mut Host, after: After
             let (top, leaf) =
                 empty_subtree(tx, host, step.node.level() - 1, low, &mut edges).await?;
             host.count_nodes(-1);
+
             let key = step.node.key(index);
             step.node.remove(key);
             step.node.insert(key, &top.pack().to_le_bytes());
             leaves.push(leaf);
             count += 1;
         }
+
         if !leaves.is_empty() {
             let pointers = [After::Write(write_node(tx, host, &step, &edges))];
             for leaf in leaves {
@@ -511,6 +526,7 @@ pub(crate) async fn mend(tx: &mut Transaction<'_>, host: &mut Host, after: After
             }
         }
     }
+
     Ok(count)
 }
 
@@ -533,6 +549,7 @@ async fn empty_subtree(
         low,
         high: None,
     };
+
     edges.push(After::Write(write_node(tx, host, &leaf, &[])));
     for level in 1..=level {
         let mut node = Node::empty(level, NODE_LEN);
@@ -547,6 +564,7 @@ async fn empty_subtree(
         };
         edges.push(After::Write(write_node(tx, host, &inner, edges)));
     }
+
     Ok((block, leaf))
 }
 
@@ -606,6 +624,7 @@ pub(crate) async fn insert(
             }
             return Ok(write_node(tx, host, &path[last], after));
         }
+
         // Find the lowest node whose parent has space for another pointer, and split it. Then
         // search again.
         let mut at = last;
@@ -616,6 +635,7 @@ pub(crate) async fn insert(
         {
             at -= 1;
         }
+
         if at == 0 {
             grow(tx, host, after).await?;
         } else {
@@ -630,6 +650,7 @@ async fn grow(tx: &mut Transaction<'_>, host: &mut Host, after: &[After]) -> Res
     if root.level() as usize >= LEVELS_MAX {
         return Err(FsError::NoSpace);
     }
+
     let block = alloc_node(tx, host).await?;
     let child = Step {
         block: Some(block),
@@ -638,12 +659,14 @@ async fn grow(tx: &mut Transaction<'_>, host: &mut Host, after: &[After]) -> Res
         low: 0,
         high: None,
     };
+
     // The child needs no edges to the dependencies of its entries. Readers find it only through the
     // inode's next version, which comes after the current one.
     let first = write_node(tx, host, &child, after);
     let mut node = Node::empty(root.level() + 1, BODY_LEN);
     node.set_aux(root.aux());
     node.insert(0, &block.pack().to_le_bytes());
+
     let mut edges = after.to_vec();
     edges.push(After::Write(first));
     let pointer = write_node(
@@ -658,6 +681,7 @@ async fn grow(tx: &mut Transaction<'_>, host: &mut Host, after: &[After]) -> Res
         },
         &edges,
     );
+
     // Write the child again, so that its newest version implies the pointer to it.
     write_node(tx, host, &child, &[After::Write(pointer)]);
     Ok(())
@@ -683,6 +707,7 @@ async fn split(
             "a tree node is full with one key",
         ));
     }
+
     let middle = node.middle();
     let separator = node.key(middle);
     let block = alloc_node(tx, host).await?;
@@ -693,6 +718,7 @@ async fn split(
         low: separator,
         high: path[at].high,
     };
+
     // The left node's current version already comes after everything that its entries had to come
     // after.
     let mut edges = after.to_vec();
@@ -700,6 +726,7 @@ async fn split(
     let first = write_node(tx, host, &right, &edges);
     edges = after.to_vec();
     edges.push(After::Write(first));
+
     let parent = &mut path[at - 1];
     // The first slot can cover a range below its own key, and the separator can lie in that range.
     // So move the slot to the range's start.
@@ -709,6 +736,7 @@ async fn split(
         parent.node.remove(key);
         parent.node.insert(parent.low, &first);
     }
+
     parent.node.insert(separator, &block.pack().to_le_bytes());
     let pointer = [After::Write(write_node(tx, host, &path[at - 1], &edges))];
     path[at].node = node.part(0, middle, NODE_LEN);
@@ -738,6 +766,7 @@ pub(crate) async fn remove(
     if last == 0 || !path[last].node.is_empty() {
         return Ok(Some(write_node(tx, host, &path[last], after)));
     }
+
     // The leaf is empty. Remove it, and with it the inner nodes that have no other child.
     let mut edges = after.to_vec();
     // The leaf's own versions came after other writes (entries that moved elsewhere, removals).
@@ -746,10 +775,12 @@ pub(crate) async fn remove(
         .block
         .ok_or(FsError::corrupt(host.home(), "no leaf"))?;
     edges.push(tx.after_block(leaf_block));
+
     let mut top = last;
     while top > 1 && path[top - 1].node.len() == 1 {
         top -= 1;
     }
+
     let aux = path[last].node.aux();
     let mut heir = None;
     if top == 1 && path[0].node.len() == 1 {
@@ -765,6 +796,7 @@ pub(crate) async fn remove(
             host.set_root(root);
             edges.push(After::Write(tx.push(host.write_root(after))));
         }
+
         let index = path[top].index;
         let parent_len = path[top - 1].node.len();
         if index + 1 < parent_len {
@@ -790,10 +822,12 @@ pub(crate) async fn remove(
             path[top - 1].node.remove(low);
         }
     }
+
     let unlinked = write_node(tx, host, &path[top - 1], &edges);
     if let Some((block, edge)) = heir {
         rewrite_edge(tx, host, block, edge, unlinked).await?;
     }
+
     let freed: Vec<BlockNo> = path[top..].iter().filter_map(|step| step.block).collect();
     for block in freed {
         tx.free(host.object(), block, &[After::Write(unlinked)]);
@@ -827,6 +861,7 @@ async fn rewrite_edge(
         if node.level() == 0 || node.is_empty() {
             return Ok(());
         }
+
         block = child_of(
             &node,
             if edge == Edge::Left {
@@ -855,6 +890,7 @@ async fn trim_left(
     let Some(mut index) = path[at].index.checked_sub(1) else {
         return Err(FsError::corrupt(parent_block, "no sibling"));
     };
+
     let mut node = parent.node.clone();
     let mut low = parent.low;
     let mut above = parent_block;
@@ -866,6 +902,7 @@ async fn trim_left(
         if child.level() + 1 != node.level() {
             return Err(FsError::corrupt(block, "a tree node at the wrong level"));
         }
+
         let mut trimmed = child.clone();
         if trimmed.truncate(high) {
             let step = Step {
@@ -880,9 +917,11 @@ async fn trim_left(
             // An earlier trim may not be durable yet.
             edges.push(tx.after_block(block));
         }
+
         if trimmed.level() == 0 || trimmed.is_empty() {
             return Ok(sibling);
         }
+
         index = trimmed.len() - 1;
         node = trimmed;
         above = block;

@@ -197,6 +197,7 @@ mod tests {
                 .unwrap()
                 .ino;
         let fs = f.fs.for_call(None);
+
         fs.call().unwrap().set_author(Refuses(root));
         let make = async |dir| {
             fs.make(&caller, dir, b"new", NewNode::File, 0o644)
@@ -215,6 +216,7 @@ mod tests {
         let f = fixture(&[1000]).await;
         let root = f.fs.root();
         let caller = Caller::default();
+
         // The root's own tree can take some of the blocks.
         let mut removed = std::collections::BTreeMap::new();
         for name in (0..20).map(|n| format!("old-{n}")) {
@@ -224,11 +226,13 @@ mod tests {
                     .expect("made");
             removed.insert(old.ino, old);
         }
+
         for name in (0..20).map(|n| format!("old-{n}")) {
             f.fs.rmdir(&caller, root, name.as_bytes())
                 .await
                 .expect("removed");
         }
+
         let mut names = 0..1000;
         // Create directories until one of the blocks is used again.
         let (old, new) = loop {
@@ -245,10 +249,12 @@ mod tests {
                 break (old, new);
             }
         };
+
         assert_ne!(new.generation, old.generation);
         f.fs.rmdir(&caller, root, b"new-0")
             .await
             .expect("there is room for a file again");
+
         let on_behalf_of = async |generation| {
             let fs = f.fs.for_call(None);
             fs.call().unwrap().expect(new.ino, generation);
@@ -264,8 +270,10 @@ mod tests {
             on_behalf_of(old.generation).await,
             (Err(FsError::Stale), Err(FsError::Stale))
         ));
+
         let now = on_behalf_of(new.generation).await;
         assert!(matches!(now, (Ok(_), Ok(1))), "{now:?}");
+
         // An operation that finds the inode by name accepts its current generation.
         let found =
             f.fs.for_call(None)

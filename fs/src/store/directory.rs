@@ -79,6 +79,7 @@ impl NameHash {
             v[1] = v[1].rotate_left(17) ^ v[2];
             v[2] = v[2].rotate_left(32);
         };
+
         let words = data.chunks_exact(8);
         let mut last = [0; 8];
         last[..words.remainder().len()].copy_from_slice(words.remainder());
@@ -89,6 +90,7 @@ impl NameHash {
             round(&mut v);
             v[0] ^= word;
         }
+
         v[2] ^= 0xff;
         for _ in 0..4 {
             round(&mut v);
@@ -183,6 +185,7 @@ impl Bucket {
             if len == 0 || len > NAME_MAX || name_at + len > bytes.len() {
                 return None;
             }
+
             entries.push(Entry {
                 ino: Ino(get_u64(head, 0)),
                 generation: get_u64(head, 8),
@@ -194,6 +197,7 @@ impl Bucket {
             });
             at = name_at + len;
         }
+
         Some(Bucket { entries })
     }
 
@@ -213,6 +217,7 @@ impl Bucket {
             ]);
             bytes.extend_from_slice(&entry.name);
         }
+
         bytes
     }
 
@@ -350,6 +355,7 @@ pub(crate) async fn list(
             }
         }
     }
+
     Ok(listed)
 }
 
@@ -383,6 +389,7 @@ mod tests {
         for (name, seq) in [("b", 1), ("a", 2), ("b", 3), ("c", 4)] {
             bucket.add(entry(name, seq)).unwrap();
         }
+
         let decoded = Bucket::decode(&Bytes::from(bucket.encode())).unwrap();
         assert_eq!(decoded, bucket);
         assert_eq!(
@@ -393,14 +400,17 @@ mod tests {
             bucket.of(b"b").map(|e| (e.slot, e.seq)).collect::<Vec<_>>(),
             [(1, 1), (1, 3)]
         );
+
         bucket.remove(b"a", &[2]);
         bucket.add(entry("d", 5)).unwrap();
         assert_eq!(bucket.slot(b"c"), Some(3));
         assert_eq!(bucket.slot(b"d"), Some(2));
+
         for i in 0..12 {
             bucket.add(entry(&format!("x{i}"), 10 + i)).unwrap();
         }
         assert_eq!(bucket.add(entry("y", 99)), Err(FsError::NoSpace));
+
         let bytes = bucket.encode();
         for split in 0..bytes.len() {
             let _ = Bucket::decode(&Bytes::copy_from_slice(&bytes[..split]));

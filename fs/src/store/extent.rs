@@ -142,6 +142,7 @@ async fn records(source: Source<'_>, inode: &Inode, from: u64, to: u64) -> Resul
     {
         runs.push(Run::decode(at, &value, inode)?);
     }
+
     let mut next = from;
     loop {
         let found = btree::range(source, inode, next, RECORDS_AT_ONCE).await?;
@@ -188,6 +189,7 @@ pub(crate) async fn check_places(
     if !disk.awaits_repair() {
         return Ok(());
     }
+
     for run in runs {
         for at in (run.at..run.end()).step_by(RUN_MAX as usize) {
             let tags = disk
@@ -205,6 +207,7 @@ pub(crate) async fn check_places(
             }
         }
     }
+
     Ok(())
 }
 
@@ -253,6 +256,7 @@ fn splice(old: &[Run], from: u64, to: u64, new: &[Run]) -> Vec<Run> {
             _ => all.push(run),
         }
     }
+
     all
 }
 
@@ -274,6 +278,7 @@ pub(crate) async fn replace(
     let next = splice(&visible(&old).collect::<Vec<_>>(), from, to, new);
     let before: BTreeMap<u64, Run> = old.iter().map(|run| (run.at, *run)).collect();
     let mut written = Vec::new();
+
     // Write records that appear or grow first, then those that shrink, and remove records last. So
     // every block that the file keeps has a record, whatever part of the change is durable. A key
     // hides the rest of the record before it, so keys appear from right to left, and go from left
@@ -292,6 +297,7 @@ pub(crate) async fn replace(
         let edges = after_last(inode, after, &written)?;
         written.push(btree::insert(tx, inode, run.at, &run.record().encode(), 0, &edges).await?);
     }
+
     let going: Vec<u64> = before
         .keys()
         .filter(|at| !next.iter().any(|run| run.at == **at))
@@ -397,16 +403,19 @@ pub(crate) async fn remove(
         if left == 0 || removed.extents.len() == REMOVED_MAX {
             return Ok((removed, false));
         }
+
         let take = run.len.min(left);
         let Some(tail) = run.clip(run.end() - u64::from(take), run.end()) else {
             return Ok((removed, true));
         };
+
         check_places(tx.disk(), inode, [tail].into_iter()).await?;
         let edges = replace(tx, inode, tail.at, tail.end(), &[], after).await?;
         left -= take;
         inode.blocks = inode.blocks.saturating_sub(u64::from(take));
         removed.add(&tail, edges);
     }
+
     Ok((removed, true))
 }
 

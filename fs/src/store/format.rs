@@ -245,12 +245,14 @@ pub fn check_header(bytes: &[u8], magic: u32, block: BlockNo) -> Result<()> {
     if get_u32(bytes, 0) != magic {
         return Err(FsError::corrupt(block, "wrong magic number"));
     }
+
     if get_u64(bytes, 8) != block.pack() {
         return Err(FsError::corrupt(
             block,
             "the header has the wrong block number",
         ));
     }
+
     let version = get_u16(bytes, 4);
     if version > *VERSIONS_READ.end() {
         return Err(FsError::TooNew(format!(
@@ -355,6 +357,7 @@ impl Superblock {
         bytes[32..48].copy_from_slice(&self.hash_key);
         put_u64(&mut bytes, 48, self.root);
         put_u64(&mut bytes, 56, self.created as u64);
+
         let label = self.label.as_bytes();
         let len = label.len().min(64);
         bytes[64..64 + len].copy_from_slice(&label[..len]);
@@ -380,6 +383,7 @@ impl Superblock {
         if !unknown.is_empty() {
             return Err(FsError::TooNew(format!("feature {}", unknown.join(", "))));
         }
+
         let array = |at: usize| -> [u8; 16] { bytes[at..at + 16].try_into().unwrap_or_default() };
         let label = bytes[64..128].split(|b| *b == 0).next().unwrap_or_default();
         Ok(Superblock {
@@ -456,6 +460,7 @@ mod tests {
         assert_eq!(Superblock::decode(&bytes, block).unwrap(), superblock);
         assert!(Superblock::decode(&bytes, BlockNo::new(MirrorId(1), 1)).is_err());
         assert!(Superblock::decode(&bytes[1..], block).is_err());
+
         let extent = ExtentRecord {
             start: BlockNo::new(MirrorId(2), 77),
             len: 3,
@@ -482,6 +487,7 @@ mod tests {
             2,
             "versions that do not look at features must refuse it, too"
         );
+
         let refused = Superblock::decode(&bytes, block).unwrap_err();
         assert!(refused.to_string().contains("feature 40, 63"), "{refused}");
         let mut bytes = Superblock {
@@ -490,10 +496,12 @@ mod tests {
         }
         .encode(block);
         assert_eq!(get_u16(&bytes, 4), 1, "older versions can still read it");
+
         put_u16(&mut bytes, 4, 4);
         assert!(
             matches!(Superblock::decode(&bytes, block), Err(FsError::TooNew(what)) if what.contains("version 4"))
         );
+
         put_u16(&mut bytes, 4, 0);
         assert!(matches!(
             Superblock::decode(&bytes, block),

@@ -152,6 +152,7 @@ impl Record {
         let first = self.first.0.to_le_bytes();
         let last = self.last.0.to_le_bytes();
         let len = (self.blocks.len as u16).to_le_bytes();
+
         [
             &first[..],
             &last,
@@ -179,6 +180,7 @@ impl Record {
         let kind = Kind::from_u8(*value.get(18)?)?;
         let is_sound = value.len() == RECORD_LEN
             && (1..=WINDOW - blocks.start.index % WINDOW).contains(&blocks.len);
+
         is_sound.then_some(Record {
             blocks,
             first,
@@ -370,12 +372,14 @@ impl History {
             let first = blocks[0];
             let last = blocks[blocks.len() - 1];
             let mut found = vec![None; blocks.len()];
+
             // A database has many records in a window, but each begins at its own block.
             for keys in [keys(first, last), key_of(window_of(first))..key_of(first)] {
                 let mut note = |record: Record| {
                     if !record.serves(snapshot) {
                         return;
                     }
+
                     let from = blocks.partition_point(|block| *block < record.blocks.start);
                     for (block, found) in blocks
                         .iter()
@@ -395,13 +399,16 @@ impl History {
                         };
                     }
                 };
+
                 self.visit(source, keys, &mut note).await?;
                 if found.iter().all(Option::is_some) {
                     break;
                 }
             }
+
             all.extend(found);
         }
+
         Ok(all)
     }
 
@@ -418,6 +425,7 @@ impl History {
                 "snapshots need mirrors with numbers below 2²⁴",
             ));
         }
+
         while btree::get(tx.source(), self, free.start).await?.is_some() {
             free.start += 1;
             if free.is_empty() {
@@ -434,6 +442,7 @@ impl History {
             if record.place != Place::Stays {
                 continue;
             }
+
             let gone = Vec::from_iter(btree::remove(tx, self, key, &[]).await?.map(After::Write));
             for rest in [
                 record.part(record.blocks.start, blocks.start),
@@ -460,6 +469,7 @@ impl History {
             place: Place::Returned,
             ..*record
         };
+
         // The inode has the flag that makes later writes look for this record.
         let after = [
             After::DataOf(self.owner.0.object()),
@@ -494,6 +504,7 @@ impl History {
         if let Some((copy, _)) = old.owned(ino) {
             tx.free_run(ino.object(), copy, &[After::Write(replaced)]);
         }
+
         Ok(replaced)
     }
 

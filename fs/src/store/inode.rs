@@ -542,6 +542,7 @@ impl Inode {
         if !Self::looks_like_one(bytes) {
             return Err(FsError::Stale);
         }
+
         check_header(bytes, magic::INODE, block)?;
         let bad = |what| FsError::corrupt(block, what);
         let mode = get_u32(bytes, 24);
@@ -549,12 +550,14 @@ impl Inode {
         let parents = usize::from(get_u16(bytes, 120));
         let overflow = usize::from(get_u16(bytes, 122));
         let attributes = usize::from(get_u16(bytes, 124));
+
         // There is always space for future overflow pointers.
         if overflow > OVERFLOW_MAX
             || parents * PARENT_LEN + OVERFLOW_MAX * 8 + attributes > TAIL_LEN
         {
             return Err(bad("the inode's tail overflows"));
         }
+
         let overflow_at = TAIL_AT + parents * PARENT_LEN;
         let attributes_at = overflow_at + overflow * 8;
         let parents: Vec<Parent> = (0..parents)
@@ -575,6 +578,7 @@ impl Inode {
             ),
             _ => return Err(bad("the inode's body does not match its type")),
         };
+
         let time = |at: usize| Time {
             seconds: get_u64(bytes, at) as i64,
             nanos: get_u32(bytes, at + 8).min(999_999_999),
@@ -624,6 +628,7 @@ impl Inode {
         put_u32(&mut bytes, 36, self.rdev);
         put_u64(&mut bytes, 40, self.size);
         put_u64(&mut bytes, 48, self.blocks);
+
         for (at, time) in [
             (56, self.atime),
             (68, self.mtime),
@@ -633,6 +638,7 @@ impl Inode {
             put_u64(&mut bytes, at, time.seconds as u64);
             put_u32(&mut bytes, at + 8, time.nanos);
         }
+
         put_u64(&mut bytes, 104, self.data_version);
         put_u32(&mut bytes, 112, self.flags);
         put_u32(&mut bytes, 116, self.subdirs);
@@ -641,6 +647,7 @@ impl Inode {
         self.age.put(&mut bytes);
         put_u32(&mut bytes, 164, self.project);
         bytes[SPARE_AT..][..SPARE_LEN].copy_from_slice(&self.spare);
+
         match &self.body {
             Body::None => {}
             Body::Inline(data) => {
@@ -659,6 +666,7 @@ impl Inode {
                 bytes[BODY_AT..BODY_AT + BODY_LEN].copy_from_slice(root.bytes());
             }
         }
+
         put_u16(&mut bytes, 120, self.parents.len() as u16);
         put_u16(&mut bytes, 122, self.overflow.len() as u16);
         put_u16(&mut bytes, 124, self.attributes_inline.len() as u16);
@@ -667,12 +675,14 @@ impl Inode {
             parent.put(&mut bytes, at);
             at += PARENT_LEN;
         }
+
         for block in &self.overflow {
             put_u64(&mut bytes, at, *block);
             at += 8;
         }
         bytes[at..at + self.attributes_inline.len()].copy_from_slice(&self.attributes_inline);
         at += self.attributes_inline.len();
+
         for record in &self.parents {
             let name = self.name_of(*record).map_or(&[][..], Bytes::as_ref);
             let Some(free_space) = bytes.get_mut(at..=at + name.len()) else {
@@ -682,6 +692,7 @@ impl Inode {
             free_space[1..].copy_from_slice(name);
             at += 1 + name.len();
         }
+
         Bytes::from(bytes)
     }
 
@@ -781,6 +792,7 @@ impl Rooted for Inode {
             .collect();
         let content = Content::Data(self.encode());
         let tag = self.tag(self.age.kind(), 0);
+
         Write {
             block: self.home(),
             len: 1,
@@ -810,6 +822,7 @@ fn decode_names(bytes: Bytes, parents: &[Parent]) -> Vec<(u64, Bytes)> {
         }
         at += 1 + len;
     }
+
     names
 }
 
@@ -848,6 +861,7 @@ mod tests {
             if let Body::Inline(data) = &mut inode.body {
                 *data = Bytes::from(vec![1; BODY_LEN]);
             }
+
             let bytes = inode.encode();
             assert_eq!(Inode::decode(&bytes, ino).unwrap(), inode);
             assert!(matches!(
@@ -855,6 +869,7 @@ mod tests {
                 Err(FsError::Corrupt { .. })
             ));
         }
+
         assert_eq!(
             Inode::decode(&Bytes::from(vec![0; BLOCK_SIZE]), ino),
             Err(FsError::Stale)
@@ -875,11 +890,13 @@ mod tests {
                 &[b'a' + i as u8; 200],
             );
         }
+
         let found = Inode::decode(&inode.encode(), ino).unwrap();
         assert_eq!(found.parents, inode.parents);
         let free_space = TAIL_LEN - 20 * PARENT_LEN;
         assert_eq!(found.names, inode.names[..free_space / 201]);
         assert_eq!(found.name_of(inode.parents[3]).unwrap(), &[b'd'; 200][..]);
+
         // An older version of Pulsar writes zeros there.
         let mut bytes = inode.encode().to_vec();
         bytes[TAIL_AT + 20 * PARENT_LEN..].fill(0);

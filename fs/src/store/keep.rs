@@ -104,6 +104,7 @@ impl Plan {
         let first = snapshots
             .first_in(oldest.max(self.age.born.next())..=last)?
             .number;
+
         is_content.then_some(Record {
             blocks: one(block),
             first,
@@ -158,6 +159,7 @@ impl Transaction<'_> {
         let mut transfers = Vec::new();
         let tenant = (!snapshots.tenancies.is_empty()).then(|| self.disk().life().0);
         operation.tenanted.clear();
+
         for ino in BTreeSet::from_iter(operation.writes.iter().filter_map(owner)) {
             let last = operation
                 .writes
@@ -176,6 +178,7 @@ impl Transaction<'_> {
             } else {
                 None
             };
+
             if last.is_some() && snapshots.quota_file.is_some() {
                 Transfer::add(
                     &mut transfers,
@@ -183,6 +186,7 @@ impl Transaction<'_> {
                     new.and_then(Payer::of),
                 );
             }
+
             if let Some(node) = tenant {
                 let projects = old
                     .as_deref()
@@ -195,6 +199,7 @@ impl Transaction<'_> {
                     .tenanted
                     .extend(tenanted.map(|project| (ino.object(), project)));
             }
+
             match old {
                 Some(block) => plans.extend(self.plan(operation, ino, block, snapshots).await?),
                 // The snapshots must report a damaged inode that a repair replaces, and not omit
@@ -219,6 +224,7 @@ impl Transaction<'_> {
                 }
             }
         }
+
         Ok((plans, transfers))
     }
 
@@ -284,6 +290,7 @@ impl Transaction<'_> {
         } else {
             old
         };
+
         let newest = snapshots
             .all
             .last()
@@ -306,6 +313,7 @@ impl Transaction<'_> {
                 kind: Kind::Inode,
                 offset: 0,
             });
+
         let needs_plan = own.is_some()
             || removal.is_some()
             || !overwritten.is_empty()
@@ -318,6 +326,7 @@ impl Transaction<'_> {
             stamp(operation, ino, age);
             return Ok(None);
         };
+
         let (copies, returned, stays) = Default::default();
         let mut plan = Plan {
             inode,
@@ -334,6 +343,7 @@ impl Transaction<'_> {
         if has_returned && !planted::is(Bug::OverwriteIgnoresReturn) {
             self.read_returned(&mut plan, operation, snapshots).await?;
         }
+
         self.read_overwritten(&mut plan, &overwritten, snapshots)
             .await?;
         for (at, blocks) in given_up {
@@ -370,6 +380,7 @@ impl Transaction<'_> {
             {
                 continue;
             }
+
             // Returned blocks are old, although this node has written them.
             let is_any_old = has_returned && write.content == Content::Free;
             let old = if is_any_old {
@@ -394,6 +405,7 @@ impl Transaction<'_> {
                 }
             }
         }
+
         (overwritten, freed)
     }
 
@@ -413,6 +425,7 @@ impl Transaction<'_> {
             owner: plan.inode.ino.0,
             ..Tag::default()
         };
+
         for ((at, block), read) in blocks.iter().zip(reads) {
             let dated = read
                 .as_ref()
@@ -421,6 +434,7 @@ impl Transaction<'_> {
                 plan.add_copy(*at, record, read.ok().map(|read| read.data));
             }
         }
+
         Ok(())
     }
 
@@ -434,6 +448,7 @@ impl Transaction<'_> {
         let Some(history) = History::of(self.source(), &plan.inode).await? else {
             return Ok(());
         };
+
         let object = plan.inode.object();
         let overwrites = |(_, write): &(usize, &Write)| {
             (write.object, write.class) == (object, WriteClass::OverwrittenData)
@@ -443,11 +458,13 @@ impl Transaction<'_> {
                 if record.place != Place::Returned || !record.is_needed(snapshots) {
                     continue;
                 }
+
                 let writes = plan.returned.entry(key).or_default();
                 writes.push(at);
                 if writes.len() > 1 {
                     continue;
                 }
+
                 let blocks = Vec::from_iter(record.blocks.blocks());
                 for ((block, n), read) in blocks
                     .iter()
@@ -466,6 +483,7 @@ impl Transaction<'_> {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -488,6 +506,7 @@ impl Transaction<'_> {
             }
             tags => tags?,
         };
+
         for (block, dated) in blocks.blocks().zip(tags) {
             let Some(record) = plan.record(snapshots, block, dated, Place::Stays) else {
                 continue;
@@ -497,6 +516,7 @@ impl Transaction<'_> {
                 records.push(record);
             }
         }
+
         Ok(())
     }
 
@@ -518,6 +538,7 @@ impl Transaction<'_> {
                         .filter(|_| !planted::is(Bug::OverwriteBeforeRecord)),
                 );
             }
+
             for (key, writes) in std::mem::take(&mut plan.returned) {
                 let history = plan.history.as_mut().ok_or(FsError::Stale)?;
                 let copies = before.entry(writes[0]).or_default();
@@ -529,6 +550,7 @@ impl Transaction<'_> {
                 }
             }
         }
+
         let mut ids: Vec<Vec<WriteId>> = Vec::with_capacity(original.writes.len());
         for (at, write) in original.writes.iter().enumerate() {
             let mut after = before.remove(&at).unwrap_or_default();
@@ -538,6 +560,7 @@ impl Transaction<'_> {
                     other => after.push(*other),
                 }
             }
+
             let write = Write {
                 after,
                 ..write.clone()
@@ -552,6 +575,7 @@ impl Transaction<'_> {
                 },
             );
         }
+
         if original
             .writes
             .iter()
@@ -561,6 +585,7 @@ impl Transaction<'_> {
                 self.classify(WriteId(write), WriteClass::Expendable);
             }
         }
+
         Ok(())
     }
 
@@ -573,11 +598,13 @@ impl Transaction<'_> {
             plan.history = Some(History::empty(&plan.inode, home));
             plan.age.history = Some(home);
         }
+
         let mut after = Vec::new();
         if let Some(record) = plan.own {
             let old = [plan.block.clone()];
             after = self.copy(plan, record, &old).await?;
         }
+
         let Some(history) = plan
             .history
             .as_ref()
@@ -585,9 +612,11 @@ impl Transaction<'_> {
         else {
             return Ok(());
         };
+
         if after.is_empty() {
             after.push(After::Write(self.push(history.write_root(&[]))));
         }
+
         // A removed inode must not return before its entry.
         let Plan { inode, block, .. } = &*plan;
         let age = Age {
@@ -604,6 +633,7 @@ impl Transaction<'_> {
         if is_new && !planted::is(Bug::RecordBeforePointer) {
             self.push(history.write_root(&[After::Write(pointer)]));
         }
+
         Ok(())
     }
 
@@ -620,6 +650,7 @@ impl Transaction<'_> {
         if data.is_empty() {
             return Ok(vec![After::Write(history.add(self, &rest, &[]).await?)]);
         }
+
         while !data.is_empty() {
             // Beside its inode, a copy and its record need only one flush.
             let place = match data.len() {
@@ -637,6 +668,7 @@ impl Transaction<'_> {
                 place: Place::Copy(place.start),
                 ..rest
             };
+
             let (blocks, tag) = record.owned(ino).ok_or(FsError::Stale)?;
             let content = Content::Data(Bytes::from(data[..place.len as usize].concat()));
             let object = ino.object();
@@ -650,6 +682,7 @@ impl Transaction<'_> {
                 class,
                 after: Vec::new(),
             });
+
             let after =
                 Vec::from_iter((!planted::is(Bug::RecordBeforeCopy)).then_some(After::Write(copy)));
             edges.push(After::Write(history.add(self, &record, &after).await?));
@@ -659,6 +692,7 @@ impl Transaction<'_> {
                 rest.offset.wrapping_add(place.len.into()),
             );
         }
+
         Ok(edges)
     }
 
@@ -673,6 +707,7 @@ impl Transaction<'_> {
         if plan.removal.is_some_and(|removal| removal < at) && write.content == Content::Free {
             return Ok(Vec::new());
         }
+
         if plan.removal == Some(at) {
             plan.age.until = Some(made);
             (write.content, write.tag) = (
@@ -680,18 +715,21 @@ impl Transaction<'_> {
                 plan.inode.tag(Kind::Removed, 0),
             );
         }
+
         if let (Content::Data(block), true) =
             (&mut write.content, write.block == plan.inode.ino.block())
         {
             *block = plan.age.stamp(block);
             plan.block = block.clone();
         }
+
         let Some(records) = plan.stays.remove(&at) else {
             return Ok(vec![self.push(write)]);
         };
         let Some(history) = &mut plan.history else {
             return Ok(vec![self.push(write)]);
         };
+
         let mut ids = Vec::new();
         let mut next = write.block;
         let mut free_until = |tx: &mut Self, blocks: Extent| {
@@ -706,6 +744,7 @@ impl Transaction<'_> {
             next = blocks.end();
             free
         };
+
         for record in &records {
             ids.extend(free_until(self, record.blocks));
             let after = if planted::is(Bug::RecordBeforeUnlink) {
@@ -715,6 +754,7 @@ impl Transaction<'_> {
             };
             ids.push(history.add(self, record, after).await?);
         }
+
         ids.extend(free_until(
             self,
             Extent {

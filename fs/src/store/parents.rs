@@ -104,6 +104,7 @@ pub(crate) async fn add(
         inode.add_record(record, name);
         return Ok(change);
     }
+
     for index in 0..inode.overflow.len() {
         let old = BlockNo::unpack(inode.overflow[index]);
         let mut records = overflow(tx.source(), inode, old).await?;
@@ -117,9 +118,11 @@ pub(crate) async fn add(
             return Ok(change);
         }
     }
+
     if inode.overflow.len() >= OVERFLOW_MAX {
         return Err(FsError::TooManyLinks);
     }
+
     let (block, after) = write_overflow(tx, inode, &[record]).await?;
     inode.overflow.push(block);
     inode.blocks += 1;
@@ -141,12 +144,14 @@ pub(crate) async fn remove(
         inode.links = inode.links.saturating_sub(1);
         return Ok(Some(change));
     }
+
     for index in 0..inode.overflow.len() {
         let old = BlockNo::unpack(inode.overflow[index]);
         let mut records = overflow(tx.source(), inode, old).await?;
         let Some(at) = records.iter().position(|r| *r == record) else {
             continue;
         };
+
         records.swap_remove(at);
         if records.is_empty() {
             inode.overflow.remove(index);
@@ -156,9 +161,11 @@ pub(crate) async fn remove(
             inode.overflow[index] = block;
             change.after.push(after);
         }
+
         change.free.push(old);
         inode.links = inode.links.saturating_sub(1);
         return Ok(Some(change));
     }
+
     Ok(None)
 }

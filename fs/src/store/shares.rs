@@ -83,6 +83,7 @@ impl State {
         let Some(changes) = demand.changes(|project| Some(terms(Who::Project(project))?.1)) else {
             return Ok(None);
         };
+
         let mut is_covered = true;
         for (who, change) in &changes {
             let is_short = terms(*who)
@@ -92,6 +93,7 @@ impl State {
             }
             is_covered &= !is_short;
         }
+
         Ok(is_covered.then_some(changes))
     }
 
@@ -147,6 +149,7 @@ impl Shares {
                 Err(FsError::NeedsShare(demand.into()))
             };
         };
+
         commit()?;
         state.slot = Some(Instant::now());
         for (who, change) in changes {
@@ -159,6 +162,7 @@ impl Shares {
                 .terms
                 .map(|(free_space, parent)| (free_space - change, parent));
         }
+
         Ok(())
     }
 

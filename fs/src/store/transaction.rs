@@ -49,9 +49,11 @@ impl<'a> Source<'a> {
                 Content::Free => Err(FsError::corrupt(block, "a block is used after it is freed")),
             };
         }
+
         if let Some(data) = self.disk.try_read(object, block) {
             return Ok(data);
         }
+
         if let Some(tx) = self.tx {
             tx.has_fetched.store(true, Ordering::Relaxed);
         }
@@ -74,6 +76,7 @@ pub(crate) async fn read_each(
         Err(error) if is_local(&error) => {}
         reads => return Ok(reads?.into_iter().map(Ok).collect()),
     }
+
     let mut reads = Vec::with_capacity(blocks.len());
     for block in blocks {
         match disk.stored(&[*block]).await {
@@ -332,6 +335,7 @@ impl<'a> Transaction<'a> {
             self.newest.insert(run.start, id);
             return id;
         }
+
         let content = Content::Free;
         let tag = Tag::default();
         let class = WriteClass::Metadata;
@@ -366,6 +370,7 @@ impl<'a> Transaction<'a> {
             }
             return last;
         }
+
         let block = write.block;
         let id = self.op.push(write);
         self.newest.insert(block, id);
@@ -392,6 +397,7 @@ impl<'a> Transaction<'a> {
             }
             self.disk.until_snapshot_point().await;
         }
+
         Ok(())
     }
 
@@ -400,6 +406,7 @@ impl<'a> Transaction<'a> {
         if plans.is_empty() {
             return self.submit(op, snapshots, transfers);
         }
+
         let own = self.allocated.len();
         self.newest.clear();
         self.rebuild(&op, plans, snapshots.made).await?;
@@ -434,6 +441,7 @@ impl<'a> Transaction<'a> {
         if self.links.is_some_and(|early| !early.can_link()) {
             return Err(FsError::Again);
         }
+
         let commit = || {
             self.disk.commit_for(op, self.call.map(|call| call as _))?;
             self.links.inspect(|early| early.linked());

@@ -64,6 +64,7 @@ impl Graph {
                         }
                     }
                 }
+
                 let content = match &write.content {
                     Content::Data(bytes) => Some((write.tag, bytes.clone())),
                     Content::Zeros => Some((write.tag, sld::ZEROS)),
@@ -81,6 +82,7 @@ impl Graph {
                 }
             }
         }
+
         Graph { versions }
     }
 
@@ -110,6 +112,7 @@ impl Graph {
                 .filter(|_| count > 0)
                 .map(|_| (next() % count.max(1)) as usize),
         );
+
         // Add most versions up to some point, like a write-behind that has come that far.
         for version in 0..limit as usize {
             if next() % 8 != 0
@@ -121,6 +124,7 @@ impl Graph {
                 set.insert(version);
             }
         }
+
         set
     }
 
@@ -140,6 +144,7 @@ impl Graph {
                 return None;
             }
         }
+
         Some(sets)
     }
 

@@ -50,6 +50,7 @@ pub fn all() -> Vec<Decoder> {
         .map(|value| leaf(&value, NODE_LEN));
     let attributes = [&(ATTRIBUTE.len() as u64).to_le_bytes(), ATTRIBUTE].concat();
     let acl_entries = [1, 2, 4, 8, 16, 32].map(|tag| [tag, 0, 6, 0, 1, 0, 0, 0]);
+
     vec![
         Decoder::new(
             "superblock",
@@ -127,6 +128,7 @@ fn stream(bytes: &[u8]) -> Option<()> {
         postcard::from_bytes(&encode(&record)).ok().as_ref(),
         Some(&record)
     );
+
     if let Record::Make(path, _) | Record::Remove(path) = record {
         assert!(
             !path.is_proper()
@@ -136,6 +138,7 @@ fn stream(bytes: &[u8]) -> Option<()> {
             "{path}"
         );
     }
+
     Some(())
 }
 
@@ -152,6 +155,7 @@ fn stream_step(bytes: &[u8]) -> Option<()> {
         &encode(&Step::Begin(Box::default(), 0)),
     );
     record::frame(&mut stream, &sum, bytes);
+
     let step = record::Decoder::begin(&stream[..]).ok()?.0.step().ok()?;
     assert_eq!(
         postcard::from_bytes(&encode(&step)).ok().as_ref(),
@@ -260,6 +264,7 @@ fn inode(bytes: &[u8]) -> Option<()> {
     if inode.has_space_for_record() {
         inode.add_record(PARENT, b"name");
     }
+
     let again =
         Inode::decode(&inode.encode(), INO).expect("the decoder accepts what the encoder writes");
     // The encoder drops the names that do not fit.

@@ -64,6 +64,7 @@ fn deliver(dir: &Path, header: Header, steps: &[Step]) -> Result<(), ReceiveErro
     {
         encoder.add(step);
     }
+
     let (mut stream, beginning) = Decoder::begin(&encoder.bytes[..])?;
     let mut target = Target::open(dir, &|_| Ok(()))?;
     target.take(&mut stream, &beginning)?;
@@ -100,6 +101,7 @@ fn first_steps() -> Vec<Step> {
             true,
         )
     };
+
     kinds
         .into_iter()
         .zip(NAMES.into_iter().zip(1..))
@@ -137,6 +139,7 @@ pub(crate) fn samples() -> Vec<(u8, Vec<Step>)> {
         Step::Punch(entry("own", 2), 0, 9),
         Step::Facts(entry("out", 3), facts.clone()),
     ];
+
     let has = Step::Has(
         entry("own", 2),
         NewInode {
@@ -166,6 +169,7 @@ pub(crate) fn hostile(pick: u8, steps: &[Step]) -> bool {
         .try_for_each(std::fs::create_dir)
         .expect("two directories");
     std::fs::write(outside.join("f"), "mine").expect("a file");
+
     let shown = || {
         let facts = [&scratch.0, &outside, &outside.join("f")].map(|path| {
             let stat = path.symlink_metadata().expect("it is still there");
@@ -185,11 +189,13 @@ pub(crate) fn hostile(pick: u8, steps: &[Step]) -> bool {
             outside.read_dir().map(Iterator::count).ok(),
         )
     };
+
     let before = shown();
     let is_whole = pick & 4 != 0;
     if !is_whole {
         deliver(&copy, Header::default(), &first_steps()).expect("the first stream arrives");
     }
+
     let subject = Subject {
         from: (!is_whole).then(Version::default),
         ..Subject::default()
@@ -203,6 +209,7 @@ pub(crate) fn hostile(pick: u8, steps: &[Step]) -> bool {
         },
         steps,
     );
+
     assert_eq!(shown(), before, "{steps:?}");
     Target::open(&copy, &|_| Ok(()))
         .and_then(|mut target| target.drop_run())

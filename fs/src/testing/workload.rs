@@ -35,6 +35,7 @@ impl Listing {
             {
                 values.push([name, &fs.get_xattr(ino, name).await?].concat());
             }
+
             let contents = match found.kind {
                 FileKind::File => fs.read_unnoticed(ino, 0, u32::MAX).await?.contiguous(),
                 FileKind::Symlink => fs.read_link(ino).await?,
@@ -51,6 +52,7 @@ impl Listing {
                 fs.read_directory_unnoticed(ino, 2, &mut note, Detail::Names)
                     .await?;
             }
+
             all.insert(
                 path,
                 (
@@ -63,6 +65,7 @@ impl Listing {
                 ),
             );
         }
+
         Ok(Listing(all))
     }
 
@@ -109,6 +112,7 @@ impl Workload {
             CrossesBorder, Exists, Invalid, IsDirectory, NoData, NotDirectory, NotEmpty, NotFound,
             NotPermitted, Stale,
         };
+
         let done = if self.random.below(2) == 0 {
             self.change_names(fs).await
         } else {
@@ -198,6 +202,7 @@ impl Workload {
                         }
                     })?;
                 }
+
                 Ok(())
             }
             11 => {
@@ -231,6 +236,7 @@ impl Workload {
             }
             (None, found) => found?.ino,
         };
+
         let scale = [1000, 3 * BLOCK, 40 * BLOCK][random.below(3) as usize];
         let offset = random.below(scale);
         let len = 1 + random.below(scale);

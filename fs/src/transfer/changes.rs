@@ -129,6 +129,7 @@ impl<'a> Side<'a> {
         if top.kind != FileKind::Directory {
             return Err(FsError::NotDirectory);
         }
+
         Ok(Side {
             view,
             top: top.ino,
@@ -163,6 +164,7 @@ impl<'a> Side<'a> {
                 found => self.excluded.extend(found?),
             }
         }
+
         self.exclude = exclude.clone();
         Ok(())
     }
@@ -184,6 +186,7 @@ impl<'a> Side<'a> {
                 places.push((Ino(record.dir), Bytes::copy_from_slice(&name)));
             }
         }
+
         places.sort();
         places.dedup();
         Ok(places)
@@ -244,6 +247,7 @@ impl<'a> Side<'a> {
                     .map(|(_, below)| *below),
             );
         }
+
         order
     }
 
@@ -263,6 +267,7 @@ impl<'a> Side<'a> {
             let above = place.as_ref().map_or(dir, |place| place.0);
             way.insert(std::mem::replace(&mut dir, above), (way.len(), place));
         }
+
         let mut way = Vec::from_iter(way);
         way.sort_by_key(|(_, (step, _))| std::cmp::Reverse(*step));
         for (dir, (_, place)) in way {
@@ -308,6 +313,7 @@ impl<'a> Side<'a> {
         self.view
             .read_directory_unnoticed(dir, cookie.max(2), &mut take, crate::ops::Detail::Names)
             .await?;
+
         let next = entries
             .last()
             .filter(|_| entries.len() == REQUEST_INODES)
@@ -330,6 +336,7 @@ impl<'a> Side<'a> {
             );
             found.extend(entries.iter().map(|entry| entry.ino));
         }
+
         Ok(())
     }
 
@@ -349,6 +356,7 @@ impl<'a> Side<'a> {
             entries.extend(buckets.flat_map(|bucket| bucket.entries));
             next = leaf.high.filter(|next| *next > from);
         }
+
         Ok(entries)
     }
 
@@ -371,6 +379,7 @@ pub(super) fn pieces(
     if file.kind() != FileKind::File {
         return Vec::new();
     }
+
     let (old_size, old_runs) = old.map_or((0, &[][..]), |(old, runs)| (old.size, runs));
     if let Body::Inline(_) = file.body {
         let is_same = old.is_some_and(|(old, _)| (&old.body, old.size) == (&file.body, file.size));
@@ -379,12 +388,14 @@ pub(super) fn pieces(
             is_hole: false,
         }));
     }
+
     let was_inline =
         old_size > 0 && old.is_some_and(|(old, _)| matches!(old.body, Body::Inline(_)));
     if file.size > old_size && !old_size.is_multiple_of(BS) || was_inline {
         // The receiver has only a part of this block.
         overwritten.push(old_size / BS..old_size / BS + 1);
     }
+
     overwritten.sort_by_key(|range| range.start);
     let ends = runs
         .iter()
@@ -404,6 +415,7 @@ pub(super) fn pieces(
     let mut pieces = Vec::<Piece>::new();
     let mut ranges = overwritten.iter().peekable();
     let mut reach = 0;
+
     for (start, end) in ends
         .iter()
         .zip(ends.iter().skip(1))
@@ -412,11 +424,13 @@ pub(super) fn pieces(
         while let Some(range) = ranges.next_if(|range| range.start <= *start) {
             reach = reach.max(range.end);
         }
+
         let before = place(old_runs, *start);
         let now = place(runs, *start);
         if before == now && (*start >= reach || now.is_none() && !was_inline) {
             continue;
         }
+
         let piece = Piece {
             bytes: start * BS..(end * BS).min(file.size),
             is_hole: now.is_none(),
@@ -428,6 +442,7 @@ pub(super) fn pieces(
             _ => pieces.push(piece),
         }
     }
+
     pieces
 }
 
@@ -450,11 +465,13 @@ fn pieces_within(file: &Inode, runs: &[Run], ranges: &[Range<u64>]) -> Vec<Piece
             });
             at = bytes.end;
         }
+
         within.push(Piece {
             bytes: at..end,
             is_hole: true,
         });
     }
+
     within.retain(|piece| !piece.bytes.is_empty());
     within
 }
@@ -530,9 +547,11 @@ impl<'a> Pair<'a> {
                     (!read.is_ok_and(is_old)).then_some(Ino(tag.owner))
                 }));
             }
+
             let (done, total) = changed.progress();
             progress("searching for changes", done, total);
         }
+
         Ok(found)
     }
 
@@ -577,12 +596,14 @@ impl<'a> Pair<'a> {
                 }
                 Ok(true)
             };
+
             let walked = Box::pin(walk).await;
             if self.tolerate(ino, walked)? {
                 self.forced.insert(ino);
                 self.whole.extend(below);
             }
         }
+
         self.changes(progress).await
     }
 
@@ -595,6 +616,7 @@ impl<'a> Pair<'a> {
                 .chain(&self.forced)
                 .chain(self.sides.iter().flat_map(|side| side.excluded.values())),
         );
+
         if self.sides[0].top != self.sides[1].top || self.sides[0].exclude != self.sides[1].exclude
         {
             for side in &self.sides {
@@ -602,6 +624,7 @@ impl<'a> Pair<'a> {
                 side.walk(side.top, &mut pending).await?;
             }
         }
+
         let mut judged = BTreeMap::new();
         self.judge(pending, &mut judged, progress).await?;
         if self.lacks.is_some() {
@@ -616,6 +639,7 @@ impl<'a> Pair<'a> {
             self.judge(self.forced.clone(), &mut judged, progress)
                 .await?;
         }
+
         let mut changes = Vec::from_iter(judged.into_values().flatten());
         for (side, dir, entry) in std::mem::take(&mut self.entered) {
             // Only a flagged entry may lead nowhere.
@@ -631,6 +655,7 @@ impl<'a> Pair<'a> {
                 changes.push(lost);
             }
         }
+
         self.live
             .require_snapshots(&[self.numbers.0, self.numbers.1])?;
         Ok(changes)
@@ -649,6 +674,7 @@ impl<'a> Pair<'a> {
                 judged.len() as u64,
                 (judged.len() + pending.len()) as u64,
             );
+
             let some =
                 Vec::from_iter(std::iter::from_fn(|| pending.pop_first()).take(REQUEST_INODES));
             let mut found = BTreeSet::new();
@@ -669,6 +695,7 @@ impl<'a> Pair<'a> {
                     .preload(&Vec::from_iter(above.iter().map(|dir| dir.block())))
                     .await;
             }
+
             for ino in some {
                 let mut further = BTreeSet::new();
                 let compared = Box::pin(self.compare(ino, &mut further)).await;
@@ -690,11 +717,13 @@ impl<'a> Pair<'a> {
         let (new, new_names) = self.sides[1].named(ino).await?;
         let inodes = [old, new];
         let is_top = self.sides.iter().all(|side| side.top == ino);
+
         self.absent.extend(
             (0..2)
                 .filter(|side| inodes[*side].is_none())
                 .map(|side| (side, ino)),
         );
+
         let is_whole = self.whole.contains(&ino) && !is_top;
         let mut change = Change {
             ino,
@@ -719,6 +748,7 @@ impl<'a> Pair<'a> {
                 if new.is_directory() {
                     self.compare_entries([old, new], &records, further).await?;
                 }
+
                 let overwritten = records
                     .iter()
                     .filter(|record| record.kind == Kind::Data && record.place != Place::Stays);
@@ -730,6 +760,7 @@ impl<'a> Pair<'a> {
                     self.sides[1].runs(new).await?,
                 ];
                 change.pieces = pieces(Some((old, &runs[0])), (new, &runs[1]), overwritten);
+
                 let essence = |inode: &Inode| {
                     let facts = (
                         inode.mode,
@@ -745,6 +776,7 @@ impl<'a> Pair<'a> {
                         inode.attributes_inline.clone(),
                     )
                 };
+
                 change.is_modified = essence(old) != essence(new) || !change.pieces.is_empty();
                 is_touched = old.age.since != new.age.since
                     || !further.is_empty()
@@ -766,6 +798,7 @@ impl<'a> Pair<'a> {
             }
             _ => {}
         }
+
         let is_renamed = (0..2).any(|side| change.only_in(side).next().is_some());
         Ok((is_renamed || is_touched || change.is_modified).then_some(change))
     }
@@ -784,11 +817,13 @@ impl<'a> Pair<'a> {
             else {
                 break;
             };
+
             let some = history.records(source, from, 16 * PORTION).await?;
             next = some
                 .last()
                 .filter(|_| some.len() == 16 * PORTION)
                 .and_then(|(key, _)| key.checked_add(1));
+
             let (older, newer) = self.numbers;
             records.extend(
                 some.into_iter()
@@ -796,6 +831,7 @@ impl<'a> Pair<'a> {
                     .filter(|record| record.serves(older) && !record.serves(newer)),
             );
         }
+
         Ok(records)
     }
 
@@ -813,6 +849,7 @@ impl<'a> Pair<'a> {
         {
             ranges.insert((0, None));
         }
+
         for record in records
             .iter()
             .filter(|record| record.kind == Kind::Directory)
@@ -825,6 +862,7 @@ impl<'a> Pair<'a> {
             .await?;
             ranges.insert((leaf.low, leaf.high));
         }
+
         for (low, high) in ranges {
             let mut sets = Vec::new();
             let mut all = Vec::new();
@@ -837,6 +875,7 @@ impl<'a> Pair<'a> {
                 ));
                 all.push(entries);
             }
+
             for (side, entries) in all.into_iter().enumerate() {
                 let is_own = |entry: &Entry| {
                     !entry.flagged && !sets[1 - side].contains(&(entry.ino, entry.seq, false))
@@ -848,6 +887,7 @@ impl<'a> Pair<'a> {
                         .map(|entry| (side, dirs[side].ino, entry)),
                 );
             }
+
             further.extend(sets[0].symmetric_difference(&sets[1]).map(|(ino, ..)| *ino));
             // A flagged name can pass to another inode without a change of its entries.
             further.extend(
@@ -857,6 +897,7 @@ impl<'a> Pair<'a> {
                     .map(|(ino, ..)| *ino),
             );
         }
+
         Ok(())
     }
 }
@@ -896,6 +937,7 @@ impl FileSystem {
                     (Some(old), Some(new)) => Some(Difference::Renamed(old, new)),
                     (old, new) => old.map(Difference::Removed).or(new.map(Difference::Added)),
                 }));
+
                 let path = change.names[1]
                     .first()
                     .filter(|_| change.is_modified)
@@ -903,6 +945,7 @@ impl FileSystem {
                 let counts = change.is_modified && (path.is_some() || scope.only.is_none());
                 lines.extend(counts.then(|| Difference::Modified(path.unwrap_or_default())));
             }
+
             lines.sort_by(|a, b| a.path().cmp(b.path()).then(b.cmp(a)));
             Ok(lines)
         })

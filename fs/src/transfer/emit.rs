@@ -113,6 +113,7 @@ async fn was(side: &Side<'_>, ino: Ino, lacks: &Lacks) -> Result<Was> {
         xattrs,
         ..
     } = facts_of(&side.view, &inode).await?;
+
     let stamp = lacks
         .get(&ino.0)
         .is_none_or(|lack| lack.is_whole)
@@ -132,6 +133,7 @@ fn fates(change: &Change) -> Vec<(&Name, Fate)> {
             .map(|name| (name, Fate::Ends))
             .collect();
     }
+
     let gone = BTreeSet::from_iter(change.only_in(0));
     let mut is_wanted = change.only_in(1).next().is_some();
     let fate = |name| match (
@@ -158,6 +160,7 @@ impl Writer<'_> {
         if self.skips() {
             return Ok(());
         }
+
         for step in self.way.tell() {
             self.encoder.add(&step);
         }
@@ -167,6 +170,7 @@ impl Writer<'_> {
                 "its attributes are too large".into(),
             ));
         }
+
         if self.encoder.bytes.len() >= BATCH_BYTES
             || self.done - self.passed >= BATCH_WORK
             || step == Step::End
@@ -177,6 +181,7 @@ impl Writer<'_> {
                 .await
                 .map_err(|_| FsError::Interrupted)?;
         }
+
         Ok(())
     }
 
@@ -217,6 +222,7 @@ impl Writer<'_> {
             below.push(entry_of(name, dir));
             dir = name.dir;
         }
+
         self.way.truncate(depth);
         self.way.dirs.extend(below.into_iter().rev());
     }
@@ -302,6 +308,7 @@ impl Writer<'_> {
             };
             Ok((new_inode(view, &inode).await?, inode, runs, facts))
         };
+
         let (new, inode, runs, facts): (NewInode, Inode, _, _) =
             match readable(Box::pin(read).await)? {
                 Ok(all) => all,
@@ -320,6 +327,7 @@ impl Writer<'_> {
             None => Step::Put(entry.clone(), false),
         })
         .await?;
+
         if needs_bytes {
             self.bytes(
                 view,
@@ -329,6 +337,7 @@ impl Writer<'_> {
             )
             .await?;
         }
+
         if how.is_some() {
             self.advance(INODE_BYTES);
         } else if is_first && !inode.is_directory() {
@@ -355,6 +364,7 @@ impl Writer<'_> {
             } else {
                 self.way.enter(depth, &dir)
             }
+
             let Some(cookie) = cookie else {
                 if how.is_some() {
                     self.add(Step::Listed).await?;
@@ -364,6 +374,7 @@ impl Writer<'_> {
                 }
                 continue;
             };
+
             let (entries, next) = match readable(
                 side.list(if is_top { side.top } else { Ino(dir.number) }, cookie)
                     .await,
@@ -377,6 +388,7 @@ impl Writer<'_> {
             };
             pending.push((dir, depth, next));
             preload(side, entries.iter().map(|entry| entry.ino).collect()).await;
+
             for entry in entries {
                 let entry = Entry {
                     name: entry.name,
@@ -387,6 +399,7 @@ impl Writer<'_> {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -400,6 +413,7 @@ impl Writer<'_> {
                 .tree(side, Entry::default(), &mut known, Some(how))
                 .await;
         }
+
         for dir in Vec::from_iter(
             lacks
                 .keys()
@@ -416,6 +430,7 @@ impl Writer<'_> {
                     .await?;
             }
         }
+
         Ok(())
     }
 
@@ -439,6 +454,7 @@ impl Writer<'_> {
                 )
             }));
         }
+
         for (dir, lack) in lacks
             .iter()
             .filter(|(dir, _)| order.contains_key(&Ino(**dir)))
@@ -449,6 +465,7 @@ impl Writer<'_> {
             });
             all.extend(entries.map(|entry| (Ino(*dir), entry, Fate::Aside, false, true)));
         }
+
         all.push((TOP, Entry::default(), Fate::Stays, true, false));
         all.sort_by_key(|(dir, ..)| Reverse(order.get(dir)));
         for some in all.chunks(REQUEST_INODES) {
@@ -473,6 +490,7 @@ impl Writer<'_> {
                 self.add(Step::Old(entry.clone(), was, *fate)).await?;
             }
         }
+
         // The directories of the newer snapshot can have other names.
         self.way.truncate(0);
         Ok(())
@@ -487,6 +505,7 @@ impl Writer<'_> {
         let order = side.order();
         let mut left = BTreeMap::<Ino, usize>::new();
         let mut made = BTreeSet::new();
+
         all.sort_by_key(|(name, _)| order.get(&name.dir));
         for (_, change) in all.iter() {
             *left.entry(change.ino).or_default() += 1;
@@ -498,11 +517,13 @@ impl Writer<'_> {
                 let entry = entry_of(name, change.ino);
                 let left = left.entry(change.ino).or_insert(1);
                 *left -= 1;
+
                 let is_last = *left == 0;
                 if !change.is_new() || !made.insert(change.ino) {
                     self.add(Step::Put(entry, is_last)).await?;
                     continue;
                 }
+
                 let make = async {
                     let inode = side.view.inode(change.ino).await?;
                     Ok(Step::Make(
@@ -515,6 +536,7 @@ impl Writer<'_> {
                 self.add_if_readable(&entry, Box::pin(make).await).await?;
             }
         }
+
         self.add(Step::Named).await
     }
 
@@ -533,6 +555,7 @@ impl Writer<'_> {
                 self.facts(side, &entry).await?;
             }
         }
+
         self.way.truncate(0);
         self.facts(side, &Entry::default()).await
     }
@@ -551,6 +574,7 @@ impl Writer<'_> {
             ))
             .await?;
         }
+
         Box::pin(self.contents(&pair.sides[1], changes)).await
     }
 }
@@ -600,12 +624,14 @@ impl FileSystem {
                 ..header.clone()
             };
             let mut changed = None;
+
             if let Some(from) = from.filter(|_| how.is_none()) {
                 let mut pair = Pair::open(self, from, to, scope).await?;
                 let changes = Box::pin(pair.changes_for(&header.exclude, lacks, progress)).await?;
                 announce(&mut begin, &pair, &changes);
                 changed = Some((pair, changes));
             }
+
             let total = match &changed {
                 Some((_, changes)) => {
                     begin.bytes.iter().sum::<u64>() + changes.len() as u64 * INODE_BYTES
@@ -614,6 +640,7 @@ impl FileSystem {
             };
             let mut encoder = Encoder::of_version(2);
             encoder.add(&Step::Begin(Box::new(begin), *skipped));
+
             let mut writer = Writer {
                 sink,
                 encoder,
@@ -624,6 +651,7 @@ impl FileSystem {
                 total,
                 progress,
             };
+
             if let Some((pair, changes)) = &changed {
                 Box::pin(writer.changes(pair, changes, lacks)).await?;
             } else {
@@ -637,11 +665,13 @@ impl FileSystem {
                     }
                 }
             }
+
             if writer.skipped > 0 {
                 return Err(FsError::Invalid(
                     "the position lies beyond the end of the stream",
                 ));
             }
+
             self.require_snapshots(&Vec::from_iter(
                 from.into_iter().chain([to]).map(|snapshot| snapshot.number),
             ))?;

@@ -32,6 +32,7 @@ impl Exclusions {
                     "cannot exclude {pattern:?}; write a name like '*.tmp', or a path like /scratch"
                 ));
             }
+
             match (
                 pattern.trim_end_matches('/').contains('/'),
                 pattern.contains(['*', '?']),
@@ -43,6 +44,7 @@ impl Exclusions {
                 (false, _) => Ok(names.concat()),
             }
         };
+
         let all = patterns
             .iter()
             .map(check)
@@ -115,6 +117,7 @@ fn matches(pattern: &[u8], name: &[u8]) -> bool {
             (_, None) => return false,
         }
     }
+
     pattern[wanted..].iter().all(|byte| *byte == b'*')
 }
 

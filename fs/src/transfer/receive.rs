@@ -202,6 +202,7 @@ fn read_state(own: &OwnedFd) -> Result<TargetState> {
     state
         .run
         .take_if(|run| run.phase == Phase::Staging && is_gone(&format!("{RUN}/{}", LOGS[0])));
+
     // The administrator removes that directory.
     if is_gone(ASIDE) {
         state.tally.moved_aside = 0;
@@ -295,6 +296,7 @@ impl<'a> Target<'a> {
         let root = rustix::fs::open(dir, DIRECTORY - OFlags::NOFOLLOW, Mode::empty())
             .map_err(cannot("open it"))?;
         let own = tree::make_directory(&root, OWN_DIRECTORY).map_err(cannot("write in it"))?;
+
         // Another owner could exchange the inodes that wait there.
         if rustix::fs::fstat(&own).map_err(cannot("open it"))?.st_uid
             != rustix::process::geteuid().as_raw()
@@ -303,6 +305,7 @@ impl<'a> Target<'a> {
                 "its directory {OWN_DIRECTORY} belongs to another user"
             )));
         }
+
         match rustix::fs::flock(&own, FlockOperation::NonBlockingLockExclusive) {
             Err(Errno::WOULDBLOCK) => {
                 let text = "another stream is arriving there; a replication whose source has died \
@@ -311,6 +314,7 @@ impl<'a> Target<'a> {
             }
             locked => locked.map_err(cannot("lock it"))?,
         }
+
         Ok(Target {
             state: read_state(&own)?,
             root,
@@ -339,6 +343,7 @@ impl<'a> Target<'a> {
                 Ok(())
             }
         };
+
         // A snapshot would keep the blocks of the spare file.
         let is_full = self.step_bytes == 0 && matches!(make(), Err(Errno::NOSPC | Errno::DQUOT));
         if is_full {
@@ -399,6 +404,7 @@ impl<'a> Target<'a> {
             rustix::fs::renameat(&self.own, DRAFT, &self.own, STATE)?;
             io::Result::Ok(rustix::fs::fsync(&self.own)?)
         };
+
         write()
             .or_else(|error| {
                 if self.use_spare() {
@@ -494,6 +500,7 @@ impl<'a> Target<'a> {
                 header.plan,
             )
         };
+
         let replaces_all = self.may_skip && subject.from.is_none();
         if let Some(partial) = self.state.partial() {
             let has_same_steps = self
@@ -513,6 +520,7 @@ impl<'a> Target<'a> {
                         && self.require_base(subject).map(|()| true)?
                 }
             };
+
             if !may_drop {
                 let name = &partial.subject.to.name;
                 let command = partial.command();
@@ -522,8 +530,10 @@ impl<'a> Target<'a> {
                 );
                 return Err(ReceiveError::Mismatch(text));
             }
+
             self.drop_run()?;
         }
+
         if self.state.is_torn && replaces_all {
             self.wipe()?;
         }
@@ -555,6 +565,7 @@ impl<'a> Target<'a> {
                 .compare(stream, &beginning.header, how)
                 .map(|()| Omissions::default());
         }
+
         let position = self.admit(beginning)?;
         let mut beginning = beginning.clone();
         if beginning.skipped > position {
@@ -562,6 +573,7 @@ impl<'a> Target<'a> {
                 "it lacks records of the stream; send it with --resume {position}"
             )));
         }
+
         // A whole stream needs no more space to stage, but the records of version 1 cannot move a
         // tree afterwards.
         if beginning.header.subject.from.is_none() {
@@ -571,12 +583,14 @@ impl<'a> Target<'a> {
                 Purpose::Stage
             };
         }
+
         let is_in_place =
             self.state.running.is_some() || beginning.header.purpose == Purpose::InPlace;
         if beginning.version == 1 && is_in_place && self.state.run.is_none() {
             let omissions = self.receive(stream, &beginning.header.subject, beginning.skipped)?;
             return self.end_in_place(&beginning.header).map(|()| omissions);
         }
+
         self.stage(stream, &beginning)
             .map(|()| Omissions::default())
     }
@@ -600,6 +614,7 @@ impl<'a> Target<'a> {
                 .map_err(cannot("empty its staging directory"))?;
             rustix::fs::fsync(&dir).map_err(cannot("empty its staging directory"))?;
         }
+
         self.clear(RUN).and_then(|()| self.clear(STAGING))?;
         // Without its log, a staged stream counts for nothing.
         self.save().or_else(|error| {
@@ -638,11 +653,13 @@ impl<'a> Target<'a> {
             .running
             .as_ref()
             .map_or(0, |(_, position)| *position);
+
         // The last step of a staged stream must not stop halfway.
         let skips = self.state.run.is_some() || !self.state.tally.lacks.is_empty();
         if self.state.running.is_none() {
             self.clear(STAGING)?;
         }
+
         let mut tree = Tree::new(&self.root, &self.own, STAGING).map_err(cannot("write in it"))?;
         let mut saved = self.store(subject, position)?;
         for number in skipped.. {
@@ -664,12 +681,14 @@ impl<'a> Target<'a> {
                     }
                     applied => applied?,
                 }
+
                 position += 1;
                 if record == Record::Barrier || saved.elapsed() >= self.save_every {
                     saved = self.store(subject, position)?;
                 }
             }
         }
+
         self.store(subject, position)?;
         Ok(tree.omissions)
     }
@@ -709,6 +728,7 @@ impl<'a> Target<'a> {
             }
             None => {}
         }
+
         state.current = Some(version.clone());
         state.source = source.clone();
         state.compared = None;

@@ -275,6 +275,7 @@ impl<R: Read> Decoder<R> {
         if magic != *MAGIC {
             return Err(StreamError::Foreign);
         }
+
         decoder.fill(&mut version)?;
         decoder.bytes = 12;
         let version = u32::from_le_bytes(version);
@@ -295,6 +296,7 @@ impl<R: Read> Decoder<R> {
             },
             other => return Err(StreamError::Version(other)),
         };
+
         Ok((
             decoder,
             Beginning {
@@ -365,6 +367,7 @@ impl<R: Read> Decoder<R> {
             Some(u32::from_le_bytes(length) as usize).filter(|length| *length <= RECORD_BYTES_MAX);
         let mut encoded = vec![0; length.ok_or(StreamError::Damaged(self.bytes))?];
         self.fill(&mut encoded)?;
+
         let record = (checksum(&self.previous.unwrap_or_default(), &encoded) == sum)
             .then(|| postcard::from_bytes(&encoded).ok())
             .flatten();

@@ -157,6 +157,7 @@ impl Sender<'_> {
                 self.advance(len);
             }
         }
+
         let facts = facts_of(self.view, inode).await?;
         self.advance(INODE_BYTES);
         self.add(Record::Facts(path.clone(), facts)).await
@@ -174,6 +175,7 @@ impl Sender<'_> {
                 self.fill(&above, &self.view.inode(dir).await?, &[]).await?;
                 continue;
             };
+
             let (entries, next) = side.list(dir, cookie).await?;
             pending.push((dir, name, length, next));
             self.view
@@ -182,6 +184,7 @@ impl Sender<'_> {
                     entries.iter().map(|entry| entry.ino.block()),
                 ))
                 .await;
+
             for entry in entries {
                 let path = above.join(&entry.name);
                 let inode = present(self.view.inode(entry.ino).await)?
@@ -192,11 +195,13 @@ impl Sender<'_> {
                     self.fill(&path, &inode, &[]).await?;
                     continue;
                 }
+
                 self.make(&path, &inode).await?;
                 if inode.is_directory() {
                     pending.push((inode.ino, entry.name, above.0.len(), Some(0)));
                     continue;
                 }
+
                 self.fill(
                     &path,
                     &inode,
@@ -206,6 +211,7 @@ impl Sender<'_> {
                 first_names.extend((inode.links > 1).then_some((inode.ino, path)));
             }
         }
+
         Ok(())
     }
 
@@ -222,10 +228,12 @@ impl Sender<'_> {
                 };
                 records.push((Reverse(side.depth(name)), name, ino, record));
             }
+
             if let Some(name) = change.names[0].first().filter(|_| is_wanted) {
                 records.push((Reverse(side.depth(name)), name, ino, Record::Hold));
             }
         }
+
         records.sort_by_key(|(depth, ..)| *depth);
         for level in records.chunk_by(|a, b| a.0 == b.0) {
             for (_, name, ino, record) in level {
@@ -247,6 +255,7 @@ impl Sender<'_> {
                 .cmp(&side.depth(b))
                 .then_with(|| by_path(side, Some(a), Some(b)))
         });
+
         let mut first_names = BTreeMap::new();
         for some in arrivals.chunks(REQUEST_INODES) {
             self.view
@@ -268,6 +277,7 @@ impl Sender<'_> {
                 }
             }
         }
+
         // The receiver empties its staging directory after this.
         if arrivals
             .iter()
@@ -297,6 +307,7 @@ impl Sender<'_> {
         inodes.sort_by(|(a, ..), (b, ..)| {
             depth(b).cmp(&depth(a)).then_with(|| by_path(side, *a, *b))
         });
+
         for some in inodes.chunks(REQUEST_INODES) {
             self.view
                 .disk()
@@ -308,6 +319,7 @@ impl Sender<'_> {
                     .await?;
             }
         }
+
         Ok(())
     }
 }
@@ -345,6 +357,7 @@ impl FileSystem {
                 let mut pair = Pair::open(self, from, to, scope).await?;
                 changes = Some((Box::pin(pair.changes(progress)).await?, pair.sides));
             }
+
             let side = Side::open(self, to, scope).await?;
             let mut encoder = Encoder::default();
             encoder.add(&Record::Begin(subject, skipped));
@@ -361,6 +374,7 @@ impl FileSystem {
                         INODE_BYTES
                     }
             };
+
             let total = match &changes {
                 Some((changes, _)) => changes.iter().map(size).sum(),
                 None => self.size_of(scope).await?,
@@ -374,6 +388,7 @@ impl FileSystem {
                 total,
                 progress,
             };
+
             match changes {
                 None => Box::pin(sender.send_tree(&side)).await?,
                 Some((changes, [old, new])) => {
@@ -387,11 +402,13 @@ impl FileSystem {
                     .await?;
                 }
             }
+
             if sender.skipped > 0 {
                 return Err(FsError::Invalid(
                     "the position lies beyond the end of the stream",
                 ));
             }
+
             self.require_snapshots(&[to.number])?;
             sender.add(Record::End).await
         })

@@ -65,8 +65,10 @@ pub(crate) async fn walk(fs: &FileSystem, top: Ino) -> Vec<Found> {
                 .await
                 .unwrap();
         }
+
         next += 1;
     }
+
     found
 }
 
@@ -198,6 +200,7 @@ impl Fixture {
         let len = round(random).max(1);
         let make = async |node| fs.make(caller, dir, &name, node, 0o777).await.map(drop);
         let set = async |ino, set| fs.set_attributes(caller, ino, set).await.map(drop);
+
         match (random.below(26), file.map(|file| file.ino), one.zip(other)) {
             (0..3, ..) => make(NewNode::Directory).await,
             (3, ..) => make(NewNode::Symlink(&b"../a".repeat(1 + offset as usize % 900))).await,
@@ -321,16 +324,19 @@ async fn diff_names_each_change_once() {
     for dir in ["d", "d/in", "e"] {
         f.make_at(dir, NewNode::Directory).await;
     }
+
     let (written, _) = (
         f.make_at("d/in/written", NewNode::File).await,
         f.make_at("d/in/same", NewNode::File).await,
     );
     f.file(b"gone").await;
+
     let first = f.snap();
     f.write_at(written, 0, b"text").await.unwrap();
     f.move_to("d", "e/d", RenameFlags::Replace).await;
     f.unlink(b"gone").await;
     f.file(b"new").await;
+
     let second = f.snap();
     f.unlink(b"new").await;
     let diff = async |from, to, dir| {
@@ -345,6 +351,7 @@ async fn diff_names_each_change_once() {
         )
         .await
     };
+
     let expected = [
         Difference::Modified(path("")),
         Difference::Renamed(path("d"), path("e/d")),
@@ -354,6 +361,7 @@ async fn diff_names_each_change_once() {
         Difference::Added(path("new")),
     ];
     assert_eq!(diff(&first, &second, "").await.unwrap(), expected);
+
     let left =
         ["d", "d/in", "d/in/same", "d/in/written"].map(|name| Difference::Removed(path(name)));
     assert_eq!(
@@ -362,6 +370,7 @@ async fn diff_names_each_change_once() {
     );
     assert_eq!(diff(&second, &second, "").await.unwrap(), []);
     assert_eq!(diff(&first, &second, "d").await, Err(FsError::NotFound));
+
     f.disk
         .change_snapshots(|all| all.delete(&[first.number].into()));
     assert_eq!(diff(&first, &second, "").await, Err(FsError::Stale));
@@ -378,6 +387,7 @@ async fn an_increment_carries_only_changed_blocks() {
         .await
         .unwrap();
     f.move_to("large", "moved", RenameFlags::Replace).await;
+
     let stream = f
         .try_stream((Some(&first), &f.snap()), &Scope::default(), 0)
         .await
@@ -390,6 +400,7 @@ async fn an_increment_carries_only_changed_blocks() {
             Record::Punch(_, at, len) => Some(("punch", at, len)),
             _ => None,
         });
+
     assert_eq!(
         Vec::from_iter(ranges),
         [("write", 5 * 4096, 4096), ("punch", 8 * 4096, 2 * 4096)]
@@ -402,11 +413,13 @@ async fn a_read_counts_as_no_change() {
     let read = f.file(b"read").await;
     let written = f.file(b"written").await;
     f.write_at(read, 0, b"text").await.unwrap();
+
     let first = f.snap();
     let before = f.fs.attributes(read).await.unwrap().atime;
     f.fs.read(read, 0, 4).await.unwrap();
     f.write_at(written, 0, b"text").await.unwrap();
     assert!(f.fs.attributes(read).await.unwrap().atime > before);
+
     let second = f.snap();
     let scope = Scope::default();
     let pair = super::changes::Pair::open(&f.fs, &first, &second, &scope)
@@ -427,6 +440,7 @@ async fn every_damaged_byte_stops_a_stream() {
         .await
         .unwrap();
     assert_eq!(records(&stream).unwrap().len(), 4);
+
     for at in 0..stream.len() {
         let mut damaged = stream.clone();
         damaged[at] ^= 1;

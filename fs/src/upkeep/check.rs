@@ -110,6 +110,7 @@ impl FileSystem {
             if !self.check_top(&mut report).await? {
                 return Ok(report);
             }
+
             let mut survey = Survey::new(self);
             let mut sweep = Sweep::new(disk);
             let mut pace = Pace::new(SHARE, Some(self.activity()));
@@ -126,9 +127,11 @@ impl FileSystem {
                 survey.add(&batch, &mut report, &mut tell).await?;
                 pace.give_way(self.activity()).await;
             }
+
             let Some(suspects) = survey.suspects() else {
                 return Ok(report);
             };
+
             let mut sweep = Sweep::new(disk);
             let mut done = 0;
             let used = report.blocks_used;
@@ -145,6 +148,7 @@ impl FileSystem {
                 done += batch.len() as u64;
                 pace.give_way(self.activity()).await;
             }
+
             report.blocks_used = used.saturating_sub(report.blocks_leaked);
             Ok(report)
         })

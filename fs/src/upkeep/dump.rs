@@ -50,6 +50,7 @@ fn of_inode(inode: &Inode) -> Vec<String> {
         flags,
         ..
     } = inode;
+
     let [atime, mtime, ctime, btime] =
         [inode.atime, inode.mtime, inode.ctime, inode.btime].map(|time| time.seconds);
     let mut lines = vec![
@@ -60,6 +61,7 @@ fn of_inode(inode: &Inode) -> Vec<String> {
         format!("size {size}, blocks {blocks}, links {links}, subdirectories {subdirs}"),
         format!("atime {atime}, mtime {mtime}, ctime {ctime}, btime {btime}"),
     ];
+
     for record in &inode.parents {
         let name = inode
             .name_of(*record)
@@ -72,24 +74,28 @@ fn of_inode(inode: &Inode) -> Vec<String> {
             record.seq
         ));
     }
+
     lines.extend(
         inode
             .overflow
             .iter()
             .map(|block| format!("more names in {}", BlockNo::unpack(*block))),
     );
+
     if !inode.attributes_inline.is_empty() {
         lines.push(format!(
             "attributes: {}",
             inode.attributes_inline.escape_ascii()
         ));
     }
+
     if inode.attribute_block != 0 {
         lines.push(format!(
             "more attributes in {}",
             BlockNo::unpack(inode.attribute_block)
         ));
     }
+
     match &inode.body {
         Body::None => {}
         Body::Inline(bytes) => lines.extend(of_bytes(bytes)),
@@ -130,6 +136,7 @@ fn of_node(node: &Node, kind: Kind) -> Vec<String> {
             lines.push(format!("{key:#x}: {}", value.escape_ascii()));
         }
     }
+
     lines
 }
 

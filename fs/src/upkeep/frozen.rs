@@ -107,6 +107,7 @@ impl Frozen {
         if missing.is_empty() {
             return;
         }
+
         for (key, data) in missing
             .iter()
             .zip(self.source.owned(&missing).await.unwrap_or_default())
@@ -166,6 +167,7 @@ impl Disk for Frozen {
             if let Some(data) = self.try_read(object, block) {
                 return Ok(data);
             }
+
             let data = self
                 .read_many(object, &[block])
                 .await?

@@ -110,11 +110,13 @@ impl FileSystem {
                 if !options.dry_run {
                     report.skipped += self.expire_among(&batch).await?;
                 }
+
                 let (inodes, owners) = self.suspects(&batch).await;
                 for ino in inodes {
                     let done = self.collect_inode(ino, options, &mut report).await;
                     skip_in_doubt(ino, done, &mut report)?;
                 }
+
                 for (owner, blocks) in owners {
                     let freed = self.free_leaks(Ino(owner), &blocks, options.dry_run).await;
                     skip_in_doubt(
@@ -123,12 +125,14 @@ impl FileSystem {
                         &mut report,
                     )?;
                 }
+
                 report.swept = sweep.swept;
                 if !progress(&report) {
                     report.next = Some(sweep.position);
                     break;
                 }
             }
+
             Ok(report)
         })
     }
@@ -151,6 +155,7 @@ impl FileSystem {
         if records.len() != inode.links as usize || inode.flags & MENDED != 0 {
             return Err(FsError::corrupt(ino.block(), "the inode needs a repair"));
         }
+
         let is_directory = inode.is_directory();
         let orphan = inode.is_orphan();
         let lacks_names = inode.lacks_names();
@@ -162,15 +167,18 @@ impl FileSystem {
             }
             report.truncations += 1;
         }
+
         if is_directory && !orphan {
             self.collect_names(ino, dry_run, report).await?;
         }
         if !orphan && self.patiently(|| self.collect_counts(ino, dry_run)).await? {
             report.counts += 1;
         }
+
         if ino == self.root() || inode.is_quota_file() {
             return Ok(());
         }
+
         let mut names = Vec::new();
         let mut stale = Vec::new();
         let mut hidden = Vec::new();
@@ -184,18 +192,21 @@ impl FileSystem {
                 Err(error) => return Err(error),
             }
         }
+
         if options.is_automatic && !hidden.is_empty() {
             return Err(FsError::corrupt(
                 ino.block(),
                 "the inode's directory is damaged",
             ));
         }
+
         if !dry_run && ((orphan && !self.is_open(ino)) || !stale.is_empty() || lacks_names) {
             self.require_current(ino).await?;
             for record in &stale {
                 self.require_current_entry(*record).await?;
             }
         }
+
         if lacks_names && !names.is_empty() && !dry_run {
             self.add_names(ino, names).await?;
         }
@@ -214,6 +225,7 @@ impl FileSystem {
                 return Ok(());
             }
         }
+
         let is_lost = if orphan {
             is_directory && self.has_names(ino).await?
         } else {
@@ -222,6 +234,7 @@ impl FileSystem {
         if is_lost && !self.collect_lost(ino, &records, dry_run, report).await? {
             return Ok(());
         }
+
         if is_lost {
             stale.append(&mut hidden);
         }
@@ -231,6 +244,7 @@ impl FileSystem {
                     .await?,
             );
         }
+
         if !orphan || is_lost {
             return Ok(());
         }
@@ -238,6 +252,7 @@ impl FileSystem {
             report.orphans += u64::from(!self.is_open(ino));
             return Ok(());
         }
+
         // A wrong pointer would free another file's blocks.
         self.require_whole(ino, u32::MAX).await?;
         match self.reclaim(ino).await {
@@ -248,6 +263,7 @@ impl FileSystem {
             }
             Err(error) => return Err(error),
         }
+
         Ok(())
     }
 
@@ -305,6 +321,7 @@ impl FileSystem {
             let Some(last) = listed.last() else {
                 return Ok(());
             };
+
             position = last.position;
             for name in listed.iter().filter(|name| name.flagged()) {
                 report.names += 1;
@@ -334,14 +351,17 @@ impl FileSystem {
                 locks.retry(work);
                 continue;
             };
+
             let mut bucket = resolved.bucket.clone();
             resolved.settle(&mut bucket);
             if let Some(winner) = resolved.winner() {
                 bucket.flag(name, winner.seq, false);
             }
+
             if bucket == resolved.bucket {
                 return Ok(());
             }
+
             // Write after the inodes by which the entries were judged (rules 8a, 10).
             let judged: Vec<After> = resolved.judged().collect();
             let write = work
@@ -355,6 +375,7 @@ impl FileSystem {
                         .await?,
                 );
             }
+
             drop(work.commit().await?);
             self.free_later(orphans).await;
             return Ok(());
@@ -409,6 +430,7 @@ impl FileSystem {
         if present(work.load(ino).await)?.is_none() {
             return Ok(false);
         }
+
         let inode = work.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
         let Some(change) = parents::remove(&mut work.tx, inode, record).await? else {
             return Ok(false);
@@ -416,6 +438,7 @@ impl FileSystem {
         if dry_run {
             return Ok(true);
         }
+
         let mut after = change.after;
         // The absence of the entry must be durable first.
         after.extend(leaf.map(After::Block));

@@ -156,6 +156,7 @@ impl FileSystem {
                     plan.push((*ino, change));
                 }
             }
+
             plan
         })
     }
@@ -189,13 +190,16 @@ impl FileSystem {
                         self.read_anew(ino).await?;
                     }
                 }
+
                 position = self.disk().skip_empty(blocks.end()).await;
                 done += u64::from(position.index - blocks.start.index);
                 progress("comparing copies", done, sizes.blocks());
             }
+
             if found.is_clean() {
                 return Ok(found);
             }
+
             // A scrub may have replaced outdated versions that caches still have.
             for issue in &found.issues {
                 let mut inodes: Vec<Ino> = self
@@ -206,16 +210,19 @@ impl FileSystem {
                     .map(|record| Ino(record.dir))
                     .collect();
                 inodes.push(issue.ino);
+
                 if let Problem::EntryWithoutInode(name) | Problem::WrongEntry(name, _) =
                     &issue.problem
                 {
                     inodes.push(name.entry.ino);
                 }
+
                 inodes.retain(|ino| sizes.contain(ino.block(), 1));
                 for ino in inodes {
                     self.read_anew(ino).await?;
                 }
             }
+
             self.check(progress).await
         })
     }
@@ -242,6 +249,7 @@ impl FileSystem {
                         .iter()
                         .any(|before| (before.0, &before.1) == (*ino, change))
                 });
+
                 // An inode's name may turn up in a later round, and it says more about the inode.
                 if plan.iter().any(|(_, change)| *change != Change::Inode) {
                     plan.retain(|(_, change)| *change != Change::Inode);
@@ -252,14 +260,17 @@ impl FileSystem {
                 if plan.is_empty() {
                     break;
                 }
+
                 let applied = self.apply(plan, is_whole, progress).await;
                 if self.has_quotas() {
                     // A later round mends a damaged quota file.
                     let _ = damage(self.patiently(|| self.call_for_count()).await)?;
                 }
+
                 tried.extend(applied?);
                 found = self.check(progress).await?;
             }
+
             Ok((tried, found))
         })
     }
@@ -293,6 +304,7 @@ impl FileSystem {
             .await?;
         let past = |ino| histories.get(&ino).copied();
         let mut tried = Vec::new();
+
         for (ino, change) in plan {
             let result = match &change {
                 Change::Superblock => self.rewrite_superblock().await,
@@ -318,6 +330,7 @@ impl FileSystem {
                 Change::History => self.mend_history(ino, is_whole).await,
                 Change::QuotaFile => self.mend_quota_file(ino, is_whole).await,
             };
+
             // A program may have removed the inode meanwhile.
             let result = result.map_err(|error| {
                 if matches!(error, FsError::NotFound | FsError::NotDirectory) {
@@ -328,6 +341,7 @@ impl FileSystem {
             });
             tried.push((ino, change, damage(result)?));
         }
+
         if !dirs.is_empty() {
             self.restore_names(&dirs, &names).await?;
         }

@@ -112,6 +112,7 @@ impl Sweep {
         let Some(mut batch) = self.sizes.next(self.position, self.tags_max) else {
             return Ok(None);
         };
+
         let tags = loop {
             match disk.tags(batch.start, batch.len).await {
                 Err(DiskError::Corrupt(_)) if batch.len > 1 => batch.len /= 2,
@@ -136,6 +137,7 @@ impl Sweep {
         } else {
             TAGS_MAX
         };
+
         let used: Vec<_> = batch
             .blocks()
             .zip(tags)

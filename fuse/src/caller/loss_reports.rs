@@ -126,6 +126,7 @@ mod tests {
             owes(Process::default()) && !owes(Process::default()),
             "a hidden process may have been running"
         );
+
         let mut loss = Loss::new(200);
         let mut owes = |process| loss.owes(process, |_| true);
         assert_eq!(

@@ -88,21 +88,25 @@ pub(crate) fn change(
     if exact_times && !is_owner(caller, found) {
         return Err(FsError::NotPermitted);
     }
+
     if let Some(mode) = set.mode {
         let lost = found.mode & 0o7777 & !(mode & 0o7777);
         let only_loses_set_ids =
             found.mode & 0o7777 & !lost == mode & 0o7777 && lost & !(S_ISUID | S_ISGID) == 0;
+
         // The kernel itself clears set-id bits when somebody writes to the file, and the writer
         // need not be the owner.
         if !only_loses_set_ids && !is_owner(caller, found) {
             return Err(FsError::NotPermitted);
         }
+
         let may_set =
             || caller.is_in_group(set.gid.unwrap_or(found.gid)) || caller.has_for(Fsetid, found);
         if mode & S_ISGID != 0 && found.mode & S_ISGID == 0 && !may_set() {
             set.mode = Some(mode & !S_ISGID);
         }
     }
+
     Ok(set)
 }
 
@@ -158,6 +162,7 @@ mod tests {
         let owner = caller(10, 20);
         let other = caller(11, 20);
         let root = caller(0, 0);
+
         for (who, right) in [(owner, true), (other, false), (root, true)] {
             assert_eq!(ask(who, mode(0o4755)).is_ok(), right);
             assert_eq!(
@@ -171,6 +176,7 @@ mod tests {
             );
             assert_eq!(change_list(who, false, &file).is_ok(), right);
         }
+
         let owned = |uid, gid| SetAttributes {
             uid,
             gid,

@@ -92,6 +92,7 @@ mod tests {
             let status = Status(text.into_bytes());
             (has_signal(&status), is_killed(&status))
         };
+
         assert_eq!(parse(1, 0, 0, 0, 0), (false, false));
         assert_eq!(parse(1, 0, 1 << 14, 0, 0), (true, false));
         assert_eq!(

@@ -92,6 +92,7 @@ impl Thread {
         if self.0 == 0 {
             return Fate::Alive;
         }
+
         let Some(status) = Status::of(self.0) else {
             // The daemon may also lack a descriptor, or the right to look.
             return if self.exists() {
@@ -100,12 +101,14 @@ impl Thread {
                 Fate::Gone
             };
         };
+
         let field = |name| status.field(name).next();
         if field("State").is_some_and(|state| state.starts_with(['Z', 'X']))
             && field("Threads") == Some("1")
         {
             return Fate::Gone;
         }
+
         // An exiting thread first gives up its memory, and then writes its mappings back.
         let exits_by_signal = || {
             field("VmSize").is_none()
@@ -199,6 +202,7 @@ mod tests {
         while process.program().as_deref() != Some("sleep") {
             std::thread::sleep(Duration::from_millis(1));
         }
+
         assert_eq!(
             (process.fate(), process.session()),
             (Fate::Alive, Some(session))
@@ -214,6 +218,7 @@ mod tests {
                 .iter()
                 .any(|member| member.0 == process.0)
         );
+
         child.kill().unwrap();
         child.wait().unwrap();
         assert_eq!(

@@ -129,6 +129,7 @@ impl Actors {
         {
             return actor.clone();
         }
+
         let actor = Arc::new(match session {
             // The box keeps the futures of all requests small.
             Some(session) => Box::pin(inspect(thread, session, &self.is_service)).await,
@@ -137,6 +138,7 @@ impl Actors {
                 ..Actor::default()
             },
         });
+
         let mut actors = self.known.lock();
         if actors.len() >= THREADS_MAX {
             actors.clear();
@@ -171,6 +173,7 @@ async fn inspect(thread: Thread, session: SessionId, is_service: &IsService) -> 
             program = parent.session().map(Program::from);
         }
     }
+
     // A thread that has ended meanwhile has no status.
     let is_of_service =
         (control_group.is_some() || status.is_none()) && is_service(control_group.as_deref());
@@ -233,6 +236,7 @@ impl Census {
                 since,
             })
         };
+
         let members = self.members(program).iter().filter_map(oldest_process);
         if program.is_group() {
             members.min_by_key(|oldest_process| oldest_process.since)
@@ -270,6 +274,7 @@ mod tests {
             "/user.slice/user-7.slice/user@7.service/app.slice/vte.scope",
         ];
         assert_eq!(logins.map(Program::of_group), [None, None]);
+
         let others = [
             "/system.slice/a.service",
             "/system.slice/docker-1.scope",

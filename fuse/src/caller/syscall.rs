@@ -101,6 +101,7 @@ impl Place {
         if first == "running" {
             return Place::Running;
         }
+
         let numbers: Vec<u64> = words
             .filter_map(|w| u64::from_str_radix(w.trim_start_matches("0x"), 16).ok())
             .collect();
@@ -285,6 +286,7 @@ mod tests {
             .1
             .split_whitespace()
             .collect();
+
         // These are `arg_start` and `arg_end` in proc_pid_stat(5). No page is larger than 64 KiB.
         let [start, end] = [48, 49].map(|field| fields[field - 3].parse::<usize>().unwrap());
         let start = start & !0xffff;
@@ -300,15 +302,18 @@ mod tests {
             }
             child
         });
+
         let child = nix::unistd::Pid::from_raw(child.join().unwrap());
         let thread = Thread(child.as_raw().try_into().unwrap());
         while procfs::read(thread.0, "cmdline").is_some_and(|line| !line.is_empty()) {
             std::thread::sleep(Duration::from_millis(1));
         }
+
         let is_kernel = thread.is_kernel();
         nix::sys::signal::kill(child, nix::sys::signal::SIGKILL).unwrap();
         nix::sys::wait::waitpid(child, None).unwrap();
         assert!(!is_kernel);
+
         let first = Thread(2);
         assert_eq!(first.is_kernel(), first.runs("kthreadd"));
         let own = Thread(std::process::id());
@@ -370,6 +375,7 @@ mod tests {
             !is_open_file(libc::SYS_fcntl | X32, libc::F_SETLKW)
                 && !is_open_file(libc::SYS_read, libc::F_OFD_SETLKW)
         );
+
         let kernel = Place::parse("0 0x0 0x0 0x0 0x0 0x0 0x0 0x0 0x0");
         assert!(!kernel.locks_open_file() && !kernel.sets_size());
         assert_eq!(Place::parse("running\n"), Place::Running);
@@ -382,11 +388,13 @@ mod tests {
         ] {
             assert_eq!(Place::parse(garbage), Place::Nowhere, "{garbage}");
         }
+
         let writes = |call| Place::parse(line(call, 0)).writes();
         assert!(writes(libc::SYS_pwrite64) && writes(libc::SYS_writev | X32) && writes(4));
         assert!(
             !writes(libc::SYS_io_submit) && !writes(libc::SYS_io_uring_enter) && !kernel.writes()
         );
+
         let renames = |call| Place::parse(line(call, 0)).renames();
         let stats = |call| Place::parse(line(call, 0)).stats();
         assert!(
@@ -401,6 +409,7 @@ mod tests {
                 && !stats(libc::SYS_openat)
                 && !stats(libc::SYS_execve)
         );
+
         let syncs_one = |call| Place::parse(line(call, 0)).syncs_one();
         assert!(
             syncs_one(libc::SYS_syncfs)
@@ -408,6 +417,7 @@ mod tests {
                 && !syncs_one(libc::SYS_sync)
                 && !kernel.syncs_one()
         );
+
         let sets_size = |call| Place::parse(line(call, 0)).sets_size();
         assert!(
             sets_size(libc::SYS_ftruncate) && sets_size(libc::SYS_truncate | X32) && sets_size(194)

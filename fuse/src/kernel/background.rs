@@ -73,6 +73,7 @@ fn open_settings(Device(major, minor): Device) -> io::Result<Vec<File>> {
         FsMountFlags::FSMOUNT_CLOEXEC,
         MountAttrFlags::empty(),
     )?;
+
     // The directory has the kernel's own form of the device number.
     let path = |name| format!("{}/{name}", major << 20 | minor);
     let open = |name| {

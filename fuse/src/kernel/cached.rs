@@ -239,6 +239,7 @@ impl Changing<'_> {
         if !self.cache.is_asked(self.ino) {
             return;
         }
+
         let asked = async {
             loop {
                 let answered = self.cache.answered.notified();
@@ -248,6 +249,7 @@ impl Changing<'_> {
                 answered.await;
             }
         };
+
         // A probe that loses its reply retries.
         let _ = tokio::time::timeout(HELD_MAX, asked).await;
     }
@@ -575,6 +577,7 @@ impl KernelCache {
                 ..Inode::default()
             })
         });
+
         if !was_known || inode.generation != answer.generation {
             if was_known && !answer.looked_up {
                 // Only look-ups give the kernel a generation.
@@ -589,6 +592,7 @@ impl KernelCache {
             inode.set_pages(None);
             inode.set_confirmed(answer.version);
         }
+
         inode.lookups = inode.lookups.saturating_add(u32::from(answer.looked_up));
         inode.is_file = answer.version.is_some();
         *if answer.looked_up {
@@ -597,10 +601,12 @@ impl KernelCache {
             &mut inode.asked_at
         } = self.stamp();
         inode.found = answer.found.unwrap_or(inode.found);
+
         let current = inode.revoked <= start.0;
         inode.processed(answer.thread);
         self.record_owner(inode, answer);
         inode.send(answer, current);
+
         let has_other_pages = answer
             .version
             .is_some_and(|version| inode.has_other_pages(version));
@@ -616,6 +622,7 @@ impl KernelCache {
         } else {
             Duration::ZERO
         };
+
         if !lifetime.is_zero() {
             // If `sent` is set, it is another thread: `processed` has just cleared this one.
             inode.sent = if inode.sent == 0 && answer.thread != 0 {
@@ -625,12 +632,14 @@ impl KernelCache {
             };
             inode.attributes = true;
         }
+
         if inode.lookups == 0 && !was_known {
             // This was not a look-up, but concerns the root, or raced with FORGET. Keep the entry:
             // the root's is never forgotten, and others go with the next FORGET. A stray entry
             // costs some bytes.
             inode.lookups = 1;
         }
+
         self.note(ino, inode);
         lifetime
     }
@@ -713,6 +722,7 @@ impl KernelCache {
         let Some((version, holds)) = replies.asked(thread) else {
             return NextStep::Retry;
         };
+
         let spoiled = accept && replies.give_up();
         let settles = whole && holds;
         let may_be_undone =
@@ -721,12 +731,14 @@ impl KernelCache {
         if may_be_undone {
             return NextStep::Retry;
         }
+
         inode.processed(thread);
         inode.settled |= settles;
         inode.set_confirmed(Some(version));
         if !inode.has_other_pages(version) {
             return NextStep::Done;
         }
+
         Self::begin_purge(inode);
         NextStep::Purge
     }
@@ -802,6 +814,7 @@ impl KernelCache {
         let Some(inode) = shard.get_mut(&ino) else {
             return (None, false);
         };
+
         inode.processed(thread);
         let settled = inode.settled;
         let replies = &mut inode.rest().replies;
@@ -809,6 +822,7 @@ impl KernelCache {
         if let Some(end) = append {
             replies.append(thread, end, settled);
         }
+
         let cached = take(&mut inode.attributes);
         (
             Some(Changing {
@@ -945,14 +959,17 @@ impl KernelCache {
         let Some(inode) = shard.get_mut(&ino) else {
             return;
         };
+
         if inode.lookups != u32::MAX {
             inode.lookups = inode
                 .lookups
                 .saturating_sub(u32::try_from(lookups).unwrap_or(u32::MAX));
         }
+
         if inode.lookups > 0 {
             return self.note(ino, inode);
         }
+
         self.mount_state.vacate(inode.slot);
         let revoked = inode.revoked;
         shard.revoked = shard.revoked.max(revoked);
@@ -998,6 +1015,7 @@ impl KernelCache {
                     .map(|(node, _)| *node),
             );
         }
+
         found
     }
 
@@ -1075,6 +1093,7 @@ impl KernelCache {
         let Some(inode) = shard.revoking(ino, number) else {
             return Forgotten::default();
         };
+
         // Replies that are in flight may be older.
         inode.revoked = number;
         let attributes = take(&mut inode.attributes);
@@ -1116,6 +1135,7 @@ impl KernelCache {
         let Some(inode) = shard.get_mut(&ino).filter(wanted) else {
             return Refresh::Needless;
         };
+
         let asked = self
             .elapsed(inode.asked_at)
             .map_or(Duration::ZERO, |time| ASKS_AGAIN.saturating_sub(time));
@@ -1149,6 +1169,7 @@ impl KernelCache {
                 inode.pages = 0;
                 some.extend((forgotten.attributes || forgotten.pages).then_some((*ino, forgotten)));
             }
+
             drop(shard);
             for (ino, forgotten) in some {
                 act(ino, forgotten);

@@ -317,6 +317,7 @@ impl Invalidator {
                         }
                     })?,
             );
+
             // The thread needs the descriptor until then.
             started.recv().map_err(io::Error::other)?.map_err(|error| {
                 let what = "no thread can ask the kernel (the daemon itself must be able to open \
@@ -325,10 +326,12 @@ impl Invalidator {
             })?;
             Ok::<_, io::Error>(sender)
         };
+
         let urgent = (0..LANES)
             .map(|n| lane(&format!("pulsar-purge-{n}"), Some(n)))
             .collect::<io::Result<_>>()?;
         let casual = lane("pulsar-refresh", None)?;
+
         // The cache owns the descriptor of the mount state, which no lane can close. So its last
         // owner must use the process's table.
         let kept = cache.clone();
@@ -342,6 +345,7 @@ impl Invalidator {
                 let _ = users_gone.recv();
                 drop(kept);
             })?;
+
         let refreshes = Arc::new(Semaphore::new(QUEUE_MAX));
         let recognises = AtomicBool::new(false);
         let greeted = OnceCell::new();
@@ -476,11 +480,13 @@ impl Invalidator {
                 {
                     break;
                 }
+
                 if wait.await.unwrap_or(Err(ProbeError::Now))? {
                     return Ok(());
                 }
                 tokio::time::sleep(ASK_AGAIN).await;
             }
+
             Err(ProbeError::Now)
         };
         if let Err(unseen) = looked.await {
@@ -501,6 +507,7 @@ impl Invalidator {
         {
             return;
         }
+
         let (done, wait) = oneshot::channel();
         if self.urgent[spread(ino, LANES)]
             .send(Job::Retire(ino, generation, done))
@@ -525,6 +532,7 @@ impl Invalidator {
                     .then_some(wait),
             );
         }
+
         for wait in waits {
             let _ = wait.await;
         }
@@ -564,9 +572,11 @@ impl Invalidator {
             if lane.send(Job::Renew(renewal, done)).await.is_err() {
                 break;
             }
+
             if wait.await.unwrap_or(Err(ProbeError::Now))? {
                 break;
             }
+
             if row >= SHOWN_AFTER
                 && !for_read
                 && row % SHOWN_AFTER == 0
@@ -578,6 +588,7 @@ impl Invalidator {
                 );
                 return Err(ProbeError::Now);
             }
+
             if row >= ROWS_MAX && !self.cache.is_changing(ino) {
                 tracing::debug!(
                     ino,
@@ -587,6 +598,7 @@ impl Invalidator {
             }
             tokio::time::sleep(ASK_AGAIN).await;
         }
+
         Ok(())
     }
 
@@ -626,6 +638,7 @@ impl Invalidator {
                 {
                     return;
                 }
+
                 match wait.await {
                     Ok(Refresh::Later(wait)) => tokio::time::sleep(wait).await,
                     Ok(Refresh::Now | Refresh::Needless) => drop(inodes.pop()),
@@ -711,6 +724,7 @@ impl Lane {
         else {
             return Ok(true);
         };
+
         let _held = self.cache.hold(ino);
         for _ in 0..ASKED_MAX {
             let seen = self.probe.ask(ino, generation)?;
@@ -723,6 +737,7 @@ impl Lane {
             }
             std::thread::yield_now();
         }
+
         Ok(false)
     }
 
@@ -742,6 +757,7 @@ impl Lane {
             let Some(generation) = self.cache.generation(ino).filter(|_| is_behind || again) else {
                 return Ok(true);
             };
+
             let seen = self.probe.ask(ino, generation)?;
             let has_all = seen.has == seen.sent;
             let is_longer = seen.has.size > seen.sent.size && self.cache.is_changing(ino);
@@ -766,8 +782,10 @@ impl Lane {
                         .processed_by_ended(ino, |thread| !Thread(thread).exists()),
                 }
             }
+
             std::thread::yield_now();
         }
+
         Ok(false)
     }
 
@@ -812,6 +830,7 @@ mod tests {
             Handle::current(),
         )
         .unwrap();
+
         let notifier = Notifier::new(&invalidator, Arc::default());
         let (end, ended) = std::sync::mpsc::channel::<()>();
         let (begin, begun) = oneshot::channel();
@@ -821,6 +840,7 @@ mod tests {
             _ = begun => {}
         }
         drop((invalidator, notifier));
+
         // The lanes end meanwhile, so that only the job still uses the cache.
         tokio::time::sleep(Duration::from_millis(100)).await;
         drop(end);

@@ -201,6 +201,7 @@ impl Names {
             // The kernel may process the older reply last.
             until = until.max(old.until);
         }
+
         self.insert(
             place,
             Record {
@@ -228,12 +229,14 @@ impl Names {
         if is_suspect || record.target == Target::MISSING {
             within.suspects.insert(name.clone());
         }
+
         if record.target != Target::MISSING {
             self.places
                 .entry(node)
                 .or_default()
                 .push((directory, name.clone()));
         }
+
         within.sweep_at = Some(
             within
                 .sweep_at
@@ -347,6 +350,7 @@ impl Names {
         for (directory, name) in all {
             self.remove(directory, &name);
         }
+
         self.directories.remove(&node);
     }
 
@@ -360,6 +364,7 @@ impl Names {
                     .iter()
                     .filter(|(_, record)| record.until <= now);
                 expired.extend(old.map(|(name, _)| (*directory, name.clone())));
+
                 let next = within
                     .records
                     .values()
@@ -378,6 +383,7 @@ impl Names {
         for (directory, name) in expired {
             self.remove(directory, &name);
         }
+
         self.places.shrink_to(4 * self.places.len());
         self.directories.shrink_to(4 * self.directories.len());
     }

@@ -57,6 +57,7 @@ pub(crate) fn use_own_fds(device: RawFd) -> io::Result<OwnedFd> {
             && fd != own.as_raw_fd()
             && (to.is_absolute() || is_channel(to.as_os_str().as_bytes()))
     };
+
     for fd in linux::procfs::descriptors()?
         .into_iter()
         .filter(|fd| is_others(*fd))
@@ -65,5 +66,6 @@ pub(crate) fn use_own_fds(device: RawFd) -> io::Result<OwnedFd> {
         // owner is in another thread, and uses the table of the process.
         drop(unsafe { OwnedFd::from_raw_fd(fd) });
     }
+
     Ok(own)
 }

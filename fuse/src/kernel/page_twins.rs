@@ -166,6 +166,7 @@ impl Twins {
         if len == 0 {
             return;
         }
+
         self.used.store(true, Ordering::SeqCst);
         let Pages { pages, of, max } = &mut *self.pages.lock();
         let file = of.entry(ino).or_default();
@@ -177,6 +178,7 @@ impl Twins {
                 Some(_) => old.as_ref().map_or(0, |old| old.written_by),
                 None => self.next_event(),
             };
+
             // A copy, because a block may be part of a larger buffer, and would keep all of it.
             let now = Bytes::copy_from_slice(&bytes.piece(at, PAGE));
             // The data that is read now may have been written back before, and not be durable yet.
@@ -185,6 +187,7 @@ impl Twins {
                     .clone()
                     .or_else(|| read.is_none().then(|| old.twin.bytes.clone()))
             });
+
             // If data was lost after this request began, the request has written none of it again,
             // or has read it before the loss.
             let lost = before.clone().filter(|_| file.lost_by > began.0);
@@ -208,11 +211,13 @@ impl Twins {
                     truncated_by,
                 },
             );
+
             file.pages.insert(page);
             if read.is_none() {
                 file.unsure.insert(page);
             }
         }
+
         while pages.len() > *max {
             let Some(((ino, page), _)) = pages.pop_lru() else {
                 break;
@@ -244,6 +249,7 @@ impl Twins {
                 ..page.twin.clone()
             })
         };
+
         (offset / PAGE..(offset + len).div_ceil(PAGE))
             .map(twin)
             .collect()
@@ -255,6 +261,7 @@ impl Twins {
         let Some(file) = of.get(&ino).filter(|_| from < to) else {
             return;
         };
+
         for page in file.pages.range(from / PAGE..to.div_ceil(PAGE)) {
             if let Some(Page { twin, .. }) = pages.peek_mut(&(ino, *page)) {
                 let begin = page * PAGE;
@@ -271,10 +278,12 @@ impl Twins {
         if !self.used.load(Ordering::SeqCst) {
             return;
         }
+
         let Pages { pages, of, .. } = &mut *self.pages.lock();
         let Some(file) = of.get_mut(&ino).filter(|file| file.version <= sent.version) else {
             return;
         };
+
         file.version = sent.version;
         let zeroed_until = (sent.size + 1).next_multiple_of(self.kernel_page);
         for page in sent.size / PAGE..zeroed_until / PAGE {
@@ -392,6 +401,7 @@ mod tests {
             [None, twin(0)],
             "only the newest ones"
         );
+
         twins.forget(8, || true);
         assert!(twins.has(8));
         twins.forget(8, || false);
@@ -409,31 +419,37 @@ mod tests {
                 .lost
                 .map(|lost| lost[0])
         };
+
         read(&twins, 7, 0, PAGE, 1, &page(1));
         twins.lose(7);
         assert_eq!(lost(), None, "nothing was written");
         write(&twins, 0, &page(2));
+
         let began = twins.begin();
         write(&twins, 0, &page(3));
         twins.durable(began, 7);
         assert_eq!(lost(), None);
+
         twins.lose(7);
         assert_eq!(
             lost(),
             Some(1),
             "the second time it may not have been durable"
         );
+
         write(&twins, 0, &page(3));
         assert_eq!(lost(), None, "it is written again");
         twins.durable(twins.begin(), 7);
         twins.lose(7);
         assert_eq!(lost(), None, "and durable");
+
         // The kernel reads what it has written back.
         write(&twins, 0, &page(4));
         read(&twins, 7, 0, PAGE, 5, &page(4));
         let began = twins.begin();
         twins.lose(7);
         assert_eq!(lost(), Some(3));
+
         // Written back by a request that began before the loss.
         twins.written(began, 7, 0, PAGE, &Payload::new(0, &page(5)));
         assert_eq!(lost(), Some(3));
@@ -447,6 +463,7 @@ mod tests {
         read(&twins, 7, 0, 3 * PAGE, 1, &[1; 3 * BLOCK_SIZE]);
         twins.zero(7, 100, 2 * PAGE + 5);
         twins.zero(8, 0, PAGE);
+
         let right = [
             vec![1; 100],
             vec![0; 2 * BLOCK_SIZE - 95],
@@ -476,6 +493,7 @@ mod tests {
                 size: PAGE + 9,
             },
         );
+
         let truncations = twins
             .of(7, 0, 5 * PAGE)
             .into_iter()
@@ -502,6 +520,7 @@ mod tests {
                 .map(|twin| twin.truncated_at)
                 .collect::<Vec<_>>()
         };
+
         let truncated_at = |version, size| {
             twins.truncate(7, Data { version, size });
             truncations()
@@ -513,6 +532,7 @@ mod tests {
             [WHOLE, WHOLE],
             "this node truncated the file"
         );
+
         twins.share(Some(7));
         assert_eq!(truncations(), [WHOLE, 9]);
         assert_eq!(
@@ -525,12 +545,14 @@ mod tests {
             [WHOLE, 9],
             "the kernel ignores an older size"
         );
+
         // The write-back races with the new size, so the kernel may still zero the rest afterwards.
         let began = twins.begin();
         assert_eq!(truncated_at(9, 5), [5, 9]);
         twins.share(None);
         twins.written(began, 7, 0, PAGE, &Payload::new(0, &page(1)));
         assert_eq!(truncations(), [5, 9]);
+
         read_all(10);
         twins.share(Some(7));
         assert_eq!(

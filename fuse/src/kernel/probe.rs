@@ -181,6 +181,7 @@ fn open_inode(root: &OwnedFd, ino: u64, generation: u64) -> nix::Result<OwnedFd>
         ino_low: u32,
         generation: u32,
     }
+
     const FILEID_INO64_GEN: i32 = 0x81;
     let ino_high = (ino >> 32) as u32;
     let ino_low = ino as u32;
@@ -192,6 +193,7 @@ fn open_inode(root: &OwnedFd, ino: u64, generation: u64) -> nix::Result<OwnedFd>
         ino_low,
         generation,
     };
+
     // SAFETY: the handle has the layout of `struct file_handle`, contains its own length, and
     // outlives the call, which only reads it.
     let fd = unsafe {
@@ -203,6 +205,7 @@ fn open_inode(root: &OwnedFd, ino: u64, generation: u64) -> nix::Result<OwnedFd>
         )
     };
     let fd = Errno::result(fd)?;
+
     // SAFETY: the kernel has just made this descriptor for us, and nobody else knows its number.
     Ok(unsafe { OwnedFd::from_raw_fd(fd as i32) })
 }
@@ -211,6 +214,7 @@ fn statx(fd: &impl AsFd, sync: i32) -> nix::Result<(Device, State)> {
     const WANTED: u32 = libc::STATX_SIZE | libc::STATX_MTIME | libc::STATX_CTIME;
     let mut found = MaybeUninit::<libc::statx>::uninit();
     let fd = fd.as_fd().as_raw_fd();
+
     // SAFETY: the path is an empty C string, and the kernel writes no more than a `struct statx`.
     let done = unsafe {
         libc::statx(
@@ -222,6 +226,7 @@ fn statx(fd: &impl AsFd, sync: i32) -> nix::Result<(Device, State)> {
         )
     };
     Errno::result(done)?;
+
     // SAFETY: the call succeeded, so it is filled in.
     let found = unsafe { found.assume_init() };
     let time = |t: libc::statx_timestamp| (t.tv_sec, t.tv_nsec);

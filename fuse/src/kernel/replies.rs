@@ -130,6 +130,7 @@ impl RepliesInFlight {
                 Kind::Directory | Kind::Asked { .. } => {}
             }
         }
+
         self.sent.reserve_exact(1);
         self.sent.push(Sent {
             thread,
@@ -264,6 +265,7 @@ mod tests {
                 && !u.processed(2).settled
         );
         assert!(u.is_empty());
+
         u.send(1, Kind::Directory, true);
         u.revoke();
         assert!(!u.processed(1).settled);
@@ -282,15 +284,18 @@ mod tests {
         u.send(2, Kind::Asked { version: 8 }, true);
         assert!(u.may_undo(of(8)) && !u.may_undo(of(7)) && !u.may_unsettle());
         assert_eq!((u.asked(2), u.asked(1)), (Some((8, true)), None));
+
         u.revoke();
         assert!(u.may_unsettle(), "the mode may have changed since");
         u.processed(1);
         assert!(!u.may_undo(of(8)) && !u.may_unsettle());
+
         u.send(1, Kind::Forced { version: 7 }, true);
         u.processed_by_ended(|thread| thread == 3);
         assert!(u.may_undo(of(8)));
         u.processed_by_ended(|thread| thread == 1);
         assert!(!u.may_undo(of(8)));
+
         u.send(1, Kind::Forced { version: 7 }, true);
         u.give_up();
         assert!(!u.may_undo(of(8)));
@@ -321,8 +326,10 @@ mod tests {
         u.begin_change();
         u.append(1, 12, true);
         assert!(!u.may_undo(of(10)), "the kernel expects the correct end");
+
         u.revoke();
         assert!(u.may_undo(of(10)) && !u.may_undo(of(12)));
+
         // The data went to where the file ended at that time.
         u.reach(
             1,
@@ -339,6 +346,7 @@ mod tests {
             },
         );
         assert!(u.may_undo(of(7)));
+
         u.processed(1);
         assert!(!u.may_undo(of(7)));
         u.begin_change();
@@ -365,6 +373,7 @@ mod tests {
         u.begin_change();
         u.end_change(1, zeros);
         assert!(u.may_undo(of) && u.processed(1).spoiled && !u.may_undo(of));
+
         u.reach(1, zeros);
         assert!(
             !u.processed_by_ended(|thread| thread == 2)
@@ -389,12 +398,14 @@ mod tests {
         u.send(1, Kind::Directory, false);
         fill(&mut u);
         assert!(!u.may_undo(of));
+
         u.send(1, Kind::Forced { version: 7 }, true);
         fill(&mut u);
         u.send(20, Kind::Directory, false);
         u.send(21, Kind::Directory, false);
         assert!(u.may_undo(of) && u.may_unsettle());
         assert!(!u.give_up() && !u.may_undo(of));
+
         // However many writes fall off the list, those within the file undo nothing.
         let write = |u: &mut RepliesInFlight, end| {
             for thread in 1..=20 {

@@ -96,6 +96,7 @@ impl Greeting {
         let mut kernel = File::from(kernel);
         let unread = Device::new(socket.try_clone()?);
         let readers = config.n_threads.unwrap_or(1);
+
         kernel.write_all(&self.encode())?;
         let session = Session::from_fd(fs, socket, SessionACL::All, config)?;
         let _reply = kernel.read(&mut [0; REPLY_BYTES])?;
@@ -154,12 +155,14 @@ impl Replay {
                 std::thread::sleep(POLL);
             }
         }
+
         // SAFETY: both descriptors are open, and the session keeps owning its number. Each call of
         // its threads reaches either the socket or the kernel.
         Errno::result(unsafe { libc::dup3(fuse.as_raw_fd(), number, libc::O_CLOEXEC) })?;
         // A thread that waits for the socket notices the change only after another request.
         (0..readers).try_for_each(|_| kernel.write_all(&Unanswered::nothing().encode()))?;
         drop(unread);
+
         // The socket ends with the last call that uses it, so no reply stays behind.
         let mut reply = [0; REPLY_BYTES];
         loop {

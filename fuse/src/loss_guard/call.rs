@@ -46,6 +46,7 @@ impl Call {
         if self.calm.is_some() && self.calm == self.loss_guard.calm_since() {
             return false;
         }
+
         let is_late = match self.source {
             // An asynchronous write can outlive its thread, and arrive when that is gone.
             Source::Thread(thread) | Source::Synchronous(thread) => thread.fate() != Fate::Alive,
@@ -58,6 +59,7 @@ impl Call {
             // The kernel sends only some of a dead program's requests at a time.
             self.loss_guard.stay_wary();
         }
+
         is_late
     }
 }
@@ -96,6 +98,7 @@ impl Author for Call {
             .collect();
         others.sort_unstable();
         others.dedup();
+
         let (outdates, mut pending) = (*self.outdates.lock(), self.loss_guard.pending.lock());
         for actor in &self.actors {
             let seen = outdates.map(|(ino, generation)| Seen {
@@ -146,6 +149,7 @@ impl LossGuard {
                 .map(|(mapper, _)| Thread(mapper.process))
                 .collect(),
         };
+
         let mut actors: SmallVec<[Arc<Actor>; 1]> = SmallVec::new();
         for thread in threads {
             actors.push(self.actor(thread).await);
@@ -153,10 +157,12 @@ impl LossGuard {
         if actors.is_empty() {
             actors.push(self.actor(Thread(0)).await);
         }
+
         // A page waits for no look, because its file can have very many.
         if !matches!(source, Source::Mappings) && self.losses().blocks_caller(&actors[0]) {
             Box::pin(self.look()).await;
         }
+
         let outdates = Mutex::new(generation.map(|generation| (ino, generation)));
         let call = Call {
             loss_guard: self.clone(),

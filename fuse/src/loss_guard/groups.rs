@@ -22,9 +22,11 @@ impl RefusedGroups {
         if self.paths.get(&actor.program) == actor.control_group.as_ref() {
             return;
         }
+
         if self.paths.len() >= GROUPS_MAX {
             self.paths.clear();
         }
+
         // In a group of version 1, a program is a session. The kernel uses its id again.
         match actor
             .control_group

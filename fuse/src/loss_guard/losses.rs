@@ -136,6 +136,7 @@ impl Losses {
                 self.open.insert(handle, (Ino(node), Program::UNKNOWN));
             }
         }
+
         for &fact in facts {
             match fact {
                 Fact::Holder { handle, .. }
@@ -171,6 +172,7 @@ impl Losses {
                 _ => {}
             }
         }
+
         for &fact in facts {
             if let Fact::LostLocks { node, last } = fact {
                 self.spoil_handles(|ino, handle| ino.0 == node && handles::number(handle) <= last);
@@ -250,6 +252,7 @@ impl Losses {
                 _ => {}
             }
         }
+
         for &fact in facts {
             if let Fact::Failed { handle } = fact
                 && let Some(&(ino, program)) = self.open.get(&handle)
@@ -260,6 +263,7 @@ impl Losses {
                 self.interrupted.insert((ino, program));
             }
         }
+
         // A database depends on the name of its file as well. And an older daemon has not noted
         // which files have new contents.
         for (ino, ..) in
@@ -267,6 +271,7 @@ impl Losses {
         {
             files.entry(ino).or_default();
         }
+
         self.spoil(&files, at);
         files.into_keys().collect()
     }
@@ -336,6 +341,7 @@ impl Losses {
     pub(crate) fn owe(&mut self, files: &BTreeSet<Ino>) {
         self.are_acknowledged = false;
         self.afresh.retain(|(ino, _)| !files.contains(ino));
+
         // The write's own error has told these of the loss.
         self.afresh.extend(
             self.interrupted
@@ -343,6 +349,7 @@ impl Losses {
                 .filter(|(ino, _)| files.contains(ino)),
         );
         self.interrupted.retain(|(ino, _)| !files.contains(ino));
+
         for (_, handle, _) in
             self.handles(|ino, handle| handles::is_direct(handle) && files.contains(&ino))
         {
@@ -429,6 +436,7 @@ impl Losses {
             let control_group = actor.control_group.as_deref();
             tracing::warn!(process, control_group, %ino, "a process cannot read a file that has lost data; see 'pulsar losses'");
         }
+
         if !programs.is_empty() {
             self.groups.refuse_actor(actor);
         }
@@ -481,6 +489,7 @@ impl Losses {
                 .1
                 .insert(actor.process);
         }
+
         let is_refused =
             self.processes.remove(&actor.process).is_some() || lock.is_some() || session.is_some();
         if is_refused {
@@ -511,6 +520,7 @@ impl Losses {
         };
         let must_go = living().any(|mapper| self.lost_lock(mapper).is_some())
             || living().next().is_some() && are_all_blocked();
+
         must_go
             && living()
                 .filter(|mapper| self.refuses_change(mapper, &now))
@@ -544,6 +554,7 @@ impl Losses {
                 self.refused.contains(&(reason, program)),
             )
         });
+
         let sessions = self.sessions.iter().map(|(session, (_, ino))| {
             (
                 Subject::Program((*session).into()),
@@ -552,6 +563,7 @@ impl Losses {
                 self.errors.contains_key(session),
             )
         });
+
         let processes = self.processes.iter().map(|(pid, (_, ino))| {
             (
                 Subject::Process(*pid),
@@ -597,6 +609,7 @@ impl Losses {
         else {
             return;
         };
+
         for (process, _) in members
             .iter()
             .filter(|(process, started)| *started <= at && !told.contains(process))
@@ -634,6 +647,7 @@ impl Losses {
             .retain(|process, (at, _)| lives(Subject::Process(process), at));
         self.errors
             .retain(|session, _| self.sessions.contains_key(session));
+
         let subjects = self.subjects();
         self.refused.retain(|(reason, program)| {
             subjects.contains_key(&(Subject::Program(*program), *reason))

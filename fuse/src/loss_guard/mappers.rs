@@ -138,6 +138,7 @@ mod tests {
             handle: 1,
             process: 1,
         };
+
         for process in 0..2 * PER_FILE_MAX as u32 {
             mappers.add(
                 Mapper {
@@ -148,6 +149,7 @@ mod tests {
                 0,
             )
         }
+
         for deaths in [3, 4] {
             mappers.add(other, deaths);
         }
@@ -155,6 +157,7 @@ mod tests {
             (mappers.of(7).count(), mappers.of(8).collect()),
             (PER_FILE_MAX, vec![(other, 3)])
         );
+
         mappers.released(7, 2);
         assert_eq!(
             (mappers.all(), mount_state.facts()),

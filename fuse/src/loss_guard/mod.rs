@@ -285,6 +285,7 @@ impl LossGuard {
         if mappers.of(ino.0).next().is_none() {
             return;
         }
+
         if mappers
             .verdicts
             .get(&ino.0)
@@ -293,6 +294,7 @@ impl LossGuard {
             let is_unchanged = mappers.stamps.get(&ino.0) == Some(&changed);
             mappers.verdicts.insert(ino.0, (deaths, is_unchanged));
         }
+
         // If the daemon crashes while it drops pages, the next one must drop the rest.
         if mappers.verdicts[&ino.0].1
             || self.calm_since().is_some()
@@ -326,6 +328,7 @@ impl LossGuard {
             .iter()
             .map(|(mapper, came)| (Thread(mapper.process).fate(), *came < deaths))
             .collect();
+
         // A process waits for its pages while it exits. Before Linux 6.16 it does not, if it has
         // closed the file.
         fates.contains(&(Fate::Killed, true))
@@ -375,6 +378,7 @@ impl LossGuard {
             if stuck().is_zero() {
                 self.calm_down();
             }
+
             if round % SURVEY_ROUNDS == 0 {
                 self.actors.forget();
                 if self.losses().has_subjects()

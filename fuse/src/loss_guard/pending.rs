@@ -50,6 +50,7 @@ impl Change {
             session: session.0,
             at: u64::MAX,
         });
+
         // A crash between two facts must not leave a blocked session without a loss.
         unsaved.chain(author).chain(self.seen.map(Fact::Seen))
     }
@@ -88,6 +89,7 @@ impl Pending {
             *newest = mark.max(*newest);
             return;
         }
+
         for fact in change.facts() {
             let count = self.facts.entry(fact).or_default();
             *count += 1;
@@ -97,6 +99,7 @@ impl Pending {
                 }
             }
         }
+
         self.by_others
             .extend(change.others.iter().map(|other| (*other, change.clone())));
         self.changes.insert(change, mark);
@@ -283,6 +286,7 @@ mod tests {
         for mark in 11..20 {
             pending.add(change(2, &[]), CommitMark(mark));
         }
+
         pending.saved(DIR, CommitMark(9));
         assert_eq!(
             (
@@ -292,6 +296,7 @@ mod tests {
             ),
             ([1, 2].into(), 2, vec![DIR])
         );
+
         pending.saved(DIR, CommitMark(18));
         assert_eq!(authors(&mount_state), [2].into());
         pending.saved(DIR, CommitMark(19));
@@ -311,8 +316,10 @@ mod tests {
             [5, 8],
             "the second name came after its fsync began"
         );
+
         pending.synced(Ino(8), CommitMark(11));
         assert_eq!(mount_state.facts(), []);
+
         // A removal, and then a new name.
         pending.add(change(1, &[7]), CommitMark(12));
         pending.add(change(1, &[9]), CommitMark(13));

@@ -36,6 +36,7 @@ impl LossGuard {
             let losses = self.losses();
             (losses.expired(now), losses.subjects())
         };
+
         // One census can miss a process that forks and exits.
         let [mut census, mut second] = [Census::default(), Census::default()];
         let known = std::mem::take(elders);
@@ -57,6 +58,7 @@ impl LossGuard {
             };
             since.insert(subject, started);
         }
+
         for session in expired {
             let members = census
                 .members(session.into())
@@ -67,6 +69,7 @@ impl LossGuard {
                 self.losses().expire(session, &members);
             }
         }
+
         if !census.has_failed && !second.has_failed {
             self.losses().tidy(&since, now);
         }
@@ -102,6 +105,7 @@ impl LossGuard {
                     }),
             );
         }
+
         all
     }
 }

@@ -79,12 +79,14 @@ impl Mount {
             Arc::new(|_| false),
         ));
         let handles = Handles::new(mount_state.clone());
+
         handles.restore(None, &facts);
         loss_guard.restore(&facts);
         loss_guard.undo(&facts, Ticks::now());
         for fact in facts.into_iter().filter(|fact| fact.is_pending()) {
             mount_state.erase(fact);
         }
+
         Mount {
             loss_guard,
             mount_state,
@@ -177,6 +179,7 @@ async fn a_loss_blocks_only_its_authors() {
     let careless = Running::start();
     let unknown = Source::Thread(Thread(0));
     assert!(passes(&loss_guard, careful.source()).await);
+
     loss_guard.synced(FILE, CommitMark(1));
     assert!(passes(&loss_guard, Source::Synchronous(careful.thread())).await);
     touch(&loss_guard, careless.source(), None).await;
@@ -232,10 +235,12 @@ async fn blocking_ends_after_its_first_error() {
     let program = Running::script("fork or ready");
     let sleeper = Source::Thread(program.1);
     assert!(passes(&loss_guard, program.source()).await);
+
     loss_guard.cut_off();
     assert!(!passes(&loss_guard, program.source()).await);
     loss_guard.survey_after(Ticks(BLOCKED_TIME.0 / 10));
     assert!(!passes(&loss_guard, program.source()).await);
+
     loss_guard.survey_after(BLOCKED_TIME);
     let loss_guard = after_crash(&loss_guard);
     assert!(passes(&loss_guard, program.source()).await);
@@ -263,12 +268,14 @@ async fn a_loss_spoils_its_file_for_witnesses() {
             loss_guard.open(stranger.thread(), FILE, O_RDONLY).await,
         );
         assert!(passes(&loss_guard, writer.source()).await);
+
         loss_guard.close(FILE, read);
         if crashes {
             loss_guard = after_crash(&loss_guard);
         } else {
             loss_guard.cut_off();
         }
+
         assert!(
             loss_guard.is_spoiled(FILE.0, both)
                 && !loss_guard.is_spoiled(FILE.0, log)
@@ -278,6 +285,7 @@ async fn a_loss_spoils_its_file_for_witnesses() {
             !loss_guard.reads(stranger.thread()).await,
             "it could share memory with the idle program"
         );
+
         loss_guard.close(FILE, both);
         let loss_guard = after_crash(&loss_guard);
         loss_guard.survey_after(Ticks(1000 * BLOCKED_TIME.0));
@@ -298,6 +306,7 @@ async fn a_loss_spoils_its_file_for_witnesses() {
                 !reads
             );
         }
+
         assert!(
             loss_guard
                 .may_read(
@@ -376,6 +385,7 @@ fn a_restarted_service_is_no_witness() {
         program,
         at: Ticks(50),
     }]);
+
     let stays = [50, 51].map(|since| {
         loss_guard.losses().tidy(
             &[(Subject::Program(program), Some(Ticks(since)))].into(),
@@ -394,18 +404,21 @@ async fn a_lost_lock_blocks_until_its_close() {
     let waiter = Running::start();
     let locked = loss_guard.open(job.thread(), OTHER, O_RDONLY).await;
     let waiting = loss_guard.open(waiter.thread(), OTHER, O_WRONLY).await;
+
     // The process that took the lock has ended, as `flock 9` does.
     let loss_guard = after_crash(&loss_guard);
     loss_guard.lose_locks(&[OTHER].into(), &[(locked, LostLock::new(OTHER, 0))]);
     let loss_guard = after_crash(&loss_guard);
     assert!(!passes(&loss_guard, job.source()).await && passes(&loss_guard, waiter.source()).await);
     assert!(loss_guard.is_spoiled(OTHER.0, locked) && loss_guard.is_spoiled(OTHER.0, waiting));
+
     loss_guard.survey_after(Ticks(2 * BLOCKED_TIME.0));
     assert!(!passes(&loss_guard, job.source()).await);
     assert_eq!(
         loss_guard.reasons(),
         [(job.0.id(), BlockReason::LostLock, Some(OTHER), true)]
     );
+
     let again = loss_guard.open(job.thread(), OTHER, O_RDWR).await;
     loss_guard.close(OTHER, locked);
     assert!(passes(&loss_guard, job.source()).await && !loss_guard.is_spoiled(OTHER.0, again));
@@ -425,6 +438,7 @@ async fn a_free_user_keeps_the_pages() {
         ino: OTHER,
     }]);
     assert!(passes(&loss_guard, Source::Mappings).await);
+
     loss_guard.close(FILE, shared);
     assert!(!passes(&loss_guard, Source::Mappings).await);
     assert_eq!(
@@ -443,6 +457,7 @@ async fn handles_of_a_retired_generation_fail() {
     let old = loss_guard.open(nobody, FILE, O_RDWR).await;
     let other = loss_guard.open(nobody, OTHER, O_RDWR).await;
     loss_guard.drop_pages(FILE, 0);
+
     let last = loss_guard.handles.last_opened();
     let new = loss_guard.open(nobody, FILE, O_RDWR).await;
     loss_guard.retire(FILE, last);
@@ -455,12 +470,14 @@ async fn handles_of_a_retired_generation_fail() {
         loss_guard.reads(nobody).await,
         "the new file has lost nothing"
     );
+
     loss_guard.lose_locks(&[FILE].into(), &[]);
     loss_guard.retire(FILE, last);
     assert!(
         loss_guard.is_spoiled(FILE.0, new),
         "a late retirement undoes no loss"
     );
+
     for handle in [old, new] {
         loss_guard.close(FILE, handle);
     }
@@ -478,12 +495,14 @@ async fn each_writer_gets_one_loss_report() {
     for _ in 0..2 {
         loss_guard.losses().owe(&[FILE].into());
     }
+
     let later = loss_guard.open(nobody, FILE, O_WRONLY).await;
     let sent = |handle: FileHandle| loss_guard.losses().owed.remove(&handle.0).is_some();
     assert_eq!(
         [reader, one, one, later, other, two, two].map(sent),
         [false, true, false, false, false, true, false]
     );
+
     loss_guard.losses().owe(&[FILE].into());
     loss_guard.close(FILE, one);
     assert_eq!([one, two, later].map(sent), [false, true, true]);
@@ -510,6 +529,7 @@ async fn an_older_mount_state_keeps_its_losses() {
     for words in open.into_iter().chain(lost) {
         mount_state.note(Fact::decode(words).unwrap());
     }
+
     let loss_guard = after_crash(&Mount::with(mount_state));
     let spoiled = [(OTHER, unlocked), (OTHER, later), (FILE, both)]
         .map(|(ino, handle)| loss_guard.is_spoiled(ino.0, FileHandle(handle)));
@@ -546,6 +566,7 @@ async fn only_a_death_stops_killed_programs() {
                     loss_guard.declared_dead();
                 }
             });
+
             assert_eq!(
                 changed.await.is_err(),
                 is_killed && is_declared_dead,
@@ -565,12 +586,14 @@ async fn a_survivor_keeps_an_unchanged_file() {
         for program in [&killed, &survivor] {
             loss_guard.mapped(FILE.0, 1, program.thread());
         }
+
         loss_guard.stamp(FILE, time(5));
         let loss_guard = after_crash(&loss_guard);
         // The second time is that of this node's own write.
         for seconds in [changed, 7] {
             loss_guard.stamp(FILE, time(seconds));
         }
+
         let _survivor = Some(survivor).filter(|_| survives);
         drop(killed);
         assert_eq!(
@@ -596,6 +619,7 @@ async fn stores_after_the_return_outlive_a_kill() {
     let old = Running::start();
     let new = Running::start();
     loss_guard.mapped(FILE.0, 1, old.thread());
+
     let loss_guard = after_crash(&loss_guard);
     loss_guard.mapped(FILE.0 + 1, 2, new.thread());
     drop((old, new));
@@ -603,6 +627,7 @@ async fn stores_after_the_return_outlive_a_kill() {
         !passes(&loss_guard, Source::Mappings).await
             && !loss_guard.has_dead_mapper(Ino(FILE.0 + 1))
     );
+
     for _ in 0..=WARY_ROUNDS {
         loss_guard.calm_down();
     }
@@ -626,6 +651,7 @@ fn refused_services_are_known_after_their_end() {
     };
     let refused = || Vec::from_iter(loss_guard.losses().groups.take());
     let handle = loss_guard.handles.open(FILE.0, true, O_RDWR);
+
     loss_guard.opened(FILE, handle, &actor);
     loss_guard.undo(
         &[
@@ -638,6 +664,7 @@ fn refused_services_are_known_after_their_end() {
         ],
         Ticks::now(),
     );
+
     assert!(refused().is_empty());
     assert!(loss_guard.is_spoiled(FILE.0, handle) && refused() == [path]);
     assert!(loss_guard.losses().refuses_open(&actor, FILE, GENERATION) && refused() == [path]);
@@ -660,11 +687,13 @@ fn only_a_fresh_run_escapes_the_report() {
             is_replaced: false,
         })
     };
+
     loss_guard.undo(&[seen(&db), seen(&reader)], Ticks(1));
     let mut losses = loss_guard.losses();
     losses.reports.insert(FILE, Report::default());
     let restarted = |actor: &Actor| [(Subject::Program(actor.program), Some(Ticks(2)))].into();
     assert!(!losses.starts_afresh(&db, FILE));
+
     losses.tidy(&restarted(&db), Ticks(3));
     assert!(
         !losses.starts_afresh(&db, FILE),
@@ -693,6 +722,7 @@ fn a_failed_synchronous_write_counts_as_report() {
         );
         mount.losses().owe(&[FILE].into());
         assert_eq!(mount.losses().starts_afresh(&service, FILE), is_spared);
+
         mount.losses().owe(&[FILE].into());
         assert!(
             !mount.losses().starts_afresh(&service, FILE),
@@ -711,12 +741,14 @@ async fn a_drivers_loss_alarms_nobody() {
         for author in authors {
             assert!(passes(&mount, author.source()).await);
         }
+
         // Its `fsync` must still fail.
         assert!(mount.pending.lock().has_changed(FILE));
         assert_eq!(
             Vec::from_iter(mount.mount_state.unsaved().into_keys().map(Ino)),
             reported
         );
+
         let successor = loss_guard();
         successor.inherit_loss(&mount.mount_state.facts());
         mount

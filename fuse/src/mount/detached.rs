@@ -45,6 +45,7 @@ pub(super) fn create(source: &str, options: &MountOptions) -> io::Result<(OwnedF
     if options.is_for_old_daemon || labels_root || linux::kernel_version() < Some(KERNEL_MIN) {
         return Err(io::ErrorKind::Unsupported.into());
     }
+
     let fuse = open_fuse()?;
     let data = data(&fuse, options);
     let numbered = with_number(source, |device| {
@@ -68,6 +69,7 @@ fn configure(kind: &str, source: &str, data: &str, options: &MountOptions) -> io
             None => fsconfig_set_flag(&context, option)?,
         }
     }
+
     fsconfig_create(&context)?;
     Ok(fsmount(
         &context,
@@ -109,6 +111,7 @@ impl Detached {
             })?,
             copied => copied?,
         };
+
         Ok(Child {
             hidden: self.0,
             mount,

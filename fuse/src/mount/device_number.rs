@@ -102,17 +102,20 @@ pub(crate) fn claim(name: &str) -> io::Result<Numbered> {
             "the kernel is too old to serve a mount of a block device",
         ));
     }
+
     if std::fs::metadata("/proc/thread-self/ns/mnt")?.ino() != FIRST_NAMESPACE {
         return Err(io::Error::new(
             io::ErrorKind::Unsupported,
             "this is a mount namespace that may end",
         ));
     }
+
     let control = control()?;
     // Without a backing file anybody could take the device.
     let label = CString::new(format!("pulsarfs:{name}")).map_err(io::Error::other)?;
     let backing = memfd_create(label.as_c_str(), MFdFlags::MFD_CLOEXEC)?;
     fallocate(&backing, FallocateFlags::empty(), 0, BLOCK_BYTES.into())?;
+
     let configuration = Configuration {
         fd: u32::try_from(backing.as_raw_fd()).map_err(io::Error::other)?,
         block_size: BLOCK_BYTES,
@@ -124,6 +127,7 @@ pub(crate) fn claim(name: &str) -> io::Result<Numbered> {
         init: [0; 2],
         reserved: [0; 8],
     };
+
     let mut tries = 0;
     for number in candidates(name) {
         let path = Path::new("/dev").join(format!("loop{number}"));
@@ -151,6 +155,7 @@ pub(crate) fn claim(name: &str) -> io::Result<Numbered> {
             }
         }
     }
+
     Err(io::Error::new(
         io::ErrorKind::ResourceBusy,
         format!("all numbers of {name} are in use"),
@@ -169,10 +174,12 @@ fn bind(
         Ok(_) | Err(Errno::EEXIST) => {}
         Err(error) => return Err(error),
     }
+
     let device = File::from(open(path, OFlag::O_RDWR | OFlag::O_CLOEXEC, Mode::empty())?);
     // SAFETY: both descriptors are open, and the kernel only reads the configuration, which has the
     // layout that it expects.
     unsafe { ioctl::configure(device.as_raw_fd(), configuration) }?;
+
     // Some kernels do not mount a device that is open for writing.
     Ok(File::from(open(
         path,

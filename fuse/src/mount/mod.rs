@@ -88,6 +88,7 @@ pub fn begin(source: &str, directory: &Path, options: &MountOptions) -> io::Resu
     if !FileType::from_raw_mode(found.stx_mode.into()).is_dir() {
         return Err(nix::errno::Errno::ENOTDIR.into());
     }
+
     match detached::create(source, options) {
         Ok((fuse, detached)) => Ok(Begun {
             fuse,

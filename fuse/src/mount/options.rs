@@ -141,6 +141,7 @@ impl MountOptions {
                 }
             }
         }
+
         Ok(MountOptions {
             flags,
             labels,
@@ -185,6 +186,7 @@ impl MountOptions {
             ),
             (NO_SYMFOLLOW, MountAttrFlags::MOUNT_ATTR_NOSYMFOLLOW),
         ];
+
         let passing = if self.is_read_only_at_first {
             MsFlags::MS_RDONLY
         } else {
@@ -263,6 +265,7 @@ mod tests {
         assert!(options.is_read_only());
         assert_eq!(options.flags, MsFlags::MS_RDONLY | MsFlags::MS_NOEXEC);
         assert!(!MountOptions::parse("ro,rw").unwrap().is_read_only());
+
         for (options, policy, not_directories) in [
             ("rw,relatime", AccessPolicy::Relative, false),
             ("nodiratime", AccessPolicy::Relative, true),
@@ -284,6 +287,7 @@ mod tests {
                 "{options}"
             );
         }
+
         let labelled = MountOptions::parse(
             "ro,context=\"system_u:object_r:tmp_t:s0:c1,c2\",nosymfollow,nomand",
         )
@@ -293,9 +297,11 @@ mod tests {
             ["context=\"system_u:object_r:tmp_t:s0:c1,c2\""]
         );
         assert_eq!(labelled.flags, MsFlags::MS_RDONLY | NO_SYMFOLLOW);
+
         for refused in ["sync", "dirsync"] {
             assert_eq!(MountOptions::parse(refused).unwrap_err().option, refused);
         }
+
         let error = MountOptions::parse("rw,frobnicate=3").unwrap_err();
         assert!(error.to_string().contains("frobnicate=3"));
     }

@@ -92,6 +92,7 @@ impl Pausable for Context {
                     .then(|| request.interrupt()),
             ]
         };
+
         let unanswered = self.quiescer.unanswered().filter(|_| can_replay);
         let unanswered =
             unanswered.map(|all| all.into_iter().flat_map(with_signal).flatten().collect());
@@ -103,11 +104,13 @@ impl Pausable for Context {
             };
             return Err(io::Error::other(why));
         }
+
         self.settle_losses();
         let mount_state = self
             .mount_state
             .descriptor()
             .ok_or_else(|| io::Error::other("the mount has no shared state"))?;
+
         // The next daemon could not refuse an incomplete mount state without losing the mount.
         MountState::open(mount_state.as_fd())?;
         let opened = self.handles.last_opened();
@@ -119,6 +122,7 @@ impl Pausable for Context {
             twins,
             locked: Vec::new(),
         };
+
         Ok(Passed {
             fuse: self.invalidator.device().duplicate()?,
             mount_state,
@@ -140,6 +144,7 @@ impl Paused {
         let paused = Paused(mount);
         let quiescer = paused.0.quiescer();
         quiescer.is_wanted_shut.store(true, SeqCst);
+
         let attempts = if can_resend { ATTEMPTS } else { usize::MAX };
         if let Some(((fuse, device), directory)) = paused.0.device().zip(directory)
             && quiescer
@@ -163,6 +168,7 @@ impl Paused {
                  its users",
             ));
         }
+
         // The next daemon starts without tokens, so nothing would protect what the kernel has
         // cached.
         tokio::time::sleep(paused.0.distrust()).await;

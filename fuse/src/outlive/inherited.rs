@@ -128,6 +128,7 @@ impl InheritedMount {
                     locked.remove(&Ino(node).object());
                 }
             }
+
             self.locks()
                 .filter(|claim| locked.contains(&claim.target.object))
                 .collect()
@@ -184,8 +185,10 @@ impl Context {
                 self.cache.revive(true, &[].into());
             }
         }
+
         self.loss_guard.restore(&inherited.facts);
         self.restore_losses();
+
         // A program that is younger than this daemon has started afresh.
         self.loss_guard.undo(
             &inherited.facts,
@@ -194,6 +197,7 @@ impl Context {
                 .filter(|at| at.0 > 0)
                 .unwrap_or_else(Ticks::now),
         );
+
         let was_dead = has_crashed || !self.has_inherited_locks();
         if was_dead {
             self.loss_guard.declared_dead();
@@ -208,6 +212,7 @@ impl Context {
         locked_files.extend(lost.iter().map(|claim| claim.target.object));
         self.lose_locks(&locked_files, &lost);
         self.note_all_locks();
+
         // A grant during the pause of a restart can have changed a lock that the mount state has.
         let owners: BTreeSet<_> = inherited
             .locks()
@@ -235,11 +240,13 @@ impl Context {
         for fact in inherited.facts.iter().filter(|fact| fact.is_pending()) {
             self.mount_state.erase(*fact);
         }
+
         if has_crashed {
             // The kernel keeps access lists until it gets an invalidation, and the crashed daemon
             // has sent none.
             self.distrust();
         }
+
         // Other nodes may have changed anything meanwhile.
         self.reset();
         (inherited.greeting, inherited.unanswered)

@@ -299,6 +299,7 @@ impl Fact {
                     space,
                 };
                 let range = LockRange { start: c, end: d };
+
                 Fact::Lock(Claim {
                     target,
                     owner: b,
@@ -434,6 +435,7 @@ impl MountState {
                 "the mount state has overflowed, or comes from a version that is too different",
             ));
         }
+
         let facts: HashMap<Fact, Slot> = used(&slots)
             .filter_map(|(slot, words)| Some((Fact::decode(words)?, slot)))
             .collect();
@@ -484,6 +486,7 @@ impl MountState {
             Some(slot) => slots.write(slot.0.get(), words),
             None => head(slots, Head::Magic).store(0, SeqCst),
         }
+
         slot
     }
 
@@ -581,6 +584,7 @@ impl MountState {
                 .entry(known.node)
                 .and_modify(|generation| *generation = Some(known.generation));
         }
+
         inodes
     }
 
@@ -658,6 +662,7 @@ mod tests {
                 pid: u32::MAX,
             })
         };
+
         let facts = [
             Fact::Greeted(Greeting {
                 version: (7, 45),
@@ -750,11 +755,13 @@ mod tests {
             Fact::HiddenRoot,
             Fact::Pinned(SnapshotPoint(7)),
         ];
+
         let mount_state = MountState::create().unwrap();
         let mut slot = None;
         for fact in facts.iter().chain(&facts) {
             mount_state.note(*fact);
         }
+
         let inode = Known {
             node: 5,
             generation: u64::MAX,

@@ -66,6 +66,7 @@ impl OldTables {
         {
             mount_state.note(fact);
         }
+
         let mut saved_mount = SavedMount {
             opened: self.opened,
             removed: [].into(),
@@ -95,6 +96,7 @@ impl OldTables {
                 .removed
                 .extend(last_attributes.map(|last| (node, last)));
         }
+
         Ok((mount_state, saved_mount))
     }
 }

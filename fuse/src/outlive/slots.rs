@@ -50,6 +50,7 @@ impl Slots {
                 "the mount state has another size than this version expects",
             ));
         }
+
         // SAFETY: the kernel chooses an unused address. The file has the size of the mapping, and
         // no process truncates it.
         let start = unsafe {
@@ -62,6 +63,7 @@ impl Slots {
                 0,
             )
         }?;
+
         // SAFETY: the advice changes no contents. It keeps gigabytes of zeros out of core dumps.
         let _ = unsafe { madvise(start, BYTES.get(), MmapAdvise::MADV_DONTDUMP) };
         Ok(Slots {

@@ -92,6 +92,7 @@ impl Request {
             38 => Kind::Destroy,
             _ => Kind::Change,
         };
+
         Some(Request {
             number: long(8)?,
             node: long(16)?,
@@ -151,6 +152,7 @@ impl HeldRequests {
                 _ => {}
             }
         }
+
         let buffer = vec![0; BUFFER_BYTES];
         let mut held_requests = HeldRequests {
             device,
@@ -162,6 +164,7 @@ impl HeldRequests {
             suspects: BTreeSet::new(),
             refused_groups: BTreeSet::new(),
         };
+
         // The daemon never saw the requests in the kernel's queue. It had received all others that
         // the kernel sends again.
         let unseen: BTreeSet<u64> = held_requests
@@ -170,6 +173,7 @@ impl HeldRequests {
             .map(Request::identity)
             .collect();
         held_requests.device.resend()?;
+
         for request in held_requests.receive()? {
             let was_received =
                 request.number & RESENT != 0 && !unseen.contains(&request.identity());
@@ -187,6 +191,7 @@ impl HeldRequests {
                 held_requests.admit(request);
             }
         }
+
         Ok(held_requests)
     }
 
@@ -216,6 +221,7 @@ impl HeldRequests {
                 for fact in locks.into_iter().chain([Fact::Owner { handle, owner }]) {
                     self.mount_state.erase(fact);
                 }
+
                 let has_lost = self.mount_state.has(Fact::Owes { handle })
                     || self.mount_state.has(Fact::Unsaved { ino: request.node });
                 self.answer(

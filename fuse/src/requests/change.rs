@@ -90,12 +90,14 @@ impl Context {
         } = asked;
         let thread = caller.thread;
         let node = self.ino(ino);
+
         if let Err(error) = self
             .admit_to(Source::Thread(thread), node, change.size.is_some())
             .await
         {
             return Some(Err(error));
         }
+
         if change.size.is_some()
             && handle.is_some_and(|handle| self.handles.has_failed(handle))
             && !thread.sets_size().await
@@ -104,11 +106,13 @@ impl Context {
             // data that other nodes have written.
             return None;
         }
+
         // A new size comes with a new time, and the kernel writes nothing back while it sets a
         // size.
         if change.mtime.is_some() && change.size.is_none() {
             self.write_back(ino, thread.0).await;
         }
+
         let changing = change.size.and_then(|_| self.change(ino.0, thread.0, None));
         let allowed = || !handle.is_some_and(|handle| self.loss_guard.is_spoiled(ino.0, handle));
         let is_privileged = || permissions::keeps_set_ids(caller);
@@ -132,12 +136,14 @@ impl Context {
                 is_other(set.uid, found.uid) || is_other(set.gid, found.gid) || special,
                 Relaxed,
             );
+
             match (is_empty, self.is_checked(checked, found)) {
                 (true, _) => permissions::empty_change(caller, found).map(|()| set),
                 (false, true) => Ok(set),
                 (false, false) => permissions::change(caller, exact_times, found, set),
             }
         };
+
         let mut result = self
             .fs
             .set_attributes_with(node, change, terms, &permit)
@@ -146,12 +152,14 @@ impl Context {
             // The kernel asks this before a write by any user. The write itself clears the bits.
             result = self.fs.attributes(node).await;
         }
+
         if let Some(mut changing) = changing.filter(|_| result.is_ok()) {
             changing.reach(Reach::default());
         }
         if change.size == Some(0) && result.is_ok() {
             self.loss_guard.losses().emptied(node);
         }
+
         if matters.into_inner() && result.is_ok() {
             self.announce(ino).await;
         }
@@ -218,6 +226,7 @@ impl Context {
             }
             Ok(value)
         };
+
         // A killed program must be able to exit while the cluster is out of reach, unless a living
         // one shares its pages.
         let is_given_up = async {
@@ -235,6 +244,7 @@ impl Context {
                     .await,
             )
         };
+
         let result = tokio::select! {
             biased;
             result = result => result,
@@ -250,6 +260,7 @@ impl Context {
             }
             _ => {}
         }
+
         if let Some(changing) = changing {
             changing.finish().await;
         }

@@ -156,6 +156,7 @@ impl Context {
         if self.is_read_only {
             return Err(FsError::ReadOnly);
         }
+
         self.loss_guard.make_space(self.fs.disk()).await;
         let author = self
             .loss_guard
@@ -224,6 +225,7 @@ impl Context {
             closed = &mut closing => return Some(closed),
             () = self.is_stuck() => {}
         }
+
         let mut stop = self.stop.clone();
         self.runtime.spawn(async move {
             tokio::select! {
@@ -305,10 +307,12 @@ impl Context {
         let Some(notices) = self.notices.clone() else {
             return;
         };
+
         let changed = self.ino(ino);
         if self.cache.is_private(ino.0) && !self.siblings.has_others() {
             return;
         }
+
         // A separate task does this, because the change stands even if the caller is killed.
         let siblings = self.siblings.others(self.id);
         let sent = self.runtime.spawn(async move {
@@ -420,6 +424,7 @@ impl Context {
         if handles::reads_and_writes(handle) && publish::looks_empty(attributes) {
             self.changed(attributes.ino.0);
         }
+
         // A mapping through a spoiled handle would show the pages that this one reads in.
         let avoids_pages =
             || self.loss_guard.has_spoiled(node) && self.maps_direct.load(Ordering::Relaxed);
@@ -435,6 +440,7 @@ impl Context {
         {
             flags |= FopenFlags::FOPEN_KEEP_CACHE;
         }
+
         if direct {
             flags |= FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES;
         } else if !writes && self.locks.is_none() {

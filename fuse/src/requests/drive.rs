@@ -45,6 +45,7 @@ impl Fuse {
             }))
         };
         let is_answered = matches!(polled, Ok(Poll::Ready(())));
+
         match polled {
             Ok(Poll::Ready(())) => {}
             Ok(Poll::Pending) => {
@@ -61,6 +62,7 @@ impl Fuse {
                     }
                     thread.killed().await;
                 };
+
                 let operation: cluster::BoxFuture<'static, ()> = match self.0.fs.disk().calls() {
                     Some((calls, fs)) => Box::pin(calls.watch(name, Some(fs), operation)),
                     None => operation,
@@ -81,6 +83,7 @@ impl Fuse {
                 "a file operation failed with an internal error; its caller got EIO"
             ),
         }
+
         self.0.quiescer.readers.rest_if_asked();
         if is_answered {
             let device = self.0.invalidator.device();

@@ -123,6 +123,7 @@ impl Fuse {
             (owner, call.pid),
             (call.space, call.range, call.typ),
         );
+
         // Runs to completion even if the caller is being killed. Only the master knows then which
         // locks are held, and an open file's locks may belong to other processes as well. Any
         // signal ends the wait itself.
@@ -149,6 +150,7 @@ impl fuser::Filesystem for Fuse {
             .greeting
             .get_or_init(|| self.1.unwrap_or_else(|| Greeting::of(config)));
         self.0.mount_state.note(Fact::Greeted(greeting));
+
         // Not `FUSE_ATOMIC_O_TRUNC`: some time after the reply the kernel would set the size to 0
         // once more.
         let required = InitFlags::FUSE_AUTO_INVAL_DATA
@@ -162,6 +164,7 @@ impl fuser::Filesystem for Fuse {
                 format!("this kernel's FUSE lacks {missing:?}; Linux 6.1 or newer is needed");
             io::Error::new(io::ErrorKind::Unsupported, text)
         })?;
+
         let maps_direct = config
             .add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP)
             .is_ok();
@@ -180,9 +183,11 @@ impl fuser::Filesystem for Fuse {
                 tracing::info!(?wished, "this kernel does not support these features");
             }
         }
+
         if greeting.is_recent {
             let _ = config.add_capabilities(InitFlags::FUSE_HANDLE_KILLPRIV_V2);
         }
+
         // This takes the ids from all requests, so `/proc` must have them.
         if greeting.is_recent && Thread::are_all_seen() {
             let _ = config.add_capabilities(InitFlags::FUSE_ALLOW_IDMAP);
@@ -196,10 +201,12 @@ impl fuser::Filesystem for Fuse {
                 )
             })?;
         }
+
         let _ = config.set_max_write(TRANSFER_MAX);
         if let Err(most) = config.set_max_readahead(TRANSFER_MAX) {
             let _ = config.set_max_readahead(most);
         }
+
         let _ = config.set_max_background(BACKGROUND_MAX);
         let _ = config.set_congestion_threshold(BACKGROUND_MAX);
         Ok(())
@@ -218,6 +225,7 @@ impl fuser::Filesystem for Fuse {
         if let Some(hidden) = self.0.identity.hidden(parent) {
             return hidden.lookup(&self.0.identity, name.as_bytes(), reply);
         }
+
         let name = name.as_bytes().to_vec();
         let reply = EntryReply::new(reply, request.pid());
         operation!(self, request, LOOKUP, |cx, start, thread| {
@@ -233,6 +241,7 @@ impl fuser::Filesystem for Fuse {
                 })
                 .await;
             }
+
             let _looking = cx.cache.look_in(parent.0);
             let result = cx.find(thread, dir, &name).await;
             match cx.beside_renames(thread, parent, &name, result).await {
@@ -294,6 +303,7 @@ impl fuser::Filesystem for Fuse {
         if self.0.invalidator.is_retiring(request.pid(), ino.0) {
             return reply.attr(&std::time::Duration::ZERO, &self.0.identity.impossible(ino));
         }
+
         let copy = Unanswered::getattr(request, ino, handle);
         operation!(
             self,
@@ -376,6 +386,7 @@ impl fuser::Filesystem for Fuse {
             mtime: mtime.map(translate::set_time),
             ..SetAttributes::default()
         };
+
         let caller = self.rights(request);
         let checked = self.0.cache.checked_owner(ino.0);
         operation!(self, request, SETATTR, |cx, start, thread| {
@@ -431,6 +442,7 @@ impl fuser::Filesystem for Fuse {
         let Some(node) = translate::new_node(mode, rdev) else {
             return reply.error(Errno::EINVAL);
         };
+
         let name = name.as_bytes().to_vec();
         operation!(
             self,
@@ -571,6 +583,7 @@ impl fuser::Filesystem for Fuse {
         let Some(flags) = translate::rename_flags(flags) else {
             return reply.error(Errno::EINVAL);
         };
+
         let name = name.as_bytes().to_vec();
         let new_name = new_name.as_bytes().to_vec();
         operation!(self, request, RENAME, |cx, start, thread| {
@@ -634,6 +647,7 @@ impl fuser::Filesystem for Fuse {
             if let Err(error) = cx.refuse_mappable(&caller, cx.ino(ino), flags).await {
                 return reply.error(errno(&error));
             }
+
             let actor = cx.loss_guard.actor(Thread(thread)).await;
             let result = cx
                 .open_found(thread, &actor, cx.ino(ino), translate::open_flags(flags))
@@ -678,6 +692,7 @@ impl fuser::Filesystem for Fuse {
                             flags,
                         )
                         .await?;
+
                     // Another node may have made the file.
                     cx.refuse_mappable(&caller, made.ino, flags).await?;
                     let made = cx.introduce(thread, Ok(made)).await?;
@@ -687,6 +702,7 @@ impl fuser::Filesystem for Fuse {
                         how,
                     ))
                 };
+
                 match result.await {
                     Ok((made, how)) => {
                         cx.created(
@@ -769,6 +785,7 @@ impl fuser::Filesystem for Fuse {
                 {
                     cx.stamp(ino).await;
                 }
+
                 let read = match handles::is_unnoticed(handle) {
                     true => cx.fs.read_unnoticed(node, offset, size),
                     false => cx.fs.read(node, offset, size),
@@ -820,6 +837,7 @@ impl fuser::Filesystem for Fuse {
         } else {
             At::Offset(offset)
         };
+
         let kill = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
         let synchronous =
             matches!(at, At::Offset(_) | At::End) && flags.0 & nix::libc::O_DSYNC != 0;
@@ -827,6 +845,7 @@ impl fuser::Filesystem for Fuse {
         let length = data.len() as u64;
         let payload = Payload::new(offset, data);
         meters::WRITE.moved(data.len());
+
         // No program gets the error of a mapped page. So `modify` decides when to give one up, and
         // records that.
         let on_kill = if stored {
@@ -854,6 +873,7 @@ impl fuser::Filesystem for Fuse {
                 stored,
                 sync: synchronous.then_some(data_only),
             };
+
             let result = cx.modify(change, async |terms| {
                 let result = cx.fs.write_with(node, at, payload, terms).await;
                 if !stored && cx.writes_pages(flags) {
@@ -861,10 +881,12 @@ impl fuser::Filesystem for Fuse {
                     // nodes have changed. So these pages count as old.
                     cx.cache.record_pages(ino.0, thread, 0);
                 }
+
                 let (_, written) = result?;
                 if let Some((began, pages)) = pages.filter(|_| cx.handles.may_be_mapped(ino.0)) {
                     cx.twins.written(began, ino.0, offset, written, &pages);
                 }
+
                 let end = if let At::Within(_) = at {
                     0
                 } else {
@@ -872,6 +894,7 @@ impl fuser::Filesystem for Fuse {
                 };
                 Ok((written, Reach { end, zeros: false }))
             });
+
             let result = match result.await {
                 // A short count would lose the rest. The kernel never retries a mapped page, and
                 // after an asynchronous write the kernel returns EIO and truncates the file.
@@ -880,6 +903,7 @@ impl fuser::Filesystem for Fuse {
                 }
                 result => result,
             };
+
             // Record this before the reply, because the kernel acts on the reply.
             match result {
                 Ok(_) => writing.done(),
@@ -940,6 +964,7 @@ impl fuser::Filesystem for Fuse {
                     {
                         unlocking.await;
                     }
+
                     closing
                         .twins
                         .forget(ino.0, || closing.handles.may_be_mapped(ino.0));
@@ -1051,6 +1076,7 @@ impl fuser::Filesystem for Fuse {
             let Some(reply) = cx.serve_sync_command(thread, flags, reply).await else {
                 return;
             };
+
             // After an open directory was removed, it still has attributes, and is empty.
             match cx.fs.open(cx.ino(ino), translate::open_flags(flags)).await {
                 Ok(_) => {
@@ -1212,6 +1238,7 @@ impl fuser::Filesystem for Fuse {
         };
         let caller = self.rights(request);
         let checked = self.0.cache.checked_owner(ino.0);
+
         operation!(
             self,
             request,
@@ -1224,6 +1251,7 @@ impl fuser::Filesystem for Fuse {
                 if name.starts_with(b"security.") {
                     cx.write_back(ino, thread).await;
                 }
+
                 let changing = cx.change_list(&name, ino, thread);
                 let node = cx.ino(ino);
                 let result = cx
@@ -1248,6 +1276,7 @@ impl fuser::Filesystem for Fuse {
         if ino == SNAPSHOT_DIR {
             return reply.error(errno(&FsError::NoData));
         }
+
         let name = name.as_bytes().to_vec();
         let is_live = !self.0.is_past(ino);
         let is_list = is_live && is_list(&name);
@@ -1281,6 +1310,7 @@ impl fuser::Filesystem for Fuse {
         if ino == SNAPSHOT_DIR {
             return sized(Ok(Vec::new()), size, reply);
         }
+
         let caller = self.rights(request);
         operation!(self, request, GETXATTR, |cx, start, thread| {
             sized(
@@ -1368,11 +1398,13 @@ impl fuser::Filesystem for Fuse {
         if self.0.loss_guard.is_spoiled(ino.0, handle) {
             return reply.error(Errno::EIO);
         }
+
         let caller = self.rights(request);
         operation!(self, request, FALLOCATE, |cx, start, thread| {
             let Some((what, keep_size)) = translate::allocation(mode) else {
                 return reply.error(Errno::EOPNOTSUPP);
             };
+
             let change = Change::of(&caller, (ino, handle), None);
             let result = cx.modify(change, async |terms| {
                 cx.fs
@@ -1383,6 +1415,7 @@ impl fuser::Filesystem for Fuse {
                 if zeros {
                     cx.twins.zero(ino.0, offset, end);
                 }
+
                 Ok((
                     (),
                     Reach {
@@ -1408,6 +1441,7 @@ impl fuser::Filesystem for Fuse {
             if cx.loss_guard.is_spoiled(ino.0, handle) {
                 return reply.error(Errno::EIO);
             }
+
             let found = cx.reading(ino, Some(handle), async |fs, node| {
                 let (offset, seek) = translate::seek(offset, whence)?;
                 if cx.may_hide_stores(ino.0) {
@@ -1441,6 +1475,7 @@ impl fuser::Filesystem for Fuse {
         {
             return reply.error(Errno::EIO);
         }
+
         let caller = self.rights(request);
         operation!(self, request, COPY_FILE_RANGE, |cx, start, thread| {
             let length = if cx.handles.may_be_mapped(to.0) {
@@ -1452,6 +1487,7 @@ impl fuser::Filesystem for Fuse {
                 // The kernel then copies by itself.
                 return reply.error(Errno::EXDEV);
             }
+
             let change = Change::of(&caller, (to, to_handle), Some((from, from_handle)));
             let source = (cx.ino(from), from_offset);
             let target = (cx.ino(to), to_offset);

@@ -43,6 +43,7 @@ impl Context {
                 () = does_without(thread, self.identity.is_root(ino)) => Err(Errno::EAGAIN),
             };
         }
+
         let _asking = self.cache.ask();
         let found = tokio::select! {
             biased;
@@ -68,11 +69,13 @@ impl Context {
         if handle.is_some_and(|handle| self.loss_guard.is_spoiled(ino.0, handle)) {
             return Err(Errno::EIO);
         }
+
         let is_ours = self.invalidator.recognise(thread);
         if is_ours {
             self.invalidator
                 .note_reply(thread, self.identity.attributes(&attributes));
         }
+
         let how = if is_ours {
             ReplyKind::Probe
         } else {
@@ -114,6 +117,7 @@ impl Context {
             }
             None => {}
         }
+
         let published = self.publish(occasion, &attributes);
         Ok((published.lifetime, published.attributes))
     }

@@ -310,6 +310,7 @@ impl Handles {
                 open.remove();
             }
         }
+
         let owners = self.owners.lock().remove(&handle.0).unwrap_or_default();
         for &owner in owners.iter() {
             self.mount_state.erase(Fact::Owner {
@@ -373,6 +374,7 @@ mod tests {
         for (handle, owner) in [(one, 10), (one, 20), (two, 10), (two, 30)] {
             handles.locked(handle, LockOwner(owner));
         }
+
         handles.flushed(one, LockOwner(10));
         let gone = |handle| {
             handles

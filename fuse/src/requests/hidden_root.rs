@@ -96,6 +96,7 @@ impl HiddenRoot {
                 Generation(0),
             );
         }
+
         if name == ATTACHED.as_bytes() {
             self.attach();
         }

@@ -90,6 +90,7 @@ impl Fuse {
             let Ok(ino) = cx.file(node, handle) else {
                 return reply.error(Errno::EIO);
             };
+
             let answer = match command {
                 // The reply is an `int`, although the command's number stands for a `long`.
                 Command::Generation => cx
@@ -150,6 +151,7 @@ impl Context {
         if self.fs.flags(ino).await? == flags {
             return Ok(());
         }
+
         // The kernel has checked this too, but another node may have set a flag since.
         permissions::change_flags(caller)?;
         if flags != Flags::default() {
@@ -160,6 +162,7 @@ impl Context {
             self.write_back(node, caller.thread.0).await;
             self.announce(node).await;
         }
+
         self.admit(Source::Thread(caller.thread), ino).await?;
         self.fs.set_flags(ino, flags).await?;
         Peer::changed(self, ino.0);
@@ -190,6 +193,7 @@ mod tests {
             ],
             [append_only; 2]
         );
+
         let no_dump = set(0x4008_6602, &[0x60]);
         let project = set(0x401c_5820, &[0, 0, 0, 7, 0, 0, 0]);
         assert_eq!(

@@ -54,10 +54,12 @@ impl Linger {
         let Some(mut prospects) = self.0.try_lock() else {
             return;
         };
+
         let began = Instant::now();
         if !prospects.are_good(began) {
             return;
         }
+
         let mut has_found = has_request();
         while !has_found && began.elapsed() < LONGEST {
             std::thread::yield_now();

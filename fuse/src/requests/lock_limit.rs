@@ -34,6 +34,7 @@ fn adds(held: &[(LockRange, LockKind)], range: LockRange, kind: Option<LockKind>
             .iter()
             .any(|(held, _)| held.start < range.start && range.end < held.end);
     };
+
     let near = LockRange {
         start: range.start.saturating_sub(1),
         end: range.end.saturating_add(1),
@@ -114,6 +115,7 @@ mod tests {
                 })
             })
         };
+
         for (first, second) in
             locks().flat_map(|first| locks().map(move |second| (first.clone(), second)))
         {
@@ -121,6 +123,7 @@ mod tests {
             for lock in [first, second] {
                 table.lock(lock);
             }
+
             let held: Vec<_> = table
                 .held()
                 .iter()
@@ -139,6 +142,7 @@ mod tests {
                     }),
                     None => _ = after.unlock(&0, range),
                 }
+
                 assert_eq!(
                     adds(&held, range, kind),
                     after.held().len() > held.len(),
@@ -157,6 +161,7 @@ mod tests {
         };
         limit.note((1, 1), 2, || 1000);
         assert!(admits((2, 1), 1000, Some(Write)));
+
         limit.note((2, 1), 1, || 1000);
         assert!(!admits((3, 1), 1000, Some(Write)) && !admits((2, 1), 0, Some(Write)));
         assert!(
@@ -164,11 +169,13 @@ mod tests {
                 && admits((2, 1), 1000, Some(Read))
                 && admits((2, 1), 1000, None)
         );
+
         limit.note((2, 1), 4, || 0);
         assert!(!admits((2, 1), 1000, None));
         for key in [(1, 1), (2, 1)] {
             limit.note(key, 0, || 0);
         }
+
         let counts = limit.counts.lock();
         assert!(counts.owners.is_empty() && counts.users.is_empty());
     }

@@ -82,6 +82,7 @@ impl Context {
         let Some(kind) = kind(typ) else {
             return reply.error(Errno::EINVAL);
         };
+
         match locks
             .query(
                 self.target(node, LockSpace::Record),
@@ -129,6 +130,7 @@ impl Context {
         if typ != F_UNLCK && self.loss_guard.is_spoiled(node.0, handle) {
             return Err(Errno::EIO);
         }
+
         let locks = self.locks.as_ref().ok_or(Errno::ENOSYS)?;
         let target = self.target(node, space);
         let kind = kind(typ);
@@ -140,6 +142,7 @@ impl Context {
                 .map(|claim| (claim.range, claim.kind))
                 .collect()
         };
+
         if !self.lock_limit.admits(
             (node.0, owner.0),
             || caller.user().unwrap_or(NO_USER),
@@ -148,6 +151,7 @@ impl Context {
         ) {
             return Err(Errno::ENOLCK);
         }
+
         // A shared flock is released before it becomes exclusive, even if the exclusive one is then
         // refused. So two such upgrades at the same time do not wait for each other. See flock(2).
         let upgrades = space == LockSpace::Flock
@@ -160,6 +164,7 @@ impl Context {
                 .map_err(|_| Errno::EIO)?;
             self.note_locks(node, owner, Some(caller));
         }
+
         let Some(kind) = kind else { return Ok(()) };
         let program = self.loss_guard.actor(thread).await.program;
         let wait = match waits {
@@ -177,6 +182,7 @@ impl Context {
             // On a local file system, no signal makes a call fail that gets its lock at once.
             tokio::time::sleep(PATIENCE).await;
         };
+
         let asking = locks.lock(
             target,
             owner.0,
@@ -194,6 +200,7 @@ impl Context {
                     .await
             }
         };
+
         match answer {
             Ok(LockAnswer::Done) => {}
             Ok(LockAnswer::Cancelled) => return Err(Errno::EINTR),
@@ -201,6 +208,7 @@ impl Context {
             Ok(_) => return Err(Errno::EAGAIN),
             Err(_) => return Err(Errno::EIO),
         }
+
         self.loss_guard.losses().hold(handle.0, program);
         self.handles.locked(handle, owner);
         self.note_locks(node, owner, Some(caller));
@@ -211,6 +219,7 @@ impl Context {
             self.runtime
                 .spawn(async move { fs.secure_names(Ino(node.0)).await });
         }
+
         self.refresh_mappings(thread.0, node).await;
         Ok(())
     }
@@ -261,6 +270,7 @@ impl Context {
                     LostLock::new(Ino(node), *pids.get(&(ObjectId::Inode(node), owner.0))?),
                 ))
             });
+
         let held = Vec::from_iter(held);
         self.loss_guard.lose_locks(&files, &held);
         let lost = BTreeSet::from_iter(
@@ -271,6 +281,7 @@ impl Context {
         if let Some(report) = self.on_loss.get().filter(|_| !lost.is_empty()) {
             report(Lost::Locks(lost.into_iter().collect()));
         }
+
         for claim in claims {
             self.mount_state.erase(Fact::Lock(claim));
         }
@@ -314,12 +325,14 @@ impl Context {
             .filter(|owner| locks.involves(object, owner.0))
             .collect();
         let locks = (!owners.is_empty()).then(|| locks.clone())?;
+
         Some(async move {
             let targets =
                 [LockSpace::Flock, LockSpace::Record].map(|space| LockTarget { object, space });
             let each = |owner: LockOwner| {
                 targets.map(|target| Box::pin(locks.unlock(target, owner.0, LockRange::ALL)))
             };
+
             // Send all requests before waiting for the first reply: an owner's number may soon be
             // reused, or take a new lock.
             let mut asked: Vec<_> = owners.into_iter().flat_map(each).collect();

@@ -84,6 +84,7 @@ impl Context {
         if !self.loss_guard.losses().reports.contains_key(&ino) || has_loss() {
             return;
         }
+
         let report = self.loss_guard.losses().reports.remove(&ino);
         if let Some(report) = report.filter(|_| has_loss()) {
             self.loss_guard.losses().reports.insert(
@@ -110,6 +111,7 @@ impl Context {
         if !concerns_other() {
             return;
         }
+
         // The box keeps the futures of all other look-ups small.
         Box::pin(async {
             if self
@@ -203,6 +205,7 @@ impl Context {
             self.twins.durable(began, self.identity.node(ino));
             self.loss_guard.synced(ino, mark);
         }
+
         self.settle_loss(ino);
         if matches!(synced, Ok(()) | Err(LOST))
             && handle

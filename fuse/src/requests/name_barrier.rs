@@ -109,6 +109,7 @@ impl Context {
         if verdict.wrong.is_empty() && verdict.own_change.is_none() {
             return self.cache.names().open(directory.0, event, None);
         }
+
         let (running, over) = watch::channel(());
         if !self.cache.names().begin_check(
             directory.0,
@@ -119,6 +120,7 @@ impl Context {
         ) {
             return;
         }
+
         let cx = self.clone();
         let mut stop = self.stop.clone();
         self.runtime.spawn(async move {
@@ -148,6 +150,7 @@ impl Context {
         if suspects.len() > SUSPECTS_MANY {
             self.prune(directory, &mut suspects);
         }
+
         let mut wrong = Vec::new();
         for Wrong { name, record, .. } in suspects
             .into_iter()
@@ -166,6 +169,7 @@ impl Context {
             if found == Ok((record.target != Target::MISSING).then_some((node, generation))) {
                 continue;
             }
+
             let is_gone = async || match self.fs.attributes(fs::Ino(node)).await {
                 Ok(now) => now.generation != generation || now.nlink == 0,
                 Err(error) => error == FsError::Stale,
@@ -176,6 +180,7 @@ impl Context {
                 must_keep_path: is_directory && !is_gone().await,
             });
         }
+
         Verdict {
             event,
             wrong,
@@ -224,6 +229,7 @@ impl Context {
                 }
             }
         };
+
         let expired = async {
             sleep_until(verdict.settled(|_| true)).await;
             let mut left = verdict.wrong.clone();
@@ -234,6 +240,7 @@ impl Context {
                     .fold(Instant::now(), Instant::max),
             )
             .await;
+
             let is_pending = |change| {
                 self.cache
                     .names()
@@ -243,6 +250,7 @@ impl Context {
                 sleep(LOOK).await;
             }
         };
+
         tokio::select! {
             biased;
             () = notified => {}
@@ -274,6 +282,7 @@ impl Context {
                     .unwrap_or(NO_NAME),
                 true,
             );
+
             let mut is_done = true;
             for Wrong {
                 name,
@@ -286,6 +295,7 @@ impl Context {
                 {
                     continue;
                 }
+
                 let is_old = record.sent.elapsed() >= LATE;
                 // Some kernels look for the name before they take the lock.
                 match device
@@ -298,6 +308,7 @@ impl Context {
                     false => is_done = false,
                 }
             }
+
             is_done
         };
         self.notifier.run(work).await
@@ -314,6 +325,7 @@ impl Context {
         if self.trials.have_passed() {
             return true;
         }
+
         if self.trials.is_due() {
             let cx = self.clone();
             let name = Name::from(name);
@@ -332,6 +344,7 @@ impl Context {
                 }
             });
         }
+
         false
     }
 }

@@ -57,10 +57,12 @@ impl Context {
         for (directory, name) in places {
             self.spare_snapshot_dir(directory, name).await?;
         }
+
         let [(from, name), (to, new_name)] =
             places.map(|(directory, name)| (self.ino(directory), name));
         self.admit(Source::Thread(Thread(caller.pid)), to).await?;
         self.warn_at_rename(from, name).await?;
+
         let places = places.map(|(directory, name)| (directory.0, name));
         let _changing = self.cache.change_names(places[0], places[1]);
         let renamed = self
@@ -70,6 +72,7 @@ impl Context {
                     .rename_returning(&caller, from, name, to, new_name, flags),
             )
             .await?;
+
         // The kernel moves its name even if both names have come to lead to one inode. No inode has
         // the number 0.
         let (there, back) = renamed.map_or((0, None), |(there, back)| {
@@ -85,6 +88,7 @@ impl Context {
         {
             self.cache.moved(node, Found::new(directory, name));
         }
+
         let invalid = self
             .cache
             .record_rename(start, caller.pid, places, [Some(there), back]);

@@ -78,6 +78,7 @@ impl Fuse {
         if node == SNAPSHOT_DIR {
             return reply.opened(FileHandle(0), FopenFlags::empty());
         }
+
         operation!(self, request, OPEN, |cx, start, thread| {
             let opened = async {
                 let site = cx.site(node, None)?;
@@ -155,6 +156,7 @@ impl Fuse {
                     &attributes,
                     generation,
                 );
+
                 // The kernel takes only the names of `.` and `..`.
                 if fits && name != "." && name != ".." {
                     cx.count_lookup(start, &shown);
@@ -162,6 +164,7 @@ impl Fuse {
                 has_entries |= fits;
                 fits
             };
+
             match cx
                 .list_past(dir, offset, Detail::Attributes, &mut add)
                 .await
@@ -235,6 +238,7 @@ impl Context {
             self.list_snapshot_dir(offset, detail, sink).await;
             return Ok(());
         }
+
         let site = self.site(node, Some(handle))?;
         site.view.check_complete(site.ino).await?;
         let mut pass_on = |entry: DirEntry| match &entry.attributes {
@@ -247,6 +251,7 @@ impl Context {
                 self.stand_in(site.number, self.past_number(&site, entry.ino), entry.kind),
             ),
         };
+
         site.view
             .read_directory_unnoticed(site.ino, offset, &mut pass_on, detail)
             .await

@@ -57,6 +57,7 @@ impl Peer for Context {
                 Duration::ZERO
             };
         }
+
         self.twins.share(Some(node));
         let forgotten = self.cache.revoke(node);
         let wait = if forgotten.attributes {

@@ -88,6 +88,7 @@ impl Context {
             place,
             may_cache,
         } = occasion;
+
         let node = self.identity.node(attributes.ino);
         let mut shown = self.identity.attributes(attributes);
         let is_directory = attributes.kind == FileKind::Directory;
@@ -96,6 +97,7 @@ impl Context {
         if let Some(data) = data {
             self.twins.truncate(node, data);
         }
+
         let lease = if may_cache {
             self.lease()
         } else {
@@ -107,6 +109,7 @@ impl Context {
         if may_fill && self.cache.has_pages(node) {
             shown.blocks = 1;
         }
+
         // A reader whose handle is spoiled must get an error. A rename that restarts must be seen.
         let must_ask = may_fill
             || self.loss_guard.has_spoiled(node)
@@ -123,6 +126,7 @@ impl Context {
             found: place.map(|(parent, name)| Found::new(parent.0, name)),
             how,
         };
+
         let lifetime = self.cache.record(
             start,
             node,
@@ -178,6 +182,7 @@ impl Context {
             ReplyKind::New | ReplyKind::Forced => self.publish_made(occasion, &attributes),
             ReplyKind::Ordinary | ReplyKind::Probe => self.publish(occasion, &attributes),
         };
+
         // The kernel has the root with generation 0.
         let generation = Generation(if attributes.ino == self.fs.root() {
             0
@@ -261,6 +266,7 @@ impl Context {
             lifetime,
             name_lifetime,
         } = self.publish_made(occasion, attributes);
+
         // Thread 0 stands for none. The caller has not processed this reply yet.
         let (handle, flags) = self.opened(0, actor, attributes, flags);
         reply.created_with_ttls(

@@ -164,6 +164,7 @@ impl Quiescer {
             for _ in (0..polls).take_while(|_| self.state.load(SeqCst) != SIFTING) {
                 tokio::time::sleep(POLL).await;
             }
+
             // The waker asks for attributes too.
             self.state.fetch_and(!SIFTING, SeqCst);
             self.readers.ask_to_rest();
@@ -176,15 +177,18 @@ impl Quiescer {
                 }
                 tokio::time::sleep(POLL).await;
             }
+
             self.open();
             tokio::time::sleep(5 * POLL).await;
             while !waker.is_finished() {
                 tokio::time::sleep(POLL).await;
             }
+
             if !matches!(waker.join(), Ok(Ok(()))) {
                 break;
             }
         }
+
         self.open();
         false
     }
@@ -203,6 +207,7 @@ impl Quiescer {
                 }
                 tokio::time::sleep(POLL).await;
             }
+
             // A purge may need a page that a waiting request has locked.
             self.open();
             tokio::time::sleep(POLL).await;
@@ -251,6 +256,7 @@ mod tests {
                 })
             }
         });
+
         let wake = || {
             kernel.send(()).unwrap();
             while !quiescer.readers.all_rest() {
@@ -260,6 +266,7 @@ mod tests {
         };
         let pass = quiescer.enter(None, || false).await;
         assert!(!quiescer.shut_unread(5, wake).await, "a request is running");
+
         drop(pass);
         assert!(quiescer.shut_unread(5, wake).await);
         kernel.send(()).unwrap();
@@ -295,6 +302,7 @@ mod tests {
         assert!(!ends(&mut copied).await);
         assert_eq!(quiescer.unanswered(), Some(vec![request]));
         assert!(!ends(&mut other).await && quiescer.unanswered().is_none());
+
         quiescer.open();
         assert!(ends(copied).await && ends(other).await);
         assert_eq!(quiescer.unanswered(), Some(Vec::new()));

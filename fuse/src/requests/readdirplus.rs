@@ -49,6 +49,7 @@ impl Context {
             listed.push(entry);
             listed.len() < LISTED
         };
+
         // The kernel always begins with this request. It continues with it only if a program uses
         // the attributes.
         let detail = if offset == 0 {
@@ -59,6 +60,7 @@ impl Context {
         if let Err(error) = self.list(ino, unnoticed, offset, &mut list, detail).await {
             return reply.error(errno(&error));
         }
+
         let mut retired = Vec::new();
         for entry in listed
             .iter()
@@ -74,6 +76,7 @@ impl Context {
                 self.make_way(attributes, ino, &entry.name).await;
             }
         }
+
         // Nothing below waits: the lifetime of the names begins now.
         let may_cache = !self.cache.is_looked_in(ino.0);
         for entry in listed {
@@ -85,6 +88,7 @@ impl Context {
                 lifetime: Duration::ZERO,
                 name_lifetime: Duration::ZERO,
             };
+
             // The kernel takes only the names of `.` and `..`.
             let mut counts = entry.name != ".".as_bytes() && entry.name != "..".as_bytes();
             if counts
@@ -97,6 +101,7 @@ impl Context {
                 shown.attributes.ino = INodeNo(0);
                 counts = false;
             }
+
             let place = Some((ino, &*entry.name));
             match &entry.attributes {
                 _ if !counts => {}
@@ -121,6 +126,7 @@ impl Context {
                     self.cache.record(start, node.0, answer, Duration::ZERO);
                 }
             }
+
             let name = OsStr::from_bytes(&entry.name);
             let Published {
                 attributes,
@@ -143,6 +149,7 @@ impl Context {
                 break;
             }
         }
+
         reply.ok();
     }
 }

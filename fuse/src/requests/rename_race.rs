@@ -116,6 +116,7 @@ impl Renames {
         if marks.len() == MARKS_MAX {
             marks.pop_front();
         }
+
         marks.push_back(Mark {
             thread,
             at: Instant::now(),
@@ -159,6 +160,7 @@ impl Renames {
                 (Stage::Last, _) | (_, true) => Stage::Last,
                 (_, false) => Stage::Retry,
             };
+
             let [before, last] = mark.previous;
             let other = if last.is_some_and(|(name, _)| name == found) {
                 before
@@ -166,6 +168,7 @@ impl Renames {
                 last
             };
             mark.previous = [other, Some((found, node))];
+
             let is_second_name = other.is_some_and(|(_, of)| of == node);
             Some(if is_second_name {
                 Reply::Other
@@ -199,6 +202,7 @@ impl Context {
                 && has_one_name
                 && self.cache.generation(node) == Some(attributes.generation)
         };
+
         // Another thread may have found the new name, while this one still has the old one from the
         // cache.
         let cached = self
@@ -212,6 +216,7 @@ impl Context {
             .into_iter()
             .chain(cached)
             .any(is_confusing);
+
         match self.renames.looked_up(thread, found, node) {
             None if is_confused && Thread(thread).renames().await => {
                 self.renames.restart(thread, directory, found);
@@ -254,10 +259,12 @@ impl Context {
         if found.kind != FileKind::Directory || !self.cache.name_of(node).is_some_and(is_moved) {
             return;
         }
+
         let device = self.invalidator.device();
         if !device.forget_unused(&[node]) {
             return;
         }
+
         // The kernel keeps a directory while it has anything in it. So it must forget the lowest
         // level first.
         let cache = self.cache.clone();
@@ -292,6 +299,7 @@ mod tests {
         let dir = Found::new(3, b"dir");
         let renames = Renames::default();
         let looked_up = |found, node| renames.looked_up(7, found, node);
+
         // The name is looked up twice in a row. Then the first name leads to something else.
         renames.restart(7, HERE, b);
         assert_eq!(looked_up(b, 9), Some(Reply::Restart));
@@ -300,18 +308,21 @@ mod tests {
             [Some(Reply::Inode); 3]
         );
         assert!(renames.watch(1) && !renames.watch(3));
+
         renames.walked(7);
         assert_eq!(
             (looked_up(b, 9), renames.watch(1)),
             (None, false),
             "that call has ended"
         );
+
         // Both names lead to one inode again.
         renames.restart(7, HERE, b);
         assert_eq!(
             [looked_up(a, 9), looked_up(b, 9)],
             [Some(Reply::Inode), Some(Reply::Other)]
         );
+
         // Other threads, and marks that have expired.
         assert_eq!(renames.looked_up(8, b, 9), None);
         tokio::time::advance(MARK_LASTS).await;

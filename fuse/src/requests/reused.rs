@@ -59,6 +59,7 @@ impl Context {
         let Some(other) = self.other_generation(ino, generation) else {
             return Ok(None);
         };
+
         // The box keeps the futures of all other look-ups small.
         Box::pin(async {
             if self
@@ -69,6 +70,7 @@ impl Context {
             {
                 return Err(FsError::Stale);
             }
+
             if self.fs.is_open(ino) {
                 self.loss_guard.retire(ino, opened);
             }

@@ -62,6 +62,7 @@ impl Context {
         if !is_asked {
             return Some(reply);
         }
+
         // The box keeps the futures of all other opens small.
         let error = match Box::pin(self.flush_all()).await {
             // `sync` would hide a single error, because it tries a second open.
@@ -106,6 +107,7 @@ mod tests {
             .into_iter()
             .all(asks)
         );
+
         assert!(
             ![
                 "sync f",

@@ -73,13 +73,16 @@ impl Vanished {
             // The thread cannot be seen from here, and shares this id with others.
             return false;
         }
+
         let mut threads = self.threads.lock();
         threads.retain(|(_, at)| at.elapsed() < RETRY_LASTS);
+
         // The kernel does not restart the call for each error: it may look up a name twice in one
         // attempt. So the thread stays in the list.
         if threads.iter().any(|(other, _)| *other == thread) {
             return true;
         }
+
         threads.push_back((thread, Instant::now()));
         false
     }
@@ -140,12 +143,14 @@ impl Context {
         if flags.write {
             self.fs.require_writable(Some(actor.process))?;
         }
+
         let opened = self
             .fs
             .open(ino, flags)
             .await
             .map_err(|error| self.vanished.note(thread, error))?;
         self.vanished.forget(thread);
+
         if flags.read
             && !self
                 .loss_guard
@@ -155,6 +160,7 @@ impl Context {
             self.fs.close(ino).await?;
             return Err(FsError::Refused);
         }
+
         self.spare_fresh_run(actor, ino).await;
         Ok(opened)
     }
@@ -181,9 +187,11 @@ impl Context {
                 Err(FsError::Exists) if flags.0 & libc::O_EXCL == 0 => {}
                 made => return made.map(|made| (made, ReplyKind::New)),
             }
+
             if attempt == 0 && !self.vanished.is_second(caller.pid) {
                 return Err(FsError::Stale);
             }
+
             // The kernel has restarted the call already. It checks and truncates nothing of a file
             // that it believes to be new.
             if let Ok(found) = self.fs.lookup(dir, name).await
@@ -193,6 +201,7 @@ impl Context {
             {
                 return Ok((found, ReplyKind::Forced));
             }
+
             // Nothing signals that the name is free.
             tokio::time::sleep(PAUSE).await;
         }
@@ -210,10 +219,12 @@ mod tests {
         let is_second = |thread| vanished.is_second(thread);
         assert!(!vanished.is_restarted(7) && !is_second(7));
         assert!(vanished.is_restarted(7) && is_second(7) && is_second(7) && !is_second(8));
+
         tokio::time::advance(RETRY_LASTS).await;
         assert!(!is_second(7), "that call has ended");
         vanished.forget(7);
         assert!(!is_second(7) && !is_second(0) && !is_second(0));
+
         for thread in 0..1000 {
             is_second(thread);
         }

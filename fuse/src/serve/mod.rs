@@ -44,6 +44,7 @@ impl Server {
                 mounts.each(|peer| peer.removed(attributes));
             }
         }));
+
         let asked = Arc::downgrade(&mounts);
         fs.learn_dead_directories(Box::new(move || {
             asked
@@ -53,6 +54,7 @@ impl Server {
                 .flat_map(|peer| peer.dead_directories())
                 .collect()
         }));
+
         fs.keep_replaced();
         fs.free_in_background();
         Server { fs, mounts }
@@ -143,6 +145,7 @@ impl Server {
                 (self.mounts.clone(), options)
             }
         };
+
         let (stop, stopped) = watch::channel(false);
         let directory = options.directory.clone();
         let threads = options.threads;

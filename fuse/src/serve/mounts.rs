@@ -61,16 +61,19 @@ impl Mounts {
             root,
             runtime.clone(),
         )?;
+
         let siblings = SiblingMounts::join(&self.peers);
         if let Some(notices) = &options.notices {
             self.handle_notices(notices, fs);
         }
+
         let loss_guard = Arc::new(LossGuard::new(
             &options.mount_state,
             &self.pending,
             options.is_service.clone(),
         ));
         self.loss_guards.lock().push(Arc::downgrade(&loss_guard));
+
         let mount = Arc::new(Mount {
             id: MountId(self.made.fetch_add(1, Ordering::Relaxed)),
             notifier: Notifier::new(&invalidator, quiescer.clone()),
@@ -109,6 +112,7 @@ impl Mounts {
             runtime,
             stop,
         });
+
         let cx = Arc::new(Context {
             fs: FileSystem::clone(fs),
             mount,
@@ -136,6 +140,7 @@ impl Mounts {
         if self.handles_notices.swap(true, Ordering::SeqCst) {
             return;
         }
+
         let mounts = Arc::downgrade(self);
         let fs = Arc::downgrade(fs);
         notices.on_notice(Box::new(move |object| {

@@ -45,6 +45,7 @@ pub(super) fn start(
     let mounted_on = directory.clone();
     let config = config(threads);
     cx.quiescer.readers.set_count(config.n_threads.unwrap_or(1));
+
     let (state, states) = watch::channel(State::Starting);
     let (delay, delayed) = std::sync::mpsc::channel();
     let thread = std::thread::Builder::new().name("pulsar-fuse".to_owned()).spawn(move || {
@@ -71,6 +72,7 @@ let cx = cx.clone();
             let _ = delayed.recv();
             session.run()
         });
+
         if let Err(error) = &result {
             tracing::warn!(%error, "the mount's session failed");
             // The daemon will send no more replies, but the kernel does not know: threads that wait
@@ -79,6 +81,7 @@ let cx = cx.clone();
                 tracing::warn!(%error, "cannot abort the requests to a mount that pulsard no longer serves");
             }
         }
+
         cx.close_abandoned();
         drop(cx);
         stop.send_replace(true);
@@ -88,6 +91,7 @@ let cx = cx.clone();
         }
         result
     })?;
+
     Ok((
         MountHandle {
             mount,
@@ -105,10 +109,12 @@ fn start_replay(cx: &Arc<Context>, replay: Replay, requests: Vec<Unanswered>) ->
     if requests.is_empty() {
         return replay.run(&[], || false);
     }
+
     tracing::info!("a mount takes over {} waiting request(s)", requests.len());
     let quiescer = cx.quiescer.clone();
     let stop = cx.stop.clone();
     quiescer.begin_replay();
+
     let replaying = move || {
         // The session then finds its socket closed, and fails.
         if let Err(error) = replay.run(&requests, || *stop.borrow()) {

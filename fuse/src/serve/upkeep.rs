@@ -25,6 +25,7 @@ pub(super) fn start(cx: &Arc<Context>, fs: &Arc<FileSystem>, mounts: &Arc<Mounts
             () = sweeping => {}
         }
     });
+
     cx.runtime.spawn(free(fs.clone(), cx.stop.clone()));
     cx.runtime.spawn(tend(
         Arc::downgrade(fs),
@@ -43,11 +44,13 @@ async fn tend(fs: Weak<FileSystem>, mounts: Weak<Mounts>, mut stop: watch::Recei
         };
         let Some(fs) = fs.upgrade() else { return };
         fs.let_go(stopped).await;
+
         if stopped {
             // The collector finds any blocks that are still allocated when the disk stops.
             fs.free_removed().await;
             return;
         }
+
         let changed = fs.set_access_times().await;
         if let Some(mounts) = mounts.upgrade() {
             for ino in changed {

@@ -46,6 +46,7 @@ pub(crate) async fn clear(client: &Client) {
                 clear_and_report(client, id, &disk, area).await;
             }
         }
+
         if views
             .wait_for(|view| view.config.revision() > config.revision())
             .await
@@ -114,19 +115,23 @@ async fn clear_area(client: &Client, id: DiskId, disk: &Arc<Disk>, area: &Waste)
             pace.give_way(client.server.activity.load(Ordering::Relaxed))
                 .await;
         }
+
         client.advanced.lock().cleared += 1;
         let rest = area.base + u64::from(first + count)..area.base + u64::from(area.blocks);
         first = (disk.with(|core| core.zones.skip_unwritten(rest)) - area.base) as u32;
     }
+
     // The uncertain groups of the old copy are useless, and would stay in the log.
     client.server.clear(id, area, &[]).await?;
     if !disk.barrier().await {
         return None;
     }
+
     // Once the cluster records the area as clear, a damaged record in the log must not bring back
     // the old contents.
     disk.checkpoint_detached().await.then_some(())?;
     discard(client, id, disk, area).await;
+
     // A label that lags behind must show that until a recovery has handled it.
     let cleared = client.server.view().config.cleared_on(id);
     (disk.with(|core| core.label().cleared) < cleared || disk.note_cleared(cleared + 1).await)

@@ -138,10 +138,12 @@ impl Client {
             corrupt: AtomicU64::new(0),
             refused: AtomicU64::new(0),
         });
+
         client
             .server
             .clock
             .fetch_max(FIRST_COUNTER, Ordering::AcqRel);
+
         let ticker = Arc::downgrade(&client);
         tasks.spawn(async move {
             loop {
@@ -160,6 +162,7 @@ impl Client {
                 }
             }
         });
+
         let sender = Arc::downgrade(&client);
         let links = Arc::clone(&client.links);
         tasks.spawn(async move {
@@ -168,6 +171,7 @@ impl Client {
                 let Some(client) = sender.upgrade() else {
                     return;
                 };
+
                 let lease = client.cluster.lease_valid();
                 client.step(|core, out| {
                     let line = links
@@ -183,6 +187,7 @@ impl Client {
                 }
             }
         });
+
         let holder = Arc::clone(&client);
         tasks.spawn(async move {
             loop {
@@ -214,6 +219,7 @@ impl Client {
                 .lock()
                 .retain(|mirror| core.has_work(mirror));
         });
+
         let busy = self.core.lock().busy();
         for mirror in busy {
             self.pump(mirror);
@@ -244,6 +250,7 @@ impl Client {
                 .collect();
             self.links.window.lock().take(mirror, &peers, bytes)
         };
+
         let may_send = lease && !self.deletions.is_holding();
         core.pump(
             mirror,
@@ -263,9 +270,11 @@ impl Client {
             if cfg!(test) {
                 core.check_invariants();
             }
+
             if out.is_empty() {
                 return;
             }
+
             let mut outbox = self.outbox.lock();
             outbox.queue.extend(out);
             if outbox.draining {
@@ -352,8 +361,10 @@ impl Client {
                     client.core.lock().lost(mirror, wseq, disk, epoch);
                 }
             }
+
             client.wake.notify_one();
         };
+
         if target.node == self.me {
             self.server.write(
                 epoch,
@@ -384,11 +395,13 @@ impl Client {
             if *closed.borrow() {
                 return Err(MirrorError::Shutdown);
             }
+
             let view = views.borrow_and_update().clone();
             let waits = !view.member || view.recovered < Layer::Mirror;
             if !waits && self.cluster.lease_valid() {
                 return Ok(view);
             }
+
             tokio::select! {
                 biased;
                 _ = closed.wait_for(|c| *c) => {}
@@ -431,6 +444,7 @@ impl Client {
                 _ = newer => None,
             };
         }
+
         let reply = tokio::select! {
             biased;
             reply = self.rpc.call(node, epoch, disk, request) => reply,
@@ -490,6 +504,7 @@ impl Client {
                     block: BlockNo::new(mirror, 0),
                 });
             }
+
             for source in copies(self, &view, mirror, 0) {
                 let reply = self
                     .ask(view.epoch(), source.node, source.disk, make())
@@ -500,6 +515,7 @@ impl Client {
                     return Ok(answer);
                 }
             }
+
             self.pause(view.epoch()).await;
         }
     }
@@ -510,6 +526,7 @@ impl Client {
         if view.config.level < Level::REVISIONS || mirror <= *self.known.lock() {
             return true;
         }
+
         let newest = MirrorId(view.config.next.mirror - 1);
         let ask = |node| -> BoxFuture<'_, _> {
             Box::pin(self.ask(view.epoch(), node, DiskId(0), Request::Knows(newest, None)))
@@ -542,6 +559,7 @@ impl Client {
         };
         let asked: Vec<_> = self.sources(view, mirror, 0).into_iter().map(ask).collect();
         let mut maps = Vec::new();
+
         for reply in parallel(asked.len(), asked).await {
             let (Reply::Free { words, clock }, _) = reply? else {
                 return None;
@@ -549,6 +567,7 @@ impl Client {
             self.server.clock.fetch_max(clock, Ordering::AcqRel);
             maps.push(words);
         }
+
         let words = maps
             .into_iter()
             .reduce(|all, one| all.iter().zip(one).map(|(all, one)| all & one).collect())?;
@@ -574,6 +593,7 @@ impl Client {
                 None => drop(backlog.unreachable.insert(mirror)),
             }
         }
+
         for (id, disk) in self.server.disks() {
             backlog.strides.extend(
                 disk.strides()
@@ -603,6 +623,7 @@ pub(crate) fn sources(view: &View, mirror: MirrorId) -> Vec<Source> {
     let Some(info) = config.mirrors.get(&mirror) else {
         return Vec::new();
     };
+
     let served = info.members.iter().filter(|m| config.serves(m.disk));
     served
         .filter_map(|m| {
@@ -635,6 +656,7 @@ pub(crate) fn facts(view: &View) -> Facts {
             node: view.me,
             incarnation: n.incarnation,
         });
+
     let mirrors = config.mirrors.keys().map(|id| {
         let reachable = sources(view, *id);
         let targets =
@@ -653,6 +675,7 @@ pub(crate) fn facts(view: &View) -> Facts {
             };
         (*id, targets)
     });
+
     Facts {
         epoch: view.epoch(),
         writer,
@@ -690,6 +713,7 @@ impl Mirrors for Client {
                     bad = Some(e);
                 }
             }
+
             assert!(
                 group.weight() <= WriteGroup::BLOCKS_MAX,
                 "a group is bounded"
@@ -699,9 +723,11 @@ impl Mirrors for Client {
         if let Some(error) = bad {
             return Box::pin(std::future::ready(Err(error)));
         }
+
         if *self.closed.borrow() {
             return Box::pin(std::future::ready(Err(MirrorError::Shutdown)));
         }
+
         let running = meters::WRITE.begin();
         let contents: Vec<Bytes> = group
             .writes
@@ -709,6 +735,7 @@ impl Mirrors for Client {
             .filter_map(|write| write.data.clone())
             .collect();
         meters::WRITE.moved(count_blocks(&contents) * BLOCK_SIZE);
+
         let digests = (count_blocks(&contents) < HASH_ASIDE_MIN).then(|| digests_of(&contents));
         let is_hashed = digests.is_some();
         let (tx, rx) = oneshot::channel();
@@ -720,6 +747,7 @@ impl Mirrors for Client {
             ticket
         };
         let lease = self.cluster.lease_valid();
+
         self.step(|core, out| {
             if writer.is_some() && writer != core.writer().map(|own| own.incarnation) {
                 return out.push(Output::Done(
@@ -733,6 +761,7 @@ impl Mirrors for Client {
         if !lease {
             self.wake.notify_one();
         }
+
         if !is_hashed {
             let client = self.weak.clone();
             tokio::spawn(async move {
@@ -745,6 +774,7 @@ impl Mirrors for Client {
                 client.wake.notify_one();
             });
         }
+
         Box::pin(async move {
             let _running = running;
             rx.await.unwrap_or(Err(MirrorError::Shutdown))
@@ -810,6 +840,7 @@ impl Mirrors for Client {
             let Ok(view) = self.ready().await else {
                 return first;
             };
+
             let mut found = Vec::new();
             for source in self.sources(&view, first.mirror, 0) {
                 let request = Request::SkipEmpty {
@@ -824,6 +855,7 @@ impl Mirrors for Client {
                 };
                 found.push(BlockNo::new(first.mirror, index));
             }
+
             found.into_iter().min().unwrap_or(first).max(first)
         })
     }
@@ -850,6 +882,7 @@ impl Mirrors for Client {
                 {
                     return Ok(free);
                 }
+
                 client.pause(view.epoch()).await;
             }
         })
@@ -890,6 +923,7 @@ impl Mirrors for Client {
                     .or_default()
                     .push((mirror, source.disk));
             }
+
             let ask = |(node, copies): (&NodeId, &Vec<_>)| -> BoxFuture<'_, _> {
                 Box::pin(self.ask(
                     view.epoch(),
@@ -900,6 +934,7 @@ impl Mirrors for Client {
             };
             let asked: Vec<_> = by_node.iter().map(ask).collect();
             let mut all = Vec::new();
+
             for (reply, copies) in parallel(usize::MAX, asked)
                 .await
                 .into_iter()
@@ -912,6 +947,7 @@ impl Mirrors for Client {
                     _ => return None,
                 }
             }
+
             Some(all)
         })
     }

@@ -46,6 +46,7 @@ pub fn encode(config: &Config, number: u64, free_space: u64) -> Option<Bytes> {
     if blocks as u64 > free_space {
         return None;
     }
+
     let mut bytes = Vec::with_capacity(blocks * BLOCK_SIZE);
     bytes.extend_from_slice(MAGIC);
     bytes.extend_from_slice(&FORMAT.to_le_bytes());
@@ -65,10 +66,12 @@ pub fn decode(bytes: &[u8]) -> Option<(u64, Config)> {
     if header.get(..8)? != MAGIC || !(1..=FORMAT).contains(&format) {
         return None;
     }
+
     let body = rest.get(..number(12)? as usize)?;
     if header.get(24..56)? != blake3::hash(body).as_bytes() {
         return None;
     }
+
     let config = match format {
         1 => postcard::from_bytes::<Config2>(body).ok()?.into(),
         _ => {
@@ -99,6 +102,7 @@ pub fn read(device: &dyn BlockDevice) -> BoxFuture<'_, io::Result<Option<(u64, C
                 Err(e) => unreadable = Some(e),
             }
         }
+
         match (
             found.into_iter().max_by_key(|(number, _)| *number),
             unreadable,
@@ -133,6 +137,7 @@ async fn read_copy(
     if head.iter().all(|byte| *byte == 0) {
         return Ok(None);
     }
+
     let length = head
         .get(12..)
         .and_then(<[u8]>::first_chunk)
@@ -200,6 +205,7 @@ impl Carried {
             device.flush().await?;
             self.number = number;
         }
+
         self.config = Some(config.clone());
         Ok(())
     }
@@ -256,6 +262,7 @@ mod tests {
         config
             .mirrors
             .extend((10..8010).map(|id| (cluster::MirrorId(id), mirror.clone())));
+
         for copy in config
             .mirrors
             .values_mut()
@@ -263,6 +270,7 @@ mod tests {
         {
             copy.base = 1 << 33;
         }
+
         for number in [2, 4] {
             write(&device, &config).await.unwrap();
             assert!(read(&device).await.unwrap() == Some((number, config.clone())));

@@ -91,6 +91,7 @@ pub(crate) fn follow(disk: Arc<Disk>, mut views: watch::Receiver<Arc<View>>, tas
                     .ok();
                 last = wanted;
             }
+
             disk.rounds
                 .served
                 .send_replace((callers, carried.is_some()));
@@ -126,6 +127,7 @@ async fn store(
     if is_needed {
         carried.replace(device, config).await?;
     }
+
     Ok(carried)
 }
 
@@ -180,6 +182,7 @@ pub(crate) async fn on_all_disks(client: &Client) {
             }
         })
     });
+
     tokio::select! {
         biased;
         _ = parallel(usize::MAX, waits.collect()) => {}
@@ -198,6 +201,7 @@ async fn on_disks_of(client: &Client, node: NodeId, position: u64) -> u32 {
         if node != client.me && !config.up().contains(&node) {
             return 0;
         }
+
         match client
             .ask(
                 config.epoch,

@@ -90,6 +90,7 @@ impl Lane {
                     drop(open);
                 })?;
         }
+
         Ok(Lane {
             jobs,
             free: Arc::new(Semaphore::new(threads)),
@@ -128,6 +129,7 @@ impl FileDevice {
             .open(&path)?;
         file.set_len(bytes / BLOCK_SIZE as u64 * BLOCK_SIZE as u64)?;
         file.sync_all()?;
+
         // The file's name must survive a power failure as well.
         let parent = path
             .as_ref()
@@ -164,8 +166,10 @@ impl FileDevice {
                 "neither a regular file nor a block device",
             ));
         }
+
         let mut options = OpenOptions::new();
         options.read(true).write(write);
+
         // O_EXCL makes the kernel refuse a block device that is mounted or in use.
         let exclusive = if kind.is_block_device() && write {
             nix::libc::O_EXCL
@@ -183,11 +187,13 @@ impl FileDevice {
             Err(e) if e.kind() == io::ErrorKind::ResourceBusy => return Err(in_use(&path)),
             Err(_) => None,
         };
+
         let is_direct = direct.is_some();
         let file = match direct {
             Some(file) => file,
             None => options.custom_flags(exclusive).open(&path)?,
         };
+
         // O_EXCL is enough for a block device. A lock would interfere with udev, which locks each
         // device that it examines, and gives up if a device stays locked.
         let lock = if write && kind.is_file() {
@@ -200,6 +206,7 @@ impl FileDevice {
         } else {
             None
         };
+
         let bytes = (&file).seek(io::SeekFrom::End(0))?;
         let sector_bytes = storage::sector_bytes(&file);
         let file = Arc::new(file);
@@ -211,6 +218,7 @@ impl FileDevice {
         ];
         let blocks = bytes / BLOCK_SIZE as u64;
         let closed = Mutex::new(closed);
+
         Ok(FileDevice {
             path,
             blocks,
@@ -351,6 +359,7 @@ fn aligned(parts: &[Bytes]) -> Vec<Bytes> {
     {
         return vec![Buffer::joined(parts).freeze()];
     }
+
     let is_aligned = |part: &Bytes| part.as_ptr().addr().is_multiple_of(BLOCK_SIZE);
     let groups = parts
         .chunk_by(|a, b| !is_aligned(a) && !is_aligned(b))
@@ -384,6 +393,7 @@ fn write_parts(file: &File, parts: &[Bytes], mut offset: u64) -> io::Result<()> 
             Err(error) => return Err(error.into()),
         }
     }
+
     Ok(())
 }
 
@@ -548,11 +558,13 @@ mod tests {
         let path = dir.path().join("disk");
         let device = FileDevice::create(&path, 1 << 20).unwrap();
         assert_eq!(device.blocks(), 256);
+
         let data = Bytes::from(
             (0..3 * BLOCK_SIZE)
                 .map(|i| (i / 7) as u8)
                 .collect::<Vec<_>>(),
         );
+
         // Parts that are not aligned in memory.
         let odd = Bytes::from([&[0; 3][..], &data].concat()).slice(3..);
         device
@@ -579,6 +591,7 @@ mod tests {
                 .is_err()
         );
         assert!(FileDevice::open(&path).is_err(), "in use");
+
         let reader = FileDevice::open_read_only(&path).unwrap();
         assert_eq!(reader.read(5, 3).await.unwrap(), data);
         assert!(
@@ -587,6 +600,7 @@ mod tests {
                 .await
                 .is_err()
         );
+
         std::fs::OpenOptions::new()
             .write(true)
             .open(&path)
@@ -602,6 +616,7 @@ mod tests {
             io::ErrorKind::UnexpectedEof,
             "the file was truncated while open"
         );
+
         drop(device);
         assert!(FileDevice::open(dir.path()).is_err());
         assert!(FileDevice::create(&path, 1).is_err(), "exists");
@@ -622,10 +637,12 @@ mod tests {
                 )
                 .unwrap();
             }
+
             device
                 .write_and_flush(0, vec![vec![1; 258 * BLOCK_SIZE].into()])
                 .await
                 .unwrap();
+
             let space = || std::os::unix::fs::MetadataExt::blocks(&path.metadata().unwrap());
             let before = space();
             assert_eq!(

@@ -159,6 +159,7 @@ impl Disk {
             if core.is_doubtful {
                 doubt(&**device, &mut core).await?;
             }
+
             if core.has_torn_record {
                 device
                     .write_and_flush(
@@ -167,8 +168,10 @@ impl Disk {
                     )
                     .await?;
             }
+
             Ok::<_, OpenError>(core)
         };
+
         let mut condition = device.condition();
         tokio::select! {
             biased;
@@ -204,9 +207,11 @@ impl Disk {
             discarded: Mutex::new(None),
             rounds: super::config_sync::Rounds::default(),
         });
+
         disk.tell_tags_lost(lost);
         let device = Arc::clone(&disk.device);
         tasks.spawn(async move { device.look_after().await });
+
         // The copy of the configuration is often the only write to a disk without copies.
         let watched = Arc::clone(&disk);
         tasks.spawn(async move { watched.fault(&watched.device.failure().await) });
@@ -218,6 +223,7 @@ impl Disk {
                 }
             }
         });
+
         let checkpointer = Arc::clone(&disk);
         tasks.spawn(async move {
             loop {
@@ -276,6 +282,7 @@ impl Disk {
         if self.faulted.swap(true, Ordering::AcqRel) {
             return;
         }
+
         tracing::error!("disk failed: {why}");
         let waiting = {
             let mut queue = self.queue.lock();
@@ -287,6 +294,7 @@ impl Disk {
                 done(Outcome::Faulted);
             }
         }
+
         self.released.notify_waiters();
         self.wake.notify_one();
         (self.on_news)(News::Faulted {
@@ -380,8 +388,10 @@ impl Disk {
                     other => keep.push_back(other),
                 }
             }
+
             queue.work = keep;
         }
+
         for done in back {
             done(Outcome::Stale(epoch));
         }
@@ -409,9 +419,11 @@ impl Disk {
             if self.is_faulted() {
                 return None;
             }
+
             let released = self.released.notified();
             tokio::pin!(released);
             released.as_mut().enable();
+
             // Some space is reserved, so that uncertain groups can always be carried forward.
             let (free_space, reserve, tags_full) =
                 self.with(|c| (c.log().free(), c.log().blocks() / 8, c.tags_full()));
@@ -446,10 +458,12 @@ impl Disk {
                                 starved = batch.is_empty();
                                 break;
                             }
+
                             weight += incoming.head.weight() as u64;
                             if !batch.is_empty() && (blocks + need).max(weight) > BATCH_BLOCKS_MAX {
                                 break;
                             }
+
                             blocks += need;
                             if let Some(Work::Log(incoming, done)) = queue.work.pop_front() {
                                 queue.committing.push(incoming.head.writer.node);
@@ -459,9 +473,11 @@ impl Disk {
                     }
                 }
             }
+
             if !batch.is_empty() {
                 return Some(batch);
             }
+
             if starved {
                 self.checkpoint.notify_one();
                 tokio::select! {
@@ -492,6 +508,7 @@ impl Disk {
             self.again_through_log(writes, dones);
             return Ok(());
         }
+
         let outcome = if result.is_ok() {
             Outcome::Written
         } else {
@@ -515,6 +532,7 @@ impl Disk {
             }
             return;
         }
+
         for (mut incoming, done) in writes.into_iter().zip(dones).rev() {
             incoming.head.fresh_data = false;
             queue.work.push_front(Work::Log(incoming, done));
@@ -543,6 +561,7 @@ impl Disk {
                 return Err(io::Error::other("the disk has failed"));
             }
         };
+
         if !plan.home.is_empty() {
             let mut home = plan.home.clone();
             home.sort_unstable_by_key(|(addr, _)| *addr);
@@ -557,6 +576,7 @@ impl Disk {
                 self.device.flush().await?;
             }
         }
+
         let (start, blocks) = self.with(|c| (c.geometry.log_start, c.geometry.log_blocks));
         let mut first = Vec::new();
         let mut second = Vec::new();
@@ -573,12 +593,14 @@ impl Disk {
                 left = 0;
             }
         }
+
         if second.is_empty() {
             self.device.write_and_flush(start + plan.pos, first).await?;
         } else {
             self.device.write(start + plan.pos, first).await?;
             self.device.write_and_flush(start, second).await?;
         }
+
         let mut core = self.core.lock();
         core.commit(plan);
         core.evict_tags();
@@ -635,6 +657,7 @@ impl Disk {
             .map(|(addr, data, _)| (*addr, data.clone()))
             .collect();
         self.write_runs(g.data_start, home).await?;
+
         let mut tags = checkpoint.tags.clone();
         for (block, bytes) in &mut tags {
             // Entries that could not be read keep their contents on the disk, if the disk can read
@@ -645,6 +668,7 @@ impl Disk {
                 *bytes = self.with(|c| c.find_again(*block, &old, bytes));
             }
         }
+
         self.write_runs(g.tags_start, tags).await?;
         self.write_runs(g.bitmap_start, checkpoint.bitmap.clone())
             .await?;
@@ -662,6 +686,7 @@ impl Disk {
             self.device.flush().await?;
             self.core.lock().release(label);
         }
+
         drop(labelling);
         self.carry(checkpoint.upto());
         self.released.notify_waiters();
@@ -711,6 +736,7 @@ impl Disk {
             let Some(label) = disk.with(next).filter(|_| !disk.is_faulted()) else {
                 return;
             };
+
             let written = async {
                 disk.device
                     .write(label.generation % 2, vec![label.encode()])
@@ -739,6 +765,7 @@ impl Disk {
         if carried.is_empty() {
             return;
         }
+
         let mut queue = self.queue.lock();
         // This happens even while the disk is being closed: the groups that were accepted need the
         // space.
@@ -750,6 +777,7 @@ impl Disk {
         {
             return;
         }
+
         // The carry records go first, because groups that wait for log space depend on them.
         for incoming in carried.into_iter().rev() {
             queue.work.push_front(Work::Log(incoming, Box::new(|_| {})));
@@ -784,6 +812,7 @@ impl Disk {
                 groups.push((group.head.clone(), data, group.base));
             }
         });
+
         let mut out = Vec::with_capacity(groups.len());
         for (mut head, mut data, base) in groups {
             // Contents that are not in the log are read from their home. If a later write has
@@ -799,6 +828,7 @@ impl Disk {
                 self.read(&addrs).await?
             };
             let mut unreadable = VecSet::new();
+
             for (i, got) in lack.iter().zip(got) {
                 match got {
                     Got::Block(entry, contents) => {
@@ -814,6 +844,7 @@ impl Disk {
                     }
                 }
             }
+
             if !unreadable.is_empty() {
                 let mut i = 0;
                 head.slots.retain(|_| {
@@ -826,9 +857,11 @@ impl Disk {
                     !unreadable.contains(&(i - 1))
                 });
             }
+
             head.mode = WriteMode::Normal;
             out.push((head, data));
         }
+
         Ok((out, more))
     }
 
@@ -861,6 +894,7 @@ impl Disk {
             queue.work.push_back(Work::Barrier(tx));
             queue.closed = true;
         }
+
         self.wake.notify_one();
         if rx.await.is_err() || self.is_faulted() {
             return;

@@ -47,6 +47,7 @@ impl Client {
                     .or_default()
                     .push(i);
             }
+
             let mut reads: Vec<BoxFuture<'_, Piece>> = Vec::new();
             for ((mirror, stretch), wanted) in &pieces {
                 for wanted in wanted.chunks(READ_BLOCKS_MAX) {
@@ -61,11 +62,13 @@ impl Client {
                     )));
                 }
             }
+
             for piece in parallel(READ_PARALLEL, reads).await {
                 for (i, read) in piece? {
                     out[i] = Some(read);
                 }
             }
+
             let now = self.cluster.view().borrow().clone();
             let held = now.member && self.cluster.lease_valid();
             if !held {
@@ -74,10 +77,12 @@ impl Client {
             } else if out.iter().all(Option::is_some) {
                 break;
             }
+
             if out.iter().any(Option::is_none) {
                 self.pause(view.epoch()).await;
             }
         }
+
         Ok(out.into_iter().flatten().collect())
     }
 
@@ -102,6 +107,7 @@ impl Client {
             if wanted.is_empty() {
                 break;
             }
+
             let indices = wanted.iter().map(|(_, index)| *index).collect();
             let request = Request::Read {
                 mirror,
@@ -115,10 +121,12 @@ impl Client {
                 all_answered = false;
                 continue;
             };
+
             if found.len() != wanted.len() {
                 all_answered = false;
                 continue;
             }
+
             let mut parts = with_digests(parts);
             let mut rest = Vec::new();
             for ((i, index), found) in std::mem::take(&mut wanted).into_iter().zip(found) {
@@ -152,8 +160,10 @@ impl Client {
                     }
                 }
             }
+
             wanted = rest;
         }
+
         if all_answered
             && !(older && patient)
             && let Some((_, index)) = wanted.first()
@@ -168,6 +178,7 @@ impl Client {
             });
             return Err(MirrorError::Corrupt { block });
         }
+
         Ok(good)
     }
 
@@ -193,6 +204,7 @@ impl Client {
             lost: false,
             checksum,
         };
+
         let mut repaired = 0;
         let mut views = self.cluster.view();
         for (source, bad) in copies {
@@ -201,6 +213,7 @@ impl Client {
             {
                 continue;
             }
+
             let head = WriteHead {
                 mirror,
                 mode: WriteMode::Repair { bad },
@@ -211,6 +224,7 @@ impl Client {
                 fresh_data: false,
                 slots: vec![slot],
             };
+
             let data = if has_data {
                 vec![read.data.clone()]
             } else {
@@ -237,6 +251,7 @@ impl Client {
                     on_reply,
                 );
             }
+
             let reply = tokio::select! {
                 biased;
                 reply = rx => reply,
@@ -251,6 +266,7 @@ impl Client {
                     show(bad),
                     show(read.version)
                 );
+
                 tracing::warn!("repaired block {block} on {}: {what}", source.disk);
                 let _ = self.events.send(MirrorEvent::Repaired {
                     block,
@@ -259,6 +275,7 @@ impl Client {
                 });
             }
         }
+
         repaired
     }
 
@@ -279,6 +296,7 @@ impl Client {
         {
             return Err(MirrorError::NoSuchBlock { block: first });
         }
+
         let request = || Request::Tags {
             mirror,
             first: first.index,
@@ -290,6 +308,7 @@ impl Client {
                 _ => None,
             })
             .await?;
+
         // A caller that acts on these tags (to free a block) must write with greater versions.
         let newest = found
             .iter()
@@ -297,6 +316,7 @@ impl Client {
             .max()
             .unwrap_or_default();
         self.server.clock.fetch_max(newest, Ordering::AcqRel);
+
         let damaged = found
             .iter()
             .zip(first.index..)
@@ -304,6 +324,7 @@ impl Client {
         let damaged: Vec<BlockNo> = damaged
             .map(|(_, index)| BlockNo::new(mirror, index))
             .collect();
+
         // Reading a block repairs its tag.
         let mut repaired = if damaged.is_empty() {
             Vec::new()
@@ -365,9 +386,11 @@ pub(crate) fn check_found(
                     None,
                 ));
             }
+
             if seal(mirror, index, version, &tag, digest.as_ref()) != checksum {
                 return Err(damage);
             }
+
             let data = match data {
                 Some(data) if tag.kind != Kind::Free => data,
                 _ => zeros(),

@@ -32,6 +32,7 @@ async fn is_spare(client: &Client, id: DiskId) -> bool {
     if view.config.level < Level::REVISIONS {
         return false;
     }
+
     let mut full = vec![id];
     for (disk, node) in others {
         if !matches!(
@@ -43,6 +44,7 @@ async fn is_spare(client: &Client, id: DiskId) -> bool {
             full.push(disk);
         }
     }
+
     let stranded = view.config.only_on(|disk| full.contains(&disk));
     stranded.iter().all(|(mirror, _)| {
         view.config.mirrors[mirror]

@@ -193,6 +193,7 @@ impl Mirror {
         for (id, disk) in disks {
             mirror.add_open(id, disk)?;
         }
+
         let receiver = MessageHandler {
             server: Arc::downgrade(&mirror.server),
             rpc: Arc::downgrade(&mirror.rpc),
@@ -209,6 +210,7 @@ impl Mirror {
             .cluster
             .transport()
             .register(Channel::Mirror, receiver);
+
         // Adopt the view now. Otherwise a write that is submitted right after the start would find
         // a client without a view.
         mirror.server.adopt();
@@ -235,6 +237,7 @@ impl Mirror {
                 }
             }
         });
+
         let server = Arc::clone(&self.server);
         let client = Arc::clone(&self.client);
         let mut views = self.cluster.view();
@@ -256,11 +259,13 @@ impl Mirror {
                     recovered = Some(epoch);
                     cluster.finish(epoch, Layer::Mirror);
                 }
+
                 if views.changed().await.is_err() {
                     return;
                 }
             }
         });
+
         let client = Arc::clone(&self.client);
         let mut views = self.cluster.view();
         self.tasks.spawn(async move {
@@ -348,6 +353,7 @@ impl Mirror {
                 }
             }
         });
+
         match core {
             Ok(mut core) => {
                 core.is_offline = self.options.is_offline;
@@ -357,6 +363,7 @@ impl Mirror {
                 if !self.options.is_offline {
                     config_sync::follow(Arc::clone(&disk), self.cluster.view(), &tasks);
                 }
+
                 self.server.add_disk(id, Arc::clone(&disk));
                 let view = self.cluster.view().borrow().clone();
                 let has_copies = view
@@ -373,6 +380,7 @@ impl Mirror {
                         disk.note_epoch(view.epoch(), copies).await;
                     });
                 }
+
                 let mut views = self.cluster.view();
                 let upgraded = Arc::clone(&disk);
                 tasks.spawn(async move {
@@ -390,11 +398,13 @@ impl Mirror {
                         }
                     }
                 });
+
                 tasks.spawn(clear::check_free_space(
                     Arc::clone(&self.client),
                     id,
                     Arc::clone(&disk),
                 ));
+
                 let server = Arc::clone(&self.server);
                 let client = Arc::clone(&self.client);
                 tasks.spawn(async move {
@@ -483,10 +493,12 @@ impl Mirror {
             let Some((_, disk)) = found else {
                 return Vec::new();
             };
+
             let tags = disk
                 .tags(blocks.start, (blocks.end - blocks.start) as u32)
                 .await
                 .unwrap_or_default();
+
             // Most blocks of a disk were never written. Their contents need not be read.
             let is_new = |tag: &Option<TagEntry>| tag.is_some_and(|tag| tag.version == Version(0));
             let written: Vec<u64> = blocks
@@ -552,6 +564,7 @@ impl Mirror {
                 })
                 .collect()
         };
+
         let mut disks: Vec<DiskStatus> = self
             .server
             .disks()
@@ -579,6 +592,7 @@ impl Mirror {
                 }
             })
             .collect();
+
         disks.extend(self.broken.lock().iter().map(|id| DiskStatus {
             disk: *id,
             faulted: true,
@@ -592,6 +606,7 @@ impl Mirror {
             conflicts: 0,
             copies: copies(*id),
         }));
+
         MirrorStatus {
             disks,
             groups_waiting: self.client.waiting() as u64,
@@ -616,6 +631,7 @@ impl Mirror {
                 ..ScrubReport::default()
             };
         }
+
         let client = Arc::clone(&self.client);
         let report = Arc::clone(&self.scrub);
         self.tasks.spawn(async move {
@@ -722,10 +738,12 @@ impl Receiver for MessageHandler {
         ) else {
             return;
         };
+
         let Some(wire) = Wire::decode(&message) else {
             tracing::error!("malformed message from {}", from.node);
             return;
         };
+
         match wire {
             Wire::Reply { id, epoch, reply } => {
                 rpc.calls
@@ -778,6 +796,7 @@ impl Receiver for MessageHandler {
                 let Some(replies) = self.replies.upgrade() else {
                     return;
                 };
+
                 tasks.spawn_unboxed(async move {
                     let _place = place;
                     replies

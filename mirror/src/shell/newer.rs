@@ -18,6 +18,7 @@ pub(super) async fn answer(copy: &Copy, first: u32, counter: u64) -> Reply {
             }
         }
     });
+
     let Ok(entries) = copy
         .disk
         .tags(blocks.start, (blocks.end - blocks.start) as u32)
@@ -25,6 +26,7 @@ pub(super) async fn answer(copy: &Copy, first: u32, counter: u64) -> Reply {
     else {
         return Reply::Faulted;
     };
+
     let mut newer = Vec::new();
     let mut highest = 0;
     for (entry, index) in entries.into_iter().zip((blocks.start - copy.base) as u32..) {
@@ -34,6 +36,7 @@ pub(super) async fn answer(copy: &Copy, first: u32, counter: u64) -> Reply {
             newer.extend((own > counter).then(|| (index, entry.map(|entry| entry.tag))));
         }
     }
+
     let next = (blocks.end - copy.base) as u32;
     copy.disk.with(|core| core.recency.learn(blocks, highest));
     Reply::Newer(newer, next)
@@ -61,6 +64,7 @@ impl Client {
             .ask_any(first.mirror, Client::sources, request, accept)
             .await?;
         let mut blocks = Vec::with_capacity(found.len());
+
         for (index, tag) in found {
             let block = BlockNo::new(first.mirror, index);
             match tag {
@@ -78,6 +82,7 @@ impl Client {
                 },
             }
         }
+
         Ok(Newer { blocks, next })
     }
 }

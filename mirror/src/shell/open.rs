@@ -65,6 +65,7 @@ impl<'a> LogReader<'a> {
         if let Some(block) = within(&self.chunk) {
             return block;
         }
+
         let count = CHUNK.min(self.blocks - pos);
         let read = match self.device.read(self.start + pos, count as usize).await {
             Ok(read) => Ok(read),
@@ -98,6 +99,7 @@ impl<'a> LogReader<'a> {
         if blocks as u64 > free_space {
             return None;
         }
+
         let bytes = if head == 1 {
             first
         } else {
@@ -131,6 +133,7 @@ pub(crate) async fn open_core(
             expected: hex(&cluster),
         });
     }
+
     if let Some(uuid) = expected.uuid
         && uuid != label.uuid
     {
@@ -139,6 +142,7 @@ pub(crate) async fn open_core(
             expected: hex(&uuid),
         });
     }
+
     let g = label.geometry;
     let uuid = label.uuid;
     let mut core = DiskCore::new(label, tags_max);
@@ -165,8 +169,10 @@ pub(crate) async fn open_core(
                 }
             }
         }
+
         at += count;
     }
+
     core.bitmap.mark_dirty(remade);
     let mut log = LogReader::new(device, &g);
     let mut state = core.log().clone();
@@ -192,10 +198,12 @@ pub(crate) async fn open_core(
                 damaged => {
                     let later = later_record(&mut log, &state, &uuid).await;
                     is_end = later.is_none();
+
                     // Replay the records before the damage first.
                     let Some(later) = later.filter(|_| records.is_empty()) else {
                         break;
                     };
+
                     core.is_doubtful = true;
                     let Some((record, _, sum, payload)) = damaged else {
                         tracing::error!(
@@ -207,19 +215,23 @@ pub(crate) async fn open_core(
                         state = core.log().clone();
                         continue;
                     };
+
                     tracing::error!(
                         "the disk's log is damaged: some contents of record {} are lost",
                         head.sequence
                     );
+
                     let blocks = record.blocks();
                     let (record, payload) = without_damaged(record, &payload);
                     (blocks, record, sum, payload)
                 }
             };
+
             state.append(next.0, next.2);
             bytes += BLOCK_SIZE + next.3.len();
             records.push(next);
         }
+
         if is_end
             && let Some(torn) = first_torn(
                 device,
@@ -235,6 +247,7 @@ pub(crate) async fn open_core(
             records.truncate(torn);
             core.has_torn_record = true;
         }
+
         load_tags(
             device,
             &mut core,
@@ -247,10 +260,12 @@ pub(crate) async fn open_core(
         for (blocks, record, sum, payload) in records {
             core.replay(&record, blocks, sum, &payload);
         }
+
         if is_end {
             break;
         }
     }
+
     // A record that cannot be read may follow the apparent end of the log.
     let end = core.log().head().pos;
     let blocks = core.log().blocks();
@@ -286,6 +301,7 @@ async fn first_torn(
                 core.is_doubtful = true;
                 return Some(at);
             };
+
             let is_right = |(slot, data): (&&Slot, &[u8])| {
                 block_checksum(
                     record.mirror,
@@ -300,6 +316,7 @@ async fn first_torn(
             }
         }
     }
+
     None
 }
 
@@ -351,6 +368,7 @@ fn without_damaged(mut record: Record, payload: &Bytes) -> (Record, Bytes) {
             };
         }
     }
+
     (record, kept.freeze())
 }
 
@@ -374,6 +392,7 @@ async fn bitmap_from_tags(device: &dyn BlockDevice, g: &Geometry, block: u32) ->
         let bit = (addr - first) as usize;
         bits[bit / 8] |= u8::from(entry.is_none_or(|e| e.is_allocated())) << (bit % 8);
     }
+
     bits
 }
 
@@ -426,6 +445,7 @@ pub(crate) async fn read_scattered<'a>(
             all.push((*block, one));
         }
     }
+
     all
 }
 
@@ -442,6 +462,7 @@ async fn later_record(log: &mut LogReader<'_>, state: &LogState, uuid: &[u8; 16]
         let Some((blocks, _)) = Record::measure(&first) else {
             continue;
         };
+
         let bytes = log.run(pos, blocks).await;
         if let Some((record, chain, _)) = Record::decode(&bytes, uuid)
             && record.sequence > head.sequence
@@ -457,5 +478,6 @@ async fn later_record(log: &mut LogReader<'_>, state: &LogState, uuid: &[u8; 16]
             }
         }
     }
+
     None
 }

@@ -27,12 +27,14 @@ pub(crate) async fn answer(copy: &Copy, claims: &[Ownership]) -> Reply {
     {
         return Reply::Refused;
     }
+
     let blocks = claims
         .iter()
         .flat_map(|claim| claim.indexes().map(|index| (copy.addr(index), claim.owner)));
     let Ok(others) = copy.disk.not_owned(blocks.collect()).await else {
         return Reply::Faulted;
     };
+
     Reply::Owners(
         others
             .into_iter()
@@ -73,6 +75,7 @@ pub(crate) async fn refused(
             .map_or(0, |info| info.blocks);
         let (inside, outside): (Vec<_>, Vec<_>) =
             claims.iter().partition(|claim| lies_within(claim, blocks));
+
         // An older daemon would not understand the request.
         let is_asked = view.config.has_safeguards() && !inside.is_empty();
         let denied = if is_asked {
@@ -83,6 +86,7 @@ pub(crate) async fn refused(
         if writer(&client.cluster.view().borrow()) != asker {
             return Err(MirrorError::Fenced { counter: 0 });
         }
+
         let Some(mut refused) = denied else {
             if client.sources(&view, mirror, 0).is_empty() {
                 // The mirror can be away for hours, and many groups can wait for it.
@@ -95,6 +99,7 @@ pub(crate) async fn refused(
             client.pause(view.epoch()).await;
             continue;
         };
+
         refused.extend(outside.iter().flat_map(Ownership::indexes));
         if let Some(claim) = claims
             .iter()
@@ -110,6 +115,7 @@ pub(crate) async fn refused(
                 blocks,
             });
         }
+
         return Ok(refused);
     }
 }
@@ -137,12 +143,14 @@ async fn ask_copies(
             have_all_answered = false;
             continue;
         };
+
         denied.extend(
             others
                 .iter()
                 .filter(|(_, is_certain)| *is_certain)
                 .map(|(index, _)| *index),
         );
+
         let is_left = |index: &u32| {
             unconfirmed
                 .as_ref()
@@ -156,8 +164,10 @@ async fn ask_copies(
         if left.is_empty() {
             return Some(left);
         }
+
         unconfirmed = Some(left);
     }
+
     unconfirmed
         .filter(|_| have_all_answered)
         .map(|unconfirmed| &unconfirmed & &denied)

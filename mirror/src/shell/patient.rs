@@ -115,6 +115,7 @@ impl PatientDevice {
         if self.is_abandoned.load(Ordering::Acquire) {
             return Err(io::Error::other("the disk has left the cluster"));
         }
+
         let changed = self
             .call(call)
             .await
@@ -165,6 +166,7 @@ impl PatientDevice {
             if looks < LOOKS {
                 continue;
             }
+
             self.set(|c| c.silent = true);
             // Any reply counts, even an error. The list has no calls whose callers have gone, so
             // this makes one more call.
@@ -173,6 +175,7 @@ impl PatientDevice {
             while self.oldest_call().is_some_and(|call| call <= last) {
                 tokio::time::sleep(SILENT_POLL).await;
             }
+
             self.set(|c| c.silent = false);
             oldest = None;
             looks = 0;
@@ -233,6 +236,7 @@ impl PatientDevice {
             "retrying {} writes because their flush may have lost them",
             writes.len()
         );
+
         for (at, parts) in writes {
             while let Err(error) = self.change(self.device.write(at, parts.clone())).await {
                 if !is_no_space(&error) {
@@ -241,6 +245,7 @@ impl PatientDevice {
                 self.wait_for_space(&error).await;
             }
         }
+
         Ok(())
     }
 }
@@ -294,6 +299,7 @@ impl BlockDevice for PatientDevice {
                     }
                 }
             }
+
             // Only the separate calls can wait for another flush or for space, and repeat lost
             // writes.
             self.write(at, parts).await?;
@@ -319,6 +325,7 @@ impl BlockDevice for PatientDevice {
                 if in_doubt {
                     self.repeat_writes().await?;
                 }
+
                 match self.change(self.device.flush()).await {
                     Err(error) if is_no_space(&error) => {
                         self.wait_for_space(&error).await;

@@ -38,6 +38,7 @@ impl Job {
         let MemberState::Syncing { since } = copy.state else {
             return None;
         };
+
         Some(Job {
             mirror,
             disk,
@@ -155,6 +156,7 @@ impl Progress {
         if runs.epoch != view.epoch() {
             return None;
         }
+
         let run = runs.all.entry(job).or_insert_with(|| Run {
             witnesses: sources(&view.config, mirror),
             ..Run::default()
@@ -259,6 +261,7 @@ mod tests {
             member: true,
         };
         let progress = Progress::default();
+
         progress.follow(&view(&config, Layer::Mirror));
         let first = progress
             .attempt(&view(&config, Layer::Mirror), M, TARGET)
@@ -269,6 +272,7 @@ mod tests {
             change(&mut config);
             progress.follow(&view(&config, Layer::None));
         }
+
         first.advance(900);
         progress.follow(&view(&config, Layer::Mirror));
         progress

@@ -157,8 +157,10 @@ impl DiskReader {
                     let entry = self.entry(&read, block, addr);
                     out.push(entry.map(|e| (e.tag, e.version)));
                 }
+
                 at = first_in_tag_block(block + blocks);
             }
+
             Ok(out)
         })
     }
@@ -197,6 +199,7 @@ impl DiskReader {
                 found.push(self.find(addr).await);
                 self.core.evict_tags();
             }
+
             let is_home =
                 |found: &Lookup| matches!(found, Lookup::Entry(entry, None) if entry.has_data);
             let home = self.core.geometry.data_start + start;
@@ -220,6 +223,7 @@ impl DiskReader {
                         return Err(io::Error::other("the disk's tags cannot be loaded"));
                     }
                 };
+
                 let data = match &run {
                     _ if !is_home => pending,
                     Some(run) => Some(run.slice(i * BLOCK_SIZE..(i + 1) * BLOCK_SIZE)),
@@ -235,6 +239,7 @@ impl DiskReader {
                 };
                 blocks.push(check(mirror, first + i as u32, entry, data));
             }
+
             Ok(blocks)
         })
     }
@@ -271,6 +276,7 @@ fn check(mirror: MirrorId, index: u32, entry: TagEntry, data: Option<Bytes>) -> 
     if version != Version(0) && right != checksum {
         return OfflineBlock::Damaged { version };
     }
+
     let data = data
         .filter(|_| tag.kind != Kind::Free)
         .unwrap_or_else(|| Bytes::from(vec![0; BLOCK_SIZE]));

@@ -61,6 +61,7 @@ pub(crate) async fn recover(client: &Client, view: &Arc<View>) {
         }
         report_behind(client, disk, epoch, since).await;
     }
+
     exchange_clocks(client, view).await;
     let copies: Vec<_> = client
         .server
@@ -74,6 +75,7 @@ pub(crate) async fn recover(client: &Client, view: &Arc<View>) {
                 && !c.disk.is_faulted()
         })
         .collect();
+
     // After most changes there is nothing to exchange, and each copy costs one request per peer. So
     // many copies are reconciled at once.
     let work = copies
@@ -89,8 +91,10 @@ pub(crate) async fn recover(client: &Client, view: &Arc<View>) {
                 }
             })
         });
+
     crate::shell::tasks::parallel(16, work.collect()).await;
     config_sync::on_own_disks(&client.server).await;
+
     // Excluded disks took no part in this recovery.
     for (id, disk) in client
         .server
@@ -124,6 +128,7 @@ pub(crate) fn places(config: &Config, disk: DiskId, count: impl Fn(&MemberState)
                 .update(&copy.base.to_le_bytes()[..len]);
         }
     }
+
     let [a, b, c, d, e, f, g, h, ..] = *hash.finalize().as_bytes();
     u64::from_le_bytes([a, b, c, d, e, f, g, h]).max(1)
 }
@@ -147,6 +152,7 @@ fn behind(client: &Client, view: &View) -> Vec<(DiskId, Epoch, Epoch)> {
             .iter()
             .any(|(_, disk, copy)| *disk == id && has_less(&copy.state, epoch))
     };
+
     // Format 1 records no epoch, so recovery assumes that such a disk is current, unless it never
     // held a block.
     let noted = |core: &mut DiskCore| {
@@ -161,6 +167,7 @@ fn behind(client: &Client, view: &View) -> Vec<(DiskId, Epoch, Epoch)> {
         if disk.with(|core| core.label().cleared) < view.config.cleared_on(id) {
             return Some((id, epoch, Epoch(0)));
         }
+
         // A copy that was being made in that epoch, or was added later, also lacks older writes.
         let now = || {
             places(&view.config, id, |state| {
@@ -170,6 +177,7 @@ fn behind(client: &Client, view: &View) -> Vec<(DiskId, Epoch, Epoch)> {
         (epoch != Epoch(0) && is_behind(id, epoch))
             .then(|| (id, epoch, if now() == whole { epoch } else { Epoch(0) }))
     };
+
     client
         .server
         .disks()
@@ -196,6 +204,7 @@ async fn report_behind(client: &Client, disk: DiskId, epoch: Epoch, since: Epoch
                     let _ = events.send(MirrorEvent::DiskBehind { disk, epoch });
                 })
         });
+
         match reported.await.unwrap_or(Err(ProposeError::Unavailable)) {
             Ok(_) => std::future::pending().await,
             Err(ProposeError::Refused(why)) => {
@@ -251,6 +260,7 @@ async fn reconcile(client: &Client, view: &View, mirror: MirrorId, disk: DiskId,
     if !own(mirror, &copy, &mut groups).await {
         return;
     }
+
     for source in sources(view, mirror) {
         if source.disk != disk && !matches!(source.state, MemberState::Stale { .. }) {
             let in_sync = source.state == MemberState::InSync;
@@ -266,12 +276,14 @@ async fn reconcile(client: &Client, view: &View, mirror: MirrorId, disk: DiskId,
             .await;
         }
     }
+
     if !groups.is_empty() {
         tracing::info!(
             "{mirror} on {disk}: {} groups may not be on all copies",
             groups.len()
         );
     }
+
     for ((_, _), versions) in groups {
         for (head, data) in distinct(versions) {
             let renewed = renew(view.epoch(), head, data, copy.blocks);
@@ -293,11 +305,13 @@ async fn own(mirror: MirrorId, copy: &Copy, groups: &mut Groups) -> bool {
     if !copy.disk.barrier().await {
         return false;
     }
+
     let mut after = None;
     loop {
         let Ok((some, more)) = copy.disk.uncertain(mirror, after, UNCERTAIN_BYTES).await else {
             return false;
         };
+
         after = some.last().map(|(h, _)| (h.writer, h.wseq));
         for (head, data) in some {
             groups
@@ -305,6 +319,7 @@ async fn own(mirror: MirrorId, copy: &Copy, groups: &mut Groups) -> bool {
                 .or_default()
                 .push((head, data));
         }
+
         if !more {
             return true;
         }
@@ -347,6 +362,7 @@ async fn theirs(
                         .or_default()
                         .push((head, data));
                 }
+
                 if !more || last.is_none() {
                     return;
                 }
@@ -405,9 +421,11 @@ pub(crate) fn renew(
             contents.push(data);
         }
     }
+
     head.slots = kept;
     head.mode = WriteMode::Recover;
     head.fresh_data = false;
+
     // Nothing is certain before all members are done: a peer that has not asked yet must find the
     // same groups.
     head.completed_upto = 0;

@@ -97,6 +97,7 @@ impl Replies {
                     .await
             }
         };
+
         let (reply, parts) = server.serve(epoch, disk, request).await;
         let message = Wire::Reply { id, epoch, reply }.encode(parts);
         // Without their heads, two replies of 1 MiB fit into the share.

@@ -84,12 +84,14 @@ pub(crate) async fn resync(client: &Client, view: &Arc<View>) {
             since,
         });
     }
+
     if !left.is_empty() {
         let mut views = client.cluster.view();
         let recovered =
             views.wait_for(|now| now.epoch() > view.epoch() || now.recovered >= Layer::Fs);
         let _ = tokio::time::timeout(OTHERS_FIRST, recovered).await;
     }
+
     // Each report starts a new epoch. So finished copies are reported together. Those that an
     // earlier epoch has finished wait for no others, or frequent epochs would delay them for good.
     let is_finished = |mirror, disk| {
@@ -98,6 +100,7 @@ pub(crate) async fn resync(client: &Client, view: &Arc<View>) {
             .is_some_and(|p| p.scanned == p.blocks)
     };
     left.sort_by_key(|(mirror, disk, _)| !is_finished(*mirror, *disk));
+
     let mut done = Vec::new();
     let mut due = Instant::now();
     while !left.is_empty() || !done.is_empty() {
@@ -114,6 +117,7 @@ pub(crate) async fn resync(client: &Client, view: &Arc<View>) {
                 }
                 result = one(client, view, mirror, disk, &copy) => result,
             };
+
             match result {
                 Some(copied) => {
                     tracing::info!("{mirror} on {disk} is up to date: {copied} blocks copied");
@@ -131,6 +135,7 @@ pub(crate) async fn resync(client: &Client, view: &Arc<View>) {
                 None => again.push((mirror, disk, copy)),
             }
         }
+
         left = again;
         report(client, view, &mut done).await;
         if !left.is_empty() || !done.is_empty() {
@@ -172,6 +177,7 @@ async fn one(
     let MemberState::Syncing { since } = copy.state else {
         return None;
     };
+
     let attempt = client.server.progress.attempt(view, mirror, disk)?;
     let work = Work {
         client,
@@ -193,6 +199,7 @@ async fn one(
             });
         }
     };
+
     let mut first = attempt.start.agreed;
     while first < copy.blocks {
         let end = first + (TAGS_MAX - first % TAGS_MAX).min(copy.blocks - first);
@@ -210,6 +217,7 @@ async fn one(
         if !copy.is_unchanged(first, end - first, since) {
             pace.give_way().await;
         }
+
         let mut rest = &findings[..];
         for some in findings.chunks(PIECES * READ_BLOCKS_MAX) {
             rest = &rest[some.len()..];
@@ -218,9 +226,11 @@ async fn one(
             tell();
             pace.give_way().await;
         }
+
         tell();
         first = end;
     }
+
     copy.disk.barrier().await.then(|| attempt.finish())?
 }
 
@@ -256,6 +266,7 @@ impl Work<'_> {
                 Some(())
             }));
         }
+
         parallel(PIECES, work).await.into_iter().collect()
     }
 
@@ -271,6 +282,7 @@ impl Work<'_> {
         self.attempt.found(blocks.len());
         blocks.extend(with(Finding::Differs));
         blocks.sort_unstable();
+
         let copied = fetch(self.client, self.view, self.mirror, self.copy, &blocks).await?;
         self.attempt
             .copied(blocks.len(), copied, self.started.elapsed());
@@ -307,10 +319,12 @@ async fn compare(
             break;
         }
     }
+
     let mut theirs: BTreeMap<u32, Change> = theirs?.into_iter().map(|c| (c.index, c)).collect();
     if theirs.is_empty() && copy.is_unchanged(first, count, since) {
         return Some(Vec::new());
     }
+
     let ours = copy.disk.tags(copy.addr(first), count).await.ok()?;
     let mut findings = Vec::new();
     for (ours, index) in ours.into_iter().zip(first..) {
@@ -326,6 +340,7 @@ async fn compare(
             findings.push((index, Finding::Doubtful));
         }
     }
+
     Some(findings)
 }
 
@@ -370,6 +385,7 @@ async fn fetch(
         if wanted.is_empty() {
             break;
         }
+
         let request = Request::Read {
             mirror,
             blocks: wanted.clone(),
@@ -384,6 +400,7 @@ async fn fetch(
             all_answered = false;
             continue;
         };
+
         let mut parts = with_digests(parts);
         let mut slots = Vec::new();
         let mut data = Vec::new();
@@ -403,6 +420,7 @@ async fn fetch(
                 under_way.push((index, version));
                 continue;
             }
+
             let newest = damaged.get(&index).map_or(0, |d| counter(d.version));
             match check_found(mirror, index, found, &mut parts) {
                 Ok((read, sum)) if counter(read.version) >= newest => {
@@ -428,15 +446,19 @@ async fn fetch(
                 }
             }
         }
+
         wanted = rest;
         copied += slots.len() as u64;
         write(client, view, mirror, copy, slots, data).await?;
     }
+
     if !all_answered && !wanted.is_empty() {
         return None;
     }
+
     arrival(copy, under_way).await?;
     keep_equal(client, view, mirror, copy, &mut damaged).await?;
+
     // No source has the contents. From now on the copy must say so, because its own contents are
     // older.
     let lost = |(index, damage): (&u32, &Damage)| {
@@ -456,6 +478,7 @@ async fn fetch(
             checksum: [0; 16],
         }
     };
+
     let slots: Vec<Slot> = damaged.iter().map(lost).collect();
     let data = vec![None; slots.len()];
     write(client, view, mirror, copy, slots, data).await?;
@@ -484,9 +507,11 @@ async fn arrival(copy: &Copy, mut versions: Vec<(u32, Version)>) -> Option<()> {
                 missing.push((index, version));
             }
         }
+
         if missing.is_empty() {
             return Some(());
         }
+
         versions = missing;
         tokio::time::sleep(ARRIVAL_POLL).await;
     }
@@ -511,6 +536,7 @@ async fn keep_equal(
     if suspects.is_empty() {
         return Some(());
     }
+
     let places: Vec<_> = suspects.iter().map(|index| copy.addr(*index)).collect();
     let mut ours = Vec::new();
     for (index, got) in suspects
@@ -525,6 +551,7 @@ async fn keep_equal(
             ours.push((index, data.as_deref().map(digest)));
         }
     }
+
     for source in sources(view, mirror)
         .into_iter()
         .filter(|s| s.state == MemberState::InSync)
@@ -546,6 +573,7 @@ async fn keep_equal(
             _ => return None,
         }
     }
+
     Some(())
 }
 
@@ -562,6 +590,7 @@ async fn write(
     if slots.is_empty() {
         return Some(());
     }
+
     let head = WriteHead {
         mirror,
         mode: WriteMode::Copy,
@@ -572,6 +601,7 @@ async fn write(
         fresh_data: true,
         slots,
     };
+
     let base = copy.base;
     let is_syncing = copy.is_syncing();
     let incoming = Incoming {

@@ -43,6 +43,7 @@ pub(crate) async fn scrub(client: &Client, report: &Mutex<ScrubReport>) {
         blocks,
         ..ScrubReport::default()
     };
+
     for (mirror, _, copy) in copies {
         let mut first = 0;
         let mut work = 0;
@@ -53,6 +54,7 @@ pub(crate) async fn scrub(client: &Client, report: &Mutex<ScrubReport>) {
             let Ok(tags) = copy.disk.tags(copy.addr(first), count).await else {
                 break;
             };
+
             let used = tags
                 .into_iter()
                 .zip(first..)
@@ -62,15 +64,18 @@ pub(crate) async fn scrub(client: &Client, report: &Mutex<ScrubReport>) {
             if !blocks.is_empty() {
                 stretch(client, mirror, blocks, report).await;
             }
+
             if work >= PIECE {
                 pace.give_way().await;
                 work = 0;
             }
+
             let next = copy.skip_unwritten(first + count);
             report.lock().looked += u64::from(next - first);
             first = next;
         }
     }
+
     let mut report = report.lock();
     report.running = false;
     report.finished = true;
@@ -82,6 +87,7 @@ pub(crate) async fn repair_area(client: &Client, disk: DiskId, area: Range<u64>)
     if client.ready().await.is_err() {
         return;
     }
+
     let report = Mutex::new(ScrubReport::default());
     let copies = client
         .server
@@ -101,6 +107,7 @@ pub(crate) async fn repair_area(client: &Client, disk: DiskId, area: Range<u64>)
             .await;
         }
     }
+
     let left = report.lock().unrepaired;
     if left > 0 {
         tracing::error!(
@@ -140,9 +147,11 @@ pub(crate) async fn compare(
             _ => return Ok(false),
         }
     }
+
     let Some((one, others)) = copies.split_first() else {
         return Ok(false);
     };
+
     let differs = |n: &u32| {
         others
             .iter()
@@ -166,6 +175,7 @@ pub(crate) async fn stretch(
         let Ok(view) = client.ready().await else {
             return;
         };
+
         let copies: Vec<Source> = sources(&view, mirror)
             .into_iter()
             .filter(|s| s.state == MemberState::InSync)
@@ -186,6 +196,7 @@ pub(crate) async fn stretch(
             else {
                 continue;
             };
+
             let mut parts = with_digests(parts);
             for (i, found) in found.into_iter().enumerate() {
                 uncertain[i] |= matches!(
@@ -198,6 +209,7 @@ pub(crate) async fn stretch(
                 answers[i].push((*source, check_found(mirror, blocks[i], found, &mut parts)));
             }
         }
+
         let mut again = Vec::new();
         for (i, answers) in answers.into_iter().enumerate() {
             if !settle(
@@ -214,9 +226,11 @@ pub(crate) async fn stretch(
                 again.push(blocks[i]);
             }
         }
+
         if again.is_empty() {
             return;
         }
+
         blocks = again;
         tokio::time::sleep(RETRY).await;
     }
@@ -252,8 +266,10 @@ async fn settle(
                 owner,
             });
         }
+
         return true;
     };
+
     let mut bad = Vec::new();
     for (source, answer) in answers {
         match answer {
@@ -272,6 +288,7 @@ async fn settle(
             Ok(_) => {}
         }
     }
+
     if !bad.is_empty() {
         let wanted = bad.len() as u64;
         let repaired = client
@@ -281,5 +298,6 @@ async fn settle(
         report.repaired += repaired;
         report.unrepaired += wanted - repaired;
     }
+
     true
 }

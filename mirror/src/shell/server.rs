@@ -121,6 +121,7 @@ impl State {
         if end > disk.with(|c| c.geometry.data_blocks) {
             return None;
         }
+
         Some(Copy {
             disk: Arc::clone(disk),
             base: member.base,
@@ -202,6 +203,7 @@ impl Server {
                     here && !state.disks.contains_key(id)
                 })
             };
+
             let Some(disk) = closed else { return };
             tracing::info!("recovery is waiting for {disk} to open");
             opened.await;
@@ -246,6 +248,7 @@ impl Server {
             if new.epoch() < old.epoch() || *new == *old {
                 return;
             }
+
             let new_epoch = new.epoch() > old.epoch();
             state.view = Arc::clone(&new);
             self.progress.follow(&new);
@@ -254,6 +257,7 @@ impl Server {
             } else {
                 Vec::new()
             };
+
             // A node that is not a member also sees the end of the recovery, but its disks took no
             // part in it.
             if new.member
@@ -262,6 +266,7 @@ impl Server {
             {
                 notes.extend(state.note_certain(&new));
             }
+
             // The notes must precede any write of the new epoch, which could be accepted as soon as
             // the lock is released.
             write_notes(notes);
@@ -331,10 +336,12 @@ impl Server {
         if !state.disks.contains_key(&disk) {
             return Err(Reply::Faulted);
         }
+
         let copy = state.copy(head.mirror, disk).ok_or(Reply::Refused)?;
         if matches!(copy.state, MemberState::Stale { .. }) || !head.fits(copy.blocks) {
             return Err(Reply::Refused);
         }
+
         self.completions
             .lock()
             .note(head.writer, head.mirror, head.completed_upto);
@@ -347,11 +354,13 @@ impl Server {
                 .unwrap_or(0),
             Ordering::AcqRel,
         );
+
         let is_syncing = copy.is_syncing();
         let Copy { disk, base, .. } = copy;
         if head.mode == WriteMode::Normal && !disk.with(|c| c.follows(epoch, &head)) {
             return Err(Reply::Refused);
         }
+
         Ok((
             disk,
             Incoming {
@@ -380,6 +389,7 @@ impl Server {
                 return Outcome::Faulted;
             }
         }
+
         rx.await.unwrap_or(Outcome::Faulted)
     }
 
@@ -403,6 +413,7 @@ impl Server {
                 .disks
                 .get(&disk)
                 .filter(|d| d.waste.contains(area))?;
+
             let mut incoming = Incoming::forget(area.mirror, None, epoch);
             if !blocks.is_empty() {
                 incoming.kind = RecordKind::Write;
@@ -417,9 +428,11 @@ impl Server {
                     .collect();
                 incoming.base = area.base;
             }
+
             let done = Box::new(move |outcome| _ = tx.send(outcome));
             state.disks.get(&disk)?.write(incoming, done).ok()?;
         }
+
         rx.await.ok()
     }
 
@@ -488,6 +501,7 @@ impl Server {
                 tokio::time::sleep(POSITION_POLL).await;
             }
         }
+
         loop {
             self.adopt();
             let view = self.view();
@@ -504,6 +518,7 @@ impl Server {
                 return (Reply::Stale { epoch: adopted }, Vec::new());
             }
         }
+
         let (found, is_recovery) = (
             self.state.lock().disks.get(&disk).cloned(),
             matches!(request, Request::Uncertain { .. }),
@@ -520,6 +535,7 @@ impl Server {
         let Some(found) = &found else {
             return answer.await;
         };
+
         let mut condition = found.condition();
         tokio::select! {
             biased;
@@ -558,6 +574,7 @@ impl Server {
                 if blocks.len() > READ_BLOCKS_MAX || blocks.iter().any(|b| *b >= copy.blocks) {
                     return Err(Reply::Refused);
                 }
+
                 let addrs: Vec<Addr> = blocks.iter().map(|b| copy.addr(*b)).collect();
                 let got = copy.disk.read(&addrs).await.map_err(fault)?;
                 let mut parts = Vec::new();
@@ -572,6 +589,7 @@ impl Server {
                                     .with(|c| c.is_uncertain(mirror, index, entry.version));
                             let has_data = data.is_some();
                             parts.extend(data);
+
                             let tag = entry.tag;
                             let version = entry.version;
                             let checksum = entry.checksum;
@@ -585,6 +603,7 @@ impl Server {
                         }
                     });
                 }
+
                 return Ok((Reply::Blocks(found), parts));
             }
             Request::Tags {
@@ -682,6 +701,7 @@ impl Server {
                 if !copy.disk.barrier().await {
                     return Err(Reply::Faulted);
                 }
+
                 // A syncing copy may have groups that the others have long dropped. It forgets them
                 // once its node is a member.
                 if copy.is_syncing() && !self.view().member {
@@ -693,6 +713,7 @@ impl Server {
                         Vec::new(),
                     ));
                 }
+
                 let (groups, more) = copy
                     .disk
                     .uncertain(mirror, after, UNCERTAIN_BYTES)
@@ -704,6 +725,7 @@ impl Server {
                     parts.extend(data.into_iter().flatten());
                     heads.push(head);
                 }
+
                 return Ok((
                     Reply::Uncertain {
                         groups: heads,
@@ -819,11 +841,13 @@ impl Server {
                     lacks: now.no_space.clone(),
                 });
             }
+
             if told.silent && !now.silent && !probation.delay().is_zero() {
                 tracing::warn!(
                     "{id} keeps dropping out, so it must respond for {:?} before it returns",
                     probation.delay()
                 );
+
                 let mut views = self.cluster.view();
                 tokio::select! {
                     biased;
@@ -836,6 +860,7 @@ impl Server {
                     () = tokio::time::sleep(probation.delay()) => {}
                 }
             }
+
             if now.silent != told.silent {
                 disk.is_held_out.store(now.silent, Ordering::Release);
                 let _ = self.events.send(MirrorEvent::DiskSilent {
@@ -859,6 +884,7 @@ impl Server {
                     .await;
                 }
             }
+
             told = now;
             if conditions.changed().await.is_err() {
                 return;
@@ -902,12 +928,14 @@ impl State {
         else {
             return notes;
         };
+
         self.syncing.retain(|(mirror, disk), _| {
             view.config
                 .mirrors
                 .get(mirror)
                 .is_some_and(|info| info.members.iter().any(|member| member.disk == *disk))
         });
+
         for (mirror, info) in &view.config.mirrors {
             for member in info
                 .members
@@ -917,11 +945,13 @@ impl State {
                 let Some(disk) = self.disks.get(&member.disk) else {
                     continue;
                 };
+
                 let key = (*mirror, member.disk);
                 let MemberState::Syncing { since } = member.state else {
                     self.syncing.remove(&key);
                     continue;
                 };
+
                 let known = self
                     .syncing
                     .get(&key)
@@ -935,6 +965,7 @@ impl State {
                 }
             }
         }
+
         notes
     }
 
@@ -962,6 +993,7 @@ impl State {
                 }
             }
         }
+
         notes
     }
 }

@@ -51,6 +51,7 @@ pub(crate) async fn parallel<'a, T>(limit: usize, futures: Vec<BoxFuture<'a, T>>
                 Poll::Pending => i += 1,
             }
         }
+
         if running.is_empty() {
             Poll::Ready(())
         } else {

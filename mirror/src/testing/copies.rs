@@ -113,6 +113,7 @@ impl Writer {
             .iter()
             .filter(|o| matches!(o, Output::Done(_, Ok(_))))
             .count() as u32;
+
         let message = |output| match output {
             Output::Send {
                 target,
@@ -254,6 +255,7 @@ pub fn recover(copies: &mut [Copy], epoch: Epoch) {
                 .map(|u| ((u.head.writer, u.head.wseq), u.head.clone())),
         );
     }
+
     for copy in copies {
         for head in groups.values() {
             copy.write(renew(
@@ -284,6 +286,7 @@ fn empty() -> DiskCore {
         newest: MirrorId(0),
         zones: crate::format::Zones::empty(&geometry),
     };
+
     let mut core = DiskCore::new(label, 64);
     core.install_tags(0, Ok(vec![0; BLOCK_SIZE].into()), 0);
     core

@@ -66,11 +66,13 @@ fn label(bytes: &[u8]) -> Option<()> {
     block.extend(*blake3::hash(&block).as_bytes());
     let mut label = Label::decode(&block).ok()?;
     assert_eq!(Label::decode(&label.encode()).ok().as_ref(), Some(&label));
+
     let geometry = label.geometry;
     assert!(geometry.data_start + geometry.data_blocks <= geometry.blocks);
     label.zones.limit(label.epoch);
     label.zones.note(geometry.data_blocks - 1, Epoch(1));
     assert!(!label.zones.are_older(0..geometry.data_blocks, Epoch(1)));
+
     // The daemon, too, compares the size with the device's before it allocates the bitmap.
     if geometry.blocks <= 1 << 20 {
         let _ = DiskCore::new(label, 0).log().free();
@@ -130,6 +132,7 @@ fn record_sample(kind: RecordKind) -> Vec<u8> {
         ..Record::default()
     };
     record.skipped.insert(3);
+
     // Mutations of the zeros behind the slots would find nothing.
     resized(&record.encode(&UUID, &[0; 16]).0, 512)
 }
@@ -139,6 +142,7 @@ fn record(bytes: &[u8]) -> Option<()> {
     let mut head = resized(bytes, head_blocks * BLOCK_SIZE);
     let sum = log::checksum(&head, &UUID);
     put(&mut head, log::SUM_AT, &sum);
+
     let (record, chain, _) = Record::decode(&head, &UUID)?;
     let (again, sum) = record.encode(&UUID, &chain);
     assert_eq!(
@@ -158,6 +162,7 @@ fn record(bytes: &[u8]) -> Option<()> {
     {
         core.install_tags(block, Ok(ZEROS), core.generation());
     }
+
     core.replay(&record, record.blocks(), sum, &payload);
     Some(())
 }
@@ -171,6 +176,7 @@ fn wire(bytes: &[u8]) -> Option<()> {
     let (wire, parts) =
         messages.find_map(|message| Some((Wire::decode(&message)?, message.parts)))?;
     assert_eq!(Wire::decode(&wire.encode(parts)).as_ref(), Some(&wire));
+
     let heads = match wire {
         Wire::Request {
             request: Request::Write(head),
@@ -182,6 +188,7 @@ fn wire(bytes: &[u8]) -> Option<()> {
         } => groups,
         _ => Vec::new(),
     };
+
     for head in heads.iter().filter(|head| head.fits(REGION_BLOCKS)) {
         for slot in &head.slots {
             let _ = (
@@ -191,6 +198,7 @@ fn wire(bytes: &[u8]) -> Option<()> {
             );
         }
     }
+
     Some(())
 }
 

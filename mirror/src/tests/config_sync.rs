@@ -42,6 +42,7 @@ impl World {
             name: "s".into(),
             ..Title::default()
         };
+
         self.change_snapshots(SnapshotCommand::Take {
             attempt,
             counter: 1,
@@ -105,6 +106,7 @@ async fn new_mirrors_wait_for_the_disks() {
         }
     });
     world.take_snapshot().await;
+
     let areas = former
         .members
         .iter()
@@ -134,11 +136,13 @@ async fn one_disk_suffices_beside_broken_ones() {
     world.disks[&3].inject(Fault::Gone);
     world.delete_snapshots();
     sleep(Duration::from_millis(20)).await;
+
     let mut wait = world.nodes[&1].1.until_config_is_on_disks();
     assert!(
         timeout(Duration::from_secs(10), &mut wait).await.is_err(),
         "no disk carries it"
     );
+
     world.disks[&2].thaw();
     within(1, wait).await;
     assert!(world.carried(2).await.snapshots_of(FS).all.is_empty());
@@ -161,11 +165,13 @@ async fn a_replay_keeps_the_later_copy() {
     world.in_sync().await;
     world.crash(3, 1);
     world.group.down(NodeId(3));
+
     let later = Config {
         epoch: Epoch(99),
         ..world.group.config()
     };
     config_copy::write(&world.disks[&3], &later).await.unwrap();
+
     let device = PatientDevice::new(Arc::new(world.disks[&3].clone()), Duration::from_secs(30));
     let tasks = Tasks::default();
     let disk = Disk::open(
@@ -180,6 +186,7 @@ async fn a_replay_keeps_the_later_copy() {
     )
     .await
     .unwrap();
+
     let view = cluster::View {
         me: NodeId(3),
         config: Arc::new(world.group.config()),

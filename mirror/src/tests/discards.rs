@@ -8,10 +8,12 @@ async fn vacated_areas_are_discarded() {
     within(60, world.at(1).submit(M, group(vec![write(5, 50)])))
         .await
         .unwrap();
+
     let disk = world.nodes[&1].1.disk(DiskId(1));
     disk.checkpoint_once().await.unwrap();
     let home = disk.with(|core| core.geometry.data_start) + 5;
     assert_eq!(value(&world.disks[&1].peek(home)), 50);
+
     world.group.apply(&cluster::Command::FsDelete {
         fs: cluster::FsId(1),
     });
@@ -61,11 +63,13 @@ async fn discards_count_as_progress() {
     )
     .await
     .unwrap();
+
     let disk = world.nodes[&1].1.disk(DiskId(1));
     world.group.apply(&cluster::Command::FsDelete {
         fs: cluster::FsId(1),
     });
     until(|| disk.discarded.lock().is_some()).await;
+
     let before = world.nodes[&1].1.backlog().cleared;
     until(|| {
         world

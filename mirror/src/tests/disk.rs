@@ -58,6 +58,7 @@ fn incoming(wseq: u64, completed_upto: u64, fresh: bool, writes: &[(u32, u64)]) 
         });
         data.push(w.data);
     }
+
     let writer = Writer {
         node: NodeId(1),
         incarnation: Incarnation(1),
@@ -74,6 +75,7 @@ fn incoming(wseq: u64, completed_upto: u64, fresh: bool, writes: &[(u32, u64)]) 
         fresh_data: fresh,
         slots,
     };
+
     Incoming {
         kind: RecordKind::Write,
         head,
@@ -97,6 +99,7 @@ async fn contents(disk: &Disk, blocks: u32) -> BTreeMap<u32, u64> {
         }
         out.insert(i as u32, data.map_or(0, |d| value(&d)));
     }
+
     out
 }
 
@@ -122,8 +125,10 @@ async fn lives(seed: u64, blocks: u32, lives: u32, haste: Haste) -> u64 {
         assert!(haste == Haste::Never || disk.note_feature(FEATURE_ONE_FLUSH).await);
         disk.with(|core| core.hides_haste = haste == Haste::Hidden);
         assert_eq!(contents(&disk, blocks).await, base);
+
         let acked: Arc<Mutex<u64>> = Arc::new(Mutex::new(wseq));
         let mut sent: Vec<(u64, Vec<(u32, u64)>)> = Vec::new();
+
         // Some writers never report completed groups. The disk must then carry their records
         // forward.
         let says = rng.percent(70);
@@ -141,6 +146,7 @@ async fn lives(seed: u64, blocks: u32, lives: u32, haste: Haste) -> u64 {
                     let v = if rng.percent(20) { 0 } else { next };
                     writes.insert(rng.below(u64::from(blocks)) as u32, v);
                 }
+
                 let writes: Vec<_> = writes.into_iter().collect();
                 let upto = if says {
                     acked.lock().saturating_sub(rng.below(3))
@@ -148,6 +154,7 @@ async fn lives(seed: u64, blocks: u32, lives: u32, haste: Haste) -> u64 {
                     0
                 };
                 logged += writes.len() as u64;
+
                 let incoming = incoming(wseq, upto, rng.percent(40), &writes);
                 sent.push((wseq, writes));
                 let acked = Arc::clone(&acked);
@@ -161,12 +168,14 @@ async fn lives(seed: u64, blocks: u32, lives: u32, haste: Haste) -> u64 {
                 });
                 assert!(disk.write(incoming, done).is_ok());
             }
+
             tokio::time::sleep(Duration::from_millis(rng.below(12))).await;
             if rng.percent(5) {
                 disk.checkpoint_once().await.unwrap();
             }
             disk.with(|c| c.check_invariants());
         }
+
         if rng.percent(20) {
             disk.close().await;
             assert_eq!(*acked.lock(), wseq);
@@ -178,6 +187,7 @@ async fn lives(seed: u64, blocks: u32, lives: u32, haste: Haste) -> u64 {
             tokio::time::sleep(Duration::from_millis(rng.below(12))).await;
             homeward.abort();
         }
+
         drop(tasks);
         drop(disk);
         device.crash(rng.next_u64());
@@ -190,10 +200,12 @@ async fn lives(seed: u64, blocks: u32, lives: u32, haste: Haste) -> u64 {
             state.extend(writes.iter().copied());
             fits |= *number >= acked && state == found;
         }
+
         assert!(
             fits,
             "seed {seed}: not a prefix with all up to {acked} of {wseq}"
         );
+
         // A reader without a daemon must find the same.
         let mut reader = DiskReader::open(Arc::new(device.clone()), Some(CLUSTER))
             .await
@@ -207,12 +219,15 @@ async fn lives(seed: u64, blocks: u32, lives: u32, haste: Haste) -> u64 {
             assert_eq!(value(data), *v);
             assert_eq!(tags[*index as usize], Some((*tag, *version)));
         }
+
         base = found;
         drop(tasks);
         drop(disk);
+
         // A power failure during the replay, or while blocks are written home, must change nothing.
         device.crash(rng.next_u64());
     }
+
     logged
 }
 
@@ -318,6 +333,7 @@ async fn a_reused_block_tears_no_record() {
     ] {
         assert!(disk.write(group, Box::new(|_| {})).is_ok());
     }
+
     assert!(disk.barrier().await);
     device.poke(
         disk.with(|core| core.geometry.data_start) + 101,
@@ -359,6 +375,7 @@ async fn written(device: &SimDisk, groups: u64) {
 async fn a_damaged_log_loses_only_damaged_records() {
     let device = new_disk(5).await;
     written(&device, 6).await;
+
     // Each record has two blocks. Damage first the payload of the last record, then its head.
     let log = 8;
     for torn in [11, 10] {
@@ -367,16 +384,19 @@ async fn a_damaged_log_loses_only_damaged_records() {
         let (disk, _tasks) = open(&copy).await;
         let found = contents(&disk, 8).await;
         assert_eq!((found[&5], found[&6]), (5, 0));
+
         // New records overwrite the torn one, and its remains must not come back.
         assert_eq!(
             disk.write_wait(incoming(7, 5, false, &[(7, 7)])).await,
             Outcome::Written
         );
+
         copy.process_died();
         let (disk, _tasks) = open(&copy).await;
         let found = contents(&disk, 8).await;
         assert_eq!((found[&5], found[&6], found[&7]), (5, 0, 7));
     }
+
     // Damage before the end of the log costs the contents that it hits, or one record.
     for bad in [2, 3, 6, 9] {
         let copy = device.fork();
@@ -388,6 +408,7 @@ async fn a_damaged_log_loses_only_damaged_records() {
                 Epoch(1),
                 "the label forces a comparison with other copies"
             );
+
             for block in 1..=6u32 {
                 let got = disk
                     .read(&[u64::from(100 + block)])
@@ -408,6 +429,7 @@ async fn a_damaged_log_loses_only_damaged_records() {
                     "block {block} after damage to block {bad} of the log"
                 );
             }
+
             disk.with(|c| c.check_invariants());
             // The disk keeps working after the damage, even after a checkpoint.
             assert_eq!(
@@ -415,6 +437,7 @@ async fn a_damaged_log_loses_only_damaged_records() {
                     .await,
                 Outcome::Written
             );
+
             disk.checkpoint_once().await.unwrap();
             disk.with(|c| c.check_invariants());
             copy.process_died();
@@ -441,6 +464,7 @@ async fn replay_ignores_leftover_records() {
         assert!(disk.barrier().await);
         device.process_died();
     }
+
     device.flip_bit(8, 100);
     let (disk, _tasks) = open(&device).await;
     assert_eq!(contents(&disk, 4).await[&2], 0);
@@ -448,6 +472,7 @@ async fn replay_ignores_leftover_records() {
         disk.write_wait(incoming(3, 0, false, &[(3, 3)])).await,
         Outcome::Written
     );
+
     device.process_died();
     let (disk, _tasks) = open(&device).await;
     let found = contents(&disk, 4).await;
@@ -458,6 +483,7 @@ async fn replay_ignores_leftover_records() {
 async fn old_contents_never_overwrite_new_ones() {
     let device = new_disk(9).await;
     let (disk, _tasks) = open(&device).await;
+
     // The blocks are far apart, so that each is a write of its own. The last writes wait for the
     // first.
     let blocks: Vec<u32> = (0..120).map(|i| i * 2).collect();
@@ -466,23 +492,27 @@ async fn old_contents_never_overwrite_new_ones() {
         disk.write_wait(incoming(1, 0, false, &writes)).await,
         Outcome::Written
     );
+
     let homeward = {
         let disk = Arc::clone(&disk);
         tokio::spawn(async move { disk.checkpoint_once().await })
     };
     tokio::time::sleep(Duration::from_millis(1)).await;
+
     let last: Vec<u32> = blocks[60..].to_vec();
     let freed: Vec<_> = last.iter().map(|b| (*b, 0)).collect();
     assert_eq!(
         disk.write_wait(incoming(2, 1, false, &freed)).await,
         Outcome::Written
     );
+
     let again: Vec<_> = last.iter().map(|b| (*b, 6)).collect();
     assert_eq!(
         disk.write_wait(incoming(3, 2, true, &again)).await,
         Outcome::Written
     );
     assert!(!homeward.is_finished(), "the test came too late");
+
     homeward.await.unwrap().unwrap();
     disk.checkpoint_once().await.unwrap();
     let found = contents(&disk, 240).await;
@@ -511,6 +541,7 @@ async fn an_abandoned_checkpoint_keeps_the_bitmap() {
             .is_err()
     );
     assert!(disk.checkpoint_detached().await);
+
     drop(tasks);
     device.process_died();
     let (disk, _tasks) = open(&device).await;
@@ -538,6 +569,7 @@ async fn a_label_never_runs_ahead() {
                     Outcome::Written
                 );
             }
+
             let before = contents(&disk, 200).await;
             let homeward = {
                 let disk = Arc::clone(&disk);
@@ -547,6 +579,7 @@ async fn a_label_never_runs_ahead() {
             homeward.abort();
             drop((disk, tasks));
             device.crash_keeping(|_, block| keep.contains(&block));
+
             let (disk, _tasks) = open(&device).await;
             assert_eq!(
                 contents(&disk, 200).await,
@@ -569,6 +602,7 @@ async fn labels_are_checked() {
     };
     let device = new_disk(7).await;
     assert!(check(&device, expected(CLUSTER, [1; 16])).await.is_ok());
+
     let other = check(&device, expected([8; 16], [1; 16])).await;
     assert!(matches!(other, Err(OpenError::OtherCluster { .. })));
     assert!(matches!(
@@ -579,6 +613,7 @@ async fn labels_are_checked() {
         check(&SimDisk::new(DISK, 1), Expected::default()).await,
         Err(OpenError::NotPulsar)
     ));
+
     // The two copies of the label are written alternately. If the newer one is damaged, the older
     // one counts, and its log is still there.
     written(&device, 3).await;
@@ -587,6 +622,7 @@ async fn labels_are_checked() {
         disk.close().await;
         device.process_died();
     }
+
     device.flip_bit(0, 9999);
     let (disk, tasks) = open(&device).await;
     assert_eq!(contents(&disk, 4).await[&3], 3);
@@ -607,6 +643,7 @@ async fn uncertain_groups_do_not_block_the_log() {
         disk.write_wait(incoming(1, 0, false, &[(1, 1)])).await,
         Outcome::Written
     );
+
     for wseq in 2..200u64 {
         let writes: Vec<_> = (10..80).map(|i| (i, wseq)).collect();
         let mut group = incoming(wseq, 0, false, &writes);
@@ -615,6 +652,7 @@ async fn uncertain_groups_do_not_block_the_log() {
         let done = tokio::time::timeout(Duration::from_secs(60), disk.write_wait(group)).await;
         assert_eq!(done, Ok(Outcome::Written), "the log is stuck");
     }
+
     device.process_died();
     let core = open_core(&device, Expected::default(), 64).await.unwrap();
     assert_eq!(
@@ -629,6 +667,7 @@ async fn certain_groups_stay_certain_after_a_replay() {
     let device = new_disk(9).await;
     let (disk, _tasks) = open(&device).await;
     disk.write_wait(incoming(1, 0, false, &[(1, 1)])).await;
+
     // The group becomes certain while its carry record is queued.
     let carried = disk.with(|c| c.carry(u64::MAX));
     assert_eq!(carried.len(), 1);
@@ -636,6 +675,7 @@ async fn certain_groups_stay_certain_after_a_replay() {
     for group in carried {
         disk.write_wait(group).await;
     }
+
     device.process_died();
     let core = open_core(&device, Expected::default(), 64).await.unwrap();
     assert!(core.uncertain_writers(M).is_empty());
@@ -653,6 +693,7 @@ async fn a_closing_disk_answers_accepted_requests() {
         disk.write(incoming(wseq, 0, false, &[(wseq as u32, wseq)]), done)
             .is_ok()
     };
+
     assert!(submit(1));
     let closing = {
         let disk = Arc::clone(&disk);
@@ -660,6 +701,7 @@ async fn a_closing_disk_answers_accepted_requests() {
     };
     tokio::time::sleep(Duration::from_millis(1)).await;
     assert!(!submit(2), "accepted by a disk that is being closed");
+
     device.thaw();
     tokio::time::timeout(Duration::from_secs(60), closing)
         .await
@@ -713,6 +755,7 @@ async fn repeated_groups_keep_their_own_contents() {
             Outcome::Written
         );
     }
+
     drop((disk, tasks));
     device.crash(1);
     let (disk, _tasks) = open(&device).await;
@@ -741,6 +784,7 @@ async fn blocks_beyond_16_tib_survive_a_crash() {
         }
         .encode(),
     );
+
     let (disk, tasks) = open(&device).await;
     let base = 1 << 32 | 100;
     disk.write_wait(Incoming {
@@ -756,6 +800,7 @@ async fn blocks_beyond_16_tib_survive_a_crash() {
     .await;
     drop((disk, tasks));
     device.crash(1);
+
     let (disk, _tasks) = open(&device).await;
     let found = disk
         .read(&[base, base + 1, 100, 101])
@@ -778,12 +823,14 @@ async fn a_repeated_run_spares_newer_blocks() {
     for slot in runs.head.slots.iter_mut() {
         slot.len = 70;
     }
+
     disk.write_wait(incoming(1, 0, false, &[(69, 1), (70, 2), (169, 3)]))
         .await;
     disk.write_wait(runs.clone()).await;
     disk.write_wait(incoming(3, 1, false, &[(5, 4), (168, 5)]))
         .await;
     disk.write_wait(runs).await;
+
     let before = contents(&disk, 200).await;
     assert_eq!(
         before
@@ -793,6 +840,7 @@ async fn a_repeated_run_spares_newer_blocks() {
             .collect::<Vec<_>>(),
         [(5, 4), (70, 2), (168, 5)]
     );
+
     drop((disk, tasks));
     device.crash(1);
     assert_eq!(contents(&open(&device).await.0, 200).await, before);

@@ -70,6 +70,7 @@ async fn resync_never_exposes_stale_blocks() {
     }
     world.up(2).await;
     world.in_sync().await;
+
     // Block 5 has not changed, so the copy of node 2 is good.
     let expected: Vec<_> = (0..100)
         .map(|i| Some(now(i)).filter(|_| i != 4 && i != 10))
@@ -77,6 +78,7 @@ async fn resync_never_exposes_stale_blocks() {
     for n in 1..=3 {
         assert_eq!(read_all(&world, n, 0..100).await, expected, "node {n}");
     }
+
     // Old contents must not appear after a restart of node 2 either, nor when the damaged copy has
     // gone.
     world.crash(2, 2);
@@ -85,6 +87,7 @@ async fn resync_never_exposes_stale_blocks() {
     world.in_sync().await;
     world.crash(1, 3);
     world.group.down(NodeId(1));
+
     for n in 2..=3 {
         assert_eq!(
             read_all(&world, n, 0..100).await,
@@ -92,11 +95,13 @@ async fn resync_never_exposes_stale_blocks() {
             "node {n} after the death of node 1"
         );
     }
+
     // The damaged blocks are not allocated again, and new contents repair them.
     assert_eq!(
         world.at(3).region_free(M, 0).await.unwrap().words[0] & 0b1_0000,
         0
     );
+
     world
         .at(3)
         .submit(M, group(vec![write(4, 3000)]))
@@ -111,6 +116,7 @@ async fn unreadable_tags_cost_only_changed_blocks() {
     // After the shutdown the tags are only on the disk.
     world.nodes[&1].1.shutdown().await;
     world.crash(1, 1);
+
     let tags = world
         .nodes
         .values()
@@ -123,6 +129,7 @@ async fn unreadable_tags_cost_only_changed_blocks() {
     world.up(1).await;
     world.up(2).await;
     world.in_sync().await;
+
     let expected: Vec<_> = (0..100)
         .map(|i| Some(now(i)).filter(|_| i >= 64 || i % 2 == 1))
         .collect();
@@ -148,6 +155,7 @@ async fn disconnected_disks_lose_no_data() {
         .group
         .apply(&cluster::Command::DiskRestored { disk: DiskId(1) });
     world.in_sync().await;
+
     for n in 1..=3 {
         assert_eq!(
             read_all(&world, n, 0..100).await,
@@ -169,6 +177,7 @@ async fn transient_errors_leave_tags_intact() {
     world.disks[&1].inject(Fault::ReadError(tags));
     world.up(1).await;
     assert_eq!(read_all(&world, 3, 0..2).await, [None, None]);
+
     world.disks[&1].clear_faults();
     world
         .at(3)
@@ -192,6 +201,7 @@ async fn older_copies_never_replace_damaged_newer_ones() {
     for n in [1, 2] {
         settle(&world, n).await;
     }
+
     // Node 2 loses a write silently, and node 1 cannot read the block.
     let old = [1, 2].map(|i| {
         (
@@ -209,12 +219,14 @@ async fn older_copies_never_replace_damaged_newer_ones() {
         settle(&world, n).await;
         world.nodes[&n].1.shutdown().await;
     }
+
     let mut world = world;
     world.group.all_down();
     world.nodes.clear();
     for (at, data) in old {
         world.disks[&2].poke(at, data);
     }
+
     world.disks[&2].poke(tags, old_tags);
     for n in 1..=3 {
         world.up(n).await;
@@ -231,6 +243,7 @@ async fn rolled_back_disks_catch_up() {
     a.submit(M, group((0..100).map(|i| write(i, 1000)).collect()))
         .await
         .unwrap();
+
     let yesterday = world.disks[&2].fork();
     // Several epochs begin in the meantime.
     world.crash(3, 1);
@@ -244,9 +257,11 @@ async fn rolled_back_disks_catch_up() {
     )
     .await
     .unwrap();
+
     world.up(3).await;
     world.in_sync().await;
     settle(&world, 1).await;
+
     // All machines are off while the disk of node 2 is restored.
     let mut rng = Rng::new(4);
     world.disks.insert(2, yesterday);
@@ -273,6 +288,7 @@ async fn old_image(is_new: bool) {
     within(60, a.submit(M, group(vec![write(0, 1000)])))
         .await
         .unwrap();
+
     let new = SimDisk::new(DISK, 97);
     format_disk(&new, [7; 16], [4; 16]).await.unwrap();
     world.group.change(|config| {
@@ -284,24 +300,29 @@ async fn old_image(is_new: bool) {
         };
         config.disks.insert(DiskId(4), disk);
     });
+
     world.nodes[&1]
         .1
         .add_disk(DiskId(4), Arc::new(new.clone()))
         .await
         .unwrap();
+
     let noted = |epoch| {
         let disk = world.nodes[&1].1.disk(DiskId(4));
         until(move || disk.with(|core| core.label().epoch) == epoch)
     };
     noted(world.group.config().epoch).await;
+
     let empty = new.fork();
     world.group.apply(&cluster::Command::DiskReplace {
         old: DiskId(1),
         new: DiskId(4),
     });
     noted(world.group.config().epoch).await;
+
     let image: Arc<dyn BlockDevice> = Arc::new(if is_new { empty } else { new.fork() });
     world.in_sync().await;
+
     // The machine is off while the image is restored.
     world.crash(1, 1);
     world.group.down(NodeId(1));
@@ -313,6 +334,7 @@ async fn old_image(is_new: bool) {
     )
     .await
     .unwrap();
+
     world.nodes.insert(1, (cluster, mirror));
     world.in_sync().await;
     world.crash(2, 1);
@@ -337,6 +359,7 @@ async fn unreadable_sectors_do_not_prevent_startup() {
     a.submit(M, group((0..100).map(|i| write(i, 1000)).collect()))
         .await
         .unwrap();
+
     let g = world.nodes[&1].1.disk(DiskId(1)).with(|c| c.geometry);
     world.nodes[&1]
         .1
@@ -350,6 +373,7 @@ async fn unreadable_sectors_do_not_prevent_startup() {
     )
     .await
     .unwrap();
+
     // The bad sectors are a label, the bitmap, and a block in the middle of the log.
     let used = world.nodes[&1]
         .1
@@ -361,6 +385,7 @@ async fn unreadable_sectors_do_not_prevent_startup() {
     for block in bad {
         world.disks[&1].inject(Fault::ReadError(block));
     }
+
     world.blackout(&mut rng).await;
     world.in_sync().await;
     for n in 1..=3 {
@@ -370,6 +395,7 @@ async fn unreadable_sectors_do_not_prevent_startup() {
             "node {n}"
         );
     }
+
     world.copies_agree().await;
     assert_eq!(
         world.at(3).region_free(M, 0).await.unwrap().words[..2],
@@ -387,6 +413,7 @@ async fn half_freed_blocks_are_not_offered() {
         .await
         .unwrap();
     world.disks[&2].freeze();
+
     let freed = tokio::spawn(world.at(3).submit(M, group(vec![free(0)])));
     until(|| {
         world.nodes[&1]
@@ -396,6 +423,7 @@ async fn half_freed_blocks_are_not_offered() {
     })
     .await;
     assert!(!is_offered().await);
+
     world.disks[&2].thaw();
     freed.await.unwrap().unwrap();
     assert!(is_offered().await);
@@ -409,12 +437,14 @@ async fn resync_verifies_contents_of_restored_disks() {
         .await
         .unwrap();
     settle(&world, 2).await;
+
     let lost = home_of(&world, 2, 7);
     world
         .group
         .apply(&cluster::Command::DiskFault { disk: DiskId(2) });
     world.crash(2, 1);
     world.group.down(NodeId(2));
+
     // The disk keeps its tags, but loses some contents.
     world.disks[&2].poke(lost, Bytes::from(vec![0; BLOCK_SIZE]));
     world.up(2).await;
@@ -434,17 +464,20 @@ async fn a_sole_copy_keeps_its_readable_blocks() {
     for i in 0..20 {
         a.submit(M, group(vec![write(i, 3000)])).await.unwrap();
     }
+
     let (tail, start) = world.nodes[&1]
         .1
         .disk(DiskId(1))
         .with(|c| (c.log().tail().pos, c.geometry.log_start));
     drop(a);
+
     // Each record is a head and its contents. Those of the sixth record cannot be read.
     world.crash(1, 1);
     world.disks[&1].inject(Fault::ReadError(start + tail + 11));
     world.up(1).await;
     world.up(2).await;
     world.in_sync().await;
+
     let expected: Vec<_> = (0..100)
         .map(|i| Some(if i < 20 { 3000 } else { now(i) }).filter(|_| i != 5))
         .collect();
@@ -467,6 +500,7 @@ async fn large_areas_clear_in_readable_records() {
             .await
             .unwrap();
     }
+
     world.group.change(|config| {
         for mirror in config.mirrors.values_mut() {
             mirror.members.retain(|copy| copy.disk != DiskId(1));
@@ -479,6 +513,7 @@ async fn large_areas_clear_in_readable_records() {
         config.disks.get_mut(&DiskId(1)).unwrap().waste.push(area);
         config.epoch = config.epoch.next();
     });
+
     until(|| world.group.config().disks[&DiskId(1)].waste.is_empty()).await;
     let tags = world.nodes[&1]
         .1
@@ -501,6 +536,7 @@ async fn resync_reads_no_tags_of_unchanged_zones() {
         .await
         .unwrap();
     settle(&world, 1).await;
+
     let mut reads = Vec::new();
     for _ in 0..3 {
         world.disks[&1].reset_counts();
@@ -510,6 +546,7 @@ async fn resync_reads_no_tags_of_unchanged_zones() {
         world.in_sync().await;
         reads.push(world.disks[&1].counts().reads);
     }
+
     assert!(reads[0] > 0 && reads[2] == 0, "{reads:?}");
     world.copies_agree().await;
 }
@@ -530,6 +567,7 @@ async fn comparing_copies_replaces_old_images() {
         }
         images.push(world.disks[&1].fork());
     }
+
     // A resync would compare everything that is as young as its epoch.
     world.blackout(&mut Rng::new(1)).await;
     world.in_sync().await;
@@ -537,6 +575,7 @@ async fn comparing_copies_replaces_old_images() {
     for at in [g.bitmap_start, g.tags_start, g.data_start + 5] {
         world.disks[&1].poke(at, images[0].peek(at));
     }
+
     world.blackout(&mut Rng::new(1)).await;
     world.in_sync().await;
     assert_eq!(
@@ -544,12 +583,14 @@ async fn comparing_copies_replaces_old_images() {
         1,
         "the old block has a valid checksum"
     );
+
     for agree in [false, true] {
         assert_eq!(
             world.at(3).compare(BlockNo::new(M, 0), BLOCKS).await,
             Ok(agree)
         );
     }
+
     assert_eq!(read(&world.at(1), 5).await, 2);
     assert_eq!(
         world.at(1).space(M).await.unwrap().free,

@@ -29,6 +29,7 @@ async fn world() -> World {
             config.mirrors.insert(MirrorId(id), mirror.clone());
         }
     });
+
     world.in_sync().await;
     world.net.set_options(|options| {
         options.queue_bytes = 8 * MIB;
@@ -111,6 +112,7 @@ async fn slow_links_carry_each_byte_once() {
 async fn full_windows_in_both_directions_drain() {
     let world = world().await;
     ended(fill(&world.at(1), MIRRORS, 7)).await;
+
     // Nodes without tokens must not write the same blocks at the same time.
     let stream = |node: u32| -> JoinSet<_> {
         let mirror = MirrorId(node);
@@ -124,6 +126,7 @@ async fn full_windows_in_both_directions_drain() {
             })
             .collect()
     };
+
     let one = stream(1);
     let two = stream(2);
     let three = stream(3);
@@ -155,10 +158,12 @@ async fn small_calls_overtake_a_stream() {
             round
         );
     }
+
     assert!(
         world.nodes[&3].1.status().groups_waiting > 0,
         "the stream has ended too early"
     );
+
     ended(stream).await;
     let reads = tokio::spawn(async move {
         let whole = |id| {
@@ -174,6 +179,7 @@ async fn small_calls_overtake_a_stream() {
             .join_all()
             .await
     });
+
     sleep(Duration::from_secs(1)).await;
     assert_eq!(within(3, read(&world.at(3), 9)).await, 7);
     assert!(!reads.is_finished());
@@ -207,6 +213,7 @@ async fn broken_sessions_and_epochs_cost_one_window() {
         world.group.change(|_| {});
         within(10, until(|| world.group.recovered() >= Layer::Mirror)).await;
     }
+
     ended(writes).await;
     let bytes = world.net.count(Channel::Mirror).bytes;
     assert!(bytes < ALL + 20 * MIB as u64, "{bytes} bytes");

@@ -15,6 +15,7 @@ async fn only_new_mirrors_wait_for_laggards() {
             fs.mirrors.truncate(2);
         }
     });
+
     let areas: Vec<_> = former
         .members
         .iter()
@@ -34,6 +35,7 @@ async fn only_new_mirrors_wait_for_laggards() {
     }];
     let growth = cluster::Command::Pool(PoolCommand::Steps(world.group.config().revision(), steps));
     assert_eq!(world.group.apply(&growth), Applied::Ok);
+
     let mut new = world.at(writer).region_free(MirrorId(4), 0);
     assert!(
         tokio::time::timeout(Duration::from_secs(5), &mut new)
@@ -41,6 +43,7 @@ async fn only_new_mirrors_wait_for_laggards() {
             .is_err(),
         "the laggard would meet an unknown mirror"
     );
+
     within(1, world.at(writer).submit(M, group(vec![write(10, 1)])))
         .await
         .unwrap();

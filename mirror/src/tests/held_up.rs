@@ -22,10 +22,12 @@ async fn writes_continue_without_a_full_disk() {
     world
         .group
         .change(|config| config.level = cluster::config::Level::OWN);
+
     let a = world.at(1);
     let mut events = world.nodes[&1].1.events();
     a.submit(M, group(vec![write(1, 7)])).await.unwrap();
     world.disks[&1].inject(Fault::NoSpace);
+
     let submit = |rounds: std::ops::Range<u64>| -> Vec<_> {
         let writes = |round| {
             (0..120)
@@ -44,21 +46,25 @@ async fn writes_continue_without_a_full_disk() {
             })
             .collect()
     };
+
     // The log's space is preallocated, so it accepts even fresh contents.
     for write in submit(0..5) {
         within(60, write).await.unwrap();
     }
     world.group.change(|_| {});
     until(|| world.group.recovered() >= Layer::Mirror).await;
+
     let writes = submit(5..60);
     tokio::time::sleep(Duration::from_secs(20)).await;
     assert_eq!(world.health(1), DiskHealth::Good);
     assert!(world.nodes[&1].1.status().disks[0].no_space.is_some());
     assert_eq!(within(1, read(&a, 1)).await, 7, "reads continue");
+
     for write in writes {
         within(20, write).await.unwrap();
     }
     assert_eq!(world.health(1), DiskHealth::Missing);
+
     world.disks[&1].clear_faults();
     tokio::time::sleep(Duration::from_secs(20)).await;
     assert_eq!(
@@ -68,6 +74,7 @@ async fn writes_continue_without_a_full_disk() {
         ),
         (None, DiskHealth::Good)
     );
+
     world.in_sync().await;
     world.copies_agree().await;
     let told: Vec<bool> = std::iter::from_fn(|| events.try_recv().ok())
@@ -88,12 +95,14 @@ async fn reads_continue_when_all_disks_are_full() {
     world
         .group
         .change(|config| config.level = cluster::config::Level::OWN);
+
     let a = world.at(1);
     a.submit(M, group(vec![write(1, 7)])).await.unwrap();
     tokio::time::sleep(Duration::from_secs(10)).await;
     for disk in world.disks.values() {
         disk.inject(Fault::NoSpace);
     }
+
     let fill = |round: u64| {
         a.submit(
             M,
@@ -107,6 +116,7 @@ async fn reads_continue_when_all_disks_are_full() {
     let writes: Vec<_> = (0..60).map(fill).collect();
     tokio::time::sleep(Duration::from_secs(200)).await;
     assert_eq!(within(1, read(&a, 1)).await, 7);
+
     world.disks.values().for_each(SimDisk::clear_faults);
     for write in writes {
         within(100, write).await.unwrap();
@@ -136,10 +146,12 @@ async fn a_flush_retries_writes_after_enospc() {
     device.write(3, vec![block(1)]).await.unwrap();
     device.write(3, vec![block(2)]).await.unwrap();
     disk.inject(Fault::FlushNoSpace);
+
     let late = async {
         tokio::time::sleep(Duration::from_millis(100)).await;
         device.write(4, vec![block(3)]).await
     };
+
     // There are two flushes at once. The kernel reports the loss only once, and neither flush may
     // rely on the other's success.
     let (a, b, c) = tokio::join!(device.flush(), device.flush(), late);
@@ -179,6 +191,7 @@ async fn abandoned_flushes_hide_no_loss() {
             .await
             .is_err()
     );
+
     // The kernel's flush ends during this time.
     tokio::time::sleep(Duration::from_secs(1)).await;
     device.flush().await.unwrap();
@@ -193,12 +206,14 @@ async fn silent_disks_are_missing_until_they_answer() {
     let b = world.at(2);
     a.submit(M, group(vec![write(1, 7)])).await.unwrap();
     world.disks[&2].freeze();
+
     let waiting: Vec<_> = (0..200)
         .map(|i| a.submit(M, group(vec![write(i, u64::from(i))])))
         .collect();
     for write in waiting {
         within(60, write).await.unwrap();
     }
+
     assert_eq!(world.health(2), DiskHealth::Missing);
     // The disk's node continues with the other copy.
     assert_eq!(within(1, read(&b, 9)).await, 9);
@@ -224,6 +239,7 @@ async fn flapping_disks_return_late() {
             world.nodes[&2].1.status().disks[0].silent,
             "the daemon must not take it back either"
         );
+
         tokio::time::sleep(Duration::from_secs(10)).await;
         assert_eq!(world.health(2), DiskHealth::Good);
         world.in_sync().await;
@@ -252,6 +268,7 @@ async fn recovery_skips_an_unresponsive_last_copy() {
         .submit(M, group(vec![write(1, 7)]))
         .await
         .unwrap();
+
     // Wait until the block is at home, and no longer in memory.
     tokio::time::sleep(Duration::from_secs(30)).await;
     world.disks[&1].freeze();
@@ -260,6 +277,7 @@ async fn recovery_skips_an_unresponsive_last_copy() {
         let mirrors = world.at(3);
         async move { read(&mirrors, 1).await }
     });
+
     // The second silent disk is noticed when the read falls back to it.
     tokio::time::sleep(Duration::from_secs(120)).await;
     assert_eq!(
@@ -267,6 +285,7 @@ async fn recovery_skips_an_unresponsive_last_copy() {
         (DiskHealth::Missing, DiskHealth::Missing)
     );
     assert!(world.group.recovered() >= Layer::Mirror && !reading.is_finished());
+
     world.disks[&1].thaw();
     world.disks[&2].thaw();
     assert_eq!(within(10, reading).await.unwrap(), 7);

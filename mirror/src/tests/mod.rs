@@ -62,6 +62,7 @@ impl World {
             format_disk(&disk, [7; 16], [n as u8; 16]).await.unwrap();
             world.disks.insert(n, disk);
         }
+
         let clusters: Vec<_> = (1..=nodes)
             .map(|n| (n, world.group.node(NodeId(n))))
             .collect();
@@ -108,6 +109,7 @@ impl World {
         for n in &all {
             self.disks[n].crash(rng.next_u64());
         }
+
         let dead = self
             .group
             .config()
@@ -143,6 +145,7 @@ impl World {
         for n in self.disks.keys() {
             let _ = self.nodes[n].1.mirrors().space(M).await.unwrap();
         }
+
         let config = self.group.config();
         for (id, mirror) in &config.mirrors {
             let mut seen: BTreeMap<u32, (Version, Tag, Option<Bytes>)> = BTreeMap::new();
@@ -158,6 +161,7 @@ impl World {
                     let crate::shell::disk::Got::Block(entry, data) = got else {
                         panic!("{id}:{index} is damaged")
                     };
+
                     if entry.version != Version(0) {
                         let sum = crate::format::block_checksum(
                             *id,
@@ -168,6 +172,7 @@ impl World {
                         );
                         assert_eq!(sum, entry.checksum, "{id}:{index}");
                     }
+
                     let copy = (entry.version, entry.tag, data);
                     match seen.get(&index) {
                         Some(first) => assert!(
@@ -183,6 +188,7 @@ impl World {
                 }
             }
         }
+
         for (_, node) in self.nodes.values() {
             assert!(
                 node.status().disks.iter().all(|d| d.conflicts == 0),
@@ -276,6 +282,7 @@ async fn every_node_reads_each_write() {
         )
         .await
         .unwrap();
+
     assert!(v1 < v2);
     // Node 3 has no copy of the mirror.
     assert_eq!(
@@ -287,8 +294,10 @@ async fn every_node_reads_each_write() {
         ),
         (50, 60, 70, 0)
     );
+
     let got = c.read(vec![BlockNo::new(M, 7)]).await.unwrap().remove(0);
     assert_eq!((got.tag, got.version), (write(7, 70).tag, v2));
+
     // A writer that has read a block makes greater versions than that block's.
     assert!(c.submit(M, group(vec![write(5, 51)])).await.unwrap() > v2);
     assert_eq!(read(&a, 5).await, 51);
@@ -297,11 +306,13 @@ async fn every_node_reads_each_write() {
         (space.blocks, space.offers),
         (u64::from(BLOCKS), vec![(0, BLOCKS - 3)])
     );
+
     a.submit(M, group(vec![free(6)])).await.unwrap();
     assert_eq!(read(&c, 6).await, 0);
     let map = c.region_free(M, 0).await.unwrap();
     assert_eq!(map.words[0], !(1 << 5 | 1 << 7));
     assert_eq!(map.words[16..], [0; 240], "beyond the end nothing is free");
+
     let tags = c.tags(BlockNo::new(M, 4), 4).await.unwrap();
     let kinds: Vec<_> = tags.iter().map(|(t, _)| t.kind).collect();
     assert_eq!(kinds, [Kind::Free, Kind::Data, Kind::Free, Kind::Data]);

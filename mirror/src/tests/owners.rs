@@ -18,6 +18,7 @@ async fn owned(has_safeguards: bool) -> World {
             .group
             .apply(&Command::Pool(switch(world.group.config().up())));
     }
+
     let run = BlockWrite {
         len: 99,
         data: None,
@@ -92,12 +93,14 @@ async fn one_bad_tag_decides_nothing() {
         [],
         "the second copy confirms the owner"
     );
+
     plant(&world, 1, |_| [7; 64]).await;
     assert_eq!(
         refused(&world, 1, 10, 1, 2).await,
         [10],
         "the second copy denies the claim"
     );
+
     plant(&world, 2, |_| [7; 64]).await;
     assert_eq!(
         refused(&world, 1, 10, 1, 1).await,

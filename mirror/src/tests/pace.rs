@@ -17,6 +17,7 @@ async fn scrubs_yield_to_other_nodes_programs() {
             .await
             .unwrap();
     }
+
     let scrub = async || {
         let began = tokio::time::Instant::now();
         let mut events = world.nodes[&1].1.events();
@@ -24,6 +25,7 @@ async fn scrubs_yield_to_other_nodes_programs() {
         while !matches!(events.recv().await, Ok(MirrorEvent::ScrubFinished { .. })) {}
         began.elapsed()
     };
+
     // Node 2 reads its own copy, so no request reaches the node that scrubs.
     let mirrors = world.at(2);
     let idle = scrub().await;
@@ -49,6 +51,7 @@ async fn empty_space_costs_no_reads() {
             .submit(M, group(vec![write(region + 7, 1)]))
             .await
             .unwrap();
+
         for (from, to) in [
             (1, region),
             (region + 5, region + 5),
@@ -57,14 +60,17 @@ async fn empty_space_costs_no_reads() {
         ] {
             assert_eq!(mirrors.skip_empty(BlockNo::new(M, from)).await.index, to);
         }
+
         world.disks[&1].reset_counts();
         let node = &world.nodes[&1].1;
         node.scrub();
         until(|| node.status().scrub.finished).await;
+
         let scrub = node.status().scrub;
         assert_eq!((scrub.checked, scrub.looked), (1, scrub.blocks));
         costs.push(world.disks[&1].counts().reads);
     }
+
     assert_eq!(costs[0], costs[1]);
 }
 
@@ -87,6 +93,7 @@ async fn resyncs_yield_to_programs() {
                 .await
                 .unwrap();
         }
+
         world.up(2).await;
         let began = tokio::time::Instant::now();
         let mirrors = world.at(1);
@@ -96,6 +103,7 @@ async fn resyncs_yield_to_programs() {
             never = keep_reading(&mirrors), if is_busy => never,
         }
     }
+
     assert!(
         3 * times[0] < 2 * times[1] && times[1] < 5 * times[0],
         "alone, and beside a program: {times:?}"
@@ -119,6 +127,7 @@ async fn resync_progress_survives_new_epochs() {
             .await
             .unwrap();
     }
+
     world.up(2).await;
     let progress = || {
         world.nodes[&2].1.status().disks[0]
@@ -128,6 +137,7 @@ async fn resync_progress_survives_new_epochs() {
             .resync
     };
     until(|| progress().is_some()).await;
+
     let mut last = crate::ResyncProgress::default();
     let mut epochs = 0;
     let watch = async {
@@ -145,6 +155,7 @@ async fn resync_progress_survives_new_epochs() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
+
     within(60, watch).await;
     assert_eq!(epochs, 3);
     world.in_sync().await;

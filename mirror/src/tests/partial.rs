@@ -27,6 +27,7 @@ fn sends(world: &World, node: u32, groups: &[(u32, u64)]) -> Vec<Send> {
             &mut out,
         );
     }
+
     core.pump(
         M,
         true,
@@ -34,6 +35,7 @@ fn sends(world: &World, node: u32, groups: &[(u32, u64)]) -> Vec<Send> {
         &mut |_, _| true,
         &mut out,
     );
+
     let send = |output| match output {
         Output::Send {
             target,
@@ -74,6 +76,7 @@ async fn no_copy_skips_a_lost_group() {
         let [first, lost, second, early] = &sends[..] else {
             panic!("{sends:?}")
         };
+
         assert_eq!((lost.0.disk, early.0.disk), (DiskId(2), DiskId(2)));
         assert_eq!(deliver(&world, 3, first).await, Reply::Written);
         assert_eq!(deliver(&world, 3, second).await, Reply::Written);
@@ -82,12 +85,14 @@ async fn no_copy_skips_a_lost_group() {
             assert_eq!(deliver(&world, 3, lost).await, Reply::Written);
             assert_eq!(deliver(&world, 3, early).await, Reply::Written);
         }
+
         for n in [3, 1] {
             world.crash(n, 1);
         }
         for n in [3, 1] {
             world.group.down(NodeId(n));
         }
+
         let b = world.at(2);
         let found = within(60, async { (read(&b, 1).await, read(&b, 2).await) }).await;
         assert_eq!(
@@ -110,19 +115,23 @@ async fn resync_copies_nothing_uncertain() {
             .unwrap();
         world.crash(3, 1);
         world.group.down(NodeId(3));
+
         let cluster = world.group.up(NodeId(3));
         // The resync waits for the lease, but the recovery does not.
         cluster.set_lease(Some(cluster.now()));
         world.start(3, Arc::clone(&cluster)).await;
         until(|| world.group.recovered() >= Layer::Mirror).await;
+
         let sends = sends(&world, 1, &[(1, 7)]);
         assert_eq!((sends.len(), sends[0].0.disk), (3, DiskId(1)));
         assert_eq!(deliver(&world, 1, &sends[0]).await, Reply::Written);
+
         // Node 1 dies before the next epoch can recover.
         world
             .net
             .set_options(|options| options.delay_us = 2_000..3_000);
         cluster.set_lease(None);
+
         let disk = world.nodes[&3].1.disk(DiskId(3));
         let base = world.group.config().mirrors[&M].members[2].base;
         let in_sync = || world.group.config().mirrors[&M].members[2].state == MemberState::InSync;
@@ -135,6 +144,7 @@ async fn resync_copies_nothing_uncertain() {
                 tokio::time::sleep(Duration::from_micros(100)).await;
             }
         };
+
         within(60, copied).await;
         drop((disk, cluster));
         world.crash(1, 2);

@@ -91,6 +91,7 @@ async fn frequent_epochs_hold_up_no_resync() {
     world.up(2).await;
     within(30, world.epochs_until_in_sync(M)).await;
     world.in_sync().await;
+
     // Each epoch may check again the pieces that the last one has left unfinished.
     let read = world.disks[&2].counts().bytes_read / BLOCK_SIZE as u64;
     assert!(read < u64::from(SIZE), "{read} blocks");
@@ -146,6 +147,7 @@ async fn a_restored_source_restarts_the_resync() {
     world.fill(M, 0..128, 2).await;
     world.group.change(|_| {});
     until(|| world.group.recovered() >= Layer::Mirror).await;
+
     // The copies learn that the write is complete.
     sleep(Duration::from_millis(50)).await;
     assert!(!world.is_in_sync(M));

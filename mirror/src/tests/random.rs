@@ -48,6 +48,7 @@ impl Run {
                 drop(domains.insert((n, m), Arc::default()));
             }
         }
+
         Run {
             world,
             rng: Rng::new(seed),
@@ -69,6 +70,7 @@ impl Run {
         if domain.lock().over || !self.world.nodes.contains_key(&node) {
             return;
         }
+
         let mirrors = self.world.at(node);
         for _ in 0..self.rng.range(1..8) {
             let count = if self.rng.percent(15) {
@@ -90,6 +92,7 @@ impl Run {
                     if freed { 0 } else { self.next },
                 );
             }
+
             let mut group = WriteGroup {
                 fresh_data: self.rng.percent(40),
                 writes: writes
@@ -107,11 +110,13 @@ impl Run {
                     })
                     .collect(),
             };
+
             for stretch in (0..OWN / RUN).filter(|_| self.rng.percent(10)) {
                 let run = Self::index(node, stretch * RUN)..Self::index(node, stretch * RUN) + RUN;
                 group
                     .writes
                     .retain(|write| !run.contains(&write.block.index));
+
                 let first = write_to(MirrorId(m), run.start, 1);
                 let tag = if stretch % 2 == 0 {
                     Tag::default()
@@ -126,6 +131,7 @@ impl Run {
                 });
                 writes.extend(run.map(|index| (index, 0)));
             }
+
             let number = {
                 let mut d = domain.lock();
                 d.sent.push(Sent {
@@ -153,6 +159,7 @@ impl Run {
                 self.burst(n);
             }
         }
+
         tokio::time::sleep(Duration::from_millis(self.rng.below(6))).await;
         for (n, (_, mirror)) in &self.world.nodes {
             if self.rng.percent(50) {
@@ -160,6 +167,7 @@ impl Run {
                 tokio::spawn(async move { drop(disk.checkpoint_once().await) });
             }
         }
+
         if self.rng.percent(50) {
             for n in 1..=3 {
                 self.burst(n);
@@ -191,6 +199,7 @@ impl Run {
                 self.world.up(n).await;
             }
         }
+
         self.world.in_sync().await;
         for _ in 0..2000 {
             let waiting = self.domains.values().any(|d| {
@@ -202,6 +211,7 @@ impl Run {
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
+
         for ((node, m), domain) in &self.domains {
             let blocks: Vec<_> = (0..OWN)
                 .map(|i| BlockNo::new(MirrorId(*m), Self::index(*node, i)))
@@ -217,6 +227,7 @@ impl Run {
                 .collect();
             let mut d = domain.lock();
             let show = || self.world.nodes[node].1.client().show();
+
             assert!(
                 d.over || d.acked == d.sent.len(),
                 "n{node} m{m}: {} of {} acknowledged {}",
@@ -224,6 +235,7 @@ impl Run {
                 d.sent.len(),
                 show()
             );
+
             let mut state: BTreeMap<u32, u64> = blocks.iter().map(|b| (b.index, 0)).collect();
             state.extend(d.base.clone());
             let mut fits = d.acked == 0 && state == found;
@@ -231,17 +243,20 @@ impl Run {
                 state.extend(sent.writes.iter().copied());
                 fits |= k + 1 >= d.acked && state == found;
             }
+
             assert!(
                 fits,
                 "n{node} m{m}: the contents are not a prefix with the {} acknowledged of {}",
                 d.acked,
                 d.sent.len()
             );
+
             *d = Domain {
                 base: found,
                 ..Domain::default()
             };
         }
+
         self.world.copies_agree().await;
     }
 
@@ -349,11 +364,13 @@ async fn trace_one_seed() {
                 );
                 last = Some(now);
             }
+
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     });
     for _ in 0..120 {
         run.step().await;
     }
+
     run.check().await;
 }

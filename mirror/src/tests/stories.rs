@@ -33,6 +33,7 @@ async fn resync_copies_only_changed_blocks() {
     for i in 0..200 {
         a.submit(M, group(vec![write(i, 1000)])).await.unwrap();
     }
+
     world.crash(2, 1);
     world.group.down(NodeId(2));
     for i in (0..50).step_by(5) {
@@ -40,20 +41,24 @@ async fn resync_copies_only_changed_blocks() {
             .await
             .unwrap();
     }
+
     a.submit(M, group(vec![free(100)])).await.unwrap();
     world.up(2).await;
     let mut events = world.nodes[&2].1.events();
     world.in_sync().await;
+
     let copied = drain(&mut events).into_iter().find_map(|e| match e {
         MirrorEvent::ResyncFinished {
             mirror: M, copied, ..
         } => Some(copied),
         _ => None,
     });
+
     // Versions of the epoch in which the copy was last in sync are compared as well. Here they are
     // the same on both copies.
     assert_eq!(copied, Some(11));
     world.copies_agree().await;
+
     // The other copy goes away, so reads show what the resync has copied.
     world.crash(1, 2);
     world.group.down(NodeId(1));
@@ -76,17 +81,20 @@ async fn a_mirror_waits_for_its_last_copy() {
         .unwrap();
     world.crash(2, 2);
     world.group.down(NodeId(2));
+
     let late = c.submit(M, group(vec![write(2, 9)]));
     let reading = {
         let c = Arc::clone(&c);
         tokio::spawn(async move { read(&c, 1).await })
     };
+
     // The copy of node 1 lacks the newest contents, and must not be used.
     world.up(1).await;
     tokio::time::sleep(Duration::from_secs(30)).await;
     assert!(!reading.is_finished());
     world.up(2).await;
     assert_eq!(within(60, reading).await.unwrap(), 8);
+
     within(60, late).await.unwrap();
     world.in_sync().await;
     world.copies_agree().await;
@@ -101,8 +109,10 @@ async fn the_next_epoch_settles_incomplete_groups() {
     let b = world.at(2);
     b.submit(M, group(vec![write(1, 6)])).await.unwrap();
     world.net.cut(NodeId(1), NodeId(2));
+
     let lost = b.submit(M, group(vec![write(1, 7)]));
     tokio::time::sleep(Duration::from_millis(100)).await;
+
     // The writer survives the change of the epoch, but dies before it sends the group again.
     cluster.set_lease(Some(cluster.now()));
     world.group.change(|_| {});
@@ -112,6 +122,7 @@ async fn the_next_epoch_settles_incomplete_groups() {
     world.crash(2, 1);
     world.group.down(NodeId(2));
     assert_eq!(within(60, read(&world.at(3), 1)).await, 7);
+
     world.up(2).await;
     world.in_sync().await;
     world.copies_agree().await;
@@ -141,6 +152,7 @@ async fn cut_off_nodes_keep_uncertain_groups() {
     world.group.apply(&both_down);
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(world.group.recovered() >= Layer::Mirror);
+
     drop(writing);
     for n in [1, 2] {
         world.crash(n, 1);
@@ -149,6 +161,7 @@ async fn cut_off_nodes_keep_uncertain_groups() {
     for n in [1, 2] {
         world.up(n).await;
     }
+
     world.in_sync().await;
     world.copies_agree().await;
 }
@@ -163,6 +176,7 @@ async fn copies_returning_in_turn_agree() {
     for n in [1, 2] {
         world.crash(n, 1);
     }
+
     world.group.apply(&both_down);
     world.net.heal(NodeId(1), NodeId(2));
     for n in [1, 2] {
@@ -170,6 +184,7 @@ async fn copies_returning_in_turn_agree() {
         // This is long enough for an epoch to recover.
         tokio::time::sleep(Duration::from_secs(5)).await;
     }
+
     world.in_sync().await;
     world.copies_agree().await;
 }
@@ -184,6 +199,7 @@ async fn reads_wait_for_all_current_copies() {
     for n in [1, 2] {
         world.crash(n, 1);
     }
+
     world.group.apply(&both_down);
     world.net.heal(NodeId(1), NodeId(2));
     world.up(2).await;
@@ -195,6 +211,7 @@ async fn reads_wait_for_all_current_copies() {
         !free.is_finished(),
         "the write may have taken a block that looks free"
     );
+
     within(1, world.at(3).space(M)).await.unwrap();
     world.up(1).await;
     world.in_sync().await;
@@ -225,6 +242,7 @@ async fn requests_of_an_older_epoch_are_refused() {
         fresh_data: false,
         slots: Vec::new(),
     };
+
     let client = world.nodes[&3].1.client();
     for (epoch, right) in [(1, false), (2, true), (3, false)] {
         let reply = client
@@ -260,6 +278,7 @@ async fn late_pieces_of_resyncs_are_refused() {
         server.write_copy(&disk, piece(now)).await,
         crate::shell::disk::Outcome::Written
     );
+
     world.group.down(NodeId(3));
     let refused = crate::shell::disk::Outcome::Stale(world.group.config().epoch);
     assert_eq!(server.write_copy(&disk, piece(now)).await, refused);
@@ -283,6 +302,7 @@ async fn dead_nodes_cannot_write() {
         within(10, a.submit(M, group(vec![write(1, 8)]))).await,
         Err(MirrorError::Fenced { counter: 0 })
     );
+
     world.disks[&2].thaw();
     // The others continue, and agree on what the dead node has left.
     let c = world.at(3);
@@ -297,6 +317,7 @@ async fn a_node_without_a_lease_stops() {
     let a = world.at(1);
     a.submit(M, group(vec![write(1, 7)])).await.unwrap();
     cluster.set_lease(Some(cluster.now()));
+
     let writing = a.submit(M, group(vec![write(1, 8)]));
     let reading = {
         let a = Arc::clone(&a);
@@ -304,6 +325,7 @@ async fn a_node_without_a_lease_stops() {
     };
     tokio::time::sleep(Duration::from_secs(10)).await;
     assert!(!reading.is_finished());
+
     cluster.set_lease(None);
     within(10, writing).await.unwrap();
     let got = within(10, reading).await.unwrap();
@@ -321,17 +343,20 @@ async fn the_other_copy_repairs_a_flipped_bit() {
     .await
     .unwrap();
     home(&world).await;
+
     let here = place(&world, 1, 0, 7);
     let there = place(&world, 2, 1, 8);
     world.disks[&1].flip_bit(here, 12_345);
     world.disks[&2].flip_bit(there, 12_345);
     world.disks[&1].inject(Fault::ReadError(here + 2));
+
     let mut events = world.nodes[&1].1.events();
     let all = a
         .read((0..300).map(|i| BlockNo::new(M, i)).collect())
         .await
         .unwrap();
     assert!(all.iter().zip(1..).all(|(b, v)| value(&b.data) == v));
+
     let repaired: Vec<_> = drain(&mut events)
         .into_iter()
         .map(|e| match e {
@@ -340,8 +365,10 @@ async fn the_other_copy_repairs_a_flipped_bit() {
         })
         .collect();
     assert_eq!(repaired, [(7, 1), (9, 1)]);
+
     home(&world).await;
     assert_eq!(value(&world.disks[&1].peek(here)), 8);
+
     // A scrub finds damage in the copy that nobody has read.
     let mirror = &world.nodes[&2].1;
     world.nodes[&1].1.scrub();
@@ -359,16 +386,19 @@ async fn the_other_copy_repairs_a_flipped_bit() {
         (300, 1, 0)
     );
     assert_eq!(mirror.status().corrupt, 0);
+
     world.copies_agree().await;
     // If both copies are damaged, the block cannot be repaired.
     home(&world).await;
     world.disks[&1].flip_bit(place(&world, 1, 0, 20), 5);
     world.disks[&2].flip_bit(place(&world, 2, 1, 20), 6);
+
     let block = BlockNo::new(M, 20);
     assert_eq!(
         a.read(vec![block]).await,
         Err(MirrorError::Corrupt { block })
     );
+
     // A new write repairs the block.
     a.submit(M, group(vec![write(20, 99)])).await.unwrap();
     assert_eq!(read(&a, 20).await, 99);
@@ -385,6 +415,7 @@ async fn lost_and_misdirected_writes_are_repaired() {
     .await
     .unwrap();
     drop(a);
+
     // Wait until all groups are known to be complete, so that the log does not keep them.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let (data, tags) = world.nodes[&1]
@@ -394,8 +425,10 @@ async fn lost_and_misdirected_writes_are_repaired() {
     world.nodes[&1].1.shutdown().await;
     world.crash(1, 1);
     world.disks[&1].poke(tags, Bytes::from(vec![0; BLOCK_SIZE]));
+
     let misdirected = world.disks[&1].peek(data + 70);
     world.disks[&1].poke(data + 71, misdirected);
+
     // The node comes back so soon that it was not declared dead.
     world.up(1).await;
     world.in_sync().await;
@@ -405,6 +438,7 @@ async fn lost_and_misdirected_writes_are_repaired() {
         tags.iter()
             .all(|(t, v)| t.kind == Kind::Data && *v > Version(0))
     );
+
     let all = a
         .read((0..200).map(|i| BlockNo::new(M, i)).collect())
         .await
@@ -427,6 +461,7 @@ async fn unreadable_tags_are_repaired() {
             )
             .await
             .unwrap();
+
         tokio::time::sleep(Duration::from_secs(1)).await;
         let tags = world.nodes[&1]
             .1
@@ -435,17 +470,20 @@ async fn unreadable_tags_are_repaired() {
         if clean {
             world.nodes[&1].1.shutdown().await;
         }
+
         world.crash(1, 1);
         world.disks[&1].inject(Fault::ReadError(tags));
         world.up(1).await;
         let mut events = world.nodes[&1].1.events();
         world.in_sync().await;
+
         let all = world
             .at(1)
             .read((0..30).map(|i| BlockNo::new(M, i)).collect())
             .await
             .unwrap();
         assert!(all.iter().zip(1..).all(|(b, v)| value(&b.data) == v));
+
         // Blocks that nobody reads are repaired as well.
         let damaged =
             |got: Vec<Option<(Version, Tag, u64)>>| got.iter().filter(|g| g.is_none()).count();
@@ -455,6 +493,7 @@ async fn unreadable_tags_are_repaired() {
             }
         })
         .await;
+
         // If the log had to be replayed, the loss was noticed before anybody could listen to
         // events.
         let told = drain(&mut events)
@@ -470,8 +509,10 @@ async fn unreadable_tags_are_repaired() {
                 )
             })
             .count();
+
         assert_eq!(told, usize::from(clean));
         assert!(!world.group.config().disks[&DiskId(1)].is_out());
+
         // The tag block was written again, and can be read.
         home(&world).await;
         world.nodes[&1].1.shutdown().await;
@@ -496,6 +537,7 @@ async fn a_repair_never_replaces_newer_versions() {
         .into_iter()
         .map(|source| (source, new))
         .collect();
+
     assert_eq!(
         client
             .repair(view.epoch(), M, 1, &old, Some(([0; 16], true)), copies)
@@ -514,12 +556,14 @@ async fn a_repair_ends_with_its_epoch() {
         .submit(M, group(vec![write(1, 7)]))
         .await
         .unwrap();
+
     let read = world
         .at(1)
         .read(vec![BlockNo::new(M, 1)])
         .await
         .unwrap()
         .remove(0);
+
     // The disk accepts the repair, but never replies.
     world.disks[&2].freeze();
     let client = world.nodes[&1].1.client();
@@ -536,6 +580,7 @@ async fn a_repair_ends_with_its_epoch() {
         Some(([0; 16], true)),
         vec![(source, Version(0))],
     );
+
     let change = async {
         tokio::time::sleep(Duration::from_millis(100)).await;
         world.group.change(|_| {});
@@ -562,6 +607,7 @@ async fn nodes_cannot_impersonate_other_writers() {
         fresh_data: false,
         slots: Vec::new(),
     };
+
     let client = world.nodes[&3].1.client();
     let repair = WriteMode::Repair { bad: Version(0) };
     for (head, right) in [
@@ -627,6 +673,7 @@ async fn a_slow_copy_slows_writers_without_loss() {
             waiting.push(world.at(n).submit(m, group(writes)));
         }
     }
+
     tokio::time::sleep(Duration::from_secs(20)).await;
     let log = &world.nodes[&1].1.status().disks[0];
     assert!(log.log_used < log.log_blocks);
@@ -634,6 +681,7 @@ async fn a_slow_copy_slows_writers_without_loss() {
     for w in waiting {
         within(60, w).await.unwrap();
     }
+
     assert_eq!(read(&world.at(3), 9).await, 391);
     world.copies_agree().await;
 }
@@ -645,6 +693,7 @@ async fn a_clean_stop_leaves_nothing_to_replay() {
     for i in 0..20 {
         a.submit(M, group(vec![write(i, 5)])).await.unwrap();
     }
+
     tokio::time::sleep(Duration::from_secs(1)).await;
     let clock = a.clock();
     let pending = { a.read(vec![BlockNo::new(M, 1)]) };
@@ -652,15 +701,18 @@ async fn a_clean_stop_leaves_nothing_to_replay() {
         mirror.shutdown().await;
         assert_eq!(mirror.status().disks[0].log_used, 0);
     }
+
     assert_eq!(pending.await, Err(MirrorError::Shutdown));
     assert_eq!(
         a.submit(M, group(vec![write(1, 1)])).await,
         Err(MirrorError::Shutdown)
     );
+
     drop(a);
     let mut rng = Rng::new(1);
     world.blackout(&mut rng).await;
     world.in_sync().await;
+
     let a = world.at(2);
     assert_eq!(read(&a, 19).await, 5);
     assert!(a.clock() >= clock, "counters never decrease");
@@ -684,6 +736,7 @@ async fn mirrors_and_disks_added_later_work() {
             ..Default::default()
         };
         config.disks.insert(DiskId(4), disk);
+
         let members = [(1, 2 * BLOCKS), (4, 0)]
             .map(|(d, base)| Member {
                 disk: DiskId(d),
@@ -700,6 +753,7 @@ async fn mirrors_and_disks_added_later_work() {
             },
         );
     });
+
     let b = world.at(2);
     within(
         60,
@@ -707,9 +761,11 @@ async fn mirrors_and_disks_added_later_work() {
     )
     .await
     .unwrap();
+
     let got = b.read(vec![BlockNo::new(MirrorId(9), 3)]).await.unwrap();
     assert_eq!(value(&got[0].data), 33);
     assert_eq!(world.nodes[&3].1.status().disks.len(), 2);
+
     // This disk belongs to another cluster.
     let foreign = SimDisk::new(DISK, 98);
     format_disk(&foreign, [8; 16], [5; 16]).await.unwrap();
@@ -733,12 +789,14 @@ async fn an_epoch_waits_for_its_disks() {
     within(60, a.submit(M, group(vec![write(1, 11), write(2, 12)])))
         .await
         .unwrap();
+
     let cluster = world.group.up(NodeId(2));
     let mirror = Mirror::start(cluster.clone(), Vec::new(), MirrorOptions::default())
         .await
         .unwrap();
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert_eq!(world.group.recovered(), Layer::Cluster);
+
     mirror
         .add_disk(DiskId(2), Arc::new(world.disks[&2].clone()))
         .await
@@ -757,12 +815,14 @@ async fn a_replacement_disk_gets_all_data() {
             .await
             .unwrap();
     }
+
     a.submit(M, group(vec![free(0)])).await.unwrap();
     world.disks[&1].inject(Fault::FlushError);
     within(60, a.submit(M, group(vec![write(7, 5)])))
         .await
         .unwrap();
     assert!(world.group.config().disks[&DiskId(1)].is_out());
+
     let spare = SimDisk::new(DISK, 97);
     format_disk(&spare, [7; 16], [4; 16]).await.unwrap();
     world.group.change(|config| {
@@ -774,6 +834,7 @@ async fn a_replacement_disk_gets_all_data() {
         };
         config.disks.insert(DiskId(4), disk);
     });
+
     world.nodes[&1]
         .1
         .add_disk(DiskId(4), Arc::new(spare.clone()))
@@ -783,16 +844,19 @@ async fn a_replacement_disk_gets_all_data() {
         old: DiskId(1),
         new: DiskId(4),
     });
+
     // Programs keep running in the meantime.
     within(60, a.submit(M, group(vec![write(14, 6)])))
         .await
         .unwrap();
     world.in_sync().await;
+
     let copy = world.nodes[&1]
         .1
         .copy_of(DiskId(4), 0..u64::from(2 * BLOCKS))
         .await;
     assert!(copy.iter().all(Option::is_some));
+
     // The other copy goes away, so reads now use the new disk.
     world.crash(2, 1);
     world.group.down(NodeId(2));
@@ -801,6 +865,7 @@ async fn a_replacement_disk_gets_all_data() {
         (read(&c, 0).await, read(&c, 7).await, read(&c, 14).await),
         (0, 5, 6)
     );
+
     for i in 3..50 {
         assert_eq!(read(&c, i * 7).await, 100 + u64::from(i));
     }
@@ -814,6 +879,7 @@ async fn small_writes_cost_one_flush_per_copy() {
     tokio::time::sleep(Duration::from_secs(1)).await;
     world.disks.values().for_each(SimDisk::reset_counts);
     a.submit(M, group(vec![write(1, 2)])).await.unwrap();
+
     for n in [1, 2] {
         let counts = world.disks[&n].counts();
         assert_eq!(
@@ -827,6 +893,7 @@ async fn small_writes_cost_one_flush_per_copy() {
             "disk {n}"
         );
     }
+
     assert_eq!(world.disks[&3].counts().writes, 0);
     // Many writes at once share a flush.
     world.disks.values().for_each(SimDisk::reset_counts);
@@ -836,6 +903,7 @@ async fn small_writes_cost_one_flush_per_copy() {
     for done in many {
         done.await.unwrap();
     }
+
     assert!(
         world.disks[&1].counts().flushes <= 4,
         "{:?}",
@@ -852,6 +920,7 @@ async fn deleted_file_systems_leave_no_contents() {
             .await
             .unwrap();
     }
+
     world.group.apply(&cluster::Command::FsDelete {
         fs: cluster::FsId(1),
     });
@@ -864,6 +933,7 @@ async fn deleted_file_systems_leave_no_contents() {
             .all(|d| d.waste.is_empty())
     };
     until(no_waste).await;
+
     for n in 1..=3 {
         let copy = world.nodes[&n]
             .1
@@ -875,6 +945,7 @@ async fn deleted_file_systems_leave_no_contents() {
             "disk {n}"
         );
     }
+
     // The areas stay clear after a power failure, and nothing of the old copies comes back.
     let mut rng = Rng::new(2);
     world.blackout(&mut rng).await;
@@ -895,6 +966,7 @@ async fn deleted_file_systems_leave_no_contents() {
             },
         );
     });
+
     let b = world.at(2);
     within(
         60,
@@ -902,6 +974,7 @@ async fn deleted_file_systems_leave_no_contents() {
     )
     .await
     .unwrap();
+
     let got = b
         .read(
             (2..5)
@@ -927,6 +1000,7 @@ async fn copies_move_before_their_disk_leaves() {
             .await
             .unwrap();
     }
+
     let spare = SimDisk::new(DISK, 97);
     format_disk(&spare, [7; 16], [4; 16]).await.unwrap();
     world.group.change(|config| {
@@ -939,6 +1013,7 @@ async fn copies_move_before_their_disk_leaves() {
         config.disks.insert(DiskId(4), disk);
         config.next.disk = 5;
     });
+
     world.nodes[&1]
         .1
         .add_disk(DiskId(4), Arc::new(spare.clone()))
@@ -962,6 +1037,7 @@ async fn copies_move_before_their_disk_leaves() {
             });
         }
     });
+
     // Programs keep running in the meantime.
     within(60, a.submit(M, group(vec![write(14, 6)])))
         .await
@@ -970,6 +1046,7 @@ async fn copies_move_before_their_disk_leaves() {
     within(60, a.submit(M, group(vec![write(15, 8)])))
         .await
         .unwrap();
+
     let copy = world.nodes[&1]
         .1
         .copy_of(DiskId(4), 0..u64::from(2 * BLOCKS))
@@ -1001,6 +1078,7 @@ async fn writers_remember_groups_of_deleted_mirrors() {
             .await
             .unwrap();
     }
+
     tokio::time::sleep(Duration::from_secs(1)).await;
     world.group.apply(&cluster::Command::FsDelete {
         fs: cluster::FsId(1),

@@ -85,9 +85,11 @@ impl Node {
         for text in consequences(&before, &after) {
             let _ = answers.send(Answer::Note { text }).await;
         }
+
         if how.dry_run {
             return Ok(None);
         }
+
         let node = self.clone();
         let reverted = reverted(&before, &after);
         in_full(async move {
@@ -143,6 +145,7 @@ impl Node {
             .copied()
             .filter(|id| is_on_it(&config, id))
             .collect();
+
         self.follow(&mirrors, answers, |config| {
             !is_wanted(config) || is_done(config) || is_stuck(config)
         })
@@ -184,6 +187,7 @@ impl Node {
             {
                 return;
             }
+
             let left: BTreeSet<Copy> = &current(end, mirrors) - &current(&config, mirrors);
             let size_of = |mirror: &MirrorId| end.mirrors.get(mirror).map_or(0, size);
             let facts = self.ask_all::<NodeFacts>(()).await;
@@ -199,11 +203,13 @@ impl Node {
                 .map(|(mirror, _)| size_of(mirror))
                 .sum::<u64>()
                 .saturating_sub(compared);
+
             // A later plan may choose other places than the first one foresaw.
             let finished = current(&config, mirrors);
             all.retain(|copy, _| finished.contains(copy));
             all.extend(left.iter().map(|copy| (*copy, size_of(&copy.0))));
             let total: u64 = all.values().sum();
+
             // A node that does not answer, or has finished a copy meanwhile, reports too little.
             done = total.saturating_sub(rest).max(done).min(total);
             let text = if left.is_empty() {
@@ -274,6 +280,7 @@ impl Node {
                 .filter(|mount| is_meant(&node, mount.fs.split('@').next().unwrap_or_default()));
             found.extend(here.map(|mount| format!("{} ({node})", mount.dir)));
         }
+
         Ok(found)
     }
 }

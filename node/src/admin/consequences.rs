@@ -45,6 +45,7 @@ pub(crate) fn reverted(before: &Config, after: &Config) -> BTreeMap<String, u64>
             *older.entry(fs.name.clone()).or_default() += size(mirror);
         }
     }
+
     older
 }
 
@@ -59,6 +60,7 @@ pub(crate) fn consequences(before: &Config, after: &Config) -> Vec<String> {
         let Some(fs) = after.filesystems.get(&mirror.fs) else {
             continue;
         };
+
         for copy in mirror
             .members
             .iter()
@@ -68,9 +70,11 @@ pub(crate) fn consequences(before: &Config, after: &Config) -> Vec<String> {
                 *made.entry(node).or_default() += size(mirror);
             }
         }
+
         if after.count_copies(mirror, |copy| after.stays(copy.disk)) < usize::from(fs.copies) {
             *lacking.entry(&fs.name).or_default() += size(mirror);
         }
+
         let current: Vec<DiskId> = mirror
             .members
             .iter()
@@ -81,12 +85,14 @@ pub(crate) fn consequences(before: &Config, after: &Config) -> Vec<String> {
             .iter()
             .filter_map(|disk| after.node_of(*disk))
             .collect();
+
         if holders.len() == 1 && fs.copies > 1 {
             for node in holders {
                 *single.entry(node).or_default() += size(mirror);
             }
         }
     }
+
     let each = |sizes: &VecMap<NodeId, u64>| {
         let one = |(node, size): (&NodeId, &u64)| {
             format!("{} ({} of space)", node_name(after, *node), human(*size))
@@ -98,6 +104,7 @@ pub(crate) fn consequences(before: &Config, after: &Config) -> Vec<String> {
         .iter()
         .filter(|(id, _)| !after.filesystems.contains_key(id));
     lines.extend(gone.map(|(_, fs)| format!("all data in file system {} is lost", fs.name)));
+
     let was_mirrored = |id| before.filesystems.get(id).is_some_and(|fs| fs.copies > 1);
     let unsafe_now = after
         .filesystems
@@ -120,6 +127,7 @@ pub(crate) fn consequences(before: &Config, after: &Config) -> Vec<String> {
             human(*size)
         )
     }));
+
     let is_spread = |config: &Config, fs| {
         config
             .mirrors
@@ -138,6 +146,7 @@ pub(crate) fn consequences(before: &Config, after: &Config) -> Vec<String> {
              {key} have room"
         ));
     }
+
     if !made.is_empty() {
         let minutes =
             |rate: u64| Duration::from_secs(made.values().sum::<u64>().div_ceil(60 * rate) * 60);
@@ -148,11 +157,13 @@ pub(crate) fn consequences(before: &Config, after: &Config) -> Vec<String> {
             format!("{fast} to {slow}")
         };
         let nodes = each(&made);
+
         lines.push(format!(
             "the cluster makes new copies on {nodes}; this takes {time}, and less where that \
              space is unused"
         ));
     }
+
     lines.extend(lacking.iter().map(|(fs, size)| {
         format!(
             "file system {fs}: {} of its space lacks a copy until the cluster has room; add a \
@@ -160,6 +171,7 @@ pub(crate) fn consequences(before: &Config, after: &Config) -> Vec<String> {
             human(*size)
         )
     }));
+
     if !single.is_empty() {
         let nodes = each(&single);
         lines.push(format!(
@@ -189,6 +201,7 @@ mod tests {
             }
             consequences(&before, &after).join("\n")
         };
+
         let down = Command::NodesDown {
             nodes: vec![(NodeId(3), before.nodes[&NodeId(3)].incarnation)],
         };
@@ -203,6 +216,7 @@ mod tests {
             text.contains("only current copy") && text.contains("n1 ("),
             "{text}"
         );
+
         let text = said(&[Command::FsDelete {
             fs: cluster::FsId(1),
         }]);

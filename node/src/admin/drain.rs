@@ -29,6 +29,7 @@ impl Node {
                 DiskId(*disk).to_string(),
             ),
         };
+
         if self
             .change(
                 Command::Pool(PoolCommand::Drain(drainee, !how.cancel)),
@@ -40,6 +41,7 @@ impl Node {
         {
             return Ok("nothing was changed".into());
         }
+
         let event = if how.cancel {
             "no longer drains"
         } else {
@@ -50,6 +52,7 @@ impl Node {
             false,
             format!("the cluster {event} {kind} {name}"),
         );
+
         if !how.cancel {
             let drains = |config: &Config| config.has_drain(drainee);
             let is_empty = |config: &Config| config.is_vacant(drainee);
@@ -61,11 +64,13 @@ impl Node {
                 is_empty,
             )
             .await?;
+
             return Ok(format!(
                 "{name} is empty, and stays in the cluster; 'pulsar {kind} drain {name} --cancel' \
                  uses it again"
             ));
         }
+
         let node = if let Drainee::Disk(disk) = drainee {
             config.node_of(disk)
         } else {

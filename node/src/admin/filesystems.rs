@@ -72,6 +72,7 @@ impl Node {
                 return Ok("nothing was changed".into());
             }
         }
+
         if matches!(setting, FsSetting::Limit(_)) && self.config().limit_of(fs).is_none() {
             let text = format!(
                 "a limit ends the reserve of {name}; 'pulsar fs set {name} reserve=SIZE' sets a \
@@ -79,6 +80,7 @@ impl Node {
             );
             let _ = answers.send(Answer::Note { text }).await;
         }
+
         let (command, done) = match setting {
             FsSetting::Copies(1) => (
                 PoolCommand::SetCopies(fs, 1),
@@ -117,6 +119,7 @@ impl Node {
                 )
             }
         };
+
         let Some(made) = self
             .change(
                 Command::Pool(command),
@@ -130,6 +133,7 @@ impl Node {
         else {
             return Ok("nothing was changed".into());
         };
+
         self.follow(&made, answers, |_| true).await;
         Ok(format!("file system {name} {done}"))
     }
@@ -145,6 +149,7 @@ impl Node {
         if let Applied::Refused(why) = after.apply(&command) {
             return Err(Failure::new(why));
         }
+
         let name = after.filesystems[&fs].name.clone();
         let reserve = after.reserve_of(fs);
         let is_met = move |config: &Config| config.size_of(fs) >= reserve;
@@ -158,12 +163,14 @@ impl Node {
                     ))
                 })
         };
+
         if !is_met(&after) {
             let growth = plan(&after)?;
             after.apply(&growth);
             self.require_space_for(&name, &self.config(), &after)
                 .await?;
         }
+
         if !dry_run {
             let node = self.clone();
             in_full(async move {
@@ -175,6 +182,7 @@ impl Node {
             })
             .await?;
         }
+
         let keeps = if dry_run { "would keep" } else { "keeps" };
         Ok(match reserve {
             0 => format!("file system {name} {keeps} no reserve"),
@@ -202,6 +210,7 @@ impl Node {
         {
             return Ok("nothing was changed".into());
         }
+
         Ok(format!(
             "file system {name} is deleted; its space becomes free soon"
         ))
@@ -239,6 +248,7 @@ impl Node {
                 .fs_set(name, FsSetting::Limit(limit), dry_run, answers)
                 .await;
         }
+
         let nodes = before.filesystems[&fs].copies;
         let blocks = size.map(|size| size.div_ceil(BLOCK_SIZE as u64));
         let refusal = move |name: &str, why| {
@@ -256,6 +266,7 @@ impl Node {
         if let Applied::Refused(why) = after.apply(&plan(&before)?) {
             return Err(Failure::new(refusal(name, why)));
         }
+
         self.require_space_for(name, &before, &after).await?;
         if !dry_run {
             let node = self.clone();
@@ -266,6 +277,7 @@ impl Node {
             })
             .await?;
         }
+
         let shown = |config: &Config| human(config.size_of(fs) * BLOCK_SIZE as u64);
         let has = if dry_run { "would grow" } else { "has grown" };
         Ok(format!(
@@ -284,6 +296,7 @@ pub fn describe_balance(mut config: Config) -> String {
             .members
             .retain(|copy| !matches!(copy.state, MemberState::Syncing { .. }));
     }
+
     let state = match config.pool.is_stopped {
         true => "balancing is stopped; 'pulsar balance start' continues it",
         _ if !balanced.is_at_rest() => {

@@ -19,6 +19,7 @@ fn meant(config: &Config, token: Option<&str>) -> Outcome<Vec<[u8; 32]>> {
     let Some(text) = token.map(str::trim) else {
         return Ok(config.tokens.keys().copied().collect());
     };
+
     let whole = JoinToken::parse(text).and_then(|token| token.hash()).ok();
     let is_meant = |hash: &&[u8; 32]| {
         whole.map_or_else(
@@ -80,6 +81,7 @@ impl Node {
         self.until_member().await?;
         let config = self.config();
         let now = self.host.wall_ns() / 1_000_000_000;
+
         // This removes invalid tokens as well, because a node with a slower clock may still accept
         // an expired one.
         let hashes = meant(&config, token)?;
@@ -105,6 +107,7 @@ mod tests {
                 .tokens
                 .insert([byte; 32], JoinTokenInfo { expires_unix, uses });
         }
+
         let all = meant(&config, None).unwrap();
         assert_eq!(revoked_text(&config, &all, 9), "2 tokens are revoked");
         assert_eq!(revoked_text(&config, &all, 10), "token 02020202 is revoked");
@@ -123,6 +126,7 @@ mod tests {
             cluster: [1; 16],
             name: "c".into(),
         });
+
         for hash in [known, [0xab; 32]] {
             config.apply(&Command::TokenIssue {
                 hash,
@@ -130,6 +134,7 @@ mod tests {
                 uses: None,
             });
         }
+
         assert_eq!(
             meant(&config, Some(&format!(" {}\n", token.print()))).unwrap(),
             [known]

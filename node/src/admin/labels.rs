@@ -30,9 +30,11 @@ impl Node {
                 return Err(Failure::new(why));
             }
         }
+
         for command in commands {
             self.change(command, How::default(), answers).await?;
         }
+
         let all: Vec<String> = after
             .placement
             .labels

@@ -34,6 +34,7 @@ impl Node {
             Level::FIRST
         })
         .await?;
+
         let mut new = NewFs {
             name: name.into(),
             uuid: self.host.random(),
@@ -58,6 +59,7 @@ impl Node {
                 Sizing::Reserved(Some(size))
             }
         };
+
         let made = |config: &Config| {
             config
                 .filesystems
@@ -94,6 +96,7 @@ impl Node {
         let Some(info) = config.filesystems.get(&id) else {
             bail!("this node does not know file system {name} yet; try again")
         };
+
         let hash_key = self.host.random();
         let now = time(self.host.wall_ns());
         let params = FormatParams {
@@ -109,6 +112,7 @@ impl Node {
             .await
             .context(|| format!("cannot create file system {name}"))?;
         self.propose(Command::FsFormatted { fs: id }).await?;
+
         let size = human((config.size_of(id) + config.space_for(id)) * BLOCK_SIZE as u64);
         let size = if config.limit_of(id).is_some() {
             format!("up to {size} from the pool")

@@ -58,6 +58,7 @@ impl Node {
             .await?;
             return Ok(format!("{name} stays in the cluster"));
         }
+
         if !info.up {
             let command = Command::NodeRemove {
                 node: id,
@@ -71,6 +72,7 @@ impl Node {
                 "{name} is no longer a node of this cluster; its name and address are free"
             ));
         }
+
         let mounted = self.mounted(|node, _| node == name).await?;
         if !mounted.is_empty() {
             bail!(
@@ -78,6 +80,7 @@ impl Node {
                 mounted.join(", ")
             );
         }
+
         if self
             .change(
                 Command::NodeLeave {
@@ -92,6 +95,7 @@ impl Node {
         {
             return Ok("nothing was changed".into());
         }
+
         let is_me = id == self.cluster().local();
         // If this node itself leaves, its daemon exits when its disks are empty.
         let has_left =
@@ -105,6 +109,7 @@ impl Node {
             has_left,
         )
         .await?;
+
         Ok(format!(
             "{name} is empty and no longer a node of this cluster; its daemon has stopped"
         ))
@@ -132,9 +137,11 @@ impl Node {
         {
             return Ok("nothing was changed".into());
         }
+
         if how.cancel {
             return Ok(format!("{disk} stays in the cluster"));
         }
+
         let has_left = |config: &Config| !config.disks.contains_key(&disk);
         self.follow_exit(
             Drainee::Disk(disk),
@@ -144,6 +151,7 @@ impl Node {
             has_left,
         )
         .await?;
+
         Ok(format!(
             "{disk} is empty and no longer a disk of this cluster; you can take it out"
         ))

@@ -58,6 +58,7 @@ impl Node {
             }
             accounts.all.insert(status.subject, status);
         }
+
         Ok(accounts)
     }
 }
@@ -85,6 +86,7 @@ impl Accounts {
                 fs.lookup(Ino(at), b"..").await?.ino.0
             };
             let acl = acl.unwrap_or_else(|| Acl::of_mode(found.mode));
+
             self.directories.insert(
                 at,
                 Directory {
@@ -103,6 +105,7 @@ impl Accounts {
         let (owner, group) = self.directories.get(&dir)?.owners;
         let mut at = dir;
         let mut is_listed = true;
+
         // Renames during the reading can make the parents form a cycle.
         for _ in 0..self.directories.len() {
             let directory = self.directories.get(&at)?;
@@ -116,6 +119,7 @@ impl Accounts {
             }
             at = directory.parent;
         }
+
         None
     }
 
@@ -160,6 +164,7 @@ impl Accounts {
                 ..account.clone()
             })
         };
+
         let distinct = BTreeSet::from_iter(groups.iter().copied());
         let of_groups = distinct
             .into_iter()
@@ -173,6 +178,7 @@ impl Accounts {
         let accounts = own
             .filter(|account| only.is_none_or(|only| only == account.subject))
             .collect();
+
         QuotaList {
             schema_version: SCHEMA_VERSION,
             accounts,
@@ -225,6 +231,7 @@ mod tests {
             (5, 1, 8, 0o700),
             (6, 5, 9, 0o777),
         ];
+
         let directory = |(ino, parent, owner, mode)| {
             (
                 ino,
@@ -235,6 +242,7 @@ mod tests {
                 },
             )
         };
+
         let subjects = [
             Root,
             Dir(3),
@@ -247,6 +255,7 @@ mod tests {
             Group(Some(20)),
             Group(Some(21)),
         ];
+
         let account = |(subject, files)| {
             let limit_files = (subject != Root).then_some(10);
             (
@@ -261,6 +270,7 @@ mod tests {
                 },
             )
         };
+
         let all = subjects.into_iter().zip(0..).map(account).collect();
         Accounts {
             all,
@@ -310,6 +320,7 @@ mod tests {
                 User(Some(7))
             ]
         );
+
         assert!(
             fullest.iter().all(|account| account.path.is_none())
                 && accounts().fullest(99).len() == 8

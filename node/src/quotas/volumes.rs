@@ -57,6 +57,7 @@ impl Node {
             homes.extend(name.map(|name| (name.to_owned(), entry.ino)));
             homes.len() < VOLUMES_MAX
         };
+
         match fs.lookup_path(TOP.as_bytes()).await {
             Err(FsError::NotFound) => {}
             top => fs
@@ -64,6 +65,7 @@ impl Node {
                 .await
                 .context(what)?,
         }
+
         // A volume may be newer than the caller's accounts.
         let newest = if homes.is_empty() {
             Vec::new()
@@ -76,6 +78,7 @@ impl Node {
         let limited = BTreeSet::from_iter(projects.map(|project| project.dir));
         let mut all = Vec::new();
         let is_writable = !self.config().snapshots_of(id).sites.is_read_only();
+
         for (own, home) in homes {
             if let Some((_, has_size)) = describe(&fs, home)
                 .await
@@ -90,6 +93,7 @@ impl Node {
                 });
             }
         }
+
         Ok(all)
     }
 }

@@ -29,6 +29,7 @@ pub async fn report_of(name: &str, fs: &FileSystem, found: &Report) -> TaskRepor
         .collect();
     listed.sort_by_key(|issue| !issue.is_damage());
     listed.truncate(LINES_MAX.min(found.damage as usize + UNNAMED_MAX));
+
     let mut lines = Vec::new();
     for issue in listed {
         let kind = if issue.is_damage() {
@@ -42,9 +43,11 @@ pub async fn report_of(name: &str, fs: &FileSystem, found: &Report) -> TaskRepor
             issue.problem
         ));
     }
+
     if let more @ 1.. = found.damage + found.unnamed - lines.len() as u64 {
         lines.push(format!("{name}: and {more} more"));
     }
+
     let [used, size] =
         [found.blocks_used, found.blocks].map(|blocks| human(blocks * BLOCK_SIZE as u64));
     let Report {
@@ -56,6 +59,7 @@ pub async fn report_of(name: &str, fs: &FileSystem, found: &Report) -> TaskRepor
     lines.push(format!(
         "{name}: {directories} directories, {files} files, {names} names; {used} of {size} in use"
     ));
+
     if found.unnamed > 0 {
         lines.push(format!(
             "{name}: {} files and directories have no name; 'pulsar fsck {name} --repair' \
@@ -63,6 +67,7 @@ pub async fn report_of(name: &str, fs: &FileSystem, found: &Report) -> TaskRepor
             found.unnamed
         ));
     }
+
     // Beside damage, leaked blocks can be the remains that a repair needs.
     if found.leftovers > 0 && found.is_sound() {
         lines.push(format!(
@@ -71,12 +76,14 @@ pub async fn report_of(name: &str, fs: &FileSystem, found: &Report) -> TaskRepor
             found.leftovers, found.blocks_leaked
         ));
     }
+
     if !found.is_sound() {
         lines.push(format!(
             "{name}: 'pulsar fsck {name} --repair' repairs what it can; add --dry-run to see its \
              changes first"
         ));
     }
+
     let state = match (found.is_sound(), found.unnamed) {
         (false, _) => "DAMAGED",
         (true, 0) => "clean",
@@ -107,18 +114,21 @@ pub(crate) fn summary(name: &str, r: &GcReport, dry_run: bool) -> (u64, Vec<Stri
          counts corrected; {} objects skipped",
         r.leaked, r.orphans, r.names, r.records, r.counts, r.skipped
     )];
+
     if r.truncations > 0 {
         lines.push(format!(
             "{name}: the rest of {} truncated files {freed}",
             r.truncations
         ));
     }
+
     if r.rescued > 0 {
         lines.push(format!(
             "{name}: {} files and directories without a name {moved} to lost+found",
             r.rescued
         ));
     }
+
     (
         r.leaked + r.orphans + r.rescued + r.records + r.names + r.counts + r.truncations,
         lines,

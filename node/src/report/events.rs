@@ -112,6 +112,7 @@ pub fn changes(old: Option<&View>, new: &View) -> Vec<News> {
         say(Kind::Epoch, false, text);
         return out;
     };
+
     let was = &*before.config;
     if before.member != new.member {
         if new.member {
@@ -128,6 +129,7 @@ pub fn changes(old: Option<&View>, new: &View) -> Vec<News> {
             );
         }
     }
+
     for (id, node) in &config.nodes {
         let old = was.nodes.get(id);
         match old {
@@ -141,6 +143,7 @@ pub fn changes(old: Option<&View>, new: &View) -> Vec<News> {
             }
             Some(_) => {}
         }
+
         if node.up && old.is_none_or(|old| !old.up || old.incarnation != node.incarnation) {
             say(
                 Kind::NodeUp,
@@ -152,6 +155,7 @@ pub fn changes(old: Option<&View>, new: &View) -> Vec<News> {
             );
         }
     }
+
     for (id, disk) in &config.disks {
         let place = format!("disk {id} on node {}", node_name(config, disk.node));
         let size = super::size::human(disk.blocks * cluster::BLOCK_SIZE as u64);
@@ -169,6 +173,7 @@ pub fn changes(old: Option<&View>, new: &View) -> Vec<News> {
             },
         }
     }
+
     for (id, fs) in &config.filesystems {
         if fs.formatted && !was.filesystems.get(id).is_some_and(|f| f.formatted) {
             say(
@@ -181,6 +186,7 @@ pub fn changes(old: Option<&View>, new: &View) -> Vec<News> {
             );
         }
     }
+
     // A disk holds many copies, and they change together.
     let mut copies: Vec<(DiskId, MemberState, Vec<MirrorId>)> = Vec::new();
     for (id, mirror) in &config.mirrors {
@@ -196,9 +202,11 @@ pub fn changes(old: Option<&View>, new: &View) -> Vec<News> {
             else {
                 continue;
             };
+
             if then == member.state {
                 continue;
             }
+
             match copies
                 .iter_mut()
                 .find(|(disk, state, _)| (*disk, *state) == (member.disk, member.state))
@@ -208,6 +216,7 @@ pub fn changes(old: Option<&View>, new: &View) -> Vec<News> {
             }
         }
     }
+
     for (disk, state, mirrors) in copies {
         let node = config
             .node_of(disk)
@@ -224,6 +233,7 @@ pub fn changes(old: Option<&View>, new: &View) -> Vec<News> {
                 "have",
             ),
         };
+
         let (kind, text) = match state {
             MemberState::InSync => (Kind::CopyInSync, format!("{is} in sync")),
             MemberState::Stale { since } => (
@@ -240,6 +250,7 @@ pub fn changes(old: Option<&View>, new: &View) -> Vec<News> {
         };
         say(kind, kind == Kind::CopyStale, format!("{copy} {text}"));
     }
+
     if config.epoch != was.epoch {
         say(
             Kind::Epoch,
@@ -247,6 +258,7 @@ pub fn changes(old: Option<&View>, new: &View) -> Vec<News> {
             format!("epoch {}: {}", config.epoch.0, who(new)),
         );
     }
+
     if new.recovered != before.recovered && new.recovered > cluster::Layer::None {
         let name = layer_name(new.recovered);
         let all = if new.recovered == cluster::Layer::Fs {
@@ -260,6 +272,7 @@ pub fn changes(old: Option<&View>, new: &View) -> Vec<News> {
             format!("epoch {}: layer {name} has recovered{all}", config.epoch.0),
         );
     }
+
     out
 }
 
@@ -276,6 +289,7 @@ fn who(view: &View) -> String {
     };
     let up = names(true);
     let down = names(false);
+
     match (up.is_empty(), down.is_empty()) {
         (true, _) => format!("no node is up; down: {down}"),
         (false, true) => format!("up: {up}"),
@@ -327,6 +341,7 @@ impl EventLog {
         } else {
             tracing::info!(?kind, "{text}");
         }
+
         let mut state = self.state.lock();
         let seq = state.next;
         let epoch = state.epoch;
@@ -334,6 +349,7 @@ impl EventLog {
         if state.events.len() == Self::KEPT {
             state.events.pop_front();
         }
+
         state.events.push_back(Event {
             seq,
             time_ms,
@@ -399,6 +415,7 @@ mod tests {
         config.nodes.get_mut(&NodeId(2)).unwrap().up = false;
         config.mirrors.get_mut(&MirrorId(1)).unwrap().members[1].state =
             MemberState::Stale { since: Epoch(7) };
+
         let mut without = view(config);
         without.recovered = Layer::None;
         let texts: Vec<String> = changes(Some(&all), &without)
@@ -413,6 +430,7 @@ mod tests {
                 "epoch 8: up: n1, n3; down: n2"
             ]
         );
+
         let mut recovered = without.clone();
         recovered.recovered = Layer::Fs;
         let texts: Vec<String> = changes(Some(&without), &recovered)

@@ -177,6 +177,7 @@ impl Loss {
                 ..LostFile::default()
             }
         };
+
         Loss {
             of_locks: true,
             ..Loss::of(
@@ -216,6 +217,7 @@ impl Loss {
         if self.of_locks {
             return format!("programs have lost their locks on {files} of {fs}: {why}");
         }
+
         format!("data written to {files} of {fs} and not yet fsync'd is lost: {why}")
     }
 }
@@ -288,6 +290,7 @@ mod tests {
             loss.files[0].held_by().unwrap(),
             "process 1 (flock), process 2 (ended), process 3 (ended)"
         );
+
         // An older daemon returns the mark without the keys that it does not know. That must not
         // replace the mark.
         let mut older = json!(loss);

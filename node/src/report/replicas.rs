@@ -95,6 +95,7 @@ impl Health {
             Replica { last: None, .. } => ReplicaState::New,
             _ => ReplicaState::Whole,
         };
+
         Health {
             state,
             lacks,
@@ -121,6 +122,7 @@ impl Health {
         let parts = Vec::from_iter(parts.map(|(count, what)| {
             format!("{what}{count} file{}", if *count == 1 { "" } else { "s" })
         }));
+
         match parts.is_empty() {
             true => self
                 .lacks_uncounted
@@ -232,11 +234,13 @@ mod tests {
             [1180, 1181].map(|now| Health::of(all, "b2", replica, now).state)
         };
         assert_eq!(states(&all, &replica), [New, Late]);
+
         replica.last = Some(Run {
             as_of: 1000,
             ..Run::default()
         });
         assert_eq!(states(&all, &replica), [Whole, Late]);
+
         all.sites.lacks.insert(
             "b2".into(),
             Lacks {
@@ -245,6 +249,7 @@ mod tests {
                 ..Lacks::default()
             },
         );
+
         assert_eq!(states(&all, &replica), [Degraded, Late]);
         replica.failure.stopped_by = Some("no route".into());
         assert_eq!(states(&all, &replica), [Failing, Failing]);

@@ -55,12 +55,14 @@ impl Resyncs {
             } => {
                 let run = self.run(disk, now);
                 run.copied += copied;
+
                 // A copy that has left the disk never finishes.
                 run.left
                     .retain(|other| *other != mirror && is_behind(config, *other, disk));
                 if !run.left.is_empty() {
                     return None;
                 }
+
                 let copied = size(self.0.remove(&disk)?.copied);
                 Some((
                     Kind::CopyInSync,
@@ -100,6 +102,7 @@ pub(crate) fn progress_of(mirror: u32, disk: u32, progress: &ResyncProgress) -> 
     } = *progress;
     let left = blocks.saturating_sub(scanned);
     let certain = found.saturating_sub(copied);
+
     // This assumes that the rest differs as often as the scanned blocks did.
     let likely = (left.saturating_mul(copied.min(scanned)) / scanned.max(1)).max(certain);
     let bytes = |blocks: u64| blocks * BLOCK_SIZE as u64;
@@ -135,6 +138,7 @@ mod tests {
                 },
             )
         };
+
         assert_eq!(
             [at(100).left_bytes, at(200).left_bytes],
             [900 * BLOCK_SIZE as u64; 2]

@@ -43,6 +43,7 @@ impl FromStr for Size {
         if let Ok(whole) = number.parse::<u64>() {
             return whole.checked_mul(1 << shift).map(Size).ok_or_else(bad);
         }
+
         match number.parse::<f64>() {
             Ok(n) if n.is_finite() && n >= 0.0 && n * ((1u64 << shift) as f64) < 9e18 => {
                 Ok(Size((n * (1u64 << shift) as f64) as u64))

@@ -131,6 +131,7 @@ pub(crate) fn select(
                 "has no snapshots in {name}, because the older one must come first"
             ));
         }
+
         selected.extend(
             snapshots
                 .shown()
@@ -138,6 +139,7 @@ pub(crate) fn select(
                 .filter(|number| (first..=last).contains(number)),
         );
     }
+
     Ok(selected)
 }
 
@@ -158,6 +160,7 @@ mod tests {
                 },
             )
         }
+
         let numbers = |name: &str| {
             select(&all, &[name.into()]).ok().map(|snapshot_points| {
                 Vec::from_iter(

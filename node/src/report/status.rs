@@ -512,6 +512,7 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
                 .map(|(id, _)| *id),
         )
     };
+
     let lost = mirrors_that(&|mirror| good_nodes(config, mirror).is_empty());
     let thin = mirrors_that(&|mirror| {
         (1..wanted_copies(config, mirror)).contains(&good_nodes(config, mirror).len())
@@ -559,6 +560,7 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
         stalled_s: facts.stalled_s,
         page: None,
     };
+
     status.raw_bytes = status.disks.iter().map(|d| d.size_bytes).sum();
     status.raw_free_bytes = status
         .disks
@@ -582,6 +584,7 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
         if lost.is_empty() {
             status.data_safe = answer(Level::Bad, format!("not all of it: {what}"));
         }
+
         status.problems.push(Problem {
             code: "blocks_lost".into(),
             level: Level::Bad,
@@ -589,6 +592,7 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
             action,
         });
     }
+
     if !current {
         let lost_state = facts
             .findings
@@ -596,6 +600,7 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
             .and_then(|own| own.lost_state.as_ref());
         outside::describe(&mut status, facts.is_starting, lost_state);
     }
+
     problems(view, facts, &lost, &mut status.problems);
     agreement::describe(&mut status, view, facts);
     status
@@ -688,6 +693,7 @@ mod tests {
             s.can_lose_node.text,
             "not n2, n3: the cluster would lose its majority of voters"
         );
+
         let s = assess(
             &view(three()),
             &Facts {
@@ -729,6 +735,7 @@ mod tests {
             n.name = format!("n{i}");
             config.nodes.insert(NodeId(i), n);
         }
+
         node_down(&mut config, 2);
         node_down(&mut config, 3);
         let s = assess(&view(config), &facts());
@@ -765,6 +772,7 @@ mod tests {
                 since: cluster::Epoch(1),
             };
         }
+
         let action = |config: &Config| {
             let problems = assess(&view(config.clone()), &facts()).problems;
             assert_eq!(
@@ -775,17 +783,20 @@ mod tests {
                 1,
                 "{problems:?}"
             );
+
             problems
                 .into_iter()
                 .find(|p| p.code == "no_current_copy")
                 .map(|p| p.action)
                 .unwrap_or_default()
         };
+
         assert!(
             action(&config).ends_with("run 'pulsar node remove n1 --accept-loss' on another node"),
             "{}",
             action(&config)
         );
+
         let full = Facts {
             no_space: vec![(NodeId(1), "disk d1".into(), "full".into())],
             ..facts()
@@ -796,6 +807,7 @@ mod tests {
                 .iter()
                 .all(|p| !p.action.contains("--accept-loss"))
         );
+
         for fs in config.filesystems.values_mut() {
             fs.copies = 1;
         }
@@ -814,6 +826,7 @@ mod tests {
         }
         config.nodes.remove(&NodeId(3));
         config.disks.remove(&DiskId(3));
+
         let codes = |config: &Config| -> Vec<String> {
             assess(&view(config.clone()), &facts())
                 .problems
@@ -825,6 +838,7 @@ mod tests {
             !codes(&config).iter().any(|code| code == "copies_lacking"),
             "n1 and n2 have room"
         );
+
         config.disks.get_mut(&DiskId(1)).unwrap().blocks = 1 << 18;
         config.disks.get_mut(&DiskId(2)).unwrap().leaving = true;
         assert!(codes(&config).iter().any(|code| code == "copies_lacking"));
@@ -849,6 +863,7 @@ mod tests {
             let status = assess(&view(config), &facts());
             (status.worst(), status.can_lose_domain["rack"].text.clone())
         };
+
         assert_eq!(said("abc"), (Level::Ok, "yes, any one".into()));
         let both = "not a: the cluster would lose its majority of voters and the only current \
                     copy of some data";
@@ -870,6 +885,7 @@ mod tests {
             ..facts()
         };
         assert_eq!(assess(&view(config.clone()), &facts).worst(), Level::Bad);
+
         config.apply(&cluster::Command::DiskMissing {
             disk: cluster::DiskId(2),
         });

@@ -164,6 +164,7 @@ pub fn add_to(status: &mut Status, volumes: Vec<VolumeStatus>, drivers: Vec<Driv
             .parts
             .iter()
             .filter_map(|(name, part)| Some((name, part.trouble.as_ref()?)));
+
         for what in absent.chain(
             troubles.map(|(name, why)| format!("the driver for {name} fails on {node}: {why}")),
         ) {
@@ -174,6 +175,7 @@ pub fn add_to(status: &mut Status, volumes: Vec<VolumeStatus>, drivers: Vec<Driv
                 action: log.clone(),
             });
         }
+
         for what in report
             .broken
             .iter()
@@ -188,6 +190,7 @@ pub fn add_to(status: &mut Status, volumes: Vec<VolumeStatus>, drivers: Vec<Driv
             });
         }
     }
+
     for fs in status
         .filesystems
         .iter()
@@ -216,6 +219,7 @@ pub fn add_to(status: &mut Status, volumes: Vec<VolumeStatus>, drivers: Vec<Driv
             });
         }
     }
+
     if let Some(names) = named(&volumes, |volume| volume.is_over_size) {
         let what = format!("these volumes are over their size, so no file there can grow: {names}");
         let action = "raise the size with 'pulsar volume resize', or remove files".into();
@@ -226,6 +230,7 @@ pub fn add_to(status: &mut Status, volumes: Vec<VolumeStatus>, drivers: Vec<Driv
             action,
         });
     }
+
     if let Some(names) = named(&volumes, |volume| volume.lacks_limit) {
         let what = format!("these volumes have a size, but no quota that enforces it: {names}");
         let action = "start their containers, which sets it, or run the commands that 'pulsar \
@@ -238,6 +243,7 @@ pub fn add_to(status: &mut Status, volumes: Vec<VolumeStatus>, drivers: Vec<Driv
             action,
         });
     }
+
     status.problems.extend(problems);
     status
         .problems
@@ -280,6 +286,7 @@ mod tests {
             );
             Vec::from_iter(status.problems.into_iter().map(|problem| problem.code))
         };
+
         let bad = DriverReport {
             absence: Some("why".into()),
             broken: vec!["what".into()],
@@ -305,6 +312,7 @@ mod tests {
                 ..VolumeStatus::default()
             }
         };
+
         let mut status = assess(&view(three()), &facts());
         add_to(&mut status, (0..9).map(volume).collect(), Vec::new());
         let problems = Vec::from_iter(

@@ -126,6 +126,7 @@ impl Node {
             expires: config.expiry_of(id, snapshot),
             is_common: config.end_of(id, snapshot) == Some(Expiry::AfterNext),
         };
+
         Ok(SnapshotList {
             schema_version: SCHEMA_VERSION,
             snapshots: all.shown().map(status).collect(),
@@ -163,6 +164,7 @@ impl Node {
                 format!("leave it out, or run 'pulsar replicate remove {name} {target}' first");
             bail!("nothing was deleted: the replication to {target} needs {held}; {remedy}");
         }
+
         if let Some(whole) = all
             .last_whole()
             .filter(|whole| numbers.contains(&whole.number))
@@ -173,6 +175,7 @@ impl Node {
                 whole.title.name
             );
         }
+
         let tagged = |snapshot: &Snapshot| config.retention_of(id).tags_of(snapshot.number).next();
         if let Some((held, tag)) = chosen
             .iter()
@@ -183,6 +186,7 @@ impl Node {
             );
             bail!("nothing was deleted: {held} has the hold {tag}; {remedy}");
         }
+
         let list = names_of(all, &numbers);
         if dry_run {
             let held = fs
@@ -194,12 +198,14 @@ impl Node {
                 human(held.freed_by(&numbers, all) * BLOCK)
             ));
         }
+
         if config.level < Level::HOLDS {
             self.delete_snapshots(id, numbers).await?;
         } else {
             self.change_retention(id, RetentionCommand::Delete(numbers))
                 .await?;
         }
+
         Ok(match self.free_deleted(name, &mut tell(answers)).await {
             Ok(0) => format!("deleted {list}"),
             Ok(skipped) => format!(
@@ -235,12 +241,14 @@ impl Node {
                 .tags_of(*number)
                 .any(|own| own == tag)
         });
+
         if numbers.is_empty() {
             bail!(
                 "none of these snapshots has the hold {tag:?}; 'pulsar snapshot list {name}' \
                  shows the tags for --tag"
             );
         }
+
         self.change_retention(id, RetentionCommand::Release(numbers.clone(), tag))
             .await?;
         let surplus = Periods::of(&config, id)
@@ -253,6 +261,7 @@ impl Node {
         };
         let text = format!("released {}", names_of(all, &numbers));
         let after = self.config();
+
         numbers.retain(|snapshot_point| {
             surplus.contains(snapshot_point)
                 || all.numbered(*snapshot_point).is_some_and(has_expired)
@@ -280,6 +289,7 @@ impl Node {
                 }
             }
         }
+
         Ok(match self.config().retention_of(id).paused {
             Some(_) => format!(
                 "the schedule of {name} is paused: it takes and deletes no snapshots until --on"
@@ -306,18 +316,21 @@ impl Node {
             .into_iter()
             .map(u32::from)
             .sum();
+
         if !(1..=SCHEDULED_MAX).contains(&sum) {
             bail!(
                 "a schedule keeps 1 to {SCHEDULED_MAX} snapshots in all, not {sum}; --off pauses \
                  it"
             );
         }
+
         self.require(if at.is_some() {
             Level::HOLDS
         } else {
             Level::SNAPSHOTS
         })
         .await?;
+
         if self.config().level < Level::HOLDS {
             self.change_snapshots(id, SnapshotCommand::Schedule(Some(schedule)))
                 .await?;
@@ -325,6 +338,7 @@ impl Node {
             self.change_retention(id, RetentionCommand::Schedule(schedule, at))
                 .await?;
         }
+
         let at = self
             .config()
             .retention_of(id)
@@ -336,6 +350,7 @@ impl Node {
             "{name} keeps {hourly} hourly, {daily} daily, {weekly} weekly and {monthly} monthly \
              snapshots{at}"
         );
+
         // `status` measures a schedule's delay from its last snapshot. So only this command can
         // tell that the first one fails.
         Ok(match self.follow_schedule(name).await {

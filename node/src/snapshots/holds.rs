@@ -96,11 +96,13 @@ impl Node {
                 .filter(is_held)
                 .map(|(_, number, work)| (*number, *work)),
         );
+
         let is_known = config
             .retention_of(fs)
             .work
             .get(&life)
             .map_or(held.is_empty(), |known| *known == held);
+
         // Before this node is a member, the configuration shows the incarnation of its predecessor.
         if !is_known && view.member && config.level >= Level::HOLDS {
             // The cluster refuses this only if the file system is gone.
@@ -181,6 +183,7 @@ mod tests {
                 },
             );
         }
+
         let after = |from: usize, to: usize| {
             Vec::from_iter(
                 superseded(&all, Some(&all.all[from - 1]), &all.all[to - 1])

@@ -130,6 +130,7 @@ impl Periods {
                     .entry(period.number(*time, &self.at))
                     .or_insert(*number)
             }
+
             // The order of the snapshot points counts, because a clock may have been far ahead.
             for first in VecSet::from_iter(firsts.into_values())
                 .iter()
@@ -139,6 +140,7 @@ impl Periods {
                 surplus.remove(first);
             }
         }
+
         surplus
     }
 
@@ -244,6 +246,7 @@ mod tests {
             },
         );
         run(&mut snapshots, (START..=START + 13 * DAY).step_by(1800));
+
         let days = [
             "2026-12-25T22",
             "2027-01-01T00",
@@ -278,6 +281,7 @@ mod tests {
             &mut snapshots,
             (START..=START + 13 * DAY).step_by(900),
         );
+
         let hours = [
             "2026-12-31T15",
             "2027-01-03T15",
@@ -357,6 +361,7 @@ mod tests {
             names(&snapshots)[..2],
             ["2026-12-25T23.00.00Z", "2026-12-26T00.00.00Z"]
         );
+
         run(&mut snapshots, (3..6).map(|hours| START + hours * HOUR));
         assert_eq!(
             names(&snapshots),

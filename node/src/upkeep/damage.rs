@@ -152,6 +152,7 @@ async fn tell_lost(node: Weak<Node>, lost: BTreeMap<Ino, Vec<BlockNo>>) {
         else {
             continue;
         };
+
         let path = async {
             let (_, fs) = node.filesystem(&fs).await.ok()?;
             fs.path_of(ino).await.ok()?
@@ -165,6 +166,7 @@ async fn tell_lost(node: Weak<Node>, lost: BTreeMap<Ino, Vec<BlockNo>>) {
             // The next lookup would block for the same reason.
             patience = Duration::ZERO;
         }
+
         say_lost(
             node.events(),
             &fs,
@@ -173,6 +175,7 @@ async fn tell_lost(node: Weak<Node>, lost: BTreeMap<Ino, Vec<BlockNo>>) {
             path.ok().flatten().as_deref(),
         );
     }
+
     if let (Some(node), Some(more)) = (
         node.upgrade(),
         files.checked_sub(NAMED_MAX).filter(|more| *more > 0),
@@ -325,6 +328,7 @@ mod tests {
             (0..500).all(|i| burst.add(repaired(1, i)).is_none())
                 && burst.add(repaired(2, 7)).is_none()
         );
+
         let texts: Vec<String> = burst.repairs().into_iter().map(|(.., text)| text).collect();
         assert!(
             texts.len() == 2 && texts[0].starts_with("500 damaged blocks on disk d1"),

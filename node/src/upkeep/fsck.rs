@@ -56,6 +56,7 @@ impl Node {
                 .splice(..0, repair::plan(name, &fs, &found).await);
             return Ok(report);
         }
+
         let (epoch, _lock) = loop {
             let epoch = self.until_copies_rest(id, name, answers).await?;
             // The collector would mistake inodes without an entry for lost ones.
@@ -67,6 +68,7 @@ impl Node {
             }
             tokio::time::sleep(LOOK).await;
         };
+
         let fs = fs.for_purpose(sld::Purpose::Repair);
         match repair::repair(
             name,
@@ -109,13 +111,16 @@ impl Node {
                 }
                 Copies::Moving => {}
             }
+
             if let Some(text) = note.take() {
                 let _ = answers.send(Answer::Note { text: text.into() }).await;
             }
+
             // The client gives up on a silent daemon.
             tell(answers)("waiting for copies to move", 0, 1);
             tokio::time::sleep(LOOK).await;
         }
+
         Err(Failure::new("the command was interrupted"))
     }
 }
@@ -155,6 +160,7 @@ impl Copies {
                 }
             }
         }
+
         if !missing.is_empty() {
             Copies::Missing(missing)
         } else if is_moving || will_balance(config) {

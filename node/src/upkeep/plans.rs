@@ -29,6 +29,7 @@ impl Node {
                     None => at_rest = Some(view.config.clone()),
                 }
             }
+
             if let Ok(Err(_)) = tokio::time::timeout(LOOK, views.changed()).await {
                 return;
             }

@@ -26,6 +26,7 @@ pub async fn plan(name: &str, fs: &FileSystem, found: &Report) -> Vec<String> {
             place_of(fs, ino).await
         ));
     }
+
     // The changes above would restore most of these names.
     if lines.is_empty() {
         for ino in unnamed(found) {
@@ -35,6 +36,7 @@ pub async fn plan(name: &str, fs: &FileSystem, found: &Report) -> Vec<String> {
             ));
         }
     }
+
     lines
 }
 
@@ -61,6 +63,7 @@ pub async fn repair(
         .saturating_sub(damage(&found))
         .max(tried.iter().filter(|tried| tried.2.is_ok()).count()) as u64;
     let mut lines = Vec::new();
+
     for (ino, change, result) in tried {
         let outcome = result.map_or_else(
             |error| format!("failed ({})", cause(&error)),
@@ -71,6 +74,7 @@ pub async fn repair(
             place_of(fs, ino).await
         ));
     }
+
     if !found.is_clean() {
         let mut tell = |so_far: &GcReport| {
             progress("removing leftovers", so_far.swept, so_far.blocks);
@@ -83,15 +87,18 @@ pub async fn repair(
         );
         let lost = unnamed(&std::mem::replace(&mut found, fs.check(progress).await?));
         let left = unnamed(&found);
+
         for ino in lost.into_iter().filter(|ino| !left.contains(ino)) {
             lines.push(format!(
                 "{name}: {ino} had no name, and is now {}",
                 place_of(fs, ino).await
             ));
         }
+
         repaired += changes;
         lines.extend(text);
     }
+
     let mut report = report_of(name, fs, &found).await;
     lines.append(&mut report.lines);
     Ok(TaskReport {

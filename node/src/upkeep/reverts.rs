@@ -65,6 +65,7 @@ impl Node {
             {
                 continue;
             }
+
             for (id, info) in config
                 .filesystems
                 .iter()
@@ -110,15 +111,18 @@ impl Node {
         if self.config().suspects(id).is_empty() {
             return Ok(());
         }
+
         self.events().add(
             Kind::Task,
             false,
             format!("the automatic repair of {name} has begun"),
         );
+
         // The check reads the disks, and would miss a wrong pointer in the memory of another node.
         timeout(FLUSH_TIME_MAX, self.write_back_everywhere())
             .await
             .context(what)?;
+
         // A node that has come or gone may have undone steps of the repair.
         let is_whole = || {
             let now = self.config();
@@ -141,6 +145,7 @@ impl Node {
                 tracing::warn!("{text}")
             }
         }
+
         let changed = Vec::from_iter(tried.iter().map(|(ino, ..)| *ino).collect::<BTreeSet<_>>());
         if !changed.is_empty()
             && self.config().has_unacknowledged_loss(id)
@@ -148,6 +153,7 @@ impl Node {
         {
             self.spawn(find_paths(self.clone(), loss));
         }
+
         if may_dangle(&found) {
             let text = format!(
                 "the automatic repair of {name} has left damage, which 'pulsar fsck {name}' lists"
@@ -157,6 +163,7 @@ impl Node {
             }
             self.events().add(Kind::Lost, true, text);
         }
+
         self.confirm_repair(id, config.epoch).await?;
         let text = format!(
             "the automatic repair of {name} has ended with {} changes; files without a name go to \

@@ -68,6 +68,7 @@ pub(crate) async fn run(node: Arc<Node>, days: u32) {
         .read(FILE)
         .ok()
         .and_then(|bytes| String::from_utf8(bytes).ok()?.trim().parse().ok());
+
     // A new node has no old data.
     let mut schedule = Schedule {
         every_s: u64::from(days) * DAY_S,
@@ -76,6 +77,7 @@ pub(crate) async fn run(node: Arc<Node>, days: u32) {
     if stored.is_none() {
         save(&node, schedule.last).await;
     }
+
     let mut ran = false;
     loop {
         let scrub = node.mirror().status().scrub;
@@ -109,6 +111,7 @@ fn scrub_report(nodes: impl Iterator<Item = (String, Option<ScrubFacts>)>) -> Ta
             report.lines.push(format!("{name}: no answer"));
             continue;
         };
+
         running |= s.running;
         finished |= s.finished;
         all &= s.finished;
@@ -116,6 +119,7 @@ fn scrub_report(nodes: impl Iterator<Item = (String, Option<ScrubFacts>)>) -> Ta
         report.total += s.blocks;
         report.found += s.repaired + s.unrepaired;
         report.repaired += s.repaired;
+
         let state = match s {
             ScrubFacts { running: true, .. } => TaskState::Running,
             ScrubFacts { finished: true, .. } => TaskState::Done,
@@ -132,6 +136,7 @@ fn scrub_report(nodes: impl Iterator<Item = (String, Option<ScrubFacts>)>) -> Ta
             s.looked, s.blocks, s.checked, s.repaired, s.unrepaired
         ));
     }
+
     report.state = match (running, finished) {
         (true, _) => TaskState::Running,
         // Only some nodes have finished. The lines show which.
@@ -158,6 +163,7 @@ mod tests {
                 ..ScrubFacts::default()
             })
         };
+
         let report = |nodes: [Option<ScrubFacts>; 3]| {
             scrub_report(["n1", "n2", "n3"].map(String::from).into_iter().zip(nodes))
         };
@@ -181,6 +187,7 @@ mod tests {
             .state,
             TaskState::Done
         );
+
         let r = report([of(false, true, 100), None, of(false, true, 100)]);
         assert_eq!(
             (r.state, &*r.lines[1]),

@@ -162,6 +162,7 @@ impl Job {
                 let config = node.config();
                 let due = expired(&config, id, node.wall_seconds());
                 let has_schedule = Periods::of(&config, id).is_some();
+
                 // The schedule of a replica may want a snapshot whose date comes before the next
                 // run.
                 for own in config
@@ -173,6 +174,7 @@ impl Job {
                         node.retire_received(id, own).await?;
                     }
                 }
+
                 let expired = expired(&node.config(), id, node.wall_seconds());
                 node.delete_aloud(id, expired, false, |list| {
                     format!("{name} has deleted its expired snapshots: {list}")
@@ -224,6 +226,7 @@ impl Node {
                 text(names_of(before.snapshots_of(id), &gone)),
             );
         }
+
         Ok(())
     }
 
@@ -234,15 +237,18 @@ impl Node {
         let Some(periods) = Periods::of(&config, id) else {
             return Ok(());
         };
+
         let taken = schedule::taken(config.snapshots_of(id));
         self.delete_snapshots(id, periods.surplus(&taken)).await?;
         let is_due = periods.is_due(&taken, now);
         let may_delete = periods.schedule.deletes_when_full;
+
         // A snapshot point could meet a replica in the middle of a stream, and its source could
         // fill it to get its history deleted.
         if config.snapshots_of(id).sites.is_read_only() || !is_due && !may_delete {
             return Ok(());
         }
+
         // The free space must be newer than the news of a sweep's end.
         let config = self.config();
         let usage = fs
@@ -267,10 +273,12 @@ impl Node {
             }
             return Ok(());
         }
+
         // The last deletion may free enough.
         if snapshots.unswept.is_some() {
             return Ok(());
         }
+
         // The newest snapshot always stays.
         let older = schedule::own(snapshots).rev().skip(1).map(|own| own.number);
         let candidates =
@@ -278,10 +286,12 @@ impl Node {
         if !may_delete || usage.is_partial || candidates.is_empty() {
             bail!("less than 5 % of the space is free: it pauses");
         }
+
         let held = fs
             .held(&mut |_, _, _| {})
             .await
             .context(|| "cannot count the blocks of the snapshots".into())?;
+
         // The count can take long, and users may have made space meanwhile.
         let lack = lack.min(
             SpaceUse::of(
@@ -300,6 +310,7 @@ impl Node {
                  that: it pauses"
             );
         };
+
         self.delete_aloud(id, chosen, true, |list| {
             format!("{name} lacks space, so its schedule deletes snapshot {list}")
         })
@@ -317,6 +328,7 @@ impl Node {
         {
             return;
         }
+
         let mut tasks = JoinSet::new();
         let mut running = VecSet::new();
         let mut failing = VecMap::new();
@@ -348,6 +360,7 @@ impl Node {
                                 format!("cannot {} of {name} now: {why}", job.what()),
                             );
                         }
+
                         sleep(if failure.is_some() {
                             job.pause_after(began.elapsed())
                         } else {
@@ -358,6 +371,7 @@ impl Node {
                     });
                 }
             }
+
             sleep(LOOK).await;
             while let Some(Ok((key, failure))) = tasks.try_join_next() {
                 running.remove(&key);
@@ -380,6 +394,7 @@ mod tests {
         let all = config.snapshots.entry(id).or_default();
         let retention = config.retention.entry(id).or_default();
         all.replicas.insert("b".into(), Replica::default());
+
         let makers = [
             Origin::Manual,
             Origin::Manual,
@@ -399,6 +414,7 @@ mod tests {
                 Expiry::At(100),
             );
         }
+
         let lives = [0, 1].map(|incarnation| Life(NodeId(2), Incarnation(incarnation)));
         retention
             .work

@@ -142,6 +142,7 @@ async fn collect_batch(node: &Node, name: &str, from: BlockNo) -> Outcome<GcRepo
         .await
         .context(what)?;
     let fs = fs.for_purpose(sld::Purpose::Upkeep);
+
     fs.collect(
         GcOptions {
             from: Some(from),
@@ -168,6 +169,7 @@ async fn advance(node: &Node, name: &str, sweep: &mut Sweep, from: Option<BlockN
             sleep(SHARE.pause_max).await;
         }
     }
+
     if sweep.position.is_none() && sweep.freed + sweep.rescued + sweep.skipped > 0 {
         node.events().add(
             Kind::Task,
@@ -175,6 +177,7 @@ async fn advance(node: &Node, name: &str, sweep: &mut Sweep, from: Option<BlockN
             format!("collector: {}", sweep.describe(name)),
         );
     }
+
     node.collector()
         .sweeps
         .lock()
@@ -208,6 +211,7 @@ pub(crate) async fn run(node: Arc<Node>, quiet: Duration) {
         if lives != lives_of(&config) {
             (lives, changed) = (lives_of(&config), Instant::now());
         }
+
         let mut is_idle = true;
         for (id, info) in config
             .filesystems
@@ -220,11 +224,13 @@ pub(crate) async fn run(node: Arc<Node>, quiet: Duration) {
             if node.keeps_remains(*id) {
                 continue;
             }
+
             let sweep = sweeps.entry(*id).or_default();
             sweep.renew(&lives);
             let Some(position) = sweep.position else {
                 continue;
             };
+
             is_idle = false;
             let from = share_from(&config, *id, node.cluster().local(), position);
             if advance(&node, &info.name, sweep, from).await || saved.elapsed() > SAVE_EVERY {
@@ -233,6 +239,7 @@ pub(crate) async fn run(node: Arc<Node>, quiet: Duration) {
                 saved = Instant::now();
             }
         }
+
         if is_idle {
             sleep(LOOK).await;
         }
@@ -270,6 +277,7 @@ mod tests {
             next,
             ..GcReport::default()
         });
+
         let mut sweep: Sweep =
             serde_json::from_slice(&serde_json::to_vec(&sweep).unwrap()).unwrap();
         for expected in [next, Some(BlockNo::default()), None] {
@@ -289,6 +297,7 @@ mod tests {
             ..GcReport::default()
         });
         assert!(sweep.position.is_some() && !sweep.needs_attention());
+
         sweep.add(&GcReport {
             skipped: SKIPPED_MAX + 1,
             next,

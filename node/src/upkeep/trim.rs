@@ -65,6 +65,7 @@ impl Node {
             );
             self.events().add(Kind::Task, false, text);
         }
+
         Ok(blocks)
     }
 
@@ -80,6 +81,7 @@ impl Node {
             if !(is_mine && config.can_shrink() && config.nodes.values().all(|node| node.up)) {
                 continue;
             }
+
             for fs in config
                 .filesystems
                 .keys()
@@ -108,6 +110,7 @@ impl Node {
         if let Some(down) = config.nodes.values().find(|node| !node.up) {
             bail!("{what}: node {} is down; start it, or remove it", down.name);
         }
+
         self.finish_removals().await;
         let mut tries = 1;
         loop {
@@ -147,6 +150,7 @@ impl Node {
                  the pool"
             );
         }
+
         let blocks = self.trim(fs, dry_run).await?;
         let size = shown(self.config().size_of(fs));
         let reserve = self.config().reserve_of(fs);
@@ -185,6 +189,7 @@ impl Node {
         if size <= limit {
             return Ok(None);
         }
+
         if config.reserve_of(fs) > limit {
             let reserve = shown(config.reserve_of(fs));
             bail!(
@@ -192,6 +197,7 @@ impl Node {
                  that it can shrink"
             );
         }
+
         let blocks = self.trim(fs, dry_run).await?;
         let kept = self
             .config()
@@ -204,6 +210,7 @@ impl Node {
                  at least that, or remove files"
             );
         }
+
         Ok(Some(format!(
             "{name} {} {} back to the pool",
             if dry_run { "would give" } else { "gave" },

@@ -171,6 +171,7 @@ impl Spec {
                 excerpt(name)
             )));
         };
+
         check_arity(ALL[at].name, ALL[at].arity, words).map(|()| &ALL[at])
     }
 

@@ -36,11 +36,13 @@ impl Snapshot {
                 Effect::Push(key, _, items) => ("RPUSH", key, items),
                 _ => return None,
             };
+
             let mut out = BytesMut::new();
             let before = last.replace(key.clone());
             if before.as_ref().is_none_or(|before| before.db != key.db) {
                 command(&mut out, "SELECT", [key.db.to_string().into()]);
             }
+
             if name != "SET" && before.as_ref() != Some(&key) {
                 command(&mut out, "DEL", [key.name.clone()]);
             }

@@ -29,11 +29,13 @@ impl<'a> Glob<'a> {
                 steps_left: STEPS,
             });
         }
+
         if pattern.len() > BYTES_MAX {
             return Err(Reply::error(format!(
                 "ERR a pattern may have at most {BYTES_MAX} bytes"
             )));
         }
+
         Ok(Glob {
             pattern,
             steps_left: STEPS,
@@ -72,12 +74,14 @@ impl<'a> Glob<'a> {
                     (pattern.len() - rest.len(), fits.then_some((rest, tail)))
                 }
             };
+
             let too_slow = || {
                 Reply::error(
                     "ERR this pattern takes too long on these names; use a simpler one, or SCAN",
                 )
             };
             self.steps_left = self.steps_left.checked_sub(steps).ok_or_else(too_slow)?;
+
             match (rests, star) {
                 (Some(rests), _) => (pattern, name) = rests,
                 (None, Some((rest, [_, tail @ ..]))) => {

@@ -52,6 +52,7 @@ impl Parser {
             let Some(&first) = input.first() else {
                 return Ok(None);
             };
+
             if first != b'*' {
                 let Some(line) =
                     self.line(input, LINE_BYTES_MAX.min(limit), "too big inline request")?
@@ -63,9 +64,11 @@ impl Parser {
                     words => return Ok(Some(words)),
                 }
             }
+
             let Some(line) = self.line(input, LENGTH_BYTES_MAX, "invalid multibulk length")? else {
                 return Ok(None);
             };
+
             self.missing = usize::try_from(integer(&line[1..]).ok_or("invalid multibulk length")?)
                 .unwrap_or(0);
             self.size = 0;
@@ -75,6 +78,7 @@ impl Parser {
                 "invalid multibulk length",
             )?;
         }
+
         while self.missing > 0 {
             let Some(length) = self.next_length(input, limit)? else {
                 return Ok(None);
@@ -85,12 +89,14 @@ impl Parser {
             if end != b"\r\n" {
                 return Err("a value is longer than its length says".into());
             }
+
             // The table keeps words for a long time, so they must not share the input's buffer.
             self.words.push(Bytes::copy_from_slice(&input[..length]));
             input.advance(length + 2);
             self.missing = self.missing - 1;
             self.length = None;
         }
+
         Ok(Some(std::mem::take(&mut self.words)))
     }
 
@@ -141,6 +147,7 @@ impl Parser {
                 Ok(None)
             };
         };
+
         self.searched = 0;
         let mut line = input.split_to(end + 1);
         line.truncate(end - usize::from(line.ends_with(b"\r\n")));
@@ -156,6 +163,7 @@ fn split(mut line: &[u8]) -> Option<Vec<Bytes>> {
         if line.is_empty() {
             return Some(words);
         }
+
         let mut word = Vec::new();
         let mut quote = None;
         loop {
@@ -182,6 +190,7 @@ fn split(mut line: &[u8]) -> Option<Vec<Bytes>> {
             word.push(byte);
             line = &line[length..];
         }
+
         words.push(Bytes::copy_from_slice(&word));
     }
 }
@@ -194,6 +203,7 @@ fn unescape(rest: &[u8]) -> Option<(u8, usize)> {
     {
         return Some(((high * 16 + low) as u8, 4));
     }
+
     let byte = match *rest.first()? {
         b'n' => b'\n',
         b'r' => b'\r',
@@ -224,6 +234,7 @@ mod tests {
                 }
             }
         }
+
         (commands, None)
     }
 

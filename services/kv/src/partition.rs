@@ -162,12 +162,14 @@ impl Partition {
         if self.free_space == LogSpace::None {
             return true;
         }
+
         let last = self
             .table
             .deadlines()
             .take_while(|deadline| *deadline < now)
             .nth(EXPIRY_STEP);
         self.now = last.map_or(now, |last| Millis(last.0 + 1)).max(self.now);
+
         let is_old = Duration::from_millis(self.now.0 - self.table.now().0) >= TIME_EVERY;
         let first = self.table.deadlines().next();
         if first.is_some_and(|first| first < self.now || is_old) {
@@ -266,6 +268,7 @@ impl Partition {
                 {
                     return vec![self.refusal()];
                 }
+
                 let mut rested = began;
                 for command in commands {
                     let is_script = Spec::of(&command.words)
@@ -282,6 +285,7 @@ impl Partition {
                         )
                         .await
                     };
+
                     bytes += reply.size();
                     replies.push(reply);
                     if rested.elapsed() >= SLICE {
@@ -289,9 +293,11 @@ impl Partition {
                         rested = Instant::now();
                     }
                 }
+
                 replies = vec![Reply::Array(replies)];
             }
         }
+
         replies
     }
 
@@ -354,6 +360,7 @@ impl Partition {
                 "ERR This Redis command is not allowed from script",
             ));
         };
+
         // A command with two keys can make a new key, or a longer name.
         let trial = (allowed < Access::Grows && spec.reach == Reach::First(2))
             .then(|| (self.bytes(), self.begin()));
@@ -364,6 +371,7 @@ impl Partition {
             words: &command.words,
             wall,
         });
+
         if let Some((before, point)) = trial {
             let has_grown = self.bytes() > before;
             self.end(point, !has_grown);
@@ -371,6 +379,7 @@ impl Partition {
                 return Err(self.refusal());
             }
         }
+
         let reply = reply?;
         // The reply of a change may hold the only copy of what it has removed.
         if spec.access == Access::Reads && reply.size() > budget {

@@ -100,6 +100,7 @@ fn assemble(tokens: Vec<Token>) -> Option<Reply> {
         };
         lists.last_mut()?.push(item);
     }
+
     lists.pop()?.pop()
 }
 
@@ -139,6 +140,7 @@ pub(crate) async fn run(
         }
         _ => return Err(unknown_subcommand(words)),
     };
+
     let count = usize::try_from(numbers::whole(&words[2])?)
         .map_err(|_| Reply::error("ERR Number of keys can't be negative"))?;
     let (keys, arguments) = words[3..]
@@ -149,6 +151,7 @@ pub(crate) async fn run(
     if call.name == "eval" && allowed > Access::Reads {
         load(&mut call, &source, scripts).await?;
     }
+
     let point = call.partition.begin();
     let outcome = converse(
         &mut call,
@@ -217,11 +220,13 @@ async fn converse(
         } else {
             0
         };
+
         if size > parser::REQUEST_BYTES_MAX || written > REPLY_BYTES_MAX {
             excess = Some(Reply::error(
                 "ERR a script may write at most 64 MiB, in commands of at most 4 MiB",
             ));
         }
+
         was_refused |= admitted.is_err();
         // The interpreter cannot be stopped, so it gets the error for each further command.
         let spec = excess.clone().map_or(admitted, Err);
@@ -235,6 +240,7 @@ async fn converse(
         if call.partition.bytes() > ceiling {
             excess = Some(call.partition.refusal());
         }
+
         input = Input::Reply(reply.unwrap_or_else(|error| error));
     }
 }

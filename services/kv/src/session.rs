@@ -152,6 +152,7 @@ impl Session {
             if is_over && self.output.is_empty() || !owners.can_hold(bytes) {
                 return Ending::Closed;
             }
+
             let is_backed_up = self.is_admitted && self.output.len() >= OUTPUT_BYTES_MAX;
             let free_space = if is_backed_up {
                 BACKLOG_BYTES_MAX
@@ -160,6 +161,7 @@ impl Session {
             };
             let reads = has_input && !is_over && self.input.len() < free_space;
             self.fit_buffers();
+
             let has_output = !self.output.is_empty();
             tokio::select! {
                 biased;
@@ -209,6 +211,7 @@ impl Session {
                 Err(why) => self.mistake = Some(why),
             }
         }
+
         if let Some(why) = self
             .mistake
             .as_ref()
@@ -245,6 +248,7 @@ impl Session {
         let Some(words) = self.queue.front().cloned() else {
             return Ok(());
         };
+
         let outcome = match self.screen(&words, &settings) {
             Err(error) => {
                 self.transaction.spoil();
@@ -307,6 +311,7 @@ impl Session {
                 },
             )
             .await;
+
         for reply in replies
             .filter(|replies| (1..=count).contains(&replies.len()))
             .ok_or(Unknown)?
@@ -355,6 +360,7 @@ impl Session {
             }
             reply => self.reply(&reply),
         }
+
         Ok(())
     }
 }

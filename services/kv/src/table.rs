@@ -334,12 +334,14 @@ impl Table {
         let shard = Arc::make_mut(&mut self.shards[shard_of(&key)]);
         self.bytes += KEY_BYTES + key.name.len() + entry.bytes;
         self.counts[usize::from(key.db) % DATABASES] += 1;
+
         let (index, old) = shard.insert_full(key, entry);
         // The limit counts a name once, so the deadline must share its bytes.
         let key = shard.keys()[index].clone();
         for old in old.iter() {
             self.discount(key.clone(), old);
         }
+
         self.deadlines
             .extend(deadline.map(|deadline| (deadline, key)));
         old
@@ -413,9 +415,11 @@ impl Table {
                 },
             );
         }
+
         let Some(entry) = Arc::make_mut(&mut self.shards[shard_of(&key)]).get_mut(&key) else {
             return;
         };
+
         let mut steps = Vec::new();
         let is_noted = self.undos.is_some();
         let (added, removed) = change(&mut entry.value, effect, &mut |step| {
@@ -425,6 +429,7 @@ impl Table {
         entry.bytes = entry.bytes + added - removed;
         entry.changed = self.version;
         self.bytes = self.bytes + added - removed;
+
         let is_void = entry.value.is_void();
         if removed > added {
             entry.value.shrink();
@@ -519,9 +524,11 @@ fn change(value: &mut Value, effect: Effect, note: &mut dyn FnMut(Step)) -> (usi
                     kept.push(item)
                 }
             }
+
             for item in kept.into_iter().rev() {
                 end.push(items, item);
             }
+
             let freed = depths.len() * weight(&value);
             note(Step::Sifted(end, depths, value));
             (0, freed)
@@ -596,8 +603,10 @@ fn rebuild(key: &Key, entry: &Entry) -> Vec<Effect> {
                 piece.extend(group.into_iter().cloned());
             }
         }
+
         pieces.into_iter()
     }
+
     let mut effects: Vec<Effect> = match &entry.value {
         Value::String(text) => {
             let piece = |at: usize| text.slice(at..text.len().min(at + PIECE_BYTES));
@@ -619,6 +628,7 @@ fn rebuild(key: &Key, entry: &Entry) -> Vec<Effect> {
             .map(|members| Effect::AddMembers(key.clone(), members))
             .collect(),
     };
+
     effects.extend(
         entry
             .deadline
@@ -652,6 +662,7 @@ mod tests {
                 Effect::RemoveMembers(key.clone(), words[1..].into()),
             ],
         ];
+
         for effects in cases {
             let mut table = Table::default();
             for effect in effects {

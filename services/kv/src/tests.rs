@@ -154,6 +154,7 @@ async fn clients_must_give_the_password() {
             .split(' ')
             .filter(|word| word.starts_with(['-', '+', '$'])),
     );
+
     assert_eq!(
         kinds,
         ["-NOAUTH", "-NOAUTH", "-WRONGPASS", "-NOAUTH", "+OK", "$-1"]
@@ -225,6 +226,7 @@ async fn a_watch_sees_every_change() {
         let mut session = Session::default();
         store.send(&mut session, b"watch a\n").await;
         store.ask(change).await;
+
         let replies = store
             .send(
                 &mut session,
@@ -277,6 +279,7 @@ async fn a_full_store_accepts_only_removals() {
         replies.matches("-OOM").count() == 2 && replies.ends_with("$1 1"),
         "{replies}"
     );
+
     store.first().free_space = LogSpace::None;
     assert!(store.ask("del a").await.contains("disks"));
     store.first().free_space = LogSpace::Little;
@@ -300,6 +303,7 @@ async fn slow_patterns_are_refused() {
                 .contains("takes too long")
         );
     }
+
     assert_eq!(store.ask("keys *ab*").await, "*0");
 }
 
@@ -322,6 +326,7 @@ async fn a_client_may_send_before_it_reads() {
         client.read_exact(&mut replies).await.unwrap();
         assert!(replies.ends_with("+OK\r\n".repeat(10).as_bytes()));
     };
+
     let mut session = Session::default();
     tokio::join!(
         session.serve(tokio::io::split(server), &store, std::future::pending()),
@@ -345,6 +350,7 @@ async fn a_blocked_client_takes_a_later_item() {
         reader.read_exact(&mut replies).await.unwrap();
         assert_eq!(&replies, b"*-1\r\n*2\r\n$1\r\nq\r\n$1\r\nx\r\n");
     };
+
     let push = async {
         for item in ["x", "y"] {
             tokio::time::sleep(Duration::from_secs(5)).await;
@@ -409,6 +415,7 @@ async fn scripts_convert_as_in_redis() {
         let reply = store.ask(&format!("eval \"{script}\" 1 k v")).await;
         assert!(reply.starts_with(start), "{script}: {reply}");
     }
+
     let sha = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
     assert!(
         store
@@ -436,6 +443,7 @@ async fn a_full_store_makes_no_longer_name() {
              redis.call('rpoplpush', 'aa', 'c')\" 0",
         )
         .await;
+
     assert_eq!(
         (replies.matches("-OOM").count(), store.first().bytes()),
         (4, before),

@@ -65,6 +65,7 @@ impl Memory {
                 });
                 self.0.len() - 1
             });
+
         let account = &mut self.0[at];
         account.floor = account.floor.max(ticket.floor);
         while let Some(oldest) = account
@@ -115,6 +116,7 @@ mod tests {
             number,
             floor,
         };
+
         let mut memory = Memory::default();
         memory.remember(ticket(0, 5, 5), "five".into());
         assert_eq!(
@@ -125,6 +127,7 @@ mod tests {
             memory.recall(ticket(0, 5, 4)),
             Recall::Answered("five".into())
         );
+
         memory.recall(ticket(0, 7, 6));
         assert_eq!(memory.recall(ticket(0, 5, 5)), Recall::Outdated);
         for began in 0..100 {

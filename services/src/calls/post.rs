@@ -112,6 +112,7 @@ impl Inbox {
             None if piece.len() == length => return Some(piece),
             None => (offset == 0).then(BytesMut::new)?,
         };
+
         whole.extend_from_slice(&piece);
         if whole.len() < length {
             pieces.insert(from.node, (from.session, whole));

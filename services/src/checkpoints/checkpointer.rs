@@ -101,6 +101,7 @@ impl Checkpointers {
         for (_, task) in self.running.iter().filter(|(key, _)| !is_wanted(key)) {
             task.abort();
         }
+
         self.running.retain(|key, _| is_wanted(key));
         while self.tasks.try_join_next().is_some() {}
         for service in wanted {
@@ -117,6 +118,7 @@ impl Checkpointers {
                         life,
                         insides,
                     };
+
                     if checkpointer.service.kind() == GroupKind::Kept {
                         self.tasks.spawn(checkpoints::attend(checkpointer))
                     } else {
@@ -150,6 +152,7 @@ impl Checkpointers {
             let Some(member) = progress.members.get_mut(name) else {
                 continue;
             };
+
             member.inside = insides
                 .get(name)
                 .filter(|inside| inside.born == *born)

@@ -45,12 +45,14 @@ impl World {
         else {
             return false;
         };
+
         let Some(place) = next
             .active(&new.group)
             .position(|other| other.name == new.name)
         else {
             return false;
         };
+
         let restarts = |new: &Service| {
             self.catalog
                 .get(&new.name)
@@ -131,6 +133,7 @@ impl Services {
                 );
             }
         }
+
         Ok(warnings)
     }
 
@@ -180,6 +183,7 @@ mod tests {
                 .iter()
                 .all(|new| check_user(new, None).is_ok())
         );
+
         let before = [
             None,
             Some(spec("app", false)),

@@ -87,6 +87,7 @@ pub(crate) async fn attend(checkpointer: Checkpointer) -> Infallible {
             while pipe.from.recv().await.is_some() {}
             continue;
         }
+
         checkpointer.report(|inside| inside.phase = stage.map_or(Phase::Restoring, Phase::from));
         let mut unfinished = 0;
         let Err(error) = Box::pin(serve(
@@ -101,12 +102,14 @@ pub(crate) async fn attend(checkpointer: Checkpointer) -> Infallible {
             checkpointer.report(|inside| inside.phase = Phase::Unknown);
             continue;
         };
+
         drop(pipe);
         failed_checkpoint = Some(FailedCheckpoint {
             why: error.message.clone(),
             bytes: unfinished,
             at: Instant::now(),
         });
+
         let mut trouble = None;
         checkpointer.report(|inside| match &inside.phase {
             Phase::Restoring => inside.phase = Phase::Stuck(Reason::CannotRestore(error.message)),
@@ -146,6 +149,7 @@ async fn survey(reader: &mut Reader<'_>) -> Outcome<(Option<Commit>, Vec<Range<u
             complete.push(first..number);
         }
     }
+
     Ok((newest, complete))
 }
 
@@ -170,6 +174,7 @@ async fn serve(
             node.wall_clock() ^ u64::from(checkpointer.term.0) << 32,
         )
         .await?;
+
     if must_begin {
         let _ = pipe.to.send(ToShim::Begin(newest.clone())).await;
         match newest {
@@ -177,6 +182,7 @@ async fn serve(
             Some(commit) => send_pieces(files.read().await?, &complete, commit, pipe).await?,
         }
     }
+
     let calls = &checkpointer.services.calls;
     let mut draft = None;
     let mut due = None;
@@ -228,12 +234,14 @@ async fn serve(
                 {
                     *failed_checkpoint = None;
                 }
+
                 if let Some(FailedCheckpoint { why, .. }) = failed_checkpoint {
                     if part.commit.is_some() {
                         let _ = pipe.to.send(ToShim::Refused(why.clone())).await;
                     }
                     continue;
                 }
+
                 *unfinished += part
                     .pieces
                     .iter()
@@ -246,6 +254,7 @@ async fn serve(
                     }
                     return Err(error);
                 }
+
                 let Some(commit) = part.commit else { continue };
                 committed = journal.bytes();
                 *unfinished = 0;
@@ -258,6 +267,7 @@ async fn serve(
                         Opening::Changes
                     }))
                     .await;
+
                 due = commit.next_in.map(|time| Instant::now() + 2 * time + LATE);
                 note_commit(checkpointer, commit);
                 for caller in callers.drain(..) {
@@ -291,6 +301,7 @@ async fn send_pieces(
             number += 1;
         }
     }
+
     let _ = pipe
         .to
         .send(ToShim::Part(Part {
@@ -312,12 +323,15 @@ async fn store_part(
     if part.opening.is_some() && draft.take().is_some() {
         writer.free(journal.draft()).await?;
     }
+
     if part.opening == Some(Opening::Whole) {
         *draft = Some(journal.draft());
     }
+
     let Some(volume) = draft else {
         return journal.append(&record).await;
     };
+
     writer.add(volume, &record).await?;
     if let Some(whole) = draft.take_if(|_| part.commit.is_some()) {
         journal.switch(whole).await?;

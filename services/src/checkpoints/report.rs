@@ -81,6 +81,7 @@ impl World {
                 action,
             })
         };
+
         match (status.state, self.state_of(service).1) {
             (ServiceState::Done, _) if service.spec.keep.is_none() => down(
                 format!("service {name} has exited with code 0, so its clients get no answer"),

@@ -64,6 +64,7 @@ impl World {
             let Some(old) = self.catalog.get(&new.name).filter(|old| self.may_run(old)) else {
                 continue;
             };
+
             // An address that the owner cannot add ends its term.
             if self.interrupts(old, next)
                 || old.spec.ip != new.spec.ip && self.stopped_before(old).is_none()
@@ -71,6 +72,7 @@ impl World {
                 self.require_no_maintenance(old)?;
                 after.require_start(new, is_excused)?;
             }
+
             let fault = |world: &World, own| {
                 world
                     .means(self.holder(&old.group)?)
@@ -88,6 +90,7 @@ impl World {
                 )));
             }
         }
+
         Ok(())
     }
 
@@ -122,6 +125,7 @@ impl World {
             };
             reasons.push(format!("{} {lack}", info.name));
         }
+
         let name = &service.name;
         let reasons = reasons.join(", ");
         Err(Failure::new(format!(
@@ -193,10 +197,12 @@ impl Services {
                     new.name
                 ))
             };
+
             self.node
                 .require(Level::HOLDS)
                 .await
                 .map_err(|error| refuse(format!("is new: {error}")))?;
+
             let supervisor = world
                 .live(&new.group)
                 .map(|record| &record.progress)
@@ -227,6 +233,7 @@ impl Services {
         if drafts.is_empty() {
             return Ok(());
         }
+
         let question = Question::Rehearse(drafts);
         for node in world.config.up() {
             let found: BTreeMap<Name, Findings> =
@@ -236,6 +243,7 @@ impl Services {
                 offer.means.findings.extend(found);
             }
         }
+
         world.spare_running(&after)?;
         self.require_no_neighbour(world, next).await
     }
@@ -253,6 +261,7 @@ impl Services {
                 .filter(|address| world.is_new_address(address.ip))
                 .cloned(),
         );
+
         // All nodes share the segment, so one answer is enough.
         for node in world.config.up().into_iter().filter(|_| !new.is_empty()) {
             let Some(owners) = self
@@ -268,6 +277,7 @@ impl Services {
                 )))
             });
         }
+
         Ok(())
     }
 }

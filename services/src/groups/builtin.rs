@@ -138,6 +138,7 @@ impl<'a> BuiltinTerm<'a> {
             if !(self.is_held)() {
                 return Err(Reason::NodeDead);
             }
+
             let world = worlds.borrow_and_update().clone().unwrap_or_default();
             let orders = world.orders(
                 name,
@@ -149,6 +150,7 @@ impl<'a> BuiltinTerm<'a> {
                 .catalog
                 .get(name)
                 .filter(|service| service.born == self.service.born);
+
             let Some((orders, service)) = orders
                 .zip(service)
                 .filter(|_| !plans.borrow_and_update().closes)
@@ -159,6 +161,7 @@ impl<'a> BuiltinTerm<'a> {
                 tell(&progress);
                 return Ok(());
             };
+
             self.spec.lock().clone_from(&service.spec);
             if figures_at <= Instant::now() {
                 let has_changed = match figures.borrow_and_update().clone() {
@@ -175,6 +178,7 @@ impl<'a> BuiltinTerm<'a> {
                         Duration::ZERO
                     };
             }
+
             let (state, reason) = state_of(&progress, self.reported_at.lock().elapsed());
             let own = Condition {
                 state,

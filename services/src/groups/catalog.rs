@@ -169,6 +169,7 @@ impl Catalog {
                     format!("a {} has this name; remove that first", known.kind()),
                 ));
             }
+
             if known.parts() != spec.parts() {
                 let key = if spec.store.is_some() {
                     "partitions"
@@ -180,8 +181,10 @@ impl Catalog {
                     format!("the number of its {key} never changes"),
                 ));
             }
+
             crate::troupes::spec::check_change(known, &spec)?;
         }
+
         let edition = self.edition;
         for name in (0..spec.parts()).map(|index| name.part(index)) {
             let spec = spec.clone();
@@ -204,6 +207,7 @@ impl Catalog {
                 });
                 continue;
             };
+
             // The leader gives the members a new command one by one.
             let concerns = |(key, restarts): &(&str, bool)| {
                 *restarts && !(*key == "command" && known.kind() == GroupKind::Member)
@@ -211,14 +215,17 @@ impl Catalog {
             if known.spec.differences(&spec).iter().any(concerns) || known.home != home {
                 known.edition = edition;
             }
+
             if (known.spec.is_kept() || spec.is_kept())
                 && (!known.spec.has_same_run(&spec) || known.home != home)
             {
                 known.born = edition;
             }
+
             known.spec = spec;
             known.home = home;
         }
+
         Ok(())
     }
 
@@ -236,11 +243,13 @@ impl Catalog {
                 ),
             ));
         }
+
         self.check_sharing()?;
         let mut sorted = Vec::new();
         for service in &self.services {
             self.visit(service, &mut Vec::new(), &mut sorted)?;
         }
+
         self.services = sorted;
         let groups: BTreeSet<Name> = self.groups().cloned().collect();
         self.moves.retain(|group, _| groups.contains(group));
@@ -266,9 +275,11 @@ impl Catalog {
                     ));
                 }
             }
+
             let Some((fs, own)) = service.places().next().filter(|_| service.spec.is_kept()) else {
                 continue;
             };
+
             let is_inside = |other: &&Service| {
                 other
                     .places()
@@ -284,12 +295,14 @@ impl Catalog {
                 Some(other) => format!("{} works in it too", other.title()),
                 None => continue,
             };
+
             let text = format!(
                 "its directory returns to each checkpoint, but {why}; it needs a directory of its \
                  own"
             );
             return Err((service.name.clone(), Mistake::new("dir", text)));
         }
+
         Ok(())
     }
 
@@ -304,6 +317,7 @@ impl Catalog {
         if sorted.iter().any(|done| done.name == service.name) {
             return Ok(());
         }
+
         path.push(service.name.clone());
         let with = service.spec.with.iter().map(|name| ("with", name));
         for (key, name) in with.chain(service.spec.after.iter().map(|name| ("after", name))) {
@@ -319,6 +333,7 @@ impl Catalog {
                     cycle.join(" needs ")
                 )));
             }
+
             let needed = self.get(name).ok_or_else(|| {
                 mistake(format!("it needs service {name}, which would not exist"))
             })?;
@@ -330,6 +345,7 @@ impl Catalog {
             }
             self.visit(needed, path, sorted)?;
         }
+
         path.pop();
         let leader = sorted
             .iter()
@@ -375,6 +391,7 @@ impl Catalog {
             let Some(old) = self.get(&new.name) else {
                 return Some(format!("add {}", new.name));
             };
+
             let mut keys: Vec<&str> = old
                 .spec
                 .differences(&new.spec)
@@ -382,6 +399,7 @@ impl Catalog {
                 .map(|(key, _)| key)
                 .collect();
             keys.extend((keys.is_empty() && old.group != new.group).then_some("group"));
+
             let restarts =
                 (old.edition != new.edition || old.group != new.group) && !new.is_stopped;
             let effect = match restarts {
@@ -395,6 +413,7 @@ impl Catalog {
             (!keys.is_empty())
                 .then(|| format!("change {} ({}), {effect}", new.name, keys.join(", ")))
         };
+
         let gone = self.wholes().filter(|old| next.get(&old.name).is_none());
         let remove = |old: &Service| match old.kind() {
             GroupKind::Partition | GroupKind::Leader => {
@@ -472,6 +491,7 @@ pub(crate) mod tests {
             .filter_map(|line| line.split(['.', ' ']).next())
             .collect();
         names.dedup();
+
         let commands: String = names
             .iter()
             .map(|name| format!("{name}.command = ['true']\n"))
@@ -484,6 +504,7 @@ pub(crate) mod tests {
         {
             catalog.set(&entry.name, &entry.spec, None).unwrap();
         }
+
         catalog.arrange().map(|()| catalog)
     }
 
@@ -557,6 +578,7 @@ pub(crate) mod tests {
         let entry = crate::language::read(b"[kv.a]\nlisten = 1")
             .unwrap()
             .remove(0);
+
         catalog.set(&entry.name, &entry.spec, None).unwrap();
         catalog.arrange().unwrap();
         let text = serde_json::to_string(&catalog).unwrap();
@@ -564,6 +586,7 @@ pub(crate) mod tests {
             (1..=5).all(|number| text.contains(&format!(r#""later":{number}"#))),
             "{text}"
         );
+
         let world = crate::groups::world::World {
             catalog,
             ..crate::groups::place::tests::world("a")

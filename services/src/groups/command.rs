@@ -37,6 +37,7 @@ impl Services {
             }
             entries.put_into(catalog)
         });
+
         let world = self.look().await?;
         Box::pin(self.admit_change(&world, &edit::preview(&world, &change)?)).await?;
         self.edit(change, answers).await?;
@@ -55,12 +56,14 @@ impl Services {
                 return Err(Failure::new(refusal));
             }
         }
+
         self.until_listening(names, answers).await?;
         let services = || names.iter().filter_map(|name| world.catalog.get(name));
         self.rehearse_everywhere(&world, |group| {
             services().any(|service| service.group == *group)
         })
         .await;
+
         let now = self.look().await?;
         Ok(Vec::from_iter(
             [ready]
@@ -96,6 +99,7 @@ impl Services {
                          changed"
                     )));
                 }
+
                 catalog
                     .services
                     .retain(|service| kept.contains(&service.name.whole()));
@@ -150,6 +154,7 @@ impl Services {
         for line in &plan {
             note(answers, line).await;
         }
+
         for service in next
             .wholes()
             .filter(|service| is_file && !names.contains(&service.name))
@@ -163,6 +168,7 @@ impl Services {
             )
             .await;
         }
+
         if plan.is_empty() && world.catalog.retiring.is_empty() {
             // An earlier command may have ended before its troupe has refused the program.
             let refusal = names
@@ -172,9 +178,11 @@ impl Services {
                 Err(Failure::new(refusal))
             });
         }
+
         if dry_run {
             return Ok("nothing was changed".into());
         }
+
         let before = world;
         let world = self.edit(change, answers).await?;
         Box::pin(self.renew_troupes(&before, &world.catalog, answers)).await?;
@@ -190,6 +198,7 @@ impl Services {
                 answers,
             )
             .await?;
+
         Ok(if ready.is_empty() {
             "done".into()
         } else {
@@ -237,6 +246,7 @@ impl Services {
             self.rehearse_everywhere(&before, |group| before.holder(group) == Some(node))
                 .await;
         }
+
         let own = name.clone();
         let change: Change = Box::new(move |world, catalog| {
             catalog
@@ -245,6 +255,7 @@ impl Services {
             if cancel {
                 return Ok(());
             }
+
             world
                 .groups_of(node)
                 .filter_map(|group| world.catalog.get(group))
@@ -265,15 +276,18 @@ impl Services {
                     },
                 ));
             }
+
             catalog.standby.push(node);
             Ok(())
         });
+
         let world = self.edit(change, answers).await?;
         if cancel {
             return Ok(format!(
                 "{name} takes services again; 'pulsar ha move' brings some back"
             ));
         }
+
         let moving = world
             .groups_of(node)
             .filter(|group| !world.catalog.is_member(group))
@@ -305,6 +319,7 @@ impl Services {
         let change: Change = Box::new(move |world, catalog| {
             catalog.standby.retain(|other| *other != node);
             let after = world.with(catalog);
+
             // A start that is still under way may be a long recovery.
             let has_failed = |service: &&Service| {
                 !matches!(
@@ -333,8 +348,10 @@ impl Services {
                     );
                 }
             }
+
             Ok(())
         });
+
         let back = async {
             let was_on_standby = self.look().await?.catalog.standby.contains(&node);
             self.edit(change, answers).await?;

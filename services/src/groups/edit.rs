@@ -89,6 +89,7 @@ fn bring_followers(world: &World, next: &mut Catalog) {
             .active(group)
             .nth(kept)
             .is_some_and(|new| kept > 0 && is_new(new) && !world.is_ready(&new.name));
+
         if is_lacking
             && after
                 .offers
@@ -180,6 +181,7 @@ impl Services {
                 }
             }
         }
+
         if let Err((at, mistake)) = self.check_fences(&world, &mut located).await {
             return Err(refuse(
                 file.as_deref(),
@@ -188,9 +190,11 @@ impl Services {
                 &mistake,
             ));
         }
+
         if let Some((entry, mistake)) = self.find_stray_unit(&world, &located).await {
             return Err(refuse(file.as_deref(), &entry.name, Some(entry), &mistake));
         }
+
         Ok(Located {
             file,
             entries: located,
@@ -227,6 +231,7 @@ impl Services {
                 })
                 .collect(),
         );
+
         for node in world.config.up().into_iter().filter(|_| !new.is_empty()) {
             let survey: Survey = self.ask(node, &question).await.unwrap_or_default();
             let is_eligible = |spec: &Spec| world.preference(node, spec).is_some();
@@ -250,6 +255,7 @@ impl Services {
                 }
             }
         }
+
         None
     }
 
@@ -276,6 +282,7 @@ impl Services {
                     .clone();
             }
         }
+
         crate::checkpoints::command::check_user(&entry.spec, known.map(|known| &known.spec))?;
         // A new service may wait for its labels. One that runs would stop.
         if known.is_some_and(|known| known.spec.on != entry.spec.on)
@@ -293,6 +300,7 @@ impl Services {
                 ),
             ));
         }
+
         for node in world.config.nodes.values() {
             if let Some(own) = entry.spec.ip.iter().find(|own| {
                 node.addr
@@ -308,6 +316,7 @@ impl Services {
                 ));
             }
         }
+
         let mut homes = Vec::new();
         for dir in entry.spec.dirs() {
             let old = known.and_then(|known| {
@@ -326,6 +335,7 @@ impl Services {
                 },
             );
         }
+
         Ok(homes)
     }
 
@@ -347,6 +357,7 @@ impl Services {
             .await
             .map_err(|error| error.message)?;
         let mut ino = fs.root();
+
         for step in path {
             let found = fs
                 .lookup(ino, step.as_encoded_bytes())
@@ -359,6 +370,7 @@ impl Services {
             }
             ino = found.ino;
         }
+
         Ok(Home {
             fs: id,
             mount: mount.dir.clone(),
@@ -377,9 +389,11 @@ impl Services {
             Box::pin(self.admit_options(&world, &next)).await?;
             Box::pin(self.save_work(&world, &next, answers)).await?;
         }
+
         let this = self.clone();
         let answers = answers.clone();
         let (done, result) = oneshot::channel();
+
         // The change continues if the client disconnects.
         self.node
             .spawn(async move { drop(done.send(this.edit_under_lock(&change, &answers).await)) });
@@ -413,6 +427,7 @@ impl Services {
                 .wait_for(|plans| plans.has_resumed)
                 .await;
             self.gather_offers().await;
+
             loop {
                 let life = lock::life(&self.node);
                 let restart_lock = self.restart_lock.read().await;
@@ -425,6 +440,7 @@ impl Services {
                 sleep(RETRY).await;
             }
         };
+
         let late = "another command is changing the services, or the cluster does not answer; \
                     nothing was changed";
         timeout(LOCK_TIME_MAX, locked)
@@ -447,6 +463,7 @@ impl Services {
         let mut next = preview(&world, change)?;
         self.admit_log_limits(&world.catalog, &next).await?;
         Box::pin(self.admit_data(&world.catalog, &mut next, answers)).await?;
+
         let retiring = world.catalog.must_retire_for(&next);
         if !retiring.is_empty() {
             world.catalog.edition = next.edition;
@@ -455,6 +472,7 @@ impl Services {
             self.until_down(&world.catalog, &retiring, answers).await?;
             next.edition.0 += 1;
         }
+
         Box::pin(self.carry_terms(&world.catalog, &mut next)).await?;
         self.publish(&next, life).await?;
         let units = |catalog: &Catalog| {
@@ -468,6 +486,7 @@ impl Services {
         if units(&world.catalog) != units(&next) {
             Box::pin(self.gather_guards()).await;
         }
+
         // The next change tries again.
         if let Err(error) = self.sweep(&next).await {
             note(answers, format!("warning: {error}")).await;
@@ -516,6 +535,7 @@ impl Services {
             .await
             .context(what)?;
         }
+
         Ok(())
     }
 }
@@ -581,6 +601,7 @@ mod tests {
             .catalog
             .maintained
             .insert(world.catalog.services[0].name.clone());
+
         // The administrator has stopped the unit, and has started it again.
         let members = world
             .records
@@ -589,6 +610,7 @@ mod tests {
         for member in members {
             member.state = crate::messages::ServiceState::Waiting;
         }
+
         let refusal = |lines| {
             world
                 .spare_running(&world.with(&applied(&world, lines)))
@@ -606,6 +628,7 @@ mod tests {
                 "{lines}"
             );
         }
+
         assert_eq!(refusal("a.check = 'true'"), None);
         assert!(
             applied(&world, "a\nb.with = 'a'\nb.on = 'n2'")

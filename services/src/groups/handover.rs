@@ -131,6 +131,7 @@ impl Tenure {
                 changes: self.marking.changes + 1,
             };
         }
+
         self.marking
     }
 
@@ -152,6 +153,7 @@ impl Tenure {
                 .map_or(self.serial, |(first, _)| first);
             self.warned = Some((first, self.serial));
         }
+
         let until = if lease_until == Instant(0) {
             lease_until
         } else {
@@ -186,11 +188,13 @@ mod tests {
                 .service_lease(lease, true, true, Some(held))
                 .expects_restart
         );
+
         let first = tenure.marking(true);
         let warning = tenure.service_lease(lease, true, true, Some(first));
         assert!(warning.expects_restart && !tenure.is_warned());
         tenure.confirm(warning.serial);
         assert!(tenure.is_warned());
+
         let all_clear = tenure.service_lease(lease, true, false, Some(first));
         assert_eq!(tenure.marking(false).mark, Mark::Restarting);
         tenure.confirm(all_clear.serial);

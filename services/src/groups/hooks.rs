@@ -29,6 +29,7 @@ impl Services {
         let (Ok(name), Some(world)) = (service.parse::<Name>(), self.world.borrow().clone()) else {
             return;
         };
+
         let group = world
             .catalog
             .get(&name)
@@ -96,6 +97,7 @@ impl World {
             "if the hook moves an address, that may point to {node}: run the command with 'pulsar \
              ha set {name} before_start=CMD' instead, and run 'pulsar ha restart {name}'"
         );
+
         Some(Problem {
             code: "hook_late".into(),
             level: Level::Warning,

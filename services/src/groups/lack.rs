@@ -240,6 +240,7 @@ impl World {
         let Some(fs) = self.config.filesystems.get(&home.fs) else {
             return Err(Lack::FileSystem);
         };
+
         let places = means
             .mounts
             .iter()
@@ -250,6 +251,7 @@ impl World {
             .filter(|_| !means.awaits_mounts)
             .cloned()
             .collect();
+
         match places.max_by_key(|dir| **dir == home.mount) {
             None => Err(Lack::Mount(fs.name.clone())),
             Some(dir) if *dir != home.mount && service.spec.unit.is_some() => {
@@ -346,6 +348,7 @@ impl World {
             })?;
             Some(Lack::UserId(user.clone(), *id))
         };
+
         found
             .fault
             .clone()

@@ -52,6 +52,7 @@ impl World {
         let Some(first) = self.catalog.active(group).next() else {
             return Vec::new();
         };
+
         let record = self.records.get(group);
         let failed = self.history(group).nodes;
         let order = self
@@ -65,6 +66,7 @@ impl World {
             .copied()
             .filter(|node| self.fit(*node, group) > 0)
             .collect();
+
         nodes.sort_by_cached_key(|&node| {
             let chosen = order
                 .and_then(|order| order.to)
@@ -98,6 +100,7 @@ impl World {
         for (holder, _) in self.holders.values() {
             *loads.entry(*holder).or_default() += 1;
         }
+
         let mut waits = BTreeMap::new();
         // Some resource groups keep apart, so each choice must see the earlier ones. A node that
         // returns gets its own member of a troupe back.
@@ -111,22 +114,26 @@ impl World {
             self.awaited(group)
                 .is_none_or(|(last, _)| !self.offers.contains_key(&last))
         });
+
         for group in free {
             let candidates = planned.candidates(group, &loads);
             let Some(best) = candidates.first() else {
                 continue;
             };
+
             if self.catalog.is_member(group) || self.catalog.apart_from(group).next().is_some() {
                 planned
                     .to_mut()
                     .holders
                     .insert(group.clone(), (*best, Term::default()));
             }
+
             let respite = self
                 .awaited(group)
                 .filter(|(last, _)| *last != node)
                 .map_or(Duration::ZERO, |(_, time)| time);
             *loads.entry(*best).or_default() += 1;
+
             let rank = (0..)
                 .zip(&candidates)
                 .find(|(_, candidate)| **candidate == node);
@@ -137,6 +144,7 @@ impl World {
                 )
             }));
         }
+
         waits
     }
 
@@ -151,8 +159,10 @@ impl World {
         {
             return Duration::ZERO;
         }
+
         let repeats = history.terms.saturating_sub(history.nodes.len() as u32);
         let pause = crate::programs::supervisor::pause_after(repeats);
+
         // A check that passes does not show that the start would work.
         let has_recovered = self.is_healthy(best, group)
             && !matches!(history.failures.last, Some((_, Reason::CannotStart(_))));
@@ -187,6 +197,7 @@ impl World {
             self.lacks(node, means, service)
                 .all(|lack| lack.effect(means) <= limit)
         };
+
         let kept = self.catalog.active(group).take_while(can_keep).count();
         // A node that has not looked at the newest services yet may lack the same things.
         let others = || {
@@ -203,6 +214,7 @@ impl World {
                 .any(|able| others().any(|other| other == able)),
             Some(_) => others().any(|other| self.fit(other, group) >= kept),
         };
+
         let fails_check = progress
             .members
             .get(group)
@@ -235,6 +247,7 @@ impl World {
         if service.is_stopped {
             return RunPermission::Shut(Reason::Stopped);
         }
+
         let name = || node_name(&self.config, node);
         let permission =
             |lack: Lack| match (lack.effect(means), lack) {
@@ -252,6 +265,7 @@ impl World {
                     format!("{}: {} {lack}", service.group, name()),
                 ))),
             };
+
         self.lacks(node, means, service)
             .find_map(permission)
             .unwrap_or(RunPermission::Open)
@@ -277,6 +291,7 @@ impl World {
         if self.must_yield(group, (node, term), means, progress) {
             return None;
         }
+
         let member = |service: &Service| Member {
             name: service.name.clone(),
             edition: service.edition,
@@ -290,6 +305,7 @@ impl World {
             reload: service.reload,
             term_lead: self.catalog.terms.lead(&service.name),
         };
+
         let failed = self.history(group).nodes;
         let all = self.catalog.active(group).count();
         let has_tried_all = self
@@ -358,6 +374,7 @@ pub(crate) mod tests {
             .placement
             .labels
             .insert(NodeId(3), [("rack".into(), "c".into())].into());
+
         let offers = (1..=3)
             .map(|id| {
                 (
@@ -370,6 +387,7 @@ pub(crate) mod tests {
                 )
             })
             .collect();
+
         World {
             config: Arc::new(config),
             catalog: catalog(lines).unwrap(),
@@ -425,6 +443,7 @@ pub(crate) mod tests {
             };
             record.progress.members.insert(name, condition);
         }
+
         world.holders.insert(a(), (NodeId(node), record.term));
         world.records.insert(a(), record);
     }
@@ -474,6 +493,7 @@ pub(crate) mod tests {
             run_on(&mut world, node, &["a"]);
             report(&mut world, has_served);
         }
+
         let problem = world
             .lacks_standby(&world.catalog.services[0])
             .unwrap()
@@ -482,6 +502,7 @@ pub(crate) mod tests {
             problem.contains("n2 has failed its last start"),
             "{problem}"
         );
+
         run_on(&mut world, 2, &["a"]);
         report(&mut world, true);
         assert_eq!(world.others_for(&a(), NodeId(2)).count(), 2);
@@ -507,6 +528,7 @@ pub(crate) mod tests {
         world.catalog.standby.push(NodeId(1));
         find(&mut world, 2, fault());
         assert!(world.expected_orders(&a()).is_none());
+
         world
             .records
             .get_mut(&a())
@@ -521,6 +543,7 @@ pub(crate) mod tests {
                 ..Findings::default()
             },
         );
+
         assert!(world.expected_orders(&a()).is_some());
         let problem = world
             .lacks_standby(&world.catalog.services[0])
@@ -554,6 +577,7 @@ pub(crate) mod tests {
             world.catalog.services[0].home,
             world.catalog.services[0].more_homes,
         ) = (Some(home(1)), vec![home(2)]);
+
         let stalled = |(fs, seconds)| {
             let held_up = [(FsId(fs), Duration::from_secs(seconds))]
                 .into_iter()
@@ -596,6 +620,7 @@ pub(crate) mod tests {
                 from: Some(NodeId(3)),
             },
         );
+
         assert_eq!(
             (fail_once(&mut world), taken(&world)),
             (2, ["", "", "a"].map(String::from).into())
@@ -633,6 +658,7 @@ pub(crate) mod tests {
                 ..Findings::default()
             },
         );
+
         assert_eq!(world.place(NodeId(3))[&a()], PAUSE_WHILE_HEALTHY);
         run_on(&mut world, 1, &["a"]);
         assert!(world.expected_orders(&a()).is_some());
@@ -674,6 +700,7 @@ pub(crate) mod tests {
                 None,
             )
             .unwrap();
+
         assert_eq!(taken(&world), ["aa@1", "a@2", ""]);
         world
             .holders
@@ -696,6 +723,7 @@ pub(crate) mod tests {
         for offer in world.offers.values_mut() {
             offer.means = means("www");
         }
+
         assert_eq!(taken(&world), ["", "a", ""]);
         assert!(
             world
@@ -723,6 +751,7 @@ pub(crate) mod tests {
             fs: cluster::FsId(1),
             mount: "/mnt".into(),
         });
+
         let runs = Condition {
             state: ServiceState::Running,
             reason: Default::default(),
@@ -756,6 +785,7 @@ pub(crate) mod tests {
         world.catalog.services[0].spec.unit = Some("db.service".into());
         world.offers.get_mut(&NodeId(2)).unwrap().means.survey.units =
             [("db.service".into(), UnitFault::Active)].into();
+
         let orders = world.orders(
             &a(),
             (NodeId(1), Term(1)),
@@ -789,6 +819,7 @@ pub(crate) mod tests {
         for _ in 0..99 {
             fail_once(&mut world);
         }
+
         assert_eq!(world.place(NodeId(2))[&a()], Duration::from_secs(50));
         world.catalog.services[0].edition.0 += 1;
         assert_eq!(
@@ -811,6 +842,7 @@ pub(crate) mod tests {
                 )
                 .is_some()
         };
+
         world.records.insert(
             a(),
             Record::default().succeed((NodeId(1), Incarnation(1)), &world.catalog, &a()),
@@ -826,6 +858,7 @@ pub(crate) mod tests {
             );
             assert_eq!(taken(&world), expected);
         }
+
         assert!(!stays(&world, 1, 1) && stays(&world, 3, 2));
         world.catalog.standby.push(NodeId(3));
         assert!(!stays(&world, 3, 2));

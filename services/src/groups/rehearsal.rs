@@ -52,12 +52,14 @@ impl World {
             .chain(&spec.care.before_start)
             .cloned()
             .collect();
+
         // If a service has only an address, its server runs on every node.
         spec.check.take_if(|_| {
             service.spec.has_program()
                 || service.is_stopped
                 || self.catalog.maintained.contains(&service.group)
         });
+
         let mount = self.mount(means, service).ok().flatten();
         let is_fit = self.unfitness(node, means, service).is_none();
         let more_mounts = self.more_mounts(means, service).unwrap_or_default();
@@ -80,6 +82,7 @@ impl Services {
         let Some(world) = self.world.borrow().clone() else {
             return BTreeSet::new();
         };
+
         let means = self.means();
         let node = self.node.cluster().local();
         let now = self.node.cluster().now();
@@ -87,6 +90,7 @@ impl Services {
         all.retain(|name, series| {
             series.is_running || world.catalog.get(name).is_some_and(|own| !own.is_builtin())
         });
+
         for rehearsal in world
             .catalog
             .services
@@ -107,12 +111,14 @@ impl Services {
                 );
             }
         }
+
         let every = EVERY.max(EVERY_PER_SERVICE * all.len() as u32);
         let mut due = Vec::from_iter(
             all.values_mut()
                 .filter(|series| !series.is_running && series.due <= now),
         );
         due.sort_by_key(|series| series.due);
+
         for series in due.into_iter().take(BURST_MAX) {
             let spec = &series.rehearsal.spec;
             (series.is_running, series.due) = (
@@ -126,6 +132,7 @@ impl Services {
             self.node
                 .spawn(self.clone().rehearse_once(series.rehearsal.clone()));
         }
+
         let is_new = |service: &&Service| {
             all.get(&service.name)
                 .is_some_and(|series| series.found.is_none())
@@ -145,11 +152,13 @@ impl Services {
         let Some(series) = all.get_mut(&rehearsal.name) else {
             return;
         };
+
         series.is_running = false;
         let before = series.found.clone();
         if series.rehearsal == rehearsal {
             series.found = Some(found.or(series.found.take()).unwrap_or_default());
         }
+
         if before.is_none() || before != series.found {
             self.wake.notify_one();
         }
@@ -201,6 +210,7 @@ impl Services {
         {
             series.due = NOW;
         }
+
         let is_open = |name| {
             self.rehearsals
                 .lock()

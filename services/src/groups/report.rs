@@ -74,6 +74,7 @@ impl World {
             || reason.to_string(),
             |why| format!("runs, but its checkpoints fail: {why}"),
         );
+
         // No packet leaves such a service.
         let state = if trouble.is_some() && service.spec.hold {
             ServiceState::Failing
@@ -205,6 +206,7 @@ impl World {
         if service.name != *group || self.others_for(group, holder).next().is_some() {
             return None;
         }
+
         let reasons = self.refusals_of(group, |node| node != holder);
         let what = format!(
             "no other node could take over {} from {}: {reasons}",

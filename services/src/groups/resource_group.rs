@@ -82,6 +82,7 @@ impl Services {
             tracing::warn!("this node cannot take service {name}: {error}");
             sleep(RETRY).await;
         }
+
         self.leave(&name, is_taken).await;
     }
 
@@ -175,6 +176,7 @@ impl ResourceGroup<'_> {
         if before.term != last {
             return Ok(());
         }
+
         let occupant = match builtin {
             Some(service) => Occupant::Builtin(service.into()),
             None => {
@@ -188,6 +190,7 @@ impl ResourceGroup<'_> {
                 Occupant::Supervisor(link)
             }
         };
+
         let catalog = services
             .world
             .borrow()
@@ -199,6 +202,7 @@ impl ResourceGroup<'_> {
             &catalog,
             self.name,
         );
+
         // A record that has failed to flush may be visible, so this node must go through with the
         // term.
         while let Err(error) =
@@ -210,6 +214,7 @@ impl ResourceGroup<'_> {
             tracing::warn!("service {} waits: {error}", self.name);
             sleep(10 * RETRY).await;
         }
+
         self.hold(Tenure::new(&services.timing), occupant, record.progress)
             .await;
         Ok(())
@@ -274,6 +279,7 @@ impl ResourceGroup<'_> {
                     self.write(&record).await
                 }
             };
+
             if let Err(error) = written.await {
                 if !std::mem::replace(&mut has_warned, true) && self.is_held() {
                     tracing::warn!("cannot record the state of service {}: {error}", self.name);
@@ -281,6 +287,7 @@ impl ResourceGroup<'_> {
                 sleep(RETRY).await;
                 continue;
             }
+
             has_warned = false;
             stored.send_replace(Some(marking));
             if marking.mark == Mark::Released || words.changed().await.is_err() {
@@ -304,9 +311,11 @@ impl ResourceGroup<'_> {
         let mut worlds = services.world.subscribe();
         let mut plans = services.plans.subscribe();
         let mut progress = word.borrow().1.clone();
+
         // The supervisor's own report.
         let mut said = progress.clone();
         let mut insides = checkpointers.insides.subscribe();
+
         // `yields` is the service lease that went with the last orders of this term.
         let mut sent = None::<Orders>;
         let mut yields = None::<u64>;
@@ -318,6 +327,7 @@ impl ResourceGroup<'_> {
             if !self.is_held() {
                 return Err(Reason::NodeDead);
             }
+
             if said.is_idle()
                 && (said.has_given_up || yields.is_some_and(|serial| confirmed >= serial))
             {
@@ -325,6 +335,7 @@ impl ResourceGroup<'_> {
                 word.send_modify(|(_, last)| last.clone_from(&said));
                 return Ok(());
             }
+
             if Instant::now() >= next {
                 let world = worlds.borrow_and_update().clone();
                 if let Some(world) = &world {
@@ -334,6 +345,7 @@ impl ResourceGroup<'_> {
                         (self.name, progress.term, self.life),
                     );
                 }
+
                 let owner = (cluster.local(), progress.term);
                 let means = services.means();
                 let mut wanted = world.map(|world| {
@@ -350,6 +362,7 @@ impl ResourceGroup<'_> {
                         ..orders
                     })
                 });
+
                 if let Some(Some(orders)) = wanted
                     .as_mut()
                     .filter(|_| !store::is_within_reach(&services.node.config()))
@@ -357,9 +370,11 @@ impl ResourceGroup<'_> {
                     // No other node could take the resource group.
                     orders.stays_from = Some(0);
                 }
+
                 for orders in wanted.iter_mut().flatten() {
                     checkpointers.describe(orders);
                 }
+
                 let is_last = yields.is_some() || plan.closes || wanted == Some(None);
                 let Progress {
                     term,
@@ -377,6 +392,7 @@ impl ResourceGroup<'_> {
                 } else {
                     wanted.flatten()
                 };
+
                 let orders =
                     orders.filter(|orders| sent.as_ref() != Some(orders) && yields.is_none());
                 let is_calm = cluster.now() < lease && is_recovered(&cluster.view().borrow());
@@ -399,11 +415,14 @@ impl ResourceGroup<'_> {
                         yields.or(is_last.then_some(service_lease.serial)),
                     );
                 }
+
                 next = Instant::now() + RENEW;
             }
+
             if tenure.unconfirmed() > UNCONFIRMED_MAX {
                 return Err(Reason::SupervisorSilent);
             }
+
             drop(insides.borrow_and_update());
             let mut complete = said.clone();
             checkpointers.complete(&mut complete);
@@ -412,6 +431,7 @@ impl ResourceGroup<'_> {
                 &std::mem::replace(&mut progress, complete.clone()),
                 &complete,
             );
+
             let new = (tenure.marking(plan.restarts), progress.clone());
             word.send_if_modified(|old| std::mem::replace(old, new.clone()) != new);
             services.set_stage(
@@ -422,6 +442,7 @@ impl ResourceGroup<'_> {
                     Stage::Held
                 },
             );
+
             tokio::select! {
                 biased;
                 report = link.reports.recv() => {
@@ -472,9 +493,11 @@ impl ResourceGroup<'_> {
                 member.state = ServiceState::Failing;
                 member.reason = why.clone();
             }
+
             self.tell(&before, &last);
             word.send_replace((marking, last.clone()));
         }
+
         let mut cleared = std::pin::pin!(self.services.clear(self.name));
         if timeout(STUCK, &mut cleared).await.is_err() {
             for member in last
@@ -488,6 +511,7 @@ impl ResourceGroup<'_> {
             word.send_replace((marking, last.clone()));
             cleared.await;
         }
+
         if last.is_leaving {
             // The resource group would otherwise come back to this machine.
             self.services.renew_offer().await;
@@ -538,6 +562,7 @@ impl ResourceGroup<'_> {
                 ),
                 _ => continue,
             };
+
             let title = self
                 .services
                 .world

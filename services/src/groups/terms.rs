@@ -79,6 +79,7 @@ impl Services {
                 }
             }
         }
+
         terms
             .past
             .drain(..terms.past.len().saturating_sub(PAST_MAX));
@@ -107,6 +108,7 @@ mod tests {
             terms.join(&name, &new);
             terms.lead(&name)
         };
+
         assert_eq!(1 + lead_after(4, group(0, Mark::Released)), 5);
         assert_eq!(
             2 + lead_after(3, group(2, Mark::Held)),

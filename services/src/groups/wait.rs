@@ -112,6 +112,7 @@ impl World {
                 .map(|other| &other.name)
                 .take_while(|name| **name != service.name)
                 .collect();
+
             // A follower stays with the program before it.
             let leader = self
                 .first_follower(group)
@@ -140,10 +141,12 @@ impl World {
             let is_lost = able.peek().is_none()
                 || is_culprit && able.all(has_failed)
                 || self.stray_node(service).is_some();
+
             // A shim needs longer for its first checkpoint than a command waits for a service that
             // has failed everywhere.
             let is_trying = service.spec.is_kept() && self.is_starting(service);
             let may_change = is_trying || self.awaits_trial(service);
+
             // The status keeps the last failure during a restore, which may well succeed.
             let is_stuck = self.status_of(service).state == ServiceState::Stuck
                 && !self.may_renew(service)
@@ -159,6 +162,7 @@ impl World {
                     .map(|cause| (&service.name, cause)),
             );
         }
+
         found
     }
 }
@@ -208,6 +212,7 @@ impl Services {
                 .copied()
                 .filter(|service| !world.has_arrived(service))
                 .collect();
+
             let Some(&first) = awaited.first() else {
                 return Ok(Vec::from_iter(
                     services
@@ -216,6 +221,7 @@ impl Services {
                 )
                 .join("\n"));
             };
+
             let all = &world.catalog.services;
             let ready = all
                 .iter()
@@ -224,6 +230,7 @@ impl Services {
             if ready > most {
                 (most, advanced) = (ready, Instant::now());
             }
+
             let hopeless = world.hopeless();
             let lost = awaited
                 .iter()
@@ -231,6 +238,7 @@ impl Services {
             if lost.is_none() {
                 hoped = Instant::now();
             }
+
             let unready = all
                 .iter()
                 .filter(|service| !service.is_stopped && !world.has_arrived(service));
@@ -242,6 +250,7 @@ impl Services {
                 let (service, cause) = lost.unwrap_or((first, first));
                 return Err(self.explain(&world, service, cause).await);
             }
+
             pace.wait(
                 || format!("{} {}", first.name, world.status_of(first).reason),
                 names.len() - awaited.len(),
@@ -265,6 +274,7 @@ impl Services {
                 "{waits}service {name} is stopped; run 'pulsar ha start {name}'"
             ));
         }
+
         let mut lines = vec![format!("{waits}{} {}", cause.title(), status.reason)];
         // The first member's output speaks for a troupe.
         let name = &if cause.kind() == GroupKind::Leader {
@@ -275,6 +285,7 @@ impl Services {
         let speaker = world.catalog.get(name).unwrap_or(cause);
         let group = &speaker.group;
         let has_output = !speaker.is_builtin() && world.status_of(speaker).starts > 0;
+
         if let Some(node) = world
             .records
             .get(group)
@@ -292,6 +303,7 @@ impl Services {
             );
             lines.extend(last.iter().map(|line| format!("  {line}")));
         }
+
         lines.push(match cause.spec.kind() {
             Kind::Service if status.checkpoint_at.is_some() => {
                 format!(
@@ -333,12 +345,14 @@ impl Services {
             .sum::<Duration>()
             + SLACK;
         let mut free_since = BTreeMap::new();
+
         loop {
             let world = self.look().await?;
             let mut is_down = |service: &&Service| {
                 let Some(record) = world.records.get(&service.group) else {
                     return true;
                 };
+
                 if world.holder(&service.group).is_none() {
                     // An owner that is dead may still have a service lease.
                     let since = *free_since
@@ -347,6 +361,7 @@ impl Services {
                     return record.mark == Mark::Released
                         || since.elapsed() >= record.mark.delay(&self.timing);
                 }
+
                 world
                     .live(&service.group)
                     .map(|record| &record.progress)
@@ -358,6 +373,7 @@ impl Services {
                                 .is_none_or(|member| member.runs.is_none())
                     })
             };
+
             let awaited: Vec<&Service> = services
                 .iter()
                 .copied()
@@ -366,6 +382,7 @@ impl Services {
             let Some(first) = awaited.first() else {
                 return Ok(());
             };
+
             if world
                 .catalog
                 .active(&first.group)
@@ -376,6 +393,7 @@ impl Services {
                     first.name
                 )));
             }
+
             if began.elapsed() >= limit {
                 let status = world.status_of(first);
                 let node = status.node.unwrap_or_default();
@@ -384,6 +402,7 @@ impl Services {
                     first.name, status.reason
                 )));
             }
+
             pace.wait(
                 || format!("{} is stopping", first.name),
                 services.len() - awaited.len(),

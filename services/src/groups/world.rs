@@ -96,6 +96,7 @@ impl Record {
         if basis != self.progress.basis {
             return History::default();
         }
+
         let mut history = self.history.clone();
         let own = &self.progress.failures;
         history.failures.count = history.failures.count.saturating_add(own.count);
@@ -104,6 +105,7 @@ impl Record {
             let all = history.failures.late.entry(name.clone()).or_default();
             *all = all.saturating_add(*count);
         }
+
         if let Some(node) = self
             .node()
             .filter(|_| self.progress.has_given_up && !self.progress.is_leaving)
@@ -117,6 +119,7 @@ impl Record {
                 history.failed_starts.push(node);
             }
         }
+
         history
     }
 
@@ -200,6 +203,7 @@ impl Record {
         {
             self.history.failed_starts.clear();
         }
+
         if progress.basis != self.progress.basis {
             self.history = History::default();
         } else if progress.is_steady {
@@ -208,6 +212,7 @@ impl Record {
                 ..History::default()
             };
         }
+
         let shims = progress
             .members
             .iter()
@@ -216,6 +221,7 @@ impl Record {
             .extend(shims.filter(|(_, inside)| inside.checkpoint_at.is_some()));
         self.progress = progress;
         self.users.append(&mut self.progress.users);
+
         for inside in self
             .progress
             .members
@@ -248,8 +254,10 @@ impl World {
         if !store::exists(&world.config) {
             return Ok(world);
         }
+
         let store = Store::open(node).await?;
         world.catalog = store.get(CATALOG).await?.unwrap_or_default();
+
         // That may have waited for an epoch.
         world.config = node.config();
         let is_alive = |(id, life): (NodeId, Incarnation)| {
@@ -267,6 +275,7 @@ impl World {
                     .map(|offer| (id, offer)),
             );
         }
+
         for group in world.catalog.groups() {
             let record: Record = store.get(&Record::key(group)).await?.unwrap_or_default();
             let holder = match record.owner {
@@ -280,6 +289,7 @@ impl World {
                 .extend(holder.map(|holder| (group.clone(), holder)));
             world.records.insert(group.clone(), record);
         }
+
         Ok(world)
     }
 
@@ -351,6 +361,7 @@ mod tests {
         let record: Record = serde_json::from_value(record).unwrap();
         let catalog = catalog("a").unwrap();
         assert!(record.mark == Mark::Restarting && !record.progress.is_idle());
+
         let next = record.succeed(
             (NodeId(1), Incarnation(1)),
             &catalog,
@@ -383,6 +394,7 @@ mod tests {
             record.progress.members.insert(old.name.clone(), member);
             record
         };
+
         let last = term(&term(&Record::default(), &catalog), &catalog);
         assert_eq!(last.starts(&old), 4);
         catalog.edition = Edition(2);

@@ -30,11 +30,13 @@ impl Services {
                 super::load(&mut Files::open(&store, &key).await?.read().await?, part).await
             };
             let mut loaded = read().await;
+
             for _ in 1..ATTEMPTS {
                 if loaded.is_err() {
                     loaded = read().await;
                 }
             }
+
             let snapshot = loaded?.0.snapshot();
             let mut piece = Vec::new();
             let mut commands = snapshot.export().peekable();
@@ -48,6 +50,7 @@ impl Services {
                 }
             }
         }
+
         Ok(String::new())
     }
 }

@@ -61,6 +61,7 @@ impl Owners for Gateway<'_> {
         {
             *known = (catalog.edition, Arc::new(settings));
         }
+
         known.1.clone()
     }
 
@@ -118,6 +119,7 @@ impl Services {
         let Some(settings) = settings else {
             return Ending::Closed;
         };
+
         let gateway = Gateway {
             services: self,
             listen_address,

@@ -94,6 +94,7 @@ pub(crate) async fn load(
             }
         }
     }
+
     Ok((partition, memory))
 }
 
@@ -170,12 +171,14 @@ pub(crate) async fn own(home: &BuiltinTerm<'_>) -> Outcome<Infallible> {
         jobs,
         full_until: None,
     };
+
     let batches = async {
         loop {
             let flushed = owner.run_batch().await?;
             if flushed >= GATHER.0 {
                 owner.gather(&mut inbox, flushed).await;
             }
+
             let pause = if owner.deferred.is_empty() {
                 TICK
             } else {
@@ -196,6 +199,7 @@ pub(crate) async fn own(home: &BuiltinTerm<'_>) -> Outcome<Infallible> {
             }
         }
     };
+
     let beside = async {
         while let Some(job) = todo.recv().await {
             let _ = done.send(Box::pin(do_job(writer, job)).await);
@@ -221,6 +225,7 @@ async fn do_job(writer: Writer<'_>, job: BackgroundJob) -> Outcome<Volume> {
         }
         BackgroundJob::Compact(volume, snapshot, memory) => (volume, snapshot, memory),
     };
+
     let mut record = Vec::new();
     let mut effects = snapshot.effects().peekable();
     Entry::Memory(memory).put(&mut record);
@@ -233,6 +238,7 @@ async fn do_job(writer: Writer<'_>, job: BackgroundJob) -> Outcome<Volume> {
             record.clear();
         }
     }
+
     Ok(volume)
 }
 
@@ -260,6 +266,7 @@ impl Owner<'_> {
                 self.backlog.push_front(call);
             }
         }
+
         self.deferred.retain(|_, deferred| !deferred.is_empty());
         let sizes = self.backlog.iter().scan(0, |sum, call| {
             Some(std::mem::replace(sum, *sum + call.body.len()))
@@ -273,6 +280,7 @@ impl Owner<'_> {
                 .sum(),
         )
         .await;
+
         self.home.until_sure().await?;
         let began = Instant::now();
         let mut answers = Vec::new();
@@ -281,16 +289,19 @@ impl Owner<'_> {
         self.partition.bytes_max = self
             .home
             .spec(|spec| spec.store.as_ref().map_or(0, StoreSpec::partition_bytes));
+
         while !self.partition.advance(Millis(
             self.clock.0.0 + (began - self.clock.1).as_millis() as u64,
         )) {
             tokio::task::yield_now().await;
         }
+
         self.log_effects(&mut record);
         for _ in 0..count {
             let Some(call) = self.backlog.pop_front() else {
                 break;
             };
+
             if !calls.has_space(call.ticket.caller.node) {
                 self.deferred
                     .entry(call.ticket.caller.node)
@@ -300,10 +311,12 @@ impl Owner<'_> {
                 bytes += answer.len();
                 answers.push((call, answer));
             }
+
             if bytes >= BATCH.2 || began.elapsed() >= BATCH.0 {
                 break;
             }
         }
+
         let flushed = if record.is_empty() { 0 } else { answers.len() };
         if !record.is_empty() {
             self.journal.append(&record).await?;
@@ -311,11 +324,13 @@ impl Owner<'_> {
                 later.push(record);
             }
         }
+
         for (call, answer) in answers {
             self.home.services.calls.answer(&call, answer);
         }
         self.wake_waiters();
         self.begin_compaction();
+
         let keys = self.partition.keys();
         let bytes = self.partition.bytes();
         let has_space = self.partition.free_space == LogSpace::Plenty;
@@ -344,6 +359,7 @@ impl Owner<'_> {
                 .err()
                 .map(|_| Instant::now() + RETRY);
         }
+
         self.partition.free_space = match self.full_until {
             None => LogSpace::Plenty,
             Some(_) if self.journal.free_space() >= needed => LogSpace::Little,
@@ -376,6 +392,7 @@ impl Owner<'_> {
             });
             return None;
         }
+
         let answer = Bytes::from(
             postcard::to_stdvec(&self.partition.perform(&request, &mut *self.scripts).await)
                 .ok()?,
@@ -383,6 +400,7 @@ impl Owner<'_> {
         if request.may_change() {
             self.memory.remember(call.ticket, answer.clone());
         }
+
         if self.log_effects(record) {
             // On a full pool, a large answer does not fit. A successor then closes the client's
             // connection instead.
@@ -418,6 +436,7 @@ impl Owner<'_> {
             self.journal.bytes()
                 > 2 * self.journal.base_bytes().min(data + GARBAGE_BYTES) + GARBAGE_BYTES
         };
+
         // The sum of the remembered answers takes time, so the batches rarely compute it.
         let is_due =
             is_due(self.partition.bytes()) && is_due(self.partition.bytes() + self.memory.bytes());
@@ -440,6 +459,7 @@ impl Owner<'_> {
         else {
             return result.map(drop);
         };
+
         self.upkeep = Upkeep::Freeing;
         let writer = self.journal.writer;
         let complete = async {
@@ -459,6 +479,7 @@ impl Owner<'_> {
                 self.failure = Some((Instant::now(), data));
             }
         }
+
         let _ = self.jobs.send(BackgroundJob::Free(self.journal.draft()));
         Ok(())
     }

@@ -48,6 +48,7 @@ impl World {
                 .filter(|memory| *memory < needed)
                 .map(|memory| (node, needed, memory))
         };
+
         let parts = self
             .catalog
             .parts(&whole.name)
@@ -58,6 +59,7 @@ impl World {
         let node = node_name(&self.config, node);
         let needed = human(needed);
         let memory = human(memory);
+
         Some(Problem {
             code: "kv_too_large".into(),
             level: Level::Warning,
@@ -90,6 +92,7 @@ impl World {
                 reason,
                 ..
             } = self.status_of(part);
+
             let Usage {
                 keys,
                 bytes,
@@ -107,6 +110,7 @@ impl World {
                 }
                 _ => {}
             }
+
             summary.partitions.push(PartitionStatus {
                 group,
                 state,
@@ -137,6 +141,7 @@ impl World {
                 action,
             });
         }
+
         let (why, action) = match self.usage(part)? {
             Usage {
                 has_space: false, ..
@@ -154,6 +159,7 @@ impl World {
             ),
             _ => return self.lacks_standby(part),
         };
+
         let what = format!("{title} refuses writes, because {why}");
         Some(Problem {
             code: "kv_full".into(),
@@ -180,10 +186,12 @@ mod tests {
         for (node, offer) in world.offers.iter_mut() {
             offer.means.memory_bytes = Some(u64::from(node.0) << 30);
         }
+
         assert_eq!(
             world.candidates(&entry.name, &Default::default()),
             [2, 3, 1].map(NodeId)
         );
+
         for (node, warns) in [(1, true), (2, false)] {
             run_on(&mut world, node, &["a"]);
             assert_eq!(

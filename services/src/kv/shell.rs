@@ -41,6 +41,7 @@ pub(crate) fn main() -> io::Result<()> {
     });
     let mut timer = Timer::new(ClockId::CLOCK_PROCESS_CPUTIME_ID, kill)?;
     confine()?;
+
     let mut exchange = move |output: Output| {
         daemon.get_mut().write_all(&frame(&output)?)?;
         let input = read_frame(&mut daemon)?;
@@ -68,6 +69,7 @@ fn confine() -> io::Result<()> {
         setgid(user.gid)?;
         setuid(user.uid)?;
     }
+
     prctl::set_no_new_privs()?;
     let none = [
         Resource::RLIMIT_NOFILE,
@@ -101,6 +103,7 @@ async fn start() -> io::Result<(Child, BufReader<tokio::net::UnixStream>)> {
         .stdin(OwnedFd::from(other))
         .stdout(Stdio::null())
         .stderr(Stdio::null());
+
     let child = command.kill_on_drop(true).spawn()?;
     let mut socket = BufReader::new(tokio::net::UnixStream::from_std(own)?);
     drop(command);
@@ -119,6 +122,7 @@ impl Interpreter for Process {
             if self.began.is_none() {
                 running.take_if(|(child, _)| !matches!(child.try_wait(), Ok(None)));
             }
+
             let (child, mut socket) = match running {
                 Some(running) => running,
                 None => start()
@@ -134,6 +138,7 @@ impl Interpreter for Process {
                 .await
                 .ok()
                 .and_then(Result::ok);
+
             match output.filter(|_| began.elapsed() < WALL_TIME_MAX) {
                 Some(output) => {
                     self.began = matches!(output, Output::Command(_)).then_some(began);

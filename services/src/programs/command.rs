@@ -37,6 +37,7 @@ impl Services {
             Ok(())
         });
         let world = self.edit(change, answers).await?;
+
         self.until_down(&world.catalog, &[name.clone()].into(), answers)
             .await?;
         Ok(format!(
@@ -55,6 +56,7 @@ impl Services {
         if anew {
             self.rehearse_group(&name).await?;
         }
+
         let change: Change = Box::new(move |world, catalog| {
             let service = find(&world.catalog, &own)?;
             if anew {
@@ -63,6 +65,7 @@ impl Services {
                     how == Start::Anew && matches!(lack, Lack::Library(_))
                 })?;
             }
+
             let edition = catalog.edition;
             // A slow start must continue.
             let is_down = !world.is_starting(service)
@@ -82,8 +85,10 @@ impl Services {
                     service.born
                 };
             }
+
             Ok(())
         });
+
         let world = self.edit(change, answers).await?;
         let followers = world
             .catalog
@@ -105,6 +110,7 @@ impl Services {
             .transpose()?;
         self.until_tried(answers).await?;
         self.rehearse_group(&name).await?;
+
         let own = name.clone();
         let change: Change = Box::new(move |world, catalog| {
             let service = find(&world.catalog, &own)?;
@@ -116,12 +122,14 @@ impl Services {
             if to == Some(owner) {
                 return Ok(());
             }
+
             world.require_no_maintenance(service)?;
             // The administrator may have mended a node, and then names it.
             let mut world = world.clone();
             for (to, record) in to.iter().zip(world.records.get_mut(&service.group)) {
                 record.forgive(*to);
             }
+
             if !world
                 .others_for(&service.group, owner)
                 .any(|other| to.is_none_or(|to| to == other))
@@ -133,6 +141,7 @@ impl Services {
                     "service {own} cannot move: {reasons}"
                 )));
             }
+
             catalog.moves.insert(
                 service.group.clone(),
                 Move {
@@ -143,11 +152,13 @@ impl Services {
             );
             Ok(())
         });
+
         let world = self.edit(change, answers).await?;
         let group = &find(&world.catalog, &name)?.group;
         let Some(owner) = world.holder(group) else {
             return self.until_ready(&[name], answers).await;
         };
+
         // The move may serve to bring up a follower that the owner cannot run.
         let gained = to
             .map(|to| world.fit(to, group))
@@ -169,6 +180,7 @@ impl Services {
         };
         let now = self.look().await?;
         let holder = now.holder(group);
+
         match to.or_else(|| {
             now.history(group)
                 .nodes
@@ -202,6 +214,7 @@ impl Services {
         if cancel {
             self.require_no_outsider(&name).await?;
         }
+
         let own = name.clone();
         let change: Change = Box::new(move |world, catalog| {
             let group = &find(&world.catalog, &own)?.group;
@@ -210,6 +223,7 @@ impl Services {
                 catalog.maintained.remove(group);
                 return Ok(());
             }
+
             if let Some(kept) = world
                 .catalog
                 .services_in(group)
@@ -220,6 +234,7 @@ impl Services {
                     kept.title()
                 )));
             }
+
             catalog.maintained.insert(group.clone());
             // A service that fails everywhere would otherwise wait for its next attempt.
             let is_failing = |own: &&Service| {
@@ -232,6 +247,7 @@ impl Services {
             }
             Ok(())
         });
+
         let world = self.edit(change, answers).await?;
         let names = world
             .catalog
@@ -260,6 +276,7 @@ impl Services {
         else {
             return Ok(());
         };
+
         for Service { name: own, .. } in world
             .catalog
             .active(group)
@@ -277,6 +294,7 @@ impl Services {
                 )));
             }
         }
+
         Ok(())
     }
 
@@ -296,6 +314,7 @@ impl Services {
                      set {own} 'reload={line}'"
                 )));
             }
+
             if world.state_of(find(&world.catalog, &own)?)
                 == (ServiceState::Waiting, Reason::Maintained)
             {
@@ -303,16 +322,19 @@ impl Services {
                     "service {own} is in maintenance, and its program is yours; reload it by hand"
                 )));
             }
+
             if !world.is_ready(&own) {
                 return Err(Failure::new(format!(
                     "service {own} does not run; 'pulsar ha status {own}' says why"
                 )));
             }
+
             if let Some(service) = catalog.get_mut(&own) {
                 service.reload = edition;
             }
             Ok(())
         });
+
         let before = self.edit(change, answers).await?;
         let service = find(&before.catalog, &name)?;
         let mut pace = Pace::new(answers);
@@ -336,6 +358,7 @@ impl Services {
                 None => pace.wait(|| format!("{name} reloads"), 0, 0).await,
             }
         };
+
         Err(Failure::new(format!(
             "the reload of service {name} {why}; 'pulsar ha logs {name}' shows its output"
         )))

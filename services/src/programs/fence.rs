@@ -82,6 +82,7 @@ impl Services {
                 units.extend(spec.unit.clone().filter(|_| is_new).map(|unit| (at, unit)));
             }
         }
+
         let question = Question::Unfenceable(units.iter().map(|(_, unit)| unit.clone()).collect());
         for node in world.config.up().into_iter().filter(|_| !units.is_empty()) {
             let faults: BTreeMap<String, String> =
@@ -93,6 +94,7 @@ impl Services {
                 return Err((at, Mistake::new("unit", format!("{why}; {WAIVER}"))));
             }
         }
+
         Ok(())
     }
 }
@@ -120,6 +122,7 @@ impl World {
         if spec.fence == Fence::Waived || spec.kind() != Kind::Service {
             return None;
         }
+
         let found = || {
             self.offers
                 .values()
@@ -154,6 +157,7 @@ impl World {
                 .cloned()
                 .or_else(|| is_old.then(|| "it runs an older version".into()))
         };
+
         let (node, why) = self
             .offers
             .iter()
@@ -213,6 +217,7 @@ mod tests {
             [after(None), after(Some(unit("a", Fence::Unchecked)))],
             [Fence::Checked, Fence::Unchecked]
         );
+
         for known in [
             unit("b", Fence::Unchecked),
             unit("a", Fence::Checked),
@@ -260,6 +265,7 @@ mod tests {
                 .any(|problem| problem.code == "service_unfenced")
         };
         assert!(!warns(&world));
+
         for offer in world.offers.values_mut() {
             offer.means.holes.unfenced = [("a".parse().unwrap(), "su".into())].into()
         }

@@ -88,9 +88,11 @@ impl Services {
                     }
                 }
             }
+
             if !follow || answers.is_closed() {
                 return Ok(String::new());
             }
+
             if is_quiet {
                 // The client gives up on a daemon that stays silent.
                 let _ = answers.try_send(Answer::Progress {

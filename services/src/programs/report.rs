@@ -36,6 +36,7 @@ impl World {
                 action,
             }
         };
+
         let down = |level, action| Problem {
             code: "service_down".into(),
             level,
@@ -123,6 +124,7 @@ impl World {
         );
         let action =
             format!("remove the address on {node}, and whatever has set it, such as keepalived");
+
         Some(Problem {
             code: "address_not_free".into(),
             level: Level::Warning,
@@ -160,6 +162,7 @@ impl World {
                  minute, run 'systemctl kill --signal=KILL {unit}' on {node}"
             )
         };
+
         Some(Problem {
             code: "unit_not_managed".into(),
             level: Level::Bad,

@@ -229,9 +229,11 @@ impl Supervisor {
         if self.has_aborted {
             return out;
         }
+
         self.pass_time(now);
         let has_crashed = input == Input::DaemonGone && !self.service_lease.expects_restart;
         self.take(input, &mut out);
+
         // Frozen programs cannot end in order, and would hold up the shutdown of the last machines.
         let is_stranded = self.is_leaving && now >= self.service_lease.until;
         if has_crashed
@@ -243,6 +245,7 @@ impl Supervisor {
             self.has_aborted = true;
             return vec![Action::Abort];
         }
+
         if self.is_frozen != (now >= self.service_lease.until) {
             self.is_frozen = !self.is_frozen;
             out.insert(
@@ -254,6 +257,7 @@ impl Supervisor {
                 },
             );
         }
+
         self.watch(&mut out);
         self.has_served |= self
             .runs
@@ -263,6 +267,7 @@ impl Supervisor {
         if self.is_calm() {
             self.resume(&mut out);
         }
+
         if !self.is_frozen {
             self.readdress(&mut out);
             self.stop_next(&mut out);
@@ -285,11 +290,13 @@ impl Supervisor {
                 let may_suffer = run.member.spec.dir.is_some() || self.calm - *since >= CHECK_SLOW;
                 *counts &= is_calm && !run.member.is_maintained && !(is_stalled && may_suffer);
             }
+
             run.began += if is_calm && (is_stalled || run.member.is_maintained) {
                 passed
             } else {
                 Duration::ZERO
             };
+
             // A start keeps the extra time that earlier failures have earned it, so these failures
             // must not expire meanwhile.
             if run.limit > run.member.spec.start_time()
@@ -298,6 +305,7 @@ impl Supervisor {
                 self.quiet_since = now;
             }
         }
+
         if self.is_steady() {
             self.failures = Failures::default();
         }
@@ -389,6 +397,7 @@ impl Supervisor {
             self.struck_at = None;
             self.paused_until = self.now;
         }
+
         for member in &orders.members {
             if let Some(run) = self
                 .run(&member.name)
@@ -409,17 +418,20 @@ impl Supervisor {
                         limit,
                     ));
                 }
+
                 run.member = Member {
                     mount: run.member.mount.take(),
                     ..member.clone()
                 };
             }
         }
+
         self.orders = orders;
         let members = &self.orders.members;
         let runs = &self.runs;
         self.reloads
             .retain(|name, _| members.iter().any(|member| member.name == *name));
+
         // The last orders of a term are empty, and the record keeps its numbers.
         self.starts.retain(|name, _| {
             members.is_empty()
@@ -436,6 +448,7 @@ impl Supervisor {
         let Check::Running { counts, .. } = run.check else {
             return;
         };
+
         run.is_excused = result.is_err() && !counts;
         match result {
             Ok(()) => {
@@ -450,6 +463,7 @@ impl Supervisor {
             }
             Err(_) => {}
         }
+
         run.check = Check::Due(
             calm + if run.phase == Phase::Ready {
                 run.member.spec.check_every()
@@ -457,6 +471,7 @@ impl Supervisor {
                 CHECK_EARLY
             },
         );
+
         if run.phase == Phase::Ready && counts && run.misses >= run.member.spec.check_misses() {
             let why = Reason::FailedChecks(format!(
                 "{} checks in a row: the last one {}",
@@ -477,15 +492,18 @@ impl Supervisor {
         else {
             return;
         };
+
         run.must_end = true;
         run.failure = Some(why.clone());
         let can_restart = may_pass && run.member.spec.has_program();
         out.push(Action::Note(name.clone(), format!("{name} {why}")));
+
         // A recovery can need more time than any trial has shown, and would otherwise begin again
         // for ever.
         if can_restart && matches!(why, Reason::Late(_)) {
             *self.failures.late.entry(name.clone()).or_default() += 1;
         }
+
         let before = self.failures.last.replace((name.clone(), why));
         self.streak = if before.is_some_and(|(last, _)| last == *name) {
             self.streak.saturating_add(1)
@@ -494,6 +512,7 @@ impl Supervisor {
         };
         self.failures.count = self.failures.count.saturating_add(1);
         self.quiet_since = self.now;
+
         let position = self
             .orders
             .members
@@ -506,6 +525,7 @@ impl Supervisor {
                 .struck_at
                 .replace(self.now)
                 .is_some_and(|at| self.now.since(at) < MEMORY);
+
         self.has_given_up =
             !is_spared && (is_second || !can_restart) && !is_from(self.orders.stays_from);
         let must_pause = self.streak > 1 || is_second || !can_restart;
@@ -561,6 +581,7 @@ impl Supervisor {
                 }
                 _ => {}
             }
+
             let is_due = is_calm
                 && !is_done
                 && !run.member.is_maintained
@@ -583,6 +604,7 @@ impl Supervisor {
                 ));
             }
         }
+
         for (name, why) in late {
             self.fail(&name, why, true, out);
         }
@@ -600,6 +622,7 @@ impl Supervisor {
         else {
             return;
         };
+
         if run.member.spec.unit.is_some() {
             run.is_idle = false;
             run.phase = Phase::Launching;
@@ -646,6 +669,7 @@ impl Supervisor {
                 run.must_end = is_broken;
             }
         }
+
         for run in &mut self.runs {
             run.must_end |= self
                 .orders
@@ -663,9 +687,11 @@ impl Supervisor {
         {
             return;
         }
+
         let Some(run) = self.runs.iter_mut().rfind(|run| run.must_end) else {
             return;
         };
+
         let name = run.member.name.clone();
         // A last checkpoint would keep the failure, and no daemon stores one for a service that has
         // given up `keep`.
@@ -707,6 +733,7 @@ impl Supervisor {
         {
             return;
         }
+
         let Some(member) = self
             .first_unready()
             .filter(|member| member.permission == RunPermission::Open)
@@ -714,6 +741,7 @@ impl Supervisor {
         else {
             return;
         };
+
         *self.starts.entry(member.name.clone()).or_default() += 1;
         out.push(Action::Start(Box::new(member.clone())));
         let late = [&self.orders.late, &self.failures.late]
@@ -722,6 +750,7 @@ impl Supervisor {
         let factor = late.fold(1, |factor: u32, count| {
             factor.saturating_mul(2u32.saturating_pow(*count))
         });
+
         self.runs.push(Run {
             is_idle: member.is_maintained && member.spec.has_program(),
             limit: member
@@ -778,6 +807,7 @@ impl Supervisor {
             usage: None,
             roster: None,
         };
+
         Report {
             serial: self.service_lease.serial,
             progress,
@@ -838,6 +868,7 @@ impl Supervisor {
             Some(_) => (ServiceState::Starting, Reason::NotReady),
             None => (ServiceState::Waiting, self.why_down(name)),
         };
+
         Condition {
             state,
             reason,

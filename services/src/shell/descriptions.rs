@@ -15,6 +15,7 @@ pub(super) fn save(dir: &Path, text: &str) -> io::Result<()> {
         Ok(old) if old.lines().next() != text.lines().next() => fs::rename(&path, lost)?,
         _ => {}
     }
+
     // Descriptions may hold passwords.
     let mut file = File::options()
         .write(true)

@@ -179,10 +179,12 @@ impl Listeners {
         {
             sleep(POLL).await;
         }
+
         let mut sockets = std::mem::take(&mut *self.shared.parked.lock());
         if sockets.is_empty() {
             return Ok((paused, Named::new()));
         }
+
         sockets.sort_by_key(|(_, session, _)| session.is_some());
         sockets.truncate(PASSED_MAX);
         let index = Vec::from_iter(
@@ -191,6 +193,7 @@ impl Listeners {
                 .map(|(listen_address, session, _)| (listen_address, session)),
         );
         let mut file = File::from(memfd_create(INDEX, MFdFlags::MFD_CLOEXEC)?);
+
         file.write_all(&postcard::to_stdvec(&index).map_err(io::Error::other)?)?;
         let fds = sockets
             .into_iter()
@@ -224,6 +227,7 @@ impl Listeners {
         {
             listen_address.close();
         }
+
         open.retain(|listen_address, _| is_wanted(listen_address));
         let mut ensure = |listen_address: &ListenAddress| {
             if !open.contains_key(listen_address) {
@@ -240,6 +244,7 @@ impl Listeners {
                         ),
                     }
                 }
+
                 let listener = listener.map_or_else(|| bind(listen_address), Ok)?;
                 let second = listener.as_fd().try_clone_to_owned()?;
                 let task = accept(
@@ -256,6 +261,7 @@ impl Listeners {
             }
             io::Result::Ok(())
         };
+
         // A machine may have no IPv6.
         let both = |listen_address: &ListenAddress| {
             ensure(listen_address)
@@ -320,6 +326,7 @@ async fn accept(
     for client in inherited {
         clients.spawn(serve(client));
     }
+
     loop {
         tokio::select! {
             biased;
@@ -364,6 +371,7 @@ async fn serve(
         let (Ending::Paused, Ok(saved)) = (ending, postcard::to_stdvec(&session)) else {
             return;
         };
+
         own.park(&listen_address, Some(saved), &stream).await;
     }
 }

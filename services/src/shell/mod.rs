@@ -188,6 +188,7 @@ impl Linux {
                 command
             }
         };
+
         let status = command
             .env_remove("NOTIFY_SOCKET")
             .stdin(Stdio::null())
@@ -201,6 +202,7 @@ impl Linux {
                 program::describe(status)
             )));
         }
+
         loop {
             match self.reach(group).await {
                 Ok(link) => return Ok(link),
@@ -219,6 +221,7 @@ impl Linux {
                 wire::boot_time() + directive.service_lease.until.since(cluster.now());
         };
         let (directives, reports) = wire::open(UnixStream::connect(path).await?, translate);
+
         Ok(Link {
             directives,
             reports,

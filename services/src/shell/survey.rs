@@ -23,6 +23,7 @@ pub(super) fn survey(
         .filter_map(|spec| spec.unit.as_deref())
         .filter(|_| unit::has_systemd())
         .collect();
+
     // A supervisor may start or stop a unit meanwhile.
     let before = own();
     let found = unit::faults(&units).unwrap_or_default();
@@ -48,6 +49,7 @@ pub(super) fn survey(
         .into_iter()
         .map(|path| (path.clone(), shim::fingerprint(&path)))
         .collect();
+
     Survey {
         criu,
         libraries,

@@ -50,6 +50,7 @@ where
             }
         }
     });
+
     tokio::spawn(async move {
         let mut lines = BufReader::new(reader).lines();
         while let Ok(Some(line)) = lines.next_line().await {

@@ -108,6 +108,7 @@ impl Spec {
         let Some(first) = care.first_key() else {
             return Ok(());
         };
+
         let refuse = |key, text: &str| Err(Mistake::new(key, text));
         if self.kind() != Kind::Service {
             return refuse(
@@ -115,9 +116,11 @@ impl Spec {
                 &format!("a {} takes no such value for {first}", self.kind()),
             );
         }
+
         if self.check.is_none() && first.starts_with("check_") {
             return refuse(first, &format!("{first} needs a check"));
         }
+
         for (key, time) in [
             ("check_every", care.check_every),
             ("check_timeout", care.check_timeout),
@@ -129,6 +132,7 @@ impl Spec {
                 );
             }
         }
+
         for (key, line) in [
             ("before_start", &care.before_start),
             ("stop", &care.stop),
@@ -153,6 +157,7 @@ impl Spec {
                 );
             }
         }
+
         if care.check_misses == Some(0) {
             refuse("check_misses", "check_misses must be at least 1")
         } else if care.stop.is_some() && self.command.is_empty() {

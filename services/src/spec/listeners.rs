@@ -24,6 +24,7 @@ pub fn listen(text: &str) -> Result<SocketAddr, String> {
             .and_then(|host| host.strip_suffix(']')?.parse().ok()),
         host => host.parse().ok(),
     };
+
     let address = ip
         .zip(port.parse().ok().filter(|port| *port > 0))
         .map(SocketAddr::from);

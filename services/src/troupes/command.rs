@@ -60,6 +60,7 @@ impl Services {
         let Some(Service { name, .. }) = next.wholes().find(is_chosen) else {
             return Ok(());
         };
+
         self.node
             .require(Level::HOLDS)
             .await
@@ -83,6 +84,7 @@ impl Services {
         )?
         .born;
         let mut answer = std::pin::pin!(self.call_troupe(name, born, call, PATIENCE));
+
         loop {
             tokio::select! {
                 biased;
@@ -127,6 +129,7 @@ impl Services {
             let spec = spec
                 .complete()
                 .map_err(|mistake| Failure::new(format!("troupe {own}: {}", mistake.text)))?;
+
             set_command(catalog, &own, &spec.command);
             let leader = catalog.get_mut(&own).into_iter();
             for leader in leader {
@@ -139,8 +142,10 @@ impl Services {
                     },
                 )
             }
+
             Ok(())
         });
+
         let new = find_as(
             &self.edit(change, answers).await?.catalog,
             &name,
@@ -182,6 +187,7 @@ impl Services {
                 failures.extend(refusal.unwrap_or_else(|error| Some(error.message)));
             }
         }
+
         if failures.is_empty() {
             Ok(())
         } else {
@@ -200,6 +206,7 @@ impl Services {
         let Some(refusal) = self.until_renewed(&old.name, answers).await? else {
             return Ok(None);
         };
+
         let change: Change = Box::new(move |_, catalog| {
             if let Some(leader) = catalog
                 .get_mut(&old.name)
@@ -232,6 +239,7 @@ impl Services {
             else {
                 return Ok(None);
             };
+
             let is_present = |((standing, _), part): (&(Standing, u64), &Service)| {
                 *standing != Standing::Absent || world.holder(&part.group).is_none()
             };
@@ -242,6 +250,7 @@ impl Services {
             if let Some(refusal) = world.refusal(leader).filter(|_| has_arrived) {
                 return Ok(Some(refusal));
             }
+
             match world.roster(leader).filter(|_| has_arrived) {
                 Some(roster)
                     if roster.version == Some(leader.edition)
@@ -272,12 +281,14 @@ impl Services {
                         });
                         told = Instant::now();
                     }
+
                     if std::mem::replace(&mut seen, lagging) != seen && roster.failure.is_none() {
                         advanced = Instant::now();
                     }
                 }
                 None => {}
             }
+
             if advanced.elapsed() >= IDLE_MAX {
                 let status = world.status_of(leader);
                 if status.state == ServiceState::Stuck {
@@ -292,6 +303,7 @@ impl Services {
                      {name}'"
                 )));
             }
+
             sleep(LOOK.0).await;
         }
     }

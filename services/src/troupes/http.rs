@@ -40,6 +40,7 @@ fn judge(
     if header("origin").is_some() {
         return Err(refuse("403 Forbidden", "web pages may not call a troupe"));
     }
+
     if password.is_some_and(|hash| {
         token.is_none_or(|(_, token)| {
             *hash != PasswordHash::new(listen_address.name.as_str(), token)
@@ -50,12 +51,14 @@ fn judge(
             "send the password as 'Authorization: Bearer PASSWORD'",
         ));
     }
+
     if request.method != Some("POST") {
         return Err(refuse(
             "405 Method Not Allowed\r\nAllow: POST",
             "send each call as the body of a POST",
         ));
     }
+
     let length =
         header("content-length").map_or(Some(0), |value| str::from_utf8(value).ok()?.parse().ok());
     let body = length.filter(|_| header("transfer-encoding").is_none());
@@ -64,6 +67,7 @@ fn judge(
     if body > LINE_BYTES_MAX + 2 {
         return Err(refuse("413 Content Too Large", "a call has at most 1 MiB"));
     }
+
     let keeps_alive = if request.version == Some(0) {
         says("connection", "keep-alive")
     } else {
@@ -100,6 +104,7 @@ impl Services {
                     }
                 }
             }
+
             let Ok(Some(request)) = timeout(
                 TIME_MAX,
                 self.receive(listen_address, &mut input, &mut reader, &mut writer),
@@ -108,6 +113,7 @@ impl Services {
             else {
                 break;
             };
+
             let ((status, line), keeps_alive) = match request {
                 Ok((call, keeps_alive)) => {
                     // A caller that only closes its sending half still gets a quick answer.
@@ -139,6 +145,7 @@ impl Services {
                 }
                 Err(response) => (response, false),
             };
+
             let head = http::response(status, "text/plain", line.len() + 1, keeps_alive);
             let response = [head.as_bytes(), &line, b"\n"].concat();
             if !matches!(
@@ -149,6 +156,7 @@ impl Services {
                 break;
             }
         }
+
         Ending::Closed
     }
 
@@ -182,6 +190,7 @@ impl Services {
             Ok(admitted) => admitted,
             Err(response) => return Some(Err(response)),
         };
+
         input.advance(own);
         if expects_continue && input.len() < body {
             writer
@@ -189,6 +198,7 @@ impl Services {
                 .await
                 .ok()?;
         }
+
         while input.len() < body {
             reader
                 .read_buf(input)
@@ -196,6 +206,7 @@ impl Services {
                 .ok()
                 .filter(|count| *count > 0)?;
         }
+
         Some(
             Call::new(id.as_deref(), &input.split_to(body))
                 .map(|call| (call, keeps_alive))
@@ -230,6 +241,7 @@ mod tests {
                 .unwrap()
                 .map_or_else(|(status, _)| &status[..3], |_| "200")
         };
+
         for (text, code) in [
             ("POST / HTTP/1.1", "401"),
             ("GET / HTTP/1.1\r\nAuthorization: Bearer p", "405"),
@@ -237,6 +249,7 @@ mod tests {
         ] {
             assert_eq!(status(text).await, code);
         }
+
         let more = [
             "Content-Length: 5",
             "Origin: x",

@@ -144,6 +144,7 @@ impl Replay<'_> {
                 None => {}
             }
         }
+
         Ok(&self.log)
     }
 }
@@ -166,9 +167,11 @@ pub(crate) async fn lead(home: &BuiltinTerm<'_>) -> Outcome<Infallible> {
             log.shrink_to(WINDOW.0, WINDOW.1);
         }
     }
+
     let journal = reader.into_journal(home.is_held, home.seed()).await?;
     let mut reader = image_files.read().await?;
     let image = read_image(&mut reader).await?;
+
     // This leader only ever replaces the volume, so it needs no end of it.
     let images = reader.into_journal(home.is_held, home.seed()).await?.into();
     let replicas = usize::from(home.service.spec.parts() - 1);
@@ -184,6 +187,7 @@ pub(crate) async fn lead(home: &BuiltinTerm<'_>) -> Outcome<Infallible> {
         trials: Trials::default(),
     }
     .into();
+
     let leader = Leader {
         home,
         leader_state,
@@ -194,6 +198,7 @@ pub(crate) async fn lead(home: &BuiltinTerm<'_>) -> Outcome<Infallible> {
         last_serial: AtomicU64::new(1),
     };
     leader.change(|_| {}).await?;
+
     let (searches, searched) = mpsc::channel(SEARCHES_MAX);
     let mut tasks: Vec<BoxFuture<'_, Outcome<Infallible>>> = vec![
         Box::pin(leader.follow_catalog()),
@@ -204,6 +209,7 @@ pub(crate) async fn lead(home: &BuiltinTerm<'_>) -> Outcome<Infallible> {
     for member in 0..replicas {
         tasks.push(Box::pin(leader.direct(member)));
     }
+
     std::future::poll_fn(|cx| {
         tasks
             .iter_mut()
@@ -258,6 +264,7 @@ impl<'a> Leader<'a> {
                 }
             }
         }
+
         for (member, fault) in leader_state.voter.news.drain(..) {
             let name = &self.home.service.name;
             let text = format!(
@@ -271,6 +278,7 @@ impl<'a> Leader<'a> {
                 text,
             );
         }
+
         self.changes.send_modify(|count| *count += 1);
         Ok(())
     }
@@ -296,6 +304,7 @@ impl<'a> Leader<'a> {
                         own.excused == own.edition,
                     )
                 }
+
                 for (member, part) in world
                     .catalog
                     .parts(&self.home.service.name)
@@ -306,6 +315,7 @@ impl<'a> Leader<'a> {
                         leader_state.voter.set_present(member, false);
                     }
                 }
+
                 leader_state.voter.log.shrink_to(WINDOW.0, WINDOW.1);
                 let is_diverging = leader_state
                     .disagreements
@@ -344,17 +354,20 @@ impl<'a> Leader<'a> {
             let lacks_space = |journal: &Journal<'_>| journal.free_space() < SPARE_BYTES;
             let mut count = log.end() - log.decided;
             let mut bytes = log.bytes_from(log.decided);
+
             if lacks_space(&leader_state.journal)
                 && full_until <= Instant::now()
                 && leader_state.journal.reserve(SPARE_BYTES).await.is_err()
             {
                 full_until = Instant::now() + SLACK;
             }
+
             let left = self
                 .home
                 .spec(Spec::max_log)
                 .unwrap_or(u64::MAX)
                 .saturating_sub(leader_state.journal.bytes());
+
             // Each call that waits may get a reply of the largest size.
             let most = (left / super::LINE_BYTES_MAX as u64).clamp(UNDECIDED_MIN, UNDECIDED.0);
             next = Some(first);
@@ -369,6 +382,7 @@ impl<'a> Leader<'a> {
                     && (leader_state.record.len() as u64) < left;
                 old.extend(self.admit(&mut leader_state, caller, has_space));
             }
+
             self.settle(&mut leader_state).await?;
             drop(changes.borrow_and_update());
             let has_majority = leader_state.voter.roster().has_majority;
@@ -376,6 +390,7 @@ impl<'a> Leader<'a> {
             for search in old {
                 let _ = searches.try_send(search);
             }
+
             if count >= most || bytes >= UNDECIDED.1 {
                 let _ = changes.changed().await;
                 // Callers repeat their calls, and the copies would take the space that all stores
@@ -402,6 +417,7 @@ impl<'a> Leader<'a> {
             .concat()
             .into()
         });
+
         let log = &leader_state.voter.log;
         let found = leader_state.ids.find(id);
         let index = found.map_or(log.end(), |(index, _)| index);
@@ -475,6 +491,7 @@ impl<'a> Leader<'a> {
             let Some((nested, index, count, callers)) = wanted else {
                 continue;
             };
+
             let answer = self.call_other(&nested, (index, count), callers).await;
             self.change(|leader_state| {
                 if leader_state.voter.log.decided == index {
@@ -499,6 +516,7 @@ impl<'a> Leader<'a> {
         if callers.contains(name) {
             return Err(format!("troupe {name} waits for this very call"));
         }
+
         let world = services.world.borrow().clone().unwrap_or_default();
         let other = world
             .catalog
@@ -511,6 +529,7 @@ impl<'a> Leader<'a> {
             callers,
             ..Call::new(nested.id.as_deref(), &nested.line)?
         };
+
         call.id.get_or_insert_with(|| {
             [b"troupe ", &encode(&(&own.name, own.born, place))[..]]
                 .concat()
@@ -547,6 +566,7 @@ impl<'a> Leader<'a> {
             limit,
             act,
         });
+
         let order = match trial {
             Some(trial) => [order, encode(trial)].concat().into(),
             None => order,
@@ -557,6 +577,7 @@ impl<'a> Leader<'a> {
             .services
             .calls
             .call(&group, own.born, order, patience);
+
         // The other members may wait for this one's image, so a death must end the wait.
         let mut worlds = self.home.services.world.subscribe();
         let had_owner = worlds
@@ -593,6 +614,7 @@ impl<'a> Leader<'a> {
                 )
             })
             .await?;
+
         let mut replay = Replay {
             reader: self.log_files.read().await?,
             log: Log::default(),
@@ -604,6 +626,7 @@ impl<'a> Leader<'a> {
         };
         let mut last = None;
         let mut differs = None;
+
         for _ in 0..=REPEATS {
             let answer = self
                 .ask_with(member, Act::Run(0, Vec::new()), Some(&trial))
@@ -612,6 +635,7 @@ impl<'a> Leader<'a> {
             let Ok((_, found)) = postcard::from_bytes::<(Report, Difference)>(&answer) else {
                 return Ok(());
             };
+
             // An image keeps the seeds of random numbers, which differ at each start. A clock gives
             // two starts in a row one reply.
             if found.is_none() || !has_image || std::mem::replace(&mut last, found) == found {
@@ -619,6 +643,7 @@ impl<'a> Leader<'a> {
                 break;
             }
         }
+
         self.change(|leader_state| leader_state.trials.differs = differs)
             .await
     }
@@ -650,6 +675,7 @@ impl<'a> Leader<'a> {
                 Box::pin(self.try_replay(member, calls)).await?;
                 continue;
             }
+
             replay.take_if(
                 |replay| !matches!(plan, Plan::Replay(first, _) if first >= replay.log.base),
             );
@@ -684,6 +710,7 @@ impl<'a> Leader<'a> {
             if self.order(member, act).await?.is_none() {
                 sleep(TICK).await;
             }
+
             look_at = Instant::now() + TICK;
         }
     }
@@ -702,6 +729,7 @@ impl<'a> Leader<'a> {
                 break;
             }
         }
+
         Ok(Act::Restore(image.version, image.applied()))
     }
 
@@ -728,6 +756,7 @@ impl<'a> Leader<'a> {
             }) => return Ok(Err(why)),
             _ => return Ok(silent()),
         };
+
         let image = Image {
             version: state.version,
             verified: state.verified,
@@ -750,6 +779,7 @@ impl<'a> Leader<'a> {
                 _ => written = Err(Failure::new("its member has not answered")),
             }
         }
+
         if written.is_ok() {
             journal.switch(volume).await?;
         }

@@ -157,6 +157,7 @@ impl Log {
                 break;
             }
         }
+
         steps
     }
 }
@@ -189,6 +190,7 @@ impl Ids {
                     line: Digest::of(&call.line),
                     verdict: None,
                 });
+
                 if self.known.len() > IDS_MAX {
                     self.known
                         .pop_front()

@@ -266,6 +266,7 @@ impl<P: Program> Member<P> {
         if self.state.health == Health::Fine && !self.program.is_alive() {
             self.state.health = Health::Empty;
         }
+
         match act {
             Act::Fetch(offset) => {
                 let rest = self
@@ -314,12 +315,14 @@ impl<P: Program> Member<P> {
             }
             Act::Quit => return None,
         }
+
         let found = postcard::from_bytes(rest)
             .ok()
             .filter(|_| is_new)
             .and_then(|trial| self.try_replay(&trial, limit));
         (self.state.can_copy, self.state.busy) =
             (can_copy, self.program.busy().saturating_sub(self.saved_at));
+
         let image = self
             .image
             .as_ref()
@@ -344,6 +347,7 @@ impl<P: Program> Member<P> {
         if !self.program.set_aside() {
             return None;
         }
+
         let state = std::mem::take(&mut self.state);
         let unsaved = self.program.busy().saturating_sub(self.saved_at);
         let started = self.program.start(&trial.command, limit);
@@ -351,6 +355,7 @@ impl<P: Program> Member<P> {
         self.run(0, &trial.steps, limit);
         self.program.take_back();
         self.saved_at = self.program.busy().saturating_sub(unsaved);
+
         let State {
             health,
             verified,
@@ -401,6 +406,7 @@ impl<P: Program> Member<P> {
                 (Health::Fine | Health::Died(_), _) if !is_next => {}
                 _ => return,
             }
+
             let is_right = match (step.expected, self.state.replies.front()) {
                 (None, _) if index < self.state.applied() => continue,
                 (Some(Expected::Reply(digest)), Some(reply)) => digest == Digest::of(reply),
@@ -413,6 +419,7 @@ impl<P: Program> Member<P> {
                 self.state.health = Health::Differs;
                 return;
             }
+
             self.state.replies.pop_front();
             self.state.verified += 1;
         }
@@ -434,6 +441,7 @@ impl<P: Program> Member<P> {
                 (None, Some(line)) => (0, Heard::Line(line)),
                 (None, None) => return,
             };
+
             self.state.waits_for = None;
             match self.program.tell(heard, limit) {
                 Ok(Said::Reply(reply)) => return self.state.replies.push_back(reply),

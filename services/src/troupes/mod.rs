@@ -69,6 +69,7 @@ impl Call {
         if id.is_some_and(|id| !(1..=ID_BYTES_MAX).contains(&id.len())) {
             return Err(format!("an id must have 1 to {ID_BYTES_MAX} bytes"));
         }
+
         // The ids that the cluster makes begin with other words.
         Ok(Call {
             id: id.map(|id| [b"user ", id].concat().into()),
@@ -146,6 +147,7 @@ pub(crate) async fn relay(checkpointer: Checkpointer) -> Infallible {
             tokio::time::sleep(Duration::from_millis(200)).await;
             continue;
         }
+
         checkpointer.report(|inside| inside.phase = Phase::Running);
         loop {
             if order.is_none() {
@@ -155,6 +157,7 @@ pub(crate) async fn relay(checkpointer: Checkpointer) -> Infallible {
                     Some(order) = inbox.recv() => Some(order),
                 };
             }
+
             let Some(call) = &order else { break };
             let may_copy = services.criu() == Some(Trial::Passed);
             let _ = pipe
@@ -164,6 +167,7 @@ pub(crate) async fn relay(checkpointer: Checkpointer) -> Infallible {
             let Some(FromShim::Member(report)) = pipe.from.recv().await else {
                 break;
             };
+
             services.calls.answer(call, report);
             order = None;
         }

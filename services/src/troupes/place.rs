@@ -51,6 +51,7 @@ impl World {
                 && other.name != member.name
                 && Some(other.name.whole()) == whole
         };
+
         self.catalog
             .services
             .iter()

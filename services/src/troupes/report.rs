@@ -130,6 +130,7 @@ impl World {
             self.roster(leader).map(|roster| roster.log_bytes),
             leader.spec.max_log(),
         );
+
         if summary.reason.is_empty()
             && summary
                 .log_bytes
@@ -138,6 +139,7 @@ impl World {
         {
             summary.reason = "refuses calls".into();
         }
+
         for (part, state, applied) in self.members(leader) {
             let node = self
                 .holder(&part.group)
@@ -178,6 +180,7 @@ impl World {
             _ => return None,
         };
         let what = format!("the log of troupe {name} takes {}, {state}", human(bytes));
+
         Some(Problem {
             code: "troupe_full".into(),
             level,
@@ -197,6 +200,7 @@ impl World {
             "remove clocks and files from the replies, and run 'pulsar troupe restart {name} \
              --accept-loss' with the new program"
         );
+
         Some(Problem {
             code: "troupe_diverging".into(),
             level: Level::Warning,
@@ -217,6 +221,7 @@ impl World {
                 action,
             })
         };
+
         let diverging = |what, action| {
             Some(Problem {
                 code: "troupe_diverging".into(),

@@ -84,6 +84,7 @@ pub(crate) fn run(address: &Address, mut plan: Plan) -> io::Result<()> {
     callers.set_nonblocking(true)?;
     fs::set_permissions(&path, Permissions::from_mode(0o666))?;
     plan.env.insert(VARIABLE.into(), path);
+
     let mut member = Member::new(Lines {
         plan,
         criu: Criu::new(false)?,
@@ -105,6 +106,7 @@ pub(crate) fn run(address: &Address, mut plan: Plan) -> io::Result<()> {
             daemon.send(&FromShim::Member(report));
         }
     }
+
     Ok(())
 }
 
@@ -168,6 +170,7 @@ impl Running {
                     Bytes::from(std::mem::replace(&mut self.unread, rest)).slice(..searched + end),
                 ));
             }
+
             searched = if unsent.is_empty() {
                 self.unread.len()
             } else {
@@ -176,16 +179,19 @@ impl Running {
             if self.unread.len() > LINE_BYTES_MAX {
                 return Err("has written a line of more than 1 MiB".into());
             }
+
             if watch.passed() >= limit {
                 return Err(format!(
                     "has not replied within {}; it must flush each line",
                     humantime::format_duration(limit)
                 ));
             }
+
             unsent = &unsent[(!unsent.is_empty())
                 .then(|| self.input.write(unsent).ok())
                 .flatten()
                 .unwrap_or(0)..];
+
             let mut fds = Vec::from(
                 [self.output.as_fd(), callers.as_fd(), self.job.fd()]
                     .map(|fd| PollFd::new(fd, PollFlags::POLLIN)),
@@ -193,6 +199,7 @@ impl Running {
             fds.extend(
                 (!unsent.is_empty()).then(|| PollFd::new(self.input.as_fd(), PollFlags::POLLOUT)),
             );
+
             let _ = poll(
                 &mut fds,
                 PollTimeout::try_from(TICK).unwrap_or(PollTimeout::MAX),
@@ -233,6 +240,7 @@ impl Running {
             .read_exact(&mut length)
             .ok()
             .filter(|()| u32::from_le_bytes(length) as usize <= 2 * LINE_BYTES_MAX)?;
+
         let call = wire::read_frame(&mut length.chain(&caller)).ok()?;
         self.caller = Some(caller);
         Some(call)
@@ -258,6 +266,7 @@ impl Program for Lines {
             .insert(running.map_err(|error| format!("cannot start: {}", why(error)))?);
         let mut watch = Watch::new();
         let mut idle = 0;
+
         while idle < IDLE.1 && watch.passed() < limit {
             wait_for([running.job.fd()], IDLE.0);
             if let Some(status) = running.job.status() {
@@ -265,6 +274,7 @@ impl Program for Lines {
             }
             idle = if is_idle() { idle + 1 } else { 0 };
         }
+
         // Each caller would get the reply to the call before.
         if matches!((&running.output).read(&mut [0]), Ok(1..)) {
             self.running = None;
@@ -295,6 +305,7 @@ impl Program for Lines {
                 Vec::new()
             }
         };
+
         let said = running.converse(&line, &self.callers, &mut watch, limit);
         self.busy += watch.passed();
         said.inspect_err(|_| self.running = None)
@@ -325,11 +336,13 @@ impl Program for Lines {
                 .dump(&running.job)
                 .map_err(|error| bounds.inspect(running.job.pid, None).err().unwrap_or(error))?;
             let found = bounds.inspect(running.job.pid, Some(halted.pid()));
+
             // The end of the pipe shows as an error.
             let _ = (&running.output)
                 .take(LINE_BYTES_MAX as u64)
                 .read_to_end(&mut running.unread);
             halted.resume().and(found)?;
+
             let read = |entry: fs::DirEntry| {
                 Ok((
                     entry.file_name().to_string_lossy().into_owned(),
@@ -373,6 +386,7 @@ impl Program for Lines {
             files.iter().try_for_each(|(name, bytes)| {
                 fs::write(self.criu.images.join(name.replace('/', "_")), bytes)
             })?;
+
             let running = Running::new(|its_input, its_output| {
                 self.criu.restore(
                     pid,
@@ -389,6 +403,7 @@ impl Program for Lines {
                 ..running
             })
         };
+
         self.running =
             Some(restore().map_err(|error| format!("cannot be restored: {}", why(error)))?);
         Ok(())

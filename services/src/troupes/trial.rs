@@ -41,10 +41,12 @@ impl Trials {
                 ..Trials::default()
             };
         }
+
         let calls = decided.min(CALLS_MAX);
         if calls == 0 || self.tried == (calls, true) {
             return None;
         }
+
         self.next
             .take_if(|(next, _)| *next == self.tried.0 && calls > *next);
         let (calls, since) = *self.next.get_or_insert((calls, now));
@@ -81,6 +83,7 @@ mod tests {
                 )?,
             ))
         };
+
         assert_eq!(
             Vec::from_iter((0..1000).filter_map(due)),
             [(2, 1), (14, 100), (79, 100)]

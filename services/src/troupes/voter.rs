@@ -157,6 +157,7 @@ impl ReplyVoter {
             };
             self.pioneer = None;
         }
+
         let is_decided = self.source.is_none() && self.queued.is_empty();
         if edition > self.log.version.edition
             && is_decided
@@ -211,12 +212,14 @@ impl ReplyVoter {
                 |logged| matches!(&logged.verdict, Some(Ok(verdict)) if verdict == reply),
             )
         };
+
         if !(state.verified..self.log.decided)
             .zip(&state.replies)
             .all(agrees)
         {
             return None;
         }
+
         match (
             &state.health,
             state.replies.get(known as usize),
@@ -256,6 +259,7 @@ impl ReplyVoter {
         if winner.is_none_or(|winner| winner == Ballot::Death) || has_new_vote {
             return (ballots, winner);
         }
+
         // No rebuild could reach this verdict. These members vote again on the new program.
         for ballot in ballots.iter_mut() {
             ballot.take_if(|ballot| Some(*ballot) == winner);
@@ -283,12 +287,14 @@ impl ReplyVoter {
         if !self.queued.is_empty() {
             return Some(self.queued.remove(0));
         }
+
         // Without this pause, a pioneer might never reach the last verdict.
         let is_close =
             |pioneer: usize| self.slots[pioneer].is_present && self.slots[pioneer].goal.is_none();
         if self.source.is_some_and(|(_, wins)| wins) || self.pioneer.is_some_and(is_close) {
             return None;
         }
+
         let why = match self.ballots() {
             (_, Some(Ballot::Reply(reply))) => return Some(Entry::Verdict(Ok(reply.clone()))),
             (_, Some(Ballot::Death)) => {
@@ -320,6 +326,7 @@ impl ReplyVoter {
                         && matches!(ballot, Some(Ballot::Reply(_)))
                         && slot.state.as_ref().is_some_and(is_idle)
                 };
+
                 let can_adopt =
                     self.slots.iter().filter(|slot| can_copy(slot)).count() >= self.majority();
                 match self
@@ -378,11 +385,13 @@ impl ReplyVoter {
         if before.is_none() {
             slot.goal = Some(decided);
         }
+
         if slot.struck_at.is_some_and(|at| now >= at + MEMORY) && state.health == Health::Fine {
             slot.strikes = 0;
             slot.struck_at = None;
             slot.ended_after = None;
         }
+
         let fault = match &state.health {
             Health::Fine => {
                 if slot
@@ -392,6 +401,7 @@ impl ReplyVoter {
                 {
                     slot.shuns_image = false;
                 }
+
                 // A program that ends after its last reply seems fine for a moment.
                 if slot.goal.is_none() && slot.ended_after != Some(state.applied()) {
                     slot.failure = None;
@@ -403,6 +413,7 @@ impl ReplyVoter {
                 {
                     self.queued.push(Entry::Version(self.wanted.clone()));
                 }
+
                 self.wants_image |= state.busy >= IMAGE_EVERY
                     && state.can_copy
                     && self.is_current(&self.slots[member])
@@ -439,6 +450,7 @@ impl ReplyVoter {
             }
             return;
         }
+
         let slot = &mut self.slots[member];
         let is_undecided = state.applied() >= self.log.decided;
         match (&state.health, slot.goal) {
@@ -470,6 +482,7 @@ impl ReplyVoter {
                 self.wants_image = true;
             }
         }
+
         slot.strikes = slot.strikes + 1;
         slot.struck_at = Some(now);
     }
@@ -502,6 +515,7 @@ impl ReplyVoter {
             }
             Err(_) => {}
         }
+
         self.queued.extend(wins.then_some(Entry::Disagreement));
     }
 
@@ -523,6 +537,7 @@ impl ReplyVoter {
         let Some(state) = self.slots[member].state.clone() else {
             return Plan::Rest;
         };
+
         let is_pioneer = self.pioneer == Some(member);
         let slot = &self.slots[member];
         let is_usable = state.health == Health::Fine && (self.is_peer(&state) || is_pioneer);
@@ -541,6 +556,7 @@ impl ReplyVoter {
                 .refused
                 .as_ref()
                 .is_none_or(|(edition, _)| *edition != self.wanted.edition);
+
         if self.source == Some((member, true)) {
             Plan::Save
         } else if matches!(state.health, Health::Died(_)) && self.ballot(slot).is_some() {
@@ -597,6 +613,7 @@ impl ReplyVoter {
         {
             return Plan::Rest;
         }
+
         if slot.strikes >= STRIKES_MAX && current > self.slots.len() / 2 {
             self.slots[member] = MemberSlot {
                 failure: self.slots[member].failure.take(),
@@ -604,9 +621,11 @@ impl ReplyVoter {
             };
             return Plan::Quit;
         }
+
         if state.can_copy && has_image && !self.slots[member].shuns_image {
             return self.begin(member, Plan::Restore);
         }
+
         // Clones agree in much that fresh starts do not, such as the seeds of random numbers.
         if state.can_copy && !has_image && self.log.decided == 0 && self.no_image.is_none() {
             self.wants_image = true;
@@ -628,6 +647,7 @@ impl ReplyVoter {
         if self.wants_image && can_save && !has_source {
             self.source = Some((member, false));
         }
+
         let is_source = self.source == Some((member, false));
         let log = &self.log;
         if is_source && state.replies.is_empty() && state.waits_for.is_none() {
@@ -636,6 +656,7 @@ impl ReplyVoter {
         if state.verified < log.base {
             return Plan::Replay(state.verified, log.version.excused);
         }
+
         let can_continue = match (&state.waits_for, log.get(state.applied())) {
             (Some((count, call)), Some(logged)) => logged
                 .nested
@@ -646,6 +667,7 @@ impl ReplyVoter {
         if state.verified >= log.decided && !can_continue {
             return Plan::Rest;
         }
+
         // The source must come to rest, so it begins only calls that have their verdicts.
         let may_begin = |index| index >= state.applied() && (!is_source || index < log.decided);
         Plan::Run(
@@ -677,6 +699,7 @@ impl ReplyVoter {
                 .all(|slot| slot.failure.is_none() || slot.strikes > 1);
         let is_renewed =
             |slot: &MemberSlot| !slot.is_present || self.is_current(slot) && self.is_renewed(slot);
+
         // The missing member decides, because a single faulty one must never win.
         let is_missing = |slot: &MemberSlot| !slot.is_present || slot.failure.is_some();
         let is_tied = self.ballots().1.is_none()
@@ -714,6 +737,7 @@ mod tests {
         let now = Instant::now();
         log.base = 1;
         log.decided = 1;
+
         let mut voter = ReplyVoter::new(log, None, 3);
         let state = |health, verified| State {
             health,
@@ -723,6 +747,7 @@ mod tests {
         for health in [Health::Fine, Health::Empty] {
             voter.hear(0, state(health, 1), now);
         }
+
         voter.begin(0, Plan::Start(Version::default()));
         voter.hear(0, state(Health::Differs, 0), now);
         assert!(voter.roster().failure.is_some());
@@ -738,6 +763,7 @@ mod tests {
         log.apply(Entry::Call(
             crate::troupes::Call::new(None, b"add").unwrap(),
         ));
+
         let mut voter = ReplyVoter::new(log, None, 3);
         let state = |reply: &'static str| State {
             health: Health::Fine,

@@ -75,6 +75,7 @@ impl Courtesy {
                 );
             }
         }
+
         for (node, absent) in &mut self.absent {
             absent.is_back = view.config.nodes.get(node).is_some_and(|info| info.up);
             if absent.is_back && view.recovered == Layer::Fs {
@@ -163,6 +164,7 @@ mod tests {
         let before = test_config(3, 2, 1000);
         let mut down = before.clone();
         let life = before.life_of(other);
+
         down.apply(&Command::NodesDown {
             nodes: vec![(other, life.1)],
         });
@@ -172,6 +174,7 @@ mod tests {
         let [held, free] = own.take(2).collect::<Vec<_>>()[..] else {
             unreachable!()
         };
+
         let mut courtesy = Courtesy::default();
         courtesy.follow(start, &before, &view(&down), &|_| vec![held]);
         assert_eq!(courtesy.awaited(), Some((other, start + ABSENT)));
@@ -187,6 +190,7 @@ mod tests {
                 .tidy(start, &|exited| exited == life)
                 .is_due()
         );
+
         let mut up = down.clone();
         up.apply(&Command::NodeUp {
             node: other,
@@ -195,6 +199,7 @@ mod tests {
         });
         courtesy.follow(start, &down, &view(&up), &|_| Vec::new());
         assert!(courtesy.awaited().is_none() && courtesy.is_due());
+
         let mut again = up.clone();
         let mut flapping = courtesy.clone();
         again.apply(&Command::NodesDown {

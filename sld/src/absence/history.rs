@@ -78,6 +78,7 @@ mod tests {
         );
         assert_eq!(history.after(Epoch(4)), Some(vec![0]));
         assert_eq!(history.after(Epoch(5)), Some(vec![]));
+
         history.begin_epoch(Epoch(6));
         for key in 1..=100 {
             history.note(key);

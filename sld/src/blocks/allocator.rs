@@ -159,6 +159,7 @@ impl Region {
                 at = i + n;
             }
         }
+
         best
     }
 }
@@ -280,6 +281,7 @@ impl Allocator {
             (Use::Meta, _) => near.is_none(),
             (Use::Scattered, _) => false,
         };
+
         if begins_somewhere && let Some(home) = self.next_home(use_) {
             if self.free_at(use_, home) >= count {
                 near = Some(BlockNo::new(home, u32::MAX));
@@ -287,10 +289,12 @@ impl Allocator {
                 self.unready = Some(home);
             }
         }
+
         let mut found = self.choose(use_, size, near, count, true);
         if found.is_none_or(|(_, _, n)| n < count.min(RUN_MIN)) {
             found = self.choose(use_, size, near, count, false);
         }
+
         let (id, at, n) = found?;
         let n = n.min(self.free_in(id));
         if size == Some(Size::Small) {
@@ -298,6 +302,7 @@ impl Allocator {
                 .entry(id)
                 .and_modify(|r| r.has_small = r.use_ == Use::Data);
         }
+
         if end.is_some() {
             self.keep_after(id, at + n, before.map_or(n, |g| g.len.saturating_add(n)));
         }
@@ -434,6 +439,7 @@ impl Allocator {
                 return Some((id, at, n));
             }
         }
+
         let mirror = near.map(|n| n.mirror);
         let mut order: Vec<_> = self
             .regions
@@ -441,6 +447,7 @@ impl Allocator {
             .filter(|(id, r)| suits(**id, r))
             .collect();
         order.sort_by_key(|(id, r)| (Some(id.0) != mirror, !is_meant(r), !r.has_small, **id));
+
         let mut longest: Option<(RegionId, u32, u32)> = None;
         for (id, r) in order {
             let Some((at, n)) = r.find(r.cursor, count, &kept(*id)) else {
@@ -453,6 +460,7 @@ impl Allocator {
                 break;
             }
         }
+
         longest
     }
 
@@ -529,6 +537,7 @@ impl Allocator {
         if revision <= self.revision {
             return Vec::new();
         }
+
         self.revision = revision;
         self.withheld.clear();
         let released: Vec<RegionId> = self
@@ -588,6 +597,7 @@ impl Allocator {
             }
             r.cursor = at + n;
         }
+
         for i in at..at + n {
             self.pending.insert(join(id, i), Pending::Unwritten);
         }
@@ -688,6 +698,7 @@ impl Allocator {
         let was_ours = self.leaving.remove(&block) != Some(false);
         self.pending.remove(block);
         self.unreserve(block, outcome);
+
         let asked = self.questions.contains_key(&block);
         self.decided(block, outcome);
         if let Some(r) = self.regions.get_mut(&id) {
@@ -756,6 +767,7 @@ impl Allocator {
         if !self.regions.contains_key(&id) {
             self.shared = false;
         }
+
         let r = self.regions.entry(id).or_insert_with(|| Region {
             words: vec![0; WORDS],
             free: 0,
@@ -774,6 +786,7 @@ impl Allocator {
             .map(|i| i % REGION_BLOCKS)
             .collect();
         r.loading = None;
+
         let all: Vec<u32> = r.busy.iter().copied().filter(|i| r.get(*i)).collect();
         for i in all {
             r.set(i, false);
@@ -791,6 +804,7 @@ impl Allocator {
         if r.loading.as_ref().is_none_or(|(n, _)| *n != load) {
             return false;
         }
+
         let changes = r.loading.take().map(|(_, c)| c).unwrap_or_default();
         let size = blocks
             .saturating_sub(id.1.saturating_mul(REGION_BLOCKS))
@@ -806,11 +820,13 @@ impl Allocator {
                 free.get(w as usize).copied().unwrap_or(0) & mask
             })
             .collect();
+
         r.floor = floor::floor_in(blocks.into(), id.1);
         r.free = r.words.iter().map(|w| w.count_ones()).sum();
         for (i, free) in changes {
             r.set(i, free);
         }
+
         let range = join(id, 0)..=join(id, REGION_BLOCKS - 1);
         let busy: Vec<u32> = r.busy.iter().copied().collect();
         let pending = self.pending.range(range.clone()).map(|(b, _)| split(b).1);
@@ -916,6 +932,7 @@ impl Allocator {
                 }
             }
         }
+
         all.sort();
         all.into_iter().map(|a| a.4).collect()
     }
@@ -964,6 +981,7 @@ impl Allocator {
             let of = of
                 .filter(|(_, r)| (r.use_, r.has_small) == kind && !r.closed && r.loading.is_none());
             let mut of: Vec<(u32, RegionId)> = of.map(|(id, r)| (self.spare(r), *id)).collect();
+
             of.sort();
             let count = of.len();
             out.extend(
@@ -974,6 +992,7 @@ impl Allocator {
                     .map(|(_, (_, id))| *id),
             );
         }
+
         out
     }
 
@@ -1026,6 +1045,7 @@ impl Allocator {
         {
             self.pending.insert(block, state);
         }
+
         for is_ours in leaving.values_mut() {
             *is_ours = false;
         }

@@ -159,6 +159,7 @@ impl<W> Cache<W> {
         if let Some(whole) = self.recent.get(&block) {
             return (whole.object == object).then(|| whole.data.clone());
         }
+
         let first = self.entry_of(block);
         if let Some(entry) = self
             .data
@@ -171,6 +172,7 @@ impl<W> Cache<W> {
             }
             return Some(data);
         }
+
         let data = self
             .cold
             .peek(&block)
@@ -258,6 +260,7 @@ impl<W> Cache<W> {
             start: block,
             len: 1,
         });
+
         // The block may outlive its neighbours, and must not keep their common buffer alive.
         let data = Block::copy_from_slice(data);
         if matches!(kind, Kind::Data | Kind::Free) {
@@ -275,6 +278,7 @@ impl<W> Cache<W> {
             self.owned.insert((object, block));
             self.recent.put(block, Whole { object, data });
         }
+
         self.make_space();
     }
 
@@ -304,6 +308,7 @@ impl<W> Cache<W> {
                 .zip(blocks)
                 .for_each(|(block, (tag, data))| self.insert(object, block, tag.kind, data));
         }
+
         self.drop_asleep(object);
         self.evict(extent);
         let unread =
@@ -333,6 +338,7 @@ impl<W> Cache<W> {
                 .end(),
             );
         }
+
         self.data_blocks += entry.blocks.len();
         self.owned.insert((entry.object, start));
         self.free
@@ -363,6 +369,7 @@ impl<W> Cache<W> {
             else {
                 continue;
             };
+
             let all = Extent {
                 start,
                 len: run.blocks.len() as u32,
@@ -395,6 +402,7 @@ impl<W> Cache<W> {
             self.cold_bytes += packed.bytes() + ENTRY_BYTES;
             self.cold.put(block, (whole.object, packed));
         }
+
         while self.bytes() > self.bytes_max
             && let Some((&object, _)) = self.asleep.peek_lru()
         {
@@ -403,6 +411,7 @@ impl<W> Cache<W> {
                 None => self.drop_asleep(object),
             }
         }
+
         while self.bytes() > self.bytes_max {
             let oldest = match self.data_blocks * WHOLE_BYTES > self.bytes_max / 2 {
                 true => self.data.peek_lru().map(|(block, _)| *block),
@@ -515,6 +524,7 @@ impl<W> Cache<W> {
         while let Some(block) = first_of(&self.free, object) {
             self.remove(block);
         }
+
         if self.has_object(object) {
             self.asleep.put(object, grant);
         }
@@ -534,6 +544,7 @@ impl<W> Cache<W> {
             self.drop_asleep(object);
             return Outdated::default();
         }
+
         let structures = self.structures_in(object, changed).collect();
         let is_cached = |block: &BlockNo| {
             self.data
@@ -546,6 +557,7 @@ impl<W> Cache<W> {
             .flat_map(|blocks| blocks.blocks())
             .filter(is_cached)
             .collect();
+
         for blocks in changed {
             // An extent can be far longer than the cache.
             self.split_runs_at(*blocks);
@@ -557,6 +569,7 @@ impl<W> Cache<W> {
                 self.remove(block);
             }
         }
+
         self.asleep.pop(&object);
         Outdated { structures, pages }
     }
@@ -642,6 +655,7 @@ impl<W> Cache<W> {
         else {
             return;
         };
+
         *unread = unread.saturating_sub(count);
         if *unread == 0
             && let Some(run) = self.pop_data(start)
@@ -802,6 +816,7 @@ mod tests {
                 &[i as u8; BLOCK_SIZE],
             );
         }
+
         assert_eq!(c.bytes(), 16 * WHOLE_BYTES);
         assert!(c.get(o, b(0)).is_none() && c.get(o, b(4)).is_some());
         assert!(c.get(p, b(4)).is_none(), "not under another object");
@@ -843,16 +858,19 @@ mod tests {
         };
         let read = |byte| vec![(DATA, Block::from(vec![byte; BLOCK_SIZE])); 2];
         let id = c.begin(o, two(0));
+
         assert_eq!(
             [0, 1, 2].map(|i| c.join(o, b(i), || i)),
             [Some(two(0)), Some(two(0)), None]
         );
         assert_eq!(c.fetched(o, b(0), id, &read(1)), [0, 1]);
         assert!(c.get(o, b(1)).is_some());
+
         let id = c.begin(o, two(2));
         c.written(two(3));
         assert!(c.fetched(o, b(2), id, &read(1)).is_empty());
         assert!(c.get(o, b(3)).is_none());
+
         let id = c.begin(o, two(4));
         c.drop_object(o);
         let again = c.begin(o, two(4));
@@ -887,6 +905,7 @@ mod tests {
         };
         cache.insert_written(own(1), b(0), far, &Bytes::from(vec![7; 1 << 20]));
         assert_eq!(cache.bytes(), 0);
+
         let id = cache.begin(
             own(1),
             Extent {

@@ -199,6 +199,7 @@ impl Search {
                 .filter(|cause| *cause != Cause::Pool || expects_space),
             Found::Something | Found::Scraps(_) | Found::Unsure => None,
         };
+
         match next {
             Next::Lease => {
                 self.began = (now.entered, now.has_suspects);
@@ -212,6 +213,7 @@ impl Search {
             Next::EnterSuspects => self.is_in_suspects = true,
             _ => {}
         }
+
         *self.last.insert(next)
     }
 
@@ -415,6 +417,7 @@ mod tests {
             ]
             .map(|found| search.next(found, now))
         };
+
         assert_eq!(
             steps(99, with_space()),
             [AwaitLock, Lease, Grow, Lease, Full]

@@ -38,6 +38,7 @@ impl Vetting {
         let Ok(at) = queue.binary_search_by_key(&ticket, |held| held.ticket) else {
             return;
         };
+
         let held = &mut queue[at];
         held.claims.clear();
         if !refused.is_empty() {

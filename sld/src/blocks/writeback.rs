@@ -471,6 +471,7 @@ impl WriteBack {
                     }
                 }
             }
+
             let mut ids = SmallVec::new();
             let mut rest = Extent {
                 start: w.block,
@@ -486,18 +487,21 @@ impl WriteBack {
                     .filter_map(|id| self.versions.get(id))
                     .map(|v| v.object),
             );
+
             while rest.len > 0 {
                 let piece = self.equally_new(self.next_piece(rest, &w.content), &first);
                 rest = Extent {
                     start: piece.end(),
                     len: rest.len - piece.len,
                 };
+
                 let Extent { start: block, len } = piece;
                 if w.content == Content::Free
                     && self.cancel((piece, w.object), &deps, &data_of, &mut settled)
                 {
                     continue;
                 }
+
                 let id = self.put(
                     &mut tied,
                     Version {
@@ -525,8 +529,10 @@ impl WriteBack {
                     // Data for these blocks can bypass the log only once the run is submitted.
                     self.want([id]);
                 }
+
                 ids.push(id);
             }
+
             made.push(ids);
             if operation.is_of_service
                 && let Some(object) = self.objects.get_mut(&w.object)
@@ -534,11 +540,13 @@ impl WriteBack {
                 object.is_of_service = true;
             }
         }
+
         for (object, project) in operation.tenanted {
             if let Some(own) = self.objects.get_mut(&object) {
                 own.tenancy = Some(project);
             }
         }
+
         if tied.len() > 1 {
             tied.retain(|object| self.objects.contains_key(object));
             self.ties.join(&tied);
@@ -580,6 +588,7 @@ impl WriteBack {
                     .get(d)
                     .is_some_and(|d| d.ticket.is_none() || d.block.mirror != mirror)
         });
+
         let needed = self.needed(&v);
         if let Some(id) = newest
             && self.merges(id, &v, needed)
@@ -587,6 +596,7 @@ impl WriteBack {
             self.merge(id, v);
             return id;
         }
+
         // A block's versions are in order, whatever their objects.
         let earlier = self
             .runs
@@ -594,6 +604,7 @@ impl WriteBack {
             .chain(newest)
             .filter_map(|id| self.versions.get(&id));
         tie(tied, earlier.map(|w| w.object));
+
         let level_of = |id: VersionId| {
             self.versions
                 .get(&id)
@@ -606,6 +617,7 @@ impl WriteBack {
             .filter(|run| level_of(*run).is_some())
             .collect();
         v.deps.extend(&runs);
+
         let below = runs.into_iter().chain(newest).filter_map(level_of).max();
         let is_reservation = v.len > 1 && !v.has_contents();
         if v.class == WriteClass::FreshData
@@ -613,6 +625,7 @@ impl WriteBack {
         {
             v.class = WriteClass::OverwrittenData;
         }
+
         v.level = needed.max(below.map_or(0, |level| level + 1));
         if v.class != WriteClass::FreshData {
             while self
@@ -624,6 +637,7 @@ impl WriteBack {
             }
             *self.batches.entry((mirror, v.level)).or_default() += v.weight();
         }
+
         let id = VersionId(self.id());
         self.bytes += v.bytes();
         self.unwanted_bytes += v.bytes();
@@ -633,6 +647,7 @@ impl WriteBack {
         } else {
             self.chains.entry(v.block).or_default().push_back(id);
         }
+
         let o = self.objects.entry(v.object).or_default();
         o.all.insert(id);
         o.essentials += usize::from(v.class.is_essential());
@@ -643,6 +658,7 @@ impl WriteBack {
             *bound = v.level.max(*bound);
             o.data_unwanted += v.weight();
         }
+
         self.edges(id, &v.deps, &v.data_of);
         self.versions.insert(id, Box::new(v));
         id
@@ -671,6 +687,7 @@ impl WriteBack {
         if w.ticket.is_some() || w.object != v.object {
             return false;
         }
+
         // A group of fresh data comes after nothing, and contains only data.
         if w.class == WriteClass::FreshData
             && (!v.deps.is_empty() || !v.data_of.is_empty() || !v.is_data())
@@ -680,6 +697,7 @@ impl WriteBack {
         if w.is_data() != v.is_data() {
             return false;
         }
+
         // A new inode's name comes after its first version. The fsync of a neighbour writes that
         // name, and must not wait for this file's data.
         let is_large = |object| {
@@ -692,12 +710,14 @@ impl WriteBack {
                 .get(id)
                 .is_some_and(|other| other.object != w.object)
         };
+
         if w.first
             && v.data_of.iter().any(|(object, _)| is_large(object))
             && w.dependents.iter().any(is_foreign)
         {
             return false;
         }
+
         // A merge must not prolong a flush that has already begun.
         let all_wanted = || {
             v.deps
@@ -712,6 +732,7 @@ impl WriteBack {
         if w.wanted && !all_wanted() {
             return false;
         }
+
         needed <= w.level || self.planted == Planted::CoalesceAlways
     }
 
@@ -721,6 +742,7 @@ impl WriteBack {
         let Some(w) = self.versions.get_mut(&id) else {
             return;
         };
+
         let before = w.bytes();
         self.frees += v.frees();
         self.frees -= w.frees();
@@ -728,12 +750,14 @@ impl WriteBack {
         w.tag = v.tag;
         w.has_claim &= v.has_claim;
         w.deps.extend(v.deps);
+
         for (o, upto) in v.data_of {
             match w.data_of.iter_mut().find(|(x, _)| *x == o) {
                 Some(e) => e.1 = upto.max(e.1),
                 None => w.data_of.push((o, upto)),
             }
         }
+
         let after = w.bytes();
         let wanted = w.wanted;
         let object = self.objects.entry(w.object).or_default();
@@ -742,6 +766,7 @@ impl WriteBack {
             w.class = WriteClass::Metadata;
             object.essentials += 1;
         }
+
         self.bytes = self.bytes - before + after;
         if !wanted {
             self.unwanted_bytes = self.unwanted_bytes - before + after;
@@ -766,6 +791,7 @@ impl WriteBack {
         if chain.is_empty() {
             return false;
         }
+
         let newest = |u: &VersionId| {
             self.versions
                 .get(u)
@@ -779,6 +805,7 @@ impl WriteBack {
             if c.ticket.is_some() || (i == 0 && !c.first) || c.object != object {
                 return false;
             }
+
             if !c
                 .dependents
                 .iter()
@@ -790,10 +817,12 @@ impl WriteBack {
                 return false;
             }
         }
+
         // A free that itself waits for data must be written.
         if !data_of.is_empty() {
             return false;
         }
+
         // A version that came after a dropped one inherits its dependencies. It must come after
         // everything that the dropped version, and the block's versions before that, came after.
         let mut inherited: BTreeSet<VersionId> = BTreeSet::new();
@@ -802,11 +831,13 @@ impl WriteBack {
             let Some(c) = self.versions.get(id) else {
                 continue;
             };
+
             inherited.extend(c.deps.difference(&chain));
             inherited_data.extend(c.data_of.iter().copied());
             if inherited.is_empty() && inherited_data.is_empty() {
                 continue;
             }
+
             let heirs: BTreeSet<VersionId> = c
                 .dependents
                 .iter()
@@ -823,6 +854,7 @@ impl WriteBack {
                 }
             }
         }
+
         for id in chain {
             self.remove(id, s);
         }
@@ -856,22 +888,26 @@ impl WriteBack {
         if !v.wanted {
             self.unwanted_bytes -= v.bytes();
         }
+
         for u in &v.dependents {
             if let Some(u) = self.versions.get_mut(u) {
                 u.deps.remove(&id);
             }
         }
+
         for d in &v.deps {
             if let Some(d) = self.versions.get_mut(d) {
                 d.dependents.remove(&id);
             }
         }
+
         for (o, _) in &v.data_of {
             if let Some(object) = self.objects.get_mut(o) {
                 object.data_waiters.remove(&id);
             }
             self.tidy(*o);
         }
+
         if v.len > 1 {
             self.runs.remove(v.extent(), id);
         } else if let Some(chain) = self.chains.get_mut(&v.block) {
@@ -880,6 +916,7 @@ impl WriteBack {
                 self.chains.remove(&v.block);
             }
         }
+
         if let Some(o) = self.objects.get_mut(&v.object) {
             o.all.remove(&id);
             o.bytes -= v.bytes();
@@ -892,6 +929,7 @@ impl WriteBack {
                     .take_if(|_| o.all.is_empty())
                     .map(|block| (block, v.object)),
             );
+
             if v.is_data() {
                 if let Some(set) = o.data.get_mut(&v.block.mirror) {
                     set.remove(&id);
@@ -903,6 +941,7 @@ impl WriteBack {
                 o.data_unwanted -= if v.wanted { 0 } else { v.weight() };
             }
         }
+
         self.tidy(v.object);
         if v.ticket.is_none() {
             if v.class == WriteClass::FreshData {
@@ -911,6 +950,7 @@ impl WriteBack {
                 self.unqueue(id, v.key(), v.weight());
             }
         }
+
         for f in &v.flushes {
             if let Some(left) = self.flushes.get_mut(f) {
                 *left -= 1;
@@ -920,6 +960,7 @@ impl WriteBack {
                 }
             }
         }
+
         Some(v)
     }
 
@@ -960,8 +1001,10 @@ impl WriteBack {
         if self.away == away {
             return;
         }
+
         self.away = away;
         let held = self.held();
+
         // Ranks replace the levels. Otherwise levels would grow each time a mirror goes or comes
         // back.
         let bounds = self.objects.values().flat_map(|o| o.data_level.values());
@@ -975,17 +1018,20 @@ impl WriteBack {
             .collect();
         let ranks: BTreeMap<u64, u64> = levels.into_iter().zip(0..).collect();
         let rank = |level: &mut u64| *level = ranks.get(level).copied().unwrap_or(*level);
+
         self.objects
             .values_mut()
             .flat_map(|o| o.data_level.values_mut())
             .for_each(rank);
         self.batches.clear();
         self.queue.clear();
+
         for (id, v) in &mut self.versions {
             rank(&mut v.level);
             if v.ticket.is_some() || v.class == WriteClass::FreshData {
                 continue;
             }
+
             let mirror = v.block.mirror;
             if held.contains(id) {
                 v.level += FAR;
@@ -998,6 +1044,7 @@ impl WriteBack {
                     *bound = v.level.max(*bound);
                 }
             }
+
             *self.batches.entry((mirror, v.level)).or_default() += v.weight();
             if v.wanted {
                 self.queue
@@ -1022,6 +1069,7 @@ impl WriteBack {
             let Some(v) = self.versions.get(&id) else {
                 continue;
             };
+
             let newer = self
                 .chains
                 .get(&v.block)
@@ -1037,6 +1085,7 @@ impl WriteBack {
                 .chain(newer);
             stack.extend(after.filter(|after| held.insert(*after)));
         }
+
         held
     }
 
@@ -1050,6 +1099,7 @@ impl WriteBack {
             if std::mem::replace(&mut v.wanted, true) {
                 continue;
             }
+
             let bytes = v.bytes();
             let is_data = v.is_data();
             let block = v.block;
@@ -1059,6 +1109,7 @@ impl WriteBack {
             let weight = v.weight();
             self.unwanted_bytes -= bytes;
             stack.extend(v.deps.iter().copied());
+
             for (o, upto) in &v.data_of {
                 let data = self
                     .objects
@@ -1067,12 +1118,14 @@ impl WriteBack {
                     .flat_map(|o| o.data.values());
                 stack.extend(data.flat_map(|set| set.range(..=*upto)).copied());
             }
+
             if is_data && let Some(o) = self.objects.get_mut(&object) {
                 o.data_unwanted -= weight;
             }
             if let Some(chain) = self.chains.get(&block) {
                 stack.extend(chain.iter().copied().take_while(|c| *c < id));
             }
+
             if class == WriteClass::FreshData {
                 self.fresh.insert(block, id);
             } else {
@@ -1132,9 +1185,11 @@ impl WriteBack {
                 FlushTarget::All => ids.extend(self.versions.keys()),
             }
         }
+
         if ids.is_empty() {
             return None;
         }
+
         let flush = FlushId(self.id());
         self.flushes.insert(flush, ids.len());
         for id in &ids {
@@ -1142,6 +1197,7 @@ impl WriteBack {
                 v.flushes.push(flush);
             }
         }
+
         let companions: Vec<VersionId> = ids.iter().filter_map(|id| self.companion(*id)).collect();
         self.want(ids.into_iter().chain(companions));
         Some(flush)
@@ -1191,11 +1247,13 @@ impl WriteBack {
             let Some((id, v)) = self.versions.range(next).next() else {
                 break;
             };
+
             let due = (v.born <= old && self.unwanted_bytes > floor)
                 || self.unwanted_bytes > unwanted_max;
             if !due && last != Some((v.born, v.object)) {
                 break;
             }
+
             last = Some((v.born, v.object));
             let id = *id;
             self.swept = id;

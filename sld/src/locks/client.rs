@@ -145,6 +145,7 @@ impl LockClient {
         self.members = members;
         self.habits.clear();
         self.answered.clear();
+
         // The new masters start their own searches for all requests that must wait there.
         for p in self.pending.values_mut() {
             p.chased.clear();
@@ -201,6 +202,7 @@ impl LockClient {
         if !lost.is_empty() {
             out.push(LockOutput::Lost(lost.into_iter().collect()));
         }
+
         // The locks are gone, so there is nothing to unlock. No master needs a cancellation either.
         let over: Vec<(u64, LockAnswer)> = self
             .pending
@@ -230,6 +232,7 @@ impl LockClient {
             // Searches that went through this node may be lost as well. If this node is part of a
             // cycle, the cycle is found from here.
             self.round += 1;
+
             let round = self.round;
             for (ticket, p) in self.pending.iter().filter(|(_, p)| p.waits()) {
                 let owner = self.owner(p.owner);
@@ -257,6 +260,7 @@ impl LockClient {
         // A re-assertion ends all loans.
         self.habits
             .retain(|target, _| master_of(target.object) != master);
+
         let tables = self
             .held
             .iter()
@@ -265,6 +269,7 @@ impl LockClient {
             .flat_map(|(target, table)| table.held().iter().map(|h| (*target, h.clone())))
             .collect();
         self.answered.remove(&master);
+
         let pending: Vec<(u64, Pending)> = self
             .pending
             .iter()
@@ -285,12 +290,14 @@ impl LockClient {
                 pending,
                 last,
             };
+
             out.push(LockOutput::Send(master, message));
             if last {
                 break;
             }
             locks = rest;
         }
+
         for (ticket, p) in pending {
             out.push(self.request(master, ticket, &p, p.request));
             if p.cancelling {
@@ -354,6 +361,7 @@ impl LockClient {
     ) -> u64 {
         self.next_ticket += 1;
         let ticket = self.next_ticket;
+
         // Most files that are closed were never locked. Closing them costs no message.
         let pending_here = self
             .pending
@@ -368,6 +376,7 @@ impl LockClient {
             out.push(LockOutput::Answered(ticket, LockAnswer::Done));
             return ticket;
         }
+
         let p = Pending::new(target, owner, range, request);
         if self.members.is_empty() {
             self.pending.insert(ticket, p);
@@ -387,12 +396,14 @@ impl LockClient {
         let Some(p) = self.pending.get_mut(&ticket) else {
             return;
         };
+
         if self.members.is_empty() {
             let answer = p.cancelled();
             self.pending.remove(&ticket);
             out.push(LockOutput::Answered(ticket, answer));
             return;
         }
+
         p.cancelling = true;
         let p = p.clone();
         out.push(self.request(master_of(p.target.object), ticket, &p, LockRequest::Cancel));
@@ -508,6 +519,7 @@ impl LockClient {
                     // was lost with a session.
                     self.give_up_pending(p.target, &mut table);
                 }
+
                 table.lock(lock);
                 self.held.insert(p.target, table);
             }
@@ -521,6 +533,7 @@ impl LockClient {
             }
             _ => {}
         }
+
         let answer = if answer == LockAnswer::Cancelled {
             p.cancelled()
         } else {

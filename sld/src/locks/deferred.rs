@@ -55,6 +55,7 @@ impl Deferred {
                 break;
             }
         }
+
         let before = waiting.len();
         if before > self.max {
             let mut free_space = self.max;
@@ -70,6 +71,7 @@ impl Deferred {
                 keeps
             });
         }
+
         let dropped = waiting.len() < before;
         self.messages = waiting;
         let epoch = master.epoch();

@@ -200,6 +200,7 @@ impl LockMaster {
                 },
             ));
         }
+
         match self.loans.get_mut(&target) {
             None if range.start <= range.end => {
                 self.request(target, owner, ticket, range, request, out)
@@ -265,6 +266,7 @@ impl LockMaster {
         let Some(state) = self.targets.get(&target) else {
             return;
         };
+
         let Some(waiter) = state
             .waiters
             .iter()
@@ -272,6 +274,7 @@ impl LockMaster {
         else {
             return;
         };
+
         let owners: BTreeSet<LockOwner> = state
             .table
             .conflicts(&waiter.owner, waiter.range, waiter.kind)
@@ -282,6 +285,7 @@ impl LockMaster {
             out.push((owner.node, LockMessage::Circle { epoch, ticket }));
             return;
         }
+
         let mut nodes: VecMap<NodeId, Vec<u64>> = VecMap::new();
         for owner in owners {
             nodes.entry(owner.node).or_default().push(owner.id);
@@ -365,6 +369,7 @@ impl LockMaster {
         {
             return;
         }
+
         let table = &mut self.targets.entry(target).or_default().table;
         if table.conflict(&owner, range, kind).is_none() {
             table.lock(lock);
@@ -400,6 +405,7 @@ impl LockMaster {
                 },
             ));
         };
+
         match request {
             LockRequest::Query { kind } => {
                 answer(match state.table.conflict(&owner, range, kind) {
@@ -458,6 +464,7 @@ impl LockMaster {
                             pid,
                             wait,
                         });
+
                         self.waiting += 1;
                         if wait == Wait::UnlessDeadlock {
                             // A cycle closes when its last owner begins to wait.
@@ -473,6 +480,7 @@ impl LockMaster {
                 }
             }
         }
+
         if self
             .targets
             .get(&target)
@@ -488,6 +496,7 @@ impl LockMaster {
         let Some(Locked { table, waiters }) = self.targets.get_mut(&target) else {
             return;
         };
+
         // This is repeated, because a granted lock may replace a stronger lock of its owner, and so
         // allow other grants.
         loop {
@@ -496,6 +505,7 @@ impl LockMaster {
                 if table.conflict(&w.owner, w.range, w.kind).is_some() {
                     return true;
                 }
+
                 table.lock(HeldLock {
                     owner: w.owner,
                     range: w.range,
@@ -517,6 +527,7 @@ impl LockMaster {
             if waiters.len() == before {
                 break;
             }
+
             self.waiting -= before - waiters.len();
         }
     }
@@ -533,6 +544,7 @@ impl LockMaster {
                     "{target:?} is locked by a dead node"
                 );
             }
+
             for w in &state.waiters {
                 assert!(
                     state.table.conflict(&w.owner, w.range, w.kind).is_some(),
@@ -541,6 +553,7 @@ impl LockMaster {
             }
             waiting += state.waiters.len();
         }
+
         assert_eq!(waiting, self.waiting);
     }
 }

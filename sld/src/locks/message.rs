@@ -298,6 +298,7 @@ mod tests {
             LockMessage::Again { epoch },
             LockMessage::Circle { epoch, ticket },
         ];
+
         let hex = |message: &LockMessage| -> String {
             postcard::to_stdvec(message)
                 .unwrap()
@@ -308,6 +309,7 @@ mod tests {
         const EXPECTED: &str = "00070800ac0201010203040500000602010b 0107080101020304050106 \
                                 0207020100ac020101020304050106010c01 030701020308090102030a010d \
                                 040701020308090102030a00ac020108 0507 060708";
+
         let encoded: Vec<String> = messages.iter().map(hex).collect();
         assert_eq!(
             (cluster::Channel::Lock.version(), encoded.join(" ").as_str()),

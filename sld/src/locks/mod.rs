@@ -98,6 +98,7 @@ mod tests {
             for client in w.clients.values_mut() {
                 client.set_may_borrow(true);
             }
+
             w.change(NODES.iter().map(|n| (*n, Incarnation(1))).collect());
             w
         }
@@ -146,6 +147,7 @@ mod tests {
             if self.adopted[&node].0 == self.epoch {
                 return;
             }
+
             self.adopted.insert(node, (self.epoch, self.up.clone()));
             let mut out = Vec::new();
             if let Some(life) = self.up.get(&node) {
@@ -153,6 +155,7 @@ mod tests {
                     .get_mut(&node)
                     .unwrap()
                     .begin_epoch(Epoch(self.epoch), self.up.clone());
+
                 let members = self.up.keys().copied().collect();
                 let place = self.up.clone();
                 let client = self.clients.get_mut(&node).unwrap();
@@ -166,6 +169,7 @@ mod tests {
             } else {
                 self.clients.get_mut(&node).unwrap().lose(&mut out);
             }
+
             self.perform(node, out);
             self.retry_deferred(node);
         }
@@ -183,6 +187,7 @@ mod tests {
                     .unwrap()
                     .bring(master, message, &mut sends),
             );
+
             let outputs = sends
                 .into_iter()
                 .map(|(n, m)| LockOutput::Send(n, m))
@@ -199,11 +204,13 @@ mod tests {
             let Some(mut m) = self.wire.get_mut(&(from, to)).and_then(VecDeque::pop_front) else {
                 return;
             };
+
             match &mut m {
                 LockMessage::Lent(_) => self.loans += 1,
                 LockMessage::Return(_, locks) if self.forgets_lent_locks => locks.clear(),
                 _ => {}
             }
+
             if m.is_for_client() {
                 if !self.is_in(to) {
                     return;
@@ -218,6 +225,7 @@ mod tests {
                 );
                 return self.perform(to, out);
             }
+
             self.bring(to, Some((from, m)));
         }
 
@@ -263,6 +271,7 @@ mod tests {
                     } else {
                         LockKind::Write
                     };
+
                     // Processes with one thread mostly take locks and wait, so that cycles arise.
                     let request = match if self.single {
                         [1, 1, 1, 3][self.below(4)]
@@ -287,6 +296,7 @@ mod tests {
                         2 => LockRequest::Query { kind },
                         _ => LockRequest::Unlock,
                     };
+
                     let owner = self.below(2) as u64;
                     if self.single
                         && self
@@ -296,6 +306,7 @@ mod tests {
                     {
                         return;
                     }
+
                     let place = self.adopted[&node].1.clone();
                     self.ask(
                         node,
@@ -337,6 +348,7 @@ mod tests {
                     self.change(up);
                 }
             }
+
             self.check();
         }
 
@@ -382,6 +394,7 @@ mod tests {
                     self.is_in(*node) || client.relied_on().is_empty(),
                     "a non-member holds locks"
                 );
+
                 for (target, table) in &client.relied_on() {
                     for lock in table.held() {
                         let table = all.entry(*target).or_default();
@@ -392,6 +405,7 @@ mod tests {
                     }
                 }
             }
+
             for node in self.up.keys() {
                 self.masters[node].check_invariants();
             }
@@ -415,6 +429,7 @@ mod tests {
             for node in NODES {
                 self.adopt(node);
             }
+
             for (node, ticket) in self.open.clone().into_keys() {
                 self.cancel(node, ticket);
             }
@@ -467,6 +482,7 @@ mod tests {
                             .map(|(_, b)| *b),
                     );
                 }
+
                 assert!(
                     !reached.contains(start),
                     "{start:?} waits for itself: {waits:?}"
@@ -502,6 +518,7 @@ mod tests {
                     );
                 }
             }
+
             for at in 0..5 + w.below(3) as u64 {
                 w.drain();
                 let lock = LockRequest::Lock {
@@ -518,15 +535,18 @@ mod tests {
                     &place,
                 );
             }
+
             for _ in 0..150 {
                 w.step();
             }
             for node in w.up.clone().into_keys() {
                 w.adopt(node);
             }
+
             w.drain();
             w.check_waiters();
         }
+
         w.loans
     }
 
@@ -559,9 +579,11 @@ mod tests {
                 w.drain();
                 w.check_circles();
             }
+
             w.settle();
             found += w.deadlocks;
         }
+
         assert!(found > 200, "the schedule creates too few cycles: {found}");
     }
 
@@ -576,6 +598,7 @@ mod tests {
             w.settle();
             granted += w.granted;
         }
+
         assert!(
             granted > 10_000,
             "the schedule grants too few locks: {granted}"
@@ -599,9 +622,11 @@ mod tests {
                     w.check_waiters();
                 }
             }
+
             w.settle();
             dropped += w.dropped;
         }
+
         assert!(dropped > 300, "there was nearly always room: {dropped}");
     }
 }

@@ -117,6 +117,7 @@ impl<O: Clone + Eq + Ord> LockTable<O> {
             self.conflict(&lock.owner, lock.range, lock.kind).is_none(),
             "a lock was granted over another owner's"
         );
+
         self.unlock(&lock.owner, lock.range);
         let mut merged = lock;
         let at = self
@@ -131,6 +132,7 @@ impl<O: Clone + Eq + Ord> LockTable<O> {
         let behind = self.held.get(at).filter(|h| joins(h)).map(|h| h.range.end);
         let first = before.unwrap_or(at);
         let end = at + usize::from(behind.is_some());
+
         merged.range.start =
             before.map_or(merged.range.start, |before| self.held[before].range.start);
         merged.range.end = behind.unwrap_or(merged.range.end);
@@ -148,6 +150,7 @@ impl<O: Clone + Eq + Ord> LockTable<O> {
         if count == 0 {
             return false;
         }
+
         let head = self.held[first].clone();
         let tail = self.held[first + count - 1].clone();
         let left = (head.range.start < range.start).then(|| HeldLock {
@@ -269,6 +272,7 @@ mod tests {
                             table.conflict(&owner, range, kind).is_some(),
                             model.conflicts(owner, range, kind)
                         );
+
                         if !model.conflicts(owner, range, kind) {
                             table.lock(HeldLock {
                                 owner,
@@ -280,6 +284,7 @@ mod tests {
                         }
                     }
                 }
+
                 table.check_invariants();
                 for o in 0..3 {
                     for byte in 0..16u64 {
@@ -320,6 +325,7 @@ mod tests {
             )
             .is_some()
         );
+
         t.unlock(
             &1,
             LockRange {
@@ -338,6 +344,7 @@ mod tests {
             )
             .is_none()
         );
+
         assert!(
             t.conflict(&2, LockRange { start: 9, end: 9 }, LockKind::Write)
                 .is_some()

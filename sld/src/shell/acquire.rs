@@ -70,6 +70,7 @@ impl PulsarDisk {
         if wants.len() > 1 {
             node.step(|t, now, step| t.with(now, step, |h, out| h.ask_together(wants, out)));
         }
+
         let mut tokens = Held {
             node: node.clone(),
             generation,
@@ -79,6 +80,7 @@ impl PulsarDisk {
             node.wait_token(object, mode, generation).await?;
             tokens.held.push((object, mode));
         }
+
         // The death of the last holder may have ended the wait.
         (node.serving() && !self.gives_way(wants)).then(|| {
             node.look(|t| self.begin_use(t, wants));

@@ -67,6 +67,7 @@ impl DiskShared {
             if self.node.is_stopped() {
                 return Err(DiskError::Shutdown);
             }
+
             let cache_space = self.cache_space.notified();
             tokio::pin!(cache_space);
             cache_space.as_mut().enable();
@@ -86,6 +87,7 @@ impl DiskShared {
                     None => state.wb.want_old(Instant(0), 0, max / 8),
                 }
             }
+
             self.kick.notify_one();
             waiting_for(Cause::Writes, cache_space).await;
         }
@@ -99,6 +101,7 @@ impl DiskShared {
         if self.node.is_stopped() {
             return Err(DiskError::Shutdown);
         }
+
         let mut wanted = SmallVec::<[ObjectId; 2]>::new();
         let (generation, incarnation, is_held, stamped) = self.node.look(|t| {
             let mut stamped = None;
@@ -110,6 +113,7 @@ impl DiskShared {
                 write.class = WriteClass::Metadata;
                 stamped = Some(write.object);
             }
+
             let mut objects = operation.writes.chunk_by(|a, b| a.object == b.object);
             let is_held = objects.all(|writes| {
                 t.holder
@@ -124,6 +128,7 @@ impl DiskShared {
                 t.holder
                     .writes_blocks(write.object, extent(write), write.content == Content::Free);
             }
+
             let objects = operation
                 .writes
                 .chunk_by(|a, b| a.object == b.object)
@@ -131,20 +136,24 @@ impl DiskShared {
             wanted.extend(objects.filter(|object| t.holder.is_wanted(*object)));
             (t.holder.generation(), t.incarnation(), is_held, stamped)
         });
+
         let now = self.node.cluster.now();
         let mut outcome = Outcome::default();
         let (freed, kick) = {
             let mut state = self.state.lock();
             let state = &mut *state;
             state.moved = now;
+
             // An operation without its tokens began before the node was cut off.
             if !is_held || state.generation != generation || state.parked.is_some() {
                 return Err(DiskError::Lost);
             }
+
             state.incarnation = incarnation;
             if !state.commit_barrier.passes(operation.revision) {
                 return Err(DiskError::Outdated(Box::new(operation)));
             }
+
             if let Some(block) = operation
                 .writes
                 .iter()
@@ -152,6 +161,7 @@ impl DiskShared {
             {
                 return Err(DiskError::Corrupt(block));
             }
+
             let overwrites = operation
                 .writes
                 .iter()
@@ -164,6 +174,7 @@ impl DiskShared {
             for write in operation.writes.iter() {
                 state.prepare(write);
             }
+
             let extents: SmallVec<[Extent; 4]> = operation.writes.iter().map(extent).collect();
             let mut changed: Vec<ObjectId> = operation
                 .writes
@@ -172,6 +183,7 @@ impl DiskShared {
                 .map(|w| w.object)
                 .collect();
             changed.dedup();
+
             let allocator = &state.allocator;
             let before = state.wb.dirty_bytes();
             let settled =
@@ -181,12 +193,14 @@ impl DiskShared {
             if let Some(upcalls) = self.upcalls.get() {
                 upcalls.committed(&changed, CommitMark(state.wb.last_id().0), call);
             }
+
             wanted.retain(|object| state.wb.depth_of(*object) >= TIME_SLICE_DEPTH_MAX);
             self.tell_unsaved(state, &changed, true);
             self.tell_unsaved(state, &settled.saved, false);
             for block in extents.iter().flat_map(|extent| extent.blocks()) {
                 state.allocator.wrote(block, &mut outcome);
             }
+
             // Each commit asks for a little, so that it holds the lock only briefly. That is more
             // than the commit adds, so it is enough.
             let max = self.node.options.dirty_bytes;
@@ -202,6 +216,7 @@ impl DiskShared {
                     (max / 8).max(unwanted.saturating_sub(portion)),
                 );
             }
+
             for wake in settled
                 .flushed
                 .iter()
@@ -209,6 +224,7 @@ impl DiskShared {
             {
                 let _ = wake.send(());
             }
+
             (
                 settled.freed,
                 is_due || (extents.iter().any(|extent| extent.len > 1) && state.wb.has_queued()),
@@ -217,12 +233,14 @@ impl DiskShared {
         if let Some(object) = stamped {
             self.node.look(|t| t.holder.stamp(object, generation));
         }
+
         for object in wanted {
             self.node.look(|t| t.holder.end_time_slice(object));
         }
         if kick {
             self.kick.notify_one();
         }
+
         self.outcome(outcome);
         self.came_back(&freed);
         calls::step();

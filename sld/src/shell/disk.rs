@@ -154,6 +154,7 @@ impl DiskShared {
             planned: Mutex::new(None),
             recaller: Recaller::default(),
         });
+
         disk.look_around(&node.cluster.view().borrow().config);
         node.spawn(disk.clone().drive());
         disk
@@ -165,6 +166,7 @@ impl DiskShared {
         if blocks.is_empty() {
             return;
         }
+
         let mut outcome = Outcome::default();
         let dropped = self.node.step(|t, now, step| {
             let mut dropped = Vec::new();
@@ -184,8 +186,10 @@ impl DiskShared {
                     dropped.push(object);
                 }
             }
+
             dropped
         });
+
         if let Some(upcalls) = self.upcalls.get() {
             for object in dropped {
                 // There is no need to wait. The object no longer exists, and its successor has

@@ -58,6 +58,7 @@ impl DiskShared {
                     );
                     state.vetting.push(s);
                 }
+
                 let ready = state.vetting.take_ready();
                 state.writing += ready.len();
                 (ready, Some(state.incarnation))
@@ -66,6 +67,7 @@ impl DiskShared {
                 let answer = self.node.mirrors.refused(mirror, claims);
                 groups.spawn(async move { (ticket, Step::Vetted(mirror, answer.await)) });
             }
+
             for s in submissions {
                 let write = (!s.group.writes.is_empty())
                     .then(|| self.node.mirrors.submit_as(writer, s.mirror, s.group));
@@ -76,6 +78,7 @@ impl DiskShared {
                     (s.ticket, Step::Written(write.await.map(Version::counter)))
                 });
             }
+
             tokio::select! {
                 biased;
                 _ = tick.tick() => {
@@ -140,6 +143,7 @@ impl DiskShared {
                 state.wb.refuse_all(ticket);
             }
         }
+
         if state.parked.is_none() {
             // The group's flushes end even if the disks have refused some blocks, so that no revoke
             // waits for ever.
@@ -169,8 +173,10 @@ impl DiskShared {
         self.tell_unsaved(&state, &settled.saved, false);
         state.untold += u32::from(!lost.is_empty());
         state.losses.add(std::mem::take(&mut settled.lost));
+
         let (freed, wakes) = state.settled(settled, &mut outcome);
         drop(state);
+
         // Freed blocks come first. Once a flush ends, tokens may go, and with them the knowledge
         // that the blocks were ours.
         self.came_back(&freed);
@@ -178,6 +184,7 @@ impl DiskShared {
         if !lost.is_empty() {
             self.tell_lost(&lost);
         }
+
         for wake in wakes {
             let _ = wake.send(());
         }
@@ -213,6 +220,7 @@ impl State {
         for block in settled.kept {
             self.allocator.stays(block);
         }
+
         for (block, object, tag, data) in settled
             .clean
             .into_iter()
@@ -220,6 +228,7 @@ impl State {
         {
             self.cache.insert_written(object, block, tag, &data);
         }
+
         (
             settled.freed,
             settled

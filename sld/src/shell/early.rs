@@ -93,6 +93,7 @@ impl Tenure {
             }
             (false, _) => {}
         }
+
         drop(state);
         self.disk.outcome(outcome);
     }
@@ -136,9 +137,11 @@ impl Drop for Sent {
         if *self.is_linked.get_mut() || self.extents.is_empty() {
             return;
         }
+
         let tenure = self.tenure.clone();
         let extents = std::mem::take(&mut self.extents);
         let reverts = self.since.1;
+
         // A mirror keeps the order, so each free also follows data that is still on its way.
         self.tenure.disk.node.spawn(async move {
             for blocks in extents {
@@ -197,6 +200,7 @@ impl PulsarDisk {
         {
             return None;
         }
+
         let Ok(Some(sent)) = tokio::time::timeout(
             BLOCKS_WAIT,
             self.allocate(near, (data.len() / BLOCK_SIZE) as u32),
@@ -206,6 +210,7 @@ impl PulsarDisk {
             shared.state.lock().early_from = shared.node.cluster.now() + REST;
             return None;
         };
+
         let mut rest = data;
         let mut done = 0;
         let mut writes = Vec::new();
@@ -217,11 +222,13 @@ impl PulsarDisk {
             ));
             done += blocks.len;
         }
+
         let began = shared.node.cluster.now();
         for write in writes {
             waiting_for(Cause::Writes, write).await.ok()?;
             calls::step();
         }
+
         shared.node.calls.done(began);
         Some(Box::new(sent))
     }
@@ -234,6 +241,7 @@ impl PulsarDisk {
         {
             return None;
         }
+
         let tenure = Arc::new(
             tokio::time::timeout(TOKEN_WAIT, self.tenure(Mode::Shared))
                 .await
@@ -250,6 +258,7 @@ impl PulsarDisk {
             since,
             is_linked: AtomicBool::new(false),
         };
+
         while count > 0 {
             let blocks = shared
                 .alloc(Goal::Blocks, Use::Data, Some(near), count.min(RUN_MAX))
@@ -263,6 +272,7 @@ impl PulsarDisk {
             near = blocks.end();
             count = count - blocks.len;
         }
+
         Some(sent)
     }
 }
@@ -276,11 +286,13 @@ impl DiskShared {
         if !tenure.lasts(&state) {
             return false;
         }
+
         state.cache.written(blocks);
         for block in blocks.blocks() {
             state.losses.renewed(block);
             state.allocator.sent_early(block, &mut outcome);
         }
+
         drop(state);
         self.outcome(outcome);
         true

@@ -73,6 +73,7 @@ impl State {
             .take(most)
             .map(|(object, block)| (block, object))
             .collect();
+
         // A hard disk reads sorted blocks without a seek for each.
         missing.sort_unstable();
         missing.dedup();
@@ -91,6 +92,7 @@ impl State {
                 },
             )
         });
+
         runs.map(|(object, blocks)| Fetch {
             object,
             blocks,
@@ -130,6 +132,7 @@ impl DiskShared {
             )
             .await
             .into_iter();
+
         self.node.calls.done(began);
         for Fetch { object, blocks, id } in request {
             let results: Results = blocks
@@ -159,6 +162,7 @@ impl DiskShared {
             Err(error) if blocks.len() == 1 => return vec![Err(disk_error(error))],
             _ => {}
         }
+
         // A bad block must not fail the others.
         let mut reads = Vec::with_capacity(blocks.len());
         for block in blocks {
@@ -179,6 +183,7 @@ impl DiskShared {
         if let Some(block) = blocks.iter().find(|block| !can_exist(**block)) {
             return Err(DiskError::NoSuchBlock(*block));
         }
+
         let mut found: Vec<Option<Block>> = vec![None; blocks.len()];
         loop {
             self.node.wait_serving().await?;
@@ -190,6 +195,7 @@ impl DiskShared {
             {
                 return Err(DiskError::Lost);
             }
+
             // Each wait has the blocks of its fetch, and the places in `found` that it fills.
             let mut waits: Vec<(Extent, Vec<usize>, oneshot::Receiver<Results>)> = Vec::new();
             let mut again = false;
@@ -202,6 +208,7 @@ impl DiskShared {
                 {
                     *found = state.local(object, *block);
                 }
+
                 let missing = || (0..blocks.len()).filter(|i| found[*i].is_none());
                 let fetches =
                     state.begin_fetches(missing().map(|i| (object, blocks[i])), usize::MAX);
@@ -220,8 +227,10 @@ impl DiskShared {
                         }
                     }
                 }
+
                 fetches
             };
+
             self.start_fetches(fetches);
             for (fetch, places, rx) in waits {
                 // The cache drops a fetch if its blocks are written, or all tokens are lost.
@@ -229,6 +238,7 @@ impl DiskShared {
                     again = true;
                     continue;
                 };
+
                 calls::step();
                 self.state.lock().cache.delivered(fetch.start, places.len());
                 for i in places {
@@ -239,6 +249,7 @@ impl DiskShared {
                     );
                 }
             }
+
             if self.node.is_stopped() {
                 return Err(DiskError::Shutdown);
             }
@@ -252,6 +263,7 @@ impl DiskShared {
         if !self.node.serving() {
             return;
         }
+
         // The caller may not use the tokens. Their lock ensures that none leaves before the cache
         // knows of the fetches.
         let fetches = self.node.look(|t| {

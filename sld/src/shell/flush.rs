@@ -48,11 +48,13 @@ impl DiskShared {
         if self.node.is_stopped() {
             return Err(DiskError::Shutdown);
         }
+
         let mut lost = false;
         let done = self.when_told(|state| {
             for t in targets {
                 lost |= state.losses.report(t);
             }
+
             let is_small = |t: &FlushTarget| match t {
                 FlushTarget::Object(o) | FlushTarget::Essentials(o) => {
                     (1..=SMALL_BYTES).contains(&state.wb.bytes_of(*o))
@@ -64,6 +66,7 @@ impl DiskShared {
             }
             self.begin_flush(state, targets)
         });
+
         let done = done.await;
         let running = done.is_some().then(|| meters::cache::FLUSH.begin());
         if let Some(done) = done
@@ -82,6 +85,7 @@ impl DiskShared {
                 return Err(DiskError::Shutdown);
             }
         }
+
         if running.is_some() {
             // The disks may have refused some of the data.
             self.when_told(|state| {
@@ -91,6 +95,7 @@ impl DiskShared {
             })
             .await;
         }
+
         drop(running);
         if lost { Err(DiskError::Lost) } else { Ok(()) }
     }
@@ -100,6 +105,7 @@ impl DiskShared {
             if self.node.is_stopped() {
                 return Err(DiskError::Shutdown);
             }
+
             let done = self
                 .when_told(|state| self.begin_flush(state, targets))
                 .await;
@@ -111,6 +117,7 @@ impl DiskShared {
                 break;
             }
         }
+
         let mut state = self.state.lock();
         // Blocks that were freed count as free from now on.
         state.usage_until = cluster::Instant(0);

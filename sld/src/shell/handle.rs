@@ -69,6 +69,7 @@ impl PulsarDisk {
         let alone = now
             .since(cluster.lease_until())
             .max(absent.unwrap_or_default());
+
         if waits {
             alone.max(now.since(state.moved))
         } else {
@@ -103,6 +104,7 @@ impl Disk for PulsarDisk {
             if let Some(tokens) = self.try_tokens(&wants) {
                 return Ok(tokens);
             }
+
             let node = &self.shared.node;
             loop {
                 let generation = node.wait_returned().await?;
@@ -189,8 +191,10 @@ impl Disk for PulsarDisk {
             if adopted {
                 t.with(now, step, |h, out| h.adopt(object, out));
             }
+
             (t.holder.generation(), adopted)
         });
+
         self.shared.outcome(outcome);
         let held = if adopted {
             Wants::from_slice(&[(object, Mode::Exclusive)])
@@ -484,6 +488,7 @@ impl Disk for PulsarDisk {
                     .await
                     .ok()?;
             }
+
             Some(!config().snapshots_of(fs).tenancies.of(project).is_empty())
         })
     }

@@ -89,6 +89,7 @@ impl DiskShared {
         if flush.is_none() && wait.is_zero() {
             return true;
         }
+
         let disk = self.clone();
         let until = tokio::time::Instant::now() + wait;
         let revoking = Box::pin(async move {
@@ -103,10 +104,12 @@ impl DiskShared {
                     return disk.revoke(vec![token]);
                 }
             }
+
             if !wait.is_zero() {
                 tokio::time::sleep_until(until).await;
             }
             disk.state.lock().handovers.flushed.push(token);
+
             // A new task runs after those that the same group has woken.
             let node = disk.node.clone();
             node.spawn(async move {
@@ -114,6 +117,7 @@ impl DiskShared {
                 disk.give_up(&tokens);
             });
         });
+
         self.node
             .spawn(self.node.calls.watch("revoke", Some(self.fs), revoking));
         false
@@ -129,11 +133,13 @@ impl DiskShared {
         if state.parked.is_some() {
             return None;
         }
+
         let flush = self.begin_flush(state, &[FlushTarget::Object(object)])?;
         let last = state.handovers.times.peek_mru();
         if last.is_some_and(|(other, at)| *other != object && now.since(*at) < NEIGHBOURLY) {
             state.wb.want_old(now, SMALL_BYTES, usize::MAX);
         }
+
         if state.handovers.times.put(object, now).is_some() {
             state.syncs_until = now + SYNC_PAUSE;
         }
@@ -148,6 +154,7 @@ impl DiskShared {
         if tokens.iter().all(|token| is_region(&token)) {
             return;
         }
+
         self.node.step(|t, now, step| {
             t.with(now, step, |h, out| {
                 for &Revoked {
@@ -185,6 +192,7 @@ impl DiskShared {
         let ObjectId::Region(mirror, n) = object else {
             return;
         };
+
         let id = (MirrorId(mirror), n);
         let reserved = self.node.step(|t, now, step| {
             let reserved = {
@@ -200,6 +208,7 @@ impl DiskShared {
             });
             reserved
         });
+
         // Blocks that have become durable between the two steps are no longer reserved.
         let state = self.state.lock();
         let blocks = reserved.into_iter().map(|i| BlockNo::new(id.0, i));
@@ -236,12 +245,14 @@ impl DiskShared {
             cache.drop_asleep(object);
             return Vec::new();
         };
+
         let Outdated { structures, pages } = cache.wake(object, since, &changes.extents);
         // A freed block can change without the object's token, so only a pointer may bring it into
         // the cache.
         if changes.has_frees {
             return Vec::new();
         }
+
         // A node that rarely reads the file must not wait for the pages of a busy writer.
         let earned = handovers
             .operations
@@ -277,6 +288,7 @@ impl State {
         let ObjectId::Inode(own) = object else {
             return Vec::new();
         };
+
         let own = BlockNo::unpack(own);
         let others = self
             .cache

@@ -112,6 +112,7 @@ impl DiskShared {
         {
             return Ok(lease);
         }
+
         let (spaces, late) = self.open_spaces(search).await?;
         let lease = self
             .lease_among(&spaces, use_, near, asking, search)
@@ -148,6 +149,7 @@ impl DiskShared {
                 )
             })
         };
+
         candidates.retain(|id| search.has_hope(*id, offers[id]));
         // The node acts as if those that have just been declared dead still had their regions.
         self.node.courtesy(|courtesy| match steals {
@@ -160,6 +162,7 @@ impl DiskShared {
             false => candidates
                 .retain(|id| leased.contains(id) || !courtesy.may_be_taken(me, object(*id))),
         });
+
         let most = if steals { usize::MAX } else { ASK_MAX };
         let mut found = if candidates.len() <= most {
             Found::Nothing
@@ -180,6 +183,7 @@ impl DiskShared {
                 if state.parked.is_some() {
                     return Err(self.node.broken());
                 }
+
                 // An earlier caller has asked another node for this region, and no longer waits for
                 // it.
                 if state.leases.contains_key(&id)
@@ -187,6 +191,7 @@ impl DiskShared {
                 {
                     continue;
                 }
+
                 state.leases.insert(
                     id,
                     Applicant {
@@ -198,6 +203,7 @@ impl DiskShared {
                     .allocator
                     .for_goal(search.goal(), |own| own.free_in(id))
             };
+
             self.node
                 .step(|t, now, step| t.with(now, step, |h, out| h.lease(object(id), steals, out)));
             match tokio::time::timeout(PATIENCE, answered).await {
@@ -221,6 +227,7 @@ impl DiskShared {
                 }
             }
         }
+
         let state = self.state.lock();
         let loading = offers
             .keys()
@@ -240,6 +247,7 @@ impl DiskShared {
         let ObjectId::Region(mirror, n) = region else {
             return;
         };
+
         let id = (MirrorId(mirror), n);
         let (answer, answered) = oneshot::channel();
         {
@@ -257,9 +265,11 @@ impl DiskShared {
                 },
             );
         }
+
         self.node
             .step(|t, now, step| t.with(now, step, |h, out| h.lease(region, true, out)));
         let _ = answered.await;
+
         // A load from before the departure can give that answer.
         while self.node.look(|t| t.holder.held(region).is_none()) {
             tokio::time::sleep(super::node::LEASE_POLL).await;
@@ -271,6 +281,7 @@ impl DiskShared {
         let ObjectId::Region(mirror, n) = region else {
             return 0;
         };
+
         let id = (MirrorId(mirror), n);
         let mut state = self.state.lock();
         if let Some(is_done) = state
@@ -280,6 +291,7 @@ impl DiskShared {
         {
             state.grace = Some((region, is_done));
         }
+
         let use_ = state.lease_for;
         state.allocator.leased(id, use_, busy)
     }
@@ -298,6 +310,7 @@ impl DiskShared {
         if is_done.try_recv() != Err(oneshot::error::TryRecvError::Empty) {
             return false;
         }
+
         let disk = self.clone();
         self.node.spawn(async move {
             let _ = is_done.await;
@@ -324,6 +337,7 @@ impl DiskShared {
         let ObjectId::Region(mirror, n) = region else {
             return;
         };
+
         let id = (MirrorId(mirror), n);
         let disk = self.clone();
         self.node.spawn(async move {

@@ -214,6 +214,7 @@ impl Locks {
             losing: Mutex::default(),
             cluster,
         });
+
         node.transport
             .register(Channel::Lock, Arc::new(Inbox(Arc::downgrade(&node))));
         let task = tokio::spawn(follow(node.clone()));
@@ -339,6 +340,7 @@ impl Locks {
             kind,
             pid,
         };
+
         let claims = client.save_locks().into_iter().map(claim).collect();
         Some(ParkedLocks {
             epoch,
@@ -435,6 +437,7 @@ impl Locks {
             };
             claims.extend(state.client.locks_of(target, owner).map(claim));
         }
+
         claims
     }
 
@@ -456,11 +459,13 @@ impl Locks {
             if claims.is_empty() {
                 return lost;
             }
+
             for claim in &claims {
                 if !self.take(LockClient::ask, *claim).await {
                     lost.insert(claim.target.object);
                 }
             }
+
             // The question follows the locks, so that no grant can fall between the two.
             lost.extend(broken(
                 claims.iter().map(|claim| (claim.target, claim.kind)),
@@ -518,6 +523,7 @@ impl Locks {
                 });
             }
         }
+
         for (target, table) in state.client.relied_on() {
             for &HeldLock {
                 owner,
@@ -537,6 +543,7 @@ impl Locks {
                 });
             }
         }
+
         all
     }
 
@@ -567,6 +574,7 @@ impl Locks {
                 &|o| master_of(membership, o),
                 out,
             );
+
             waiters.insert(
                 ticket,
                 Waiter {
@@ -580,6 +588,7 @@ impl Locks {
             );
             ticket
         });
+
         let mut asking = Asking {
             node: &self.node,
             route,
@@ -590,6 +599,7 @@ impl Locks {
             request,
             answered: false,
         };
+
         let mut rx = rx;
         let answer = tokio::select! {
             biased;
@@ -641,10 +651,12 @@ impl Drop for Asking<'_> {
             } = s;
             waiters.remove(&self.ticket);
             held_since.remove(&(self.target, self.owner));
+
             let place = |o| master_of(membership, o);
             if client.is_pending(self.ticket) {
                 client.cancel(self.ticket, &place, out);
             }
+
             // The lock may have been granted, or may be granted before the cancellation arrives. No
             // process would know of that lock.
             if matches!(self.request, LockRequest::Lock { .. }) {
@@ -685,6 +697,7 @@ impl Node {
                             {
                                 state.grants.note((w.target, kind));
                             }
+
                             if state.client.holds(w.target, w.owner).is_some() {
                                 state
                                     .held_since
@@ -693,6 +706,7 @@ impl Node {
                             } else {
                                 state.held_since.remove(&(w.target, w.owner));
                             }
+
                             let _ = w.answer.send(answer);
                         }
                     }
@@ -705,8 +719,10 @@ impl Node {
                     }
                 }
             }
+
             r
         };
+
         if !lost.is_empty() {
             tracing::warn!(
                 objects = lost.len(),
@@ -761,6 +777,7 @@ impl Node {
             if !view.member || view.recovered < Layer::Sld || s.epoch == view.epoch() {
                 return;
             }
+
             let membership = Membership::of(&view.config);
             let members: VecMap<_, _> = view
                 .config
@@ -772,6 +789,7 @@ impl Node {
             let Some(life) = members.get(&view.me).copied() else {
                 return;
             };
+
             if let Some(saved_locks) = s
                 .inherited
                 .take()
@@ -786,6 +804,7 @@ impl Node {
                 s.client.inherit(life, saved_locks.locks);
                 s.has_inherited = true;
             }
+
             s.epoch = view.epoch();
             s.grants.begin_epoch(view.epoch());
             s.master.begin_epoch(view.epoch(), members.clone());

@@ -84,10 +84,12 @@ impl Losses {
         if excess == 0 {
             return;
         }
+
         let mut ages: Vec<u64> = self.objects.values().copied().collect();
         ages.sort_unstable();
         let limit = ages.get(excess).copied().unwrap_or(u64::MAX);
         self.objects.retain(|_, age| *age >= limit);
+
         let left: BTreeSet<ObjectId> = self.objects.keys().copied().collect();
         self.blocks.retain(|_, of| left.contains(of));
         tracing::error!(
@@ -155,6 +157,7 @@ mod tests {
                 "a check does not consume the loss"
             );
         }
+
         assert!(l.report(&FlushTarget::Object(o(1))));
         assert!(!l.has(&FlushTarget::Object(o(1))) && !l.report(&FlushTarget::Object(o(1))));
         assert!(
@@ -163,6 +166,7 @@ mod tests {
         );
         assert!(l.report(&FlushTarget::Block(b(3))));
         assert!(!l.report(&FlushTarget::Block(b(3))));
+
         l.renewed(b(4));
         assert!(!l.report(&FlushTarget::Object(o(4))) && !l.report(&FlushTarget::Block(b(4))));
         assert!(l.report(&FlushTarget::All) && !l.report(&FlushTarget::All));
@@ -182,6 +186,7 @@ mod tests {
             ],
             [true, false, false]
         );
+
         l.add([(b(3), o(3))]);
         assert_eq!(
             [

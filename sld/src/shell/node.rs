@@ -117,6 +117,7 @@ impl TokenState {
         {
             self.absence.get_or_insert(Absence { config, since: now });
         }
+
         if view.member || self.config.is_some() {
             self.config = Some(view.config.clone());
         }
@@ -177,6 +178,7 @@ impl Node {
             let mut step = Step::default();
             let r = f(&mut state, now, &mut step);
             self.settle(&mut state, now, &mut step, &mut actions, &mut parked);
+
             // Envelopes are sent under the lock, because their order matters. Sending never blocks.
             for (to, mut envelope) in step.envelopes {
                 envelope.clock = self.mirrors.clock();
@@ -187,12 +189,14 @@ impl Node {
             }
             (r, step.finished, state.has_return)
         };
+
         for (disk, generation) in parked {
             disk.tell_reset();
             if !has_return {
                 disk.unpark(generation, &Kept::default());
             }
         }
+
         for (disk, action) in actions {
             match action {
                 Action::Revoke(tokens) => disk.revoke(tokens),
@@ -201,6 +205,7 @@ impl Node {
                 Action::Denied { region } => disk.leased(region, super::lease::Leased::No),
             }
         }
+
         if let Some(epoch) = finished {
             self.cluster.finish(epoch, Layer::Sld);
         }
@@ -249,6 +254,7 @@ impl Node {
                     | Event::Asking { object } => *object,
                     Event::Leased { region, .. } | Event::Denied { region } => *region,
                 };
+
                 let disk = self.disk_of(object);
                 match (event, disk) {
                     (
@@ -319,6 +325,7 @@ impl Node {
                     _ => {}
                 }
             }
+
             if !answers.is_empty() {
                 state.tokens.with(now, step, |h, out| {
                     for (object, asked) in answers {
@@ -400,6 +407,7 @@ impl Node {
             admitted: oneshot::Receiver<()>,
             over: bool,
         }
+
         impl Drop for Waiting<'_> {
             fn drop(&mut self) {
                 if self.over {
@@ -417,6 +425,7 @@ impl Node {
                 });
             }
         }
+
         let _running = meters::WAIT.begin();
         let (tx, admitted) = oneshot::channel();
         let waiter = self.step_state(|s, now, step| {
@@ -436,6 +445,7 @@ impl Node {
             admitted,
             over: false,
         };
+
         let admitted = waiting_for(Cause::Token(object), &mut waiting.admitted)
             .await
             .is_ok();
@@ -485,6 +495,7 @@ impl Node {
             if self.is_stopped() {
                 return Err(DiskError::Shutdown);
             }
+
             let serving = || {
                 self.look_state(|s| {
                     (s.tokens.serving() && is_due(s)).then(|| s.tokens.holder.generation())
@@ -605,6 +616,7 @@ impl Sld {
             tasks: Mutex::new(Some(JoinSet::new())),
             stopped: watch::Sender::new(false),
         });
+
         node.look(|t| t.holder.enable_time_slices(node.options.time_slices));
         node.transport
             .register(Channel::Token, Arc::new(Inbox(Arc::downgrade(&node))));
@@ -653,6 +665,7 @@ impl Sld {
             for disk in self.node.disks() {
                 result = result.and(disk.flush(&[crate::api::FlushTarget::All]).await);
             }
+
             let give_up = async {
                 loop {
                     let left = self.node.step(|t, now, step| {
@@ -669,6 +682,7 @@ impl Sld {
                     tokio::time::sleep(LEASE_POLL).await;
                 }
             };
+
             let _ = tokio::time::timeout(GOODBYE, give_up).await;
             self.node.stop();
             result

@@ -98,6 +98,7 @@ impl Notices {
             let Some(up) = others(&view.borrow_and_update()) else {
                 return;
             };
+
             let mut left: Vec<_> = up
                 .into_iter()
                 .map(|(to, life)| (to, life, node.told.begin(to)))
@@ -112,6 +113,7 @@ impl Notices {
                         },
                     );
                 }
+
                 let again = tokio::time::sleep(AGAIN);
                 tokio::pin!(again);
                 loop {
@@ -200,6 +202,7 @@ impl Receiver for Inbox {
                         return;
                     }
                 }
+
                 let runtime = node.runtime.clone();
                 runtime.spawn(async move {
                     let heeding = Heeding { node: &node, key };

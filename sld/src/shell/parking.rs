@@ -142,6 +142,7 @@ impl DiskShared {
         while self.state.lock().writing > 0 {
             tokio::time::sleep(LEASE_POLL).await;
         }
+
         let mut spans: BTreeMap<ObjectId, (BlockNo, BlockNo)> = BTreeMap::new();
         for blocks in self.state.lock().wb.in_doubt(&objects) {
             let span = spans
@@ -149,6 +150,7 @@ impl DiskShared {
                 .or_insert((blocks.start, blocks.end()));
             *span = (span.0.min(blocks.start), span.1.max(blocks.end()));
         }
+
         let mut counters = BTreeMap::new();
         for (start, end) in spans.into_values() {
             let tags = self
@@ -165,6 +167,7 @@ impl DiskShared {
             );
             step();
         }
+
         Ok(Kept {
             objects,
             incarnation: self.node.look(|t| t.incarnation()),
@@ -179,12 +182,14 @@ impl DiskShared {
         if state.generation != generation || state.parked.take().is_none() {
             return;
         }
+
         let missed = self.missed(&state);
         state.removed.clear();
         let dropped = state.wb.keep_only(&kept.objects, &missed);
         for blocks in dropped.blocks {
             state.allocator.abandon(blocks);
         }
+
         let broken = Vec::from_iter(
             dropped
                 .broken
@@ -192,12 +197,14 @@ impl DiskShared {
                 .filter_map(|flush| state.flushes.remove(flush)),
         );
         state.broken.extend(broken);
+
         let (mut settled, again) = state.wb.resume(&|block| kept.counter_of(block));
         state.again = again;
         state.incarnation = kept.incarnation;
         if !dropped.lost.is_empty() {
             tracing::error!(fs = %self.fs, blocks = dropped.lost.len(), "this node was cut off, and has lost unwritten data");
         }
+
         settled.saved.extend(dropped.unsaved);
         settled.lost.extend(dropped.lost);
         settled.flushed.extend(dropped.flushed);

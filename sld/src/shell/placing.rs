@@ -87,6 +87,7 @@ impl DiskShared {
         if !pays || !self.node.serving() {
             return None;
         }
+
         let extent = self.used(state.allocator.alloc_beside(use_, inode, near, count));
         if extent.is_none() && state.allocator.is_missed_often() {
             drop(state);
@@ -99,6 +100,7 @@ impl DiskShared {
                 disk.wish(wanted).await;
             });
         }
+
         extent
     }
 
@@ -117,6 +119,7 @@ impl DiskShared {
         if extent.is_some() || is_hopeless {
             return extent;
         }
+
         let extent = self.wish(wanted).await;
         if extent.is_none() {
             self.state.lock().windows_from = self.node.cluster.now() + REST;
@@ -153,6 +156,7 @@ impl DiskShared {
         let (mut others, are_here) = self.homes(&config);
         let own = others.get(&mirror).cloned();
         others.retain(|_, peers| !peers.is_empty() && Some(&*peers) != own.as_ref());
+
         let would_help = || {
             let Some(Command::Pool(PoolCommand::Steps(_, steps))) =
                 cluster::planner::growth(&config, self.fs)
@@ -170,6 +174,7 @@ impl DiskShared {
         if others.is_empty() && !would_help() {
             return Ok(Found::Nothing.into());
         }
+
         // The newest mirrors usually have space. Then the cost does not depend on the number of
         // mirrors.
         for home in others.keys().rev().take(NEWEST_MAX) {
@@ -183,6 +188,7 @@ impl DiskShared {
                 return Ok(lease);
             }
         }
+
         let (mut spaces, late) = self.open_spaces(search).await?;
         let scraps = Found::Scraps(spaces.iter().map(|(_, space)| space.free).sum());
         spaces.retain(|(mirror, _)| others.contains_key(mirror));
@@ -229,13 +235,16 @@ impl DiskShared {
                 )
                 .await;
         }
+
         let (mut spaces, late) = self.open_spaces(search).await?;
         if let Some(late) = late {
             return Ok(late.into());
         }
+
         for (_, space) in spaces.iter_mut() {
             space.offers.retain(|(_, free)| *free > REGION_BLOCKS / 2);
         }
+
         let lease = self
             .lease_among(&spaces, Use::Scattered, None, Asking::Ahead, search)
             .await?;

@@ -49,6 +49,7 @@ impl DiskShared {
         if !self.recaller.recalls.lock().begin() {
             return;
         }
+
         let disk = self.clone();
         self.node.spawn(async move {
             let was_late = match disk.recaller.send.get() {
@@ -75,6 +76,7 @@ impl DiskShared {
         let has_ended = waiting_for(Cause::Notice, pin!(timeout(PORTION, ended)))
             .await
             .is_ok();
+
         if self.node.is_stopped() {
             Err(DiskError::Shutdown)
         } else {

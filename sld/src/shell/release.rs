@@ -83,12 +83,14 @@ impl PulsarDisk {
             && view.config.can_shrink();
         let mut state = shared.state.lock();
         let is_first = !state.allocator.is_withholding();
+
         if !is_ready
             || promise.fs != shared.fs
             || !state.allocator.withhold(revision, &promise.mirrors)
         {
             return None;
         }
+
         let mut idle = &promise.mirrors - &state.wb.dirty_mirrors();
         idle.retain(|mirror| !state.allocator.is_changing(*mirror));
         drop(state);
@@ -127,6 +129,7 @@ impl PulsarDisk {
             let view = views.borrow().clone();
             let config = &view.config;
             let revision = view.config.revision();
+
             if !(view.member
                 && view.recovered == Layer::Fs
                 && config.can_shrink()
@@ -134,10 +137,12 @@ impl PulsarDisk {
             {
                 return Err(ReleaseError::NotReady);
             }
+
             let mirrors = config.releasable_of(shared.fs, &mirrors);
             if mirrors.is_empty() {
                 return Ok(mirrors);
             }
+
             let idle_everywhere = |mirrors: VecSet<MirrorId>| {
                 let answers = ask(Promise {
                     fs: shared.fs,
@@ -152,6 +157,7 @@ impl PulsarDisk {
                         .try_fold(mirrors, |idle, node| Some(&idle & answers.get(node)?))
                 }
             };
+
             let proof = async {
                 let idle = idle_everywhere(mirrors).await?;
                 let empty = shared.empty_on_all_copies(config, idle).await;
@@ -193,6 +199,7 @@ impl DiskShared {
             state
                 .last_free
                 .retain(|mirror, _| !config.is_released(*mirror));
+
             let denied: Vec<_> = state
                 .leases
                 .keys()
@@ -205,6 +212,7 @@ impl DiskShared {
             {
                 waiting.tell(super::lease::Leased::No);
             }
+
             state
                 .allocator
                 .enter(config.revision(), |mirror| !config.is_released(mirror))
@@ -237,6 +245,7 @@ impl DiskShared {
                 }
             }
         }
+
         untagged
     }
 
@@ -258,6 +267,7 @@ impl DiskShared {
                 empty.insert(*id);
             }
         }
+
         empty
     }
 

@@ -145,6 +145,7 @@ async fn follow(node: Arc<Node>, locks: Arc<Locks>, witnesses: Box<dyn Witnesses
             let life = view.config.life_of(view.me);
             let (generation, absence) =
                 node.look_state(|state| (state.tokens.holder.generation(), state.absence.clone()));
+
             // This also ends the node's services, before any call of theirs can continue.
             let parked_locks = locks.parked();
             let node = &node;
@@ -159,6 +160,7 @@ async fn follow(node: Arc<Node>, locks: Arc<Locks>, witnesses: Box<dyn Witnesses
                 parked_locks,
                 idle: Mutex::default(),
             };
+
             // The lock service may have missed this view, and wait for the recovery of a later one.
             let is_due = returning
                 .parked_locks
@@ -178,11 +180,13 @@ async fn follow(node: Arc<Node>, locks: Arc<Locks>, witnesses: Box<dyn Witnesses
                     proof.why.extend(proved.err().map(|why| (why, None)));
                     returning.conclude(proof);
                 }
+
                 if views.borrow().config.life_of(view.me) != life {
                     continue;
                 }
             }
         }
+
         if views.changed().await.is_err() {
             return;
         }
@@ -237,6 +241,7 @@ impl Returning<'_> {
         let Some(Absence { config: before, .. }) = &self.absence else {
             return Ok(());
         };
+
         let mut candidates = self.candidates(before, &broken_locks, proof).await?;
         // The first answer proves nothing. It spares the wait for tokens that other nodes are busy
         // with.
@@ -247,6 +252,7 @@ impl Returning<'_> {
         if !self.has(Planted::AsksFirst) {
             self.forfeit_used(before, &mut candidates, proof).await?;
         }
+
         for (disk, sets) in candidates {
             let objects = sets.into_iter().flat_map(|set| set.objects).collect();
             let kept = disk
@@ -255,6 +261,7 @@ impl Returning<'_> {
                 .map_err(|_| Forfeit::Stalled)?;
             proof.changes.insert(disk.fs, kept);
         }
+
         Ok(())
     }
 
@@ -268,6 +275,7 @@ impl Returning<'_> {
         else {
             return Ok(BTreeSet::new());
         };
+
         let mut lost = BTreeSet::new();
         for claim in &parked.claims {
             if !self.locks.retake(*claim).await {
@@ -275,6 +283,7 @@ impl Returning<'_> {
             }
             self.step();
         }
+
         let granted = self.witnesses.grants_after(parked.epoch).await;
         self.check_witnesses()?;
         self.step();
@@ -283,6 +292,7 @@ impl Returning<'_> {
         } else {
             Forfeit::NoProof
         };
+
         lost.extend(broken(parked.departed.iter().copied(), granted));
         proof.why.extend((!lost.is_empty()).then_some((why, None)));
         proof.locks = parked
@@ -311,6 +321,7 @@ impl Returning<'_> {
             let (of_services, sets): (Vec<_>, Vec<_>) =
                 sets.into_iter().partition(|set| set.is_of_service);
             proof.forfeit(Forfeit::Service, &of_services);
+
             let me = self.node.cluster.local();
             let tenancies = &config.snapshots_of(disk.fs).tenancies;
             let is_evicted = |project: &u32| {
@@ -319,6 +330,7 @@ impl Returning<'_> {
             let (evicted, mut sets): (Vec<_>, Vec<_>) = sets
                 .into_iter()
                 .partition(|set| set.tenancies.iter().flatten().any(is_evicted));
+
             proof.forfeit(Forfeit::Tenancy, &evicted);
             let reverts = config
                 .safeguards
@@ -352,6 +364,7 @@ impl Returning<'_> {
                 candidates.extend((!sets.is_empty()).then_some((disk, sets)));
             }
         }
+
         Ok(candidates)
     }
 
@@ -360,6 +373,7 @@ impl Returning<'_> {
         while !candidates.is_empty() && self.node.look(|t| t.holder.zombies()) {
             tokio::time::sleep(LEASE_POLL).await;
         }
+
         let objects: BTreeSet<ObjectId> = candidates
             .iter()
             .flat_map(|(_, sets)| sets)
@@ -381,6 +395,7 @@ impl Returning<'_> {
                 self.step();
             }
         }
+
         for (disk, sets) in candidates {
             for region in sets
                 .iter()
@@ -391,6 +406,7 @@ impl Returning<'_> {
                 self.step();
             }
         }
+
         Some(())
     }
 
@@ -417,6 +433,7 @@ impl Returning<'_> {
                         && own.groups >= seen.groups
                 })
         };
+
         for some in Vec::from_iter(needs).chunks(QUESTION_MAX) {
             let question = UsedAfter {
                 node,
@@ -434,8 +451,10 @@ impl Returning<'_> {
                 }
                 used.extend(answer.objects);
             }
+
             self.step();
         }
+
         self.check_witnesses()?;
         tracing::debug!(?used, "other nodes have used these during the absence");
         candidates.retain_mut(|(_, sets)| {
@@ -471,6 +490,7 @@ impl Returning<'_> {
             report.kept += kept.len();
             losers.extend(dropped);
         }
+
         // A database must not read old pages back under its lock.
         let is_lost = |object| !proof.locks.contains(&object) || losers.contains(&object);
         let claims = self.parked_locks.iter().flat_map(|parked| &parked.claims);
@@ -478,6 +498,7 @@ impl Returning<'_> {
         report.lost_locks = locked.iter().filter(|object| is_lost(**object)).count();
         report.kept_locks = locked.len() - report.lost_locks;
         report.dropped = losers.len();
+
         let is_felt = |object: &Option<ObjectId>| {
             object.map_or(report.dropped + report.lost_locks > 0, |o| {
                 losers.contains(&o)
@@ -493,6 +514,7 @@ impl Returning<'_> {
         for disk in disks.iter() {
             disk.unpark(self.generation, kept_by(disk));
         }
+
         let is_back = self.node.look_state(|state| {
             state
                 .absence
@@ -500,6 +522,7 @@ impl Returning<'_> {
             state.absence.is_none()
         });
         drop(proof.tokens);
+
         // Changes that are still parked depend on the locks at the first departure.
         for parked in self.parked_locks.iter().filter(|_| is_back) {
             self.locks.unpark(parked.incarnation);

@@ -44,6 +44,7 @@ impl DiskShared {
         if !self.node.serving() {
             return None;
         }
+
         let (extent, short) = {
             let mut state = self.state.lock();
             let extent = self.used(state.allocator.alloc(use_, near, count))?;
@@ -65,6 +66,7 @@ impl DiskShared {
                 disk.give_back_surplus();
             });
         }
+
         Some(extent)
     }
 
@@ -85,17 +87,20 @@ impl DiskShared {
                 }
                 return Ok(extent);
             }
+
             // Other nodes may take the new region from now on.
             last = last.found.into();
             // Everything that the operation holds was lost with the rest.
             if self.node.look(|t| t.holder.generation()) != generation {
                 return Err(self.node.broken());
             }
+
             let config = self.config();
             let now = self.situation(&config, goal);
             let next = search.next(last.found, now);
             let cause = search.cause();
             search_lock.take_if(|_| !next.has_lock());
+
             let step = async {
                 match next {
                     Next::AwaitCluster => drop(self.node.wait_serving().await?),
@@ -223,6 +228,7 @@ impl DiskShared {
                 .insert((config.clone(), planned))
                 .clone()
         });
+
         let is_cut_off = !self.node.serving();
         let may_recall = self.may_recall();
         let allocator = &mut self.state.lock().allocator;
@@ -273,12 +279,14 @@ impl DiskShared {
         let Some(growth) = cluster::planner::growth(config, self.fs) else {
             return Found::Nothing;
         };
+
         let answer = self.node.cluster.propose(growth).await;
         self.await_view(|_| true).await;
         let is_refused = matches!(
             answer,
             Ok(Applied::Refused(_)) | Err(ProposeError::Refused(_))
         );
+
         // Another change may have come first, perhaps the growth that another node has asked for.
         if is_refused && *self.config() == *config {
             Found::Nothing

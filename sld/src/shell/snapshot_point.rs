@@ -89,18 +89,21 @@ impl DiskShared {
         let snapshots = config.snapshots_of(self.fs);
         let mut state = self.state.lock();
         let commit_barrier = &mut state.commit_barrier;
+
         // A disk starts with the newest view, which the node's task may not have reached.
         if (attempt, snapshots.revision)
             < (commit_barrier.attempt, commit_barrier.snapshots.revision)
         {
             return;
         }
+
         self.node
             .mirrors
             .witness(snapshots.all.last().map_or(0, |newest| newest.counter));
         if snapshots.made != commit_barrier.snapshots.made {
             commit_barrier.young = Young::default();
         }
+
         if *snapshots != *commit_barrier.snapshots {
             commit_barrier.snapshots = Arc::new(snapshots.clone());
         }
@@ -109,6 +112,7 @@ impl DiskShared {
             commit_barrier.is_closed = false;
             commit_barrier.narrowing = Narrowing::default();
         }
+
         commit_barrier.life = config.life_of(self.node.cluster.local());
         state.allocator.set_floor(has_floor(snapshots));
         drop(state);
@@ -144,6 +148,7 @@ impl DiskShared {
                 _ => old.push(Extent { start, len: 1 }),
             }
         }
+
         old
     }
 
@@ -184,6 +189,7 @@ impl PulsarDisk {
                     .narrowing
                     .tighten(dirty, shared.node.cluster.now())
             };
+
             // Each flush at least halves the limit.
             loop {
                 let is_narrow = tighten();
@@ -206,6 +212,7 @@ impl PulsarDisk {
             shared
                 .until_commit_barrier(|commit_barrier| commit_barrier.attempt >= attempt)
                 .await;
+
             let was_closed = {
                 let commit_barrier = &mut shared.state.lock().commit_barrier;
                 (commit_barrier.attempt == attempt)
@@ -214,6 +221,7 @@ impl PulsarDisk {
             if !was_closed {
                 shared.node.spawn(shared.clone().end_attempt(attempt));
             }
+
             shared
                 .flush_all()
                 .await
@@ -245,12 +253,14 @@ mod tests {
         let now = Instant(1);
         let usual = 100 * DIRTY_BYTES;
         assert!(!narrowing.tighten(40 * DIRTY_BYTES, now));
+
         narrowing.add(10 * DIRTY_BYTES);
         assert!(!narrowing.tighten(31 * DIRTY_BYTES, now));
         assert_eq!(
             [now, now + NARROW].map(|now| narrowing.limit(usual, now)),
             [30 * DIRTY_BYTES, usual]
         );
+
         narrowing.add(usual);
         assert!(
             narrowing.limit(usual, now) == DIRTY_BYTES && narrowing.tighten(2 * DIRTY_BYTES, now)

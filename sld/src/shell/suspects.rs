@@ -26,6 +26,7 @@ impl DiskShared {
         if new.is_empty() {
             return;
         }
+
         state.revert_count += 1;
         state.cache.clear();
         let mut regions = state.allocator.regions();
@@ -33,6 +34,7 @@ impl DiskShared {
         for region in regions.iter() {
             drop(state.allocator.close(*region));
         }
+
         drop(state);
         self.upcalls.get().inspect(|upcalls| upcalls.reverted());
         for region in regions {

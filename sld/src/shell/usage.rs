@@ -33,11 +33,13 @@ impl DiskShared {
         {
             asked.retain(|(mirror, _)| is_within_reach(config, *mirror));
         }
+
         let mut asking = JoinSet::new();
         for &(mirror, blocks) in &asked {
             let space = self.node.mirrors.space(mirror);
             asking.spawn(async move { (mirror, u64::from(blocks), space.await) });
         }
+
         let mut spaces = Vec::new();
         let until = Instant::now() + PATIENCE;
         while !asking.is_empty() {
@@ -51,6 +53,7 @@ impl DiskShared {
             let Some(Ok((mirror, blocks, space))) = answer else {
                 continue;
             };
+
             let space = match space {
                 // Its blocks are in the pool now, where `config` does not count them.
                 Err(_) if self.is_released(mirror) => Space {
@@ -62,6 +65,7 @@ impl DiskShared {
             };
             spaces.push((mirror, space));
         }
+
         spaces.sort_by_key(|(mirror, _)| *mirror);
         Ok(spaces)
     }
@@ -86,6 +90,7 @@ impl DiskShared {
             .into_iter()
             .map(|(id, _)| id)
             .find(is_late);
+
         spaces.retain(|(mirror, _)| search.is_in_suspects() || !suspects.contains(mirror));
         let spaces = self.seen_by(search, |own| {
             spaces
@@ -113,6 +118,7 @@ impl DiskShared {
         if let Ok(Some(counts)) = timeout(PATIENCE / 4, self.node.mirrors.free_counts(all)).await {
             return Ok((counts, true));
         }
+
         let spaces = timeout(2 * PATIENCE, self.spaces(config))
             .await
             .unwrap_or_else(|_| Ok(Vec::new()))?;
@@ -134,6 +140,7 @@ impl DiskShared {
                 return Ok(state.usage);
             }
         }
+
         let config = self.config();
         let mirrors = self.mirrors_in(&config);
         let pooled = config.space_soon_for(self.fs);
@@ -141,6 +148,7 @@ impl DiskShared {
         let mut state = self.state.lock();
         let state = &mut *state;
         state.last_free.extend(spaces.iter().copied());
+
         let mut usage = Usage {
             blocks: pooled,
             free: pooled,
@@ -157,6 +165,7 @@ impl DiskShared {
             };
             *sum += state.last_free.get(&mirror).copied().unwrap_or_default();
         }
+
         usage.free = usage
             .free
             .saturating_sub(state.allocator.pending_count() as u64)

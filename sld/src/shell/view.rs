@@ -70,6 +70,7 @@ impl DiskShared {
                 )
             },
         ));
+
         let are_here = all.iter().any(|(_, (_, is_here))| *is_here);
         let homes = all
             .into_iter()
@@ -96,6 +97,7 @@ impl DiskShared {
         let suspects = config.suspects(self.fs);
         let (peers, _) = self.homes(config);
         let mut homes: Vec<MirrorId> = peers.keys().copied().collect();
+
         // Nodes begin with different mirrors.
         let first = self.node.cluster.local().0 as usize % homes.len().max(1);
         homes.rotate_left(first);

@@ -51,6 +51,7 @@ fn tokens(bytes: &[u8]) -> Option<()> {
     };
     let mut tokens = Tokens::new(view.me, 16);
     let mut step = Step::default();
+
     tokens.view(Instant(0), &view, &mut step);
     tokens.receive(Instant(0), PEER, envelope, &mut step);
     tokens.tick(Instant(u64::MAX), &mut step);
@@ -70,6 +71,7 @@ fn locks(bytes: &[u8]) -> Option<()> {
         }
         master.receive(PEER, message, &mut Vec::new());
     }
+
     master.check_invariants();
     Some(())
 }

@@ -40,6 +40,7 @@ impl Sent {
             class,
             after: Vec::new(),
         }];
+
         let _ = self.disk.commit(Operation {
             writes,
             revision: self.disk.snapshots().revision,
@@ -111,6 +112,7 @@ impl MemoryDisk {
             is_linked: false.into(),
             _token: token,
         };
+
         while !data.is_empty() {
             let blocks = self.try_alloc(Use::Data, Some(near), (data.len() / BLOCK_SIZE) as u32)?;
             sent.write(
@@ -121,6 +123,7 @@ impl MemoryDisk {
             sent.extents.push(blocks);
             done += blocks.len;
         }
+
         self.shared.state.lock().early.0 += 1;
         let delay = self.shared.state.lock().early.1;
         if !delay.is_zero() {

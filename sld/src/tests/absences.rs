@@ -81,10 +81,12 @@ impl Scene {
             ..Others::default()
         };
         let lost_locks = Arc::<Mutex<Vec<ObjectId>>>::default();
+
         world
             .n(1)
             .sld
             .keep_across_absences(locks[0].clone(), Box::new(others.clone()));
+
         let lost = lost_locks.clone();
         locks[0].on_lost(Box::new(move |objects| {
             lost.lock().extend(objects);
@@ -197,6 +199,7 @@ async fn only_the_used_file_loses_its_changes() {
     for file in [alone, looked_up, was_read, watched] {
         change(&disk, file, 7).await;
     }
+
     scene.depart().await;
     let flush = |file| {
         let disk = disk.clone();
@@ -216,6 +219,7 @@ async fn only_the_used_file_loses_its_changes() {
             && flushes.iter().all(|flush| !flush.is_finished())
     );
     assert_eq!(scene.come_back().await, report(2, 2, &[Forfeit::Used]));
+
     for (flush, result) in
         flushes
             .into_iter()
@@ -223,6 +227,7 @@ async fn only_the_used_file_loses_its_changes() {
     {
         assert_eq!(flush.await.unwrap(), result);
     }
+
     assert_eq!(
         *scene.world.n(1).told.lost.lock(),
         [was_read, watched].map(inode)
@@ -240,6 +245,7 @@ async fn dropped_clean_up_is_no_loss() {
     let [file] = scene.files().await;
     scene.world.n(1).told.unmissed.lock().push(inode(file));
     assert_eq!(scene.lock(1, file, 1, Wait::No).await, LockAnswer::Done);
+
     change(&disk, file, 7).await;
     scene.depart().await;
     let flush = tokio::spawn(async move { disk.flush(&[FlushTarget::Object(inode(file))]).await });
@@ -270,6 +276,7 @@ async fn tied_files_go_together_in_both_directions() {
         scene
             .commit(one(write(inode(first), first, 7, vec![])))
             .await;
+
         let writes = vec![
             write(inode(second), second, 7, vec![After::Block(first)]),
             write(inode(third), third, 7, vec![]),
@@ -295,6 +302,7 @@ async fn survivors_avoid_absent_regions_for_a_minute() {
         let new = create(&scene.world.disk(1), 7).await;
         scene.depart().await;
         sleep(Duration::from_secs(wait)).await;
+
         let mut theirs = Vec::new();
         // Without the courtesy, these reach each region of the mirror.
         for _ in 0..8 {
@@ -307,6 +315,7 @@ async fn survivors_avoid_absent_regions_for_a_minute() {
                     .unwrap(),
             );
         }
+
         assert_eq!(
             theirs
                 .iter()
@@ -338,6 +347,7 @@ async fn groups_in_flight_are_written_once() {
             )
             .await;
         }
+
         scene.depart().await;
         scene.world.store.silence(None);
         let survived = scene
@@ -346,6 +356,7 @@ async fn groups_in_flight_are_written_once() {
             .peek(file)
             .map_or(0, |(data, _)| crate::tests::world::number(&data));
         let groups = scene.world.store.groups();
+
         assert_eq!(scene.come_back().await, report(1, 0, &[]));
         disk.flush(&[FlushTarget::All]).await.unwrap();
         assert_eq!(
@@ -373,12 +384,14 @@ async fn a_surviving_free_spares_the_next_owner() {
             ..write(inode(file), block, 0, vec![])
         }))
         .await;
+
     let free = tokio::spawn(async move { disk.flush(&[FlushTarget::All]).await });
     let groups = scene.world.store.groups();
     while scene.world.store.groups() == groups {
         tokio::task::yield_now().await;
         tokio::time::advance(Duration::from_micros(1)).await;
     }
+
     scene.world.store.kill_after_writes(ABSENT);
     scene.depart().await;
     read(&scene.world.disk(2), block).await;
@@ -395,12 +408,14 @@ async fn a_surviving_free_spares_the_next_owner() {
             .commit(one(write(inode(block), block, 9, vec![])))
             .unwrap();
     }
+
     scene
         .world
         .disk(2)
         .flush(&[FlushTarget::All])
         .await
         .unwrap();
+
     let groups = scene.world.store.groups();
     assert_eq!(scene.come_back().await, report(1, 0, &[]));
     assert_eq!(
@@ -422,12 +437,14 @@ async fn a_surviving_removal_is_no_loss() {
             ..write(inode(file), file, 0, vec![])
         }))
         .await;
+
     let free = tokio::spawn(async move { disk.flush(&[FlushTarget::All]).await });
     let groups = scene.world.store.groups();
     while scene.world.store.groups() == groups {
         tokio::task::yield_now().await;
         tokio::time::advance(Duration::from_micros(1)).await;
     }
+
     scene.world.store.kill_after_writes(ABSENT);
     scene.depart().await;
     read(&scene.world.disk(2), file).await;
@@ -455,6 +472,7 @@ async fn without_proof_the_node_keeps_nothing() {
             })
             .await;
         scene.depart().await;
+
         match why {
             Forfeit::NoProof => {
                 scene.world.down(2);
@@ -474,6 +492,7 @@ async fn without_proof_the_node_keeps_nothing() {
             }
             _ => *scene.others.is_silent.lock() = why == Forfeit::Stalled,
         }
+
         assert_eq!(scene.come_back().await, report(0, 1, &[why]));
         assert_eq!(scene.numbers([file]).await, [0]);
     }
@@ -485,6 +504,7 @@ async fn a_second_departure_costs_nothing() {
     let disk = scene.world.disk(1);
     let [file, used] = scene.files().await;
     assert_eq!(scene.lock(1, file, 1, Wait::No).await, LockAnswer::Done);
+
     let new = create(&disk, 7).await;
     for file in [file, used] {
         change(&disk, file, 7).await;
@@ -498,6 +518,7 @@ async fn a_second_departure_costs_nothing() {
         disk.try_acquire(&[]).is_none() && !disk.is_stuck_for().is_zero(),
         "operations wait for the return"
     );
+
     scene.depart().await;
     sleep(Duration::from_secs(20)).await;
     *scene.others.is_silent.lock() = false;
@@ -522,6 +543,7 @@ async fn a_busy_conflict_spares_the_rest() {
     for file in files {
         change(&scene.world.disk(1), file, 7).await;
     }
+
     scene.depart().await;
     let tokens = scene
         .world
@@ -541,6 +563,7 @@ async fn flushes_under_tokens_end_at_the_departure() {
     let [file] = scene.files().await;
     change(&disk, file, 7).await;
     scene.world.store.kill(ABSENT);
+
     let holder = tokio::spawn(async move {
         let _tokens = disk.acquire(&[(inode(file), Mode::Shared)]).await.unwrap();
         disk.flush_under_tokens(&[FlushTarget::All]).await
@@ -557,6 +580,7 @@ async fn upkeep_waits_for_an_absent_node() {
     let [file] = scene.files().await;
     change(&scene.world.disk(1), file, 7).await;
     scene.world.store.kill(ABSENT);
+
     let upkeep = scene.world.disk(2).for_purpose(Purpose::Upkeep).unwrap();
     // This request waits for the silent node, and its death ends that wait.
     let visit = tokio::spawn(async move {
@@ -589,6 +613,7 @@ async fn parked_locks_come_before_waiting_requests() {
     for file in [kept, released] {
         assert_eq!(scene.lock(1, file, 1, Wait::No).await, LockAnswer::Done);
     }
+
     let position = LockTarget {
         object: ObjectId::Task(9, 9),
         space: LockSpace::Flock,
@@ -605,12 +630,14 @@ async fn parked_locks_come_before_waiting_requests() {
         )
         .await
         .unwrap();
+
     let wait = |file| {
         let scene = scene.clone();
         tokio::spawn(async move { scene.lock(1, file, 2, Wait::Forever).await })
     };
     let [second, successor] = [kept, released].map(wait);
     sleep(Duration::from_millis(100)).await;
+
     let epoch = scene.locks[0].epoch();
     scene.depart().await;
     assert_eq!(
@@ -618,6 +645,7 @@ async fn parked_locks_come_before_waiting_requests() {
         [position.object],
         "only files keep their locks"
     );
+
     scene.locks[0]
         .unlock(flock(released), 1, LockRange::ALL)
         .await
@@ -646,6 +674,7 @@ async fn parked_locks_come_before_waiting_requests() {
                 LockAnswer::Conflict(_)
             )
     );
+
     scene.locks[0]
         .unlock(flock(kept), 1, LockRange::ALL)
         .await
@@ -662,6 +691,7 @@ async fn a_broken_lock_costs_all_changes() {
         for file in [guard, data, idle] {
             assert_eq!(scene.lock(1, file, 1, Wait::No).await, LockAnswer::Done);
         }
+
         change(&scene.world.disk(1), data, 7).await;
         scene.depart().await;
         if has_ended {
@@ -670,11 +700,13 @@ async fn a_broken_lock_costs_all_changes() {
                 .await
                 .unwrap();
         }
+
         assert_eq!(scene.lock(2, guard, 1, Wait::No).await, LockAnswer::Done);
         scene.locks[1]
             .unlock(flock(guard), 1, LockRange::ALL)
             .await
             .unwrap();
+
         let lost = &[guard, data].map(inode)[usize::from(has_ended)..];
         assert_eq!(
             scene.come_back().await,
@@ -684,6 +716,7 @@ async fn a_broken_lock_costs_all_changes() {
                 ..report(0, 1, &[Forfeit::Lock])
             }
         );
+
         assert_eq!(*scene.lost_locks.lock(), lost);
         sleep(Duration::from_millis(100)).await;
         for (file, is_free) in [(guard, true), (data, true), (idle, false)] {

@@ -129,6 +129,7 @@ async fn assert_equal_shares(writer: impl AsyncFn(&World, usize, BlockNo, &Cell<
         () = writer(&world, 2, block, &changes[1]) => {}
         () = read_fifty_times(&world, 3, block) => {}
     }
+
     let [one, other] = changes.map(Cell::into_inner);
     assert!(
         one.max(other) < 2 * one.min(other),

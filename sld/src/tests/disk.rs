@@ -19,6 +19,7 @@ async fn other_nodes_read_each_write() {
     assert_eq!(change(&w.disk(2), b, 9).await, 8);
     assert_eq!(read(&w.disk(3), b).await, 9);
     assert_eq!(read(&w.disk(1), b).await, 9);
+
     let told = [1, 3].map(|node| w.n(node).told.revoked.lock().clone());
     assert_eq!(told[0][0], (inode(b), None), "a changed token moves whole");
     assert_eq!(
@@ -35,11 +36,13 @@ async fn bad_pointers_never_expose_other_files() {
     let mine = create(&w.disk(1), 7).await;
     let other = create(&w.disk(1), 8).await;
     assert_eq!(read(&w.disk(2), mine).await, 7);
+
     let token = w
         .disk(2)
         .acquire(&[(inode(mine), Mode::Shared)])
         .await
         .unwrap();
+
     // Node 1 writes the other file back when it gives up its token.
     assert_eq!(read(&w.disk(2), other).await, 8);
     let found = w.disk(2).read_many(inode(mine), &[mine, other]).await;
@@ -55,6 +58,7 @@ async fn cached_reads_send_no_messages() {
     let disk = w.disk(1);
     let b = create(&disk, 1).await;
     w.net.reset_counts();
+
     let reads = w.store.reads();
     for i in 0..100 {
         let t = disk
@@ -64,6 +68,7 @@ async fn cached_reads_send_no_messages() {
             number(&disk.try_read(inode(b), b).expect("cached")),
             if i == 0 { 1 } else { i + 99 }
         );
+
         let c = disk.try_alloc(Use::Meta, Some(b), 1).expect("leased").start;
         let t2 = disk.adopt(inode(c));
         let mut op = Operation::new();
@@ -72,6 +77,7 @@ async fn cached_reads_send_no_messages() {
         disk.commit(op).unwrap();
         drop((t, t2));
     }
+
     assert_eq!(w.net.count(cluster::Channel::Token).messages, 0);
     assert_eq!(w.store.reads(), reads);
     disk.flush(&[FlushTarget::Object(inode(b))]).await.unwrap();
@@ -98,6 +104,7 @@ async fn survivors_keep_their_tokens() {
     for i in 1..=3 {
         w.disk(i).flush(&[FlushTarget::All]).await.unwrap();
     }
+
     change(&w.disk(2), c, 33).await;
     w.disk(2).flush(&[FlushTarget::All]).await.unwrap();
     w.down(2);
@@ -107,10 +114,12 @@ async fn survivors_keep_their_tokens() {
             .is_some(),
         "the survivor still has its token"
     );
+
     w.recovered().await;
     assert_eq!(read(&w.disk(1), b).await, 2);
     assert_eq!(change(&w.disk(3), c, 34).await, 33);
     assert_eq!(change(&w.disk(3), a, 11).await, 1);
+
     w.up(2);
     w.recovered().await;
     assert_eq!(read(&w.disk(2), a).await, 11);
@@ -135,6 +144,7 @@ async fn blocks_are_never_allocated_twice() {
                     ..write(ObjectId::Inode(99 + i as u64), b, 1, vec![])
                 });
             }
+
             let disk = w.disk(i);
             disk.admit().await.unwrap();
             let _t = disk
@@ -144,10 +154,12 @@ async fn blocks_are_never_allocated_twice() {
             disk.commit(op).unwrap();
         }
     }
+
     w.check();
     let usage = w.disk(1).usage().await.unwrap();
     assert_eq!(usage.blocks, u64::from(2 * REGION));
     w.disk(2).flush(&[FlushTarget::All]).await.unwrap();
+
     let mut got = 0u32;
     let error = loop {
         match w.disk(1).alloc(Use::Data, None, 1024).await {
@@ -160,6 +172,7 @@ async fn blocks_are_never_allocated_twice() {
             Err(e) => break e,
         }
     };
+
     assert_eq!(error, DiskError::NoSpace);
     assert_eq!(
         got as usize + 120 * 256,
@@ -177,6 +190,7 @@ async fn allocation_succeeds_despite_unreachable_mirrors() {
     w.down(2);
     w.down(3);
     w.recovered().await;
+
     let disk = w.disk(5);
     let alloc = || {
         tokio::time::timeout(
@@ -194,6 +208,7 @@ async fn allocation_succeeds_despite_unreachable_mirrors() {
             Err(error) => break error,
         }
     };
+
     assert_eq!((error, got), (DiskError::OutOfReach, 4 * REGION));
     let usage = tokio::time::timeout(Duration::from_secs(10), disk.usage())
         .await
@@ -203,6 +218,7 @@ async fn allocation_succeeds_despite_unreachable_mirrors() {
         (usage.blocks, usage.free, usage.is_partial),
         (u64::from(5 * REGION), 0, true)
     );
+
     w.store.silence(None);
     w.up(2);
     w.up(3);
@@ -237,6 +253,7 @@ async fn the_hot_path_is_measured() {
             start.elapsed().as_secs_f64() * 1e6 / f64::from(n)
         );
     };
+
     let dir = disk.acquire(&[(inode(b), Mode::Exclusive)]).await.unwrap();
     time(
         "create: alloc, adopt, commit of two blocks",
@@ -251,6 +268,7 @@ async fn the_hot_path_is_measured() {
             drop(t);
         },
     );
+
     drop(dir);
     time("acquire and release one token", 100_000, &mut |_| {
         drop(disk.try_acquire(&[(inode(b), Mode::Shared)]).unwrap());
@@ -258,6 +276,7 @@ async fn the_hot_path_is_measured() {
     time("read a dirty block", 100_000, &mut |_| {
         drop(disk.try_read(inode(b), b).unwrap());
     });
+
     let _t = disk.acquire(&[(inode(b), Mode::Exclusive)]).await.unwrap();
     time("commit over one block", 20_000, &mut |i| {
         disk.commit(Operation {
@@ -266,6 +285,7 @@ async fn the_hot_path_is_measured() {
         })
         .unwrap();
     });
+
     for k in 0..50u64 {
         disk.admit().await.unwrap();
         let e = disk.alloc(Use::Data, Some(b), 32).await.unwrap();
@@ -286,6 +306,7 @@ async fn the_hot_path_is_measured() {
             },
         );
     }
+
     let start = std::time::Instant::now();
     disk.flush(&[FlushTarget::All]).await.unwrap();
     println!("flush: {:?}", start.elapsed());

@@ -58,6 +58,7 @@ fn a_lock_excludes_others_until_released() {
             .await,
             Ok(LockAnswer::Done)
         );
+
         let LockAnswer::Conflict(held) = b
             .lock(
                 FILE,
@@ -73,6 +74,7 @@ fn a_lock_excludes_others_until_released() {
         else {
             panic!("two nodes hold the same byte");
         };
+
         assert_eq!((held.pid, held.owner.node), (4711, NodeId(1)));
         let waiting = tokio::spawn({
             let b = b.clone();
@@ -89,11 +91,13 @@ fn a_lock_excludes_others_until_released() {
                 .await
             }
         });
+
         a.unlock(FILE, 10, bytes(0, 4)).await.unwrap();
         assert!(matches!(
             b.query(FILE, 11, bytes(5, 6), LockKind::Read).await,
             Ok(LockAnswer::Conflict(_))
         ));
+
         a.unlock(FILE, 10, LockRange::ALL).await.unwrap();
         assert_eq!(waiting.await.unwrap(), Ok(LockAnswer::Done));
         assert_eq!(
@@ -123,6 +127,7 @@ fn a_dropped_wait_leaves_no_lock() {
                 )
                 .await
                 .unwrap();
+
             let waiting = tokio::spawn({
                 let b = nodes[1].clone();
                 async move {
@@ -138,6 +143,7 @@ fn a_dropped_wait_leaves_no_lock() {
                     .await
                 }
             });
+
             tokio::time::sleep(Duration::from_millis(seed % 7)).await;
             // The holder unlocks and the waiter is killed. Their messages may arrive in any order.
             let a = nodes[0].clone();
@@ -148,6 +154,7 @@ fn a_dropped_wait_leaves_no_lock() {
                 // The waiter got its lock before it could be killed.
                 nodes[1].unlock(FILE, 2, LockRange::ALL).await.unwrap();
             }
+
             unlock.await.unwrap().unwrap();
             assert_eq!(
                 nodes[2]
@@ -186,6 +193,7 @@ fn an_interrupted_wait_reports_its_lock() {
                 )
                 .await
                 .unwrap();
+
             let after = Duration::from_micros(5_000 + seed * 40);
             let waiting = tokio::spawn({
                 let b = nodes[1].clone();
@@ -203,6 +211,7 @@ fn an_interrupted_wait_reports_its_lock() {
                     .await
                 }
             });
+
             tokio::time::sleep(Duration::from_millis(5)).await;
             nodes[0].unlock(FILE, 1, LockRange::ALL).await.unwrap();
             let answer = waiting.await.unwrap().unwrap();
@@ -212,12 +221,14 @@ fn an_interrupted_wait_reports_its_lock() {
             );
             *tell.lock().unwrap() = Some(answer);
         });
+
         match outcome.lock().unwrap().take() {
             Some(LockAnswer::Done) => seen.0 += 1,
             Some(LockAnswer::Cancelled) => seen.1 += 1,
             other => panic!("{other:?}"),
         }
     }
+
     assert!(
         seen.0 > 0 && seen.1 > 0,
         "the schedules reach only one outcome: {seen:?}"
@@ -240,6 +251,7 @@ fn locks_end_with_their_node() {
                 )
                 .await
                 .unwrap();
+
             nodes[1]
                 .lock(
                     FILE,
@@ -252,6 +264,7 @@ fn locks_end_with_their_node() {
                 )
                 .await
                 .unwrap();
+
             let waiting = tokio::spawn({
                 let c = nodes[2].clone();
                 async move {
@@ -267,6 +280,7 @@ fn locks_end_with_their_node() {
                     .await
                 }
             });
+
             tokio::time::sleep(Duration::from_millis(20)).await;
             group.down(NodeId(2));
             assert_eq!(
@@ -274,6 +288,7 @@ fn locks_end_with_their_node() {
                 Ok(LockAnswer::Done),
                 "a dead node's lock was not released"
             );
+
             let answer = nodes[2]
                 .lock(
                     FILE,
@@ -286,6 +301,7 @@ fn locks_end_with_their_node() {
                 )
                 .await
                 .unwrap();
+
             assert!(
                 matches!(answer, LockAnswer::Conflict(_)),
                 "the epoch change dropped a live node's lock"
@@ -317,6 +333,7 @@ fn flock_and_fcntl_locks_never_conflict() {
                         .await
                 }
             };
+
             assert_eq!(take(0, FILE, 1, Wait::No).await, Ok(LockAnswer::Done));
             assert_eq!(
                 take(0, WHOLE, 2, Wait::No).await,
@@ -329,6 +346,7 @@ fn flock_and_fcntl_locks_never_conflict() {
                     .map(|a| matches!(a, LockAnswer::Conflict(_))),
                 Ok(true)
             );
+
             let records = tokio::spawn(take(1, FILE, 1, Wait::UnlessDeadlock));
             let whole = tokio::spawn(take(1, WHOLE, 1, Wait::Forever));
             nodes[0].unlock(FILE, 1, LockRange::ALL).await.unwrap();
@@ -337,6 +355,7 @@ fn flock_and_fcntl_locks_never_conflict() {
                 !whole.is_finished() && nodes[0].holds(WHOLE, 2).is_some(),
                 "an unlock affects only its own lock space"
             );
+
             // A new epoch begins, in which locks of both kinds are re-asserted.
             group.down(NodeId(3));
             assert_eq!(
@@ -349,6 +368,7 @@ fn flock_and_fcntl_locks_never_conflict() {
                 !whole.is_finished(),
                 "a lock of one kind was asserted as the other"
             );
+
             group.down(NodeId(1));
             assert_eq!(whole.await.unwrap(), Ok(LockAnswer::Done));
             assert!(nodes[1].holds(WHOLE, 1).is_some() && nodes[1].holds(FILE, 1).is_some());
@@ -380,6 +400,7 @@ fn deadlocks_are_reported_on_request() {
                         .await
                 }
             };
+
             assert_eq!(take(0, 1, 0, Wait::No).await, Ok(LockAnswer::Done));
             assert_eq!(take(1, 2, 1, Wait::No).await, Ok(LockAnswer::Done));
             let waits = [

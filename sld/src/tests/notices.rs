@@ -66,6 +66,7 @@ fn notices_complete_once_all_nodes_acknowledge() {
             });
             tokio::time::sleep(Duration::from_secs(2)).await;
             assert!(!told.is_finished(), "no node has acknowledged the notice");
+
             // A notice that is repeated takes effect once. It may take effect again if the
             // acknowledgement or the sender's session was lost.
             heeded.may.add_permits(1);
@@ -73,6 +74,7 @@ fn notices_complete_once_all_nodes_acknowledge() {
                 group.net().break_session(NodeId(1), NodeId(2));
             }
             told.await.unwrap();
+
             let counts = heeded.counts.lock().clone();
             assert_eq!(
                 counts.keys().copied().collect::<Vec<_>>(),

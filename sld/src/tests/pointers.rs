@@ -77,6 +77,7 @@ async fn wrong_pointers_destroy_nothing() {
             Err(DiskError::Corrupt(block)),
             "still in memory"
         );
+
         disk.flush(ALL).await.unwrap();
         put(&disk, other, block, len, content.clone())
             .await
@@ -86,6 +87,7 @@ async fn wrong_pointers_destroy_nothing() {
             7,
             "the owner never sees the wrong version"
         );
+
         let is_lost = content != Content::Free;
         assert_eq!(
             disk.flush(&[FlushTarget::Object(inode(other))])
@@ -123,6 +125,7 @@ async fn wrong_pointers_spare_new_allocations() {
         disk.alloc(Use::Data, Some(next), 1).await.unwrap().start,
         next
     );
+
     put(&disk, owner, next, 1, Content::Data(page(9)))
         .await
         .unwrap();
@@ -149,6 +152,7 @@ async fn owners_free_half_written_runs() {
     )
     .await
     .unwrap();
+
     put(&disk, file, start, 100, Content::Free).await.unwrap();
     disk.flush(ALL).await.unwrap();
     assert_eq!(world.store.allocated(), [file]);
@@ -180,6 +184,7 @@ async fn only_repairs_allocate_in_suspect_mirrors() {
             Applied::Ok
         );
     }
+
     world.down(2);
     world.recovered().await;
     world.down(3);
@@ -191,10 +196,12 @@ async fn only_repairs_allocate_in_suspect_mirrors() {
         }),
         Applied::Ok
     );
+
     world.recovered().await;
     let disk = world.disk(2);
     let suspect = MirrorId(2);
     assert_eq!(world.group.config().suspects(FS), [suspect].into());
+
     let near = Some(BlockNo::new(suspect, 0));
     let full = loop {
         match timeout(LONG, disk.alloc(Use::Data, near, REGION))
@@ -206,10 +213,12 @@ async fn only_repairs_allocate_in_suspect_mirrors() {
         }
     };
     assert_eq!(full, DiskError::OutOfReach, "programs wait for the repair");
+
     let repair = disk.for_purpose(crate::Purpose::Repair).unwrap();
     world.store.hang_regions(true);
     let late = timeout(LONG, repair.alloc(Use::Meta, None, 1)).await;
     assert!(late.is_err(), "a late answer is no lack of space: {late:?}");
+
     world.store.hang_regions(false);
     assert_eq!(
         repair.alloc(Use::Meta, None, 1).await.unwrap().start.mirror,
@@ -219,6 +228,7 @@ async fn only_repairs_allocate_in_suspect_mirrors() {
         disk.alloc(Use::Meta, None, 1).await,
         Err(DiskError::OutOfReach)
     );
+
     world.group.apply(&Command::Pool(PoolCommand::Repaired(
         FS,
         world.group.config().epoch,

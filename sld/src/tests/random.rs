@@ -125,6 +125,7 @@ impl Worker {
                 ));
             }
         }
+
         for k in 0..fresh.map_or(0, |e| e.len) {
             let start = fresh.map_or(BlockNo::default(), |e| e.start);
             let at = BlockNo::new(start.mirror, start.index + k);
@@ -158,11 +159,13 @@ impl Worker {
                     !self.model.lock().files.contains_key(&b),
                     "{b} was allocated but is still a file"
                 );
+
                 let tokens = disk.adopt(inode(b));
                 if self.rng.percent(10) {
                     disk.unalloc(Extent { start: b, len: 1 });
                     return Ok(());
                 }
+
                 let mut file = File {
                     number: self.number(),
                     data: Vec::new(),
@@ -174,6 +177,7 @@ impl Worker {
                 } else {
                     None
                 };
+
                 self.put(&mut op, b, &mut file, fresh);
                 let after = vec![After::DataOf(inode(b))];
                 op.push(write(
@@ -184,6 +188,7 @@ impl Worker {
                     WriteClass::Metadata,
                     after,
                 ));
+
                 disk.commit(op)?;
                 let mut m = self.model.lock();
                 m.files.insert(b, file);
@@ -191,6 +196,7 @@ impl Worker {
                 if !m.known.contains(&b) {
                     m.known.push(b);
                 }
+
                 drop(m);
                 drop(tokens);
             }
@@ -211,6 +217,7 @@ impl Worker {
                         files.insert(x, f);
                     }
                 }
+
                 let mut op = Operation::new();
                 for (x, f) in &mut files {
                     f.number = self.number();
@@ -222,10 +229,12 @@ impl Worker {
                         None
                     };
                     self.put(&mut op, *x, f, fresh);
+
                     let mut after = vec![After::DataOf(inode(*x))];
                     if self.rng.percent(50) {
                         after.push(After::Block(b));
                     }
+
                     // Truncate by one block, and free that block after the inode.
                     let truncated = if self.rng.percent(30) {
                         f.data.pop()
@@ -240,6 +249,7 @@ impl Worker {
                         WriteClass::Metadata,
                         after,
                     ));
+
                     if let Some((at, _)) = truncated {
                         op.push(write(
                             *x,
@@ -251,6 +261,7 @@ impl Worker {
                         ));
                     }
                 }
+
                 disk.commit(op)?;
                 let mut m = self.model.lock();
                 for (x, f) in files {
@@ -264,6 +275,7 @@ impl Worker {
                 let Some(f) = self.read(b).await? else {
                     return Ok(());
                 };
+
                 let mut op = Operation::new();
                 // First write an inode without data, then free the blocks, and then the inode
                 // itself.
@@ -279,6 +291,7 @@ impl Worker {
                     WriteClass::Metadata,
                     vec![],
                 ));
+
                 for (at, _) in &f.data {
                     op.push(write(
                         b,
@@ -289,6 +302,7 @@ impl Worker {
                         vec![After::Write(i)],
                     ));
                 }
+
                 op.push(write(
                     b,
                     b,
@@ -297,6 +311,7 @@ impl Worker {
                     WriteClass::Metadata,
                     vec![After::Write(i)],
                 ));
+
                 disk.commit(op)?;
                 let mut m = self.model.lock();
                 m.files.remove(&b);
@@ -317,6 +332,7 @@ impl Worker {
             }
             _ => tokio::time::sleep(Duration::from_millis(self.rng.below(30))).await,
         }
+
         self.model.lock().done += 1;
         Ok(())
     }
@@ -330,12 +346,14 @@ impl Worker {
         };
         let seen = File::decode(&data).filter(|_| !data.iter().all(|x| *x == 0));
         let truth = self.model.lock().files.get(&b).cloned();
+
         // After a block was freed, a stale reference may still show its old contents.
         assert!(
             seen == truth || truth.is_none(),
             "n{} reads {b}: {seen:?}, committed {truth:?}",
             self.node
         );
+
         if let Some(f) = &truth {
             let blocks: Vec<BlockNo> = f.data.iter().map(|d| d.0).collect();
             for (data, (at, n)) in self
@@ -358,6 +376,7 @@ impl Worker {
                 );
             }
         }
+
         Ok(truth)
     }
 }
@@ -409,11 +428,13 @@ async fn quiet(seed: u64, blocks: u32, nodes: usize) -> (u64, u64, u64) {
             .expect("progress")
             .expect("no panic");
     }
+
     w.check();
     for i in 1..=3 {
         w.disk(i).flush(&[FlushTarget::All]).await.unwrap();
         assert_eq!(w.disk(i).status().dirty_bytes, 0);
     }
+
     // The disks must have what was committed, and no other block may be allocated.
     let m = model.lock();
     let mut used: Vec<BlockNo> = m
@@ -423,6 +444,7 @@ async fn quiet(seed: u64, blocks: u32, nodes: usize) -> (u64, u64, u64) {
         .collect();
     used.sort();
     assert_eq!(used, w.store.allocated(), "seed {seed}");
+
     for (b, f) in &m.files {
         assert_eq!(File::decode(&w.store.peek(*b).unwrap().0).as_ref(), Some(f));
     }
@@ -521,6 +543,7 @@ async fn restarting_nodes_match_the_oracle() {
                     ))
                 })
                 .collect();
+
             tokio::time::sleep(Duration::from_millis(rng.range(20..400))).await;
             let victim = rng.range(1..4) as usize;
             for i in [victim - 1, victim + 2] {
@@ -528,6 +551,7 @@ async fn restarting_nodes_match_the_oracle() {
                 h.abort();
                 let _ = h.await;
             }
+
             w.store.kill(NodeId(victim as u32));
             forget(&w, &model, victim);
             w.down_only(victim);
@@ -537,14 +561,17 @@ async fn restarting_nodes_match_the_oracle() {
                     assert!(!e.is_panic(), "seed {seed} round {round}");
                 }
             }
+
             w.check();
             w.up(victim);
             w.recovered().await;
             w.synced().await;
         }
+
         for i in 1..=3 {
             w.disk(i).flush(&[FlushTarget::All]).await.unwrap();
         }
+
         // Blocks may have leaked, but none is shared, and no file lacks one.
         let m = model.lock();
         let mut seen = std::collections::BTreeSet::new();
@@ -557,6 +584,7 @@ async fn restarting_nodes_match_the_oracle() {
                 );
             }
         }
+
         assert!(m.done > 300, "{}", m.done);
     }
 }

@@ -36,6 +36,7 @@ async fn the_first_freed_block_ends_the_wait() {
     let began = Instant::now();
     let block = fill(&disk).await;
     answer_after(&disk, Duration::from_secs(9));
+
     let free = async {
         sleep(Duration::from_secs(2)).await;
         disk.unalloc(block);
@@ -60,9 +61,11 @@ async fn a_full_disk_sends_few_notices() {
         2,
         "a program that tries again must see a removal in between"
     );
+
     for _ in 0..500 {
         assert!(is_full(&disk).await && disk.has_space(1000).await == Ok(false));
     }
+
     let allowed = 9 + began.elapsed().as_millis() / 100;
     assert!(
         u128::from(recalls.load(Relaxed)) <= allowed.min(300),
@@ -81,6 +84,7 @@ async fn a_silent_node_delays_few_refusals() {
     for _ in 0..20 {
         assert!(is_full(&disk).await);
     }
+
     assert!(
         recalls.load(Relaxed) == 1 && began.elapsed() < Duration::from_secs(15),
         "{recalls:?} in {:?}",

@@ -28,6 +28,7 @@ async fn pooled() -> World {
     {
         assert_eq!(world.group.apply(&command), Applied::Ok);
     }
+
     world
 }
 
@@ -62,6 +63,7 @@ async fn promises_leave_out_unfinished_work() {
         }),
         None
     );
+
     let block = disk.alloc(Use::Meta, None, 1).await.unwrap().start;
     let others = &promise.mirrors - &VecSet::from([block.mirror]);
     let _tokens = disk.adopt(inode(block));
@@ -106,6 +108,7 @@ async fn causes_of_writer(world: &World) -> Vec<Cause> {
         );
         polled
     });
+
     assert!(timeout(Duration::from_secs(60), sampled).await.is_err());
     causes.dedup();
     causes
@@ -158,6 +161,7 @@ async fn early_data_does_not_await_space() {
             .expect("it waits for the pool")
             .is_none()
     );
+
     timeout(Duration::from_secs(1), world.disk(2).lock_out_early_data())
         .await
         .unwrap()
@@ -168,11 +172,13 @@ async fn early_data_does_not_await_space() {
 async fn queued_writers_also_await_the_pool() {
     let world = pooled().await;
     release_all(&world).await;
+
     // The pool gets some space, but too little for an extension.
     clear(&world, MirrorId(2));
     let config = world.group.config();
     let disk = world.disk(1);
     assert!(config.space_for(FS) > 0 && config.is_early_to_extend(FS));
+
     disk.alloc(Use::Data, None, REGION).await.unwrap();
     tokio::select! {
         biased;
@@ -210,10 +216,12 @@ async fn a_hung_disk_causes_no_growth() {
     for mirror in 2..=3 {
         clear(&world, MirrorId(mirror));
     }
+
     assert!(world.group.config().space_for(FS) > 0);
     world.store.hang_regions(true);
     causes_of_writer(&world).await;
     assert_eq!(world.disk(1).mirrors().len(), 1);
+
     world.store.hang_regions(false);
     timeout(
         Duration::from_secs(2),
@@ -236,10 +244,12 @@ async fn tokens_of_released_inodes_cover_their_blocks() {
         .acquire(&[(inode(gone), Mode::Exclusive)])
         .await
         .unwrap();
+
     first
         .commit(one(write(inode(gone), block, 5, vec![])))
         .unwrap();
     drop(tokens);
+
     let _tokens = second
         .acquire(&[(inode(gone), Mode::Exclusive)])
         .await

@@ -62,6 +62,7 @@ fn freeing_a_terabyte_takes_4097_groups() {
         },
         |_| false,
     );
+
     wb.flush(&[FlushTarget::All]);
     let groups = wb.pump();
     assert_eq!(groups.len(), 4097);
@@ -87,6 +88,7 @@ fn a_run_joins_its_inode() {
             after,
             ..write(0, 1, Content::Data(ZEROS), 1)
         };
+
         wb.commit(
             Instant(1),
             Operation {
@@ -95,6 +97,7 @@ fn a_run_joins_its_inode() {
             },
             |_| true,
         );
+
         wb.flush(&[FlushTarget::All]);
         let groups = wb.pump();
         assert_eq!(
@@ -116,6 +119,7 @@ fn a_freed_run_is_never_written() {
         },
         |_| true,
     );
+
     let settled = wb.commit(
         Instant(2),
         Operation {
@@ -148,6 +152,7 @@ fn essential_flushes_skip_new_times() {
         ),
         (None, false)
     );
+
     for class in [WriteClass::Metadata, WriteClass::Times] {
         wb.commit(Instant(2), inode(class), |_| false);
     }
@@ -178,6 +183,7 @@ fn overlapping_writes_reach_the_disk_in_order() {
             ];
             let (len, content) = choices[rng.below(4) as usize].clone();
             let write = write(index, len, content, step);
+
             wanted.extend((0..len).map(|n| (index + n, write.tag.nth(n))));
             let operation = Operation {
                 writes: vec![write.clone()],
@@ -195,6 +201,7 @@ fn overlapping_writes_reach_the_disk_in_order() {
                     .all(|(block, n)| wb.newest(block).unwrap_or(Content::Free)
                         == write.content.part(n, 1))
             );
+
             if step == 60 || rng.percent(30) {
                 wb.flush(&[if step == 60 {
                     FlushTarget::All
@@ -212,17 +219,20 @@ fn overlapping_writes_reach_the_disk_in_order() {
                     }
                     tickets.push_back(submitted.ticket);
                 }
+
                 assert_eq!(
                     disk.get(&index).copied().unwrap_or_default(),
                     write.tag,
                     "seed {seed}"
                 );
             }
+
             while rng.percent(60)
                 && let Some(ticket) = tickets.pop_front()
             {
                 freed.extend(wb.acked(ticket).freed);
             }
+
             assert!(
                 freed
                     .iter()
@@ -231,6 +241,7 @@ fn overlapping_writes_reach_the_disk_in_order() {
             );
             wb.check_invariants();
         }
+
         assert!(
             wanted
                 .iter()

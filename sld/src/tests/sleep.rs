@@ -84,6 +84,7 @@ async fn only_changed_blocks_are_read_again() {
         None,
         "it sleeps"
     );
+
     file.change(&world.disk(3), 2, 10).await;
     file.commit(
         &world.disk(2),
@@ -93,6 +94,7 @@ async fn only_changed_blocks_are_read_again() {
         }),
     )
     .await;
+
     assert_eq!(file.read(&world.disk(1)).await, (11, 3));
     file.change(&world.disk(3), 4, 100).await;
     assert_eq!(
@@ -124,6 +126,7 @@ async fn changed_structures_come_before_their_read() {
             )
             .await;
         }
+
         if has_free {
             file.commit(
                 &world.disk(2),
@@ -134,6 +137,7 @@ async fn changed_structures_come_before_their_read() {
             )
             .await;
         }
+
         drop(
             world
                 .disk(1)
@@ -161,11 +165,13 @@ async fn each_operation_earns_one_changed_page() {
                 .unwrap(),
         )
     };
+
     file.read(&world.disk(1)).await;
     token().await;
     for index in 1..8 {
         file.change(&world.disk(2), index, 2).await;
     }
+
     token().await;
     sleep(Duration::from_millis(100)).await;
     assert_eq!(file.read(&world.disk(1)).await, (14, 7 - 2));
@@ -207,6 +213,7 @@ async fn a_reused_inode_wakes_nothing() {
     let owner = world.disk(1);
     let file = File::new(&world.disk(1)).await;
     assert_eq!(file.read(&world.disk(2)).await, (0, 7));
+
     let writes = (0..8)
         .map(|index| Write {
             content: Content::Free,
@@ -221,6 +228,7 @@ async fn a_reused_inode_wakes_nothing() {
         },
     )
     .await;
+
     owner.flush(&[FlushTarget::All]).await.unwrap();
     sleep(Duration::from_secs(1)).await;
     for (index, block) in file.0.iter().enumerate() {
@@ -237,6 +245,7 @@ async fn a_reused_inode_wakes_nothing() {
             *block
         );
     }
+
     let token = owner.adopt(inode(file.0[0]));
     let writes = (0..8)
         .map(|index| Write {
@@ -264,6 +273,7 @@ async fn numbers_of_former_masters_wake_nothing() {
         for node in 3..=6 {
             world.down(node);
         }
+
         // For a minute, the others avoid the regions of absent masters.
         sleep(Duration::from_secs(70)).await;
         let lessee = world.disk(2);
@@ -272,6 +282,7 @@ async fn numbers_of_former_masters_wake_nothing() {
         let object = inode(file.0[0]);
         let master = all.master(object).unwrap().0.0 as usize;
         assert!(master > 2, "{object:?} must move to another master");
+
         let let_go = async |disk: &PulsarDisk| {
             disk.flush(&[FlushTarget::All]).await.unwrap();
             disk.let_go(object);
@@ -281,6 +292,7 @@ async fn numbers_of_former_masters_wake_nothing() {
             let_go(&lessee).await;
             file.change(&lessee, 1, 0).await;
         }
+
         file.change(&writer, 2, 0).await;
         let_go(&writer).await;
         world.up(master);

@@ -139,17 +139,20 @@ async fn impossible_writes_fail_at_once() {
         (0, vec![inode(a)])
     );
     assert!(!disk.has_loss(inode(a)), "a loss is reported only once");
+
     change(&disk, b, 12).await;
     // The data is written behind, and no call waits for it. So the loss is reported to the next
     // flush.
     while told.lost.lock().len() < 2 {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
+
     assert!(disk.has_loss(inode(b)));
     assert_eq!(
         soon(disk.flush(&[FlushTarget::Object(inode(b))])).await,
         Err(DiskError::Lost)
     );
+
     store.refuse(false);
     change(&disk, a, 13).await;
     assert_eq!(
@@ -173,11 +176,13 @@ async fn disks_opened_after_rejoining_are_writable() {
         };
         cluster.show(node, up);
     };
+
     tokio::time::sleep(Duration::from_millis(100)).await;
     show(false, 1);
     tokio::time::sleep(Duration::from_millis(100)).await;
     show(true, 2);
     tokio::time::sleep(Duration::from_millis(100)).await;
+
     let disk = sld.disk(FsId(1));
     let a = soon(create(&disk, 1)).await;
     soon(change(&disk, a, 2)).await;
@@ -192,12 +197,14 @@ async fn cut_off_nodes_drop_their_cache() {
     let b = create(&disk, 2).await;
     disk.flush(&[FlushTarget::All]).await.unwrap();
     change(&disk, a, 11).await;
+
     let old = disk.acquire(&[(inode(b), Mode::Exclusive)]).await.unwrap();
     // A collector holds this token throughout, and must not keep the node from working again.
     let _task = disk
         .acquire(&[(ObjectId::Task(1, 1), Mode::Shared)])
         .await
         .unwrap();
+
     // The lease has expired. Nothing is served, although everything is still there.
     *cluster.lease.lock() = false;
     let report = disk.for_purpose(crate::Purpose::LastKnown).unwrap();
@@ -210,6 +217,7 @@ async fn cut_off_nodes_drop_their_cache() {
         "only a report gets the old contents"
     );
     assert_eq!(report.try_alloc(Use::Meta, None, 1), None);
+
     drop(tokens);
     assert!(disk.try_acquire(&[(inode(a), Mode::Shared)]).is_none());
     assert!(disk.try_read(inode(a), a).is_none());
@@ -219,6 +227,7 @@ async fn cut_off_nodes_drop_their_cache() {
     });
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert!(!waiting.is_finished());
+
     // The node is declared dead.
     store.kill(NodeId(1));
     let durable = store.peek(a).map(|(d, _)| number(&d)).unwrap();
@@ -229,6 +238,7 @@ async fn cut_off_nodes_drop_their_cache() {
         (1, vec![inode(a)])
     );
     assert_eq!(disk.status().tokens, 0);
+
     // The cluster readmits the node as a new incarnation.
     store.revive(&mirrors);
     let up = |c: &mut Config| {
@@ -247,6 +257,7 @@ async fn cut_off_nodes_drop_their_cache() {
         disk.commit(one(write(inode(b), b, 22, vec![]))),
         Err(DiskError::Lost)
     );
+
     drop(old);
     assert_eq!(soon(waiting).await.unwrap(), durable);
     assert_eq!(
@@ -261,6 +272,7 @@ async fn cut_off_nodes_drop_their_cache() {
         "the object had no dirty blocks"
     );
     assert_eq!(soon(read(&disk, b)).await, 2);
+
     soon(change(&disk, b, 23)).await;
     disk.flush(&[FlushTarget::Object(inode(b))]).await.unwrap();
     assert_eq!(number(&store.peek(b).unwrap().0), 23);
@@ -311,6 +323,7 @@ async fn losses_are_reported_before_flushes() {
         answered: Mutex::default(),
     });
     disk.set_upcalls(asks.clone());
+
     let a = create(&disk, 1).await;
     disk.flush(&[FlushTarget::All]).await.unwrap();
     store.refuse(true);
@@ -324,6 +337,7 @@ async fn losses_are_reported_before_flushes() {
         [false],
         "a write that can never be done"
     );
+
     store.refuse(false);
     change(&disk, a, 3).await;
     store.kill(NodeId(1));
@@ -348,6 +362,7 @@ async fn flushes_of_cut_off_nodes_report_loss() {
     });
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert!(!flush.is_finished());
+
     cluster.show(|c| c.nodes.get_mut(&NodeId(1)).unwrap().up = false, false);
     assert_eq!(soon(flush).await.unwrap(), Err(DiskError::Lost));
     assert_eq!(
@@ -401,6 +416,7 @@ async fn dirty_blocks_are_bounded() {
                 ..write(inode(a), b, i, vec![])
             });
         }
+
         op.push(write(inode(a), a, 100 + i, vec![After::DataOf(inode(a))]));
         disk.commit(op).unwrap();
         assert!(
@@ -409,6 +425,7 @@ async fn dirty_blocks_are_bounded() {
             disk.status()
         );
     }
+
     // Write-behind writes everything, even without a flush.
     tokio::time::sleep(Duration::from_secs(6)).await;
     assert_eq!(disk.status().dirty_bytes, 0);
@@ -422,6 +439,7 @@ async fn a_shutdown_leaves_nothing_behind() {
     let a = create(&w.disk(1), 1).await;
     let region = w.disk(1).status().regions;
     assert!(region > 0);
+
     w.n(1).sld.shutdown().await.unwrap();
     assert_eq!(number(&w.store.peek(a).unwrap().0), 1);
     assert_eq!(
@@ -453,12 +471,14 @@ async fn one_fetch_serves_many_readers() {
         }
         disk.commit(op).unwrap();
     }
+
     let other = w.disk(2);
     let _t = other.acquire(&[(inode(a), Mode::Shared)]).await.unwrap();
     let before = w.store.reads();
     other.read_ahead(&Vec::from_iter(
         blocks[..16].iter().map(|block| (inode(a), *block)),
     ));
+
     let tasks: Vec<_> = (0..8)
         .map(|_| {
             let other = other.clone();
@@ -470,6 +490,7 @@ async fn one_fetch_serves_many_readers() {
         let got: Vec<u64> = t.await.unwrap().iter().map(number).collect();
         assert_eq!(got, (0..32).collect::<Vec<u64>>());
     }
+
     assert_eq!(w.store.reads() - before, 32, "each block once");
     assert_eq!(
         other
@@ -493,12 +514,14 @@ async fn exclusive_holders_know_of_other_openers() {
         let _t = disk.acquire(&[(inode(a), Mode::Exclusive)]).await.unwrap();
         assert_eq!(disk.open_elsewhere(inode(a)), Some(true));
     }
+
     {
         let disk = w.disk(2);
         let _t = disk.acquire(&[(inode(a), Mode::Exclusive)]).await.unwrap();
         assert_eq!(disk.open_elsewhere(inode(a)), Some(false), "only here");
         disk.set_open(inode(a), false);
     }
+
     let disk = w.disk(3);
     let _t = disk.acquire(&[(inode(a), Mode::Exclusive)]).await.unwrap();
     assert_eq!(disk.open_elsewhere(inode(a)), Some(false));
@@ -512,12 +535,14 @@ async fn regions_move_while_their_blocks_are_held() {
     let one_ = w.disk(1);
     let two = w.disk(2);
     let dir = create(&one_, 1).await;
+
     // Node 1 is creating a file, and holds its directory.
     let t = one_
         .acquire(&[(inode(dir), Mode::Exclusive)])
         .await
         .unwrap();
     let new = one_.alloc(Use::Meta, Some(dir), 1).await.unwrap().start;
+
     // Node 2 takes all free blocks.
     let mut taken = std::collections::BTreeSet::new();
     loop {
@@ -531,8 +556,10 @@ async fn regions_move_while_their_blocks_are_held() {
             }
         }
     }
+
     assert_eq!(taken.len(), 2 * 64 - 2);
     assert!(!taken.contains(&new) && !taken.contains(&dir));
+
     // Node 1 continues. It adopts the new inode, although its region is gone.
     let t2 = one_.adopt(inode(new));
     let mut op = Operation::new();
@@ -563,17 +590,20 @@ async fn broken_sessions_lose_no_token() {
             }
         }));
     }
+
     for i in 0..60u32 {
         tokio::time::sleep(Duration::from_millis(7)).await;
         w.net
             .break_session(NodeId(1 + i % 3), NodeId(1 + (i + 1) % 3));
     }
+
     for t in tasks {
         tokio::time::timeout(Duration::from_secs(600), t)
             .await
             .expect("progress")
             .unwrap();
     }
+
     assert_eq!(read(&w.disk(2), a).await, 90);
     w.check();
 }
@@ -594,12 +624,15 @@ async fn reused_inodes_are_new_on_all_nodes() {
             };
             here.commit(one(free)).unwrap();
         }
+
         if round % 2 == 0 {
             here.flush(&[FlushTarget::All]).await.unwrap();
         }
+
         // The other node reads through a stale reference.
         let _ = read(&there, a).await;
     }
+
     w.check();
     let object = ObjectId::Task(1, 1);
     drop(
@@ -633,6 +666,7 @@ async fn freed_inodes_keep_tokens_while_dirty() {
         }])
         .await
         .unwrap();
+
         let free = |block, after| Write {
             content: Content::Free,
             ..write(file, block, 0, after)
@@ -647,6 +681,7 @@ async fn freed_inodes_keep_tokens_while_dirty() {
             ],
         })
         .unwrap();
+
         drop(tokens);
         disk.flush(&[FlushTarget::Block(own)]).await.unwrap();
         let _tokens = world
@@ -688,6 +723,7 @@ async fn freed_inodes_follow_their_entries() {
     let dir = create(&disk, 1).await;
     let file = create(&disk, 2).await;
     soon(disk.flush(&[FlushTarget::All])).await.unwrap();
+
     let _tokens = disk
         .acquire(&[
             (inode(dir), Mode::Exclusive),
@@ -721,6 +757,7 @@ async fn expendable_changes_are_no_loss() {
     ];
     soon(disk.flush(&[FlushTarget::All])).await.unwrap();
     change(&disk, written, 4).await;
+
     for block in [read, written, both] {
         let _tokens = disk
             .acquire(&[(inode(block), Mode::Exclusive)])
@@ -732,10 +769,12 @@ async fn expendable_changes_are_no_loss() {
         }))
         .unwrap();
     }
+
     change(&disk, both, 6).await;
     let mut lost = vec![inode(written), inode(both)];
     lost.sort();
     assert_eq!(disk.dirty_objects(), lost);
+
     cluster.show(|c| c.nodes.get_mut(&NodeId(1)).unwrap().up = false, false);
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert_eq!(*told.lost.lock(), lost);

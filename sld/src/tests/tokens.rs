@@ -109,6 +109,7 @@ impl World {
         } else {
             Level::OWN
         };
+
         let mut w = World {
             rng: Rng::new(seed),
             now: 1,
@@ -134,6 +135,7 @@ impl World {
         for n in 1..=count {
             w.nodes.insert(NodeId(n), World::node(NodeId(n)));
         }
+
         w
     }
 
@@ -172,6 +174,7 @@ impl World {
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
         };
+
         let mut step = Step::default();
         f(&mut node.tokens, now, &mut step);
         if step.reset {
@@ -186,6 +189,7 @@ impl World {
                 op.waiter = None;
             }
         }
+
         let mut outcome = Outcome::default();
         while !step.events.is_empty() {
             for event in std::mem::take(&mut step.events) {
@@ -272,14 +276,17 @@ impl World {
                 }
             }
         }
+
         for (to, e) in step.envelopes {
             // Encode and decode the envelope, as if it went over the wire.
             let e = postcard::from_bytes(&postcard::to_stdvec(&e).unwrap()).unwrap();
             self.wires.entry((id, to)).or_default().push_back(e);
         }
+
         if let Some(epoch) = step.finished {
             self.finished.insert(id, epoch);
         }
+
         let _ = std::mem::take(&mut outcome);
         self.next_wants(id);
     }
@@ -290,6 +297,7 @@ impl World {
             let Some(node) = self.nodes.get_mut(&id) else {
                 return;
             };
+
             let generation = node.tokens.holder.generation();
             let next = node.ops.iter().position(|o| {
                 o.waiter.is_none() && o.held < o.wants.len() && o.generation == generation
@@ -352,6 +360,7 @@ impl World {
         if node.dirty.get(&b) != Some(&None) {
             return;
         }
+
         node.dirty.remove(&b);
         self.disk.remove(&b);
         let mut step = Step::default();
@@ -382,6 +391,7 @@ impl World {
         if self.nodes[&id].fenced || self.nodes[&id].ops.len() > 6 {
             return;
         }
+
         match self.rng.below(10) {
             0..=3 => return self.create(id),
             4 | 5 => {
@@ -401,6 +411,7 @@ impl World {
             }
             _ => {}
         }
+
         let mut wants = BTreeMap::new();
         for _ in 0..self.rng.range(1..4) {
             // Any block may be picked, even one that is not an inode, or no longer is.
@@ -422,6 +433,7 @@ impl World {
                 },
             );
         }
+
         let kind = if self.rng.percent(15) {
             Kind::Free
         } else {
@@ -450,18 +462,22 @@ impl World {
                 !self.truth.contains_key(&b),
                 "{b} is in use, but was allocated on {id}"
             );
+
             for _ in 0..self.rng.below(12) {
                 self.deliver();
             }
+
             let node = self.nodes.get_mut(&id).unwrap();
             if node.fenced || !node.allocator.is_pending(b) {
                 return;
             }
+
             let mut o = Outcome::default();
             if self.rng.percent(20) {
                 node.allocator.unalloc(e, &mut o);
                 return self.outcome(id, o);
             }
+
             node.allocator.adopted(b, &mut o);
             let generation = node.tokens.holder.generation();
             let op = Op {
@@ -510,6 +526,7 @@ impl World {
         let Some(i) = self.rng.pick(&ready).copied() else {
             return;
         };
+
         let op = node.ops.remove(i);
         let valid = op.generation == generation && !node.fenced;
         if valid {
@@ -522,11 +539,13 @@ impl World {
                     .get(&b)
                     .copied()
                     .unwrap_or_else(|| self.disk.get(&b).copied());
+
                 assert_eq!(
                     seen,
                     self.truth.get(&b).copied(),
                     "{id} reads {b} under its token ({mode:?})"
                 );
+
                 if let (Some(_), Mode::Exclusive) = (seen, mode) {
                     let told = node.tokens.holder.open_elsewhere(*object);
                     let elsewhere: Vec<_> = self
@@ -541,6 +560,7 @@ impl World {
                             .iter()
                             .any(|((n, o), g)| self.counts(*n, *o) && before(*n, **g)),
                     );
+
                     match op.kind {
                         Kind::Use => self.write(id, b),
                         Kind::Free if told == Some(false) => {
@@ -549,10 +569,12 @@ impl World {
                                 open.iter().all(|(n, o)| !self.counts(*n, *o)),
                                 "{id} frees {b}, which is open: {open:?}"
                             );
+
                             self.gone.extend(open);
                             self.freed += 1;
                             self.truth.remove(&b);
                             self.close(id, *object);
+
                             let node = self.nodes.get_mut(&id).unwrap();
                             node.tokens.holder.writes_blocks(
                                 *object,
@@ -568,6 +590,7 @@ impl World {
                 }
             }
         }
+
         self.step(id, |t, now, step| {
             t.with(now, step, |h, out| {
                 for (object, mode) in op.wants.iter().take(op.held) {
@@ -585,9 +608,11 @@ impl World {
         if self.gone.remove(&(id, object)) {
             self.opens.remove(&(id, object));
         }
+
         if self.opens.contains_key(&(id, object)) {
             return;
         }
+
         self.opens.insert((id, object), generation);
         self.step(id, |t, now, s| {
             t.with(now, s, |h, out| h.set_open(object, true, out))
@@ -629,6 +654,7 @@ impl World {
         if node.fenced || node.revokes.is_empty() {
             return;
         }
+
         let i = self.rng.below(node.revokes.len() as u64) as usize;
         let (object, generation) = node.revokes.remove(i);
         match object {
@@ -640,6 +666,7 @@ impl World {
                         self.flush_block(id, b);
                     }
                 }
+
                 let node = self.nodes.get_mut(&id).unwrap();
                 let reserved = node.allocator.gone(region);
                 self.step(id, |t, now, step| {
@@ -679,6 +706,7 @@ impl World {
         if node.loads.is_empty() {
             return;
         }
+
         let i = self.rng.below(node.loads.len() as u64) as usize;
         let (region, load, words) = node.loads[i].clone();
         match words {
@@ -722,6 +750,7 @@ impl World {
         let Some((from, to)) = self.rng.pick(&full).copied() else {
             return false;
         };
+
         let Some(e) = self
             .wires
             .get_mut(&(from, to))
@@ -729,6 +758,7 @@ impl World {
         else {
             return false;
         };
+
         self.trace(|| format!("{from}->{to} {e:?}"));
         self.step(to, |t, now, step| t.receive(now, from, e, step));
         true
@@ -773,6 +803,7 @@ impl World {
                     None => drop(self.truth.remove(&b)),
                 }
             }
+
             let stored = |o: &ObjectId| matches!(o, ObjectId::Inode(p) if self.disk.contains_key(&BlockNo::unpack(*p)));
             self.gone.extend(
                 self.opens
@@ -780,6 +811,7 @@ impl World {
                     .filter(|(n, o)| *n == id && !stored(o))
                     .copied(),
             );
+
             if self.rng.percent(50) {
                 self.opens.retain(|(n, _), _| *n != id);
                 self.gone.retain(|(n, _)| *n != id);
@@ -796,6 +828,7 @@ impl World {
         } else if self.rng.percent(50) {
             return; // otherwise, an epoch begins in which no node comes or goes
         }
+
         self.new_epoch();
     }
 
@@ -814,9 +847,11 @@ impl World {
                 self.recovered = Layer::Fs;
             }
         }
+
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
         };
+
         let member = self.config.nodes[&id].up;
         let view = View {
             me: id,
@@ -827,12 +862,14 @@ impl World {
         if node.view.as_ref() == Some(&view) {
             return;
         }
+
         node.view = Some(view.clone());
         if node.fenced && member {
             // The node may have skipped the epochs in which it was not a member.
             node.fenced = false;
             node.dirty.clear();
         }
+
         self.adopted.insert(id, self.config.epoch);
         self.trace(|| {
             format!(
@@ -857,6 +894,7 @@ impl World {
                     .extend(node.tokens.holder.held(object).map(|m| (*id, m)));
             }
         }
+
         for (object, held) in holders {
             let exclusive = held.iter().any(|(_, m)| *m == Mode::Exclusive);
             assert!(
@@ -864,6 +902,7 @@ impl World {
                 "{object:?} is held by {held:?} at {}",
                 self.now
             );
+
             for (opener, _) in self
                 .opens
                 .keys()
@@ -907,8 +946,10 @@ impl World {
                 99 if self.rng.percent(30) => self.close_one(),
                 _ => {}
             }
+
             self.check();
         }
+
         // All nodes come back, and all operations that wait are served.
         for id in self.config.nodes.keys().copied().collect::<Vec<_>>() {
             if !self.config.nodes[&id].up {
@@ -919,6 +960,7 @@ impl World {
                 self.new_epoch();
             }
         }
+
         let mut rounds = 0;
         loop {
             self.now += 1;
@@ -926,6 +968,7 @@ impl World {
                 self.show(id);
                 self.step(id, |t, now, step| t.tick(now, step));
             }
+
             for _ in 0..20 {
                 self.deliver();
                 self.finish_op();
@@ -933,6 +976,7 @@ impl World {
                 self.finish_load();
                 self.check();
             }
+
             let busy = self
                 .nodes
                 .values()
@@ -941,6 +985,7 @@ impl World {
             if !busy && self.wires.values().all(VecDeque::is_empty) {
                 break;
             }
+
             rounds += 1;
             if rounds > 2000 {
                 let waiting: Vec<_> = self
@@ -978,6 +1023,7 @@ fn tokens_stay_exclusive_without_starvation() {
         freed += w.freed;
         woken += w.woken;
     }
+
     assert!(
         served > 2500 && created > 100 && freed > 20 && woken > 10,
         "{served} {created} {freed} {woken}"
@@ -999,6 +1045,7 @@ fn tokens_stay_exclusive_when_nodes_die() {
         created += w.created;
         kept += w.kept;
     }
+
     assert!(
         served > 2500 && epochs > 100 && created > 100 && kept > 0,
         "{served} {epochs} {created} {kept}"
@@ -1015,11 +1062,13 @@ impl World {
                 self.step(id, |t, now, step| t.tick(now, step));
                 self.check();
             }
+
             while self.deliver() {
                 self.check();
             }
             self.finish_revoke();
             self.check();
+
             let quiet = self
                 .nodes
                 .values()
@@ -1099,8 +1148,10 @@ fn rejoined_nodes_report_their_open_files() {
             w.give(a);
             w.quiet();
             assert!(!w.may_free(b, object), "it is open");
+
             w.declare(a, false);
             w.quiet();
+
             // No node knows any more that the file is open, wherever the token is.
             w.take(
                 c,
@@ -1111,6 +1162,7 @@ fn rejoined_nodes_report_their_open_files() {
                     Mode::Shared
                 },
             );
+
             w.give(c);
             if case != 1 {
                 assert!(w.may_free(b, object), "a dead node has no open files");
@@ -1119,6 +1171,7 @@ fn rejoined_nodes_report_their_open_files() {
                 // The file is closed while the node is away.
                 w.close(a, object);
             }
+
             w.declare(a, true);
             w.quiet();
             if case == 2 {
@@ -1127,12 +1180,14 @@ fn rejoined_nodes_report_their_open_files() {
                 w.open(a, object);
                 w.give(a);
             }
+
             assert_eq!(
                 w.may_free(b, object),
                 case == 3,
                 "region {region}, case {case}"
             );
             assert!(w.may_free(a, object), "it is not open anywhere else");
+
             w.close(a, object);
             w.quiet();
             assert!(

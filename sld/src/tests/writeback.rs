@@ -113,6 +113,7 @@ impl Model {
             let Some((object, writes)) = self.live.get(&block) else {
                 break;
             };
+
             let object = *object;
             let own = writes.last().copied();
             let own = logged
@@ -131,6 +132,7 @@ impl Model {
                 };
                 l.data
             });
+
             let class = if fresh && self.rng.percent(50) {
                 WriteClass::FreshData
             } else if was_fresh && !free {
@@ -168,6 +170,7 @@ impl Model {
                     }
                 }
             }
+
             let data = class != WriteClass::Metadata && !free;
             op.push(Write {
                 block,
@@ -185,6 +188,7 @@ impl Model {
             if free {
                 freed.insert(block);
             }
+
             // The check handles cancelled writes, and data of earlier allocations of a block.
             logged.push(Logged {
                 block,
@@ -195,12 +199,14 @@ impl Model {
                 cancelled: None,
             });
         }
+
         for (i, l) in logged.into_iter().enumerate() {
             if let Some((_, w)) = self.live.get_mut(&l.block) {
                 w.push(start + i);
             }
             self.log.push(l);
         }
+
         let pending = self.pending.clone();
         self.now = Instant(self.now.0 + 1);
         let settled = self.wb.commit(self.now, op, |b| pending.contains(&b));
@@ -213,11 +219,13 @@ impl Model {
                 self.log[w].cancelled = Some(f);
             }
         }
+
         for b in &freed {
             if let Some(l) = self.live.get_mut(b) {
                 l.1.retain(|_| true);
             }
         }
+
         // A freed block is not written again before it comes back.
         let gone: Vec<BlockNo> = freed.iter().copied().collect();
         self.settled(settled);
@@ -239,6 +247,7 @@ impl Model {
                 "{b}: what goes to the cache is the newest"
             );
         }
+
         for b in s.durable {
             self.pending.remove(&b);
         }
@@ -248,6 +257,7 @@ impl Model {
             assert!(!self.free.contains(&b), "{b} came back twice");
             self.free.push(b);
         }
+
         for f in s.flushed {
             let writes = self.flushes.remove(&f).expect("a flush that was begun");
             let least = self.state(|g, acked| acked || g.acked);
@@ -299,9 +309,11 @@ impl Model {
         let Some(ticket) = self.rng.pick(&open).copied() else {
             return false;
         };
+
         for g in self.groups.values_mut().flatten() {
             g.acked |= g.ticket == ticket;
         }
+
         let settled = self.wb.acked(ticket);
         self.settled(settled);
         true
@@ -376,6 +388,7 @@ impl Model {
             .iter()
             .map(|(_, lo, hi)| (hi - lo + 1) as u64)
             .product();
+
         for n in 0..all.min(most) {
             let mut pick = if all <= most { n } else { self.rng.below(all) };
             let mut newest = BTreeMap::new();
@@ -386,6 +399,7 @@ impl Model {
                 for w in groups.iter().take(len).flat_map(|g| &g.writes) {
                     newest.insert(self.log[*w].block, *w);
                 }
+
                 // Fresh data need not be atomic.
                 if let Some(g) = groups.get(len).filter(|g| g.fresh) {
                     for w in &g.writes {
@@ -395,6 +409,7 @@ impl Model {
                     }
                 }
             }
+
             self.states += 1;
             self.closed(&newest);
         }
@@ -469,13 +484,16 @@ impl Model {
                     self.ack();
                 }
             }
+
             self.wb.check_invariants();
             self.crash(12);
         }
+
         self.lose_mirrors(0);
         if let Some(f) = self.wb.flush(&[FlushTarget::All]) {
             self.flushes.insert(f, Vec::new());
         }
+
         let mut rounds = 0;
         while !self.wb.is_empty() {
             self.pump();
@@ -489,6 +507,7 @@ impl Model {
             rounds += 1;
             assert!(rounds < 10_000);
         }
+
         assert!(self.flushes.is_empty(), "flushes that never ended");
         assert_eq!(
             (
@@ -498,6 +517,7 @@ impl Model {
             ),
             (0, 0, 0)
         );
+
         let end = self.state(|_, _| true);
         for (block, (_, writes)) in &self.live {
             assert_eq!(
@@ -524,6 +544,7 @@ fn crash_states_are_closed_under_after() {
         states += m.states;
         cancels += m.cancels;
     }
+
     assert!(
         states > 50_000 && cancels > 100,
         "{states} states, {cancels} blocks freed unwritten"
@@ -563,11 +584,13 @@ fn a_small_file_overtakes_a_stream() {
             class,
             after,
         };
+
         let mut op = Operation::new();
         op.push(write(mirror, WriteClass::FreshData, vec![]));
         op.push(write(1, WriteClass::Metadata, vec![After::DataOf(object)]));
         wb.commit(Instant(0), op, |_| false);
     }
+
     wb.flush(&[FlushTarget::All]).unwrap();
     let small = wb
         .flush(&[FlushTarget::Object(ObjectId::Inode(2))])
@@ -577,6 +600,7 @@ fn a_small_file_overtakes_a_stream() {
         Vec::from_iter(data.iter().map(|group| group.mirror.0)),
         [2, 3]
     );
+
     wb.acked(data[1].ticket);
     let inodes = wb.overtake();
     wb.check_invariants();
@@ -605,6 +629,7 @@ fn write_groups_are_bounded() {
         class,
         after,
     };
+
     let mut op = Operation::new();
     for i in 0..3000 {
         op.push(write(i, WriteClass::Metadata, vec![]));
@@ -612,6 +637,7 @@ fn write_groups_are_bounded() {
     for i in 3000..4000 {
         op.push(write(i, WriteClass::FreshData, vec![]));
     }
+
     op.push(write(
         5000,
         WriteClass::Metadata,
@@ -620,6 +646,7 @@ fn write_groups_are_bounded() {
     wb.commit(Instant(1), op, |_| true);
     wb.check_invariants();
     wb.flush(&[FlushTarget::All]);
+
     let groups = wb.pump();
     let fresh: Vec<usize> = groups
         .iter()
@@ -627,6 +654,7 @@ fn write_groups_are_bounded() {
         .map(|g| g.group.writes.len())
         .collect();
     assert_eq!(fresh, [256, 256, 256, 232]);
+
     let rest: Vec<usize> = groups
         .iter()
         .skip(4)
@@ -654,10 +682,12 @@ fn short_lived_files_cost_no_writes() {
         class,
         after,
     };
+
     let mut create = Operation::new();
     let i = create.push(w(b(2), file, 1, WriteClass::Metadata, vec![]));
     create.push(w(b(1), dir, 2, WriteClass::Metadata, vec![After::Write(i)]));
     wb.commit(Instant(1), create, |x| x != b(1));
+
     let mut data = Operation::new();
     data.push(w(
         BlockNo::new(MirrorId(2), 9),
@@ -674,6 +704,7 @@ fn short_lived_files_cost_no_writes() {
         vec![After::DataOf(file)],
     ));
     wb.commit(Instant(2), data, |x| x != b(1));
+
     let mut unlink = Operation::new();
     let e = unlink.push(w(b(1), dir, 5, WriteClass::Metadata, vec![]));
     let inode = unlink.push(w(
@@ -692,11 +723,13 @@ fn short_lived_files_cost_no_writes() {
         class: WriteClass::Metadata,
         after,
     };
+
     unlink.push(free(
         BlockNo::new(MirrorId(2), 9),
         vec![After::Write(inode)],
     ));
     unlink.push(free(b(2), vec![After::Write(inode), After::Write(e)]));
+
     let settled = wb.commit(Instant(3), unlink, |x| x != b(1));
     wb.check_invariants();
     assert!(
@@ -706,6 +739,7 @@ fn short_lived_files_cost_no_writes() {
             .map(|(block, _)| *block)
             .eq([BlockNo::new(MirrorId(2), 9), b(2)])
     );
+
     wb.flush(&[FlushTarget::All]);
     let groups = wb.pump();
     assert_eq!(groups.len(), 1);
@@ -730,6 +764,7 @@ fn lost_mirrors_delay_no_other_mirror() {
                 after,
             }
         };
+
         let mut op = Operation::new();
         op.push(write(
             BlockNo::new(data, n),
@@ -743,6 +778,7 @@ fn lost_mirrors_delay_no_other_mirror() {
         ));
         wb.commit(Instant(1), op, |_| false);
     };
+
     let mut wb = WriteBack::default();
     change(&mut wb, 1, away);
     change(&mut wb, 2, there);
@@ -751,6 +787,7 @@ fn lost_mirrors_delay_no_other_mirror() {
     change(&mut wb, 4, there);
     wb.check_invariants();
     wb.flush(&[FlushTarget::All]);
+
     let mut written = BTreeSet::new();
     loop {
         let groups: Vec<_> = wb
@@ -761,6 +798,7 @@ fn lost_mirrors_delay_no_other_mirror() {
         if groups.is_empty() {
             break;
         }
+
         for group in groups {
             written.extend(
                 group
@@ -772,6 +810,7 @@ fn lost_mirrors_delay_no_other_mirror() {
             wb.acked(group.ticket);
         }
     }
+
     assert_eq!(
         written,
         BTreeSet::from([(here, 2), (here, 4), (there, 2), (there, 4)])
@@ -797,10 +836,12 @@ fn late_acknowledgements_keep_the_newest_contents() {
             class: WriteClass::Metadata,
             after: vec![],
         });
+
         wb.commit(Instant(n as u64), op, |_| n == 1);
         wb.flush(&[FlushTarget::All]);
         wb.pump().pop().unwrap().ticket
     };
+
     let first = submit(1);
     let second = submit(2);
     assert_eq!(
@@ -809,6 +850,7 @@ fn late_acknowledgements_keep_the_newest_contents() {
         "nothing is settled before what was submitted earlier"
     );
     assert_eq!(wb.newest(block), Some(Content::Data(content(2))));
+
     let settled = wb.acked(first);
     let clean: Vec<_> = settled
         .clean
@@ -842,8 +884,10 @@ fn pressure_never_splits_a_write() {
                 after: vec![],
             });
         }
+
         wb.commit(Instant(u64::from(at)), op, |_| false);
     }
+
     // Three blocks would be enough.
     wb.want_old(Instant(0), 0, 17 * BLOCK_SIZE);
     let sizes: Vec<usize> = wb
@@ -871,6 +915,7 @@ fn names_never_wait_for_large_data() {
             after,
         }
     };
+
     let mut op = Operation::new();
     let inode = op.push(write(file, 1, WriteClass::Metadata, vec![]));
     op.push(write(
@@ -887,6 +932,7 @@ fn names_never_wait_for_large_data() {
         WriteClass::Metadata,
         vec![After::DataOf(file)],
     ));
+
     let mut wb = WriteBack::default();
     wb.commit(Instant(1), op, |_| true);
     wb.flush(&[FlushTarget::Object(dir)]);

@@ -59,6 +59,7 @@ impl Changes {
         let end = list[touched.clone()]
             .last()
             .map_or(blocks.end(), |last| last.end().max(blocks.end()));
+
         list.splice(
             touched,
             [Extent {
@@ -182,6 +183,7 @@ impl Sleepers {
         else {
             return;
         };
+
         lists.of.retain(|_, missed| {
             report
                 .extents
@@ -279,6 +281,7 @@ mod tests {
             if let Some(seq) = report {
                 sleepers.reported(FILE, seq, &apart(3));
             }
+
             sleepers.released(FILE, B, 2);
             assert_eq!(
                 sleepers.granted(FILE, A, Mode::Shared, 3),
@@ -317,6 +320,7 @@ mod tests {
                 [is_kept; 2]
             );
         }
+
         let full = Lists {
             of: [A, B]
                 .map(|node| {
@@ -334,6 +338,7 @@ mod tests {
         for number in 0..1000 {
             sleepers.keep(ObjectId::Inode(number), full.clone());
         }
+
         assert!(sleepers.weight <= WEIGHT_MAX && sleepers.objects.len() < 512);
         for number in 1000..3000 {
             sleepers.released(ObjectId::Inode(number), A, 1);

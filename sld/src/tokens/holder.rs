@@ -240,6 +240,7 @@ impl Entry {
             self.time_slice = None;
             return None;
         }
+
         // The end of an operation leads here again.
         (!is_in_use && !std::mem::replace(&mut time_slice.has_timer, true)).then_some(end)
     }
@@ -521,6 +522,7 @@ impl Holder {
         if self.zombies > 0 {
             return false;
         }
+
         let free = |e: &Entry, mode| {
             e.fits(mode) && e.queue.is_empty() && e.revoking().is_none() && e.flushing.is_none()
         };
@@ -530,6 +532,7 @@ impl Holder {
         {
             return false;
         }
+
         for (object, mode) in wants {
             if let Some(e) = self.objects.get_mut(object) {
                 e.admit(*mode);
@@ -631,12 +634,14 @@ impl Holder {
         if e.held.is_none() {
             self.held_count += 1;
         }
+
         if !known {
             e.held = Some(Mode::Exclusive);
             e.seq = 0;
             e.open_elsewhere = false;
             e.untold = leased;
         }
+
         // The allocation has counted as a use of the region.
         e.writer = true;
         e.has_use = true;
@@ -684,16 +689,19 @@ impl Holder {
         if !e.is_quiet() || e.held != Some(Mode::Exclusive) {
             return Forgotten::Kept;
         }
+
         let seq = e.seq;
         let untold = e.untold;
         self.idle.pop(&object);
         self.written.end(object);
         self.objects.remove(&object);
         self.held_count -= 1;
+
         let open = self.opens.contains(&object);
         if untold && !open {
             return Forgotten::Dropped;
         }
+
         self.send(object, Msg::Forget { object, seq, open }, out);
         Forgotten::Released
     }
@@ -729,10 +737,12 @@ impl Holder {
         if msg == Msg::OpensKnown {
             self.doubts.remove(&from);
         }
+
         let Some(object) = msg.object() else { return };
         if self.membership.master(object).map(|m| m.0) != Some(from) {
             return;
         }
+
         match msg {
             Msg::Carried { object, seq, .. } | Msg::CarriedMany { object, seq, .. } => {
                 self.carried = Some(((object, seq), msg.into_structures()));
@@ -755,10 +765,12 @@ impl Holder {
                         .filter(|(of, _)| *of == (object, seq))
                         .map(|(_, blocks)| Event::Carried { object, blocks }),
                 );
+
                 let e = self.objects.entry(object).or_default();
                 if e.held.is_none() {
                     self.held_count += 1;
                 }
+
                 let asked = e.asked;
                 e.held = Some(mode);
                 e.seq = seq;
@@ -774,6 +786,7 @@ impl Holder {
                 if mode == Mode::Exclusive {
                     self.changed.pop(&object);
                 }
+
                 let has_time_slice =
                     e.owed || matches!(object, ObjectId::Inode(_)) && !e.is_prefetched;
                 let awaited = self.now.since(e.asked_at);
@@ -785,6 +798,7 @@ impl Holder {
                         asked == Some(Mode::Exclusive),
                     ))
                 });
+
                 match object {
                     ObjectId::Region(mirror, region) => {
                         // Inodes that this node wants or holds must not be allocated either.
@@ -802,6 +816,7 @@ impl Holder {
                                 busy.insert(BlockNo::unpack(*p).index);
                             }
                         }
+
                         out.events.push(Event::Leased {
                             region: object,
                             busy: busy.into_iter().collect(),
@@ -812,6 +827,7 @@ impl Holder {
                     }
                     _ => {}
                 }
+
                 self.poll(object, out);
             }
             // This node wants the token again, so the block must not become another inode.
@@ -869,12 +885,14 @@ impl Holder {
         if self.level < Level::SHARING || !matches!(object, ObjectId::Inode(_)) {
             return;
         }
+
         let before = self.held(object);
         out.events.extend(
             before
                 .is_none()
                 .then_some(Event::Granted { object, missed }),
         );
+
         if mode == Mode::Exclusive && before < Some(mode) {
             self.written.begin(object);
         } else {
@@ -959,6 +977,7 @@ impl Holder {
             .filter(|_| generation == self.generation)?;
         let done = e.flushing.take()?;
         let mut asleep = None;
+
         // A new master may demand more than the previous one. Then the shell must drop that as
         // well, before it is given up.
         if let Some(keep) = e.revoke.filter(|keep| done <= *keep) {
@@ -972,6 +991,7 @@ impl Holder {
             if std::mem::take(&mut e.has_changed) && e.is_wanted {
                 self.changed.put(object, ());
             }
+
             let seq = e.seq;
             let held = e.held;
             let untold = e.untold;
@@ -988,6 +1008,7 @@ impl Holder {
                     out,
                 );
             }
+
             // If the master does not know of the token, it need not learn of its release. It asks
             // if it must know.
             if was.is_some() && (!untold || self.opens.contains(&object)) {
@@ -1009,6 +1030,7 @@ impl Holder {
                 }
             }
         }
+
         self.poll(object, out);
         asleep
     }
@@ -1039,12 +1061,14 @@ impl Holder {
                     });
                 }
             }
+
             self.reserved.extend(
                 reserved
                     .iter()
                     .map(|i| BlockNo::new(cluster::MirrorId(mirror), *i)),
             );
         }
+
         let open = self.opens.contains(&object);
         self.send(
             object,
@@ -1094,12 +1118,14 @@ impl Holder {
         let Some(e) = self.objects.get_mut(&object) else {
             return;
         };
+
         let is_sharing = self.level >= Level::SHARING;
         let is_kept = e.has_writers_time_slice() && e.revoke.is_some() && self.waits.keeps(object);
         out.events.extend(
             e.advance_time_slice(self.now, self.time_slices, is_sharing, is_kept)
                 .map(|until| Event::TimeSlice { object, until }),
         );
+
         let mut ask = None;
         if self.zombies == 0 {
             if let Some(keep) = e.revoking() {
@@ -1147,6 +1173,7 @@ impl Holder {
                 }
             }
         }
+
         // A revoke or a grant makes a prefetch pointless.
         e.ahead = e.ahead.filter(|mode| {
             e.held < Some(*mode) && e.asked.is_none() && e.revoke.is_none() && self.zombies == 0
@@ -1167,9 +1194,11 @@ impl Holder {
                 return;
             }
         }
+
         let Some(e) = self.objects.get_mut(&object) else {
             return;
         };
+
         if let Some(mode) = ask {
             let mode = if !is_prefetch && self.changed.contains(&object) {
                 Mode::Exclusive
@@ -1180,6 +1209,7 @@ impl Holder {
             e.asked_at = self.now;
             e.steal = true;
             e.ahead = None;
+
             let request = match mode {
                 Mode::Shared if is_prefetch && is_sharing => Msg::Prefetch { object },
                 _ => Msg::Request {
@@ -1191,6 +1221,7 @@ impl Holder {
             self.send(object, request, out);
             return;
         }
+
         let quiet = e.is_quiet();
         if quiet && e.held.is_none() {
             self.objects.remove(&object);
@@ -1238,12 +1269,14 @@ impl Holder {
                 !(e.flushing.is_some() && e.used()),
                 "{object:?}: used while it is given up: {e:?}"
             );
+
             let idle = self.idle.contains(object);
             assert!(
                 !(idle && (e.used() || e.held.is_none())),
                 "{object:?}: wrongly idle: {e:?}"
             );
         }
+
         assert_eq!(held, self.held_count, "count of tokens held");
     }
 }

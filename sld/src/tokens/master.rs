@@ -226,6 +226,7 @@ impl Master {
             e.asked &= !(e.holders.0.is_empty() && e.queue().next().is_none());
             !e.is_empty()
         });
+
         self.reserved
             .retain(|block, n| alive(n) && mine(ObjectId::Inode(*block)));
         self.me = me;
@@ -318,6 +319,7 @@ impl Master {
                 {
                     next.mode = Mode::Exclusive;
                 }
+
                 self.pass_on(object, &blocks, out);
             }
             Msg::Changed {
@@ -458,6 +460,7 @@ impl Master {
         if let Some(node) = self.reserved.get(&packed) {
             return Some(*node);
         }
+
         let region = self.objects.get(&region_of(BlockNo::unpack(packed)))?;
         region
             .holders
@@ -489,6 +492,7 @@ impl Master {
             {
                 self.sleepers.released(object, from, seq);
             }
+
             match keep {
                 Some(mode) => held.mode = held.mode.min(mode),
                 None => {
@@ -526,6 +530,7 @@ impl Master {
             tracing::error!(node = %from, asserted = ?a, "refused a node's claim to a token that another node holds");
             return;
         }
+
         self.seq = self.seq.max(a.seq);
         match entry.holders.get_mut(from) {
             // The report may be older than a grant that is in flight. Or a revoke is in flight with
@@ -553,15 +558,18 @@ impl Master {
                     });
                 }
             }
+
             self.reserved.retain(|_, n| *n != from);
             self.objects.retain(|_, e| !e.is_empty());
         }
+
         for a in parts.tokens {
             self.register(from, a);
         }
         for object in parts.opens {
             self.set_open(from, object, true);
         }
+
         self.reserved
             .extend(parts.reserved.iter().map(|b| (b.pack(), from)));
     }
@@ -587,6 +595,7 @@ impl Master {
             let Some(first) = entry.queue().next().copied() else {
                 break;
             };
+
             let stands = |n: &NodeId, h: &Held| {
                 *n != first.node && (first.mode == Mode::Exclusive || h.mode == Mode::Exclusive)
             };
@@ -598,6 +607,7 @@ impl Master {
                     out.push((first.node, Msg::Denied { object }));
                     continue;
                 }
+
                 let keep = (first.mode == Mode::Shared).then_some(Mode::Shared);
                 let has_reader =
                     self.level >= Level::SHARING && entry.queue().any(Waiting::is_reader);
@@ -620,8 +630,10 @@ impl Master {
                         ));
                     }
                 }
+
                 break;
             }
+
             if entry.holders.0.is_empty() && !entry.asked {
                 entry.asked = true;
                 if let Some(node) = self.presumed(object).filter(|n| *n != first.node) {
@@ -636,10 +648,12 @@ impl Master {
                 }
                 continue;
             }
+
             entry.unwant(|wanted| {
                 wanted.queue.pop_front();
             });
             self.seq += 1;
+
             // The node must not get a weaker token than the one it has, because it has not flushed
             // for that.
             let mode = entry
@@ -647,6 +661,7 @@ impl Master {
                 .get(first.node)
                 .map_or(first.mode, |h| h.mode.max(first.mode));
             entry.holders.insert(first.node, Held::new(mode, self.seq));
+
             let open_elsewhere = entry.opens().any(|n| n != first.node);
             let busy = self.busy(object);
             let missed = self.sleepers.granted(object, first.node, mode, self.seq);
@@ -660,6 +675,7 @@ impl Master {
                     },
                 )
             }));
+
             out.push((
                 first.node,
                 Msg::Grant {
@@ -671,6 +687,7 @@ impl Master {
                 },
             ));
         }
+
         self.tidy(object);
     }
 
@@ -680,6 +697,7 @@ impl Master {
         let ObjectId::Region(mirror, region) = object else {
             return Vec::new();
         };
+
         let first = BlockNo::new(cluster::MirrorId(mirror), region * REGION_BLOCKS).pack();
         let last = first + u64::from(REGION_BLOCKS - 1);
         let inodes = self
@@ -757,10 +775,12 @@ impl Master {
                     "{object:?}: exclusive token has other holders: {e:?}"
                 );
             }
+
             assert!(
                 e.holders.0.is_sorted_by_key(|(n, _)| *n),
                 "{object:?}: {e:?}"
             );
+
             let nodes: VecSet<NodeId> = e.queue().map(|w| w.node).collect();
             assert_eq!(
                 nodes.len(),
@@ -796,6 +816,7 @@ mod tests {
             .find(|o| both.master(*o).is_some_and(|m| m.0 == me))
             .unwrap();
         let mut history = History::default();
+
         history.push(alone);
         history.settle();
         history.push(both.clone());
@@ -803,6 +824,7 @@ mod tests {
         let mut out = Vec::new();
         master.epoch(me, &both, &history);
         master.mirrors_recovered(&mut out);
+
         let request = |mode| Msg::Request {
             object,
             mode,
@@ -823,6 +845,7 @@ mod tests {
                 last: true,
             }
         };
+
         // The node has joined in this epoch, and asserts what it has at that time. That does not
         // include later grants.
         master.receive(other, request(Mode::Shared), &mut out);
@@ -835,6 +858,7 @@ mod tests {
             &mut out,
         );
         assert_eq!(out.pop(), Some((other, Msg::ReassertAll)));
+
         master.receive(other, request(Mode::Exclusive), &mut out);
         let Some((
             _,
@@ -847,6 +871,7 @@ mod tests {
         else {
             panic!("{out:?}")
         };
+
         master.receive(
             other,
             asserted(vec![Epoch(0), Epoch(2)], true, seq),

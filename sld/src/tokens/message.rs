@@ -507,6 +507,7 @@ mod tests {
             assert_eq!(m.master(object), m.master(inode));
             *count.entry(m.master(object).unwrap().0).or_default() += 1;
         }
+
         assert!(
             count.len() == 3 && count.values().all(|c| *c > 60),
             "{count:?}"
@@ -525,6 +526,7 @@ mod tests {
             let inode = ObjectId::Inode(BlockNo::new(MirrorId(1), block).pack());
             assert_eq!(master(inode), m.master(inode));
         }
+
         assert_eq!(asked.get(), 10);
         for object in [
             ObjectId::Rename(1),
@@ -544,6 +546,7 @@ mod tests {
             h.moved(ObjectId::Region(1, 1)),
             "everything is new in the first epoch"
         );
+
         h.settle();
         assert!(!h.moved(ObjectId::Region(1, 1)));
         let before = members(1, &[(1, 1), (2, 1), (3, 1)]);
@@ -552,6 +555,7 @@ mod tests {
             let o = ObjectId::Region(1, r);
             assert_eq!(h.moved(o), before.master(o).unwrap().0 == NodeId(3));
         }
+
         h.push(members(3, &[(1, 1), (2, 1), (3, 2)]));
         for r in 0..100 {
             let o = ObjectId::Region(1, r);

@@ -115,12 +115,14 @@ impl Tokens {
             self.epoch = self.epoch.max(view.epoch());
             return;
         }
+
         let mine = mine.unwrap_or_default();
         if view.epoch() < self.epoch
             || (view.epoch() == self.epoch && self.member && view.recovered <= self.recovered)
         {
             return;
         }
+
         if self.member && mine != self.incarnation {
             self.lose_everything(step);
         }
@@ -132,6 +134,7 @@ impl Tokens {
             self.finished = false;
             self.enter(membership, step);
         }
+
         if view.recovered >= Layer::Mirror && self.recovered < Layer::Mirror {
             let mut sends = Vec::new();
             self.master.mirrors_recovered(&mut sends);
@@ -146,6 +149,7 @@ impl Tokens {
             );
             self.route(out, step);
         }
+
         self.recovered = self.recovered.max(view.recovered);
         self.settle(now, step);
         if self.recovered >= Layer::Sld {
@@ -161,6 +165,7 @@ impl Tokens {
             self.membership.up.get(n) == Some(&l.incarnation)
                 && old.up.get(n) == Some(&l.incarnation)
         });
+
         for link in self.links.values_mut() {
             let is_meaningless = |m: &Msg| match m {
                 Msg::Reassert { .. }
@@ -178,17 +183,21 @@ impl Tokens {
             for m in link.unacked().filter(|m| is_meaningless(m)) {
                 *m = Msg::Nothing;
             }
+
             link.resend();
         }
+
         for (n, i) in &self.membership.up {
             if *n != self.me {
                 self.links.entry(*n).or_insert_with(|| Link::new(*i));
             }
         }
+
         self.master.epoch(self.me, &self.membership, &self.history);
         let mut out = Out::default();
         self.holder.epoch(&self.membership, &self.history, &mut out);
         self.route(out, step);
+
         let epoch = self.epoch;
         let mut ready = Vec::new();
         for (node, kept) in &mut self.early {
@@ -197,6 +206,7 @@ impl Tokens {
                 ready.extend(kept.pop_front().map(|e| (*node, e)));
             }
         }
+
         for (node, envelope) in ready {
             self.deliver(node, envelope, step);
         }
@@ -239,6 +249,7 @@ impl Tokens {
         if envelope.to != self.incarnation {
             return;
         }
+
         let Some(link) = self
             .links
             .get_mut(&from)
@@ -246,6 +257,7 @@ impl Tokens {
         else {
             return;
         };
+
         for msg in link.receive(envelope) {
             if msg.fits() {
                 self.act(from, msg, step);
@@ -276,6 +288,7 @@ impl Tokens {
             Msg::Nothing => {}
             _ => self.master.receive(from, msg, &mut out.sends),
         }
+
         self.route(out, step);
     }
 
@@ -390,6 +403,7 @@ mod tests {
             },
             &mut step,
         );
+
         let objects = (u32::MAX - 16..=u32::MAX).map(|mirror| ObjectId::Region(mirror, region));
         let tokens = objects
             .clone()
@@ -399,6 +413,7 @@ mod tests {
                 seq,
             })
             .collect();
+
         let history = node.history.epochs();
         let mut messages = vec![Msg::Reassert {
             history,
@@ -418,6 +433,7 @@ mod tests {
             seq,
             keep: None,
         }));
+
         let from = Incarnation(1);
         let to = Incarnation(1);
         let envelope = Envelope {

@@ -96,6 +96,7 @@ impl Times {
                 cost,
             )
         }
+
         for line in compilers.lines() {
             // The shell writes the decimal point of the user's language.
             let line = line.replace(',', ".");
@@ -103,6 +104,7 @@ impl Times {
             else {
                 continue;
             };
+
             let processor_s = [user, system]
                 .iter()
                 .flat_map(|seconds| seconds.parse::<f64>())
@@ -118,6 +120,7 @@ impl Times {
                 all.add(step, REST, only(-processor_s));
             }
         }
+
         let mut listed = Times::default();
         for ((step, name), cost) in &all.0 {
             let is_small = cost.processor_s < SMALL_S && Work::of(step) != Work::Clusters;
@@ -162,6 +165,7 @@ impl Times {
                 .or_default()
                 .extend(before.map(|cost| seconds / cost.processor_s));
         }
+
         let median = |(work, mut ratios): (Work, Vec<f64>)| {
             ratios.sort_by(f64::total_cmp);
             (ratios.len() >= ROWS_MIN).then(|| (work, ratios[ratios.len() / 2]))
@@ -187,6 +191,7 @@ impl Times {
                 },
             );
         }
+
         for (step, name, seconds) in budget.rows() {
             added.add(
                 step,
@@ -197,6 +202,7 @@ impl Times {
                 },
             )
         }
+
         // Cargo skips the crates that it has built before. That must not pay for growth elsewhere.
         added
             .0

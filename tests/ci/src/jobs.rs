@@ -145,6 +145,7 @@ impl fmt::Display for Outcome {
             "{verdict:7} {wall_s:6.1} s {processor_s:6.1} processor s  {:8} {}",
             self.job.step, self.job.name
         )?;
+
         match self.verdict {
             Verdict::Skipped => write!(f, ": {}", self.why),
             _ if f.alternate() => self
@@ -202,6 +203,7 @@ pub(crate) fn run(
             job,
         )
     };
+
     let mut waiting = Vec::new();
     let mut running = Vec::new();
     let mut done = Vec::new();
@@ -223,9 +225,11 @@ pub(crate) fn run(
                 names.push(job.to_string());
                 scope.spawn(move || _ = sender.send((demand, attempt(job, logs, ""))));
             }
+
             if running.is_empty() {
                 return Ok(done);
             }
+
             let (demand, outcome) = match ends.recv_timeout(SILENCE_MAX) {
                 Err(RecvTimeoutError::Timeout) => {
                     watcher.waits(&Vec::from_iter(names.iter().map(String::as_str)));
@@ -239,6 +243,7 @@ pub(crate) fn run(
                 .map(|at| running.remove(at));
             names.retain(|name| *name != outcome.job.to_string());
             watcher.ended(&outcome);
+
             match (outcome.job.step, outcome.verdict) {
                 ("build", Verdict::Passed) => jobs = built()?,
                 ("build", _) => waiting.clear(),
@@ -254,6 +259,7 @@ pub(crate) fn repeat(outcome: Outcome, logs: &Path) -> Outcome {
     if outcome.verdict != Verdict::Failed || !outcome.job.lane.has_clusters() {
         return outcome;
     }
+
     let again = attempt(outcome.job, logs, ".again");
     Plain.ended(&again);
     Outcome {
@@ -283,6 +289,7 @@ fn attempt(job: Job, logs: &Path, suffix: &str) -> Outcome {
         processor_s,
         wall_s: clock().saturating_sub(begun).as_secs_f64(),
     };
+
     if matches!(verdict, Verdict::Passed | Verdict::Skipped) {
         let _ = fs::remove_dir_all(logs);
     } else {
@@ -295,6 +302,7 @@ fn attempt(job: Job, logs: &Path, suffix: &str) -> Outcome {
             logs.display()
         );
     }
+
     Outcome {
         job,
         verdict,
@@ -316,6 +324,7 @@ fn judge(has_succeeded: bool, explores: bool, output: &str) -> (Verdict, String)
             lines[lines.len().saturating_sub(LINES_SHOWN)..].join("\n"),
         );
     }
+
     let mut reasons = Vec::from_iter(
         lines
             .iter()
@@ -356,15 +365,18 @@ fn execute(job: &Job, logs: &Path) -> std::io::Result<(bool, f64)> {
         .stdin(Stdio::null())
         .stdout(output.try_clone()?)
         .stderr(output);
+
     let yields = !job.lane.has_clusters();
     // SAFETY: the closure makes only system calls, and allocates nothing.
     unsafe { command.pre_exec(move || begin_session(yields)) };
     let pid = command.spawn()?.id().cast_signed();
+
     // SAFETY: `rusage` consists of numbers, for which zeros are valid.
     let mut status = 0;
     let mut usage = unsafe { std::mem::zeroed::<nix::libc::rusage>() };
     // SAFETY: both pointers lead to local variables.
     nix::errno::Errno::result(unsafe { nix::libc::wait4(pid, &mut status, 0, &mut usage) })?;
+
     let seconds = |time: nix::libc::timeval| time.tv_sec as f64 + time.tv_usec as f64 / 1e6;
     Ok((
         status == 0,

@@ -41,6 +41,7 @@ impl Entry {
         else {
             return None;
         };
+
         let cost = Cost {
             processor_s: processor_s.parse().ok()?,
             wall_s: wall_s.parse().ok()?,
@@ -191,6 +192,7 @@ mod tests {
             ),
         );
         assert_eq!(journal.pass("unit", &source("new"), Reuse::AnySource), None);
+
         [Reuse::Nothing, Reuse::SameSource, Reuse::AnySource].map(|reuse| {
             journal
                 .pass("unit a", &source("new"), reuse)
@@ -251,6 +253,7 @@ mod tests {
         file.as_file()
             .set_len(file.as_file().metadata().unwrap().len() - 2)
             .unwrap();
+
         let journal = after(file.path(), &[("new", "last", true)]);
         let passed = ["first", "seed 1", "seed 12", "last"]
             .map(|check| journal.pass(check, &source("new"), Reuse::SameSource));

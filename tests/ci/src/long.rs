@@ -52,11 +52,13 @@ impl<'a> Long<'a> {
             supervisor::sweep(&scratch);
             fs::remove_file(&link)?;
         }
+
         std::os::unix::fs::symlink(base(), link)?;
         if reuse == Reuse::Nothing && plan.is_whole() {
             journal.clear()?;
             let _ = fs::remove_dir_all(dir.join("logs"));
         }
+
         let logs = (1..)
             .map(|run: u32| dir.join(format!("logs/{run}")))
             .find(|logs| !logs.exists())
@@ -66,6 +68,7 @@ impl<'a> Long<'a> {
         let source = hasher.source()?;
         let progress = Progress::default();
         let passed_on = BTreeMap::new();
+
         Ok(Long {
             plan,
             reuse,
@@ -89,6 +92,7 @@ impl<'a> Long<'a> {
                  them."
             );
         }
+
         let logs = self.logs.clone();
         let known = self.known;
         let mut outcomes = jobs::run(
@@ -104,6 +108,7 @@ impl<'a> Long<'a> {
         {
             return Ok(outcomes);
         }
+
         let built = outcomes.len();
         let mut left = Vec::new();
         for job in self
@@ -121,6 +126,7 @@ impl<'a> Long<'a> {
                 left.push(job);
                 continue;
             };
+
             let label = if source.id == self.source.id {
                 &self.source.label
             } else {
@@ -138,11 +144,13 @@ impl<'a> Long<'a> {
                 why: String::new(),
             });
         }
+
         println!(
             "{} checks have passed in earlier runs, and {} are left.",
             outcomes.len() - built,
             left.len()
         );
+
         let ran = jobs::run(left, || Ok(Vec::new()), known, &logs, self)?;
         outcomes.extend(ran.into_iter().map(|outcome| jobs::repeat(outcome, &logs)));
         Ok(outcomes)
@@ -194,6 +202,7 @@ impl<'a> Long<'a> {
                 outcome.job
             );
         }
+
         let own = self.source.label.trim_end_matches(CHANGED);
         let file = self.logs.join("passed-earlier.txt");
         let mut list = String::new();
@@ -209,6 +218,7 @@ impl<'a> Long<'a> {
                     .entry(check.split(' ').next().unwrap_or_default())
                     .or_default() += 1
             }
+
             let steps = Vec::from_iter(steps.iter().map(|(step, count)| format!("{step} {count}")))
                 .join(", ");
             println!(
@@ -217,6 +227,7 @@ impl<'a> Long<'a> {
             );
             list.extend(checks.iter().map(|check| format!("{label}: {check}\n")));
         }
+
         if !list.is_empty() && fs::write(&file, list).is_ok() {
             println!("{} names each of them.", file.display());
         }
@@ -226,6 +237,7 @@ impl<'a> Long<'a> {
                  {PACKAGES}' runs it"
             );
         }
+
         let is_unchanged = self.is_unchanged(Duration::ZERO);
         if !is_unchanged {
             println!(
@@ -254,6 +266,7 @@ impl Watcher for Long<'_> {
                 println!("WARNING: the journal lacks the next result: {error}");
             }
         }
+
         println!(
             "{}{outcome:#}",
             self.progress.show(clock().saturating_sub(self.begun))

@@ -18,6 +18,7 @@ pub(crate) fn check(plan: &Plan) -> Result<(), String> {
     if !Path::new("/dev/fuse").exists() {
         missing.push("/dev/fuse (modprobe fuse)");
     }
+
     missing.extend(
         PROGRAMS
             .into_iter()
@@ -26,6 +27,7 @@ pub(crate) fn check(plan: &Plan) -> Result<(), String> {
     if missing.is_empty() || !plan.has_clusters() {
         return Ok(());
     }
+
     Err(format!(
         "the tests of real clusters lack {}; on Debian, './ci' installs the programs",
         missing.join(", ")

@@ -67,6 +67,7 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Plan, String> {
         reuse: None,
         cargo: Vec::new(),
     };
+
     let mut reuse = None;
     while let Some(arg) = args.next() {
         match &*arg {
@@ -110,9 +111,11 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Plan, String> {
             _ => return Err(format!("there is no step {arg}")),
         }
     }
+
     if reuse.is_some() && plan.reuse.is_none() {
         return Err("only 'ci long' has --afresh and --after-mend".into());
     }
+
     Ok(Plan {
         reuse: reuse.or(plan.reuse),
         ..plan
@@ -132,6 +135,7 @@ fn main() -> ExitCode {
             .unwrap_or(false);
         return ExitCode::from(u8::from(!has_passed));
     }
+
     if args
         .iter()
         .any(|arg| ["--list", "--help", "-h"].contains(&&**arg))
@@ -139,6 +143,7 @@ fn main() -> ExitCode {
         println!("{}", usage());
         return ExitCode::SUCCESS;
     }
+
     match parse(args.into_iter()).map(|plan| check(&plan)) {
         Ok(Ok(has_passed)) => ExitCode::from(u8::from(!has_passed)),
         Ok(Err(why)) => {
@@ -167,6 +172,7 @@ fn check(plan: &Plan) -> Result<bool, String> {
     let mut long = long.map_err(|error| format!("{}: {error}", dir.display()))?;
     let logs = long.as_ref().map_or_else(logs, |long| long.logs.clone());
     let _ = fs::remove_dir_all(&logs);
+
     fs::create_dir_all(&logs)
         .map_err(|error| format!("cannot create {}: {error}", logs.display()))?;
     let outcomes = match &mut long {
@@ -191,6 +197,7 @@ fn check(plan: &Plan) -> Result<bool, String> {
                 .collect()
         }
     };
+
     if outcomes
         .iter()
         .all(|outcome| outcome.job.step == "build" && outcome.verdict == Verdict::Passed)
@@ -201,18 +208,21 @@ fn check(plan: &Plan) -> Result<bool, String> {
             plan.only.join("' or '")
         ));
     }
+
     let has_grown = !account(plan, &outcomes, &budget, &logs)?;
     let is_notable =
         |outcome: &&Outcome| !matches!(outcome.verdict, Verdict::Passed | Verdict::Earlier);
     for outcome in outcomes.iter().filter(is_notable) {
         println!("{outcome}");
     }
+
     let has_changed = long.is_some_and(|mut long| !long.summarise(&outcomes));
     println!(
         "logs: {}; the checks took {} s",
         logs.display(),
         clock().saturating_sub(begun).as_secs()
     );
+
     // A test that fails now and then is a bug, and so is a broken budget. Neither must block other
     // work, but neither must stay.
     let is_strict = plan.depth == Depth::Long;
@@ -246,6 +256,7 @@ fn account(plan: &Plan, outcomes: &[Outcome], budget: &Times, logs: &Path) -> Re
     if !plan.is_whole() {
         return Ok(true);
     }
+
     let write = |name, times: &Times| {
         let file = logs.join(name);
         fs::write(&file, times.to_string())
@@ -266,6 +277,7 @@ fn summarise(outcomes: &[Outcome], times: &Times) {
     for (step, name, seconds) in dearest.iter().take(10) {
         println!("{seconds:7.1}  {step:8} {name}");
     }
+
     println!(
         "\n{:10} {:>6} {:>8} {:>12}",
         "step", "checks", "seconds", "processor s"
@@ -285,6 +297,7 @@ fn summarise(outcomes: &[Outcome], times: &Times) {
             .sum();
         println!("{step:10} {:6} {took:8.0} {worked:12.0}", own.len());
     }
+
     println!(
         "{:10} {:6} {:8} {:12.0}\n",
         "all",
@@ -299,6 +312,7 @@ fn keeps_budget(times: &Times, budget: &Times) -> bool {
         println!("WARNING: {BUDGET} lacks the times of these checks; './ci renew' records them");
         return false;
     };
+
     println!(
         "The processor time differs from the budget by {:+.0} %, apart from this machine's speed.",
         100.0 * growth.share
@@ -312,5 +326,6 @@ fn keeps_budget(times: &Times, budget: &Times) -> bool {
             println!("{seconds:+7.1}  {name}");
         }
     }
+
     growth.share <= GROWTH_MAX
 }

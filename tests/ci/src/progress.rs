@@ -53,6 +53,7 @@ mod tests {
         for work_s in [0.0, 10.0, 990.0, 0.0] {
             progress.expect(work_s);
         }
+
         let shown = [0.0, 10.0, 990.0, 0.0].map(|work_s| {
             progress.end(work_s);
             progress.show(Duration::from_secs(150))

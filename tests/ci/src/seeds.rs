@@ -106,6 +106,7 @@ pub(crate) fn runs(root: &Path, depth: Depth) -> Vec<Run> {
     let factor = u64::from(harness::size("PULSAR_SEED_FACTOR", 1));
     let mut runs = Vec::from_iter(REGRESSIONS.map(|args| fixed(args.into(), Depth::Full)));
     runs.extend(LONG.map(|args| fixed(args.into(), Depth::Long)));
+
     for (table, commit) in [(&FIXED[..], None), (&FRESH[..], Some(seed_of_commit(root)))] {
         for &(options, first, [quick, full, long]) in table {
             let usual = if depth == Depth::Quick {
@@ -136,6 +137,7 @@ pub(crate) fn runs(root: &Path, depth: Depth) -> Vec<Run> {
             }
         }
     }
+
     runs
 }
 

@@ -55,6 +55,7 @@ impl Hasher<'_> {
             std::env::vars_os()
                 .map(|(name, value)| format!("{}={}", name.display(), value.display())),
         );
+
         Ok(Source {
             id: format!("{tree} {variables}"),
             label: files + &variables,
@@ -112,11 +113,13 @@ mod tests {
         };
         let first = after("echo target >.gitignore; echo one >file");
         let committed = after("git init -q; git add .; git commit -qm one; touch file target");
+
         assert!(
             committed.id == first.id
                 && committed.label.starts_with("commit")
                 && !committed.label.contains("changes")
         );
+
         for change in [
             "echo two >file",
             "echo one >file; touch new",
@@ -129,6 +132,7 @@ mod tests {
                 "{change}"
             );
         }
+
         assert_eq!(hasher.changed_since(&first).unwrap(), ["file"]);
         assert_eq!(after("git checkout -q file"), committed);
         assert!(hasher.changed_since(&first).unwrap().is_empty());

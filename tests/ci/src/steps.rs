@@ -104,6 +104,7 @@ impl Plan {
         if self.has_lints_in_build() {
             return " --bins --tests --examples".into();
         }
+
         let wants = |steps: [&str; 3]| steps.iter().any(|step| self.wants(step));
         let sim = if wants(["build", "sim", "planted"]) {
             " --bin sim"
@@ -160,6 +161,7 @@ impl Plan {
             Depth::Full,
             "deny --locked check bans licenses sources",
         );
+
         if !is_installed("cargo-deny") {
             deny.command = command(
                 "echo",
@@ -167,6 +169,7 @@ impl Plan {
                 &self.root,
             );
         }
+
         let mut jobs = vec![tool("fmt", Depth::Quick, "fmt --all --check"), deny];
         if self.has_clusters() {
             for suite in self.suites(&format!("--test {CLUSTERS}"))? {
@@ -212,6 +215,7 @@ impl Plan {
                 command(&sim, "--planted", &self.root),
             ),
         ];
+
         jobs.extend(self.has_lints_in_build().then(|| self.warnings()));
         for run in seeds::runs(&self.root, self.depth) {
             jobs.push(Job {
@@ -224,6 +228,7 @@ impl Plan {
                 )
             });
         }
+
         if self.wants("unit") || self.wants("model") {
             for suite in self
                 .suites("--tests")?
@@ -233,6 +238,7 @@ impl Plan {
                 jobs.extend(suite.jobs()?);
             }
         }
+
         Ok(self.chosen(jobs))
     }
 
@@ -285,6 +291,7 @@ impl Plan {
         if depth == Depth::Long || step == "doc" {
             cargo.env("PULSAR_TIMES", "/dev/null");
         }
+
         Job {
             lane: Lane::Cargo,
             ..job(step, depth, format!("cargo {args}"), cargo)
@@ -314,6 +321,7 @@ impl Plan {
             let [Some(program), Some(name), Some(manifest)] = texts else {
                 return None;
             };
+
             let dir = Path::new(manifest).with_file_name("");
             (message["profile"]["test"] == true).then(|| Suite {
                 name: name.into(),
@@ -321,6 +329,7 @@ impl Plan {
                 dir,
             })
         };
+
         Ok(output
             .stdout
             .split(|byte| *byte == b'\n')
@@ -342,6 +351,7 @@ impl Suite {
                 Some(Some("long")) => Depth::Long,
                 Some(_) => return None,
             };
+
             let command = command(
                 &self.program,
                 &format!("--include-ignored --nocapture --exact {test}"),
@@ -355,6 +365,7 @@ impl Suite {
                 };
                 return Some(job(step, depth, format!("{} {test}", self.name), command));
             }
+
             let step = match test.split("::").next() {
                 Some("programs") => "programs",
                 Some(PACKAGES) if depth == Depth::Long => PACKAGES,
@@ -390,12 +401,14 @@ impl Suite {
                 .map(|output| String::from_utf8_lossy(&output.stdout).into_owned())
                 .ok_or(format!("cannot list {}", self.name))
         };
+
         let names = |list: String| {
             list.lines()
                 .filter_map(|line| line.strip_suffix(": test").map(str::to_owned))
                 .collect::<Vec<_>>()
         };
         let ignored = names(ask("--list --ignored")?);
+
         // Only a run prints the reasons.
         let skipped = if ignored.is_empty() {
             String::new()
@@ -412,6 +425,7 @@ impl Suite {
                 )
             })
         };
+
         Ok(names(ask("--list")?)
             .into_iter()
             .map(|test| (test.clone(), reason(&test)))

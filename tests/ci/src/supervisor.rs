@@ -31,11 +31,13 @@ pub(crate) fn supervise(limit_s: u32, mut check: Command) -> io::Result<bool> {
     signals.thread_block()?;
     nix::sys::prctl::set_pdeathsig(Signal::SIGTERM)?;
     nix::sys::prctl::set_child_subreaper(true)?;
+
     // After an interruption, the script `ci` waits for this lock.
     let _busy =
         Flock::lock(File::open(base())?, FlockArg::LockShared).map_err(|(_, error)| error)?;
     let dir = Scratch::new()?;
     check.env("PULSAR_TEST_DIR", &dir.0).env("TMPDIR", &dir.0);
+
     // SAFETY: the closure makes only system calls, and installs no handler.
     unsafe {
         check.pre_exec(move || {
@@ -45,6 +47,7 @@ pub(crate) fn supervise(limit_s: u32, mut check: Command) -> io::Result<bool> {
             Ok(signals.thread_unblock()?)
         });
     }
+
     let pid = Pid::from_raw(check.process_group(0).spawn()?.id().cast_signed());
     alarm::set(limit_s);
     let why = loop {
@@ -89,6 +92,7 @@ pub(crate) fn sweep(run: &Path) {
     {
         return;
     }
+
     // Supervisors that have survived end their checks themselves.
     let Some(_idle) = File::open(run)
         .ok()
@@ -96,6 +100,7 @@ pub(crate) fn sweep(run: &Path) {
     else {
         return;
     };
+
     let mark = format!("PULSAR_TEST_DIR={}/job.", run.display());
     for process in entries(Path::new("/proc")) {
         let variables = fs::read(process.join("environ")).unwrap_or_default();
@@ -109,6 +114,7 @@ pub(crate) fn sweep(run: &Path) {
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }
     }
+
     let is_job = |path: &PathBuf| {
         path.file_name()
             .is_some_and(|name| name.to_string_lossy().starts_with("job."))
@@ -116,6 +122,7 @@ pub(crate) fn sweep(run: &Path) {
     for job in entries(run).filter(is_job) {
         drop(Scratch(job));
     }
+
     if !entries(run).any(|path| is_job(&path)) {
         let _ = fs::remove_dir_all(run);
     }
@@ -143,6 +150,7 @@ fn kill_descendants() {
             .and_then(|fields| fields.split(' ').nth(1))
             == Some(&own)
     };
+
     while waitpid(None, Some(WaitPidFlag::WNOHANG)) != Err(Errno::ECHILD) && clock() < end {
         for pid in entries(Path::new("/proc"))
             .filter_map(|path| path.file_name()?.to_str()?.parse().ok())
@@ -181,6 +189,7 @@ impl Scratch {
                 .tempdir_in(base())?
                 .keep(),
         );
+
         if Uid::effective().is_root() {
             mount(Some(&dir.0), &dir.0, NOTHING, MsFlags::MS_BIND, NOTHING)?;
             // A peer of the mount below would show each mount twice.
@@ -217,6 +226,7 @@ impl Drop for Scratch {
             down.args(["dev", "down", "--dir"]).arg(&cluster);
             let _ = run(down, Duration::from_secs(60));
         }
+
         // The kernel forgets the path of a device's file when the directory's own mount goes.
         let is_ours = |device: &PathBuf| {
             fs::read_to_string(device.join("loop/backing_file"))
@@ -228,10 +238,12 @@ impl Drop for Scratch {
                 .arg(Path::new("/dev").join(device.file_name().unwrap_or_default()))
                 .status();
         }
+
         kill_descendants();
         for mount in self.mounts() {
             let _ = umount2(&mount, MntFlags::MNT_FORCE | MntFlags::MNT_DETACH);
         }
+
         // The unmounts have freed the processes that waited for a mount.
         kill_descendants();
         if self.mounts().is_empty() {

@@ -127,6 +127,7 @@ fn test_names_are_short() {
             }
         }
     }
+
     check(problems);
 }
 
@@ -141,6 +142,7 @@ fn unit_tests_live_in_modules_named_tests() {
         "/decoders.rs",
         "tools/src/cli/reference.rs",
     ];
+
     let mut problems = Vec::new();
     for (name, text) in sources().filter(|(name, _)| {
         !name.starts_with("tests/") && !EXEMPT.iter().any(|end| name.ends_with(end))
@@ -155,6 +157,7 @@ fn unit_tests_live_in_modules_named_tests() {
             ));
         }
     }
+
     check(problems);
 }
 
@@ -188,6 +191,7 @@ fn words_of(text: &str) -> Vec<(usize, String)> {
             });
             last = c;
         }
+
         is_in_string = is_quoted && !is_comment;
         words.extend(
             plain
@@ -195,6 +199,7 @@ fn words_of(text: &str) -> Vec<(usize, String)> {
                 .map(|word| (at + 1, word.to_owned())),
         );
     }
+
     words
 }
 
@@ -217,6 +222,7 @@ fn sources_use_the_words_of_the_trade() {
         ("shelf", "disk, or snapshot directory"),
         ("wave", "batch"),
     ];
+
     let mut problems = Vec::new();
     for (name, text) in sources() {
         for pair in words_of(&text).windows(2) {
@@ -228,6 +234,7 @@ fn sources_use_the_words_of_the_trade() {
             else {
                 continue;
             };
+
             let keeps_descriptors = ["fd", "descriptor"].contains(&before.as_str())
                 || name.starts_with("daemon/src/mounts/");
             if *old != "keeper" || !keeps_descriptors {
@@ -235,6 +242,7 @@ fn sources_use_the_words_of_the_trade() {
             }
         }
     }
+
     check(problems);
 }
 
@@ -258,6 +266,7 @@ fn no_source_has_open_tasks() {
             }
         }
     }
+
     check(problems);
 }
 
@@ -289,6 +298,7 @@ fn no_file_names_its_build_machine() {
             }
         }
     }
+
     check(problems);
 }
 
@@ -301,6 +311,7 @@ fn select_is_biased_so_that_seeds_replay() {
         if name.starts_with("tools/") || name.starts_with("daemon/") {
             continue;
         }
+
         let lines: Vec<&str> = text.lines().collect();
         for (at, line) in lines.iter().enumerate() {
             let next = lines[at + 1..]
@@ -312,6 +323,7 @@ fn select_is_biased_so_that_seeds_replay() {
             }
         }
     }
+
     check(problems);
 }
 
@@ -341,6 +353,7 @@ fn simulated_code_avoids_tokio_watch() {
             }
         }
     }
+
     check(problems);
 }
 
@@ -361,6 +374,7 @@ fn cores_are_pure() {
         ]
         .iter()
         .find_map(|l| name.strip_prefix(l));
+
         let Some(inside) = layer else { continue };
         // Each product of `services` has a shell in its own folder.
         let in_product = inside
@@ -377,6 +391,7 @@ fn cores_are_pure() {
         {
             continue;
         }
+
         // These shells call each other, so Rust's privacy cannot keep the cores out of them.
         let way_in = name.starts_with("services/src/").then_some("shell::");
         let code = text.split("#[cfg(test)]").next().unwrap_or_default();
@@ -399,6 +414,7 @@ fn cores_are_pure() {
             }
         }
     }
+
     check(problems);
 }
 
@@ -422,6 +438,7 @@ fn futures_leave_optimised_crates_in_boxes() {
         if !is_optimised || name.contains("test") || SMALL.contains(&name.as_str()) {
             continue;
         }
+
         let public = text
             .match_indices("pub fn ")
             .chain(text.match_indices("pub async fn "))
@@ -442,6 +459,7 @@ fn futures_leave_optimised_crates_in_boxes() {
             }
         }
     }
+
     check(problems);
 }
 
@@ -467,10 +485,12 @@ fn optimised_crates_depend_on_optimised_ones() {
         .output()
         .expect("cargo runs");
     let tree = String::from_utf8_lossy(&tree.stdout);
+
     assert!(
         plain.contains(&"pulsar-tools") && tree.contains("pulsar-fs"),
         "the profile or the crates were not found"
     );
+
     let mut path = Vec::<&str>::new();
     let mut problems = Vec::new();
     for line in tree.lines() {
@@ -487,6 +507,7 @@ fn optimised_crates_depend_on_optimised_ones() {
         }
         path.push(name);
     }
+
     check(problems);
 }
 
@@ -495,6 +516,7 @@ fn parts_of_fs_import_only_downwards() {
     const ORDER: [&str; 8] = [
         "charges", "error", "store", "ops", "upkeep", "snapshot", "quota", "transfer",
     ];
+
     let mut problems = Vec::new();
     for (name, text) in sources().filter(|(name, _)| !name.contains("test")) {
         let Some(own) = ORDER
@@ -503,6 +525,7 @@ fn parts_of_fs_import_only_downwards() {
         else {
             continue;
         };
+
         let code = text.split("#[cfg(test)]\nmod ").next().unwrap_or_default();
         let above = ORDER[own + 1..]
             .iter()
@@ -511,6 +534,7 @@ fn parts_of_fs_import_only_downwards() {
             above.map(|part| format!("{name}: imports {part}, which builds on {}", ORDER[own])),
         );
     }
+
     check(problems);
 }
 
@@ -574,6 +598,7 @@ fn links_in_documents_resolve() {
             }
         }
     }
+
     check(problems);
 }
 
@@ -591,6 +616,7 @@ fn pages_that_comments_name_exist() {
             missing.map(|page| format!("{name}: names docs/{page}.md, which does not exist")),
         );
     }
+
     check(problems);
 }
 
@@ -611,6 +637,7 @@ fn guides_are_short_and_listed() {
             }
         }
     }
+
     if words > GUIDE_WORDS_MAX {
         problems.push(format!(
             "the guides have {words} words, more than {GUIDE_WORDS_MAX}: cut the rare cases"
@@ -637,6 +664,7 @@ fn functions_that_documents_name_exist() {
                 .unwrap_or_default()
         })
         .collect();
+
     let mut problems = Vec::new();
     for (name, text) in files()
         .into_iter()
@@ -651,6 +679,7 @@ fn functions_that_documents_name_exist() {
             }
         }
     }
+
     check(problems);
 }
 
@@ -678,6 +707,7 @@ fn quoted_promises_appear_in_the_manual() {
             }
         }
     }
+
     assert!(seen > 40, "only {seen} promises found");
     check(problems);
 }
@@ -703,6 +733,7 @@ fn manual_explains_every_problem_code() {
         at[0].ends_with("Problem{code:") || at[0].ends_with("add(") && at[2].contains("Level::")
     };
     let used: Vec<&str> = parts.windows(3).filter(is_code).map(|at| at[1]).collect();
+
     assert!(used.len() > 10, "only {used:?} found");
     let missing = used
         .iter()
@@ -742,6 +773,7 @@ fn tests_add_no_feature_to_a_library() {
                 .map(|line| line.trim_end_matches(" (*)").to_owned()),
         )
     };
+
     let plain = libraries("normal,build");
     let for_tests = libraries("normal,build,dev");
     assert!(plain.len() > 100, "only {plain:?} found");

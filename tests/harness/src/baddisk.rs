@@ -41,6 +41,7 @@ impl BadDisk {
             assert!(clock() < end, "baddisk does not serve {}", image.display());
             std::thread::sleep(Duration::from_millis(10));
         }
+
         disk
     }
 

@@ -68,6 +68,7 @@ pub fn run(mut command: Command, time: Duration) -> io::Result<Output> {
         });
         receiver
     };
+
     let out = drain(
         child
             .stdout
@@ -95,6 +96,7 @@ pub fn run(mut command: Command, time: Duration) -> io::Result<Output> {
         }
         std::thread::sleep(Duration::from_millis(5));
     };
+
     // Daemons that the command started should have closed its pipes. If they have not, the output
     // is lost, but the test continues.
     let grace = Duration::from_secs(5);
@@ -116,6 +118,7 @@ pub fn sh(dir: &Path, line: &str) -> String {
         .args(["-euc", line])
         .current_dir(dir)
         .env_remove("CARGO_TARGET_DIR");
+
     // Ignore the git settings of this machine and its user.
     command.envs([
         ("GIT_CONFIG_NOSYSTEM", "1"),
@@ -125,6 +128,7 @@ pub fn sh(dir: &Path, line: &str) -> String {
         ("GIT_COMMITTER_NAME", "t"),
         ("GIT_COMMITTER_EMAIL", "t@t"),
     ]);
+
     match run(command, COMMAND_TIME) {
         Ok(output) if output.code == 0 => output.text,
         Ok(output) => panic!(
@@ -222,11 +226,13 @@ impl RealCluster {
             "--disk-size",
             options.disk_size,
         ];
+
         args.extend(["--timings", options.timings]);
         args.extend(options.reserve.then_some("--reserve"));
         if options.netns {
             args.push("--netns");
         }
+
         cluster.dev(&args);
         cluster
     }
@@ -255,6 +261,7 @@ impl RealCluster {
             Path::new("/dev/fuse").exists(),
             "tests of real clusters need /dev/fuse: modprobe fuse"
         );
+
         let pulsar = pulsar();
         let dir = tempfile::Builder::new()
             .prefix("pulsar-test.")
@@ -317,6 +324,7 @@ impl RealCluster {
             .arg("--dir")
             .arg(&self.dir)
             .env_remove("SUDO_UID");
+
         match run(command, COMMAND_TIME) {
             Ok(output) if output.code == 0 => output.text,
             Ok(output) => {
@@ -365,6 +373,7 @@ impl RealCluster {
             if status.as_ref().is_some_and(&good) {
                 return;
             }
+
             if clock() > begun + time {
                 let shown = status
                     .map(|s| format!("{s:#}"))
@@ -374,6 +383,7 @@ impl RealCluster {
                     self.logs()
                 );
             }
+
             pause(begun);
         }
     }
@@ -507,6 +517,7 @@ impl RealCluster {
                 }
             }
         }
+
         let mut files = Vec::new();
         pid_files(&self.dir.join("state"), &mut files);
         let ours = self.dir.to_string_lossy().into_owned();
@@ -535,6 +546,7 @@ impl Drop for RealCluster {
                 keep_logs(&self.dir).display()
             );
         }
+
         let daemons = self.daemons();
         let mut command = Command::new(&self.pulsar);
         command.args(["dev", "down", "--dir"]).arg(&self.dir);
@@ -554,6 +566,7 @@ impl Drop for RealCluster {
                 );
             }
         }
+
         let mounted = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
         let ours = format!("{}/", self.dir.display());
         if !mounted
@@ -562,6 +575,7 @@ impl Drop for RealCluster {
         {
             let _ = fs::remove_dir_all(&self.dir);
         }
+
         // After a successful test, nothing may be left behind.
         if !std::thread::panicking() {
             assert!(clean, "'pulsar dev down' failed");
@@ -610,6 +624,7 @@ pub fn keep_logs(cluster: &Path) -> PathBuf {
             kept.join(node.file_name()).with_extension("log"),
         );
     }
+
     kept
 }
 
@@ -624,6 +639,7 @@ pub(crate) fn program(name: &str) -> PathBuf {
     if let Some(programs) = std::env::var_os("PULSAR_PROGRAMS") {
         return Path::new(&programs).join(name);
     }
+
     let exe = std::env::current_exe().expect("this program's path");
     let found = exe
         .ancestors()

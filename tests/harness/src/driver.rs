@@ -122,6 +122,7 @@ impl MountDriver {
                     }
                     result => result,
                 };
+
                 if result.is_ok() && from.parent() != to.parent() {
                     // From the view of the other nodes, every directory that is at one of the two
                     // places now was moved.
@@ -133,6 +134,7 @@ impl MountDriver {
                         self.moved.entry(other).or_default().extend(&numbers);
                     }
                 }
+
                 result
             }
             Op::Open { slot, path, how } => {
@@ -144,6 +146,7 @@ impl MountDriver {
                 ] {
                     flags |= if on { flag } else { 0 };
                 }
+
                 flags |= if how.direct { libc::O_DIRECT } else { 0 };
                 // std refuses combinations that the kernel accepts, so pass only the kernel's
                 // flags.
@@ -239,6 +242,7 @@ impl MountDriver {
             } => {
                 let from = &self.slot(node, *from)?.0;
                 let to = &self.slot(node, *to)?.0;
+
                 // The kernel copies no further than the file size that it has cached
                 // (docs/semantics.md), so refresh that first.
                 let size = from.metadata()?.len();
@@ -253,6 +257,7 @@ impl MountDriver {
                         left,
                     )?;
                     done += n;
+
                     // If a file is copied into itself, stop at its original end.
                     if n == 0 || done == *len as usize || from_offset + done as u64 >= size {
                         return Ok(Reply::Written(done as u64));
@@ -328,6 +333,7 @@ impl MountDriver {
                 let path = c_path(&at(path))?;
                 let name = c_str(name)?;
                 let value = pattern(*fill, 0, *len as usize);
+
                 // SAFETY: the strings and the value outlive the call, and the length is the
                 // value's.
                 check(unsafe {
@@ -344,6 +350,7 @@ impl MountDriver {
                 let path = c_path(&at(path))?;
                 let name = c_str(name)?;
                 let mut value = vec![0u8; 65_536];
+
                 // SAFETY: the strings and the buffer outlive the call, and the length is the
                 // buffer's.
                 let n = unsafe {
@@ -364,6 +371,7 @@ impl MountDriver {
                 let n =
                     unsafe { libc::listxattr(path.as_ptr(), list.as_mut_ptr().cast(), list.len()) };
                 list.truncate(usize::try_from(n).map_err(|_| io::Error::last_os_error())?);
+
                 let names = list.split(|b| *b == 0).filter(|n| !n.is_empty());
                 let mut names: Vec<_> = names
                     .map(|n| String::from_utf8_lossy(n).into_owned())
@@ -380,6 +388,7 @@ impl MountDriver {
                 let path = c_path(&at(path))?;
                 let name = c_str(Acl::attribute(*default))?;
                 let value = acl.encode();
+
                 // SAFETY: the strings and the value outlive the call, and the length is the
                 // value's.
                 check(unsafe {
@@ -503,10 +512,12 @@ mod tests {
             };
             driver.run(0, &probe).await.is_ok()
         });
+
         let root_user = nix::unistd::Uid::effective().is_root();
         if !root_user {
             return;
         }
+
         // Use other users only if the kernel does not forbid operations that the oracle allows.
         let protected = !crate::sys::protections().is_empty();
         for seed in 0..40 {
@@ -543,6 +554,7 @@ mod tests {
         if !driver.traits().shows_failed_whiteouts || !nix::unistd::Uid::effective().is_root() {
             return;
         }
+
         let path = |path: &str| path.to_owned();
         let mkdir = |name: &str| Op::Mkdir {
             path: path(name),
@@ -583,14 +595,17 @@ mod tests {
                 default: false,
             },
         ];
+
         let steps: Vec<Step> = ops.into_iter().map(|op| Step { node: 0, op }).collect();
         block_on(compare(&mut driver, 1, &steps)).unwrap();
+
         // In the oracle, a failed rename changes nothing. The comparison makes an exception for
         // ext4 only.
         let mut oracle = Oracle::new();
         let outcomes: Vec<Outcome> = steps.iter().map(|step| oracle.run(0, &step.op)).collect();
         assert_eq!(outcomes[7], Err(ENOTEMPTY));
         assert_eq!(outcomes[6], outcomes[8]);
+
         let Ok(Reply::Bytes(list)) = &outcomes[11] else {
             panic!("no list: {:?}", outcomes[11])
         };

@@ -206,6 +206,7 @@ impl Load {
             register.write_all_at(&[0; 8], 0)?;
             register.sync_all()?;
         }
+
         names::prepare(&first)?;
         File::open(first.join("load"))?.sync_all()?;
         File::open(&first)?.sync_all()?;
@@ -239,6 +240,7 @@ impl Load {
             losses: AtomicU64::new(0),
             failures: AtomicU64::new(0),
         });
+
         let mut load = Load {
             shared,
             checked: Mutex::new(vec![0; count]),
@@ -257,11 +259,13 @@ impl Load {
                     move |shared, name| shared.use_registers(name, node),
                 );
             }
+
             if kinds.contains(&Kind::Scatter) {
                 load.spawn(format!("the overwriter on n{node}"), move |shared, name| {
                     shared.overwrite(name, node)
                 });
             }
+
             if kinds.contains(&Kind::Trees) {
                 load.spawn(
                     format!("the builder of trees on n{node}"),
@@ -272,12 +276,14 @@ impl Load {
                     },
                 );
             }
+
             if kinds.contains(&Kind::Locks) {
                 load.spawn(format!("the counter on n{node}"), move |shared, name| {
                     shared.repeat_writing(name, pace.small * 2, |_| shared.count(node));
                 });
             }
         }
+
         if kinds.contains(&Kind::Pool) {
             load.spawn("the filler of the pool".into(), move |shared, name| {
                 shared.repeat_writing(name, pace.large, |_| shared.breathe(mib));
@@ -326,6 +332,7 @@ impl Load {
             }
             std::thread::sleep(Duration::from_millis(5));
         }
+
         for node in &self.shared.nodes {
             node.excused.fetch_min(nanos(clock()), Ordering::SeqCst);
         }
@@ -376,6 +383,7 @@ impl Load {
         for (node, number) in &files {
             checked[node - 1] = checked[node - 1].max(*number);
         }
+
         self.check(&files, |reader, writer, number| {
             (writer + number as usize) % nodes == reader % nodes
         })
@@ -503,6 +511,7 @@ impl Shared {
                 ended: begun,
             },
         );
+
         let result = body();
         self.open.lock().remove(&thread);
         let ended = clock();
@@ -514,6 +523,7 @@ impl Shared {
         });
         self.calls_made
             .fetch_add(result.is_ok().into(), Ordering::SeqCst);
+
         if let Err(error) = &result
             && nanos(since) > self.nodes[node - 1].excused.load(Ordering::SeqCst)
         {
@@ -611,6 +621,7 @@ impl Shared {
             );
             return Ok(());
         };
+
         let found = bytes
             .first_chunk()
             .map_or(0, |head| u64::from_le_bytes(*head));
@@ -624,6 +635,7 @@ impl Shared {
                 ),
             );
         }
+
         Ok(())
     }
 
@@ -660,6 +672,7 @@ impl Shared {
             let path = self.nodes[node - 1]
                 .mount
                 .join(format!("load/register-{}", at + 1));
+
             // This descriptor stays open, so that the kernel can answer reads from its cached
             // pages.
             let file = match held.remove(&at) {
@@ -669,6 +682,7 @@ impl Shared {
             let floor = register.floor.load(Ordering::SeqCst);
             let (number, writer) = self.read_register(node, &file, &path, floor)?;
             held.insert(at, file);
+
             if number < floor {
                 self.complain(
                     &self.losses,
@@ -678,6 +692,7 @@ impl Shared {
                     ),
                 );
             }
+
             // A node can read its own writes before they are durable.
             if writer != node {
                 register.floor.fetch_max(number, Ordering::SeqCst);
@@ -688,6 +703,7 @@ impl Shared {
             let Some(_writing) = register.writing.try_lock() else {
                 return Ok(());
             };
+
             let number = self.next.fetch_add(1, Ordering::SeqCst);
             let file = self.call(node, "open of a register", || {
                 File::options().write(true).open(&path)
@@ -696,6 +712,7 @@ impl Shared {
             self.call(node, "write of a register", || {
                 file.write_all_at(&(number << 8 | node as u64).to_le_bytes(), 0)
             })?;
+
             if count % 4 == 0 {
                 self.call_about(since, node, "fsync of a register", || file.sync_all())?;
                 unsynced_since.remove(&at);

@@ -54,11 +54,13 @@ impl Worker {
             std::os::unix::process::CommandExt::uid(&mut command, user);
             std::os::unix::process::CommandExt::gid(&mut command, user);
         }
+
         command
             .arg("worker")
             .args(files)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
+
         let mut child = command.spawn().expect("the program 'locks' can be started");
         let out = child.stdout.take().expect("its output is a pipe");
         let (sender, answers) = mpsc::channel();
@@ -69,6 +71,7 @@ impl Worker {
                 }
             }
         });
+
         let worker = Worker { child, answers };
         assert_eq!(
             worker.answer(PROMPT).expect("it answers"),
@@ -161,6 +164,7 @@ pub fn work(files: &[std::path::PathBuf]) -> io::Result<()> {
         .collect::<Result<_, _>>()?;
     let mut out = io::stdout();
     writeln!(out, "ready")?;
+
     for line in io::stdin().lines() {
         let line = line?;
         let words: Vec<&str> = line.split_whitespace().collect();
@@ -171,6 +175,7 @@ pub fn work(files: &[std::path::PathBuf]) -> io::Result<()> {
         }
         out.flush()?;
     }
+
     Ok(())
 }
 
@@ -251,6 +256,7 @@ fn obey(
         )?;
         return Ok("ok".into());
     }
+
     match word(0) {
         "query" => Ok(
             match lock_in_the_way(file, mode(word(2)), number(3), number(4))? {
@@ -318,6 +324,7 @@ fn obey(
                 file.write_all_at(format!("{:<20}", value + 1).as_bytes(), 0)?;
                 lock(file, kind, LockMode::Unlock, 0, 0, false)?;
             }
+
             Ok("ok".into())
         }
         _ => Err(io::ErrorKind::InvalidInput.into()),

@@ -50,6 +50,7 @@ pub fn handle(path: &Path) -> io::Result<Handle> {
     };
     let path = c_path(path)?;
     let mut mount = 0i32;
+
     // SAFETY: the path is a C string, and the handle contains its own capacity.
     let done = unsafe {
         libc::syscall(
@@ -77,6 +78,7 @@ pub fn open_handle(root: &File, handle: &Handle) -> io::Result<File> {
         )
     };
     check(fd as i32)?;
+
     // SAFETY: the kernel has just created this descriptor, and no other code uses it.
     Ok(unsafe { File::from_raw_fd(fd as i32) })
 }
@@ -100,6 +102,7 @@ pub fn write_async(file: &File, bytes: &[u8], offset: u64) -> io::Result<usize> 
         flags: u32,
         event_fd: u32,
     }
+
     const PWRITE: u16 = 1;
     /// `struct io_event`.
     #[repr(C)]
@@ -110,6 +113,7 @@ pub fn write_async(file: &File, bytes: &[u8], offset: u64) -> io::Result<usize> 
         result: i64,
         second: i64,
     }
+
     let fd = file.as_raw_fd() as u32;
     let buffer = bytes.as_ptr() as u64;
     let len = bytes.len() as u64;
@@ -121,9 +125,11 @@ pub fn write_async(file: &File, bytes: &[u8], offset: u64) -> io::Result<usize> 
         offset: offset as i64,
         ..Request::default()
     };
+
     let mut context = 0u64;
     let mut event = Event::default();
     let none: *const libc::timespec = std::ptr::null();
+
     // SAFETY: the structures have the kernel's layout, and they and the bytes live until the
     // request has ended.
     unsafe {
@@ -246,6 +252,7 @@ pub fn send_file(file: &File, offset: u64, len: usize) -> io::Result<Vec<u8>> {
             break;
         }
     }
+
     scratched(&scratch)
 }
 
@@ -269,14 +276,17 @@ pub fn splice(file: &File, offset: u64, len: usize) -> io::Result<Vec<u8>> {
                 0,
             )
         };
+
         let n = count(n)?;
         let had = bytes.len();
         if n == 0 {
             break;
         }
+
         bytes.resize(had + n, 0);
         io::Read::read_exact(&mut reader, &mut bytes[had..])?;
     }
+
     Ok(bytes)
 }
 
@@ -386,6 +396,7 @@ pub fn get_xattr(path: &Path, name: &str) -> io::Result<Vec<u8>> {
     let path = c_path(path)?;
     let name = CString::new(name)?;
     let mut value = vec![0u8; 65_536];
+
     // SAFETY: the strings and the buffer outlive the call, and the length is the buffer's.
     let n = count(unsafe {
         libc::getxattr(
@@ -494,6 +505,7 @@ pub fn statx(path: &Path) -> io::Result<libc::statx> {
     let path = c_path(path)?;
     let flags = libc::AT_SYMLINK_NOFOLLOW;
     let all = libc::STATX_BASIC_STATS | libc::STATX_BTIME;
+
     // SAFETY: zeros are a valid value of this structure, and the path and the structure outlive the
     // call.
     unsafe {
@@ -557,6 +569,7 @@ pub fn set_mtime(path: &Path, nanoseconds: i64) -> io::Result<()> {
             tv_nsec: nanoseconds.rem_euclid(1_000_000_000),
         },
     ];
+
     // SAFETY: the path and the two times outlive the call.
     check(unsafe {
         libc::utimensat(
@@ -656,6 +669,7 @@ impl Directory {
                 Err(error)
             };
         }
+
         // SAFETY: the entry is valid until the next call, and its name ends with a zero.
         let (name, ino) = unsafe {
             (
@@ -741,6 +755,7 @@ impl Mapping {
                 0,
             )
         };
+
         if start == libc::MAP_FAILED {
             Err(io::Error::last_os_error())
         } else {
@@ -793,8 +808,10 @@ impl Mapping {
             if n == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
+
             done += n;
         }
+
         Ok(())
     }
 
@@ -854,6 +871,7 @@ pub fn lock(
         // SAFETY: the descriptor is open as long as `file` is borrowed.
         return check(unsafe { libc::flock(fd, how | if wait { 0 } else { libc::LOCK_NB }) });
     }
+
     let command = match (kind, wait) {
         (LockKind::Process, false) => libc::F_SETLK,
         (LockKind::Process, true) => libc::F_SETLKW,
@@ -861,6 +879,7 @@ pub fn lock(
         (_, true) => libc::F_OFD_SETLKW,
     };
     let lock = region(mode, start, len);
+
     // SAFETY: the descriptor is open, and the structure outlives the call.
     check(unsafe { libc::fcntl(fd, command, &raw const lock) })
 }

@@ -35,6 +35,7 @@ impl SourceTree {
             let place = i / Self::FILES_PER_DIR;
             let sub = dir.join(format!("src/part{}/module{place}", place / 8));
             fs::create_dir_all(&sub)?;
+
             // Most files are small, and a few are large.
             let most = 8 << prng.below(8);
             let lines = 4 + prng.below(most);
@@ -48,6 +49,7 @@ impl SourceTree {
             }
             fs::write(sub.join(format!("file{i}.rs")), text)?;
         }
+
         // Git reads a file again if it is as new as the index.
         if !Command::new("tar")
             .args(["cf", "tree.tar", "--mtime=2020-01-01", "src"])
@@ -57,6 +59,7 @@ impl SourceTree {
         {
             return Err(io::Error::other("tar failed"));
         }
+
         fs::remove_dir_all(dir.join("src"))?;
         fs::set_permissions(dir, Permissions::from_mode(0o755))?;
         fs::set_permissions(tree.archive(), Permissions::from_mode(0o644))?;

@@ -64,6 +64,7 @@ impl<D: Driver> Driver for Stale<D> {
         if bytes.is_empty() || !matches!(op, Op::Read { .. }) {
             return outcome;
         }
+
         self.reads += 1;
         let old = std::mem::replace(&mut self.last, bytes.clone());
         if self.reads.is_multiple_of(self.period) {
@@ -91,6 +92,7 @@ pub async fn compare(driver: &mut impl Driver, nodes: usize, steps: &[Step]) -> 
         if oracle.opens_unsuited(op) {
             continue;
         }
+
         let right = oracle.run(*node, op);
         let got = driver.run(*node, op).await;
         comparer
@@ -107,6 +109,7 @@ pub async fn compare(driver: &mut impl Driver, nodes: usize, steps: &[Step]) -> 
             oracle.touch_parent(from);
         }
     }
+
     for node in 0..nodes {
         compare_trees(driver, node, &mut oracle, &mut comparer)
             .await
@@ -142,6 +145,7 @@ pub async fn compare_trees(
                         ..OpenHow::default()
                     },
                 });
+
                 ops.push(Op::Read {
                     slot: SLOT,
                     offset: 0,
@@ -152,6 +156,7 @@ pub async fn compare_trees(
             FileKind::Fifo | FileKind::Other => {}
         }
     }
+
     for op in ops {
         let right = oracle.run(node, &op);
         let got = driver.run(node, &op).await;

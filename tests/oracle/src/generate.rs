@@ -85,6 +85,7 @@ impl Generator {
             let _ = generator.oracle.run(0, &op);
             steps.push(Step { node: 0, op });
         }
+
         steps.extend((0..len).map(|_| generator.next_step()));
         steps
     }
@@ -154,6 +155,7 @@ impl Generator {
         {
             return path;
         }
+
         let dir = if self.rng.percent(4) {
             self.existing(|_| true).unwrap_or_default()
         } else {
@@ -254,6 +256,7 @@ impl Generator {
             .existing(|kind| kind == wanted)
             .unwrap_or_else(|| "a".into());
         let number = self.rng.below(8) as usize;
+
         match self.rng.below(10) {
             0..6 => Op::Chmod {
                 path,
@@ -292,6 +295,7 @@ impl Generator {
                     truncate: self.rng.percent(10),
                     direct: self.profile.direct && self.rng.percent(25),
                 };
+
                 // An open file needs at least one access mode. `O_TRUNC` needs the right to write.
                 let read = how.read || !how.write;
                 let how = OpenHow {
@@ -516,6 +520,7 @@ impl Generator {
                 if self.rng.percent(50) {
                     return Op::GetAcl { path, default };
                 }
+
                 let mut perm = || self.rng.below(8) as u16;
                 let owner = perm();
                 let group = perm();
@@ -575,9 +580,11 @@ pub fn shrink<T: Clone>(
                 at = end;
             }
         }
+
         if left == 0 || (run == 1 && !shrunk) {
             return best;
         }
+
         if !shrunk || run > best.len() {
             run = (run / 2).max(1);
         }
@@ -618,6 +625,7 @@ mod tests {
                 2000
             )
         );
+
         let mut oracle = Oracle::new();
         let good = steps
             .iter()

@@ -340,6 +340,7 @@ impl History {
         if self.object == Object::Names {
             return Ok(());
         }
+
         let how = OpenHow {
             write: true,
             create: true,
@@ -355,6 +356,7 @@ impl History {
                 },
             )
             .await?;
+
         driver.run(0, &Op::Fsync { slot: BRIEF }).await?;
         driver.run(0, &Op::Close { slot: BRIEF }).await?;
         Ok(())
@@ -391,6 +393,7 @@ impl History {
         ops.push(Op::Readdir {
             path: self.dir.clone(),
         });
+
         if self.object != Object::Names {
             let read = |slot| Op::Read {
                 slot,
@@ -403,6 +406,7 @@ impl History {
                 read(READ_ONLY),
             ];
         }
+
         for op in ops {
             self.call(client, driver, op).await;
         }
@@ -423,6 +427,7 @@ impl History {
             });
             records.len() - 1
         };
+
         let mut outcome = driver.run(0, &op).await;
         if let (Op::Open { slot, .. }, Ok(_)) = (&op, &outcome) {
             // Record which file it was.
@@ -431,6 +436,7 @@ impl History {
             }
             let _ = driver.run(0, &Op::Close { slot: *slot }).await;
         }
+
         let ended = self.tick();
         let mut records = self.records.lock();
         (records[at].ended, records[at].outcome) = (Some(ended), Some(outcome));
@@ -491,6 +497,7 @@ impl History {
                 .count(),
             ..Decided::default()
         };
+
         self.plausible(&records, &losses)?;
         match self.search(&records, &losses) {
             Verdict::Linear { configurations } => decided.configurations = configurations,
@@ -514,6 +521,7 @@ impl History {
             if wrong {
                 return Err(format!("an error without a cause: {}", line(record)));
             }
+
             if let (Op::Readdir { .. }, Some(Ok(Reply::Names(names)))) =
                 (&record.op, &record.outcome)
             {
@@ -551,6 +559,7 @@ impl History {
                 },
             );
         }
+
         if self.object != Object::Names {
             let _ = oracle.run(
                 0,
@@ -566,6 +575,7 @@ impl History {
                 }
             }
         }
+
         let start = State {
             oracle,
             bound: BTreeMap::new(),
@@ -591,6 +601,7 @@ impl History {
                 ways,
             }
         }));
+
         check(
             &Posix {
                 losing: !losses.is_empty(),
@@ -607,6 +618,7 @@ impl History {
     fn explain(&self, records: Vec<Record>, losses: &[Loss]) -> String {
         let is_wrong =
             |records: &[Record]| matches!(self.search(records, losses), Verdict::Wrong { .. });
+
         // Remove all calls that started after the fault became visible.
         let mut ends: Vec<u64> = records.iter().filter_map(|r| r.ended).collect();
         ends.sort_unstable();
@@ -635,12 +647,14 @@ impl History {
             "no order explains this ({:?} in {}):\n",
             self.object, self.dir
         );
+
         for record in &short {
             let _ = writeln!(text, "  {}", line(record));
             if let Some(Ok(Reply::Bytes(bytes))) = &record.outcome {
                 let _ = writeln!(text, "          made of {}", made_of(bytes, &records));
             }
         }
+
         for l in losses.iter() {
             _ = writeln!(
                 text,
@@ -650,6 +664,7 @@ impl History {
                 l.ended
             )
         }
+
         if let Verdict::Wrong { stuck, .. } = self.search(&short, losses) {
             let fits: BTreeSet<u64> = {
                 let calls: Vec<(u64, u64)> = short
@@ -670,6 +685,7 @@ impl History {
                 "in the longest attempt none of those that began at {fits:?} fits"
             );
         }
+
         text
     }
 }
@@ -689,6 +705,7 @@ fn made_of(bytes: &[u8], records: &[Record]) -> String {
     let equal = |a: &[u8], b: &[u8]| a.iter().zip(b).take_while(|(a, b)| a == b).count();
     let mut at = 0;
     let mut text = String::new();
+
     while at < bytes.len() {
         let rest = &bytes[at..];
         let zeros = (
@@ -710,6 +727,7 @@ fn made_of(bytes: &[u8], records: &[Record]) -> String {
         let _ = write!(text, "{at}..{} {what}, ", at + run);
         at += run;
     }
+
     text
 }
 
@@ -884,6 +902,7 @@ fn calls(key: usize, r: &Record, records: &[Record]) -> Vec<Call<Act>> {
         dir,
     };
     let mut ways = vec![way(vec![run.clone()])];
+
     match (&r.op, &known) {
         // Without a reply, a read has shown its client nothing, so there is nothing to explain.
         (
@@ -981,6 +1000,7 @@ fn calls(key: usize, r: &Record, records: &[Record]) -> Vec<Call<Act>> {
                     way(vec![shorter, longer]),
                 ]);
             }
+
             let pages = bytes.chunks(PAGE).enumerate();
             let zeros = zeros_beside(r, records);
             let pages = pages.map(|(n, page)| {
@@ -994,6 +1014,7 @@ fn calls(key: usize, r: &Record, records: &[Record]) -> Vec<Call<Act>> {
                     zeros,
                 }])]
             });
+
             return std::iter::once(lengths)
                 .chain(pages)
                 .map(|ways| Call {
@@ -1006,6 +1027,7 @@ fn calls(key: usize, r: &Record, records: &[Record]) -> Vec<Call<Act>> {
         }
         _ => {}
     }
+
     vec![Call {
         begun,
         ended,
@@ -1111,6 +1133,7 @@ impl Posix {
                         },
                     ),
                 };
+
                 match (right, outcome) {
                     (_, None) => true,
                     (Ok(_), Some(Ok(Reply::Stat(got)))) => state
@@ -1231,11 +1254,14 @@ impl Spec for Posix {
                     })
                     .collect();
             }
+
             return all;
         }
+
         if !self.fits(&mut next, act) {
             return vec![];
         }
+
         if self.losing {
             if next.by != Some(act.node) {
                 // The object has moved to another node, so its contents are on the disks.
@@ -1250,6 +1276,7 @@ impl Spec for Posix {
                 _ => {}
             }
         }
+
         vec![next]
     }
 
@@ -1260,6 +1287,7 @@ impl Spec for Posix {
         for (ino, real) in state.bound.iter() {
             (name(ino), real).hash(hasher);
         }
+
         for (key, (ino, is_dir)) in state.held.iter() {
             (key, name(ino), is_dir).hash(hasher);
         }

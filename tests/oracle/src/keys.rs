@@ -34,6 +34,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
                 bytes += &format!("${}\r\n{word}\r\n", word.len());
             }
         }
+
         self.0.write_all(bytes.as_bytes()).await.ok()?;
         let mut last = None;
         for _ in commands.split(';') {
@@ -60,6 +61,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
                 (_, text) => values.push(text.into()),
             }
         }
+
         Some(values.join(" "))
     }
 }
@@ -106,6 +108,7 @@ impl Spec for Number {
             Act::SetNew(value) => (state.or(Some(value)), u8::from(state.is_none()).to_string()),
             Act::Take => (None, shown),
         };
+
         Vec::from_iter(
             reply
                 .as_ref()
@@ -189,6 +192,7 @@ impl History {
         let Some(reply) = client.ask(&act.commands(key)).await else {
             return false;
         };
+
         let Record { clock, keys } = &mut *self.0.lock();
         *clock += 1;
         keys[key][place] = Call {
@@ -224,6 +228,7 @@ impl History {
                 ));
             }
         }
+
         Ok(keys.iter().flatten().filter(|call| call.must).count() as u64)
     }
 }

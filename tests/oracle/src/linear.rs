@@ -156,6 +156,7 @@ pub fn check<P: Spec>(
             .copied()
             .collect()
     };
+
     let mut seen = HashSet::new();
     let mut gathered = Gathered::default();
     let mut work: Vec<Next<P::State>> = Vec::new();
@@ -171,6 +172,7 @@ pub fn check<P: Spec>(
             }
         }
     };
+
     let words = calls.len().div_ceil(64);
     let root = Node {
         state: start,
@@ -185,6 +187,7 @@ pub fn check<P: Spec>(
     if required == 0 {
         return Verdict::Linear { configurations: 0 };
     }
+
     expand(&furthest, &mut work);
     while let Some((node, call, way, act)) = work.pop() {
         let acts = &calls[call].ways[way];
@@ -200,11 +203,13 @@ pub fn check<P: Spec>(
                 under_way.push((call, way, act + 1));
                 under_way.sort_unstable();
             }
+
             if count == required {
                 return Verdict::Linear {
                     configurations: seen.len() + 1,
                 };
             }
+
             gathered.0.clear();
             (&done, &under_way).hash(&mut gathered);
             spec.fingerprint(&state, &mut gathered);
@@ -214,6 +219,7 @@ pub fn check<P: Spec>(
             if seen.len() > configurations_max {
                 return Verdict::Undecided;
             }
+
             let latest = node.latest.max(calls[call].begun);
             let next = Rc::new(Node {
                 state,
@@ -227,9 +233,11 @@ pub fn check<P: Spec>(
             if next.count > furthest.count {
                 furthest = next.clone();
             }
+
             expand(&next, &mut work);
         }
     }
+
     Verdict::Wrong {
         explained: furthest.order(),
         stuck: candidates(&furthest),
@@ -305,6 +313,7 @@ mod tests {
             ]),
             "went back"
         );
+
         assert!(
             !linear(&[call(1, 2, &[Set(1)]), call(3, 4, &[Get(0)])]),
             "stale"
@@ -344,6 +353,7 @@ mod tests {
             !linear(&[maybe.clone(), call(5, 6, &[Get(0)]), call(7, 8, &[Get(1)])]),
             "too late"
         );
+
         let endless = Call {
             ended: u64::MAX,
             ..maybe
@@ -366,6 +376,7 @@ mod tests {
             call(4, 6, &[Get(0), Get(1)]),
             call(2, 3, &[Set(1)])
         ]));
+
         let crash = |begun| Call {
             must: false,
             ..call(begun, begun + 1, &[Forget])

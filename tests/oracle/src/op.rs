@@ -486,6 +486,7 @@ pub fn pattern(fill: u32, start: u64, len: usize) -> Vec<u8> {
         out.extend_from_slice(&(z | 0x0101_0101_0101_0101).to_le_bytes());
         word += 1;
     }
+
     out.drain(..skip);
     out.truncate(len);
     out

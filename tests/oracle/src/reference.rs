@@ -265,6 +265,7 @@ impl Oracle {
                 at = self.walk(dir, target, true, followed)?;
             }
         }
+
         Ok(at)
     }
 
@@ -423,6 +424,7 @@ impl Oracle {
                 if *size > FILE_SIZE_MAX {
                     return Err(EFBIG);
                 }
+
                 if let Body::File(contents) = &mut self.node_mut(ino).body {
                     contents.resize(*size);
                 }
@@ -441,6 +443,7 @@ impl Oracle {
                     Body::File(contents) if *size <= FILE_SIZE_MAX => contents.resize(*size),
                     _ => return Err(EFBIG),
                 }
+
                 self.drop_set_ids(ino, true);
                 self.touch_data(ino);
                 Ok(Reply::Done)
@@ -564,6 +567,7 @@ impl Oracle {
                 if *default && !self.node(ino).is_dir() {
                     return Err(EACCES);
                 }
+
                 self.check_owner(ino)?;
                 let node = self.node_mut(ino);
                 match default {
@@ -575,6 +579,7 @@ impl Oracle {
                         self.node_mut(ino).mode = self.grantable(mode, gid);
                     }
                 }
+
                 self.touch_inode(ino);
                 Ok(Reply::Done)
             }
@@ -641,6 +646,7 @@ impl Oracle {
                     Body::Dir(_) if how.write || how.create || how.truncate => return Err(EISDIR),
                     _ => {}
                 }
+
                 let rights = [(how.read || !how.write, READ), (how.write, WRITE)];
                 self.check(
                     ino,
@@ -650,6 +656,7 @@ impl Oracle {
                         .map(|(_, right)| right)
                         .sum(),
                 )?;
+
                 if how.truncate {
                     if let Body::File(contents) = &mut self.node_mut(ino).body {
                         contents.resize(0);
@@ -706,10 +713,12 @@ impl Oracle {
         let Body::File(contents) = &mut self.node_mut(ino).body else {
             return Err(EBADF);
         };
+
         let offset = if how.append { contents.size } else { offset };
         if offset.saturating_add(u64::from(len)) > FILE_SIZE_MAX {
             return Err(EFBIG);
         }
+
         contents.write(offset, &pattern(fill, 0, len as usize));
         self.drop_set_ids(ino, true);
         self.touch_data(ino);
@@ -725,6 +734,7 @@ impl Oracle {
         let Body::File(contents) = &self.node(source).body else {
             return Err(EINVAL);
         };
+
         let len = u64::from(len).min(contents.size.saturating_sub(from.1));
         if len > 0 && to.1.saturating_add(len) > FILE_SIZE_MAX {
             return Err(EFBIG);
@@ -732,6 +742,7 @@ impl Oracle {
         if source == target && from.1.max(to.1) < from.1.min(to.1) + len {
             return Err(EINVAL);
         }
+
         let bytes = contents.read(from.1, len);
         if let Body::File(contents) = &mut self.node_mut(target).body
             && len > 0
@@ -761,6 +772,7 @@ impl Oracle {
         let Body::File(contents) = &mut self.node_mut(ino).body else {
             return Err(EBADF);
         };
+
         match what {
             Fallocate::Allocate => contents.size = contents.size.max(end),
             Fallocate::KeepSize => {}
@@ -770,6 +782,7 @@ impl Oracle {
                 contents.size = contents.size.max(end);
             }
         }
+
         self.drop_set_ids(ino, true);
         self.touch_data(ino);
         Ok(Reply::Done)
@@ -824,6 +837,7 @@ impl Oracle {
                 next
             })
         };
+
         for (slot, (ino, how)) in &self.slots {
             (
                 slot,
@@ -834,6 +848,7 @@ impl Oracle {
             )
                 .hash(hasher);
         }
+
         while let Some(ino) = order.get(at).copied() {
             at += 1;
             let node = self.node(ino);
@@ -848,6 +863,7 @@ impl Oracle {
                 node.default,
             )
                 .hash(hasher);
+
             match &node.body {
                 Body::File(contents) => contents.hash(hasher),
                 Body::Dir(entries) => {
@@ -860,6 +876,7 @@ impl Oracle {
                 Body::Fifo | Body::Whiteout => {}
             }
         }
+
         numbers
     }
 

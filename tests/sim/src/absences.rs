@@ -83,6 +83,7 @@ pub(super) async fn run(world: &mut World, steps: usize, faults: bool) -> Result
     if !faults || world.len() < 3 {
         return Err("the mode 'absences' needs faults and at least three nodes".into());
     }
+
     for step in 0..steps {
         world
             .until("all copies are in sync", World::in_sync)
@@ -100,6 +101,7 @@ pub(super) async fn run(world: &mut World, steps: usize, faults: bool) -> Result
         let writers = Vec::new();
         let holders = Vec::new();
         let verdict = Verdict::Keeps;
+
         world.cover(label);
         tracing::info!("absence {step}: {twist:?}");
         let known = world.taps.lock().returns.len();
@@ -115,6 +117,7 @@ pub(super) async fn run(world: &mut World, steps: usize, faults: bool) -> Result
             long_write: None,
             snapshot: None,
         };
+
         if let Err(what) = round.all().await {
             return Err(format!(
                 "absence {step} ({twist:?}): {what}\n{:?}\n{}",
@@ -123,6 +126,7 @@ pub(super) async fn run(world: &mut World, steps: usize, faults: bool) -> Result
             ));
         }
     }
+
     world.until("all copies are in sync", World::in_sync).await
 }
 
@@ -136,12 +140,14 @@ impl Round<'_> {
             self.world.declared_dead(self.absent[0]).await?;
             self.world.taps.lock().held = None;
         }
+
         // Two nodes may be the majority, or have all copies of a block.
         if self.twist != Twist::Pair
             || self.world.len() >= 5 && self.world.is_spare(self.absent[0], Some(self.absent[1]))
         {
             self.meanwhile().await?;
         }
+
         self.come_back().await?;
         self.judge().await
     }
@@ -174,6 +180,7 @@ impl Round<'_> {
             .await??;
             within("a deletion", snapshots::delete(&node, [first.number])).await??;
         }
+
         for node in self.absent.clone() {
             for change in Change::ALL {
                 if change == Change::Overwrite || self.world.rng.percent(70) {
@@ -188,6 +195,7 @@ impl Round<'_> {
                     );
                 }
             }
+
             for number in 0..self.world.rng.below(3) {
                 self.holders.push(
                     Holder::new(
@@ -198,6 +206,7 @@ impl Round<'_> {
                     .await?,
                 );
             }
+
             Shell::new(self.world.fs(node), &format!("{}-{node}", self.name))
                 .must(Op::Mkdir {
                     path: String::new(),
@@ -206,6 +215,7 @@ impl Round<'_> {
                 .await?;
             self.sync(node).await?;
         }
+
         Ok(())
     }
 
@@ -222,6 +232,7 @@ impl Round<'_> {
         for writer in &mut self.writers {
             writer.work().await?;
         }
+
         match self.twist {
             Twist::Flush => {
                 let fs = self.world.fs(node).ok_or("the node is down")?;
@@ -268,6 +279,7 @@ impl Round<'_> {
             }
             _ => {}
         }
+
         for node in self.absent.clone() {
             self.world.isolate(node);
         }
@@ -287,6 +299,7 @@ impl Round<'_> {
         self.world.taps.lock().held = Some(0);
         self.world.taps.lock().passes_one = self.world.rng.percent(50);
         self.world.heal();
+
         let has_asked = |w: &World| {
             let taps = w.taps.lock();
             taps.held != Some(0) || taps.returns.len() > known
@@ -302,6 +315,7 @@ impl Round<'_> {
             self.pause(30).await;
             return Ok(());
         }
+
         self.world.until("the node has asked", has_asked).await
     }
 
@@ -319,6 +333,7 @@ impl Round<'_> {
                     .await?;
             }
         }
+
         Ok(())
     }
 
@@ -329,11 +344,13 @@ impl Round<'_> {
         if self.twist != Twist::LateUse {
             self.visit(self.twist != Twist::Snapshot).await?;
         }
+
         for holder in &mut self.holders {
             if self.world.rng.percent(15) {
                 holder.visit(self.world, self.witness).await?;
             }
         }
+
         if self.twist != Twist::Pair && self.holders.iter().any(|holder| holder.is_broken) {
             self.weaken(Verdict::MustDropAll);
         }
@@ -348,6 +365,7 @@ impl Round<'_> {
                     .life_of(self.world.id(self.witness));
                 self.world.kill(self.witness);
                 self.world.start(self.witness).await?;
+
                 if self.world.rng.percent(70) {
                     let is_back = |w: &World| {
                         w.config()
@@ -370,6 +388,7 @@ impl Round<'_> {
             Twist::Fill => self.fill().await?,
             _ => self.pause(3000).await,
         }
+
         Ok(())
     }
 
@@ -397,6 +416,7 @@ impl Round<'_> {
                 }
             }
         }
+
         shell.must(Op::Fsync { slot: 0 }).await?;
         shell.close().await;
         Ok(())
@@ -430,6 +450,7 @@ impl Round<'_> {
             }
             _ => {}
         }
+
         self.world.heal();
         self.world.returned().await?;
         self.world.taps.lock().memory = None;
@@ -440,6 +461,7 @@ impl Round<'_> {
         for writer in &mut self.writers {
             writer.judge(self.world, self.verdict).await?;
         }
+
         let has_proof = !matches!(self.twist, Twist::Pair | Twist::Restart | Twist::Relay);
         for holder in &self.holders {
             holder.judge(self.world, has_proof).await?;
@@ -470,6 +492,7 @@ impl Round<'_> {
                 Err(_) => {}
             }
         }
+
         if let Some(snapshot) = &self.snapshot {
             let (node, fs) = self
                 .world
@@ -484,14 +507,17 @@ impl Round<'_> {
             for writer in &self.writers {
                 writer.judge_snapshot(view.clone()).await?;
             }
+
             within("a deletion", snapshots::delete(&node, [snapshot.number])).await??;
         }
+
         if self.twist == Twist::Fill {
             self.world.check_files().await?;
             self.shell(self.witness)
                 .must(Op::Unlink { path: "f".into() })
                 .await?;
         }
+
         for node in 0..self.world.len() {
             self.sync(node).await?;
         }

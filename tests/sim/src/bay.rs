@@ -182,6 +182,7 @@ async fn offer(
     if config.retired.contains(&device.uuid) || is_open && foreign.is_none() {
         return Ok(());
     }
+
     // The disk must be open before the cluster relies on it.
     let opened = if is_open {
         None
@@ -194,6 +195,7 @@ async fn offer(
             .await
             .map_err(|e| e.message)?;
     }
+
     match opened {
         Some(opened) => node
             .add_device(opened)

@@ -33,21 +33,25 @@ impl World {
             let synced = tokio::time::timeout(PATIENCE, synced).await;
             let synced =
                 synced.map_err(|_| format!("the last sync on n{} does not finish", node + 1))?;
+
             synced.map_err(|e| format!("the last sync on n{}: {e}", node + 1))?;
             if let Some(stack) = self.stack(node) {
                 stack.node.sld().check_invariants();
             }
         }
+
         self.check_files().await?;
         // A disk that hung during the sync has left its mirrors, and must catch up first.
         self.until("all copies are in sync", World::in_sync).await?;
         for machine in self.nodes.iter() {
             *machine.host.level.lock() = Level::OWN;
         }
+
         self.until("the cluster has the newest level", |w| {
             w.config().is_some_and(|config| config.level >= Level::OWN)
         })
         .await?;
+
         // The last fault of a disk may have a while to go.
         for device in self.nodes.iter().flat_map(|machine| machine.bay.all()) {
             device.disk.clear_faults();
@@ -64,14 +68,17 @@ impl World {
         if !self.has_moved {
             return Ok(());
         }
+
         let is_clear = |w: &World| {
             w.config()
                 .is_some_and(|c| c.disks.values().all(|d| d.waste.is_empty() || d.is_out()))
         };
         self.until("vacated areas are cleared", is_clear).await?;
+
         let Some(config) = self.config() else {
             return Ok(());
         };
+
         for node in self.up() {
             let Some(mirror) = self.stack(node).map(Stack::mirror) else {
                 continue;
@@ -92,6 +99,7 @@ impl World {
                     .collect();
                 taken.push((device.blocks(), device.blocks()));
                 taken.sort_unstable();
+
                 let mut free = 0;
                 for (start, end) in taken {
                     for from in (free..start).step_by(RUN as usize) {
@@ -113,6 +121,7 @@ impl World {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -134,6 +143,7 @@ impl World {
                 .collect();
             return Err(format!("fsck finds damage: {}", damage.join("; ")));
         }
+
         *self.coverage.entry("blocks leaked").or_default() += report.blocks_leaked;
         *self.coverage.entry("files checked").or_default() += report.files;
         Ok(())
@@ -145,6 +155,7 @@ impl World {
         let Some(view) = self.view(0) else {
             return Ok(());
         };
+
         for (id, mirror) in &view.config.mirrors {
             for from in (0..mirror.blocks).step_by(RUN as usize) {
                 let to = (from + RUN).min(mirror.blocks);
@@ -157,6 +168,7 @@ impl World {
                     let Some(mirror) = self.stack(node).map(Stack::mirror) else {
                         continue;
                     };
+
                     let copy = mirror
                         .copy_of(
                             member.disk,
@@ -166,6 +178,7 @@ impl World {
                     let Some((other, known)) = first.replace((member.disk, copy.clone())) else {
                         continue;
                     };
+
                     if let Some(at) =
                         (0..copy.len()).find(|i| copy[*i] != known[*i] || copy[*i].is_none())
                     {
@@ -180,6 +193,7 @@ impl World {
                 }
             }
         }
+
         for node in self.up() {
             let Some(mirror) = self.stack(node).map(Stack::mirror) else {
                 continue;
@@ -187,6 +201,7 @@ impl World {
             if mirror.status().refused > 0 {
                 return Err("the disks have refused a write through a right pointer".into());
             }
+
             if let Some(disk) = mirror
                 .status()
                 .disks
@@ -199,6 +214,7 @@ impl World {
                 ));
             }
         }
+
         Ok(())
     }
 
@@ -214,6 +230,7 @@ impl World {
                 return Ok(());
             }
         }
+
         Err(format!(
             "the idle cluster never comes to rest\n{}",
             self.dump()
@@ -234,6 +251,7 @@ impl World {
                 ]
                 .contains(&code)
             };
+
             if !status.current || status.problems.iter().any(|problem| is_over(&problem.code)) {
                 return Err(format!(
                     "all is well, but {} reports {:?}\n{}",

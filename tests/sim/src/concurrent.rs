@@ -216,6 +216,7 @@ impl Program {
                 return false;
             }
         }
+
         true
     }
 
@@ -231,6 +232,7 @@ impl Program {
             read: true,
             ..OpenHow::default()
         };
+
         if !self
             .all(vec![
                 Op::Open {
@@ -249,6 +251,7 @@ impl Program {
         {
             return;
         }
+
         self.wrote(which, version, losses);
         if self.rng.percent(30) {
             self.sync(which, version, Op::Fsync { slot: 1 }).await;
@@ -285,11 +288,13 @@ impl Program {
                 },
             ])
             .await;
+
         if !done
             || !self.shared.no_fsync && !self.fsync(temporary.clone(), Op::Fsync { slot: 2 }).await
         {
             return;
         }
+
         let rename = Op::Rename {
             from: temporary,
             to: path(which),
@@ -298,6 +303,7 @@ impl Program {
         if !self.all(vec![Op::Close { slot: 2 }, rename]).await {
             return;
         }
+
         self.wrote(which, version, losses);
         if self.rng.percent(40) {
             self.sync(
@@ -337,6 +343,7 @@ impl Program {
                         doubts,
                     )
                     .unwrap_or(0);
+
                 if !(self.excused(error, doubts) || error == errno::EIO && told < doubts) {
                     self.shared.fail(format!(
                         "n{}: fsync of {what} fails with errno {error}",
@@ -359,8 +366,10 @@ impl Program {
         if !done {
             return r.tell();
         }
+
         self.shared.count("fsync");
         r.synced = r.synced.max(version);
+
         // The fsync of another file in the directory may have reported a lost rename.
         if which % PER_NODE != PLACED {
             r.judge_fsync()
@@ -406,6 +415,7 @@ impl Program {
             }
             Err(error) => Err(error),
         };
+
         // An open file without a name is removed when the cluster declares the node dead.
         let may_be_gone = is_open && which % PER_NODE == PLACED;
         match read {
@@ -431,6 +441,7 @@ impl Program {
                 self.shared.fail(what);
             }
         }
+
         let _ = self.run(Op::Close { slot: 3 }).await;
     }
 
@@ -461,6 +472,7 @@ impl Program {
             },
             Op::Close { slot: 0 },
         ];
+
         if number % 4 == 3 {
             // The disks reserve and free this many blocks as runs.
             made.insert(
@@ -473,6 +485,7 @@ impl Program {
                 },
             );
         }
+
         if self.all(made).await && self.rng.percent(50) {
             self.remove(path).await;
         }
@@ -511,6 +524,7 @@ impl Program {
                 fill: 1,
             };
             let began = self.doubts();
+
             if self
                 .all(vec![
                     Op::Open {
@@ -534,6 +548,7 @@ impl Program {
                 let _ = self.run(Op::Close { slot: 0 }).await;
                 self.remove(path).await;
             }
+
             self.pause(3000).await;
         }
     }
@@ -570,6 +585,7 @@ impl Program {
                 }
                 _ => self.churn(number).await,
             }
+
             number += 1;
             self.pause(if kind == 3 { 900 } else { 300 }).await;
         }
@@ -588,6 +604,7 @@ async fn check_and_collect(shared: Arc<Shared>, fs: Arc<FileSystem>) {
                 shared.fail(format!("the online check finds {issue:?}"));
             }
         }
+
         if let Ok(report) = fs
             .collect(fs::upkeep::gc::GcOptions::default(), &mut |_| true)
             .await
@@ -684,6 +701,7 @@ impl Programs {
                 tokio::spawn(program.work(kind))
             })
             .collect();
+
         if let Some(running) = world.node(node).filter(|_| world.is_pooled()) {
             let shared = self.shared.clone();
             let program = self.program(world.rng.fork(), node, fs.clone());
@@ -697,6 +715,7 @@ impl Programs {
             );
             self.tasks[node].extend([tokio::spawn(trim), tokio::spawn(program.spread())]);
         }
+
         if let Some((gallery, running)) = self.gallery.clone().zip(world.node(node)) {
             self.tasks[node].extend(gallery.start(
                 self.shared.clone(),
@@ -705,6 +724,7 @@ impl Programs {
                 world.rng.fork(),
             ));
         }
+
         if let Some(segments) = self.segments.clone() {
             self.tasks[node].push(tokio::spawn(segments.work(
                 self.shared.clone(),
@@ -713,6 +733,7 @@ impl Programs {
                 world.rng.fork(),
             )));
         }
+
         if self.checker == Some(node) {
             self.tasks[node].push(tokio::spawn(check_and_collect(self.shared.clone(), fs)));
         }
@@ -771,6 +792,7 @@ pub async fn run(
     programs.checker = Some(world.rng.clone().below(2 * nodes as u64) as usize);
     world.has_moved |= world.is_pooled();
     prepare(world, &programs).await?;
+
     // This choice leaves the random numbers of the other runs alone.
     let mut choice = world.rng.clone();
     let is_planted = world.planted == Some(Planted::CollectedEarlyData);
@@ -780,6 +802,7 @@ pub async fn run(
             .checker
             .filter(|_| !is_planted && choice.percent(50))
             .or(Some(0));
+
         let segments = Segments::make(&*world.fs(0).ok_or("no file system")?, nodes)
             .await
             .map_err(|e| e.to_string())?;
@@ -790,9 +813,11 @@ pub async fn run(
         );
         programs.segments = Some(segments);
     }
+
     for node in 0..nodes {
         programs.start(world, node)?;
     }
+
     let mut cut: Vec<usize> = Vec::new();
     for step in 0..steps {
         let pause = world.rng.below(600);
@@ -806,6 +831,7 @@ pub async fn run(
             return Err(format!("by fault {step}: {failure}\n{}", world.dump()));
         }
     }
+
     repair(world, &mut programs, &mut cut).await?;
     tokio::time::sleep(Duration::from_secs(1)).await;
     let written = || shared.counts.lock().get("write").copied().unwrap_or(0);
@@ -813,6 +839,7 @@ pub async fn run(
     world
         .until("writes resume after recovery", |_| written() > before)
         .await?;
+
     // Each program first finishes its current operation, so that nothing is incomplete.
     for node in 0..nodes {
         programs.stop(node);
@@ -828,6 +855,7 @@ pub async fn run(
                 .map_err(|e| format!("the last read of a segment: {e}"))?;
         }
     }
+
     for (what, count) in shared.counts.lock().iter() {
         *world.coverage.entry(what).or_default() += count;
     }
@@ -850,6 +878,7 @@ pub(super) async fn prepare(world: &mut World, programs: &Programs) -> Result<()
         path: "shared".into(),
         mode: 0o755,
     }];
+
     for which in 0..programs.shared.registers.len() {
         ops.push(Op::Open {
             slot: 0,
@@ -858,6 +887,7 @@ pub(super) async fn prepare(world: &mut World, programs: &Programs) -> Result<()
         });
         ops.push(Op::Close { slot: 0 });
     }
+
     let made = program.all(ops).await;
     fs.sync().await.map_err(|e| e.to_string())?;
     match programs.shared.failure.lock().take() {
@@ -877,6 +907,7 @@ async fn fault(
     if world.rng.percent(15) {
         world.disturb_clock();
     }
+
     if cut.is_empty() && down.is_empty() {
         world.reuse_disks().await?;
         if world.is_pooled() && world.rng.percent(50) {
@@ -889,6 +920,7 @@ async fn fault(
             return settle(world, programs, cut).await;
         }
     }
+
     let spare = (nodes - 1) / 2 > down.len() + cut.len();
     let well: Vec<usize> = world
         .up()
@@ -923,6 +955,7 @@ async fn fault(
                 }
                 world.start(node).await?;
             }
+
             // The node is trusted when it is a member again. That can take a while if others are
             // away.
             settle(world, programs, cut).await?;
@@ -961,6 +994,7 @@ async fn fault(
             for n in 0..nodes {
                 programs.shared.lose(n);
             }
+
             // A machine whose node has left gets new disks. It would throw the other node's disk
             // away, and nobody would replace it.
             let has_leaver = world.config().is_some_and(|config| {
@@ -973,6 +1007,7 @@ async fn fault(
             if nodes > 1 && world.rng.percent(15) && !has_leaver {
                 world.swap_disks(0, 1);
             }
+
             for node in 0..nodes {
                 world.start(node).await?;
                 let pause = world.rng.below(300);
@@ -991,6 +1026,7 @@ async fn fault(
         }
         _ => {}
     }
+
     Ok(())
 }
 
@@ -1000,18 +1036,22 @@ async fn settle(world: &mut World, programs: &mut Programs, cut: &[usize]) -> Re
     if cut.is_empty() {
         let ids: Vec<_> = (0..world.len()).map(|node| world.id(node)).collect();
         world.settled().await?;
+
         // A return may wait for blocks whose copies are all down.
         if world.is_available() {
             world.returned().await?;
         }
+
         // A node that was removed meanwhile has joined as a new machine.
         for node in (0..world.len()).filter(|node| world.id(*node) != ids[*node]) {
             programs.stop(node);
             programs.shared.lose(node);
         }
+
         // By then, operations that began earlier have ended.
         tokio::time::sleep(Duration::from_secs(2)).await;
     }
+
     for node in world.up() {
         if programs.tasks[node].is_empty() && world.fs(node).is_some() {
             programs.start(world, node)?;
@@ -1020,6 +1060,7 @@ async fn settle(world: &mut World, programs: &mut Programs, cut: &[usize]) -> Re
             programs.shared.trust(node);
         }
     }
+
     Ok(())
 }
 
@@ -1033,6 +1074,7 @@ async fn repair(
     for node in world.down() {
         world.start(node).await?;
     }
+
     settle(world, programs, cut).await?;
     world.end_leaving().await?;
     while let Some(node) = world.left() {
@@ -1042,6 +1084,7 @@ async fn repair(
         settle(world, programs, cut).await?;
         world.end_leaving().await?;
     }
+
     world
         .until("all copies are in sync", World::in_sync)
         .await?;

@@ -58,6 +58,7 @@ pub fn run(nodes: usize) -> Result<[Cost; 3], String> {
         let [Some(a), Some(b), Some(c)] = [0, 1, 2].map(|node| world.fs(node)) else {
             return Err("a node is down".into());
         };
+
         let caller = Caller::default();
         let root = a.root();
         let save = async |name: &[u8]| {
@@ -72,6 +73,7 @@ pub fn run(nodes: usize) -> Result<[Cost; 3], String> {
                 .map(drop)
         };
         let remove = async |name: &[u8]| c.unlink(&caller, root, name).await.and(c.sync().await);
+
         Ok([
             measure(&world, "save", save).await?,
             measure(&world, "read", read).await?,

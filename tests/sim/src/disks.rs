@@ -35,6 +35,7 @@ impl Disks {
         let Some(Device { disk, .. }) = world.disk(node) else {
             return;
         };
+
         let time = Duration::from_millis(world.rng.below(60_000));
         let hangs = world.rng.percent(50);
         world.cover(if hangs { "disk hangs" } else { "disk full" });
@@ -43,11 +44,13 @@ impl Disks {
             node + 1,
             if hangs { "hangs" } else { "is full" }
         );
+
         if hangs {
             disk.freeze()
         } else {
             disk.inject(Fault::NoSpace)
         }
+
         let held_up = Arc::clone(&self.held_up);
         held_up.store(true, Ordering::Relaxed);
         tokio::spawn(async move {
@@ -86,6 +89,7 @@ impl Disks {
         let Some(Device { uuid, .. }) = world.disk(node) else {
             return Ok(());
         };
+
         for image in self.images.iter().filter(|image| image.uuid == uuid) {
             if read_label(&image.disk)
                 .await
@@ -103,6 +107,7 @@ impl Disks {
                 return Ok(());
             }
         }
+
         Ok(())
     }
 }
@@ -120,6 +125,7 @@ pub(super) async fn spoil(world: &mut World, node: usize, disks: &Disks) -> Resu
             let Some(Device { disk, .. }) = world.disk(node) else {
                 return Ok(());
             };
+
             let label = read_label(&disk)
                 .await
                 .map_err(|e| format!("the label of n{}: {e}", node + 1))?;
@@ -140,6 +146,7 @@ pub(super) async fn spoil(world: &mut World, node: usize, disks: &Disks) -> Resu
             let Some(Device { disk, .. }) = world.disk(node) else {
                 return Ok(());
             };
+
             let written = disk.written();
             for _ in 0..=world.rng.below(5) {
                 // Spare one of the two labels. A disk without any label would no longer be
@@ -166,6 +173,7 @@ async fn replace(world: &mut World, node: usize) -> Result<(), String> {
     else {
         return Ok(());
     };
+
     let device = world.new_device().await?;
     let owner = world.id(node);
     let uuid = device.uuid;
@@ -176,6 +184,7 @@ async fn replace(world: &mut World, node: usize) -> Result<(), String> {
             .is_some_and(|config| !config.disks.contains_key(&id));
         return if has_left { Ok(()) } else { Err(error) };
     }
+
     let Applied::Disk(new) = world
         .propose(Command::DiskAdd {
             node: owner,
@@ -186,6 +195,7 @@ async fn replace(world: &mut World, node: usize) -> Result<(), String> {
     else {
         return Err("the new disk was not added".into());
     };
+
     world.propose(Command::DiskReplace { old: id, new }).await?;
     world.bay(node).take(|device| device.uuid == old);
     world.bay(node).put(device);
@@ -200,6 +210,7 @@ pub(super) async fn mend(world: &mut World, node: usize) -> Result<(), String> {
     let Some(mirror) = world.stack(node).map(Stack::mirror) else {
         return Ok(());
     };
+
     mirror.scrub();
     let scrubbed = async {
         while !mirror.status().scrub.finished {
@@ -209,6 +220,7 @@ pub(super) async fn mend(world: &mut World, node: usize) -> Result<(), String> {
     tokio::time::timeout(PATIENCE, scrubbed)
         .await
         .map_err(|_| format!("the scrub of n{} does not finish", node + 1))?;
+
     let report = mirror.status().scrub;
     if report.unrepaired > 0 {
         return Err(format!(
@@ -217,6 +229,7 @@ pub(super) async fn mend(world: &mut World, node: usize) -> Result<(), String> {
             report.unrepaired
         ));
     }
+
     for device in world.bay(node).all().iter() {
         device.disk.clear_faults();
     }

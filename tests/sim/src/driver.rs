@@ -69,6 +69,7 @@ fn below(top: &str, mut op: Op) -> Op {
         | Op::GetAcl { path, .. } => enter(path),
         _ => {}
     }
+
     op
 }
 
@@ -107,6 +108,7 @@ impl NodeDriver {
         let Some(fs) = self.nodes[node].clone() else {
             return;
         };
+
         let slots: Vec<_> = self
             .slots
             .keys()
@@ -153,6 +155,7 @@ impl NodeDriver {
             if at.kind != NodeKind::Directory {
                 return Err(ENOTDIR);
             }
+
             let dir = at;
             at = Self::lookup(fs, dir.ino, &name).await?;
             if at.kind == NodeKind::Symlink && (follow || !left.is_empty()) {
@@ -160,6 +163,7 @@ impl NodeDriver {
                 if followed > LINKS_FOLLOWED_MAX {
                     return Err(ELOOP);
                 }
+
                 let target = fs.read_link(at.ino).await.map_err(|e| err(&e))?;
                 let target = String::from_utf8_lossy(&target).into_owned();
                 left.extend(
@@ -172,6 +176,7 @@ impl NodeDriver {
                 at = dir;
             }
         }
+
         Ok(at)
     }
 
@@ -315,10 +320,12 @@ impl NodeDriver {
             (RenameFlag::Exchange, None) => return Err(ENOENT),
             _ => {}
         }
+
         let is_dir = |a: &Attributes| a.kind == NodeKind::Directory;
         if is_dir(&old) && Self::is_below(fs, to.0, old.ino).await? {
             return Err(EINVAL);
         }
+
         let Some(new) = new else { return Ok(false) };
         if is_dir(&new) && Self::is_below(fs, from.0, new.ino).await? {
             return Err(if flag == RenameFlag::Exchange {
@@ -327,6 +334,7 @@ impl NodeDriver {
                 ENOTEMPTY
             });
         }
+
         if new.ino == old.ino {
             return if from != to && (is_dir(&new) || new.nlink == 1) {
                 Err(ESTALE)
@@ -334,6 +342,7 @@ impl NodeDriver {
                 Ok(true)
             };
         }
+
         match (is_dir(&old), is_dir(&new)) {
             _ if flag == RenameFlag::Exchange => Ok(false),
             (true, false) => Err(ENOTDIR),
@@ -367,6 +376,7 @@ impl NodeDriver {
                     }
                     _ => {}
                 }
+
                 if how.truncate {
                     let change = SetAttributes {
                         size: Some(0),
@@ -376,6 +386,7 @@ impl NodeDriver {
                         .await
                         .map_err(|e| err(&e))?;
                 }
+
                 found
             }
             None => match Self::make(fs, path, NewNode::File, 0o644).await {
@@ -388,6 +399,7 @@ impl NodeDriver {
                 made => made?,
             },
         };
+
         fs.open(
             file.ino,
             OpenFlags {
@@ -461,6 +473,7 @@ impl NodeDriver {
         let Some(fs) = self.nodes[node].as_ref().map(|fs| fs.for_call(None)) else {
             return Err(EIO);
         };
+
         fs.call()
             .filter(|_| self.is_of_service)
             .inspect(|call| call.set_of_service());
@@ -523,6 +536,7 @@ impl NodeDriver {
                 if Self::check_rename(&fs, (from, from_name), (to, to_name), *flag).await? {
                     return Ok(Reply::Done);
                 }
+
                 let flags = match flag {
                     RenameFlag::Replace => RenameFlags::Replace,
                     RenameFlag::NoReplace => RenameFlags::NoReplace,
@@ -579,6 +593,7 @@ impl NodeDriver {
                 if !how.read {
                     return Err(EBADF);
                 }
+
                 let mut bytes = Vec::new();
                 // The kernel splits a large read into several, until one returns fewer bytes.
                 while bytes.len() < *len as usize {
@@ -593,6 +608,7 @@ impl NodeDriver {
                         break;
                     }
                 }
+
                 Ok(Reply::Bytes(bytes))
             }
             Op::Write {
@@ -605,6 +621,7 @@ impl NodeDriver {
                 if *len == 0 {
                     return Ok(Reply::Written(0));
                 }
+
                 let at = if how.append {
                     At::End
                 } else {
@@ -634,6 +651,7 @@ impl NodeDriver {
                     NodeKind::Directory => return Err(EISDIR),
                     _ => return Err(EINVAL),
                 }
+
                 let change = SetAttributes {
                     size: Some(*size),
                     ..SetAttributes::default()
@@ -663,6 +681,7 @@ impl NodeDriver {
                 if !how.read || !to_how.write || to_how.append {
                     return Err(EBADF);
                 }
+
                 // Like the kernel, copy no further than the end of the source, and refuse
                 // overlapping ranges.
                 let size = fs.attributes(source).await.map_err(|e| err(&e))?.size;
@@ -672,6 +691,7 @@ impl NodeDriver {
                 {
                     return Err(EINVAL);
                 }
+
                 let mut done = 0;
                 while done < len {
                     let copied = fs
@@ -688,6 +708,7 @@ impl NodeDriver {
                         n => done += n,
                     }
                 }
+
                 Ok(Reply::Written(done))
             }
             Op::Fallocate {
@@ -730,9 +751,11 @@ impl NodeDriver {
                 if dir.kind != NodeKind::Directory {
                     return Err(ENOTDIR);
                 }
+
                 let mut names = Vec::new();
                 let mut cookie = 0;
                 let mut more = true;
+
                 // Use several calls, as with a small buffer.
                 while more {
                     more = false;
@@ -743,6 +766,7 @@ impl NodeDriver {
                             more = true;
                             return false;
                         }
+
                         left -= 1;
                         cookie = entry.next_cookie;
                         if entry.name != "." && entry.name != ".." {
@@ -753,10 +777,12 @@ impl NodeDriver {
                         }
                         true
                     };
+
                     fs.read_directory(dir.ino, from, &mut take, Detail::Names)
                         .await
                         .map_err(|e| err(&e))?;
                 }
+
                 names.sort();
                 Ok(Reply::Names(names))
             }

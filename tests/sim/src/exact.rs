@@ -46,6 +46,7 @@ impl Side {
             .await?
             .map_err(|e| format!("mkdir: errno {e}"))?;
         }
+
         sync(&driver, 0).await?;
         Ok(Side {
             generator: Generator::new(!seed, profile),
@@ -66,6 +67,7 @@ impl Side {
                 .map_err(|e| format!("on n{}, beside an absent node: {e}", node + 1))?;
             pause(&mut world.rng, 300).await;
         }
+
         for node in nodes.iter().copied() {
             self.generator.node_died(node);
             self.oracle.close_all(node);
@@ -110,6 +112,7 @@ pub async fn run(
         limit: true,
         ..Profile::default()
     };
+
     // A reserved file system has so few regions that the others need those of the absent node.
     let side = if faults && world.is_pooled() {
         Some(Side::new(world, seed, profile).await?)
@@ -120,6 +123,7 @@ pub async fn run(
     for album in album.iter_mut() {
         album.top = top;
     }
+
     let driver = NodeDriver::new((0..nodes).map(|n| world.fs(n)).collect()).below(top);
     let generator = Generator::new(seed, profile);
     let oracle = Oracle::new();
@@ -135,12 +139,14 @@ pub async fn run(
         disks: Disks::default(),
         away: None,
     };
+
     for at in 0..steps {
         if faults && run.world.rng.below(12) == 0 {
             run.fault()
                 .await
                 .map_err(|e| format!("before step {at}: {e}"))?;
         }
+
         let world = &mut *run.world;
         let usable: Vec<usize> = world
             .up()
@@ -152,6 +158,7 @@ pub async fn run(
         let got = timed(&mut run.driver, node, &op)
             .await
             .map_err(|e| format!("step {at}: {e}\n{}", world.dump()))?;
+
         run.comparer
             .compare(&op, &right, &got)
             .map_err(|e| format!("step {at} on n{}: {e}\n{}", node + 1, world.dump()))?;
@@ -159,16 +166,19 @@ pub async fn run(
         if got.is_ok() {
             world.cover("operation succeeded");
         }
+
         if let Some(album) = &mut run.album {
             album
                 .step(world, node, &run.oracle, &run.comparer)
                 .await
                 .map_err(|e| format!("after step {at}: {e}\n{}", world.dump()))?;
         }
+
         if world.rng.percent(20) {
             pause(&mut world.rng, 3000).await;
         }
     }
+
     run.end().await?;
     let Run {
         world,
@@ -179,6 +189,7 @@ pub async fn run(
         ..
     } = run;
     album.unwrap_or_default().check_all(world).await?;
+
     for node in 0..nodes {
         let compared = compare_trees(&mut driver, node, &mut oracle, &mut comparer);
         let compared = tokio::time::timeout(PATIENCE, compared)
@@ -214,12 +225,14 @@ impl Run<'_> {
         for node in self.world.down() {
             self.world.start(node).await?;
         }
+
         self.world.settled().await?;
         self.world.end_leaving().await?;
         while let Some(node) = self.world.left() {
             self.succeed(node).await?;
             self.world.end_leaving().await?;
         }
+
         self.world
             .until("all copies are in sync", World::in_sync)
             .await?;
@@ -257,18 +270,21 @@ impl Run<'_> {
         if self.disks.are_held_up() {
             return Ok(());
         }
+
         if self.world.rng.percent(40) {
             self.disks.take_image(self.world);
         }
         if self.world.rng.percent(20) {
             self.world.disturb_clock();
         }
+
         self.world.reuse_disks().await?;
         let down = self.world.down();
         let calm = down.is_empty() && self.away.is_none();
         if calm && let Some(node) = self.world.left() {
             return self.succeed(node).await;
         }
+
         let nodes = self.world.len();
         let victim = self.world.rng.below(nodes as u64) as usize;
         // The other nodes can continue without this one, whatever is running.
@@ -322,6 +338,7 @@ impl Run<'_> {
             }
             _ => {}
         }
+
         Ok(())
     }
 
@@ -340,8 +357,10 @@ impl Run<'_> {
         else {
             return Ok(());
         };
+
         let others = Vec::from_iter((0..world.len()).filter(|node| *node != victim));
         let (known, before) = (world.taps.lock().returns.len(), 1 + world.rng.below(12));
+
         // A snapshot needs a tree that stands still.
         let taker = world.node(others[0]).ok_or("a node is down")?;
         let has_calls = album.is_none() || world.rng.percent(50);
@@ -356,6 +375,7 @@ impl Run<'_> {
             }
             Ok::<(), String>(())
         };
+
         work(before).await?;
         let away = async {
             pause(&mut world.rng, 10).await;
@@ -370,6 +390,7 @@ impl Run<'_> {
         let (worked, snapshot_point) =
             tokio::join!(biased; work(if has_calls { 12 } else { 0 }), away);
         let snapshot_point = snapshot_point?;
+
         if let Some((_, report)) = world.taps.lock().returns[known..]
             .iter()
             .find(|(_, report)| report.dropped > 0)
@@ -379,6 +400,7 @@ impl Run<'_> {
                 victim + 1
             ));
         }
+
         if let Some((album, snapshot_point)) = album.as_mut().zip(snapshot_point) {
             let taken = tokio::time::timeout(PATIENCE, snapshot_point)
                 .await
@@ -408,8 +430,10 @@ impl Run<'_> {
                 7 => self.world.spoil_store(node).await,
                 _ => {}
             }
+
             self.world.start(node).await?;
         }
+
         self.world.settled().await?;
         if let Some(node) = spoilt {
             disks::mend(self.world, node).await?;
@@ -434,6 +458,7 @@ impl Run<'_> {
             self.generator.node_died(node);
             self.oracle.close_all(node);
         }
+
         // When all nodes are down, only the epochs reveal that a disk was restored.
         let node = self.world.rng.below(nodes as u64) as usize;
         let whole = self.world.in_sync() && self.world.copies() > 1;
@@ -442,6 +467,7 @@ impl Run<'_> {
             .config()
             .and_then(|config| config.nodes.get(&self.world.id(node)).map(|n| n.recovered));
         self.world.blackout();
+
         match self.world.rng.below(10) {
             0..=5 if whole => {
                 self.disks
@@ -451,6 +477,7 @@ impl Run<'_> {
             6 | 7 if nodes > 1 => self.world.swap_disks(node, (node + 1) % nodes),
             _ => {}
         }
+
         for node in 0..nodes {
             self.world.start(node).await?;
         }
@@ -473,6 +500,7 @@ impl Run<'_> {
             self.world.settled().await?;
             self.all_up()?;
         }
+
         Ok(())
     }
 }

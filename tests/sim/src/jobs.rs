@@ -138,6 +138,7 @@ impl Shell {
             Err(errno::ENOENT) => return Ok(None),
             opened => opened.map_err(|error| format!("an open fails with errno {error}"))?,
         };
+
         let Reply::Bytes(bytes) = self
             .must(Op::Read {
                 slot: 1,
@@ -148,6 +149,7 @@ impl Shell {
         else {
             return Err("a read returns no bytes".into());
         };
+
         self.must(Op::Close { slot: 1 }).await.map(|_| Some(bytes))
     }
 
@@ -205,6 +207,7 @@ impl Writer {
             shell.write("f", OLD).await?;
             shell.close().await;
         }
+
         Ok(Writer {
             change,
             dir,
@@ -270,6 +273,7 @@ impl Writer {
                 })
                 .await?;
         }
+
         let seen = shell.read().await?;
         self.is_missed = seen != self.change.size().map(filled);
         self.fixed = Some(if writes { Some(filled(THEIRS)) } else { seen });
@@ -304,6 +308,7 @@ impl Writer {
                 }) else {
                     continue;
                 };
+
                 let mut contents = filled(OLD);
                 contents[..BLOCK_SIZE].fill(1);
                 let write = BlockWrite {
@@ -312,6 +317,7 @@ impl Writer {
                     tag,
                     data: Some(vec![1; BLOCK_SIZE].into()),
                 };
+
                 // The disks learn from the second group that the first one is complete.
                 for _ in 0..2 {
                     let group = WriteGroup {
@@ -323,11 +329,13 @@ impl Writer {
                         .await
                         .map_err(|e| e.to_string())?;
                 }
+
                 self.fixed = Some(Some(contents));
                 self.is_missed = true;
                 return Ok(());
             }
         }
+
         Err("the file has no block".into())
     }
 
@@ -359,6 +367,7 @@ impl Writer {
         is_told |=
             self.change != Change::Remove && self.shell.run(&Op::Fsync { slot: 0 }).await?.is_err();
         self.shell.close().await;
+
         let other = world.rng.below(world.len() as u64) as usize;
         let (own, theirs) = (
             self.shell.read().await?,
@@ -387,6 +396,7 @@ impl Writer {
             }
             _ => return Ok(()),
         };
+
         Err(format!(
             "{wrong}: {:?} in {} on n{} ends with {:?} bytes",
             self.change,
@@ -434,6 +444,7 @@ impl Holder {
                 mode: 0o644,
             })
             .await?;
+
         let object = ObjectId::Inode(shell.look_up().await?.ok_or("the file is gone")?.0);
         let target = LockTarget {
             object,
@@ -448,6 +459,7 @@ impl Holder {
             has_ended: false,
             is_told: Arc::default(),
         };
+
         let is_told = Arc::downgrade(&holder.is_told);
         let tell = move |lost: &[ObjectId]| {
             is_told
@@ -461,6 +473,7 @@ impl Holder {
             .locks()
             .0
             .on_lost(Box::new(tell));
+
         if holder.lock(world, node, kind).await? {
             Ok(holder)
         } else {
@@ -506,6 +519,7 @@ impl Holder {
                     w.view(other).is_some_and(is_over)
                 })
                 .await?;
+
             if !self.lock(world, other, kind).await? {
                 return Err(format!(
                     "n{} is dead, but its lock is not free",
@@ -513,6 +527,7 @@ impl Holder {
                 ));
             }
         }
+
         self.is_broken |= kind == LockKind::Write || self.kind == LockKind::Write;
         self.unlock(world, other).await
     }
@@ -530,6 +545,7 @@ impl Holder {
         let is_free = self.lock(world, other, LockKind::Write).await?;
         self.unlock(world, other).await?;
         self.unlock(world, self.node).await?;
+
         let wrong = match (self.has_ended, is_told) {
             (true, _) | (_, true) if !is_free => "no program has the lock, but it is not free",
             (false, false) if self.is_broken => {

@@ -132,6 +132,7 @@ impl Program {
             )
             .await?
             .ino;
+
         self.call(
             "write",
             fs.write(file, At::End, Payload::new(0, &[1; 20_000]), false),
@@ -145,6 +146,7 @@ impl Program {
         if syncs {
             self.call("sync", fs.sync()).await?;
         }
+
         self.diary.lock().files += 1;
         Ok(())
     }
@@ -169,6 +171,7 @@ impl Program {
                     .call("free", async { Ok(self.fs.free_removed().await) })
                     .await;
             }
+
             let _ = self.save(&name, size).await;
             files.push_back((name, size));
             sleep(Duration::from_millis(self.rng.below(6000))).await;
@@ -208,8 +211,10 @@ pub async fn run(world: &mut World, has_faults: bool) -> Result<(), String> {
                 .run(),
             );
         }
+
         tasks.push(programs);
     }
+
     sleep(Duration::from_millis(world.rng.below(10_000))).await;
     let &(fault, name) = world
         .rng
@@ -221,6 +226,7 @@ pub async fn run(world: &mut World, has_faults: bool) -> Result<(), String> {
     if matches!(fault, Fault::Dead | Fault::Removed) {
         tasks[victim].abort_all();
     }
+
     begin(world, fault, victim).await?;
     let judged = watch(world, fault, &diaries).await;
     judged.map_err(|what| format!("{fault:?} at n{}: {what}\n{}", victim + 1, world.dump()))?;
@@ -229,6 +235,7 @@ pub async fn run(world: &mut World, has_faults: bool) -> Result<(), String> {
         .map(|(_, diary)| diary.lock().files)
         .sum::<u64>();
     drop(tasks);
+
     // A node that a cut keeps out tries again from time to time.
     if !matches!(fault, Fault::PairCut | Fault::OneWayCut) {
         world.check_rest().await?;
@@ -310,6 +317,7 @@ async fn begin(world: &mut World, fault: Fault, victim: usize) -> Result<(), Str
                 .await?,
         ),
     }
+
     if fault == Fault::Restless {
         for device in (0..world.len()).filter_map(|node| world.disk(node)) {
             device.disk.inject(SLOW);
@@ -342,12 +350,14 @@ async fn watch(
             if let Some(failure) = calls().find_map(|diary| diary.failure.clone()) {
                 return Err(format!("n{}: {failure}", index + 1));
             }
+
             let status = timeout(NEWS_MAX, node.status(Vec::new()))
                 .await
                 .map_err(|_| format!("n{} has no status", index + 1))?;
             if !status.current {
                 outside[index] = Instant::now();
             }
+
             let oldest = calls()
                 .filter_map(|diary| diary.call)
                 .min_by_key(|(_, since)| *since);
@@ -363,6 +373,7 @@ async fn watch(
                     status.problems
                 ));
             }
+
             let is_visible = matches!(
                 fault,
                 Fault::Dead | Fault::Isolated | Fault::PairCut | Fault::OneWayCut
@@ -376,6 +387,7 @@ async fn watch(
                     index + 1
                 ));
             }
+
             let is_harmless = is_slow || matches!(fault, Fault::None | Fault::Drained);
             if let Some(stall) = status
                 .problems
@@ -386,6 +398,7 @@ async fn watch(
             }
         }
     }
+
     Ok(())
 }
 
@@ -412,6 +425,7 @@ async fn check_places(world: &World) -> Result<(), String> {
         )))
         .await?;
     sleep(Duration::from_millis(20)).await;
+
     match look()
         .into_iter()
         .find(|(copy, now)| before.get(copy).is_some_and(|before| now < before))
@@ -435,6 +449,7 @@ async fn end(world: &mut World, fault: Fault, victim: usize) -> Result<(), Strin
         Fault::HungDisk => world.disk(victim).ok_or("no disk")?.disk.thaw(),
         _ => {}
     }
+
     timeout(PATIENCE, world.end_leaving())
         .await
         .map_err(|_| "the drain does not end")??;
@@ -465,6 +480,7 @@ mod tests {
                     .unwrap();
                 fs.sync().await.unwrap();
             };
+
             save(b"old", 500).await;
             // Its versions must be older than the last recovery, or a resync would compare them
             // anyway.
@@ -472,6 +488,7 @@ mod tests {
                 .propose(Command::Pool(PoolCommand::SetCopies(world.fs, 2)))
                 .await?;
             world.check_rest().await?;
+
             let device = world.disk(1).unwrap();
             let image = crate::bay::Device {
                 uuid: device.uuid,
@@ -497,6 +514,7 @@ mod tests {
             world.has_moved = true;
             world.start(1).await?;
             world.settled().await?;
+
             let node = world.node(1).unwrap();
             assert!(
                 node.events()
@@ -523,6 +541,7 @@ mod tests {
                 .await
                 .unwrap()
                 .ino;
+
             fs.sync().await.unwrap();
             fs.unlink(&caller, fs.root(), b"file").await.unwrap();
             fs.free_removed().await;

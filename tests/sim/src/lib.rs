@@ -223,6 +223,7 @@ impl Planted {
             Planted::MissingFences | Planted::IgnoredEvictions => Mode::Tenancies,
             _ => mode,
         };
+
         let steps = match mode {
             // A node that is cut off must get a request at the right moment, which takes more
             // steps.
@@ -237,6 +238,7 @@ impl Planted {
             | Mode::Stores
             | Mode::Snapshots => 60,
         };
+
         let pooled =
             self == Planted::FalsePromises || matches!(mode, Mode::Services | Mode::Troupes);
         Plan {
@@ -328,6 +330,7 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
             options.disk_blocks *= world::POOL_FACTOR;
             options.regions = options.regions.map(|regions| regions * world::POOL_FACTOR);
         }
+
         // One run in five begins beside a node of version 0.2.0.
         let needs_new_nodes = matches!(
             plan.mode,
@@ -341,13 +344,16 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
         if plan.seed % 5 == 4 && plan.planted.is_none() && !needs_new_nodes {
             options.level = cluster::config::Level::SHRINKING;
         }
+
         if plan.mode == Mode::Lasting {
             lasting::shape(&mut options);
         }
+
         let mut world = World::new(&options).await?;
         let result = drive(&mut world, plan).await;
         let trace = world.net.trace();
         let time = elapsed();
+
         // A failure also replays down to the last message. Its trace shows whether two failures are
         // the same.
         result.map_err(|what| format!("{}\ntrace {trace:016x} after {time:?}", what.trim_end()))?;
@@ -409,5 +415,6 @@ async fn drive(world: &mut World, plan: &Plan) -> Result<(), String> {
         Mode::Stores => return stores::run(world, plan.steps, faults).await,
         Mode::Troupes => return troupes::run(world, plan.steps, faults).await,
     }
+
     world.finish().await
 }

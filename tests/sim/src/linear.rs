@@ -95,12 +95,14 @@ async fn one(world: &mut World, round: usize, object: Object, faults: bool) -> R
         )
         .await
         .map_err(|e| e.to_string())?;
+
         history
             .prepare(&mut driver)
             .await
             .map_err(|e| format!("preparing: errno {e}"))?;
         fs.sync().await.map_err(|e| e.to_string())?;
     }
+
     // Short pauses make calls overlap, but faults need more time than that.
     let pause = if faults {
         1 + world.rng.below(600)
@@ -119,6 +121,7 @@ async fn one(world: &mut World, round: usize, object: Object, faults: bool) -> R
     for node in 0..nodes {
         clients.start(world, node);
     }
+
     let mut away = BTreeSet::new();
     for _ in 0..STEPS {
         let pause = world.rng.below(900);
@@ -127,6 +130,7 @@ async fn one(world: &mut World, round: usize, object: Object, faults: bool) -> R
             fault(world, &mut clients, &mut away, object == Object::Small).await?;
         }
     }
+
     repair(world, &mut clients, &mut away).await?;
     for node in 0..nodes {
         for task in clients.tasks[node].drain(..) {
@@ -147,6 +151,7 @@ async fn one(world: &mut World, round: usize, object: Object, faults: bool) -> R
             }
         }
     }
+
     for node in 0..nodes {
         let mut driver = NodeDriver::new(vec![world.fs(node)]);
         clients.begun += 1;
@@ -160,10 +165,12 @@ async fn one(world: &mut World, round: usize, object: Object, faults: bool) -> R
             driver.close_all(0).await;
             Ok::<(), String>(())
         };
+
         tokio::time::timeout(PATIENCE, all)
             .await
             .map_err(|_| "no progress: the last look does not finish")??;
     }
+
     if object == Object::Small {
         // A loss is reported only once. Collect the report here, because the next object may not
         // tolerate it.
@@ -171,6 +178,7 @@ async fn one(world: &mut World, round: usize, object: Object, faults: bool) -> R
             let _ = sync(world, node).await;
         }
     }
+
     let decided = history.decide()?;
     world.cover("object");
     *world.coverage.entry("call").or_default() += decided.calls as u64;
@@ -209,6 +217,7 @@ async fn fault(
     if world.rng.percent(15) {
         world.disturb_clock();
     }
+
     match (world.rng.below(12), victim) {
         (kind @ 0..=4, Some(node)) if whole => {
             if losing {
@@ -261,6 +270,7 @@ async fn fault(
         }
         _ => {}
     }
+
     Ok(())
 }
 
@@ -281,6 +291,7 @@ async fn repair(
             world.start(node).await?;
         }
     }
+
     world.settled().await?;
     world
         .until("all copies are in sync", World::in_sync)

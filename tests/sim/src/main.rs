@@ -103,6 +103,7 @@ fn guarded(plan: &Plan) -> Result<Report, String> {
             }
         }
     });
+
     // A failed assertion in the product is a finding like any other.
     let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| run(plan)));
     drop(sender);
@@ -164,6 +165,7 @@ fn soak(args: &Args, from: u64, to: u64) -> bool {
             }
         }
     }
+
     let took = clock().saturating_sub(begun).as_secs_f64().max(0.001);
     let seeds = to.saturating_sub(from);
     println!(
@@ -173,11 +175,13 @@ fn soak(args: &Args, from: u64, to: u64) -> bool {
         virtual_time.as_secs_f64(),
         failed.len()
     );
+
     let shown: Vec<String> = coverage
         .iter()
         .map(|(what, count)| format!("{what} {count}"))
         .collect();
     println!("covered: {}", shown.join(", "));
+
     let count = |what| coverage.get(what).copied().unwrap_or_default();
     let objects = count("object");
     let undecided = count("undecided");
@@ -188,6 +192,7 @@ fn soak(args: &Args, from: u64, to: u64) -> bool {
         println!("FAILED: {why}");
         return false;
     }
+
     // A node that always drops everything breaks no rule of safety.
     if args.mode == Some(Mode::Absences)
         && seeds > 1
@@ -223,6 +228,7 @@ fn planted(args: &Args) -> bool {
             .is_ok()
             .then_some(found)
         });
+
         let took = clock().saturating_sub(begun).as_secs_f64();
         match found {
             Some((seed, what)) => {
@@ -241,6 +247,7 @@ fn planted(args: &Args) -> bool {
             }
         }
     }
+
     all
 }
 
@@ -260,6 +267,7 @@ fn sweep(args: &Args, every: u64) -> bool {
             if nodes < 3 && matches!(before, Before::Down | Before::Resync | Before::Return) {
                 continue;
             }
+
             let mut try_one =
                 |after: Option<u64>| match crash_guarded(args, seed, nodes, before, after) {
                     Ok(events) => Some(events),
@@ -280,6 +288,7 @@ fn sweep(args: &Args, every: u64) -> bool {
                         None
                     }
                 };
+
             if args.after.is_some() {
                 points += 1;
                 try_one(args.after);
@@ -288,18 +297,21 @@ fn sweep(args: &Args, every: u64) -> bool {
             let Some(events) = try_one(None) else {
                 continue;
             };
+
             for after in (seed % every..events).step_by(every as usize) {
                 points += 1;
                 if try_one(Some(after)).is_none() && !args.keep_going {
                     break;
                 }
             }
+
             println!(
                 "{nodes} nodes, {before:?}: {events} events, {:.1} s so far",
                 clock().saturating_sub(begun).as_secs_f64()
             );
         }
     }
+
     println!("{points} power losses, {failed} failed");
     failed == 0
 }
@@ -331,6 +343,7 @@ fn costs(nodes: usize) -> Result<(), String> {
         has_grown |=
             large.messages > 3.0 * small.messages || large.flushes > 1.2 * small.flushes + 0.5;
     }
+
     if has_grown {
         Err("operations cost more in the large cluster".into())
     } else {
@@ -359,9 +372,11 @@ fn main() -> ExitCode {
             .with_timer(VirtualTime)
             .init();
     }
+
     if !args.verbose || args.planted {
         std::panic::set_hook(Box::new(|_| {}));
     }
+
     let good = if args.planted {
         planted(&args)
     } else if args.costs {
@@ -377,6 +392,7 @@ fn main() -> ExitCode {
             .unwrap_or((1, 21));
         soak(&args, from, to)
     };
+
     if good {
         ExitCode::SUCCESS
     } else {

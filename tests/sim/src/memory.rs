@@ -23,6 +23,7 @@ async fn fresh() -> NodeDriver {
             nanos: 0,
         },
     };
+
     FileSystem::format(&disk, &params)
         .await
         .expect("it can be made");

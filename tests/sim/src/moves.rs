@@ -60,6 +60,7 @@ impl World {
         let (Some(config), Some(quorums)) = (self.config(), self.quorums()) else {
             return false;
         };
+
         let is_there = |copy: &cluster::config::Member| {
             let node = config
                 .node_of(copy.disk)
@@ -114,6 +115,7 @@ impl World {
                 | Command::DiskLeave { .. }
                 | Command::Pool(PoolCommand::Drain(..))
         );
+
         // The last such command may have begun no revision, so only some nodes may know it yet.
         let mut views = (0..self.len()).filter_map(|node| self.view(node));
         let newest = self.config().map(|config| config.revision());
@@ -125,6 +127,7 @@ impl World {
         {
             return Ok(false);
         }
+
         let asked = async {
             loop {
                 match self.try_propose(command.clone()).await {
@@ -137,6 +140,7 @@ impl World {
                 }
             }
         };
+
         tokio::time::timeout(PATIENCE, asked)
             .await
             .map_err(|_| format!("no progress: {command:?}\n{}", self.dump()))
@@ -161,6 +165,7 @@ impl World {
             self.until("a lost node is declared dead", is_dead),
         )
         .await;
+
         if dead.is_err()
             || !self.is_removed(id)
                 && !self
@@ -173,6 +178,7 @@ impl World {
             self.cover("lost node has to come back");
             return Ok(false);
         }
+
         self.cover("node lost");
         tracing::info!("fault: n{} is lost for good", node + 1);
         self.join(node).await?;
@@ -199,6 +205,7 @@ impl World {
         {
             return Err("no join token is made".into());
         }
+
         let name = format!("n{}", node + 1);
         let addr = format!("sim:{}", node + 1);
         let Applied::Node(id) = self
@@ -212,6 +219,7 @@ impl World {
         else {
             return Err("the new node got no number".into());
         };
+
         let old = self.bay(node).all();
         let new = self.machine(id).await?;
         if self.planted == Some(Planted::KeptContents) {
@@ -219,6 +227,7 @@ impl World {
                 keep_contents(&old.disk, &new.disk);
             }
         }
+
         self.replace_node(node, new);
         self.start(node).await
     }
@@ -266,6 +275,7 @@ impl World {
         else {
             return Ok(());
         };
+
         let leaves = self.order(Command::DiskLeave { disk, leave: true }).await?;
         self.cover(if leaves {
             "disk leaves"
@@ -330,6 +340,7 @@ impl World {
             )))
             .await?;
         }
+
         Ok(!drained.is_empty())
     }
 
@@ -367,6 +378,7 @@ impl World {
                 .map_err(|_| format!("the sync of n{} does not finish", node + 1))?;
             synced.map_err(|e| format!("sync on n{}, which leaves: {e}", node + 1))?;
         }
+
         self.stop(node).await?;
         let id = self.id(node);
         self.until("a node that has left is removed", |w| w.is_removed(id))
@@ -382,6 +394,7 @@ impl World {
         let Some(config) = self.config() else {
             return Ok(());
         };
+
         for node in 0..self.len() {
             let left = self
                 .bay(node)
@@ -389,6 +402,7 @@ impl World {
             if left.is_empty() {
                 continue;
             }
+
             for device in left {
                 self.cover("disk left");
                 if let Some(running) = self.node(node) {
@@ -404,6 +418,7 @@ impl World {
                 self.bay(node).put(device);
             }
         }
+
         Ok(())
     }
 
@@ -415,6 +430,7 @@ impl World {
         if self.is_pooled() {
             self.end_drains().await?;
         }
+
         let is_leaving = |w: &World| {
             w.config().is_some_and(|c| {
                 c.nodes.values().any(|n| n.leaving) || c.disks.values().any(|d| d.leaving)
@@ -443,6 +459,7 @@ impl World {
                 .await?;
             }
         }
+
         self.reuse_disks().await
     }
 
@@ -469,12 +486,14 @@ impl World {
             !self.is_up(a) && !self.is_up(b),
             "the nodes' processes still use the disks"
         );
+
         self.cover("disks swapped");
         tracing::info!("fault: n{} and n{} have each other's disks", a + 1, b + 1);
         let [of_a, of_b] = [a, b].map(|node| self.bay(node).take(|_| true));
         for device in of_a {
             self.bay(b).put(device);
         }
+
         for device in of_b {
             self.bay(a).put(device);
         }

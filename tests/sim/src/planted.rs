@@ -168,6 +168,7 @@ fn lie(bug: Planted, view: &View) -> Arc<View> {
         }
         _ => {}
     }
+
     Arc::new(view)
 }
 
@@ -198,6 +199,7 @@ fn too_soon(bug: Planted, me: NodeId, config: &Config) -> Vec<Command> {
                 .filter(|(_, copy)| is_new(copy))
                 .map(|(id, copy)| (id, copy.disk))
                 .collect();
+
             if new.is_empty() {
                 Vec::new()
             } else {
@@ -253,6 +255,7 @@ impl Cluster for Wrapped {
                 "a bug".into(),
             ))));
         }
+
         self.inner.propose(command)
     }
     fn transport(&self) -> Arc<dyn Transport> {

@@ -166,24 +166,28 @@ impl Register {
                 self.describe(bytes)
             )
         })?;
+
         if version > self.begun {
             return Err(format!(
                 "register {}: read version {version}, but only {} was begun",
                 self.number, self.begun
             ));
         }
+
         if version < floor {
             return Err(format!(
                 "register {}: read version {version} after version {floor} was there: {self:?}",
                 self.number
             ));
         }
+
         if self.missed.contains(&version) {
             return Err(format!(
                 "register {}: read version {version}, which an earlier read has missed",
                 self.number
             ));
         }
+
         if !by_writer {
             self.missed.extend(version + 1..=before.returned);
             self.handed_over = self.handed_over.max(version);
@@ -220,6 +224,7 @@ impl Register {
                 _ => parts.push((name, chunk.len())),
             }
         }
+
         parts
             .iter()
             .map(|(name, n)| format!("{n} of {name}"))
@@ -239,18 +244,21 @@ mod tests {
             assert_eq!(r.begin(), version);
             r.wrote(version, 0);
         }
+
         r.synced = 1;
         let of = |v: u32| pattern((1 << 20) | v, 0, 1000);
         let before = r.before();
         assert!(r.judge(before, &of(2), true).is_err(), "went back");
         assert_eq!(r.judge(before, &of(3), true), Ok(3));
         assert!(r.judge(before, &of(4), true).is_err(), "from the future");
+
         let torn = [&of(2)[..512], &of(3)[512..]].concat();
         assert!(
             r.judge(before, &torn, true)
                 .unwrap_err()
                 .contains("512 of v2, 488 of v3")
         );
+
         r.lose();
         assert_eq!(r.judge(before, &of(1), true), Ok(1));
         assert!(
@@ -265,6 +273,7 @@ mod tests {
                 .contains("has missed")
         );
         assert!(r.judge_fsync().is_err(), "the writer must hear of it");
+
         r.tell();
         assert_eq!(r.judge_fsync(), Ok(()));
         assert!(

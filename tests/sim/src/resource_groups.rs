@@ -129,6 +129,7 @@ impl<'a> Run<'a> {
             } else {
                 administer(self, node)
             }
+
             let longest = if self.world.rng.percent(50) {
                 300
             } else {
@@ -149,15 +150,18 @@ impl<'a> Run<'a> {
         self.disturb(steps, has_faults, Run::administer).await?;
         self.calm_down().await?;
         terms.end(self.world).await?;
+
         let starts = self.floor.lock().starts;
         for node in 0..self.world.len() {
             self.restart(node, true).await?;
             self.world.settled().await?;
             self.until_all_run(FAIL_OVER_MAX, None).await?;
         }
+
         if self.floor.lock().starts != starts {
             return Err("a restart of a daemon has started a program".into());
         }
+
         self.lose_an_owner().await?;
         *self.world.coverage.entry("service started").or_default() += self.floor.lock().starts;
         Ok(())
@@ -168,10 +172,12 @@ impl<'a> Run<'a> {
         let Some(running) = self.world.node(node) else {
             return;
         };
+
         let mut timing = Timing::quick();
         if self.world.planted == Some(Planted::HastySuccessors) && node == 0 {
             timing.dead = timing.lease;
         }
+
         let services = Services::new(
             running.clone(),
             Arc::new(SimMachine {
@@ -253,6 +259,7 @@ impl<'a> Run<'a> {
         else {
             return self.start(node, false).await;
         };
+
         let other = (node + 1) % self.world.len();
         let time = Duration::from_millis(self.world.rng.below(5000));
         match self.world.rng.below(16) {
@@ -304,6 +311,7 @@ impl<'a> Run<'a> {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -327,6 +335,7 @@ impl<'a> Run<'a> {
                 .await;
             Some((restarting, running.locks().0.save_locks()))
         };
+
         let outcome = if is_sure { 9 } else { self.world.rng.below(8) };
         let Some((_restarting, saved_locks)) = timeout(RESTART_MAX, hand_over)
             .await
@@ -340,6 +349,7 @@ impl<'a> Run<'a> {
                 Ok(())
             };
         };
+
         self.world.cover("restart with resource groups");
         self.world.kill(node);
         let saved_locks = if outcome == 1 {
@@ -348,6 +358,7 @@ impl<'a> Run<'a> {
             saved_locks
         };
         let has_locks = services::has_resource_groups(&saved_locks);
+
         self.world.nodes[node].saved_locks = saved_locks;
         self.start(node, has_locks).await?;
         if outcome == 2 {
@@ -371,6 +382,7 @@ impl<'a> Run<'a> {
                 .iter()
                 .for_each(Services::follow_consent);
         }
+
         self.world.settled().await?;
         // The commands that have waited for a majority come first.
         sleep(Duration::from_secs(5)).await;
@@ -384,6 +396,7 @@ impl<'a> Run<'a> {
             )
             .await?;
         }
+
         Ok(())
     }
 
@@ -392,6 +405,7 @@ impl<'a> Run<'a> {
         self.heal().await?;
         // These fail while a service that they need is stopped, or pauses after its failures.
         let file = FILES[self.world.rng.below(FILES.len() as u64) as usize];
+
         // A cluster with an older node refuses the new options.
         let is_mixed = self
             .world
@@ -399,6 +413,7 @@ impl<'a> Run<'a> {
             .iter()
             .any(|machine| *machine.host.level.lock() < Level::HOLDS);
         let file = if is_mixed { FILES[0] } else { file };
+
         for name in NAMES {
             let _ = self
                 .order(
@@ -410,6 +425,7 @@ impl<'a> Run<'a> {
                 )
                 .await;
         }
+
         for _ in 0..2 {
             let _ = self.order(0, apply(file)).await;
             for status in self.services[0]
@@ -424,6 +440,7 @@ impl<'a> Run<'a> {
                 }
             }
         }
+
         self.until_all_run(RETURN_MAX, None).await
     }
 
@@ -441,6 +458,7 @@ impl<'a> Run<'a> {
         if self.world.len() < 3 {
             return Ok(());
         }
+
         self.lose(node);
         self.until_all_run(FAIL_OVER_MAX, Some(node)).await
     }
@@ -483,6 +501,7 @@ impl<'a> Run<'a> {
                             && s.node == Some(format!("n{}", place + 1))
                     })
                 };
+
                 if wrong.is_some() || !programs.iter().all(is_said) {
                     wrong = Some(format!(
                         "these programs run: {programs:?}, and n{} says {said:#?}",
@@ -491,6 +510,7 @@ impl<'a> Run<'a> {
                     break;
                 }
             }
+
             match wrong {
                 None => return Ok(()),
                 Some(what) if began.elapsed() > limit => {

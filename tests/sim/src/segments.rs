@@ -59,6 +59,7 @@ impl Segments {
             )
             .await?
             .ino;
+
         fs.sync().await?;
         Ok(Arc::new(Segments {
             ino,
@@ -111,6 +112,7 @@ impl Segments {
                 }
                 _ => self.write(&shared, node, &fs, rng.percent(30)).await,
             };
+
             if let Err(error) = done
                 && (error.errno() != errno::EIO || shared.sure_since(node) == Some(0))
             {
@@ -119,6 +121,7 @@ impl Segments {
                     node + 1
                 ));
             }
+
             tokio::time::sleep(Duration::from_millis(rng.below(1200))).await;
         }
     }
@@ -134,6 +137,7 @@ impl Segments {
         let doubts = shared.sure_since(node);
         let offset = (node * LEN) as u64;
         segment.lock().begun += 1;
+
         let version = segment.lock().begun;
         fs.write(
             self.ino,
@@ -144,6 +148,7 @@ impl Segments {
         .await?;
         segment.lock().written = doubts.map(|doubts| (version, doubts));
         shared.count("segment written");
+
         if syncs {
             fs.fsync(self.ino, true).await?;
             // Another call may have got the report of a loss.
@@ -169,6 +174,7 @@ impl Segments {
                 .contiguous(),
         );
         bytes.resize(LEN, 0);
+
         let written = before
             .written
             .filter(|(_, doubts)| Some(*doubts) == shared.sure_since(owner));
@@ -191,6 +197,7 @@ impl Segments {
             );
             from += len;
         }
+
         versions.dedup();
         if versions.iter().any(|version| *version < Some(floor))
             || written.is_some() && versions.len() > 1
@@ -201,6 +208,7 @@ impl Segments {
                 owner + 1
             ));
         }
+
         shared.count("segment read");
         Ok(())
     }

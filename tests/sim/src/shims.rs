@@ -72,6 +72,7 @@ impl Program for Adder {
                 *count += 1;
                 *sum += times * number.parse::<u64>().expect("a number")
                     + u64::from(self.lies && self.rng.percent(10));
+
                 match verb {
                     "toss" => *note = self.rng.next_u64(),
                     "die" => {
@@ -91,6 +92,7 @@ impl Program for Adder {
                 }
             }
         }
+
         Ok(Said::Reply(format!("{count} {sum} {note}").into()))
     }
 

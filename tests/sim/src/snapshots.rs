@@ -61,6 +61,7 @@ pub async fn run(world: &mut World, seed: u64, steps: usize, faults: bool) -> Re
         .await?
         .map_err(|e| e.message)?;
     }
+
     drop(node);
     if seed.is_multiple_of(2) {
         let gallery = Arc::new(Gallery::default());
@@ -83,6 +84,7 @@ pub async fn run(world: &mut World, seed: u64, steps: usize, faults: bool) -> Re
         )
         .await?;
     }
+
     within("the last deletion", delete_all(world)).await??;
     within("the last check of the space", check_space(world, faults)).await?
 }
@@ -192,6 +194,7 @@ impl Album {
             .below(self.top);
             compare_trees(&mut driver, 0, &mut oracle, &mut comparer).await
         };
+
         within("a read of a snapshot", compared)
             .await?
             .map_err(|e| format!("snapshot {:?} on n{}: {e}", snapshot.number, on + 1))
@@ -236,6 +239,7 @@ async fn files_of(view: &FileSystem) -> fs::Result<Files> {
             );
         }
     }
+
     Ok(files)
 }
 
@@ -255,6 +259,7 @@ impl Picture {
         let Some(files) = read(fs, &self.0).await? else {
             return Ok(());
         };
+
         let changed = files
             .keys()
             .chain(self.1.keys())
@@ -315,6 +320,7 @@ impl Gallery {
         else {
             return self.add(shared, node, fs, rng).await;
         };
+
         picture.check(fs).await?;
         shared.count("snapshot read");
         if known.len() > KEPT && delete(node, [picture.0.number]).await.is_ok() {
@@ -340,16 +346,19 @@ impl Gallery {
             )
         };
         let before = registers();
+
         let Ok(snapshot) = take(node.clone(), rng.next_u64())
             .await
             .inspect_err(|_| shared.count("snapshot refused"))
         else {
             return Ok(());
         };
+
         let after = registers();
         let Some(files) = read(fs, &snapshot).await? else {
             return Ok(());
         };
+
         for (which, (mut before, mut after)) in before.into_iter().zip(after).enumerate() {
             if before.losses != after.losses {
                 before.lose();
@@ -361,6 +370,7 @@ impl Gallery {
                 .judge(before.before(), bytes, true)
                 .map_err(|what| format!("snapshot {:?}: {what}", snapshot.number))?;
         }
+
         shared.count("snapshot taken");
         self.0
             .lock()
@@ -433,12 +443,14 @@ async fn used_blocks(world: &World, fs: &FileSystem) -> fs::Result<Vec<(BlockNo,
             );
         }
     }
+
     Ok(used)
 }
 
 async fn check_space(world: &mut World, faults: bool) -> Result<(), String> {
     let fs = world.fs(0).ok_or("n1 is down")?;
     let text = |error: FsError| format!("at the end: {error}");
+
     // A crash can leak the other kinds.
     let is_left =
         |kind| kind == Kind::Removed || !faults && matches!(kind, Kind::History | Kind::Kept);
@@ -450,6 +462,7 @@ async fn check_space(world: &mut World, faults: bool) -> Result<(), String> {
     {
         return Err(format!("the sweep has left {left:?}"));
     }
+
     fs.collect(fs::upkeep::gc::GcOptions::default(), &mut |_| true)
         .await
         .map_err(text)?;
@@ -459,6 +472,7 @@ async fn check_space(world: &mut World, faults: bool) -> Result<(), String> {
         }
     };
     fs.recall_shares().await.map_err(text)?;
+
     let used = used_blocks(world, &fs).await.map_err(text)?;
     let quota_file = fs.disk().snapshots().quota_file;
     let mut sums = BTreeMap::<Who, (i64, i64)>::new();
@@ -478,6 +492,7 @@ async fn check_space(world: &mut World, faults: bool) -> Result<(), String> {
             *files = *files + 1;
         }
     }
+
     let accounts = fs
         .accounts()
         .await
@@ -489,11 +504,13 @@ async fn check_space(world: &mut World, faults: bool) -> Result<(), String> {
         .iter()
         .filter(|(_, tag)| tag.kind != Kind::Super && Some(tag.owner) != quota_file)
         .count() as i64;
+
     if accounts != sums || held != sums[&Who::Project(0)].0 {
         return Err(format!(
             "{held} blocks are in use, the inodes have {sums:?}, and the accounts say {accounts:?}"
         ));
     }
+
     match (refusal, sums.get(&Who::User(FILLER))) {
         (FsError::OverQuota, Some((blocks, _))) if *blocks == LIMIT as i64 => Ok(()),
         (refusal, used) => Err(format!(

@@ -72,6 +72,7 @@ impl Stack {
             slowdown,
             saved_locks,
         } = options;
+
         let is_alive = Arc::new(AtomicBool::new(true));
         let mut devices = Vec::new();
         for device in bay
@@ -86,6 +87,7 @@ impl Stack {
                 devices.push(device.open(&is_alive).await?);
             }
         }
+
         let weak = Arc::downgrade(&cluster);
         let name = cluster.local().to_string();
         let small = sld::Options {
@@ -123,9 +125,11 @@ impl Stack {
             },
             inherited: (saved_locks, Vec::new()),
         };
+
         let node = Node::start(parts).await.map_err(|e| e.message)?;
         node.keep_losses(&name, Vec::new(), Box::pin(async {}))
             .await;
+
         // The other workloads run a collector of their own, much more often.
         node.keep_up(Upkeep {
             scrub_days: 30,
@@ -201,6 +205,7 @@ impl Stack {
                 || "not mounted".into(),
                 |disk| format!("{:?}", disk.status()),
             );
+
         tracing::debug!("tokens: {}", self.node.sld().dump());
         format!(
             "groups waiting {}, {disk}",

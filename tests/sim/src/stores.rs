@@ -80,6 +80,7 @@ impl Load {
         else {
             return false;
         };
+
         if let Some(count) = reply
             .strip_prefix("OK ")
             .and_then(|count| count.parse::<u64>().ok())
@@ -122,6 +123,7 @@ async fn all(
             ))
         }
     });
+
     run.attach_all();
     run.order(
         0,
@@ -136,10 +138,12 @@ async fn all(
         run.world.blackout();
         run.heal().await?;
     }
+
     let owner = until_running(run, 0, RETURN_MAX).await?;
     run.world
         .until("all copies are in sync", World::in_sync)
         .await?;
+
     let other = (owner + 1) % run.world.len();
     until_running(run, other, FAIL_OVER_MAX).await?;
     let (node, services) = run
@@ -148,10 +152,12 @@ async fn all(
         .zip(run.services[other].clone())
         .ok_or("a node is down")?;
     sleep(Duration::from_secs(1)).await;
+
     let mut client = connect(&node, &services).ok_or("a node does not listen")?;
     if run.world.len() >= 3 {
         run.lose(owner);
     }
+
     let least = load.bulk_counted.load(Ordering::Relaxed);
     let reply = timeout(FAIL_OVER_MAX, client.ask("multi;strlen {b};get {b}n;exec"))
         .await
@@ -167,11 +173,13 @@ async fn all(
                 format!("{BULK_BYTES} {count}")
             }
     };
+
     if !(least..=most).any(is_right) {
         return Err(format!(
             "the large value and its count are {reply}, after {least} to {most} writes"
         ));
     }
+
     timeout(RETURN_MAX, load.history.read_all(&mut client))
         .await
         .ok()

@@ -68,6 +68,7 @@ async fn stream(world: &World, writers: usize, mibs: u64) -> fs::Result<(Vec<Ino
             fs.fsync(file, false).await.map(|()| file)
         });
     }
+
     let files = tasks
         .join_all()
         .await
@@ -97,8 +98,10 @@ async fn places(fs: &FileSystem, file: Ino) -> fs::Result<Vec<Vec<u64>>> {
                     .map(|tag| tag.offset),
             );
         }
+
         all.extend((!offsets.is_empty()).then_some(offsets));
     }
+
     Ok(all)
 }
 
@@ -124,6 +127,7 @@ fn three_streams_load_all_links_alike() {
                 "each disk has the file in order"
             );
         }
+
         Ok(())
     });
 }
@@ -136,6 +140,7 @@ fn a_lone_stream_uses_two_peers() {
             received.iter().sum::<u64>() == 16 && received.iter().all(|mib| *mib <= 8),
             "{received:?}"
         );
+
         let fs = world.fs(0).expect("a node");
         fs.unlink(&Caller::default(), fs.root(), b"0").await?;
         sleep(Duration::from_secs(30)).await;
@@ -167,6 +172,7 @@ async fn shared_file(world: &World) -> fs::Result<Ino> {
         )
         .await?;
     }
+
     for (mib, fs) in (0..).zip(&all) {
         write(fs, file, mib, 1).await.and(fs.sync().await)?;
     }
@@ -185,6 +191,7 @@ fn three_nodes_write_one_file_at_once() {
             net.bytes_per_s = 10 * MIB;
             net.slow_percent = 0;
         });
+
         let began = Instant::now();
         for (node, fs) in (0..).zip((0..3).filter_map(|node| world.fs(node))) {
             tasks.spawn(async move {
@@ -194,6 +201,7 @@ fn three_nodes_write_one_file_at_once() {
                 fs.fsync(file, false).await
             });
         }
+
         tasks
             .join_all()
             .await
@@ -227,6 +235,7 @@ async fn write_around(
     let fs = world.fs(0).expect("a node");
     let other = world.fs(1).expect("a node");
     world.taps.lock().early_delay = Duration::from_secs(20);
+
     let (written, ()) = tokio::join!(write(&fs, file, 0, 2), async {
         sleep(Duration::from_secs(1)).await;
         world.taps.lock().early_delay = Duration::ZERO;
@@ -241,6 +250,7 @@ async fn write_around(
             .contiguous()
             == vec![2; MIB as usize]
     );
+
     let report = other.check(&mut |_, _, _| {}).await?;
     assert!(report.is_sound(), "{report:?}");
     Ok((file, report.blocks_leaked))

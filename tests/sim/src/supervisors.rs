@@ -134,6 +134,7 @@ impl Floor {
         else {
             return;
         };
+
         if is_supervisor {
             supervisors.remove(&group);
         } else if let Some((member, _)) = &supervisors[&group].shim {
@@ -191,6 +192,7 @@ impl Floor {
                     (host.clock.now() < supervisor.core.until())
                         .then(|| format!("a service lease for {group}")),
                 );
+
                 // A machine that thaws may run its programs until its supervisor runs. The manual
                 // names that limit.
                 if !supervisor.is_frozen
@@ -207,6 +209,7 @@ impl Floor {
                         );
                     }
                 }
+
                 for thing in things {
                     if let Some(other) = owners.insert(thing.clone(), node) {
                         self.violation.get_or_insert(format!(
@@ -249,6 +252,7 @@ impl Floor {
             ) => service_lease.expects_restart = true,
             _ => {}
         }
+
         for action in supervisor.core.step(host.clock.now(), input) {
             let (answer, longest_ms) = match action {
                 Action::Freeze | Action::Thaw => {
@@ -270,6 +274,7 @@ impl Floor {
                             member.name
                         ));
                     }
+
                     self.starts += 1;
                     if member.spec.troupe.is_some() {
                         let program = Adder::new(node, self.traits, self.planted, self.rng.fork());
@@ -278,6 +283,7 @@ impl Floor {
                             watch::Sender::new(()),
                         ));
                     }
+
                     supervisor.terms.insert(member.name.clone(), self.starts);
                     supervisor
                         .programs
@@ -299,6 +305,7 @@ impl Floor {
                 Action::Note(..) => continue,
                 Action::Abort => return host.supervisors.remove(group).and(None),
             };
+
             let news = own.downgrade();
             let delay = Duration::from_millis(self.rng.below(longest_ms));
             tokio::spawn(async move {
@@ -307,6 +314,7 @@ impl Floor {
                     .map(|news| news.send(News::Program(answer)).is_ok())
             });
         }
+
         let report = supervisor.core.report();
         let left = supervisor.core.until().since(host.clock.now());
         self.check();
@@ -354,14 +362,17 @@ async fn keep(
                 if is_gone { Input::DaemonGone } else { Input::Tick }
             }
         };
+
         let thaws = machine.floor.lock().hosts[machine.node].frozen_until;
         if thaws > Instant::now() {
             sleep_until(thaws).await;
         }
+
         let Some((report, next)) = machine.floor.lock().step(machine.node, &group, &own, input)
         else {
             return;
         };
+
         if told.as_ref() != Some(&report)
             && daemon
                 .as_ref()
@@ -401,6 +412,7 @@ impl SimMachine {
                 while machine.is_frozen(&group) {
                     sleep(TICK).await;
                 }
+
                 let report = member.lock().obey(&order, may_copy);
                 if report.is_none() {
                     let floor = machine.floor.lock();
@@ -413,10 +425,13 @@ impl SimMachine {
                             Reason::Other("has quit".into()),
                         )));
                 }
+
                 reports.send(FromShim::Member(report?)).await.ok()?;
             }
+
             Some(())
         };
+
         tokio::spawn(async move {
             tokio::select! {
                 biased;
@@ -447,6 +462,7 @@ impl SimMachine {
         let _ = supervisor
             .news
             .send(News::Connected((to_daemon, from_daemon)));
+
         Ok(Link {
             directives,
             reports,
@@ -515,6 +531,7 @@ impl Machine for SimMachine {
             shim: None,
             is_frozen: true,
         };
+
         if floor.hosts[self.node]
             .supervisors
             .insert(group.clone(), process)
@@ -525,6 +542,7 @@ impl Machine for SimMachine {
                 self.node + 1
             ));
         }
+
         drop(floor);
         self.connect(group)
     }

@@ -50,6 +50,7 @@ pub async fn run(
     let mut programs = Programs::new(shared.clone(), world);
     prepare(world, &programs).await?;
     work(world, &mut programs).await?;
+
     let victim = world.rng.below(nodes as u64) as usize;
     let power_switch = world.power_switch.clone();
     let mut begun = power_switch.passed();
@@ -93,6 +94,7 @@ pub async fn run(
                 .await?;
             begun = power_switch.passed();
             power_switch.close_after(after.unwrap_or(u64::MAX));
+
             let fs = world.fs(victim).ok_or("no file system")?;
             tokio::select! {
                 biased;
@@ -107,6 +109,7 @@ pub async fn run(
             power_loss(world, &mut programs, &shared);
             begun = power_switch.passed();
             power_switch.close_after(after.unwrap_or(u64::MAX));
+
             // The power can fail again before the recovery ends. Otherwise the work continues.
             let recovery = async {
                 restart(world).await?;
@@ -120,6 +123,7 @@ pub async fn run(
                 }
                 () = closed(&power_switch) => false,
             };
+
             if recovered {
                 for node in 0..nodes {
                     shared.trust(node);
@@ -130,6 +134,7 @@ pub async fn run(
             }
         }
     }
+
     ended(world, &programs).await;
     let events = power_switch.passed() - begun;
     power_loss(world, &mut programs, &shared);
@@ -141,6 +146,7 @@ pub async fn run(
     for node in 0..nodes {
         shared.trust(node);
     }
+
     for node in 0..nodes {
         programs.read_all(world, node).await?;
     }

@@ -140,9 +140,11 @@ impl Witnesses for Tapped<Box<dyn Witnesses>> {
                 }
                 _ => {}
             }
+
             if std::mem::take(&mut self.tap.taps.lock().passes_one) {
                 return answers;
             }
+
             for held in self.tap.taps.lock().held.iter_mut() {
                 *held += 1;
             }
@@ -181,6 +183,7 @@ impl Mirrors for Tapped<Arc<dyn Mirrors>> {
         if !delay.is_zero() {
             return Box::pin(async move { tokio::join!(written, sleep(delay)).0 });
         }
+
         if self.tap.planted == Some(Planted::EarlyAck) {
             tokio::spawn(async move {
                 sleep(Duration::from_millis(100)).await;
@@ -188,9 +191,11 @@ impl Mirrors for Tapped<Arc<dyn Mirrors>> {
             });
             return Box::pin(std::future::ready(Ok(Version(self.clock().into()))));
         }
+
         if !is_repeated {
             return written;
         }
+
         // The group seems never to have left the node.
         let unsent = |error| {
             if let MirrorError::Fenced { .. } = error {

@@ -99,6 +99,7 @@ impl Volume {
         )
         .await?
         .ino;
+
         let order = QuotaOrder::Set {
             subject: Subject::Directory(dir.0),
             bytes: NewLimit::Of(1 << 20),
@@ -111,6 +112,7 @@ impl Volume {
         )
         .await?
         .map_err(|e| e.message)?;
+
         let file = must(
             "a create",
             fs.make(&caller, dir, b"f", NewNode::File, 0o644),
@@ -199,6 +201,7 @@ pub(super) async fn run(world: &mut World, steps: usize, faults: bool) -> Result
     if !faults || world.len() < 3 {
         return Err("the mode 'tenancies' needs faults and at least three nodes".into());
     }
+
     for step in 0..steps {
         world
             .until("all copies are in sync", World::in_sync)
@@ -226,6 +229,7 @@ pub(super) async fn run(world: &mut World, steps: usize, faults: bool) -> Result
             spared,
             written: Arc::default(),
         };
+
         if let Err(what) = round.all().await {
             return Err(format!(
                 "failure {step} ({fault:?} of n{}): {what}\n{}",
@@ -234,6 +238,7 @@ pub(super) async fn run(world: &mut World, steps: usize, faults: bool) -> Result
             ));
         }
     }
+
     race_quotas(world).await?;
     within("the removal of a dead account", remove_one(world)).await??;
     world.until("all copies are in sync", World::in_sync).await
@@ -263,6 +268,7 @@ async fn race_quotas(world: &mut World) -> Result<(), String> {
         )
         .await?
         .ino;
+
         let order = match kind {
             0 => QuotaOrder::Remove(Subject::Directory(volume.dir.0)),
             _ => QuotaOrder::Set {
@@ -271,6 +277,7 @@ async fn race_quotas(world: &mut World) -> Result<(), String> {
                 files: NewLimit::Same,
             },
         };
+
         let node = world.node(admin).ok_or("the node is down")?;
         let begun = Instant::now();
         let change = async {
@@ -281,6 +288,7 @@ async fn race_quotas(world: &mut World) -> Result<(), String> {
             .await;
             (changed.map(|changed| changed.is_ok()), begun.elapsed())
         };
+
         let take = async {
             sleep(delay).await;
             volume.take(world, tenant, Access::Exclusive).await == Ok(true)
@@ -290,6 +298,7 @@ async fn race_quotas(world: &mut World) -> Result<(), String> {
             !(is_changed? && is_taken),
             "the quotas of a volume have changed under its tenant",
         )?;
+
         let id = world
             .config()
             .and_then(|config| Some(config.fs_named(FS_NAME)?.0))
@@ -302,6 +311,7 @@ async fn race_quotas(world: &mut World) -> Result<(), String> {
         volume.release(world, tenant).await?;
         spans[kind] = span;
     }
+
     Ok(())
 }
 
@@ -313,6 +323,7 @@ async fn remove_one(world: &World) -> Result<(), String> {
     Volume::new(world, 0, "last".into()).await?;
     must("an unlink", fs.unlink(&caller, gone.dir, b"f")).await?;
     must("an rmdir", fs.rmdir(&caller, fs.root(), b"gone")).await?;
+
     let is_own = |(_, account): &(Who, Account)| {
         account
             .project
@@ -325,6 +336,7 @@ async fn remove_one(world: &World) -> Result<(), String> {
     {
         sleep(Duration::from_secs(1)).await;
     }
+
     Ok(())
 }
 
@@ -338,6 +350,7 @@ impl Round<'_> {
             Access::Exclusive
         };
         let is_granted = self.wanted.take(self.world, tenant, access).await?;
+
         require(
             is_granted
                 && self
@@ -346,6 +359,7 @@ impl Round<'_> {
                     .await?,
             "a new volume is taken",
         )?;
+
         require(
             !self
                 .wanted
@@ -353,6 +367,7 @@ impl Round<'_> {
                 .await?,
             "two nodes have a volume",
         )?;
+
         let mut holder =
             Holder::new(self.world, tenant, &format!("{}/lock", self.wanted.name)).await?;
         let fs = mounted(self.world, tenant)?;
@@ -360,6 +375,7 @@ impl Round<'_> {
         for volume in [&self.wanted, &self.spared] {
             must("a write", append(&fs, volume.file)).await?;
         }
+
         let file = self.wanted.file;
         let written = self.written.clone();
         let program = tokio::spawn(async move {
@@ -373,6 +389,7 @@ impl Round<'_> {
         if self.fault != Fault::SnapshotPoint {
             program.abort();
         }
+
         self.fail().await?;
         let seen = if self.fault != Fault::Restart && self.world.rng.percent(70) {
             Some(self.succeed().await?)
@@ -382,6 +399,7 @@ impl Round<'_> {
         if seen.is_some() && self.fault == Fault::SnapshotPoint && self.world.rng.percent(50) {
             holder.visit(self.world, successor).await?;
         }
+
         let stays = seen.is_some() && self.world.rng.percent(50);
         if !stays {
             self.wanted.release(self.world, successor).await?;
@@ -391,6 +409,7 @@ impl Round<'_> {
         if self.fault != Fault::SnapshotPoint {
             self.world.start(tenant).await?;
         }
+
         self.world.returned().await?;
         sleep(3 * PAUSE).await;
         program.abort();
@@ -441,6 +460,7 @@ impl Round<'_> {
             .await?
             .is_err();
         let size = wanted.size(world, successor).await?;
+
         if let Some(seen) = seen {
             require(
                 written == seen.1,
@@ -451,11 +471,13 @@ impl Round<'_> {
                 "a file has changed after another node had taken its volume",
             )?;
         }
+
         if self.fault == Fault::SnapshotPoint {
             require(
                 is_told || size == 1 + written,
                 "a write is lost, but fsync succeeds",
             )?;
+
             let is_whole = within("an fsync", fs.fsync(self.spared.file, false))
                 .await?
                 .is_ok();
@@ -467,6 +489,7 @@ impl Round<'_> {
                 "no other node has had a volume, but its change is lost",
             )?;
         }
+
         if self.fault == Fault::Reboot {
             let fs = world
                 .config()
@@ -481,6 +504,7 @@ impl Round<'_> {
                 .await?;
             return wanted.release(world, successor).await;
         }
+
         require(
             !self.spared.is_fenced(world, tenant).await?,
             "no other node has had a volume, but it has a fence",
@@ -493,6 +517,7 @@ impl Round<'_> {
             wanted.is_fenced(world, tenant).await? == seen.is_some(),
             "the fence does not follow the loss of the volume",
         )?;
+
         if stays {
             require(
                 !wanted.take(world, tenant, Access::Shared).await?,
@@ -500,6 +525,7 @@ impl Round<'_> {
             )?;
             wanted.release(world, successor).await?;
         }
+
         if seen.is_some() {
             // The tenant may learn of the release after other nodes.
             sleep(Duration::from_secs(1)).await;
@@ -520,11 +546,13 @@ impl Round<'_> {
                 },
             )
             .await?;
+
             require(
                 !wanted.is_fenced(world, tenant).await?,
                 "the fence outlasts its lift",
             )?;
         }
+
         wanted.release(world, tenant).await?;
         self.spared.release(world, tenant).await
     }

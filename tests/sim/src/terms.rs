@@ -89,6 +89,7 @@ impl Terms {
                 .await;
             plain.push(made.map_err(|e| e.to_string())?.ino);
         }
+
         fs.sync().await.map_err(|e| e.to_string())?;
         let taps = world.taps.clone();
         let marks_calls = world.planted != Some(Planted::UnmarkedServices);
@@ -152,12 +153,14 @@ impl Terms {
             }
             fs
         };
+
         if let Some(file) = files.get(&term).copied() {
             return call(file)
                 .write(file, At::End, Payload::new(0, b"more"), false)
                 .await
                 .map(drop);
         }
+
         self.sizes.lock().entry(term.clone()).or_default();
         let is_unseen = |(old, size): (&Term, &Option<u64>)| {
             (old.0 == term.0 && old.1 < term.1 && size.is_none()).then(|| old.clone())
@@ -171,6 +174,7 @@ impl Terms {
                 .or_default()
                 .get_or_insert(size);
         }
+
         let file = call(fs.root())
             .make(
                 &Caller::default(),
@@ -201,6 +205,7 @@ impl Terms {
             if !self.pause().await {
                 return;
             }
+
             let read = fs
                 .read(file, 0, 8)
                 .await
@@ -211,6 +216,7 @@ impl Terms {
                     .is_ok_and(|bytes| *bytes == number.to_le_bytes());
             let is_excused = |why: &Forfeit| matches!(why, Forfeit::NoProof | Forfeit::Stalled);
             let returns = self.taps.lock().returns[known..].to_vec();
+
             if !is_kept
                 && !returns.iter().any(|(who, report)| {
                     who.0 as usize == node + 1 && report.why.iter().any(is_excused)
@@ -247,6 +253,7 @@ impl Terms {
             }
             world.cover("ended term");
         }
+
         Ok(())
     }
 }

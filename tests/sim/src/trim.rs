@@ -52,6 +52,7 @@ async fn trim_alone(node: &Node, disk: &PulsarDisk) {
         tokio::time::sleep(Duration::from_millis(80)).await;
         answers
     };
+
     let empty = disk.empty_mirrors().await.unwrap_or_default();
     let _ = disk
         .release(&empty, &|promise| Box::pin(answer(promise)))

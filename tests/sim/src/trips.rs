@@ -55,6 +55,7 @@ fn with_slowed_cluster(
         };
         let world = World::new(&options).await?;
         let one_way = ROUND_TRIP.as_micros() as u64 / 2;
+
         world.net.set_options(|net| {
             net.delay_us = one_way..one_way + 1;
             net.slow_percent = 0;
@@ -109,6 +110,7 @@ async fn cost(
     let before = counts();
     let begun = Instant::now();
     let steps = f64::from(steps);
+
     job.await?;
     let trips = begun.elapsed().div_duration_f64(ROUND_TRIP) / steps;
     Ok(Cost {
@@ -158,6 +160,7 @@ fn an_fsync_takes_one_round_trip() {
             write(fs, log, At::End, 4 << 20)
                 .await
                 .and(fs.sync().await)?;
+
             let append = async |length| {
                 write(fs, log, At::End, length)
                     .await
@@ -181,6 +184,7 @@ fn an_fsync_takes_one_round_trip() {
                 usual_cost(world, async |_| append(128 << 10).await).await?,
                 usual_cost(world, create).await?,
             ];
+
             assert!(
                 costs
                     .iter()
@@ -219,6 +223,7 @@ fn lonely_locks_take_no_round_trip() {
             };
             assert_eq!(usual_cost(world, step).await?.trips, 0.0);
         }
+
         Ok(())
     });
 }
@@ -258,6 +263,7 @@ async fn walk(fs: &Fs, dir: Ino, program: Program) -> fs::Result<()> {
         fs.read_directory_unnoticed(dir, cookie, &mut sink, detail)
             .await?;
     }
+
     assert!([7, 42].contains(&entries.len()), "a listing is incomplete");
     for entry in &entries[2..] {
         let ino = fs.lookup(dir, &entry.name).await?.ino;
@@ -266,6 +272,7 @@ async fn walk(fs: &Fs, dir: Ino, program: Program) -> fs::Result<()> {
         if entry.kind == FileKind::Directory {
             Box::pin(walk(fs, ino, program)).await?;
         }
+
         match (program, entry.kind) {
             (Program::Read, FileKind::File) => drop(fs.read_unnoticed(ino, 0, 8192).await?),
             (Program::Remove, FileKind::File) => {
@@ -275,6 +282,7 @@ async fn walk(fs: &Fs, dir: Ino, program: Program) -> fs::Result<()> {
             _ => {}
         }
     }
+
     Ok(())
 }
 
@@ -304,6 +312,7 @@ fn walks_share_their_round_trips() {
                     }
                 }
             }
+
             maker.sync().await?;
             sleep(Duration::from_secs(5)).await;
             let cost = cost(world, 1000, walk(&walker, top, program)).await?;
@@ -323,6 +332,7 @@ fn a_cold_inode_splits_no_small_listing() {
         for file in 0..8 {
             make(&maker, dir, file, NewNode::File).await?;
         }
+
         let mut inodes = Vec::new();
         for detail in [Detail::Attributes, Detail::AtHand] {
             let mut sink = |entry: fs::DirEntry| {
@@ -334,6 +344,7 @@ fn a_cold_inode_splits_no_small_listing() {
                 .await?;
             write(&maker, inodes[9], At::End, 1).await?;
         }
+
         assert_eq!(
             inodes.len(),
             10 + 2,
@@ -356,15 +367,18 @@ fn random_writes_leave_a_file_in_order() {
             4096,
         )
         .await?;
+
         let mut places: Vec<u64> = (0..u64::from(MIB) << 20).step_by(4096).collect();
         places.sort_by_cached_key(|_| rng.next_u64());
         for at in places {
             write(&writer, file, At::Offset(at), 4096).await?;
         }
+
         writer.sync().await?;
         // The disks move logged blocks to their places later.
         sleep(Duration::from_secs(60)).await;
         reader.read_unnoticed(file, 0, 1).await?;
+
         let read = async {
             for at in 0..u64::from(MIB) {
                 reader.read_unnoticed(file, at << 20, 1 << 20).await?;

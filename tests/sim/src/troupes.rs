@@ -144,6 +144,7 @@ async fn all(run: &mut Run<'_>, steps: usize, has_faults: bool) -> Result<(), St
     run.floor.lock().traits = traits;
     run.attach_all();
     run.order(0, apply_all(FILE)).await?;
+
     let load = Arc::new(Mutex::new(Load {
         verbs,
         ..Load::default()
@@ -152,11 +153,13 @@ async fn all(run: &mut Run<'_>, steps: usize, has_faults: bool) -> Result<(), St
     run.on_attach = Box::new(move |node, services| {
         node.spawn(caller(services.clone(), shared.clone(), rng.fork()))
     });
+
     for (node, services) in
         (0..run.world.len()).filter_map(|node| run.world.node(node).zip(run.services[node].clone()))
     {
         (run.on_attach)(&node, &services);
     }
+
     run.disturb(steps, has_faults, Run::toggle_standby).await?;
     load.lock().is_over = true;
     run.heal().await?;
@@ -167,6 +170,7 @@ async fn all(run: &mut Run<'_>, steps: usize, has_faults: bool) -> Result<(), St
         }
         run.heal().await?;
     }
+
     let services = run.services[0].clone().ok_or("n1 is down")?;
     let count = load.lock().calls.len();
     for id in 0..count {
@@ -175,16 +179,19 @@ async fn all(run: &mut Run<'_>, steps: usize, has_faults: bool) -> Result<(), St
             answered.map_err(|_| format!("call {id} has no answer"))??;
         }
     }
+
     let leader = until_whole(&services, traits).await?;
     run.world
         .until("all copies are in sync", World::in_sync)
         .await?;
+
     let services = run.services[(leader + 1) % run.world.len()]
         .clone()
         .ok_or("a node is down")?;
     if traits.liar.is_none() {
         run.lose(leader);
     }
+
     let mut last = Vec::new();
     for troupe in ["a", "b"] {
         let reply = timeout(FAIL_OVER_MAX, call(&services, troupe, "last", "add 0")).await;
@@ -194,6 +201,7 @@ async fn all(run: &mut Run<'_>, steps: usize, has_faults: bool) -> Result<(), St
                 .ok_or("the last call is void")?,
         );
     }
+
     *run.world.coverage.entry("troupe call").or_default() += count as u64;
     check(&load.lock().calls, last[0], last[1])
 }
@@ -262,6 +270,7 @@ fn check(calls: &[Made], last: [u64; 3], last_of_b: [u64; 3]) -> Result<(), Stri
             _ => {}
         }
     }
+
     order.push((last[0], last[1], 0));
     order.sort_unstable();
     let mut expected = (0, 0);
@@ -274,6 +283,7 @@ fn check(calls: &[Made], last: [u64; 3], last_of_b: [u64; 3]) -> Result<(), Stri
             ));
         }
     }
+
     if (passed.0..=passed.1).contains(&last_of_b[1]) {
         Ok(())
     } else {

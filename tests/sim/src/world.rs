@@ -181,11 +181,13 @@ impl World {
             let machine = world.machine(NodeId(node as u32 + 1)).await?;
             world.nodes.push(machine);
         }
+
         if options.planted == Some(Planted::MissedWrites) {
             for device in world.nodes[0].bay.all().iter() {
                 device.disk.inject(Fault::LosesWrites(100));
             }
         }
+
         *world.nodes[0].host.level.lock() = options.level;
         world.bootstrap(options).await?;
         Ok(world)
@@ -213,6 +215,7 @@ impl World {
         self.start_cluster(0)?;
         self.until("n1 is up", |w| w.view(0).is_some_and(|v| v.member))
             .await?;
+
         for node in 1..options.nodes {
             let n = node + 1;
             self.propose(Command::NodeJoin {
@@ -222,6 +225,7 @@ impl World {
             .await?;
             self.start_cluster(node)?;
         }
+
         let count = options.nodes;
         self.until("all nodes are up", |w| {
             w.view(0).is_some_and(|v| v.config.up().len() == count)
@@ -230,11 +234,13 @@ impl World {
         for node in 0..count {
             self.start_stack(node).await?;
         }
+
         self.recovered().await?;
         self.until("the first node knows all disks", |w| {
             w.view(0).is_some_and(|v| v.config.disks.len() == count)
         })
         .await?;
+
         let bytes = options
             .regions
             .map(|regions| regions * u64::from(mirror::REGION_BLOCKS) * cluster::BLOCK_SIZE as u64);
@@ -284,6 +290,7 @@ impl World {
         let n = &mut self.nodes[node];
         n.lives += 1;
         n.backup = n.store.load().map_err(|e| e.to_string())?;
+
         let cluster = driver::start(driver::Options {
             me: n.id,
             addr: None,
@@ -299,6 +306,7 @@ impl World {
             timing: Timing::quick(),
         })
         .map_err(|e| e.to_string())?;
+
         n.process = Some(Process {
             cluster,
             stack: None,
@@ -326,6 +334,7 @@ impl World {
         else {
             return Err("the node is down".into());
         };
+
         let options = StackOptions {
             cluster: process.cluster.clone(),
             newest,
@@ -513,6 +522,7 @@ impl World {
             self.cover("data away");
             return Ok(());
         }
+
         for (index, node) in self.nodes.iter_mut().enumerate() {
             if let Some(Process {
                 stack: Some(stack), ..
@@ -524,6 +534,7 @@ impl World {
                     .map_err(|e| format!("n{}: {e}", index + 1))?;
             }
         }
+
         Ok(())
     }
 
@@ -609,6 +620,7 @@ impl World {
         let Some(view) = (0..self.len()).find_map(|n| self.view(n)) else {
             return false;
         };
+
         let up = view.config.up();
         let node_of = |disk| view.config.disks.get(&disk).map(|d| d.node);
         view.config.mirrors.values().all(|mirror| {
@@ -702,6 +714,7 @@ impl World {
         else {
             return;
         };
+
         let n = &mut self.nodes[node];
         let mut seen = Epoch(0);
         for device in n.bay.all() {
@@ -711,10 +724,12 @@ impl World {
                     .map_or(Epoch(0), |label| label.epoch),
             );
         }
+
         let is_old = newest(&n.backup).is_ok_and(|old| is_outdated(&old, n.id, seen));
         // The daemon takes the new incarnation from the wall clock, which is far above all earlier
         // ones.
         n.lives += 10_000;
+
         let empty = Saved {
             memory: n.lives as u32,
             incarnation: Incarnation(n.lives),
@@ -826,6 +841,7 @@ impl World {
                 text.push_str(&format!("n{}: down\n", index + 1));
                 continue;
             };
+
             let view = process.cluster.view().borrow().clone();
             let copies: Vec<String> = view
                 .config
@@ -838,6 +854,7 @@ impl World {
                 })
                 .filter(|c| !c.ends_with("InSync"))
                 .collect();
+
             let place = |id: DiskId| view.config.node_of(id).filter(|_| view.config.serves(id));
             let disks: Vec<_> = node
                 .bay
@@ -862,6 +879,7 @@ impl World {
                     .map_or_else(|| "layers down".into(), Stack::dump),
             ));
         }
+
         text + &format!("voters {:?}\n", self.quorums())
     }
 }

@@ -35,6 +35,7 @@ fn replay(runs: &[(u64, usize, Mode)]) {
         };
         let [first, second] = [(); 2].map(|()| run(&plan).map(|r| (r.trace, r.time, r.coverage)));
         assert_eq!(first, second, "{plan:?}");
+
         let other = run(&Plan {
             seed: seed + 100,
             ..plan

@@ -40,6 +40,7 @@ impl AllowArgs {
         if self.add.is_empty() && self.remove.is_empty() {
             return (self.none || !self.users.is_empty()).then(|| self.users.clone());
         }
+
         let mut list = Vec::from_iter(
             before
                 .iter()
@@ -96,6 +97,7 @@ pub(super) fn run(place: &Place, args: &AllowArgs) -> Outcome<u8> {
         {
             return Err(failure);
         }
+
         let leaving = Vec::from_iter(before.iter().filter(|user| !list.contains(user)));
         let has_root = list.iter().any(|user| user == ROOT);
         let ending = match (!leaving.is_empty() && !has_root).then(|| ending(place, &name, &list)) {
@@ -107,6 +109,7 @@ pub(super) fn run(place: &Place, args: &AllowArgs) -> Outcome<u8> {
             }
             ending => ending.and_then(Result::ok).unwrap_or_default().join(", "),
         };
+
         match ending.is_empty() {
             true => {}
             false if args.yes => say!("this stops on {name}: {ending}"),
@@ -126,6 +129,7 @@ pub(super) fn run(place: &Place, args: &AllowArgs) -> Outcome<u8> {
                 return Err(Failure::new(text).code(EXIT_USAGE));
             }
         }
+
         set_allowed(&file, &list)?;
         for user in leaving.iter().filter(|_| !has_root) {
             say!(
@@ -133,6 +137,7 @@ pub(super) fn run(place: &Place, args: &AllowArgs) -> Outcome<u8> {
                  status' shows where they run"
             );
         }
+
         for user in &args.remove {
             if has_root {
                 eprintln!(
@@ -143,6 +148,7 @@ pub(super) fn run(place: &Place, args: &AllowArgs) -> Outcome<u8> {
                 eprintln!("warning: {user:?} was not on the list");
             }
         }
+
         match client.try_call(Request::RenewConsent, CHANGE) {
             Ok(Answer::Error { message }) => {
                 bail!("{message}; 'pulsar restart' applies the setting")
@@ -151,6 +157,7 @@ pub(super) fn run(place: &Place, args: &AllowArgs) -> Outcome<u8> {
             Err(error) => bail!("{} has the setting, but {error}", file.display()),
         }
     }
+
     match Settings::load(&file)?.allow {
         allow if allow.is_empty() => say!("{name} runs no services"),
         allow => say!("{name} runs services as: {}", allow.join(", ")),

@@ -180,6 +180,7 @@ fn settings(args: &NodeArgs, member: Option<SocketAddr>) -> Outcome<Settings> {
                 .to_string()
         }
     };
+
     let listen = setup::listen_address(args.listen.as_deref(), member)?;
     if args.start
         && listen
@@ -191,6 +192,7 @@ fn settings(args: &NodeArgs, member: Option<SocketAddr>) -> Outcome<Settings> {
         );
         return Err(Failure::new(text).code(EXIT_USAGE));
     }
+
     Ok(Settings {
         name,
         listen,
@@ -288,6 +290,7 @@ pub(super) fn init(place: &Place, args: &InitArgs) -> Outcome<u8> {
         args.cluster,
         file.display()
     );
+
     let started = start_or_tell(place, &args.node, &file, &settings);
     say!(
         "\nRun this on each other machine (keep the token secret; 'pulsar token' prints a new \
@@ -314,6 +317,7 @@ pub(super) fn join(place: &Place, args: &JoinArgs) -> Outcome<u8> {
     let (file, settings, ()) = make(place, &args.node, member, async |making| {
         making.join(&token).await
     })?;
+
     say!(
         "this node is {} at {}; its settings are in {}",
         settings.name,
@@ -360,6 +364,7 @@ pub(super) fn stop(place: &Place, unmount: bool) -> Outcome<u8> {
     if process::pid_files(&settings).into_iter().any(is_hidden) {
         bail!("this command needs root; try with sudo");
     }
+
     let losses = || daemon::mounts::loss_notes::stored(&settings);
     let earlier: Vec<u64> = losses().iter().map(|loss| loss.time_ms).collect();
     let stopped = daemons::stop_daemon(&settings, daemon::STOP_TIME_MAX)?;
@@ -371,12 +376,14 @@ pub(super) fn stop(place: &Place, unmount: bool) -> Outcome<u8> {
             "pulsard was not running"
         }
     );
+
     if !unmount && mounts::are_left(&settings.state_dir) {
         say!(
             "its mounts remain, and return errors until it runs again; 'pulsar stop --unmount' \
              removes them"
         );
     }
+
     let binds = mounts::binds::doomed(&settings, unmount);
     if !binds.is_empty() {
         eprintln!(
@@ -387,11 +394,13 @@ pub(super) fn stop(place: &Place, unmount: bool) -> Outcome<u8> {
             eprintln!("  {bind}");
         }
     }
+
     if unmount {
         for dir in mounts::take_away(&settings.state_dir)?.iter() {
             say!("{} is unmounted", dir.display());
         }
     }
+
     let lost: Vec<String> = losses()
         .iter()
         .filter(|loss| !earlier.contains(&loss.time_ms))
@@ -422,6 +431,7 @@ pub(super) fn disk_add(
                 .code(EXIT_USAGE),
         );
     }
+
     let Wanted {
         path,
         size: size_bytes,
@@ -446,6 +456,7 @@ pub(super) fn disk_add(
             sparse,
         },
     };
+
     say_done(place.call_with_bar(request, CHANGE, |bar, answer| {
         if let Answer::Progress { text, done, total } = answer {
             bar.show(&text, done, total);

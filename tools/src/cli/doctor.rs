@@ -52,6 +52,7 @@ pub(super) fn run(place: &Place, args: &DoctorArgs) -> Outcome<u8> {
     if place.named().is_some() && !config.exists() {
         return settings.map(|_| 0);
     }
+
     let mut warnings = settings.as_ref().map_or_else(
         |e| vec![e.to_string()],
         |settings| warnings::find(&config, settings),
@@ -60,6 +61,7 @@ pub(super) fn run(place: &Place, args: &DoctorArgs) -> Outcome<u8> {
     for warning in warnings.iter() {
         eprintln!("warning: {warning}");
     }
+
     let report = hide_tokens(
         &(section("warnings", &warnings.join("\n")) + &collect(&config, settings.ok())?),
     );
@@ -75,6 +77,7 @@ pub(super) fn run(place: &Place, args: &DoctorArgs) -> Outcome<u8> {
         say!("{report}");
         return Ok(0);
     }
+
     let file = File::options()
         .write(true)
         .create_new(true)
@@ -109,12 +112,14 @@ fn collect(config: &Path, settings: Option<Settings>) -> Outcome<String> {
                 .args(line.split(' ')),
         );
     }
+
     if let Some(settings) = settings {
         // The file itself stays out, because its comments can hold anything.
         report += &section(
             "settings",
             &toml::to_string(&settings).unwrap_or_else(|e| e.to_string()),
         );
+
         let disks = settings.disks.iter().map(|disk| &disk.path);
         report += &capture(
             "state and disks",
@@ -136,6 +141,7 @@ fn collect(config: &Path, settings: Option<Settings>) -> Outcome<String> {
                 .arg(process::log_file(&settings)),
         );
     }
+
     report.extend(SYSTEM_COMMANDS.map(|line| capture(line, limited().args(line.split(' ')))));
     Ok(report)
 }

@@ -29,6 +29,7 @@ pub(super) fn run(code: Option<&str>) -> Outcome<u8> {
             format!("{code}: {meaning}\n  to do: {remedy}").replace('`', "'")
         })
         .collect();
+
     if found.is_empty() {
         let codes = rows().map(|(code, ..)| code).collect::<Vec<_>>().join(", ");
         bail!(
@@ -36,6 +37,7 @@ pub(super) fn run(code: Option<&str>) -> Outcome<u8> {
             code.unwrap_or_default()
         );
     }
+
     say!("{}", found.join("\n\n"));
     Ok(0)
 }

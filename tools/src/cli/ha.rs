@@ -286,6 +286,7 @@ impl AddArgs {
             unit,
             command,
         } = self;
+
         let mut dirs = dir
             .iter()
             .map(|dir| resolve(dir))
@@ -313,6 +314,7 @@ impl AddArgs {
             fence: spec::Fence::waived_if(unfenced),
             ..Spec::default()
         };
+
         let spec = spec
             .complete()
             .map_err(|mistake| Failure::new(format!("service {name}: {}", mistake.text)))?;
@@ -426,6 +428,7 @@ pub(super) fn items(place: &Place, kind: Kind, name: Option<&Name>) -> Outcome<V
                 .map(|item| item.kind),
         )
     });
+
     items.retain(|item| item.kind == kind);
     match named {
         Some((name, Some(own))) if own != kind => Err(Failure::new(format!(
@@ -490,6 +493,7 @@ pub(super) fn status(
         say!("no {kind}s; '{} add' makes one", kind.command());
         return Ok(0);
     }
+
     show(&items, name.is_some());
     for why in items
         .iter()
@@ -525,6 +529,7 @@ fn problems(place: &Place, name: Option<&Name>, as_json: bool) -> Outcome<u8> {
     if as_json {
         json(&serde_json::json!({ "schema_version": SCHEMA_VERSION, "items": items }))?;
     }
+
     for item in items.iter().filter(|_| !as_json) {
         for problem in item.problems.iter() {
             say!("{}: {}\n  {}", problem.code, problem.what, problem.action);
@@ -533,6 +538,7 @@ fn problems(place: &Place, name: Option<&Name>, as_json: bool) -> Outcome<u8> {
             say!("service {} is {}", item.name, item.state);
         }
     }
+
     Ok(items
         .iter()
         .map(|item| exit_code(item, name.is_some()))
@@ -588,6 +594,7 @@ pub(super) fn apply(place: &Place, args: &ApplyArgs) -> Outcome<u8> {
     let Some(path) = &args.file else {
         return carry_out(place, Order::Print);
     };
+
     let is_input = path == Path::new("-");
     let file = if is_input {
         "standard input".into()
@@ -601,10 +608,12 @@ pub(super) fn apply(place: &Place, args: &ApplyArgs) -> Outcome<u8> {
     } else {
         Box::new(std::fs::File::open(path).context(what)?)
     };
+
     source
         .take(language::BYTES_MAX as u64 + 1)
         .read_to_end(&mut bytes)
         .context(what)?;
+
     let beside = |name: &str| read_password(&path.parent().unwrap_or(Path::new("")).join(name));
     let entries = language::read_with(&bytes, &beside).map_err(|(line, why)| {
         Failure::new(format!("{file}, line {line}: {why}; nothing was changed"))
@@ -615,6 +624,7 @@ pub(super) fn apply(place: &Place, args: &ApplyArgs) -> Outcome<u8> {
         Vec::new()
     };
     omitted.retain(|item| entries.iter().all(|entry| entry.name.as_str() != item.name));
+
     let services = Vec::from_iter(
         omitted
             .iter()
@@ -627,6 +637,7 @@ pub(super) fn apply(place: &Place, args: &ApplyArgs) -> Outcome<u8> {
             services.join(", ")
         ))?;
     }
+
     let mut deletes = Vec::new();
     for item in omitted.iter().filter(|item| item.kind != Kind::Service) {
         if !args.yes {
@@ -634,6 +645,7 @@ pub(super) fn apply(place: &Place, args: &ApplyArgs) -> Outcome<u8> {
         }
         deletes.extend(item.name.parse::<Name>());
     }
+
     carry_out(
         place,
         Order::Apply {

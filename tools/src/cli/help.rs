@@ -337,6 +337,7 @@ pub(super) fn command() -> Command {
             );
         }
     }
+
     let _ = write!(
         template,
         "\n{heading}Options:{heading:#}\n{{options}}{{after-help}}"
@@ -397,6 +398,7 @@ mod tests {
                 .filter(|below| !below.is_hide_set())
         };
         assert!(visible().all(|below| below.get_after_help().is_some()));
+
         let mut names: Vec<&str> = visible().map(Command::get_name).collect();
         grouped.sort_unstable();
         names.sort_unstable();

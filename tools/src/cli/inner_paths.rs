@@ -26,6 +26,7 @@ fn absolute(path: &Path) -> Outcome<PathBuf> {
             step => plain.push(step),
         }
     }
+
     Ok(plain)
 }
 

@@ -67,6 +67,7 @@ impl Kubectl {
             input.rewind()?;
             command.args(&mut words).args(args).stdin(input).output()
         };
+
         let output = run().context(|| {
             format!(
                 "cannot run {:?} (--kubectl names another command)",
@@ -82,6 +83,7 @@ impl Kubectl {
                 why.trim().lines().last().unwrap_or("it gives no reason")
             );
         }
+
         Ok(String::from_utf8_lossy(&output.stdout).into())
     }
 
@@ -114,6 +116,7 @@ impl Kubectl {
             }
             std::thread::sleep(PAUSE);
         }
+
         bail!(
             "Kubernetes has put no token into the secret {NAMESPACE}/{NAME}; check that its \
              controller manager runs"
@@ -155,6 +158,7 @@ fn servers(slices: &[Value], url: &str) -> Vec<String> {
             Some(SocketAddr::new(address.as_str()?.parse().ok()?, port?).to_string())
         }));
     }
+
     if let Some(own) = url
         .strip_prefix("https://")
         .map(|own| own.trim_end_matches('/'))
@@ -171,6 +175,7 @@ fn servers(slices: &[Value], url: &str) -> Vec<String> {
                 .is_ok_and(|ip: IpAddr| ip.is_loopback());
         all.extend(Some(format!("{host}:{port}")).filter(|own| !is_local && !all.contains(own)));
     }
+
     all
 }
 
@@ -220,6 +225,7 @@ fn enable(place: &Place, kubectl: &Kubectl, is_default_class: bool) -> Outcome<(
     if class.is_some_and(|class| class["provisioner"] != DRIVER) {
         bail!("another driver has a storage class named {NAME}; delete that class first");
     }
+
     // An administrator may have changed the class.
     let mut objects = setup::objects(false, has_snapshots);
     objects.retain(|object| class.is_none() || object["kind"] != "StorageClass");
@@ -244,6 +250,7 @@ fn enable(place: &Place, kubectl: &Kubectl, is_default_class: bool) -> Outcome<(
             &[],
         )
         .unwrap_or_default();
+
     let setting = Setting {
         servers: servers(&slices, &url),
         authority,
@@ -256,6 +263,7 @@ fn enable(place: &Place, kubectl: &Kubectl, is_default_class: bool) -> Outcome<(
              API server"
         );
     }
+
     if old.is_some_and(|old| {
         old.authority != setting.authority && old.check().is_ok() && !shares_server(&old, &setting)
     }) {
@@ -264,6 +272,7 @@ fn enable(place: &Place, kubectl: &Kubectl, is_default_class: bool) -> Outcome<(
              kubectl of that one first"
         );
     }
+
     if is_default_class {
         kubectl.run(
             &[
@@ -276,6 +285,7 @@ fn enable(place: &Place, kubectl: &Kubectl, is_default_class: bool) -> Outcome<(
             &[],
         )?;
     }
+
     say!(
         "Kubernetes has the storage class {NAME}{}",
         if has_snapshots {
@@ -284,6 +294,7 @@ fn enable(place: &Place, kubectl: &Kubectl, is_default_class: bool) -> Outcome<(
             ""
         }
     );
+
     let members = volume::enable(
         place,
         PART,
@@ -292,6 +303,7 @@ fn enable(place: &Place, kubectl: &Kubectl, is_default_class: bool) -> Outcome<(
     if let Err(error) = setting.check() {
         bail!("{error}. Each node keeps trying; see 'pulsar status'");
     }
+
     let mut missing = kubectl.nodes_without_driver()?;
     for _ in 1..NODE_LOOKS {
         if !missing.is_empty() {
@@ -299,6 +311,7 @@ fn enable(place: &Place, kubectl: &Kubectl, is_default_class: bool) -> Outcome<(
             missing = kubectl.nodes_without_driver()?;
         }
     }
+
     for node in missing {
         let why = if members.contains(&node) {
             "its kubelet has not found the driver; check 'kubelet_dir'"
@@ -307,6 +320,7 @@ fn enable(place: &Place, kubectl: &Kubectl, is_default_class: bool) -> Outcome<(
         };
         say!("{node} is in Kubernetes, but {why}. It gets no pod with a volume");
     }
+
     Ok(())
 }
 
@@ -324,6 +338,7 @@ fn disable(place: &Place, kubectl: &Kubectl) -> Outcome<()> {
             &["delete", "--ignore-not-found", "-f", "-"],
             &setup::objects(false, kubectl.has_snapshots()?),
         )?;
+
         // Without the driver, nobody could delete a PersistentVolume that has its finalizer.
         let mut own = kubectl.items(&["persistentvolumes"])?;
         own.retain(|volume| {
@@ -334,6 +349,7 @@ fn disable(place: &Place, kubectl: &Kubectl) -> Outcome<()> {
             let patch = serde_json::json!({"metadata": {"$deleteFromPrimitiveList/finalizers": [FINALIZER]}}).to_string();
             kubectl.run(&["patch", "-f", "-", "-p", &patch], &own)?;
         }
+
         if !kubectl.items(&["nodes", "-l", NODE_LABEL])?.is_empty() {
             kubectl.run(
                 &[
@@ -346,14 +362,17 @@ fn disable(place: &Place, kubectl: &Kubectl) -> Outcome<()> {
                 &[],
             )?;
         }
+
         Outcome::Ok(())
     };
+
     if let Err(why) = remove() {
         bail!(
             "the driver's objects remain in Kubernetes: {why}. Run this command again where \
              kubectl works"
         );
     }
+
     say!("removed the storage class {NAME} and the driver's account from Kubernetes");
     Ok(())
 }
@@ -384,6 +403,7 @@ mod tests {
                 "{url}"
             );
         }
+
         assert_eq!(
             [last("https://api.example/"), last("https://[fd00::9]")],
             ["api.example:443", "[fd00::9]:443"]

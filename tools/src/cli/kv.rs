@@ -148,6 +148,7 @@ pub(super) fn print_output(place: &Place, order: Order) -> Outcome<u8> {
         }
         _ => {}
     })?;
+
     written
         .and_then(|()| out.flush())
         .context(|| "cannot write the output".into())
@@ -161,11 +162,13 @@ fn show(items: &[ServiceStatus], is_one: bool) {
             Vec::from_iter(parts.iter().map(|part| part.node.as_deref().unwrap_or("-")));
         nodes.sort_unstable();
         nodes.dedup();
+
         let memory = format!(
             "{} of {}",
             human(sum(|part| part.bytes)),
             human(sum(|part| part.max_bytes))
         );
+
         // Only an owner that serves knows its figures.
         let known = |figure| {
             if parts.iter().all(|part| part.state == ServiceState::Running) {
@@ -180,6 +183,7 @@ fn show(items: &[ServiceStatus], is_one: bool) {
             known(memory),
         ]
     };
+
     let mut rows = Vec::new();
     for ServiceStatus {
         name,
@@ -200,6 +204,7 @@ fn show(items: &[ServiceStatus], is_one: bool) {
             listen.clone().unwrap_or_default(),
             reason.clone(),
         ]);
+
         for (index, part) in partitions
             .iter()
             .enumerate()
@@ -215,6 +220,7 @@ fn show(items: &[ServiceStatus], is_one: bool) {
             ]);
         }
     }
+
     table(
         &[
             "NAME", "STATE", "OWNERS", "KEYS", "MEMORY", "LISTEN", "REASON",

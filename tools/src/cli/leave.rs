@@ -59,6 +59,7 @@ pub(super) fn watch(place: &Place, request: Request) -> Outcome<u8> {
     if previews_moves && !has_notes && matches!(answer, Answer::Done { .. }) {
         say!("no copy would have to move");
     }
+
     say_done(answer)
 }
 
@@ -110,6 +111,7 @@ pub(super) fn set(
             "With one copy, file system {name} loses data when any of its disks fails."
         ))?;
     }
+
     watch(
         place,
         Request::FsSet {
@@ -149,6 +151,7 @@ pub(super) fn confirm_deletion(kind: &str, name: &str) -> Outcome<()> {
         ))
         .code(EXIT_USAGE));
     }
+
     let typed = ask(&format!(
         "This deletes {kind} {name} with all its data, on all nodes. Type its name to confirm:"
     ))?;

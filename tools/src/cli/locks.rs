@@ -26,6 +26,7 @@ pub(super) fn run(place: &Place, as_json: bool) -> Outcome<u8> {
             report.locks.iter().map(row),
         );
     }
+
     if report.omitted > 0 {
         eprintln!("the list omits {} more locks", report.omitted);
     }

@@ -42,6 +42,7 @@ fn words(command: &str) -> Option<Vec<String>> {
             letter => word.get_or_insert_default().push(letter),
         }
     }
+
     words.extend(word);
     Some(words)
 }
@@ -62,10 +63,12 @@ fn confine(command: &str, dir: &std::path::Path) -> Outcome<ReceiveArgs> {
     let mut args = found
         .and_then(|found| ReceiveArgs::from_arg_matches(&found))
         .map_err(|_| refusal())?;
+
     // The source chooses the links in the copy, so a path below the directory could lead anywhere.
     if args.dir != dir || args.empty_aside {
         return Err(refusal());
     }
+
     if args.login.demote {
         bail!("this key may only receive; run 'pulsar replicate demote' there first");
     }
@@ -81,6 +84,7 @@ pub(super) fn receive(place: &Place, args: &ReceiveArgs) -> Outcome<u8> {
             &confine(&std::env::var(WANTED).unwrap_or_default(), &args.dir)?,
         );
     }
+
     if args.login.demote {
         let Some(site) = Site::of(place, &args.dir)?.filter(Site::is_root) else {
             bail!(
@@ -90,6 +94,7 @@ pub(super) fn receive(place: &Place, args: &ReceiveArgs) -> Outcome<u8> {
         };
         ask_text(&site.client, Order::Demote { fs: site.fs })?;
     }
+
     receive::run(place, args)
 }
 
@@ -109,6 +114,7 @@ mod tests {
                 "{command}"
             );
         }
+
         let others = [
             "",
             "sh",

@@ -41,6 +41,7 @@ pub(super) fn run(place: &Place, args: &LossesArgs) -> Outcome<u8> {
             "this node is outside the majority, so it may not know all losses; ask another node"
         );
     }
+
     match answer {
         Answer::Done { text } => say!("{text}"),
         Answer::Losses(report) if args.json => json(&report)?,
@@ -58,6 +59,7 @@ pub(super) fn run(place: &Place, args: &LossesArgs) -> Outcome<u8> {
         }
         other => return Err(unexpected(&other)),
     }
+
     Ok(0)
 }
 
@@ -75,6 +77,7 @@ pub(super) fn describe(loss: &Loss) -> String {
                 .map_or_else(String::new, |holders| format!(", locked by {holders}"))
         ));
     }
+
     let more = loss
         .file_count
         .unwrap_or(0)
@@ -84,6 +87,7 @@ pub(super) fn describe(loss: &Loss) -> String {
         (loss.cause == Cause::Accepted)
             .then(|| "  files that have only returned to older contents are not listed".into()),
     );
+
     for BlockedProgram {
         pid,
         session,
@@ -100,5 +104,6 @@ pub(super) fn describe(loss: &Loss) -> String {
             "  barred: process {pid} ({command}) of session {session}{unit}: {reason}"
         ));
     }
+
     lines.join("\n")
 }

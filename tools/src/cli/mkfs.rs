@@ -45,6 +45,7 @@ pub(super) fn run(place: &Place, args: &MkfsArgs) -> Outcome<u8> {
                 .code(EXIT_USAGE),
         );
     }
+
     let size_bytes = args.size.map(|size| size.0);
     let MkfsArgs {
         copies,
@@ -52,11 +53,13 @@ pub(super) fn run(place: &Place, args: &MkfsArgs) -> Outcome<u8> {
         reserve,
         ..
     } = args;
+
     if let Some(size @ ..Size::LEAST) = size_bytes {
         let text =
             format!("--size {size} means {size} bytes: write {size}G for GiB or {size}M for MiB");
         return Err(Failure::new(text).code(EXIT_USAGE));
     }
+
     let order = MkfsOrder {
         name: args.name.clone(),
         copies: *copies,
@@ -108,6 +111,7 @@ pub(super) fn setting(text: &str) -> Result<FsSetting, String> {
             Some(key).filter(|key| !key.eq_ignore_ascii_case("none")),
         ));
     }
+
     let text = text.to_lowercase();
     match text
         .split_once('=')

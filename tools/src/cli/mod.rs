@@ -147,9 +147,11 @@ impl Place {
                 file.display()
             );
         }
+
         if self.named().is_none() && !file.exists() {
             return Ok(Client::new(CONTROL_SOCKET));
         }
+
         match Settings::load(&file) {
             Ok(settings) => Ok(Client::of(&settings)),
             Err(_) if !nix::unistd::geteuid().is_root() => Err(Failure::new(format!(
@@ -501,6 +503,7 @@ pub fn main_by_name() -> ExitCode {
     if let Some(code) = services::shell::main_of(&args) {
         return code;
     }
+
     match args.first().and_then(|own| own.to_str()) {
         Some(fd_keeper::NAME) => return exit_of(fd_keeper::NAME, fd_keeper::main()),
         Some(attacher::NAME) => return exit_of(attacher::NAME, attacher::main()),
@@ -509,6 +512,7 @@ pub fn main_by_name() -> ExitCode {
         Some(daemon::transfer::RECEIVER) => return run(help::command(), args, EXIT_USAGE, pulsar),
         _ => {}
     }
+
     let [pulsard, mkfs, mount, fsck] = other_programs();
     match name {
         "pulsard" => run(pulsard, args, EXIT_USAGE, |Linked { place, args }| {
@@ -575,6 +579,7 @@ fn pulsar(mut cli: Cli) -> Outcome<u8> {
     {
         cli.place.in_netns = dev::netns_of(&cli.place.config_file());
     }
+
     let place = &cli.place;
     if !matches!(
         cli.command,
@@ -583,6 +588,7 @@ fn pulsar(mut cli: Cli) -> Outcome<u8> {
     {
         dev::netns::enter(netns)?;
     }
+
     match cli.command {
         Command::Init(args) => cluster::init(place, &args),
         Command::Join(args) => cluster::join(place, &args),

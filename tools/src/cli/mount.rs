@@ -92,6 +92,7 @@ pub(super) fn remount_unlisted(place: &Place, args: &MountArgs) -> Outcome<u8> {
     {
         return Ok(0);
     }
+
     // With `-i`, mount(8) calls the kernel itself.
     let error = Command::new("/bin/mount")
         .arg("-i")
@@ -136,6 +137,7 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
     if options.parsed.is_remount() && !args.fake {
         return remount(place, &args.dir, options, namespace);
     }
+
     let (prefix, name) = args
         .name
         .strip_prefix(SOURCE_PREFIX)
@@ -147,6 +149,7 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
     if args.name.contains(":/") && !args.name.starts_with('/') {
         return mount_directory(place, args, options);
     }
+
     // The name of a snapshot can have a colon too.
     if let Some((fs, path)) = args
         .name
@@ -159,10 +162,12 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
             args.name
         );
     }
+
     let is_there = || in_namespace(namespace, || mounted_at(&mount_point(&args.dir)?));
     if is_for_all() && is_there()?.is_some_and(|there| there.name() == args.name) {
         return Ok(());
     }
+
     let client = place.client()?;
     wait_for_daemon(place, &client)?;
     check_possible()?;
@@ -175,6 +180,7 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
         },
         ..args.clone()
     };
+
     let (dir, there) = in_namespace(namespace, || {
         mount_point(&args.dir).and_then(|dir| Ok((dir.clone(), mounted_at(&dir)?)))
     })?;
@@ -182,6 +188,7 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
         say(format!("would mount {} on {}", args.name, dir.display()));
         return Ok(());
     }
+
     if let Some(there) = there.filter(|there| there.name() == args.name) {
         if is_path {
             // `mount -a` looks for the path among the mounts, so it cannot tell that it has nothing
@@ -196,12 +203,14 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
              again"
         );
     }
+
     let mut options = options.clone();
     // After an upgrade, the previous daemon runs until its restart.
     options.parsed.is_for_old_daemon = matches!(
         client.try_call(Request::KnowsHiddenRoots, SERVED)?,
         Answer::Error { .. }
     );
+
     // Scripts find their mount by the source that they gave. But an old daemon would not know it
     // with the prefix.
     let source = if options.parsed.is_for_old_daemon {
@@ -213,6 +222,7 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
     signals
         .thread_block()
         .context(|| "cannot set up signal handling".into())?;
+
     let Begun { fuse, detached } =
         in_namespace(namespace, || mount_kernel(&source, &dir, &options))?;
     let hidden_root = detached.is_some();
@@ -227,6 +237,7 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
         namespace: args.namespace.clone(),
         stage,
     });
+
     attempt.clone().give_up_at(signals);
     let attaching = detached.map(|detached| attempt.clone().attach(detached));
     say(format!("waiting for pulsard to serve {}", dir.display()));
@@ -246,6 +257,7 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
             );
         }
     };
+
     let served = client
         .call_with(request, Some(fuse), SERVED, wait)
         .and_then(|answer| {
@@ -258,6 +270,7 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
     if let Err(e) = served {
         return Err(attempt.give_up().unwrap_or(e));
     }
+
     // The thread keeps the mount busy.
     let _ = attaching.map(std::thread::JoinHandle::join);
     if let Err(e) = in_namespace(namespace, || {
@@ -265,10 +278,12 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
     }) {
         eprintln!("mount.pulsarfs: {e}");
     }
+
     say("pulsard serves it".into());
     for lack in kernel_lacks().iter() {
         say!("mount.pulsarfs: on this kernel, {lack}");
     }
+
     // The kernel passes these calls on only for a mount of a block device.
     let mount = in_namespace(namespace, || mounted_at(&dir))?;
     if kernel_lacks().is_empty() && mount.is_some_and(|mount| !mount.fs_type.starts_with("fuseblk"))
@@ -312,6 +327,7 @@ fn mount_directory(place: &Place, args: &MountArgs, options: &MountOptions) -> O
     if args.namespace.is_some() {
         bail!("cannot mount {handle} in another namespace; mount the whole file system there");
     }
+
     wait_for_daemon(place, &place.client()?)?;
     let dir = mount_point(&args.dir)?;
     let dir = if dir.is_symlink() {
@@ -327,6 +343,7 @@ fn mount_directory(place: &Place, args: &MountArgs, options: &MountOptions) -> O
     {
         bail!("{handle} is already mounted on {}", dir.display());
     }
+
     Ok(())
 }
 
@@ -383,15 +400,18 @@ fn wait_for_daemon(place: &Place, client: &Client) -> Outcome<()> {
             Err(NoAnswer::NotRunning(..)) => break,
             Err(other) => return Err(other.into()),
         }
+
         if waited.is_zero() {
             say!(
                 "mount.pulsarfs: waiting for pulsard, which is starting (see 'journalctl -u \
                  pulsard')"
             );
         }
+
         std::thread::sleep(POLL);
         waited += POLL;
     }
+
     client.call(Request::Ping, QUICK).map(drop)
 }
 
@@ -425,6 +445,7 @@ fn choose_name<'a>(
         // A node that is still joining knows no file system yet.
         names.extend(path.file_name().and_then(|name| name.to_str()));
     }
+
     let path = path.display();
     match names[..] {
         [name] => Ok(name.to_owned()),
@@ -471,6 +492,7 @@ impl Attempt {
         let what = || format!("cannot mount {} on {}", self.name, self.dir.display());
         let child = detached.wait(&self.dir);
         let mut stage = self.stage.lock().unwrap_or_else(PoisonError::into_inner);
+
         // If the daemon has refused the mount, its answer says why.
         let is_refused = |e: &std::io::Error| {
             matches!(
@@ -483,6 +505,7 @@ impl Attempt {
         if !matches!(*stage, Stage::Detached) || child.as_ref().is_err_and(is_refused) {
             return;
         }
+
         let attached = child.context(what).and_then(|child| {
             if mounted_at(&self.dir)?.is_some_and(|there| there.name() == self.name) {
                 bail!("{}: another command has mounted it meanwhile", what());
@@ -538,6 +561,7 @@ fn remount(
     {
         return Ok(());
     }
+
     let dir = in_namespace(namespace, || {
         fuse::remount(dir, &options.parsed)
             .context(|| format!("cannot remount {}", dir.display()))?;
@@ -550,6 +574,7 @@ fn remount(
     else {
         return Ok(());
     };
+
     let kept = options
         .kept
         .iter()
@@ -578,6 +603,7 @@ mod tests {
             .into_iter()
             .all(asks)
         );
+
         assert!(
             ![
                 "mount data /a",
@@ -597,6 +623,7 @@ mod tests {
         std::fs::create_dir_all(here.join("srv/files")).unwrap();
         std::os::unix::fs::symlink("srv/files", here.join("data")).unwrap();
         std::os::unix::fs::symlink("srv", here.join("home")).unwrap();
+
         let name = |path: &str, known: &[&str]| {
             choose_name(&here.join(path), &here, known.iter().copied()).map_err(|e| e.message)
         };

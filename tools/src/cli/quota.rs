@@ -202,6 +202,7 @@ impl Owner {
             } => Subject::Group(self.group),
             _ => return Ok((fs, dir)),
         };
+
         if self.target != Path::new(&fs) {
             let text = format!(
                 "the quota of a user or a group holds in the whole file system; write {fs} \
@@ -244,6 +245,7 @@ pub(super) fn run(place: &Place, command: QuotaCommand) -> Outcome<u8> {
         }
         QuotaCommand::Recount { target } => (resolve(&target)?.0, QuotaOrder::Recount),
     };
+
     match ask(place, Request::Quotas(fs, order))? {
         Answer::Quotas(list) => show(&list),
         Answer::Done { text } => say!("{text}"),
@@ -284,6 +286,7 @@ fn list_all(place: &Place, as_json: bool) -> Outcome<u8> {
             }
         }
     }
+
     if as_json {
         json(&AllQuotas {
             schema_version: SCHEMA_VERSION,
@@ -304,6 +307,7 @@ fn list_all(place: &Place, as_json: bool) -> Outcome<u8> {
     } else if code == 0 {
         say!("no quotas");
     }
+
     Ok(code)
 }
 
@@ -325,6 +329,7 @@ pub(super) fn du(place: &Place, args: &DuArgs) -> Outcome<u8> {
             path.display()
         );
     };
+
     if args.json {
         json(&list)?;
     } else {
@@ -335,6 +340,7 @@ pub(super) fn du(place: &Place, args: &DuArgs) -> Outcome<u8> {
         );
         warn_of_count(&list);
     }
+
     Ok(0)
 }
 
@@ -379,6 +385,7 @@ fn row(account: &QuotaStatus) -> Vec<String> {
         account.limit_files.map(|files| files.to_string()),
     ];
     let [limit, files_limit] = limits.map(|limit| limit.unwrap_or_else(|| "none".into()));
+
     // Only an account at its limit shows 100 %.
     let full = account.fullness().into_iter().flatten().reduce(f64::max);
     let full = full.map_or_else(

@@ -111,6 +111,7 @@ fn flaws(state: &TargetState) -> Flaws {
     } else {
         notes(false).take(FILES_SHOWN).collect()
     };
+
     Flaws {
         skipped: lacks(true).count() as u64,
         first_skipped: notes(true).take(FILES_SHOWN).map(shown).collect(),
@@ -146,6 +147,7 @@ pub(super) fn flaw_lines(flaws: &Flaws) -> Vec<String> {
             "files lack access lists, extended attributes or flags that the target refuses",
         ),
     ];
+
     let files = flaws
         .first_skipped
         .iter()
@@ -171,6 +173,7 @@ fn report(place: &Place, dir: &Path) -> Outcome<TargetReport> {
         is_staged: !state.is_in_place(),
         is_full: partial.is_full,
     });
+
     let site = if dir.exists() {
         Site::of(place, dir)?
     } else {
@@ -266,6 +269,7 @@ fn foreign(mut changes: Vec<DifferenceLine>) -> Vec<DifferenceLine> {
     {
         changes.retain(|line| line.path != "/");
     }
+
     changes
 }
 
@@ -297,6 +301,7 @@ fn prepare(site: &Site, target: &mut Target<'_>, subject: &Subject, force: bool)
     else {
         return Ok(());
     };
+
     let wanted = SnapshotId::from(from);
     let is_base = target.state.base().is_some_and(|own| own.uuid == from.uuid);
     let Some(SnapshotId { name, .. }) = site
@@ -313,6 +318,7 @@ fn prepare(site: &Site, target: &mut Target<'_>, subject: &Subject, force: bool)
         }
         return Ok(());
     };
+
     let changes = foreign(site.diff((Some(name.clone()), None))?);
     if !changes.is_empty() && !force {
         let some =
@@ -323,6 +329,7 @@ fn prepare(site: &Site, target: &mut Target<'_>, subject: &Subject, force: bool)
              way. Otherwise --force undoes them, and keeps them in a snapshot"
         );
     }
+
     if !changes.is_empty() {
         let saved = site.restore(&name, true)?;
         eprintln!(
@@ -330,6 +337,7 @@ fn prepare(site: &Site, target: &mut Target<'_>, subject: &Subject, force: bool)
             changes.len()
         );
     }
+
     if !changes.is_empty() || !is_base || is_in_place || target.state.is_torn {
         target.finish(from, &subject.dir).map_err(explain)?;
     }
@@ -359,6 +367,7 @@ fn complete(site: Option<&Site>, target: &mut Target<'_>) -> Outcome<Option<Stri
     let Some((subject, omissions)) = target.last_step().map_err(explain)? else {
         return Ok(None);
     };
+
     let name = site.map_or_else(
         || Ok(show_name(subject.to.name.as_bytes())),
         |site| site.keep(&subject),
@@ -366,6 +375,7 @@ fn complete(site: Option<&Site>, target: &mut Target<'_>) -> Outcome<Option<Stri
     let before = target.state.tally.moved_aside;
     target.finish(&subject.to, &subject.dir).map_err(explain)?;
     warn_of(omissions);
+
     if let count @ 1.. = target.state.tally.moved_aside.saturating_sub(before) {
         eprintln!(
             "warning: {count} files of the copy differed from the source's, and have moved to \
@@ -406,11 +416,13 @@ fn take(
             .current
             .as_ref()
             .is_some_and(|own| own.uuid == subject.to.uuid);
+
     if has_it && !compares && (completed.is_some() || beginning.skipped > 0) {
         return drain(stream, beginning.version)
             .map(|()| completed.unwrap_or(name))
             .map_err(explain);
     }
+
     site.iter()
         .try_for_each(|site| prepare(site, target, subject, force))?;
     let checked = Instant::now();
@@ -431,6 +443,7 @@ fn take(
     if compares {
         return Ok(name);
     }
+
     // After a fail-over, programs may have begun to write meanwhile.
     if checked.elapsed() > CHECK_AGAIN_AFTER && !force {
         site.iter()
@@ -457,18 +470,21 @@ fn receive(
     let subject = beginning.header.subject.clone();
     let purpose = &mut beginning.header.purpose;
     patience.set(subject.is_replica.then_some(SILENCE_MAX_MS));
+
     // The replication of an older source has no other way to ask for that.
     if *purpose == Purpose::Stage
         && (*in_place || *force && subject.is_replica && beginning.version == 1)
     {
         *purpose = Purpose::InPlace;
     }
+
     if subject.from.is_none()
         && !dir.exists()
         && !matches!(purpose, Purpose::Compare(how) if !how.mends)
     {
         std::fs::create_dir(dir).context(|| "cannot create it".into())?;
     }
+
     super::role::admit(place, args, Some(&subject))?;
     with_target(place, dir, |site, target| {
         target.may_skip = *force;
@@ -490,6 +506,7 @@ fn drop_partial(
     if target.state.partial().is_some() {
         target.drop_run().map_err(explain)?;
     }
+
     let Some(site) = site else {
         return Ok(());
     };
@@ -499,6 +516,7 @@ fn drop_partial(
     let true = target.state.is_torn else {
         return Ok(());
     };
+
     let wanted = SnapshotId::from(&current);
     let source = target.state.source.clone();
     if let Some(base) = site.bases()?.iter().find(|base| base.uuid == wanted.uuid) {
@@ -523,6 +541,7 @@ pub(super) fn forget_partial(place: &Place, dir: &Path) -> Outcome<()> {
     {
         return Ok(());
     }
+
     with_target(place, dir, |_, target| {
         target.forget_stream().map_err(explain)
     })
@@ -556,6 +575,7 @@ pub(super) fn run(place: &Place, args: &ReceiveArgs) -> Outcome<u8> {
                 dir.display()
             ))?;
         }
+
         let empty = || {
             with_target(place, dir, |_, target| {
                 target.empty_aside().map_err(explain)
@@ -587,6 +607,7 @@ pub(super) fn run(place: &Place, args: &ReceiveArgs) -> Outcome<u8> {
             )
             .code(EXIT_USAGE));
         }
+
         let (name, bytes) =
             receive(place, args).context(|| format!("cannot receive into {}", dir.display()))?;
         if !args.json {
@@ -610,6 +631,7 @@ pub(super) fn run(place: &Place, args: &ReceiveArgs) -> Outcome<u8> {
     {
         eprintln!("warning: the last step of the stream has not ended: {why}");
     }
+
     if args.json {
         return json(&TargetReport {
             place: Some(super::role::describe(place, args)?),
@@ -617,10 +639,12 @@ pub(super) fn run(place: &Place, args: &ReceiveArgs) -> Outcome<u8> {
         })
         .map(|()| 0);
     }
+
     let state = state_of(dir)?;
     if !takes_stream {
         print_state(dir, &state);
     }
+
     let has_gaps = |state: &TargetState| state.has_gaps || flaws(state).skipped > 0;
     if has_gaps(&state) {
         eprintln!(
@@ -628,9 +652,11 @@ pub(super) fn run(place: &Place, args: &ReceiveArgs) -> Outcome<u8> {
              tries them again"
         );
     }
+
     for line in flaw_lines(&flaws(&state)).iter() {
         eprintln!("warning: {line}");
     }
+
     // A script must learn of the first gap, unless it has allowed gaps.
     Ok((takes_stream
         && !args.force
@@ -674,6 +700,7 @@ mod tests {
             )
             .len()
         };
+
         assert_eq!(count(&["/", "/lost+found", "/lost+found/state.json"]), 0);
         assert_eq!(
             count(&["/lost+found/a", "/d/lost+found", "/lost+founder"]),

@@ -56,6 +56,7 @@ fn voting(alive: &[NodeId], reports: &Reports, me: &Survivor) -> Vec<NodeId> {
             .get(id)
             .is_some_and(|report| report.rank() < Some(me.config.rank()))
     };
+
     if me.has_forgotten && stored.iter().all(is_old) {
         Vec::new()
     } else {
@@ -71,6 +72,7 @@ fn missing(config: &Config, me: NodeId) -> Vec<String> {
         let Some(fs) = config.filesystems.get(&mirror.fs) else {
             continue;
         };
+
         let here = |mirror: &MirrorInfo| {
             mirror
                 .members
@@ -85,6 +87,7 @@ fn missing(config: &Config, me: NodeId) -> Vec<String> {
         };
         *which.entry(&fs.name).or_default() += u64::from(mirror.blocks) * BLOCK_SIZE as u64;
     }
+
     let none = none.into_iter().map(|(fs, size)| {
         format!(
             "  file system {fs}: {} has no copy on this node",
@@ -137,6 +140,7 @@ pub(super) fn run(place: &Place, args: &RecoverArgs) -> Outcome<u8> {
     if node.has_forgotten {
         say!("Its file raft.redb is lost or old, so this state comes from its disks.");
     }
+
     let reports = if alive.is_empty() {
         Reports::new()
     } else {
@@ -145,27 +149,32 @@ pub(super) fn run(place: &Place, args: &RecoverArgs) -> Outcome<u8> {
             .block_on(node.inquire(settings.address()?, &alive))
             .unwrap_or_default()
     };
+
     let names = |nodes: &[NodeId]| {
         Vec::from_iter(nodes.iter().map(|id| node_name(&config, *id))).join(", ")
     };
     let mut voting = voting(&alive, &reports, &node);
     voting.retain(|id| config.nodes[id].voter);
+
     let votes_here =
         usize::from(!node.has_forgotten && config.nodes.get(&me).is_some_and(|node| node.voter));
     if voters == 1 && votes_here == 1 {
         bail!("this node is already the only voter and needs no recovery: run 'pulsar start'");
     }
+
     if voting.len() + votes_here > voters / 2 {
         bail!(
             "with {} and this node, the cluster has its majority: run 'pulsar start' here",
             names(&voting)
         );
     }
+
     let newest = reports.iter().max_by_key(|(_, report)| report.rank());
     if let Some((id, _)) = newest.filter(|(_, report)| report.rank() > Some(config.rank())) {
         let name = node_name(&config, *id);
         bail!("{name} knows a later state: run 'pulsar stop' and 'pulsar recover' there");
     }
+
     // A node that has reported knows nothing later, and follows this one with its copies.
     let all_follow = config
         .nodes
@@ -176,6 +185,7 @@ pub(super) fn run(place: &Place, args: &RecoverArgs) -> Outcome<u8> {
     } else {
         missing(&config, me)
     };
+
     if !alive.is_empty() && !all_follow {
         say!(
             "Also running: {}. Recover on the node that knows the newest epoch; the others then \
@@ -183,6 +193,7 @@ pub(super) fn run(place: &Place, args: &RecoverArgs) -> Outcome<u8> {
             names(&alive)
         );
     }
+
     if all_follow {
         say!("No node is absent, and none knows a later state. All nodes keep their copies.");
     } else if missing.is_empty() {
@@ -198,6 +209,7 @@ pub(super) fn run(place: &Place, args: &RecoverArgs) -> Outcome<u8> {
             say!("{line}");
         }
     }
+
     if !args.accept_loss {
         say!(
             "Nothing was changed. To continue with this node alone, run 'pulsar recover \
@@ -209,6 +221,7 @@ pub(super) fn run(place: &Place, args: &RecoverArgs) -> Outcome<u8> {
         );
         return Ok(0);
     }
+
     // The note comes first, so that no crash hides the loss.
     let note = Note::unbounded(Cause::Accepted);
     let dir = &settings.state_dir;
@@ -220,6 +233,7 @@ pub(super) fn run(place: &Place, args: &RecoverArgs) -> Outcome<u8> {
             .context(|| "cannot continue with this node alone; nothing was changed".into())
     });
     let kept = kept.inspect_err(|_| drop(note.withdraw(dir)))?;
+
     say!(
         "This node is now the only voter. Its previous state is in {}.",
         kept.display()
@@ -228,12 +242,14 @@ pub(super) fn run(place: &Place, args: &RecoverArgs) -> Outcome<u8> {
         "Next: 'pulsar start', and 'mount -a' if a mount was still waiting. Running nodes then \
          rejoin."
     );
+
     if !all_follow {
         say!(
             "Run 'pulsar node remove NAME --accept-loss' for each lost node, then 'pulsar token' \
              for new ones."
         );
     }
+
     if !missing.is_empty() {
         say!(
             "Before you remove the last lost node, copy all data that is still readable: a file \

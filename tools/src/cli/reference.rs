@@ -36,6 +36,7 @@ fn argument_row(arg: &Arg) -> String {
         if !values.is_empty() {
             meaning += &format!(": {}", values.join(", "));
         }
+
         if let Some(default) = arg
             .get_default_values()
             .first()
@@ -44,6 +45,7 @@ fn argument_row(arg: &Arg) -> String {
             meaning += &format!(" [default: {}]", default.display());
         }
     }
+
     format!("| `{short}{arg}` | {} |\n", plain(&meaning))
 }
 
@@ -71,6 +73,7 @@ fn section(command: &Command, level: usize, inherited: &[&str]) -> String {
     if !rows.is_empty() {
         text += &format!("\n| argument | meaning |\n|---|---|\n{rows}");
     }
+
     // The examples of a subcommand stand in its own section.
     let examples = command.get_after_help().unwrap_or_default().to_string();
     let is_own = |line: &&str| {
@@ -83,6 +86,7 @@ fn section(command: &Command, level: usize, inherited: &[&str]) -> String {
     if !examples.is_empty() {
         text += &format!("\n```sh\n{}\n```\n", examples.join("\n"));
     }
+
     let global = own()
         .filter(|arg| arg.is_global_set())
         .map(|arg| arg.get_id().as_str());
@@ -110,6 +114,7 @@ fn commands_page() -> String {
             .collect();
         page += &format!("| {group} | {} |\n", links.join(", "));
     }
+
     for (group, names) in help::GROUPS {
         page += &format!("\n## {group}\n");
         page.extend(
@@ -118,6 +123,7 @@ fn commands_page() -> String {
                 .map(|name| section(pulsar.find_subcommand(name).unwrap(), 3, &COMMON)),
         );
     }
+
     page += "\n## Other programs\n\n`pulsar install` creates them as links to `pulsar`.\n";
     for mut program in other_programs() {
         program.build();

@@ -165,6 +165,7 @@ impl Orders {
             remote_program: program,
             reset,
         } = self;
+
         let dir = match dir
             .map(|dir| inner_path(&dir))
             .transpose()?
@@ -173,6 +174,7 @@ impl Orders {
             Some(Err(_)) => bail!("--dir must be UTF-8"),
             dir => dir.and_then(Result::ok).map(|dir| format!("/{dir}")),
         };
+
         let target = target.to_string();
         let every_s = every.map(|every| every.as_secs());
         let options = ReplicaOptions {
@@ -183,6 +185,7 @@ impl Orders {
             in_place,
             program,
         };
+
         // An older daemon knows only the first form.
         Ok(
             if options == ReplicaOptions::default() && !reset && !stages && start == Start::Plain {
@@ -300,6 +303,7 @@ fn line(replica: &ReplicaStatus) -> String {
         health.lacking(),
         failure,
     ];
+
     details
         .into_iter()
         .flatten()
@@ -312,6 +316,7 @@ fn status(client: &Client, fs: Option<&str>, as_json: bool) -> Outcome<u8> {
     if let Some(fs) = fs.filter(|_| replicas.is_empty() && roles.is_empty()) {
         bail!("{fs} has no replication, and is no replica; 'pulsar replicate status' lists them");
     }
+
     if as_json {
         json(
             &serde_json::json!({ "schema_version": SCHEMA_VERSION, "replicas": replicas, "roles": roles }),
@@ -332,6 +337,7 @@ fn status(client: &Client, fs: Option<&str>, as_json: bool) -> Outcome<u8> {
             say!("{}", line(replica));
         }
     }
+
     Ok(replicas
         .iter()
         .any(|replica| !replica.health.state.is_well() || replica.failure.is_some())
@@ -352,6 +358,7 @@ fn for_each(
             fs.unwrap_or("the cluster")
         );
     }
+
     for ReplicaStatus { fs, target, .. } in own {
         match work(fs, target) {
             Ok(own) => code = code.max(own),
@@ -361,6 +368,7 @@ fn for_each(
             }
         }
     }
+
     Ok(code)
 }
 
@@ -379,6 +387,7 @@ fn verify(client: &Client, fs: String, target: String) -> Outcome<u8> {
         1 => say!("{name}: 1 file differs; --repair sends it"),
         count => say!("{name}: {count} files differ; --repair sends them"),
     }
+
     for line in super::receive::flaw_lines(&flaws).iter() {
         say!("  {line}");
     }

@@ -32,6 +32,7 @@ pub(super) fn run(place: &Place) -> Outcome<u8> {
         }
         Ok(other) => return Err(unexpected(&other)),
     }
+
     loop {
         match client.try_call(Request::Ping, QUICK) {
             Err(NoAnswer::Starting | NoAnswer::Broken(_)) => std::thread::sleep(POLL),

@@ -120,6 +120,7 @@ impl Site {
         let Some(mount) = above.max_by_key(|mount| mount.dir.components().count()) else {
             return Ok(None);
         };
+
         // The mount may be a bind mount of a subdirectory. The daemon's own one shows the root.
         let client = place.client()?;
         let full = mount
@@ -139,6 +140,7 @@ impl Site {
                 "another daemon serves {mount}; name its settings with --config or PULSAR_CONFIG"
             );
         };
+
         Ok(Some(Site {
             client,
             fs,
@@ -254,6 +256,7 @@ impl Site {
                 .any(|fs| *fs == self.fs)
                 && !matches!(service.state, ServiceState::Stopped | ServiceState::Done)
         };
+
         let fs = &self.fs;
         let services = Vec::from_iter(
             status
@@ -269,9 +272,11 @@ impl Site {
                 services.join(", ")
             );
         }
+
         if !std::io::stdin().is_terminal() {
             return Ok(());
         }
+
         let RestoreReport {
             added,
             modified,
@@ -307,6 +312,7 @@ pub(super) fn warn_of(
              can set those"
         );
     }
+
     if attributes > 0 {
         eprintln!(
             "warning: {attributes} files lack extended attributes or flags that the target refuses"
@@ -369,6 +375,7 @@ fn print_result(what: &str, snapshot: &str, report: &RestoreReport) {
     for FlawedFile { path, reason } in failures.iter() {
         eprintln!("cannot restore {path}: {reason}");
     }
+
     for account in above_limits {
         let name = super::quota::name_of(account);
         let used = human(account.used_bytes);
@@ -378,6 +385,7 @@ fn print_result(what: &str, snapshot: &str, report: &RestoreReport) {
             account.files
         );
     }
+
     let kept = saved
         .as_ref()
         .map(|saved| format!("; the snapshot {saved} keeps the state before"))
@@ -462,6 +470,7 @@ pub(super) fn restore(place: &Place, args: RestoreArgs) -> Outcome<u8> {
         )?;
         expect_answer!(located, Answer::Transfer(TransferReport::Scope(scope)) => Outcome::Ok((path, scope)))
     };
+
     let linked = || inner_paths::through_link(&dirs, &path);
     let (path, scope) = locate(inner_paths::within(&dirs, &path)?)
         .or_else(|why| linked().map_or(Err(why), locate))?;
@@ -469,6 +478,7 @@ pub(super) fn restore(place: &Place, args: RestoreArgs) -> Outcome<u8> {
     if dry_run {
         return print(&site.diff((None, Some(snapshot)))?, as_json);
     }
+
     let inner = Path::new(OsStr::from_bytes(&path.0));
     let path = show_path(&path.0);
     let is_replica = super::role::is_replica(&site.client, &site.fs)?;
@@ -479,6 +489,7 @@ pub(super) fn restore(place: &Place, args: RestoreArgs) -> Outcome<u8> {
             site.fs
         );
     }
+
     super::volume::require_no_tenant(place, &site.fs, &path, yes)?;
     if site.is_root() && !yes {
         site.confirm_whole(&snapshot, !no_save)?;
@@ -488,6 +499,7 @@ pub(super) fn restore(place: &Place, args: RestoreArgs) -> Outcome<u8> {
              lost."
         ))?;
     }
+
     let _announcement = super::volume::announce_restore(place, &site.fs, inner);
     // A tenant may have come since the first look.
     super::volume::require_no_tenant(place, &site.fs, &path, yes)?;
@@ -502,12 +514,14 @@ pub(super) fn restore(place: &Place, args: RestoreArgs) -> Outcome<u8> {
         dir.iter()
             .try_for_each(|dir| super::role::until_unlocked(dir))?;
     }
+
     dir.iter()
         .filter(|_| site.scope.only.is_none())
         .try_for_each(|dir| super::receive::forget_partial(place, dir))?;
     if site.is_root() || path == "/volumes" {
         finish_removals(place, &site.fs);
     }
+
     let report = site.order_restore(&snapshot, !no_save, false)?;
     if as_json {
         let RestoreReport {
@@ -524,5 +538,6 @@ pub(super) fn restore(place: &Place, args: RestoreArgs) -> Outcome<u8> {
     } else {
         print_result(&format!("{path} of {}", site.fs), &snapshot, &report);
     }
+
     Ok((report.failed > 0).into())
 }

@@ -83,6 +83,7 @@ pub(super) fn admit(place: &Place, args: &ReceiveArgs, subject: Option<&Subject>
     let Some(site) = site.filter(Site::is_root) else {
         return Ok(());
     };
+
     let is_new = || !args.dir.join(OWN_DIRECTORY).exists() && is_empty(&args.dir);
     let applicant = Applicant {
         base: subject
@@ -94,6 +95,7 @@ pub(super) fn admit(place: &Place, args: &ReceiveArgs, subject: Option<&Subject>
         force: args.force,
         is_restricted: args.login.restrict,
     };
+
     if let Some(mut socket) = apply(&site.client, &site.fs, RoleOrder::Admit(applicant))? {
         let dir = args.dir.display().to_string();
         std::thread::spawn(move || {
@@ -111,6 +113,7 @@ pub(super) fn admit(place: &Place, args: &ReceiveArgs, subject: Option<&Subject>
             std::process::exit(1);
         });
     }
+
     Ok(())
 }
 
@@ -147,6 +150,7 @@ pub(super) fn describe(place: &Place, args: &ReceiveArgs) -> Outcome<PlaceReport
         }
         Ok(()) => None,
     };
+
     let obstacle = obstacle.map(|why| {
         format!(
             "cannot write in {}: {why}",
@@ -202,6 +206,7 @@ pub(super) fn until_unlocked(dir: &Path) -> Outcome<()> {
     let (Ok(own), began) = (std::fs::File::open(dir.join(OWN_DIRECTORY)), Instant::now()) else {
         return Ok(());
     };
+
     while rustix::fs::flock(&own, FlockOperation::NonBlockingLockExclusive).is_err() {
         if began.elapsed() > RECEIVER_TIME_MAX {
             bail!(
@@ -211,6 +216,7 @@ pub(super) fn until_unlocked(dir: &Path) -> Outcome<()> {
         }
         std::thread::sleep(Duration::from_millis(100));
     }
+
     Ok(())
 }
 
@@ -221,6 +227,7 @@ pub(super) fn promote(place: &Place, fs: &str) -> Outcome<String> {
     if site_of(&client, fs)?.is_some_and(|site| site.role == Some(Role::Promoted)) {
         return Ok(format!("{fs} is promoted already"));
     }
+
     let Some(dir) = mounts_of(&client)?
         .into_iter()
         .find(|mount| mount.name() == fs && !mount.has("ro"))
@@ -231,11 +238,13 @@ pub(super) fn promote(place: &Place, fs: &str) -> Outcome<String> {
              DIR' first"
         );
     };
+
     let only_streams_wrote = only_streams_wrote(&client, fs)?;
     let Some(_admission) = apply(&client, fs, RoleOrder::BeginPromotion)? else {
         bail!("pulsard is too old to know replicas; run 'pulsar restart'");
     };
     until_unlocked(&dir)?;
+
     let report = settle(place, &dir, only_streams_wrote)
         .context(|| format!("{fs} refuses its source, but stays read-only"))?;
     let promoted = ask_text(
@@ -255,6 +264,7 @@ pub(super) fn promote(place: &Place, fs: &str) -> Outcome<String> {
         ),
         None => promoted,
     };
+
     Ok(flaw_lines(&report.flaws)
         .iter()
         .fold(promoted, |all, line| format!("{all}\nwarning: {line}")))

@@ -113,6 +113,7 @@ pub(super) fn with_stream<T>(
         });
         let read = read(&own);
         let _ = own.shutdown(Shutdown::Both);
+
         match sender
             .join()
             .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
@@ -131,6 +132,7 @@ pub(super) fn run(place: &Place, args: SendArgs) -> Outcome<u8> {
                     redirect it to a file";
         return Err(Failure::new(text).code(EXIT_USAGE));
     }
+
     let SendArgs {
         source: (fs, to),
         from,
@@ -164,6 +166,7 @@ pub(super) fn run(place: &Place, args: SendArgs) -> Outcome<u8> {
             position,
         },
     };
+
     with_stream(&place.client()?, order, |stream| {
         // The standard output of Rust would split the stream at its newlines.
         let output = std::io::stdout()

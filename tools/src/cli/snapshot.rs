@@ -100,6 +100,7 @@ impl HoldArgs {
         if tag.is_none() && !first.contains('@') && names.first().is_some_and(is_of_other) {
             tag = Some(std::mem::replace(&mut first, names.remove(0)));
         }
+
         let (fs, names) = snapshot_names::some(&first, names)?;
         Ok((fs, names, tag.unwrap_or_else(|| USUAL_TAG.into())))
     }
@@ -165,9 +166,11 @@ fn list_one(place: &Place, which: &str, with_space: bool, as_json: bool) -> Outc
             bail!("{fs} has no snapshot {only:?}; see 'pulsar snapshot list {fs}'");
         }
     }
+
     if as_json {
         return json(&list);
     }
+
     show_rows(
         list.snapshots
             .iter()
@@ -191,6 +194,7 @@ fn list_all(place: &Place, with_space: bool, as_json: bool) -> Outcome<()> {
             Err(failure) => failures.push(format!("cannot list {}: {failure}", fs.name)),
         }
     }
+
     if as_json {
         let named = lists.iter().map(|(fs, list)| {
             let mut fields = serde_json::json!(list);
@@ -213,6 +217,7 @@ fn list_all(place: &Place, with_space: bool, as_json: bool) -> Outcome<()> {
             }
         }
     }
+
     if !failures.is_empty() {
         bail!("{}", failures.join("; "));
     }
@@ -238,6 +243,7 @@ fn row(name: String, snapshot: &SnapshotStatus) -> Vec<String> {
         used_by,
         ..
     } = snapshot;
+
     let expires = match snapshot.expires {
         Some(time) => date(time),
         None if snapshot.is_scheduled => "by schedule".into(),
@@ -248,6 +254,7 @@ fn row(name: String, snapshot: &SnapshotStatus) -> Vec<String> {
     let target = held_by.iter().map(|to| format!("replicate to {to}"));
     let holders = Vec::from_iter(tags.chain(target).chain(used_by.iter().cloned())).join(", ");
     let age = format!("{} ago", duration(unix_seconds().saturating_sub(*taken)));
+
     vec![
         name,
         date(*taken),
@@ -306,6 +313,7 @@ mod tests {
             .read()
             .unwrap()
         };
+
         let held = |tag: &str| ("data".into(), vec!["a".into()], tag.into());
         assert_eq!(
             [

@@ -47,6 +47,7 @@ pub(super) fn some(first: &str, rest: Vec<String>) -> Outcome<(String, Vec<Strin
     if names.is_empty() {
         return Err(missing(&fs));
     }
+
     let names = Vec::from_iter(
         names
             .iter()
@@ -134,6 +135,7 @@ mod tests {
                 "{line}"
             );
         }
+
         assert_eq!(
             ["data", "data@a other@b", "data@%"].map(read),
             [None, None, None]
@@ -147,6 +149,7 @@ mod tests {
             ["data@b", "b", "data"].map(to),
             [Some("b".into()), Some("b".into()), None]
         );
+
         let a = || Some(PathBuf::from("a"));
         let path = || Some(PathBuf::from("/me@home"));
         assert_eq!(

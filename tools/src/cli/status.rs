@@ -56,6 +56,7 @@ impl NoStatus {
                 "check its log, or run this command on another node",
             ),
         };
+
         let unknown = |text: &str| Answer {
             level: Level::Unknown,
             text: text.into(),
@@ -86,6 +87,7 @@ fn fetch(place: &Place) -> Outcome<Result<Status, NoAnswer>> {
             "no such file".into(),
         )));
     }
+
     // Ordinary users may be unable to read the settings, but most nodes have the default socket.
     let is_default =
         place.config_file() == Path::new(CONFIG_FILE) && !nix::unistd::geteuid().is_root();
@@ -129,6 +131,7 @@ pub(super) fn run(place: &Place, args: &StatusArgs) -> Outcome<u8> {
     if !args.json {
         say!("{text}");
     }
+
     Ok(match level {
         Level::Warning if args.problems_only => 1,
         Level::Bad | Level::Unknown if args.problems_only => 2,
@@ -163,6 +166,7 @@ fn listed<T: Serialize>(
         })
         .map(|()| 0);
     }
+
     if !status.current {
         eprintln!(
             "this node is {}; this is its last known state, from epoch {}",
@@ -170,6 +174,7 @@ fn listed<T: Serialize>(
             status.epoch
         );
     }
+
     table(heads, rows);
     Ok(0)
 }
@@ -195,6 +200,7 @@ pub(super) fn nodes(place: &Place, as_json: bool) -> Outcome<u8> {
         };
         let role = role_of(n).unwrap_or("-");
         let labels = labels_text(n).unwrap_or_else(|| "-".into());
+
         vec![
             n.name.clone(),
             n.addr.clone(),
@@ -204,6 +210,7 @@ pub(super) fn nodes(place: &Place, as_json: bool) -> Outcome<u8> {
             labels,
         ]
     });
+
     listed(
         &status,
         &status.nodes,
@@ -228,6 +235,7 @@ pub(super) fn disks(place: &Place, as_json: bool) -> Outcome<u8> {
         let state = with_plans(&d.state.to_string(), d.leaving, d.drain.as_deref());
         let path = d.facts.path.clone().unwrap_or_else(recorded);
         let errors = d.facts.errors.map_or("-".into(), errors_text);
+
         vec![
             format!("d{}", d.id),
             d.node.clone(),
@@ -239,6 +247,7 @@ pub(super) fn disks(place: &Place, as_json: bool) -> Outcome<u8> {
             errors,
         ]
     });
+
     let heads = [
         "DISK",
         "NODE",
@@ -270,6 +279,7 @@ pub(super) fn filesystems(place: &Place, as_json: bool) -> Outcome<u8> {
             bytes => human(bytes),
         };
         let spread = f.spread.clone().unwrap_or_else(|| "none".into());
+
         vec![
             f.name.clone(),
             f.copies.to_string(),
@@ -281,6 +291,7 @@ pub(super) fn filesystems(place: &Place, as_json: bool) -> Outcome<u8> {
             spread,
         ]
     });
+
     let heads = [
         "NAME", "COPIES", "SIZE", "USED", "STATE", "LIMIT", "RESERVED", "SPREAD",
     ];
@@ -326,6 +337,7 @@ mod tests {
         status.can_heal_node = Some(no.clone());
         assert!(render(&status, false).contains("\ncould it heal a lost node?  "));
         assert_eq!(render(&status, true), "all is well");
+
         status.can_lose_domain.insert("rack".into(), no);
         let text = render(&status, true);
         assert!(

@@ -84,9 +84,11 @@ fn report(answer: Answer, as_json: bool) -> Outcome<TaskReport> {
     if as_json {
         return json(&report).map(|()| report);
     }
+
     for line in report.lines.iter() {
         say!("{line}");
     }
+
     let progress = match report.total {
         0 => String::new(),
         total => format!(", {} of {total} blocks", report.done),

@@ -28,6 +28,7 @@ pub(super) fn parse(text: &str) -> Result<TimeOfDay, String> {
         Some(name) => named(name.trim_start_matches(':')),
         None => named(OWN_ZONE),
     };
+
     Ok(TimeOfDay {
         minute,
         zone: zone?,
@@ -40,12 +41,14 @@ fn named(name: &str) -> Result<Zone, String> {
     if name.is_empty() || name.eq_ignore_ascii_case("UTC") || name == OWN_ZONE && !file.exists() {
         return Ok(Zone::default());
     }
+
     let unknown =
         || format!("this machine knows no time zone {name:?}; write UTC, or a name below {ZONES}");
     // POSIX takes UTC+2 for two hours behind UTC, and most people mean the opposite.
     if name.starts_with("UTC+") || name.starts_with("UTC-") {
         return Err(unknown());
     }
+
     let mut bytes = Vec::new();
     if std::fs::File::open(&file)
         .and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes))
@@ -53,6 +56,7 @@ fn named(name: &str) -> Result<Zone, String> {
     {
         return Zone::with_rule(name, name).ok_or_else(unknown);
     }
+
     let rule = bytes
         .strip_prefix(b"TZif")
         .and_then(|rest| str::from_utf8(rest.rsplit(|byte| *byte == b'\n').nth(1)?).ok());
@@ -81,12 +85,14 @@ mod tests {
             parse(" 2:30  utc").map(|at| (at.to_string(), at.next(0))),
             Ok(("02:30 UTC".into(), 9000))
         );
+
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, b"TZif2\n\xff\nCET-1CEST,M3.5.0,M10.5.0/3\n").unwrap();
         assert_eq!(
             parse(&format!("02:30 {}", file.path().display())).map(|at| at.next(0)),
             Ok(5400)
         );
+
         let bad = [
             "",
             "2",

@@ -71,6 +71,7 @@ pub(super) fn read(file: Option<&Path>) -> Outcome<String> {
     if file.is_none() && std::io::stdin().is_terminal() {
         eprint!("Paste the token: ");
     }
+
     for line in BufReader::new(input.take(INPUT_BYTES_MAX)).split(b'\n') {
         let line = line.context(what)?;
         match String::from_utf8_lossy(&line)
@@ -81,6 +82,7 @@ pub(super) fn read(file: Option<&Path>) -> Outcome<String> {
             token => return Ok(token.into()),
         }
     }
+
     Err(Failure::new(format!(
         "{source} holds no token; 'pulsar token' prints one on a node of the cluster"
     )))
@@ -105,6 +107,7 @@ pub(super) fn run(place: &Place, args: TokenArgs) -> Outcome<u8> {
         Some(TokenCommand::List(_)) => Request::TokenList,
         Some(TokenCommand::Revoke { token, .. }) => Request::TokenRevoke { token },
     };
+
     match place.client()?.call(request, CHANGE)? {
         Answer::Token { token } => say!("{token}"),
         Answer::Done { text } => say!("{text}"),
@@ -123,6 +126,7 @@ pub(super) fn run(place: &Place, args: TokenArgs) -> Outcome<u8> {
         }
         other => return Err(unexpected(&other)),
     }
+
     Ok(0)
 }
 

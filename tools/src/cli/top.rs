@@ -57,12 +57,14 @@ fn render(report: &Report) -> String {
         lines.push("no work".into());
         return lines.join("\n");
     }
+
     let heads = ["PER SECOND", "MB/S", "MEDIAN MS", "99 % MS", "AT ONCE"];
     lines.push(format!(
         "{:33}{}",
         "",
         heads.map(|head| format!("{head:>12}")).concat()
     ));
+
     let mut layer = "";
     for row in &report.work {
         let shown = if row.layer == layer { "" } else { &row.layer };
@@ -79,12 +81,14 @@ fn render(report: &Report) -> String {
             short(row.p99_ms),
             short(row.at_once),
         ];
+
         lines.push(format!(
             "{shown:9}{:24}{}",
             row.name,
             numbers.map(|number| format!("{number:>12}")).concat()
         ));
     }
+
     lines.extend((!report.waits.is_empty()).then(String::new));
     for Waited {
         node,
@@ -97,6 +101,7 @@ fn render(report: &Report) -> String {
             short(*per_s)
         ));
     }
+
     lines.join("\n")
 }
 
@@ -122,8 +127,10 @@ pub(super) fn run(place: &Place, args: &TopArgs) -> Outcome<u8> {
                 render(&report)
             );
         }
+
         earlier = now;
     }
+
     Ok(0)
 }
 
@@ -147,6 +154,7 @@ mod tests {
             times,
             ..Reading::default()
         };
+
         let waits = vec![Waits {
             node: "n1".into(),
             held_by: "n2".into(),

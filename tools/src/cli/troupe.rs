@@ -138,6 +138,7 @@ impl AddArgs {
             env,
             command,
         } = self;
+
         let refuse = |why: String| Failure::new(format!("troupe {name}: {why}"));
         let password = password_file
             .map(|path| spec::password(&name, &read_password(&path)?))
@@ -154,6 +155,7 @@ impl AddArgs {
             max_log,
             ..TroupeSpec::default()
         });
+
         let env = env.into_iter().collect();
         let spec = Spec {
             troupe,
@@ -225,6 +227,7 @@ fn call(place: &Place, troupe: Name, id: Option<Vec<u8>>, line: Vec<u8>) -> Outc
     let Some(answer) = services::shell::call_from_member(&nested) else {
         return print_output(place, Order::Call(nested.troupe, call));
     };
+
     let reply = answer
         .context(|| "cannot reach the pulsar-cell of this member".into())?
         .map_err(Failure::new)?;
@@ -261,6 +264,7 @@ fn show(items: &[ServiceStatus], is_one: bool) {
             .map(|most| format!(" of {}", human(most)))
             .unwrap_or_default();
         let log = log_bytes.map_or("-".into(), |bytes| format!("{}{limit}", human(bytes)));
+
         rows.push(vec![
             name.clone(),
             state.to_string(),
@@ -271,6 +275,7 @@ fn show(items: &[ServiceStatus], is_one: bool) {
             log,
             reason.clone(),
         ]);
+
         for (
             number,
             MemberStatus {
@@ -289,6 +294,7 @@ fn show(items: &[ServiceStatus], is_one: bool) {
             ]);
         }
     }
+
     table(
         &[
             "NAME", "STATE", "NODE", "MEMBERS", "CALLS", "LISTEN", "LOG", "REASON",

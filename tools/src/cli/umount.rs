@@ -27,6 +27,7 @@ pub(super) fn run(args: &[OsString]) -> ExitCode {
     {
         let _ = client.try_call(Request::FlushIfPossible, FLUSH_TIME_MAX);
     }
+
     // With `-i`, it calls no helper. With `-c`, which only root may give, it asks the mount
     // nothing: the daemon may be frozen.
     let options = if nix::unistd::getuid().is_root() {

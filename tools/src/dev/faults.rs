@@ -67,6 +67,7 @@ impl Dev {
                     .map(|settings| FdKeepers::of(&settings).dismiss())
             })?;
         }
+
         self.signal(nodes, Signal::SIGKILL)?;
         for node in nodes {
             if let Some(process) = self
@@ -78,11 +79,13 @@ impl Dev {
                     process.pid
                 );
             }
+
             if is_machine {
                 self.kill_services(*node)?;
             }
             say!("n{node} killed");
         }
+
         Ok(())
     }
 
@@ -126,6 +129,7 @@ impl Dev {
                 say!("n{node} connected");
             }
         }
+
         Ok(())
     }
 

@@ -66,6 +66,7 @@ pub fn run(args: &DevArgs) -> Outcome<u8> {
         let dev = Dev::open(dir.as_ref().unwrap_or(&args.dir))?;
         return dev.exec(*node, dev.program(*node).args(command));
     }
+
     if let DevVerb::Exec { node, command } = &args.verb
         && let Some((program, rest)) = command.split_first()
     {
@@ -77,6 +78,7 @@ pub fn run(args: &DevArgs) -> Outcome<u8> {
                 .env("PULSAR_CONFIG", dev.config(*node)),
         );
     }
+
     let dir = std::path::absolute(&args.dir)
         .context(|| format!("cannot resolve the path {}", args.dir.display()))?;
     // Other users can neither see the daemons' processes nor signal them.
@@ -86,6 +88,7 @@ pub fn run(args: &DevArgs) -> Outcome<u8> {
     {
         bail!("this command needs root; try with sudo");
     }
+
     match &args.verb {
         DevVerb::Up(up) => Dev::up(&dir, up)?,
         DevVerb::Down { keep } => Dev::down(&dir, *keep)?,
@@ -98,6 +101,7 @@ pub fn run(args: &DevArgs) -> Outcome<u8> {
         }
         verb => Dev::open(&dir)?.act(verb)?,
     }
+
     Ok(0)
 }
 
@@ -124,6 +128,7 @@ fn without_dir(command: &[OsString]) -> (Option<PathBuf>, Vec<&OsString>) {
             (None, None) => rest.push(word),
         }
     }
+
     (dir, rest)
 }
 
@@ -265,6 +270,7 @@ impl Dev {
         if output.status.success() {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
+
         let why = String::from_utf8_lossy(&output.stderr);
         let verb = args.first().copied().unwrap_or_default();
         Err(Failure::new(format!(
@@ -308,6 +314,7 @@ impl Dev {
             if status.as_ref().is_some_and(&enough) {
                 return Ok(());
             }
+
             if waited >= limit {
                 let last = status.map_or_else(|| "no daemon answers".into(), |s| render(&s, false));
                 bail!(
@@ -315,6 +322,7 @@ impl Dev {
                     limit.as_secs()
                 );
             }
+
             std::thread::sleep(step);
             waited += step;
         }
@@ -329,6 +337,7 @@ impl Dev {
         else {
             return false;
         };
+
         let voters = Vec::from_iter(
             status
                 .nodes
@@ -353,6 +362,7 @@ impl Dev {
             daemons::start_daemon(&self.exe, &self.config(*node), self.netns(*node).as_deref())?;
             say!("n{node} is running");
         }
+
         let running = self.all().filter(|n| self.process(*n).is_some()).count();
         let all = self.record.nodes;
         if running * 2 <= all {
@@ -364,6 +374,7 @@ impl Dev {
             say!("only {running} of {all} nodes are running; {result}");
             return Ok(());
         }
+
         self.wait_for(
             "the cluster to serve its file system again",
             Duration::from_secs(60),
@@ -375,6 +386,7 @@ impl Dev {
                         .all(|n| s.nodes.iter().any(|x| x.name == format!("n{n}") && x.up))
             },
         )?;
+
         for node in nodes {
             let mut waited = Duration::ZERO;
             let dir = self.mount_dir(*node);
@@ -391,6 +403,7 @@ impl Dev {
                         Ok(()) | Err(_) => {}
                     }
                 }
+
                 if waited > Duration::from_secs(60) {
                     bail!(
                         "n{node} did not restore the mount on {}; see its events",
@@ -398,9 +411,11 @@ impl Dev {
                     );
                 }
             }
+
             self.wait_for_binds(*node)?;
             say!("n{node} mounted at {}", dir.display());
         }
+
         Ok(())
     }
 
@@ -431,6 +446,7 @@ impl Dev {
             say!("{text}");
             return Ok(());
         }
+
         let network = self.network();
         for (node, report) in self.all().zip(&reports) {
             let process = match self.process(node) {
@@ -455,11 +471,13 @@ impl Dev {
                 Some(_) => "mounted without a daemon",
                 None => "not mounted",
             };
+
             say!(
                 "n{node}  {process}, {member}{link}, {mounted} at {}",
                 self.mount_dir(node).display()
             );
         }
+
         say!();
         match best {
             Some(status) => say!("{}", render(status, false)),
@@ -468,6 +486,7 @@ impl Dev {
                 self.dir.join("state/n*/data/pulsard.log").display()
             ),
         }
+
         if best.is_none_or(|s| s.worst() >= Level::Bad) {
             say!(
                 "\nstart the nodes that are down with '{} dev --dir {} start'",
@@ -515,6 +534,7 @@ mod tests {
         std::fs::create_dir_all(config.parent().unwrap()).unwrap();
         std::fs::write(&config, "").unwrap();
         assert_eq!(netns_of(&config), None);
+
         for netns in [false, true] {
             let record = Record {
                 schema_version: 1,
@@ -541,6 +561,7 @@ mod tests {
         let base = dir.path().join("c");
         std::fs::create_dir_all(base.join("state/n1")).unwrap();
         std::fs::create_dir_all(base.join("n1")).unwrap();
+
         let record = Record {
             schema_version: 1,
             nodes: 3,

@@ -60,11 +60,13 @@ impl Network {
             ip(&["-n", &switch, "link", "add", "switch", "type", "bridge"])?;
             ip(&["-n", &switch, "link", "set", "switch", "up"])?;
         }
+
         for node in 1..=nodes {
             let name = self.node(node);
             if self.path(node).exists() {
                 continue;
             }
+
             let port = format!("n{node}");
             let address = format!("{}/24", self.address(node));
             ip(&["netns", "add", &name])?;
@@ -74,6 +76,7 @@ impl Network {
                 &switch,
             ])?;
             ip(&["-n", &name, "addr", "add", &address, "dev", "eth0"])?;
+
             // Only services use this address, and some machines have no IPv6.
             let _ = ip(&[
                 "-n",
@@ -85,11 +88,13 @@ impl Network {
                 "eth0",
                 "nodad",
             ]);
+
             ip(&["-n", &name, "link", "set", "eth0", "up"])?;
             ip(&[
                 "-n", &switch, "link", "set", &port, "master", "switch", "up",
             ])?;
         }
+
         Ok(())
     }
 
@@ -179,6 +184,7 @@ impl Network {
                 "permanent",
             ])?;
         }
+
         for (netns, device) in &self.ends(node) {
             if run("ip", &["-n", netns, "link", "show", device])?.contains("qdisc tbf") {
                 run("tc", &["-n", netns, "qdisc", "del", "dev", device, "root"])?;
@@ -265,6 +271,7 @@ mod tests {
         if check_possible().is_err() {
             return;
         }
+
         let dir = tempfile::tempdir().unwrap();
         let network = Network::of(dir.path());
         let works = || -> Outcome<()> {
@@ -278,6 +285,7 @@ mod tests {
             assert_eq!(network.linked(2), Some(true));
             Ok(())
         };
+
         let worked = works();
         network.down().unwrap();
         network.down().unwrap();

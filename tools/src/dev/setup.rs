@@ -54,6 +54,7 @@ impl Dev {
             Dev::down(dir, false)?;
             std::fs::create_dir_all(dir).context(|| format!("cannot create {}", dir.display()))?;
         }
+
         let dir = dir
             .canonicalize()
             .context(|| format!("cannot find {}", dir.display()))?;
@@ -67,6 +68,7 @@ impl Dev {
                 dir.display()
             );
         }
+
         let nodes = args.nodes.unwrap_or(NODES);
         let copies = args.copies.unwrap_or(nodes.min(2));
         let nodes = usize::from(nodes);
@@ -76,6 +78,7 @@ impl Dev {
                     .code(EXIT_USAGE),
             );
         }
+
         let exe = std::env::current_exe().context(|| "cannot find this program".into())?;
         let mut dev = Dev {
             dir,
@@ -88,6 +91,7 @@ impl Dev {
                 complete: false,
             },
         };
+
         dev.save()?;
         dev.make(args).map_err(|e| {
             let dir = dev.dir.display();
@@ -106,6 +110,7 @@ impl Dev {
         if let Some(network) = self.network() {
             network.up(self.record.nodes)?;
         }
+
         let addresses = self.addresses()?;
         // Other users could read a token on the command line.
         let token_file = self.state(1).join("token");
@@ -127,6 +132,7 @@ impl Dev {
                 1 => vec!["init", "--cluster", "dev", "--timings", &args.timings],
                 _ => vec!["join", "--token-file", &token],
             };
+
             words.extend([
                 "--name",
                 &name,
@@ -137,6 +143,7 @@ impl Dev {
                 "--control",
                 &control,
             ]);
+
             words.extend([
                 "--disk",
                 &disk,
@@ -147,6 +154,7 @@ impl Dev {
                 "root",
                 "--start",
             ]);
+
             self.command(node, &words)?;
             if node == 1 {
                 write_atomically(&token_file, self.command(1, &["token"])?.as_bytes(), 0o600)
@@ -154,6 +162,7 @@ impl Dev {
             }
             say!("n{node} is running at {address}");
         }
+
         std::fs::remove_file(&token_file).context(|| format!("cannot remove {token}"))?;
         self.wait_for(
             "all nodes and disks to come up",
@@ -166,6 +175,7 @@ impl Dev {
                     && s.current
             },
         )?;
+
         self.wait_for_votes()?;
         let copies = self.record.copies.to_string();
         let mut mkfs = vec!["mkfs", FS_NAME, "--copies", &copies];
@@ -176,6 +186,7 @@ impl Dev {
             self.mount(node)?;
             say!("n{node} mounted at {}", self.mount_dir(node).display());
         }
+
         if let Some(user) = sudo_id("SUDO_UID") {
             let dir = self.mount_dir(1);
             let given = std::os::unix::fs::chown(&dir, Some(user), sudo_id("SUDO_GID"));
@@ -183,6 +194,7 @@ impl Dev {
             let durable = given.and_then(|()| std::fs::File::open(&dir)?.sync_all());
             durable.context(|| format!("cannot give {} to user {user}", dir.display()))?;
         }
+
         self.record.complete = true;
         self.save()?;
         self.hints();
@@ -239,6 +251,7 @@ impl Dev {
             ),
             (args.netns && !netns, "without --netns".into()),
         ];
+
         if let Some((_, made)) = differences.iter().find(|(differs, _)| *differs) {
             eprintln!(
                 "warning: the cluster in {} was made {made}, and stays so; name another --dir, or \
@@ -246,6 +259,7 @@ impl Dev {
                 self.dir.display()
             );
         }
+
         if args.disk_size.is_some()
             || args.reserve
             || args.cache_mib != daemon::settings::CACHE_MIB
@@ -256,9 +270,11 @@ impl Dev {
                  --timings have no effect"
             );
         }
+
         if let Some(network) = self.network() {
             network.up(self.record.nodes)?;
         }
+
         let down = self.stopped();
         if down.is_empty() {
             say!("the cluster is already up");
@@ -281,6 +297,7 @@ impl Dev {
             "\nThe cluster is up: {nodes} nodes, {copies} copies, mounted at {dir}/n1 … n{nodes}. \
              To try:"
         );
+
         let sudo = if sudo_id("SUDO_UID").is_some() {
             "sudo "
         } else {
@@ -292,11 +309,13 @@ impl Dev {
             nodes.min(&2)
         );
         say!("  {pulsar} status");
+
         if *nodes > 2 {
             say!(
                 "  {pulsar} kill 2; echo still here > {dir}/n1/a; cat {dir}/n3/a; {pulsar} start 2"
             );
         }
+
         if *netns {
             say!("  {pulsar} cut 3; {pulsar} status; {pulsar} heal 3");
         }
@@ -319,8 +338,10 @@ impl Dev {
             say!("there is no local cluster in {}", dir.display());
             return Ok(());
         }
+
         let dev = Dev::open(dir)?;
         let mut failures = Vec::new();
+
         // All daemons get the signal at the same time. Otherwise the last ones would wait for a
         // majority that no longer exists.
         let processes: Vec<Process> = dev.all().filter_map(|n| dev.process(n)).collect();
@@ -333,6 +354,7 @@ impl Dev {
             let _ = process.signal(signal);
             let _ = process.signal(Signal::SIGCONT);
         }
+
         let limit = if keep {
             daemon::STOP_TIME_MAX
         } else {
@@ -345,6 +367,7 @@ impl Dev {
                     .map(|e| e.message),
             );
         }
+
         // A daemon removes its PID file a moment before it unlocks its state.
         for process in processes.iter() {
             let _ = process.wait_gone(Duration::from_secs(5));
@@ -357,6 +380,7 @@ impl Dev {
                     .map(|e| e.message),
             );
         }
+
         for mounted in table::mounted()?
             .iter()
             .rev()
@@ -364,6 +388,7 @@ impl Dev {
         {
             failures.extend(table::take_away(&mounted.dir).err().map(|e| e.message));
         }
+
         failures.extend(
             dev.network()
                 .and_then(|network| network.down().err())
@@ -372,6 +397,7 @@ impl Dev {
         if !failures.is_empty() {
             return Err(Failure::new(failures.join("\n")));
         }
+
         if keep {
             say!(
                 "stopped; 'pulsar dev up --dir {}' brings it back",
@@ -379,6 +405,7 @@ impl Dev {
             );
             return Ok(());
         }
+
         let remove = |path: PathBuf, how: fn(PathBuf) -> std::io::Result<()>| match how(path.clone())
         {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(()),
@@ -391,10 +418,12 @@ impl Dev {
             remove(guard, |path| services::shell::remove_guard(&path))?;
             let _ = services::shell::systemctl(&["daemon-reload"]);
         }
+
         dev.all()
             .try_for_each(|node| remove(dev.mount_dir(node), std::fs::remove_dir))?;
         remove(dev.dir.join("state"), std::fs::remove_dir_all)?;
         remove(dev.dir.join(RECORD), std::fs::remove_file)?;
+
         // This fails if the user has put something there, and the directory stays.
         let _ = std::fs::remove_dir(&dev.dir);
         say!(
@@ -427,6 +456,7 @@ fn reserve_port(dir: &Path) -> Outcome<SocketAddr> {
         } else {
             UdpSocket::bind(addr)
         };
+
         match free.and_then(|udp| Ok((udp, TcpListener::bind(addr)?))) {
             Err(_) if tries < PORT_TRIES_MAX => {}
             Err(error) => return Err(error).context(what),

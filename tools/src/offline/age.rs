@@ -65,6 +65,7 @@ pub(super) fn doubts(config: &Config, given: &VecMap<DiskId, Given>, fs: &FsInfo
         let (here, elsewhere): (Vec<&Member>, Vec<&Member>) =
             current.partition(|copy| given.contains_key(&copy.disk));
         absent.extend(elsewhere.iter().map(|copy| copy.disk));
+
         // Each current copy has all acknowledged writes, so one without a flaw is enough.
         let flaws: Option<Vec<String>> = here
             .iter()
@@ -72,6 +73,7 @@ pub(super) fn doubts(config: &Config, given: &VecMap<DiskId, Given>, fs: &FsInfo
             .collect();
         doubts.extend(flaws.into_iter().flatten());
     }
+
     let mut doubts = Vec::from_iter(doubts);
     if !absent.is_empty() && others_have_majority(config, given) {
         let absent: Vec<String> = absent
@@ -85,6 +87,7 @@ pub(super) fn doubts(config: &Config, given: &VecMap<DiskId, Given>, fs: &FsInfo
             absent.join(", ")
         ));
     }
+
     doubts
 }
 

@@ -54,6 +54,7 @@ async fn check_all(disks: &[PathBuf], args: &FsckArgs) -> Outcome<u8> {
     if args.yes || args.preen {
         disks.require_usable()?;
     }
+
     // JSON readers expect only reports on the standard output.
     for line in age::describe(&disks.config, &disks.given) {
         if args.json {
@@ -62,6 +63,7 @@ async fn check_all(disks: &[PathBuf], args: &FsckArgs) -> Outcome<u8> {
             say!("{line}")
         }
     }
+
     let mut code = exit::CLEAN;
     let mut any = false;
     for (id, info) in disks
@@ -73,6 +75,7 @@ async fn check_all(disks: &[PathBuf], args: &FsckArgs) -> Outcome<u8> {
         any = true;
         code |= check_one(&disks, *id, info, args).await?;
     }
+
     match (&args.fs, any) {
         (Some(name), false) => {
             Err(disks.lack(format!("there is no file system {name} on these disks")))
@@ -100,6 +103,7 @@ async fn check_one(disks: &Arc<Disks>, id: FsId, info: &FsInfo, args: &FsckArgs)
         say!("{name}: its mkfs did not finish; there is nothing to check");
         return Ok(exit::CLEAN);
     }
+
     let missing = disks.missing(info);
     if !missing.is_empty() {
         let nodes = missing.into_iter().collect::<Vec<_>>().join(", ");
@@ -109,6 +113,7 @@ async fn check_one(disks: &Arc<Disks>, id: FsId, info: &FsInfo, args: &FsckArgs)
         );
         return Err(disks.lack(lack));
     }
+
     let source = Arc::new(Source::new(disks, info));
     let fs = FileSystem::open_damaged(
         Arc::new(Frozen::new(source.clone())),
@@ -124,6 +129,7 @@ async fn check_one(disks: &Arc<Disks>, id: FsId, info: &FsInfo, args: &FsckArgs)
         .map_err(|e| e.code(exit::OPERATIONAL))?;
     let bad = source.repairable.lock().clone();
     let mut report = report_of(name, &fs, &found).await;
+
     report
         .lines
         .splice(..0, node::upkeep::repair::plan(name, &fs, &found).await);
@@ -133,6 +139,7 @@ async fn check_one(disks: &Arc<Disks>, id: FsId, info: &FsInfo, args: &FsckArgs)
              them, or 'pulsar scrub start' on the running cluster"
         ));
     }
+
     let depth = if args.yes {
         Some(Depth::Structures)
     } else {
@@ -141,6 +148,7 @@ async fn check_one(disks: &Arc<Disks>, id: FsId, info: &FsInfo, args: &FsckArgs)
     let mut advice = (!found.is_sound() && !args.yes)
         .then(|| "-y repairs the damage, if you name all disks of the cluster".to_owned());
     let is_needed = !found.is_sound() || !bad.is_empty();
+
     // The check above reads the newest copy of each block. Only a repair finds outdated ones.
     if let Some(depth) = depth.filter(|_| is_needed || args.yes) {
         match WritableDisks::open(disks, id, name).await {
@@ -159,6 +167,7 @@ async fn check_one(disks: &Arc<Disks>, id: FsId, info: &FsInfo, args: &FsckArgs)
             }
         }
     }
+
     bar.clear();
     let doubts = disks.doubts(info);
     if !doubts.is_empty() {
@@ -174,6 +183,7 @@ async fn check_one(disks: &Arc<Disks>, id: FsId, info: &FsInfo, args: &FsckArgs)
             .lines
             .push(format!("{name}: this state may be OLD or INCOMPLETE"));
     }
+
     if args.json {
         crate::show::json(&report)?;
     } else {
@@ -181,6 +191,7 @@ async fn check_one(disks: &Arc<Disks>, id: FsId, info: &FsInfo, args: &FsckArgs)
             say!("{line}");
         }
     }
+
     if let Some(advice) = advice.filter(|_| exit::of(&report) != exit::CORRECTED) {
         eprintln!("fsck.pulsarfs: {name}: {advice}");
     }

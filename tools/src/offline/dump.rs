@@ -29,6 +29,7 @@ pub fn dump(disks: &[PathBuf], blocks: &[BlockNo], with_log: bool) -> Outcome<()
         if blocks.is_empty() {
             overview(&disks, with_log).await;
         }
+
         for block in blocks {
             if block.pack() == 1 {
                 return Err(failed(
@@ -38,6 +39,7 @@ pub fn dump(disks: &[PathBuf], blocks: &[BlockNo], with_log: bool) -> Outcome<()
             }
             copies(&disks, *block).await?;
         }
+
         Ok(())
     };
     run(work, "cancelled")
@@ -57,6 +59,7 @@ async fn overview(
             fs.name
         );
     }
+
     for (id, reader) in readers {
         let Label {
             uuid,
@@ -83,6 +86,7 @@ async fn overview(
             "  the log begins with record {tail_sequence} at {}",
             g.log_start + tail_pos
         );
+
         if with_log {
             reader
                 .lock()
@@ -90,6 +94,7 @@ async fn overview(
                 .describe_log(|line| say!("    {line}"))
                 .await;
         }
+
         for (mirror, info) in &config.mirrors {
             for copy in info.members.iter().filter(|copy| copy.disk == *id) {
                 say!(
@@ -118,6 +123,7 @@ async fn copies(disks: &Disks, block: BlockNo) -> Outcome<()> {
             "these disks have no copy of block {block}; {advice}"
         )));
     }
+
     for (copy, reader) in copies {
         let mut reader = reader.lock().await;
         let place = format!(
@@ -147,5 +153,6 @@ async fn copies(disks: &Disks, block: BlockNo) -> Outcome<()> {
             _ => say!("{place}: damaged"),
         }
     }
+
     Ok(())
 }

@@ -165,6 +165,7 @@ impl Source {
         if self.disks.config.is_released(first.mirror) {
             return Err(DiskError::NoSuchBlock(first));
         }
+
         let mut best: Vec<Option<(Version, Tag, Bytes)>> = vec![None; count as usize];
         let mut damaged = vec![0; count as usize];
         for (reader, base) in self.disks.copies(first.mirror) {
@@ -191,6 +192,7 @@ impl Source {
                 }
             }
         }
+
         let mut repairable = self.repairable.lock();
         let found = best
             .iter()
@@ -203,6 +205,7 @@ impl Source {
                 .take(free_space)
                 .map(|((best, _), index)| (BlockNo::new(first.mirror, index), best.is_some())),
         );
+
         let checked = best.into_iter().zip(first.index..).map(|(best, index)| {
             let block = BlockNo::new(first.mirror, index);
             best.ok_or(DiskError::Corrupt(block))
@@ -251,6 +254,7 @@ impl BlockSource for Source {
                     }
                 }
             }
+
             best.into_iter()
                 .map(|tag| tag.map(|(t, _)| t).ok_or(DiskError::Corrupt(first)))
                 .collect()

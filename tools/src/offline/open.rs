@@ -60,6 +60,7 @@ pub(super) async fn open(paths: &[PathBuf]) -> Outcome<Disks> {
                 blocks: expected,
             });
         }
+
         let reader = match DiskReader::open(device.clone(), None).await {
             Ok(reader) => reader,
             Err(e) => {
@@ -70,6 +71,7 @@ pub(super) async fn open(paths: &[PathBuf]) -> Outcome<Disks> {
                 continue;
             }
         };
+
         let copies = config_copy::read_both(&*device).await;
         let is_certain = copies.iter().all(Result::is_ok);
         if let Some((_, config)) = copies
@@ -96,8 +98,10 @@ pub(super) async fn open(paths: &[PathBuf]) -> Outcome<Disks> {
                 .chain([Carried { config, is_certain }])
                 .max_by_key(Carried::rank);
         }
+
         opened.push((path.clone(), reader));
     }
+
     match newest {
         Some(newest) => Ok(assemble(newest, opened, unusable)),
         None if opened.is_empty() => Err(failed(unusable.join("\n"))),
@@ -143,6 +147,7 @@ fn assemble(
             "a copy of the configuration is damaged, and it may have been the newest one".into()
         }),
     };
+
     // Of two images of one disk, the later one counts.
     opened.sort_by_key(|(_, reader)| std::cmp::Reverse(reader.label().generation));
     let mut readers = VecMap::new();
@@ -176,6 +181,7 @@ fn assemble(
             ),
         }
     }
+
     Disks {
         config,
         readers,
@@ -209,6 +215,7 @@ fn open_unused(path: &Path) -> io::Result<FileDevice> {
             .open(path)
             .is_err_and(|e| e.kind() == ErrorKind::ResourceBusy)
     };
+
     if is_busy {
         return Err(io::Error::new(
             ErrorKind::ResourceBusy,

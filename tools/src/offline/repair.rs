@@ -51,6 +51,7 @@ fn require_all(config: &Config, fs: FsId, given: &VecMap<DiskId, Epoch>) -> Outc
         let Some(epoch) = given.get(&copy.disk) else {
             return refuse(format!("a repair also needs {disk}"));
         };
+
         let oldest = match copy.state {
             MemberState::InSync => config
                 .nodes
@@ -58,6 +59,7 @@ fn require_all(config: &Config, fs: FsId, given: &VecMap<DiskId, Epoch>) -> Outc
                 .map_or(Epoch(0), |node| node.recovered),
             MemberState::Stale { since } | MemberState::Syncing { since } => since,
         };
+
         if config
             .disks
             .get(&copy.disk)
@@ -65,12 +67,14 @@ fn require_all(config: &Config, fs: FsId, given: &VecMap<DiskId, Epoch>) -> Outc
         {
             return refuse(format!("{disk} has failed"));
         }
+
         if !(oldest.max(Epoch(1))..=config.epoch).contains(epoch) {
             return refuse(format!(
                 "{disk} is older or newer than the configuration on the disks"
             ));
         }
     }
+
     let stopped: VecSet<_> = given
         .keys()
         .filter(|disk| config.serves(**disk))
@@ -108,6 +112,7 @@ impl WritableDisks {
             }
             epochs.insert(*disk, reader.label().epoch);
         }
+
         require_all(config, id, &epochs)?;
         let options = MirrorOptions {
             is_offline: true,
@@ -119,6 +124,7 @@ impl WritableDisks {
             .values()
             .filter(|mirror| mirror.fs == id)
             .flat_map(|mirror| &mirror.members);
+
         for (disk, Given { path, .. }) in disks
             .given
             .iter()
@@ -135,6 +141,7 @@ impl WritableDisks {
             epochs.insert(*disk, opened.epoch());
             open.push((*disk, opened));
         }
+
         // A daemon may have run since the check.
         require_all(config, id, &epochs)?;
         let cluster = Solo::new(config, id, Incarnation(wall_ns()));
@@ -176,6 +183,7 @@ impl WritableDisks {
             self.mirror.mirrors(),
             sld::Options::default(),
         );
+
         while tokio::time::timeout(TELL_EVERY, self.cluster.in_sync())
             .await
             .is_err()
@@ -191,10 +199,12 @@ impl WritableDisks {
             most = most.max(left);
             progress("updating stale copies", most - left, most);
         }
+
         for (done, block) in (0..).zip(&bad) {
             progress("replacing damaged copies", done, bad.len() as u64);
             self.mirror.scrub_block(*block).await;
         }
+
         let fs =
             FileSystem::mount(Arc::new(sld.disk(self.id)), Arc::new(|| time(wall_ns()))).await?;
         let found = fs.check(progress).await?;
@@ -211,6 +221,7 @@ impl WritableDisks {
                 node::upkeep::repair::repair(&self.name, &fs, found, &|| true, progress).await?
             }
         };
+
         sld.shutdown().await?;
         if let copies @ 1.. = self.mirror.status().repaired {
             report.lines.insert(
@@ -222,6 +233,7 @@ impl WritableDisks {
             );
             report.repaired += copies;
         }
+
         Ok(report)
     }
 }
@@ -239,6 +251,7 @@ mod tests {
         for node in config.nodes.values_mut() {
             node.recovered = Epoch(8);
         }
+
         let refusal = |config: &Config, epochs: &[u64]| {
             let given = (1..)
                 .map(DiskId)
@@ -253,6 +266,7 @@ mod tests {
             refusal(&config, &[9, 7, 9]).contains("older or newer")
                 && refusal(&config, &[9, 10, 9]).contains("older or newer")
         );
+
         config.nodes.insert(
             NodeId(4),
             NodeInfo {

@@ -85,6 +85,7 @@ async fn salvage_all(what: &What, tell: &Tell) -> Outcome<bool> {
     for line in age::describe(&disks.config, &disks.given).iter() {
         say!("{line}");
     }
+
     let wanted = |(_, info): &(&FsId, &FsInfo)| {
         info.formatted && what.fs.as_ref().is_none_or(|name| *name == info.name)
     };
@@ -96,12 +97,14 @@ async fn salvage_all(what: &What, tell: &Tell) -> Outcome<bool> {
             .filter(wanted)
             .map(|(id, info)| (*id, info)),
     );
+
     if systems.is_empty() {
         return Err(disks.lack(match &what.fs {
             Some(name) => format!("there is no file system {name} on these disks"),
             None => "there is no file system on these disks".into(),
         }));
     }
+
     let snapshot_in = |id| {
         what.snapshot
             .as_ref()
@@ -116,6 +119,7 @@ async fn salvage_all(what: &What, tell: &Tell) -> Outcome<bool> {
             )));
         }
     }
+
     std::fs::create_dir_all(&what.to).context(|| format!("cannot create {}", what.to.display()))?;
     let mut complete = true;
     for (id, info) in systems {
@@ -129,6 +133,7 @@ async fn salvage_all(what: &What, tell: &Tell) -> Outcome<bool> {
             }
             made => made.context(|| format!("cannot create {}", top.display()))?,
         }
+
         let stored = Arc::new(Source::new(&disks, info));
         let source: Arc<dyn BlockSource> = match snapshot_in(id) {
             Some(snapshot) => Arc::new(AsOf::new(Arc::new(Frozen::new(stored)), snapshot)),
@@ -136,6 +141,7 @@ async fn salvage_all(what: &What, tell: &Tell) -> Outcome<bool> {
         };
         complete &= salvage_one(&disks, (id, info), source, top, tell).await?;
     }
+
     Ok(complete)
 }
 
@@ -166,10 +172,12 @@ async fn salvage_one(
              are any. {nodes} had current ones"
         );
     }
+
     let doubts = disks.doubts(info);
     for doubt in doubts.iter() {
         say!("{doubt}");
     }
+
     // A flush reports only the errors that occur after its descriptor was opened.
     let target = File::open(&top).context(|| format!("cannot open {}", top.display()))?;
     let fs = FileSystem::open_damaged(Arc::new(Frozen::new(source)), Arc::new(Time::default)).await;
@@ -194,15 +202,18 @@ async fn salvage_one(
         total: 0,
         tell,
     };
+
     let inodes = work.survey().await;
     if !disks.config.snapshots_of(id).all.is_empty() {
         work.count_blocks(&inodes).await;
     }
+
     let root = work.fs.root();
     let attributes = work.fs.attributes(root).await.ok();
     work.enter(root, work.top.clone(), attributes);
     work.copy_below(root).await?;
     work.copy_unreached(inodes).await?;
+
     let directories = work.directories.len();
     work.finish_directories().await?;
     nix::unistd::syncfs(&target).context(|| {
@@ -220,6 +231,7 @@ async fn salvage_one(
     if let Some(time) = show_time(work.newest) {
         say!("{name}: the newest change in these files was made at {time}");
     }
+
     if work.problems > 0 {
         say!("{name}: {} problems, as listed above", work.problems);
     }
@@ -307,6 +319,7 @@ impl Salvage<'_> {
                         tags
                     }
                 };
+
                 for (tag, i) in tags.iter().zip(index..) {
                     self.total += u64::from(tag.kind == Kind::Data);
                     // A snapshot may still see a removed inode.
@@ -314,12 +327,14 @@ impl Salvage<'_> {
                         inodes.insert(Ino(BlockNo::new(mirror, i).pack()));
                     }
                 }
+
                 index = disk
                     .skip_empty(BlockNo::new(mirror, index + count))
                     .await
                     .index;
             }
         }
+
         inodes
     }
 
@@ -352,6 +367,7 @@ impl Salvage<'_> {
             let Some(path) = self.places.get(&dir).cloned() else {
                 continue;
             };
+
             let mut cookie = 2;
             loop {
                 let mut entries: Vec<DirEntry> = Vec::new();
@@ -364,6 +380,7 @@ impl Salvage<'_> {
                     .read_directory_unnoticed(dir, cookie, &mut sink, Detail::Names)
                     .await;
                 let count = entries.len();
+
                 for entry in entries {
                     cookie = entry.next_cookie;
                     let to = path.join(OsStr::from_bytes(&entry.name));
@@ -373,6 +390,7 @@ impl Salvage<'_> {
                         self.problem(&path, "a name in this directory is damaged");
                         continue;
                     }
+
                     match self.fs.attributes(entry.ino).await {
                         Ok(attributes) if attributes.generation != entry.generation => {
                             self.problem(
@@ -389,6 +407,7 @@ impl Salvage<'_> {
                         Err(error) => self.problem(&to, &format!("lost: {error}")),
                     }
                 }
+
                 if let Err(error) = listed {
                     self.damaged.insert(dir);
                     self.problem(
@@ -397,11 +416,13 @@ impl Salvage<'_> {
                     );
                     break;
                 }
+
                 if count < BATCH {
                     break;
                 }
             }
         }
+
         Ok(())
     }
 
@@ -422,6 +443,7 @@ impl Salvage<'_> {
                 None => waiting.push((ino, names)),
             }
         }
+
         // Recovering a directory also recovers the directories inside it.
         let mut last_round = false;
         while !waiting.is_empty() {
@@ -432,6 +454,7 @@ impl Salvage<'_> {
                 if self.copied.contains(&ino) {
                     continue;
                 }
+
                 let known = names
                     .iter()
                     .find_map(|(dir, name)| Some((self.places.get(dir)?.clone(), name.clone())));
@@ -448,9 +471,11 @@ impl Salvage<'_> {
                 };
                 self.copy_found(ino, &dir, name.as_deref()).await?;
             }
+
             last_round = later.len() == before;
             waiting = later;
         }
+
         Ok(())
     }
 
@@ -483,12 +508,14 @@ impl Salvage<'_> {
                 return Ok(());
             }
         };
+
         let mut to = dir.join(OsStr::from_bytes(name.unwrap_or_default()));
         if name.is_none() || to.symlink_metadata().is_ok() {
             let mut numbered = name.unwrap_or_default().to_vec();
             numbered.extend_from_slice(format!("#{}", ino.0).as_bytes());
             to = dir.join(OsStr::from_bytes(&numbered));
         }
+
         self.problem(&to, "found without an entry in its directory, and copied");
         if self.copy(&attributes, &to).await? {
             self.copy_below(ino).await?;
@@ -502,6 +529,7 @@ impl Salvage<'_> {
         if let Some(path) = &self.lost {
             return Ok(path.clone());
         }
+
         let mut path = self.top.join(LOST);
         for number in 1.. {
             match std::fs::create_dir(&path) {
@@ -514,6 +542,7 @@ impl Salvage<'_> {
                 }
             }
         }
+
         self.lost = Some(path.clone());
         Ok(path)
     }
@@ -530,6 +559,7 @@ impl Salvage<'_> {
             self.problem(to, "this directory was copied already, under another name");
             return Ok(false);
         }
+
         let made = match attributes.kind {
             FileKind::Directory => std::fs::create_dir(to),
             FileKind::File => self.copy_data(attributes, to).await,
@@ -551,10 +581,12 @@ impl Salvage<'_> {
             self.copied.remove(&ino);
             return self.check(to, made).map(|()| false);
         }
+
         if attributes.kind == FileKind::Directory {
             self.enter(ino, to.to_owned(), Some(*attributes));
             return Ok(true);
         }
+
         self.files += 1;
         if attributes.nlink > 1 {
             self.linked.insert(ino, to.to_owned());
@@ -589,6 +621,7 @@ impl Salvage<'_> {
                 Err(FsError::NoAddress) => break,
                 Err(_) => false,
             };
+
             let length = PIECE.min(u32::try_from(attributes.size - offset).unwrap_or(PIECE));
             match self.fs.read_unnoticed(attributes.ino, offset, length).await {
                 Ok(data) => write_sparse(&file, &data.contiguous(), offset)?,
@@ -606,11 +639,13 @@ impl Salvage<'_> {
                     }
                 }
             }
+
             offset += u64::from(length);
             self.bytes += u64::from(length);
             self.done += u64::from(length).div_ceil(BLOCK_SIZE as u64);
             (self.tell)(self.done.min(self.total), self.total);
         }
+
         file.set_len(attributes.size)?;
         if unknown > 0 {
             self.problem(
@@ -618,6 +653,7 @@ impl Salvage<'_> {
                 "the list of its blocks is damaged; parts of it are lost, and read as zeros",
             );
         }
+
         if lost > 0 {
             let lost = attributes.size.min(lost * BLOCK_SIZE as u64);
             let text = format!(
@@ -627,6 +663,7 @@ impl Salvage<'_> {
             );
             self.problem(to, &text);
         }
+
         Ok(())
     }
 
@@ -641,6 +678,7 @@ impl Salvage<'_> {
         if self.is_root {
             self.check(to, lchown(to, Some(attributes.uid), Some(attributes.gid)))?;
         }
+
         match self.fs.list_xattr(attributes.ino, true).await {
             Ok(names) => {
                 for name in names.split(|b| *b == 0).filter(|name| !name.is_empty()) {
@@ -658,6 +696,7 @@ impl Salvage<'_> {
             }
             Err(error) => self.problem(to, &format!("its extended attributes are lost: {error}")),
         }
+
         // Without root, all copies belong to the caller. The rights that others had to them must
         // not become the caller's.
         let mask = if self.is_root { 0o7777 } else { 0o700 };
@@ -667,6 +706,7 @@ impl Salvage<'_> {
                 std::fs::set_permissions(to, Permissions::from_mode(attributes.mode & mask)),
             )?;
         }
+
         let time = |time: Time| TimeSpec::new(time.seconds, i64::from(time.nanos));
         let atime = time(attributes.atime);
         let mtime = time(attributes.mtime);

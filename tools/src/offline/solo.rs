@@ -43,6 +43,7 @@ impl Solo {
             },
         )]
         .into();
+
         // Growth would need a new epoch.
         (
             config.level,
@@ -60,11 +61,13 @@ impl Solo {
                 .flat_map(|mirror| &mirror.members)
                 .any(|copy| copy.disk == *id)
         });
+
         for disk in config.disks.values_mut() {
             disk.node = ME;
             disk.health = DiskHealth::Good;
             disk.waste = Vec::new();
         }
+
         for copy in config
             .mirrors
             .values_mut()
@@ -74,6 +77,7 @@ impl Solo {
                 copy.state = MemberState::Syncing { since };
             }
         }
+
         let view = View {
             me: ME,
             config: Arc::new(config),

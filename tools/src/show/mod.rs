@@ -20,6 +20,7 @@ pub(crate) fn table(heads: &[&str], rows: impl IntoIterator<Item = Vec<String>>)
             .unwrap_or(0)
     };
     let widths: Vec<usize> = (0..heads.len()).map(width).collect();
+
     for row in &rows {
         let pad = |(cell, width): (&String, &usize)| {
             format!("{cell}{}", " ".repeat(width + 2 - cell.chars().count()))

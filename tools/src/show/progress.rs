@@ -43,6 +43,7 @@ impl Bar {
         if !std::io::stderr().is_terminal() {
             return;
         }
+
         let is_new = self
             .0
             .get()
@@ -55,6 +56,7 @@ impl Bar {
                     .unwrap_or_else(|_| ProgressStyle::default_bar()),
             );
         }
+
         bar.set_length(total);
         bar.set_position(done);
         bar.set_message(text.to_owned());

@@ -70,6 +70,7 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
     if problems_only && status.worst() == Level::Ok {
         return "all is well".into();
     }
+
     let mut lines = answers(
         &status.data_safe,
         &status.can_lose_node,
@@ -85,6 +86,7 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
     if problems_only {
         return lines.join("\n");
     }
+
     let leader = status
         .leader
         .as_ref()
@@ -101,10 +103,12 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
         ..
     } = status;
     let uptime = duration(status.uptime_s);
+
     lines.push(format!(
         "\ncluster {cluster}, epoch {epoch}, {leader}, {recovered}; reported by {node}, up for \
          {uptime}"
     ));
+
     let heading = |title: &str, count: usize| (count > 0).then(|| format!("\n{title}"));
     let plans = |leaving: bool, drain: Option<&str>| match drain {
         _ if leaving => colour(Level::Warning, ", leaves once its copies have moved"),
@@ -112,6 +116,7 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
         None => String::new(),
     };
     lines.push("\nnodes".into());
+
     for n in &status.nodes {
         let state = if n.up {
             colour(Level::Ok, "up")
@@ -126,11 +131,13 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
         let build = build.map_or_else(String::new, |(version, commit)| {
             format!(", version {version} (commit {commit})")
         });
+
         lines.push(format!(
             "  {:<12} {:<22} {state}{role}{leaving}{labels}{build}",
             n.name, n.addr
         ));
     }
+
     lines.extend(heading("services", status.services.len()));
     for s in &status.services {
         let level = match s.state {
@@ -146,6 +153,7 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
             ServiceState::Starting | ServiceState::Stopped => Level::Warning,
             ServiceState::Waiting | ServiceState::Failing | ServiceState::Stuck => Level::Bad,
         };
+
         let state = [colour(level, &s.state.to_string())]
             .into_iter()
             .chain(s.addresses.iter().cloned());
@@ -161,6 +169,7 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
             Vec::from_iter(state).join(", ")
         ));
     }
+
     lines.extend(heading("disks", status.disks.len()));
     for d in &status.disks {
         let level = if d.state == DiskState::Ok {
@@ -172,6 +181,7 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
         let plans = plans(d.leaving, d.drain.as_deref());
         let used = human(d.used_bytes);
         let size = human(d.size_bytes);
+
         lines.push(format!(
             "  d{:<11} {:<22} {state}, {used} of {size} allocated to file systems{plans}",
             d.id, d.node
@@ -179,6 +189,7 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
         if d.facts.buffered {
             lines.push("    buffered: its storage refuses direct I/O".into());
         }
+
         if let Some(errors) = d
             .facts
             .errors
@@ -190,6 +201,7 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
             ));
         }
     }
+
     lines.extend(heading("file systems", status.filesystems.len()));
     for f in &status.filesystems {
         let used = f
@@ -201,6 +213,7 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
             .spread
             .as_ref()
             .map_or_else(String::new, |key| format!(", spread={key}"));
+
         lines.push(format!(
             "  {:<12} {} {copies}, {used}{}{spread}{state}",
             f.name,
@@ -208,6 +221,7 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
             human(f.size_bytes)
         ));
         lines.extend(snapshots_line(&f.snapshots));
+
         let mirrors: Vec<_> = status.mirrors.iter().filter(|m| m.fs == f.name).collect();
         let well = |m: &&&MirrorStatus| {
             let nodes: std::collections::BTreeSet<_> = m.copies.iter().map(|c| &c.node).collect();
@@ -222,10 +236,12 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
         } else {
             "; the others:"
         };
+
         lines.push(format!(
             "    {good} of {} mirrors have all copies in sync{others}",
             mirrors.len()
         ));
+
         // Most mirrors are healthy, and listing them would only add noise. `--json` has them.
         for m in mirrors.iter().filter(|m| !well(m)) {
             let copies = Vec::from_iter(m.copies.iter().map(copy_text)).join("; ");
@@ -236,6 +252,7 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
             ));
         }
     }
+
     lines.extend(volume_lines(status));
     lines.extend(heading("resync", status.resync.len()));
     lines.extend(status.resync.iter().map(resync_line));
@@ -247,9 +264,11 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
     ]
     .map(human);
     let here = format!("this node: {dirty} not yet on disk, {cached} cached");
+
     lines.push(format!(
         "\nspace: {raw} raw, {free} of it not allocated to a file system; {here}"
     ));
+
     // This is advice about space, so it stays away from the answers that decide the exit code.
     lines.extend(
         status
@@ -263,6 +282,7 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
             .iter()
             .map(|page| format!("status page: {page}")),
     );
+
     for m in &status.mounts {
         lines.push(format!("mounted here: {} on {}", m.fs, m.dir));
         if m.is_outdated {
@@ -273,6 +293,7 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
             );
         }
     }
+
     if !status.mounts.is_empty() {
         lines.extend(
             fuse::kernel_lacks()
@@ -301,6 +322,7 @@ fn volume_lines(
             human(used)
         ));
     }
+
     let mut nodes = std::collections::BTreeMap::<_, Vec<_>>::new();
     for driver in drivers
         .iter()
@@ -315,6 +337,7 @@ fn volume_lines(
             nodes.entry(name).or_default().push(&*driver.node);
         }
     }
+
     lines.extend(
         nodes
             .iter()
@@ -359,6 +382,7 @@ fn snapshots_line(summary: &SnapshotSummary) -> Option<String> {
             format!("keeps {}", Vec::from_iter(kept).join(", "))
         },
     );
+
     let schedule = schedule.or_else(|| paused_schedule.map(|_| "its schedule is paused".into()));
     let copies = replicas.iter().map(
         |ReplicaLag {
@@ -374,6 +398,7 @@ fn snapshots_line(summary: &SnapshotSummary) -> Option<String> {
                 },
                 health.state.name(),
             );
+
             let lacks = health
                 .lacking()
                 .map(|lacks| format!(" ({lacks})"))
@@ -384,6 +409,7 @@ fn snapshots_line(summary: &SnapshotSummary) -> Option<String> {
             )
         },
     );
+
     let parts = [
         snapshots,
         schedule,

@@ -82,6 +82,7 @@ fn place(client: Client, target: &Path) -> Result<(PathBuf, String)> {
             format!("cannot bind a volume on {target:?}; give an absolute path"),
         ));
     }
+
     // The kubelet may have removed the directories above.
     let dir = linux::mounts::mount_point(target).unwrap_or_else(|_| target.into());
     let key = if client == Client::Mount {
@@ -103,6 +104,7 @@ impl Record {
             });
             bind.restarts &= !spec.never_restarts;
         }
+
         let has_tenancy = bind.handle.snapshot().is_none()
             && (opened.spec.is_some() || bind.access > Access::Shared);
         let tenancy = has_tenancy
@@ -111,6 +113,7 @@ impl Record {
             .context(|| format!("cannot open {}", bind.handle))?;
         let device = (opened.mount.device.0, opened.mount.device.1);
         let root = opened.mount.root.join(bind.handle.path());
+
         Ok(Record {
             user: user.into(),
             client,
@@ -154,6 +157,7 @@ impl Volumes {
         else {
             return Ok(());
         };
+
         let why = format!(
             "{handle} belongs to the exclusive volume {name}, and a mount by its path would keep \
              no other node out"
@@ -182,6 +186,7 @@ impl Volumes {
             );
             return Err(Error::new(Kind::InUse, format!("{text}; stop them")));
         }
+
         Ok(())
     }
 
@@ -214,6 +219,7 @@ impl Volumes {
         };
         let user = place(Client::Kubernetes, &bind.target)?.1;
         let bind_lock = self.bind_lock(&user)?;
+
         bind.target.parent().map_or(Ok(()), make)?;
         let target = place(Client::Kubernetes, &bind.target)?.0;
         let is_mounted = mounts::on(&table()?, &target).next().is_some();
@@ -227,6 +233,7 @@ impl Volumes {
             }
             None => {}
         }
+
         let opened = self.open(handle)?;
         self.refuse_bypass(bind)?;
         let record = Record::new(
@@ -253,6 +260,7 @@ impl Volumes {
         if bound.is_err() {
             self.end(&record, &bind_lock)?;
         }
+
         bound
     }
 
@@ -287,6 +295,7 @@ impl Volumes {
             Bind::new(handle.clone(), PathBuf::new()),
             &opened,
         )?;
+
         // `docker cp` asks again in the name of a container that runs. `heal` may have work with
         // its record.
         let old = self.record(user)?;
@@ -301,6 +310,7 @@ impl Volumes {
         if admitted.is_err() && old.is_none() {
             self.end(&record, &bind_lock)?;
         }
+
         admitted.map(|()| opened.mount.dir.join(handle.path()))
     }
 
@@ -319,6 +329,7 @@ impl Volumes {
             ..Bind::new(handle.clone(), target)
         };
         self.refuse_bypass(&bind)?;
+
         let record = Record::new(Client::Mount, &user, bind, &opened)?;
         let there = Vec::from_iter(mounts::on(&table()?, &record.bind.target).cloned());
         if there
@@ -327,6 +338,7 @@ impl Volumes {
         {
             return Ok(false);
         }
+
         if !there.is_empty()
             && self
                 .record(&user)?
@@ -339,6 +351,7 @@ impl Volumes {
             );
             return Err(Error::new(Kind::Invalid, text));
         }
+
         // The driver is another process, and would forget a record without a mount.
         record.attach(&opened)?;
         self.note(&record)

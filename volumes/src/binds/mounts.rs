@@ -72,6 +72,7 @@ pub(super) fn attach(source: &Dir, target: &Path, flags: Flags) -> io::Result<()
         | OpenTreeFlags::OPEN_TREE_CLOEXEC
         | OpenTreeFlags::AT_EMPTY_PATH;
     let bind = open_tree(source.as_fd(), "", how)?;
+
     // A mount inside the bind must not appear in the node's own mount.
     flags.apply(&bind, libc::MS_PRIVATE)?;
     let put = |how| {
@@ -83,8 +84,10 @@ pub(super) fn attach(source: &Dir, target: &Path, flags: Flags) -> io::Result<()
             MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | how,
         )
     };
+
     let earlier = count(target)?;
     (1..earlier).try_for_each(|_| detach_top(target))?;
+
     // Before Linux 6.5, one dead bind stays below the new one.
     if earlier > 0 && put(MoveMountFlags::MOVE_MOUNT_BENEATH).is_ok() {
         return detach_top(target);

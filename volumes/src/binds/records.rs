@@ -122,6 +122,7 @@ impl Volumes {
         let file = self.records_dir().join(user);
         let bytes =
             if_there(std::fs::read(&file)).context(|| format!("cannot read {}", file.display()))?;
+
         // Only a power failure tears the file.
         let record = bytes.map(|bytes| {
             serde_json::from_slice::<Record>(&bytes)
@@ -152,6 +153,7 @@ impl Volumes {
                     .filter(|name| Client::of(name).is_some()),
             );
         }
+
         Ok(users)
     }
 

@@ -55,6 +55,7 @@ pub(crate) fn start(volumes: &Arc<Volumes>, _: &str) -> Result<Box<dyn Part>> {
         noting: Mutex::new(()),
     });
     let running = Running(plugin.clone());
+
     std::thread::Builder::new()
         .spawn(move || plugin.accept())
         .context(|| "cannot start a thread".into())?;
@@ -114,6 +115,7 @@ fn read_request(stream: &mut dyn Read) -> Result<(String, Value)> {
             });
             let length: usize =
                 length.ok_or_else(|| invalid("the request is too long, or lacks its length"))?;
+
             if let Some(body) = bytes.get(start..start + length).map(<[u8]>::trim_ascii) {
                 let body = if body.is_empty() {
                     Ok(Value::Null)
@@ -127,6 +129,7 @@ fn read_request(stream: &mut dyn Read) -> Result<(String, Value)> {
         } else if bytes.len() > REQUEST_BYTES_MAX {
             return Err(invalid("the request is too long"));
         }
+
         match stream
             .read(&mut piece)
             .context(|| "cannot read the request".into())?
@@ -166,6 +169,7 @@ impl Plugin {
                     json!({ "Err": error.message }).to_string(),
                 ),
             };
+
         let head = "Content-Type: application/vnd.docker.plugins.v1.2+json\r\nConnection: close";
         stream.write_all(
             format!(
@@ -213,6 +217,7 @@ impl Plugin {
             "/VolumeDriver.Remove" => self.remove(&name()?)?,
             _ => return Err(invalid(format!("this plugin has no call {path:?}"))),
         }
+
         Ok(json!({}))
     }
 
@@ -241,6 +246,7 @@ impl Plugin {
                 .and_then(write)
                 .and_then(|()| std::fs::rename(new, &file));
         }
+
         Ok(listed
             .or_else(|error| known.ok_or(error))?
             .lines()
@@ -286,6 +292,7 @@ impl Plugin {
                 }
             }
         }
+
         // The nodes of a swarm all create the same volume. But a database must not take a shared
         // one for its own.
         if !self.volumes.create(name, &spec, from.as_ref())?
@@ -296,6 +303,7 @@ impl Plugin {
                 "the volume {name} exists already, and is not exclusive"
             )));
         }
+
         self.names().map(drop)
     }
 
@@ -310,6 +318,7 @@ impl Plugin {
                 "the volume {name} belongs to the claim {owner:?} of Kubernetes"
             )));
         }
+
         // Docker asks only if none of its containers has the volume.
         self.take_back(name, None)?;
         // A removal would evict a node that is down, whose containers still need the volume.
@@ -331,6 +340,7 @@ impl Plugin {
                 return Err(in_use(&handle, &tenants));
             }
         }
+
         self.volumes.remove(name)?;
         self.names().map(drop)
     }
@@ -363,6 +373,7 @@ impl Plugin {
                 self.volumes.end(record, &bind_lock)?;
             }
         }
+
         Ok(())
     }
 }

@@ -17,6 +17,7 @@ impl Engine {
             .write_all(request)
             .and_then(|()| stream.read_to_string(&mut answer))
             .unwrap();
+
         let (head, body) = answer.split_once("\r\n\r\n").unwrap();
         let body: Value = serde_json::from_str(body).unwrap();
         if head.starts_with("HTTP/1.1 200 ") {
@@ -66,14 +67,17 @@ fn an_exclusive_volume_has_one_node() {
     for id in ["a", "a", "b"] {
         assert_eq!(one.on("Mount", id), Ok(json!({ "Mountpoint": path })));
     }
+
     one.on("Unmount", "a").unwrap();
     assert!(
         ["Mount", "Remove"]
             .iter()
             .all(|call| two.on(call, "c").unwrap_err().ends_with("another node: n1"))
     );
+
     one.on("Unmount", "b").unwrap();
     two.on("Mount", "c").unwrap();
+
     // The engine has crashed, and has forgotten its mount.
     two.on("Remove", "").unwrap();
     assert_eq!(
@@ -119,6 +123,7 @@ fn no_crash_leaves_a_tenancy() {
             fake.state().tenancies.is_empty() && one.0.records() == Ok(Vec::new()),
             "step {steps}"
         );
+
         if !has_crashed {
             break;
         }
@@ -153,6 +158,7 @@ fn bad_requests_get_clear_errors() {
             None,
         )
         .unwrap();
+
     for (call, body, error) in [
         ("Create", json!({ "Name": "../a" }), "cannot be the name"),
         ("Create", json!({ "Name": "data:a" }), "cannot be the name"),
@@ -185,6 +191,7 @@ fn bad_requests_get_clear_errors() {
             "{call} {body}"
         );
     }
+
     assert!(
         one.send(b"POST / HTTP/1.1\r\nContent-Length: 99999999\r\n\r\n")
             .unwrap_err()

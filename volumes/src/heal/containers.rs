@@ -67,6 +67,7 @@ pub(crate) fn namespaces(records: &[Record]) -> Result<Vec<Container>> {
     if records.is_empty() {
         return Ok(Vec::new());
     }
+
     let all = procfs::processes()
         .ok_or(std::io::ErrorKind::NotFound)
         .context(|| "cannot list the processes".into())?;
@@ -76,6 +77,7 @@ pub(crate) fn namespaces(records: &[Record]) -> Result<Vec<Container>> {
             namespaces.entry(namespace).or_default().push(pid);
         }
     }
+
     procfs::link(std::process::id(), "ns/mnt").and_then(|own| namespaces.remove(&own));
     let own = table()?;
     let describe = |(namespace, processes): (PathBuf, Vec<u32>)| {
@@ -107,6 +109,7 @@ pub(crate) fn find(records: &[Record]) -> Result<Vec<Container>> {
         {
             by_id.entry(id).or_default().push(pid);
         }
+
         let inner = by_id
             .into_iter()
             .filter(|(id, _)| Some(id) != own_id.as_ref());
@@ -116,6 +119,7 @@ pub(crate) fn find(records: &[Record]) -> Result<Vec<Container>> {
             ..whole.clone()
         }));
     }
+
     Ok(found)
 }
 
@@ -240,6 +244,7 @@ mod tests {
                 Some(&*id)
             );
         }
+
         assert_eq!(id_in("0::/system.slice/docker.service"), None);
     }
 

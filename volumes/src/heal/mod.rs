@@ -62,6 +62,7 @@ impl<'a> Round<'a> {
         };
         round.end_unused()?;
         round.release_unused();
+
         if !broken.is_restoring {
             round.take_missing();
             round.regain();
@@ -121,6 +122,7 @@ impl<'a> Round<'a> {
                 self.volumes.end(&record, &bind_lock)?;
             }
         }
+
         self.records = self.volumes.records()?;
         Ok(())
     }
@@ -171,10 +173,12 @@ impl<'a> Round<'a> {
                 .filter(is_bound)
                 .filter_map(|record| Some((record, record.tenancy?))),
         );
+
         for fs in BTreeSet::from_iter(tenants.iter().map(|(record, _)| record.bind.handle.fs())) {
             let Ok(all) = daemon.tenancies(fs) else {
                 continue;
             };
+
             let users =
                 BTreeSet::from_iter(all.iter().filter(|own| own.is_here).map(|own| &own.user));
             for (record, dir) in tenants
@@ -261,16 +265,19 @@ impl<'a> Round<'a> {
                 "another node has used the volume; stop its containers here",
             ));
         }
+
         if self.volumes.open(handle)?.dir.ino().ok() != Some(dir) {
             return Err(Error::new(
                 Kind::NotFound,
                 "another node has replaced the volume; stop its containers here",
             ));
         }
+
         let grant = daemon.take(handle.fs(), dir, &record.user, *access, None)?;
         if !grant.in_the_way.is_empty() {
             return Err(in_use(handle, &grant.in_the_way));
         }
+
         // A container that starts from now on sees all that the other node has written.
         let users = users()?;
         for container in users.iter() {
@@ -280,6 +287,7 @@ impl<'a> Round<'a> {
                 "another node has used the volume meanwhile",
             )
         }
+
         if !containers::end(&users) {
             return Err(Error::new(Kind::Busy, "a container survives SIGKILL"));
         }
@@ -302,6 +310,7 @@ impl<'a> Round<'a> {
         if dead.is_empty() {
             return Ok(());
         }
+
         let containers = containers::find(&dead)?;
         // A mount that the daemon has continued since its answer must not cost a restart.
         dead.retain(|record| {
@@ -324,6 +333,7 @@ impl<'a> Round<'a> {
                 .or_else(inner)
                 .is_none_or(|path| statfs(&path).is_err())
         });
+
         let mut moved = Vec::new();
         for record in dead {
             let Some(bind_lock) = self.bind_lock(&record) else {
@@ -334,6 +344,7 @@ impl<'a> Round<'a> {
                 Err(error) => self.complain(&record, &error),
             }
         }
+
         for (old, new, _bind_lock) in moved {
             let mut is_done = true;
             for container in containers.iter().filter(|container| container.uses(&old)) {
@@ -350,10 +361,12 @@ impl<'a> Round<'a> {
                     is_done = false;
                 }
             }
+
             if is_done {
                 self.volumes.note(&new)?;
             }
         }
+
         Ok(())
     }
 
@@ -369,6 +382,7 @@ impl<'a> Round<'a> {
                 "another node has replaced the volume; stop its containers here",
             ));
         }
+
         let new = record.moved_to(&opened);
         let table = binds::table()?;
         let top = linux::mounts::visible(
@@ -380,6 +394,7 @@ impl<'a> Round<'a> {
             remove_subpaths(&record.bind.target);
             new.attach(&opened)?;
         }
+
         // The kubelet binds these again when it starts the container, but fails at a dead one.
         let is_part = |mount: &&Mounted| {
             record.is_shown_by(mount) && mount.dir.iter().any(|step| step == SUBPATHS)
@@ -403,6 +418,7 @@ impl<'a> Round<'a> {
                 .iter()
                 .any(|(fs, _)| fs == record.bind.handle.fs())
         };
+
         // A restart does not help behind a fence.
         let is_fenced =
             |record: &Record| broken.fenced.iter().any(|(_, user)| *user == record.user);
@@ -428,6 +444,7 @@ impl<'a> Round<'a> {
                         .iter()
                         .any(|(fs, own)| fs == record.bind.handle.fs() && is_meant(own))
             };
+
             match struck
                 .iter()
                 .find(is_blocked)
@@ -443,6 +460,7 @@ impl<'a> Round<'a> {
                 None => {}
             }
         }
+
         Ok(())
     }
 }
@@ -458,12 +476,14 @@ fn remove_subpaths(target: &Path) {
             .flatten()
             .map(|entry| entry.path())
     };
+
     let (Some(volume), Some(pod)) = (
         target.parent().and_then(Path::file_name),
         target.ancestors().nth(4),
     ) else {
         return;
     };
+
     for point in entries(pod.join(SUBPATHS).join(volume)).flat_map(entries) {
         let _ = std::fs::remove_dir(&point).or_else(|_| std::fs::remove_file(&point));
     }

@@ -18,6 +18,7 @@ fn tenant() -> (Fake, Arc<Volumes>) {
         None,
     )
     .unwrap();
+
     one.lend(&"db".parse().unwrap(), "docker-1", Duration::MAX)
         .unwrap();
     (fake, one)
@@ -47,6 +48,7 @@ impl Guest {
             .args(["--mount", "--propagation", "slave", "sh"])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
+
         let mut guest = Guest(command.spawn().unwrap());
         let dir = fake.dir(FS_NAME).canonicalize().unwrap();
         guest.run(&format!("mount -t tmpfs none '{}'", dir.display()));
@@ -117,6 +119,7 @@ fn a_bind_gets_a_missing_tenancy_back() {
     };
     fake.state().tenancies.clear();
     assert!(heal(&one).is_empty() && lend().is_err());
+
     fake.state().tenancies.clear();
     lend().unwrap();
     assert_eq!(
@@ -131,6 +134,7 @@ fn a_failed_release_blocks_no_volume() {
     let name = "db".parse().unwrap();
     let one = fake.node("n1");
     one.create(&name, &Spec::default(), None).unwrap();
+
     let mut work = || {
         assert_eq!((heal(&one).len(), fake.state().tenancies.len()), (0, 1));
         fake.state().is_down = true;

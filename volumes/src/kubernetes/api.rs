@@ -162,6 +162,7 @@ impl Api {
             for item in items(&mut page) {
                 visit(&item);
             }
+
             page["metadata"]["continue"]
                 .as_str()
                 .unwrap_or_default()
@@ -198,6 +199,7 @@ impl Api {
             {
                 return Ok(());
             }
+
             let event: Value = serde_json::from_slice(&line).map_err(io::Error::from)?;
             let object = &event["object"];
             match event["type"].as_str() {
@@ -210,6 +212,7 @@ impl Api {
                 Some("BOOKMARK") => {}
                 _ => visit(object),
             }
+
             object["metadata"]["resourceVersion"]
                 .as_str()
                 .unwrap_or_default()
@@ -244,6 +247,7 @@ impl Api {
             body.len()
         );
         let response = https::exchange(link, request.as_bytes(), SILENCE);
+
         // A server that has lost its database still accepts connections.
         let is_sound = response
             .as_ref()

@@ -97,6 +97,7 @@ impl Class {
                 class.name()
             ));
         }
+
         let mut own = Class {
             fs: FS_NAME.into(),
             restarts: true,
@@ -116,6 +117,7 @@ impl Class {
                 }
             }
         }
+
         Ok(own)
     }
 }
@@ -162,6 +164,7 @@ impl Driver {
         let Some(bytes) = claim.bytes(REQUEST) else {
             return invalid(format!("{:?} is no size", claim.text(REQUEST)));
         };
+
         let class_name = Some(claim.annotation("volume.beta.kubernetes.io/storage-class"))
             .filter(|name| !name.is_empty());
         let class_name = class_name.unwrap_or(claim.text("/spec/storageClassName"));
@@ -187,6 +190,7 @@ impl Driver {
             options: class.options,
             is_pending: true,
         };
+
         let name = Name::new(&class.fs, &format!("pvc-{}", claim.uid()))?;
         let offer = |handle: &Handle| -> Result<()> {
             let volume = claimed.volume(name.name(), handle, bytes, class.is_retained);
@@ -200,6 +204,7 @@ impl Driver {
             }
             Ok(())
         };
+
         if claimed.modes == ["ReadOnlyMany"]
             && source_of(claim).is_some_and(|source| source.text("/kind") == "VolumeSnapshot")
         {
@@ -208,6 +213,7 @@ impl Driver {
                 .source(claim, bytes)?
                 .map_or(Ok(()), |past| offer(&past));
         }
+
         // The source of a finished copy may be gone.
         let source = if if_found(self.volumes.spec(&name))?.is_some() {
             None
@@ -220,6 +226,7 @@ impl Driver {
             ..Spec::default()
         };
         claimed.write_to(&mut spec);
+
         if let Some(source) = &source {
             self.tell(
                 claim,
@@ -228,6 +235,7 @@ impl Driver {
                 &format!("Pulsar copies {source}"),
             );
         }
+
         self.volumes.create(&name, &spec, source.as_ref())?;
         offer(&Handle::Volume(name.clone()))?;
         self.settle(&name)
@@ -238,11 +246,13 @@ impl Driver {
         let Some(source) = source_of(claim) else {
             return Ok(None);
         };
+
         let namespace = claim.namespace();
         let name = source.text("/name");
         if ![namespace, ""].contains(&source.text("/namespace")) {
             return invalid("Pulsar copies only within one namespace");
         }
+
         let (handle, size) = match (source.text("/apiGroup"), source.text("/kind")) {
             ("", "PersistentVolumeClaim") => {
                 let source = self.api.get(&claim_path(namespace, name))?;
@@ -266,6 +276,7 @@ impl Driver {
                 ));
             }
         };
+
         match size.filter(|size| *size > bytes) {
             Some(size) => invalid(format!(
                 "the source {name:?} is larger than the claim; request {}",
@@ -281,6 +292,7 @@ impl Driver {
         if pending(&self.volumes.spec(name)?).is_none() {
             return Ok(());
         }
+
         self.volumes.update(name, &|spec| {
             if let Some(own) = pending(spec) {
                 Claimed {
@@ -303,10 +315,12 @@ impl Driver {
                 ));
             }
         };
+
         let bytes = claim
             .bytes(REQUEST)
             .max(volume.bytes("/spec/capacity/storage"))
             .unwrap_or_default();
+
         // An administrator may have given it more.
         if self
             .volumes
@@ -315,6 +329,7 @@ impl Driver {
         {
             self.volumes.resize(&name, Some(bytes))?;
         }
+
         let size = quantity::show(bytes);
         let patch = |object: &Value, part: &str| json!({"metadata": {"uid": object.uid()}, part: {"capacity": {"storage": size}}});
         self.api
@@ -340,12 +355,14 @@ impl Driver {
         else {
             return Ok(());
         };
+
         let path = path_in(VOLUMES, &volume);
         if is_reclaimed(&volume) {
             if !volume.has_finalizer(FINALIZER) && !volume.is_deleted() {
                 let patch = json!({"metadata": {"resourceVersion": volume.version(), "finalizers": [FINALIZER]}});
                 volume = self.api.patch(&path, &patch)?;
             }
+
             // This fails if an administrator has changed the policy meanwhile.
             unless(NOT_FOUND, self.api.delete(&path, volume.version()))?;
             let removed = match handle_of(&volume) {
@@ -356,6 +373,7 @@ impl Driver {
             };
             self.warn(&volume, "VolumeFailedDelete", removed)?;
         }
+
         // A patch with the whole list would race with Kubernetes, which removes a finalizer of its
         // own.
         unless(
@@ -397,6 +415,7 @@ impl Driver {
                 );
             }
         })?;
+
         let tend = |name: &Name, old: Claimed| match bound.get(name) {
             Some(new)
                 if old
@@ -426,6 +445,7 @@ impl Driver {
             }
             _ => Ok(()),
         };
+
         // One failure must not keep the others waiting.
         let mut result = Ok(());
         for fs in self.volumes.filesystems()? {
@@ -441,6 +461,7 @@ impl Driver {
                 result = result.and(if_found(tend(&name, claimed)).map(drop));
             }
         }
+
         result
     }
 }

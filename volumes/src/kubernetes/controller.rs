@@ -81,6 +81,7 @@ impl Driver {
                 } else {
                     clock::now() + PROBE
                 };
+
                 let lead = self.volumes.try_lead();
                 self.health
                     .lock()
@@ -124,6 +125,7 @@ impl Driver {
             let term = term.clone();
             self.spawn(move |driver| driver.follow(&term, list, need))?;
         }
+
         log("this node controls the volumes of Kubernetes");
         let mut check_due = Duration::ZERO;
         let mut sweep_due = Duration::ZERO;
@@ -141,15 +143,18 @@ impl Driver {
                 }
                 check_due = now + STEP;
             }
+
             if now >= sweep_due {
                 term.push(Task::Sweep);
                 sweep_due = now + SWEEP;
             }
+
             let mut queue = term.queue.lock();
             let Some(task) = queue.start(clock::now()) else {
                 term.has_changed.wait_for(&mut queue, STEP);
                 continue;
             };
+
             drop(queue);
             let term = term.clone();
             self.spawn(move |driver| {
@@ -164,6 +169,7 @@ impl Driver {
                 );
             })?;
         }
+
         Ok(())
     }
 
@@ -203,6 +209,7 @@ impl Driver {
             }
             Ok(())
         };
+
         while !term.is_over.load(Relaxed) {
             note(
                 unless(GONE, list_and_watch())

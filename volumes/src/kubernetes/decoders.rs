@@ -36,6 +36,7 @@ pub fn all() -> Vec<Decoder> {
         nested(8, &[text(1, "restart"), text(2, "false")]),
     ]
     .concat();
+
     // The first header is the example of RFC 7541 for its table and its Huffman code.
     let indexed = b"\x41\x8c\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\xf4\xff\xbe";
     let path = header(":path", PUBLISH);
@@ -47,6 +48,7 @@ pub fn all() -> Vec<Decoder> {
         frame(PING, 0, 0, &[0; 8]),
         frame(WINDOW_UPDATE, 0, 1, &[0, 0, 1, 0]),
     ];
+
     let chunked = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\n{}\r\n0\r\n\r\n";
     vec![
         ("grpc", grpc, vec![frames.concat()]),
@@ -75,17 +77,20 @@ fn grpc(bytes: &[u8]) -> Option<()> {
         for piece in [PREFACE, bytes].concat().chunks(piece) {
             calls.extend(connection.receive(piece).ok()?);
         }
+
         for call in &calls {
             connection.answer(
                 call.stream,
                 Request::parse(&call.method, &call.request).map(|_| call.request.clone()),
             );
         }
+
         connection
             .receive(&frame(WINDOW_UPDATE, 0, 0, &[0, 0, 1, 0]))
             .ok()
             .map(|_| calls)
     };
+
     let whole = read(usize::MAX);
     assert_eq!(whole, read(7));
     whole.filter(|calls| !calls.is_empty()).map(drop)
@@ -95,6 +100,7 @@ fn publish(bytes: &[u8]) -> Option<()> {
     let Ok(Request::Publish(bind)) = Request::parse(PUBLISH, bytes) else {
         return None;
     };
+
     assert!(
         bind.handle
             .path()

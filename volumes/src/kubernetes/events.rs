@@ -22,6 +22,7 @@ impl Driver {
         let now = clock::now();
         let mut warnings = self.warnings.lock();
         warnings.0.retain(|_, (_, at)| now < *at + REPEAT);
+
         let is_new = warnings
             .0
             .get(object.uid())
@@ -56,6 +57,7 @@ impl Driver {
             "source": {"component": DRIVER, "host": self.volumes.site.node},
             "count": 1, "firstTimestamp": now, "lastTimestamp": now,
         });
+
         let namespace = Some(object.namespace())
             .filter(|own| !own.is_empty())
             .unwrap_or("default");

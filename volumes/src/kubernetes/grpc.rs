@@ -93,6 +93,7 @@ fn converse(mut socket: &UnixStream, service: &Service) -> io::Result<()> {
         connection.answer(stream, answer);
         flush(&mut connection)
     };
+
     thread::scope(|scope| {
         let mut buffer = [0; 4096];
         while let len @ 1.. = socket.read(&mut buffer)? {
@@ -118,6 +119,7 @@ fn converse(mut socket: &UnixStream, service: &Service) -> io::Result<()> {
                 }
             }
         }
+
         Ok(())
     })
 }

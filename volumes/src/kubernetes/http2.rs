@@ -153,6 +153,7 @@ impl Connection {
             );
             return Err(violation);
         }
+
         self.input = rest.to_vec();
         Ok(std::mem::take(&mut self.calls))
     }
@@ -162,6 +163,7 @@ impl Connection {
         let Some(mut stream) = self.streams.remove(&id) else {
             return;
         };
+
         let start = [
             header(":status", "200"),
             header("content-type", "application/grpc"),
@@ -213,6 +215,7 @@ impl Connection {
                 None => return Err(Violation::Protocol),
             }
         }
+
         while let Some((&[a, b, c, kind, flags, stream @ ..], tail)) =
             rest.split_first_chunk::<HEAD_BYTES>()
         {
@@ -223,6 +226,7 @@ impl Connection {
             let Some((body, tail)) = tail.split_at_checked(len) else {
                 break;
             };
+
             *rest = tail;
             self.read_frame(
                 kind,
@@ -231,6 +235,7 @@ impl Connection {
                 body,
             )?;
         }
+
         Ok(())
     }
 
@@ -292,6 +297,7 @@ impl Connection {
         let (settings, []) = body.as_chunks::<6>() else {
             return Err(Violation::FrameSize);
         };
+
         for setting in settings {
             if let [0, INITIAL_WINDOW_SIZE, value @ ..] = *setting {
                 let more = i64::from(u32::from_be_bytes(value)) - self.initial_window;
@@ -301,6 +307,7 @@ impl Connection {
                     .try_for_each(|stream| widen(&mut stream.window, more))?;
             }
         }
+
         self.send(SETTINGS, ACK, 0, &[]);
         self.send_replies();
         Ok(())
@@ -315,6 +322,7 @@ impl Connection {
             self.block = Some(block);
             return Ok(());
         }
+
         // Even the headers of a refused stream change the table.
         let mut method = None;
         let decoded = self.decoder.decode_with_cb(&block.bytes, |name, value| {
@@ -323,10 +331,12 @@ impl Connection {
             }
         });
         decoded.map_err(|_| Violation::Compression)?;
+
         let id = block.stream;
         if id.is_multiple_of(2) {
             return Err(Violation::Protocol);
         }
+
         if id > self.last_stream {
             self.last_stream = id;
             if self.streams.len() < STREAMS_MAX {
@@ -345,6 +355,7 @@ impl Connection {
                 self.send(RST_STREAM, 0, id, &REFUSED_STREAM.to_be_bytes());
             }
         }
+
         if block.ends_stream {
             self.end_request(id);
         }
@@ -357,9 +368,11 @@ impl Connection {
         if id > self.last_stream {
             return Err(Violation::Protocol);
         }
+
         if !padded.is_empty() {
             self.send(WINDOW_UPDATE, 0, 0, &used);
         }
+
         let Some(Stream {
             phase: Phase::Receiving { body, .. },
             ..
@@ -367,6 +380,7 @@ impl Connection {
         else {
             return Ok(());
         };
+
         body.extend_from_slice(bytes);
         if body.len() > REQUEST_BYTES_MAX {
             self.answer(
@@ -381,6 +395,7 @@ impl Connection {
         } else if !padded.is_empty() {
             self.send(WINDOW_UPDATE, 0, id, &used);
         }
+
         Ok(())
     }
 
@@ -391,6 +406,7 @@ impl Connection {
         let Phase::Receiving { method, body } = phase else {
             return;
         };
+
         let method = std::mem::take(method);
         let body = std::mem::take(body);
         *phase = Phase::Working { is_reset: false };
@@ -416,6 +432,7 @@ impl Connection {
             let Phase::Sending { rest } = phase else {
                 return true;
             };
+
             while !rest.is_empty() {
                 let Ok(free_space @ 1..) = usize::try_from(self.window.min(*window)) else {
                     return true;
@@ -426,6 +443,7 @@ impl Connection {
                 *window = *window - piece.len() as i64;
                 self.output.extend(frame(DATA, 0, *id, &piece));
             }
+
             self.output.extend(frame(
                 HEADERS,
                 END_HEADERS | END_STREAM,
@@ -534,6 +552,7 @@ mod tests {
                     .to_vec(),
             ));
         }
+
         frames.retain(|(kind, _)| *kind != WINDOW_UPDATE);
         frames
     }
@@ -571,6 +590,7 @@ mod tests {
             frame(0xee, 0, 1, b"unknown"),
             frame(DATA, END_STREAM, 1, &body[3..]),
         ];
+
         let mut connection = Connection::new();
         let calls = Vec::from_iter(
             bytes
@@ -600,11 +620,13 @@ mod tests {
                 .concat(),
             )
             .unwrap();
+
         connection.answer(1, Ok(b"reply".into()));
         assert_eq!(
             sent(&mut connection).last(),
             Some(&(DATA, b"\0\0\0\0\x05r".into()))
         );
+
         connection
             .receive(&frame(WINDOW_UPDATE, 0, 1, &[0, 0, 1, 0]))
             .unwrap();
@@ -628,6 +650,7 @@ mod tests {
                 format!("100%\n{}", "𝄞".repeat(5000)),
             )),
         );
+
         let [(HEADERS, block)] = &sent(&mut connection)[..] else {
             panic!("a failure is one frame")
         };
@@ -648,6 +671,7 @@ mod tests {
                 .len(),
             STREAMS_MAX
         );
+
         connection.take_output();
         connection.answer(1, Ok(Vec::new()));
         assert_eq!(sent(&mut connection), []);
@@ -701,6 +725,7 @@ mod tests {
             ),
             (frame(SETTINGS, 0, 0, &[0; 7]), Violation::FrameSize),
         ];
+
         for (bytes, violation) in cases {
             let mut connection = opened();
             assert_eq!(connection.receive(&bytes), Err(violation));
@@ -711,6 +736,7 @@ mod tests {
                 Some((GOAWAY, violation as u8))
             );
         }
+
         assert_eq!(
             Connection::new().receive(b"GET / HTTP/1.1\r\n"),
             Err(Violation::Protocol)

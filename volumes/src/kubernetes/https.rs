@@ -76,6 +76,7 @@ pub(super) fn trusting(pem: &str) -> io::Result<Arc<ClientConfig>> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(own.clone());
+
     let signed = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.clone())
         .build()
         .map_err(io::Error::other)?;
@@ -101,6 +102,7 @@ pub(super) fn connect(tls: &Arc<ClientConfig>, server: &str) -> io::Result<Link>
     for address in server.to_socket_addrs()? {
         socket = socket.or_else(|_: io::Error| TcpStream::connect_timeout(&address, CONNECT_TIME));
     }
+
     let mut link = StreamOwned::new(
         ClientConnection::new(tls.clone(), name).map_err(io::Error::other)?,
         socket?,
@@ -151,6 +153,7 @@ impl<R: BufRead> Response<R> {
                 "the server has sent no whole HTTP response",
             ));
         }
+
         let value = |name| {
             parsed
                 .headers
@@ -166,6 +169,7 @@ impl<R: BufRead> Response<R> {
         } else {
             length.unwrap_or(u64::MAX)
         };
+
         Ok(Response {
             status: parsed.code.unwrap_or_default(),
             source,
@@ -201,6 +205,7 @@ impl<R: BufRead> Read for Response<R> {
         if self.left == 0 && self.has_more_chunks {
             self.begin_chunk()?;
         }
+
         let len = self.source.by_ref().take(self.left).read(buffer)?;
         // Without a length, the end of the connection ends the body. TLS distinguishes that from a
         // broken connection.

@@ -149,10 +149,12 @@ fn bind_of(request: &Message<'_>) -> Reply<Bind> {
     if !capability.has(2) {
         return refuse(claims::NO_BLOCKS);
     }
+
     // The author of a pod must not choose a handle.
     if attribute("csi.storage.k8s.io/ephemeral")? == Some("true") {
         return refuse("Pulsar has no inline volumes; use a claim");
     }
+
     let (access, only_reads) = match capability.message(3)?.number(1)? {
         1 | 7 => (Access::Exclusive, false),
         2 => (Access::Exclusive, true),
@@ -161,6 +163,7 @@ fn bind_of(request: &Message<'_>) -> Reply<Bind> {
         6 => (Access::Sole, false),
         other => return refuse(format!("Pulsar does not know the access mode {other}")),
     };
+
     let group = match mount.text(3)? {
         "" => None,
         group => Some(
@@ -169,6 +172,7 @@ fn bind_of(request: &Message<'_>) -> Reply<Bind> {
                 .or_else(|_| refuse(format!("fsGroup {group:?} is not the number of a group")))?,
         ),
     };
+
     let pod = ["namespace", "name", "uid"].map(|field| {
         attribute(&format!("csi.storage.k8s.io/pod.{field}"))
             .ok()
@@ -223,6 +227,7 @@ impl Driver {
             .filter_map(|dir| dir.join("plugins_registry").canonicalize().ok());
         let sockets =
             Vec::from_iter(registries.map(|registry| registry.join(format!("{DRIVER}.sock"))));
+
         servers.retain(|socket, server| {
             sockets.contains(socket) && server.as_ref().is_ok_and(Server::is_reachable)
         });
@@ -295,6 +300,7 @@ fn usage(target: &Path) -> Result<Vec<Vec<u8>>> {
             format!("no volume is bound on {target:?}"),
         ));
     }
+
     let found = rustix::fs::statvfs(&dir).context(|| format!("cannot measure {target:?}"))?;
     let figures = |unit: u64, scale: u64, [available, total, free]: [u64; 3]| {
         let scaled =
@@ -309,6 +315,7 @@ fn usage(target: &Path) -> Result<Vec<Vec<u8>>> {
             ],
         )
     };
+
     let space = figures(
         UNIT_BYTES,
         found.f_frsize,

@@ -162,6 +162,7 @@ impl Claimed {
         if !self.uid.is_empty() {
             claim["uid"] = json!(self.uid);
         }
+
         let finalizers = Vec::from_iter((!is_retained).then_some(FINALIZER));
         json!({
             "apiVersion": "v1",

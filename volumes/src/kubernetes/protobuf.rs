@@ -36,6 +36,7 @@ impl<'a> Message<'a> {
                 _ => return Err(Malformed),
             }
         }
+
         Ok(Message(fields))
     }
 
@@ -151,6 +152,7 @@ mod tests {
         ]
         .concat();
         let message = Message::parse(&bytes).unwrap();
+
         assert_eq!(
             (message.number(1), message.text(300)),
             (Ok(u64::MAX), Ok(&*long))

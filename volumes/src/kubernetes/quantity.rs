@@ -24,6 +24,7 @@ pub(super) fn parse(text: &str) -> Option<u64> {
         (_, Some(at)) => (0, 3 * (at - 3)),
         _ => (0, unit.strip_prefix(['e', 'E'])?.parse().ok()?),
     };
+
     let scaled = digits.checked_mul(1 << twos)?;
     let tens = tens.checked_sub(i32::try_from(fraction.len()).ok()?)?;
     let power = 10u128.checked_pow(tens.unsigned_abs())?;
@@ -67,6 +68,7 @@ mod tests {
                 "{text}"
             );
         }
+
         for text in [
             "",
             "Gi",

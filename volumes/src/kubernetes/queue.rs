@@ -138,6 +138,7 @@ mod tests {
             };
             queue.push(Duration::from_secs(n), task);
         }
+
         let started = Vec::from_iter(
             std::iter::from_fn(|| queue.start(Duration::MAX)).map(|task| task.is_copy()),
         );

@@ -38,6 +38,7 @@ pub fn objects(is_default_class: bool, has_snapshots: bool) -> Vec<Value> {
         rule("", "events", &["create"]),
         rule("storage.k8s.io", "storageclasses", &["get"]),
     ];
+
     let named = json!({"name": NAME});
     let mut all = Vec::new();
     if has_snapshots {
@@ -54,6 +55,7 @@ pub fn objects(is_default_class: bool, has_snapshots: bool) -> Vec<Value> {
         ));
         all.push(json!({"apiVersion": SNAPSHOT_API, "kind": "VolumeSnapshotClass", "metadata": named, "driver": DRIVER, "deletionPolicy": "Delete"}));
     }
+
     let class = if is_default_class {
         json!({"name": NAME, "annotations": {DEFAULT_CLASS: "true"}})
     } else {
@@ -95,12 +97,14 @@ pub fn export(volumes: &Volumes, filesystems: &[String]) -> Result<Vec<Value>> {
                 .filter_map(|(name, spec)| Some((Claimed::of(&spec)?, name, spec.size_bytes))),
         );
     }
+
     if all.is_empty() {
         return invalid(format!(
             "no claim has a volume in {}",
             filesystems.join(" or ")
         ));
     }
+
     all.sort_by_key(|(claimed, ..)| {
         std::cmp::Reverse((!claimed.is_pending, claimed.since.clone()))
     });
@@ -110,6 +114,7 @@ pub fn export(volumes: &Volumes, filesystems: &[String]) -> Result<Vec<Value>> {
         if taken.insert((claimed.namespace.clone(), claimed.claim.clone())) {
             claimed.uid.clear();
         }
+
         let handle = Handle::Volume(name.clone());
         claimed.volume(
             name.name(),

@@ -77,6 +77,7 @@ impl Driver {
         self.api.list(CONTENTS, &mut |content| {
             contents.extend(need(content).map(|_| content.clone()))
         })?;
+
         let (leaving, mut waiting): (Vec<_>, Vec<_>) = contents.into_iter().partition(is_leaving);
         // Another group of contents gets another name, so no content gets a snapshot from before
         // its request.
@@ -84,12 +85,14 @@ impl Driver {
         for content in waiting.iter().filter(|content| past_of(content).is_none()) {
             content.uid().hash(&mut group);
         }
+
         let name = format!("{PREFIX}{:016x}", group.finish());
         let mut result = Ok(());
         for content in &leaving {
             result =
                 result.and(self.warn(content, "SnapshotDeleteError", self.end_content(content)));
         }
+
         for content in &mut waiting {
             let done = self
                 .name_snapshot(content, &name)
@@ -105,8 +108,10 @@ impl Driver {
                     json!({"readyToUse": false, "error": {"message": error.message}}),
                 );
             }
+
             result = result.and(self.warn(content, "SnapshotCreationFailed", done));
         }
+
         result
     }
 
@@ -137,10 +142,12 @@ impl Driver {
         if is_imported(content) {
             return invalid("the snapshotHandle names no snapshot; write VOLUME@SNAPSHOT");
         }
+
         let source: Handle = content.text("/spec/source/volumeHandle").parse()?;
         if source.snapshot().is_some() {
             return invalid(format!("{source} is a snapshot already"));
         }
+
         let past = source.at(name);
         *content = self.set_status(
             content,
@@ -163,16 +170,19 @@ impl Driver {
             }
             daemon.take_snapshot(fs, name)?;
         }
+
         let size = self
             .volumes
             .open(past)?
             .spec
             .and_then(|spec| spec.size_bytes);
         daemon.hold_snapshot(fs, name, USED, true)?;
+
         // This Kubernetes may not know the other users of such a snapshot.
         if is_imported(content) && name.starts_with(PREFIX) {
             daemon.hold_snapshot(fs, name, RETAINED, true)?;
         }
+
         let taken_ns = self
             .snapshot(past)?
             .map(|snapshot| snapshot.taken_s * 1_000_000_000);
@@ -224,6 +234,7 @@ impl Driver {
             content.uid() != uid
                 && !(is_leaving(content) && content.text("/spec/deletionPolicy") == "Delete")
         };
+
         self.api.list(CONTENTS, &mut |content| {
             is_used |= is_same(past_of(content)) && stays(content)
         })?;
@@ -232,14 +243,17 @@ impl Driver {
                 is_used |= is_same(handle_of(volume)) && !is_reclaimed(volume)
             })?;
         }
+
         let Some(Snapshot { name, holds, .. }) = self.snapshot(past)?.filter(|_| !is_used) else {
             return Ok(());
         };
+
         if holds.iter().any(|tag| tag == USED) {
             self.volumes
                 .daemon
                 .hold_snapshot(past.fs(), &name, USED, false)?;
         }
+
         if name.starts_with(PREFIX) && holds.iter().all(|tag| tag == USED) {
             self.volumes.daemon.delete_snapshot(past.fs(), &name)?;
         }
@@ -265,6 +279,7 @@ impl Driver {
                 snapshot.text("/status/boundVolumeSnapshotContentName"),
             )?
             .unwrap_or_default();
+
         // Anybody can write a content's name into a VolumeSnapshot, so both must agree.
         let is_bound = !snapshot.uid().is_empty()
             && content.text("/spec/volumeSnapshotRef/uid") == snapshot.uid();

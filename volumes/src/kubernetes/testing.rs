@@ -73,6 +73,7 @@ impl State {
         if self.objects.get(&key) == Some(&object) {
             return object;
         }
+
         if object.uid().is_empty() {
             object["metadata"]["uid"] = json!(format!("uid-{}", object.name()));
         }
@@ -116,11 +117,13 @@ impl State {
             version.into()
         });
         let mut items = self.all(resource);
+
         items.retain(|item| {
             name.is_none_or(|name| item.name() == name)
                 && after.is_none_or(|(_, after)| item.name() > after)
         });
         items.sort_by_key(|item| item.name().to_owned());
+
         let next = items
             .get(PAGE_ITEMS)
             .map(|_| format!("{version}/{}", items[PAGE_ITEMS - 1].name()));
@@ -142,6 +145,7 @@ impl State {
                 Ok(self.put(&key.0, body))
             };
         }
+
         let mut object = self.objects.get(&key).ok_or(404u16)?.clone();
         let expected = [body.version(), body.text("/preconditions/resourceVersion")];
         if expected
@@ -151,6 +155,7 @@ impl State {
         {
             return Err(409);
         }
+
         match verb {
             "delete" => self.delete(&key.0, &key.2),
             "patch" => {
@@ -169,6 +174,7 @@ impl State {
             }
             _ => {}
         }
+
         Ok(object)
     }
 }
@@ -206,6 +212,7 @@ impl Server {
             setting,
         };
         let shared = server.clone();
+
         thread::spawn(move || {
             for socket in listener
                 .incoming()
@@ -235,6 +242,7 @@ impl Server {
                 return Ok(());
             }
         }
+
         let mut body = vec![
             0;
             head.lines()
@@ -244,9 +252,11 @@ impl Server {
                 .unwrap()
         ];
         link.read_exact(&mut body)?;
+
         let [method, target, ..] = Vec::from_iter(head.split(' '))[..] else {
             panic!("{head}")
         };
+
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let query = query.replace("%3D", "=").replace("%2F", "/");
         let query = BTreeMap::from_iter(query.split('&').filter_map(|pair| pair.split_once('=')));
@@ -277,12 +287,14 @@ impl Server {
             rule.texts("/resources").contains(&asked) && rule.texts("/verbs").contains(&verb)
         };
         let mut state = self.state();
+
         state.requests.push(format!("{verb} {asked}"));
         let mut hook = state.hook.take();
         let refusal = hook
             .as_mut()
             .and_then(|hook| hook(&mut state, &verb, &asked));
         state.hook = hook;
+
         let answer = match refusal {
             Some(status) => Err(status),
             None if !head.contains(&format!("Bearer {TOKEN}\r\n")) => Err(401),
@@ -302,6 +314,7 @@ impl Server {
                 serde_json::from_slice(&body).unwrap_or_default(),
             ),
         };
+
         drop(state);
         let (status, body) = answer.map_or_else(
             |status| {
@@ -338,6 +351,7 @@ impl Server {
                     json!({"type": "ERROR", "object": {"code": 410, "message": "too old"}}),
                 );
             }
+
             let changes = Vec::from_iter(
                 state.changes[seen..]
                     .iter()
@@ -351,6 +365,7 @@ impl Server {
                 .try_for_each(|(_, object)| send(json!({"type": "MODIFIED", "object": object})))?;
             thread::sleep(Duration::from_millis(10));
         }
+
         send(
             json!({"type": "BOOKMARK", "object": {"metadata": {"resourceVersion": seen.to_string()}}}),
         )?;

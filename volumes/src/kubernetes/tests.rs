@@ -175,6 +175,7 @@ impl World {
                 .set_modified(std::time::UNIX_EPOCH)
                 .unwrap()
         }
+
         self.driver.volumes.tidy(FS_NAME).unwrap();
         let mut names =
             Vec::from_iter(entries().map(|entry| entry.file_name().into_string().unwrap()));
@@ -225,6 +226,7 @@ fn a_copy_survives_each_crash() {
             world.volume("new").is_null() || world.file("new").exists(),
             "a claim could get half a volume"
         );
+
         world
             .run(&Task::Sweep)
             .and_then(|()| world.run(&task))
@@ -265,12 +267,14 @@ fn a_deletion_survives_each_crash() {
         for claim in ["gone", "kept"].iter() {
             world.filled(claim);
         }
+
         let task = world.release("gone");
         crash(&task);
         assert!(
             world.volume("gone").is_object() || !world.file("gone").exists(),
             "nothing would remove the volume"
         );
+
         world.run(&task).unwrap();
         assert_eq!(
             (world.remains(), world.volume("gone")),
@@ -288,11 +292,13 @@ fn growth_survives_each_crash() {
             "db",
             &json!({"spec": {"resources": {"requests": {"storage": "1G"}}}}),
         );
+
         let need = || claims::need_of_claim(&world.server.state().get(CLAIMS, "db"));
         crash(&need().unwrap());
         for task in need().iter() {
             world.run(task).unwrap();
         }
+
         assert_eq!(
             Vec::from_iter(world.fake.state().limits.values().copied()),
             [Some(1_000_000_000)]
@@ -316,6 +322,7 @@ fn a_late_retain_saves_the_files() {
             .and(None)
     }));
     assert!(world.run(&task).unwrap_err().message.contains("409"));
+
     world.server.state().delete(VOLUMES, "pvc-uid-db");
     world
         .run(&task)
@@ -356,6 +363,7 @@ fn a_volume_in_use_stays() {
         .map(|(_, dir)| dir)
         .next()
         .unwrap();
+
     other
         .daemon
         .take(FS_NAME, dir, "pod", Access::Shared, None)
@@ -365,6 +373,7 @@ fn a_volume_in_use_stays() {
         world.warnings(),
         ["the volume pvc-uid-db is in use on another node: n2"]
     );
+
     other
         .daemon
         .release(FS_NAME, "pod")
@@ -382,11 +391,13 @@ fn each_refusal_says_why() {
     world.class("odd", &json!({"parameters": {"copies": "3"}}));
     world.class("unsure", &json!({"parameters": {"restart": "no"}}));
     world.class("nfs", &json!({"mountOptions": ["vers=4"]}));
+
     // This claim of another tenant names a volume that is not its own.
     world
         .server
         .state()
         .put(CLAIMS, json!({"metadata": {"namespace": "app", "name": "thief"}, "spec": {"volumeName": "pvc-uid-db"}}));
+
     let mut small = copy_of("PersistentVolumeClaim", "db");
     small["resources"] = json!({"requests": {"storage": "1Mi"}});
     let cases = [
@@ -439,6 +450,7 @@ fn each_refusal_says_why() {
         ),
         (small, "request 8Mi"),
     ];
+
     for (place, (spec, why)) in cases.iter().enumerate() {
         assert!(
             world.run(&world.claim(&format!("c{place}"), spec)).is_err(),
@@ -450,6 +462,7 @@ fn each_refusal_says_why() {
             world.warnings().last()
         );
     }
+
     assert_eq!(world.remains(), ["pvc-uid-db"]);
 }
 
@@ -468,6 +481,7 @@ fn a_class_shapes_its_volumes() {
             &json!({"storageClassName": "fast", "accessModes": ["ReadOnlyMany", "ReadWriteMany"]}),
         ))
         .unwrap();
+
     let volume = world.volume("db");
     let spec = world
         .driver
@@ -482,6 +496,7 @@ fn a_class_shapes_its_volumes() {
         ),
         ("app/db", true, false)
     );
+
     let fields = [
         "csi/volumeHandle",
         "accessModes/0",
@@ -502,6 +517,7 @@ fn a_rebuilt_kubernetes_gets_its_volumes() {
     }
     world.snapshot("monday", "db", "Delete");
     world.run(&Task::Snapshots).unwrap();
+
     // An administrator has given this volume to a later claim of the other name.
     let moved = json!({"metadata": {"creationTimestamp": "2030"}, "spec": {"claimRef": {"name": "db", "uid": "later"}}});
     world.server.state().change(VOLUMES, "pvc-uid-old", &moved);
@@ -512,6 +528,7 @@ fn a_rebuilt_kubernetes_gets_its_volumes() {
         .and_then(|()| world.run(&Task::Snapshots))
         .unwrap();
     assert_eq!((world.remains().len(), world.holds().len()), (2, 1));
+
     let exported = setup::export(&world.driver.volumes, &[FS_NAME.into()]).unwrap();
     let fields = [
         "csi/volumeHandle",
@@ -539,6 +556,7 @@ fn an_export_has_the_true_size() {
     let world = World::new();
     world.filled("db");
     let volumes = &world.driver.volumes;
+
     // A restore brings an old description back.
     volumes
         .update(&"pvc-uid-db".parse().unwrap(), &|spec| {
@@ -558,6 +576,7 @@ fn the_last_user_deletes_a_snapshot() {
         world.filled(claim);
         world.snapshot(&format!("of-{claim}"), claim, "Delete");
     }
+
     world.run(&Task::Snapshots).unwrap();
     fs::write(world.file("a"), "later").unwrap();
     assert_eq!(world.holds(), [["kubernetes"]]);
@@ -565,10 +584,12 @@ fn the_last_user_deletes_a_snapshot() {
         world.server.state().get(CONTENTS, "of-b")["status"]["restoreSize"],
         8 << 20
     );
+
     let mut source = copy_of("VolumeSnapshot", "of-a");
     world.run(&world.claim("copy", &source)).unwrap();
     source["accessModes"] = json!(["ReadOnlyMany"]);
     world.run(&world.claim("view", &source)).unwrap();
+
     let view: Handle = world
         .volume("view")
         .text("/spec/csi/volumeHandle")
@@ -578,6 +599,7 @@ fn the_last_user_deletes_a_snapshot() {
         (fs::read(world.file("copy")).unwrap(), world.remains().len()),
         (b"a".into(), 3)
     );
+
     for name in ["of-a", "of-b"].iter() {
         world.delete_snapshot(name);
     }
@@ -601,6 +623,7 @@ fn a_snapshot_survives_each_crash() {
             } else {
                 crash(&Task::Snapshots);
             }
+
             world.delete_snapshot("monday");
             if crashes_in_deletion {
                 crash(&Task::Snapshots);
@@ -625,6 +648,7 @@ fn a_retained_snapshot_outlives_its_content() {
     for (name, policy) in policies.iter() {
         world.snapshot(name, "db", policy);
     }
+
     world.run(&Task::Snapshots).unwrap();
     for (name, _) in policies.iter() {
         world.delete_snapshot(name);
@@ -646,6 +670,7 @@ fn too_many_snapshots_are_refused() {
         .snapshots
         .insert(FS_NAME.into(), vec![crate::Snapshot::default(); 200]);
     world.snapshot("monday", "db", "Delete");
+
     let status = || world.server.state().get(CONTENTS, "monday")["status"].clone();
     assert!(
         world.run(&Task::Snapshots).is_err()
@@ -653,6 +678,7 @@ fn too_many_snapshots_are_refused() {
                 .text("/error/message")
                 .contains("has 200 snapshots")
     );
+
     world.fake.state().snapshots.clear();
     world.run(&Task::Snapshots).unwrap();
     assert_eq!(
@@ -669,6 +695,7 @@ fn the_controller_outlasts_its_server() {
     for n in 0..10 {
         world.claim(&format!("early{n}"), &json!({}));
     }
+
     let mut counts = std::collections::BTreeMap::<String, u32>::new();
     world.server.state().hook = Some(Box::new(move |_, verb, resource| {
         let count = counts.entry(format!("{verb} {resource}")).or_default();
@@ -679,6 +706,7 @@ fn the_controller_outlasts_its_server() {
             _ => None,
         }
     }));
+
     let [first, second] = ["n1", "n2"].map(|node| world.start(node));
     has_volumes(10);
     assert_eq!(world.driver.volumes.list(FS_NAME).unwrap().len(), 10);
@@ -723,6 +751,7 @@ fn the_token_reaches_no_stranger() {
     }
     .check()
     .unwrap();
+
     let refusal = Setting {
         servers: servers[..1].into(),
         ..server.setting.clone()
@@ -733,6 +762,7 @@ fn the_token_reaches_no_stranger() {
         refusal.message.contains("certificate") && stranger.state().requests.is_empty(),
         "{refusal}"
     );
+
     for token in ["old", "a\r\nHeader: b"] {
         let refusal = Setting {
             token: token.into(),
@@ -794,6 +824,7 @@ fn a_publication_is_checked() {
             other => Err(other.unwrap_err().0),
         }
     };
+
     let attribute = |key, value| nested(8, &[text(1, key), text(2, value)]);
     assert_eq!(
         parse(7, Vec::new()),
@@ -807,6 +838,7 @@ fn a_publication_is_checked() {
         parse(3, attribute("restart", "false")),
         Ok((Access::Shared, true, Some(2000), false))
     );
+
     let wrong = [
         text(1, "../db"),
         text(1, "data:/a/../.."),
@@ -821,6 +853,7 @@ fn a_publication_is_checked() {
         attribute("csi.storage.k8s.io/ephemeral", "true"),
         number(1, 1),
     ];
+
     for more in wrong {
         assert_eq!(
             parse(5, more.clone()),
@@ -829,6 +862,7 @@ fn a_publication_is_checked() {
             more.escape_ascii()
         )
     }
+
     assert_eq!(
         Request::parse("/csi.v1.Node/NodeStageVolume", &[])
             .unwrap_err()

@@ -59,6 +59,7 @@ pub(super) fn tree(from: Dir, to: Dir) -> io::Result<()> {
                 }
             });
         }
+
         let mut walk = Walk {
             top: &top,
             files,
@@ -95,6 +96,7 @@ impl Walk<'_> {
         if depth > DEPTH_MAX {
             return Err(too_deep());
         }
+
         let pair = Arc::new(pair);
         for name in pair.from.names()? {
             if self.failure.lock().is_some() {
@@ -108,6 +110,7 @@ impl Walk<'_> {
                 self.directory(below, depth + 1)?;
             }
         }
+
         leave(pair)
     }
 
@@ -121,12 +124,14 @@ impl Walk<'_> {
                 path: pair.path.join(name),
             }));
         }
+
         if let Some((first, left)) = self.linked.remove(&about.ino()) {
             fs::linkat(self.top, &first, &pair.to, name, AtFlags::empty())?;
             self.linked
                 .extend((left > 1).then(|| (about.ino(), (first, left - 1))));
             return Ok(None);
         }
+
         if !about.is_file() {
             special(pair, name, &about)?;
         } else if about.nlink() > 1 {
@@ -136,6 +141,7 @@ impl Walk<'_> {
                 .send((pair.clone(), name.into()))
                 .map_err(|_| io::Error::other("the copy has stopped"))?;
         }
+
         self.linked.extend(
             (about.nlink() > 1).then(|| (about.ino(), (pair.path.join(name), about.nlink() - 1))),
         );
@@ -168,6 +174,7 @@ fn file(pair: &Pair, name: &OsStr) -> io::Result<()> {
             offset += piece.len() as u64;
         }
     }
+
     if offset < size {
         to.set_len(size)?;
     }
@@ -196,6 +203,7 @@ fn finish(from: &File, to: &File) -> io::Result<()> {
         let length = fs::fgetxattr(from, name, &mut value[..])?;
         fs::fsetxattr(to, name, &value[..length], XattrFlags::empty())?;
     }
+
     fs::fchmod(to, Mode::from_raw_mode(about.mode()))?;
     fs::futimens(to, &times(&about))?;
     to.sync_all()
@@ -219,6 +227,7 @@ fn special(pair: &Pair, name: &OsStr, about: &Metadata) -> io::Result<()> {
             about.rdev(),
         )?;
     }
+
     fs::chownat(
         &pair.to,
         name,
@@ -229,6 +238,7 @@ fn special(pair: &Pair, name: &OsStr, about: &Metadata) -> io::Result<()> {
     if !about.is_symlink() {
         fs::chmodat(&pair.to, name, mode, AtFlags::empty())?;
     }
+
     Ok(fs::utimensat(
         &pair.to,
         name,

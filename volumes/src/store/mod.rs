@@ -191,12 +191,15 @@ impl Volumes {
             self.daemon
                 .set_setting(&format!("{FS_KEY}{fs}"), Some(""))?;
         }
+
         if let Some(top) = if_found(self.top(fs))? {
             return Ok(top);
         }
+
         if fs == FS_NAME {
             self.daemon.make_filesystem()?;
         }
+
         let root = self.root(fs)?.1;
         let made = root.make(TOP).map(drop).or_else(|error| {
             if is_errno(&error, Errno::EXIST) {
@@ -226,6 +229,7 @@ impl Volumes {
             }
             other => other.context(|| format!("cannot open {handle}"))?,
         };
+
         Ok(Opened {
             mount,
             dir: dir.ok_or_else(|| missing(handle))?,
@@ -264,6 +268,7 @@ impl Volumes {
         else {
             return Ok(None);
         };
+
         let name = path
             .strip_prefix(TOP)
             .ok()
@@ -328,6 +333,7 @@ impl Volumes {
         let Some(top) = if_found(self.top(fs))? else {
             return Ok(all);
         };
+
         for name in names {
             match top.read(format!("{}/{SPEC}", name.name())) {
                 Err(error) if is_no_directory(&error) => {}
@@ -338,6 +344,7 @@ impl Volumes {
                 }
             }
         }
+
         Ok(all)
     }
 
@@ -357,12 +364,14 @@ impl Volumes {
             };
             let id = new_id().context(what)?;
             let built = self.build(&top, &id, name, &spec, from);
+
             // An attempt that has filled the file system has left no space for a rename.
             if built != Ok(true) && self.empty(&top, NEW, &id).is_err() {
                 let _ = self.discard(&top, &format!("{NEW}{id}"), &id);
             }
             is_new = built?;
         }
+
         // An earlier attempt may have ended after its rename.
         top.sync().context(what)?;
         Ok(is_new)
@@ -379,6 +388,7 @@ impl Volumes {
         let what = || format!("cannot create the volume {name}");
         let new = format!("{NEW}{id}");
         let home = top.make(&new).context(what)?;
+
         // The lock tells `tidy` that this process still works.
         let file = home.create(SPEC).context(what)?;
         let lock = || {
@@ -387,11 +397,13 @@ impl Volumes {
                 .ok_or_else(|| io::Error::other("another process has removed its files"))
         };
         lock().and_then(|()| spec.write(&file)).context(what)?;
+
         let data = home.make(DATA).context(what)?;
         // A container may run as any user. The directories above keep the users of the machine out.
         rustix::fs::fchmod(&data, Mode::from_raw_mode(0o777)).context(what)?;
         self.daemon
             .limit(name.fs(), data.ino().context(what)?, spec.size_bytes)?;
+
         let copy = |from: &Handle, snapshot: &str| {
             let source = self.open(&from.at(snapshot))?.dir;
             copy::tree(source, data.enter("").context(what)?)
@@ -412,12 +424,14 @@ impl Volumes {
                 home.unlink(SOURCE, AtFlags::empty()).context(what)?;
             }
         }
+
         home.sync().context(what)?;
         // A restore removes the files that its snapshot lacks, and this description among them.
         self.require_no_restore(name.fs(), &name.data())?;
         home.point_to(SPEC.as_ref())
             .context(|| format!("a restore has undone the creation of the volume {name}"))?;
         lock().context(what)?;
+
         match top.rename(&new, top, name.name()) {
             Ok(()) => Ok(true),
             // Another node was faster.
@@ -455,6 +469,7 @@ impl Volumes {
             .ino()
             .context(|| format!("cannot open {name}"))?;
         self.daemon.limit(name.fs(), dir, size_bytes)?;
+
         let noted = self.update(name, &|spec| spec.size_bytes = size_bytes);
         noted.map_err(|error| {
             Error::new(
@@ -500,6 +515,7 @@ impl Volumes {
         if !grant.in_the_way.is_empty() {
             return Err(in_use(handle, &grant.in_the_way));
         }
+
         self.require_no_restore(fs, &handle.path())?;
         // Another node may have removed the volume just before.
         if self.open(handle)?.dir.ino().context(what)? != dir {
@@ -526,6 +542,7 @@ impl Volumes {
             Access::Sole,
             Some(std::process::id()),
         );
+
         if let Err(
             error @ Error {
                 kind: Kind::InUse, ..
@@ -534,6 +551,7 @@ impl Volumes {
         {
             return Err(error);
         }
+
         let done = taken.and_then(|_| work());
         // If this fails, the tenancy ends with this process, or in its next round of `heal`.
         let _ = self.daemon.release(name.fs(), &user);
@@ -546,6 +564,7 @@ impl Volumes {
         let Some(top) = if_found(self.top(name.fs()))? else {
             return Ok(());
         };
+
         let mut discard = || match new_id().and_then(|id| self.discard(&top, name.name(), &id)) {
             Err(error) if is_errno(&error, Errno::NOSPC) => {
                 trash::remove_in_place(&top, name.name()).context(what)
@@ -562,6 +581,7 @@ impl Volumes {
                 .and_then(|()| discard())?,
             _ => _ = if_found(self.alone(name, &mut discard))?,
         }
+
         // A removal in place leaves the empty directory.
         let _ = top.unlink(name.name(), AtFlags::REMOVEDIR);
         top.sync().context(what)

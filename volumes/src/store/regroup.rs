@@ -34,6 +34,7 @@ fn give(file: &File, about: &Metadata, group: u32) -> io::Result<bool> {
     if has(about, group) {
         return Ok(false);
     }
+
     fs::chownat(
         file,
         "",
@@ -44,6 +45,7 @@ fn give(file: &File, about: &Metadata, group: u32) -> io::Result<bool> {
     if about.is_symlink() {
         return Ok(true);
     }
+
     // `fchmod` refuses a descriptor that only points to its file.
     fs::chmod(
         format!("/proc/self/fd/{}", file.as_raw_fd()),
@@ -57,6 +59,7 @@ fn walk(dir: &Dir, group: u32, depth: usize) -> io::Result<bool> {
     if depth > DEPTH_MAX {
         return Err(too_deep());
     }
+
     let mut has_changed = false;
     for name in dir.names()? {
         let name = name?;
@@ -71,6 +74,7 @@ fn walk(dir: &Dir, group: u32, depth: usize) -> io::Result<bool> {
             other => has_changed |= other? == Some(true),
         }
     }
+
     Ok(has_changed)
 }
 
@@ -81,6 +85,7 @@ impl Volumes {
         if group == u32::MAX || has(&data.metadata().context(what)?, group) {
             return Ok(());
         }
+
         // A loss can undo changes before the flush, so another walk checks them.
         for _ in 0..WALKS_MAX {
             let has_changed = walk(data, group, 0).context(what)?;
@@ -89,6 +94,7 @@ impl Volumes {
                 break;
             }
         }
+
         data.metadata()
             .and_then(|about| give(&data.0, &about, group))
             .map(drop)

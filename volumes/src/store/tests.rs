@@ -48,11 +48,13 @@ fn remains(fake: &Fake) -> Vec<String> {
             .set_times(FileTimes::new().set_modified(UNIX_EPOCH))
             .unwrap();
     }
+
     fake.node("n2").tidy(FS_NAME).unwrap();
     assert!(
         fake.state().snapshots.values().all(Vec::is_empty),
         "a snapshot is left"
     );
+
     let names =
         BTreeSet::from_iter(entries().map(|entry| entry.file_name().into_string().unwrap()));
     names.into_iter().filter(|name| name != ".tidy").collect()
@@ -71,6 +73,7 @@ fn a_creation_survives_each_crash() {
             for _ in from.iter() {
                 filled(&volumes, "old");
             }
+
             let is_whole = || {
                 let data = volumes.path(&handle("new")).unwrap();
                 limit_of(&fake, &data) == SIZE
@@ -85,6 +88,7 @@ fn a_creation_survives_each_crash() {
                 !volumes.exists(&handle("new")).unwrap() || is_whole(),
                 "step {steps}"
             );
+
             volumes
                 .create(&name("new"), &sized(), from.as_ref())
                 .unwrap();
@@ -93,6 +97,7 @@ fn a_creation_survives_each_crash() {
                 (true, 1 + from.iter().count()),
                 "step {steps}"
             );
+
             if !has_crashed {
                 assert!(steps > 8);
                 break;
@@ -113,11 +118,13 @@ fn a_removal_survives_each_crash() {
                 .and_then(|()| volumes.tidy(FS_NAME))
                 .unwrap()
         });
+
         assert_eq!(
             volumes.exists(&handle("gone")).unwrap(),
             gone.exists(),
             "step {steps}"
         );
+
         remains(&fake);
         volumes.remove(&name("gone")).unwrap();
         assert_eq!(
@@ -125,6 +132,7 @@ fn a_removal_survives_each_crash() {
             (vec!["kept".into()], true),
             "step {steps}"
         );
+
         if !has_crashed {
             assert!(steps > 10 && fake.state().tenancies.is_empty());
             break;
@@ -143,6 +151,7 @@ fn a_resize_survives_each_crash() {
                 _ = spec.unknown.insert("later".into(), 7.into())
             })
             .unwrap();
+
         let has_crashed = crash_after(steps, || volumes.resize(&name("db"), Some(1)).unwrap());
         volumes.resize(&name("db"), Some(1)).unwrap();
         let spec = volumes.spec(&name("db")).unwrap();
@@ -150,6 +159,7 @@ fn a_resize_survives_each_crash() {
             (spec.size_bytes, limit_of(&fake, &data), spec.unknown.len()),
             (Some(SIZE_MIN), Some(SIZE_MIN), 1)
         );
+
         if !has_crashed {
             break;
         }
@@ -169,6 +179,7 @@ fn a_clone_keeps_all_attributes() {
         .and_then(|()| symlink("/etc", data.join("out")))
         .unwrap();
     rustix::fs::mkfifoat(rustix::fs::CWD, data.join("pipe"), Mode::RWXU).unwrap();
+
     let has_xattrs = rustix::fs::setxattr(
         data.join("dir"),
         "user.a",
@@ -184,6 +195,7 @@ fn a_clone_keeps_all_attributes() {
     volumes
         .create(&name("new"), &Spec::default(), Some(&handle("old")))
         .unwrap();
+
     let copy = volumes.path(&handle("new")).unwrap();
     for path in ["", "dir", "dir/file", "link", "out", "pipe", "sparse"] {
         let [old, new] = [&data, &copy].map(|top| top.join(path).symlink_metadata().unwrap());
@@ -198,6 +210,7 @@ fn a_clone_keeps_all_attributes() {
         assert_eq!(facts(&old), facts(&new), "{path}");
         assert!(new.blocks() < 8 << 10, "{path}");
     }
+
     let mut bytes = [0; 2];
     File::open(copy.join("sparse"))
         .unwrap()
@@ -245,6 +258,7 @@ fn links_lead_nowhere() {
             data.metadata().unwrap().gid(),
         )
         .unwrap();
+
     let is_shared = |top: &Path| top.join("dir").metadata().unwrap().mode() & 0o2770 == 0o2770;
     assert_eq!((is_shared(&data), is_shared(&other)), (true, false));
     assert_eq!(
@@ -254,6 +268,7 @@ fn links_lead_nowhere() {
             .kind,
         Kind::Invalid
     );
+
     fs::rename(&data, data.with_extension("old"))
         .and_then(|()| symlink("../other/data", &data))
         .unwrap();
@@ -264,6 +279,7 @@ fn links_lead_nowhere() {
             .kind,
         Kind::Invalid
     );
+
     volumes.remove(&name("db")).unwrap();
     assert_eq!(
         (remains(&fake), other.join("dir/file").exists()),
@@ -306,6 +322,7 @@ fn unfinished_volumes_go_without_other_trash() {
     let volumes = fake.node("n1");
     filled(&volumes, "huge");
     volumes.remove(&name("huge")).unwrap();
+
     let top = volumes.top(FS_NAME).unwrap();
     let names = || Vec::from_iter(top.names().unwrap().flatten());
     let trash = names();
@@ -329,6 +346,7 @@ fn tidy_spares_what_has_left_the_trash() {
     for number in 0..20 {
         fs::write(data.join(number.to_string()), "").unwrap();
     }
+
     volumes.remove(&name("db")).unwrap();
     let trash = fs::read_dir(&top).unwrap().next().unwrap().unwrap().path();
     meet_after(
@@ -357,6 +375,7 @@ fn a_removal_needs_no_space() {
         let volumes = fake.node("n1");
         let [_, kept] = ["gone", "kept"].map(|name| filled(&volumes, name).join("dir/file"));
         IS_FULL.set(true);
+
         let has_crashed = crash_after(steps, || volumes.remove(&name("gone")).unwrap());
         remains(&fake);
         volumes.remove(&name("gone")).unwrap();
@@ -365,6 +384,7 @@ fn a_removal_needs_no_space() {
             (vec!["kept".into()], true),
             "step {steps}"
         );
+
         IS_FULL.set(false);
         if !has_crashed {
             break;
@@ -464,6 +484,7 @@ fn other_file_systems_are_remembered() {
             .kind,
         Kind::NotFound
     );
+
     fs::create_dir(fake.dir("fast")).unwrap();
     filled(&volumes, "fast:db");
     assert_eq!(volumes.filesystems().unwrap(), [FS_NAME, "fast"]);
@@ -496,6 +517,7 @@ fn a_restore_keeps_removals_and_tenants_out() {
         let _restore = one.announce_restore(FS_NAME, Path::new(path)).unwrap();
         assert_eq!(["db", "db2"].map(is_busy), expected, "{path}");
     }
+
     let _restore = one.announce_restore(FS_NAME, Path::new("")).unwrap();
     assert_eq!(two.remove(&name("db")).unwrap_err().kind, Kind::Busy);
     assert_eq!(
@@ -521,6 +543,7 @@ fn no_clone_outlasts_a_restore() {
             .unwrap();
         fs::remove_file(new.path().join(SPEC)).unwrap();
     };
+
     meet_after(16, restore, || {
         assert!(
             volumes
@@ -548,6 +571,7 @@ fn no_path_bypasses_an_exclusive_volume() {
         claimed("ReadWriteMany"),
         sized(),
     ];
+
     // No mount succeeds there, so the test needs no root.
     let target = fake.dir(FS_NAME).join("absent");
     for (number, spec) in specs.iter().enumerate() {
@@ -561,6 +585,7 @@ fn no_path_bypasses_an_exclusive_volume() {
                 .join("dir"),
         )
         .unwrap();
+
         let is_refused = |below: &str, option: &str| {
             let handle = handle(&format!("{FS_NAME}:/volumes/v{number}{below}"));
             volumes

@@ -98,6 +98,7 @@ fn remove(
     if let Some(shelter) = shelter.filter(|_| depth > DEPTH_MAX) {
         return despite_flags(dir, name, &|| dir.rename(name, shelter, new_id()?));
     }
+
     let below = dir.enter(name)?;
     // Level 0 is the volume, and level 1 its data.
     let shelter = shelter.or((depth == 1).then_some(&below));
@@ -144,6 +145,7 @@ impl Volumes {
         let Some(top) = if_found(self.top(fs))? else {
             return Ok(());
         };
+
         // The restore has emptied the trash before it began, and may now bring that of its snapshot
         // back.
         match self.require_no_restore(fs, TOP.as_ref()) {
@@ -152,6 +154,7 @@ impl Volumes {
             }) => return Ok(()),
             other => other?,
         }
+
         // A failure must not keep the trash.
         let discarded = self.discard_abandoned(&top);
         while !ids(&top, TRASH).context(what)?.is_empty() {
@@ -165,6 +168,7 @@ impl Volumes {
                 std::thread::sleep(TIDY_PAUSE);
                 continue;
             }
+
             // One failure must not prevent the removal of the others.
             let results = Vec::from_iter(
                 ids(&top, TRASH)
@@ -174,6 +178,7 @@ impl Volumes {
             );
             results.into_iter().collect::<Result<()>>()?;
         }
+
         discarded.map(drop)
     }
 
@@ -199,6 +204,7 @@ impl Volumes {
             let Some(Abandoned { lock }) = found.flatten() else {
                 continue;
             };
+
             match if_there(self.discard(top, &new, &id)) {
                 Err(error) if is_errno(&error, Errno::NOSPC) && lock.is_some() => {
                     self.empty(top, NEW, &id)?
@@ -210,6 +216,7 @@ impl Volumes {
                 moved => discarded.extend(moved.context(what)?.map(|()| id)),
             }
         }
+
         Ok(discarded)
     }
 
@@ -224,9 +231,11 @@ impl Volumes {
                     .delete_snapshot(&String::from_utf8_lossy(&fs), &snapshot_of(id)),
             )?;
         }
+
         if prefix == NEW {
             if_there(remove_in_place(top, &name)).context(what)?;
         }
+
         // A restore can give the directory its old name back, while the descriptors still lead into
         // it.
         let check = || top.point_to(name.as_ref()).map(drop);

@@ -82,10 +82,12 @@ fn pooled(disks: &[u64], limit: Option<u64>) -> Config {
     for regions in disks.iter() {
         join(&mut config, *regions);
     }
+
     assert!(!run(
         &mut config,
         Command::Pool(PoolCommand::Enable([NodeId(1)].into()))
     ));
+
     let nodes = config.nodes.keys().copied().collect();
     run(&mut config, Command::Pool(PoolCommand::Enable(nodes)));
     assert!(run(
@@ -283,6 +285,7 @@ fn random_commands_keep_all_copies() {
                             .map(|mirror| count(&mirror.members).min(config.wanted(mirror)))
                             .collect()
                     };
+
                     let before = current(config);
                     run(config, Command::Pool(PoolCommand::Balance));
                     assert_eq!(current(config), before, "seed {seed}");
@@ -300,6 +303,7 @@ fn only_a_death_interrupts_a_membership() {
     extend(&mut config);
     up(&mut config, node);
     assert!(config.up_since(node) <= before);
+
     down(&mut config, node);
     up(&mut config, node);
     assert_eq!(config.up_since(node), config.epoch);

@@ -51,9 +51,11 @@ impl Config {
         {
             return Some(Step::Drop(*mirror));
         }
+
         if pool.is_stopped || self.is_zeroing() || self.lacking().next().is_some() {
             return None;
         }
+
         let free_space = self.space_of_nodes();
         let gap = self.average_disk().1 / GAP_PARTS;
         let space_at = |disk| free_space.get(&self.node_of(disk)?).copied();
@@ -75,6 +77,7 @@ impl Config {
                     .iter()
                     .any(|copy| self.node_of(copy.disk) == Some(node))
             };
+
             if free_space
                 .iter()
                 .any(|(node, free_space)| *free_space >= needed && !has_copy(*node))
@@ -82,6 +85,7 @@ impl Config {
                 moves.push((least, std::cmp::Reverse(needed), *id));
             }
         }
+
         moves.sort_unstable();
         moves
             .into_iter()
@@ -111,6 +115,7 @@ impl Config {
         let (Some(worst), Some(mirror)) = (worst, self.mirrors.get_mut(&id)) else {
             return;
         };
+
         mirror.members.retain(|copy| copy.disk != worst.disk);
         let area = Waste {
             mirror: id,
@@ -130,6 +135,7 @@ impl Config {
                 .map(|area| u64::from(area.blocks / REGION_BLOCKS))
                 .sum::<u64>();
         }
+
         let worth = |copy: &&Member| {
             (
                 copy.state == MemberState::InSync,
@@ -138,6 +144,7 @@ impl Config {
                     .and_then(|node| free_space.get(&node)),
             )
         };
+
         let copies = self
             .mirrors
             .get(&id)

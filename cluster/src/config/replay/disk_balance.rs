@@ -48,6 +48,7 @@ impl Config {
                     .and_modify(|(used, _)| *used += u64::from(mirror.blocks));
             }
         }
+
         Fills(fills)
     }
 
@@ -57,6 +58,7 @@ impl Config {
         if !self.can_shrink() {
             return None;
         }
+
         let fills = self.fills();
         let free = layout::free_space(self);
         let mut moves = Vec::new();
@@ -86,6 +88,7 @@ impl Config {
                 }
             }
         }
+
         moves
             .into_iter()
             .max_by_key(|(worth, _)| *worth)
@@ -104,6 +107,7 @@ impl Config {
                 > 1
         };
         let fills = self.fills();
+
         staying().filter(is_sibling).min_by_key(|copy| {
             // Both disks count the copy now. Half of it marks the point from which a move pays.
             let fill = fills.of(copy.disk) - fills.share(copy.disk, u64::from(mirror.blocks / 2));

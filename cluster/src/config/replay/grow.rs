@@ -58,6 +58,7 @@ impl Config {
         let before = self.size_of(fs);
         let (disks, regions) = self.old_extension(before);
         self.heal_all(self.neediest_first());
+
         let copies = usize::from(self.filesystem(fs)?.copies);
         for left in (1..=disks).rev() {
             let Some(planned) = self.plan_mirror(
@@ -69,6 +70,7 @@ impl Config {
             let added = self.add_mirrors(fs, vec![planned]);
             self.filesystem(fs)?.mirrors.extend(added);
         }
+
         self.epoch = next;
         if self.size_of(fs) > before {
             Ok(())
@@ -83,6 +85,7 @@ impl Config {
         let mut nodes = VecSet::new();
         let mut free: Vec<Free> = layout::free_space_on(self, |disk| self.is_pooled(disk));
         let fills = self.fills();
+
         // A copy on the emptiest disk of its node does not have to move later.
         let emptiness = |piece: &Free| {
             (self.can_shrink() && piece.regions >= regions).then(|| Reverse(fills.of(piece.disk)))
@@ -95,6 +98,7 @@ impl Config {
                 piece.regions,
             ))
         });
+
         free.retain(|piece| piece.regions > 0 && nodes.insert(piece.node));
         let (chosen, others) = free.split_at_checked(copies.min(free_space.len()))?;
         // A larger mirror would leave the next node with space that has no partner.
@@ -115,6 +119,7 @@ impl Config {
             .iter()
             .map(|piece| (piece.disk, piece.base))
             .collect();
+
         (regions > 0 && self.serves(chosen[0].disk)).then_some(Planned {
             blocks: regions as u32 * REGION_BLOCKS,
             areas,
@@ -133,11 +138,13 @@ impl Config {
             self.epoch = next;
             return Ok(());
         }
+
         for mirror in self.filesystem(fs)?.mirrors.clone() {
             while self.has_surplus(mirror) {
                 self.drop_worst_copy(mirror);
             }
         }
+
         self.heal_all(self.neediest_first());
         if copies > before && self.lacking().any(|mirror| self.mirrors[&mirror].fs == fs) {
             let zeroing = self.zeroing_advice();
@@ -145,6 +152,7 @@ impl Config {
                 "{copies} copies need room on {copies} running nodes; add a node or disks{zeroing}"
             )));
         }
+
         self.shed();
         self.epoch = next;
         Ok(())
@@ -161,6 +169,7 @@ impl Config {
         let plan = layout::plan(self, copies, blocks).map_err(refuse)?;
         let fs = FsId(self.next.fs);
         self.next.fs += 1;
+
         let mirrors = self.add_mirrors(fs, plan);
         self.filesystems.insert(
             fs,
@@ -191,11 +200,13 @@ impl Config {
                 "the cluster needs the free space for missing copies first; try again in a minute",
             ));
         }
+
         let plan = layout::plan(self, info.copies, blocks).map_err(refuse)?;
         let mirrors = self.add_mirrors(fs, plan);
         if let Some(info) = self.filesystems.get_mut(&fs) {
             info.mirrors.extend(mirrors);
         }
+
         self.epoch = self.epoch.next();
         Ok(Applied::Ok)
     }

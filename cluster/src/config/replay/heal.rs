@@ -49,6 +49,7 @@ impl Config {
             .filter(|f| large(f) && !taken.contains(&f.node) && !has_copy(f.disk));
         let best =
             fits.max_by_key(|f| (free_space(f.node), f.regions, std::cmp::Reverse(f.disk)))?;
+
         Some(Wanted {
             mirror: id,
             disk: best.disk,
@@ -128,6 +129,7 @@ impl Config {
                     "a disk that is out has the only current copy of a part of file system {fs}"
                 ));
             }
+
             self.heal(next);
             let works = |disk: DiskId| before.disks.get(&disk).is_some_and(|d| !d.is_out());
             let lacking: VecSet<MirrorId> = self.lacking().collect();
@@ -153,6 +155,7 @@ impl Config {
         } else {
             self.drop_surplus();
         }
+
         self.shed();
         if self.mirrors != before.mirrors {
             self.epoch = next;
@@ -166,18 +169,21 @@ impl Config {
         if self.is_planned() {
             return;
         }
+
         let mut left = Vec::new();
         let ids: Vec<MirrorId> = self.mirrors.keys().copied().collect();
         for id in ids {
             let Some(mirror) = self.mirrors.get(&id) else {
                 continue;
             };
+
             let wanted = self.wanted(mirror);
             let mut staying: Vec<&Member> = mirror
                 .members
                 .iter()
                 .filter(|m| self.stays(m.disk))
                 .collect();
+
             // Sort the most complete copies first. Among equals, the older member stays first.
             staying.sort_by_key(|m| match m.state {
                 MemberState::InSync => (0, Reverse(self.epoch)),
@@ -185,6 +191,7 @@ impl Config {
                     (1, Reverse(since))
                 }
             });
+
             let mut nodes = VecSet::new();
             let mut surplus = VecSet::new();
             for member in staying {
@@ -192,9 +199,11 @@ impl Config {
                     surplus.insert(member.disk);
                 }
             }
+
             let Some(mirror) = self.mirrors.get_mut(&id) else {
                 continue;
             };
+
             let blocks = mirror.blocks;
             let goes = mirror.members.iter().filter(|m| surplus.contains(&m.disk));
             left.extend(goes.map(|m| {
@@ -209,6 +218,7 @@ impl Config {
             }));
             mirror.members.retain(|m| !surplus.contains(&m.disk));
         }
+
         self.note_waste(left);
     }
 
@@ -218,6 +228,7 @@ impl Config {
         if self.is_planned() {
             return self.retire_empty();
         }
+
         let staying: VecSet<DiskId> = self
             .disks
             .keys()
@@ -242,6 +253,7 @@ impl Config {
             .map(|mirror| self.count_copies(mirror, is_good))
             .collect();
         let mut left: Vec<(DiskId, Waste)> = Vec::new();
+
         for ((id, mirror), good) in self.mirrors.iter_mut().zip(good) {
             let wanted = wanted.get(&mirror.fs).copied().unwrap_or(0);
             // A copy on a disk that is out of service is useless if a current copy stays.
@@ -263,6 +275,7 @@ impl Config {
                 !goes(m)
             });
         }
+
         self.note_waste(left);
         self.retire_empty();
     }

@@ -46,6 +46,7 @@ pub(crate) fn plan(
     if copies == 0 {
         return Err("a file system needs at least one copy of every block".into());
     }
+
     let all = free_space(config);
     let with_disks: VecSet<NodeId> = all.iter().map(|f| f.node).collect();
     if with_disks.len() < copies {
@@ -55,6 +56,7 @@ pub(crate) fn plan(
             with_disks.len()
         ));
     }
+
     let wanted = blocks.map(|b| b.div_ceil(u64::from(REGION_BLOCKS)).max(1));
     let free: Vec<Free> = all.into_iter().filter(|f| f.regions > 0).collect();
     let mut best: Option<(u64, u64, Vec<Vec<usize>>)> = None;
@@ -67,6 +69,7 @@ pub(crate) fn plan(
             best = Some((regions, slot, mirrors));
         }
     }
+
     let mib = |regions: u64| regions * u64::from(REGION_BLOCKS) / 256;
     let Some((regions, slot, mirrors)) = best else {
         return Err(format!(
@@ -75,6 +78,7 @@ pub(crate) fn plan(
             config.zeroing_advice()
         ));
     };
+
     if let Some(wanted) = wanted
         && regions < wanted
     {
@@ -85,6 +89,7 @@ pub(crate) fn plan(
             config.zeroing_advice()
         ));
     }
+
     let slot_blocks = slot as u32 * REGION_BLOCKS;
     let mut base: Vec<u64> = free.iter().map(|f| f.base).collect();
     let mut place = |at: usize| {
@@ -117,6 +122,7 @@ pub(crate) fn free_space_on(config: &Config, on: impl Fn(DiskId) -> bool) -> Vec
                 .push((member.base, member.base + u64::from(mirror.blocks)));
         }
     }
+
     let mut free = Vec::new();
     for (id, disk) in config.disks.iter().filter(|(id, _)| on(**id)) {
         let mut areas = taken.remove(id).unwrap_or_default();
@@ -127,6 +133,7 @@ pub(crate) fn free_space_on(config: &Config, on: impl Fn(DiskId) -> bool) -> Vec
         );
         areas.sort_unstable();
         areas.push((disk.blocks, disk.blocks));
+
         let mut base = 0;
         let last = areas.len() - 1;
         for (at, (start, end)) in areas.into_iter().enumerate() {
@@ -142,6 +149,7 @@ pub(crate) fn free_space_on(config: &Config, on: impl Fn(DiskId) -> bool) -> Vec
             base = base.max(end);
         }
     }
+
     free
 }
 
@@ -149,6 +157,7 @@ pub(crate) fn free_space_on(config: &Config, on: impl Fn(DiskId) -> bool) -> Vec
 fn candidates(free: &[Free], copies: usize, wanted: Option<u64>) -> Vec<u64> {
     let largest = free.iter().map(|f| f.regions).max().unwrap_or(0);
     let smallest = free.iter().map(|f| f.regions).min().unwrap_or(0);
+
     // A file system that does not need all the space uses an equal share of every disk.
     let share = wanted.map_or(u64::MAX, |w| {
         w.saturating_mul(copies as u64)
@@ -163,6 +172,7 @@ fn candidates(free: &[Free], copies: usize, wanted: Option<u64>) -> Vec<u64> {
             }
         }
     }
+
     sizes
 }
 
@@ -180,6 +190,7 @@ fn join(free: &[Free], copies: usize, slot: u64, limit: u64) -> Vec<Vec<usize>> 
         for (f, slots) in free.iter().zip(&left) {
             *of_node.entry(f.node).or_default() += slots;
         }
+
         let mut chosen: Vec<usize> = Vec::new();
         while chosen.len() < copies {
             let next = (0..free.len())
@@ -207,6 +218,7 @@ fn join(free: &[Free], copies: usize, slot: u64, limit: u64) -> Vec<Vec<usize>> 
                 None => return mirrors,
             }
         }
+
         for (i, &a) in chosen.iter().enumerate() {
             left[a] -= 1;
             for &b in &chosen[i + 1..] {
@@ -215,6 +227,7 @@ fn join(free: &[Free], copies: usize, slot: u64, limit: u64) -> Vec<Vec<usize>> 
                     .or_default() += 1;
             }
         }
+
         // Resync reads from a mirror's first copy, so spread the first copies over the nodes.
         chosen.sort_by_key(|&at| {
             (
@@ -225,6 +238,7 @@ fn join(free: &[Free], copies: usize, slot: u64, limit: u64) -> Vec<Vec<usize>> 
         *first.entry(free[chosen[0]].node).or_default() += 1;
         mirrors.push(chosen);
     }
+
     mirrors
 }
 

@@ -60,18 +60,22 @@ fn lost_node_is_replaced_by_others() {
         accept_loss: false,
     };
     assert!(refused(&mut config, remove.clone()).contains("is up"));
+
     down(&mut config, &[(3, 1)]);
     ok(&mut config, remove);
     assert!(!config.nodes.contains_key(&NodeId(3)) && !config.disks.contains_key(&DiskId(3)));
     assert_eq!(config.lacking().count(), 0, "there is room for all copies");
+
     sync_all(&mut config);
     assert!(is_whole_without(&config, 3));
+
     // The node's name and address are free, but its id is not.
     let joined = config.apply(&Command::NodeJoin {
         name: "n3".into(),
         addr: "10.0.0.3:7000".into(),
     });
     assert_eq!(joined, Applied::Node(NodeId(4)));
+
     up(&mut config, 4, 1);
     let back = Command::DiskAdd {
         node: NodeId(4),
@@ -105,6 +109,7 @@ fn a_new_node_replaces_a_lost_one() {
         }),
         Applied::Node(NodeId(3))
     );
+
     up(&mut config, 3, 1);
     disk(&mut config, 3, 33, 8);
     assert!(config.can_heal());
@@ -132,6 +137,7 @@ fn two_new_nodes_replace_two_lost_ones() {
                 },
             );
         }
+
         for node in [6, 7] {
             config.apply(&Command::NodeJoin {
                 name: format!("n{node}"),
@@ -141,6 +147,7 @@ fn two_new_nodes_replace_two_lost_ones() {
             disk(&mut config, node, node as u8, regions);
             ok(&mut config, Command::HealNeediestFirst);
         }
+
         assert_eq!(config.lacking().count(), 0, "disks of {regions} regions");
     }
 }
@@ -152,6 +159,7 @@ fn removing_only_copies_needs_consent() {
     down(&mut config, &[(3, 1)]);
     down(&mut config, &[(2, 1)]);
     up(&mut config, 3, 2);
+
     // Node 2 has the latest writes to the mirrors that it shares with node 3.
     let remove = |accept_loss| Command::NodeRemove {
         node: NodeId(2),
@@ -161,6 +169,7 @@ fn removing_only_copies_needs_consent() {
         refused(&mut config, remove(false))
             .contains("only current copy of a part of file system fs")
     );
+
     ok(&mut config, remove(true));
     let shared = config
         .mirrors
@@ -179,11 +188,13 @@ fn deleting_a_file_system_unblocks_removal() {
     create(&mut config, "data", 2, Some(6 * u64::from(REGION)));
     let scratch = create(&mut config, "scratch", 1, Some(6 * u64::from(REGION)));
     down(&mut config, &[(3, 1)]);
+
     let remove = Command::NodeRemove {
         node: NodeId(3),
         accept_loss: true,
     };
     assert!(refused(&mut config, remove.clone()).contains("pulsar fs delete scratch"));
+
     ok(&mut config, Command::FsDelete { fs: scratch });
     ok(&mut config, remove);
     sync_all(&mut config);
@@ -209,6 +220,7 @@ fn node_moves_its_copies_before_it_leaves() {
         "no copy is dropped"
     );
     assert!(config.mirrors.values().any(|m| m.members.len() == 3));
+
     sync_all(&mut config);
     assert!(is_whole_without(&config, 1));
     down(&mut config, &[(1, 1)]);
@@ -247,6 +259,7 @@ fn move_without_space_is_refused() {
         )
         .contains("n2 cannot leave")
     );
+
     // The copies can move to another disk of the same node.
     let other = disk(&mut config, 2, 22, 9);
     ok(&mut config, leave(true));
@@ -260,6 +273,7 @@ fn move_without_space_is_refused() {
         "the move was cancelled"
     );
     assert!(!config.disks[&other].waste.is_empty());
+
     config = before;
     sync_all(&mut config);
     assert!(
@@ -279,6 +293,7 @@ fn zeroed_space_is_reused() {
         copies: 2,
         blocks: None,
     };
+
     assert!(refused(&mut config, again.clone()).contains("too little"));
     clear_all(&mut config);
     assert!(matches!(config.apply(&again), Applied::Fs(_)));
@@ -318,6 +333,7 @@ fn healthy_disks_of_lost_nodes_are_adopted() {
         node: NodeId(1),
     };
     assert!(refused(&mut config, adopt.clone()).contains("in use on n2"));
+
     // Node 2 has the newest copies when it is lost for good.
     down(&mut config, &[(1, 1)]);
     down(&mut config, &[(2, 1)]);
@@ -331,6 +347,7 @@ fn healthy_disks_of_lost_nodes_are_adopted() {
             .any(|m| m.state == InSync && config.serves(m.disk))),
         "no data is lost"
     );
+
     ok(
         &mut config,
         Command::NodeRemove {
@@ -377,6 +394,7 @@ fn suspect_space_is_zeroed_before_reuse() {
             "a duplicate command changes nothing"
         );
     }
+
     let why = refused(
         &mut config,
         Command::FsCreate {

@@ -60,6 +60,7 @@ impl Bulk {
         tether::keep_alive(&stream, shared.idle);
         stream.set_nodelay(true)?;
         socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES)?;
+
         // Closing the socket discards any data that the kernel has not sent.
         socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO))?;
         let name =

@@ -82,12 +82,14 @@ impl Hello {
         if magic != MAGIC {
             return Err(invalid("this is not a stream of Pulsar"));
         }
+
         let version = u16::from_le_bytes([rest[0], rest[1]]);
         if version != VERSION {
             return Err(invalid(&format!(
                 "the peer speaks version {version} of the framing, this node version {VERSION}"
             )));
         }
+
         let channel = Channel::ALL
             .into_iter()
             .find(|s| *s as u8 == rest[2])
@@ -101,6 +103,7 @@ impl Hello {
             );
             return Err(invalid(&what));
         }
+
         let node = NodeId(u32::from_le_bytes([rest[4], rest[5], rest[6], rest[7]]));
         let number = |at: usize| {
             let mut bytes = [0u8; 8];
@@ -138,6 +141,7 @@ pub(crate) fn encode(channel: Channel, message: Message) -> io::Result<Vec<Bytes
                 _ => repeat_n(len, 1),
             })
     };
+
     let count = lens().count();
     if message.len() > MESSAGE_BYTES_MAX || count > PARTS_MAX {
         return Err(io::Error::new(
@@ -145,6 +149,7 @@ pub(crate) fn encode(channel: Channel, message: Message) -> io::Result<Vec<Bytes
             "the message is too large",
         ));
     }
+
     let too_large = |_| io::Error::new(io::ErrorKind::InvalidInput, "the message is too large");
     let mut b = BytesMut::with_capacity(6 + 4 * count + message.head.len());
     b.put_u32_le(u32::try_from(message.head.len()).map_err(too_large)?);
@@ -152,6 +157,7 @@ pub(crate) fn encode(channel: Channel, message: Message) -> io::Result<Vec<Bytes
     for len in lens() {
         b.put_u32_le(u32::try_from(len).map_err(too_large)?);
     }
+
     b.put_slice(&message.head);
     let mut chunks = Vec::with_capacity(1 + message.parts.len());
     chunks.push(b.freeze());
@@ -172,11 +178,13 @@ pub(crate) async fn read(
         0 => return Ok(None),
         some => _ = stream.read_exact(&mut start[some..]).await?,
     }
+
     let head_len = u32::from_le_bytes([start[0], start[1], start[2], start[3]]) as usize;
     let parts_len = usize::from(u16::from_le_bytes([start[4], start[5]]));
     if head_len > MESSAGE_BYTES_MAX || parts_len > PARTS_MAX {
         return Err(invalid("a message's head is too large"));
     }
+
     let mut lens = vec![0u8; 4 * parts_len];
     stream.read_exact(&mut lens).await?;
     let lens: Vec<usize> = lens
@@ -190,6 +198,7 @@ pub(crate) async fn read(
     if total > MESSAGE_BYTES_MAX {
         return Err(invalid("a message is too large"));
     }
+
     if total - head_len < ALIGNED_BYTES_MIN {
         let mut all = read_bytes(stream, total).await?;
         return Ok(Some(Message {
@@ -197,6 +206,7 @@ pub(crate) async fn read(
             parts: split(channel, all, &lens).collect(),
         }));
     }
+
     let mut message = Message {
         head: read_bytes(stream, head_len).await?,
         parts: Vec::new(),
@@ -251,6 +261,7 @@ mod tests {
             )
             .unwrap()
             .concat();
+
             assert!(read(Channel::Call, &mut &stream[..]).await.unwrap() == Some(singles));
             let parts = read(Channel::Mirror, &mut &stream[..])
                 .await
@@ -272,6 +283,7 @@ mod tests {
             };
             let bytes: [u8; HELLO_BYTES] = hello.encode()[..].try_into().unwrap();
             assert_eq!(Hello::decode(&bytes).unwrap(), hello);
+
             let refused = |place: usize, value: u8| {
                 let mut other = bytes;
                 other[place] = value;
@@ -281,6 +293,7 @@ mod tests {
                 refused(4, 1),
                 "the peer speaks version 1 of the framing, this node version 3"
             );
+
             let old = channel.version() - 1;
             let ours = channel.version();
             let expected = format!(

@@ -103,6 +103,7 @@ impl Link {
             chunks.extend(encode(channel, m)?);
             receipts.push(receipt);
         }
+
         Ok((chunks, receipts))
     }
 }
@@ -136,6 +137,7 @@ pub(super) async fn deliver_locally(
         let Some(shared) = shared.upgrade() else {
             return;
         };
+
         let Some(messages) = messages else {
             tracing::warn!(
                 ?channel,
@@ -145,6 +147,7 @@ pub(super) async fn deliver_locally(
             shared.session_ended(shared.me, channel);
             continue;
         };
+
         let from = Peer {
             node: shared.me,
             incarnation: *shared.incarnation.borrow(),
@@ -152,6 +155,7 @@ pub(super) async fn deliver_locally(
         };
         let mut receivers = shared.receivers.subscribe();
         drop(shared);
+
         for (message, _receipt) in messages {
             let Some(receiver) = started(&mut receivers, channel).await else {
                 return;
@@ -183,14 +187,17 @@ pub(super) async fn run(
                 return;
             }
         }
+
         pause = if link.is_empty() {
             (pause * 2).min(TELL_AFTER_MAX)
         } else {
             TELL_AFTER
         };
+
         let Some(connecting) = shared.upgrade().filter(|shared| shared.has_peer(node)) else {
             return;
         };
+
         let result = connecting.connect(node, Line::of(channel)).await;
         drop(connecting);
         let (why, connection) = match result {
@@ -203,6 +210,7 @@ pub(super) async fn run(
         let Some(shared) = shared.upgrade() else {
             return;
         };
+
         let began = connection.is_some();
         // The peer answers over QUIC, so large segments are evidently dropped in transit. That
         // happens if a switch does not allow jumbo frames.
@@ -210,6 +218,7 @@ pub(super) async fn run(
         if !tcp {
             tracing::warn!(peer = %node, "data over TCP does not arrive, and goes over QUIC now; check the MTU of the network");
         }
+
         for connection in connection.iter() {
             shared.note_end(connection);
         }
@@ -250,6 +259,7 @@ impl Stream {
                 }
             }
         }
+
         let stream = connection.open_uni().await?;
         // Small ordered messages go before bulk data.
         let _ = stream.set_priority(i32::from(!is_bulk(channel)));
@@ -320,6 +330,7 @@ async fn session(
         None => return io::Error::other("the daemon is shutting down"),
     };
     let life = *incarnation.borrow_and_update();
+
     if let Err(e) = stream
         .write(
             &mut [Hello {
@@ -335,11 +346,13 @@ async fn session(
     {
         return e;
     }
+
     loop {
         if link.overflowed.load(Ordering::Acquire) {
             stream.reset();
             return io::Error::other("the peer is not keeping up");
         }
+
         let (mut chunks, _receipts) = match link.take(channel) {
             Ok(c) => c,
             Err(e) => return e,
@@ -357,6 +370,7 @@ async fn session(
             }
             continue;
         }
+
         let _sending = meters::SEND.begin();
         let bytes = chunks.iter().map(bytes::Bytes::len).sum();
         meters::SEND.moved(bytes);

@@ -46,6 +46,7 @@ pub(super) async fn run(
         let Some(strong) = shared.upgrade().filter(|shared| shared.has_peer(node)) else {
             return;
         };
+
         let probed = path
             .probed
             .lock()
@@ -59,6 +60,7 @@ pub(super) async fn run(
         } else {
             None
         };
+
         drop(strong);
         let batch = match connection {
             Some(connection) => {
@@ -74,6 +76,7 @@ pub(super) async fn run(
         if batch.is_none() {
             tokio::time::sleep(gap * BATCH_PACKETS).await;
         }
+
         let bytes = links
             .iter()
             .map(|link| link.written.swap(0, Ordering::Relaxed))
@@ -104,6 +107,7 @@ async fn send_batch(
         tokio::time::sleep(gap.max(queue * 2)).await;
         now = connection.stats().path;
     }
+
     let sent = now.sent_packets - before.sent_packets;
     let lost = now.lost_packets - before.lost_packets;
     Some(Batch {

@@ -48,6 +48,7 @@ impl Shared {
         {
             Shared::set_peer(shared, *node, peer);
         }
+
         let left: Vec<NodeId> = shared
             .peers
             .read()
@@ -58,6 +59,7 @@ impl Shared {
         for node in left {
             shared.forget(node);
         }
+
         if member_list.standing(shared.me) == Standing::Left {
             shared.removed.send_replace(true);
         }
@@ -68,11 +70,13 @@ impl Shared {
         let Some(peer) = self.peers.write().remove(&node) else {
             return;
         };
+
         self.sessions.close(node);
         peer.redial.notify_waiters();
         for link in peer.links.iter() {
             link.stir();
         }
+
         for slot in peer.connections {
             if let Ok(connection) = slot.connection.try_lock()
                 && let Some(connection) = &*connection
@@ -139,6 +143,7 @@ impl Shared {
         {
             return false;
         }
+
         let mut verdict =
             if node == shared.me || !tls::is_certificate_of(certificate, node, &shared.cluster) {
                 Err((
@@ -152,9 +157,11 @@ impl Shared {
             Shared::ask_around(shared, node).await;
             verdict = shared.judge(node, certificate);
         }
+
         let Err((code, why)) = verdict else {
             return true;
         };
+
         tracing::warn!(claimed = %node, from = ?connection.map(quinn::Connection::remote_address), "refused a connection: {why}");
         for connection in connection.iter() {
             connection.close(code.into(), why.as_bytes());
@@ -169,6 +176,7 @@ impl Shared {
         if is_known() {
             return;
         }
+
         let peers: Vec<NodeId> = shared.peers.read().keys().copied().collect();
         let mut asked = JoinSet::new();
         for peer in peers {
@@ -177,6 +185,7 @@ impl Shared {
                 async move { tokio::time::timeout(ASK_MAX, shared.member_list_of(peer)).await },
             );
         }
+
         while let Some(answer) = asked.join_next().await {
             if let Ok(Ok(Ok(member_list))) = answer {
                 Shared::learn(shared, &member_list);
@@ -223,6 +232,7 @@ pub(super) async fn answer(
     let Some(shared) = shared.upgrade() else {
         return;
     };
+
     let node = NodeId(u32::from_le_bytes(node));
     if !Shared::admit(&shared, node, &certificate, Some(&connection)).await {
         return;
@@ -230,12 +240,14 @@ pub(super) async fn answer(
     let Ok(padding) = recv.read_to_end(probe::PADDING_BYTES).await else {
         return;
     };
+
     let bytes = if padding.is_empty() {
         postcard::to_allocvec(&*shared.member_list.read()).unwrap_or_default()
     } else {
         padding
     };
     drop(shared);
+
     let _ = send.set_priority(probe::PRIORITY);
     if send.write_all(&bytes).await.is_ok() {
         let _ = send.finish();

@@ -204,6 +204,7 @@ impl QuicTransport {
             let server = tls::server_config(server, transport.clone())?;
             let client = tls::client_config(client, transport)?;
             let mut gauge_client = client.clone();
+
             gauge_client.transport_config(Arc::new(measure::transport_config(idle)?));
             let listener = patiently(|| tokio::net::TcpListener::bind(options.listen)).await?;
             // With port 0 (in tests), UDP uses the port that the system chose for TCP.
@@ -212,6 +213,7 @@ impl QuicTransport {
             config
                 .max_udp_payload_size(9_000)
                 .map_err(io::Error::other)?;
+
             let socket = patiently(|| std::future::ready(udp_socket(addr))).await?;
             let socket = Arc::new(Socket::new(quinn::TokioRuntime.wrap_udp_socket(socket)?)?);
             let runtime = Arc::new(quinn::TokioRuntime);
@@ -247,6 +249,7 @@ impl QuicTransport {
                 tasks: Mutex::new(None),
                 join: options.join,
             });
+
             let mut tasks = JoinSet::new();
             tasks.spawn(boxed(tether::accept(
                 Arc::downgrade(&shared),
@@ -255,6 +258,7 @@ impl QuicTransport {
                 idle,
             )));
             tasks.spawn(boxed(accept(Arc::downgrade(&shared), endpoint)));
+
             for channel in Channel::ALL {
                 let link = link::of(&shared.local, channel).clone();
                 tasks.spawn(boxed(link::deliver_locally(
@@ -263,6 +267,7 @@ impl QuicTransport {
                     link,
                 )));
             }
+
             *shared.tasks.lock() = Some(tasks);
             Ok(Arc::new(QuicTransport { shared }))
         })
@@ -392,6 +397,7 @@ impl Shared {
             }
             return;
         }
+
         let mut tasks = shared.tasks.lock();
         let Some(tasks) = tasks.as_mut() else { return };
         let links: Links = std::array::from_fn(|_| Arc::new(Link::default()));
@@ -402,6 +408,7 @@ impl Shared {
                 &shared.runtime,
             );
         }
+
         let path = Arc::<probe::Path>::default();
         tasks.spawn_on(
             boxed(probe::run(
@@ -412,6 +419,7 @@ impl Shared {
             )),
             &shared.runtime,
         );
+
         tasks.spawn_on(
             boxed(measure::run(
                 Arc::downgrade(shared),
@@ -422,6 +430,7 @@ impl Shared {
             )),
             &shared.runtime,
         );
+
         tasks.spawn_on(
             boxed(tether::watch(
                 Arc::downgrade(shared),
@@ -431,6 +440,7 @@ impl Shared {
             )),
             &shared.runtime,
         );
+
         let connections = std::array::from_fn(|_| Arc::default());
         peers.insert(
             node,
@@ -477,6 +487,7 @@ impl Shared {
                 connection.close(6u32.into(), b"your process was presumed dead");
             }
         }
+
         let watcher = self.watcher.read().clone();
         if let Some(w) = watcher {
             w.process_gone(node, upto);
@@ -497,10 +508,12 @@ impl Shared {
         if let Some(c) = connection.as_ref().filter(|c| c.close_reason().is_none()) {
             return Ok(c.clone());
         }
+
         let silent = || io::Error::new(io::ErrorKind::TimedOut, "the peer does not answer");
         if cell.failures.load(Ordering::Acquire) != failures {
             return Err(silent());
         }
+
         *connection = None;
         let attempts = async {
             loop {
@@ -513,6 +526,7 @@ impl Shared {
                 }
             }
         };
+
         let made = tokio::time::timeout(CONNECT_MAX, attempts)
             .await
             .unwrap_or_else(|_| Err(silent()));
@@ -601,6 +615,7 @@ fn udp_socket(addr: SocketAddr) -> io::Result<std::net::UdpSocket> {
     if setsockopt(&socket, sockopt::RcvBufForce, &SOCKET_BYTES).is_err() {
         let _ = socket.set_recv_buffer_size(SOCKET_BYTES);
     }
+
     if setsockopt(&socket, sockopt::SndBufForce, &SOCKET_BYTES).is_err() {
         let _ = socket.set_send_buffer_size(SOCKET_BYTES);
     }
@@ -652,6 +667,7 @@ async fn connection(shared: Weak<Shared>, incoming: quinn::Incoming) -> io::Resu
         }
         return Ok(());
     }
+
     let Some(certificate) = certificate_of(&connection) else {
         connection.close(
             members::NOT_THAT_NODE.into(),
@@ -662,6 +678,7 @@ async fn connection(shared: Weak<Shared>, incoming: quinn::Incoming) -> io::Resu
             "a connection without a certificate was refused",
         ));
     };
+
     let mut tasks = JoinSet::new();
     let end = loop {
         let shared = shared.clone();
@@ -680,6 +697,7 @@ async fn connection(shared: Weak<Shared>, incoming: quinn::Incoming) -> io::Resu
         };
         while tasks.try_join_next().is_some() {}
     };
+
     // The streams end with the connection, and each task must then notify its channel. So wait for
     // them instead of aborting them.
     while tasks.join_next().await.is_some() {}
@@ -718,18 +736,21 @@ async fn inbound(
             .iter()
             .for_each(|connection| connection.close(5u32.into(), b"bad hello"));
     };
+
     let Some(strong) = shared.upgrade() else {
         return;
     };
     if !Shared::admit(&strong, hello.node, &certificate, connection.as_ref()).await {
         return;
     }
+
     strong.greeted(hello);
     match strong.sessions.begin(hello) {
         Begun::First => {}
         Begun::AfterLoss => strong.session_ended(hello.node, hello.channel),
         Begun::TooLate => return,
     }
+
     let session = strong.last_session.fetch_add(1, Ordering::Relaxed);
     let from = Peer {
         node: hello.node,
@@ -738,6 +759,7 @@ async fn inbound(
     };
     let mut receivers = strong.receivers.subscribe();
     drop(strong);
+
     let why = loop {
         match frame::read(hello.channel, &mut stream).await {
             Ok(Some(message)) => {
@@ -756,6 +778,7 @@ async fn inbound(
             Err(e) => break e.to_string(),
         }
     };
+
     if let Some(shared) = shared.upgrade() {
         tracing::debug!(peer = %hello.node, channel = ?hello.channel, "an incoming session is over: {why}");
         if shared.sessions.end(hello) {

@@ -67,14 +67,17 @@ pub(super) async fn run(shared: Weak<Shared>, node: NodeId, path: Arc<Path>, dea
         let Some(strong) = shared.upgrade().filter(|shared| shared.has_peer(node)) else {
             return;
         };
+
         let me = strong.me;
         let patience = strong.idle * 2;
         let connection = strong.connect(node, Line::Layers).await;
         drop(strong);
+
         let Ok(connection) = connection else {
             tokio::time::sleep(RETRY).await;
             continue;
         };
+
         *path.probed.lock() = Some(connection.clone());
         let pause = match tokio::time::timeout(patience, exchange(&connection, me)).await {
             Ok(Ok(())) => {
@@ -92,6 +95,7 @@ pub(super) async fn run(shared: Weak<Shared>, node: NodeId, path: Arc<Path>, dea
                 RETRY
             }
         };
+
         shared
             .upgrade()
             .inspect(|shared| shared.note_end(&connection));
@@ -102,6 +106,7 @@ pub(super) async fn run(shared: Weak<Shared>, node: NodeId, path: Arc<Path>, dea
 async fn exchange(connection: &quinn::Connection, me: NodeId) -> io::Result<()> {
     let (mut send, mut recv) = connection.open_bi().await?;
     let _ = send.set_priority(PRIORITY);
+
     // An earlier release stops reading after the number, so only the answer counts.
     let _ = send
         .write_all(&[&me.0.to_le_bytes()[..], &[0; PADDING_BYTES]].concat())

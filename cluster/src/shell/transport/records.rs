@@ -106,11 +106,13 @@ impl Key {
         out.extend_from_slice(&[0; HEADER_BYTES]);
         fill(out);
         out.push(kind);
+
         let (place, body) = out[start..].split_at_mut(HEADER_BYTES);
         let [high, low] = ((body.len() + self.cipher.algorithm().tag_len()) as u16).to_be_bytes();
         let header = [APPLICATION_DATA, 3, 3, high, low];
         let nonce = self.next_nonce()?;
         place.copy_from_slice(&header);
+
         let tag = self
             .cipher
             .seal_in_place_separate_tag(nonce, Aad::from(header), body)
@@ -140,8 +142,10 @@ async fn shake_hands<Side>(
         if !tls.is_handshaking() {
             return Ok(());
         }
+
         let mut header = [0; HEADER_BYTES];
         stream.read_exact(&mut header).await?;
+
         // rustls judges the header before the peer can make this end wait for a body.
         input.extend_from_slice(&header);
         while advance(tls, process, &mut input, &mut output)? {}
@@ -207,6 +211,7 @@ impl Writer {
         )
         .await?;
         judge(&tls)?;
+
         let (keys, secrets) = tls
             .dangerous_into_kernel_connection()
             .map_err(io::Error::other)?;
@@ -303,11 +308,13 @@ impl Opener {
             let Some(free_space) = bytes.get_mut(data..end) else {
                 break;
             };
+
             let nonce = key.next_nonce()?;
             let opened =
                 key.cipher
                     .open_within(nonce, Aad::from(header), free_space, body - data..);
             let plain = opened.map_err(|_| invalid("a record is not authentic"))?;
+
             // Zeros may follow the kind.
             let len = plain
                 .iter()
@@ -326,8 +333,10 @@ impl Opener {
                     ));
                 }
             }
+
             next = end;
         }
+
         self.key = Some(key);
         Ok((data, next))
     }
@@ -358,6 +367,7 @@ impl Reader {
             UnbufferedConnectionCommon::<ServerConnectionData>::process_tls_records,
         )
         .await?;
+
         let judged = judge(&tls)?;
         let (keys, secrets) = tls
             .dangerous_into_kernel_connection()
@@ -404,6 +414,7 @@ impl AsyncRead for Reader {
                 &mut buffer[..]
             };
             let mut fresh = ReadBuf::new(&mut target[kept..]);
+
             ready!(Pin::new(&mut *stream).poll_read(context, &mut fresh))?;
             let end = kept + fresh.filled().len();
             if end == kept {
@@ -413,11 +424,13 @@ impl AsyncRead for Reader {
                     Err(io::ErrorKind::UnexpectedEof.into())
                 });
             }
+
             if !is_direct {
                 let (len, next) = opener.open(&mut buffer[..end])?;
                 (*data, *partial) = (0..len, next..end);
                 continue;
             }
+
             let target = out.initialize_unfilled_to(end);
             target[..kept].copy_from_slice(&buffer[..kept]);
             let (len, next) = opener.open(target)?;
@@ -428,6 +441,7 @@ impl AsyncRead for Reader {
                 return Poll::Ready(Ok(()));
             }
         }
+
         let len = data.len().min(out.remaining());
         out.put_slice(&buffer[data.start..][..len]);
         data.start += len;
@@ -479,6 +493,7 @@ mod tests {
             std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap(),
             listener.accept().unwrap().0,
         ];
+
         Ends {
             client,
             server,
@@ -524,6 +539,7 @@ mod tests {
                     stream.flush().unwrap();
                 }
             });
+
             let (mut reader, ()) = Reader::accept(with_tokio(far), server, |_| Ok(()))
                 .await
                 .unwrap();
@@ -533,6 +549,7 @@ mod tests {
                 reader.read_exact(&mut piece).await.unwrap();
                 got.append(&mut piece);
             }
+
             reader.read_to_end(&mut got).await.unwrap();
             assert!(got == sample());
             peer.join().unwrap();
@@ -562,6 +579,7 @@ mod tests {
                     .unwrap();
                 got
             });
+
             let mut writer = Writer::connect(with_tokio(near), client, name, |_| Ok(()))
                 .await
                 .unwrap();
@@ -576,6 +594,7 @@ mod tests {
                     .unwrap();
                 assert!(writer.key.sequence < 5);
             }
+
             writer.closed().await;
             assert!(peer.join().unwrap() == sample());
         }
@@ -604,6 +623,7 @@ mod tests {
                 Reader::accept(far, server, |_| Ok(()))
             );
             let (mut writer, (mut reader, ())) = both.unwrap();
+
             writer
                 .seal_next(&mut &mut [IoSlice::new(b"data")][..])
                 .unwrap();

@@ -60,6 +60,7 @@ impl Sessions {
             _ if number == 0 => Begun::First,
             _ => Begun::AfterLoss,
         };
+
         all.insert(
             (node, channel),
             Newest {
@@ -149,6 +150,7 @@ mod tests {
         );
         assert!(!sessions.end(hello(1, 4)) && sessions.end(hello(2, 0)));
         assert_eq!(sessions.begin(hello(3, 0)), Begun::First);
+
         let other = Hello {
             channel: Channel::Mirror,
             ..hello(3, 7)

@@ -66,6 +66,7 @@ pub(super) async fn accept(
             tokio::time::sleep(RETRY).await;
             continue;
         };
+
         keep_alive(&stream, idle);
         while tasks.try_join_next().is_some() {}
         if let Ok(permit) = held.clone().try_acquire_owned() {
@@ -92,6 +93,7 @@ pub(super) async fn watch(shared: Weak<Shared>, node: NodeId, path: Arc<Path>, i
         let Some((addr, life)) = shared.upgrade().and_then(|s| s.address_and_life(node)) else {
             return;
         };
+
         // Read the incarnation before the attempt. A process listens before any node can learn of
         // it, so a refusal then proves that this incarnation has ended.
         let has_closed = closed.is_some_and(|(of, at)| of == life && at.elapsed() < CONNECT_MAX);
@@ -104,6 +106,7 @@ pub(super) async fn watch(shared: Weak<Shared>, node: NodeId, path: Arc<Path>, i
                 let Some(news) = shared.upgrade().and_then(|shared| shared.redial(node)) else {
                     return;
                 };
+
                 let since = Instant::now();
                 let mut byte = [0u8; 1];
                 loop {
@@ -117,6 +120,7 @@ pub(super) async fn watch(shared: Weak<Shared>, node: NodeId, path: Arc<Path>, i
                     if is_over() {
                         break;
                     }
+
                     tokio::select! {
                         biased;
                         read = stream.read(&mut byte) => {
@@ -128,6 +132,7 @@ pub(super) async fn watch(shared: Weak<Shared>, node: NodeId, path: Arc<Path>, i
                         () = heard => {}
                     }
                 }
+
                 // Reconnect at once, to learn whether the process has exited. But pause if the peer
                 // has no space for more tethers and closes each one immediately.
                 if since.elapsed() > RETRY {
@@ -144,6 +149,7 @@ pub(super) async fn watch(shared: Weak<Shared>, node: NodeId, path: Arc<Path>, i
             }
             _ => {}
         }
+
         tokio::time::sleep(RETRY).await;
     }
 }

@@ -76,6 +76,7 @@ pub(super) fn is_signed_by(
     let Ok(anchor) = webpki::anchor_from_trusted_cert(authority) else {
         return false;
     };
+
     let anchors = [anchor];
     let usage = webpki::KeyUsage::client_auth();
     webpki::EndEntityCert::try_from(certificate).is_ok_and(|certificate| {
@@ -203,6 +204,7 @@ pub(super) fn transport_config(idle: Duration) -> io::Result<quinn::TransportCon
     let mut t = quinn::TransportConfig::default();
     t.max_idle_timeout(Some(idle.try_into().map_err(io::Error::other)?));
     t.keep_alive_interval(Some(idle / 4));
+
     // A stream buffers this much at its sender, and the next message waits behind it.
     t.stream_receive_window((2u32 << 20).into());
     t.receive_window((64u32 << 20).into());
@@ -213,11 +215,13 @@ pub(super) fn transport_config(idle: Duration) -> io::Result<quinn::TransportCon
     t.datagram_send_buffer_size(super::measure::BUFFER_BYTES);
     t.initial_rtt(Duration::from_millis(1));
     t.initial_mtu(1452);
+
     let mut mtu = quinn::MtuDiscoveryConfig::default();
     // Packets of up to 9,000 bytes suit loopback and jumbo frames. With 65,000, pipelined requests
     // fell to 230/s (measured).
     mtu.upper_bound(9_000);
     t.mtu_discovery_config(Some(mtu));
+
     let mut congestion = quinn::congestion::CubicConfig::default();
     congestion.initial_window(1 << 20);
     t.congestion_controller_factory(Arc::new(congestion));

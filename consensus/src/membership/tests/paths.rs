@@ -186,6 +186,7 @@ fn a_full_link_excludes_no_node() {
             .kb_per_s = 1000;
         leader.run(20_000)
     };
+
     assert_eq!(action(2, 3), LeaderAction::Nothing);
     assert_eq!(
         action(3, 2),
@@ -226,6 +227,7 @@ fn a_sick_leader_expels_no_other_node() {
             .all(|action| matches!(action, LeaderAction::Nothing | LeaderAction::HandsTo(2))),
         "{actions:?}"
     );
+
     let attempts = actions
         .windows(2)
         .filter(|pair| matches!(pair, [LeaderAction::Nothing, LeaderAction::HandsTo(_)]))
@@ -254,6 +256,7 @@ fn each_return_waits_longer_without_loss() {
         assert!(leader.keeps_out(2), "from the first moment");
         leader.lose(&[(1, 2, 21)]);
         assert!(leader.run(30_000) == LeaderAction::Nothing && leader.keeps_out(2));
+
         leader.lose(&[(1, 2, 15), (3, 2, 15)]);
         assert!(
             leader.run(wait - 500) == LeaderAction::Nothing && leader.keeps_out(2),
@@ -263,6 +266,7 @@ fn each_return_waits_longer_without_loss() {
             leader.run(1000) == LeaderAction::Nothing && !leader.keeps_out(2),
             "{wait}"
         );
+
         leader.change(|config| {
             *config = Config {
                 epoch: config.epoch.next(),
@@ -305,6 +309,7 @@ fn a_witness_leaves_before_a_data_node() {
     leader.roles.insert(2, VecSet::new());
     leader.part(2, 1);
     assert_eq!(leader.run(1000), LeaderAction::HandsTo(3));
+
     leader.step(leader.clock, Input::Raft(status(4, 2, 1, true, 3)));
     leader.step(leader.clock, Input::Raft(status(5, 1, 1, true, 3)));
     assert_eq!(
@@ -357,6 +362,7 @@ fn a_witness_passes_the_leadership_on() {
         LeaderAction::Nothing,
         "the cluster is not at rest"
     );
+
     leader.lose(&[]);
     assert_eq!(
         [leader.run(11_000), leader.run(9000)],

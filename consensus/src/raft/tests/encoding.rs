@@ -15,6 +15,7 @@ fn at_level(level: Level) -> Config {
     while config.level < level {
         assert_eq!(config.apply(&config.raise()), Applied::Ok);
     }
+
     let create = PoolCommand::Create {
         name: "a".into(),
         uuid: [2; 16],
@@ -95,6 +96,7 @@ fn each_level_keeps_its_encoding() {
             0, 0, 9, 13, 1, 1, 1, 5, 1, 2, 7, 1, b'u', 1, 0, 9, 0,
         ],
     ];
+
     let mut config = Config::default();
     for (level, _) in golden.iter().enumerate() {
         match level {
@@ -141,6 +143,7 @@ fn each_level_keeps_its_encoding() {
                     standing,
                     term,
                 };
+
                 config
                     .snapshots
                     .entry(FS)
@@ -150,6 +153,7 @@ fn each_level_keeps_its_encoding() {
             }
             _ => {}
         }
+
         let tagged = if level >= 4 {
             &golden[level..=level]
         } else {
@@ -159,6 +163,7 @@ fn each_level_keeps_its_encoding() {
             config.append_sections(Vec::new()).unwrap(),
             [&golden[..=level.min(3)], tagged].concat().concat()
         );
+
         let machine = Machine::new(config.clone());
         let bytes = encode_machine(&machine).unwrap();
         assert_eq!(
@@ -167,6 +172,7 @@ fn each_level_keeps_its_encoding() {
         );
         config.level = config.level.next();
     }
+
     assert!(
         decode_machine(&encode_machine(&Machine::new(config)).unwrap()).is_err(),
         "this program does not know the next level"

@@ -20,6 +20,7 @@ impl World {
         for command in disks.chain([create]) {
             self.nodes[&nodes[0]].propose(command).await.unwrap();
         }
+
         self.settled(self.nodes.len()).await;
     }
 

@@ -31,6 +31,7 @@ async fn the_disks_continue_once_all_answer() {
         for id in 2..=4 {
             world.start(id);
         }
+
         assert_eq!(world.waits(2).await, Obstacle::Silent(vec!["n1".into()]));
         world.start(1);
         world
@@ -43,6 +44,7 @@ async fn the_disks_continue_once_all_answer() {
                 .values()
                 .all(|node| node.view().borrow().config.disks == before.disks)
         );
+
         world
             .until("no node reports it", |w| {
                 w.nodes
@@ -61,11 +63,13 @@ async fn crashes_do_not_stop_a_new_log() {
         for id in 1..=3 {
             world.start(id);
         }
+
         tokio::time::sleep(Duration::from_millis(crash_ms)).await;
         let victims = if crash_ms % 250 == 0 { 1..=1 } else { 1..=3 };
         for id in victims.clone() {
             world.kill(id, true);
         }
+
         for id in victims {
             world.start(id);
         }
@@ -93,11 +97,13 @@ async fn old_stores_readmit_no_newer_disk() {
     for _ in 0..4 {
         world.backup(1).await;
     }
+
     world.keep_only_disks(&[1]).await;
     world.stores.extend(backups);
     for id in 1..=3 {
         world.start(id);
     }
+
     assert_eq!(
         world.waits(1).await,
         Obstacle::Stores(vec!["n2".into(), "n3".into()])
@@ -119,6 +125,7 @@ async fn a_restored_witness_reports_its_store() {
     world.settled(2).await;
     world.stores.insert(witness, backup);
     world.start(witness);
+
     let obstacle = |w: &World| {
         w.nodes[&witness]
             .findings()
@@ -147,6 +154,7 @@ async fn two_survivors_report_each_other() {
                 .unwrap();
             world.start(id);
         }
+
         if has_third {
             world.start(3);
         }
@@ -157,6 +165,7 @@ async fn two_survivors_report_each_other() {
             "{}",
             world.dump()
         );
+
         world.kill(2, true);
         tokio::time::sleep(Duration::from_secs(12)).await;
         assert_eq!(world.nodes[&1].findings().rival, None);

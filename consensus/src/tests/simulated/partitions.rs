@@ -14,6 +14,7 @@ async fn cut_and_heal(seed: u64, cut_leader: bool) {
     };
     let others: Vec<u32> = (1..=3).filter(|n| *n != alone).collect();
     let before = world.view(alone).unwrap();
+
     world.net.isolate(NodeId(alone), (1..=3).map(NodeId));
     let stuck = {
         let node = Arc::clone(&world.nodes[&alone]);
@@ -25,6 +26,7 @@ async fn cut_and_heal(seed: u64, cut_leader: bool) {
             .await
         })
     };
+
     world
         .until("the others go on", |w| {
             let declared = others
@@ -39,6 +41,7 @@ async fn cut_and_heal(seed: u64, cut_leader: bool) {
                 .all(|n| w.view(*n).unwrap().config.up().len() == 2)
         })
         .await;
+
     let view = world.view(alone).unwrap();
     assert_eq!(
         (view.epoch(), view.member),
@@ -47,6 +50,7 @@ async fn cut_and_heal(seed: u64, cut_leader: bool) {
     );
     assert_eq!(stuck.await.unwrap(), Err(ProposeError::Unavailable));
     assert!(!world.nodes[&alone].lease_valid());
+
     let added = world.nodes[&others[0]]
         .propose(Command::TokenAdd {
             hash: [2; 32],
@@ -54,10 +58,12 @@ async fn cut_and_heal(seed: u64, cut_leader: bool) {
         })
         .await;
     assert_eq!(added, Ok(Applied::Ok));
+
     world.net.heal_all();
     world.settled(3).await;
     let after = world.view(alone).unwrap();
     assert!(after.member);
+
     let life = |v: &View| v.config.nodes[&NodeId(alone)].incarnation;
     assert!(
         life(&after) > life(&before),
@@ -88,6 +94,7 @@ async fn a_leaders_minority_loses_its_leases() {
             world.net.cut(NodeId(leader), NodeId(*other));
             world.net.cut(NodeId(follower), NodeId(*other));
         }
+
         world
             .until("the majority continues", |w| {
                 others

@@ -83,6 +83,7 @@ fn starts_wait_for_all_old_processes() {
         scene.run(&mut restarts, 1),
         ["kill /db.service", "kill /web.service"]
     );
+
     scene.set(DB, "failed");
     assert!(scene.run(&mut restarts, 2).is_empty());
     assert_eq!(
@@ -90,6 +91,7 @@ fn starts_wait_for_all_old_processes() {
         ["start db.service"],
         "a unit that hangs holds the others up only for a while"
     );
+
     scene.set(WEB, "failed");
     assert_eq!(
         (scene.run(&mut restarts, 31), restarts.is_busy()),

@@ -96,6 +96,7 @@ impl FileSystem {
             }
             after.push(After::Write(inode.write(tx, &[])));
         }
+
         let (removed, done) = extent::remove(tx, inode, from, to, FREE_MAX, &after).await?;
         let root = inode.root()?;
         let is_empty = root.level() == 0 && root.is_empty();
@@ -107,6 +108,7 @@ impl FileSystem {
                 inode.flags | RESIDUE
             };
         }
+
         if done && inode.size == 0 && from == 0 && is_empty {
             inode.body = Body::Inline(Bytes::new());
         }
@@ -143,11 +145,13 @@ impl FileSystem {
                 drop(tokens);
                 return self.hide(ino, end).await;
             }
+
             let from = blocks_of(inode.size);
             let to = blocks_of(end);
             if !has_blocks(Source::disk(self.disk()), &inode, from, to).await? {
                 return Ok(());
             }
+
             let mut tx = self.transaction();
             self.truncate_range(&mut tx, &mut inode, from, to).await?;
             tx.commit().await?;
@@ -179,9 +183,11 @@ impl FileSystem {
                     ..run
                 });
             }
+
             if runs.is_empty() {
                 return Ok(());
             }
+
             let after = extent::replace(&mut tx, &mut inode, first, at, &runs, &[]).await?;
             inode.write(&mut tx, &after);
             tx.commit().await?;

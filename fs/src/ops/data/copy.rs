@@ -41,6 +41,7 @@ impl FileSystem {
             if from == to && !disjoint {
                 return Err(FsError::Invalid("the ranges overlap"));
             }
+
             // Do not copy data that is appended to the source meanwhile, perhaps by this very copy.
             let len = len.min(
                 self.attributes(from)
@@ -54,6 +55,7 @@ impl FileSystem {
                 ..terms
             };
             let mut copied = 0;
+
             while copied < len {
                 let at = from_offset.saturating_add(copied);
                 // From the second round on, copy whole blocks. These need not be copied byte by
@@ -72,6 +74,7 @@ impl FileSystem {
                     parts.done();
                     Ok::<u64, FsError>(written.1)
                 };
+
                 match step.await {
                     Ok(0) => break,
                     Ok(written) => copied += written,
@@ -81,6 +84,7 @@ impl FileSystem {
                     Err(_) => break,
                 }
             }
+
             Ok(copied)
         })
     }

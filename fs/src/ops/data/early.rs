@@ -72,6 +72,7 @@ impl Early {
         if inode.generation != self.generation {
             return Err(FsError::Again);
         }
+
         tx.links = Some(&*self.data);
         let mut next = self.first;
         let runs = self.data.extents().iter().map(|blocks| {
@@ -102,6 +103,7 @@ impl FileSystem {
         if len < EARLY_MIN {
             return None;
         }
+
         let known = *self
             .shared_files
             .0
@@ -110,6 +112,7 @@ impl FileSystem {
             .filter(|known| known.credit > 0)?;
         let first = blocks_of(offset);
         let end = offset.checked_add(len)? / BS;
+
         // Another node waits for the last link, which must not queue behind this data. The next
         // `fsync` reports any loss.
         let _ = self
@@ -128,6 +131,7 @@ impl FileSystem {
                 blocks,
             )
             .await?;
+
         if let Some((known, last)) = self
             .shared_files
             .0
@@ -137,6 +141,7 @@ impl FileSystem {
         {
             known.near = last.end();
         }
+
         Some(Early {
             data,
             generation: known.generation,

@@ -15,6 +15,7 @@ impl FileSystem {
         if wanted <= LARGE {
             return Ok(true);
         }
+
         // Count as if all blocks that the file has were in this range.
         let wanted = wanted.saturating_sub(self.inode(ino).await?.blocks);
         if wanted <= self.disk().usage().await?.available() {
@@ -23,6 +24,7 @@ impl FileSystem {
         if self.disk().usage().await?.is_partial {
             return Err(DiskError::OutOfReach.into());
         }
+
         // Removed files give their space back when their removal is durable.
         self.let_go(true).await;
         self.free_removed().await;

@@ -54,6 +54,7 @@ impl FileSystem {
         returned.retain(|(_, record)| {
             record.place == Place::Returned && record.serves(snapshot.number)
         });
+
         let tags = self.disk().dated_tags(run.extent()).await?;
         let is_intact = |(at, (tag, counter)): (u64, &(Tag, u64))| {
             let is_marked = |record: &Record| {
@@ -91,6 +92,7 @@ impl FileSystem {
             )
             .await?;
         self.show_in_tags(ino).await?;
+
         let mut inode = self.load(work.tx.source(), ino).await?;
         check_file(&inode)?;
         let mut history = History::of(work.tx.source(), &inode).await?;
@@ -114,9 +116,11 @@ impl FileSystem {
             }
             .push(*run);
         }
+
         if taken.is_empty() {
             return Ok(refused);
         }
+
         // The next commit may add records, and reads the history from the disk for that. So these
         // changes need a commit of their own.
         if let Some(history) = &mut history {
@@ -124,11 +128,13 @@ impl FileSystem {
                 history.release(&mut work.tx, run.extent()).await?;
             }
         }
+
         let mut released = Vec::from_iter(
             (0..work.tx.len()).map(|write| After::Block(work.tx.block_of(WriteId(write)))),
         );
         released.dedup();
         released.retain(|_| !planted::is(Bug::PointerBeforeRelease));
+
         let _held = work.commit().await?;
         let mut tx = self.transaction();
         let mut after = Vec::new();
@@ -138,6 +144,7 @@ impl FileSystem {
                 extent::replace(&mut tx, &mut inode, run.at, run.end(), &[*run], &released).await?,
             );
         }
+
         self.changed(&mut inode);
         inode.write(&mut tx, &after);
         tx.commit().await.map(|()| refused)
@@ -167,6 +174,7 @@ impl FileSystem {
         if !points_to(tx.source(), &inode, record).await? {
             return Ok(false);
         }
+
         tx.push(Write {
             block: record.blocks.start,
             len: record.blocks.len,
@@ -179,6 +187,7 @@ impl FileSystem {
             class: WriteClass::OverwrittenData,
             after: Vec::new(),
         });
+
         inode.flags |= RETURNED;
         self.changed(&mut inode);
         inode.write(&mut tx, &[]);
@@ -198,6 +207,7 @@ impl FileSystem {
             )
             .await?;
         self.show_in_tags(ino).await?;
+
         let inode = self.load(work.tx.source(), ino).await?;
         let Some(mut history) = History::of(work.tx.source(), &inode)
             .await?
@@ -205,11 +215,13 @@ impl FileSystem {
         else {
             return Ok(());
         };
+
         for record in records {
             let stored = history.overlapping(work.tx.source(), record.blocks).await?;
             let Some((key, _)) = stored.into_iter().find(|(_, stored)| stored == record) else {
                 continue;
             };
+
             let tags = self
                 .disk()
                 .tags(record.blocks.start, record.blocks.len)
@@ -221,6 +233,7 @@ impl FileSystem {
                 history.drop_copy(&mut work.tx, key, record).await?;
             }
         }
+
         work.commit_expendable().await.map(drop)
     }
 }

@@ -74,6 +74,7 @@ pub(super) async fn put(
             // The body has space, and bytes that it lacks are zeros.
             Fill::Reserve => {}
         }
+
         inode.body = Body::Inline(Bytes::from(body));
         return Ok(Put {
             after: Vec::new(),
@@ -82,6 +83,7 @@ pub(super) async fn put(
             was_reserved: false,
         });
     }
+
     let mut inline = leave_inline(inode);
     let object = inode.object();
     let mut first = from / BS;
@@ -93,10 +95,12 @@ pub(super) async fn put(
         first = first.max(1);
         inline.clear();
     }
+
     if from > size || reserves && to > size {
         // Reserving does not write the old last block, so zero its tail here.
         zero_tail(tx, inode, size, if reserves { u64::MAX } else { first }).await?;
     }
+
     let mapped = extent::map(tx.source(), inode, first.saturating_sub(1), end).await?;
     extent::check_places(
         tx.disk(),
@@ -104,10 +108,12 @@ pub(super) async fn put(
         mapped.iter().filter_map(|run| run.clip(first, end)),
     )
     .await?;
+
     let was_reserved = mapped.iter().any(|run| run.unwritten && run.end() > first);
     let (mapped, replaced) = overlay(inode, mapped, early);
     let (all, fresh) = fill_holes(tx, inode, first..end, &mapped, !fill.is_zeros()).await?;
     let mut is_changed = fresh > 0 || !early.is_empty();
+
     // Zeros need no write if the block has no contents, unless bytes from the inode must go there.
     let stays_empty =
         |run: &Place| fill.is_zeros() && inline.is_empty() && (run.fresh || run.run.unwritten);
@@ -131,10 +137,12 @@ pub(super) async fn put(
             }
             continue;
         }
+
         is_changed |= run.run.unwritten;
         if reserves {
             continue;
         }
+
         // Until the file's tree says that a reserved block is written, no read returns its
         // contents.
         let class = if was_there {
@@ -157,6 +165,7 @@ pub(super) async fn put(
                 places.start = at + whole;
                 continue;
             }
+
             let begin = at * BS;
             let limit = (at + 1) * BS;
             let start = from.max(begin);
@@ -178,6 +187,7 @@ pub(super) async fn put(
                         Vec::new()
                     };
                     base.resize(BLOCK_SIZE, 0);
+
                     let range = (start - begin) as usize..(stop - begin) as usize;
                     match fill {
                         Fill::Payload(payload, position) => {
@@ -187,12 +197,14 @@ pub(super) async fn put(
                         }
                         Fill::Zeros | Fill::Reserve => base[range].fill(0),
                     }
+
                     Bytes::from(base)
                 }
             };
             write_data(tx, inode, at, block, data, class);
         }
     }
+
     let is_overwrite = had_tree && !is_changed;
     if !is_changed
         && to <= size
@@ -209,6 +221,7 @@ pub(super) async fn put(
             was_reserved,
         });
     }
+
     let mut after = vec![After::DataOf(object)];
     if is_changed {
         inode.blocks += fresh;
@@ -221,6 +234,7 @@ pub(super) async fn put(
             .collect();
         after = extent::replace(tx, inode, first, end, &runs, &after).await?;
     }
+
     Ok(Put {
         after,
         is_overwrite,
@@ -235,6 +249,7 @@ fn overlay(inode: &mut Inode, mapped: Vec<Run>, early: &[Run]) -> (Vec<Run>, Vec
     let Some((first, last)) = early.first().zip(early.last()) else {
         return (mapped, Vec::new());
     };
+
     let part = |from, to| mapped.iter().filter_map(move |run| run.clip(from, to));
     let below = Vec::from_iter(part(first.at, last.end()).map(|run| run.extent()));
     inode.blocks = (inode.blocks + (last.end() - first.at))
@@ -297,6 +312,7 @@ async fn fill_holes(
                         None => Some(inode.ino.block()),
                     };
                 }
+
                 let hole = next.map_or(end, |run| run.at) - at;
                 let count = u32::try_from(hole).unwrap_or(u32::MAX);
                 let windowed =
@@ -315,6 +331,7 @@ async fn fill_holes(
                     len,
                     unwritten: false,
                 };
+
                 fresh += u64::from(len);
                 at += u64::from(len);
                 near = extent
@@ -326,6 +343,7 @@ async fn fill_holes(
             }
         }
     }
+
     Ok((all, fresh))
 }
 
@@ -351,6 +369,7 @@ async fn write_first_block(
         .await?
         .start;
     inode.blocks += 1;
+
     let mut block = inline.to_vec();
     block.resize(BLOCK_SIZE, 0);
     write_data(tx, inode, 0, start, block.into(), WriteClass::FreshData);
@@ -409,11 +428,13 @@ pub(super) async fn zero_within_block(
     if from >= to {
         return Ok(());
     }
+
     let at = from / BS;
     let runs = extent::map(tx.source(), inode, at, at + 1).await?;
     let Some(run) = runs.first().filter(|run| !run.unwritten) else {
         return Ok(());
     };
+
     extent::check_places(tx.disk(), inode, [*run].into_iter()).await?;
     let block = run.block(at);
     let old = tx.source().read(inode.object(), block).await?;
@@ -430,5 +451,6 @@ pub(super) async fn zero_within_block(
             WriteClass::OverwrittenData,
         );
     }
+
     Ok(())
 }

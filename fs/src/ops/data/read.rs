@@ -57,22 +57,26 @@ impl FileSystem {
         if offset >= end {
             return Ok(data);
         }
+
         if let Body::Inline(bytes) = &inode.body {
             let len = bytes.len() as u64;
             data.push(bytes.slice(offset.min(len) as usize..end.min(len) as usize));
             data.push_zeros(end - offset - data.len());
             return Ok(data);
         }
+
         let first = offset / BS;
         let last = (end - 1) / BS;
         let runs = extent::map(Source::disk(self.disk()), inode, first, last + 1).await?;
         extent::check_places(self.disk(), inode, runs.iter().copied()).await?;
+
         let places: Vec<BlockNo> = written_blocks(&runs).collect();
         if let (0, Some(first), Some(parent)) = (offset, places.first(), inode.parents.first()) {
             self.trees.read(Ino(parent.dir), inode.blocks, || {
                 self.disk().try_read(inode.object(), *first).is_none()
             });
         }
+
         let blocks = match places.as_slice() {
             [] => Vec::new(),
             [one] => vec![Source::disk(self.disk()).read(inode.object(), *one).await?],
@@ -90,6 +94,7 @@ impl FileSystem {
                 at = to;
             }
         }
+
         data.push_zeros(end - at);
         Ok(data)
     }
@@ -123,6 +128,7 @@ impl FileSystem {
         if offset >= inode.size {
             return Err(FsError::NoAddress);
         }
+
         if let Body::Inline(_) = &inode.body {
             return Ok(if what == Seek::Data {
                 offset
@@ -130,6 +136,7 @@ impl FileSystem {
                 inode.size
             });
         }
+
         let mut at = offset / BS;
         let source = Source::disk(self.disk());
         let found = loop {

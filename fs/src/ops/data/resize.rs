@@ -69,6 +69,7 @@ impl FileSystem {
         {
             return Ok(Step::InTheWay(size));
         }
+
         terms.apply(&mut inode, IMMUTABLE | APPEND_ONLY)?;
         let mut tx = self.transaction();
         self.changed(&mut inode);
@@ -79,6 +80,7 @@ impl FileSystem {
             tx.commit().await?;
             return Ok(Step::Done((inode.attributes(), true)));
         }
+
         if size < inode.size {
             tx.set_duty(Duty::Removal);
         }
@@ -89,6 +91,7 @@ impl FileSystem {
             tx.commit().await?;
             return Ok(Step::Done((inode.attributes(), true)));
         }
+
         // Cut even if the size stays the same, because blocks may be reserved beyond the end.
         let from = blocks_of(size);
         let is_cheap = inode.root()?.level() == 0;
@@ -139,6 +142,7 @@ impl FileSystem {
             if len == 0 {
                 return Err(FsError::Invalid("an empty range"));
             }
+
             let end = offset
                 .checked_add(len)
                 .filter(|end| *end <= FILE_SIZE_MAX)
@@ -148,12 +152,14 @@ impl FileSystem {
                 Allocate::Zero => Fill::Zeros,
                 Allocate::Punch => return self.punch(ino, offset, end, terms).await,
             };
+
             if !self
                 .again_if(terms.allowed, || self.may_fit(ino, offset, end))
                 .await?
             {
                 return Err(FsError::NoSpace);
             }
+
             let parts = Parts::new(self.disk(), ino, terms);
             let terms = Terms {
                 allowed: &|| parts.allowed(),
@@ -182,6 +188,7 @@ impl FileSystem {
                     }
                 }
             }
+
             Ok(())
         })
     }
@@ -208,6 +215,7 @@ impl FileSystem {
         {
             return Ok(Step::InTheWay(shown));
         }
+
         terms.apply(
             &mut inode,
             if matches!(fill, Fill::Reserve) {
@@ -216,8 +224,10 @@ impl FileSystem {
                 IMMUTABLE | APPEND_ONLY
             },
         )?;
+
         let mut tx = self.transaction();
         let after = put(&mut tx, &mut inode, from, to, fill, &[]).await?.after;
+
         // As on other file systems, the times change even if all blocks existed already.
         self.changed(&mut inode);
         if !keep_size {
@@ -240,6 +250,7 @@ impl FileSystem {
             })
             .await?;
         parts.done();
+
         while !done {
             done = self
                 .again_if(terms.allowed, || {
@@ -274,6 +285,7 @@ impl FileSystem {
             tx.commit().await?;
             return Ok(true);
         }
+
         let first = offset.div_ceil(BS);
         let last = end / BS;
         if edges_left {
@@ -284,6 +296,7 @@ impl FileSystem {
                 zero_within_block(&mut tx, &inode, tail.start, tail.end).await?;
             }
         }
+
         let (mut removed, done) =
             extent::remove(&mut tx, &mut inode, first, last.max(first), FREE_MAX, &[]).await?;
         removed.after.push(After::DataOf(inode.object()));

@@ -34,6 +34,7 @@ impl Model {
                     .contiguous();
             let end = (at + 700_000).min(self.bytes.len());
             assert_eq!(data.len(), end - at);
+
             if data != self.bytes[at..end] {
                 let bad = (0..data.len())
                     .find(|i| data[*i] != self.bytes[at + i])
@@ -45,8 +46,10 @@ impl Model {
                     self.bytes[at + bad]
                 );
             }
+
             at = end;
         }
+
         assert!(f.fs.read(self.ino, at as u64, 10).await.unwrap().is_empty());
     }
 
@@ -72,6 +75,7 @@ impl Model {
             at
         };
         let size = self.bytes.len() as u64;
+
         match random.below(12) {
             0..5 => {
                 let bytes = some_bytes(random, len);
@@ -154,6 +158,7 @@ impl Model {
                 }
             }
         }
+
         let at = random.below(span);
         let size = self.bytes.len() as u64;
         let data = fs.read(self.ino, at, 5000).await.unwrap().contiguous();
@@ -187,6 +192,7 @@ async fn check_blocks(f: &Fixture, ino: Ino, exact: bool) {
             }
         }
     }
+
     let owned = image
         .iter()
         .filter(|(block, (tag, _))| tag.owner == ino.0 && **block != ino.block())
@@ -224,6 +230,7 @@ fn random_operations_match_a_vector() {
                     bytes: Vec::new(),
                 });
             }
+
             // Small files stay in their inode. The others are fragmented, and their trees have
             // several levels.
             let span = [2500, 9000, 200_000, LIMIT][seed as usize % 4];
@@ -235,6 +242,7 @@ fn random_operations_match_a_vector() {
                     check_blocks(&f, file.ino, true).await;
                 }
             }
+
             for (file, name) in files.iter().zip([b"a", b"b"]) {
                 file.check(&f).await;
                 check_blocks(&f, file.ino, true).await;
@@ -262,6 +270,7 @@ fn fragments_deepen_the_tree_temporarily() {
                     .unwrap();
             }
         }
+
         let inode = f.fs.inode(a).await.unwrap();
         assert!(inode.root().unwrap().level() >= 1);
         check_blocks(&f, a, true).await;
@@ -271,6 +280,7 @@ fn fragments_deepen_the_tree_temporarily() {
             f.fs.seek(a, 5999 * BS, Seek::Data).await,
             Err(FsError::NoAddress)
         );
+
         // Fill the gaps in one file. It now has no holes, but its blocks are still scattered on the
         // disk.
         for i in 0..3000u64 {
@@ -283,6 +293,7 @@ fn fragments_deepen_the_tree_temporarily() {
             .await
             .unwrap();
         }
+
         check_blocks(&f, a, true).await;
         for i in (0..3000u64).step_by(97) {
             let data = f.fs.read(a, i * 2 * BS, 8192).await.unwrap().contiguous();
@@ -291,12 +302,14 @@ fn fragments_deepen_the_tree_temporarily() {
                     && data[4096..].iter().all(|x| *x == 7)
             );
         }
+
         f.fs.truncate(a, 10).await.unwrap();
         check_blocks(&f, a, true).await;
         assert!(
             f.fs.inode(a).await.unwrap().blocks <= 2,
             "a block of data, and perhaps a leaf"
         );
+
         f.fs.truncate(b, 0).await.unwrap();
         assert_eq!(f.fs.inode(b).await.unwrap().blocks, 0);
         f.unlink(b"a").await;
@@ -314,6 +327,7 @@ fn sparse_files_have_their_full_size() {
         f.fs.write(ino, At::Offset(far), Payload::new(far, &[5; 4096]), false)
             .await
             .unwrap();
+
         let attributes = f.fs.attributes(ino).await.unwrap();
         assert_eq!((attributes.size, attributes.blocks512), (far + 4096, 8));
         assert_eq!(f.fs.seek(ino, 0, Seek::Data).await, Ok(far));
@@ -325,6 +339,7 @@ fn sparse_files_have_their_full_size() {
                 .iter()
                 .all(|x| *x == 0)
         );
+
         assert_eq!(
             f.fs.read(ino, far, 9000).await.unwrap().contiguous(),
             vec![5; 4096]
@@ -339,6 +354,7 @@ fn sparse_files_have_their_full_size() {
             .await,
             Err(FsError::TooLarge)
         );
+
         f.fs.truncate(ino, FILE_SIZE_MAX).await.unwrap();
         assert_eq!(
             f.fs.truncate(ino, FILE_SIZE_MAX + 1).await,
@@ -366,10 +382,12 @@ fn a_full_disk_keeps_accepted_writes() {
                 Err(error) => break error,
             }
         };
+
         assert_eq!(error, FsError::NoSpace);
         assert!(written > 400 * BS);
         let attributes = f.fs.attributes(ino).await.unwrap();
         assert_eq!(attributes.size, written);
+
         check_blocks(&f, ino, true).await;
         let free = f.disk_free().await;
         assert_eq!(free, 0, "all that fits is written");
@@ -383,6 +401,7 @@ fn a_full_disk_keeps_accepted_writes() {
             free,
             "the write releases unused blocks"
         );
+
         f.fs.truncate(ino, 0).await.unwrap();
         f.fs.write(ino, At::End, Payload::new(0, &[4; 65_536]), false)
             .await
@@ -406,6 +425,7 @@ fn truncation_frees_reserved_space() {
             )
             .await
             .unwrap();
+
             // The cases: few blocks, more blocks than one operation frees, and gaps that give the
             // tree nodes of its own.
             for (len, gaps) in [(40, 1), (1500, 1), (4, 300)] {
@@ -415,6 +435,7 @@ fn truncation_frees_reserved_space() {
                         .await
                         .unwrap();
                 }
+
                 let before = f.fs.attributes(ino).await.unwrap();
                 assert!(f.fs.inode(ino).await.unwrap().blocks >= len * gaps + blocks_of(size));
                 let after = f.fs.truncate(ino, size).await.unwrap();
@@ -425,6 +446,7 @@ fn truncation_frees_reserved_space() {
                     f.fs.read(ino, 0, 9000).await.unwrap().contiguous(),
                     vec![7; size as usize]
                 );
+
                 let blocks = f.fs.inode(ino).await.unwrap().blocks;
                 // A leaf of the tree can stay.
                 assert!(
@@ -434,6 +456,7 @@ fn truncation_frees_reserved_space() {
                 assert_eq!(f.disk_free().await, free - 1 - blocks);
                 check_blocks(&f, ino, true).await;
             }
+
             f.disk.record();
             f.fs.truncate(ino, size).await.unwrap();
             assert_eq!(
@@ -465,6 +488,7 @@ fn truncation_frees_blocks_in_the_background() {
             write(0, 7, 2000).await.unwrap();
             f.fs.truncate(ino, 0).await.unwrap();
             assert_eq!(residue().await, RESIDUE, "most of it is left to free");
+
             // The second write leaves a hole, and reaches into a part that was not freed either.
             write(0, 8, 100).await.unwrap();
             write(700, 9, 1).await.unwrap();
@@ -473,10 +497,12 @@ fn truncation_frees_blocks_in_the_background() {
                 RESIDUE,
                 "the writes freed only the blocks in their way"
             );
+
             if round == 1 {
                 f.fs.truncate(ino, 2000 * BS).await.unwrap();
                 assert_eq!(residue().await, 0);
             }
+
             let data =
                 f.fs.read(ino, 0, (2000 * BS) as u32)
                     .await
@@ -491,11 +517,13 @@ fn truncation_frees_blocks_in_the_background() {
                     0
                 }
             };
+
             assert!(
                 data.chunks(BLOCK_SIZE)
                     .enumerate()
                     .all(|(at, block)| block.iter().all(|byte| *byte == expected(at)))
             );
+
             f.fs.free_removed().await;
             assert_eq!(residue().await, 0);
             check_blocks(&f, ino, true).await;
@@ -514,6 +542,7 @@ fn a_write_stores_what_fits() {
         f.fs.allocate(other, Allocate::Reserve, 0, 100 * BS, false)
             .await
             .unwrap();
+
         let write = |at, len: u64| {
             f.fs.write_with(
                 ino,
@@ -522,10 +551,12 @@ fn a_write_stores_what_fits() {
                 Terms::NONE,
             )
         };
+
         // The write has two parts, split at a block boundary. The first part fits.
         let end = f.disk_free().await * BS;
         assert!(end > MIB && end < 2 * MIB);
         assert_eq!(write(At::Offset(100), 2 * MIB).await, Ok((100, end - 100)));
+
         // If a part does not fit, the write must still use all free blocks.
         for free_space in [1, 2, 3, 10, 100, 255] {
             let size = end - free_space * BS;
@@ -541,6 +572,7 @@ fn a_write_stores_what_fits() {
                         Ok((begin, first * BS)),
                         "{free_space}"
                     );
+
                     begin += first * BS;
                     while let Ok((offset, count)) = write(at, MIB).await {
                         assert_eq!(offset, begin);
@@ -554,9 +586,11 @@ fn a_write_stores_what_fits() {
                         "{free_space} {at:?}"
                     );
                 }
+
                 assert_eq!(f.disk_free().await, 0);
             }
         }
+
         // Blocks that exist can be overwritten. Beyond them there is no space.
         assert_eq!(
             write(At::Offset(end - BS - 7), 2 * BS).await,
@@ -564,15 +598,18 @@ fn a_write_stores_what_fits() {
         );
         assert_eq!(write(At::Offset(end), 2 * MIB).await, Err(FsError::NoSpace));
         assert_eq!(write(At::End, MIB).await, Err(FsError::NoSpace));
+
         let attributes = f.fs.attributes(ino).await.unwrap();
         assert_eq!(attributes.size, end);
         check_blocks(&f, ino, true).await;
+
         // A copy also writes as much as fits.
         f.fs.truncate(ino, end - 3 * BS).await.unwrap();
         assert_eq!(
             f.fs.copy_range(ino, 0, other, 100 * BS, 64 * BS).await,
             Ok(3 * BS)
         );
+
         // A write of mapped pages does the same.
         f.fs.truncate(ino, end + MIB).await.unwrap();
         f.fs.truncate(other, 100 * BS).await.unwrap();
@@ -580,6 +617,7 @@ fn a_write_stores_what_fits() {
             write(At::Within(end - 3 * BS), 8 * BS).await,
             Ok((end - 3 * BS, 3 * BS))
         );
+
         // A write beyond the maximum file size writes what it can.
         f.fs.truncate(ino, 0).await.unwrap();
         let start = FILE_SIZE_MAX / BS * BS - MIB;
@@ -597,6 +635,7 @@ fn writing_clears_setuid_and_updates_times() {
         f.fs.write(ino, At::End, Payload::new(0, b"x"), false)
             .await
             .unwrap();
+
         let after = f.fs.attributes(ino).await.unwrap();
         assert_eq!(after.mode & 0o7777, 0o6775);
         assert!(
@@ -604,6 +643,7 @@ fn writing_clears_setuid_and_updates_times() {
                 && after.ctime > before.ctime
                 && after.data_version > before.data_version
         );
+
         f.fs.write(ino, At::End, Payload::new(0, b"x"), true)
             .await
             .unwrap();
@@ -624,6 +664,7 @@ fn crashes_never_share_or_mix_up_blocks() {
             if seed % 3 == 0 {
                 f.fs.free_in_background();
             }
+
             let files = [f.file(b"a").await, f.file(b"b").await];
             // Start with enough fragments for a tree with leaves of its own.
             if seed % 2 == 1 {
@@ -640,6 +681,7 @@ fn crashes_never_share_or_mix_up_blocks() {
                     }
                 }
             }
+
             let base: Image = f.disk.image();
             f.disk.record();
             for round in 1..40u64 {
@@ -674,6 +716,7 @@ fn crashes_never_share_or_mix_up_blocks() {
                     }
                 }
             }
+
             let graph = Graph::new(&f.disk.recorded());
             for case in 0..30 {
                 let image = graph.image(&base, &graph.random_closed(seed * 10_000 + case));
@@ -695,6 +738,7 @@ fn crashes_never_share_or_mix_up_blocks() {
                         );
                     }
                 }
+
                 // Data that was appended, but did not become part of the file, must not show when
                 // the file grows.
                 for ino in files {
@@ -715,6 +759,7 @@ fn crashes_never_share_or_mix_up_blocks() {
                             .await
                             .unwrap(),
                     }
+
                     let grown = after
                         .fs
                         .read(ino, size, (end - size) as u32)
@@ -727,6 +772,7 @@ fn crashes_never_share_or_mix_up_blocks() {
                     );
                     check_blocks(&after, ino, false).await;
                 }
+
                 // The files must remain usable: all blocks can be removed, and none is freed twice.
                 for ino in files {
                     after
@@ -744,6 +790,7 @@ fn crashes_never_share_or_mix_up_blocks() {
                         )
                         .await
                         .unwrap();
+
                     check_blocks(&after, ino, false).await;
                     after.fs.truncate(ino, 5 * BS).await.unwrap();
                     after.fs.truncate(ino, 500 * BS).await.unwrap();
@@ -753,12 +800,14 @@ fn crashes_never_share_or_mix_up_blocks() {
                         .await
                         .unwrap()
                         .contiguous();
+
                     assert!(
                         beyond.iter().all(|x| *x == 0),
                         "old data beyond the end came back"
                     );
                     check_blocks(&after, ino, false).await;
                 }
+
                 after.unlink(b"a").await;
                 after.unlink(b"b").await;
             }
@@ -825,15 +874,18 @@ fn extended_attributes_match_a_map() {
                 }
             }
         }
+
         let list = fs.list_xattr(ino, true).await.unwrap();
         let names: Vec<&[u8]> = list.split(|b| *b == 0).filter(|n| !n.is_empty()).collect();
         assert_eq!(names, model.keys().map(Vec::as_slice).collect::<Vec<_>>());
         for (name, value) in &model {
             assert_eq!(&fs.get_xattr(ino, name).await.unwrap(), value);
         }
+
         let object = ObjectId::Inode(ino.0);
         assert_eq!(fs.inode(ino).await.unwrap().object(), object);
         check_blocks(&f, ino, true).await;
+
         // Fill all blocks to the last byte. Each attribute costs its value, its name and five more
         // bytes.
         for name in model.keys() {
@@ -844,12 +896,14 @@ fn extended_attributes_match_a_map() {
                 .await
                 .unwrap();
         }
+
         let left = 259_072 - 3 * (65_536 + 6 + 5) - (6 + 5);
         let last = vec![8; left + 1];
         assert_eq!(
             fs.set_xattr(ino, b"user.d", &last, SetMode::Any).await,
             Err(FsError::NoSpace)
         );
+
         fs.set_xattr(ino, b"user.d", &last[1..], SetMode::Any)
             .await
             .unwrap();
@@ -859,6 +913,7 @@ fn extended_attributes_match_a_map() {
                 .await,
             Err(FsError::TooBig)
         );
+
         fs.set_xattr(ino, b"trusted.t", b"1", SetMode::Any)
             .await
             .unwrap();
@@ -896,11 +951,13 @@ async fn opening_resumes_an_interrupted_truncation() {
     )
     .await
     .unwrap();
+
     f.fs.truncate(ino, 0).await.unwrap();
     // The daemon exits before it has freed the blocks.
     let f = f.reopen(&[6000], f.disk.image()).await;
     f.fs.free_in_background();
     assert!(!f.fs.free_removed().await && f.disk_free().await < free - 1000);
+
     f.fs.open(ino, crate::OpenFlags::default()).await.unwrap();
     assert!(f.fs.free_removed().await);
     assert_eq!(f.disk_free().await, free - 1);
@@ -917,6 +974,7 @@ async fn reserved_blocks_are_not_written() {
     f.fs.allocate(ino, Allocate::Reserve, 0, 2000 * BS, false)
         .await
         .unwrap();
+
     let writes: Vec<Write> = f
         .disk
         .recorded()
@@ -936,6 +994,7 @@ async fn reserved_blocks_are_not_written() {
         ),
         (16_000, 2)
     );
+
     f.fs.write(
         ino,
         At::Offset(700 * BS),
@@ -944,6 +1003,7 @@ async fn reserved_blocks_are_not_written() {
     )
     .await
     .unwrap();
+
     let data =
         f.fs.read(ino, 0, (2000 * BS) as u32)
             .await
@@ -973,6 +1033,7 @@ async fn appends_make_one_extent() {
             // Create inodes beside the file's blocks.
             f.file(format!("{len}-{at}").as_bytes()).await;
         }
+
         assert_eq!(pieces(&f, ino).await, 1);
     }
 }
@@ -989,6 +1050,7 @@ async fn only_times_overtake_overwritten_data() {
     )
     .await
     .unwrap();
+
     let elsewhere = f
         .disk
         .image()
@@ -1004,6 +1066,7 @@ async fn only_times_overtake_overwritten_data() {
     )
     .await
     .unwrap();
+
     f.chmod(ino, 0o600).await;
     let graph = Graph::new(&f.disk.recorded());
     let [data, times, mode] = [0, 1, 2];

@@ -28,6 +28,7 @@ pub(super) async fn place(
     if !has_contents || appends || count >= RUN_MAX || inode.size.max(at * BS) < SIZE_MIN {
         return Ok(None);
     }
+
     let first = at - at % WINDOW;
     let offset = (at % WINDOW) as u32;
     let around = extent::map(source, inode, first.saturating_sub(1), first + WINDOW).await?;
@@ -42,6 +43,7 @@ pub(super) async fn place(
             run.start.index - run.start.index % RUN_MAX + offset,
         ))));
     }
+
     let is_stream = count >= RUN_MIN && offset == 0 && (at == 0 || !around.is_empty());
     Ok((inside().next().is_none() && !is_stream).then_some(InWindow::New(offset)))
 }

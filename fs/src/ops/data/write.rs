@@ -88,6 +88,7 @@ impl FileSystem {
         let mut began = None;
         let mut most = CHUNK;
         let mut lack = FsError::NoSpace;
+
         while done < payload.len() {
             // Parts end at block boundaries, so that no block is written twice.
             let head = match at {
@@ -113,6 +114,7 @@ impl FileSystem {
             if written.is_err() {
                 self.forget_shared(ino);
             }
+
             let offset = match written {
                 Ok(offset) => offset,
                 // An overwrite in place needs no block for the tree.
@@ -131,6 +133,7 @@ impl FileSystem {
                     };
                 }
             };
+
             parts.done();
             began.get_or_insert(offset);
             done += len;
@@ -142,12 +145,14 @@ impl FileSystem {
                     rest: Some(lack),
                 };
             }
+
             at = match at {
                 At::Within(_) => At::Within(offset.saturating_add(len)),
                 // An append continues where it began, even if another node appends meanwhile.
                 At::Offset(_) | At::End => At::Offset(offset.saturating_add(len)),
             };
         }
+
         Written {
             offset: began.unwrap_or(0),
             count: done,
@@ -180,6 +185,7 @@ impl FileSystem {
         if !(terms.allowed)() {
             return Err(FsError::Disk(sld::DiskError::Lost));
         }
+
         let mut inode = self.load(Source::disk(self.disk()), ino).await?;
         check_file(&inode)?;
         let (offset, end) = match at {
@@ -195,15 +201,18 @@ impl FileSystem {
         if offset >= end {
             return Ok(Step::Done(offset));
         }
+
         if end > FILE_SIZE_MAX {
             return Err(FsError::TooLarge);
         }
+
         if end > inode.size
             && let Some(upto) =
                 in_the_way_of_write(Source::disk(self.disk()), &inode, offset, end).await?
         {
             return Ok(Step::InTheWay(upto));
         }
+
         let merged;
         let fill = match fill {
             Fill::Payload(payload, position) if payload.has_twins() => {
@@ -219,6 +228,7 @@ impl FileSystem {
             }
             fill => fill,
         };
+
         let mut tx = self.transaction();
         let before = (inode.size, inode.mode, inode.flags);
         let found = inode.data_version;
@@ -229,6 +239,7 @@ impl FileSystem {
             replaced,
             was_reserved,
         } = put(&mut tx, &mut inode, offset, end, fill, &early).await?;
+
         // A snapshot would keep the reserved blocks that early data replaces, and the file would
         // take its space twice.
         let must_stay = was_reserved
@@ -241,11 +252,13 @@ impl FileSystem {
         if must_stay && !early.is_empty() {
             return Err(FsError::Again);
         }
+
         inode.size = inode.size.max(end);
         terms.clear_set_ids(&mut inode);
         let powerless = drop_capability(&mut tx, &mut inode).await?;
         after.extend(&powerless.after);
         self.changed(&mut inode);
+
         let written = inode.write_only_after(&mut tx, &after);
         if is_overwrite && before == (inode.size, inode.mode, inode.flags) {
             tx.classify(written, WriteClass::Times);
@@ -257,6 +270,7 @@ impl FileSystem {
         }
         .free(&mut tx, &inode, written);
         tx.commit().await?;
+
         if must_stay {
             self.forget_shared(ino);
         } else {

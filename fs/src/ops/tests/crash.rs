@@ -58,6 +58,7 @@ fn all_ops(dirs: usize) -> Vec<Op> {
         );
         ops.extend([Op::Create((2, 0)), Op::Create((2, 1)), Op::Unlink((2, 0))]);
     }
+
     for a in &slots {
         ops.extend([Op::Create(*a), Op::Unlink(*a)]);
         for b in slots.iter().filter(|b| *b != a) {
@@ -67,6 +68,7 @@ fn all_ops(dirs: usize) -> Vec<Op> {
             }
         }
     }
+
     ops
 }
 
@@ -163,6 +165,7 @@ async fn perform(
     if !possible(names, *dir2, op) {
         return None;
     }
+
     let before = names.clone();
     let second = dir2.map(|(ino, _)| ino).unwrap_or_default();
     let name = |slot: Slot| (dirs.get(slot.0).copied().unwrap_or(second), NAMES[slot.1]);
@@ -214,6 +217,7 @@ async fn perform(
                 Op::Whiteout(..) => RenameFlags::Whiteout,
                 _ => RenameFlags::Replace,
             };
+
             fs.rename(&ROOT, dir, old, new_dir, new, flags)
                 .await
                 .unwrap();
@@ -225,12 +229,14 @@ async fn perform(
                 );
                 created = Some((whiteout.ino, whiteout.generation));
             }
+
             if flags == RenameFlags::Exchange && from.0 == 2 {
                 to_dir = 2;
             }
             vec![from, to]
         }
     };
+
     apply(names, op, created);
     let inodes = slots
         .iter()
@@ -269,6 +275,7 @@ async fn visible(fs: &FileSystem, dirs: &[Ino], dir2: Dir2, context: &dyn Fn() -
         fs.read_directory(dir, 2, &mut sink, Detail::Names)
             .await
             .unwrap();
+
         for (n, name) in NAMES.iter().enumerate() {
             let found = match fs.lookup(dir, name).await {
                 Ok(found) => Some(found),
@@ -281,6 +288,7 @@ async fn visible(fs: &FileSystem, dirs: &[Ino], dir2: Dir2, context: &dyn Fn() -
                 "listed and looked up, {}",
                 context()
             );
+
             if let Some(found) = found {
                 names.insert((d, n), (found.ino, found.generation));
                 let count = counts.entry(found.ino).or_insert((0, found.nlink));
@@ -288,6 +296,7 @@ async fn visible(fs: &FileSystem, dirs: &[Ino], dir2: Dir2, context: &dyn Fn() -
             }
         }
     }
+
     for (ino, (valid, links)) in counts {
         assert!(
             links >= valid,
@@ -365,6 +374,7 @@ impl Checker {
         let start = visible(&fs, &self.dirs, dir2, &|| "the start".to_owned()).await;
         let mut dir2 = dir2.filter(|d| start.values().any(|id| id == d));
         let mut names = start.clone();
+
         disk.record();
         let mut done = Vec::new();
         for op in ops {
@@ -373,11 +383,13 @@ impl Checker {
             };
             done.push(performed);
         }
+
         // Without a crash, all names must be there.
         assert_eq!(
             visible(&fs, &self.dirs, dir2, &|| format!("{ops:?}, nothing lost")).await,
             names
         );
+
         let operations = disk.recorded();
         let graph = Graph::new(&operations);
         let states = match graph.all_closed(max_states) {
@@ -386,6 +398,7 @@ impl Checker {
                 .map(|_| graph.random_closed(self.rng.next_u64()))
                 .collect(),
         };
+
         // Simulate an fsync of the inode under each name. The closure of what it flushes must
         // contain all operations on that name.
         let mut synced = Vec::new();
@@ -408,6 +421,7 @@ impl Checker {
                 synced.push((state, about));
             }
         }
+
         for (state, required) in states
             .into_iter()
             .map(|s| (s, BTreeSet::new()))
@@ -426,6 +440,7 @@ impl Checker {
                     required.insert(number);
                 }
             }
+
             let image = graph.image(base, &state);
             let crashed = MemoryDisk::from_image(&SIZES, image.clone());
             let context = || format!("{done:#?}\nstate {state:?} of {:#?}", graph.versions.len());
@@ -438,6 +453,7 @@ impl Checker {
                 "the names {shown:?} after {done:#?} from {start:?}, required {required:?}, are \
                  not those of any closed set"
             );
+
             if self.rng.below(8) == 0 {
                 let report = fs.report().await;
                 assert!(report.is_sound(), "{:?}, {}", report.issues, context());
@@ -451,6 +467,7 @@ impl Checker {
                     )
                     .await
                     .unwrap();
+
                 assert_eq!(
                     report.is_clean(),
                     dry == GcReport {
@@ -459,6 +476,7 @@ impl Checker {
                         ..GcReport::default()
                     }
                 );
+
                 // One round can uncover what the next one removes, such as the contents of a
                 // removed directory.
                 for _ in 0..3 {
@@ -466,6 +484,7 @@ impl Checker {
                         .await
                         .unwrap();
                 }
+
                 let report = fs.report().await;
                 assert!(report.is_clean(), "{:?}, {}", report.issues, context());
                 assert_eq!(
@@ -475,6 +494,7 @@ impl Checker {
                     context()
                 );
             }
+
             if phase + 1 < self.phases && self.states < self.limit && self.rng.below(8) == 0 {
                 let ops = all_ops(self.count);
                 for _ in 0..3 {
@@ -483,6 +503,7 @@ impl Checker {
                 }
             }
         }
+
         true
     }
 }
@@ -504,6 +525,7 @@ async fn base((filler, len): (usize, usize), start: &[Op]) -> (Image, Vec<Ino>) 
                 .ino,
         );
     }
+
     for dir in &dirs {
         for i in 0..filler {
             let name = format!("{i:0>len$}");
@@ -512,6 +534,7 @@ async fn base((filler, len): (usize, usize), start: &[Op]) -> (Image, Vec<Ino>) 
                 .unwrap();
         }
     }
+
     let mut names = Names::new();
     for op in start {
         perform(&fs, &dirs, &mut None, &mut names, *op)
@@ -553,6 +576,7 @@ async fn crashes_during_two_operations_are_legal() {
                 phases: 1,
                 limit: budget(200),
             };
+
             // This order lets a small budget sample evenly.
             for round in 0..ops.len() {
                 for (number, first) in ops.iter().enumerate() {
@@ -590,6 +614,7 @@ async fn random_sequences(count: usize, states: usize) {
                     fresh += 1;
                     apply(&mut names, *op, Some((Ino(0), fresh)));
                 }
+
                 // Choose the operations with a model that has no inodes.
                 while sequence.len() < length {
                     let op = ops[checker.rng.below(ops.len() as u64) as usize];
@@ -602,6 +627,7 @@ async fn random_sequences(count: usize, states: usize) {
                         sequence.push(op);
                     }
                 }
+
                 checker.run(&image, None, &sequence, 120, 0).await;
             }
         }
@@ -650,6 +676,7 @@ async fn known_counterexamples_never_happen() {
             Op::Unlink(c),
         ],
     ];
+
     for filler in FILLERS {
         let (image, dirs) = base(filler, &[]).await;
         for case in cases {
@@ -689,6 +716,7 @@ async fn crashes_never_split_an_exchange() {
                 .unwrap();
             inner.push(made);
         }
+
         let base = disk.image();
         disk.record();
         fs.rename(
@@ -701,6 +729,7 @@ async fn crashes_never_split_an_exchange() {
         )
         .await
         .unwrap();
+
         let graph = Graph::new(&disk.recorded());
         let states = match graph.all_closed(budget(400)) {
             Some(all) => all,
@@ -719,10 +748,12 @@ async fn crashes_never_split_an_exchange() {
                 fs.lookup(dirs[1], NAMES[1]).await.unwrap().ino,
             ];
             let exchanged = found == [inner[1], inner[0]];
+
             assert!(
                 exchanged || found == [inner[0], inner[1]],
                 "{found:?} of {inner:?}, state {state:?}"
             );
+
             seen.insert(exchanged);
             for (dir, sub) in dirs.iter().zip(found) {
                 assert_eq!(
@@ -738,8 +769,10 @@ async fn crashes_never_split_an_exchange() {
                     .await;
                 assert!(matches!(below, Err(FsError::Invalid(_))), "state {state:?}");
             }
+
             let report = fs.report().await;
             assert!(report.is_sound(), "{:?}, state {state:?}", report.issues);
+
             // Leftovers of the exchange must not disturb later operations, so half of the states
             // continue without the collector.
             if state.len() % 2 == 0 {
@@ -751,6 +784,7 @@ async fn crashes_never_split_an_exchange() {
                 let report = fs.report().await;
                 assert!(report.is_clean(), "{:?}, state {state:?}", report.issues);
             }
+
             fs.rename(
                 &ROOT,
                 dirs[0],
@@ -761,6 +795,7 @@ async fn crashes_never_split_an_exchange() {
             )
             .await
             .unwrap();
+
             assert_eq!(fs.lookup(found[0], b"..").await.unwrap().ino, dirs[1]);
             for (name, sub) in [(&b"moved"[..], found[0]), (NAMES[1], found[1])] {
                 fs.unlink(&ROOT, sub, b"file").await.unwrap();
@@ -778,6 +813,7 @@ async fn crashes_never_split_an_exchange() {
                 );
             }
         }
+
         assert_eq!(seen.len(), 2, "the test covers both outcomes");
     }
 }

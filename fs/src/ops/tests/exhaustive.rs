@@ -101,6 +101,7 @@ async fn tree(fs: &Fs, dir: Ino) -> Tree {
             Err(error) => (error != FsError::NotFound).then(|| panic!("{error}")),
         });
     }
+
     tree
 }
 
@@ -127,9 +128,11 @@ async fn check_state(image: Image, dir: Ino, history: &[Tree], context: &str) {
                 .any(|tree| generation(&tree[at]) == generation(place)),
             "name {at} after {context}"
         );
+
         let Some((inode, bytes)) = place else {
             continue;
         };
+
         let versions: Vec<&Bytes> = history
             .iter()
             .flatten()
@@ -141,6 +144,7 @@ async fn check_state(image: Image, dir: Ino, history: &[Tree], context: &str) {
             versions.iter().any(|old| old.len() == bytes.len()),
             "size of {at} after {context}"
         );
+
         let was_there = |(offset, byte)| {
             versions
                 .iter()
@@ -151,11 +155,13 @@ async fn check_state(image: Image, dir: Ino, history: &[Tree], context: &str) {
             "bytes of {at} after {context}"
         );
     }
+
     let report = fs.report().await;
     assert!(report.is_sound(), "{:?} after {context}", report.issues);
     fs.collect(GcOptions::default(), &mut |_| true)
         .await
         .unwrap();
+
     let collected = fs.memory().image();
     let report = fs.repair_all().await.unwrap();
     assert!(
@@ -197,12 +203,14 @@ async fn every_crash_of_short_workloads_is_harmless() {
         .await
         .unwrap()
         .ino;
+
     fs.write(file, At::Offset(0), Payload::new(0, &[9; 5000]), false)
         .await
         .unwrap();
     let base = fs.memory().image();
     let mut workloads = 0;
     let mut states = 0;
+
     // The crash states of a sequence include those of its beginnings.
     'workloads: for number in 0..OPERATIONS.pow(length) {
         let operations: Vec<usize> = (0..length)
@@ -211,12 +219,14 @@ async fn every_crash_of_short_workloads_is_harmless() {
         let fs = mount(base.clone(), 1).await;
         let mut history = vec![tree(&fs, dir).await];
         fs.memory().record();
+
         for (operation, byte) in operations.iter().zip(1..) {
             if perform(&fs, dir, *operation, byte).await.is_err() {
                 continue 'workloads;
             }
             history.push(tree(&fs, dir).await);
         }
+
         let graph = Graph::new(&fs.memory().recorded());
         for state in graph.all_closed(100_000).expect("few enough states") {
             check_state(
@@ -228,8 +238,10 @@ async fn every_crash_of_short_workloads_is_harmless() {
             .await;
             states += 1;
         }
+
         workloads += 1;
     }
+
     println!("{workloads} workloads, {states} crash states");
     assert!(states > 10 * workloads && workloads > 100);
 }

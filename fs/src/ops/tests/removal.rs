@@ -52,16 +52,19 @@ async fn damaged_files_can_be_replaced() {
             f.fs.attributes(ino).await.is_err()
                 && f.fs.open(ino, OpenFlags::default()).await.is_err()
         );
+
         let stand_in = f.fs.lookup_damaged(root, name).await.unwrap().unwrap();
         assert_eq!(
             (stand_in.ino, stand_in.kind, stand_in.mode & 0o7777),
             (ino, crate::FileKind::File, 0)
         );
     }
+
     let good = f.file(b"good").await;
     fill(&f, good, 2).await;
     assert_eq!(f.fs.lookup_damaged(root, b"good").await, Ok(None));
     let free = f.disk_free().await;
+
     // A damaged file cannot be moved or exchanged, is not mistaken for a directory, and is not
     // silently replaced by a new file.
     assert!(
@@ -90,6 +93,7 @@ async fn damaged_files_can_be_replaced() {
             .unwrap_err()
             .is_damage()
     );
+
     f.fs.make(&ROOT, root, b"dir", NewNode::Directory, 0o755)
         .await
         .unwrap();
@@ -97,6 +101,7 @@ async fn damaged_files_can_be_replaced() {
         rename(&f, b"dir", b"a", RenameFlags::Replace).await,
         Err(FsError::NotDirectory)
     );
+
     f.fs.rmdir(&ROOT, root, b"dir").await.unwrap();
 
     f.fs.unlink(&ROOT, root, b"a").await.unwrap();
@@ -106,6 +111,7 @@ async fn damaged_files_can_be_replaced() {
         .unwrap();
     assert_eq!(f.fs.lookup(root, b"b").await.unwrap().ino, good);
     assert_eq!(f.fs.lookup(root, b"good").await, Err(FsError::NotFound));
+
     f.file(b"new").await;
     rename(&f, b"new", b"c", RenameFlags::Whiteout)
         .await
@@ -116,6 +122,7 @@ async fn damaged_files_can_be_replaced() {
         free - 2,
         "damaged inodes keep their blocks; a file and a whiteout are new"
     );
+
     let data =
         f.fs.read(good, 0, 2 * BLOCK_SIZE as u32)
             .await
@@ -164,6 +171,7 @@ async fn damaged_files_can_be_removed() {
         f.fs.set_xattr(ino, b"user.long", &[1; 9000], SetMode::Any)
             .await
             .unwrap();
+
         // Write every other block, so that the tree has nodes of its own.
         for at in 0..400 {
             f.fs.write(
@@ -175,6 +183,7 @@ async fn damaged_files_can_be_removed() {
             .await
             .unwrap();
         }
+
         f.disk.damage(owned(&f, ino, kind));
         let free = f.disk_free().await;
         if round < 2 {
@@ -187,6 +196,7 @@ async fn damaged_files_can_be_removed() {
             assert_eq!(f.fs.lookup(root, b"f").await.unwrap().size, 0);
             f.unlink(b"f").await;
         }
+
         assert_eq!(f.fs.lookup(root, b"f").await, Err(FsError::NotFound));
         assert_eq!(f.disk_free().await, free, "the file's blocks are unknown");
         assert_eq!(f.fs.attributes(ino).await.unwrap().nlink, 0);
@@ -200,12 +210,15 @@ async fn unlink_returns_before_large_files_are_freed() {
     let free = f.disk_free().await;
     let ino = f.file(b"f").await;
     fill(&f, ino, 5000).await;
+
     let used = f.disk_free().await;
     f.unlink(b"f").await;
     assert_eq!(f.disk_free().await, used, "nothing is freed yet");
+
     // A query of the free space waits until the file is freed.
     assert_eq!(f.fs.stat_fs().await.unwrap().free, free);
     assert!(!f.fs.free_removed().await);
+
     // A damaged file is removed anyway, and does not keep others from being freed.
     let bad = f.file(b"bad").await;
     let good = f.file(b"good").await;
@@ -221,6 +234,7 @@ async fn unlink_returns_before_large_files_are_freed() {
             .unwrap();
         }
     }
+
     f.disk.damage(owned(&f, bad, Kind::Extents));
     f.unlink(b"bad").await;
     f.unlink(b"good").await;
@@ -235,6 +249,7 @@ async fn writers_wait_for_reclaimed_space() {
     let ino = f.file(b"f").await;
     fill(&f, ino, 5000).await;
     f.unlink(b"f").await;
+
     let second = f.file(b"second").await;
     fill(&f, second, 5000).await;
     f.unlink(b"second").await;
@@ -242,6 +257,7 @@ async fn writers_wait_for_reclaimed_space() {
     f.fs.allocate(third, Allocate::Reserve, 0, 5000 * BLOCK_SIZE as u64, false)
         .await
         .unwrap();
+
     let data = vec![7; 2000 * BLOCK_SIZE];
     assert_eq!(
         f.fs.write(
@@ -264,6 +280,7 @@ async fn oversized_reservations_allocate_nothing() {
     f.fs.allocate(file, Allocate::Reserve, 0, size, false)
         .await
         .unwrap();
+
     let free = f.disk_free().await;
     let second = f.file(b"second").await;
     f.disk.record();
@@ -277,6 +294,7 @@ async fn oversized_reservations_allocate_nothing() {
         (free - 1, 0),
         "it was refused before anything was reserved"
     );
+
     // The check does not count blocks that the file has already. Removed files make space.
     f.fs.allocate(file, Allocate::Reserve, 0, size + BLOCK_SIZE as u64, false)
         .await
@@ -295,6 +313,7 @@ async fn others_finish_a_killed_callers_removal() {
     let ino = f.file(b"f").await;
     fill(&f, ino, 5000).await;
     f.unlink(b"f").await;
+
     {
         // While another task holds the inode's token, the task that frees the inode must wait. Then
         // that task is cancelled.
@@ -310,6 +329,7 @@ async fn others_finish_a_killed_callers_removal() {
             Poll::Pending
         ));
     }
+
     assert!(f.fs.free_removed().await);
     assert_eq!(f.disk_free().await, free);
 }
@@ -322,6 +342,7 @@ async fn uncommitted_operations_restart_after_disconnection() {
     let times = 3;
     let refuse = || f.disk.refuse_commits(times);
     refuse();
+
     let file = f.file(b"f").await;
     refuse();
     let dir = fs
@@ -362,6 +383,7 @@ async fn uncommitted_operations_restart_after_disconnection() {
     )
     .await
     .unwrap();
+
     refuse();
     fs.set_xattr(file, b"user.a", b"1", SetMode::Any)
         .await
@@ -370,6 +392,7 @@ async fn uncommitted_operations_restart_after_disconnection() {
         fs.read(file, 0, 100).await.unwrap().contiguous().to_vec(),
         b"bytesmo"
     );
+
     refuse();
     fs.unlink(&ROOT, dir, b"g").await.unwrap();
     refuse();
@@ -383,6 +406,7 @@ async fn uncommitted_operations_restart_after_disconnection() {
         fs.truncate(file, 1).await,
         Err(FsError::Disk(sld::DiskError::Lost))
     );
+
     f.disk.refuse_commits(1);
     let asked = AtomicU64::new(0);
     let once = || asked.fetch_add(1, Ordering::Relaxed) == 0;
@@ -397,11 +421,13 @@ async fn uncommitted_operations_restart_after_disconnection() {
             },
         )
         .await;
+
     assert_eq!(denied, Err(FsError::Disk(sld::DiskError::Lost)));
     assert_eq!(
         fs.read(file, 0, 100).await.unwrap().contiguous().to_vec(),
         b"bytesmo"
     );
+
     let long = vec![9; 3 << 20];
     let permit = |_: &Attributes, set| Ok(set);
     let source = fs
@@ -412,6 +438,7 @@ async fn uncommitted_operations_restart_after_disconnection() {
     fs.write(source, At::Offset(0), Payload::new(0, &long), false)
         .await
         .unwrap();
+
     for has_lost in [false, true] {
         let second = || {
             if asked.fetch_add(1, Ordering::Relaxed) == 1 {
@@ -445,6 +472,7 @@ async fn uncommitted_operations_restart_after_disconnection() {
                 .await
                 .map(drop),
         ];
+
         let expected = if has_lost {
             Err(FsError::Disk(sld::DiskError::Lost))
         } else {
@@ -484,6 +512,7 @@ async fn reads_retry_after_disconnection() {
     f.fs.set_xattr(file, b"user.a", b"1", SetMode::Any)
         .await
         .unwrap();
+
     let disk = CutOff::new(f.disk.clone());
     let fs = FileSystem::mount(Arc::new(disk.clone()), clock())
         .await
@@ -491,6 +520,7 @@ async fn reads_retry_after_disconnection() {
     let cut_off = || disk.times.store(3, Ordering::Relaxed);
     cut_off();
     assert_eq!(fs.lookup(fs.root(), b"f").await.unwrap().ino, file);
+
     cut_off();
     assert_eq!(fs.attributes(file).await.unwrap().size, 5);
     cut_off();
@@ -498,10 +528,12 @@ async fn reads_retry_after_disconnection() {
         fs.read(file, 0, 100).await.unwrap().contiguous().to_vec(),
         b"bytes"
     );
+
     cut_off();
     assert_eq!(fs.seek(file, 0, Seek::Hole).await, Ok(5));
     cut_off();
     assert_eq!(fs.get_xattr(file, b"user.a").await.unwrap(), b"1");
+
     cut_off();
     assert_eq!(fs.list_xattr(file, true).await.unwrap(), b"user.a\0");
     assert_eq!(disk.times.load(Ordering::Relaxed), 0);
@@ -538,6 +570,7 @@ async fn small_removals_overtake_large_ones() {
             .unwrap();
         f.unlink(name).await;
     }
+
     f.disk.record();
     f.fs.free_gently().await;
     let writes = f
@@ -548,6 +581,7 @@ async fn small_removals_overtake_large_ones() {
     let freed = writes
         .filter(|write| write.content == sld::Content::Free)
         .map(|write| Ino(write.block.pack()));
+
     assert_eq!(
         freed
             .filter(|ino| [large, small].contains(ino))
@@ -570,11 +604,13 @@ async fn df_respects_the_pauses_of_freeing() {
     )
     .await
     .unwrap();
+
     f.unlink(b"large").await;
     let before = f.disk_free().await;
     let pause = f.fs.removed.pace.lock().await;
     f.fs.free_for_a_moment().await;
     assert_eq!(f.disk_free().await, before);
+
     drop(pause);
     f.fs.free_for_a_moment().await;
     assert!(f.disk_free().await > before + 10_000);
@@ -599,10 +635,12 @@ async fn partly_freed_files_never_open() {
             .await
             .unwrap();
         }
+
         let base = f.disk.image();
         let size = f.fs.attributes(file).await.unwrap().size;
         f.disk.record();
         f.unlink(b"large").await;
+
         let graph = Graph::new(&f.disk.recorded());
         let is_structure =
             |version: &usize| base[&graph.versions[*version].block].0.kind != Kind::Data;

@@ -76,6 +76,7 @@ async fn crash_workloads() {
         };
         states += check_crashes(&mut scene, &format!("{operations:?}"), run).await;
     }
+
     println!("{states} crash states");
     assert!(states > 100);
 }
@@ -86,6 +87,7 @@ fn no_crash_changes_a_snapshot() {
         CollectorFrees, OverwriteBeforeRecord, RecordBeforeCopy, RecordBeforePointer,
         RecordBeforeUnlink,
     };
+
     let order = [
         RecordBeforeCopy,
         RecordBeforePointer,
@@ -116,6 +118,7 @@ async fn crash_expiries() {
             states += check_crashes(&mut scene, &context, async |scene| scene.expire().await).await;
         }
     }
+
     println!("{states} crash states");
     assert!(states > 100);
 }

@@ -142,6 +142,7 @@ impl Node {
             "a value of {} bytes does not fit",
             value.len()
         );
+
         if let Ok(index) = self.search(key)
             && let Some(old) = self.value(index)
             && old.len() == value.len()
@@ -153,10 +154,12 @@ impl Node {
             });
             return;
         }
+
         self.remove(key);
         if self.heap() < HEADER + (self.len() + 1) * SLOT + value.len() {
             self.compact(self.bytes.len());
         }
+
         let index = self.search(key).unwrap_or_else(|i| i);
         let count = self.len();
         let heap = self.heap() - value.len();
@@ -179,6 +182,7 @@ impl Node {
         let Ok(index) = self.search(key) else {
             return false;
         };
+
         let count = self.len();
         let len = self.value(index).map_or(0, |v| v.len());
         self.edit(|bytes| {
@@ -198,6 +202,7 @@ impl Node {
         if index >= count {
             return false;
         }
+
         let len: usize = (index..count)
             .filter_map(|i| self.value(i))
             .map(|v| v.len())
@@ -244,6 +249,7 @@ impl Node {
             put_u16(&mut bytes, slot + 10, value.len() as u16);
             count += 1;
         }
+
         put_u16(&mut bytes, 2, count as u16);
         put_u16(&mut bytes, 4, heap as u16);
         put_u16(&mut bytes, 6, live as u16);

@@ -42,6 +42,7 @@ async fn check(disk: &MemoryDisk, inode: &Inode, model: &BTreeMap<u64, Vec<u8>>)
             .map(|(k, v)| (*k, v.clone()))
             .collect::<Vec<_>>()
     );
+
     let nodes = blocks(source, inode, usize::MAX).await.unwrap();
     assert_eq!(inode.blocks, nodes.len() as u64);
     let owned = disk
@@ -134,6 +135,7 @@ fn run(steps: Vec<Step>) {
                 }
             }
         }
+
         check(&disk, &inode, &model).await;
     });
 }
@@ -166,6 +168,7 @@ fn a_tall_tree_grows_and_shrinks() {
                 .unwrap();
             tx.commit().await.unwrap();
         }
+
         assert!(inode.root().unwrap().level() >= 2);
         assert_eq!(
             range(Source::disk(&disk), &inode, 0, usize::MAX)
@@ -174,6 +177,7 @@ fn a_tall_tree_grows_and_shrinks() {
                 .len(),
             count as usize
         );
+
         for i in 0..count {
             let mut tx = Transaction::new(&disk);
             let key = (i * 104_729) % count;
@@ -186,6 +190,7 @@ fn a_tall_tree_grows_and_shrinks() {
             inode.write(&mut tx, &[]);
             tx.commit().await.unwrap();
         }
+
         check(&disk, &inode, &BTreeMap::new()).await;
         assert_eq!(inode.blocks, 0);
     });
@@ -219,18 +224,21 @@ async fn change(
             (from, Some(number), write)
         }
     };
+
     let aux = leaf(tx.source(), inode, key)
         .await
         .unwrap()
         .node
         .aux()
         .max(inode.root().unwrap().aux());
+
     if tx
         .newest(inode.ino.block())
         .is_none_or(|newest| newest < write)
     {
         inode.write(&mut tx, &[]);
     }
+
     tx.commit().await.unwrap();
     (key, value, write, aux)
 }
@@ -259,6 +267,7 @@ fn a_crash_keeps_durable_keys() {
             for _ in 0..rng.below(120) {
                 change(&disk, &mut inode, &mut rng, &mut model, false, 1).await;
             }
+
             let base = disk.image();
             let before = model.clone();
             disk.record();
@@ -278,6 +287,7 @@ fn a_crash_keeps_durable_keys() {
                     .await,
                 );
             }
+
             let operations = disk.recorded();
             let graph = crate::testing::crash::Graph::new(&operations);
             for _ in 0..40 {
@@ -295,6 +305,7 @@ fn a_crash_keeps_durable_keys() {
                     }
                     first += operation.writes.len();
                 }
+
                 let crashed = MemoryDisk::from_image(&sizes, graph.image(&base, &durable));
                 let bytes = crashed
                     .read(inode.object(), inode.ino.block())
@@ -306,6 +317,7 @@ fn a_crash_keeps_durable_keys() {
                     expected,
                     "seed {seed}, state {durable:?}"
                 );
+
                 for (key, aux) in counters {
                     let leaf = leaf(Source::disk(&crashed), &found, key).await.unwrap();
                     assert!(
@@ -313,6 +325,7 @@ fn a_crash_keeps_durable_keys() {
                         "the counter for {key} decreased"
                     );
                 }
+
                 for number in 0..20 {
                     let removing = number < 14;
                     change(&crashed, &mut found, &mut rng, &mut expected, removing, 200).await;

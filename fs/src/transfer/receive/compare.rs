@@ -78,6 +78,7 @@ impl Open {
                 self.differs(at..self.checked);
             }
         }
+
         Ok(())
     }
 
@@ -127,11 +128,13 @@ impl Comparer {
         let Some(mut open) = self.open.take() else {
             return Ok(());
         };
+
         let [wanted, own] = open.sizes;
         open.expect_zeros(wanted)?;
         if own != wanted {
             open.differs(wanted.min(own)..wanted.max(own));
         }
+
         if !open.ranges.is_empty() {
             let is_whole = open.is_newer && !self.is_torn;
             // The contents matter more than a time that differs too.
@@ -141,6 +144,7 @@ impl Comparer {
                 lack.ranges = open.ranges;
             });
         }
+
         Ok(())
     }
 
@@ -156,11 +160,13 @@ impl Comparer {
         let Ok(dir) = self.cursor.dir() else {
             return Ok(None);
         };
+
         let inode = match inode_in(&dir, &entry.name) {
             Err(error) if is_absence(error) => return Ok(Some("it is missing")),
             inode => inode,
         };
         self.seen().insert(entry.name.clone());
+
         let inode = inode?;
         let stat = fs::fstat(&inode)?;
         let is_same = match new.kind {
@@ -176,6 +182,7 @@ impl Comparer {
         if !is_same {
             return Ok(Some("it has other contents"));
         }
+
         let is_shared = stat.st_nlink > 1 && new.kind != FileKind::Directory;
         if is_shared && *self.numbers.entry(stat.st_ino).or_insert(entry.number) != entry.number {
             return Ok(Some("it is a hard link to another file"));
@@ -183,6 +190,7 @@ impl Comparer {
         if has_links && let Some(first) = self.inodes.insert(entry.number, stat.st_ino) {
             return Ok((first != stat.st_ino).then_some("it is no hard link to its other names"));
         }
+
         let (refused, difference) = facts::compare(&inode, &facts::for_name(facts, &entry.name))?;
         self.found.refused.add(refused);
         if let Some(reason) = difference {
@@ -191,6 +199,7 @@ impl Comparer {
             self.doubtful
                 .extend((reason == facts::OTHER_EXTRAS).then_some(entry.number));
         }
+
         if new.kind == FileKind::File
             && self.how.is_thorough
             && !self.found.lacks_whole(entry.number)
@@ -215,6 +224,7 @@ impl Comparer {
                 ranges: Vec::new(),
             });
         }
+
         Ok(None)
     }
 
@@ -228,9 +238,11 @@ impl Comparer {
         else {
             return Ok(());
         };
+
         for name in tree::names_in(&dir)? {
             let is_own =
                 number == TOP && (name == OWN_DIRECTORY.as_bytes() || name == LOST_AND_FOUND);
+
             // After a fail-over, the old source has the only version of its excluded files.
             let is_excluded = self
                 .exclude
@@ -245,6 +257,7 @@ impl Comparer {
                     .lack(number, note, |lack| lack.surplus.push(name.into()));
             }
         }
+
         Ok(())
     }
 
@@ -265,10 +278,12 @@ impl Comparer {
             Step::Unreadable(..) => self.open = None,
             _ => self.close().map_err(failed)?,
         }
+
         if self.cursor.follow(step)? {
             self.seen();
             return Ok(());
         }
+
         match step {
             Step::Has(entry, new, facts, has_links) => {
                 let reason = match self.has(entry, new, facts, *has_links) {
@@ -302,6 +317,7 @@ impl Comparer {
             Step::End => {}
             _ => return Err(misfit("a change within a comparison")),
         }
+
         Ok(())
     }
 }
@@ -324,6 +340,7 @@ impl Target<'_> {
                 "it has a part of a stream; run 'pulsar receive --drop' first".into(),
             ));
         }
+
         let mut comparer = Comparer {
             cursor: Cursor::new(&self.root, &self.own).map_err(cannot("open it"))?,
             how,
@@ -336,6 +353,7 @@ impl Target<'_> {
             doubtful: BTreeSet::new(),
             open: None,
         };
+
         loop {
             let step = stream.step()?;
             comparer.take(&step)?;
@@ -343,6 +361,7 @@ impl Target<'_> {
                 break;
             }
         }
+
         let Tally {
             mut lacks, refused, ..
         } = comparer.found;
@@ -357,6 +376,7 @@ impl Target<'_> {
                     !(comparer.doubtful.contains(number) && has_contents(lack))
                 });
             }
+
             lacks.retain(|number, _| {
                 !state
                     .tally
@@ -364,6 +384,7 @@ impl Target<'_> {
                     .get(number)
                     .is_some_and(|known| known.is_skipped)
             });
+
             let notes = lacks
                 .values()
                 .filter_map(|lack| lack.note.clone())
@@ -371,6 +392,7 @@ impl Target<'_> {
             state.differences = (lacks.values().map(count).sum(), notes.collect());
             return self.save();
         }
+
         if how.is_thorough {
             state.tally.refused = refused;
             state.differences = Default::default();
@@ -395,6 +417,7 @@ impl Target<'_> {
                 }
             }
         }
+
         state.tally.lacks = lacks;
         state.numbered_by = header.source;
         self.save().and_then(|()| {

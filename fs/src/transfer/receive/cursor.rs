@@ -76,6 +76,7 @@ impl Cursor {
         if !step.entry().is_none_or(is_proper) {
             return Err(misfit("a forbidden name"));
         }
+
         match step {
             Step::Up(depth) => {
                 self.way.truncate(*depth as usize);
@@ -87,6 +88,7 @@ impl Cursor {
             Step::Down(dir) => self.way.dirs.push(dir.clone()),
             _ => return Ok(false),
         }
+
         Ok(true)
     }
 
@@ -104,6 +106,7 @@ impl Cursor {
         {
             path = [&dir.name[..], b"/", &path].concat();
         }
+
         let start = path.len().saturating_sub(NOTE_BYTES);
         let lead = if start > 0 || above.next().is_some() {
             "..."
@@ -141,6 +144,7 @@ impl Cursor {
                 }
             };
         }
+
         self.valid = self.inodes.len();
         while let Some(dir) = self.way.dirs.get(self.valid) {
             let below = match descend(&self.open, &dir.name) {
@@ -156,6 +160,7 @@ impl Cursor {
             self.open = below;
             self.valid = self.valid + 1;
         }
+
         io::dup(&self.open)
     }
 
@@ -180,6 +185,7 @@ impl Cursor {
             };
             dirs.push(below);
         }
+
         Ok(dirs)
     }
 

@@ -77,9 +77,11 @@ impl Tally {
             self.lacks.entry(TOP).or_default().is_doubted = true;
             return;
         }
+
         let lack = self.lacks.entry(number).or_default();
         let was_skipped = lack.is_skipped;
         describe(lack);
+
         // No stream can make the top anew.
         lack.is_whole &= number != TOP;
         if lack.is_skipped && !was_skipped || lack.note.is_none() && count < NOTES_MAX {
@@ -215,6 +217,7 @@ impl Effects<'_> {
                 std::io::Error::from(error)
             ));
         }
+
         let path = self
             .cursor
             .note(self.cursor.way.dirs.len(), name, String::new())
@@ -244,6 +247,7 @@ impl Effects<'_> {
         };
         let reason = self.refusal("open", b"", error)?;
         let depth = self.cursor.reached();
+
         // In the older snapshot, an earlier attempt may have removed the directory.
         if let Some(dir) = self
             .cursor
@@ -266,6 +270,7 @@ impl Effects<'_> {
                 },
             );
         }
+
         Ok(None)
     }
 
@@ -308,6 +313,7 @@ impl Effects<'_> {
             .zip(was)
             .filter(|((stat, _), was)| is_kind(stat, was.kind));
         let is_unchanged = same.is_some_and(|((stat, _), was)| is_as_it_was(stat, was));
+
         if let Some((
             (_, inode),
             Was {
@@ -322,6 +328,7 @@ impl Effects<'_> {
                 .refused
                 .subtract(facts::lacking(inode, *rights).unwrap_or_default());
         }
+
         let otherwise = if found.is_some() && !entry.name.is_empty() {
             Fate::Aside
         } else {
@@ -346,6 +353,7 @@ impl Effects<'_> {
             }
             _ => {}
         }
+
         Ok(if is_unchanged { fate } else { otherwise })
     }
 
@@ -357,6 +365,7 @@ impl Effects<'_> {
         if self.is_torn || name.starts_with(OWN_DIRECTORY.as_bytes()) {
             return keeping_times(dir, || remove_all(dir, name));
         }
+
         let mut place = tree::make_directory(&tree::make_directory(self.own, ASIDE)?, &self.label)?;
         for above in self.cursor.way.dirs.iter().take(ASIDE_DEPTH_MAX) {
             let _ = fs::mkdirat(&place, &above.name[..], fs::Mode::RWXU);
@@ -365,6 +374,7 @@ impl Effects<'_> {
             };
             place = below;
         }
+
         let free = |place: &OwnedFd, name: &[u8]| {
             let numbered = (1..).map(|number: u64| {
                 [
@@ -379,6 +389,7 @@ impl Effects<'_> {
                 .find(|name| stat_of(place, name).is_none())
                 .unwrap_or_default()
         };
+
         keeping_times(dir, || {
             match rename(dir, name, &place, &free(&place, name)) {
                 Err(Errno::XDEV) => rename(dir, name, dir, &free(dir, ASIDE_PREFIX.as_bytes())),
@@ -419,6 +430,7 @@ impl Effects<'_> {
             Err(Errno::XDEV) => {}
             waits => return waits,
         }
+
         let above = self.cursor.above(usize::MAX)?;
         let mut tries = above
             .iter()
@@ -433,6 +445,7 @@ impl Effects<'_> {
         let Some(dir) = self.dir()? else {
             return Ok(());
         };
+
         let done = match fate {
             Fate::Stays => Ok(()),
             Fate::Shares | Fate::Waits => self.let_wait(&dir, entry, fate == Fate::Shares),
@@ -444,6 +457,7 @@ impl Effects<'_> {
             Fate::Goes | Fate::Ends => remove_all(&dir, &entry.name),
             Fate::Aside => self.move_aside(&dir, &entry.name),
         };
+
         if let Err(error) = done {
             let reason = self.refusal("remove", &entry.name, error)?;
             if fate != Fate::Shares {
@@ -460,6 +474,7 @@ impl Effects<'_> {
                 );
             }
         }
+
         Ok(())
     }
 
@@ -501,6 +516,7 @@ impl Effects<'_> {
             }
             return Ok(());
         };
+
         let (old, inode) = (
             old.as_bytes(),
             stat_of(&from, old.as_bytes()).ok_or(Errno::NOENT)?.st_ino,
@@ -513,6 +529,7 @@ impl Effects<'_> {
             Some(_) => self.displace(dir, name)?,
             None => {}
         }
+
         let is_parked = old.starts_with(OWN_DIRECTORY.as_bytes());
         let step = || {
             if is_last {
@@ -529,6 +546,7 @@ impl Effects<'_> {
             Err(Errno::XDEV) => {}
             put => return put,
         }
+
         // Only a rename takes a file into a directory quota. On some targets, and for a directory,
         // only a new inode gets there.
         match (rename(&from, old, dir, name), new) {
@@ -544,6 +562,7 @@ impl Effects<'_> {
             }
             (moved, _) => moved?,
         }
+
         if is_last {
             Ok(())
         } else {
@@ -572,6 +591,7 @@ impl Effects<'_> {
             Some(Err(error)) => self.skip("name", entry, error)?,
             None => {}
         }
+
         // The receiver would delete an old tree with its staging directory.
         let waiting = io::dup(&self.cursor.waiting);
         let old = entry.number.to_string();
@@ -635,6 +655,7 @@ impl Effects<'_> {
             return facts::set(&inode, &facts::for_name(facts, name))
                 .map(|refused| self.tally.refused.add(refused));
         }
+
         let file = open.map_or_else(|| tree::open_file(&inode_in(dir, name)?), Ok)?;
         match step {
             Step::Write(_, at, bytes) => insist(&[], || {
@@ -644,6 +665,7 @@ impl Effects<'_> {
             Step::Punch(_, at, len) => tree::punch(&file, *at, *len)?,
             _ => {}
         }
+
         self.file = Some((number, file));
         Ok(())
     }
@@ -657,6 +679,7 @@ impl Effects<'_> {
         if self.tally.lacks_whole(entry.number) && !matches!(step, Step::Unreadable(..)) {
             return Ok(());
         }
+
         let place = self.place(entry, at)?;
         match (step, &place) {
             (Step::Unreadable(_, why), _) => {
@@ -689,12 +712,14 @@ impl Effects<'_> {
                 Err(error) => self.skip("write", entry, error)?,
             },
         }
+
         let is_file = |(dir, name): &(OwnedFd, Vec<u8>)| {
             stat_of(dir, name).is_some_and(|stat| is_kind(&stat, FileKind::File))
         };
         let Some((dir, name)) = place.filter(is_file) else {
             return Ok(());
         };
+
         let removed = if self.is_copy {
             self.move_aside(&dir, &name)
         } else {

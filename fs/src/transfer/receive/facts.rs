@@ -89,9 +89,11 @@ fn narrowed(facts: &Facts, stat: &Stat, has_list: bool) -> u32 {
             }
         }
     }
+
     if !has_group {
         (group, other) = (group & other, group & other);
     }
+
     // A program must not run with the rights of the wrong owner.
     let kept = if has_group && stat.st_uid == facts.uid {
         0o7700
@@ -208,6 +210,7 @@ pub(super) fn compare(
         (!has_time(&stat, facts.mtime), "it has another time"),
         (lacks.attributes > 0, OTHER_EXTRAS),
     ];
+
     Ok((
         lacks,
         differences
@@ -277,6 +280,7 @@ pub(super) fn set(inode: &OwnedFd, facts: &Facts) -> io::Result<Refused> {
         set_owner(inode, facts)?;
         stat = fs::fstat(inode)?;
     }
+
     let has_owner = (stat.st_uid, stat.st_gid) == (facts.uid, facts.gid);
     let mut is_whole = true;
     let mut has_list = true;
@@ -288,6 +292,7 @@ pub(super) fn set(inode: &OwnedFd, facts: &Facts) -> io::Result<Refused> {
             is_whole &= set_xattr(inode, name, None)?;
         }
     }
+
     for (name, value) in facts.xattrs.iter() {
         if !set_xattr(inode, name, Some(value))? {
             // An older value could grant more.
@@ -296,6 +301,7 @@ pub(super) fn set(inode: &OwnedFd, facts: &Facts) -> io::Result<Refused> {
             has_list = has_list && name != ACCESS_LIST;
         }
     }
+
     let is_link = is_kind(&stat, FileKind::Symlink);
     if !has_owner && !is_link {
         set_xattr(inode, OWNER_ATTRIBUTE, Some(owner_text(facts).as_bytes()))?;
@@ -303,8 +309,10 @@ pub(super) fn set(inode: &OwnedFd, facts: &Facts) -> io::Result<Refused> {
     if !is_link {
         fs::chmod(&at, Mode::from_raw_mode(narrowed(facts, &stat, has_list)))?;
     }
+
     let flags = IFlags::from_bits_truncate(facts.flags.of_linux());
     is_whole &= flags.is_empty() || change_flags(inode, |own| own | flags).is_ok();
+
     // A narrower mode also changes the access list.
     if has_owner {
         Ok(Refused {
@@ -335,6 +343,7 @@ mod tests {
             });
             let uid = stat.st_uid + u32::from(!has_owner);
             let gid = stat.st_gid + u32::from(!has_group);
+
             narrowed(
                 &Facts {
                     mode,
@@ -347,6 +356,7 @@ mod tests {
                 has_list,
             )
         };
+
         let no_list = [true, true, false];
         let no_group = [true, false, true];
         assert_eq!(

@@ -305,6 +305,7 @@ impl Target<'_> {
             cursor.follows_moves = matches!(run.phase, Phase::Taking | Phase::Removing);
             rustix::io::Result::Ok((dir, cursor))
         };
+
         let (dir, cursor) = open().map_err(cannot("write in it"))?;
         let name = &run.header.subject.to.name;
         let label = if check_name(name.as_bytes()).is_ok() && !name.starts_with('.') {
@@ -314,6 +315,7 @@ impl Target<'_> {
         };
         let is_torn = self.state.is_torn;
         let is_copy = run.phase > Phase::Staging;
+
         Ok(Work {
             dir,
             effects: Effects {
@@ -382,6 +384,7 @@ impl Target<'_> {
             )]
             .into();
         }
+
         Run {
             header: header.clone(),
             version,
@@ -432,9 +435,11 @@ impl Target<'_> {
             .clone()
             .unwrap_or_else(|| self.new_run(header, *version, Phase::Staging));
         let is_staged = run.header.purpose == Purpose::Stage && !run.is_whole();
+
         // Staged data for old files needs space twice: in the log, and in the files.
         let needed = header.bytes[0]
             .saturating_add(header.bytes[1].saturating_mul(1 + u64::from(is_staged)));
+
         // Under a snapshot, a stream in place frees nothing.
         let needs_all = is_staged || self.step_bytes > 0 && !run.is_whole();
         if self.state.run.is_none() {
@@ -448,6 +453,7 @@ impl Target<'_> {
                 return Err(self.no_space(header, needed));
             }
         }
+
         run.is_full = false;
         let staged = match version {
             1 => self.spool(stream, &mut run, *skipped),
@@ -468,6 +474,7 @@ impl Target<'_> {
             }
             let _ = self.save();
         }
+
         Err(error)
     }
 
@@ -498,16 +505,19 @@ impl Target<'_> {
                     _ => NAME_BYTES,
                 };
             }
+
             let is_last = matches!(record, Ok(Record::End) | Err(_));
             if is_last || saved.elapsed() >= self.save_every {
                 run.logs[0] = log.flush()?;
                 saved = self.store_run(run)?;
             }
+
             if is_last {
                 record?;
                 break;
             }
         }
+
         log.append(&Record::End)
             .and_then(|()| log.flush())
             .map(drop)
@@ -522,12 +532,14 @@ impl Target<'_> {
         if run.phase > Phase::Staging {
             self.change_names(run)?;
         }
+
         let own = self.own()?;
         let Work { dir, mut effects } = self.work(&own, run)?;
         let open =
             |at: usize| Log::open(&dir, LOGS[at], run.logs[at]).map_err(cannot("stage the stream"));
         let mut logs = [open(0)?, open(1)?];
         let mut number = skipped;
+
         // A stream that stays after it has filled the target must leave the space in which a later
         // one drops it.
         let mut has_spare = run.header.purpose == Purpose::Stage && !run.is_whole();
@@ -554,6 +566,7 @@ impl Target<'_> {
                     {
                         return Err(cannot("keep space for its state")(Errno::NOSPC));
                     }
+
                     let needs = match (run.phase, step) {
                         (Phase::Staging, _) if run.is_whole() => {
                             stage_whole(&mut effects, &mut logs, step)?
@@ -568,12 +581,14 @@ impl Target<'_> {
                         ) => effects.fill(step, At::Name).map(|()| None)?,
                         _ => return Err(misfit("a name after its contents")),
                     };
+
                     run.needs += needs.map_or(0, |bytes| bytes + self.step_bytes);
                     number = number + 1;
                     run.position = run.position + 1;
                     is_named = *step == Step::Named && run.header.purpose == Purpose::InPlace;
                 }
             }
+
             if is_last || is_named || saved.elapsed() >= self.save_every {
                 // A write that a file still holds back must precede the position.
                 effects.file = None;
@@ -585,12 +600,14 @@ impl Target<'_> {
                 run.phase = if is_named { Phase::Taking } else { run.phase };
                 saved = self.store_run(run)?;
             }
+
             if is_named {
                 self.change_names(run)?;
                 let way = std::mem::take(&mut effects.cursor.way);
                 effects = self.work(&own, run)?.effects;
                 effects.cursor.way = way;
             }
+
             if is_last {
                 return match (step?, run.header.purpose, run.phase) {
                     (_, Purpose::InPlace, Phase::Staging) => Err(misfit("no end of its names")),
@@ -614,6 +631,7 @@ impl Target<'_> {
                 effects.judge_again(entry, was, *fate)?;
             }
         }
+
         run.tally = effects.tally;
         Ok(())
     }
@@ -633,6 +651,7 @@ impl Target<'_> {
                     done => return done,
                 }
             };
+
         if phase == Phase::Placing && run.is_whole() {
             let top = make_directory(&dir, TREE).map_err(cannot("open its staging directory"))?;
             for name in tree::names_in(&top).map_err(cannot("open its staging directory"))? {
@@ -649,6 +668,7 @@ impl Target<'_> {
                 })?;
             }
         }
+
         while log.bytes < run.logs[at] {
             let step = log.step().map_err(damaged)?;
             if effects.cursor.follow(&step)? || log.bytes <= run.applied {
@@ -662,6 +682,7 @@ impl Target<'_> {
                 saved = self.store_run(run)?;
             }
         }
+
         effects.file = None;
         run.phase = next;
         run.applied = 0;
@@ -715,6 +736,7 @@ impl Target<'_> {
             run.phase = Phase::Done;
             return self.store_run(&run).map(drop);
         }
+
         if !self.reserve(run.needs)? {
             if run.is_whole() {
                 let _ = fs::unlinkat(self.run_directory()?, RESERVE, fs::AtFlags::empty());
@@ -729,6 +751,7 @@ impl Target<'_> {
                 (run.logs.iter().sum::<u64>() + run.needs).saturating_add(run.header.bytes[0]),
             ));
         }
+
         run.phase = if run.is_whole() {
             Phase::Placing
         } else {
@@ -751,6 +774,7 @@ impl Target<'_> {
         let Some(mut run) = self.state.run.clone().filter(Run::has_arrived) else {
             return Ok(None);
         };
+
         let mut omissions = Omissions::default();
         if run.phase < Phase::Done && run.version == 1 {
             let dir = self.run_directory()?;
@@ -761,6 +785,7 @@ impl Target<'_> {
             self.change_names(&mut run)?;
             self.run_phase(&mut run, Phase::Done)?;
         }
+
         // A snapshot of the copy must not keep the logs.
         self.clear(RUN)
             .and_then(|()| self.clear(STAGING))

@@ -141,6 +141,7 @@ async fn of_snapshot(
     let mut all = walk(&view, view.lookup_path(&dir.0).await.unwrap().ino).await;
     let mut firsts = BTreeMap::new();
     all.sort_by(|a, b| a.path.cmp(&b.path));
+
     let mut listing = Listing::new();
     for found in all {
         let inode = view.inode(found.ino).await.unwrap();
@@ -153,6 +154,7 @@ async fn of_snapshot(
             FileKind::Symlink => view.read_link(found.ino).await.unwrap(),
             _ => bytes::Bytes::new(),
         };
+
         let xattrs = xattr::all(Source::disk(view.disk()), &inode).await.unwrap();
         let shown = Shown {
             mode: inode.mode,
@@ -172,6 +174,7 @@ async fn of_snapshot(
         };
         listing.insert(found.path, shown);
     }
+
     // Without the owner, the receiver drops the set-id bits.
     for shown in listing.values_mut().filter(|_| !rights.owners) {
         shown.mode &= !0o6000;
@@ -194,6 +197,7 @@ fn of_directory(top: &Path, rights: Rights) -> Listing {
                 .map(|entry| inner.join(entry.unwrap().file_name().as_bytes()));
             pending.extend(names.filter(record::Path::is_proper));
         }
+
         let link = || {
             at.read_link()
                 .map(|target| target.into_os_string().into_encoded_bytes())
@@ -232,6 +236,7 @@ fn of_directory(top: &Path, rights: Rights) -> Listing {
         };
         listing.insert(inner, shown);
     }
+
     listing
 }
 
@@ -270,10 +275,12 @@ async fn receive_in_parts(
             .receive_in_place(&stream[..random.below(stream.len() as u64) as usize])
             .unwrap_err();
         assert!(error.is_of_stream(), "{error}");
+
         let mut target = Target::open(&sandbox.copy(), NO_SYNC)?;
         let Some((_, position)) = &mut target.state.running else {
             continue;
         };
+
         let since_barrier = all[..*position as usize]
             .iter()
             .rev()
@@ -286,6 +293,7 @@ async fn receive_in_parts(
             .unwrap();
         target.save()?;
     }
+
     sandbox.receive_in_place(&stream)
 }
 
@@ -306,6 +314,7 @@ async fn random_trees_arrive_equal() {
         for dir in ["sub", "sub/a", "sub/b"] {
             f.make_at(dir, NewNode::Directory).await;
         }
+
         let mut sent: Vec<Snapshot> = Vec::new();
         for _ in 0..5 {
             f.churn(&mut random, 30, rights, &["sub"]).await;
@@ -313,6 +322,7 @@ async fn random_trees_arrive_equal() {
             f.churn(&mut random, 10, rights, &["sub"]).await;
             let to = f.snap();
             f.churn(&mut random, 10, rights, &["sub"]).await;
+
             let received = match seed % 4 {
                 0 | 1 => {
                     sandbox.receive(&f.try_stream((sent.last(), &to), &scope, 0).await.unwrap())
@@ -323,6 +333,7 @@ async fn random_trees_arrive_equal() {
             assert_equal(&f, &to, &scope, &sandbox, &case).await;
             sent.push(to);
         }
+
         for (from, to) in [(4, 3), (3, 0), (0, 4)] {
             sandbox.restore(
                 &f.try_stream((Some(&sent[from]), &sent[to]), &scope, 0)
@@ -353,10 +364,12 @@ async fn large_directories_swap_and_shrink() {
     for dir in ["top", "top/a", "top/b"] {
         f.make_at(dir, NewNode::Directory).await;
     }
+
     for number in 0..300 {
         f.make_at(&format!("top/a/{number:040}"), NewNode::File)
             .await;
     }
+
     let mut last = None;
     for step in 0..3 {
         if step == 1 {
@@ -374,6 +387,7 @@ async fn large_directories_swap_and_shrink() {
             f.move_to("top", "next/old", RenameFlags::Replace).await;
             f.move_to("next", "top", RenameFlags::Replace).await;
         }
+
         let to = f.snap();
         sandbox
             .receive(&f.try_stream((last.as_ref(), &to), &scope, 0).await.unwrap())
@@ -389,6 +403,7 @@ async fn a_target_refuses_streams_that_misfit() {
     let sandbox = Sandbox::new();
     let whole = Scope::default();
     f.make_at("d", NewNode::Directory).await;
+
     let a = f.snap();
     let b = f.snap();
     let c = f.snap();
@@ -397,6 +412,7 @@ async fn a_target_refuses_streams_that_misfit() {
         let error = sandbox.receive(&stream).unwrap_err().to_string();
         assert!(error.contains(why), "{error}");
     };
+
     std::fs::write(sandbox.copy().join("mine"), "").unwrap();
     refuses(stream(None, &a).await, "needs an empty directory");
     std::fs::remove_file(sandbox.copy().join("mine")).unwrap();
@@ -406,6 +422,7 @@ async fn a_target_refuses_streams_that_misfit() {
         "--resume 0",
     );
     assert_eq!(sandbox.copy().read_dir().unwrap().count(), 0);
+
     sandbox.receive(&stream(None, &a).await).unwrap();
     refuses(stream(Some(&b), &c).await, "--from s1");
     refuses(
@@ -421,6 +438,7 @@ async fn a_target_refuses_streams_that_misfit() {
         .unwrap(),
         "--dir",
     );
+
     let next = stream(Some(&a), &b).await;
     refuses(next[..next.len() - 1].to_vec(), "cut off");
     refuses(stream(Some(&a), &c).await, "FS@s2 --from s1 --resume 1");
@@ -451,6 +469,7 @@ async fn restoring_one_name_spares_the_others() {
         .await
         .unwrap();
     }
+
     f.move_to("wanted", "moved", RenameFlags::Replace).await;
     let new = f.snap();
     sandbox
@@ -472,6 +491,7 @@ async fn restoring_one_name_spares_the_others() {
         .await
         .unwrap(),
     );
+
     assert_eq!(
         ["wanted", "other", "moved"].map(|name| sandbox
             .copy()
@@ -500,12 +520,14 @@ fn force_skips_a_refused_file_for_good() {
             .iter()
             .all(|own| encoder.add(own))
         );
+
         let mut target = Target::open(&sandbox.copy(), NO_SYNC)?;
         target.may_skip = may_skip;
         target
             .receive(&mut Decoder::open(&encoder.bytes[..])?.0, &subject, 0)
             .map(|omissions| omissions.skipped.map(|all| all.0))
     };
+
     let make = |name, kind, target: &str| {
         Record::Make(
             path(name),
@@ -556,6 +578,7 @@ fn force_skips_a_refused_file_for_good() {
         Record::Remove(path("bad/below")),
     ];
     assert_eq!(then(&skipped).unwrap(), Some(1));
+
     let linked = [
         make("one", FileKind::File, ""),
         Record::Hold(path("one"), 6),
@@ -563,6 +586,7 @@ fn force_skips_a_refused_file_for_good() {
     ];
     let skipped = [&skipped[..], &linked].concat();
     assert_eq!(then(&skipped).unwrap(), Some(1));
+
     let moved = [
         make("tree", FileKind::Directory, ""),
         Record::Take(path("tree"), 7),
@@ -572,6 +596,7 @@ fn force_skips_a_refused_file_for_good() {
         then(&[&skipped[..], &moved].concat()),
         Err(ReceiveError::File(..))
     ));
+
     let stays = [
         make("dir", FileKind::Directory, ""),
         Record::Write(path("dir"), 0, "x".into()),
@@ -590,6 +615,7 @@ fn no_record_reaches_outside_the_target() {
     let rights = sandbox.rights();
     std::fs::create_dir(&outside).unwrap();
     std::fs::write(outside.join("f"), "mine").unwrap();
+
     let before = of_directory(&outside, rights);
     let node = |kind, target: &str| NewInode {
         kind,
@@ -613,6 +639,7 @@ fn no_record_reaches_outside_the_target() {
         "dir/../outside/f",
         ".pulsar-receive/x",
     ];
+
     for text in leaving.into_iter().chain(["file", "dir", "dir/", "dir/."]) {
         let at = || path(text);
         let attempts = [
@@ -634,6 +661,7 @@ fn no_record_reaches_outside_the_target() {
             vec![Record::Take(at(), 1)],
             vec![Record::Remove(at())],
         ];
+
         for attempt in attempts {
             let links = [("dir", "../outside"), ("file", "../outside/f")]
                 .map(|(name, to)| (name, node(FileKind::Symlink, to)));
@@ -647,11 +675,13 @@ fn no_record_reaches_outside_the_target() {
                 .chain(made)
                 .chain(attempt.clone())
                 .chain([Record::End]);
+
             assert!(all.into_iter().all(|record| encoder.add(&record)));
             let target = Target::open(&sandbox.copy(), NO_SYNC).unwrap();
             let result = apply(&target, &encoder.bytes);
             assert!(result.is_err() || !leaving.contains(&text), "{attempt:?}");
             assert_eq!(of_directory(&outside, rights), before, "{attempt:?}");
+
             for name in ["dir", "file", "own", "alias"].iter() {
                 tree::remove_all(&target.root, name.as_bytes()).unwrap();
             }

@@ -81,6 +81,7 @@ pub(super) fn change_flags(inode: &OwnedFd, change: impl Fn(IFlags) -> IFlags) -
     if !matches!(kind_of(inode)?, FileType::RegularFile | FileType::Directory) {
         return Ok(());
     }
+
     let open = fs::open(
         reopened(inode),
         OFlags::RDONLY | OFlags::CLOEXEC,
@@ -122,6 +123,7 @@ pub(super) fn insist<T>(
         Err(Errno::PERM | Errno::ACCESS) => {}
         result => return result,
     }
+
     for (dir, name) in names {
         unlock(dir);
         fs::openat(dir, *name, HANDLE, Mode::empty())
@@ -154,6 +156,7 @@ pub(super) fn keeping_times(
         seconds: stat.st_mtime,
         nanos: stat.st_mtime_nsec as u32,
     };
+
     // Only the owner may do this, and others need not.
     let accessed = Time {
         seconds: stat.st_atime,
@@ -207,6 +210,7 @@ fn read_parked(staging: &OwnedFd) -> io::Result<BTreeSet<u64>> {
                 .map_err(|error| errno_of(&error))?
         }
     }
+
     // A power loss can leave zeros in the list.
     Ok(String::from_utf8_lossy(&list)
         .split([' ', '\0'])
@@ -252,6 +256,7 @@ pub(super) fn remove_all(top: &OwnedFd, name: &[u8]) -> io::Result<()> {
             let Some(name) = levels.last_mut().and_then(Vec::pop) else {
                 break;
             };
+
             dir = if levels.len() == 1 {
                 io::dup(top)?
             } else {
@@ -273,6 +278,7 @@ pub(super) fn remove_all(top: &OwnedFd, name: &[u8]) -> io::Result<()> {
             Err(error) => return Err(error),
         }
     }
+
     Ok(())
 }
 
@@ -319,6 +325,7 @@ pub(super) fn punch(file: &File, offset: u64, len: u64) -> io::Result<()> {
         Err(Errno::OPNOTSUPP) if len <= ZEROS_MAX => {}
         punched => return punched,
     }
+
     let end = offset
         .saturating_add(len)
         .min(fs::fstat(file)?.st_size as u64);
@@ -379,6 +386,7 @@ impl Tree {
                 .and_then(clear)
                 .map_err(cannot("empty its staging directory"))?;
         }
+
         let (verb, path, result) = match record {
             Record::Barrier => return Ok(()),
             Record::Begin(..) | Record::End => {
@@ -398,12 +406,14 @@ impl Tree {
             ),
             Record::Facts(path, facts) => ("set the attributes of", path, self.set(path, facts)),
         };
+
         result.map_err(|error| {
             let place = if error == Errno::XDEV {
                 " across the border of a mount or of a directory quota"
             } else {
                 ""
             };
+
             // An old name that stays would get the contents of another file.
             let is_of_file = OF_ONE_FILE.contains(&error)
                 && !matches!(record, Record::Remove(_) | Record::Take(..));
@@ -435,6 +445,7 @@ impl Tree {
             .skipped
             .get_or_insert_with(|| (0, why.to_string()))
             .0 += 1;
+
         let is_too_large = matches!(why, ReceiveError::File(_, error) if error.kind() == std::io::ErrorKind::FileTooLarge);
         let path = match record {
             Record::Write(path, ..) | Record::Punch(path, ..) => path,
@@ -442,6 +453,7 @@ impl Tree {
             _ => return Ok(()),
         };
         self.file = None;
+
         match self.place(path).and_then(|(dir, name)| {
             insist(&[(&dir, name)], || {
                 fs::unlinkat(&dir, name, AtFlags::empty())
@@ -513,9 +525,11 @@ impl Tree {
             Err(Errno::XDEV) => {}
             staged => return staged,
         }
+
         if self.parked.insert(number) {
             append_parked(&self.staging, number)?;
         }
+
         let mut tries = self
             .above(path)?
             .into_iter()
@@ -540,6 +554,7 @@ impl Tree {
         let Some(number) = number else {
             return remove_all(&dir, name);
         };
+
         done_if(
             Errno::NOENT,
             self.stage(path, number, |to, new| {
@@ -568,6 +583,7 @@ impl Tree {
         if let Some(first) = self.placed.get(&number).cloned() {
             return self.link(path, &first);
         }
+
         let rename = |from: &OwnedFd, old: &str| {
             insist(&[(&dir, name), (from, old.as_bytes())], || {
                 fs::renameat(from, old, &dir, name)
@@ -602,6 +618,7 @@ impl Tree {
             }
             Err(error) => return Err(error),
         }
+
         self.placed.insert(number, path.clone());
         Ok(())
     }

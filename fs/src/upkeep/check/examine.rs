@@ -75,6 +75,7 @@ impl<'a> Examiner<'a> {
         if !self.suspects.is_suspect(ino) {
             return Ok(());
         }
+
         let tokens = self.tokens(&[ino]).await?;
         let inode = match damage(self.fs.load_owner(ino).await)? {
             Ok(inode) => inode,
@@ -84,6 +85,7 @@ impl<'a> Examiner<'a> {
                 return Ok(());
             }
         };
+
         drop(tokens);
         let mut walk = Walk::new(&inode, self.fs.hash);
         let mut records = Vec::new();
@@ -96,6 +98,7 @@ impl<'a> Examiner<'a> {
             for pointer in part.pointers {
                 self.pointer(ino, part.place, pointer).await?;
             }
+
             for listed in &part.names {
                 let kind = self.name(&inode, listed).await?;
                 has_names |= kind.is_some();
@@ -103,6 +106,7 @@ impl<'a> Examiner<'a> {
             }
             tell();
         }
+
         if let Some(problem) = walk.miscount() {
             self.report.add(ino, problem);
         }
@@ -171,6 +175,7 @@ impl<'a> Examiner<'a> {
             if self.mismatches(piece).await?.is_empty() {
                 continue;
             }
+
             // The first flush does most of the work while programs can still use the file.
             self.fs.show_in_tags(ino).await?;
             let _tokens = self.tokens(&[ino]).await?;
@@ -178,6 +183,7 @@ impl<'a> Examiner<'a> {
             let Ok(inode) = damage(load_even_removed(self.source, ino).await)? else {
                 break;
             };
+
             let current = Part::read(self.source, &inode, place).await?.pointers;
             let is_current = |block: &BlockNo| {
                 current
@@ -198,6 +204,7 @@ impl<'a> Examiner<'a> {
                 break;
             }
         }
+
         Ok(())
     }
 
@@ -223,11 +230,13 @@ impl<'a> Examiner<'a> {
                 winner = Some(entry.kind);
                 continue;
             }
+
             let _tokens = self.tokens(&[dir.ino, entry.ino]).await?;
             let entries = self.entries(dir.ino, listed.hash).await?;
             if !entries.contains(entry) {
                 continue;
             }
+
             let found = async {
                 let inode = if self.exist(entry.ino.block(), 1) {
                     self.fs.load_tagged(entry.ino).await?
@@ -238,12 +247,14 @@ impl<'a> Examiner<'a> {
                     parents::contains(self.source, &inode, entry.record(dir.ino, listed.hash))
                         .await,
                 )?;
+
                 // Damaged parent records are an issue of the inode.
                 Ok(
                     (inode.generation == entry.generation && has_record.unwrap_or(true))
                         .then(|| inode.kind()),
                 )
             };
+
             let name = Name {
                 hash: listed.hash,
                 entry: entry.clone(),
@@ -262,6 +273,7 @@ impl<'a> Examiner<'a> {
                 Err(_) => self.report.add(dir.ino, Problem::DamagedEntry(name)),
             }
         }
+
         Ok(winner)
     }
 
@@ -278,6 +290,7 @@ impl<'a> Examiner<'a> {
                 .saturating_add(inode.blocks.min(self.report.blocks) + 1);
             self.report.add(inode.ino, Problem::Orphan);
         }
+
         Ok(())
     }
 
@@ -313,6 +326,7 @@ impl<'a> Examiner<'a> {
             {
                 return Ok(());
             }
+
             match self.entry_for(ino, record).await? {
                 None => missing += 1,
                 Some((name, true)) if is_named && inode.is_directory() => {
@@ -324,6 +338,7 @@ impl<'a> Examiner<'a> {
                 Some((_, is_settled)) => is_named |= is_settled,
             }
         }
+
         match missing {
             0 => self.cycle(inode).await?,
             _ if missing < records.len() => self.report.add(ino, Problem::RecordsWithoutEntry),
@@ -336,6 +351,7 @@ impl<'a> Examiner<'a> {
                 },
             ),
         }
+
         Ok(())
     }
 
@@ -348,6 +364,7 @@ impl<'a> Examiner<'a> {
         if way.last().is_none_or(|(_, top)| top.dir != dir.ino.0) {
             return Ok(());
         }
+
         let members: Vec<Ino> = way.iter().map(|(ino, _)| *ino).collect();
         let _tokens = self.tokens(&members).await?;
         for (ino, record) in &way {
@@ -355,6 +372,7 @@ impl<'a> Examiner<'a> {
                 return Ok(());
             }
         }
+
         if let Some((name, _)) = self.entry_for(dir.ino, way[0].1).await? {
             self.report.add(
                 Ino(way[0].1.dir),

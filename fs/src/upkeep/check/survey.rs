@@ -106,6 +106,7 @@ impl<'a> Survey<'a> {
                 self.accounts.suspect(Ino(block.pack()));
             }
         }
+
         Ok(())
     }
 
@@ -130,6 +131,7 @@ impl<'a> Survey<'a> {
                 self.accounts
                     .add_name(record, (ino, inode.generation, inode.kind()), -1);
             }
+
             report.names += part.names.len() as u64;
             for listed in &part.names {
                 for entry in &listed.candidates {
@@ -140,6 +142,7 @@ impl<'a> Survey<'a> {
                     );
                 }
             }
+
             for pointer in part.pointers {
                 if !self.sizes.contain(pointer.blocks.start, pointer.blocks.len) {
                     is_suspect = true;
@@ -153,10 +156,12 @@ impl<'a> Survey<'a> {
                 self.accounts.add(ino, facts.fold(0, u64::wrapping_add));
                 tokio::task::consume_budget().await;
             }
+
             if inode.root().is_ok_and(|root| root.level() > 0) {
                 tell();
             }
         }
+
         if is_suspect || walk.miscount().is_some() {
             self.accounts.suspect(ino);
         }
@@ -186,6 +191,7 @@ impl<'a> Survey<'a> {
                 self.accounts.suspect(ino);
             }
         }
+
         Ok(())
     }
 

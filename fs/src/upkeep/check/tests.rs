@@ -45,6 +45,7 @@ async fn planted() -> Planted {
         .await
         .unwrap();
     }
+
     let file = fs
         .make(&ROOT, root, b"file", NewNode::File, 0o644)
         .await
@@ -117,12 +118,14 @@ async fn leftovers_are_found_and_collected() {
         offset: 5,
         birth: 1,
     };
+
     p.fs.memory()
         .overwrite(block(2000), tag(Kind::Data, p.file.0), zeros.clone());
     p.fs.memory()
         .overwrite(block(2001), tag(Kind::Data, 777), zeros.clone());
     p.fs.memory()
         .overwrite(block(2002), tag(Kind::Directory, p.dir.0), zeros.clone());
+
     let orphan = Ino(block(2003).pack());
     let mut inode = Inode::new(
         orphan,
@@ -140,6 +143,7 @@ async fn leftovers_are_found_and_collected() {
     inode.links = 1;
     inode.blocks = 1;
     inode.make_tree();
+
     if let Body::Tree(root) = &mut inode.body {
         root.insert(
             0,
@@ -151,6 +155,7 @@ async fn leftovers_are_found_and_collected() {
             .encode(),
         );
     }
+
     p.fs.memory()
         .overwrite(block(2003), inode.tag(Kind::Inode, 0), inode.encode());
     p.fs.memory().overwrite(
@@ -161,6 +166,7 @@ async fn leftovers_are_found_and_collected() {
         },
         zeros,
     );
+
     p.rewrite(p.file, |inode| {
         inode.parents.push(Parent {
             dir: p.dir.0,
@@ -170,6 +176,7 @@ async fn leftovers_are_found_and_collected() {
         inode.links += 1;
         inode.blocks += 4;
     });
+
     p.rewrite(p.dir, |inode| inode.subdirs = 4);
     let report = p.fs.report().await;
     assert!(report.is_sound() && !report.is_clean());
@@ -187,6 +194,7 @@ async fn leftovers_are_found_and_collected() {
         "{dry:?}"
     );
     assert_eq!(p.fs.report().await, report);
+
     let done = p.collect(false).await;
     assert_eq!(GcReport { ..done }, dry);
     assert!(issues(&p.fs).await.is_empty());
@@ -217,6 +225,7 @@ async fn the_collector_resumes_where_it_stopped() {
         },
         zeros,
     );
+
     let whole = p.collect(true).await;
     assert_eq!((whole.leaked, whole.next), (1, None));
     let stopped =
@@ -224,6 +233,7 @@ async fn the_collector_resumes_where_it_stopped() {
             .await
             .unwrap();
     assert!(stopped.next.is_some() || stopped.leaked == 1);
+
     let rest =
         p.fs.collect(
             GcOptions {
@@ -271,9 +281,11 @@ async fn collector_saves_files_without_names() {
             files.push((file, bytes));
         }
     };
+
     fill(dir, 0..50).await;
     let old = fs.memory().image();
     fill(dir, 50..80).await;
+
     // Create two nested directories with files in the inner one. Then restore the old leaves of
     // `dir`, which have no entry for the outer one.
     let sub = make(
@@ -283,12 +295,14 @@ async fn collector_saves_files_without_names() {
     )
     .await;
     fill(sub, 80..90).await;
+
     let leaves = old
         .iter()
         .filter(|(_, (tag, _))| tag.kind == Kind::Directory && tag.owner == dir.0);
     for (leaf, (tag, bytes)) in leaves {
         fs.memory().overwrite(*leaf, *tag, bytes.clone());
     }
+
     // Other users continue to work. Afterwards the directory's block looks as if they had removed
     // the names.
     for number in 0..40 {
@@ -297,6 +311,7 @@ async fn collector_saves_files_without_names() {
             .await
             .unwrap();
     }
+
     let found = fs.report().await;
     assert!(
         found.unnamed >= 30 && found.issues.iter().any(|i| i.problem == Problem::CutOff),
@@ -312,6 +327,7 @@ async fn collector_saves_files_without_names() {
         (0, 0, found.unnamed + 1),
         "{done:?}"
     );
+
     for (file, bytes) in &files {
         let read = fs
             .read(*file, 0, 1 << 20)
@@ -321,6 +337,7 @@ async fn collector_saves_files_without_names() {
             .to_vec();
         assert!(read == *bytes, "{file} has changed");
     }
+
     let home = fs
         .lookup(fs.root(), crate::ops::LOST_AND_FOUND)
         .await
@@ -350,6 +367,7 @@ async fn collector_scans_large_directories_in_batches() {
         .await
         .unwrap();
     }
+
     let disk = CutOff::new(fs.memory().clone());
     let fs = FileSystem::mount(Arc::new(disk.clone()), clock())
         .await
@@ -359,6 +377,7 @@ async fn collector_scans_large_directories_in_batches() {
         .await
         .unwrap();
     assert_eq!((report.counts, report.skipped), (0, 0));
+
     let most = disk.reads.1.load(Ordering::Relaxed);
     assert!(
         most < 200,
@@ -375,12 +394,14 @@ async fn collector_saves_files_of_damaged_directories() {
     let file = make(dir, b"file", NewNode::File).await;
     let linked = make(dir, b"linked", NewNode::File).await;
     fs.link(linked, fs.root(), b"link").await.unwrap();
+
     let sub = make(dir, b"sub", NewNode::Directory).await;
     make(sub, b"below", NewNode::File).await;
     fs.write(file, At::Offset(0), Payload::new(0, b"whole"), false)
         .await
         .unwrap();
     fs.memory().damage(dir.block());
+
     for rescued in [2, 0] {
         let done = fs
             .collect(GcOptions::default(), &mut |_| true)
@@ -392,6 +413,7 @@ async fn collector_saves_files_of_damaged_directories() {
             "{done:?}"
         );
     }
+
     let home = fs
         .lookup(fs.root(), crate::ops::LOST_AND_FOUND)
         .await
@@ -400,6 +422,7 @@ async fn collector_saves_files_of_damaged_directories() {
     for (name, ino) in [(&b"file"[..], file), (b"sub", sub)] {
         assert_eq!(fs.lookup(home, name).await.unwrap().ino, ino);
     }
+
     assert_eq!(
         fs.read(file, 0, 9).await.unwrap().contiguous().to_vec(),
         b"whole"
@@ -425,6 +448,7 @@ async fn collector_adds_missing_names_to_inodes() {
         fs.memory()
             .overwrite(ino.block(), inode.tag(Kind::Inode, 0), inode.encode());
     }
+
     fs.collect(GcOptions::default(), &mut |_| true)
         .await
         .unwrap();
@@ -454,6 +478,7 @@ async fn rescued_files_keep_distinct_names() {
         );
         fs.memory().damage(dir.block());
     }
+
     fs.collect(GcOptions::default(), &mut |_| true)
         .await
         .unwrap();

@@ -108,6 +108,7 @@ impl Part {
         self.problems
             .extend((inode.flags & RESIDUE != 0).then_some(Problem::Residue));
         self.records = parents::all(source, inode).await?;
+
         let chain = attribute_blocks(source, inode).await?;
         self.points_to(
             inode
@@ -118,6 +119,7 @@ impl Part {
                 .chain(chain),
             inode.tag(Kind::Attribute, 0),
         );
+
         let require = |holds: bool, what| {
             if holds {
                 Ok(())
@@ -144,6 +146,7 @@ impl Part {
         let Ok(root) = inode.root() else {
             return Ok(());
         };
+
         let visit = btree::visit(source, inode, from).await;
         self.next = visit.next;
         self.points_to(visit.entered, inode.tag(inode.node_kind(), 0));
@@ -168,6 +171,7 @@ impl Part {
                 }));
             }
         }
+
         let highest = self
             .names
             .iter()
@@ -186,6 +190,7 @@ impl Part {
         let Some(history) = History::of(source, inode).await? else {
             return Ok(());
         };
+
         let visit = btree::visit(source, &history, from).await;
         self.next = visit.next;
         self.points_to(
@@ -195,6 +200,7 @@ impl Part {
                 .chain((from == 0).then(|| history.home())),
             inode.tag(Kind::History, 0),
         );
+
         let leaf = visit.leaf?;
         for index in leaf.search(from).unwrap_or_else(|index| index)..leaf.len() {
             let record = leaf
@@ -207,6 +213,7 @@ impl Part {
                     .map(|(blocks, tag)| Pointer { blocks, tag }),
             );
         }
+
         Ok(())
     }
 
@@ -280,11 +287,13 @@ impl<'a> Walk<'a> {
         else {
             return Ok(None);
         };
+
         let mut part = Part::read(Source::disk(disk), &inode, place).await?;
         if let Place::History(_) = place {
             self.next = part.next.map(Place::History);
             return Ok(Some(part));
         }
+
         self.next = part
             .next
             .map(Place::Leaf)
@@ -297,6 +306,7 @@ impl<'a> Walk<'a> {
             part.problems
                 .retain(|problem| matches!(problem, Problem::Tree(_) | Problem::Fields(_)));
         }
+
         self.is_inexact |= part
             .problems
             .iter()
@@ -306,6 +316,7 @@ impl<'a> Walk<'a> {
             .iter()
             .map(|pointer| u64::from(pointer.blocks.len))
             .sum::<u64>();
+
         for listed in &part.names {
             let entry = &listed.candidates[0];
             let name = || Name {
@@ -313,6 +324,7 @@ impl<'a> Walk<'a> {
                 entry: entry.clone(),
             };
             self.subdirs += u32::from(!listed.flagged() && entry.kind == FileKind::Directory);
+
             if self.hash.of(&entry.name) != listed.hash {
                 part.problems.push(Problem::WrongEntry(
                     name(),
@@ -322,6 +334,7 @@ impl<'a> Walk<'a> {
                 part.problems.push(Problem::Unsettled(name()));
             }
         }
+
         Ok(Some(part))
     }
 
@@ -366,5 +379,6 @@ pub(super) async fn way_up(
         };
         at = above;
     }
+
     Ok(way)
 }

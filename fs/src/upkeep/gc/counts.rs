@@ -67,6 +67,7 @@ impl FileSystem {
             let Some(inode) = present(self.load(source, ino).await)? else {
                 return Ok(false);
             };
+
             let state = State::of(&inode);
             counted = match began {
                 None => count_own(source, &inode).await?,
@@ -78,14 +79,17 @@ impl FileSystem {
                 break;
             }
         }
+
         let Some(began) =
             began.filter(|s| (s.blocks, s.subdirs) != (counted.blocks, counted.subdirs))
         else {
             return Ok(false);
         };
+
         if !dry_run {
             self.require_current(ino).await?;
         }
+
         let mut work = self
             .begin_for(
                 Duty::Upkeep,
@@ -95,6 +99,7 @@ impl FileSystem {
         if present(work.load(ino).await)?.is_none_or(|inode| State::of(inode) != began) {
             return Ok(false);
         }
+
         if !dry_run {
             let inode = work.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
             inode.blocks = counted.blocks;
@@ -142,6 +147,7 @@ async fn count_more(source: Source<'_>, inode: &Inode, mut counted: Counted) -> 
         counted.subdirs += listed.iter().filter(is_dir).count() as u32;
         return Ok(counted);
     }
+
     for _ in 0..PORTION {
         let Some(run) = extent::next(source, inode, at).await? else {
             return Ok(counted);
@@ -149,6 +155,7 @@ async fn count_more(source: Source<'_>, inode: &Inode, mut counted: Counted) -> 
         at = run.end();
         counted.blocks += u64::from(run.len);
     }
+
     counted.next = Some(at);
     Ok(counted)
 }

@@ -62,6 +62,7 @@ impl FileSystem {
                 return Err(FsError::corrupt(ino.block(), "the block holds no inode"));
             }
         }
+
         loaded
     }
 
@@ -97,9 +98,11 @@ impl FileSystem {
                 }
             }
         }
+
         if suspects.is_empty() {
             return Ok(suspects);
         }
+
         let _tokens = self.still(owner, Mode::Shared).await?;
         self.confirm_leaks(owner, &suspects).await
     }
@@ -115,8 +118,10 @@ impl FileSystem {
         let Some(span) = span(&leaks).filter(|_| !dry_run) else {
             return Ok(leaks.len() as u64);
         };
+
         self.require_current(owner).await?;
         self.require_whole(owner, 1).await?;
+
         // An outdated tag would name a former owner. Writes to other blocks of the span also count
         // as disagreements.
         if !self.disk().compare(span).await? {
@@ -124,15 +129,18 @@ impl FileSystem {
                 .await?;
         }
         self.disk().admit().await?;
+
         let _tokens = self.still(owner, Mode::Exclusive).await?;
         let leaks = self.confirm_leaks(owner, &leaks).await?;
         let mut tx = self.transaction();
+
         // The commit gives a block that a snapshot sees the record that a crash has cost it.
         let is_bare = planted::is(Bug::CollectorFrees) || planted::is(Bug::RemovedOwnsNothing);
         tx.set_duty(if is_bare { Duty::Bare } else { Duty::Upkeep });
         for (block, _) in &leaks {
             tx.free(owner.object(), *block, &[]);
         }
+
         tx.commit().await?;
         tracing::info!(%owner, blocks = leaks.len(), "the collector has freed leaked blocks");
         Ok(leaks.len() as u64)
@@ -155,6 +163,7 @@ impl FileSystem {
         let Some(span) = span(suspects) else {
             return Ok(Vec::new());
         };
+
         self.show_in_tags(owner).await?;
         let tags = self.disk().tags(span.start, span.len).await?;
         let is_unchanged = |(block, tag): &(BlockNo, Tag)| {
@@ -173,6 +182,7 @@ impl FileSystem {
                 for node in history.nodes(source).await?.iter() {
                     leaks.remove(node);
                 }
+
                 let mut keep = |record: Record| {
                     let kept = record
                         .owned(owner)
@@ -184,6 +194,7 @@ impl FileSystem {
                 };
                 history.visit(source, 0..u64::MAX, &mut keep).await?;
             }
+
             let mut from = 0;
             while inode.kind() == FileKind::File
                 && inode.root().is_ok()
@@ -195,6 +206,7 @@ impl FileSystem {
                 }
             }
         }
+
         Ok(leaks.into_iter().collect())
     }
 
@@ -282,6 +294,7 @@ pub(super) async fn in_place(
     else {
         return Ok(count);
     };
+
     if tag.kind == Kind::History {
         return Ok((*block == history.home()
             || btree::path(source, &history, tag.offset)
@@ -289,6 +302,7 @@ pub(super) async fn in_place(
                 .contains(block))
         .into());
     }
+
     let mut count = 0;
     let mut note = |record: Record| {
         let Some((kept, _)) = record.owned(inode.ino) else {
@@ -301,6 +315,7 @@ pub(super) async fn in_place(
                 .count(),
         );
     };
+
     history
         .around(
             source,

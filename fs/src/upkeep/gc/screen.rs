@@ -36,6 +36,7 @@ impl FileSystem {
                 inodes.extend((self.is_sound_file(source, ino).await != Ok(true)).then_some(ino));
             }
         }
+
         for some in Vec::from_iter(by_owner(batch)).chunks(REQUEST_INODES) {
             stored
                 .preload(&Vec::from_iter(
@@ -49,6 +50,7 @@ impl FileSystem {
                 );
             }
         }
+
         (inodes, owners)
     }
 
@@ -61,6 +63,7 @@ impl FileSystem {
         {
             return Ok(false);
         }
+
         let records = parents::all(source, &inode).await?;
         for record in &records {
             if self.has_entry(ino, *record).await?.is_err() {

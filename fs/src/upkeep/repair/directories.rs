@@ -72,6 +72,7 @@ impl FileSystem {
             }
             progress("searching for names", sweep.swept, sweep.sizes.blocks());
         }
+
         let named =
             missing
                 .into_iter()
@@ -83,6 +84,7 @@ impl FileSystem {
                     ))
                 });
         let mut names: Vec<_> = named.collect();
+
         // If a crash has left a replaced file under the same name, the newer one gets it.
         names.sort_by_key(|(record, ..)| std::cmp::Reverse(record.seq));
         Ok(names)
@@ -135,6 +137,7 @@ impl FileSystem {
                 );
             }
         }
+
         Ok(())
     }
 
@@ -154,11 +157,13 @@ impl FileSystem {
                 )
                 .await?;
             work.load_dir(dir).await?;
+
             let inode = work.inodes.get_mut(&dir).ok_or(FsError::Stale)?;
             let (damaged, counter) = btree::damaged(work.tx.source(), inode).await?;
             if damaged == 0 {
                 return Ok(replaced);
             }
+
             // The counter began as a time in nanoseconds, and has grown by one for each name.
             let mut root = inode.root()?.clone();
             root.set_aux(
@@ -168,6 +173,7 @@ impl FileSystem {
             );
             inode.body = Body::Tree(root);
             inode.flags |= MENDED;
+
             let flagged = inode.write(&mut work.tx, &[]);
             replaced += btree::mend(&mut work.tx, inode, After::Write(flagged)).await?;
             inode.write(&mut work.tx, &[]);
@@ -215,12 +221,14 @@ impl FileSystem {
                 Err(error) => tracing::warn!(%ino, %error, "cannot restore a name"),
             }
         }
+
         // Clear the flag only after the names are durable.
         self.disk().flush_quietly(&[FlushTarget::All]).await?;
         // No program misses the work of a repair, so its loss causes no error.
         if self.disk().life() != life {
             return Err(DiskError::Lost.into());
         }
+
         for dir in dirs {
             let mut work = self
                 .begin_for(
@@ -233,11 +241,13 @@ impl FileSystem {
                 Err(error) if is_fatal(&error) => return Err(error),
                 _ => continue,
             }
+
             let inode = work.inodes.get_mut(dir).ok_or(FsError::Stale)?;
             inode.flags &= !MENDED;
             inode.write(&mut work.tx, &[]);
             drop(work.commit().await?);
         }
+
         Ok(restored)
     }
 
@@ -262,9 +272,11 @@ impl FileSystem {
                 locks.retry(work);
                 continue;
             };
+
             if resolved.winner().is_some() {
                 return Ok(false);
             }
+
             let (_, entry) = work.attach(ino, &resolved).await?;
             let entry_block = work.tx.block_of(entry);
             let held = work.commit().await?;
@@ -272,6 +284,7 @@ impl FileSystem {
             drop(held);
             break;
         }
+
         self.patiently(|| self.drop_stale_record(ino, record, false))
             .await?;
         Ok(true)

@@ -61,6 +61,7 @@ fn combine(records: &[Known], tagged: &[Run]) -> Vec<Run> {
                 }
             })
     };
+
     let mut runs = Vec::new();
     for (index, (key, run)) in records.iter().enumerate() {
         let end = records.get(index + 1).map_or(u64::MAX, |(next, _)| *next);
@@ -69,6 +70,7 @@ fn combine(records: &[Known], tagged: &[Run]) -> Vec<Run> {
             None => runs.extend(tagged.iter().filter_map(|run| run.clip(*key, end))),
         }
     }
+
     runs.sort_by_key(|run| run.at);
     runs
 }
@@ -115,9 +117,11 @@ impl FileSystem {
                     }
                 }
             }
+
             at = end;
             rivals.retain(|run| run.end() > at);
         }
+
         Ok(newest)
     }
 
@@ -145,6 +149,7 @@ impl FileSystem {
                 Err(_) => records.push((from, None)),
             }
         }
+
         Ok(records)
     }
 
@@ -165,6 +170,7 @@ impl FileSystem {
             // repair says so.
             let _ = damage(history.visit(source, 0..u64::MAX, &mut note).await)?;
         }
+
         Ok(kept)
     }
 
@@ -192,6 +198,7 @@ impl FileSystem {
                     &|| true,
                 )
                 .await?;
+
                 self.show_in_tags(*ino).await?;
                 let kept = self.kept_in_place(*ino).await?;
                 found.insert(
@@ -205,12 +212,14 @@ impl FileSystem {
                 );
             }
         }
+
         // Early data has the tags of its file too, and its writer frees it when the link fails.
         let _lockout = if found.is_empty() {
             None
         } else {
             Some(self.disk().lock_out_early_data().await?)
         };
+
         // An inode that a repair has replaced may have a mark in its generation.
         let mut sweep = Sweep::new(self.disk());
         let marks = (u64::from(self.disk().snapshots().made.0) + 1).next_power_of_two();
@@ -224,6 +233,7 @@ impl FileSystem {
                 else {
                     continue;
                 };
+
                 // A crash may have leaked blocks of an earlier inode with the same number.
                 let is_own = (tag.birth == BIRTH_UNKNOWN
                     || u64::from(marked_for(before.generation, tag).0) < marks)
@@ -246,6 +256,7 @@ impl FileSystem {
             }
             progress("searching for blocks", sweep.swept, sweep.sizes.blocks());
         }
+
         for file in found.values_mut() {
             file.is_partial = sweep.lost > 0;
         }
@@ -275,6 +286,7 @@ impl FileSystem {
             },
             &runs,
         );
+
         // A restore points back at older blocks, so their age proves nothing.
         let runs = if before.flags & RETURNED == 0 {
             self.newest(runs).await?
@@ -290,6 +302,7 @@ impl FileSystem {
                 "the tags of the file's blocks are lost or ambiguous",
             ));
         }
+
         inode.flags |= EMPTIED;
         inode.make_tree();
         inode.blocks = runs.iter().map(|run| u64::from(run.len)).sum();
@@ -301,14 +314,17 @@ impl FileSystem {
             inode.write(&mut work.tx, &after);
             work.commit().await?;
         }
+
         let (work, mut inode) = self.edit_again(&before).await?;
         if is_replaced(&inode) {
             inode.size = runs
                 .last()
                 .map_or(0, |run| FILE_SIZE_MAX.min(run.end() * BLOCK_SIZE as u64));
         }
+
         inode.flags &= !(MENDED | EMPTIED);
         inode.data_version += 1;
+
         // A node that was cut off has lost the earlier steps, and is in a newer epoch.
         store(work, &inode, is_whole).await
     }

@@ -35,6 +35,7 @@ impl Past {
             0,
             Time::default(),
         );
+
         // The other nodes are too large for a root.
         Some(Past {
             generation,
@@ -89,6 +90,7 @@ impl FileSystem {
                 }
             }
         }
+
         Ok(found)
     }
 
@@ -131,6 +133,7 @@ impl FileSystem {
             };
             commit(work, is_whole).await?;
         }
+
         self.give_up_removed(ino, is_whole).await
     }
 
@@ -145,6 +148,7 @@ impl FileSystem {
         if from == 0 && btree::mend(tx, &mut history, After::Block(inode.ino.block())).await? > 0 {
             return Ok(Some(0));
         }
+
         self.show_in_tags(inode.ino).await?;
         let values = btree::range(tx.source(), &history, from, PORTION).await?;
         for (key, value) in &values {
@@ -166,6 +170,7 @@ impl FileSystem {
                 btree::remove(tx, &mut history, *key, &[]).await?;
             }
         }
+
         Ok(values.last().and_then(|(key, _)| key.checked_add(1)))
     }
 
@@ -175,6 +180,7 @@ impl FileSystem {
         if !self.is_removed(ino).await || damage(self.require_whole(ino, u32::MAX).await)?.is_ok() {
             return Ok(());
         }
+
         let mut work = self
             .begin_for(
                 Duty::Bare,

@@ -58,6 +58,7 @@ impl FileSystem {
         if self.superblock().hash_key == [0; 16] {
             return Err(FsError::corrupt(block, "the key of the names is lost"));
         }
+
         let mut work = self
             .begin_for(
                 Duty::Repair,
@@ -105,6 +106,7 @@ impl FileSystem {
                 .map_err(FsError::from),
         )?
         .unwrap_or_default();
+
         if tags.iter().any(|tag| tag.kind == Kind::Removed) && !matches!(error, FsError::TooNew(_))
         {
             // Only snapshots needed it. They report the empty inode as damage, until it expires.
@@ -125,13 +127,16 @@ impl FileSystem {
             )
             .await;
         }
+
         if matches!(error, FsError::TooNew(_)) || tags.iter().any(|tag| tag.kind != Kind::Inode) {
             return Err(error);
         }
+
         let new = |kind: FileKind, generation, mode| Inode {
             flags: MENDED,
             ..Inode::new(ino, generation, kind.mode_bits() | mode, 0, 0, self.now())
         };
+
         // The generation distinguishes the file's blocks from those of earlier inodes in this
         // place.
         let generation = name
@@ -156,6 +161,7 @@ impl FileSystem {
                 name.map_or(&[], |(_, name)| &name.entry.name),
             ),
         }
+
         if let Some(past) = past {
             past.pass_to(&mut inode);
         }
@@ -182,11 +188,13 @@ impl FileSystem {
                 &mut Locks::new([(root.object(), Mode::Exclusive)]),
             )
             .await?;
+
         match damage(self.load(work.tx.source(), root).await)? {
             Ok(inode) if inode.is_directory() => return Ok(()),
             Err(error @ FsError::TooNew(_)) => return Err(error),
             _ => {}
         }
+
         let empty = Inode::new(
             root,
             generation,
@@ -205,6 +213,7 @@ impl FileSystem {
         if let Some(past) = past {
             past.pass_to(&mut inode);
         }
+
         raise(&mut inode, now.as_nanos().saturating_add(COUNTER_MARGIN));
         store(work, &inode, is_whole).await
     }
@@ -227,6 +236,7 @@ impl FileSystem {
                 }
             }
         }
+
         Ok(None)
     }
 
@@ -243,6 +253,7 @@ impl FileSystem {
                 inode.overflow.push(block);
             }
         }
+
         if was_named && inode.is_orphan() && inode.has_space_for_record() {
             inode.add_record(own_parent(ino), b"");
         }
@@ -260,14 +271,17 @@ impl FileSystem {
         {
             inode.attributes_inline = Bytes::new();
         }
+
         if damage(xattr::expected_flags(source, &inode).await)?.is_err() {
             inode.attribute_block = 0;
         }
+
         let flags = xattr::expected_flags(source, &inode).await?;
         if inode.flags & !flags & HAS_ACCESS_ACL != 0 {
             // The lost access list may have denied what the mode allows.
             inode.mode &= !0o077;
         }
+
         (inode.flags, inode.size) = (flags, possible_size(&inode));
         store(work, &inode, is_whole).await
     }
@@ -302,6 +316,7 @@ impl FileSystem {
         if !bucket.entries.contains(entry) {
             return Ok(());
         }
+
         bucket.entries.retain(|other| other != entry);
         work.before_entry(dir, self.now(), false)?;
         let gone = work

@@ -48,6 +48,7 @@ async fn prepare() -> Damaged {
             .ino;
         names.insert(name(i), ino);
     }
+
     let elsewhere = fs
         .make(&ROOT, fs.root(), b"elsewhere", NewNode::File, 0o644)
         .await
@@ -55,6 +56,7 @@ async fn prepare() -> Damaged {
         .ino;
     fs.link(elsewhere, dir, b"second name").await.unwrap();
     names.insert(b"second name".to_vec(), elsewhere);
+
     let inode = fs.inode(dir).await.unwrap();
     assert_eq!(inode.root().unwrap().level(), 2);
     let blocks = btree::blocks(Source::disk(fs.disk()), &inode, usize::MAX)
@@ -88,6 +90,7 @@ impl Damaged {
             .collect(GcOptions::default(), &mut |_| true)
             .await
             .unwrap();
+
         let found = self.issues().await;
         assert!(found.is_clean(), "{:?}", found.issues);
         assert_eq!(
@@ -105,10 +108,12 @@ async fn repair_restores_names_in_damaged_directories() {
         for block in d.blocks.iter().rev().step_by(every) {
             d.fs.memory().damage(*block);
         }
+
         assert_eq!(
             d.fs.plan_repair(&d.issues().await).await,
             [(d.dir, Change::Names)]
         );
+
         let (replaced, restored) = d.repair().await;
         assert!(
             replaced > 0 && restored > 0,
@@ -126,6 +131,7 @@ async fn interrupted_repairs_resume() {
         d.fs.memory().damage(*block);
     }
     d.fs.mend_directory(d.dir, &|| true).await.unwrap();
+
     // The collector must not treat the inodes as lost.
     d.fs.collect(GcOptions::default(), &mut |_| true)
         .await
@@ -134,6 +140,7 @@ async fn interrupted_repairs_resume() {
         d.fs.lookup(d.fs.root(), crate::ops::LOST_AND_FOUND).await,
         Err(FsError::NotFound)
     );
+
     let found = d.issues().await;
     assert!(
         !found.is_sound() && d.fs.plan_repair(&found).await == [(d.dir, Change::Names)],
@@ -153,6 +160,7 @@ async fn repair_restores_names_from_unreachable_leaves() {
         d.fs.memory()
             .overwrite(ino.block(), inode.tag(sld::Kind::Inode, 0), inode.encode());
     }
+
     let inner = d.blocks.last().unwrap();
     d.fs.memory().damage(*inner);
     let (replaced, restored) = d.repair().await;
@@ -166,10 +174,12 @@ async fn repair_preserves_newly_created_names() {
     for block in d.blocks.iter() {
         d.fs.memory().damage(*block);
     }
+
     let dirs = BTreeSet::from([d.dir]);
     let lost = d.fs.lost_names(&dirs, &mut |_, _, _| {}).await.unwrap();
     d.fs.mend_directory(d.dir, &|| true).await.unwrap();
     assert_eq!(d.fs.lookup(d.dir, &name(5)).await, Err(FsError::NotFound));
+
     let new =
         d.fs.make(&ROOT, d.dir, &name(5), NewNode::Directory, 0o755)
             .await
@@ -178,12 +188,14 @@ async fn repair_preserves_newly_created_names() {
         d.fs.restore_names(&dirs, &lost).await.unwrap() as usize,
         d.names.len() - 1
     );
+
     let found = d.fs.lookup(d.dir, &name(5)).await.unwrap();
     assert_eq!((found.ino, found.kind), (new.ino, FileKind::Directory));
     assert_eq!(
         d.fs.lookup(d.dir, &name(6)).await.unwrap().ino,
         d.names[&name(6)]
     );
+
     // The collector moves the other file to `lost+found`.
     d.fs.collect(GcOptions::default(), &mut |_| true)
         .await
@@ -209,6 +221,7 @@ async fn names_survive_a_lost_superblock() {
         .ino;
     fs.memory()
         .damage(BlockNo::new(fs.root().block().mirror, 0));
+
     let again = FileSystem::mount(fs.shared_disk(), crate::ops::tests::clock())
         .await
         .unwrap();

@@ -60,6 +60,7 @@ impl KernelCache {
             }
             return Duration::ZERO;
         }
+
         let is_suspect = target == Target::MISSING || !self.is_undisturbed(start, target.node);
         names.tell(now, place, target, ttl, is_suspect);
         ttl
@@ -101,6 +102,7 @@ impl KernelCache {
             let Some((record, is_suspect)) = records[source] else {
                 continue;
             };
+
             // A suspect is still right if no name barrier stands between the kernel and the truth.
             let is_sure = is_calm == [true; 2] && !names.is_shut(from.0) && !names.is_shut(to.0);
             let is_right = record.target.node == node && is_sure;
@@ -108,10 +110,12 @@ impl KernelCache {
             if is_suspect {
                 names.suspect(place);
             }
+
             if !is_right {
                 invalid[target] = Some(place.0);
             }
         }
+
         invalid
     }
 }

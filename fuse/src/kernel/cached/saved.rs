@@ -67,6 +67,7 @@ impl KernelCache {
             if let Some(last) = removed.get(&node) {
                 inode.rest().last_attributes = Some(Box::new(*last));
             }
+
             self.shard(node).lock().inodes.insert(node, Box::new(inode));
         }
         self.names()

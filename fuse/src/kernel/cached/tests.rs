@@ -48,6 +48,7 @@ fn overtaken_replies_are_not_cached() {
         ),
         TTL
     );
+
     let late = cache.begin();
     assert!(cache.revoke(7).attributes);
     assert_eq!(cache.record(late, 7, directory(20), TTL), Duration::ZERO);
@@ -55,6 +56,7 @@ fn overtaken_replies_are_not_cached() {
         !cache.revoke(7).attributes,
         "nothing was cached, so nothing needs an invalidation"
     );
+
     // The first reply since the revocation: nothing may make the kernel drop it, so there must be
     // nothing to invalidate.
     assert_eq!(ask(21), Duration::ZERO);
@@ -95,6 +97,7 @@ fn only_a_probe_settles_a_revoked_file() {
     let sent = || cache.record(cache.begin(), 7, answer(1, 1), TTL);
     let doubt = || cache.doubt(7, 1, data(1));
     assert_eq!(cache.record(cache.begin(), 7, look_up(1, 1), TTL), TTL);
+
     cache.revoke(7);
     assert_eq!(
         (doubt(), sent(), sent()),
@@ -110,6 +113,7 @@ fn only_a_probe_settles_a_revoked_file() {
         (true, Duration::ZERO),
         "the mode may have changed"
     );
+
     // The file is revoked while the thread asks.
     cache.record(
         cache.begin(),
@@ -120,6 +124,7 @@ fn only_a_probe_settles_a_revoked_file() {
         },
         Duration::ZERO,
     );
+
     cache.revoke(7);
     assert_eq!(
         (cache.probed(7, 9, 10, true, false), sent()),
@@ -144,6 +149,7 @@ fn a_forced_reply_keeps_newer_attributes_doubtful() {
         },
         Duration::ZERO,
     );
+
     assert!(
         cache.is_behind(7, data(2)),
         "the kernel may not have applied the reply"
@@ -154,11 +160,13 @@ fn a_forced_reply_keeps_newer_attributes_doubtful() {
         "the version is unchanged"
     );
     assert!(!cache.doubt(7, 1, data(2)));
+
     // Another node writes.
     assert_eq!(ask(&cache, 3, true), NextStep::Retry);
     assert!(cache.is_behind(7, data(3)));
     cache.processed(7, 3);
     assert_eq!(ask(&cache, 3, true), NextStep::Done);
+
     cache.record(
         cache.begin(),
         7,
@@ -168,6 +176,7 @@ fn a_forced_reply_keeps_newer_attributes_doubtful() {
         },
         Duration::ZERO,
     );
+
     assert!(cache.doubt(7, 1, data(3)));
     cache.record(
         cache.begin(),
@@ -178,11 +187,13 @@ fn a_forced_reply_keeps_newer_attributes_doubtful() {
         },
         Duration::ZERO,
     );
+
     assert_eq!(
         cache.probed(7, 9, 10, true, true),
         NextStep::Done,
         "borne with"
     );
+
     // The version is the same, but the mode may have changed.
     cache.record(
         cache.begin(),
@@ -193,6 +204,7 @@ fn a_forced_reply_keeps_newer_attributes_doubtful() {
         },
         Duration::ZERO,
     );
+
     cache.revoke(7);
     assert_eq!(ask(&cache, 3, true), NextStep::Retry);
     cache.processed_by_ended(7, |thread| thread == 3);
@@ -206,15 +218,18 @@ async fn revoked_pages_are_purged_when_idle() {
     let now = |forgotten: Forgotten| cache.refresh(7, forgotten.revocation, || true);
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
     cache.record_pages(7, 1, 1);
+
     let first = cache.revoke(7);
     assert!(first.pages);
     let asking = cache.ask();
     assert_eq!(now(first), Refresh::Later(BUSY));
+
     drop(asking);
     assert_eq!(
         cache.refresh(7, first.revocation, || false),
         Refresh::Later(BUSY)
     );
+
     cache.record(cache.begin(), 7, answer(1, 2), TTL);
     let second = cache.revoke(7);
     assert_eq!(
@@ -227,6 +242,7 @@ async fn revoked_pages_are_purged_when_idle() {
         Refresh::Later(ASKS_AGAIN),
         "a program just asked, and will ask again"
     );
+
     tokio::time::advance(ASKS_AGAIN).await;
     // An access time that is set in between does not make the pages newer.
     let changed = cache.changed(7);
@@ -252,6 +268,7 @@ async fn old_mounts_still_purge_pages() {
             cache.refresh(7, revocation, || true),
             Refresh::Later(ASKS_AGAIN)
         );
+
         tokio::time::advance(ASKS_AGAIN).await;
         assert_eq!(
             cache.refresh(7, revocation, || false),
@@ -284,6 +301,7 @@ fn a_read_waits_for_the_current_pages() {
         "the kernel created the inode with that version"
     );
     assert!(doubtful(2, 2) && cache.is_behind(7, data(2)));
+
     // A thread got this version, and makes another request. The kernel may have dropped the reply.
     cache.record(cache.begin(), 7, answer(3, 2), TTL);
     cache.processed(7, 3);
@@ -291,6 +309,7 @@ fn a_read_waits_for_the_current_pages() {
     assert_eq!(ask(&cache, 4, true), NextStep::Purge);
     assert!(doubtful(2, 4));
     assert!(cache.is_behind(7, data(4)));
+
     cache.record_pages(7, 2, 4);
     cache.purged(7);
     assert!(!doubtful(2, 4) && !cache.is_behind(7, data(4)));
@@ -309,6 +328,7 @@ fn only_a_probe_ends_doubt() {
         !cache.doubt(7, 1, data(1)),
         "the requested reply carries the new time"
     );
+
     cache.record_pages(7, 1, 1);
     assert!(cache.unsettle(7).pages);
     let sent = || cache.record(cache.begin(), 7, answer(1, 1), TTL);
@@ -327,6 +347,7 @@ async fn changes_wait_for_a_running_probe() {
         !cache.doubt(7, 1, data(1)),
         "the change may follow this reply"
     );
+
     changing.reach(Reach {
         end: 20,
         zeros: false,
@@ -335,18 +356,22 @@ async fn changes_wait_for_a_running_probe() {
         cache.doubt(7, 1, data(1)),
         "the change ended beyond the size that another node truncated to"
     );
+
     let held = cache.hold(7);
     let mut finish = Box::pin(changing.finish());
     assert!(poll(&mut finish).is_pending());
     assert!(cache.doubt(7, 1, data(1)));
+
     drop(held);
     finish.await;
     assert!(
         cache.doubt(7, 1, data(1)),
         "it may not have processed the end of the change"
     );
+
     cache.processed(7, 2);
     assert!(!cache.doubt(7, 1, data(1)));
+
     // The same is true if the thread has exited.
     cache
         .change(7, 2, None)
@@ -356,6 +381,7 @@ async fn changes_wait_for_a_running_probe() {
             end: 20,
             zeros: false,
         });
+
     assert!(cache.doubt(7, 1, data(1)));
     cache.processed_by_ended(7, |thread| thread == 2);
     assert!(!cache.doubt(7, 1, data(1)));
@@ -367,14 +393,17 @@ fn a_read_waits_after_a_remote_truncation() {
     let append = || cache.change(7, 2, Some(15)).0.expect("it is known");
     let doubtful = || cache.doubt(7, 1, data(1));
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
+
     let first = append();
     assert!(!doubtful(), "the append ends where the kernel expects");
     cache.revoke(7);
     assert_eq!(ask(&cache, 1, true), NextStep::Retry);
+
     drop(first);
     assert!(doubtful());
     assert_eq!(ask(&cache, 1, true), NextStep::Done, "it has failed");
     assert!(!doubtful());
+
     cache.revoke(7);
     let _second = append();
     assert_eq!(
@@ -394,12 +423,14 @@ fn kernel_zeroing_can_hide_remote_writes() {
         zeros: true,
     });
     drop(changing);
+
     // Another node writes, and this node reads what it wrote.
     assert_eq!(ask(&cache, 3, true), NextStep::Retry);
     cache.record_pages(7, 1, 3);
     cache.processed(7, 2);
     assert!(cache.doubt(7, 1, data(3)));
     assert_eq!(ask(&cache, 3, true), NextStep::Purge);
+
     cache.purged(7);
     cache.record_pages(7, 1, 3);
     assert!(!cache.doubt(7, 1, data(3)));
@@ -444,6 +475,7 @@ fn without_probes_one_reply_is_enough() {
     cache.record_pages(7, 1, 1);
     cache.revoke(7);
     assert!(cache.doubt(7, 1, data(2)));
+
     cache.assume(7, 2);
     assert!(!cache.doubt(7, 1, data(2)));
     assert!(
@@ -473,6 +505,7 @@ fn processed_replies_clear_pending_changes() {
     assert!(cached, "the cached attributes are about to become outdated");
     assert_eq!(ask(1), Duration::ZERO);
     assert!(!cache.change(7, 3, None).1);
+
     cache.processed(7, 3);
     drop(changing);
     assert!(
@@ -480,6 +513,7 @@ fn processed_replies_clear_pending_changes() {
         "the thread may not have processed the reply"
     );
     assert_eq!(ask(1), TTL);
+
     cache.processed(7, 2);
     assert!(!cache.is_changing(7));
     assert!(
@@ -503,12 +537,14 @@ fn a_lookup_marks_its_directory() {
         },
         TTL,
     );
+
     assert!(cache.look_in(2).is_none());
     let one = cache.look_in(1);
     let other = cache.look_in(1);
     drop(one);
     cache.processed(1, 5);
     assert!(cache.is_looked_in(1));
+
     drop(other);
     cache.record(
         cache.begin(),
@@ -557,6 +593,7 @@ fn a_new_generation_starts_fresh() {
         },
         TTL,
     );
+
     assert!(!cache.is_behind(7, data(9)));
     cache.forget(7, 1);
     assert!(cache.contains(7));
@@ -574,6 +611,7 @@ fn directory_changes_overtake_other_replies() {
     let send = |thread| cache.record(cache.begin(), 7, answer(thread), TTL);
     assert!(!cache.overtake(7, 1), "the kernel does not know it");
     assert_eq!(send(1), TTL);
+
     let slow = cache.begin();
     assert!(
         !cache.overtake(7, 1),
@@ -585,6 +623,7 @@ fn directory_changes_overtake_other_replies() {
         "it may be from before the change"
     );
     assert_eq!(send(2), TTL);
+
     cache.processed(7, 2);
     assert!(!cache.overtake(7, 1), "the thread has sent another request");
     assert_eq!(send(2), TTL);

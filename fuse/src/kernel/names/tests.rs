@@ -56,6 +56,7 @@ fn a_check_covers_no_later_revocation() {
     let NameBarrier::Unchecked(event) = names.name_barrier(HERE, early) else {
         panic!("the barrier is shut")
     };
+
     names.revoke(now, HERE);
     names.open(HERE, event, None);
     assert!(
@@ -76,6 +77,7 @@ fn shared_directories_admit_no_names() {
     names.tell(now, (HERE, b"a"), file(1), SHORT, false);
     names.revoke(now, HERE);
     assert!(!names.admits(now + SHARED, HERE), "the barrier is shut");
+
     names.open(HERE, names.last(), None);
     assert_eq!(
         [
@@ -97,10 +99,12 @@ fn readers_shut_a_barrier_during_changes() {
         !names.share(now, HERE),
         "the kernel has not cached that name"
     );
+
     names.begin_change(HERE, &[b"a"]);
     names.end_change(now, HERE);
     assert!(!names.share(now + LATE, HERE));
     assert!(names.share(now, HERE) && names.is_shut(HERE));
+
     let change = names.suspects(now, HERE).1.unwrap();
     assert_eq!(
         [now, now + LATE].map(|now| names.is_pending(now, HERE, &change)),
@@ -133,6 +137,7 @@ fn records_end_with_lifetime_or_inode() {
         ),
         (1, false, true)
     );
+
     names.forget(2);
     names.sweep(now + SHORT + LATE);
     assert!(
@@ -152,6 +157,7 @@ fn the_next_daemon_suspects_all_names() {
         LIFETIME_MAX,
         false,
     );
+
     let mut next = Names::new(mount_state.clone());
     next.revive(now, |_| Some(1));
     assert!(next.is_shut(HERE));

@@ -45,6 +45,7 @@ impl MountState {
         });
         let facts = u64::from(cached.name.len() as u8) << 8 | u64::from(cached.is_directory) << 16;
         let [a, b, ..] = pack(first);
+
         self.add([
             link(FIRST, next) | facts,
             cached.directory,
@@ -123,6 +124,7 @@ mod tests {
             .map(|length| (mount_state.note_name(&name(length)).unwrap(), name(length)))
             .collect();
         assert_eq!(mount_state.reopen().unwrap().names(), noted);
+
         for (slot, _) in noted.iter() {
             mount_state.erase_name(Some(*slot));
         }

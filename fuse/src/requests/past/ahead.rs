@@ -61,6 +61,7 @@ impl Ahead {
                 self.begin(site, index, size);
             }
         }
+
         let mut parts = Vec::new();
         let mut at = offset;
         while at < end {
@@ -82,6 +83,7 @@ impl Ahead {
             });
             at += length;
         }
+
         Ok(parts)
     }
 
@@ -93,6 +95,7 @@ impl Ahead {
         if pieces.len() >= PIECES_MAX || pieces.contains_key(&key) {
             return;
         }
+
         let this = self.clone();
         let site = site.clone();
         let data = Arc::new(OnceCell::new());

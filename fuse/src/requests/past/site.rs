@@ -186,6 +186,7 @@ impl Context {
                 generation: Generation(0),
             };
         }
+
         Shown {
             attributes,
             lifetime,

@@ -84,6 +84,7 @@ impl Context {
             ctime: time,
             ..blank
         };
+
         Shown {
             attributes,
             lifetime: BRIEF,
@@ -118,6 +119,7 @@ impl Context {
         if disk.snapshots().named(name).is_none() {
             disk.until_snapshot_point().await;
         }
+
         let all = disk.snapshots();
         let snapshot = all
             .with_slots()
@@ -166,6 +168,7 @@ impl Context {
                     shown,
                 )
         };
+
         if !pass_on(".", 1, self.snapshot_dir())
             || !pass_on(
                 "..",
@@ -175,6 +178,7 @@ impl Context {
         {
             return;
         }
+
         let cookie = |snapshot: &Snapshot| DOTS + u64::from(snapshot.number.0);
         for snapshot in Vec::from_iter(
             all.with_slots()

@@ -85,6 +85,7 @@ impl Disk {
                     );
                 }
             }
+
             self.with(|core| blocks.retain(|block| !core.has_tags(*block)));
         }
         self.load_tags(blocks).await;
@@ -117,6 +118,7 @@ impl Disk {
                 }
                 core.install_tags(block, read, generation);
             }
+
             core.take_tags_lost()
         };
         self.tell_tags_lost(lost);
@@ -129,6 +131,7 @@ impl Disk {
             if self.is_faulted() {
                 return Err(Faulted);
             }
+
             let mut missing = BTreeSet::new();
             let mut home: Vec<(usize, Addr, TagEntry)> = Vec::new();
             let (start, changes) = {
@@ -151,21 +154,26 @@ impl Disk {
                         Lookup::Entry(entry, None) => got[i] = Some(Got::Block(entry, None)),
                     }
                 }
+
                 (core.geometry.data_start, core.changes())
             };
+
             if !missing.is_empty() {
                 let is_stream = addrs.len() >= STREAM_BLOCKS
                     && addrs[addrs.len() - 1].abs_diff(addrs[0]) < 2 * addrs.len() as u64;
                 self.load_tags_for(is_stream, missing).await;
                 continue;
             }
+
             if home.is_empty() {
                 break;
             }
+
             let contents = self.read_home(start, &home).await;
             if self.is_faulted() {
                 return Err(Faulted);
             }
+
             let mut core = self.core.lock();
             for ((i, addr, entry), data) in home.into_iter().zip(contents) {
                 // If the block was overwritten in the meantime, the data may mix both versions. The
@@ -176,10 +184,12 @@ impl Disk {
                     }));
                 }
             }
+
             if got.iter().all(Option::is_some) {
                 break;
             }
         }
+
         self.with(DiskCore::evict_tags);
         Ok(got.into_iter().flatten().collect())
     }
@@ -210,9 +220,11 @@ impl Disk {
                 self.with(DiskCore::evict_tags);
                 return Ok(others);
             }
+
             self.load_tags(blocks.iter().map(|(addr, _)| tag_block_of(*addr)).collect())
                 .await;
         }
+
         Err(Faulted)
     }
 
@@ -246,6 +258,7 @@ impl Disk {
                 _ => runs.push((*addr, 1)),
             }
         }
+
         let reads: Vec<BoxFuture<'_, Vec<Option<Bytes>>>> = runs
             .into_iter()
             .map(|(first, len)| -> BoxFuture<'_, Vec<Option<Bytes>>> {
@@ -269,6 +282,7 @@ impl Disk {
                 })
             })
             .collect();
+
         parallel(READ_PARALLEL, reads)
             .await
             .into_iter()
@@ -301,6 +315,7 @@ impl Disk {
                 at += 1;
             }
         }
+
         Ok(out)
     }
 
@@ -311,6 +326,7 @@ impl Disk {
             if self.is_faulted() {
                 return Err(Faulted);
             }
+
             let (start, generation) = self.with(|c| (c.geometry.tags_start, c.generation()));
             let all_here = self.with(|c| (block..block + blocks).all(|b| c.has_tags(b)));
             let mut bytes = if all_here {
@@ -334,17 +350,20 @@ impl Disk {
                     }
                 }
             };
+
             let mut core = self.core.lock();
             if core.generation() != generation
                 || (all_here && !(block..block + blocks).all(|b| core.has_tags(b)))
             {
                 continue;
             }
+
             for (b, to) in (block..block + blocks).zip(bytes.chunks_exact_mut(BLOCK_SIZE)) {
                 if let Some(from) = core.tag_block(b) {
                     to.copy_from_slice(from);
                 }
             }
+
             core.mend_bitmap(first_in_tag_block(block), &bytes);
             return Ok(bytes);
         }

@@ -106,10 +106,12 @@ impl Record {
         if key.as_ref().is_some_and(|key| self.keys.contains(key)) {
             return None;
         }
+
         self.keys.extend(key);
         self.keys
             .drain(..self.keys.len().saturating_sub(LOSSES_MAX));
         let mark = self.marks.0.entry(me).or_default();
+
         // A clock that has gone back must not make the loss look acknowledged.
         loss.time_ms = loss.time_ms.max(mark.last.time_ms.saturating_add(1));
         loss.node = name.into();
@@ -122,6 +124,7 @@ impl Record {
             is_named: loss.files.is_empty(),
         });
         self.own.drain(..self.own.len().saturating_sub(LOSSES_MAX));
+
         let mut free_space = FILES_MAX;
         for Entry { loss, .. } in self.own.iter_mut().rev() {
             loss.files.truncate(free_space);
@@ -154,6 +157,7 @@ impl Record {
                 mark.last = their.last.clone();
             }
         }
+
         while self.marks.0.len() > MARKS_MAX {
             let least = self
                 .marks
@@ -163,6 +167,7 @@ impl Record {
                 .map(|(node, _)| *node);
             self.marks.0.retain(|node, _| Some(*node) != least);
         }
+
         let acknowledged_ms = self.marks.0.get(&me).map_or(0, |mark| mark.acknowledged_ms);
         self.own
             .retain(|entry| entry.loss.time_ms > acknowledged_ms);
@@ -235,6 +240,7 @@ mod tests {
             b.marks().open().all(|(_, loss)| loss.files.is_empty()),
             "only the node itself has the names"
         );
+
         // The clock of this node has gone back.
         a.add(A, "a", loss(5, 1), None);
         assert_eq!((b.acknowledge().len(), open(&b)), (1, vec![]));
@@ -273,6 +279,7 @@ mod tests {
                 );
             }
         }
+
         assert_eq!(
             (record.own().count(), record.keys.len()),
             (LOSSES_MAX, LOSSES_MAX)

@@ -19,6 +19,7 @@ pub(super) fn describe(status: &mut Status, view: &View, facts: &Facts) {
                 .map_or(0, |loss| loss.0)
         });
     }
+
     let lossy = lossy_groups(config, losses, &facts.findings);
     let with_lossy_path = || lossy.iter().flatten().flat_map(|((a, b), _)| [*a, *b]);
     if facts.leader.is_some() && with_lossy_path().any(|node| node == view.me) && !view.member {
@@ -34,6 +35,7 @@ pub(super) fn describe(status: &mut Status, view: &View, facts: &Facts) {
             problem.action = "repair its link; this node then rejoins by itself".into();
         }
     }
+
     if facts.leader.is_some() && broken.iter().any(|(a, b)| view.me == *a || view.me == *b) {
         for problem in status
             .problems
@@ -47,6 +49,7 @@ pub(super) fn describe(status: &mut Status, view: &View, facts: &Facts) {
             problem.action = "repair the broken path; this node then rejoins by itself".into();
         }
     }
+
     for node in broken
         .iter()
         .flat_map(|(a, b)| [*a, *b])
@@ -65,12 +68,14 @@ pub(super) fn describe(status: &mut Status, view: &View, facts: &Facts) {
             problem.action = "repair its paths; the node then rejoins by itself".into();
         }
     }
+
     status
         .problems
         .extend(broken.iter().map(|pair| path_broken(config, *pair)));
     status
         .problems
         .extend(lossy.iter().map(|paths| path_lossy(config, paths)));
+
     let without_tcp = facts
         .findings
         .iter()
@@ -79,6 +84,7 @@ pub(super) fn describe(status: &mut Status, view: &View, facts: &Facts) {
     for (to, from) in without_tcp {
         callers.entry(to).or_default().push(node_name(config, from));
     }
+
     status
         .problems
         .extend(callers.into_iter().map(|(to, from)| Problem {
@@ -91,6 +97,7 @@ pub(super) fn describe(status: &mut Status, view: &View, facts: &Facts) {
             ),
             action: "let the firewalls between these nodes pass TCP to that port".into(),
         }));
+
     status
         .problems
         .extend(config_differs(config, &facts.findings));
@@ -241,6 +248,7 @@ fn lossy_groups(
             && config.nodes.contains_key(from)
             && config.nodes.contains_key(to)
     });
+
     let mut groups = Vec::new();
     while let Some((node, _)) = most_shared(&paths) {
         let (group, rest) = paths
@@ -270,6 +278,7 @@ fn path_lossy(config: &Config, paths: &Losses) -> Problem {
             "the cables, network cards and switches between these two nodes".into(),
         ),
     };
+
     let rates = paths.iter().map(|((from, to), loss)| {
         format!(
             "{loss} from {} to {}",
@@ -314,12 +323,14 @@ fn config_differs(config: &Config, findings: &VecMap<NodeId, Findings>) -> Optio
             .or_default()
             .push(node_name(config, *node));
     }
+
     let mut sides: Vec<Vec<String>> = states
         .into_values()
         .find(|sides| sides.len() > 1)?
         .into_values()
         .collect();
     sides.sort_by_key(|side| (side.len(), side.clone()));
+
     let (most, rest) = sides.split_last()?;
     let has_majority = rest.iter().all(|side| side.len() < most.len());
     let rest = list(rest.concat());
@@ -336,6 +347,7 @@ fn config_differs(config: &Config, findings: &VecMap<NodeId, Findings>) -> Optio
         "on {odd}: stop pulsard, delete raft.redb in its state directory, check its memory and \
          disk, and start it"
     );
+
     Some(Problem {
         code: "config_differs".into(),
         level: Level::Bad,
@@ -390,6 +402,7 @@ mod tests {
             "nodes n2 (10.0.0.2:7440) and n3 (10.0.0.3:7440) cannot reach each other"
         );
         assert_eq!(found.level, Level::Bad);
+
         let mut config = three();
         config.nodes.get_mut(&NodeId(3)).unwrap().up = false;
         let found = problem(&view(config.clone()), findings, "path_broken").unwrap();
@@ -464,6 +477,7 @@ mod tests {
             "the path between n1 (10.0.0.1:7440) and n2 (10.0.0.2:7440) loses packets (15 % from \
              n1 to n2); programs may be slow"
         );
+
         let mut config = three();
         config.nodes.get_mut(&NodeId(3)).unwrap().up = false;
         let findings = [losing(&[(3, 1, 40), (3, 2, 38)]), losing(&[])];
@@ -515,6 +529,7 @@ mod tests {
             },
         ];
         let found = problem(&view(config.clone()), findings.clone(), "cluster_split").unwrap();
+
         assert!(
             found
                 .what
@@ -542,6 +557,7 @@ mod tests {
             None,
             "n3 is one change ahead"
         );
+
         let found = differs([(7, 1), (7, 2), (7, 1)]).unwrap();
         assert_eq!(
             found.what,

@@ -14,6 +14,7 @@ pub(super) fn data_safe(config: &Config, lost: &[MirrorId], thin: &[MirrorId]) -
             "there is no data yet: create a file system with 'pulsar mkfs NAME'",
         );
     }
+
     let all = config.mirrors.len();
     if !lost.is_empty() {
         let copies = lost
@@ -32,6 +33,7 @@ pub(super) fn data_safe(config: &Config, lost: &[MirrorId], thin: &[MirrorId]) -
         );
         return answer(Level::Bad, text);
     }
+
     if !thin.is_empty() {
         return answer(
             Level::Warning,
@@ -41,6 +43,7 @@ pub(super) fn data_safe(config: &Config, lost: &[MirrorId], thin: &[MirrorId]) -
             ),
         );
     }
+
     match config.filesystems.values().map(|f| f.copies).min() {
         Some(1) => answer(
             Level::Warning,
@@ -64,12 +67,14 @@ pub(super) fn can_lose_node(
     if !lost.is_empty() {
         return answer(Level::Bad, "no: part of the data is already out of reach");
     }
+
     if quorums.is_empty() {
         return answer(
             Level::Warning,
             "in a moment: the cluster is changing its voters",
         );
     }
+
     let planned: Quorum = voters.iter().copied().collect();
     let mut must_stay: VecMap<NodeId, Vec<&str>> = VecMap::new();
     for node in up {
@@ -81,6 +86,7 @@ pub(super) fn can_lose_node(
                 .or_default()
                 .push("its majority of voters");
         }
+
         if config
             .mirrors
             .values()
@@ -92,14 +98,17 @@ pub(super) fn can_lose_node(
                 .push("the only current copy of some data");
         }
     }
+
     if must_stay.is_empty() {
         return answer(Level::Ok, "yes, any one");
     }
+
     let reasons: BTreeSet<&str> = must_stay.values().flatten().copied().collect();
     let why = reasons.into_iter().collect::<Vec<_>>().join(" and ");
     if must_stay.len() == up.len() {
         return answer(Level::Warning, format!("no: the cluster would lose {why}"));
     }
+
     answer(
         Level::Warning,
         format!(
@@ -120,6 +129,7 @@ pub(super) fn writes_accepted(view: &View, lost: &[MirrorId], facts: &Facts) -> 
             ),
         );
     }
+
     let config = &view.config;
     let copies = config.mirrors.values().flat_map(|mirror| &mirror.members);
     let away = copies.filter(|copy| copy.state == MemberState::InSync && !config.serves(copy.disk));
@@ -136,6 +146,7 @@ pub(super) fn writes_accepted(view: &View, lost: &[MirrorId], facts: &Facts) -> 
             ),
         );
     }
+
     if view.recovered < Layer::Sld {
         let done = if view.recovered == Layer::None {
             "nothing"
@@ -150,6 +161,7 @@ pub(super) fn writes_accepted(view: &View, lost: &[MirrorId], facts: &Facts) -> 
             ),
         );
     }
+
     if let Some((node, what, _)) = facts
         .no_space
         .iter()
@@ -161,6 +173,7 @@ pub(super) fn writes_accepted(view: &View, lost: &[MirrorId], facts: &Facts) -> 
             format!("yes, but writes that need new space wait: {what} on node {node} has none"),
         );
     }
+
     answer(Level::Ok, "yes")
 }
 
@@ -174,6 +187,7 @@ pub(super) fn can_heal_node(config: &Config, unhealable: &[NodeId]) -> Answer {
             ),
         );
     }
+
     if config
         .mirrors
         .values()
@@ -185,12 +199,14 @@ pub(super) fn can_heal_node(config: &Config, unhealable: &[NodeId]) -> Answer {
             "not yet: first bring back or remove the nodes and disks that are away",
         );
     }
+
     if unhealable.is_empty() {
         return answer(
             Level::Ok,
             "yes, the other nodes have room for the copies of any one",
         );
     }
+
     let names = list(unhealable.iter().map(|node| node_name(config, *node)));
     let which = if unhealable.len() == config.nodes.len() {
         "no".into()
@@ -222,6 +238,7 @@ pub(super) fn can_lose_domain(config: &Config, key: &str, quorums: &[Quorum]) ->
             ),
         );
     }
+
     let spreads = |fs| {
         config
             .placement
@@ -247,6 +264,7 @@ pub(super) fn can_lose_domain(config: &Config, key: &str, quorums: &[Quorum]) ->
     };
     let mut must_stay = BTreeSet::new();
     let mut reasons = BTreeSet::new();
+
     for value in values {
         let remains =
             |node: NodeId| up.contains(&node) && config.label_of(node, key) != Some(value);
@@ -260,6 +278,7 @@ pub(super) fn can_lose_domain(config: &Config, key: &str, quorums: &[Quorum]) ->
         reasons.extend((!has_data).then_some("the only current copy of some data"));
         must_stay.extend((!has_votes || !has_data).then_some(value));
     }
+
     let others = list(
         config
             .filesystems

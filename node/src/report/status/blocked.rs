@@ -61,11 +61,13 @@ impl BlockedStatus {
                     processes: 0,
                     reason,
                 };
+
                 let group = groups.entry(key).or_insert_with(first);
                 group.processes = group.processes + 1;
                 group.reason = group.reason.min(reason);
             }
         }
+
         groups.into_values().take(REPORTED_MAX).collect()
     }
 
@@ -108,6 +110,7 @@ pub(super) fn report(status: &mut Status, blocked: &[BlockedStatus]) {
             action: action.into(),
         });
     }
+
     let names = BTreeSet::from_iter(
         blocked
             .iter()
@@ -173,6 +176,7 @@ mod tests {
             ),
             (Level::Warning, "programs_barred", 2)
         );
+
         assert!(status.problems[0].what.ends_with(
             "db (db.service): its file has lost data; sh (process 9): it has lost a lock"
         ));

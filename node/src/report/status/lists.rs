@@ -45,6 +45,7 @@ pub(super) fn disks(config: &Config, facts: &Facts) -> Vec<DiskStatus> {
             *used.entry(member.disk).or_default() += u64::from(mirror.blocks) * BLOCK;
         }
     }
+
     let one = |(id, d): (&cluster::DiskId, &cluster::config::DiskInfo)| DiskStatus {
         id: id.0,
         node: node_name(config, d.node),
@@ -79,6 +80,7 @@ pub(super) fn mirrors(config: &Config) -> Vec<MirrorStatus> {
         },
         reachable: config.serves(m.disk),
     };
+
     let one = |(id, m): (&MirrorId, &MirrorInfo)| MirrorStatus {
         id: id.0,
         fs: config

@@ -42,6 +42,7 @@ pub(super) fn describe(status: &mut Status, is_starting: bool, lost: Option<&Los
                       then continue without a remount";
         ("cut off from the majority", writes, cut_off(status))
     };
+
     let safe = format!(
         "unknown: this node is {state}. Below is its last known state, from epoch {}",
         status.epoch
@@ -124,6 +125,7 @@ fn state_lost(
                 .into(),
         ),
     };
+
     Problem {
         code: "state_lost".into(),
         level: Level::Bad,
@@ -177,6 +179,7 @@ mod tests {
                 },
             )]
             .into();
+
             assess(
                 &view(cluster::Config::default()),
                 &Facts {
@@ -187,6 +190,7 @@ mod tests {
             )
             .problems
         };
+
         let silent = || Obstacle::Silent(vec!["c".into()]);
         assert_eq!(problems(silent(), true)[0].code, "daemon_starting");
         for (found, cause) in [
@@ -226,6 +230,7 @@ mod tests {
             },
         )]
         .into();
+
         let problems = assess(
             &view(config),
             &Facts {
@@ -279,6 +284,7 @@ mod tests {
                 .collect::<Vec<_>>(),
             ["daemon_starting"]
         );
+
         assert!(!format!("{starting:?}").contains("cut off"), "{starting:?}");
         assert_eq!(
             (starting.absence(), cut_off.absence()),

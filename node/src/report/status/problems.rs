@@ -48,6 +48,7 @@ fn of_nodes(view: &View, facts: &Facts, add: Add<'_>) {
              running, check that port {port} is open for UDP and TCP, and restart no other node \
              until it is back; if the machine is lost, run 'pulsar node remove {name}'"
         );
+
         add(
             code,
             Level::Warning,
@@ -110,6 +111,7 @@ fn of_disks(config: &Config, facts: &Facts, add: Add<'_>) {
             );
         }
     }
+
     for (node, path, why) in &facts.disk_errors {
         let what = format!(
             "node {} cannot use disk {path}: {why}",
@@ -119,6 +121,7 @@ fn of_disks(config: &Config, facts: &Facts, add: Add<'_>) {
             "check the device and its path in the configuration file, then restart pulsard there";
         add("disk_not_opened", Level::Warning, what, action.into());
     }
+
     for (node, what, why) in &facts.no_space {
         let (level, effect, then) = match is_left_out(config, what) {
             true => (
@@ -132,6 +135,7 @@ fn of_disks(config: &Config, facts: &Facts, add: Add<'_>) {
                 "the writes then continue by themselves",
             ),
         };
+
         let what = format!(
             "{what} on node {} has no free space, so {effect}: {why}",
             node_name(config, *node)
@@ -182,6 +186,7 @@ fn of_copies(config: &Config, facts: &Facts, add: Add<'_>) {
             );
         }
     }
+
     let syncing = rests.len();
     if syncing > 0 {
         // Without the report of one node, the sum would be too low.
@@ -197,6 +202,7 @@ fn of_copies(config: &Config, facts: &Facts, add: Add<'_>) {
             "nothing; the cluster finishes this by itself".into(),
         );
     }
+
     for (fs, nodes) in lacking(config) {
         let names = list(nodes.iter().map(|node| node_name(config, *node)));
         let disks = if nodes.is_empty() {
@@ -219,6 +225,7 @@ fn of_lost_mirrors(config: &Config, facts: &Facts, lost: &[MirrorId], add: Add<'
         let Some(mirror) = config.mirrors.get(id) else {
             continue;
         };
+
         let disks: Vec<DiskId> = mirror
             .members
             .iter()
@@ -257,6 +264,7 @@ fn of_lost_mirrors(config: &Config, facts: &Facts, lost: &[MirrorId], add: Add<'
             None => by_action.push((action, vec![id])),
         }
     }
+
     for (action, mirrors) in by_action {
         let which = if let [only] = &mirrors[..] {
             format!("mirror {only}")
@@ -289,6 +297,7 @@ fn of_filesystems(config: &Config, facts: &Facts, add: Add<'_>) {
         if !space.is_full(has_snapshots) {
             continue;
         }
+
         let remove = if has_snapshots {
             format!("delete snapshots ('pulsar snapshot list {name}')")
         } else {
@@ -306,6 +315,7 @@ fn of_filesystems(config: &Config, facts: &Facts, add: Add<'_>) {
                 "{remove}, or add disks ('pulsar disk add') and run 'pulsar fs grow {name}'"
             ),
         };
+
         add(
             "fs_full",
             Level::Warning,
@@ -390,6 +400,7 @@ fn lacking(config: &Config) -> BTreeMap<String, VecSet<NodeId>> {
     else {
         return lacking;
     };
+
     for mirror in end.lacking().map(|id| &end.mirrors[&id]) {
         let has_copy = |node| {
             mirror
@@ -409,5 +420,6 @@ fn lacking(config: &Config) -> BTreeMap<String, VecSet<NodeId>> {
             .or_default()
             .extend(nodes);
     }
+
     lacking
 }

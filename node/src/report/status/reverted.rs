@@ -18,6 +18,7 @@ pub(crate) fn awaited(config: &Config, fs: FsId) -> VecSet<NodeId> {
                     .is_some_and(|disk| !disk.is_out())
         }
     };
+
     let copies = config
         .mirrors
         .values()
@@ -45,11 +46,13 @@ pub(super) fn add_problems(config: &Config, out: &mut Vec<Problem>) {
                 action,
             });
         }
+
         let suspects = config.suspects(id).len();
         let nodes = awaited(config, id);
         if suspects == 0 {
             continue;
         }
+
         let action = if nodes.is_empty() {
             let repairer = config
                 .up()
@@ -66,6 +69,7 @@ pub(super) fn add_problems(config: &Config, out: &mut Vec<Problem>) {
                  nodes that are down"
             )
         };
+
         let what = format!(
             "file system {name} has reverted in {suspects} mirror(s), which take no new data \
              until a repair ends"

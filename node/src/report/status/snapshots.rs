@@ -99,6 +99,7 @@ pub(super) fn add_problems(config: &Config, facts: &Facts, out: &mut Vec<Problem
                 )
             }),
         };
+
         if let Some((why, action)) = behind {
             add(
                 "snapshots_paused",
@@ -106,6 +107,7 @@ pub(super) fn add_problems(config: &Config, facts: &Facts, out: &mut Vec<Problem
                 action,
             );
         }
+
         for (target, replica) in &snapshots.replicas {
             let health = Health::of(snapshots, target, replica, facts.now_s);
             let lag = duration(lag(replica, facts.now_s));
@@ -143,6 +145,7 @@ pub(super) fn add_problems(config: &Config, facts: &Facts, out: &mut Vec<Problem
                     (format!("{FAILING} {age} {lag}: {why}"), action)
                 }
             };
+
             add(
                 "replica_lags",
                 format!("the copy of {name} at {target} {what}"),
@@ -194,6 +197,7 @@ mod tests {
                 ..Replica::default()
             },
         );
+
         let codes = |now_s, used_bytes| {
             let space = [(
                 name.clone(),
@@ -232,12 +236,14 @@ mod tests {
             failure,
             ..Replica::default()
         };
+
         config
             .snapshots
             .entry(id)
             .or_default()
             .replicas
             .insert("b2".into(), replica);
+
         let mut problems = assess(
             &view(config),
             &Facts {
@@ -250,6 +256,7 @@ mod tests {
             matches!(&problems[..], [only] if only.what.contains("failing") && only.what.contains("no route")),
             "{problems:?}"
         );
+
         problems[0].hide_names();
         assert!(
             problems[0].what.contains("failing") && !problems[0].what.contains("no route"),
@@ -269,6 +276,7 @@ mod tests {
             },
             ..Replica::default()
         };
+
         let id = *config.filesystems.keys().next().unwrap();
         config
             .snapshots
@@ -276,6 +284,7 @@ mod tests {
             .or_default()
             .replicas
             .insert("b2".into(), replica);
+
         let problems = assess(
             &view(config),
             &Facts {

@@ -159,6 +159,7 @@ impl Watch {
         if std::mem::replace(&mut self.cleared, sample.cleared) < sample.cleared {
             self.cleared_at = Some(now);
         }
+
         for (waiter, wait) in sample
             .waits
             .into_iter()
@@ -180,6 +181,7 @@ impl Watch {
                         .is_some_and(|began| began <= record.stepped))
                 .then_some(now),
             };
+
             let creeps = match waiter {
                 Waiter::DiskWrites(disk) => creeping.contains(&disk),
                 Waiter::Recovery | Waiter::Resync => !creeping.is_empty(),
@@ -196,8 +198,10 @@ impl Watch {
             } else if creeps && now.since(record.achieved) < CHAIN_MAX {
                 record.advanced = now;
             }
+
             self.records.insert(waiter, Record { wait, ..record });
         }
+
         // A call can wait for these. The other waiters never end on a busy node, although nothing
         // is slow.
         let may_hold_up = |waiter: &Waiter| matches!(waiter, Waiter::Call(..) | Waiter::Recovery);
@@ -216,6 +220,7 @@ impl Watch {
         );
         self.slow
             .retain(|(sampled, _)| now.since(*sampled) < LINGER);
+
         // All work waits for a recovery, so the time of a slow one must not count against that work
         // afterwards.
         if let Some(advanced) = self
@@ -246,6 +251,7 @@ impl Watch {
             );
             self.disks.insert(disk, (motion, replied));
         }
+
         creeping
     }
 
@@ -277,6 +283,7 @@ impl Watch {
             }
             _ => false,
         };
+
         let late = self
             .records
             .iter()
@@ -323,6 +330,7 @@ impl Watch {
                 waits_for_work(waiter, on) && slow.is_some_and(|slow| idle <= slow + CHAIN_MAX);
             (idle >= STALL && !is_held_up).then_some(Stall { waiter, on, idle })
         };
+
         let has_hung_disk = self
             .records
             .iter()
@@ -383,6 +391,7 @@ impl Names<'_> {
                 None => {}
             }
         }
+
         groups
             .into_iter()
             .map(|(awaited, stall, more)| self.problem(&stall, &awaited, more))
@@ -430,6 +439,7 @@ impl Names<'_> {
                 FOLLOW_CHAIN,
             ),
         };
+
         let node = node_name(self.config, self.me);
         let seconds = stall.idle.as_secs();
         let more = if more > 0 {
@@ -441,6 +451,7 @@ impl Names<'_> {
             "on node {node}, {subject}{more} has made no progress for {seconds} s: it waits for \
              {awaited}"
         );
+
         Problem {
             code: "stalled".into(),
             level,
@@ -510,6 +521,7 @@ impl Names<'_> {
             ObjectId::Rename(_) => "the right to move directories".into(),
             ObjectId::Task(..) => "the right to run a task".into(),
         };
+
         let holders = self
             .holders
             .iter()
@@ -686,6 +698,7 @@ mod tests {
                 Some(10)
             );
         }
+
         assert_eq!(
             first_stall_beside(writes(2), |second| Motion {
                 replies: 0,
@@ -816,6 +829,7 @@ mod tests {
                 ..Sample::default()
             },
         );
+
         let stalls = watch.stalls(at(20), Some(Duration::from_secs(20)));
         assert_eq!(
             stalls.iter().map(|stall| stall.waiter).collect::<Vec<_>>(),
@@ -839,6 +853,7 @@ mod tests {
                     ..Sample::default()
                 },
             );
+
             let stalls = watch.stalls(at(12), Some(Duration::from_secs(12)));
             Names {
                 config: &three(),
@@ -847,6 +862,7 @@ mod tests {
             }
             .problems(&stalls)
         };
+
         assert_eq!(lines(&[]), [], "slow work can delay the answer of a mirror");
         let problems = lines(&[(
             Waiter::DiskWrites(DiskId(2)),
@@ -858,6 +874,7 @@ mod tests {
         let [_, own] = &problems[..] else {
             panic!("{problems:?}")
         };
+
         assert!(
             own.what.contains("the call 'fsync'") && own.what.contains("disk d2 on node n2"),
             "{own:?}"
@@ -887,6 +904,7 @@ mod tests {
                 ..Sample::default()
             },
         );
+
         let names = Names {
             config: &three(),
             me: NodeId(1),
@@ -928,6 +946,7 @@ mod tests {
             })
             .into_iter()
             .collect();
+
         let held_up = |wait| {
             let mut watch = Watch::default();
             watch.observe(
@@ -938,12 +957,14 @@ mod tests {
                     ..Sample::default()
                 },
             );
+
             [1, 2].map(|fs| {
                 watch
                     .held_up(at(5), &config, FsId(fs))
                     .map(|time| time.as_secs())
             })
         };
+
         let itself = Wait {
             on: Awaited::Itself,
             steps: 0,

@@ -149,6 +149,7 @@ pub(super) fn expire(call: &mut Call<'_>, form: Form) -> Outcome {
             excerpt(other)
         )));
     }
+
     let [nx, xx, gt, lt] = names.map(|name| options.iter().any(|option| is(option, name)));
     if nx && (xx || gt || lt) {
         return Err(Reply::error(
@@ -160,6 +161,7 @@ pub(super) fn expire(call: &mut Call<'_>, form: Form) -> Outcome {
             "ERR GT and LT options at the same time are not compatible",
         ));
     }
+
     let new = call.deadline(form, call.whole(2)?)?;
     let applies = call.exists(1)
         && match call.old_deadline() {

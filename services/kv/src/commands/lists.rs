@@ -140,6 +140,7 @@ pub(super) fn transfer(call: &mut Call<'_>, from: End, to: End) -> Outcome {
     else {
         return Ok(Reply::Nil);
     };
+
     call.list(2)?;
     // In this order, a list that rotates is never empty, and keeps its deadline.
     call.apply(Effect::Push(call.key(2), to, vec![item.clone()]));
@@ -167,5 +168,6 @@ pub(super) fn remove(call: &mut Call<'_>) -> Outcome {
     if found > 0 {
         call.apply(Effect::RemoveItems(call.key(1), end, found, value.clone()));
     }
+
     Ok(Reply::count(found))
 }

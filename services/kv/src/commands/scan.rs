@@ -48,6 +48,7 @@ fn options(words: &[Bytes]) -> Outcome<Options<'_>> {
             _ => return Err(SYNTAX),
         }
     }
+
     Ok(options)
 }
 
@@ -82,6 +83,7 @@ pub(super) fn keys(call: &mut Call<'_>) -> Outcome {
         }
         next += 1;
     }
+
     Ok(page(
         if next < usize::from(share.count) * SHARDS {
             next

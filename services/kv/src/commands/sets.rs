@@ -68,10 +68,12 @@ pub(super) fn pop(call: &mut Call<'_>) -> Outcome {
         [count] => Some(numbers::count(count)?),
         _ => return Err(SYNTAX),
     };
+
     // The log names each member that leaves, so the size of the request does not bound its record.
     if call.partition.free_space < LogSpace::Plenty {
         return Err(call.partition.refusal());
     }
+
     let seed = [call.table().version().0, call.now().0].map(u64::to_le_bytes);
     let chosen = call
         .set()?
@@ -85,6 +87,7 @@ pub(super) fn pop(call: &mut Call<'_>) -> Outcome {
     if !chosen.is_empty() {
         call.apply(Effect::RemoveMembers(call.key(1), chosen));
     }
+
     Ok(reply)
 }
 

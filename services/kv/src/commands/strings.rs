@@ -95,6 +95,7 @@ pub(super) fn set(call: &mut Call<'_>) -> Outcome {
             _ => return Err(SYNTAX),
         }
     }
+
     let deadline = time
         .map(|(form, word)| call.later_deadline(form, word))
         .transpose()?;
@@ -102,6 +103,7 @@ pub(super) fn set(call: &mut Call<'_>) -> Outcome {
     if must_exist.is_some_and(|must| must != call.exists(1)) {
         return Ok(old.unwrap_or(Reply::Nil));
     }
+
     match deadline {
         Some(None) => call.end_at(None),
         _ if keeps => call.update(call.words[2].clone()),
@@ -111,6 +113,7 @@ pub(super) fn set(call: &mut Call<'_>) -> Outcome {
             deadline.flatten(),
         )),
     }
+
     Ok(old.unwrap_or(OK))
 }
 

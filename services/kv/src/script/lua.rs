@@ -68,10 +68,12 @@ pub fn serve(exchange: impl FnMut(Output) -> Option<Input> + 'static) -> Result<
     )
     .map_err(|error| error.to_string())?;
     let mut output = Output::Done(Vec::new());
+
     loop {
         let (Some(input), mut tokens) = (exchange.borrow_mut()(output), Vec::new()) else {
             return Ok(());
         };
+
         let ended =
             run(&lua, &runner, input).and_then(|value| flatten(&value, 0, &mut tokens, &mut 0));
         output = match ended {
@@ -82,6 +84,7 @@ pub fn serve(exchange: impl FnMut(Output) -> Option<Input> + 'static) -> Result<
             Err(mlua::Error::RuntimeError(message)) => Output::Failed(message),
             Err(other) => Output::Failed(other.to_string()),
         };
+
         // Lua 5.1 does not collect when it meets its limit, so one script's garbage would make the
         // next one fail.
         if lua.used_memory() > MEMORY_BYTES_MAX / 8 {
@@ -97,6 +100,7 @@ fn start(command: impl Fn(Vec<Bytes>) -> Reply + 'static) -> mlua::Result<(Lua, 
         LuaOptions::new(),
     )?;
     lua.set_memory_limit(MEMORY_BYTES_MAX)?;
+
     let word = |value: &Value| match value {
         Value::String(text) => Some(Bytes::copy_from_slice(&text.as_bytes())),
         Value::Integer(number) => Some(number.to_string().into()),
@@ -113,6 +117,7 @@ fn start(command: impl Fn(Vec<Bytes>) -> Reply + 'static) -> mlua::Result<(Lua, 
         };
         to_lua(lua, reply)
     };
+
     let redis = lua.create_table()?;
     redis.set("pcall", lua.create_function(pcall)?)?;
     redis.set(
@@ -199,12 +204,14 @@ fn flatten(
         },
         _ => Token::Nil,
     };
+
     *bytes += match &token {
         Token::Bulk(text) => TOKEN_BYTES + text.len(),
         Token::Status(text) | Token::Error(text) => TOKEN_BYTES + text.len(),
         _ => TOKEN_BYTES,
     };
     tokens.push(token);
+
     if *bytes > REPLY_BYTES_MAX {
         Err(mlua::Error::runtime("a result may have at most 64 MiB"))
     } else {

@@ -86,6 +86,7 @@ impl Session {
         } else {
             Kind::Remote(Spec::of(words)?)
         };
+
         self.is_admitted |= settings.password.is_none();
         match kind {
             Kind::Local(Local {
@@ -148,6 +149,7 @@ fn hello(session: &mut Session, words: &[Bytes], settings: &Settings) -> Outcome
             ));
         }
     };
+
     let mut options = words.get(2..).unwrap_or_default();
     loop {
         options = match options {
@@ -166,12 +168,14 @@ fn hello(session: &mut Session, words: &[Bytes], settings: &Settings) -> Outcome
             }
         };
     }
+
     if !session.is_admitted {
         return Err(Reply::error(
             "NOAUTH HELLO must be called with the client already authenticated, or with the \
              option AUTH",
         ));
     }
+
     session.protocol = protocol;
     let facts = [
         ("server", Reply::text("redis")),
@@ -185,6 +189,7 @@ fn hello(session: &mut Session, words: &[Bytes], settings: &Settings) -> Outcome
         ("role", Reply::text("master")),
         ("modules", Reply::Array(Vec::new())),
     ];
+
     Ok(Reply::Map(
         facts
             .into_iter()
@@ -246,6 +251,7 @@ fn command(_: &mut Session, words: &[Bytes], _: &Settings) -> Outcome {
                 .collect(),
         )
     };
+
     match &words[1..] {
         [] => Ok(Reply::Array(all.map(describe).collect())),
         [what] if is(what, "count") => Ok(Reply::count(all.count())),
@@ -274,6 +280,7 @@ fn config(_: &mut Session, words: &[Bytes], settings: &Settings) -> Outcome {
     if !is(&words[1], "get") || words.len() < 3 {
         return Err(unknown_subcommand(words));
     }
+
     let mut patterns = words[2..]
         .iter()
         .map(|pattern| Glob::new(pattern))
@@ -287,6 +294,7 @@ fn config(_: &mut Session, words: &[Bytes], settings: &Settings) -> Outcome {
         ("save", String::new()),
         ("timeout", "0".into()),
     ];
+
     let chosen = all.into_iter().filter(|(name, _)| {
         patterns
             .iter_mut()
@@ -320,6 +328,7 @@ fn info(_: &mut Session, words: &[Bytes], settings: &Settings) -> Outcome {
         ("Replication", "role:master".into()),
         ("Cluster", "cluster_enabled:0".into()),
     ];
+
     let is_wanted = |name| {
         words[1..].iter().any(|word| {
             [name, "all", "default", "everything"]

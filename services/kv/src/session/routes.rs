@@ -53,6 +53,7 @@ pub(super) async fn spread(
 ) -> Result<Reply, Unknown> {
     let Command { db, words } = command;
     let partitions = owners.settings().partitions;
+
     // The places of each partition's words.
     let mut parts: BTreeMap<u16, Vec<usize>> = BTreeMap::new();
     match spec.reach {
@@ -66,6 +67,7 @@ pub(super) async fn spread(
         }
         _ => parts.extend((0..partitions).map(|partition| (partition, (1..words.len()).collect()))),
     }
+
     let mut whole =
         (merge == Merge::ByKey).then(|| Reply::Array(vec![Reply::Nil; words.len() - 1]));
     for (partition, places) in parts {
@@ -104,5 +106,6 @@ pub(super) async fn spread(
             (_, reply, _) => whole = Some(reply),
         }
     }
+
     whole.ok_or(Unknown)
 }

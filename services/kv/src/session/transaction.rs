@@ -139,6 +139,7 @@ impl Session {
             (Step::Exec, None) => return refuse("ERR EXEC without MULTI"),
             (Step::Discard, None) => return refuse("ERR DISCARD without MULTI"),
         }
+
         Ok(Ok(OK))
     }
 
@@ -154,11 +155,13 @@ impl Session {
                 return Ok(Err(error));
             }
         }
+
         let Reply::Integer(version) =
             ask(owners, self.transaction.partition(&settings), Work::Version).await?
         else {
             return Err(Unknown);
         };
+
         let keys = names.iter().map(|name| Key {
             db: self.db,
             name: name.clone(),
@@ -186,6 +189,7 @@ impl Session {
             self.db = db_before;
             return Ok(reply);
         };
+
         let mut replies = replies.into_iter();
         known
             .into_iter()

@@ -87,6 +87,7 @@ impl Step {
                     }
                     end.push(items, item.clone());
                 }
+
                 for other in kept.into_iter().rev() {
                     end.push(items, other);
                 }
@@ -139,6 +140,7 @@ impl Table {
                 }
             }
         }
+
         // The memory limit does not count the space of undone effects.
         for key in edited {
             match Arc::make_mut(&mut self.shards[shard_of(&key)])
@@ -149,6 +151,7 @@ impl Table {
                 value => value.into_iter().for_each(Value::shrink),
             }
         }
+
         self.undos = point.undos.map(|_| undos);
         self.now = point.now;
         self.version = point.version;

@@ -78,6 +78,7 @@ impl Criu {
              >{0}/halted; read -r _ <{0}/go ;; esac\n",
             dir.display()
         );
+
         File::options()
             .write(true)
             .create_new(true)
@@ -188,12 +189,14 @@ impl Criu {
         command
             .arg("--restore-detached")
             .args(knows(ANY_MODE).then_some(ANY_MODE));
+
         for (label, pipe) in pipes {
             let copy = pipe.try_clone_to_owned()?;
             fcntl(&copy, FcntlArg::F_SETFD(FdFlag::empty()))?;
             command.arg(format!("--inherit-fd=fd[{}]:{label}", copy.as_raw_fd()));
             copies.push(copy);
         }
+
         set_next_pid(2)?;
         let restored = self
             .run_to_hook(command)
@@ -201,6 +204,7 @@ impl Criu {
         let job = restored
             .and_then(|()| Job::adopt(pid))
             .inspect_err(|_| end_all())?;
+
         // The program's next children must stay clear of the low ids too.
         set_next_pid(pid.max(super::job::FIRST) + 1)?;
         self.clear().map(|()| job)

@@ -110,6 +110,7 @@ fn overwrite(file: &File, wanted: &File) -> io::Result<()> {
             file.write_all_at(&new[..length], offset)?;
         }
     }
+
     Ok(())
 }
 
@@ -195,6 +196,7 @@ impl Directory {
                         first => Kind::Link(first.clone()),
                     },
                 };
+
                 todo.extend((kind == Kind::Directory).then_some(path));
                 let mode = found.mode() & 0o7777;
                 let owner = (found.uid(), found.gid());
@@ -211,6 +213,7 @@ impl Directory {
                 );
             }
         }
+
         Ok(entries)
     }
 
@@ -248,6 +251,7 @@ impl Directory {
             (present, Kind::Link(first)) => present == Some(entry) && !suspects.contains(first),
             (present, _) => present == Some(entry) && !suspects.contains(name),
         };
+
         let missing =
             BTreeMap::from_iter(wanted.iter().filter(|(name, entry)| !stays(name, entry)));
         for (name, entry) in missing.iter().filter(|(_, entry)| entry.kind == Kind::File) {
@@ -262,6 +266,7 @@ impl Directory {
             file.and_then(|file| file.set_len(entry.stamp.1))
                 .map_err(self.cannot("make a copy of", name))?;
         }
+
         Ok(Restore {
             dir: self,
             wanted,
@@ -290,6 +295,7 @@ impl Directory {
             );
             set_mode(&path, entry.mode).map_err(self.cannot("set the mode of", name))?;
         }
+
         Ok(())
     }
 }
@@ -316,6 +322,7 @@ impl Restore<'_> {
         else {
             return Ok(());
         };
+
         let free_space =
             usize::try_from(entry.stamp.1.saturating_sub(offset)).unwrap_or(usize::MAX);
         let _user = self.dir.act();
@@ -360,6 +367,7 @@ impl Restore<'_> {
             });
         let place = PathBuf::from(place.unwrap_or_default());
         let mut lines = Vec::new();
+
         // The entries of a directory move with it.
         for name in present
             .keys()
@@ -374,6 +382,7 @@ impl Restore<'_> {
                 "{from:?} is newer than the checkpoint, and has moved to {to:?}"
             ));
         }
+
         Ok(lines)
     }
 
@@ -390,6 +399,7 @@ impl Restore<'_> {
                 .and_then(|file| file.sync_data())
                 .map_err(dir.cannot("flush a copy of", name))?;
         }
+
         for (name, entry) in present
             .iter()
             .filter(|(_, entry)| entry.kind == Kind::Directory)
@@ -397,6 +407,7 @@ impl Restore<'_> {
             // The directory may be another user's, and need no change.
             let _ = set_mode(&dir.path(name), entry.mode | 0o700);
         }
+
         let must_go = |name: &Vec<u8>, entry: &Entry| match self.missing.get(name) {
             // The rename replaces it in one step.
             Some(wanted) => wanted.kind != Kind::File || entry.kind == Kind::Directory,
@@ -414,6 +425,7 @@ impl Restore<'_> {
             };
             remove(dir.path(name)).map_err(dir.cannot("remove", name))?;
         }
+
         let line = |name: &Vec<u8>| match OsStr::from_bytes(name) {
             path if self.missing.contains_key(name) => {
                 Some(format!("{path:?} returns to the checkpoint"))
@@ -427,6 +439,7 @@ impl Restore<'_> {
             .missing
             .iter()
             .partition(|(_, entry)| matches!(entry.kind, Kind::Link(_)));
+
         for (name, entry) in others.into_iter().chain(links) {
             let path = dir.path(name);
             let made = match &entry.kind {
@@ -453,6 +466,7 @@ impl Restore<'_> {
             };
             made.map_err(dir.cannot("make", name))?;
         }
+
         Ok(lines)
     }
 }
@@ -478,6 +492,7 @@ mod tests {
                     .success()
             )
         };
+
         run("mkdir -p d/e; echo old >d/a; ln d/a b; ln -s d/a s; echo same >same; chmod 500 d/e");
         let wanted = dir.list().unwrap();
         run("echo longer >>b; rm s; mkdir -p s/t; rmdir d/e; touch d/e new");
@@ -487,6 +502,7 @@ mod tests {
             b"old\nlonger\n",
             "an interrupted restore changes nothing"
         );
+
         for _ in 0..2 {
             let restore = dir.prepare(&wanted, &BTreeSet::new()).unwrap();
             for name in [b"b".to_vec(), b"same".to_vec()].iter() {
@@ -494,6 +510,7 @@ mod tests {
             }
             restore.finish(false).unwrap();
         }
+
         run("grep -q same same; test ! -e .pulsar-restore");
         let facts = |entries: Entries| {
             Vec::from_iter(
@@ -518,6 +535,7 @@ mod tests {
             .finish(true)
             .unwrap();
         assert!(lines.len() == 1 && lines[0].contains("d/new"), "{lines:?}");
+
         dir.prepare(&wanted, &BTreeSet::new())
             .unwrap()
             .finish(false)

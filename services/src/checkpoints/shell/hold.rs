@@ -124,6 +124,7 @@ impl Queues {
             SockProtocol::NetlinkNetFilter,
         )?;
         socket::bind(socket.as_raw_fd(), &NetlinkAddr::new(0, 0))?;
+
         let _ = socket::setsockopt(&socket, sockopt::RcvBufForce, &(16 << 20));
         let queues = Queues {
             socket,
@@ -141,6 +142,7 @@ impl Queues {
                 queues.tell(CONFIGURE, side, attribute, value)
             })?;
         }
+
         // Only a failure has an answer. The rules' packets may be there already.
         let mut first = [0; 20];
         let is_answered = socket::recv(

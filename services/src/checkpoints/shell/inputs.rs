@@ -45,6 +45,7 @@ pub(super) fn admit_growth(images: &Path) -> io::Result<()> {
     let Ok(list) = fs::read(images.join(LIST)) else {
         return Ok(());
     };
+
     let inputs: Vec<Input> = postcard::from_bytes(&list).map_err(io::Error::other)?;
     let mut image = fs::read(images.join(FILES))?;
     for Input { path, inode, size } in &inputs {
@@ -58,6 +59,7 @@ pub(super) fn admit_growth(images: &Path) -> io::Result<()> {
             _ => {}
         }
     }
+
     fs::write(images.join(FILES), image)
 }
 

@@ -155,6 +155,7 @@ impl Bounds<'_> {
                 "its process {name:?} has lost its parent, as daemons do"
             ));
         }
+
         let is_own = |pid: &i32| {
             std::iter::successors(Some(*pid), |pid| Some(all.get(pid)?.1))
                 .take(all.len())
@@ -191,6 +192,7 @@ impl Bounds<'_> {
                 }
             }
         }
+
         found.libraries = found.libraries.into_iter().take(LIBRARIES_MAX).collect();
         Ok(found)
     }
@@ -214,6 +216,7 @@ impl Bounds<'_> {
                 (false, _) => _ = found.libraries.insert(path.into()),
             }
         }
+
         Ok(())
     }
 
@@ -228,17 +231,20 @@ impl Bounds<'_> {
         let (Ok(file), Ok(opened)) = (fs::metadata(link), fs::symlink_metadata(link)) else {
             return Ok(());
         };
+
         let kind = file.file_type();
         if (kind.is_char_device() || kind.is_block_device())
             && !PLAIN_DEVICES.iter().any(|plain| path == *plain)
         {
             return refuse(format!("it has opened the device {path:?}"));
         }
+
         // The link has the rights with which the file is open. CRIU keeps the contents of a file
         // without a name.
         if kind.is_file() && file.nlink() > 0 && opened.mode() & 0o200 != 0 && path.is_absolute() {
             return refuse(format!("it has opened {path:?} for writing, outside --dir"));
         }
+
         if kind.is_file()
             && file.nlink() > 0
             && statfs(link).is_ok_and(|fs| fs.filesystem_type() == FUSE_SUPER_MAGIC)
@@ -256,6 +262,7 @@ impl Bounds<'_> {
             // The files in /proc and /sys have no blocks.
             found.local_inputs.extend(path.to_str().map(str::to_owned));
         }
+
         let socket = kind
             .is_socket()
             .then(|| borrow_fd(pid, fd).ok())
@@ -266,6 +273,7 @@ impl Bounds<'_> {
                 .r#type()
                 .is_ok_and(|kind| kind == socket2::Type::STREAM)
         });
+
         match ends.and_then(|socket| {
             Some((
                 socket.local_addr().ok()?.as_socket()?,
@@ -301,6 +309,7 @@ fn lock_on(link: &Path) -> Option<Option<bool>> {
     if is_refused(FlockArg::LockExclusiveNonblock) {
         return Some(Some(is_refused(FlockArg::LockSharedNonblock)));
     }
+
     let whole = rustix::process::Flock::from(rustix::process::FlockType::WriteLock);
     rustix::process::fcntl_getlk(open()?, &whole)
         .ok()?

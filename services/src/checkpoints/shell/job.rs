@@ -106,6 +106,7 @@ impl Job {
                 _ => self.status,
             };
         }
+
         self.status
     }
 

@@ -130,6 +130,7 @@ impl Draft {
                 self.sums.insert(blob, sums);
                 return Ok(offset);
             }
+
             let first = sums.len();
             sums.extend(sums_of(&bytes));
             let is_known = |at: usize| {
@@ -140,6 +141,7 @@ impl Draft {
                 }
             };
             let changed = Vec::from_iter((first..sums.len()).filter(|at| !is_known(*at)));
+
             for run in changed.chunk_by(|a, b| a + 1 == *b) {
                 let start = (run[0] - first) * BLOCK_BYTES;
                 let bytes = Bytes::copy_from_slice(
@@ -152,6 +154,7 @@ impl Draft {
                     bytes,
                 });
             }
+
             offset += bytes.len() as u64;
             if self.bytes > kept {
                 self.send(None, daemon)?;
@@ -173,6 +176,7 @@ impl Draft {
             bytes += piece.bytes.len();
             part.pieces.push(piece);
         }
+
         self.bytes = 0;
         daemon
             .send(&FromShim::Part(Part { commit, ..part }))
@@ -192,6 +196,7 @@ impl Draft {
             .filter_map(|path| path.strip_prefix(&dir.root).ok());
         let mut mapped =
             BTreeSet::from_iter(inside.map(|path| path.as_os_str().as_encoded_bytes().to_vec()));
+
         // A store into a mapping reaches the file only with its page.
         mapped
             .iter()
@@ -204,6 +209,7 @@ impl Draft {
                 mapped.insert(first.clone());
             }
         }
+
         for (name, entry) in entries.iter().filter(|(_, entry)| entry.kind == Kind::File) {
             let blob = Blob::File(name.clone());
             if self.before.entries.get(name) == Some(entry) && !mapped.contains(name) {
@@ -217,6 +223,7 @@ impl Draft {
                     .map(|sums| (name.clone(), digest(sums))),
             );
         }
+
         self.manifest.entries = Some(entries);
         Ok(())
     }
@@ -276,6 +283,7 @@ pub(super) fn run(
     if let Some(job) = shim.begin(&criu)? {
         shim.live(&criu, job)?;
     }
+
     while shim.stage == Some(Stage::Done) && !must_end() {
         shim.look_around(TICK, None);
         // The end of the program is durable, so its last packets may leave.
@@ -285,6 +293,7 @@ pub(super) fn run(
             }
         }
     }
+
     Ok(())
 }
 
@@ -306,6 +315,7 @@ impl<'a> Shim<'a> {
                 .chain(job.map(Job::fd)),
             time,
         );
+
         if self.daemon.accept() {
             self.stored = None;
             self.daemon
@@ -362,6 +372,7 @@ impl<'a> Shim<'a> {
                 "this node has another version of {path:?}"
             )));
         }
+
         let dir = self
             .dir
             .as_ref()
@@ -376,6 +387,7 @@ impl<'a> Shim<'a> {
                     .filter(|(name, known)| differs(name, **known));
                 dir.prepare(entries, &changed.map(|(name, _)| name.clone()).collect())
             });
+
         let dir = dir.transpose()?;
         criu.clear()?;
         let create = |name: &str| File::create_new(criu.images.join(name.replace('/', "_")));
@@ -388,6 +400,7 @@ impl<'a> Shim<'a> {
             let Some(ToShim::Part(part)) = self.daemon.receive() else {
                 return Err(gone());
             };
+
             for Piece {
                 blob,
                 offset,
@@ -403,10 +416,12 @@ impl<'a> Shim<'a> {
                     _ => {}
                 }
             }
+
             if part.commit.is_some() {
                 break;
             }
         }
+
         images
             .into_values()
             .try_for_each(|(file, size)| file.set_len(size))?;
@@ -418,6 +433,7 @@ impl<'a> Shim<'a> {
         {
             eprintln!("pulsar: {line}");
         }
+
         lend_stderr(&self.plan.user)?;
         let retake = || {
             manifest
@@ -436,6 +452,7 @@ impl<'a> Shim<'a> {
         for _ in job.iter() {
             eprintln!("pulsar: the program continues from its checkpoint");
         }
+
         self.stage = Some(commit.stage);
         self.daemon.send(&FromShim::Restored(commit.stage));
         Ok(job)
@@ -456,16 +473,19 @@ impl<'a> Shim<'a> {
         let mut search = now + SEARCH_EVERY;
         let mut trouble = None;
         let mut last_chance = None;
+
         loop {
             if let Some(status) = job.status() {
                 return self.finish(job, status, has_checkpoint);
             }
+
             let is_last = must_end();
             let has_output = self.queues.as_mut().and_then(Queues::admit).is_some();
             if is_last && self.is_obsolete {
                 job.ask_to_end(GRACE);
                 break;
             }
+
             if trouble.is_none() && search <= Instant::now() {
                 search = Instant::now() + SEARCH_EVERY;
                 due = self.bounds().search(job.pid).map_or(Some(now), |()| due);
@@ -473,6 +493,7 @@ impl<'a> Shim<'a> {
             if std::mem::take(&mut self.is_asked) {
                 due = Some(now);
             }
+
             let is_due = due.is_some_and(|due| due <= Instant::now())
                 || has_output && again <= Instant::now();
             if self.daemon.stream.is_none() || self.is_obsolete || !is_last && !is_due {
@@ -489,6 +510,7 @@ impl<'a> Shim<'a> {
                 }
                 continue;
             }
+
             // An obstacle that is still there needs no halt of the program.
             let began = Instant::now();
             let searched = trouble
@@ -497,6 +519,7 @@ impl<'a> Shim<'a> {
             let result = searched.and_then(|()| self.checkpoint(criu, &job, is_last));
             let rested = Instant::now() + STRETCH * began.elapsed();
             search = search.max(rested);
+
             match result {
                 Ok(_) if is_last => break,
                 Ok(next_in) => {
@@ -516,6 +539,7 @@ impl<'a> Shim<'a> {
                     if known.as_ref() != Some(&why) {
                         eprintln!("pulsar: a checkpoint has failed: {why}");
                     }
+
                     self.daemon.send(&FromShim::Trouble(why));
                     let may_pass = known.is_none() && error.kind() != io::ErrorKind::StorageFull;
                     if is_last
@@ -525,6 +549,7 @@ impl<'a> Shim<'a> {
                         eprintln!("pulsar: the work since the last good checkpoint is lost");
                         break;
                     }
+
                     due = Some(
                         rested.max(Instant::now() + self.every.unwrap_or(AGAIN.0).min(AGAIN.0)),
                     );
@@ -533,6 +558,7 @@ impl<'a> Shim<'a> {
                 }
             }
         }
+
         // The administrator may remove the checkpoint next.
         drop(job);
         self.dir.iter().try_for_each(Directory::sync)
@@ -545,6 +571,7 @@ impl<'a> Shim<'a> {
             job.status();
             std::thread::sleep(GATHER);
         }
+
         // A daemon leaves its first process at once. A job that ends later may only have forgotten
         // a helper.
         let failure = match (status.success(), has_checkpoint || is_deserted()) {
@@ -553,6 +580,7 @@ impl<'a> Shim<'a> {
             (false, _) => Some(describe(status)),
         };
         drop(job);
+
         // A program that refuses to begin waits for a correction in its directory, which a restore
         // would take back.
         if failure.is_none() || !has_checkpoint && status.code().is_some() {
@@ -560,6 +588,7 @@ impl<'a> Shim<'a> {
                 .iter()
                 .try_for_each(Directory::sync)
                 .map_err(failed("has ended, but its results are not durable"))?;
+
             let stage = if failure.is_none() {
                 Stage::Done
             } else {
@@ -571,6 +600,7 @@ impl<'a> Shim<'a> {
             }
             self.stage = Some(stage);
         }
+
         failure.map_or(Ok(()), |why| Err(io::Error::other(why)))
     }
 
@@ -606,6 +636,7 @@ impl<'a> Shim<'a> {
         if self.daemon.stream.is_none() || self.is_obsolete {
             return Ok(false);
         }
+
         let mut draft = self.draft();
         let dir = self.dir.as_ref().filter(|_| with_directory);
         let added = dir
@@ -629,10 +660,12 @@ impl<'a> Shim<'a> {
         for _ in self.queues.iter() {
             std::thread::sleep(GATHER);
         }
+
         let output = self.queues.as_mut().and_then(Queues::admit);
         let began = Instant::now();
         let bounds = self.bounds();
         self.daemon.send(&FromShim::Begun);
+
         // CRIU's own words seldom name the obstacle.
         let halted = criu
             .dump(job)
@@ -646,6 +679,7 @@ impl<'a> Shim<'a> {
                     .try_for_each(|dir| draft.add_directory(dir, &found, &mut self.daemon))?;
                 Ok((draft, found))
             });
+
         let (halted, (draft, found)) = match captured {
             Ok(captured) if is_last => (Some(halted), captured),
             captured => halted
@@ -658,6 +692,7 @@ impl<'a> Shim<'a> {
             halted.map(criu::Halted::resume);
             return Err(error);
         }
+
         for (queues, output) in self.queues.iter_mut().zip(output) {
             queues.release(output);
         }
@@ -690,9 +725,11 @@ impl<'a> Shim<'a> {
             draft.manifest.images.insert(name, size);
             fs::remove_file(path)?;
         }
+
         let manifest = &mut draft.manifest;
         (manifest.pid, manifest.output, manifest.locks) =
             (job.pid, criu::label(io::stderr().as_fd())?, found.locks);
+
         // An upgrade that replaces a library also takes it off this list.
         let mut known = std::mem::take(&mut self.libraries);
         let described = |path: String| {
@@ -730,6 +767,7 @@ impl<'a> Shim<'a> {
             }),
             &mut self.daemon,
         )?;
+
         let answer = loop {
             while let Some(queues) = self
                 .queues
@@ -752,6 +790,7 @@ impl<'a> Shim<'a> {
                 answer => break answer,
             }
         };
+
         match answer {
             Some(ToShim::Stored(Opening::Changes)) => {
                 self.stored = Some(Stored {
@@ -768,6 +807,7 @@ impl<'a> Shim<'a> {
                 return Err(gone());
             }
         }
+
         Ok(())
     }
 }

@@ -100,6 +100,7 @@ pub(crate) fn main() -> io::Result<()> {
             last_words(&format!("cannot have a namespace of processes: {error}"))
         });
     }
+
     let ended = match plan.shim.take() {
         Some(Role::Keep(address, every, rules)) => {
             keep::run(&address, &plan, every, rules.as_ref())
@@ -156,6 +157,7 @@ pub(crate) fn furnish() -> io::Result<()> {
             MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC,
             NOTHING,
         )?;
+
         // CRIU keeps its findings about the kernel only in a tmpfs, and needs a second to find them
         // anew.
         if nix::sys::statfs::statfs("/run")?.filesystem_type() != nix::sys::statfs::TMPFS_MAGIC {
@@ -180,6 +182,7 @@ fn cover_run(cover: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         paths.filter_map(|path| Some((open_tree(CWD, &path, flags).ok()?, path.is_dir(), path))),
     );
     cover()?;
+
     for (copy, is_dir, path) in copies {
         if is_dir {
             std::fs::create_dir(&path)
@@ -194,6 +197,7 @@ fn cover_run(cover: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
             MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
         );
     }
+
     Ok(())
 }
 

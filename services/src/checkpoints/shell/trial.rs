@@ -36,6 +36,7 @@ pub(crate) fn verdict() -> Option<Result<(), String>> {
     let Some(path) = criu::find() else {
         return Some(Err("has no CRIU (install the package criu)".into()));
     };
+
     let version = (
         path.clone(),
         path.metadata().and_then(|file| file.modified()).ok(),
@@ -76,6 +77,7 @@ fn try_once() -> io::Result<()> {
         .stderr(Stdio::null())
         .output()?
         .stdout;
+
     if words == PASSED.as_bytes() {
         Ok(())
     } else {
@@ -87,6 +89,7 @@ pub(super) fn run(plan: Plan) -> io::Result<()> {
     // CRIU would give the program the daemon's own settings for memory pressure.
     let _ = rustix::process::configure_io_flusher_behavior(false);
     furnish()?;
+
     // CRIU knows no file that was opened among other mounts.
     nix::unistd::dup2_stderr(std::fs::File::create("/dev/null")?)?;
     let criu = Criu::new(true)?;
@@ -96,6 +99,7 @@ pub(super) fn run(plan: Plan) -> io::Result<()> {
     while std::fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name != b"sleep\n")
         && !super::wait_for([job.fd()], Duration::from_millis(5))
     {}
+
     criu.dump(&job)?.resume()?;
     drop(job);
     criu.restore(pid, &[], || Ok(()))?;

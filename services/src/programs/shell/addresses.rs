@@ -117,11 +117,13 @@ fn choose<'a>(
         );
         return Err(io::Error::new(io::ErrorKind::AddrInUse, why));
     }
+
     if fixed().any(|(_, has)| has.broadcasts_to(address.ip)) {
         return Err(io::Error::other(
             "it is the broadcast address of its network",
         ));
     }
+
     let named = |name: &str| cards.iter().find(|card| card.interface.ifname == name);
     let around = |ip| {
         fixed()
@@ -145,6 +147,7 @@ pub(super) fn place(addresses: &[Address], own: IpAddr) -> io::Result<Vec<Placed
     if addresses.is_empty() {
         return Ok(Vec::new());
     }
+
     let cards = netlink::cards().map_err(failed("cannot list the interfaces"))?;
     let place = |address: &Address| {
         let route = || {
@@ -162,6 +165,7 @@ pub(super) fn place(addresses: &[Address], own: IpAddr) -> io::Result<Vec<Placed
                 card.interface.ifname
             )));
         }
+
         Ok(Placed {
             ip: address.ip,
             interface: card.interface.clone(),
@@ -194,6 +198,7 @@ pub(super) fn replace(
             None => all.extend(place(std::slice::from_ref(address), own)?),
         }
     }
+
     Ok(all)
 }
 
@@ -212,12 +217,14 @@ pub(crate) fn probe(addresses: &[Address], own: IpAddr) -> Vec<(IpAddr, String)>
         if !probes.is_empty() {
             std::thread::sleep(PROBE_TIME);
         }
+
         owners.extend(
             probes
                 .into_iter()
                 .filter_map(|(ip, probe)| Some((ip, probe.owner()?))),
         );
     }
+
     owners
 }
 
@@ -287,6 +294,7 @@ impl Addresses {
         self.misses
             .lock()
             .retain(|placed, _| wanted.contains(placed));
+
         let mut result = Ok(());
         for placed in wanted {
             let renewed = placed.renew().map_err(failed(format!(
@@ -300,6 +308,7 @@ impl Addresses {
                 .entry(placed.clone())
                 .and_modify(missed)
                 .or_default();
+
             let renewals = present.entry(placed.clone()).or_default();
             if (*renewals < FIRST_ANNOUNCEMENTS || renewals.is_multiple_of(ANNOUNCE_EVERY))
                 && has_service_lease()
@@ -309,9 +318,11 @@ impl Addresses {
                     let _ = announce(placed.ip, &card.interface);
                 }
             }
+
             *renewals = renewals.wrapping_add(1);
             result = result.and(renewed.map(drop));
         }
+
         result
     }
 }
@@ -347,6 +358,7 @@ mod tests {
             card.map_or("none", |card| &card.interface.ifname)
                 .to_owned()
         };
+
         assert_eq!(
             chosen("10.0.0.9", "fd00::1", None),
             "lan",

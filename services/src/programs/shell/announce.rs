@@ -115,6 +115,7 @@ fn arp(sender: Ipv4Addr, ip: Ipv4Addr, mac: Mac, index: u32) -> io::Result<Socke
         &ip.octets(),
     ]
     .concat();
+
     let replies = sender
         .is_unspecified()
         .then(|| Protocol::from(i32::from((libc::ETH_P_ARP as u16).to_be())));
@@ -128,6 +129,7 @@ fn arp(sender: Ipv4Addr, ip: Ipv4Addr, mac: Mac, index: u32) -> io::Result<Socke
         sll_halen: 6,
         sll_addr: [0xff; 8],
     };
+
     let to = (&raw const everybody).cast();
     let length = size_of_val(&everybody) as libc::socklen_t;
     // SAFETY: both pointers are valid for their lengths during the call, and the kernel only reads
@@ -142,6 +144,7 @@ fn arp(sender: Ipv4Addr, ip: Ipv4Addr, mac: Mac, index: u32) -> io::Result<Socke
             length,
         )
     };
+
     if sent < 0 {
         Err(io::Error::last_os_error())
     } else {
@@ -177,6 +180,7 @@ fn solicit(ip: Ipv6Addr, mac: Mac, index: u32) -> io::Result<Socket> {
         0xff00 | ip.segments()[6],
         ip.segments()[7],
     );
+
     multicast(
         &[
             &SOLICITATION[..],

@@ -86,6 +86,7 @@ impl Descendants {
             )
             .is_ok()
         };
+
         // The processes of an earlier start may have outlived it. A container has other locks, so
         // the search begins anywhere.
         let used = BTreeSet::from_iter(slacks().map(|(_, slack)| slack));

@@ -250,6 +250,7 @@ impl Guards {
         }) {
             return;
         }
+
         let mut holes = Holes {
             unfenced: self.site.supervisors.escapes(),
             ..Holes::default()
@@ -295,10 +296,12 @@ impl Guards {
         let mut has_changed = old.filter(|path| remove_guard(path).is_ok()).count() > 0;
         let mut units = Vec::new();
         let mut first_guards = Vec::new();
+
         for guarded in all {
             let Ok((unit, found)) = Unit::look(&guarded.unit, guarded.fence) else {
                 continue;
             };
+
             let path = self.path(&unit);
             let was = before
                 .iter()
@@ -317,6 +320,7 @@ impl Guards {
                 report("it does not allow root");
                 continue;
             }
+
             if facts.is_own() {
                 report("it runs or enables the unit for itself");
                 let since = if let Some(Standing::Own { runs_since }) = was {
@@ -326,6 +330,7 @@ impl Guards {
                 };
                 let runs_since =
                     (!unit.cgroup.is_empty()).then(|| since.unwrap_or_else(Instant::now));
+
                 // A unit that is not installed may come as a copy of the service's.
                 units.extend((facts.fault != Some(UnitFault::Missing)).then_some(Seen {
                     unit,
@@ -333,6 +338,7 @@ impl Guards {
                 }));
                 continue;
             }
+
             let hole = found
                 .unfenceable()
                 .or_else(|| unit.has_no_process(&found).then(|| found.without_process()));
@@ -340,6 +346,7 @@ impl Guards {
                 hole.filter(|_| guarded.is_selected)
                     .map(|why| (guarded.service.clone(), why)),
             );
+
             if !facts.is_claimed() {
                 first_guards.push(guarded);
             } else if !unit.remains && unit.is_stray() {
@@ -347,6 +354,7 @@ impl Guards {
             } else {
                 has_changed |= unit.restore_stop();
             }
+
             let added = self.add(&path, &text(&guarded.unit, &unit), &found);
             units.push(Seen {
                 unit,
@@ -354,6 +362,7 @@ impl Guards {
                     is_written: added.is_ok(),
                 },
             });
+
             match added {
                 Ok(is_new) => has_changed |= is_new,
                 Err(error) => {
@@ -363,6 +372,7 @@ impl Guards {
                 }
             }
         }
+
         reload_if(has_changed);
         // The node's own instance may have started before systemd has read the guard.
         let looks = first_guards
@@ -379,6 +389,7 @@ impl Guards {
                 seen.standing = standing;
             }
         }
+
         units
     }
 
@@ -421,11 +432,13 @@ mod tests {
         for node in nodes.iter() {
             write(&dir.join(file_name(node)), "").unwrap();
         }
+
         write(&dir.join("override.conf"), "").unwrap();
         assert_eq!(
             guards(root.path(), Some(nodes[0])),
             [dir.join(file_name(nodes[0]))]
         );
+
         for path in guards(root.path(), None).iter() {
             remove_guard(path).unwrap();
         }
@@ -459,6 +472,7 @@ mod tests {
             was: guarded,
             ..runs
         };
+
         assert!(
             [
                 runs,
@@ -472,6 +486,7 @@ mod tests {
             .into_iter()
             .all(Facts::is_own)
         );
+
         let strays = [
             Facts {
                 has_guard: true,
@@ -486,6 +501,7 @@ mod tests {
                 ..freed
             },
         ];
+
         assert!(
             strays
                 .into_iter()

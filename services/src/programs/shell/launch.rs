@@ -86,6 +86,7 @@ fn run(plan: &Plan) -> io::Result<Infallible> {
     plan.slack_ns
         .iter()
         .try_for_each(|slack| prctl::set_timerslack((*slack).into()))?;
+
     // The mount may cover `/etc`. A shim stays root, and looks its user up itself.
     let user = plan
         .shim
@@ -96,11 +97,13 @@ fn run(plan: &Plan) -> io::Result<Infallible> {
     places
         .clone()
         .try_for_each(|place| require_mounted(&place.here))?;
+
     let moved = Vec::from_iter(places.filter(|place| place.here != place.expected));
     bind(&moved, user.is_none()).map_err(failed("cannot put the mount in its expected place"))?;
     let Some(user) = user else {
         return Err(shim::command(shim::NAME, plan)?.exec());
     };
+
     // The program must not outlive a supervisor that dies together with its daemon.
     become_program(plan, &user, Stdio::null(), Some(Signal::SIGKILL))
 }
@@ -130,6 +133,7 @@ fn become_program(
         "user {} cannot enter its directory",
         plan.user
     )))?;
+
     let (program, args) = plan
         .command
         .split_first()
@@ -189,6 +193,7 @@ fn bind(places: &[&Mount], stays_root: bool) -> io::Result<()> {
     if places.is_empty() {
         return Ok(());
     }
+
     if !places
         .iter()
         .all(|place| place.is_trusted || is_harmless_place(&place.expected, stays_root))
@@ -197,6 +202,7 @@ fn bind(places: &[&Mount], stays_root: bool) -> io::Result<()> {
             "mount the file system there, or allow root on this node",
         ));
     }
+
     unshare(CloneFlags::CLONE_NEWNS)?;
     mount(
         NOTHING,
@@ -205,6 +211,7 @@ fn bind(places: &[&Mount], stays_root: bool) -> io::Result<()> {
         MsFlags::MS_REC | MsFlags::MS_SLAVE,
         NOTHING,
     )?;
+
     // The copy comes first, because a link can lead from that place to this very mount.
     let flags = OpenTreeFlags::OPEN_TREE_CLONE
         | OpenTreeFlags::OPEN_TREE_CLOEXEC
@@ -213,6 +220,7 @@ fn bind(places: &[&Mount], stays_root: bool) -> io::Result<()> {
         .iter()
         .map(|place| open_tree(CWD, &*place.here, flags))
         .collect::<Result<Vec<_>, _>>()?;
+
     // On one machine, that place holds the mount of another node. While that node is frozen, a look
     // at it would wait. So would a mount on top of it, if a program there holds the directory's
     // lock.
@@ -222,6 +230,7 @@ fn bind(places: &[&Mount], stays_root: bool) -> io::Result<()> {
     {
         let _ = umount2(&*place.expected, MntFlags::MNT_DETACH);
     }
+
     let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_SYMLINKS;
     for (place, copy) in places.iter().zip(&copies) {
         let bind = || move_mount(copy, "", CWD, &*place.expected, flags);
@@ -232,6 +241,7 @@ fn bind(places: &[&Mount], stays_root: bool) -> io::Result<()> {
             bound => bound?,
         }
     }
+
     Ok(())
 }
 

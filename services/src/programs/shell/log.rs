@@ -65,6 +65,7 @@ pub(crate) fn read(path: &Path, part: Part) -> io::Result<Excerpt> {
         Part::From(offset) => Some(offset).filter(|offset| *offset <= size).unwrap_or(0),
     };
     let mut bytes = vec![0; (size - start).min(EXCERPT_MAX) as usize];
+
     file.read_exact_at(&mut bytes, start)?;
     if let Part::From(_) = part {
         let is_full = bytes.len() as u64 == EXCERPT_MAX;
@@ -74,6 +75,7 @@ pub(crate) fn read(path: &Path, part: Part) -> io::Result<Excerpt> {
             .map(|at| at + 1);
         bytes.truncate(whole.unwrap_or(if is_full { bytes.len() } else { 0 }));
     }
+
     let mut lines: Vec<String> = String::from_utf8_lossy(&bytes)
         .lines()
         .map(printable)
@@ -82,6 +84,7 @@ pub(crate) fn read(path: &Path, part: Part) -> io::Result<Excerpt> {
         let is_truncated = start > 0 && lines.len() > 1;
         lines.drain(..lines.len().saturating_sub(count).max(is_truncated.into()));
     }
+
     Ok(Excerpt {
         lines,
         end: start + bytes.len() as u64,
@@ -112,6 +115,7 @@ mod tests {
         for _ in 0..20 {
             append(&path, &[b'\n'; 1 << 20]).unwrap();
         }
+
         append(&path, b"one\n\x1b[2Jtwo\tx\r\nhalf").unwrap();
         let sizes = std::fs::read_dir(&dir)
             .unwrap()
@@ -121,6 +125,7 @@ mod tests {
             read(&path, Part::Last(2)).unwrap().lines,
             ["\\u{1b}[2Jtwo\tx", "half"]
         );
+
         let whole = read(&path, Part::From(BYTES_MAX)).unwrap();
         append(&path, b" done\n").unwrap();
         assert_eq!(

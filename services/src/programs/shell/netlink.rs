@@ -102,6 +102,7 @@ fn exchange(
         ]
         .concat(),
     )?;
+
     let mut buffer = vec![0; DATAGRAM_MAX];
     loop {
         let count = socket.read(&mut buffer)?;
@@ -121,6 +122,7 @@ fn exchange(
                     Ok(())
                 };
             }
+
             take(body);
             rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
         }
@@ -239,6 +241,7 @@ fn address_message(ip: IpAddr, index: u32) -> Vec<u8> {
         libc::RT_SCOPE_UNIVERSE
     };
     let fixed = [family, bytes.len() as u8 * 8, flags, scope];
+
     [
         &fixed[..],
         &index.to_ne_bytes(),
@@ -289,6 +292,7 @@ pub(super) fn abort_inner_connections(ip: IpAddr) -> io::Result<()> {
             ]
             .concat()
         };
+
         let is_inner = |id: &&[u8]| {
             [4, 20]
                 .iter()
@@ -304,6 +308,7 @@ pub(super) fn abort_inner_connections(ip: IpAddr) -> io::Result<()> {
                 orders.extend(message.get(4..4 + SOCKET_ID).filter(is_inner).map(request));
             },
         )?;
+
         // A socket may have closed meanwhile.
         for order in orders.iter() {
             _ = exchange(libc::NETLINK_SOCK_DIAG, SOCK_DESTROY, 0, order, |_| {})

@@ -70,6 +70,7 @@ impl Shared {
         let traces = self.traces.lock().clone();
         traces.programs().kill();
         traces.strike_outside();
+
         let _ = self.addresses.settle();
         for _ in 0..ABORT_TICKS {
             if traces.clear_programs() {
@@ -86,6 +87,7 @@ impl Shared {
             }
             std::thread::sleep(TICK);
         }
+
         Ok(())
     }
 }
@@ -99,11 +101,13 @@ pub(crate) fn main(setup: &OsStr) -> io::Result<()> {
             "the keeper has started too late, so the daemon starts another one",
         ));
     }
+
     if setup.unit.is_none() {
         // The daemon then has no child to wait for, and signals to its process group miss the
         // supervisor.
         nix::unistd::daemon(false, true)?;
     }
+
     nix::sys::prctl::set_name(&CString::new(SUPERVISOR)?)?;
     let traces = Traces::new(Cgroup::own()?.child(&format!(
         "pulsar-{}-{}",
@@ -113,6 +117,7 @@ pub(crate) fn main(setup: &OsStr) -> io::Result<()> {
     setup.site.supervisors.save(&setup.group, &traces)?;
     traces.cgroup.child("keeper").add(std::process::id())?;
     traces.programs().create()?;
+
     let clock = Arc::new(BootClock::default());
     let (inputs, inbox) = mpsc::unbounded_channel();
     let addresses = Addresses::new(clock.clone());
@@ -124,12 +129,14 @@ pub(crate) fn main(setup: &OsStr) -> io::Result<()> {
         is_frozen: AtomicBool::new(false),
     });
     let renewing = shared.clone();
+
     std::thread::Builder::new().spawn(move || {
         loop {
             std::thread::sleep(addresses::RENEW);
             let _ = renewing.addresses.settle();
         }
     })?;
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
@@ -144,6 +151,7 @@ pub(crate) fn main(setup: &OsStr) -> io::Result<()> {
         }
         .run(inbox),
     );
+
     let aborted = shared.abort();
     runtime.shutdown_background();
     ended.and(aborted)
@@ -175,6 +183,7 @@ impl Process {
         let listener = UnixListener::bind(path)?;
         let mut daemon = None::<Connection>;
         let mut told = None;
+
         loop {
             let left = self.core.until().since(self.clock.now());
             let is_connected = daemon.is_some();
@@ -192,16 +201,19 @@ impl Process {
                 _ = terminate.recv() => Input::Leave,
                 () = sleep(if left.is_zero() { TICK } else { left.min(TICK) }) => Input::Tick,
             };
+
             match &input {
                 Input::DaemonGone => daemon = None,
                 Input::Gone(name) => _ = self.tasks.remove(name),
                 _ => {}
             }
+
             let actions = self.core.step(self.clock.now(), input);
             self.shared.addresses.service_lease(self.core.until());
             if actions.contains(&Action::Abort) || self.core.is_finished() && daemon.is_none() {
                 return Ok(());
             }
+
             actions
                 .into_iter()
                 .try_for_each(|action| self.perform(action))?;
@@ -209,6 +221,7 @@ impl Process {
                 // systemd may have made the group of a unit since.
                 self.shared.freeze(true)?;
             }
+
             let report = self.core.report();
             if told.as_ref() != Some(&report)
                 && daemon
@@ -261,6 +274,7 @@ impl Process {
         if let Some(tasks) = self.tasks.get(&name) {
             let _ = tasks.send(task.clone());
         }
+
         Ok(())
     }
 }

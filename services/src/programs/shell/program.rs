@@ -126,6 +126,7 @@ pub(super) async fn run(
         ("PULSAR_NODE", site.node.clone()),
         ("PULSAR_TERM", term.0.to_string()),
     ];
+
     // The members of a troupe must not be able to tell themselves apart.
     let own = own
         .into_iter()
@@ -150,6 +151,7 @@ pub(super) async fn run(
         member,
         shared: shared.clone(),
     });
+
     program
         .note(format!(
             "{}{}, in term {}",
@@ -158,6 +160,7 @@ pub(super) async fn run(
             term.0
         ))
         .await;
+
     // A blocking step cannot be cancelled, so the end must come after it.
     let prepared = program.blocking(Program::prepare).await;
     let mut work = JoinSet::new();
@@ -169,6 +172,7 @@ pub(super) async fn run(
     ));
     work.spawn(program.clone().watch_addresses());
     work.spawn(program.clone().watch_descendants());
+
     let (mut is_forced, stop) = loop {
         while work.try_join_next().is_some() {}
         match tasks.recv().await {
@@ -195,6 +199,7 @@ pub(super) async fn run(
             Some(Task::Kill) | None => break (true, None),
         }
     };
+
     work.shutdown().await;
     if let Some(line) = stop {
         is_forced = program.stop_with(line, &mut tasks).await;
@@ -202,6 +207,7 @@ pub(super) async fn run(
     if !is_forced {
         let _ = program.blocking(Program::ask_to_end).await;
     }
+
     let mut pause = END_LOOK.0;
     while !program
         .blocking(move |program| Ok(program.finish(is_forced)))
@@ -214,6 +220,7 @@ pub(super) async fn run(
             _ => pause = (pause + pause / 4).min(END_LOOK.1),
         }
     }
+
     let _ = shared.inputs.send(Input::Gone(name));
 }
 
@@ -283,6 +290,7 @@ impl Program {
             .as_deref()
             .map(|unit| Unit::find(unit, spec.fence))
             .transpose()?;
+
         *self.taken.lock() = (placed.clone(), unit.clone());
         if spec.has_program() {
             // The sessions of a unit such as sshd have always outlived it.
@@ -294,6 +302,7 @@ impl Program {
             *self.descendants.lock() =
                 Descendants::reserve(self.member.name.clone(), home, end_with_it);
         }
+
         let descendants = self.descendants();
         if !placed.is_empty() || unit.is_some() || descendants.is_some() {
             shared.trace(|traces| {
@@ -303,6 +312,7 @@ impl Program {
                 traces.rules.extend(self.rules());
             })?;
         }
+
         self.rules().iter().try_for_each(Rules::add)?;
         let slack_ns = descendants.map(|own| own.slack_ns);
         unit.iter()
@@ -325,6 +335,7 @@ impl Program {
         };
         let new = lacking(&placed, &old);
         let gone = lacking(&old, &placed);
+
         shared.trace(|traces| traces.addresses.extend(new.iter().cloned()))?;
         self.taken.lock().0 = placed;
         self.give_up(&gone);
@@ -357,12 +368,14 @@ impl Program {
                 .await;
             prepared = ended.map_err(|why| format!("its command before the start {why}"));
         }
+
         let ended = match (prepared, self.unit()) {
             (Err(why), _) => Err(io::Error::other(why)),
             _ if !should_run => return self.tell_started(),
             (Ok(()), Some(unit)) => self.run_unit(unit).await,
             (Ok(()), None) => self.run_command().await,
         };
+
         if self.member.spec.unit.is_some()
             && spawn_blocking(unit::is_shutting_down)
                 .await
@@ -371,6 +384,7 @@ impl Program {
             let _ = self.shared.inputs.send(Input::Leave);
             return;
         }
+
         self.kill_escaped().await;
         let why =
             ended.unwrap_or_else(|error| Reason::CannotStart(log::printable(&error.to_string())));
@@ -415,6 +429,7 @@ impl Program {
         else {
             return;
         };
+
         let look = self.blocking(move |this| {
             if let Some(why) = descendants.escape(this.unit().as_ref()) {
                 let why = Reason::Escaped(format!("{why}; {WAIVER}"));
@@ -461,6 +476,7 @@ impl Program {
         if let Some(role) = self.role() {
             return self.run_shim(role).await;
         }
+
         let mut child = self
             .launch(
                 self.member.spec.command.clone(),
@@ -472,6 +488,7 @@ impl Program {
         *self.main.lock() = child.id();
         self.until_session_opens().await;
         self.tell_started();
+
         let status = child.wait().await?;
         *self.main.lock() = None;
         Ok(Reason::Other(
@@ -494,6 +511,7 @@ impl Program {
             .launch(self.member.spec.command.clone(), Some(role), "main", output)
             .await?;
         self.tell_started();
+
         let mut words = Vec::new();
         UnixStream::from_std(own)?.read_to_end(&mut words).await?;
         child.wait().await?;
@@ -514,6 +532,7 @@ impl Program {
         ) {
             spawn_blocking(move || launch::require_mounted(&mount.here)).await??;
         }
+
         let mut journal = unit.journal_command();
         *self.journal.lock() = journal
             .stdin(Stdio::null())
@@ -522,6 +541,7 @@ impl Program {
             .kill_on_drop(true)
             .spawn()
             .ok();
+
         let mut start = unit.command("start");
         if !start
             .stdin(Stdio::null())
@@ -534,6 +554,7 @@ impl Program {
         {
             return Err(io::Error::other("the start of its unit has failed"));
         }
+
         self.kill_escaped().await;
         if let Some(why) = self
             .blocking(|this| Ok(this.unit().and_then(|unit| unit.empty_start())))
@@ -549,6 +570,7 @@ impl Program {
                 .await?;
             return Err(io::Error::other(why));
         }
+
         self.tell_started();
         let mut away = Duration::ZERO;
         loop {
@@ -587,6 +609,7 @@ impl Program {
             more_mounts,
             ..
         } = &self.member;
+
         // A check may use `su`: it serves nobody, and has only a few seconds.
         let slack_ns = self
             .descendants()
@@ -602,10 +625,12 @@ impl Program {
             shim,
             slack_ns,
         };
+
         let (mut socket, theirs) = UnixStream::pair()?;
         let mut refusal = String::new();
         let theirs = theirs.into_std()?;
         theirs.set_nonblocking(false)?;
+
         let child = Command::new(OWN_PROGRAM)
             .arg(launch::NAME)
             .stdin(OwnedFd::from(theirs))
@@ -618,6 +643,7 @@ impl Program {
         socket.write_all(&serde_json::to_vec(&plan)?).await?;
         socket.shutdown().await?;
         socket.read_to_string(&mut refusal).await?;
+
         if refusal.is_empty() {
             Ok(child)
         } else {
@@ -650,6 +676,7 @@ impl Program {
             .wait()
             .await
         };
+
         let result = judge(timeout(limit, run).await.ok(), limit);
         self.cgroup.child(group).kill();
         result
@@ -674,6 +701,7 @@ impl Program {
             }
             (None, None) => Err("has no command".into()),
         };
+
         let _ = self
             .shared
             .inputs
@@ -690,6 +718,7 @@ impl Program {
         let Some(main) = self.main.lock().map(|pid| Pid::from_raw(pid.cast_signed())) else {
             return false;
         };
+
         let stopped = async {
             match self
                 .run_line(&line, "stop", TIME_MAX, [self.output(), self.output()])
@@ -709,6 +738,7 @@ impl Program {
                 }
             }
         };
+
         let is_late = async {
             loop {
                 match tasks.recv().await {
@@ -734,10 +764,12 @@ impl Program {
         let result = self
             .run_line(&line, CHECK, limit, [Stdio::null(), errors])
             .await;
+
         // A server outside its group must not count as ready.
         if result.is_ok() && !self.has_passed_check.swap(true, Ordering::Relaxed) {
             self.kill_escaped().await;
         }
+
         let _ = self
             .shared
             .inputs
@@ -748,11 +780,13 @@ impl Program {
         if let Some(shim) = &*self.shim.lock() {
             return shim.shutdown(std::net::Shutdown::Write);
         }
+
         self.unit().iter().for_each(Unit::stop);
         // A stopped process would not see the request.
         for signal in [Signal::SIGTERM, Signal::SIGCONT] {
             self.cgroup.child("main").signal(signal);
         }
+
         // The commands of a unit may use `su` for its stop.
         for own in self.descendants().filter(|_| self.unit().is_none()).iter() {
             own.signal(Some(Signal::SIGTERM));
@@ -769,11 +803,13 @@ impl Program {
                 self.cgroup.child(group).kill();
             }
         }
+
         let ((placed, unit), descendants) = (self.taken.lock().clone(), self.descendants());
         let has_escaped = |signal| descendants.as_ref().is_some_and(|own| own.signal(signal));
         if is_forced {
             has_escaped(Some(Signal::SIGKILL));
         }
+
         if !unit
             .as_ref()
             .is_none_or(if is_forced { Unit::clear } else { Unit::finish })
@@ -782,6 +818,7 @@ impl Program {
         {
             return false;
         }
+
         self.cgroup.remove();
         let _ = self
             .shared
@@ -790,6 +827,7 @@ impl Program {
             .supervisors
             .shim_socket(&self.member.name)
             .map(|(path, _directory)| std::fs::remove_file(path));
+
         if !placed.is_empty() || unit.is_some() || descendants.is_some() {
             self.give_up(&placed);
             self.rules().iter().for_each(Rules::remove);
@@ -803,6 +841,7 @@ impl Program {
                 traces.units.retain(|other| Some(other) != unit.as_ref());
             });
         }
+
         true
     }
 }

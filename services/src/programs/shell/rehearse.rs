@@ -74,6 +74,7 @@ pub(crate) async fn run(site: &Site, rehearsal: Rehearsal) -> Option<Findings> {
         is_fit,
         ..
     } = rehearsal;
+
     let own = site.address;
     let copy = spec.clone();
     let Outline {
@@ -86,12 +87,14 @@ pub(crate) async fn run(site: &Site, rehearsal: Rehearsal) -> Option<Findings> {
     if !is_fit || found.fault.is_some() {
         return Some(found);
     }
+
     needs.extend(
         lines
             .iter()
             .filter_map(|line| first_word(line))
             .map(|word| Need::Word(word.into())),
     );
+
     let names = [
         ("PULSAR_SERVICE", name.as_str()),
         ("PULSAR_NODE", &site.node),
@@ -110,6 +113,7 @@ pub(crate) async fn run(site: &Site, rehearsal: Rehearsal) -> Option<Findings> {
         more_mounts,
         ..Plan::default()
     };
+
     let shell = |line: &str, args: Vec<String>| Plan {
         command: [vec!["/bin/sh".into(), "-c".into(), line.into()], args].concat(),
         ..plan.clone()
@@ -155,6 +159,7 @@ pub(crate) async fn run(site: &Site, rehearsal: Rehearsal) -> Option<Findings> {
             }
         }
     }
+
     if let Some(line) = spec.check.as_ref().filter(|_| found.fault.is_none()) {
         let ended = launch(
             &shell(line, Vec::new()),
@@ -167,6 +172,7 @@ pub(crate) async fn run(site: &Site, rehearsal: Rehearsal) -> Option<Findings> {
             spec.check_timeout(),
         ));
     }
+
     Some(found)
 }
 
@@ -211,6 +217,7 @@ fn outline(spec: &Spec, own: IpAddr, is_fit: bool) -> Outline {
                 .get_or_insert_with(|| log::printable(&error.to_string()));
         }
     }
+
     if !is_fit {
         return Outline {
             found: Findings {
@@ -220,6 +227,7 @@ fn outline(spec: &Spec, own: IpAddr, is_fit: bool) -> Outline {
             ..Outline::default()
         };
     }
+
     let tools = spec.ip.iter().filter(|_| spec.hold).map(|address| {
         if address.ip.is_ipv4() {
             "iptables"
@@ -232,18 +240,21 @@ fn outline(spec: &Spec, own: IpAddr, is_fit: bool) -> Outline {
             .split(':')
             .any(|dir| std::path::Path::new(dir).join(tool).exists())
     };
+
     if let Some(tool) = tools.into_iter().find(|tool| !is_installed(tool)) {
         outline
             .found
             .fault
             .get_or_insert(format!("has no {tool}, which --hold needs"));
     }
+
     outline
         .needs
         .extend(spec.care.more_dirs.iter().cloned().map(Need::Path));
     outline
         .needs
         .extend(spec.command.first().cloned().map(Need::Program));
+
     let mut user = Some(spec.user().to_owned());
     // systemd does not answer while it reloads itself, and that proves nothing.
     if let Some(Ok(unit)) = spec
@@ -253,6 +264,7 @@ fn outline(spec: &Spec, own: IpAddr, is_fit: bool) -> Outline {
     {
         user = unit;
     }
+
     match user.map(|name| (User::from_name(&name), name)) {
         Some((Ok(None), name)) => {
             _ = outline
@@ -263,6 +275,7 @@ fn outline(spec: &Spec, own: IpAddr, is_fit: bool) -> Outline {
         Some((Ok(user), _)) => outline.user = user,
         _ => {}
     }
+
     outline
 }
 
@@ -291,6 +304,7 @@ fn outline_unit(unit: &str, outline: &mut Outline) -> io::Result<Option<String>>
             ));
         }
     }
+
     if found.get("RootDirectory").is_empty() && found.get("RootImage").is_empty() {
         let program = found
             .get("ExecStart")
@@ -300,11 +314,13 @@ fn outline_unit(unit: &str, outline: &mut Outline) -> io::Result<Option<String>>
             .needs
             .extend(program.map(|path| Need::Program(path.into())));
     }
+
     outline.needs.extend(
         asserted_paths(found.get("Id"), &systemctl(&["cat", "--", unit])?)
             .into_iter()
             .map(Need::Path),
     );
+
     let user = found.get("User");
     Ok(
         (found.get("DynamicUser") != "yes" && user.parse::<u32>().is_err() && !user.is_empty())
@@ -337,6 +353,7 @@ fn asserted_paths(unit: &str, text: &str) -> Vec<String> {
             paths.push(path);
         }
     }
+
     paths
 }
 
@@ -360,6 +377,7 @@ async fn launch(
             .stderr(Stdio::null());
         command.kill_on_drop(true).spawn().ok()?
     };
+
     let group = Pid::from_raw(child.id()?.cast_signed());
     let run = async {
         let mut refusal = String::new();
@@ -373,6 +391,7 @@ async fn launch(
         if let Some(output) = child.stdout.take() {
             output.take(BYTES_MAX).read_to_string(&mut said).await?;
         }
+
         let status = child.wait().await?;
         if refusal.is_empty() {
             Ok((status, said))
@@ -380,8 +399,10 @@ async fn launch(
             Err(io::Error::other(refusal))
         }
     };
+
     let ended = timeout(limit, run).await.ok();
     let _ = killpg(group, Signal::SIGKILL);
+
     // If a process hangs in a mount, later rehearsals must not add further ones.
     let _ = child.kill().await;
     ended
@@ -412,6 +433,7 @@ mod tests {
             .map(search),
             ["lacks 1\n"; 4]
         );
+
         assert_eq!(
             search("-c cd -c if -c sh -c /bin/sh -c no-such-program"),
             "lacks 4\n"

@@ -72,11 +72,13 @@ impl Traces {
     pub(super) fn clear_programs(&self) -> bool {
         self.programs().kill();
         let has_escaped = self.strike_outside();
+
         // In another namespace, the same interface is somebody else's. The kernel then lets the
         // addresses expire.
         if self.network == network() {
             addresses::give_up(&self.addresses);
         }
+
         let is_clear = self.units.iter().filter(|unit| !unit.clear()).count() == 0
             && self.programs().is_empty()
             && !has_escaped;
@@ -169,6 +171,7 @@ impl Supervisors {
                 Name::try_from(cgroup.name()?.strip_prefix("service-")?.to_owned()).ok()
             });
             found.extend(names.map(|name| (name, "its program has left its control group".into())));
+
             let escape = |own: &Descendants| {
                 own.escape(traces.units.iter().find(|unit| unit.cgroup == own.home))
             };
@@ -179,6 +182,7 @@ impl Supervisors {
                     .filter_map(|own| Some((own.service.clone(), escape(own)?))),
             );
         }
+
         found
     }
 
@@ -192,6 +196,7 @@ impl Supervisors {
         let Some(Ok(cgroup)) = cgroup.map(Cgroup::at) else {
             return true;
         };
+
         all.iter().any(|traces| {
             traces.cgroup.contains(&cgroup)
                 || traces
@@ -236,6 +241,7 @@ impl Supervisors {
             }
             traces.cgroup.remove();
         }
+
         for extension in ["sock", "cell", "new", "json"] {
             let _ = std::fs::remove_file(self.file(group, extension));
         }

@@ -204,6 +204,7 @@ pub(crate) fn supervisor_command(
         "--description",
         &format!("Pulsar's keeper of {group}"),
     ]);
+
     let mounts = mounts
         .iter()
         .map(|(_, dir)| mount_unit(dir))
@@ -223,6 +224,7 @@ pub(crate) fn supervisor_command(
     for property in after.chain(fixed) {
         command.args(["--property", &property]);
     }
+
     // systemd would take a dollar sign for a variable.
     command.args([
         &format!("/proc/{}/exe", std::process::id()),
@@ -268,6 +270,7 @@ fn drop_in(
         supervisor.unwrap_or("network.target")
     );
     text.extend(slack_ns.map(|slack| format!("TimerSlackNSec={slack}\n")));
+
     for (key, value) in env {
         let _ = writeln!(
             text,
@@ -318,6 +321,7 @@ impl Unit {
         ))?;
         let remains = fence == Fence::Waived
             || found.get("Type") == "oneshot" && found.get("RemainAfterExit") == "yes";
+
         Ok((
             Unit {
                 name: found.get("Id").into(),
@@ -427,6 +431,7 @@ impl Unit {
             ""
         };
         self.write_file(DROP_IN, &(drop_in(supervisor, env, slack_ns) + ends))?;
+
         // systemd forgets a unit that nothing uses, and then needs no reload.
         let loaded = Properties::of(&self.name, "NeedDaemonReload,DropInPaths")?;
         if loaded.get("NeedDaemonReload") == "yes" || !loaded.has_supervisor() {
@@ -535,6 +540,7 @@ impl Unit {
         let _ = self.cgroup.freeze(true);
         let may_stop =
             self.write_file(NO_STOP.0, NO_STOP.1).is_ok() && systemctl(&["daemon-reload"]).is_ok();
+
         // This node's supervisor may start the unit as soon as it has ended.
         for _ in (0..BLOWS.1).take_while(|_| !self.supervisors_file().exists()) {
             self.strike();

@@ -60,6 +60,7 @@ impl Dirs {
                     .any(|path| Path::new("/").join(rest).starts_with(path))
             })
         };
+
         // The link of a descriptor has the mode with which it was opened.
         let is_written = |file: std::fs::DirEntry| {
             file.metadata()
@@ -88,6 +89,7 @@ pub(crate) fn outsider(
     }) {
         return None;
     }
+
     let dirs = Dirs::at(paths);
     // The administrator's shell may stand in the directory. A server has left its parent.
     let is_writer = |pid: &u32| {
@@ -103,6 +105,7 @@ pub(crate) fn outsider(
         .into_iter()
         .filter(is_writer)
         .find(is_outside)?;
+
     Some(format!(
         "process {pid} ({:?})",
         String::from_utf8_lossy(&procfs::name(pid)?)

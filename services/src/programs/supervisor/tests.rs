@@ -41,6 +41,7 @@ impl Bench {
             is_maintained: false,
             reload: Edition(0),
         };
+
         let members = names.iter().map(member).collect();
         let supervisor = Supervisor::new(Instant(0));
         let now = Instant(0);
@@ -86,6 +87,7 @@ impl Bench {
                 Action::Note(..) => (String::new(), None),
                 other => (format!("{other:?}"), None),
             };
+
             self.done.extend(Some(word).filter(|word| !word.is_empty()));
             if let Some(answer) = answer {
                 self.step(answer);
@@ -154,6 +156,7 @@ fn only_three_calm_misses_are_a_failure() {
     bench.pass(1);
     bench.is_healthy = false;
     assert_eq!(bench.pass(4), "");
+
     bench.is_calm = false;
     assert_eq!(bench.pass(100), "");
     bench.is_calm = true;
@@ -203,6 +206,7 @@ fn programs_restart_when_their_mount_vanishes() {
         });
         bench.pass(2)
     };
+
     assert_eq!(
         [&["/a"][..], &["/a", "/b"], &[], &["/b"]].map(&mut with_mounts),
         ["Thaw +a", "", "", "-a +a"]
@@ -271,6 +275,7 @@ fn a_failing_follower_restarts_only_itself() {
         bench.exit("b");
         assert_eq!(bench.pass(55), "!b +b");
     }
+
     bench.exit("b");
     bench.exit("a");
     assert_eq!(
@@ -278,6 +283,7 @@ fn a_failing_follower_restarts_only_itself() {
         "!b !a +a +b",
         "the leader has failed only once, and waits for no pause"
     );
+
     bench.step(Input::Unreachable(name("b"), Reason::None));
     assert_eq!(
         (bench.pass(1), bench.supervisor.is_finished()),
@@ -293,6 +299,7 @@ fn a_stall_counts_against_no_service() {
     bench.rules.stalled = [name("a")].into();
     bench.is_healthy = false;
     assert_eq!(bench.pass(100), "Thaw +a");
+
     bench.is_healthy = true;
     bench.pass(1);
     bench.is_healthy = false;
@@ -334,6 +341,7 @@ fn maintenance_neither_checks_nor_restarts() {
         }
         bench.pass(100)
     };
+
     assert_eq!(maintain(&mut bench, true), "");
     for name in ["a", "b"] {
         bench.exit(name);
@@ -365,6 +373,7 @@ fn checks_and_reloads_follow_the_orders() {
         bench.members[0].spec.care.check_misses,
     ) = (Some(100 * STEP), Some(5));
     assert_eq!(bench.pass(1), "Thaw +a");
+
     bench.is_healthy = false;
     bench.members[0].reload = Edition(2);
     assert_eq!([bench.pass(48), bench.pass(2)], ["~a", "-a +a"]);
@@ -381,6 +390,7 @@ fn a_maintenance_ends_in_order() {
         member.spec.unit = (member.name != name("c")).then(|| "unit".into());
         member.is_maintained = true;
     }
+
     assert_eq!(bench.pass(2), "Thaw +a +b +c");
     for member in bench.members.iter_mut() {
         member.is_maintained = false;
@@ -392,6 +402,7 @@ fn a_maintenance_ends_in_order() {
         bench.supervisor.condition(&name("a")).reason,
         Reason::WaitsFor("x".into())
     );
+
     bench.members[0].permission = RunPermission::Open;
     bench.is_calm = false;
     assert_eq!(bench.pass(5), "");
@@ -408,6 +419,7 @@ fn new_addresses_restart_nothing() {
     bench.pass(2);
     bench.members[0].spec.ip.clone_from(&one);
     assert_eq!(bench.pass(2), "@a");
+
     bench.obeys = false;
     bench.members[0].spec.ip = two;
     assert_eq!(
@@ -417,6 +429,7 @@ fn new_addresses_restart_nothing() {
         ),
         ("@a".into(), &one)
     );
+
     bench.obeys = true;
     bench.step(Input::Readdressed(name("a"), Err(Reason::None)));
     assert_eq!(

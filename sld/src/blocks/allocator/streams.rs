@@ -72,6 +72,7 @@ impl Streams {
                 .retain(|mirror, _| self.homes.contains_key(mirror));
             stream.left.insert(stream.end.mirror, stream.end);
         }
+
         self.all.push_back(Stream {
             end: extent.end(),
             len: stream.len.saturating_add(extent.len),
@@ -112,6 +113,7 @@ impl Allocator {
         if !self.may_stream(use_, count) {
             return self.alloc_near(use_, near, count);
         }
+
         let at = self
             .streams
             .all
@@ -124,6 +126,7 @@ impl Allocator {
         let next = due.and_then(|stream| self.best_place(stream));
         let extent = self.alloc_near(use_, next.or(near), count)?;
         let stream = at.and_then(|at| self.streams.all.remove(at));
+
         if !self.has_small(split(extent.start).0)
             && (stream.is_some() || count >= RUN_MIN || near == Some(extent.start))
         {
@@ -136,6 +139,7 @@ impl Allocator {
                 extent,
             );
         }
+
         Some(extent)
     }
 
@@ -204,6 +208,7 @@ impl Allocator {
                 home,
             )
         };
+
         let ranked = VecSet::from_iter(self.homes_with_space().map(rank));
         ranked
             .into_iter()

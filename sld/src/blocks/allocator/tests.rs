@@ -25,6 +25,7 @@ fn freed_blocks_wait_until_they_return() {
     allocator.leaves(block);
     lease(&mut allocator, 1 << 7);
     assert_eq!(allocator.alloc(Use::Meta, None, 1), None);
+
     come_back(&mut allocator, block);
     assert_eq!(
         allocator.alloc(Use::Meta, None, 1),
@@ -42,10 +43,12 @@ fn late_blocks_stay_with_the_new_node() {
     let block = join(REGION, 7);
     allocator.leaves(block);
     allocator.gone(REGION);
+
     // Another node has allocated the block, and written to it.
     lease(&mut allocator, 0);
     come_back(&mut allocator, block);
     assert_eq!(allocator.alloc(Use::Meta, None, 1), None);
+
     // No other node has allocated the block, so the state on the disks decides.
     lease(&mut allocator, 1 << 7);
     assert_eq!(
@@ -116,6 +119,7 @@ fn concurrently_growing_files_avoid_fragmentation() {
             *end = after(next);
         }
     }
+
     assert!(pieces < 40, "{pieces} pieces");
     // Blocks that are kept for growing files are used when there are no others.
     while allocator.alloc(Use::Data, None, 256).is_some() {}
@@ -142,6 +146,7 @@ fn allocation_skips_unreachable_mirrors() {
     let other = (MirrorId(2), 0);
     let load = allocator.leased(other, Use::Meta, &[]);
     assert!(allocator.loaded(other, load, REGION_BLOCKS, &[!0; WORDS]));
+
     allocator.set_mirrors(VecSet::from([MirrorId(1)]), &[]);
     assert_eq!(
         allocator
@@ -151,6 +156,7 @@ fn allocation_skips_unreachable_mirrors() {
             .mirror,
         MirrorId(2)
     );
+
     assert_eq!(allocator.alloc(Use::Data, Some(near), 1), None);
     assert_eq!(allocator.short(None), Some((Use::Data, None)));
     allocator.set_mirrors(VecSet::new(), &[]);
@@ -172,10 +178,12 @@ fn promises_last_until_the_next_epoch() {
     assert!(
         !allocator.withhold(Revision(4), &mirrors) && !allocator.withhold(Revision(6), &mirrors)
     );
+
     let near = allocator.alloc(Use::Meta, None, 1).unwrap().start;
     assert!(allocator.withhold(Revision(5), &mirrors) && allocator.is_changing(MirrorId(1)));
     allocator.durable(near, &mut Outcome::default());
     assert!(!allocator.is_changing(MirrorId(1)));
+
     allocator.enter(Revision(5), |_| true);
     assert_eq!(allocator.alloc(Use::Meta, Some(near), 1), None);
     allocator.enter(Revision(6), |_| true);
@@ -198,6 +206,7 @@ fn large_files_alternate_between_local_mirrors() {
     let homes = [MirrorId(1), MirrorId(2)];
     allocator.set_mirrors(VecSet::new(), &homes);
     assert_eq!(allocator.short(None), Some((Use::Data, Some(MirrorId(2)))));
+
     let load = allocator.leased((MirrorId(2), 0), Use::Data, &[]);
     assert_eq!(allocator.short(None), None, "it is being leased");
     assert!(allocator.loaded((MirrorId(2), 0), load, REGION_BLOCKS, &[!0; WORDS]));
@@ -210,6 +219,7 @@ fn large_files_alternate_between_local_mirrors() {
         assert_eq!(second.start, after(first), "the file grows contiguously");
         first.start.mirror
     };
+
     let large: VecSet<MirrorId> = [begin(256), begin(256)].into();
     assert_eq!(large, VecSet::from(homes));
     assert_eq!(
@@ -227,22 +237,26 @@ fn directories_alternate_between_local_mirrors() {
     let load = allocator.leased((MirrorId(2), 0), Use::Data, &[]);
     assert!(allocator.loaded((MirrorId(2), 0), load, REGION_BLOCKS, &[!0; WORDS]));
     assert_eq!(allocator.short(None), None);
+
     let make = |allocator: &mut Allocator| allocator.alloc(Use::Meta, None, 1).unwrap().start;
     assert_eq!(
         [make(&mut allocator).mirror, make(&mut allocator).mirror],
         [MirrorId(1); 2]
     );
+
     // It was the second home's turn, so the node leases a region there.
     assert_eq!(allocator.short(None), Some((Use::Meta, Some(MirrorId(2)))));
     let load = allocator.leased((MirrorId(2), 1), Use::Meta, &[]);
     assert!(allocator.loaded((MirrorId(2), 1), load, 2 * REGION_BLOCKS, &[!0; WORDS]));
     allocator.tried(Use::Meta, Some(MirrorId(2)));
     assert_eq!(allocator.short(None), None);
+
     let dirs = [make(&mut allocator), make(&mut allocator)];
     assert_eq!(
         VecSet::from(dirs.map(|dir| dir.mirror)),
         VecSet::from(homes)
     );
+
     for dir in dirs {
         assert_eq!(
             allocator
@@ -286,6 +300,7 @@ fn small_files_never_follow_large_ones() {
             .mirror
     };
     let mut end = inode;
+
     for mirror in 2..6 {
         assert_eq!(small(&mut allocator), MirrorId(1));
         lease_empty(&mut allocator, mirror, Use::Data);
@@ -294,6 +309,7 @@ fn small_files_never_follow_large_ones() {
         }
         assert_eq!(end, BlockNo::new(MirrorId(mirror), REGION_BLOCKS));
     }
+
     allocator.share();
     assert!(
         allocator.alloc(Use::Data, Some(end), LARGE).is_some(),
@@ -322,6 +338,7 @@ fn only_removals_pass_the_floor() {
     use crate::blocks::search::Goal;
     let mut allocator = Allocator::default();
     allocator.set_floor(true);
+
     let load = allocator.leased(REGION, Use::Data, &[]);
     assert!(allocator.loaded(REGION, load, 256, &[!0; 4]));
     let first = join(REGION, 0);
@@ -340,6 +357,7 @@ fn only_removals_pass_the_floor() {
             && allocator.is_spent(REGION)
             && !allocator.has_any()
     );
+
     let offers = |own: &mut Allocator| {
         own.above_floor(Space::of(REGION_BLOCKS + 256, vec![256, 5]))
             .offers
@@ -361,6 +379,7 @@ fn with_peers(peers: &[u32]) -> Allocator {
     for mirror in 1..=peers.len() as u32 {
         lease_empty(&mut allocator, mirror, Use::Data);
     }
+
     allocator.set_peers(
         (1..)
             .map(MirrorId)
@@ -388,6 +407,7 @@ fn stream<const FILES: usize>(allocator: &mut Allocator, count: u32) -> [Vec<Ext
             }
         }
     }
+
     allocator.check_invariants();
     files
 }
@@ -430,10 +450,12 @@ fn a_stream_misses_other_peers() {
     allocator.gone((MirrorId(3), 0));
     let first = allocator.alloc(Use::Data, None, 256).unwrap();
     assert!(!allocator.lacks_peers(Use::Data, first.end(), 256));
+
     let last = (0..3).fold(first, |last, _| {
         allocator.alloc(Use::Data, Some(last.end()), 256).unwrap()
     });
     assert!(allocator.lacks_peers(Use::Data, last.end(), 256));
+
     lease_empty(&mut allocator, 3, Use::Data);
     assert!(!allocator.lacks_peers(Use::Data, last.end(), 256));
     assert_eq!(

@@ -37,6 +37,7 @@ impl Allocator {
             .regions
             .range((inode.mirror, 0)..=(inode.mirror, u32::MAX));
         let mut regions: Vec<_> = regions.filter(|(id, r)| hosts(**id, r)).collect();
+
         regions.sort_by_key(|(id, r)| (r.use_ != use_, **id != last, !r.has_small));
         let found = regions.into_iter().find_map(|(id, r)| {
             let from = if *id == last && (grows || r.use_ == use_) {
@@ -48,11 +49,13 @@ impl Allocator {
                 .filter(|(_, n)| *n == count)
                 .map(|(at, _)| (*id, at))
         });
+
         let Some((id, at)) = found else {
             self.growing.extend(before);
             self.misses = self.misses.wrapping_add(1);
             return None;
         };
+
         if grows {
             self.keep_after(
                 id,
@@ -64,6 +67,7 @@ impl Allocator {
                 .entry(id)
                 .and_modify(|r| r.has_small = r.use_ == Use::Data);
         }
+
         Some(self.take(id, at, count))
     }
 

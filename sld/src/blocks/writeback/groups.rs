@@ -38,6 +38,7 @@ impl WriteBack {
             run.ids.push(id);
             run.blocks += blocks;
         }
+
         let mirrors: Vec<MirrorId> = self.queue.keys().copied().collect();
         for mirror in mirrors {
             while let Some((_, set)) = self
@@ -48,6 +49,7 @@ impl WriteBack {
                 if !set.iter().all(|id| self.ready(*id)) {
                     break;
                 }
+
                 let mut ids: Vec<VersionId> = set.iter().copied().collect();
                 for id in &ids {
                     if let Some((key, weight)) =
@@ -56,15 +58,18 @@ impl WriteBack {
                         self.unqueue(*id, key, weight);
                     }
                 }
+
                 let mut fresh = runs.remove(&mirror).unwrap_or_default();
                 if !self.can_join(&fresh, &ids) {
                     let alone = std::mem::take(&mut fresh);
                     self.submit(alone.ids, alone.blocks, &mut out);
                 }
+
                 ids.extend(fresh.ids);
                 self.submit(ids, fresh.blocks, &mut out);
             }
         }
+
         for run in runs.into_values() {
             self.submit(run.ids, run.blocks, &mut out);
         }
@@ -102,6 +107,7 @@ impl WriteBack {
         let Some(v) = self.versions.get(&id) else {
             return true;
         };
+
         let mirror = v.block.mirror;
         v.deps
             .iter()
@@ -143,6 +149,7 @@ impl WriteBack {
                 v.add_claim(&mut claims);
             }
         }
+
         debug_assert!(writes.len() <= WriteGroup::BLOCKS_MAX);
         self.tickets.insert(ticket, ids);
         out.push(Submission {
@@ -202,6 +209,7 @@ impl WriteBack {
         let Some(mut v) = self.remove(id, settled) else {
             return;
         };
+
         self.drop_refused(id, &mut v, settled);
         settled.durable.extend(v.extent().blocks());
         let current = v.extent().blocks().filter(|block| !self.has(*block));

@@ -18,6 +18,7 @@ impl WriteBack {
                 unwanted += v.bytes();
                 assert!(v.ticket.is_none(), "{id:?} submitted but not wanted");
             }
+
             if v.ticket.is_none() && v.class != WriteClass::FreshData {
                 *batches.entry((v.block.mirror, v.level)).or_default() += v.weight();
             }
@@ -27,6 +28,7 @@ impl WriteBack {
                     "{id:?}: fresh data after something"
                 );
             }
+
             for run in self
                 .runs
                 .over(v.block, v.len)
@@ -38,6 +40,7 @@ impl WriteBack {
                     "{v:?} overtakes {run:?}"
                 );
             }
+
             for d in &v.deps {
                 let w = self
                     .versions
@@ -49,12 +52,14 @@ impl WriteBack {
                     self.ties.set_of(w.object),
                     "{id:?} after {d:?} of another set"
                 );
+
                 let strict = u64::from(w.block.mirror != v.block.mirror);
                 assert!(
                     v.level >= w.level + strict || w.ticket.is_some() && strict == 0,
                     "{id:?} {v:?} after {d:?} {w:?}"
                 );
                 assert!(!v.wanted || w.wanted, "{id:?} wanted, {d:?} not");
+
                 if v.ticket.is_some() {
                     assert!(
                         strict == 0 && w.ticket.is_some_and(|t| Some(t) <= v.ticket),
@@ -62,6 +67,7 @@ impl WriteBack {
                     );
                 }
             }
+
             for (o, upto) in &v.data_of {
                 for (m, set) in self.objects.get(o).map(|o| &o.data).into_iter().flatten() {
                     for d in set.range(..=*upto) {
@@ -83,11 +89,13 @@ impl WriteBack {
                 }
             }
         }
+
         assert_eq!(
             (bytes, unwanted),
             (self.bytes, self.unwanted_bytes),
             "dirty bytes"
         );
+
         for (object, o) in &self.objects {
             assert_eq!(
                 o.essentials,
@@ -103,14 +111,17 @@ impl WriteBack {
                 "bytes of {object:?}"
             );
         }
+
         assert!(
             self.ties.len() <= self.objects.len(),
             "clean objects have ties"
         );
         assert_eq!(batches, self.batches, "sizes of batches");
+
         for ((m, l), n) in &batches {
             assert!(*n <= WriteGroup::BLOCKS_MAX, "batch {m} {l} of {n} blocks");
         }
+
         let mut chained = 0;
         for (block, chain) in &self.chains {
             chained += chain.len();
@@ -125,6 +136,7 @@ impl WriteBack {
                 assert!(!vb.wanted || va.wanted);
             }
         }
+
         assert_eq!(chained + self.runs.count(), self.versions.len());
     }
 }

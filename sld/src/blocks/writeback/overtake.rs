@@ -33,6 +33,7 @@ impl WriteBack {
                 }
             }
         }
+
         out
     }
 
@@ -49,6 +50,7 @@ impl WriteBack {
                 let Some(v) = self.versions.get(id) else {
                     return false;
                 };
+
                 let stays_behind = |other: &VersionId| {
                     let other = self.versions.get(other);
                     other.is_some_and(|w| {
@@ -68,6 +70,7 @@ impl WriteBack {
                 held.extend(waits.then_some(v.object));
                 !waits
             });
+
             // Merged versions can come after later ones.
             if level.len() == before {
                 return level.into_iter().collect();

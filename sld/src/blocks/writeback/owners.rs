@@ -29,6 +29,7 @@ impl Version {
         let ObjectId::Inode(owner) = self.object else {
             return;
         };
+
         match claims.last_mut() {
             Some(last) if (last.owner, last.indexes().end) == (owner, self.block.index) => {
                 last.len += self.len
@@ -122,6 +123,7 @@ impl WriteBack {
         let Some(len) = self.refused.remove(&id) else {
             return;
         };
+
         let refused = v.extent().blocks().skip(len as usize);
         match v.content {
             Content::Free => settled
@@ -131,6 +133,7 @@ impl WriteBack {
                 settled.lost.extend(refused.map(|block| (block, v.object)))
             }
         }
+
         v.len = len;
     }
 }
@@ -153,6 +156,7 @@ mod tests {
             ..Tag::default()
         };
         let class = WriteClass::FreshData;
+
         operation.push(Write {
             block,
             len: 1,
@@ -162,6 +166,7 @@ mod tests {
             class,
             after: Vec::new(),
         });
+
         wb.commit(cluster::Instant(0), operation, |_| true);
         let seen =
             [object, ObjectId::Inode(block.pack())].map(|reader| wb.newest_for(reader, block));

@@ -94,6 +94,7 @@ impl WriteBack {
             set.objects.insert(v.object);
             set.allocates_in
                 .extend(is_new(v.extent()).then(|| region_of(v.block)));
+
             let has_freed = frees_inode(v)
                 && sent
                     .get(id)
@@ -101,9 +102,11 @@ impl WriteBack {
             if has_freed || own.is_some_and(|own| own.freed.is_some()) {
                 set.freed.insert(v.object);
             }
+
             set.is_of_service |= self.is_of_service(v.object);
             set.tenancies.insert(own.and_then(|own| own.tenancy));
         }
+
         sets.into_values().collect()
     }
 
@@ -154,6 +157,7 @@ impl WriteBack {
             dropped.blocks.push(v.extent());
             ids.push(*id);
         }
+
         let mut settled = Settled::default();
         for id in ids {
             self.remove(id, &mut settled);
@@ -201,10 +205,12 @@ impl WriteBack {
                     rest.push(id);
                 }
             }
+
             if !rest.is_empty() {
                 self.submit(rest, fresh_blocks, &mut again);
             }
         }
+
         // The disks judge the claims again.
         self.refused.clear();
         (settled, again)

@@ -71,9 +71,11 @@ impl WriteBack {
         if len < RUN_MIN {
             return Extent { start, len: 1 };
         }
+
         if let Some((block, _)) = self.chains.range(start..rest.end()).next() {
             len = len.min(block.index - start.index);
         }
+
         let runs = self
             .runs
             .over(start, len.max(1))
@@ -88,6 +90,7 @@ impl WriteBack {
             };
             len = len.min(limit.index.saturating_sub(start.index));
         }
+
         Extent {
             start,
             len: if len < RUN_MIN { 1 } else { len },

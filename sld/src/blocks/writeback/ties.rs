@@ -30,6 +30,7 @@ impl Ties {
         if objects.len() < 2 {
             return;
         }
+
         let known = objects
             .iter()
             .filter_map(|object| self.set_of.get(object).copied());

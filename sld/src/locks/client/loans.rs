@@ -66,6 +66,7 @@ impl LockClient {
             self.give_back(master_of(oldest.object), oldest, out);
             self.habits.remove(&oldest);
         }
+
         let habit = self.habits.entry(target).or_insert(Habit {
             last: 0,
             patience: REQUESTS_FIRST,
@@ -76,6 +77,7 @@ impl LockClient {
         if habit.is_lent || !self.may_borrow {
             return;
         }
+
         if habit.patience > 0 {
             habit.patience -= 1;
         } else if !self.pending.values().any(|p| p.target == target) {
@@ -106,6 +108,7 @@ impl LockClient {
         else {
             return;
         };
+
         habit.is_lent = true;
         let dropped: BTreeMap<u64, Pending>;
         (dropped, self.pending) = std::mem::take(&mut self.pending)
@@ -168,6 +171,7 @@ impl LockClient {
         let Some(habit) = self.habits.get_mut(&target).filter(|habit| habit.is_lent) else {
             return;
         };
+
         habit.is_lent = false;
         let locks = self
             .held

@@ -34,6 +34,7 @@ impl Parked {
             self.waiting.insert(ticket, p);
             return false;
         }
+
         if let Some(table) = self.locks.get_mut(&p.target)
             && let Some(owner) = table
                 .held()
@@ -47,6 +48,7 @@ impl Parked {
                 self.locks.remove(&p.target);
             }
         }
+
         true
     }
 }
@@ -63,6 +65,7 @@ impl LockClient {
         if !self.parks || self.epoch == Epoch(0) {
             return self.lose(out);
         }
+
         let is_file = |target: &LockTarget| matches!(target.object, ObjectId::Inode(_));
         if self.parked.is_none() {
             let mut locks = self.relied_on();
@@ -79,6 +82,7 @@ impl LockClient {
                 waiting: BTreeMap::new(),
             });
         }
+
         self.held.retain(|target, _| !is_file(target));
         self.lose(out);
         if let Some(parked) = &mut self.parked {
@@ -98,6 +102,7 @@ impl LockClient {
         let Some(parked) = &mut self.parked else {
             return;
         };
+
         let mut lost = BTreeSet::new();
         let tables: BTreeMap<_, _>;
         (tables, parked.locks) = std::mem::take(&mut parked.locks)
@@ -112,6 +117,7 @@ impl LockClient {
             );
             lost.insert(target.object);
         }
+
         if !lost.is_empty() {
             out.push(LockOutput::Lost(lost.into_iter().collect()));
         }

@@ -103,6 +103,7 @@ impl FakeStore {
         s.lives.remove(&node);
         let death = s.next + 1;
         s.deaths.insert(node, death);
+
         let keys: Vec<_> = s.queues.keys().filter(|k| k.0 == node).copied().collect();
         for key in keys {
             let len = s.queues.get(&key).map_or(0, VecDeque::len) as u64;
@@ -200,6 +201,7 @@ impl Store {
         else {
             return;
         };
+
         let singles = |w: mirror::BlockWrite| {
             let blocks = crate::Extent {
                 start: w.block,
@@ -214,6 +216,7 @@ impl Store {
                 data: w.data.clone(),
             })
         };
+
         for w in group.writes.into_iter().flat_map(singles) {
             let data = w.data.unwrap_or_else(|| Bytes::from(vec![0; BLOCK_SIZE]));
             if let Some(old) = self.blocks.get(&w.block) {
@@ -226,6 +229,7 @@ impl Store {
                     old.writer
                 );
             }
+
             self.blocks.insert(
                 w.block,
                 Stored {
@@ -287,9 +291,11 @@ impl Mirrors for FakeMirrors {
         once.sort();
         once.dedup();
         assert_eq!(once.len(), group.writes.len(), "a block twice in a group");
+
         if let Err(fenced) = self.alive() {
             return Box::pin(std::future::ready(Err(fenced)));
         }
+
         let key = (self.node, self.life, mirror);
         let counter = self.witness(self.clock() + 1);
         let number = {
@@ -303,6 +309,7 @@ impl Mirrors for FakeMirrors {
                 .push_back((n, counter, group));
             n
         };
+
         let delay = self.delay();
         let back = self.delay();
         let store = self.store.clone();
@@ -318,6 +325,7 @@ impl Mirrors for FakeMirrors {
                 {
                     return Err(MirrorError::Fenced { counter });
                 }
+
                 if s.refuse {
                     let block = BlockNo::new(mirror, 0);
                     s.queues
@@ -326,6 +334,7 @@ impl Mirrors for FakeMirrors {
                         .retain(|(n, ..)| *n != number);
                     return Err(MirrorError::NoSuchBlock { block });
                 }
+
                 while s
                     .queues
                     .get(&key)
@@ -334,6 +343,7 @@ impl Mirrors for FakeMirrors {
                 {
                     s.apply_first(key);
                 }
+
                 Version(counter.into())
             };
             tokio::time::sleep(back).await;
@@ -357,6 +367,7 @@ impl Mirrors for FakeMirrors {
                     .get(&BlockNo::new(mirror, index))
                     .map(|block| block.tag.owner)
             };
+
             Ok(claims
                 .iter()
                 .flat_map(|claim| {
@@ -382,6 +393,7 @@ impl Mirrors for FakeMirrors {
             let mut s = store.0.lock();
             s.reads += blocks.len() as u64;
             s.witness_all(node, blocks.iter().copied());
+
             let none = Stored {
                 data: Bytes::from(vec![0; BLOCK_SIZE]),
                 tag: Tag::default(),
@@ -400,6 +412,7 @@ impl Mirrors for FakeMirrors {
                     version: Version(b.version.into()),
                 });
             }
+
             Ok(out)
         })
     }
@@ -447,6 +460,7 @@ impl Mirrors for FakeMirrors {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
             tokio::time::sleep(delay).await;
+
             let free = {
                 let mut s = store.0.lock();
                 let size = s.sizes.get(&mirror).copied().unwrap_or(0);
@@ -461,6 +475,7 @@ impl Mirrors for FakeMirrors {
                         words[(i / 64) as usize] |= 1 << (i % 64);
                     }
                 }
+
                 s.witness_all(
                     node,
                     (0..REGION_BLOCKS).map(|i| BlockNo::new(mirror, region * REGION_BLOCKS + i)),
@@ -486,6 +501,7 @@ impl Mirrors for FakeMirrors {
                     free[(b.index / REGION_BLOCKS) as usize] -= 1;
                 }
             }
+
             let space = Space::of(size, free);
             s.offers += space.offers.len();
             Ok(space)

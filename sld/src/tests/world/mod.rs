@@ -102,6 +102,7 @@ impl World {
             },
         );
         group.set_auto(&[Layer::Mirror, Layer::Fs]);
+
         let store = FakeStore::new(count, blocks, seed, 2000);
         let mut world = World {
             net,
@@ -115,6 +116,7 @@ impl World {
             let node = world.start(c);
             world.nodes.push(Some(node));
         }
+
         world.recovered().await;
         world
     }
@@ -197,6 +199,7 @@ pub(crate) fn write(object: ObjectId, block: BlockNo, fill: u64, after: Vec<Afte
     let ObjectId::Inode(owner) = object else {
         panic!("not an inode")
     };
+
     let tag = Tag {
         kind: Kind::Inode,
         owner,

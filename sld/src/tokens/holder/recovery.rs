@@ -20,10 +20,12 @@ impl Holder {
         {
             self.doubts = membership.up.keys().copied().collect();
         }
+
         self.membership = membership.clone();
         self.carried = None;
         self.missed = None;
         self.unasserted = Some(history.clone());
+
         let moved: Vec<ObjectId> = self
             .objects
             .iter()
@@ -67,6 +69,7 @@ impl Holder {
         if self.unasserted.is_some() {
             return; // `reassert` must come first, and the master will evaluate that again
         }
+
         self.assert_to(&[master], history, true, out);
         let is = |o: &ObjectId| self.membership.master(*o).map(|m| m.0) == Some(master);
         let asked: Vec<ObjectId> = self
@@ -88,6 +91,7 @@ impl Holder {
             opens: Vec<ObjectId>,
             reserved: Vec<BlockNo>,
         }
+
         let membership = &self.membership;
         let concerned = |o| {
             membership
@@ -100,6 +104,7 @@ impl Holder {
             .iter()
             .map(|master| (*master, Parts::default()))
             .collect();
+
         for (object, e) in &mut self.objects {
             if let Some(mode) = e.held
                 && let Some(parts) = concerned(*object).and_then(|master| all.get_mut(&master))
@@ -112,11 +117,13 @@ impl Holder {
                 });
             }
         }
+
         for object in &self.opens {
             if let Some(parts) = concerned(*object).and_then(|master| all.get_mut(&master)) {
                 parts.opens.push(*object);
             }
         }
+
         for block in &self.reserved {
             if let Some(parts) =
                 concerned(region_of(*block)).and_then(|master| all.get_mut(&master))
@@ -124,6 +131,7 @@ impl Holder {
                 parts.reserved.push(*block);
             }
         }
+
         for (
             master,
             Parts {
@@ -173,6 +181,7 @@ impl Holder {
         self.waits = super::Waits::default();
         self.written = Written::default();
         self.held_count = 0;
+
         // This node cannot know which nodes join while it is away. So it will treat all of them as
         // new.
         self.membership = Membership::default();

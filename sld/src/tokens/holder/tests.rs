@@ -15,6 +15,7 @@ fn wanted_inodes_are_never_forgotten() {
     let mut holder = Holder::new(10);
     let mut history = History::default();
     let mut out = Out::default();
+
     history.push(membership.clone());
     holder.epoch(&membership, &history, &mut out);
     holder.reassert(&mut out);
@@ -37,6 +38,7 @@ fn tokens_asked_ahead_need_no_wait() {
         up: [(master, Incarnation(1))].into(),
     };
     let mut history = History::default();
+
     history.push(membership.clone());
     let mut holder = Holder::new(10);
     let mut out = Out::default();
@@ -46,6 +48,7 @@ fn tokens_asked_ahead_need_no_wait() {
     holder.ask_ahead(&wants, &mut out);
     holder.ask_ahead(&wants, &mut out);
     assert_eq!(out.sends.len(), 2, "one request for each");
+
     for (object, mode) in &wants {
         let grant = Msg::Grant {
             object: *object,
@@ -57,11 +60,13 @@ fn tokens_asked_ahead_need_no_wait() {
         holder.receive(master, grant, &mut out);
         holder.check_invariants();
     }
+
     assert!(holder.try_acquire(&wants) && out.events.is_empty());
     // The holder releases an idle token as soon as another node wants it.
     for (object, mode) in wants.iter() {
         holder.done(0, *object, *mode, &mut out);
     }
+
     holder.receive(
         master,
         Msg::Revoke {
@@ -71,6 +76,7 @@ fn tokens_asked_ahead_need_no_wait() {
         },
         &mut out,
     );
+
     assert_eq!(
         out.events,
         [Event::Revoke {
@@ -97,6 +103,7 @@ fn a_stricter_revoke_needs_a_second_flush() {
         holder.epoch(&membership, &history, &mut out);
         holder.reassert(&mut out);
     };
+
     let receive = |holder: &mut Holder, msg| {
         let mut out = Out::default();
         holder.receive(master, msg, &mut out);
@@ -104,6 +111,7 @@ fn a_stricter_revoke_needs_a_second_flush() {
         out.events
     };
     enter(&mut holder, 1);
+
     let grant = Msg::Grant {
         object,
         mode: Mode::Exclusive,
@@ -112,6 +120,7 @@ fn a_stricter_revoke_needs_a_second_flush() {
         busy: Vec::new(),
     };
     assert_eq!(receive(&mut holder, grant), []);
+
     let event = |keep| {
         [Event::Revoke {
             object,
@@ -131,6 +140,7 @@ fn a_stricter_revoke_needs_a_second_flush() {
         ),
         event(shared)
     );
+
     enter(&mut holder, 2);
     assert_eq!(
         receive(
@@ -144,10 +154,12 @@ fn a_stricter_revoke_needs_a_second_flush() {
         [],
         "the shell is still flushing"
     );
+
     let mut out = Out::default();
     holder.flushed(0, object, Vec::new(), &mut out);
     assert!(out.events == event(None) && out.sends.is_empty(), "{out:?}");
     holder.flushed(0, object, Vec::new(), &mut out);
+
     let released = |msg: &Msg| {
         matches!(
             msg,
@@ -193,6 +205,7 @@ fn after_first_use(mode: Mode) -> Holder {
         },
         &mut out,
     );
+
     holder.writes(FILE, true);
     holder.done(0, FILE, mode, &mut out);
     holder
@@ -205,6 +218,7 @@ fn operations_in_slice(mode: Mode, messages: &[Msg]) -> usize {
     for msg in messages.iter() {
         holder.receive(MASTER, msg.clone(), &mut out);
     }
+
     let runs = |tenths: &u64| {
         holder.pass_time(Instant(tenths * 100_000));
         holder
@@ -242,6 +256,7 @@ fn writers_keep_slices_for_later_tokens() {
     let earlier = ObjectId::Inode(6);
     let later = ObjectId::Inode(8);
     let ms = |ms: u64| Instant(ms * 1_000_000);
+
     // The columns: the mode of the time slice, the awaited token, when that comes, and when the
     // slice ends.
     let cases = [
@@ -263,6 +278,7 @@ fn writers_keep_slices_for_later_tokens() {
             },
             &mut out,
         );
+
         if let Some(now) = granted {
             holder.pass_time(now);
             holder.receive(
@@ -277,6 +293,7 @@ fn writers_keep_slices_for_later_tokens() {
                 &mut out,
             );
         }
+
         assert_eq!(
             out.events.last(),
             Some(&Event::TimeSlice {
@@ -284,6 +301,7 @@ fn writers_keep_slices_for_later_tokens() {
                 until: end
             })
         );
+
         holder.check_time_slice(FILE, end, &mut out);
         assert_eq!(
             out.events.last(),
@@ -309,6 +327,7 @@ fn only_one_slow_operation_prolongs_a_slice() {
         },
         &mut out,
     );
+
     let runs = |tens: &u64| {
         let is_admitted = holder.try_acquire(&[(FILE, Mode::Exclusive)]);
         holder.pass_time(Instant(tens * 10_000_000));
@@ -334,6 +353,7 @@ fn only_readers_get_a_changed_token_whole() {
                 &mut out,
             );
         }
+
         holder.receive(
             MASTER,
             Msg::Revoke {
@@ -343,6 +363,7 @@ fn only_readers_get_a_changed_token_whole() {
             },
             &mut out,
         );
+
         let until = Instant(200_000);
         holder.check_time_slice(FILE, until, &mut out);
         assert_eq!(
@@ -359,6 +380,7 @@ fn only_readers_get_a_changed_token_whole() {
                 }
             ]
         );
+
         holder.flushed(0, FILE, Vec::new(), &mut out);
         assert_eq!(
             (

@@ -97,6 +97,7 @@ impl Orders {
                 if blocks.is_empty() {
                     blocks.push(0..=u64::MAX);
                 }
+
                 let which = match verb {
                     "read" => &mut self.read,
                     "write" => &mut self.write,
@@ -106,6 +107,7 @@ impl Orders {
             }
             _ => return None,
         }
+
         self.text.retain(|old| !old.starts_with(verb));
         self.text.push(line.trim().to_owned());
         Some(())
@@ -116,6 +118,7 @@ fn fails(failing: &Failing, offset: u64, length: usize) -> Result<(), Errno> {
     let Some((error, blocks)) = failing else {
         return Ok(());
     };
+
     let first = offset / BLOCK;
     let end = (offset + length as u64).div_ceil(BLOCK);
     if blocks
@@ -150,10 +153,12 @@ impl Disk {
                 more => have += more,
             }
         }
+
         for (block, new) in self.fresh.range(first..end) {
             let at = ((block - first) * BLOCK) as usize;
             data[at..at + new.len()].copy_from_slice(new);
         }
+
         let skip = (offset % BLOCK) as usize;
         Ok(data[skip..skip + size].to_vec())
     }
@@ -306,6 +311,7 @@ impl Filesystem for Server {
                     .unwrap_or_default(),
             );
         }
+
         let size = u64::from(size).min(self.bytes.saturating_sub(offset)) as usize;
         self.queue(move |disk, orders| {
             match fails(&orders.read, offset, size)
@@ -342,6 +348,7 @@ impl Filesystem for Server {
                     Err(error) => reply.error(error.into()),
                 });
             }
+
             let (orders, changed) = &*self.orders;
             let understood = text.lines().all(|line| orders.lock().take(line).is_some());
             changed.notify_all();
@@ -351,10 +358,12 @@ impl Filesystem for Server {
                 reply.error(Errno::EINVAL)
             };
         }
+
         let data = data.to_vec();
         if offset + data.len() as u64 > self.bytes {
             return reply.error(Errno::EFBIG);
         }
+
         self.queue(move |disk, orders| {
             match fails(&orders.write, offset, data.len())
                 .and_then(|()| disk.write(offset, &data).map_err(Errno::from))
@@ -429,6 +438,7 @@ fn main() -> io::Result<()> {
             )
         }
     });
+
     let mut config = fuser::Config::default();
     config.mount_options = vec![fuser::MountOption::FSName("baddisk".to_owned())];
     fuser::mount(
@@ -440,6 +450,7 @@ fn main() -> io::Result<()> {
         &args.dir,
         &config,
     )?;
+
     // Calls that hang now would never return.
     orders.0.lock().hang = false;
     orders.1.notify_all();

@@ -67,6 +67,7 @@ impl Run {
             .iter()
             .map(|pid| memory_of(*pid))
             .collect::<Result<Vec<u64>, String>>()?;
+
         self.most = self.most.max(memory.iter().copied().max().unwrap_or(0));
         println!(
             "{what}: {times} in {took:.1} s, {:.0}/s; daemons use {memory:?} MiB",
@@ -117,6 +118,7 @@ fn list(dir: &Path, count: u64, others: bool) -> Result<u64, String> {
         if name == "." || name == ".." {
             continue;
         }
+
         match name
             .strip_prefix("entry-")
             .and_then(|n| n.parse::<usize>().ok())
@@ -134,6 +136,7 @@ fn list(dir: &Path, count: u64, others: bool) -> Result<u64, String> {
             }
         }
     }
+
     match seen.iter().position(|s| !s) {
         Some(i) => Err(format!(
             "{} of {count} entries are missing, {} among them",
@@ -174,6 +177,7 @@ fn list_beside_changes(run: &Run) -> Result<u64, String> {
             }
             (k.saturating_sub(window)..k).try_for_each(|k| remove(&run.here, &format!("guest-{k}")))
         });
+
         let listed = (0..run.args.listings)
             .try_for_each(|_| list(&run.there, run.args.count, true).map(drop));
         done.store(true, Ordering::Relaxed);
@@ -194,6 +198,7 @@ fn whole(run: &mut Run) -> Result<(), String> {
         list(&r.there, count, false)
     })?;
     run.step("listing", count, |r| list(&r.here, count, false))?;
+
     let times = count.min(20_000);
     run.step(
         "looking up present and absent names on the other node",
@@ -203,6 +208,7 @@ fn whole(run: &mut Run) -> Result<(), String> {
     run.step("looking up present and absent names", 2 * times, |r| {
         look_up(&r.here, count, times)
     })?;
+
     let listed = count * u64::from(run.args.listings);
     let changes = run.step("listing during changes", listed, list_beside_changes)?;
     println!("   ({changes} names came and went meanwhile)");
@@ -227,6 +233,7 @@ fn main() -> ExitCode {
     let result = fs::create_dir(&run.here)
         .map_err(|e| format!("{}: {e}", run.here.display()))
         .and_then(|()| whole(&mut run));
+
     match result.and_then(|()| {
         fs::remove_dir(&run.there).map_err(|e| format!("{}: {e}", run.there.display()))
     }) {

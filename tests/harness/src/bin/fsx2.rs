@@ -152,6 +152,7 @@ fn choose(chance: &mut Chance, model: &[u8], max: usize) -> Op {
         How::Mapped,
         How::MappedBefore,
     ];
+
     let writes = [How::Written, How::Written, How::Direct, How::Mapped];
     match chance.below(100) {
         0..40 => Op::Read(reads[chance.below(reads.len())], within, len),
@@ -255,6 +256,7 @@ fn run(node: &mut Node, op: Op, fill: u32, model: &mut Vec<u8>, max: usize) -> R
                 })(),
                 _ => node.plain.write_all_at(&bytes, at as u64),
             }?;
+
             grow(model, at + len);
             model[at..at + len].copy_from_slice(&bytes);
             Ok(())
@@ -289,6 +291,7 @@ fn run(node: &mut Node, op: Op, fill: u32, model: &mut Vec<u8>, max: usize) -> R
             if !matches!(op, Op::Punch(..)) {
                 grow(model, at + len);
             }
+
             if !matches!(op, Op::Allocate(..)) {
                 let start = at.min(model.len());
                 let end = (at + len).min(model.len());
@@ -304,6 +307,7 @@ fn run(node: &mut Node, op: Op, fill: u32, model: &mut Vec<u8>, max: usize) -> R
             } else {
                 len.min(from - to)
             };
+
             // The kernel copies no further than the file size that it has cached, so refresh that
             // first.
             node.plain.metadata()?;
@@ -325,6 +329,7 @@ fn run(node: &mut Node, op: Op, fill: u32, model: &mut Vec<u8>, max: usize) -> R
                     n => done += n,
                 }
             }
+
             if len > 0 {
                 grow(model, to + len);
                 model.copy_within(from..from + len, to);
@@ -357,6 +362,7 @@ fn whole(args: &Args, chance: &mut Chance) -> Result<(), Wrong> {
         Wrong::Failed(format!("cannot {what} in {}: {e}", dir.display()))
     };
     File::create(args.dirs[0].join(&name)).map_err(|e| failed("make a file", &args.dirs[0], e))?;
+
     let open =
         |dir: &PathBuf| Node::open(dir, &name, args.size).map_err(|e| failed("open it", dir, e));
     let mut nodes: Vec<Node> = args.dirs.iter().map(open).collect::<Result<_, _>>()?;
@@ -372,6 +378,7 @@ fn whole(args: &Args, chance: &mut Chance) -> Result<(), Wrong> {
         if last.len() > SHOWN {
             last.pop_front();
         }
+
         let before = (args.forget && number % 100 == 99).then(|| model.clone());
         run(&mut nodes[at], op, number as u32, &mut model, args.size).map_err(|why| {
             let shown: Vec<String> = last.iter().cloned().collect();
@@ -381,10 +388,12 @@ fn whole(args: &Args, chance: &mut Chance) -> Result<(), Wrong> {
             model = before;
         }
     }
+
     for node in &nodes {
         let bytes = std::fs::read(&node.path)?;
         expect("reading the whole file at the end", &bytes, &model)?;
     }
+
     let _ = std::fs::remove_file(args.dirs[0].join(&name));
     Ok(())
 }

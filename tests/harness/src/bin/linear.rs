@@ -73,6 +73,7 @@ fn object(
         }
     };
     block_on(history.prepare(&mut driver(0))).map_err(|e| format!("preparing {dir}: errno {e}"))?;
+
     let clients = args.mounts.len() * args.clients;
     let barrier = Barrier::new(clients);
     std::thread::scope(|scope| {
@@ -97,6 +98,7 @@ fn object(
             });
         }
     });
+
     for node in 0..args.mounts.len() {
         let mut client = Client::new(clients + node, node, rng.fork());
         let mut driver = driver(node);
@@ -118,6 +120,7 @@ fn main() -> ExitCode {
     let mut undecided = 0;
     let mut stale = 0;
     let mut wrong = 0;
+
     while clock() < end && wrong < 3 {
         let kind = [Object::Names, Object::Small, Object::Large][objects % 3];
         let dir = format!("linear-{}-{objects}", std::process::id());
@@ -139,8 +142,10 @@ fn main() -> ExitCode {
                 return ExitCode::FAILURE;
             }
         }
+
         let _ = std::fs::remove_dir_all(args.mounts[0].join(&dir));
     }
+
     println!(
         "{objects} objects, {calls} calls ({overlapping} beside others, {stale} ESTALE), \
          {configurations} configurations, {undecided} undecided, {wrong} without an order"
@@ -148,6 +153,7 @@ fn main() -> ExitCode {
     if wrong > 0 {
         return ExitCode::from(FOUND);
     }
+
     let together = args.mounts.len() * args.clients > 1;
     match enough(
         objects as u64,

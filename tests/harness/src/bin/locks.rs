@@ -112,6 +112,7 @@ impl Bench {
                             a.ask(&format!("{kind} 0 {held}")),
                             ok(),
                         )?;
+
                         let right = if (held, wished) == ("sh", "sh") {
                             ok()
                         } else {
@@ -153,6 +154,7 @@ impl Bench {
                         format!("nodes {near} and {far}: {held} is held, {who} asks for {wished}")
                     };
                     same("locking a free file", a.ask(&format!("{held} 0 ex")), ok())?;
+
                     let right = if meet { Err(libc::EAGAIN) } else { ok() };
                     same(
                         &what("another"),
@@ -160,6 +162,7 @@ impl Bench {
                         right.clone(),
                     )?;
                     same("giving up", b.ask(&format!("{wished} 0 un")), ok())?;
+
                     // A holder's own lock does not conflict with a new one of the same kind, which
                     // replaces it.
                     let right = if held == wished { ok() } else { right };
@@ -191,6 +194,7 @@ impl Bench {
                             same("a part", b.ask(&format!("{wished} 0 un 7 1")), ok())?;
                         }
                     }
+
                     // A query ignores `flock` locks.
                     let queried = b.ask("query 0 ex 0 0");
                     let free = held == "flock" && wished == "flock";
@@ -199,6 +203,7 @@ impl Bench {
                         queried == Ok("free".into()),
                         free,
                     )?;
+
                     // Closing the last descriptor releases both. The kernel releases open-file
                     // locks shortly after close() returns.
                     same("closing", a.ask("reopen 0"), ok())?;
@@ -243,6 +248,7 @@ impl Bench {
                     b.answer(SOON),
                     Some(ok()),
                 )?;
+
                 let mut d = self.worker(&[&file[far]]);
                 same(
                     &format!("{waited}, which was waited for"),
@@ -274,6 +280,7 @@ impl Bench {
             for worker in [&mut a, &mut b] {
                 same("sharing", worker.ask("flock 0 sh"), ok())?;
             }
+
             same(
                 "a conversion that is refused",
                 a.ask("flock 0 ex"),
@@ -286,6 +293,7 @@ impl Bench {
             )?;
             same("converting back", b.ask("flock 0 sh"), ok())?;
             same("sharing", a.ask("flock 0 sh"), ok())?;
+
             // Two simultaneous upgrades must not block each other: one gets the lock, and then the
             // other.
             a.tell("flock 0 ex wait");
@@ -302,6 +310,7 @@ impl Bench {
                     ));
                 }
             };
+
             same(
                 "two concurrent conversions",
                 first.into_iter().flatten().next(),
@@ -334,6 +343,7 @@ impl Bench {
                         right,
                     )?;
                 }
+
                 same("giving up", b.ask(&format!("{kind} 0 un 0 0")), ok())?;
                 // Make a hole in the middle, and downgrade the second half.
                 same("a hole", a.ask(&format!("{kind} 0 un 15 5")), ok())?;
@@ -352,6 +362,7 @@ impl Bench {
                         right,
                     )?;
                 }
+
                 // A query reports the conflicting lock. It names the process if that is on this
                 // node, and 0 otherwise.
                 let pid = if near == far {
@@ -371,6 +382,7 @@ impl Bench {
                         Ok("free".into()),
                     )?;
                 }
+
                 // This range extends to the end of the file, however far away that is.
                 same("giving up", b.ask(&format!("{kind} 0 un 0 0")), ok())?;
                 same("all of it", a.ask(&format!("{kind} 0 ex 0 0")), ok())?;
@@ -379,6 +391,7 @@ impl Bench {
                     b.ask(&format!("{kind} 0 sh 123456789012 1")),
                     Err(libc::EAGAIN),
                 )?;
+
                 if kind == "fcntl" {
                     same(
                         "a query",
@@ -440,6 +453,7 @@ impl Bench {
                 same("locking", a.ask(&format!("{kind} 0 ex")), ok())?;
                 b.tell(&format!("{kind} 0 ex 0 0 wait"));
                 same(&format!("{kind}: waiting"), b.answer(NEVER), None)?;
+
                 let took = b
                     .kill()
                     .map_err(|e| format!("{kind}, waiting on node {far}: {e}"))?;
@@ -448,6 +462,7 @@ impl Bench {
                         "{kind}: a waiter that was killed took {took:?} to die"
                     ));
                 }
+
                 c.tell(&format!("{kind} 0 ex 0 0 wait"));
                 same(&format!("{kind}: waiting"), c.answer(NEVER), None)?;
                 same("unlocking", a.ask(&format!("{kind} 0 un")), ok())?;
@@ -474,6 +489,7 @@ impl Bench {
                 lock(&parent, LockKind::OpenFile, LockMode::Read, 0, 0, false)
                     .map_err(|e| format!("locking: {e}"))?;
                 same("sharing", b.ask("ofd 0 sh"), ok())?;
+
                 let input = parent.try_clone().map_err(|e| e.to_string())?;
                 let child = Command::new(&self.program)
                     .arg("upgrade")
@@ -481,12 +497,14 @@ impl Bench {
                     .spawn();
                 let mut child = child.map_err(|e| e.to_string())?;
                 std::thread::sleep(Duration::from_millis(after));
+
                 let waits = child.try_wait().map_err(|e| e.to_string())?.is_none();
                 same("waiting for the other", waits, true)?;
                 child
                     .kill()
                     .and_then(|()| child.wait())
                     .map_err(|e| e.to_string())?;
+
                 let what = format!("nodes {near} and {far}, killed after {after} ms");
                 same("unlocking", b.ask("ofd 0 un"), ok())?;
                 same(
@@ -535,6 +553,7 @@ impl Bench {
             for worker in &mut workers {
                 worker.tell(&format!("count 0 {} {kind}", self.counts));
             }
+
             for worker in &workers {
                 same(
                     &format!("{kind}: counting"),
@@ -542,6 +561,7 @@ impl Bench {
                     Some(ok()),
                 )?;
             }
+
             let took = clock().saturating_sub(begun);
             let all = self.counts * workers.len() as u64;
             println!(
@@ -582,6 +602,7 @@ impl Bench {
                     a.answer(SOON),
                     Some(ok()),
                 )?;
+
                 if kind == "ofd" {
                     // Two processes hold ranges of one file, and each waits for the other's range.
                     let h = self.file();
@@ -625,6 +646,7 @@ impl Bench {
                 a.tell(&format!("fcntl {} wait", what(1)));
                 same("waiting", a.answer(NEVER), None)?;
                 b.tell(&format!("fcntl {} wait", what(0)));
+
                 let first = b.answer(SOON);
                 let second = a.answer(NEVER);
                 let files = if two_files {
@@ -650,6 +672,7 @@ impl Bench {
                 }
             }
         }
+
         Ok(())
     }
 }
@@ -670,6 +693,7 @@ fn check(bench: &Bench, only: &str) -> bool {
         ("counting", Bench::counting),
         ("deadlocks", Bench::deadlocks),
     ];
+
     let mut good = true;
     for (name, run) in checks.iter().filter(|(name, _)| name.contains(only)) {
         let begun = clock();
@@ -681,6 +705,7 @@ fn check(bench: &Bench, only: &str) -> bool {
         );
         good &= result.is_ok();
     }
+
     for n in 1..=bench.made.get() {
         let _ = fs::remove_file(bench.dirs[0].join(format!("locks-{}-{n}", std::process::id())));
     }

@@ -60,10 +60,12 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     }
+
     let begun = clock();
     let nodes = args.mounts.len();
     let count = Cell::new(0);
     let ops = Cell::new(0);
+
     // Each run has its own directory, which is removed afterwards.
     let run = |steps: &[Step]| {
         let name = format!(
@@ -71,12 +73,14 @@ fn main() -> ExitCode {
             std::process::id(),
             count.replace(count.get() + 1)
         );
+
         // The first directory is created before the driver sets the umask.
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
         let made = std::fs::create_dir(args.mounts[0].join(&name));
         // A run that cannot start is not a difference.
         made.and_then(|()| std::fs::set_permissions(args.mounts[0].join(&name), mode))
             .unwrap_or_else(|e| panic!("{name}: {e}"));
+
         let driver = MountDriver::new(args.mounts.iter().map(|m| m.join(&name)).collect());
         ops.set(ops.get() + steps.len());
         let result = if args.stale {
@@ -87,6 +91,7 @@ fn main() -> ExitCode {
         let _ = std::fs::remove_dir_all(args.mounts[0].join(&name));
         result
     };
+
     // Local file systems have a smaller maximum file size.
     let limit = !MountDriver::new(args.mounts.clone()).traits().coarse_times;
     let mut failed = Vec::new();
@@ -105,12 +110,14 @@ fn main() -> ExitCode {
             failed.push(seed);
         }
     }
+
     let took = clock().saturating_sub(begun).as_secs_f64();
     println!(
         "{} operations on {nodes} mounts in {took:.1} s, {} seeds failed {failed:?}",
         ops.get(),
         failed.len()
     );
+
     if failed.is_empty() {
         ExitCode::SUCCESS
     } else {

@@ -132,6 +132,7 @@ impl Shared {
             lost("is lost".into());
             return Ok(());
         };
+
         let mut bytes = vec![0; PIECE];
         for (place, numbers) in pieces {
             let is_whole = self.call(node, "read of a large file", || {
@@ -149,6 +150,7 @@ impl Shared {
                 ));
             }
         }
+
         Ok(())
     }
 
@@ -167,6 +169,7 @@ impl Shared {
                 .write(true)
                 .open(self.nodes[node - 1].mount.join(&name))
         })?;
+
         for place in &places {
             let known = &mut pieces[*place as usize];
             let bytes = piece(number, *place);
@@ -175,10 +178,12 @@ impl Shared {
                 file.write_all_at(&bytes, place * PIECE as u64)
             })?;
         }
+
         self.call(node, LONG_CALL, || file.sync_all())?;
         for place in places.iter() {
             pieces[*place as usize] = number..=number;
         }
+
         let samples = (0..SAMPLES)
             .map(|_| rng.below(size))
             .map(|place| (place, pieces[place as usize].clone()));
@@ -200,6 +205,7 @@ impl Shared {
             let (node, path) = self.pool_file(at);
             return self.call(node, "removal", || fs::remove_file(path));
         }
+
         let (node, path) = self.pool_file(pool.files.len());
         let number = self.next_write();
         let file = self.call(node, "create", || File::create(&path))?;
@@ -209,6 +215,7 @@ impl Shared {
                 file.write_all_at(&bytes, place * PIECE as u64)
             })?;
         }
+
         self.call(node, LONG_CALL, || file.sync_all())?;
         self.call(node, "fsync of the directory", || {
             File::open(path.with_file_name(""))?.sync_all()
@@ -246,6 +253,7 @@ impl Shared {
                 (0..).zip(large.lock().0.clone()),
             );
         }
+
         let pool = self.pool.lock();
         for (at, number) in pool.files.iter().enumerate() {
             drop(self.check_pool_file(at, *number));

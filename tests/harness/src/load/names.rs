@@ -80,12 +80,14 @@ impl Shared {
             })?;
             trees.pop_front();
         }
+
         let new = dir(&self.nodes[node - 1].mount, node).join("tree");
         let path = self.tree(node, node, number);
         self.call(node, "removal of a tree", || {
             unless_absent(fs::remove_dir_all(&new))
         })?;
         self.call(node, "mkdir", || fs::create_dir(&new))?;
+
         for (name, bytes) in files(node, number) {
             self.call(node, "lookup of an absent name", || {
                 fs::exists(path.with_file_name(&name))
@@ -94,6 +96,7 @@ impl Shared {
             self.call(node, "write", || file.write_all_at(&bytes, 0))?;
             self.call(node, "fsync", || file.sync_all())?;
         }
+
         self.call(node, "fsync of the directory", || {
             File::open(&new)?.sync_all()
         })?;
@@ -140,6 +143,7 @@ impl Shared {
                 count += TREE_FILES;
             }
         }
+
         count
     }
 
@@ -155,10 +159,12 @@ impl Shared {
         self.call(node, "lock", || {
             sys::lock(&counter, LockKind::OpenFile, LockMode::Write, 0, 0, true)
         })?;
+
         let (floor, mut bytes) = (self.counts.lock().0.last().copied().unwrap_or(0), [0; 8]);
         self.call(node, "read of the counter", || {
             counter.read_exact_at(&mut bytes, 0)
         })?;
+
         let count = u64::from_le_bytes(bytes) + 1;
         self.call(node, "write of the counter", || {
             counter.write_all_at(&count.to_le_bytes(), 0)
@@ -176,6 +182,7 @@ impl Shared {
                 counts.pop_first();
             }
         }
+
         self.call(node, "append to the log", || {
             let mut log = File::options().append(true).open(load.join("log"))?;
             if log.metadata()?.len() > LOG_BYTES_MAX {

@@ -46,6 +46,7 @@ impl Watch {
             }
             seen.dirty_bytes = dirty_bytes;
         }
+
         let quiet = |call: &Call| {
             // Each call has its own reading of the clock, so the progress can be later than its
             // end.

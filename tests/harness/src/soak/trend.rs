@@ -24,6 +24,7 @@ pub fn growth(samples: &[(f64, f64)]) -> Option<f64> {
     if half.len() < WINDOWS * WINDOW_SAMPLES_MIN {
         return None;
     }
+
     let window = |at: usize| &half[at * half.len() / WINDOWS..(at + 1) * half.len() / WINDOWS];
     let levels: Vec<f64> = (0..WINDOWS)
         .map(|at| median(window(at).iter().map(|(_, value)| *value).collect()))

@@ -45,6 +45,7 @@ impl Processes {
                     .ok()
             })
         };
+
         let anon_kib = field("RssAnon:")?;
         let threads = field("Threads:")?;
         let ticks = stat
@@ -78,6 +79,7 @@ impl Processes {
                 helpers.add(pid);
             }
         }
+
         helpers
     }
 }
@@ -126,6 +128,7 @@ impl Sample {
             .arg("--config")
             .arg(&config)
             .args(["status", "--json"]);
+
         let status: serde_json::Value =
             serde_json::from_str(&run(command, STATUS_TIME).ok()?.text).ok()?;
         let home = config.parent()?;
@@ -136,6 +139,7 @@ impl Sample {
             .parse()
             .ok()?;
         let mut daemon = Processes::default();
+
         daemon.add(pid)?;
         // A node without a majority does not know the use.
         let used = status["filesystems"]
@@ -168,6 +172,7 @@ impl Sample {
             state_mib,
             logs_mib,
         } = self;
+
         let used = |some: &Processes| format!("{},{}", some.descriptors, some.threads);
         format!(
             "{second:.0},n{node},{pid},{:.1},{:.1},{cache_mib:.1},{},{},{:.1},{},{pool_mib:.1},\
@@ -218,6 +223,7 @@ pub fn trends(samples: &[Sample]) -> Vec<Trend> {
                 .collect::<Vec<_>>(),
         )
     };
+
     // The last sample comes a little before the end.
     let is_warm = samples
         .last()
@@ -228,10 +234,12 @@ pub fn trends(samples: &[Sample]) -> Vec<Trend> {
         growth,
         limit,
     };
+
     // A cache that fills is no leak. Nor is a cache that empties while the allocator keeps its
     // pages.
     let memory =
         warm(|one| one.daemon.anon_mib).zip(warm(|one| one.daemon.anon_mib - one.cache_mib));
+
     // A service takes its helper from node to node. That can look like a growth by two helpers.
     let mut trends = vec![
         trend(
@@ -249,6 +257,7 @@ pub fn trends(samples: &[Sample]) -> Vec<Trend> {
         trend("the state directory in MiB", of(|one| one.state_mib), 8.0),
         trend("the logs in MiB", of(|one| one.logs_mib), 8.0),
     ];
+
     if is_one_daemon(samples) {
         trends.extend([
             trend(
@@ -264,6 +273,7 @@ pub fn trends(samples: &[Sample]) -> Vec<Trend> {
             trend("the daemon's threads", of(|one| one.daemon.threads), 24.0),
         ]);
     }
+
     trends
 }
 

@@ -22,6 +22,7 @@ fn status_is_correct_in_every_state() {
     cluster.wait_status(1, "any node can be lost", Duration::from_secs(15), |s| {
         s["can_lose_node"]["level"] == "ok"
     });
+
     let status = cluster.status(1).expect("a status");
     assert_eq!(status["schema_version"], 1);
     assert!(
@@ -43,6 +44,7 @@ fn status_is_correct_in_every_state() {
                     .any(|c| c["state"] != "in_sync")
             })
     });
+
     sh(
         &cluster.mount(1),
         "echo one >written-while-away; sync written-while-away",
@@ -59,6 +61,7 @@ fn status_is_correct_in_every_state() {
     cluster.wait_status(1, "this node is cut off", ten, |s| {
         s["current"] == false && s["writes_accepted"]["level"] != "ok"
     });
+
     let path = cluster.mount(1).join("late");
     let late = std::thread::spawn(move || {
         let mut file = OpenOptions::new()
@@ -70,11 +73,13 @@ fn status_is_correct_in_every_state() {
         file.write_all(b"late")?;
         file.sync_all()
     });
+
     std::thread::sleep(Duration::from_secs(1));
     assert!(
         !late.is_finished(),
         "a node without a majority acknowledged a synced write"
     );
+
     // Waiting programs can be killed.
     for (program, name) in [
         ("stat", "written-while-away"),
@@ -94,8 +99,10 @@ fn status_is_correct_in_every_state() {
         waiting.kill().expect("it can be killed");
         within(Duration::from_secs(10), "dying", move || waiting.wait()).expect("it ends");
     }
+
     cluster.start(&[2, 3]);
     cluster.wait_healthy();
+
     // The write continues without a new mount. A single EIO is allowed if the node was declared
     // dead before the data was on the disks.
     let result = within(
@@ -117,6 +124,7 @@ fn a_frozen_node_serves_nothing_stale() {
     cluster.wait_healthy();
     write_synced(&cluster.mount(1).join("file"), b"old");
     assert_eq!(sh(&cluster.mount(2), "cat file"), "old");
+
     cluster.verb("pause", &[2]);
     let path = cluster.mount(1).join("file");
     let begun = clock();
@@ -125,15 +133,18 @@ fn a_frozen_node_serves_nothing_stale() {
         "writing while another node is frozen",
         move || write_synced(&path, b"new contents"),
     );
+
     let took = clock().saturating_sub(begun);
     eprintln!("the write resumed after {took:?}");
     assert!(took < Duration::from_secs(8), "{took:?}");
     cluster.verb("resume", &[2]);
+
     let path = cluster.mount(2).join("file");
     let read = within(LONG, "reading on the node that thawed", move || {
         fs::read(path).expect("the file can be read")
     });
     assert_eq!(read, b"new contents");
+
     cluster.wait_healthy();
     // `O_SYNC` writes on the resumed node work again.
     let path = cluster.mount(2).join("file");
@@ -156,6 +167,7 @@ fn files_open_on_rejoined_nodes_survive_unlink() {
         ..Options::default()
     });
     cluster.wait_healthy();
+
     // Some files are freed together with their name, and some later. Each is opened once, or a
     // second time after the node is back.
     let files = [
@@ -167,6 +179,7 @@ fn files_open_on_rejoined_nodes_survive_unlink() {
     let near = cluster.mount(1);
     let far = cluster.mount(2);
     write_synced(&near.join("other"), b"other");
+
     // The kernel must not cache any data of these files, so nothing reads them before they are
     // removed.
     let held = files.map(|(name, len)| {
@@ -177,6 +190,7 @@ fn files_open_on_rejoined_nodes_survive_unlink() {
     cluster.wait_status(2, "the node is cut off", Duration::from_secs(15), |s| {
         s["current"] == false
     });
+
     // The node that will remove the files has their tokens exclusively. The other node can no
     // longer tell it that they are open.
     let paths = files.map(|(name, _)| near.join(name));
@@ -190,12 +204,14 @@ fn files_open_on_rejoined_nodes_survive_unlink() {
             }
         },
     );
+
     cluster.verb("heal", &[2]);
     let path = far.join("other");
     within(LONG, "reading once the node is back", move || {
         fs::read(path)
     })
     .expect("the read succeeds");
+
     let again = files.map(|(name, _)| {
         name.contains("twice")
             .then(|| File::open(far.join(name)).expect("open succeeds"))
@@ -203,6 +219,7 @@ fn files_open_on_rejoined_nodes_survive_unlink() {
     for (name, _) in files {
         fs::remove_file(near.join(name)).expect("the removal succeeds");
     }
+
     sh(&near, "sync; echo new >new; sync");
     for (((name, len), held), again) in files.iter().zip(held).zip(again) {
         for mut file in [Some(held), again].into_iter().flatten() {
@@ -220,6 +237,7 @@ fn files_open_on_rejoined_nodes_survive_unlink() {
             );
         }
     }
+
     cluster.wait_healthy();
     cluster.fsck(3);
 }
@@ -234,6 +252,7 @@ fn a_cut_off_node_suspends_and_rejoins() {
     cluster.wait_healthy();
     write_synced(&cluster.mount(1).join("file"), b"old");
     assert_eq!(sh(&cluster.mount(2), "cat file"), "old");
+
     // Data from the node that will be cut off. It is not on the disks yet.
     let mut lossy = File::create(cluster.mount(2).join("lossy")).expect("the file can be created");
     lossy.sync_all().expect("the file can be synced");
@@ -241,6 +260,7 @@ fn a_cut_off_node_suspends_and_rejoins() {
         .write_all(b"perhaps")
         .expect("the file can be written");
     cluster.verb("cut", &[2]);
+
     let path = cluster.mount(1).join("file");
     let begun = clock();
     within(
@@ -248,12 +268,14 @@ fn a_cut_off_node_suspends_and_rejoins() {
         "writing while a node is cut off",
         move || write_synced(&path, b"new contents"),
     );
+
     let took = clock().saturating_sub(begun);
     eprintln!("the write resumed after {took:?}");
     assert!(took < Duration::from_secs(8), "{took:?}");
     cluster.wait_status(2, "the node is cut off", Duration::from_secs(15), |s| {
         s["current"] == false
     });
+
     // The node must wait, because its data may be outdated.
     let path = cluster.mount(2).join("file");
     let reader = std::thread::spawn(move || fs::read(path));
@@ -263,6 +285,7 @@ fn a_cut_off_node_suspends_and_rejoins() {
         "a node that is cut off answered a read: {:?}",
         reader.join()
     );
+
     cluster.verb("heal", &[2]);
     let read = within(LONG, "reading once the node is back", move || {
         reader.join().expect("no panic")
@@ -271,6 +294,7 @@ fn a_cut_off_node_suspends_and_rejoins() {
         read.expect("the read resumes without an error"),
         b"new contents"
     );
+
     // The node must report lost data. If it reports nothing, the data must be there.
     let synced = within(LONG, "syncing once the node is back", move || {
         lossy.sync_all()
@@ -297,6 +321,7 @@ fn a_cut_off_node_suspends_and_rejoins() {
             }
         }
     }
+
     cluster.wait_healthy();
     crate::common::pulsar(&cluster, 2, &["losses", "ack"]);
     sh(&cluster.mount(2), "echo more >again; sync again");
@@ -316,6 +341,7 @@ fn syncfs_reports_a_loss_to_each_process() {
             "syncfs(2) reaches the daemon only from Linux 6.18 on, and outside containers",
         );
     }
+
     let root = File::open(&mount).expect("the root can be opened");
     // This process already exists when the data is lost, and calls `syncfs` only later.
     let mut other = Command::new("sh")
@@ -325,8 +351,10 @@ fn syncfs_reports_a_loss_to_each_process() {
         .spawn()
         .expect("sh runs");
     sys::sync_all(&root).expect("nothing is lost yet");
+
     let held = mount.join("held");
     write_synced(&held, b"durable");
+
     // Use separate processes. This one starts others, which close its files, and that would wait
     // for the daemon.
     let [mut closing, mut syncing] =
@@ -339,6 +367,7 @@ fn syncfs_reports_a_loss_to_each_process() {
         [ok(), ok()]
     );
     assert_eq!(closing.ask("write 0 perhaps"), ok());
+
     // These files are written and closed, but not on the disks when the others continue without
     // this node.
     for i in 0..8 {
@@ -355,12 +384,14 @@ fn syncfs_reports_a_loss_to_each_process() {
         !cluster.mount(1).join("lossy-0").exists(),
         "nothing was lost"
     );
+
     // None of these calls may consume the report.
     sh(&mount, "sync");
     sh(&cluster.mount(1), "sync; sync -f .");
     cluster.fsck(3);
     let ask = || sys::sync_all(&root).map_err(|error| error.raw_os_error());
     assert_eq!([ask(), ask()], [Err(Some(errno::EIO)), Ok(())]);
+
     sh(&mount, "sync -f .");
     let mut input = other.stdin.take().expect("it has one");
     input.write_all(b"\n").expect("it reads");
@@ -369,14 +400,17 @@ fn syncfs_reports_a_loss_to_each_process() {
         Some(1),
         "the second process got no error"
     );
+
     let told = || cluster.pulsar(3, &["sync"]).expect("pulsar sync runs").code != 0;
     assert_eq!([told(), told()], [true, false]);
+
     // A process that has the file open for writing gets the error once from `fsync`, and until then
     // from each `close`.
     assert_eq!(
         [syncing.ask("sync 0"), syncing.ask("sync 0")],
         [Err(errno::EIO), ok()]
     );
+
     let calls = ["close 0", "close 0", "sync 0", "close 0"];
     assert_eq!(
         calls.map(|call| closing.ask(call)),
@@ -401,6 +435,7 @@ fn absent_blocks_stop_no_other_read() {
     write_synced(&cluster.mount(1).join("near"), &near);
     sh(&cluster.mount(1), ": > far; sync far");
     sh(&cluster.mount(3), "head -c 32M /dev/zero > far; sync far");
+
     let files = Vec::from_iter(
         (0..400).map(|_| File::open(cluster.mount(1).join("far")).expect("the file exists")),
     );
@@ -408,18 +443,21 @@ fn absent_blocks_stop_no_other_read() {
     cluster.wait_status(1, "a mirror is out of reach", LONG, |status| {
         status["data_safe"]["level"] == "bad"
     });
+
     // Reads that go backwards look random, so the kernel asks for single pages.
     let read = |(file, place): (File, u64)| {
         std::thread::spawn(move || file.read_exact_at(&mut [0; 4096], place << 16))
     };
     let readers = Vec::from_iter(files.into_iter().zip((1..=400).rev()).map(read));
     std::thread::sleep(Duration::from_secs(2));
+
     let path = cluster.mount(1).join("near");
     let other = std::thread::spawn(move || fs::read(path));
     let end = clock() + Duration::from_secs(20);
     while !other.is_finished() && clock() < end {
         std::thread::sleep(Duration::from_millis(50));
     }
+
     let has_read = other.is_finished();
     let waiting = readers
         .iter()
@@ -431,6 +469,7 @@ fn absent_blocks_stop_no_other_read() {
         "{waiting} threads wait, and the other has read: {has_read}"
     );
     assert!(other.join().expect("no panic").expect("the read succeeds") == near);
+
     within(LONG, "the reads that have waited", move || {
         for reader in readers {
             reader.join().expect("no panic").expect("the read succeeds");

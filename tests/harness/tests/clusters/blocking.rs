@@ -42,6 +42,7 @@ impl Session {
             "{{ {line}; }} 2>&1; echo status $?"
         )
         .expect("the shell reads");
+
         let mut text = String::new();
         while !text.contains("status ") {
             assert!(
@@ -49,6 +50,7 @@ impl Session {
                 "the shell has ended: {text}"
             );
         }
+
         if text.ends_with("status 0\n") {
             Ok(())
         } else {
@@ -116,12 +118,14 @@ fn a_crash_blocks_the_sessions_it_undoes() {
         &cluster.mount(1),
         "mkdir d; touch d/job d/file; sync d/file d .",
     );
+
     let [mut careful, mut careless] = [(); 2].map(|()| Session::start(&cluster));
     assert_eq!(
         careful.run("cd n1/d && echo mail >new && sync new && mv new mail && sync mail"),
         Ok(())
     );
     assert_eq!(careless.run("cd n1/d && mv job job.mine"), Ok(()));
+
     crash_at_once(&cluster, 1);
     cluster.start(&[1]);
     assert_eq!(sh(&cluster.mount(2), "ls d"), "file\njob\nmail\n");
@@ -137,6 +141,7 @@ fn a_crash_blocks_the_sessions_it_undoes() {
     ] {
         assert!(careless.is_refused(change), "{change}");
     }
+
     for change in [
         "cp mail file",
         "fallocate -l 9999 file",
@@ -145,6 +150,7 @@ fn a_crash_blocks_the_sessions_it_undoes() {
     ] {
         assert!(careless.is_refused(change), "{change}");
     }
+
     assert_eq!(careless.run("cat mail && mkdir ../../n2/elsewhere"), Ok(()));
     assert_eq!(careful.run("mkdir continued"), Ok(()));
 
@@ -155,6 +161,7 @@ fn a_crash_blocks_the_sessions_it_undoes() {
         careless.is_refused("mkdir x"),
         "the bar outlives the daemon"
     );
+
     // The last search for blocked programs may have met that `mkdir`.
     cluster.wait_status(3, "it names the barred program", SOON, |status| {
         status["barred"][0]["pid"] == careless.0.id()
@@ -162,12 +169,14 @@ fn a_crash_blocks_the_sessions_it_undoes() {
                 .as_str()
                 .is_some_and(|text| text.starts_with("not from 1 barred program(s): sh"))
     });
+
     let blocked = pulsar(&cluster, 2, &["losses"]);
     assert!(
         blocked.contains(&format!("process {} (sh)", careless.0.id())),
         "{blocked}"
     );
     assert_eq!(blocked.matches("barred").count(), 1, "{blocked}");
+
     pulsar(&cluster, 1, &["losses", "ack"]);
     assert_eq!(
         cluster.status(3).expect("a status")["barred"],
@@ -190,6 +199,7 @@ fn an_acknowledged_loss_fails_only_fsync() {
         )),
         Ok(())
     );
+
     cluster.start(&[1]);
     assert!(script.is_refused("mkdir n1/next"), "the session is barred");
     pulsar(&cluster, 1, &["losses", "ack"]);
@@ -199,6 +209,7 @@ fn an_acknowledged_loss_fails_only_fsync() {
         assert_eq!(script.run("sh -c '/bin/echo line >&3'"), Ok(()));
         pulsar(&cluster, 1, &["restart"]);
     }
+
     pulsar(&cluster, 1, &["sync"]);
     sh(
         &cluster.mount(1),
@@ -216,11 +227,13 @@ fn an_acknowledgement_reaches_a_restarting_node() {
         script.run(&format!("mkdir n1/lock; kill -9 {}", daemon(&cluster, 1))),
         Ok(())
     );
+
     cluster.start(&[1]);
     assert!(script.is_refused("mkdir n1/next"));
     cluster.wait_status(2, "it knows the loss", SOON, |_| {
         pulsar(&cluster, 2, &["losses"]).contains("barred")
     });
+
     // A pipe in place of this file holds the new daemon up.
     sh(&state, "mv disks.json saved; mkfifo disks.json");
     std::thread::scope(|scope| {
@@ -235,6 +248,7 @@ fn an_acknowledgement_reaches_a_restarting_node() {
         pipe.write_all(&fs::read(state.join("disks.json")).expect("the file"))
             .expect("the daemon reads");
     });
+
     cluster.wait_status(1, "no loss", SOON, |_| {
         pulsar(&cluster, 1, &["losses"]) == "no losses\n"
     });
@@ -253,6 +267,7 @@ fn new_files_inherit_no_loss() {
             .ino()
     };
     let lost = [1, 2, 3, 4].map(|name| create(1, name));
+
     crash_at_once(&cluster, 1);
     let name = (10..3000)
         .find(|name| lost.contains(&create(2, *name)))
@@ -279,12 +294,14 @@ fn a_returning_node_overwrites_nothing() {
         &near,
         "echo old | tee written mapped kept > log; sync written mapped kept log",
     );
+
     let [mut writer, mut mapper, mut survivor] =
         ["written", "mapped", "kept"].map(|name| worker(&far.join(name)));
     assert_eq!(
         [mapper.ask("store 0 bad"), survivor.ask("store 0 yes")],
         [ok(), ok()]
     );
+
     let mut logger = Session::start(&cluster);
     assert_eq!(
         logger.run(&format!(
@@ -293,12 +310,14 @@ fn a_returning_node_overwrites_nothing() {
         )),
         Ok(())
     );
+
     cluster.verb("cut", &[2]);
     sh(
         &near,
         "echo new | dd of=mapped conv=notrunc,fsync; echo new | dd of=written conv=notrunc,fsync; \
          cat log",
     );
+
     // The daemon receives the write, and is frozen again when the programs die.
     cluster.verb("resume", &[2]);
     writer.tell("write 0 bad");
@@ -307,22 +326,26 @@ fn a_returning_node_overwrites_nothing() {
     for w in [&writer, &mapper] {
         kill(Pid::from_raw(w.pid().cast_signed()), Signal::SIGKILL).expect("it runs")
     }
+
     cluster.verb("heal", &[2]);
     cluster.verb("resume", &[2]);
     cluster.wait_healthy();
     assert!(writer.kill().is_ok() && mapper.kill().is_ok());
     assert_eq!(survivor.ask("sync 0"), ok());
+
     for mount in [&near, &far] {
         assert_eq!(
             sh(mount, "cat written mapped kept log"),
             "new\nnew\nyes\nold\n"
         );
     }
+
     assert!(
         logger.is_refused("cat n2/log"),
         "it would miss its own line"
     );
     assert!(logger.is_refused("mkdir n2/more"));
+
     cluster.wait_status(2, "the dropped page is a loss", SOON, |_| {
         pulsar(&cluster, 2, &["losses"]).contains("/mapped")
     });
@@ -336,12 +359,14 @@ fn a_crash_drops_pages_of_killed_programs() {
         &cluster.mount(2),
         "echo old | tee mapped > kept; sync mapped kept",
     );
+
     let [mut mapper, mut survivor] =
         ["mapped", "kept"].map(|name| worker(&cluster.mount(1).join(name)));
     assert_eq!(
         [mapper.ask("store 0 bad"), survivor.ask("store 0 yes")],
         [ok(), ok()]
     );
+
     crash_at_once(&cluster, 1);
     // This signal leaves no SIGKILL pending.
     kill(Pid::from_raw(mapper.pid().cast_signed()), Signal::SIGTERM).expect("it runs");
@@ -367,6 +392,7 @@ fn a_crash_after_fsync_raises_no_alarm() {
         agent.run("cd n1 && mkdir tmp new cur && echo old >text && sync tmp new cur text ."),
         Ok(())
     );
+
     let deliver =
         "echo mail >tmp/1 && sync tmp/1 && ln tmp/1 new/1 && sync new && rm tmp/1 && sync tmp";
     let save = "echo new >draft && sync draft && mv draft text && sync .";
@@ -377,6 +403,7 @@ fn a_crash_after_fsync_raises_no_alarm() {
         )),
         Ok(())
     );
+
     cluster.start(&[1]);
     assert_eq!(
         agent.run("mv new/1 cur/1 && sync cur/1 text && grep -q mail cur/1 && grep -q new text"),
@@ -396,6 +423,7 @@ fn no_program_continues_on_lost_state() {
         &cluster.mount(1),
         "echo old | tee counter > lock; sync counter lock",
     );
+
     let [mut script, mut job] = [(); 2].map(|()| Session::start(&cluster));
     assert_eq!(job.run("exec 9<n1/lock && flock 9"), Ok(()));
     assert_eq!(
@@ -405,6 +433,7 @@ fn no_program_continues_on_lost_state() {
         )),
         Ok(())
     );
+
     sh(&cluster.mount(2), "flock -w 60 lock true");
     cluster.start(&[1]);
     assert!(script.is_refused("cat n1/counter"));
@@ -427,6 +456,7 @@ fn survivors_keep_their_pages_or_fail() {
         &cluster.mount(2),
         "echo old | tee kept changed > open; sync kept changed open",
     );
+
     let workers = || ["kept", "changed", "open"].map(|name| worker(&cluster.mount(1).join(name)));
     let mut killed = workers();
     let mut survivors = workers();
@@ -436,6 +466,7 @@ fn survivors_keep_their_pages_or_fail() {
             [ok(), ok()]
         );
     }
+
     for mapper in killed.iter_mut() {
         assert_eq!(mapper.ask("store 0 two"), ok());
     }
@@ -443,6 +474,7 @@ fn survivors_keep_their_pages_or_fail() {
     for mapper in killed.iter() {
         kill(Pid::from_raw(mapper.pid().cast_signed()), Signal::SIGKILL).expect("it runs")
     }
+
     assert!(killed[2].kill().is_ok());
     sh(
         &cluster.mount(2),
@@ -473,12 +505,14 @@ fn old_descriptors_reach_no_new_file() {
     let Some(cluster) = cluster() else { return };
     let mount = cluster.mount(1);
     let other = cluster.mount(2);
+
     // The second node removes files that the first one holds: by their paths, and open while its
     // daemon is down.
     sh(
         &other,
         "mkdir old new; cd old; seq 60 | xargs touch; sync .",
     );
+
     let open = |n: u32| {
         let mut options = File::options();
         let file = options
@@ -491,6 +525,7 @@ fn old_descriptors_reach_no_new_file() {
     let old: BTreeMap<u64, File> = (1..=60).map(open).collect();
     cluster.verb("crash", &[1]);
     sh(&other, "rm old/*; sync -f .");
+
     let mut reused = Vec::new();
     for n in (0..3000).map(|n| format!("new/{n}")) {
         let new = File::options()
@@ -506,11 +541,13 @@ fn old_descriptors_reach_no_new_file() {
             break;
         }
     }
+
     assert!(
         reused.len() > 10,
         "only {} numbers were used again",
         reused.len()
     );
+
     cluster.start(&[1]);
     let target = AtomicU64::new(reused[0].1);
     let changes = std::thread::scope(|scope| {
@@ -534,6 +571,7 @@ fn old_descriptors_reach_no_new_file() {
         found.expect("the new files");
         threads.map(|thread| thread.join().expect("its end"))
     });
+
     assert_eq!(
         (
             changes,
@@ -541,6 +579,7 @@ fn old_descriptors_reach_no_new_file() {
         ),
         ([0; 3], "")
     );
+
     sh(
         &mount,
         &reused

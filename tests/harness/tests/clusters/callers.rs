@@ -27,6 +27,7 @@ fn overlays_keep_times_beside_second_mounts() {
             cluster.dir().join("second").to_str().expect("a path"),
         ],
     );
+
     let line = "trap 'umount merged second' EXIT; touch -d @1000 lower/file
         mount -t overlay none -o lowerdir=lower,upperdir=n1/upper,workdir=n1/work merged
         setpriv --reuid 9 --regid 9 --clear-groups sh -c ': >>merged/file'; stat -c %Y merged/file";
@@ -48,6 +49,7 @@ fn programs_may_have_any_name() {
         dir,
         "setpriv --reuid 1001 --regid 1001 --groups 1002 ./ääääääää 1002 n1/file",
     );
+
     let _lock = locked(&cluster.mount(2).join("file"));
     sh(
         dir,
@@ -84,11 +86,13 @@ fn a_user_exhausts_only_its_own_locks() {
     );
     cluster.stop(&[1]);
     cluster.start(&[1]);
+
     let [first, second, other] =
         ["first", "second", "other"].map(|name| open(&cluster.mount(1).join(name)));
     for n in 0..10 {
         lock(1001, &first, F_WRLCK, (n * 10, 5)).expect("a lock");
     }
+
     assert_eq!(lock(1001, &second, F_WRLCK, (0, 1)), Err(Errno::ENOLCK));
     lock(1002, &other, F_WRLCK, (0, 1)).expect("another user's lock");
     lock(1001, &first, F_RDLCK, (0, 5)).expect("a downgrade");
@@ -121,6 +125,7 @@ open('over', 'w'); time.sleep(0.2)
 if waiters[0].is_alive(): signal.pthread_kill(waiters[0].ident, signal.SIGUSR1)
 waiters[0].join(); held.close(); waiters[1].join()
 print(*ended)";
+
     let ended = sh(cluster.dir(), &format!("python3 -c \"{program}\""));
     assert!(
         ["4 0\n", "4 4\n"].contains(&&*ended),

@@ -76,6 +76,7 @@ fn assert_undisturbed(cluster: &RealCluster) {
         "1",
         "the job has continued each time"
     );
+
     sh(
         cluster.dir(),
         "(cd plain; /usr/bin/python3 ../state/job.py $(wc -l <../n2/job/log)); diff -r plain \
@@ -101,6 +102,7 @@ fn survive_kills(count: usize) {
                 && job["term"].as_u64() > Some(last)
                 && job["reason"] != "waits for its next owner"
         });
+
         last = service(&cluster, 1, "job")["term"]
             .as_u64()
             .expect("a term");
@@ -110,6 +112,7 @@ fn survive_kills(count: usize) {
         cluster.start(&[owner]);
         cluster.wait_in_sync();
     }
+
     owner_after(&cluster, 1, "job", last);
     assert_eq!(
         sh(cluster.dir(), "flock -n n3/job/data echo free || echo held").trim(),
@@ -140,6 +143,7 @@ fn moves_and_restarts_lose_no_step() {
     if !has_criu() {
         return;
     }
+
     let cluster = with_network();
     let journal = cluster.dir().join("state/steps");
     let script = format!(
@@ -147,6 +151,7 @@ fn moves_and_restarts_lose_no_step() {
         journal.display()
     );
     add(&cluster, "count --keep 1h --on n1,n2", "sh", &script);
+
     for line in [
         "restart",
         "ha move count",
@@ -157,10 +162,12 @@ fn moves_and_restarts_lose_no_step() {
     {
         on(&cluster, 1, line);
     }
+
     fs::write(journal.with_extension("end"), "").unwrap();
     soon("it is done", || {
         service(&cluster, 3, "count")["state"] == "done"
     });
+
     let steps = sh(
         cluster.dir(),
         "cat state/n?/data/count.log | grep -x '[0-9]*' | sort -n",
@@ -174,6 +181,7 @@ fn moves_and_restarts_lose_no_step() {
             && steps.len() > 99,
         "{steps}"
     );
+
     cluster.kill(&[1, 2, 3]);
     cluster.start(&[1, 2, 3]);
     soon("it stays done", || {
@@ -198,6 +206,7 @@ fn obstacles_are_named() {
     if !has_criu() {
         return;
     }
+
     let cluster = with_network();
     let outside = cluster.dir().join("state/outside");
     let library = cluster.dir().join("state/sleep");
@@ -210,6 +219,7 @@ fn obstacles_are_named() {
         )
         .contains("for writing, outside --dir")
     );
+
     assert_eq!(codes(&cluster, 2), ["checkpoint_failing"]);
     assert!(service(&cluster, 2, "a")["checkpoint_at"].is_null());
     assert!(
@@ -226,6 +236,7 @@ fn obstacles_are_named() {
         )
         .contains("has lost its parent")
     );
+
     let connects = "import socket, time; s = socket.create_server(('127.0.0.1', 0)); c = \
                     socket.create_connection(s.getsockname()); time.sleep(999)";
     assert!(add(&cluster, "c --keep 1s", "/usr/bin/python3", connects).contains("needs --hold"));
@@ -242,6 +253,7 @@ fn obstacles_are_named() {
     on(&cluster, 1, "ha stop d");
     sh(cluster.dir(), "echo upgrade >>state/sleep");
     assert!(refusal(&cluster, "ha start d").contains(&format!("another version of {library:?}")));
+
     soon("it is stuck", || {
         service(&cluster, 2, "d")["state"] == "stuck"
     });
@@ -254,6 +266,7 @@ fn first_mistakes_and_late_obstacles_lose_nothing() {
     if !has_criu() {
         return;
     }
+
     let cluster = with_network();
     let dir = cluster.dir().join("n1/job");
     let state = cluster.dir().join("state");
@@ -262,12 +275,14 @@ fn first_mistakes_and_late_obstacles_lose_nothing() {
     fs::create_dir(&dir).unwrap();
     fs::write(state.join("job.sh"), script).unwrap();
     on(&cluster, 1, "ha add base -- sleep 999");
+
     let line = format!(
         "ha add job --with base --dir {} --keep 1h -- sh {1}/job.sh {1}",
         dir.display(),
         state.display()
     );
     assert!(refusal(&cluster, &line).contains("input"));
+
     fs::write(dir.join("input"), "the correction").unwrap();
     on(&cluster, 1, "ha start job");
     fs::write(state.join("go"), "").unwrap();
@@ -299,9 +314,11 @@ fn first_mistakes_and_late_obstacles_lose_nothing() {
             state.display()
         ),
     );
+
     fs::write(state.join("late"), "").unwrap();
     let connection = listener.accept().unwrap();
     assert!(refusal(&cluster, "ha move late").contains("would lose its work"));
+
     // The restored program has no obstacle. Then it gets one that no checkpoint has met yet.
     fs::remove_file(state.join("late")).unwrap();
     drop(connection);
@@ -310,11 +327,13 @@ fn first_mistakes_and_late_obstacles_lose_nothing() {
         late["starts"] == 2 && late["state"] == "running" && late["reason"] == ""
     });
     fs::write(state.join("late"), "").unwrap();
+
     let _connection = listener.accept().unwrap();
     assert!(
         on(&cluster, 1, "ha stop late").contains("warning: the checkpoints of late have failed")
     );
     assert!(on(&cluster, 1, "ha stop job").contains("warning: the checkpoints of job have failed"));
+
     on(&cluster, 1, "ha start job");
     soon("the obstacle is back", || {
         service(&cluster, 1, "job")["reason"]
@@ -331,6 +350,7 @@ fn first_mistakes_and_late_obstacles_lose_nothing() {
         state.display()
     );
     assert!(refusal(&cluster, &line).contains("must stay in the foreground"));
+
     fs::write(
         state.join("helped.sh"),
         "sleep 999 & until [ -e $1/end ]; do sleep 0.1; done",
@@ -344,6 +364,7 @@ fn first_mistakes_and_late_obstacles_lose_nothing() {
             state.display()
         ),
     );
+
     fs::write(state.join("end"), "").unwrap();
     soon("a job with a helper is done", || {
         service(&cluster, 1, "helped")["state"] == "done"
@@ -362,6 +383,7 @@ fn sqlite_and_a_growing_input_continue() {
     if !has_criu() {
         return;
     }
+
     let cluster = with_network();
     sh(cluster.dir(), "mkdir n1/job; echo 1 >n1/input");
     fs::write(cluster.dir().join("state/copy.py"), COPIER).unwrap();
@@ -374,12 +396,14 @@ fn sqlite_and_a_growing_input_continue() {
              {root}/state/copy.py"
         ),
     );
+
     on(&cluster, 1, "ha stop copy");
     sh(
         cluster.dir(),
         "chmod 750 n3/job; mv n3/input n3/old; cp n3/old n3/input",
     );
     assert!(refusal(&cluster, "ha start copy").contains("another file has replaced its input"));
+
     sh(cluster.dir(), "mv n3/old n3/input");
     on(&cluster, 1, "ha start copy");
     let owner = owner_after(&cluster, 3, "copy", 0).0;
@@ -408,6 +432,7 @@ fn an_oversized_checkpoint_frees_its_space() {
     if !has_criu() {
         return;
     }
+
     let cluster = RealCluster::up(&Options {
         netns: true,
         disk_size: "300M",
@@ -426,6 +451,7 @@ fn an_oversized_checkpoint_frees_its_space() {
     fs::write(dir.join("go"), "").unwrap();
     soon("the job has grown", || dir.join("full").exists());
     assert!(refusal(&cluster, "ha restart big").contains("no space left"));
+
     let is_small = |_| {
         std::thread::sleep(Duration::from_millis(500));
         let list: serde_json::Value =
@@ -454,12 +480,14 @@ fn count_through(faults: &[&str]) -> Duration {
         "/usr/bin/python3",
         COUNTER,
     );
+
     let mut client =
         BufReader::new(connect_to(&cluster, 1, "10.77.0.80:7000").expect("the server listens"));
     client
         .get_ref()
         .set_read_timeout(Some(SOON))
         .expect("a socket");
+
     let is_over = std::sync::atomic::AtomicBool::new(false);
     let mut term = 0;
     let count = || {
@@ -475,8 +503,10 @@ fn count_through(faults: &[&str]) -> Duration {
             assert_eq!(line, format!("{expected}\n"));
             longest = longest.max(clock() - began);
         }
+
         longest
     };
+
     std::thread::scope(|scope| {
         let counting = scope.spawn(count);
         let disturbing = scope.spawn(|| {
@@ -489,6 +519,7 @@ fn count_through(faults: &[&str]) -> Duration {
                     "kill" => cluster.kill(&[owner]),
                     _ => cluster.verb("cut", &[owner]),
                 }
+
                 owner_after(&cluster, 1, "count", term);
                 match *fault {
                     "kill" => cluster.start(&[owner]),
@@ -498,6 +529,7 @@ fn count_through(faults: &[&str]) -> Duration {
             }
             std::thread::sleep(Duration::from_secs(2));
         });
+
         let disturbed = disturbing.join();
         is_over.store(true, std::sync::atomic::Ordering::Relaxed);
         let longest = counting
@@ -505,6 +537,7 @@ fn count_through(faults: &[&str]) -> Duration {
             .unwrap_or_else(|_| panic!("{}", cluster.logs()));
         disturbed.expect("the faults work");
         on(&cluster, 1, "ha remove count");
+
         for node in 2..=3 {
             soon("the rules are gone", || {
                 !inside(&cluster, node, "iptables -t mangle -S").contains("NFQUEUE")

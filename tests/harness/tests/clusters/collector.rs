@@ -41,6 +41,7 @@ fn space_comes_back_after_a_crash() {
         dumped(&cluster, 1, &["--log"], "    record ").is_some(),
         "the dump shows no log record"
     );
+
     for config in [1, 2, 3].map(|node| cluster.config(node)) {
         fs::write(
             &config,
@@ -51,6 +52,7 @@ fn space_comes_back_after_a_crash() {
         )
         .expect("a write");
     }
+
     cluster.start(&[1, 2, 3]);
     wait_until_empty(&cluster, 3);
     assert_eq!(sh(&cluster.mount(3), "cat kept").trim(), "kept");
@@ -69,12 +71,14 @@ fn aborted_mounts_release_files_and_locks() {
         )
         .expect("a lock")
     };
+
     // Unlocking would fail on the aborted mount.
     std::mem::forget(lock(cluster.mount(1).join("locked")));
     sh(
         cluster.dir(),
         &format!("umount -f -l '{}'", cluster.mount(1).display()),
     );
+
     let elsewhere = cluster.mount(2).join("locked");
     within(PATIENCE, "the lock comes back", move || {
         drop(lock(elsewhere))
@@ -98,6 +102,7 @@ fn checks_beside_programs_find_no_damage() {
                 }
             });
         }
+
         let commands = [&["fsck", "dev"], &["fsck", "dev"], &["gc", "start"]]
             .into_iter()
             .cycle()
@@ -109,6 +114,7 @@ fn checks_beside_programs_find_no_damage() {
         stop.store(true, Ordering::Relaxed);
         outputs
     });
+
     for output in outputs.into_iter().map(|output| output.expect("a command")) {
         assert!(
             output.code == 0 && !output.text.contains("lost+found"),
@@ -170,6 +176,7 @@ fn with_destroyed_inodes() -> (RealCluster, String) {
         "mkdir -p dir/sub; for i in $(seq 200); do echo $i > dir/$i; done; echo x > dir/sub/x; \
          head -c 5M /dev/urandom > big",
     );
+
     let before = sums(&cluster, 1, "big");
     let inodes = ["dir", "big", "dir/7"].map(|name| {
         fs::metadata(mount.join(name))
@@ -178,6 +185,7 @@ fn with_destroyed_inodes() -> (RealCluster, String) {
             .to_string()
     });
     stop_with_empty_logs(&cluster);
+
     for (ino, copies) in inodes.iter().zip([2, 2, 1]) {
         for (node, at) in (1..=3)
             .filter_map(|node| Some((node, dumped(&cluster, node, &["--block", ino], " at ")?)))
@@ -188,6 +196,7 @@ fn with_destroyed_inodes() -> (RealCluster, String) {
                 .expect("a write");
         }
     }
+
     (cluster, before)
 }
 
@@ -209,6 +218,7 @@ fn stopped_clusters_can_be_repaired() {
             output.code
         );
     };
+
     fsck("-y", 2, 4, "nothing was changed: a repair also needs");
     fsck("-p", 3, 4, "replaced with good ones");
     fsck("-n", 3, 4, "would rebuild the directory \"dir\"");
@@ -237,6 +247,7 @@ fn old_images_cost_no_file() {
         );
         sums(&cluster, 1, "big")
     };
+
     fill("200");
     cluster.stop(&[1]);
     let [bitmap, tags, data] = ["bitmap at ", "tags at ", "data at "]
@@ -258,6 +269,7 @@ fn old_images_cost_no_file() {
             .flat_map(|(n, _)| [read(tags + 64 * n, 64), read(data + 4096 * n, 4096)])
             .collect()
     };
+
     let images = [
         ("the bitmap", vec![read(bitmap, tags - bitmap)]),
         ("inodes", of_kind(Kind::Inode)),
@@ -265,6 +277,7 @@ fn old_images_cost_no_file() {
         ("tree nodes", of_kind(Kind::Extents)),
     ];
     cluster.start(&[1]);
+
     let before = fill("201 400");
     for (what, old) in images {
         cluster.wait_in_sync();
@@ -275,6 +288,7 @@ fn old_images_cost_no_file() {
                 .any(|(at, bytes)| read(*at, bytes.len() as u64).1 != *bytes),
             "{what} did not change"
         );
+
         for (at, bytes) in old.iter() {
             disk.write_all_at(bytes, *at).expect("a write");
         }
@@ -292,6 +306,7 @@ fn old_images_cost_no_file() {
                 output.errors
             );
         }
+
         sh(
             &cluster.mount(1),
             "head -c 20M /dev/urandom > new; sync new",
@@ -312,6 +327,7 @@ fn repair_rebuilds_destroyed_inodes() {
     cluster.wait_status(2, "the loss is known", PATIENCE, |status| {
         status["problems"][0]["code"] == "blocks_lost"
     });
+
     let dry = cluster
         .pulsar(2, &["fsck", "dev", "--repair", "--dry-run"])
         .expect("a dry run");
@@ -321,6 +337,7 @@ fn repair_rebuilds_destroyed_inodes() {
         dry.text,
         dry.errors
     );
+
     let output = cluster
         .pulsar(2, &["fsck", "dev", "--repair"])
         .expect("a repair");

@@ -51,6 +51,7 @@ fn nodes_answer_to_names_and_numbers() {
                 .contains("nothing was changed")
         );
     }
+
     fails_beside(&cluster, "dev on 4 status", "the nodes are 1 to 3");
     let again = cluster
         .pulsar(
@@ -65,10 +66,12 @@ fn nodes_answer_to_names_and_numbers() {
             ],
         )
         .expect("it runs");
+
     assert!(
         again.code == 0 && again.errors.contains("was made with --nodes 3"),
         "{again:?}"
     );
+
     fails_beside(&cluster, "dev on 1 disk add d.img:200", "add a unit");
     // On a machine that is a node itself, these commands would reach that node.
     if !["/etc/pulsar/pulsar.toml", "/run/pulsar/control.sock"]
@@ -82,6 +85,7 @@ fn nodes_answer_to_names_and_numbers() {
         );
         fails_beside(&cluster, "fs list", "pulsar dev on 1");
     }
+
     cluster.dev(&["kill", "n3"]);
     cluster.wait_status(1, "the node is down", SOON, |status| {
         status["nodes"][2]["up"] == false
@@ -91,11 +95,13 @@ fn nodes_answer_to_names_and_numbers() {
         2,
         "the command's exit code arrives"
     );
+
     let events = cluster.dev(&["on", "1", "events"]);
     assert!(
         events.contains("node n3 is down") && !events.contains("has recovered"),
         "{events}"
     );
+
     for option in ["--all", "--json"] {
         assert!(
             cluster
@@ -135,6 +141,7 @@ fn lists_show_labels_limits_and_spreads() {
     assert!(
         row(&pulsar(&cluster, 1, &["node", "list"]), "n1").ends_with(&["1", "rack=a", "room=1"])
     );
+
     refused(&cluster, 1, &["node", "label", "n1", "rack"], "KEY=VALUE");
     refused(
         &cluster,
@@ -161,6 +168,7 @@ fn lists_show_labels_limits_and_spreads() {
             "--reserve",
         ],
     );
+
     let list = pulsar(&cluster, 1, &["fs", "list"]);
     assert!(
         row(&list, "pooled").ends_with(&["128", "MiB", "no", "rack"]),
@@ -178,6 +186,7 @@ fn five_nodes_survive_losing_a_rack() {
         nodes: 5,
         ..Options::default()
     });
+
     // The file takes mirrors before the cluster knows its racks, so the spread may have to move
     // copies.
     let sum = sh(
@@ -196,6 +205,7 @@ fn five_nodes_survive_losing_a_rack() {
             ],
         );
     }
+
     pulsar(&cluster, 5, &["fs", "set", "dev", "spread=rack"]);
     let wait_for_answer = |text: &str| {
         cluster.wait_status(5, text, SOON, |s| {
@@ -209,11 +219,13 @@ fn five_nodes_survive_losing_a_rack() {
             "{status}"
         );
     };
+
     let load = Load::start(cluster.mount(5).join("load"));
     wait_for_answer("yes");
     cluster.kill(&[1, 2]);
     wait_for_answer("not b");
     sh(&cluster.mount(3), "echo written > after; sync after");
+
     let files = load.stop();
     check(cluster.mount(4).join("load"), files);
     assert_eq!(sh(&cluster.mount(4), "md5sum < old"), sum);

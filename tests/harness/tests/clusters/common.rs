@@ -92,6 +92,7 @@ impl Joined {
         let config = dir.join("pulsar.toml");
         let mount = dir.join("mnt");
         fs::create_dir_all(&mount).expect("a directory for the node");
+
         let node = Joined {
             pulsar: cluster.program().to_path_buf(),
             config,
@@ -117,6 +118,7 @@ impl Joined {
             &control,
             "--start",
         ];
+
         args.extend(disk.iter().map(String::as_str));
         let output = node.try_run(&args);
         (node, output)

@@ -27,6 +27,7 @@ fn id_mapped_mounts_translate_owners() {
     if !crate::requests::linux_is_at_least([6, 12]) {
         return harness::skip("Linux before 6.12 maps no ids for FUSE");
     }
+
     let cluster = RealCluster::up(&Options::default());
     // The calls are `open_tree`, `mount_setattr` and `move_mount`. Debian's `mount` does not know
     // them yet.
@@ -49,6 +50,7 @@ assert call(429, tree, b'', -100, b'state/mapped', 4) == 0";
         stat -c '%u:%g %a' n2/made n2/file n2/foreign",
         cluster.program().display()
     );
+
     assert_eq!(
         sh(cluster.dir(), &format!("{BOX}\n{line}")),
         "5\n0:8 2775\n5:8 600\n1000:1001 654\n"

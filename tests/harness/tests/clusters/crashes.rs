@@ -65,14 +65,17 @@ fn files_and_locks_survive_a_crash() {
         &mount,
         "mkdir d; touch d/a d/b; echo old | tee read > reread; echo kept > removed",
     );
+
     let [read, mut removed] = ["read", "removed"].map(|name| open(&mount.join(name)));
     let mut kept = locked(&mount.join("kept"));
+
     // The loss of this lock blocks its program.
     sh(&mount, "touch visited");
     let mut visited = worker(&mount.join("visited"));
     assert_eq!(visited.ask("flock 0 ex"), ok());
     let listing = fs::read_dir(mount.join("d")).expect("a directory");
     sh(&mount, "rm removed");
+
     // The new daemon must give its descriptor keeper all that it has inherited.
     pulsar(&cluster, 1, &["restart"]);
     for text in ["new", "two"] {
@@ -80,6 +83,7 @@ fn files_and_locks_survive_a_crash() {
             .write_all(text.as_bytes())
             .and_then(|()| removed.sync_all())
             .expect("a write");
+
         // These reads fill the kernel's cache, and change access times.
         contents(&removed).expect("a read");
         sh(&mount, "cat reread");
@@ -95,6 +99,7 @@ fn files_and_locks_survive_a_crash() {
         );
         assert_eq!(sh(&mount, "cat reread"), format!("{text}\n"));
     }
+
     pulsar(&cluster, 2, &["gc", "start"]);
     assert_eq!(
         contents(&removed).expect("the removed file"),
@@ -106,6 +111,7 @@ fn files_and_locks_survive_a_crash() {
         Err(libc::EIO),
         "another node has held this lock"
     );
+
     soon("the lost lock has a file and a holder", || {
         pulsar(&cluster, 2, &["losses"]).contains("  /visited, locked by process ")
     });
@@ -113,6 +119,7 @@ fn files_and_locks_survive_a_crash() {
         pulsar(&cluster, 2, &["losses"])
             .contains("locks on 1 file(s) of file system dev: pulsard crashed")
     );
+
     soon("the status names the refused holder", || {
         pulsar(&cluster, 3, &["status"]).contains("it has lost a lock")
     });
@@ -155,6 +162,7 @@ fn files_and_locks_survive_a_crash() {
         ),
         "a\nb\ntwo\n"
     );
+
     drop((read, removed, visited));
     // For a moment after a crash, the daemon itself looks at the files that were open.
     sh(
@@ -178,20 +186,24 @@ fn a_crash_reports_what_it_loses() {
         "mkdir names; echo old | tee log both draft > closed",
     );
     pulsar(&cluster, 1, &["sync"]);
+
     let crash = || {
         crash_at_once(&cluster, 1);
         cluster.start(&[1]);
         pulsar(&cluster, 1, &["losses", "ack"]);
     };
     fs::write(mount.join("draft"), "lost").expect("a write");
+
     let [mut log, mut closed, mut new] =
         ["log", "closed", "names/new"].map(|name| append_only(&mount.join(name), 0));
     let mut both = locked(&mount.join("both"));
     for file in [&mut log, &mut closed, &mut both] {
         file.write_all(b"lost").expect("a write");
     }
+
     drop(closed);
     crash();
+
     // None of these clears a report: the closes of a child, the close of a later writer, a restart
     // and another crash.
     sh(&mount, ": >>closed");
@@ -221,6 +233,7 @@ fn a_crash_reports_what_it_loses() {
         sh(&other, "flock -n both echo unlocked || cat both log"),
         "old\nold\nmore"
     );
+
     sh(
         cluster.dir(),
         "grep 'data of /closed .* is lost' state/n1/data/pulsard.log",
@@ -251,6 +264,7 @@ fn programs_outlive_crashes() {
          8 /dev/zero > ../count",
     );
     pulsar(&cluster, 1, &["sync"]);
+
     let files: Vec<File> = (0..1000)
         .map(|n| open(&mount.join(format!("many/{n}"))))
         .collect();
@@ -258,6 +272,7 @@ fn programs_outlive_crashes() {
     let mut log = append_only(&mount.join("log"), libc::O_DSYNC);
     let rounds = || (1u64..).take_while(|_| !done.load(Ordering::Relaxed));
     let reads @ [of_count, of_many] = &[AtomicU64::new(0), AtomicU64::new(0)];
+
     // A read that is in flight in two crashes fails by design, so each reader ends its read between
     // them.
     let crash_and_continue = |_| {
@@ -273,6 +288,7 @@ fn programs_outlive_crashes() {
                 .filter(|n| log.write(format!("{n}\n").as_bytes()).is_ok())
                 .collect::<Vec<_>>()
         });
+
         // Reads of a file that another node changes make the daemon's own threads wait in the
         // kernel.
         scope.spawn(|| {
@@ -287,6 +303,7 @@ fn programs_outlive_crashes() {
                 of_count.fetch_add(1, Ordering::Relaxed);
             }
         });
+
         let reading = scope.spawn(|| {
             let timed_read = |n: u64| {
                 let began = clock();
@@ -300,6 +317,7 @@ fn programs_outlive_crashes() {
             };
             rounds().map(timed_read).max().unwrap_or(Duration::ZERO)
         });
+
         let crashing = scope
             .spawn(|| (0..crashes).for_each(crash_and_continue))
             .join();
@@ -312,6 +330,7 @@ fn programs_outlive_crashes() {
                 .unwrap_or_else(|_| panic!("{}", cluster.logs())),
         )
     });
+
     let found: Vec<u64> = sh(&other, "cat log")
         .lines()
         .map(|line| line.parse().expect("a whole record"))
@@ -320,11 +339,13 @@ fn programs_outlive_crashes() {
         found.is_sorted_by(|a, b| a < b),
         "a record was written twice"
     );
+
     let found = BTreeSet::from_iter(found);
     assert!(
         !acknowledged.is_empty() && acknowledged.iter().all(|record| found.contains(record)),
         "a record is lost"
     );
+
     println!(
         "{crashes} crashes, {} records; the longest pause was {longest:?}",
         acknowledged.len()

@@ -68,6 +68,7 @@ fn a_lost_disk_is_replaced_without_delay() {
     cluster.wait_healthy();
     sh(&cluster.mount(1), "seq 100000 >numbers; sync numbers");
     cluster.stop(&[2]);
+
     // Damage both copies of the disk's label.
     damage(&cluster, 2, [0, 4096]);
     cluster.start(&[2]);
@@ -81,12 +82,14 @@ fn a_lost_disk_is_replaced_without_delay() {
                 .any(|d| d["node"] == "n2" && d["state"] == "missing")
         })
     });
+
     let new = cluster.dir().join("new-disk");
     let new = new.display().to_string();
     let replaced = cluster
         .pulsar(2, &["disk", "replace", "d2", &new, "--size", "1G"])
         .expect("pulsar runs");
     assert_eq!(replaced.code, 0, "{}{}", replaced.text, replaced.errors);
+
     cluster.wait_healthy();
     // The new disk must have all data, so stop another node and read.
     cluster.kill(&[1]);
@@ -99,6 +102,7 @@ fn a_lost_disk_is_replaced_without_delay() {
         .trim(),
         "200000"
     );
+
     cluster.start(&[1]);
     cluster.wait_healthy();
     cluster.fsck(3);
@@ -112,6 +116,7 @@ fn damaged_copies_are_read_around_and_repaired() {
     let cluster = RealCluster::up(&Options::default());
     let bytes = pattern(7, 0, BLOCKS * 4096);
     write_synced(&cluster.mount(1).join("precious"), &bytes);
+
     // This file is so small that its data is in its inode.
     write_synced(&cluster.mount(1).join("doomed"), DOOMED);
     // Restart all nodes once. Then the file is older than the changes that a returning copy gets.
@@ -119,6 +124,7 @@ fn damaged_copies_are_read_around_and_repaired() {
     cluster.start(&[1, 2, 3]);
     cluster.wait_healthy();
     cluster.stop(&[1, 2, 3]);
+
     let blocks: Vec<&[u8]> = bytes.chunks(4096).collect();
     let places: Vec<BTreeMap<usize, Vec<u64>>> = (1..=3)
         .map(|n| find_blocks(&cluster.disk(n), &blocks))
@@ -131,6 +137,7 @@ fn damaged_copies_are_read_around_and_repaired() {
     for block in 0..BLOCKS {
         assert_eq!(holders(block).len(), 2, "block {block} is not on two disks");
     }
+
     // Damage the first copy of one third of the blocks, and the second copy of another third. Every
     // node reads the whole file, so every holder of a damaged copy reads that copy.
     for block in 0..BLOCKS {
@@ -139,6 +146,7 @@ fn damaged_copies_are_read_around_and_repaired() {
             damage(&cluster, node, places[node - 1][&block].iter().copied());
         }
     }
+
     cluster.start(&[1, 2, 3]);
     cluster.wait_healthy();
     for node in 1..=3 {
@@ -148,6 +156,7 @@ fn damaged_copies_are_read_around_and_repaired() {
         });
         assert_eq!(hash(&read), hash(&bytes), "n{node} reads damaged bytes");
     }
+
     let repairs = wait_events(&cluster, "repaired from");
     assert!(
         repairs
@@ -156,9 +165,11 @@ fn damaged_copies_are_read_around_and_repaired() {
         "{}",
         repairs[0]
     );
+
     cluster.wait_status(1, "a disk counts its damage", LONG, |s| {
         (0..3).any(|d| s["disks"][d]["errors"]["damaged"].as_u64() > Some(0))
     });
+
     // A node with a good copy does not read the damaged one. Scrubbing finds and repairs the rest.
     for node in 1..=3 {
         let started = cluster
@@ -166,6 +177,7 @@ fn damaged_copies_are_read_around_and_repaired() {
             .expect("pulsar scrub runs");
         assert_eq!(started.code, 0, "{}{}", started.text, started.errors);
     }
+
     let end = clock() + LONG;
     // Each command scrubs all nodes, so a node with few blocks reports several times while the
     // others still work.
@@ -176,6 +188,7 @@ fn damaged_copies_are_read_around_and_repaired() {
             .text
             .contains("scrub of this node's disks")
     };
+
     while !(1..=3).all(has_scrubbed) {
         assert!(
             clock() < end,
@@ -184,6 +197,7 @@ fn damaged_copies_are_read_around_and_repaired() {
         );
         std::thread::sleep(Duration::from_millis(100));
     }
+
     cluster.stop(&[1, 2, 3]);
     for block in (0..BLOCKS).filter(|b| b % 3 < 2) {
         let node = holders(block)[block % 3];
@@ -213,6 +227,7 @@ fn damaged_copies_are_read_around_and_repaired() {
                 .flatten(),
         );
     }
+
     for node in 1..=3 {
         let mut places = Vec::new();
         look(&cluster.disk(node), |place, part| {
@@ -224,6 +239,7 @@ fn damaged_copies_are_read_around_and_repaired() {
         });
         damage(&cluster, node, places);
     }
+
     cluster.start(&[1, 2, 3]);
     cluster.wait_in_sync();
     for node in 1..=3 {
@@ -237,6 +253,7 @@ fn damaged_copies_are_read_around_and_repaired() {
                     .map(|n| hash(&buffer[..n]))
             };
             let direct = read(lost);
+
             (
                 direct,
                 (0..BLOCKS)
@@ -245,12 +262,14 @@ fn damaged_copies_are_read_around_and_repaired() {
                     .count(),
             )
         });
+
         assert_eq!(
             direct.err().and_then(|e| e.raw_os_error()),
             Some(errno::EIO),
             "damage on both copies was read on n{node}"
         );
         assert_eq!(good, 0, "n{node}: blocks that are not damaged are not read");
+
         let path = cluster.mount(node).join("precious");
         let whole = within(LONG, "reading a file without a good copy", move || {
             fs::read(path)
@@ -261,11 +280,13 @@ fn damaged_copies_are_read_around_and_repaired() {
             "n{node} read the whole file"
         );
     }
+
     let losses = wait_events(&cluster, "damaged on every copy");
     assert!(
         losses.iter().any(|l| l.contains("/precious ")),
         "{losses:?}"
     );
+
     // All users can read the status page, so it reports the loss without the name.
     let address = |node| cluster.status(node).expect("a status")["page"].clone();
     let pages = [1, 2, 3]
@@ -280,6 +301,7 @@ fn damaged_copies_are_read_around_and_repaired() {
         pages.contains("files have lost data") && !pages.contains("precious"),
         "{pages}"
     );
+
     // A `stat` of a damaged inode also returns an error. Its name stays until it is removed.
     for mount in cluster.mounts() {
         assert_eq!(
@@ -294,8 +316,10 @@ fn damaged_copies_are_read_around_and_repaired() {
             mount.display()
         );
     }
+
     fs::remove_file(cluster.mount(3).join("doomed")).expect("the removal succeeds");
     assert_eq!(sh(&cluster.mount(2), "ls").trim(), "precious");
+
     // Writing the whole block repairs it.
     let path = cluster.mount(2).join("precious");
     within(LONG, "writing a lost block", move || {
@@ -307,6 +331,7 @@ fn damaged_copies_are_read_around_and_repaired() {
             .expect("the write succeeds");
         file.sync_all().expect("the sync succeeds");
     });
+
     assert_eq!(
         hash(&fs::read(cluster.mount(3).join("precious")).expect("the read succeeds")),
         hash(&bytes)

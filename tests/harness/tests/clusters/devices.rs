@@ -26,6 +26,7 @@ impl Machines {
             nix::unistd::Uid::effective().is_root(),
             "these tests need root privileges: run them with sudo"
         );
+
         let base = harness::cluster::base();
         let dir = tempfile::Builder::new()
             .prefix("pulsar-devices.")
@@ -145,6 +146,7 @@ impl Machines {
             "--control".into(),
             path("control"),
         ];
+
         ["--name".into(), format!("n{node}"), "--listen".into(), port]
             .into_iter()
             .chain(places)
@@ -214,11 +216,13 @@ impl Drop for Machines {
                 .arg("stop");
             let _ = run(stop, COMMAND_TIME);
         }
+
         for device in &self.loops {
             let mut detach = Command::new("losetup");
             detach.args(["-d", device]);
             let _ = run(detach, COMMAND_TIME);
         }
+
         let mounted = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
         if !mounted.contains(&format!("{}/", self.dir.display())) {
             let _ = fs::remove_dir_all(&self.dir);
@@ -249,10 +253,12 @@ fn disks_are_found_under_new_names() {
     let whole = machines.image("whole");
     let parted = machines.image("parted");
     partition(&parted);
+
     let first = machines.attach(&whole);
     let second = machines.attach(&parted);
     machines.add(1, Some(&first));
     machines.add(2, Some(&format!("{second}p1")));
+
     // The third node has no disk, and only provides a majority.
     machines.add(3, None);
     machines.pulsar(1, &["mkfs", "data"]);
@@ -263,6 +269,7 @@ fn disks_are_found_under_new_names() {
         .expect("it is written");
     drop(file);
     assert!(fs::read(machines.mounted(2).join("file")).expect("the file exists") == contents);
+
     machines.wait_well(1);
 
     // Restart with the same device names.
@@ -279,6 +286,7 @@ fn disks_are_found_under_new_names() {
     for node in 1..=3 {
         machines.pulsar(node, &["start"]);
     }
+
     machines.wait_well(1);
     machines.wait_well(2);
     assert!(
@@ -286,6 +294,7 @@ fn disks_are_found_under_new_names() {
             .pulsar(1, &["events"])
             .contains("its label was found there")
     );
+
     for node in 1..=2 {
         assert!(
             fs::read(machines.mount(node).join("file")).expect("the file exists") == contents,
@@ -303,12 +312,14 @@ fn disks_that_swap_names_keep_working() {
     machines.add(1, Some(&devices[0]));
     machines.pulsar(1, &["disk", "add", &devices[1]]);
     machines.pulsar(1, &["mkfs", "data", "--copies", "1"]);
+
     let file = machines.mounted(1).join("file");
     fs::write(&file, vec![7; 3_000_000]).expect("a file");
     machines.pulsar(1, &["stop"]);
     for device in &devices {
         sh(&machines.dir, &format!("losetup -d {device}"));
     }
+
     sh(
         &machines.dir,
         &format!("losetup {} two; losetup {} one", devices[0], devices[1]),
@@ -336,6 +347,7 @@ fn disks_with_contents_are_refused_by_name() {
     let image = machines.image("image");
     let disk = machines.attach(&image);
     sh(&machines.dir, &format!("mkfs.ext4 -q -L backup {disk}"));
+
     let before = digest(&image);
     let place = machines.place(1);
     let init = |machines: &Machines, more: &[&str]| {
@@ -345,10 +357,12 @@ fn disks_with_contents_are_refused_by_name() {
         machines.try_pulsar(1, &words)
     };
     let refused = init(&machines, &["--disk", &disk]);
+
     assert!(
         refused.code != 0 && refused.errors.contains("ext4, named backup"),
         "{refused:?}"
     );
+
     // A disk that is in use must always be refused.
     let mounted = machines.mount(9);
     fs::create_dir_all(&mounted).expect("a directory");
@@ -359,6 +373,7 @@ fn disks_with_contents_are_refused_by_name() {
         refused.code != 0 && refused.errors.contains(&format!("{disk} is mounted at")),
         "{refused:?}"
     );
+
     for (wrong, hint) in [
         ("file", "file:100G"),
         ("file:5X", "'5X' is not a size"),
@@ -371,6 +386,7 @@ fn disks_with_contents_are_refused_by_name() {
             "{wrong}: {refused:?}"
         );
     }
+
     sh(
         &machines.dir,
         "test ! -e n1.toml -a ! -e file -a ! -e state1/identity",
@@ -412,6 +428,7 @@ fn a_refused_command_adds_no_disk() {
             .refused(1, &["disk", "replace", "d1", "new:1G"])
             .contains("d1 works")
     );
+
     sh(&machines.dir, "cmp n1.toml before; test ! -e new");
     machines.pulsar(1, &["disk", "add", "swap", "--overwrite"]);
     machines.pulsar(1, &["disk", "add", "new", "--size", "200 MiB"]);
@@ -420,6 +437,7 @@ fn a_refused_command_adds_no_disk() {
         fs::metadata(machines.dir.join("other"))
             .is_ok_and(|meta| std::os::unix::fs::MetadataExt::blocks(&meta) >= 200 << 11)
     );
+
     let disks = machines.pulsar(1, &["disk", "list", "--json"]);
     assert_eq!(disks.matches("\"node\"").count(), 4, "{disks}");
 
@@ -444,6 +462,7 @@ fn a_refused_command_adds_no_disk() {
             .refused(1, &["disk", "replace", "d3", "spare:1G"])
             .contains("only current copy")
     );
+
     sh(&machines.dir, "cmp n1.toml before; test ! -e spare");
     assert_eq!(
         machines
@@ -463,6 +482,7 @@ fn only_old_disks_have_large_sectors() {
     machines.add(1, Some(&device));
     machines.pulsar(1, &["mkfs", "data", "--copies", "1"]);
     machines.pulsar(1, &["stop"]);
+
     let other = machines.attach(&machines.image("other"));
     let enlarge = format!(
         "losetup --sector-size 16384 {device} && losetup --sector-size 16384 {other} || echo \
@@ -471,6 +491,7 @@ fn only_old_disks_have_large_sectors() {
     if sh(&machines.dir, &enlarge).contains("unsupported") {
         return harness::skip("this kernel has no sectors above the page size");
     }
+
     machines.pulsar(1, &["start"]);
     sh(&machines.mounted(1), "echo text > file; sync file");
     assert!(
@@ -502,12 +523,14 @@ fn only_thin_devices_shrink() {
         if is_reserved {
             sh(&machines.dir, "fallocate -l 200M image");
         }
+
         machines.pulsar(1, &["mkfs", "data", "--copies", "1"]);
         sh(
             &machines.mounted(1),
             "dd if=/dev/urandom of=file bs=1M count=16 conv=fsync status=none",
         );
         sh(&machines.dir, "umount mnt1");
+
         let space =
             || std::os::unix::fs::MetadataExt::blocks(&image.metadata().expect("the image")) * 512;
         let before = space();
@@ -517,6 +540,7 @@ fn only_thin_devices_shrink() {
                 .code
                 == 0
         });
+
         let reserve_all = [
             "mkfs",
             "next",

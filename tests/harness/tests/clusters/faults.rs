@@ -26,6 +26,7 @@ fn baddisk_injects_the_requested_faults() {
         file.read_exact_at(&mut data, block * 4096)
             .map(|()| data[0])
     };
+
     disk.order("read EIO 3 7-9\nwrite ENOSPC 5");
     assert_eq!(
         (
@@ -36,27 +37,32 @@ fn baddisk_injects_the_requested_faults() {
         ),
         (Some(1), true, true, Some(1))
     );
+
     assert_eq!(
         file.write_all_at(&[2; 4096], 5 * 4096)
             .expect_err("no room")
             .kind(),
         ErrorKind::StorageFull
     );
+
     file.write_all_at(&[2; 5000], 10 * 4096 + 4000)
         .expect("room");
     assert_eq!(
         (read(10).ok(), read(11).ok(), read(12).ok()),
         (Some(1), Some(2), Some(2))
     );
+
     disk.order("well");
     file.sync_data().expect("a flush");
     disk.order("forget");
     file.write_all_at(&[3; 4096], 0).expect("a write");
     disk.order("hang");
+
     let other = file.try_clone().expect("a descriptor");
     let hanging = std::thread::spawn(move || other.sync_data());
     std::thread::sleep(Duration::from_millis(200));
     assert!(!hanging.is_finished());
+
     disk.order("well\nflush EIO\nforget");
     // The hung call resumes under the new commands.
     assert!(
@@ -64,6 +70,7 @@ fn baddisk_injects_the_requested_faults() {
             .expect("no panic")
             .is_err()
     );
+
     file.write_all_at(&[4; 4096], 4096).expect("a write");
     drop(file);
     drop(disk);
@@ -136,6 +143,7 @@ fn a_full_disk_waits_for_space() {
         !writing.is_finished(),
         "what was written is not on all disks"
     );
+
     disk.order("well");
     within(Duration::from_secs(30), "writing", || writing.join()).expect("all writes succeed");
     cluster.wait_status(1, "all disks have space", Duration::from_secs(10), |s| {
@@ -157,13 +165,16 @@ fn the_cluster_drops_hung_disks() {
     for writing in writing.collect::<Vec<_>>() {
         within(Duration::from_secs(40), "writing", || writing.join()).expect("all writes succeed");
     }
+
     assert!(
         cluster
             .status(3)
             .is_some_and(|s| has_problem(&s, "disk_silent"))
     );
+
     disk.order("go");
     cluster.wait_healthy();
+
     // The disk has caught up with the writes that it missed.
     cluster.kill(&[1]);
     for name in ["a", "b", "c"] {
@@ -204,6 +215,7 @@ fn a_log_replay_delays_no_other_node() {
         .expect("it is written");
     file.sync_all().expect("it is durable");
     std::thread::sleep(Duration::from_secs(12));
+
     // Write one block for every second block of tags, so that the replay needs a separate read for
     // each.
     (0..BLOCKS / 128)
@@ -212,6 +224,7 @@ fn a_log_replay_delays_no_other_node() {
     file.sync_all().expect("it is durable");
     cluster.kill(&[2]);
     disk.order("slow 30");
+
     let (stop, stopped) = std::sync::mpsc::channel::<()>();
     let mount = cluster.mount(1);
     let longest = std::thread::spawn(move || {
@@ -226,11 +239,13 @@ fn a_log_replay_delays_no_other_node() {
         }
         longest
     });
+
     let begun = clock();
     cluster.start(&[2]);
     let took = clock() - begun;
     disk.order("well");
     stop.send(()).expect("it still writes");
+
     let longest = longest.join().expect("no panic");
     assert!(
         longest < took / 2,

@@ -36,6 +36,7 @@ fn a_failed_restart_loses_nothing() {
             .expect("an address");
         fs::write(cluster.config(1), settings.replace(old, new)).expect("a write");
     };
+
     let taken = UdpSocket::bind("127.0.0.1:0").expect("a socket");
     let address = taken.local_addr().expect("its address");
     let _also_taken = TcpListener::bind(address);
@@ -59,6 +60,7 @@ fn a_failed_restart_loses_nothing() {
             failed
         });
         let failed = restarting.join();
+
         done.store(true, Ordering::Relaxed);
         let appended = appending.join().expect("no append fails");
         let failed = failed.expect("a start");
@@ -68,6 +70,7 @@ fn a_failed_restart_loses_nothing() {
         );
         appended
     });
+
     kept.sync_all().expect("nothing is lost");
     assert_eq!(contents(&kept).expect("a read"), b"not synced");
     assert_eq!(
@@ -119,11 +122,13 @@ fn a_dead_fd_keeper_is_replaced() {
     let [first] = fd_keepers(&cluster)[..] else {
         panic!("the mount has one holder")
     };
+
     kill(Pid::from_raw(first), Signal::SIGTERM).expect("the holder runs");
     soon("an event", || {
         pulsar(&cluster, 1, &["events"]).contains("has a new one")
     });
     assert!(matches!(fd_keepers(&cluster)[..], [second] if second != first));
+
     cluster.verb("crash", &[1]);
     cluster.start(&[1]);
     assert_eq!(contents(&file).expect("a read"), b"kept\n");
@@ -144,6 +149,7 @@ fn nested_mounts_restart_after_a_crash() {
             &cluster.mount(1).join("inner").display().to_string(),
         ],
     );
+
     for _ in 0..3 {
         crate::blocking::crash_at_once(&cluster, 1);
         pulsar(&cluster, 1, &["start"]);
@@ -154,5 +160,6 @@ fn nested_mounts_restart_after_a_crash() {
         });
         pulsar(&cluster, 1, &["restart"]);
     }
+
     sh(&cluster.mount(1), "ls inner/inner; umount inner");
 }

@@ -66,6 +66,7 @@ fn a_slow_network_only_slows_programs() {
     });
     sh(&cluster.mount(1), "fallocate -l 1400M image; sync image");
     cluster.wait_healthy();
+
     let epoch = || {
         cluster.status(1).expect("it answers")["epoch"]
             .as_u64()
@@ -74,6 +75,7 @@ fn a_slow_network_only_slows_programs() {
     let before = epoch();
     let tc = |line| shape(&cluster, line);
     tc("add dev eth0 root tbf rate 10mbit burst 512k latency 50ms");
+
     let places = (0..115).map(|n| n * 12 * MIB);
     let path = cluster.mount(1).join("image");
     let written = places.clone();
@@ -88,11 +90,13 @@ fn a_slow_network_only_slows_programs() {
         }
         file.sync_all().expect("the flush succeeds");
     });
+
     std::thread::sleep(Duration::from_secs(6));
     tc("change dev eth0 root tbf rate 400mbit burst 512k latency 50ms");
     within(SOON, "the writes", move || {
         writer.join().expect("the writes succeed")
     });
+
     let counts = tc("show dev eth0");
     let sent = counts
         .split("Sent ")
@@ -104,6 +108,7 @@ fn a_slow_network_only_slows_programs() {
         "the link carries each byte once: {counts}"
     );
     assert_eq!(epoch(), before, "no node and no disk has dropped out");
+
     let path = cluster.mount(2).join("image");
     within(Duration::from_secs(60), "the reads", move || {
         let file = File::open(path).expect("the file exists");
@@ -125,6 +130,7 @@ fn a_drain_ends_despite_frequent_epochs() {
     File::create(&image)
         .and_then(|file| file.set_len(2 << 30))
         .expect("an image");
+
     let disk = BadDisk::serve(&image);
     // With two nodes, only the new disk can take the copies of the old one.
     let cluster = RealCluster::up(&Options {
@@ -142,6 +148,7 @@ fn a_drain_ends_despite_frequent_epochs() {
         &["disk", "add", &disk.image().display().to_string()],
     );
     disk.order("slow 40");
+
     let end = clock() + SOON;
     let mut epochs = 0;
     std::thread::scope(|scope| {
@@ -156,6 +163,7 @@ fn a_drain_ends_despite_frequent_epochs() {
             "the drain has not ended after {epochs} epochs"
         );
     });
+
     disk.order("well");
     cluster.wait_healthy();
     cluster.fsck(1);

@@ -30,12 +30,14 @@ fn opens(name: &str, manifest_options: &str) {
             ),
         );
     });
+
     cluster.wait_healthy();
     let expected = sh(&stored, &format!("gzip -dc {name}.manifest.gz"));
     assert!(
         expected.lines().count() > 500,
         "the manifest of {name} is there"
     );
+
     let compare = |when: &str, mounts: &[PathBuf]| {
         for mount in mounts {
             let found = sh(
@@ -59,8 +61,10 @@ fn opens(name: &str, manifest_options: &str) {
             );
         }
     };
+
     compare("as stored", &cluster.mounts());
     cluster.fsck(1);
+
     // The file system is writable, and opens again.
     for (node, mount) in (1..).zip(cluster.mounts()) {
         let new = mount.join(format!("new-{node}"));
@@ -68,6 +72,7 @@ fn opens(name: &str, manifest_options: &str) {
         assert_eq!(fs::read(&new).expect("the file exists").len(), 3_000_000);
         fs::remove_file(new).expect("removed");
     }
+
     cluster.dev(&["down", "--keep"]);
     cluster.dev(&["up"]);
     compare("after a restart", &[cluster.mount(2)]);

@@ -45,6 +45,7 @@ fn disks_on_pulsar_mounts_are_refused() {
     for disk in ["n1/new.img:100M", "dir/new.img:100M", "link"] {
         refused(&cluster, 1, &["disk", "add", &at(disk), "--sparse"], why);
     }
+
     refused(&cluster, 1, &["disk", "replace", "d1", &at("link")], why);
     refused(&cluster, 1, &["disk", "adopt", &at("link")], why);
     let init = format!(
@@ -82,11 +83,13 @@ fn disk_commands_keep_the_settings_text() {
             "--sparse",
         ],
     );
+
     assert!(
         settings().starts_with(&edited) && settings().ends_with("second.img\"\r\n"),
         "{}",
         settings()
     );
+
     pulsar(&cluster, 1, &["disk", "remove", "d2"]);
     cluster.wait_status(1, "the settings lack the disk", TIME, |_| {
         !settings().contains("second.img")
@@ -104,8 +107,10 @@ fn dev_serves_the_user_of_sudo() {
             "$P dev down --dir $PWD; SUDO_UID={USER} SUDO_GID=77 $P dev up --nodes 1 --dir $PWD"
         ),
     );
+
     let owner = cluster.mount(1).metadata().expect("the mount");
     assert_eq!((owner.uid(), owner.gid()), (USER, 77));
+
     // The user may have no access to the directory of the build.
     let program = File::open(cluster.program()).expect("the program");
     let as_user = |verb: &[&str]| {
@@ -123,11 +128,13 @@ fn dev_serves_the_user_of_sudo() {
         let output = run(command, TIME).expect("the command runs");
         (output.code, output.text + &output.errors)
     };
+
     let (code, said) = as_user(&["status"]);
     assert!(
         code == 0 && said.starts_with("n1  running, member"),
         "{said}"
     );
+
     for verb in [&["kill", "1"][..], &["stop", "1"], &["start"], &["down"]] {
         let (code, said) = as_user(verb);
         assert!(code == 1 && said.contains("needs root"), "{verb:?}: {said}");
@@ -151,6 +158,7 @@ fn one_copy_needs_consent_on_terminals() {
             cluster.status(1).expect("a status")["filesystems"][0]["copies"].as_u64(),
         )
     };
+
     assert_eq!(answer(""), (false, Some(2)));
     assert_eq!(answer("y"), (true, Some(1)));
     pulsar(&cluster, 1, &["fs", "set", "dev", "copies=2"]);
@@ -167,6 +175,7 @@ fn tokens_come_from_files_and_pipes() {
         format!("\u{feff}\r\n{}\r\n", token.trim()),
     )
     .expect("a file");
+
     for (name, source) in [("a", "--token-file state/token"), ("b", "- < state/token")] {
         let node = format!(
             "--name {name} --listen {} --state-dir state/{name}",
@@ -180,6 +189,7 @@ fn tokens_come_from_files_and_pipes() {
             .contains("this node is")
         );
     }
+
     refused(&cluster, 1, &["join", "-"], "standard input holds no token");
     refused(
         &cluster,
@@ -207,6 +217,7 @@ fn idle_clients_keep_nobody_out() {
     };
     let _idle: Vec<_> = (0..100).map(|_| connect()).collect();
     let (mut page, mut socket) = connect();
+
     // Idle connections time out after 10 s in any case.
     let patience = Some(Duration::from_secs(8));
     page.set_read_timeout(patience)
@@ -215,6 +226,7 @@ fn idle_clients_keep_nobody_out() {
     page.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")
         .and(socket.write_all(b"{}\n"))
         .expect("the requests");
+
     let mut answers = String::new();
     page.read_to_string(&mut answers).expect("the metrics");
     socket.read_to_string(&mut answers).expect("an answer");

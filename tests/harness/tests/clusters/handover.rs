@@ -53,6 +53,7 @@ fn programs_outlive_restarts() {
         &mount,
         "mkdir shell many; sqlite3 db 'pragma journal_mode=wal; create table t(n)'",
     );
+
     let files: Vec<File> = (0..1000)
         .map(|n| open(&mount.join(format!("many/{n}"))))
         .collect();
@@ -74,6 +75,7 @@ fn programs_outlive_restarts() {
                 "{each_round}; mkdir d; echo $n > d/f; mv d e; [ $(cat e/f) = $n ]; rm -r e; done"
             )),
         ];
+
         let restarting = scope.spawn(|| {
             for _ in 0..restarts {
                 drop(pulsar(&cluster, 1, &["restart"]));
@@ -89,6 +91,7 @@ fn programs_outlive_restarts() {
             }
             rounds += 1;
         }
+
         sh(&mount, "touch stop");
         for output in programs.map(|program| program.join().expect("its end")) {
             assert!(
@@ -99,6 +102,7 @@ fn programs_outlive_restarts() {
         }
         (sh(&mount, "cat shell/rows"), rounds, longest)
     });
+
     println!(
         "{restarts} restarts, {rounds} rounds of appends, {} rows; the longest pause was \
          {longest:?}",
@@ -108,6 +112,7 @@ fn programs_outlive_restarts() {
         cluster.dir(),
         "grep \"stay in the kernel's queue\" state/n*/data/pulsard.log",
     );
+
     let expected: Vec<u8> = (0..rounds).map(|round| round as u8).collect();
     for n in 0..1000 {
         assert_eq!(
@@ -115,6 +120,7 @@ fn programs_outlive_restarts() {
             expected
         )
     }
+
     assert_eq!(
         sh(
             &other,
@@ -132,22 +138,26 @@ fn locks_and_caches_stay_right() {
     let mount = cluster.mount(1);
     let other = cluster.mount(2);
     sh(&mount, "echo old > read; echo kept > removed");
+
     let [read, removed] =
         ["read", "removed"].map(|name| File::open(mount.join(name)).expect("a file"));
     let mut ours = locked(&mount.join("ours"));
     let theirs = locked(&other.join("theirs"));
     let waiters = [other.join("ours"), mount.join("theirs")]
         .map(|path| std::thread::spawn(move || drop(locked(&path))));
+
     for text in ["new", "newer"] {
         contents(&read).expect("a read");
         pulsar(&cluster, 1, &["restart"]);
         sh(&other, &format!("printf {text} > read; rm -f removed"));
         assert_eq!(contents(&read).expect("a read"), text.as_bytes());
     }
+
     pulsar(&cluster, 2, &["gc", "start"]);
     assert_eq!(contents(&removed).expect("the removed file"), b"kept\n");
     ours.write_all(b"still locked").expect("a write");
     assert!(waiters.iter().all(|waiter| !waiter.is_finished()));
+
     drop((ours, theirs));
     harness::cluster::within(SOON, "the locks", || {
         for waiter in waiters {
@@ -179,6 +189,7 @@ fn locks_and_caches_stay_right() {
         pipe.write_all(&fs::read(state.join("disks.json")).expect("the file"))
             .expect("a write");
     });
+
     assert_eq!(
         ours.write(b"unprotected")
             .expect_err("the lock is lost")
@@ -214,9 +225,11 @@ fn released_locks_never_come_back() {
     for file in ours.iter() {
         set(file, LockMode::Write, 0, 10, false).expect("a lock");
     }
+
     for file in theirs.iter() {
         set(file, LockMode::Write, 10, 10, false).expect("a lock");
     }
+
     // Some of these locks grow during the pause.
     std::thread::scope(|scope| {
         for file in ours.iter() {
@@ -235,6 +248,7 @@ fn released_locks_never_come_back() {
     for file in ours.iter() {
         set(file, LockMode::Unlock, 0, 0, false).expect("an unlock");
     }
+
     sh(&cluster.mount(1), "sync -f .");
     cluster.verb("crash", &[1]);
     cluster.start(&[1]);
@@ -270,10 +284,12 @@ fn busy_readers_need_no_resend() {
                 }
             });
         }
+
         let restarts = [(); 3].map(|()| cluster.pulsar(1, &["restart"]));
         over.store(true, SeqCst);
         restarts
     });
+
     assert!(
         restarts
             .iter()
@@ -284,6 +300,7 @@ fn busy_readers_need_no_resend() {
         "{}",
         cluster.logs()
     );
+
     assert_eq!(
         sh(
             cluster.dir(),

@@ -41,11 +41,13 @@ fn look_ups_and_snapshots_cost_nothing() {
         sh(&far, &format!("head -c {size} /dev/urandom >own/log"));
         pulsar(&cluster, 1, &["snapshot", "create", "dev", snapshot]);
     }
+
     let mut holder = Worker::start(
         Path::new(env!("CARGO_BIN_EXE_locks")),
         &[&far.join("own/lock")],
     );
     assert_eq!(holder.ask("flock 0 ex"), ok());
+
     sh(
         cluster.dir(),
         &format!(
@@ -58,6 +60,7 @@ fn look_ups_and_snapshots_cost_nothing() {
         "stat own/log; ls -l own; stat -f .; echo more >other/file; sync other/file",
     );
     pulsar(&cluster, 1, &["snapshot", "diff", "dev", "first", "second"]);
+
     let on_near = format!(
         "'{}' --config '{}'",
         cluster.program().display(),
@@ -69,6 +72,7 @@ fn look_ups_and_snapshots_cost_nothing() {
     );
     let told = sh(cluster.dir(), &interrupted);
     assert!(told.contains("for node n2, which may return"), "{told}");
+
     std::thread::scope(|scope| {
         let snapshot =
             scope.spawn(|| pulsar(&cluster, 1, &["snapshot", "create", "dev", "during"]));
@@ -82,6 +86,7 @@ fn look_ups_and_snapshots_cost_nothing() {
         "unwritten".repeat(3)
     );
     assert!(!sh(&near, "ls .snapshots").contains("unwanted"));
+
     let mut rival = Worker::start(
         Path::new(env!("CARGO_BIN_EXE_locks")),
         &[&near.join("own/lock")],
@@ -90,6 +95,7 @@ fn look_ups_and_snapshots_cost_nothing() {
         [rival.ask("flock 0 ex"), holder.ask("write 0 mine")],
         [Err(libc::EAGAIN), ok()]
     );
+
     let told = wait_events(&cluster, "has kept").concat();
     assert!(
         told.contains("the locks on 1 file") && !told.contains("lost"),
@@ -113,6 +119,7 @@ fn a_conflict_spares_calls_with_their_fsync() {
     let far = cluster.mount(2);
     sh(&far, "mkdir -p spool/tmp; echo old >spool/old; sync -f .");
     fs::write(cluster.dir().join("writer.py"), CAREFUL_WRITER).expect("the write succeeds");
+
     // The reader uses the replaced file, whose removal is a lazy step.
     let line = format!(
         "exec 3<n1/spool/old; (cd n2; python3 ../writer.py {}); cat <&3",
@@ -123,6 +130,7 @@ fn a_conflict_spares_calls_with_their_fsync() {
         sh(&near, "ls spool/tmp; cat spool/old; touch spool/other"),
         "new"
     );
+
     cluster.verb("resume", &[2]);
     sh(&far, "sync spool spool/tmp spool/old; sync -f .");
     let told = pulsar(&cluster, 2, &["events"]);
@@ -137,6 +145,7 @@ fn only_a_service_loses_its_changes() {
     let other = cluster.mount(2);
     sh(&own, "mkdir service; touch log; sync -f .");
     sh(cluster.dir(), "mkfifo pipe");
+
     let dir = own.join("service");
     let pipe = cluster.dir().join("pipe");
     let script = PRIVATE_WRITER.replace("PIPE", &pipe.display().to_string());
@@ -147,6 +156,7 @@ fn only_a_service_loses_its_changes() {
         &script,
     );
     assert_eq!(owner_after(&cluster, 2, "writer", 0), (1, 1));
+
     sh(
         cluster.dir(),
         &format!(
@@ -155,6 +165,7 @@ fn only_a_service_loses_its_changes() {
         ),
     );
     assert_eq!(owner_after(&cluster, 2, "writer", 1), (2, 2));
+
     cluster.verb("resume", &[1]);
     sh(&own, "sync log");
     assert_eq!(

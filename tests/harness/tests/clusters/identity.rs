@@ -28,6 +28,7 @@ fn identities(root: &Path) -> BTreeMap<PathBuf, (u64, u32, u64, u64, u32)> {
                 m.ino(),
                 "{name:?}: d_ino and st_ino"
             );
+
             let generation = match m.is_file() || m.is_dir() {
                 true => {
                     sys::generation(&File::open(&path).expect("it opens")).expect("its generation")
@@ -37,10 +38,12 @@ fn identities(root: &Path) -> BTreeMap<PathBuf, (u64, u32, u64, u64, u32)> {
             if m.is_dir() {
                 next.push(name.clone());
             }
+
             let links = if m.is_dir() { 0 } else { m.nlink() };
             found.insert(name, (m.ino(), m.mode(), m.size(), links, generation));
         }
     }
+
     found
 }
 
@@ -65,6 +68,7 @@ fn inode_numbers_are_the_same_everywhere() {
         )
         .expect("a name");
     }
+
     let before = identities(&cluster.mount(1));
     assert!(before.len() > 370, "{}", before.len());
     let different: BTreeSet<u64> = before.values().map(|id| id.0).collect();
@@ -73,6 +77,7 @@ fn inode_numbers_are_the_same_everywhere() {
         .filter(|id| id.3 > 1)
         .map(|id| id.3 as usize - 1)
         .sum::<usize>();
+
     assert!(different.len() < before.len() && names_more > 0);
     let same = |what: &str| {
         for node in 1..=3 {
@@ -86,6 +91,7 @@ fn inode_numbers_are_the_same_everywhere() {
             );
         }
     };
+
     same("now");
     cluster.stop(&[1, 2, 3]);
     cluster.start(&[1, 2, 3]);
@@ -108,6 +114,7 @@ fn round(mount: &Path, other: &Path, seen: &mut BTreeMap<u64, BTreeSet<u32>>) ->
             generation,
             "on another node"
         );
+
         let before = seen.entry(ino).or_default();
         again += usize::from(!before.is_empty());
         assert!(
@@ -115,6 +122,7 @@ fn round(mount: &Path, other: &Path, seen: &mut BTreeMap<u64, BTreeSet<u32>>) ->
             "inode {ino} was used before with generation {generation}"
         );
     }
+
     for file in 0..40 {
         fs::remove_file(mount.join(format!("file-{file}"))).expect("the removal succeeds");
     }
@@ -136,6 +144,7 @@ fn reused_inode_numbers_get_new_generations() {
     let mut seen = BTreeMap::new();
     let mut again = 0;
     let end = clock() + Duration::from_secs(60);
+
     // A new inode takes the first free block after its directory, if its node leases that region.
     // The root's may be another one.
     fs::create_dir(cluster.mount(1).join("dir")).expect("a directory");
@@ -164,6 +173,7 @@ fn stale_handles_never_open_reused_inodes() {
     let here = cluster.mount(1);
     let there = cluster.mount(2);
     fs::create_dir(here.join("old")).expect("a directory");
+
     // Hold the directory like a working directory: the kernel knows it, but no node has it open.
     let held = File::options()
         .read(true)
@@ -173,6 +183,7 @@ fn stale_handles_never_open_reused_inodes() {
     let within = PathBuf::from(format!("/proc/self/fd/{}", held.as_raw_fd()));
     let ino = held.metadata().expect("the file exists").ino();
     fs::remove_dir(here.join("old")).expect("the removal succeeds");
+
     // The allocator first passes through its regions, which takes about 820 rounds.
     let mut rounds = 0..2000;
     let new: PathBuf = 'again: loop {
@@ -180,6 +191,7 @@ fn stale_handles_never_open_reused_inodes() {
         File::open(&here)
             .and_then(|dir| dir.sync_all())
             .expect("the sync succeeds");
+
         let dirs: Vec<PathBuf> = (0..40).map(|n| here.join(format!("new-{n}"))).collect();
         for dir in &dirs {
             fs::create_dir(dir).expect("a directory");
@@ -187,10 +199,12 @@ fn stale_handles_never_open_reused_inodes() {
                 break 'again dir.clone();
             }
         }
+
         for dir in dirs.iter() {
             fs::remove_dir(dir).expect("the removal succeeds");
         }
     };
+
     let stale = |what: io::Result<()>| {
         assert_eq!(
             what.expect_err("it is gone").raw_os_error(),
@@ -212,6 +226,7 @@ fn stale_handles_never_open_reused_inodes() {
             & 0o777,
         0o755
     );
+
     // A new lookup of the name finds the new directory.
     let named = there.join(new.file_name().expect("a name"));
     fs::write(named.join("file"), "1").expect("a file");
@@ -231,12 +246,14 @@ fn file_handles_work_on_every_node() {
     let there = cluster.mount(2);
     fs::create_dir_all(here.join("a/b")).expect("directories");
     fs::write(here.join("a/b/f"), "found").expect("a file");
+
     let handle = |name: &str| sys::handle(&here.join(name)).expect("a handle");
     let file = handle("a/b/f");
     let dir = handle("a/b");
     let top = handle(".");
     let root = |mount: &Path| File::open(mount).expect("the root");
     let mut restarted = false;
+
     // The other node's kernel does not know the files yet. After the restart, neither kernel does.
     for mount in [&there, &here, &there, &here] {
         let open = |handle| sys::open_handle(&root(mount), handle).expect("the handle resolves");
@@ -244,6 +261,7 @@ fn file_handles_work_on_every_node() {
             io::read_to_string(open(&file)).expect("the read succeeds"),
             "found"
         );
+
         let dir = open(&dir);
         let path = fs::read_link(format!("/proc/self/fd/{}", dir.as_raw_fd())).expect("its path");
         assert_eq!(
@@ -251,18 +269,21 @@ fn file_handles_work_on_every_node() {
             mount.join("a/b"),
             "the directories above it are found"
         );
+
         let up = PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd())).join("../../a/b/f");
         assert_eq!(fs::read_to_string(up).expect("the read succeeds"), "found");
         assert_eq!(
             open(&top).metadata().expect("the root").ino(),
             fs::metadata(mount).expect("the root").ino()
         );
+
         if mount == &here && !std::mem::replace(&mut restarted, true) {
             cluster.stop(&[1, 2]);
             cluster.start(&[1, 2]);
             cluster.wait_healthy();
         }
     }
+
     fs::write(there.join("new"), "1").expect("the root still works");
     fs::remove_file(here.join("a/b/f")).expect("the removal succeeds");
     for mount in [&there, &here] {
@@ -292,11 +313,13 @@ fn device_numbers_are_the_same_everywhere() {
     if !sys::has_own_number(&cluster.mount(1)).expect("the root") {
         return println!("not tested: this machine has no loop devices, or a kernel before 6.18");
     }
+
     // On one machine, the three mounts must have different numbers.
     let all: BTreeSet<u64> = (1..=3).map(|node| device(&cluster, node).0).collect();
     assert_eq!(all.len(), 3);
     let unmount = |node| sys::unmount(&cluster.mount(node)).expect("nobody uses it");
     (1..=3).for_each(unmount);
+
     let mut own = BTreeSet::new();
     for node in [3, 1, 2] {
         let dir = cluster.mount(node);
@@ -312,6 +335,7 @@ fn device_numbers_are_the_same_everywhere() {
         }
         unmount(node);
     }
+
     // The source is no path of a device.
     assert!(
         own.len() == 1 && own.iter().all(|(_, source)| source == "pulsar:dev"),
@@ -329,6 +353,7 @@ fn killed_daemons_exit_in_their_own_namespace() {
         ..Options::default()
     });
     cluster.stop(&[1]);
+
     let program = cluster.program().display();
     let config = cluster.config(1);
     sh(
@@ -341,6 +366,7 @@ fn killed_daemons_exit_in_their_own_namespace() {
     cluster.wait_status(1, "mounted", Duration::from_secs(30), |s| {
         s["mounts"].as_array().is_some_and(|m| !m.is_empty())
     });
+
     // This fails if the process does not end.
     cluster.kill(&[1]);
 }
@@ -364,11 +390,13 @@ fn birth_times_never_change() {
     let file = here.join("file");
     let dir = here.join("dir");
     let link = here.join("link");
+
     fs::write(&file, "1").expect("a file");
     fs::create_dir(&dir).expect("a directory");
     symlink("file", &link).expect("a link");
     let times = [&file, &dir, &link].map(|path| born(path));
     assert!(times[0] < times[1] && times[1] < times[2], "{times:?}");
+
     fs::write(there.join("file"), "22").expect("the write succeeds");
     fs::write(there.join("dir/x"), "").expect("a file");
     fs::rename(there.join("file"), there.join("moved")).expect("it can be moved");

@@ -12,6 +12,7 @@ fn uninstall_removes_what_install_wrote() {
     assert!(sh("usr/sbin/mkfs.pulsarfs --version").starts_with("mkfs.pulsarfs "));
     assert!(sh("usr/bin/pulsar --version").starts_with("pulsar "));
     assert!(sh("cat usr/share/man/man8/pulsar-disk-add.8").contains("overwrite"));
+
     sh("bash -n usr/share/bash-completion/completions/pulsar");
     assert!(sh("cat etc/needrestart/conf.d/pulsarfs.conf").contains("pulsar-keeper-"));
     sh("cd etc/systemd/system; mkdir db.service.d; touch db.service.d/pulsar-guard-0.conf");
@@ -39,6 +40,7 @@ fn install_keeps_updatedb_out() {
         "mkdir etc; echo 'PRUNEFS=\"nfs afs\"' > etc/updatedb.conf; $P install --root . --dry-run",
     );
     assert_eq!(before, "PRUNEFS=\"nfs afs\"\n");
+
     for line in [
         "$P install --root . --package --only-updatedb",
         "test ! -e usr; $P install --root .",
@@ -48,6 +50,7 @@ fn install_keeps_updatedb_out() {
             "PRUNEFS=\"nfs afs fuseblk.pulsarfs fuse.pulsarfs\"\n"
         );
     }
+
     assert_eq!(list("$P uninstall --root ."), before);
 }
 
@@ -101,6 +104,7 @@ fn purge_spares_disks_and_live_state() {
     {
         return harness::skip("dpkg-dev is not installed");
     }
+
     let dir = tempfile::tempdir().expect("a directory");
     let sh = |line: &str| sh(dir.path(), line);
     let build = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/debian/build");
@@ -112,6 +116,7 @@ fn purge_spares_disks_and_live_state() {
         "mkdir -p r/var/lib/dpkg r/var/lib/pulsar/removed; cd r/var/lib/pulsar; touch identity \
          raft.redb disk.img",
     );
+
     let dpkg = |args: &str| {
         sh(&format!(
             "dpkg --root=\"$PWD/r\" --log=log --force-depends,script-chrootless {args}"

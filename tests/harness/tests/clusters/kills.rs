@@ -21,6 +21,7 @@ fn synced_data_survives_killing_all_daemons() {
         &cluster.mount(2),
         "mkdir dir; echo small >dir/small; sync dir/small dir",
     );
+
     // `syncfs` on one node makes the changes of all nodes durable.
     let tells_of_syncfs = sys::has_own_number(&cluster.mount(1)).expect("the root");
     sh(&cluster.mount(3), "seq 100000 >dir/numbers");
@@ -29,18 +30,21 @@ fn synced_data_survives_killing_all_daemons() {
         .expect("the sync succeeds");
     sh(&cluster.mount(2), "seq 200000 >dir/more");
     sh(&cluster.mount(1), "sync");
+
     // `pulsar sync` only covers its own node.
     sh(&cluster.mount(3), "seq 300000 >dir/most");
     assert_eq!(
         cluster.pulsar(3, &["sync"]).expect("pulsar sync runs").code,
         0
     );
+
     // `fsync` covers everything that belongs to a file.
     let marked = cluster.mount(2).join("marked");
     sh(
         &cluster.mount(2),
         "echo marked >marked; chown 4711:4712 marked; chmod 2751 marked",
     );
+
     let list = Acl {
         owner: 7,
         named: Some((5, 7)),
@@ -51,6 +55,7 @@ fn synced_data_survives_killing_all_daemons() {
     sys::set_xattr(&marked, "system.posix_acl_access", &list).expect("an access list");
     sys::set_xattr(&marked, "user.big", &pattern(5, 0, 65_536)).expect("an attribute");
     sys::set_mtime(&marked, 1_000_000_000_123_456_789).expect("a time");
+
     let marks = |node: usize| {
         let path = cluster.mount(node).join("marked");
         let m = fs::metadata(&path).expect("the file exists");
@@ -66,6 +71,7 @@ fn synced_data_survives_killing_all_daemons() {
             list,
         )
     };
+
     let before = marks(2);
     File::open(&marked)
         .and_then(|file| file.sync_all())
@@ -73,6 +79,7 @@ fn synced_data_survives_killing_all_daemons() {
     cluster.kill(&[1, 2, 3]);
     cluster.start(&[1, 2, 3]);
     cluster.wait_healthy();
+
     for node in 1..=3 {
         let path = cluster.mount(node).join("big");
         let read = within(LONG, "reading after the crash", move || {
@@ -80,6 +87,7 @@ fn synced_data_survives_killing_all_daemons() {
         });
         assert_eq!(hash(&read), hash(&bytes), "n{node} reads wrong bytes");
         assert_eq!(sh(&cluster.mount(node), "cat dir/small").trim(), "small");
+
         let last = |name: &str| {
             sh(&cluster.mount(node), &format!("tail -n 1 dir/{name}"))
                 .trim()
@@ -89,6 +97,7 @@ fn synced_data_survives_killing_all_daemons() {
         assert_eq!(last("most"), "300000");
         assert_eq!(marks(node), before, "n{node}");
     }
+
     cluster.fsck(3);
     cluster.stop(&[1, 2, 3]);
     cluster.fsck_stopped();
@@ -133,6 +142,7 @@ impl Load {
                 done.longest = done.longest.max(now.saturating_sub(last));
                 last = now;
             }
+
             done
         });
         Load { stop, thread }
@@ -187,6 +197,7 @@ fn kill_under_load(cluster: &RealCluster, victim: usize) {
     let others: Vec<usize> = (1..=3).filter(|n| *n != victim).collect();
     let dir = cluster.mount(others[0]).join(format!("v{victim}"));
     fs::create_dir(&dir).expect("a directory");
+
     let acknowledged = Arc::new(AtomicU64::new(0));
     let count = acknowledged.clone();
     let made = dir.clone();
@@ -204,6 +215,7 @@ fn kill_under_load(cluster: &RealCluster, victim: usize) {
         assert_eq!(hash(&bytes), hash(&pattern(i as u32, 0, 4 << 20)), "old{i}");
         std::thread::sleep(Duration::from_millis(2));
     });
+
     std::thread::sleep(Duration::from_secs(1));
     cluster.kill(&[victim]);
     let [before, reads_before] = [&acknowledged, &begun].map(|count| count.load(Ordering::Relaxed));
@@ -224,16 +236,19 @@ fn kill_under_load(cluster: &RealCluster, victim: usize) {
                     .is_some_and(|p| p.iter().any(|p| p["code"] == "node_down"))
         },
     );
+
     std::thread::sleep(Duration::from_secs(2));
     soon("a read of every old file", || {
         begun.load(Ordering::Relaxed) >= reads_before + OLD as u64
     });
+
     let (writes, longest_write) = writer.finish("writing");
     let (reads, longest_read) = reader.finish("reading");
     eprintln!(
         "{writes} writes, longest pause {longest_write:?}; {reads} reads, longest pause \
          {longest_read:?}"
     );
+
     let limit = Duration::from_secs(5);
     assert!(
         longest_write < limit && longest_read < limit,
@@ -258,10 +273,12 @@ fn kill_under_load(cluster: &RealCluster, victim: usize) {
             u64::from(text.contains("being brought up to date") && text.contains("[resync]"))
         })
     };
+
     cluster.start(&[victim]);
     cluster.wait_healthy();
     let told = watched.finish_counting("status");
     assert!(told > 0, "no status reported the resync");
+
     let (copied, resyncs) = resynced(cluster, victim);
     let away = (writes - before) * NEW as u64;
     let all = (OLD * (4 << 20)) as f64 + (writes * NEW as u64) as f64;
@@ -269,6 +286,7 @@ fn kill_under_load(cluster: &RealCluster, victim: usize) {
         "{resyncs} resyncs copied {copied} bytes, of {all}; {away} were written while n{victim} \
          was away"
     );
+
     // Each mirror is on two of the three nodes, so chance decides how much belongs on this disk.
     // Blocks of inodes and directories are copied as well, and so are writes that were running when
     // the node died.
@@ -299,6 +317,7 @@ fn survivors_continue_when_a_node_dies() {
     for i in 0..20u32 {
         write_synced(&dir.join(format!("old{i}")), &pattern(i, 0, 4 << 20));
     }
+
     // Test the leader of the configuration, the first node, and one that is neither.
     let leader = cluster
         .status(1)
@@ -312,6 +331,7 @@ fn survivors_continue_when_a_node_dies() {
     for victim in victims {
         kill_under_load(&cluster, victim);
     }
+
     cluster.stop(&[1, 2, 3]);
     cluster.fsck_stopped();
 }

@@ -42,6 +42,7 @@ fn call(kubelet: &Path, method: &str, fields: &[Vec<u8>]) -> Result<Vec<u8>, Str
         ]
         .concat()
     };
+
     let path = [&[4, method.len() as u8], method.as_bytes()].concat();
     let request = fields.concat();
     let message = [&[0], &(request.len() as u32).to_be_bytes()[..], &request].concat();
@@ -59,6 +60,7 @@ fn call(kubelet: &Path, method: &str, fields: &[Vec<u8>]) -> Result<Vec<u8>, Str
         let mut reply = None;
         socket.set_read_timeout(Some(SOON))?;
         socket.write_all(&frames.concat())?;
+
         loop {
             let mut head = [0; 9];
             socket.read_exact(&mut head)?;
@@ -89,6 +91,7 @@ fn a_kubelet_gets_its_volumes() {
         format!("kubelet_dir = {kubelet:?}\n{settings}"),
     )
     .expect("the settings");
+
     // This server ends each connection.
     let server = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = server.local_addr().expect("a port").port();
@@ -100,6 +103,7 @@ fn a_kubelet_gets_its_volumes() {
         "case $2 in secret) echo 'token {AUTHORITY}' ;; endpointslices) echo '{slices}' ;; *) \
          echo {{}} ;; esac"
     );
+
     std::fs::write(dir.join("kubectl"), kubectl)
         .and_then(|()| std::fs::create_dir_all(kubelet.join("plugins_registry")))
         .expect("files");
@@ -116,6 +120,7 @@ fn a_kubelet_gets_its_volumes() {
         &call(&kubelet, "/pluginregistration.Registration/GetInfo", &[]).expect("a reply"),
         b"CSIPlugin\x12\x08pulsarfs"
     ));
+
     pulsar(&cluster, 1, &["volume", "create", "db", "--size", "2M"]);
     let target = |pod: &str| {
         format!(
@@ -131,6 +136,7 @@ fn a_kubelet_gets_its_volumes() {
             &[field(1, "db"), field(4, target(pod)), field(5, capability)],
         )
     };
+
     let about = |method: &str, pod: &str| {
         call(
             &kubelet,
@@ -141,6 +147,7 @@ fn a_kubelet_gets_its_volumes() {
     let for_one_pod = 6;
     let for_readers = 3;
     let data = target("a");
+
     publish("a", for_one_pod)
         .and_then(|_| publish("a", for_one_pod))
         .expect("a bind");
@@ -149,11 +156,13 @@ fn a_kubelet_gets_its_volumes() {
         "2000\n"
     );
     assert!(publish("b", for_readers).is_err_and(|why| why.ends_with("is in use on this node")));
+
     // These are the totals: 2 MiB, and 512 files.
     assert!(
         about("NodeGetVolumeStats", "a").is_ok_and(|reply| has(&reply, b"\x10\x80\x80\x80\x01") && has(&reply, b"\x10\x80\x04"))
     );
     assert!(about("NodeGetVolumeStats", "b").is_err());
+
     refused(
         &cluster,
         1,
@@ -168,6 +177,7 @@ fn a_kubelet_gets_its_volumes() {
             && !Path::new(&data).exists()
             && !Path::new(&target("b")).exists()
     );
+
     cluster.start(&[1]);
     soon("the next pod gets the volume", || {
         publish("b", for_readers).is_ok()
@@ -176,6 +186,7 @@ fn a_kubelet_gets_its_volumes() {
         sh(target("b").as_ref(), "cat kept && touch new 2>&1 || :")
             .ends_with("Read-only file system\n")
     );
+
     soon("the pod ends", || about("NodeUnpublishVolume", "b").is_ok());
     pulsar(&cluster, 1, &["kubernetes", "disable", &kubectl]);
     soon("the socket is gone", || {

@@ -34,17 +34,21 @@ fn replace(choose: impl FnOnce(&RealCluster) -> usize) {
     cluster.wait_status(stays, "the node is down", SOON, |s| {
         s["nodes"][lost - 1]["up"] == false
     });
+
     let told = pulsar(&cluster, stays, &["node", "remove", &name, "--dry-run"]);
     assert!(
         told.contains("nothing was changed") && told.contains("only current copy"),
         "{told}"
     );
+
     pulsar(&cluster, stays, &["node", "remove", &name]);
     // The name and the address of the old node are free again.
     let new = Joined::new(&cluster, stays, &name, &listen);
     wait_whole(&cluster, stays, 3);
+
     let files = load.stop();
     check(new.mount.join("load"), files);
+
     // The new copies must suffice without the node that they were copied from.
     cluster.kill(&[stays]);
     check(new.mount.join("load"), files);
@@ -111,6 +115,7 @@ fn two_of_five_nodes_are_replaced() {
     for (name, _) in &lost {
         pulsar(&cluster, 2, &["node", "remove", name]);
     }
+
     let joined = lost.map(|(name, listen)| Joined::new(&cluster, 2, name, &listen));
     wait_whole(&cluster, 2, 5);
     let files = load.stop();
@@ -156,6 +161,7 @@ fn disks_of_lost_nodes_are_adopted() {
             .as_array()
             .is_some_and(|problems| problems.iter().any(|p| p["code"] == "copies_lacking"))
     });
+
     let more = cluster
         .dir()
         .join("state/n2/more.img")
@@ -163,12 +169,14 @@ fn disks_of_lost_nodes_are_adopted() {
         .to_string();
     pulsar(&cluster, 2, &["disk", "add", &more, "--size", "1G"]);
     wait_whole_on_two(&cluster);
+
     // The disk now belongs to this node permanently.
     cluster.verb("stop", &[1]);
     cluster.verb("start", &[1]);
     wait_whole_on_two(&cluster);
     let files = load.stop();
     check(cluster.mount(2).join("load"), files);
+
     // There is space for its copies on the other disk.
     pulsar(
         &cluster,
@@ -198,16 +206,19 @@ fn removed_disks_are_emptied_first() {
     });
     let load = Load::start(cluster.mount(1).join("load"));
     refused(&cluster, 1, &["disk", "remove", "d3"], "room");
+
     let more = cluster
         .dir()
         .join("state/n3/more.img")
         .display()
         .to_string();
     pulsar(&cluster, 3, &["disk", "add", &more, "--size", "1G"]);
+
     let told = pulsar(&cluster, 1, &["disk", "remove", "d3"]);
     eprintln!("{told}");
     fs::remove_file(cluster.disk(3)).expect("nobody needs it");
     wait_whole(&cluster, 1, 3);
+
     let files = load.stop();
     // One of the two other nodes is killed, so the new disk must have the contents of the old one.
     cluster.kill(&[1]);
@@ -227,6 +238,7 @@ fn a_witness_keeps_two_nodes_going() {
     let token = pulsar(&cluster, 1, &["token"]);
     let (witness, output) = Joined::make(&cluster, &token, "witness", &free_address(), None);
     assert_eq!(output.code, 0, "{}{}", output.text, output.errors);
+
     let can_lose = |level: &'static str| {
         move |status: &serde_json::Value| status["can_lose_node"]["level"] == level
     };
@@ -241,6 +253,7 @@ fn a_witness_keeps_two_nodes_going() {
         check(dir, load.stop());
         cluster.start(&[lost]);
     }
+
     cluster.wait_status(1, "any node can be lost", SOON, can_lose("ok"));
     witness.run(&["stop"]);
     cluster.wait_status(1, "no other node can be lost", SOON, can_lose("warning"));
@@ -267,6 +280,7 @@ fn removed_nodes_and_tokens_are_refused() {
         s["nodes"][2]["up"] == false
     });
     pulsar(&cluster, 1, &["node", "remove", "n3"]);
+
     // The node was only switched off. When its daemon learns of the removal, it ends.
     let started = cluster.pulsar(3, &["start"]).expect("pulsar start runs");
     eprintln!("{}{}", started.text, started.errors);
@@ -292,6 +306,7 @@ fn removed_nodes_and_tokens_are_refused() {
         output.text,
         output.errors
     );
+
     let single = pulsar(&cluster, 1, &["token", "--uses", "1", "--valid", "1h"]);
     let (_first, output) = Joined::with(&cluster, &single, "n4", &free_address());
     assert_eq!(output.code, 0, "{}{}", output.text, output.errors);
@@ -318,6 +333,7 @@ fn one_survivor_of_three_continues() {
             std::thread::sleep(Duration::from_millis(50));
         }
     });
+
     let files = load.stop();
     cluster.stop(&[2]);
     refused(
@@ -333,11 +349,13 @@ fn one_survivor_of_three_continues() {
         fs::remove_file(cluster.disk(lost)).expect("its disk");
         fs::remove_dir_all(cluster.dir().join(format!("state/n{lost}/data"))).expect("its state");
     }
+
     let told = pulsar(&cluster, 2, &["recover"]);
     assert!(
         told.contains("has a copy of everything") && told.contains("Nothing was changed"),
         "{told}"
     );
+
     pulsar(&cluster, 2, &["recover", "--accept-loss"]);
     cluster.start(&[2]);
     cluster.wait_status(2, "it serves its mount again", SOON, |s| {
@@ -349,6 +367,7 @@ fn one_survivor_of_three_continues() {
     for lost in ["n1", "n3"] {
         pulsar(&cluster, 2, &["node", "remove", lost, "--accept-loss"]);
     }
+
     let new = Joined::new(&cluster, 2, "n1", &free_address());
     check(new.mount.join("load"), files);
     cluster.fsck(2);
@@ -365,14 +384,17 @@ fn a_removal_awaits_no_other_lost_node() {
             &format!("dd if=/dev/zero of={node} bs=1M count=1 conv=fsync status=none"),
         );
     }
+
     cluster.kill(&[1, 2, 3]);
     let told = cluster.dev(&["start", "2"]);
     assert!(told.contains("serves nothing until a majority"), "{told}");
     cluster.kill(&[2]);
+
     let told = pulsar(&cluster, 2, &["recover", "--accept-loss"]);
     assert!(told.contains("has no copy on this node"), "{told}");
     let told = cluster.dev(&["start", "2"]);
     assert!(told.contains("hold a majority of the votes"), "{told}");
+
     pulsar(&cluster, 2, &["node", "remove", "n1", "--accept-loss"]);
     refused(
         &cluster,
@@ -407,6 +429,7 @@ fn voters_without_raft_state_rejoin() {
     cluster.stop(&[3]);
     fs::copy(state(3), &old).expect("a backup");
     cluster.start(&[3]);
+
     let load = Load::start(cluster.mount(1).join("load"));
     cluster.wait_healthy();
 
@@ -414,6 +437,7 @@ fn voters_without_raft_state_rejoin() {
     fs::remove_file(state(3)).expect("the Raft state can be removed");
     cluster.start(&[3]);
     cluster.wait_healthy();
+
     let files = load.stop();
     votes_again(&cluster, 3, files);
 
@@ -441,6 +465,7 @@ fn a_sole_voter_recovers_from_its_disks() {
     fs::remove_file(cluster.dir().join("state/n1/data/raft.redb"))
         .expect("the Raft state can be removed");
     refused(&cluster, 1, &["start"], "pulsar recover");
+
     let state = cluster.dir().join("state/n1/data");
     sh(&state, "ln -s nowhere/file raft.redb.before-recover");
     refused(
@@ -456,6 +481,7 @@ fn a_sole_voter_recovers_from_its_disks() {
         ),
         ""
     );
+
     pulsar(&cluster, 1, &["recover", "--accept-loss"]);
     cluster.start(&[1]);
     let file = cluster.mount(1).join("file");
@@ -490,17 +516,20 @@ fn full_file_systems_grow_online() {
                 break;
             }
         }
+
         sh(
             &cluster.mount(node),
             &format!("rm -f {name}{written}; sync"),
         );
         written
     };
+
     let first = write(1, "a");
     assert!(
         (100..400).contains(&first),
         "{first} MiB were written before the file system was full"
     );
+
     refused(&cluster, 1, &["fs", "grow", "dev"], "too little free space");
     for node in [1, 2] {
         let disk = cluster
@@ -510,6 +539,7 @@ fn full_file_systems_grow_online() {
             .to_string();
         pulsar(&cluster, node, &["disk", "add", &disk, "--size", "512M"]);
     }
+
     assert!(pulsar(&cluster, 3, &["fs", "grow", "dev", "--dry-run"]).contains("would grow"));
     assert_eq!(total(3), before);
     pulsar(&cluster, 3, &["fs", "grow", "dev"]);
@@ -525,8 +555,10 @@ fn full_file_systems_grow_online() {
             }
         });
     }
+
     let second = write(3, "b");
     assert!(second > 300, "{second} MiB fit into the new space");
+
     // The new space has two copies, too.
     cluster.kill(&[2]);
     for (name, count) in [("a", first), ("b", second)] {
@@ -538,6 +570,7 @@ fn full_file_systems_grow_online() {
             );
         }
     }
+
     cluster.start(&[2]);
     cluster.wait_healthy();
     cluster.fsck(1);

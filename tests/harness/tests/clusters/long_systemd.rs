@@ -20,6 +20,7 @@ fn script_with(sizes: &[(&str, u32)], name: &str, args: &[&str], needs: &[&str],
     {
         return harness::skip(&format!("{path} is not installed"));
     }
+
     let dir = tempfile::tempdir_in(base()).expect("a directory");
     let mut script = Command::new(
         Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -31,6 +32,7 @@ fn script_with(sizes: &[(&str, u32)], name: &str, args: &[&str], needs: &[&str],
         .args(args)
         .current_dir(dir.path())
         .envs(sizes.iter().map(|(name, size)| (name, size.to_string())));
+
     let output = run(script, limit).expect("the script ends");
     assert_eq!(output.code, 0, "{}{}", output.errors, output.text);
     print!("{}", output.text);
@@ -149,6 +151,7 @@ fn kubernetes(parts: &str, limit: Duration) {
         "/usr/bin/sqlite3",
         "/usr/bin/strace",
     ];
+
     let sizes = [
         ("ROUNDS", rounds()),
         ("CLAIM_COUNT", harness::size("PULSAR_CLAIMS", 100)),

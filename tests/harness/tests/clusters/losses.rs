@@ -50,12 +50,14 @@ fn losses_stay_until_they_are_acknowledged() {
     let Some(cluster) = crate::handover::cluster() else {
         return;
     };
+
     write_and_kill(&cluster, "1");
     cluster.start(&[1]);
     assert!(has_lost(&cluster.status(1).expect("a status")));
     wait_for_path(&cluster, 2);
     pulsar(&cluster, 1, &["restart"]);
     cluster.wait_healthy();
+
     let problems = cluster.pulsar(3, &["status", "-x"]).expect("a status");
     assert!(
         problems.code == 1
@@ -64,6 +66,7 @@ fn losses_stay_until_they_are_acknowledged() {
         "{problems:?}"
     );
     assert_eq!(causes(&cluster, 1), ["crash"]);
+
     wait_for_path(&cluster, 1);
 
     // The other nodes remember the loss, and the first one hears of the acknowledgement when it
@@ -76,6 +79,7 @@ fn losses_stay_until_they_are_acknowledged() {
     });
     pulsar(&cluster, 2, &["losses", "ack"]);
     assert!(!has_lost(&cluster.status(3).expect("a status")));
+
     cluster.start(&[1]);
     cluster.wait_status(1, "no loss", SOON, |status| !has_lost(status));
     assert_eq!(pulsar(&cluster, 1, &["losses"]), "no losses\n");
@@ -87,11 +91,13 @@ fn fd_keepers_report_losses_when_they_end() {
     let Some(cluster) = crate::handover::cluster() else {
         return;
     };
+
     write_and_kill(&cluster, "1");
     refused(&cluster, 1, &["stop"], "is lost: pulsard crashed");
     sh(cluster.dir(), "sed -i '1i hold_s = 1' state/n1/pulsar.toml");
     cluster.start(&[1]);
     write_and_kill(&cluster, "1");
+
     // This call ends with the descriptor keeper.
     sh(cluster.dir(), "! mkdir n1/late");
     cluster.start(&[1]);
@@ -140,6 +146,7 @@ fn a_stop_that_loses_stores_fails() {
         cluster.dir(),
         "seq 2000 | tee n1/secret > n1/clean; sync n1/secret n1/clean",
     );
+
     let map = |path: &str| {
         Mapping::new(
             &sys::open(&cluster.dir().join(path), true, 0).expect("it opens"),
@@ -150,6 +157,7 @@ fn a_stop_that_loses_stores_fails() {
     let mut dirty = map("n1/secret").expect("mmap succeeds");
     let clean = map("n1/clean").expect("mmap succeeds");
     assert_eq!(clean.load(0, 1).expect("a load"), b"1");
+
     dirty.store(0, b"lost").expect("a store");
     cluster.kill(&[2, 3]);
     cluster.wait_status(1, "no majority", SOON, |status| status["current"] == false);
@@ -183,6 +191,7 @@ fn a_stop_needs_root() {
         nodes: 1,
         ..Options::default()
     });
+
     // The checkout may be out of that user's reach.
     sh(
         cluster.dir(),
@@ -191,6 +200,7 @@ fn a_stop_needs_root() {
             cluster.program().display()
         ),
     );
+
     let stop = "setpriv --reuid 65534 --regid 65534 --clear-groups ./pulsar --config \
                 state/n1/pulsar.toml stop";
     assert!(sh(cluster.dir(), &format!("! {stop} 2>&1")).contains("needs root"));
@@ -242,6 +252,7 @@ fn umount_makes_changes_durable() {
         sh(cluster.dir(), &format!("seq 500000 | cmp - n3/file{node}"));
         cluster.wait_healthy();
     }
+
     assert_eq!(pulsar(&cluster, 3, &["losses"]), "no losses\n");
 }
 
@@ -261,6 +272,7 @@ fn a_frozen_node_records_its_loss() {
         status["nodes"][0]["up"] == false
     });
     assert_eq!(sh(cluster.dir(), "cat n2/secret"), "old\n");
+
     cluster.verb("resume", &[1]);
     wait_for_path(&cluster, 3);
     assert_eq!(causes(&cluster, 2), ["cut_off"]);

@@ -66,6 +66,7 @@ fn file_accesses_refresh_mappings() {
         }),
         ("open", &|| drop(File::open(&s.paths[0]).expect("it opens"))),
     ];
+
     for file in [&read_only, &s.files[0]] {
         let map = Mapping::new(file, PAGE, false).expect("mmap succeeds");
         for round in 0..30u8 {
@@ -81,6 +82,7 @@ fn file_accesses_refresh_mappings() {
                 "round {round}, after {what}"
             );
         }
+
         // Now no call refreshes the mapping.
         for round in 0..5u8 {
             s.files[1]
@@ -96,6 +98,7 @@ fn file_accesses_refresh_mappings() {
             eprintln!("without a look: {:?}", clock() - begun);
         }
     }
+
     drop(s.cluster);
 }
 
@@ -124,6 +127,7 @@ fn a_lock_refreshes_a_files_mappings() {
                             );
                             file.write_all_at(&(count + 1).to_le_bytes(), place as u64)
                                 .expect("a write");
+
                             // This loads the page into this node's cache. The other node's next
                             // write makes it outdated.
                             assert_eq!(
@@ -132,12 +136,14 @@ fn a_lock_refreshes_a_files_mappings() {
                                 "{kind:?}"
                             );
                         }
+
                         sys::lock(file, kind, LockMode::Unlock, 0, 0, true)
                             .expect("it is unlocked");
                     }
                 });
             }
         });
+
         let bytes = fs::read(&s.paths[0]).expect("the read succeeds");
         assert_eq!(
             [bytes[0], bytes[2 * PAGE + 8]],
@@ -145,6 +151,7 @@ fn a_lock_refreshes_a_files_mappings() {
             "{kind:?}: 400 counts, as a byte"
         );
     }
+
     drop(s.cluster);
 }
 
@@ -165,8 +172,10 @@ fn other_nodes_see_synced_stores() {
         store(round);
         map.sync().expect("msync");
         assert_eq!(seen(), [round; 10], "round {round}: after msync");
+
         let mut store = |byte: u8| map.store(5000, &[byte; 10]).expect("a store");
         store(round + 50);
+
         // Close any descriptor of the file, while the mapping still exists.
         drop(s.files[0].try_clone().expect("another descriptor"));
         assert_eq!(seen(), [round + 50; 10], "round {round}: after close");
@@ -174,6 +183,7 @@ fn other_nodes_see_synced_stores() {
         drop(map);
         assert_eq!(seen(), [round + 100; 10], "round {round}: after munmap");
     }
+
     drop(s.cluster);
 }
 
@@ -199,6 +209,7 @@ fn one_page_keeps_stores_of_two_nodes() {
                 "round {round}: the page as it was"
             );
         }
+
         // The nodes store alternate bytes.
         for at in [0, 1] {
             for n in 0..100 {
@@ -207,10 +218,12 @@ fn one_page_keeps_stores_of_two_nodes() {
                     .expect("a store")
             }
         }
+
         let first = usize::from(round) % 2;
         for at in [first, 1 - first] {
             maps[at].sync().expect("msync");
         }
+
         let right = [
             vec![b'.'; PAGE],
             vec![b'-'; 700],
@@ -225,6 +238,7 @@ fn one_page_keeps_stores_of_two_nodes() {
                 "round {round}"
             );
         }
+
         for (at, map) in maps.iter().enumerate() {
             assert!(
                 map.load(0, 3 * PAGE).expect("a load") == right,
@@ -233,6 +247,7 @@ fn one_page_keeps_stores_of_two_nodes() {
             );
         }
     }
+
     s.cluster.fsck(1);
 }
 
@@ -276,6 +291,7 @@ fn stores_preserve_adjacent_remote_writes() {
             || [&[b'.'; 10][..], &[0; 990]].concat(),
         ),
     ];
+
     let looks: [(&str, Look); 3] = [
         ("nothing", |_| {}),
         ("a look", |f| {
@@ -293,11 +309,13 @@ fn stores_preserve_adjacent_remote_writes() {
             .set_len(0)
             .and_then(|()| s.files[0].write_all_at(&text(), 0))
             .expect("a write");
+
         let mut map = Mapping::new(&s.files[0], PAGE, true).expect("mmap succeeds");
         assert!(
             map.load(0, 1000).expect("a load") == text(),
             "round {round}"
         );
+
         // Store before or after the other node's change, in a page that this node has already
         // cached.
         let mut store = || map.store(3, b"S").expect("a store");
@@ -305,11 +323,13 @@ fn stores_preserve_adjacent_remote_writes() {
         if stores_first {
             store();
         }
+
         change(&s.files[1]);
         s.files[1].sync_all().expect("fsync");
         if !stores_first {
             store();
         }
+
         look(&s.files[0]);
         map.sync().expect("msync");
         let mut right = right();
@@ -323,11 +343,13 @@ fn stores_preserve_adjacent_remote_writes() {
             );
         }
     }
+
     // The kernel also zeroes the hole in its cached page. That must not count as a store.
     s.files[0]
         .set_len(0)
         .and_then(|()| s.files[0].write_all_at(&text(), 0))
         .expect("a write");
+
     let mut map = Mapping::new(&s.files[0], PAGE, true).expect("mmap succeeds");
     assert!(map.load(0, 1000).expect("a load") == text());
     sys::fallocate(
@@ -359,6 +381,7 @@ fn stores_count_up_to_the_known_size() {
             .write_all_at(&[b'b'; 200], 100)
             .expect("it can grow");
         assert_eq!(s.files[0].metadata().expect("a look").len(), 300);
+
         map.store(200, &[round]).expect("a store");
         map.sync().expect("msync");
         let right = [vec![b'b'; 100], vec![round], vec![b'b'; 99]].concat();
@@ -367,6 +390,7 @@ fn stores_count_up_to_the_known_size() {
             "round {round}"
         );
     }
+
     drop(s.cluster);
 }
 
@@ -390,6 +414,7 @@ fn synced_stores_never_replace_later_writes() {
             assert_eq!([bytes[3], bytes[100]], [b'a' + round, round]);
         }
     }
+
     drop(s.cluster);
 }
 
@@ -401,6 +426,7 @@ fn lost_stores_can_be_repeated() {
     cluster.wait_healthy();
     let [near, far] = [1, 3].map(|node| cluster.mount(node).join("mapped"));
     fs::write(&near, [b'.'; PAGE]).expect("a file");
+
     // Keep no descriptor open. When this process starts others, they close its descriptors, and
     // that would wait for the stopped daemon.
     let open = || sys::open(&far, true, 0).expect("it opens");
@@ -410,6 +436,7 @@ fn lost_stores_can_be_repeated() {
     File::open(&near)
         .and_then(|file| file.sync_all())
         .expect("the sync succeeds");
+
     // The close writes the page back, but the data is not on the disks when the others continue
     // without this node.
     drop(open());
@@ -417,12 +444,14 @@ fn lost_stores_can_be_repeated() {
     cluster.wait_status(1, "a node is gone", Duration::from_secs(20), |s| {
         s["can_lose_node"]["level"] != "ok"
     });
+
     let file = sys::open(&near, true, 0).expect("it opens");
     assert_eq!(
         fs::read(&near).expect("the read succeeds")[3..7],
         *b"....",
         "nothing was lost"
     );
+
     file.write_all_at(b"precious", 100)
         .and_then(|()| file.sync_all())
         .expect("the write succeeds");
@@ -432,12 +461,14 @@ fn lost_stores_can_be_repeated() {
         map.sync().expect_err("it was lost").raw_os_error(),
         Some(libc::EIO)
     );
+
     drop(map);
     crate::common::pulsar(&cluster, 3, &["losses", "ack"]);
     let mut map = Mapping::new(&open(), PAGE, true).expect("mmap succeeds");
     map.store(3, b"lost").expect("a store");
     map.store(50, b"new").expect("a store");
     map.sync().expect("msync");
+
     let right = [
         &b"...lost"[..],
         &[b'.'; 43],
@@ -467,6 +498,7 @@ fn stores_during_truncation_preserve_later_writes() {
                 map.store(0, &[round as u8]).expect("a store");
             }
         });
+
         // Each query makes the kernel adopt the current file size.
         for _ in 0..2 {
             scope.spawn(|| while goes_on() && s.files[0].metadata().is_ok() {});
@@ -486,6 +518,7 @@ fn stores_during_truncation_preserve_later_writes() {
                 }
             }
         }
+
         is_over.store(true, Ordering::SeqCst);
     });
     drop(s.cluster);
@@ -513,6 +546,7 @@ fn copies_into_a_page_keep_its_stores() {
                 }
             }
         });
+
         for _ in 0..500 {
             // Copy from the middle of the first page into the last one.
             let mut done = 0;
@@ -523,6 +557,7 @@ fn copies_into_a_page_keep_its_stores() {
                     .expect("it can be copied");
             }
         }
+
         is_over.store(true, Ordering::SeqCst);
         stores.join().expect("nothing is lost");
     });
@@ -547,6 +582,7 @@ fn write_back_keeps_later_times_and_capabilities() {
             CAPABILITY,
             "round {round}"
         );
+
         map.store(0, &[round + 10; 10]).expect("a store");
         s.files[0].set_modified(past).expect("a time");
         drop(map);
@@ -563,6 +599,7 @@ fn write_back_keeps_later_times_and_capabilities() {
                 [round + 10; 10]
             );
         }
+
         // The size can also be set while a store is not written back yet.
         let mut map = Mapping::new(&s.files[0], PAGE, true).expect("mmap succeeds");
         map.store(0, &[round + 100; 10]).expect("a store");
@@ -575,6 +612,7 @@ fn write_back_keeps_later_times_and_capabilities() {
             [[round + 100; 5], [0; 5]].concat()
         );
     }
+
     drop(s.cluster);
 }
 
@@ -593,14 +631,17 @@ fn stores_into_a_private_mapping_stay_there() {
         s.files[1]
             .write_all_at(&[round; 3 * PAGE], 0)
             .expect("a write");
+
         let mut map = Mapping::private(file, 3 * PAGE).expect("mmap succeeds");
         file.metadata().expect("a look");
         assert!(
             map.load(0, 3 * PAGE).expect("a load") == [round; 3 * PAGE],
             "{how}: what another node wrote"
         );
+
         map.store(100, &[b'x'; PAGE]).expect("a store");
         map.sync().expect("msync");
+
         // Neither a shared mapping of the file nor a read on any node may show the store.
         let other = Mapping::new(&s.files[0], 3 * PAGE, false).expect("mmap succeeds");
         let unchanged = |what: &str, byte: u8| {
@@ -615,12 +656,14 @@ fn stores_into_a_private_mapping_stay_there() {
                 "{how}: a shared mapping, {what}"
             );
         };
+
         unchanged("after a store", round);
         // Pages with a store now belong to the mapping. All others still show the file.
         s.files[1]
             .write_all_at(&[round + 100; 3 * PAGE], 0)
             .expect("a write");
         file.metadata().expect("a look");
+
         let right = [
             vec![round; 100],
             vec![b'x'; PAGE],
@@ -635,6 +678,7 @@ fn stores_into_a_private_mapping_stay_there() {
         drop(map);
         unchanged("when the mapping is gone", round + 100);
     }
+
     s.cluster.fsck(1);
 }
 
@@ -654,6 +698,7 @@ fn stores_never_undo_a_truncation() {
         s.files[1].set_len(PAGE as u64).expect("truncate succeeds");
         map.sync().expect("msync");
         drop(map);
+
         for path in &s.paths {
             let bytes = fs::read(path).expect("the read succeeds");
             assert_eq!(
@@ -662,6 +707,7 @@ fn stores_never_undo_a_truncation() {
                 "round {round}"
             );
         }
+
         s.files[1].set_len(2 * PAGE as u64).expect("it can grow");
         for path in &s.paths {
             let bytes = fs::read(path).expect("the read succeeds");
@@ -671,6 +717,7 @@ fn stores_never_undo_a_truncation() {
             );
         }
     }
+
     drop(s.cluster);
 }
 
@@ -686,6 +733,7 @@ fn stores_leave_no_hole_for_copiers() {
             .expect("attributes")
             .st_blocks
     };
+
     assert_eq!(blocks(), 0);
     map.store(40 * PAGE, b"data").expect("a store");
     assert!(blocks() > 0);

@@ -49,6 +49,7 @@ fn flags_and_inner_mounts_survive_a_stop() {
             &cluster.mount(1).join("same").display().to_string(),
         ],
     );
+
     let shown = || {
         sh(
             dir,
@@ -98,6 +99,7 @@ fn a_name_may_also_be_a_directory() {
     let dir = cluster.dir();
     let _tree = Tree(cluster.dir().join("files"));
     sh(dir, "mkdir files; ln -s files dev; echo here > n1/file");
+
     // mount(8) passes the path that the name leads to, and `mount -a` does so again when the file
     // system is mounted.
     let path = dir.join("files").canonicalize().expect("a directory");
@@ -125,8 +127,10 @@ fn the_helper_waits_for_a_starting_daemon() {
     let dir = cluster.dir();
     let state = cluster.dir().join("state/n1/data");
     pulsar(&cluster, 1, &["stop", "--unmount"]);
+
     let mount = cluster.mount(1).display().to_string();
     refused(&cluster, 1, &["mount", "dev", &mount], "not running");
+
     // A pipe in place of this file holds the new daemon up.
     sh(&state, "mv disks.json saved; mkfifo disks.json");
     std::thread::scope(|scope| {
@@ -190,11 +194,13 @@ fn the_root_costs_users_no_request() {
                 cluster.verb(step, &[1])
             }
         }
+
         let rate = lists_per_second(&cluster);
         assert!(rate < 20.0, "{rate} requests a second after {steps:?}");
         let opened = sys::open_handle(&fs::File::open(&root).expect("the root"), &handle)
             .expect("the root's handle");
         assert_eq!(opened.metadata().expect("attributes").ino(), 1);
+
         for (dir, name) in [
             (root.clone(), "."),
             (root.clone(), ".."),
@@ -239,6 +245,7 @@ fn the_roots_access_list_stays_coherent() {
             ]
             .concat()
         });
+
         let list = [2u32.to_le_bytes().to_vec(), bytes.concat()].concat();
         sys::set_xattr(&cluster.mount(2), "system.posix_acl_access", &list).expect("a list");
         assert_eq!(sh(&cluster.mount(1), line), answer);
@@ -262,6 +269,7 @@ fn system_tools_see_a_remote_mount() {
         df -l | grep -F "$PWD/" || echo remote"#,
         cluster.program().display()
     );
+
     fs::write(cluster.dir().join("script"), script).expect("a script");
     assert_eq!(
         sh(
@@ -312,6 +320,7 @@ fn scripts_find_a_mount_by_name() {
         mountpoint -q m || echo gone"#,
         cluster.program().display()
     );
+
     fs::write(cluster.dir().join("script"), script).expect("a script");
     assert_eq!(
         sh(cluster.dir(), "unshare --mount sh -eux script"),
@@ -328,6 +337,7 @@ fn a_mount_keeps_its_given_source() {
         dir,
         &format!("ln -s '{}' mount.pulsarfs", cluster.program().display()),
     );
+
     let helper = |args: &str| {
         sh(
             dir,
@@ -341,6 +351,7 @@ fn a_mount_keeps_its_given_source() {
         )
     };
     assert_eq!(shown(), "pulsar:dev\n", "after 'dev up'");
+
     for (source, other) in [("dev", "pulsar:dev"), ("pulsar:dev", "dev")] {
         sh(dir, "umount n1");
         helper(&format!("{source} n1"));
@@ -352,6 +363,7 @@ fn a_mount_keeps_its_given_source() {
             cluster.start(&[1]);
             assert_eq!(shown().trim(), source, "after a {end}");
         }
+
         pulsar(
             &cluster,
             1,
@@ -402,6 +414,7 @@ fn stop_names_the_containers_that_suffer() {
         until nsenter -m -t $service test -d "$PWD/shared/m/volume"; do sleep 0.05; done"#,
         cluster.program().display()
     );
+
     let said = sh(cluster.dir(), &script);
     let named: Vec<&str> = said.lines().filter(|line| line.starts_with("  ")).collect();
     assert!(

@@ -49,6 +49,7 @@ fn changes_are_seen(
         fs::create_dir(dir(3, change)).expect("a directory");
         sh(&dir(3, change), "mkdir sub; touch x y sub/z; sync . sub");
     }
+
     for change in 0..CHANGES.len() {
         let _ = [0, 1].map(|_| look_at_all(&dir(1, change)));
     }
@@ -56,6 +57,7 @@ fn changes_are_seen(
     for (change, line) in CHANGES.iter().enumerate() {
         sh(&dir(2, change), line);
     }
+
     resume();
     for (change, line) in CHANGES.iter().enumerate() {
         assert_eq!(
@@ -83,6 +85,7 @@ fn names_follow_changes_across_faults() {
         || _ = pulsar(&cluster, 1, &["restart"]),
         || {},
     );
+
     for (fault, remedy) in [("crash", "start"), ("pause", "resume")] {
         cluster.wait_healthy();
         changes_are_seen(
@@ -127,6 +130,7 @@ fn changes_leave_paths_and_inner_mounts_alone() {
         &format!("unshare -m --propagation slave sh -ec '{line}'"),
     );
     let top = cluster.mount(1);
+
     assert_eq!(
         seen.lines().map(PathBuf::from).collect::<Vec<_>>(),
         ["cwd", "open", "cwd"].map(|name| top.join(name))
@@ -159,6 +163,7 @@ fn beside<T>(jobs: &[&(dyn Fn(u64) + Sync)], main: impl FnOnce() -> T) -> T {
             self.0.store(true, SeqCst);
         }
     }
+
     let is_over = &AtomicBool::new(false);
     scope(|scope| {
         let _stop = Stop(is_over);
@@ -212,6 +217,7 @@ fn blocked_barriers_leak_no_old_name() {
     let [here, there] = [1, 2].map(|node| cluster.mount(node));
     sh(&cluster.mount(3), "touch x y; sync .");
     look_at_all(&here);
+
     let _in_use = File::open(here.join("x")).expect("a file");
     let dir = File::open(&here).expect("the root");
     fs::rename(there.join("y"), there.join("x")).expect("a rename");
@@ -242,6 +248,7 @@ fn lock_holders_wait_for_no_expiry() {
         assert_eq!(look(&here.join("x")), None);
         waited
     };
+
     // A busy machine can delay single trials.
     assert!(
         (0..5)
@@ -271,6 +278,7 @@ fn hundreds_of_threads_pass_one_barrier() {
                     .0
             });
         }
+
         let _in_use = fs::create_dir(here.join("old")).and_then(|()| File::open(here.join("old")));
         let moved = fs::rename(there.join("old"), there.join("new"));
         start.wait();
@@ -292,6 +300,7 @@ fn removed_directories_keep_no_names() {
             cluster.dir().join("second").to_str().expect("a path"),
         ],
     );
+
     let line = "top=$PWD; trap 'cd /; umount $top/second' EXIT; cd n1/dir; [ -e file ]; exec 7<file
         mv $top/second/dir/file $top/second/; rmdir $top/second/dir; [ ! -e file ]";
     sh(cluster.dir(), line);
@@ -320,6 +329,7 @@ fn busy_directories_show_no_old_name() {
             "node {node} sees the name before step {step}"
         );
     };
+
     beside(
         &[&|_| check(1), &|_| check(2), &|_| check(3), &|_| {
             churn(&cluster.mount(1))
@@ -349,6 +359,7 @@ fn a_waiting_rename_wins_no_claim() {
     );
     sh(cluster.dir(), "ls n1/from n1/to; echo token >n3/from/slow");
     look(&here.join("jobs/x"));
+
     let pause = || std::thread::sleep(Duration::from_millis(30));
     let claim = |mount: &Path| fs::rename(mount.join("jobs/x"), mount.join("taken/x")).is_ok();
     cluster.verb("pause", &[3]);

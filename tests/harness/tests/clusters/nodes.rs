@@ -27,6 +27,7 @@ fn program(cluster: &RealCluster, path: &str, dirs: &[PathBuf], args: &[&str], e
         args.first().is_some_and(|a| !a.starts_with('-')),
     ));
     command.args(verb).args(dirs).args(rest);
+
     let output = run(command, LONG).unwrap_or_else(|e| panic!("{e}"));
     let text = format!("{}{}", output.text, output.errors);
     eprintln!("{text}");
@@ -57,6 +58,7 @@ fn nothing_is_stale_on_another_node() {
     let cluster = RealCluster::up(&Options::default());
     let matrix = env!("CARGO_BIN_EXE_coherence");
     good(&cluster, matrix, &cluster.mounts(), &["--rounds", "2"]);
+
     // Test the most fragile case longer: a file that grows, seen through an open descriptor.
     good(
         &cluster,
@@ -64,6 +66,7 @@ fn nothing_is_stale_on_another_node() {
         &cluster.mounts()[1..],
         &["--rounds", "40", "--only", "read-end:held"],
     );
+
     // Prove that the matrix can fail: all looks that return results from before the change must be
     // found stale.
     finds(
@@ -163,6 +166,7 @@ fn ask_the_oracle(runs: &[(usize, &str)], options: &[&str]) -> RealCluster {
             &args,
         );
     }
+
     cluster
 }
 
@@ -191,6 +195,7 @@ fn renames_fail_for_moved_directories_in_use() {
     let rename =
         |root: &Path, from: &str, to: &str| std::fs::rename(root.join(from), root.join(to));
     let moves: Do = &|dir| rename(dir, "A/x", "B/x");
+
     // The action of node 1, the action of node 2, and whether the latter fails if node 2 uses the
     // directory.
     let cases: &[(&str, Do, Do, bool)] = &[
@@ -228,6 +233,7 @@ fn renames_fail_for_moved_directories_in_use() {
             false,
         ),
     ];
+
     for in_use in [false, true] {
         for (number, (what, elsewhere, act, fails)) in cases.iter().enumerate() {
             let name = format!("{number}-{in_use}");
@@ -235,19 +241,23 @@ fn renames_fail_for_moved_directories_in_use() {
                 std::fs::create_dir_all(one.join(&name).join(dir)).expect("directories");
             }
             File::create(one.join(&name).join("A/f")).expect("a file");
+
             let here = two.join(&name);
             let there = one.join(&name);
+
             // Node 2 knows the moved objects, and in some cases keeps them open.
             let known =
                 ["A/x", "A/f"].map(|path| File::open(here.join(path)).expect("the file exists"));
             let _used = in_use.then_some(known);
             elsewhere(&there).expect("what node 1 does");
+
             let got = act(&here).err().and_then(|e| e.raw_os_error());
             assert_eq!(
                 got,
                 (in_use && *fails).then_some(libc::ESTALE),
                 "{what}, in use: {in_use}"
             );
+
             if got.is_some() {
                 std::fs::metadata(here.join("B/x")).expect("the file exists");
                 act(&here).unwrap_or_else(|e| panic!("{what}, looked at: {e}"));
@@ -297,6 +307,7 @@ fn check_order([one, two, three]: [&str; 3]) {
         ];
         good(&cluster, linear, &cluster.mounts()[..nodes], &args);
     }
+
     finds(
         &cluster,
         linear,
@@ -352,6 +363,7 @@ fn locks_hold_between_nodes() {
         &cluster.mounts(),
         &["check", "--counts", "100"],
     );
+
     // A signal must end a wait, and leave nothing behind.
     let files = file(&cluster, "waited-for");
     let mut holder = locker(&files[0]);
@@ -383,6 +395,7 @@ fn a_dead_node_loses_only_its_locks() {
             let dying = files[victim - 1].clone();
             let living = files[1].clone();
             let third = files[3 - victim].clone();
+
             // Lock one range on the node that will die, and one on a living node. `flock` locks
             // whole files only.
             let mut holder = locker(&dying);
@@ -390,10 +403,12 @@ fn a_dead_node_loses_only_its_locks() {
             let mut waiter = locker(&living);
             waiter.tell(&format!("{kind} 0 ex 0 10 wait"));
             assert_eq!(waiter.answer(NEVER), None);
+
             let mut other = locker(&living);
             if kind != "flock" {
                 assert_eq!(other.ask(&format!("{kind} 0 ex 20 10")), ok());
             }
+
             // Also lock the whole file with the other kind of lock, which is independent of these.
             let apart = if kind == "flock" { "fcntl" } else { "flock" };
             assert_eq!(other.ask(&format!("{apart} 0 ex")), ok());
@@ -405,10 +420,12 @@ fn a_dead_node_loses_only_its_locks() {
                 "{kind}: the lock of n{victim}, which died\n{}",
                 cluster.logs()
             );
+
             eprintln!(
                 "{kind}: n{victim}'s lock was free after {:?}",
                 clock().saturating_sub(begun)
             );
+
             // Whichever node was the master of the locks, those of living nodes must still be held.
             let mut late = locker(&third);
             let place = if kind == "flock" { "0 0" } else { "20 10" };
@@ -429,6 +446,7 @@ fn a_dead_node_loses_only_its_locks() {
                 ),
                 (ok(), ok())
             );
+
             drop((holder, waiter, other));
             late.tell(&format!("{kind} 0 ex 0 0 wait"));
             assert_eq!(
@@ -437,6 +455,7 @@ fn a_dead_node_loses_only_its_locks() {
                 "{kind}: after all holders ended"
             );
             assert_eq!(late.ask(&format!("{kind} 0 un")), ok());
+
             cluster.start(&[victim]);
             cluster.wait_healthy();
             let mut back = locker(&dying);
@@ -460,6 +479,7 @@ fn a_cut_off_node_loses_its_locks() {
         ..Options::default()
     });
     cluster.wait_healthy();
+
     // Use one file for each kind of lock.
     let mut all = ["fcntl", "flock", "ofd"].map(|kind| {
         let files = file(&cluster, kind);
@@ -471,17 +491,20 @@ fn a_cut_off_node_loses_its_locks() {
         assert_eq!(waiter.answer(NEVER), None, "{kind}");
         (kind, files, holder, waiter)
     });
+
     // This process only reads, and the kernel may answer it from its cache.
     let shared = cluster.mount(2).join("shared");
     std::fs::write(&shared, "bytes").expect("a file");
     File::open(&shared)
         .and_then(|file| file.sync_all())
         .expect("the sync succeeds");
+
     let mut reader = locker(&shared);
     assert_eq!(
         [reader.ask("reopen 0 reading"), reader.ask("flock 0 sh")],
         [ok(), ok()]
     );
+
     // Other processes on that node also have one of the files open.
     let source = cluster.mount(2).join("source");
     std::fs::write(&source, "bytes").expect("a file");
@@ -492,6 +515,7 @@ fn a_cut_off_node_loses_its_locks() {
             Worker::start(Path::new(LOCKS), &[&all[0].1[1], &source]),
         )
     });
+
     // A loss of data would block these processes, and hide what the loss of locks does.
     crate::common::pulsar(&cluster, 2, &["sync"]);
     cluster.verb("cut", &[2]);
@@ -504,6 +528,7 @@ fn a_cut_off_node_loses_its_locks() {
         );
         assert_eq!(waiter.ask("write 0 yours"), ok());
     }
+
     sh(&cluster.mount(1), "flock -w 60 shared true");
     // The former holder still relies on its lock. Its writes must not arrive now, and must return
     // an error.
@@ -515,6 +540,7 @@ fn a_cut_off_node_loses_its_locks() {
             "{kind}: a node that is cut off wrote"
         );
     }
+
     for (what, other) in others.iter_mut() {
         other.tell(what);
     }
@@ -526,6 +552,7 @@ fn a_cut_off_node_loses_its_locks() {
             "{kind}\n{}",
             cluster.logs()
         );
+
         let lock = format!("{kind} 0 ex 0 10");
         for what in ["read 0", "write 0 more", "truncate 0 3", &lock] {
             assert_eq!(
@@ -534,9 +561,11 @@ fn a_cut_off_node_loses_its_locks() {
                 "{kind}: {what}: the handle stays as it is"
             );
         }
+
         // The kernel requests the attributes of the inode, and does not say for which descriptor.
         assert_eq!(holder.ask("stat 0"), ok(), "{kind}");
     }
+
     for _ in 0..3 {
         assert_eq!(
             std::fs::read(&shared).expect("a new descriptor can read"),
@@ -548,6 +577,7 @@ fn a_cut_off_node_loses_its_locks() {
             "through a descriptor that had a shared lock"
         );
     }
+
     for (what, mut other) in others {
         assert_eq!(
             other.answer(LATE),
@@ -556,12 +586,14 @@ fn a_cut_off_node_loses_its_locks() {
         );
         assert_eq!(other.ask(what), Err(libc::EIO), "{what}, later");
     }
+
     for (kind, files, mut holder, mut waiter) in all {
         assert_eq!(
             waiter.ask("read 0").map(|t| t.starts_with("read yours")),
             Ok(true),
             "{kind}"
         );
+
         // A new descriptor works normally, and the lock belongs to the other process.
         assert_eq!(holder.ask("reopen 0"), ok());
         assert_eq!(
@@ -570,10 +602,12 @@ fn a_cut_off_node_loses_its_locks() {
             "{kind}"
         );
         assert_eq!(holder.ask(&format!("{kind} 0 ex 0 10")), Err(libc::EAGAIN));
+
         drop(waiter);
         holder.tell(&format!("{kind} 0 ex 0 10 wait"));
         assert_eq!(holder.answer(SOON), Some(ok()), "{kind}");
         assert_eq!(holder.ask("write 0 mine-at-last"), ok());
+
         let path = files[2].clone();
         let text = within(LONG, "reading", move || {
             std::fs::read_to_string(path).expect("the read succeeds")
@@ -594,6 +628,7 @@ fn a_working_directory_survives_changes_by_others() {
     std::fs::create_dir_all(&here).expect("a directory");
     File::create(here.join("file")).expect("a file");
     std::env::set_current_dir(&here).expect("a working directory");
+
     let done = AtomicBool::new(false);
     let lost = std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -607,11 +642,13 @@ fn a_working_directory_survives_changes_by_others() {
                 std::fs::metadata(here.join("file")).expect("the file exists");
             }
         });
+
         let end = clock() + Duration::from_secs(8);
         let mut lost = 0;
         while clock() < end {
             lost += u64::from(std::env::current_dir().is_err());
         }
+
         done.store(true, Ordering::Relaxed);
         lost
     });
@@ -628,6 +665,7 @@ fn count_beside(cluster: &RealCluster, name: &str, change: impl Fn(&File, u64) +
     let here = cluster.mount(1).join(name);
     let there = cluster.mount(2).join(name);
     std::fs::write(&here, [0; 8192]).expect("a file");
+
     let written = AtomicU64::new(0);
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -645,6 +683,7 @@ fn count_beside(cluster: &RealCluster, name: &str, change: impl Fn(&File, u64) +
                 }
             }
         });
+
         scope.spawn(|| {
             let file = File::options()
                 .read(true)
@@ -655,6 +694,7 @@ fn count_beside(cluster: &RealCluster, name: &str, change: impl Fn(&File, u64) +
                 change(&file, n);
             }
         });
+
         let file = File::open(&here).expect("the file exists");
         let mut bytes = [0; 8];
         let mut old = 0;
@@ -664,6 +704,7 @@ fn count_beside(cluster: &RealCluster, name: &str, change: impl Fn(&File, u64) +
                 .expect("the read succeeds");
             old += u32::from(u64::from_le_bytes(bytes) < before);
         }
+
         done.store(true, Ordering::SeqCst);
         assert_eq!(old, 0, "{name}: reads that found an older count");
     });
@@ -703,6 +744,7 @@ fn querying_threads_share_no_kernel_descriptor() {
                 })
                 .count()
         };
+
         let mut asking = 0;
         for thread in threads {
             let name =
@@ -712,6 +754,7 @@ fn querying_threads_share_no_kernel_descriptor() {
                 assert_eq!(devices(&thread.path()), 1, "{name}");
             }
         }
+
         let main = PathBuf::from(format!("/proc/{daemon}/task/{daemon}"));
         assert!(
             asking > 1 && devices(&main) > 1,
@@ -735,6 +778,7 @@ fn open_checks_the_current_mode_during_writes() {
     });
     let here = cluster.mount(1).join("f");
     let there = cluster.mount(2).join("f");
+
     std::fs::write(&here, [7; 4096]).expect("a file");
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -747,6 +791,7 @@ fn open_checks_the_current_mode_during_writes() {
                 file.write_all_at(&[8; 100], 50).expect("it is written");
             }
         });
+
         let wrong = (0..60).filter(|n| {
             let may = n % 2 == 0;
             let mode = if may { 0o644 } else { 0o600 };
@@ -760,6 +805,7 @@ fn open_checks_the_current_mode_during_writes() {
                 .expect("cat runs");
             read.status.success() != may
         });
+
         let wrong = wrong.count();
         done.store(true, Ordering::SeqCst);
         assert_eq!(wrong, 0, "open used a stale mode");
@@ -782,6 +828,7 @@ fn every_node_applies_a_new_owner() {
         std::fs::set_permissions(path, std::os::unix::fs::PermissionsExt::from_mode(mode))
             .expect("its mode can be set")
     };
+
     // Use a new directory in every round, so that the kernels cache its names.
     for round in 0..12 {
         let dir = cluster.mount(1).join(format!("sticky-{round}"));
@@ -791,6 +838,7 @@ fn every_node_applies_a_new_owner() {
             std::fs::write(dir.join(name), "bytes").expect("a file");
             set_mode(&dir.join(name), 0o666);
         }
+
         let there = |name: &str| {
             cluster
                 .mount(2 + round % 2)
@@ -805,6 +853,7 @@ fn every_node_applies_a_new_owner() {
             Path::new(env!("CARGO_BIN_EXE_locks")),
             &[&mine, &removed, &lost],
         );
+
         assert_eq!(user.ask("chmod 0 600"), Err(libc::EPERM));
         give(&dir.join("mine"), USER);
         assert_eq!(
@@ -815,6 +864,7 @@ fn every_node_applies_a_new_owner() {
         );
         assert_eq!(user.ask("times 0 5"), ok());
         assert_eq!(user.ask("reopen 1"), ok());
+
         give(&dir.join("removed"), USER);
         assert_eq!(
             user.ask("remove 1"),
@@ -822,6 +872,7 @@ fn every_node_applies_a_new_owner() {
             "round {round}: the user owns the file\n{}",
             cluster.logs()
         );
+
         give(&dir.join("lost"), USER);
         assert_eq!(user.ask("reopen 2"), ok());
         give(&dir.join("lost"), 0);
@@ -847,10 +898,12 @@ fn every_node_applies_a_sticky_bit() {
     });
     let dir = cluster.mount(1).join("dir");
     std::fs::create_dir(&dir).expect("a directory");
+
     let set_mode = |mode| {
         std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(mode)).expect("it is root's")
     };
     set_mode(0o777);
+
     let held = File::open(cluster.mount(2).join("dir")).expect("the file exists");
     let set_attribute =
         || harness::sys::as_user(1000, || harness::sys::set_xattr_of(&held, "user.a", b"1"));
@@ -879,6 +932,7 @@ fn busy_nodes_find_moved_directories() {
     for dir in ["tmp", "done"] {
         std::fs::create_dir(one.join(dir)).expect("a directory");
     }
+
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for worker in 0..4 {
@@ -892,6 +946,7 @@ fn busy_nodes_find_moved_directories() {
                 }
             });
         }
+
         let failed: Vec<_> = (0..40)
             .filter_map(|round| {
                 let from = format!("tmp/{round}");
@@ -927,6 +982,7 @@ fn renames_pass_through_moved_directories() {
         for known in ["p/a", "p/b", "p/c/f", "q", "r"] {
             std::fs::metadata(at(&two, known)).expect("the file exists");
         }
+
         for (from, to) in [("p/a", "q/a"), ("p/b", "q/a/b"), ("p/c", "q/a/b/c")] {
             std::fs::rename(at(&one, from), at(&one, to)).expect("it is moved");
         }
@@ -996,6 +1052,7 @@ fn one_of_two_concurrent_renames_succeeds() {
             .expect("it is made");
             File::create(first.join("full").join(n.to_string())).expect("a file");
         }
+
         let target = |n: usize| {
             if from == to {
                 format!("{n}.done")
@@ -1012,6 +1069,7 @@ fn one_of_two_concurrent_renames_succeeds() {
                 dir.join(to).join(target(n)),
             )
         });
+
         for (n, outcome) in outcomes.iter().enumerate() {
             assert!(
                 [[done, gone], [gone, done]].contains(outcome),
@@ -1021,6 +1079,7 @@ fn one_of_two_concurrent_renames_succeeds() {
             assert!(first.join(to).join(target(n)).exists());
         }
     }
+
     // If both nodes exchange the names, the result is the original state.
     let dir = |node| cluster.mount(node);
     std::fs::write(dir(1).join("x"), "x").expect("a file");
@@ -1041,6 +1100,7 @@ fn one_of_two_concurrent_renames_succeeds() {
                 .all(|o| [done, Some(libc::ESTALE)].contains(o)),
             "{outcome:?}"
         );
+
         exchanged ^= outcome.iter().filter(|o| **o == done).count() == 1;
         both += usize::from(outcome == [done, done]);
         let x = std::fs::read_to_string(dir(1 + round % 2).join("x")).expect("the file exists");
@@ -1051,6 +1111,7 @@ fn one_of_two_concurrent_renames_succeeds() {
             cluster.logs()
         );
     }
+
     assert!(both > ROUNDS / 2, "{both} of {ROUNDS}");
     cluster.fsck(2);
 }
@@ -1066,6 +1127,7 @@ fn swapped_links_never_vanish() {
     let here = cluster.mount(1);
     let there = cluster.mount(2);
     sh(&here, "mkdir release; ln -s release current");
+
     let swaps = std::thread::spawn(move || {
         sh(
             &here,
@@ -1084,5 +1146,6 @@ fn swapped_links_never_vanish() {
                 .is_dir()
         );
     }
+
     swaps.join().expect("all swaps succeed");
 }

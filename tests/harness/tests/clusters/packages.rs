@@ -91,6 +91,7 @@ fn the_static_program_serves_a_cluster() {
     ] {
         assert!(notices.contains(text), "{text}");
     }
+
     on_machines("long_packages.sh", &[tarball]);
 }
 
@@ -125,6 +126,7 @@ fn a_cluster_runs_on_arm64() {
         guest.exists(),
         "'tests/fetch.sh arm64 target/tools' gets the kernel"
     );
+
     sh(
         unpacked.path(),
         &format!(
@@ -132,6 +134,7 @@ fn a_cluster_runs_on_arm64() {
             released("aarch64", "aarch64.tar.gz").display()
         ),
     );
+
     let needs = sh(
         unpacked.path(),
         &format!(
@@ -143,6 +146,7 @@ fn a_cluster_runs_on_arm64() {
         needs.contains("libgcc-s1 (") && !needs.contains("arm64"),
         "{needs}"
     );
+
     let mut machine = Command::new(source("tests/kernel/run.sh"));
     machine
         .arg(guest.join("kernel.deb"))
@@ -167,6 +171,7 @@ fn a_candidate_ranks_between_its_neighbours() {
         &dir,
         &format!("rpm --query --package --queryformat '%{{EVR}}' pulsarfs-*.{CPU}.rpm"),
     );
+
     assert_eq!(deb.trim(), rpm);
     // The second revision of a final version ranks above the first too.
     let next = own
@@ -196,6 +201,7 @@ fn a_release_refuses_before_it_builds() {
         source("packaging").display()
     );
     let manifest = "printf '[workspace.package]\\nversion = \"7.0.0-rc.1\"\\n' >Cargo.toml";
+
     // This Rust has no standard library for any processor.
     let rust = "mkdir bin; ln -s /bin/true bin/cargo; ln -s /bin/true bin/rustc";
     assert!(

@@ -23,15 +23,18 @@ fn writers_continue_when_two_followers_part() {
         ..Options::default()
     });
     cluster.wait_healthy();
+
     let status = cluster.status(1).expect("a status");
     let mut nodes = [1, 2, 3];
     nodes.sort_by_key(|node| status["leader"] != format!("n{node}"));
     let [leader, a, b] = nodes;
     cluster.dev(&["cut", &a.to_string(), "--from", &b.to_string(), "--one-way"]);
+
     let is_up = |status: &Value, node: usize| status["nodes"][node - 1]["up"] == true;
     cluster.wait_status(leader, "one node is out", LIMIT, |status| {
         is_up(status, a) != is_up(status, b)
     });
+
     let before = cluster.status(leader).expect("a status");
     let (stays, leaves) = if is_up(&before, a) { (a, b) } else { (b, a) };
     for node in [leader, stays] {
@@ -43,17 +46,20 @@ fn writers_continue_when_two_followers_part() {
             )
         });
     }
+
     for node in nodes {
         cluster.wait_status(node, "the broken pair", LIMIT, |status| {
             names_pair(status, [a, b])
         });
     }
+
     let after = cluster.status(leader).expect("a status");
     assert_eq!(
         after["nodes"][leaves - 1],
         before["nodes"][leaves - 1],
         "the node has stayed outside"
     );
+
     cluster.verb("heal", &[a]);
     cluster.wait_healthy();
     sh(
@@ -70,6 +76,7 @@ fn a_leader_with_a_bad_cable_leaves() {
         ..Options::default()
     });
     cluster.wait_healthy();
+
     let before = cluster.status(1).expect("a status");
     let mut nodes = [1, 2, 3];
     nodes.sort_by_key(|node| before["leader"] != format!("n{node}"));
@@ -81,6 +88,7 @@ fn a_leader_with_a_bad_cable_leaves() {
     cluster.wait_status(a, "the sick node is out", LIMIT, |status| {
         status["nodes"][sick - 1]["up"] == false
     });
+
     for node in [a, b] {
         let mount = cluster.mount(node);
         within(LIMIT, "a writer", move || {
@@ -90,6 +98,7 @@ fn a_leader_with_a_bad_cable_leaves() {
             )
         });
     }
+
     for node in nodes {
         cluster.wait_status(node, "the lossy link", LIMIT, |status| {
             let names = |what: &str| what.starts_with(&format!("the link of node n{sick} ("));
@@ -99,6 +108,7 @@ fn a_leader_with_a_bad_cable_leaves() {
             })
         });
     }
+
     std::thread::sleep(Duration::from_secs(10));
     let life = |status: &Value, node: usize| status["nodes"][node - 1]["incarnation"].clone();
     let after = cluster.status(a).expect("a status");
@@ -107,6 +117,7 @@ fn a_leader_with_a_bad_cable_leaves() {
         nodes.map(|node| life(&before, node)),
         "no node has left and returned"
     );
+
     nft("delete table inet cable");
     cluster.wait_healthy();
     sh(

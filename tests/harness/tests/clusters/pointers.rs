@@ -31,6 +31,7 @@ fn damaged_files_destroy_no_new_ones() {
     cluster.kill(&[3]);
     cluster.start(&[2]);
     assert!(pulsar(&cluster, 1, &["node", "remove", "n3", "--accept-loss"]).contains("reverts"));
+
     cluster.wait_status(1, "the repair has ended", SOON, |status| {
         !has_problem(status, "repair_pending")
     });
@@ -54,12 +55,14 @@ fn damaged_files_destroy_no_new_ones() {
                 .and_then(|()| file.sync_all())
                 .expect("durable");
         }
+
         sh(
             &mounts[0],
             "for n in 1 2 3; do dd if=/dev/zero of=old$n bs=1M count=2 conv=notrunc,fsync \
              status=none; done",
         );
         sh(&mounts[0], "rm old4 old5 old6; sync -f .");
+
         // The other node has none of these blocks in its cache.
         for n in 0..8 {
             assert!(
@@ -68,6 +71,7 @@ fn damaged_files_destroy_no_new_ones() {
             )
         }
     });
+
     pulsar(&cluster, 1, &["fsck", "dev"]);
     pulsar(&cluster, 2, &["losses", "ack"]);
     cluster.wait_status(1, "the loss is acknowledged", SOON, |status| {
@@ -86,6 +90,7 @@ fn all_nodes_read_the_reverted_contents() {
         )
     };
     let sums = |node| sh(&cluster.mount(node), "cksum f?");
+
     // Some of the data goes to the mirror on n2 and n3, where only n3 gets the second version.
     fill(3, "old");
     cluster.stop(&[2]);
@@ -94,6 +99,7 @@ fn all_nodes_read_the_reverted_contents() {
     cluster.kill(&[3]);
     cluster.start(&[2]);
     assert!(pulsar(&cluster, 1, &["node", "remove", "n3", "--accept-loss"]).contains("reverts"));
+
     cluster.wait_status(1, "the repair has ended", SOON, |status| {
         !has_problem(status, "repair_pending")
     });
@@ -119,12 +125,15 @@ fn many_mappings_show_the_reverted_contents() {
                 .and_then(|mut file| file.write_all(&[byte; 8192]))
                 .expect("a write")
         }
+
         sh(&cluster.mount(3), "sync -f .");
     };
+
     sh(&cluster.mount(3), "mkdir d0 d1 d2 d3");
     fill(1);
     cluster.stop(&[1]);
     fill(2);
+
     let map = |n| {
         sys::open(&path(2, n), false, nix::libc::O_NOATIME)
             .and_then(|file| Mapping::new(&file, 8192, false))
@@ -138,12 +147,14 @@ fn many_mappings_show_the_reverted_contents() {
         )
     };
     assert_eq!(shown(), [2; 1500]);
+
     cluster.kill(&[3]);
     cluster.start(&[1]);
     assert!(pulsar(&cluster, 1, &["node", "remove", "n3", "--accept-loss"]).contains("reverts"));
     cluster.wait_status(1, "the repair has ended", SOON, |status| {
         !has_problem(status, "repair_pending")
     });
+
     // This comes before any read, which could make the node purge the file anyway.
     cluster.wait_status(1, "the mappings show the old contents", SOON, |_| {
         shown() == [1; 1500]
@@ -159,6 +170,7 @@ fn failed_empty_disks_show_and_return() {
     File::create(&image)
         .and_then(|file| file.set_len(200 << 20))
         .expect("an image");
+
     let bad = BadDisk::serve(&image);
     let cluster = RealCluster::up(&Options::default());
     pulsar(&cluster, 1, &["balance", "stop"]);
@@ -168,6 +180,7 @@ fn failed_empty_disks_show_and_return() {
         &["disk", "add", &bad.image().to_string_lossy()],
     );
     bad.order("write EIO");
+
     // Each epoch writes the label of each disk.
     pulsar(&cluster, 1, &["fs", "set", "dev", "copies=2"]);
     cluster.wait_status(1, "the failure shows", SOON, |status| {
@@ -177,6 +190,7 @@ fn failed_empty_disks_show_and_return() {
         cluster.status(1).expect("a status")["disks"][3]["used_bytes"],
         0
     );
+
     bad.order("well");
     cluster.stop(&[3]);
     cluster.start(&[3]);

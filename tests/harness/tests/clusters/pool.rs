@@ -32,6 +32,7 @@ fn file_systems_share_the_pool() {
     cluster.start(&[3]);
     cluster.wait_healthy();
     assert!(mib(&cluster.mount(1)) < all - 300);
+
     refused(
         &cluster,
         1,
@@ -44,12 +45,14 @@ fn file_systems_share_the_pool() {
         &["fs", "set", "other", "copies=4"],
         "4 running nodes",
     );
+
     for copies in [3, 1] {
         pulsar(
             &cluster,
             1,
             &["fs", "set", "other", &format!("copies={copies}")],
         );
+
         let status = cluster.status(1).expect("a status");
         for mirror in status["mirrors"]
             .as_array()
@@ -60,6 +63,7 @@ fn file_systems_share_the_pool() {
             assert_eq!(mirror["copies"].as_array().map(Vec::len), Some(copies));
         }
     }
+
     pulsar(&cluster, 3, &["fsck", "other"]);
     assert_eq!(
         sh(cluster.dir(), "cat other/kept; umount other").trim(),
@@ -86,15 +90,18 @@ fn a_cluster_moves_to_other_machines() {
                     .contains(&format!("\"{node}\""))
             })
         });
+
         let remove = |node: usize| {
             sh(cluster.dir(), &format!("umount n{node}"));
             fourth.run(&["node", "remove", &format!("n{node}")]);
         };
         remove(1);
+
         let sixth = Joined::new(&cluster, 2, "n6", &free_address());
         [2, 3].into_iter().for_each(remove);
         (fifth, sixth)
     };
+
     let (_fifth, sixth) = std::thread::scope(|scope| {
         let changing = scope.spawn(change);
         while !changing.is_finished() {
@@ -111,10 +118,13 @@ fn a_cluster_moves_to_other_machines() {
                     "{mirror}"
                 );
             }
+
             std::thread::sleep(std::time::Duration::from_millis(100));
         }
+
         changing.join().expect("all changes succeed")
     });
+
     check(sixth.mount.join("load"), load.stop());
     assert_eq!(sh(&sixth.mount, "md5sum < old"), sum);
     sixth.run(&["fsck", "dev"]);
@@ -140,6 +150,7 @@ fn removed_files_make_space_for_others() {
     sh(&first, "rm big");
     assert!(pulsar(&cluster, 1, &["fs", "trim", "dev", "--dry-run"]).contains("would give"));
     assert!(pulsar(&cluster, 1, &["fs", "set", "dev", "limit=256M"]).contains("back to the pool"));
+
     // The nodes may still be zeroing the space.
     cluster.wait_status(2, "df shows the space", SOON, |_| mib(&other) > 1000);
     sh(&other, "fallocate -l 1000M big; sync big");
@@ -163,6 +174,7 @@ fn reserves_outlast_trims_without_any_epoch() {
             .filter_map(|m| m["size_bytes"].as_u64())
             .sum::<u64>()
     };
+
     let epoch = status()["epoch"].clone();
     refused(
         &cluster,
@@ -172,12 +184,14 @@ fn reserves_outlast_trims_without_any_epoch() {
     );
     pulsar(&cluster, 1, &["fs", "set", "dev", "reserve=768M"]);
     assert_eq!(taken() >> 20, 768);
+
     sh(
         &cluster.mount(2),
         "fallocate -l 1000M big; sync big; rm big",
     );
     assert!(pulsar(&cluster, 2, &["fs", "trim", "dev"]).contains("gave"));
     assert_eq!(taken() >> 20, 768);
+
     refused(
         &cluster,
         1,
@@ -205,6 +219,7 @@ fn trims_and_drains_spare_busy_writers() {
         );
         pulsar(&cluster, node, &["fs", "trim", "dev"]).contains("gave")
     };
+
     let trims: usize = std::thread::scope(|scope| {
         let threads =
             [1, 2].map(|node| scope.spawn(move || (0..3).filter(|_| swell(node)).count()));
@@ -215,12 +230,14 @@ fn trims_and_drains_spare_busy_writers() {
     });
     assert!(trims > 0, "no mirror went back");
     assert!(pulsar(&cluster, 1, &["node", "drain", "n3"]).contains("n3 is empty"));
+
     let status = cluster.status(2).expect("a status");
     assert!(
         status["nodes"][2]["drain"] == "drained"
             && !status["mirrors"].to_string().contains("\"n3\""),
         "{status}"
     );
+
     for (node, load) in (1..).zip(loads) {
         check(
             cluster.mount(node % 3 + 1).join(format!("load{node}")),
@@ -248,6 +265,7 @@ fn new_disks_get_existing_data() {
             &format!("{}:512M", cluster.dir().join("second.img").display()),
         ],
     );
+
     assert!(pulsar(&cluster, 2, &["balance"]).contains("disk d4 on n1 goes from 0"));
     pulsar(&cluster, 2, &["balance", "start"]);
     cluster.wait_status(1, "the new disk has copies", SOON, |status| {
@@ -255,6 +273,7 @@ fn new_disks_get_existing_data() {
     });
     pulsar(&cluster, 2, &["disk", "drain", "d1"]);
     assert!(pulsar(&cluster, 3, &["disk", "list"]).contains("ok, drained"));
+
     pulsar(&cluster, 1, &["disk", "remove", "d1"]);
     assert_eq!(sh(&cluster.mount(2), "md5sum < old"), sum);
     pulsar(&cluster, 3, &["fsck", "dev"]);

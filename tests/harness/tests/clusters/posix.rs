@@ -35,6 +35,7 @@ fn removed_files_keep_their_attributes_while_held() {
     for name in ["dir", "replaced", "new"] {
         fs::create_dir(here.join(name)).expect("a directory");
     }
+
     fs::write(here.join("file"), "some").expect("a file");
     let dir = hold("dir");
     let replaced = hold("replaced");
@@ -42,6 +43,7 @@ fn removed_files_keep_their_attributes_while_held() {
     fs::remove_dir(here.join("dir")).expect("the removal succeeds");
     fs::rename(here.join("new"), here.join("replaced")).expect("it can be replaced");
     fs::remove_file(here.join("file")).expect("the removal succeeds");
+
     for held in [&dir, &replaced] {
         assert_eq!(held.metadata().expect("it is held").nlink(), 0);
         let listed =
@@ -50,6 +52,7 @@ fn removed_files_keep_their_attributes_while_held() {
         let made = File::create(within(held).join("x")).expect_err("it is removed");
         assert_eq!(made.raw_os_error(), Some(libc::ENOENT));
     }
+
     let m = file.metadata().expect("it is held");
     assert_eq!((m.nlink(), m.len()), (0, 4));
 }
@@ -64,10 +67,12 @@ fn o_noatime_reads_keep_the_access_time() {
     });
     let here = cluster.mount(1);
     fs::create_dir(here.join("dir")).expect("a directory");
+
     let names = ["dir", "dir/quiet", "dir/loud"];
     for file in &names[1..] {
         fs::write(here.join(file), "some").expect("a file");
     }
+
     let times = || {
         names.map(|name| {
             fs::metadata(here.join(name))
@@ -75,6 +80,7 @@ fn o_noatime_reads_keep_the_access_time() {
                 .expect("a time")
         })
     };
+
     // The kernel answers reads from the page cache without asking the daemon, so read each file
     // only once.
     let read = |file, flags| {
@@ -95,10 +101,12 @@ fn o_noatime_reads_keep_the_access_time() {
             (2, 4)
         );
     };
+
     let before = times();
     read("dir/quiet", libc::O_NOATIME);
     assert_eq!(times(), before);
     read("dir/loud", 0);
+
     let after = times();
     assert!(
         after[0] > before[0] && after[1] == before[1] && after[2] > before[2],
@@ -130,6 +138,7 @@ fn remounts_change_options_and_survive_restarts() {
         );
         accessed() > before
     };
+
     assert!(is_timed());
     let change = |options: &str| {
         let changed = cluster
@@ -146,11 +155,13 @@ fn remounts_change_options_and_survive_restarts() {
             .expect("pulsar runs");
         assert_eq!(changed.code, 0, "{}", changed.errors);
     };
+
     change("remount,noatime");
     assert!(!is_timed());
     cluster.stop(&[1]);
     cluster.start(&[1]);
     assert!(!is_timed(), "after a restart");
+
     change("remount,ro");
     assert_eq!(
         File::create(here.join("new"))
@@ -158,6 +169,7 @@ fn remounts_change_options_and_survive_restarts() {
             .raw_os_error(),
         Some(libc::EROFS)
     );
+
     cluster.kill(&[1]);
     cluster.start(&[1]);
     assert_eq!(
@@ -210,10 +222,12 @@ fn failed_asynchronous_writes_keep_other_nodes_data() {
         .custom_flags(libc::O_DIRECT)
         .open(here.join("f"));
     let file = file.expect("a file");
+
     fs::write(there.join("f"), vec![7; 1 << 20]).expect("the other node writes");
     fs::write(here.join("small"), vec![3; 8192]).expect("a file");
     let hole = sys::open(&here.join("small"), true, 0).expect("it opens");
     hole.set_len(1 << 20).expect("a hole");
+
     let full = File::create(here.join("full")).expect("a file");
     for part in [1 << 20, 4096] {
         let bytes = vec![1; part];
@@ -222,6 +236,7 @@ fn failed_asynchronous_writes_keep_other_nodes_data() {
             .expect("it ends");
         assert_eq!(end.raw_os_error(), Some(libc::ENOSPC));
     }
+
     // A store into a hole needs new space, and fails. The part beside the hole has its space
     // already.
     let mut map = Mapping::new(&hole, 1 << 20, true).expect("mmap succeeds");
@@ -230,11 +245,13 @@ fn failed_asynchronous_writes_keep_other_nodes_data() {
         map.sync().expect_err("there is no space").raw_os_error(),
         Some(libc::ENOSPC)
     );
+
     drop((map, hole));
     assert_eq!(
         fs::read(there.join("small")).expect("the read succeeds")[3999..8193],
         [&[3], &[4; 4192][..], &[0]].concat()
     );
+
     for some_fits in [false, true] {
         if some_fits {
             fs::remove_file(here.join("small")).expect("the removal succeeds");
@@ -247,6 +264,7 @@ fn failed_asynchronous_writes_keep_other_nodes_data() {
         assert_eq!(failed.raw_os_error(), Some(libc::ENOSPC));
         assert!(fs::metadata(here.join("f")).expect("the file exists").len() >= 1 << 20);
     }
+
     for mount in [&there, &here] {
         let found = fs::read(mount.join("f")).expect("the read succeeds");
         assert!(
@@ -256,6 +274,7 @@ fn failed_asynchronous_writes_keep_other_nodes_data() {
             found.len()
         );
     }
+
     // An explicit truncation still works.
     file.set_len(4096).expect("truncate succeeds");
     assert_eq!(
@@ -279,11 +298,13 @@ fn a_file_has_5468_names_at_most() {
     let here = cluster.mount(1);
     let there = cluster.mount(2);
     let name = |n: u64| format!("name-{n}");
+
     fs::write(here.join(name(1)), "one file").expect("a file");
     for n in 2..=NAMES {
         fs::hard_link(here.join(name(1)), here.join(name(n)))
             .unwrap_or_else(|e| panic!("name {n}: {e}"));
     }
+
     for mount in [&there, &here] {
         let refused =
             fs::hard_link(mount.join(name(1)), mount.join("one-more")).expect_err("one more name");
@@ -298,6 +319,7 @@ fn a_file_has_5468_names_at_most() {
                     .ino()
             )
         );
+
         let x = sys::statx(&mount.join(name(9))).expect("statx");
         assert_eq!((u64::from(x.stx_nlink), x.stx_ino), (NAMES, m.ino()));
         assert_eq!(
@@ -305,6 +327,7 @@ fn a_file_has_5468_names_at_most() {
             libc::STATX_BASIC_STATS,
             "stat() and statx() agree"
         );
+
         // The C library has its own limits for unknown file systems. These must not exceed the real
         // ones.
         assert!(sys::path_limit(mount, libc::_PC_LINK_MAX).expect("pathconf") <= NAMES as i64);
@@ -313,6 +336,7 @@ fn a_file_has_5468_names_at_most() {
             255
         );
     }
+
     // At the limit, names can still be changed, and removing one makes space for another.
     fs::rename(there.join(name(2)), there.join("other")).expect("a rename");
     fs::remove_file(there.join(name(3))).expect("the removal succeeds");
@@ -322,11 +346,13 @@ fn a_file_has_5468_names_at_most() {
             .nlink(),
         NAMES - 1
     );
+
     fs::hard_link(here.join("other"), here.join(name(3))).expect("room for one name");
     assert_eq!(
         fs::read(there.join(name(3))).expect("the read succeeds"),
         b"one file"
     );
+
     // A name can have 255 bytes with any values except two.
     let long: Vec<u8> = (1..=255u8)
         .map(|b| if b == b'/' { b'.' } else { b })
@@ -353,10 +379,12 @@ fn directory_positions_survive_changes_by_other_nodes() {
     });
     let dirs = [1, 2].map(|node| cluster.mount(node).join("places"));
     fs::create_dir(&dirs[0]).expect("a directory");
+
     let make = |dir: &Path, name: &str| drop(File::create(dir.join(name)).expect("a file"));
     for n in 0..NAMES {
         make(&dirs[0], &format!("name-{n}"));
     }
+
     // List first on a node that makes no changes, and then on the node that makes them.
     for (at, changing) in [(1, 0), (0, 0)] {
         let mut listing = sys::Directory::open(&dirs[at]).expect("it opens");
@@ -374,6 +402,7 @@ fn directory_positions_survive_changes_by_other_nodes() {
                 found.push((place, String::from_utf8(name).expect("UTF-8")));
             }
         };
+
         let before = rest(None);
         assert!(before.len() == NAMES + 2, "{} names", before.len());
         for round in 0..4 {
@@ -390,6 +419,7 @@ fn directory_positions_survive_changes_by_other_nodes() {
                     make(&dirs[changing], &format!("new-{at}-{round}-{n}"));
                 }
             }
+
             let number = |name: &str| {
                 name.strip_prefix("name-")
                     .and_then(|n| n.parse::<usize>().ok())
@@ -403,6 +433,7 @@ fn directory_positions_survive_changes_by_other_nodes() {
                     .cloned()
                     .collect()
             };
+
             for k in [0, 1, 2, 3, 700, 1500, 1501, 2222, NAMES, NAMES + 1] {
                 let found = rest(Some(before[k].0));
                 let stayed = staying(&found);
@@ -412,6 +443,7 @@ fn directory_positions_survive_changes_by_other_nodes() {
                     lost.is_empty(),
                     "round {round}, from position {k}: missing, or from before that: {lost:?}"
                 );
+
                 let different: BTreeSet<&str> = found.iter().map(|(_, name)| &name[..]).collect();
                 assert_eq!(
                     different.len(),
@@ -420,10 +452,12 @@ fn directory_positions_survive_changes_by_other_nodes() {
                 );
             }
         }
+
         assert_eq!(
             fs::read_dir(&dirs[0]).expect("it can be listed").count(),
             NAMES + 4 * NAMES.div_ceil(12)
         );
+
         for round in 0..4 {
             for n in (0..NAMES / 3).step_by(4) {
                 fs::remove_file(dirs[0].join(format!("new-{at}-{round}-{n}")))
@@ -480,10 +514,12 @@ fn access_lists_are_never_outdated() {
     let here = cluster.mount(1).join("file");
     let there = cluster.mount(2).join("file");
     fs::write(&here, "bytes").expect("a file");
+
     let held = File::open(&there).expect("it opens");
     for round in 0..60u32 {
         let list = list_for(1000 + round);
         sys::set_xattr(&here, LIST, &list).expect("the list can be set");
+
         // Read the list through a descriptor and by name. No call queries the attributes.
         for _ in 0..2 {
             assert_eq!(
@@ -492,6 +528,7 @@ fn access_lists_are_never_outdated() {
                 "round {round}"
             );
         }
+
         if round % 3 == 0 {
             assert_eq!(
                 sys::get_xattr(&there, LIST).expect("the list"),
@@ -499,6 +536,7 @@ fn access_lists_are_never_outdated() {
                 "round {round}"
             );
         }
+
         if round % 5 == 0 {
             sys::remove_xattr(&here, LIST).expect("the removal succeeds");
             let none = sys::get_xattr_of(&held, LIST).expect_err("no list");
@@ -520,6 +558,7 @@ fn appended_records_of_two_nodes_stay_whole() {
     });
     let path = |node: usize| cluster.mount(node).join("log");
     File::create(path(1)).expect("a file");
+
     let writers = [1usize, 2].map(|node| {
         let mut log = fs::OpenOptions::new()
             .append(true)
@@ -539,6 +578,7 @@ fn appended_records_of_two_nodes_stay_whole() {
     for writer in writers {
         writer.join().expect("the appending thread succeeds");
     }
+
     for node in [1, 2] {
         let log = fs::read(path(node)).expect("the read succeeds");
         assert_eq!(log.len(), 2 * RECORDS * RECORD);
@@ -550,12 +590,14 @@ fn appended_records_of_two_nodes_stay_whole() {
             })
             .collect();
         records.sort_unstable();
+
         let right: Vec<u8> = [1usize, 2]
             .iter()
             .flat_map(|node| (0..RECORDS).map(move |n| (node * 100 + n) as u8))
             .collect();
         assert_eq!(records, right);
     }
+
     // Append in pieces that touch 256 pages of memory, and asynchronously.
     type Append = fn(&File, &[u8]);
     let ways: [(&str, usize, Append); 2] = [
@@ -574,6 +616,7 @@ fn appended_records_of_two_nodes_stay_whole() {
             )
         }),
     ];
+
     for (name, len, append) in ways {
         let path = |node: usize| cluster.mount(node).join(name);
         File::create(path(1)).expect("a file");
@@ -590,6 +633,7 @@ fn appended_records_of_two_nodes_stay_whole() {
                 });
             }
         });
+
         let log = fs::read(path(2)).expect("the read succeeds");
         assert!(
             log.len() == 100 * len
@@ -627,6 +671,7 @@ fn synchronous_writes_survive_killing_all_daemons() {
         }
         sys::fallocate(&reserved, 0, 0, 300_000).expect("it can be reserved");
     }
+
     cluster.kill(&[1, 2, 3]);
     cluster.start(&[1, 2, 3]);
     cluster.wait_healthy();
@@ -664,15 +709,18 @@ fn previous_owners_cannot_change_attributes() {
         format!("chgrp 0 {USER}"),
         format!("chown 0 {USER}"),
     ];
+
     for (n, change) in changes.iter().enumerate() {
         let path = here.join(format!("file-{n}"));
         fs::write(&path, "bytes").expect("a file");
         set_mode(&path, 0o644);
         give(&path, USER);
+
         let mut owner = user(&[&there.join(format!("file-{n}"))]);
         // While the file belongs to the user, the change is allowed.
         assert_eq!(owner.ask(change), ok(), "{change}");
         assert_eq!(owner.ask("chmod 0 666"), ok());
+
         give(&path, 0);
         let mode = mode(&path);
         let m = fs::metadata(&path).expect("the file exists");
@@ -682,12 +730,14 @@ fn previous_owners_cannot_change_attributes() {
             "{change}, when the file belongs to another\n{}",
             cluster.logs()
         );
+
         let now = fs::metadata(&path).expect("the file exists");
         assert_eq!(
             (now.mode() & 0o7777, now.uid(), now.gid(), now.mtime()),
             (mode, 0, 0, m.mtime()),
             "{change}"
         );
+
         // The open file stays open. A user who can write can also set its times to the current
         // time.
         assert_eq!(
@@ -710,6 +760,7 @@ fn any_change_removes_set_id_bits() {
     let there = cluster.mount(2).join("program");
     fs::write(&here, vec![1; 20_000]).expect("a file");
     set_mode(&here, 0o666);
+
     let source = cluster.mount(2).join("source");
     fs::write(&source, vec![2; 5000]).expect("a file");
     set_mode(&source, 0o666);
@@ -725,6 +776,7 @@ fn any_change_removes_set_id_bits() {
         set_mode(&here, 0o4777);
         assert_eq!(writer.ask(change), ok(), "{change}");
         assert_eq!((mode(&here), mode(&there)), (0o777, 0o777), "{change}");
+
         // If the group cannot execute the file, members of the group keep the set-group-id bit.
         for (group, left) in [(USER, 0o2767), (0, 0o767)] {
             std::os::unix::fs::chown(&here, None, Some(group)).expect("it gets a group");
@@ -756,6 +808,7 @@ fn xattr_calls(dir: &Path) -> Vec<(String, Said)> {
     fs::write(&file, "bytes").expect("a file");
     fs::create_dir(&sub).expect("a directory");
     symlink("file", &link).expect("a link");
+
     let mut out = Vec::new();
     let set = |path: &Path, name: &[u8], len: usize, flags| {
         said(sys::set_xattr_how(path, name, &vec![7; len], flags), |()| 0)
@@ -766,6 +819,7 @@ fn xattr_calls(dir: &Path) -> Vec<(String, Said)> {
     let replace = libc::XATTR_REPLACE;
     let long = [b"user.".to_vec(), vec![b'n'; 250]].concat();
     let longer = [&long[..], b"n"].concat();
+
     {
         let mut note = |what: &str, said: Said| out.push((what.to_owned(), said));
         note("an empty list", list(&file, 100));
@@ -799,6 +853,7 @@ fn xattr_calls(dir: &Path) -> Vec<(String, Said)> {
         note("a name that is too long, got", get(&file, &longer, 3));
         note("no name", set(&file, b"", 3, 0));
         note("no name, got", get(&file, b"", 3));
+
         for space in [
             "user.",
             "trusted.",
@@ -814,6 +869,7 @@ fn xattr_calls(dir: &Path) -> Vec<(String, Said)> {
             let gone = said(sys::remove_xattr(&file, space), |()| 0);
             note(&format!("remove {space}"), gone);
         }
+
         note("trusted", set(&file, b"trusted.t", 5, 0));
         note("security", set(&file, b"security.s", 5, 0));
         note("security, got", get(&file, b"security.s", 50));
@@ -831,6 +887,7 @@ fn xattr_calls(dir: &Path) -> Vec<(String, Said)> {
             set(&file, b"user.big", 65_537, 0),
         );
     }
+
     out
 }
 
@@ -847,6 +904,7 @@ fn large_xattrs(dir: &Path) {
     for (seed, name) in names.iter().enumerate() {
         sys::set_xattr(&file, name, &value(seed as u8)).unwrap_or_else(|e| panic!("{name}: {e}"));
     }
+
     for (seed, name) in names.iter().enumerate() {
         assert!(
             sys::get_xattr(&file, name).expect("its value") == value(seed as u8),
@@ -861,9 +919,11 @@ fn large_xattrs(dir: &Path) {
             Ok(65_536)
         );
     }
+
     for name in names {
         sys::remove_xattr(&file, name).expect("the removal succeeds");
     }
+
     // 256 names of 255 bytes, each with a zero at its end, make a list of 64 KiB. That is the
     // longest possible one.
     for n in 0..256 {
@@ -876,11 +936,13 @@ fn large_xattrs(dir: &Path) {
         Err(libc::ERANGE)
     );
     assert_eq!(sys::list_xattr(&file).expect("the list").len(), 256);
+
     sys::set_xattr(&file, "user.one-more", b"x").expect("one more");
     assert_eq!(
         said(sys::list_xattr_into(&file, 65_535), |n| n),
         Err(libc::ERANGE)
     );
+
     for size in [65_536, 200_000] {
         assert_eq!(
             said(sys::list_xattr_into(&file, size), |n| n),
@@ -888,6 +950,7 @@ fn large_xattrs(dir: &Path) {
             "a list longer than Linux can return"
         );
     }
+
     assert_eq!(
         sys::get_xattr(&file, &format!("user.{:0>250}", 255)).expect("its value"),
         [255; 3]
@@ -907,6 +970,7 @@ fn extended_attributes_behave_as_on_ext4() {
         ..Options::default()
     });
     let got = xattr_calls(&cluster.mount(1));
+
     // ext4 and XFS return the same results. The test may also run on other local file systems,
     // which have different rules.
     let local = tempfile::tempdir_in(cluster.dir()).expect("a directory");
@@ -923,6 +987,7 @@ fn extended_attributes_behave_as_on_ext4() {
             assert_eq!(*got, right);
         }
     }
+
     let said = |what: &str| {
         got.iter()
             .find(|(name, _)| name == what)
@@ -942,6 +1007,7 @@ fn extended_attributes_behave_as_on_ext4() {
     ] {
         assert_eq!(said(what), Some(right), "{what}");
     }
+
     large_xattrs(&cluster.mount(1));
     assert_eq!(
         sys::list_xattr(&cluster.mount(2).join("large"))
@@ -964,6 +1030,7 @@ fn contradictory_renames_are_refused() {
     let b = cluster.mount(1).join("b");
     fs::write(&a, "a").expect("a file");
     fs::write(&b, "b").expect("a file");
+
     let exchange = libc::RENAME_EXCHANGE;
     let others = [libc::RENAME_NOREPLACE, libc::RENAME_WHITEOUT];
     for flags in others
@@ -974,10 +1041,12 @@ fn contradictory_renames_are_refused() {
         let error = sys::rename(&a, &b, flags).expect_err("the flags conflict");
         assert_eq!(error.raw_os_error(), Some(libc::EINVAL), "{flags:x}");
     }
+
     assert_eq!(
         (fs::read(&a).expect("a"), fs::read(&b).expect("b")),
         (b"a".to_vec(), b"b".to_vec())
     );
+
     sys::rename(&a, &b, exchange).expect("the exchange succeeds");
     assert_eq!(
         (fs::read(&a).expect("a"), fs::read(&b).expect("b")),
@@ -999,9 +1068,11 @@ fn space_is_counted_as_documented() {
     });
     let path = cluster.mount(1).join("file");
     fs::write(&path, "").expect("a file");
+
     let file = sys::open(&path, true, 0).expect("it opens");
     const K: u64 = 1024;
     let blocks = || fs::metadata(&path).expect("the file exists").blocks();
+
     // Small data is in the inode, but counts as well.
     for (len, count) in [(1, 1), (600, 2), (0, 0)] {
         file.set_len(0)
@@ -1009,12 +1080,14 @@ fn space_is_counted_as_documented() {
             .expect("the write succeeds");
         assert_eq!(blocks(), count, "{len} bytes");
     }
+
     sys::set_xattr(&path, "user.big", &[1; 5000]).expect("an attribute");
     assert!(
         (16..=32).contains(&blocks()),
         "{} blocks for an attribute",
         blocks()
     );
+
     sys::remove_xattr(&path, "user.big").expect("the removal succeeds");
     file.set_len(1024 * K).expect("a hole");
     assert_eq!(blocks(), 0);
@@ -1025,6 +1098,7 @@ fn space_is_counted_as_documented() {
         Some(libc::ENXIO)
     );
     assert_eq!(sys::seek(&file, 0, libc::SEEK_HOLE).expect("a hole"), 0);
+
     sys::fallocate(&file, 0, 256 * K, 64 * K).expect("reserved");
     let reserved = blocks();
     assert!((128..160).contains(&reserved), "{reserved}");
@@ -1034,6 +1108,7 @@ fn space_is_counted_as_documented() {
             .raw_os_error(),
         Some(libc::ENXIO)
     );
+
     file.write_all_at(&[1; 4096], 260 * K)
         .expect("the write succeeds");
     assert_eq!(sys::seek(&file, 0, libc::SEEK_DATA).expect("data"), 260 * K);
@@ -1042,10 +1117,12 @@ fn space_is_counted_as_documented() {
         264 * K
     );
     assert_eq!(blocks(), reserved, "the write needed no space");
+
     sys::fallocate(&file, libc::FALLOC_FL_KEEP_SIZE, 2048 * K, 64 * K)
         .expect("reserved beyond the end");
     assert_eq!(file.metadata().expect("the file exists").len(), 1024 * K);
     assert!(blocks() >= reserved + 128);
+
     sys::fallocate(
         &file,
         libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE,
@@ -1054,6 +1131,7 @@ fn space_is_counted_as_documented() {
     )
     .expect("a hole");
     assert!(blocks() <= reserved + 32, "{}", blocks());
+
     for mode in [
         libc::FALLOC_FL_COLLAPSE_RANGE,
         libc::FALLOC_FL_INSERT_RANGE,
@@ -1076,6 +1154,7 @@ fn unsupported_calls_return_errors() {
     let root = cluster.mount(1);
     let path = root.join("file");
     fs::write(&path, "file").expect("a file");
+
     let file = File::open(&path).expect("it opens");
     let mut label = [0u8; 256];
     // SAFETY: the descriptor is open, and the buffer has the size that the command's number states.

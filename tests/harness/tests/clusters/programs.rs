@@ -25,11 +25,13 @@ fn script(name: &str, env: &[(&str, &str)]) {
         .split_whitespace()
         .filter(|program| !is_installed(program))
         .collect();
+
     if !lacking.is_empty() {
         let what = format!("{name} needs {}", lacking.join(", "));
         assert!(std::env::var_os("PULSAR_TEST_ALL").is_none(), "{what}");
         return harness::skip(&what);
     }
+
     let cluster = RealCluster::up(&Options {
         netns: text.contains("\n# with a network\n"),
         ..Options::default()
@@ -40,6 +42,7 @@ fn script(name: &str, env: &[(&str, &str)]) {
         .args(cluster.mounts())
         .env("PULSAR", cluster.program())
         .envs(env.iter().copied());
+
     let output = run(command, LONG).unwrap_or_else(|e| panic!("{e}\n{}", cluster.logs()));
     println!(
         "{name}: {:?}\n{}",
@@ -77,11 +80,13 @@ fn the_benchmark_measures_three_nodes() {
             "--plot",
         ])
         .arg(&plot);
+
     command
         .args(["--coherent", "n1", "--meters"])
         .arg(format!("n1={}", cluster.dir().display()));
     let [one, two, three] = [0, 1, 2].map(|node| mounts[node].display());
     command.args([format!("n1={one},{two},{three}"), format!("n2={two}")]);
+
     let output = run(command, LONG).unwrap_or_else(|e| panic!("{e}\n{}", cluster.logs()));
     assert_eq!(output.code, 0, "{}{}", output.text, output.errors);
     for row in [
@@ -91,6 +96,7 @@ fn the_benchmark_measures_three_nodes() {
     ] {
         assert!(output.text.contains(row), "{}", output.text);
     }
+
     assert!(std::fs::read_to_string(plot).unwrap().ends_with("</svg>\n"));
     cluster.fsck(1);
 }

@@ -44,6 +44,7 @@ fn account(cluster: &RealCluster, node: usize, dir: &Path) -> (u64, u64) {
                 .map(|key| list["accounts"][0][key].as_u64().expect("a number"))
                 .into();
         }
+
         assert!(
             clock() - began < SOON,
             "the count does not end:\n{}",
@@ -68,6 +69,7 @@ fn three_nodes_fill_one_quota_exactly() {
             scope.spawn(move || assert_eq!(fill(&dir.join(node.to_string())), Some(EDQUOT)));
         }
     });
+
     let (bytes, files) = cost(&dirs[1]);
     assert!((23 * MIB..=24 * MIB).contains(&bytes), "{bytes}");
     assert_eq!(account(&cluster, 2, &dirs[1]), (bytes, files));
@@ -86,6 +88,7 @@ fn three_nodes_fill_one_quota_exactly() {
     assert_eq!(account(&cluster, 2, &dirs[1]), cost(&dirs[1]));
     assert_eq!(fill(&dirs[2].join("rest")), Some(EDQUOT));
     assert!((23 * MIB..=24 * MIB).contains(&cost(&dirs[1]).0));
+
     pulsar(
         &cluster,
         2,
@@ -118,6 +121,7 @@ fn users_and_monitors_see_the_quotas() {
         as ../pulsar quota remove ./open || as ../pulsar du secret || echo both are refused"#,
         config.display()
     );
+
     let said = sh(&mount, &script);
     let rows = Vec::from_iter(
         said.lines()
@@ -136,6 +140,7 @@ fn users_and_monitors_see_the_quotas() {
             "{row}:\n{said}"
         );
     }
+
     assert!(!said.contains("secret") && !said.contains("4322"), "{said}");
     let page = pulsar(&cluster, 1, &["status"])
         .lines()
@@ -152,6 +157,7 @@ fn users_and_monitors_see_the_quotas() {
         "{public}"
     );
     assert!(!public.contains("secret"), "{public}");
+
     let status = cluster.status(1).expect("a status");
     assert!(
         !status["problems"].to_string().contains("quota"),
@@ -181,6 +187,7 @@ fn snapshot_delete_alone_frees_full_disks() {
     pulsar(&cluster, 1, &["snapshot", "create", "dev", "s"]);
     sh(&mount, "rm old");
     assert_eq!(fill(&mount.join("new")), Some(ENOSPC));
+
     // A count would take a snapshot of its own.
     refused(&cluster, 1, &["quota", "recount", "dev"], "needs 0.5 %");
     pulsar(
@@ -193,6 +200,7 @@ fn snapshot_delete_alone_frees_full_disks() {
         &mount,
         "cd .snapshots/s; cksum old | cmp - sum && cmp log tree/a/b/y",
     );
+
     // The file has 21.8 MiB. The small files and the metadata count as soon as their removal is
     // durable.
     let plan = pulsar(
@@ -206,6 +214,7 @@ fn snapshot_delete_alone_frees_full_disks() {
             .any(|size| plan.contains(&format!("free {size} MiB"))),
         "{plan}"
     );
+
     pulsar(&cluster, 1, &["snapshot", "delete", "dev", "s"]);
     sh(&mount, "head -c 20M /dev/zero > more; sync more");
     cluster.fsck(1);
@@ -237,6 +246,7 @@ fn a_restore_undoes_renames_within_quotas() {
             "8M",
         ],
     );
+
     sh(&mount, "ln q/a/three q/a/other; chattr +a .");
     let before = sh(&mount, LIST);
     pulsar(&cluster, 1, &["snapshot", "create", "dev", "s"]);
@@ -261,6 +271,7 @@ fn a_restore_passes_borders() {
     });
     let mount = cluster.mount(1);
     let limited = cluster.mount(1).join("q").display().to_string();
+
     sh(&mount, "mkdir -p q out/dir; echo kept > out/dir/file");
     let before = sh(&mount, LIST);
     pulsar(&cluster, 1, &["snapshot", "create", "dev", "s"]);
@@ -295,6 +306,7 @@ fn a_restore_lists_accounts_above_their_limits() {
         1,
         &["quota", "set", &path("top/in"), "--size", "8M"],
     );
+
     let before = sh(&mount, "ls -AR top");
     pulsar(&cluster, 1, &["snapshot", "create", "dev", "s"]);
     sh(
@@ -302,12 +314,14 @@ fn a_restore_lists_accounts_above_their_limits() {
         "rmdir top/in/a top/in/b; for dir in top/in/*; do mv $dir $dir.new; done",
     );
     pulsar(&cluster, 1, &["quota", "set", &path("top"), "--files", "9"]);
+
     let said = pulsar(
         &cluster,
         1,
         &["snapshot", "restore", "dev", "s", "/top", "--json"],
     );
     assert_eq!(sh(&mount, "ls -AR top"), before);
+
     let above = &serde_json::from_str::<Value>(&said).expect("JSON")["above_limits"][0];
     assert_eq!(
         (above["path"].as_str(), above["files"].as_u64()),

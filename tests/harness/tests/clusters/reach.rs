@@ -55,8 +55,10 @@ fn creates_succeed_despite_a_lost_mirror() {
     let cluster = RealCluster::up(&FIVE);
     let lost = nodes_of_last_mirror(&cluster);
     assert_eq!(lost.len(), 2);
+
     cluster.kill(&lost);
     let left: Vec<usize> = (1..=5).filter(|node| !lost.contains(node)).collect();
+
     // These files need more than one region, so each node must lease others.
     let contents = |i: u8| vec![i; 4_000_000];
     for node in left.clone() {
@@ -72,6 +74,7 @@ fn creates_succeed_despite_a_lost_mirror() {
                 }
             });
         });
+
         let mount = cluster.mount(node);
         let (df, text) = took("df", || sh(&mount, "df --output=size,avail . | tail -1"));
         let space: Vec<u64> = text
@@ -82,6 +85,7 @@ fn creates_succeed_despite_a_lost_mirror() {
             df < Duration::from_secs(3) && space[0] > 0 && space[1] > 0,
             "{df:?} {text}"
         );
+
         let status = cluster.status(node).expect("a status");
         assert!(
             status["filesystems"][0]["used_bytes"]
@@ -90,6 +94,7 @@ fn creates_succeed_despite_a_lost_mirror() {
             "{status:#}"
         );
     }
+
     cluster.start(&lost);
     cluster.wait_healthy();
     for node in left {
@@ -113,6 +118,7 @@ fn closing_and_unmounting_need_no_majority() {
         .current_dir(cluster.mount(5))
         .stdout(std::process::Stdio::piped());
     let mut program = program.spawn().expect("it runs");
+
     std::io::Read::read_exact(program.stdout.as_mut().expect("a pipe"), &mut [0; 6])
         .expect("it is ready");
     fs::write(cluster.mount(5).join("unsafe"), "x").expect("a file");
@@ -124,21 +130,25 @@ fn closing_and_unmounting_need_no_majority() {
         Duration::from_secs(30),
         |status| status["writes_accepted"]["level"] != "ok",
     );
+
     let limit = Duration::from_secs(20);
     took("a killed program", || {
         program.kill().expect("it can be killed");
         within(limit, "its end", move || program.wait()).expect("it ends");
     });
+
     // Use the full path, so that `umount` queries the directory's attributes.
     let line = format!("umount {}", cluster.mount(5).display());
     took("umount", || {
         within(limit, "umount", move || sh(Path::new("/"), &line))
     });
+
     let (stop, ()) = took("stop", || cluster.stop(&[4]));
     assert!(stop < limit);
     took("stop after umount", || cluster.stop(&[5]));
     let log = fs::read_to_string(cluster.dir().join("state/n4/data/pulsard.log")).expect("a log");
     assert!(log.contains("data of /unsafe-4 "), "{log}");
+
     cluster.start(&[]);
     assert_eq!(
         fs::read(cluster.mount(1).join("safe")).expect("the file exists"),

@@ -239,6 +239,7 @@ fn a_cut_off_site_overwrites_nothing() {
     command
         .args(sites.iter().map(RealCluster::dir))
         .env("PULSAR", sites[0].program());
+
     let output = run(command, Duration::from_secs(300)).expect("the drill ends");
     println!("{}", output.text);
     assert_eq!(
@@ -248,6 +249,7 @@ fn a_cut_off_site_overwrites_nothing() {
         output.errors,
         sites.each_ref().map(RealCluster::logs).concat()
     );
+
     for site in sites.iter() {
         site.fsck(1);
     }

@@ -61,6 +61,7 @@ impl Counter<'_> {
             json!({ "schema_version": 1, "request": "work" })
         )
         .expect("the request");
+
         let line = BufReader::new(socket)
             .lines()
             .next()
@@ -83,6 +84,7 @@ impl Counter<'_> {
         let begun = clock();
         run(self);
         let seconds = clock().saturating_sub(begun).as_secs_f64();
+
         // `close` does not wait for its RELEASE.
         sleep(Duration::from_millis(10));
         let sent: Vec<_> = self
@@ -92,10 +94,12 @@ impl Counter<'_> {
             .collect();
         let all = sent.iter().map(|(count, _)| count).sum::<f64>();
         let files = files as f64;
+
         assert!(
             all > 0.0 || most < 1.0,
             "the meters have missed the requests of {job}"
         );
+
         let kinds: Vec<_> = sent
             .iter()
             .filter(|(n, _)| *n > 0.0)
@@ -108,6 +112,7 @@ impl Counter<'_> {
             all / files,
             kinds.join("; ")
         );
+
         match self.best.iter_mut().find(|best| best.job == job) {
             Some(best) if excess < best.excess => {
                 *best = Count {
@@ -174,11 +179,13 @@ impl Counter<'_> {
         let repository = dir.join("repository");
         self.call(|| wide.create().and_then(|()| fs::create_dir(&repository)));
         let tar = format!("tar xf {}", source.archive().display());
+
         // The tree also has a directory for every ten files.
         self.count("tar x", SourceTree::FILES, 10.0 + 1.1 * change, |counter| {
             counter.program(&repository, &tar)
         });
         outwait_lifetimes();
+
         let grep = format!("grep -rc value_ {}/src", repository.display());
         self.count("grep -r", SourceTree::FILES, 4.4, |counter| {
             counter.program(&repository, &grep)
@@ -206,6 +213,7 @@ fn check(user: u32) {
         counter.attempt(&cluster.mount(1).join(attempt.to_string()), &source);
         counter.best.iter().all(|count| count.excess <= 0.0)
     });
+
     let table: Vec<&str> = counter
         .best
         .iter()
@@ -253,6 +261,7 @@ fn neighbours_leave_the_cache_alone() {
         cluster.dir(),
         "touch n2/dir/beside; ls n1/dir second/dir/below",
     );
+
     let below = File::open(file.with_file_name("")).expect("a directory");
     let look = || {
         nix::sys::stat::fstatat(&below, "file", nix::fcntl::AtFlags::empty())

@@ -42,6 +42,7 @@ fn below_the_mounts(cluster: &RealCluster) -> Vec<String> {
         None::<&str>,
     )
     .expect("a bind mount");
+
     let names = |mount: PathBuf| {
         let dir = view
             .path()
@@ -86,6 +87,7 @@ fn synced_records_survive_restarts() {
                 })
             })
             .collect();
+
         for restart in 0..restarts {
             let node = restart % 3 + 1;
             match restart % 4 {
@@ -95,17 +97,20 @@ fn synced_records_survive_restarts() {
             }
             cluster.start(&[]);
         }
+
         done.store(true, Ordering::Relaxed);
         writers
             .into_iter()
             .map(|writer| writer.join().expect("a writer ends"))
             .collect()
     });
+
     assert_eq!(
         below_the_mounts(&cluster),
         [""; 0],
         "these were written below the mounts"
     );
+
     for (writer, acknowledged) in cluster.mounts().iter().zip(written) {
         let text = fs::read_to_string(log_of(writer, &cluster.mount(1))).expect("the file exists");
         let mut times = std::collections::BTreeMap::<u32, u32>::new();
@@ -114,6 +119,7 @@ fn synced_records_survive_restarts() {
                 .entry(line.parse().expect("a whole record"))
                 .or_default() += 1
         }
+
         let wrong: Vec<_> = acknowledged
             .iter()
             .filter(|record| times.get(record) != Some(&1))
@@ -129,6 +135,7 @@ fn synced_records_survive_restarts() {
             "only {} records were written",
             acknowledged.len()
         );
+
         println!(
             "{}: {} records acknowledged, {} found",
             writer.display(),
@@ -150,6 +157,7 @@ fn recent_data_survives_a_clean_stop() {
         for (node, mount) in (1..).zip(cluster.mounts()) {
             fs::write(mount.join(format!("last-{node}")), vec![round; 300_000]).expect("a file");
         }
+
         if round == 0 {
             cluster.stop(&[1, 2, 3]);
             cluster.start(&[1, 2, 3]);
@@ -158,11 +166,13 @@ fn recent_data_survives_a_clean_stop() {
             cluster.dev(&["down", "--keep"]);
             cluster.dev(&["up"]);
         }
+
         let mount = cluster.mount(1);
         assert_eq!(
             fs::read_to_string(mount.join("last")).expect("the file exists"),
             format!("round {round}")
         );
+
         for node in 1..=3 {
             let found = fs::read(mount.join(format!("last-{node}"))).expect("the file exists");
             assert!(
@@ -172,6 +182,7 @@ fn recent_data_survives_a_clean_stop() {
             );
         }
     }
+
     cluster.wait_healthy();
     cluster.fsck(1);
 }
@@ -203,6 +214,7 @@ fn restarts_never_uncover_the_mount_point() {
     fs::write(mount.join("file"), "here").expect("a file");
     cluster.stop(&[2, 3]);
     cluster.kill(&[1]);
+
     // Without a majority, the node cannot serve its mount. Programs must not write into the
     // directory below.
     cluster.start(&[1]);
@@ -215,6 +227,7 @@ fn restarts_never_uncover_the_mount_point() {
         );
         assert!(cluster.status(1).is_some(), "the daemon answers");
     }
+
     cluster.start(&[2, 3]);
     cluster.wait_status(1, "its mount is served", Duration::from_secs(60), |s| {
         s["mounts"]
@@ -249,11 +262,13 @@ fn a_late_disk_returns_with_its_data() {
             })
         });
     };
+
     cluster.stop(&[2]);
     hide(2);
     cluster.start(&[2]);
     is_missing(2);
     fs::write(cluster.mount(2).join("file"), vec![7; 1_000_000]).expect("a file");
+
     // Now only the first node's disk has the file.
     cluster.stop(&[1, 2]);
     hide(1);
@@ -264,6 +279,7 @@ fn a_late_disk_returns_with_its_data() {
     show(2);
     cluster.start(&[1, 2]);
     cluster.wait_healthy();
+
     // The second disk must have caught up with the writes that it missed.
     cluster.kill(&[1]);
     cluster.start(&[1]);
@@ -289,6 +305,7 @@ fn a_start_never_uncovers_the_directory() {
         while mountpoint -q n1 || [ ! -e n1/below ]; do umount n1; done; rm n1/below",
         cluster.program().display()
     );
+
     assert_eq!(
         sh(cluster.dir(), &line),
         if crate::requests::linux_is_at_least([6, 5]) {
@@ -315,11 +332,13 @@ fn mounts_stay_unmounted() {
             s["current"] == true && s["recovered"] == "fs"
         });
     };
+
     // Unmount while the daemon is down.
     cluster.stop(&[1]);
     assert!(mounted(1), "a stop leaves the mount in place");
     sh(cluster.dir(), "umount n1");
     assert!(!mounted(1));
+
     start(1);
     // Unmount with the command that stops the daemon.
     let output = cluster.pulsar(2, &["stop", "--unmount"]).expect("it runs");
@@ -328,6 +347,7 @@ fn mounts_stay_unmounted() {
         "{output:?}"
     );
     assert!(!mounted(2));
+
     start(2);
     std::thread::sleep(Duration::from_secs(2));
     assert!(!mounted(1) && !mounted(2));
@@ -345,6 +365,7 @@ fn stop_and_unmount_need_no_majority() {
     fs::write(cluster.mount(4).join("file"), "x").expect("a file");
     fs::write(cluster.mount(5).join("other"), "x").expect("a file");
     cluster.kill(&[1, 2, 3]);
+
     let took = |what: &dyn Fn()| {
         let begun = harness::cluster::clock();
         what();
@@ -352,11 +373,13 @@ fn stop_and_unmount_need_no_majority() {
     };
     let stop = took(&|| cluster.stop(&[4]));
     assert!(stop < Duration::from_secs(12), "a stop took {stop:?}");
+
     let unmount = took(&|| drop(sh(cluster.dir(), "umount n5")));
     assert!(
         unmount < Duration::from_secs(12),
         "an unmount took {unmount:?}"
     );
+
     cluster.start(&[]);
     // Data that could not be made durable then is durable now.
     assert_eq!(
@@ -370,6 +393,7 @@ fn stop_and_unmount_need_no_majority() {
 fn commands_find_daemons_without_usual_paths() {
     let cluster = RealCluster::up(&Options::default());
     cluster.stop(&[3]);
+
     // Simulate a full file system: the daemon cannot write its process id into the state directory.
     fs::create_dir(cluster.dir().join("state/n3/data/pulsard.pid.new")).expect("it is made");
     let run = |verb: &str| {
@@ -402,6 +426,7 @@ fn a_daemon_waits_for_its_address() {
         .expect("it has an address");
     let names = sh(cluster.dir(), "ip netns list");
     let daemon = cluster.status(2).expect("it answers");
+
     assert_eq!(daemon["current"], true);
     let pid = fs::read_to_string(cluster.dir().join("state/n2/data/pulsard.pid")).expect("it runs");
     let name = sh(
@@ -412,6 +437,7 @@ fn a_daemon_waits_for_its_address() {
         ),
     );
     assert!(names.contains(name.trim()));
+
     let ip = |verb: &str| {
         sh(
             cluster.dir(),

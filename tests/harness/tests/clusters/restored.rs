@@ -62,6 +62,7 @@ fn advice(cluster: &RealCluster, node: usize, cause: &str) -> String {
             .find(has_cause)
             .cloned()
     };
+
     cluster.wait_status(node, cause, SOON, |status| problem(status).is_some());
     cluster
         .status(node)
@@ -108,6 +109,7 @@ fn differing_disks_continue_after_recover() {
     for node in [1, 2, 3].iter() {
         drop(pulsar(&cluster, *node, &["start"]));
     }
+
     let advice = advice(&cluster, 1, "the disks do not all carry the same");
     let newest = [2, 3]
         .into_iter()
@@ -123,6 +125,7 @@ fn differing_disks_continue_after_recover() {
     );
     pulsar(&cluster, 1, &["start"]);
     pulsar(&cluster, newest, &["stop"]);
+
     let told = pulsar(&cluster, newest, &["recover", "--accept-loss"]);
     assert!(
         told.contains("All nodes keep their copies") && !told.contains("node remove"),
@@ -145,6 +148,7 @@ fn recover_refuses_a_store_behind_running_disks() {
     for node in [2, 3].iter() {
         drop(pulsar(&cluster, *node, &["start"]));
     }
+
     refused(
         &cluster,
         1,
@@ -173,6 +177,7 @@ fn acknowledged_commands_are_on_all_disks() {
             config.placement.labels.len(),
         )
     };
+
     let commands = [
         ("snapshot create dev a", (1, 0)),
         ("node label n1 rack=a", (1, 1)),
@@ -193,6 +198,7 @@ fn lost_snapshots_leave_later_ones_correct() {
     pulsar(&cluster, 1, &["snapshot", "create", "dev", "lost"]);
     write_synced(&cluster.mount(1).join("file"), b"after the lost one");
     kill_in_agreement(&cluster);
+
     let forget = async |node| {
         let device = FileDevice::open(cluster.disk(node)).expect("a disk");
         let (_, mut config) = config_copy::read(&device)
@@ -202,6 +208,7 @@ fn lost_snapshots_leave_later_ones_correct() {
         config.snapshots.clear();
         config_copy::write(&device, &config).await.expect("a write");
     };
+
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     for node in 1..=3 {
         runtime.block_on(forget(node));

@@ -38,8 +38,10 @@ fn removed_files_return_at_ninety_percent() {
         &dir,
         "chown -R 1001 home; sync -f .; test $(df --output=pcent . | tr -dc 0-9) -ge 90",
     );
+
     let before = sh(&dir, SUMS);
     pulsar(&cluster, 1, &["snapshot", "create", "small@s"]);
+
     // The shell keeps the removed directory, in which Linux allows no names any more.
     let held = std::fs::File::options()
         .read(true)
@@ -48,6 +50,7 @@ fn removed_files_return_at_ninety_percent() {
     sh(&dir, "rm -r home");
     pulsar(&cluster, 1, &RESTORE);
     assert_eq!(sh(&dir, SUMS), before);
+
     sh(&dir, "touch home/a/new home/b/new");
     drop(held);
     pulsar(&cluster, 1, &["fsck", "small"]);
@@ -66,6 +69,7 @@ fn overwritten_files_return_at_forty_percent() {
         "for file in x*; do dd if=/dev/urandom of=$file bs=1M count=2 conv=notrunc status=none; \
          done",
     );
+
     let spoiled = sh(&dir, SUMS);
     pulsar(&cluster, 1, &RESTORE);
     assert_eq!(
@@ -76,6 +80,7 @@ fn overwritten_files_return_at_forty_percent() {
         sh(&dir, &format!("cd .snapshots/before-restore-*; {SUMS}")),
         spoiled
     );
+
     // The way back would copy all files for both snapshots.
     let saved = sh(&dir, "ls .snapshots | grep before-restore");
     refused(

@@ -37,6 +37,7 @@ fn heavy_loads_survive_slow_and_partial_networks() {
         "--rounds",
         "4",
     ]);
+
     command.args(["--silence", "5"]);
     let output = run(command, Duration::from_secs(300)).expect("it ends");
     println!("{}", output.text);
@@ -56,6 +57,7 @@ fn a_short_soak_loses_and_leaks_nothing() {
         );
         return harness::skip(&format!("the soak needs {lacking}"));
     }
+
     let csv = tempfile::NamedTempFile::new().unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_rounds"));
     command
@@ -72,6 +74,7 @@ fn a_short_soak_loses_and_leaks_nothing() {
             "--csv",
         ])
         .arg(csv.path());
+
     let output = run(command, Duration::from_secs(900)).expect("it ends");
     println!("{}", output.text);
     assert_eq!(output.code, 0, "{}", output.errors);

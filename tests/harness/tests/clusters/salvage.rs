@@ -65,6 +65,7 @@ fn salvage_recovers_all_files_from_one_disk() {
     for (path, name, value) in ATTRIBUTES {
         lsetxattr(mount.join(path), *name, value, XattrFlags::empty()).expect("an attribute");
     }
+
     let before = described(&mount);
     cluster.stop(&[1, 2]);
 
@@ -72,12 +73,14 @@ fn salvage_recovers_all_files_from_one_disk() {
     let output = salvage(&cluster, &to);
     assert_eq!(output.code, 0, "{}{}", output.text, output.errors);
     assert_same(&before, &described(&to.join("dev")));
+
     for (path, name, value) in ATTRIBUTES {
         let mut found = [0; 100];
         let length =
             lgetxattr(to.join("dev").join(path), *name, &mut found[..]).expect("an attribute");
         assert_eq!(&found[..length], *value, "{name} of {path}");
     }
+
     assert!(
         fs::metadata(to.join("dev/a/holes"))
             .expect("a file")
@@ -85,6 +88,7 @@ fn salvage_recovers_all_files_from_one_disk() {
             < 100,
         "holes stay holes"
     );
+
     let again = salvage(&cluster, &to);
     assert_eq!(again.code, 8, "{}", again.text);
     assert!(
@@ -116,6 +120,7 @@ fn salvage_recovers_all_files_from_one_disk() {
             .any(|entry| entry.is_err()),
         "it is damaged"
     );
+
     let output = cluster.pulsar(1, &["fsck", "dev"]).expect("a check");
     assert_eq!(output.code, 4, "{}", output.text);
     assert!(
@@ -123,10 +128,12 @@ fn salvage_recovers_all_files_from_one_disk() {
         "{}",
         output.text
     );
+
     let output = cluster
         .pulsar(1, &["fsck", "dev", "--repair"])
         .expect("a repair");
     assert_eq!(output.code, 1, "{}{}", output.text, output.errors);
+
     sh(&mount, "touch -d 2002-03-04 many");
     assert_same(&before, &described(&mount));
     cluster.fsck(2);
@@ -145,6 +152,7 @@ fn both_say(cluster: &RealCluster, disks: &[&Path], code: i32, text: &str) -> St
         .arg("--to")
         .arg(to.path());
     fsck.arg0("fsck.pulsarfs").arg("-n").args(disks);
+
     for command in [salvage, fsck] {
         let output = run(command, Duration::from_secs(120)).expect("the command runs");
         let said = output.text + &output.errors;
@@ -154,6 +162,7 @@ fn both_say(cluster: &RealCluster, disks: &[&Path], code: i32, text: &str) -> St
             output.code
         );
     }
+
     fs::read_to_string(to.path().join("dev/f")).unwrap_or_default()
 }
 
@@ -181,10 +190,12 @@ fn old_disks_never_pass_for_complete() {
         ),
         "old\n"
     );
+
     assert_eq!(
         both_say(&cluster, &[&third, &second], 0, "disk d1 of n1: not given"),
         "new\n"
     );
+
     sh(
         cluster.dir(),
         "dd if=/dev/zero of=state/n1/disk.img bs=4K count=2 conv=notrunc",
@@ -210,6 +221,7 @@ fn repairs_refuse_a_configuration_without_growth() {
         "fallocate -l 400M big; echo kept >> big; sync big",
     );
     cluster.stop(&[1, 2, 3]);
+
     let disks = [1, 2, 3].map(|node| cluster.disk(node));
     tokio::runtime::Runtime::new()
         .expect("a runtime")
@@ -225,11 +237,13 @@ fn repairs_refuse_a_configuration_without_growth() {
                 for fs in config.filesystems.values_mut() {
                     fs.mirrors.retain(|id| id.0 <= known);
                 }
+
                 mirror::config_copy::write(&device, &config)
                     .await
                     .expect("a write");
             }
         });
+
     let mut fsck = Command::new(cluster.program());
     fsck.arg0("fsck.pulsarfs").arg("-y").args(&disks);
     let output = run(fsck, Duration::from_secs(120)).expect("the command runs");
@@ -253,6 +267,7 @@ fn protected_and_damaged_disks_are_read() {
     });
     let disk = cluster.disk(1);
     let mount = cluster.mount(1);
+
     // After a restart, both copies of the configuration know the file system, and the log is empty.
     sh(&mount, "touch f; sync f .");
     cluster.stop(&[1]);
@@ -291,6 +306,7 @@ fn protected_and_damaged_disks_are_read() {
         both_say(&cluster, &[&bad.image()], 4, "configuration"),
         "in the log\n"
     );
+
     drop(bad);
 
     let file = File::options()
@@ -313,6 +329,7 @@ fn protected_and_damaged_disks_are_read() {
         .find(|at| block(at).starts_with(b"PLOG"))
         .expect("its record");
     let intact = block(&head);
+
     file.write_all_at(&[0; BLOCK], head).expect("a write");
     both_say(&cluster, &[&disk], 4, "the log of disk d1 of n1 is damaged");
 
@@ -340,6 +357,7 @@ fn destroy_names(disk: &Path) {
             destroyed += 1;
         }
     }
+
     assert!(destroyed > 1, "{destroyed} blocks with names");
 }
 

@@ -55,6 +55,7 @@ fn unreadable(mount: &Path) -> BTreeSet<(u64, u64)> {
             }
         }
     }
+
     bad
 }
 
@@ -71,6 +72,7 @@ fn new_disks_get_all_readable_blocks() {
             .collect();
         fs::write(cluster.mount(3).join(format!("file{number}")), data).expect("a file is written");
     }
+
     // Choose two nodes with common blocks. One loses its disk, and the other one 50 sectors.
     cluster.stop(&[1, 2, 3]);
     let on = [1, 2, 3].map(|node| places(&cluster.disk(node)));
@@ -85,12 +87,15 @@ fn new_disks_get_all_readable_blocks() {
         .max_by_key(in_common)
         .expect("three pairs");
     let third = 6 - keeps - loses;
+
     cluster.start(&[]);
     cluster.wait_healthy();
+
     // The last node to stop has the current copies.
     for node in [loses, third, keeps] {
         cluster.stop(&[node]);
     }
+
     let both: Vec<_> = on[keeps - 1]
         .iter()
         .filter(|(block, _)| on[loses - 1].contains_key(block))
@@ -100,6 +105,7 @@ fn new_disks_get_all_readable_blocks() {
         "only {} blocks are on both nodes",
         both.len()
     );
+
     let chosen: BTreeMap<_, _> = both
         .iter()
         .step_by(both.len() / 50)
@@ -115,6 +121,7 @@ fn new_disks_get_all_readable_blocks() {
             .collect::<Vec<_>>()
             .join(" ")
     ));
+
     fs::remove_file(cluster.disk(loses)).expect("the disk is lost");
     cluster.start(&[1, 2, 3]);
     let new = cluster.disk(loses).with_file_name("new.img");
@@ -131,6 +138,7 @@ fn new_disks_get_all_readable_blocks() {
             ],
         )
         .expect("an answer");
+
     assert_eq!(replaced.code, 0, "{}{}", replaced.text, replaced.errors);
     cluster.wait_in_sync();
     cluster.wait_status(
@@ -162,6 +170,7 @@ fn new_disks_get_all_readable_blocks() {
             })
         },
     );
+
     let events = cluster.pulsar(loses, &["events"]).expect("events").text;
     let unnamed: Vec<_> = lost
         .iter()
@@ -171,9 +180,11 @@ fn new_disks_get_all_readable_blocks() {
         unnamed.is_empty(),
         "events do not name the files of {unnamed:?}:\n{events}"
     );
+
     // The new disk must return errors as well, and no older data.
     cluster.kill(&[keeps]);
     check(&[loses, third]);
+
     // Writing a lost block repairs it.
     let (number, block) = *lost.first().expect("a block");
     let file = File::options()

@@ -160,6 +160,7 @@ fn addresses_follow_their_service() {
         "python3",
         ECHO,
     );
+
     let (mut owner, mut term) = owner_after(&cluster, 1, "echo", 0);
     for (fault, remedy) in [
         ("cut", "heal"),
@@ -178,12 +179,14 @@ fn addresses_follow_their_service() {
             [0, 2],
             "after {fault}"
         );
+
         for address in ["10.77.0.80", "fd00::80"] {
             assert!(
                 ask(&cluster, 6 - old - owner, address).starts_with(&format!("n{owner} ")),
                 "{address} after {fault}"
             );
         }
+
         cluster.verb(remedy, &[old]);
         cluster.wait_healthy();
         soon("the old program has ended", || !is_alive(&pid));
@@ -193,6 +196,7 @@ fn addresses_follow_their_service() {
             "a service never moves back"
         );
     }
+
     // A client on the owner has the service's address at both ends of its connection.
     let script = format!(
         "import socket, subprocess
@@ -207,6 +211,7 @@ print(*(client.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) != 0 for client in
         inside(&cluster, owner, &format!("python3 -c \"{script}\"")),
         "True True True False\n"
     );
+
     (owner, _) = owner_after(&cluster, 1, "echo", term);
     on(&cluster, 1, "ha remove echo");
     assert_eq!(addresses(&cluster, owner), 0);
@@ -222,11 +227,13 @@ fn an_old_owner_changes_no_file() {
         "python3",
         WRITER,
     );
+
     let (mut owner, mut term) = owner_after(&cluster, 1, "writer", 0);
     for (fault, remedy) in [("pause", "resume"), ("cut", "heal"), ("crash", "start")] {
         let old = owner;
         let other = owner % 3 + 1;
         cluster.verb(fault, &[old]);
+
         // The successor changes each file once, so it would not hide a late change.
         sh(&cluster.mount(other), "touch rest; sync rest");
         (owner, term) = owner_after(&cluster, other, "writer", term);
@@ -271,6 +278,7 @@ fn restarts_of_daemons_disturb_no_service() {
         "python3",
         ECHO,
     );
+
     let count: usize =
         std::env::var("RESTARTS").map_or(6, |count| count.parse().expect("a number"));
     let client = format!(
@@ -283,6 +291,7 @@ for node in ([2, 2, 1, 2, 3] * {count})[:{count}]:
 print(*answers, end='')",
         cluster.program().display()
     );
+
     let before = ask(&cluster, 1, "10.77.0.80");
     assert_eq!(
         inside(&cluster, 1, &format!("python3 -c \"{client}\"")).trim(),
@@ -314,6 +323,7 @@ fn nodes_run_only_what_they_allow() {
         "no services; 'pulsar ha add' makes one\n"
     );
     assert!(!on(&cluster, 1, "fs list").contains("pulsar.services"));
+
     let add = [
         words("ha add job --user nobody -- sh -c"),
         vec!["id -un; grep NoNewPrivs /proc/self/status; exec sleep 999"],
@@ -327,10 +337,12 @@ fn nodes_run_only_what_they_allow() {
         ),
         (vec!["service_down".into()], Some(0))
     );
+
     on(&cluster, 3, "allow nobody");
     assert_eq!(owner_after(&cluster, 1, "job", 0), (3, 1));
     assert!(on(&cluster, 1, "ha logs job").ends_with("nobody\nNoNewPrivs:\t1\n"));
     assert_eq!(codes(&cluster, 1), ["no_standby_node"]);
+
     refused(
         &cluster,
         1,
@@ -343,6 +355,7 @@ fn nodes_run_only_what_they_allow() {
         &words("node standby n3"),
         "must keep service job",
     );
+
     for command in ["allow --none", "allow --remove nobody", "allow daemon"] {
         refused(
             &cluster,
@@ -351,6 +364,7 @@ fn nodes_run_only_what_they_allow() {
             "would stop on n3: service job",
         );
     }
+
     assert_eq!(
         on(&cluster, 3, "allow --add daemon"),
         "n3 runs services as: nobody, daemon\n"
@@ -358,6 +372,7 @@ fn nodes_run_only_what_they_allow() {
     assert!(on(&cluster, 3, "allow --remove daemon").ends_with("as: nobody\n"));
     assert_eq!(service(&cluster, 1, "job")["starts"], 1);
     assert!(on(&cluster, 3, "allow --none --yes").contains("service job"));
+
     soon("the job ends", || {
         service(&cluster, 1, "job")["node"].is_null()
     });
@@ -381,6 +396,7 @@ fn nodes_run_only_what_they_allow() {
             dir.to_str().unwrap(),
         ],
     );
+
     nix::mount::mount(
         None::<&str>,
         &dir,
@@ -389,16 +405,19 @@ fn nodes_run_only_what_they_allow() {
         None::<&str>,
     )
     .unwrap();
+
     let written = ["new", "catalog.a"]
         .map(|name| fs::write(dir.join(name), "x").map_err(|error| error.kind()));
     nix::mount::umount(&dir).unwrap();
     assert_eq!(written, [Err(std::io::ErrorKind::ReadOnlyFilesystem); 2]);
+
     for command in [
         "fs delete pulsar.services --yes",
         "fs rename pulsar.services other",
     ] {
         refused(&cluster, 1, &words(command), "remove them first");
     }
+
     refused(
         &cluster,
         1,
@@ -420,6 +439,7 @@ fn failures_restart_a_service_then_move_it() {
             hooks.display()
         ),
     );
+
     let dir = cluster.mount(1);
     let sick = "test -e sick-$PULSAR_NODE && exit 3; echo $$ >pid; exec sleep 999";
     pulsar(
@@ -439,6 +459,7 @@ fn failures_restart_a_service_then_move_it() {
             sick,
         ],
     );
+
     sh(
         &dir,
         "until test -s pid; do sleep 0.1; done; kill -9 $(cat pid)",
@@ -447,6 +468,7 @@ fn failures_restart_a_service_then_move_it() {
         service(&cluster, 2, "job")["starts"] == 2
     });
     assert_eq!(owner_after(&cluster, 2, "job", 0), (1, 1));
+
     sh(&dir, "touch sick-n1");
     assert_eq!(owner_after(&cluster, 2, "job", 1), (2, 2));
     assert!(codes(&cluster, 1).is_empty());
@@ -478,12 +500,14 @@ fn failures_restart_a_service_then_move_it() {
         .concat(),
         "  no \\u{1b}[2Jluck\n",
     );
+
     let bad = service(&cluster, 3, "bad");
     assert_eq!(
         (bad["state"].as_str(), bad["reason"].as_str()),
         (Some("failing"), Some("has exited with code 7"))
     );
     assert!(codes(&cluster, 1).contains(&"service_failing".into()));
+
     refused(
         &cluster,
         2,
@@ -503,6 +527,7 @@ fn services_leave_a_node_that_decays() {
             "ip link add public up type veth peer name far; ip link set far up",
         );
     }
+
     add(
         &cluster,
         &format!(
@@ -512,6 +537,7 @@ fn services_leave_a_node_that_decays() {
         "sh",
         "exec sleep 999",
     );
+
     pulsar(&cluster, 1, &words("ha add job2 --with job -- sleep 999"));
     inside(&cluster, 1, "ip link set far down");
     assert_eq!(
@@ -519,6 +545,7 @@ fn services_leave_a_node_that_decays() {
         (2, 2),
         "n1 has lost its carrier"
     );
+
     sh(cluster.dir(), "umount -l n2");
     assert_eq!(
         owner_after(&cluster, 3, "job2", 2),
@@ -533,6 +560,7 @@ fn services_leave_a_node_that_decays() {
         &words("ha add typo --with job -- no-such-program"),
         "cannot run its program",
     );
+
     let settled = owner_after(&cluster, 3, "job2", 0);
     let starts = service(&cluster, 3, "typo")["starts"].as_u64();
     soon("another attempt", || {
@@ -605,6 +633,7 @@ fn apply_changes_only_what_differs() {
             .unwrap();
         (output.code, output.text + &output.errors)
     };
+
     let diary = || sh(&dir, "touch diary; cat diary; rm diary").replace('\n', " ");
     let mut sections = vec![
         section("c", "after = 'b'"),
@@ -630,6 +659,7 @@ fn apply_changes_only_what_differs() {
         code == 1 && said.contains("services.toml, line 8: service d: there is no node n7"),
         "{said}"
     );
+
     sections[0] = section("c", "check = 'true'");
     sections[2] = section("a", "env = 'A=1'");
     assert_eq!(
@@ -650,6 +680,7 @@ fn apply_changes_only_what_differs() {
         ),
         (3, "-b -a +a +b ".into())
     );
+
     refused(&cluster, 1, &["ha", "move", "b", &first], "is on standby");
     refused(&cluster, 1, &words("ha remove a"), "b needs a");
     on(&cluster, 1, "ha stop a");
@@ -657,6 +688,7 @@ fn apply_changes_only_what_differs() {
         (diary(), service(&cluster, 1, "b")["state"].as_str()),
         ("-b -a ".into(), Some("stopped"))
     );
+
     on(&cluster, 1, "ha start a");
     // `script` gives the command a terminal.
     let prune = format!(
@@ -690,6 +722,7 @@ fn moves_need_a_node_that_could_start() {
         &words("ha add web --ip 10.77.0.80"),
         "n2 has the address 10.77.0.80 already",
     );
+
     let said = add(
         &cluster,
         "job --on n1,n2,n3 --ip 10.99.0.1%public",
@@ -701,6 +734,7 @@ fn moves_need_a_node_that_could_start() {
         "{said}"
     );
     assert_eq!(codes(&cluster, 2), ["no_standby_node"]);
+
     refused(&cluster, 2, &words("node standby n1"), "no such interface");
     let file = cluster.dir().join("state/typo.toml");
     fs::write(&file, "[service.job]\ncommand = ['slep']").unwrap();
@@ -752,11 +786,13 @@ fn addresses_change_without_a_restart() {
         (addresses(&cluster, 1), ask(&cluster, 2, "fd00::80")),
         (2, first.clone())
     );
+
     on(&cluster, 2, "ha set echo ip=10.77.0.82");
     assert_eq!(
         (addresses(&cluster, 1), ask(&cluster, 2, "10.77.0.82")),
         (0, first)
     );
+
     // A node that is down is a machine like any other.
     cluster.verb("stop", &[3]);
     inside(
@@ -764,6 +800,7 @@ fn addresses_change_without_a_restart() {
         3,
         "ip address add 10.77.0.81/24 dev eth0; ip address add fd00::81/64 dev eth0 nodad",
     );
+
     for ip in ["10.77.0.81", "fd00::81"] {
         refused(
             &cluster,
@@ -796,6 +833,7 @@ fn the_administrator_tunes_and_repairs_a_service() {
         &words("ha reload job"),
         "no command for a reload",
     );
+
     let lines = [
         "reload=kill -HUP $MAINPID",
         "stop=kill -USR1 $MAINPID",
@@ -805,6 +843,7 @@ fn the_administrator_tunes_and_repairs_a_service() {
         pulsar(&cluster, 2, &[&["ha", "set", "job"], &lines[..]].concat())
             .contains("without a restart")
     );
+
     on(&cluster, 3, "ha reload job");
     on(&cluster, 3, "ha move job");
     assert_eq!(
@@ -819,12 +858,14 @@ fn the_administrator_tunes_and_repairs_a_service() {
         service(&cluster, 1, "job")["state"] == "waiting"
     });
     assert_eq!((diary(), code("ha status -x job")), (String::new(), 1));
+
     refused(
         &cluster,
         1,
         &words("ha set job env=A=1"),
         "is in maintenance",
     );
+
     let server = fs::File::create(cluster.mount(2).join("log/server")).unwrap();
     refused(
         &cluster,

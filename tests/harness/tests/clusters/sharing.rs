@@ -28,6 +28,7 @@ fn make_tree(root: &Path) {
         fs::write(dir.join(format!("f{file}")), pattern(file, 0, len)).expect("a file");
         std::os::unix::fs::symlink("../sub", dir.join(format!("link{file}"))).expect("a link");
     }
+
     let files: usize = sh(root, "find . -type f | wc -l")
         .trim()
         .parse()
@@ -115,10 +116,12 @@ fn one_node_builds_while_another_searches() {
              ! grep -v 'No such file' ../search.err",
         );
     });
+
     sh(&cluster.mount(2), "cd app; cargo build --offline --quiet");
     let (searches, _) = searcher.finish("searching");
     assert!(searches > 1, "the search did not overlap the build");
     assert_eq!(sh(&cluster.mount(1), "app/target/debug/app").trim(), "2");
+
     sh(
         &cluster.mount(3),
         "cd app; test -z \"$(cargo build --offline 2>&1 | grep Compiling)\"",
@@ -136,6 +139,7 @@ fn sqlite_works_on_each_node_in_turn() {
         "sqlite3 base.db 'create table t(n integer primary key, what text)' 'create index i on \
          t(what)'",
     );
+
     for turn in 0..turns {
         let dir = cluster.mount(1 + turn % 3);
         let insert = format!(
@@ -175,10 +179,12 @@ fn appends_from_two_nodes_all_arrive() {
                         .expect("a record can be appended");
                     n += 1;
                 }
+
                 n
             })
         })
         .collect();
+
     let counts: Vec<u64> = writers
         .into_iter()
         .map(|w| w.join().expect("the appending thread succeeds"))
@@ -199,6 +205,7 @@ fn appends_from_two_nodes_all_arrive() {
         assert_eq!(n, *expected, "record lost, duplicated or out of order");
         *expected += 1;
     }
+
     assert_eq!(next.into_values().collect::<Vec<_>>(), counts);
     eprintln!("{counts:?} records");
     assert!(
@@ -215,6 +222,7 @@ fn a_full_file_system_recovers() {
         ..Options::default()
     });
     sh(&cluster.mount(3), "mkdir keep; echo safe >keep/file");
+
     let old = pattern(9, 0, 4 << 20);
     write_synced(&cluster.mount(3).join("keep/old"), &old);
     let dir = cluster.mount(1);
@@ -238,11 +246,14 @@ fn a_full_file_system_recovers() {
                     break;
                 }
             }
+
             written
         },
     );
+
     assert!(written > 100 << 20, "full after {written} bytes");
     assert_eq!(sh(&cluster.mount(2), "cat keep/file").trim(), "safe");
+
     // While the file system is full, any node can overwrite existing data, and any other node can
     // read it.
     let new = pattern(10, 0, 4 << 20);
@@ -257,16 +268,19 @@ fn a_full_file_system_recovers() {
             .expect("an overwrite needs no new space");
         file.sync_all().expect("the sync succeeds");
     });
+
     assert_eq!(
         hash(&fs::read(cluster.mount(3).join("keep/old")).expect("the read succeeds")),
         hash(&new)
     );
+
     // Removing files needs no space.
     sh(
         &cluster.mount(3),
         "rm keep/file; test ! -e keep/file; mv keep/old keep/moved",
     );
     sh(&cluster.mount(2), "test ! -e keep/file; rm fill*");
+
     // The space of removed files is available again within seconds.
     let dir = cluster.mount(3);
     within(LONG, "writing again", move || {
@@ -283,11 +297,13 @@ fn a_full_file_system_recovers() {
                 Err(error) => panic!("the space did not come back: {error}"),
             }
         }
+
         assert_eq!(
             hash(&fs::read(dir.join("again")).expect("the file is there")),
             hash(&chunk)
         );
     });
+
     assert_eq!(
         hash(&fs::read(cluster.mount(1).join("keep/moved")).expect("the read succeeds")),
         hash(&new)
@@ -302,6 +318,7 @@ fn synced_mappings_are_coherent() {
     const PAGES: usize = 24;
     let cluster = RealCluster::up(&Options::default());
     write_synced(&cluster.mount(1).join("shared"), &vec![0; PAGES * PAGE]);
+
     let files: Vec<File> = cluster
         .mounts()
         .iter()
@@ -311,6 +328,7 @@ fn synced_mappings_are_coherent() {
         .iter()
         .map(|f| Mapping::new(f, PAGES * PAGE, true).expect("mmap succeeds"))
         .collect();
+
     // Each node in turn stores into its own pages. After `msync`, the other nodes must see the data
     // in a read, in a new mapping, and in their old mapping after they have queried the file's
     // attributes.
@@ -322,6 +340,7 @@ fn synced_mappings_are_coherent() {
             .store(page * PAGE + 50, &bytes)
             .expect("a store");
         maps[writer].sync().expect("msync");
+
         for (node, file) in files.iter().enumerate() {
             let mut read = vec![0; 300];
             file.read_exact_at(&mut read, (page * PAGE + 50) as u64)
@@ -333,6 +352,7 @@ fn synced_mappings_are_coherent() {
                 node + 1,
                 writer + 1
             );
+
             let new = Mapping::new(file, PAGES * PAGE, false)
                 .and_then(|m| m.load(page * PAGE + 50, 300))
                 .expect("a load");
@@ -342,6 +362,7 @@ fn synced_mappings_are_coherent() {
                 "round {round}: a new mapping on n{} shows old bytes",
                 node + 1
             );
+
             file.metadata().expect("attributes");
             let old = maps[node].load(page * PAGE + 50, 300).expect("a load");
             assert_eq!(
@@ -352,10 +373,12 @@ fn synced_mappings_are_coherent() {
             );
         }
     }
+
     // A mapping also shows a `write()` of another node.
     files[2].write_all_at(b"written on n3", 5).expect("a write");
     files[0].metadata().expect("attributes");
     assert_eq!(maps[0].load(5, 13).expect("a load"), b"written on n3");
+
     // All nodes store into their own pages at the same time, and sync at the end. Nothing may be
     // lost, whatever the order of write-back.
     let writers: Vec<_> = maps
@@ -379,6 +402,7 @@ fn synced_mappings_are_coherent() {
         within(LONG, "storing into mappings", move || writer.join())
             .expect("the storing thread succeeds");
     }
+
     let right: Vec<u8> = (0..PAGES)
         .flat_map(|page| pattern(1000 + 192 + (page / 3) as u32, 0, PAGE))
         .collect();

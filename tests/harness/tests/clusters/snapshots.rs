@@ -51,6 +51,7 @@ fn snapshots_show_old_files_until_deleted() {
     let pinned = cluster.dir().join("pinned");
     let old = two.join(".snapshots/s");
     let place = pinned.display().to_string();
+
     sh(&one, FILL);
     let before = described(&one);
     assert!(!two.join(".snapshots").exists());
@@ -72,6 +73,7 @@ fn snapshots_show_old_files_until_deleted() {
         sh(&two, "ls -A; ls -a .snapshots; ls -a .snapshots/s").replace('\n', " "),
         "b . .. s . .. a "
     );
+
     let number = |path: &Path| fs::metadata(path).expect("a file").ino();
     assert_eq!(
         number(&pinned.join("a/small")),
@@ -99,6 +101,7 @@ fn snapshots_show_old_files_until_deleted() {
             "rmdir .snapshots/s",
         ],
     );
+
     all_fail(
         &two,
         "busy",
@@ -127,12 +130,14 @@ fn snapshots_show_old_files_until_deleted() {
     let files = [open(&old), open(&pinned)];
     let mut buffer = [0; 4];
     let mut read = |file: &File| file.read_exact_at(&mut buffer, 0).map(|()| buffer);
+
     pulsar(&cluster, 2, &["restart"]);
     assert!(
         files
             .iter()
             .all(|file| read(file).expect("it outlives its daemon") == *b"old\n")
     );
+
     sh(&one, "mv b a");
     pulsar(&cluster, 2, &["snapshot", "delete", "dev", "s"]);
     pulsar(&cluster, 2, &["snapshot", "create", "dev", "s"]);
@@ -160,17 +165,20 @@ fn salvage_copies_a_snapshot() {
     let mount = cluster.mount(1);
     let to = cluster.dir().join("saved");
     sh(&mount, FILL);
+
     // The accounts are an inode without a name, but no lost file.
     pulsar(
         &cluster,
         1,
         &["quota", "set", "dev", "--user", "12", "--files", "9"],
     );
+
     let before = described(&mount);
     pulsar(&cluster, 1, &["snapshot", "create", "dev", "s"]);
     sh(&mount, CHANGE);
     cluster.stop(&[1]);
     cluster.fsck_stopped();
+
     let salvage = |name: &str| {
         let mut command = Command::new(cluster.program());
         command
@@ -180,8 +188,10 @@ fn salvage_copies_a_snapshot() {
         run(command, SOON).expect("salvage runs")
     };
     assert!(salvage("other").errors.contains("they have s (of dev)"));
+
     let output = salvage("s");
     assert_eq!(output.code, 0, "{}{}", output.text, output.errors);
+
     // The size of a directory depends on its file system.
     let without_directories =
         |text: &str| Vec::from_iter(text.lines().filter(|line| !line.contains(" d "))).join("\n");
@@ -204,6 +214,7 @@ fn flags_bind_open_files_on_other_nodes() {
         &one,
         "echo text > file; mkdir dir; touch dir/in; chown 77 file",
     );
+
     let writer = File::options()
         .write(true)
         .open(two.join("file"))
@@ -221,10 +232,12 @@ fn flags_bind_open_files_on_other_nodes() {
         ],
         [Some(EPERM); 3]
     );
+
     assert_eq!(
         sh(&two, "touch dir/new; lsattr -d file dir | tr -d -"),
         "i file\na dir\n"
     );
+
     all_fail(
         &two,
         "not permitted",
@@ -239,6 +252,7 @@ fn flags_bind_open_files_on_other_nodes() {
         ],
         [Some(EPERM), None]
     );
+
     // All readers on the node would see the stores into a mapping.
     let python = |user, call| {
         format!("setpriv --reuid {user} /usr/bin/python3 -Sc 'import mmap, os; {call}' 2>&1")
@@ -253,6 +267,7 @@ fn flags_bind_open_files_on_other_nodes() {
             r#"mmap.mmap(os.open("file", os.O_RDWR | os.O_APPEND), 0)"#,
         )],
     );
+
     sh(&one, "chattr -a file");
     writer.write_all_at(b"n", 0).expect("no flag is left");
     assert_eq!(fs::read(one.join("file")).expect("a file"), b"next\nmore");
@@ -269,6 +284,7 @@ fn no_snapshot_has_a_gap() {
     for (node, mount) in mounts.iter().enumerate() {
         fs::create_dir(mount.join(node.to_string())).expect("a directory")
     }
+
     within(SOON, "the chain", move || {
         let written = AtomicUsize::new(0);
         let is_over = AtomicBool::new(false);
@@ -281,6 +297,7 @@ fn no_snapshot_has_a_gap() {
                     std::thread::sleep(Duration::from_millis(1));
                 }
             });
+
             let take = |number: usize| {
                 let least = written.load(SeqCst);
                 pulsar(
@@ -294,6 +311,7 @@ fn no_snapshot_has_a_gap() {
             is_over.store(true, SeqCst);
             bounds
         });
+
         for (number, bounds) in bounds.into_iter().enumerate() {
             let root = mounts[(number + 1) % 3].join(format!(".snapshots/s{number}"));
             let is_whole = |link: &usize| {
@@ -309,6 +327,7 @@ fn no_snapshot_has_a_gap() {
                 })
                 .sum();
             let is_begun = root.join(path(whole)).exists();
+
             assert!(
                 bounds.contains(&whole) && names == whole + usize::from(is_begun),
                 "s{number}: {whole} of {names}, {bounds:?}"

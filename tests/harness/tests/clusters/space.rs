@@ -11,6 +11,7 @@ fn an_absent_mirror_stops_no_growth() {
         ..Options::default()
     });
     sh(&cluster.mount(1), "mkdir dir; sync dir");
+
     let status = cluster.status(1).expect("a status");
     let number = |copy: &serde_json::Value| copy["node"].as_str()?[1..].parse().ok();
     let nodes = |mirror: &serde_json::Value| {
@@ -24,6 +25,7 @@ fn an_absent_mirror_stops_no_growth() {
         .iter()
         .filter_map(nodes)
         .collect();
+
     cluster.kill(
         all.iter()
             .find(|nodes| {
@@ -33,6 +35,7 @@ fn an_absent_mirror_stops_no_growth() {
             })
             .expect("a distant mirror"),
     );
+
     cluster.wait_status(1, "a mirror is out of reach", SOON, |status| {
         status["data_safe"]["level"] == "bad"
     });
@@ -55,6 +58,7 @@ fn a_repeated_growth_counts_once() {
         std::thread::sleep(std::time::Duration::from_secs(14));
         cluster.verb("resume", &[2, 3]);
     });
+
     let status = cluster.status(1).expect("a status");
     let mirrors = status["mirrors"]
         .as_array()
@@ -86,6 +90,7 @@ fn nodes_share_the_last_region() {
             ],
         );
     }
+
     let write = |node| {
         format!(
             "mkdir s{node}/{node}; for i in $(seq 60); do head -c 76000 /dev/zero > \
@@ -115,6 +120,7 @@ fn freed_space_serves_other_nodes_at_once() {
             &["mount", "small", &at(&format!("s{node}"))],
         );
     }
+
     let pass_on = |dir: &str, size: &str, fill: &str| {
         for remove in ["rm old", ": > empty; mv empty old"] {
             sh(
@@ -127,6 +133,7 @@ fn freed_space_serves_other_nodes_at_once() {
             );
         }
     };
+
     // Only a large reservation counts the free blocks before it begins.
     pass_on(".", "100M", "fallocate -l 100M new");
     pass_on(".", "100M", "fallocate -l 60M new");

@@ -39,6 +39,7 @@ fn sync_and_stat(cluster: &RealCluster, mib: usize, harm: impl FnOnce()) -> [Joi
         .expect("it is durable");
     harm();
     file.write_all(&vec![1; mib << 20]).expect("it is cached");
+
     let path = cluster.mounts().pop().expect("a node").join("file");
     [
         spawn(move || file.sync_all().expect("it is durable")),
@@ -82,6 +83,7 @@ fn status_names_the_chain_of_a_stall() {
         ("on node n1, the call", "the writes of this node"),
         ("on node n3, the call", "which node n1 holds"),
     ];
+
     // The cluster gives the disk up after 30 s.
     cluster.wait_status(
         3,
@@ -96,10 +98,12 @@ fn status_names_the_chain_of_a_stall() {
             chain.iter().all(has) && status["writes_accepted"]["level"] == "bad"
         },
     );
+
     assert_eq!(
         cluster.pulsar(1, &["status", "-x"]).expect("it runs").code,
         2
     );
+
     let page = cluster
         .status(1)
         .and_then(|status| status["page"].as_str().map(str::to_owned))
@@ -112,6 +116,7 @@ fn status_names_the_chain_of_a_stall() {
         metrics.contains("code=\"stalled\"} 2") && !metrics.contains("} 0"),
         "{metrics}"
     );
+
     disk.order("well");
     finish(calls);
     cluster.wait_status(3, "no stall", SOON, |status| stalls(status).is_empty());
@@ -128,6 +133,7 @@ fn slow_disks_and_locks_are_no_stalls() {
         let dir = cluster.mount(3);
         move || sh(&dir, "flock -w 15 lock true || echo waited")
     });
+
     // The disk serves one call after the other, and the daemon has five in flight. Each must end
     // within the time of a stall.
     let calls = sync_and_stat(&cluster, 48, || disk.order("slow 1000"));
@@ -148,6 +154,7 @@ fn a_slow_link_is_no_stall() {
         ..Options::default()
     });
     cluster.wait_healthy();
+
     let net = "$(ip netns identify $(cut -d' ' -f1 state/n1/data/pulsard.pid))";
     let tc = |line: &str| drop(sh(cluster.dir(), &format!("tc -n {net} qdisc {line}")));
     // At this speed, the queue of 'dev slow' would delay each heartbeat for longer than a lease.

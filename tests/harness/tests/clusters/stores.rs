@@ -95,6 +95,7 @@ fn histories_are_linearizable_through_deaths() {
         1,
         "kv add s --listen 6379 --partitions 2 --on n2,n3",
     );
+
     let history = History::default();
     let is_over = AtomicBool::new(false);
     let client = |node: usize, seed: u64| {
@@ -114,6 +115,7 @@ fn histories_are_linearizable_through_deaths() {
             );
         }
     };
+
     std::thread::scope(|scope| {
         let clients = [1, 1, 2, 3]
             .into_iter()
@@ -131,15 +133,18 @@ fn histories_are_linearizable_through_deaths() {
                 cluster.verb(cure, &[owner]);
                 cluster.wait_in_sync();
             }
+
             for node in 1..=3 {
                 on(&cluster, node, "restart");
             }
             probe.ask("dbsize");
         });
+
         let ended = faults.join();
         is_over.store(true, Ordering::Relaxed);
         ended.expect("the faults work");
     });
+
     cluster.kill(&[1, 2, 3]);
     cluster.start(&[1, 2, 3]);
     soon("n2 listens", || connect(&cluster, 2).is_some());
@@ -161,6 +166,7 @@ fn sessions_outlive_a_restart() {
             cluster.dir().display()
         ),
     );
+
     let mut caller = Caller::new(&cluster, 2);
     let mut blocked = BufReader::new(connect(&cluster, 2).unwrap());
     assert!(caller.ask("get a").starts_with("NOAUTH"));
@@ -168,6 +174,7 @@ fn sessions_outlive_a_restart() {
         caller.ask("auth secret;select 3;set a 1 ex 1000;multi;incr a"),
         "QUEUED"
     );
+
     blocked
         .get_mut()
         .write_all(b"auth secret\r\nblpop queue 0\r\n")
@@ -175,6 +182,7 @@ fn sessions_outlive_a_restart() {
     for node in 1..=3 {
         on(&cluster, node, "restart");
     }
+
     assert_eq!(caller.ask("exec"), "2");
     assert!((900..=1000).contains(&caller.ask("ttl a").parse().unwrap()));
     caller.ask("select 0;rpush queue item");
@@ -192,6 +200,7 @@ fn scripts_run_as_nobody_within_limits() {
         caller.ask("eval return\tredis.call('incr',KEYS[1]) 1 a"),
         "1"
     );
+
     let threads = cluster
         .daemons()
         .into_iter()
@@ -207,11 +216,13 @@ fn scripts_run_as_nobody_within_limits() {
         .into_iter()
         .find(|state| state.contains("pulsar-script"))
         .expect("the script has a process");
+
     assert!(
         script.contains("Uid:\t65534\t65534\t65534")
             && script.contains("CapEff:\t0000000000000000"),
         "{script}"
     );
+
     for endless in [
         "while\ttrue\tdo\tend",
         "string.find(string.rep('a',9999),string.rep('a*',99)..'b')",
@@ -222,6 +233,7 @@ fn scripts_run_as_nobody_within_limits() {
                 .contains("more than 1 s")
         );
     }
+
     assert_eq!(
         caller.ask("eval return\tredis.call('get',KEYS[1]) 1 a"),
         "1"
@@ -239,12 +251,14 @@ fn slow_reads_and_large_replies_harm_nobody() {
     for number in 0..1000 {
         caller.ask(&format!("set {name}{number} x"));
     }
+
     pipe.write_all(
         format!("keys *{}b*\r\n", &name[..20])
             .repeat(150)
             .as_bytes(),
     )
     .unwrap();
+
     let mut replies = BufReader::new(pipe).lines();
     assert_eq!(replies.next().unwrap().unwrap(), "*0");
     assert_eq!(caller.ask("flushall"), "OK");
@@ -256,6 +270,7 @@ fn slow_reads_and_large_replies_harm_nobody() {
         caller.ask(&format!("rpush q {}", "x".repeat(1 << 20)));
     }
     assert!(caller.ask("lpop q 30").len() > 30 << 20);
+
     let written = || -> u64 {
         let all = cluster
             .daemons()
@@ -285,6 +300,7 @@ fn answers_wait_for_a_slow_link() {
         "tc qdisc replace dev eth0 root tbf rate 400mbit burst 1mb latency 50ms",
     );
     Caller::new(&cluster, 2).ask(&format!("set k {}", "x".repeat(1_000_000)));
+
     let peak_kib = || {
         let all = cluster
             .daemons()
@@ -300,11 +316,13 @@ fn answers_wait_for_a_slow_link() {
         all.filter_map(|text| text.lines().find_map(peak))
             .sum::<u64>()
     };
+
     let before = peak_kib();
     let mut clients = Vec::from_iter((0..300).map(|_| connect(&cluster, 2).unwrap()));
     for client in clients.iter_mut() {
         client.write_all(b"get k\r\n").unwrap();
     }
+
     std::thread::scope(|scope| {
         for client in clients {
             scope.spawn(|| {
@@ -320,6 +338,7 @@ fn answers_wait_for_a_slow_link() {
             });
         }
     });
+
     let growth = peak_kib() - before;
     assert!(
         growth < 256 << 10,
@@ -342,12 +361,14 @@ fn a_store_lives_from_add_to_remove() {
     assert!(refusal(&cluster, "fs delete pulsar.journals --yes").contains("remove them first"));
     assert!(refusal(&cluster, "allow --none").contains("the listener of store s"));
     assert!(connect_to(&cluster, 2, "[::1]:6379").is_some());
+
     let mut caller = Caller::new(&cluster, 3);
     let value = "x".repeat(600_000);
     caller.ask(&format!(
         "hset h f v;rpush {{a}}l 1 2;set {{a}}1 {value};set {{a}}2 {value}"
     ));
     assert!(caller.ask("set {a}3 x").starts_with("OOM"));
+
     soon("status tells", || codes(&cluster, 2) == ["kv_full"]);
     let export = on(&cluster, 2, "kv export s");
     let file = cluster.dir().join("state/services.toml");
@@ -357,6 +378,7 @@ fn a_store_lives_from_add_to_remove() {
         on(&cluster, 1, &format!("apply {}", file.display()))
             .contains("change s (max_memory), without a restart")
     );
+
     soon("the store grows", || caller.ask("set {a}3 x") == "OK");
     fs::write(&file, "[kv.s]\nlisten = 6379").unwrap();
     assert!(refusal(&cluster, &format!("apply {}", file.display())).contains("never changes"));
@@ -369,6 +391,7 @@ fn a_store_lives_from_add_to_remove() {
         refusal(&cluster, &format!("apply {}", file.display()))
             .contains("line 4: store s: rack=a selects no node")
     );
+
     fs::write(&file, "").unwrap();
     assert!(refusal(&cluster, &format!("apply {} --prune", file.display())).contains("--yes"));
     assert!(refusal(&cluster, "kv remove s").contains("--yes"));
@@ -379,6 +402,7 @@ fn a_store_lives_from_add_to_remove() {
     let mut caller = Caller::new(&cluster, 1);
     let mut pipe = connect(&cluster, 2).unwrap();
     assert_eq!(caller.ask("dbsize"), "0");
+
     pipe.write_all(format!("{}\r\nquit\r\n", export.trim_end()).as_bytes())
         .unwrap();
     assert!(
@@ -401,16 +425,19 @@ fn a_full_pool_refuses_only_growth() {
         ..Options::default()
     });
     on(&cluster, 1, "kv add s --listen 6379");
+
     let mut caller = Caller::new(&cluster, 2);
     let value = "x".repeat(1 << 20);
     for number in 0..20 {
         caller.ask(&format!("set early{number} {value}"));
     }
+
     inside(
         &cluster,
         1,
         "cat /dev/zero >n1/filler 2>/dev/null || sync n1/filler",
     );
+
     let mut count = 0;
     // A compaction can take the last space for a moment, and return it when it fails.
     let is_full = (0..3).any(|_| {
@@ -426,11 +453,13 @@ fn a_full_pool_refuses_only_growth() {
             .ask("set early0 1")
             .contains("disks of the cluster are full")
     });
+
     assert!(is_full, "after {count} values");
     assert_eq!(
         [caller.ask("del 0"), caller.ask("dbsize")],
         ["1".into(), (20 + count - 1).to_string()]
     );
+
     soon("status tells", || {
         // A failed compaction returns its space, so the pool can have space again.
         if caller.ask(&format!("set again {value}")) == "OK" {
@@ -442,6 +471,7 @@ fn a_full_pool_refuses_only_growth() {
         }
         codes(&cluster, 3).contains(&"kv_full".into())
     });
+
     assert_eq!(caller.ask("flushall"), "OK");
     soon("the log has made room", || caller.ask("set a 1") == "OK");
     assert_eq!(store(&cluster, 1)["term"], 1);
@@ -461,6 +491,7 @@ fn status_names_a_port_in_use() {
     });
     assert!(on(&cluster, 1, "kv add s --listen 6379").contains("n2 cannot listen"));
     assert!(codes(&cluster, 3).contains(&"not_listening".into()));
+
     on(&cluster, 1, "ha remove other");
     soon("n2 listens", || codes(&cluster, 3).is_empty());
     assert_eq!(Caller::new(&cluster, 2).ask("ping"), "PONG");
@@ -484,6 +515,7 @@ fn services_survive_the_loss_of_journals() {
         .parse()
         .unwrap();
     let printed = on(&cluster, 1, "apply --print");
+
     for node in 1..=3 {
         let settings = fs::read_to_string(cluster.config(node)).unwrap();
         let dir = settings
@@ -499,6 +531,7 @@ fn services_survive_the_loss_of_journals() {
             fs::read_to_string(&file).is_ok_and(|text| text.contains(&printed))
         });
     }
+
     cluster.kill(&[1, 2, 3]);
     on(&cluster, survivor, "recover --accept-loss");
     cluster.start(&[survivor]);
@@ -510,6 +543,7 @@ fn services_survive_the_loss_of_journals() {
         said.contains("running") && said.contains(&format!(" n{survivor} "))
     });
     assert_eq!(on(&cluster, survivor, "apply --print"), printed);
+
     refused(
         &cluster,
         survivor,

@@ -44,11 +44,13 @@ fn doctor_reports_mistakes_but_no_secrets() {
     let sh = |line: &str| on_first(&cluster, line);
     let token = sh("\"$P\" token | tee -a data/pulsard.log");
     assert!(!sh("\"$P\" events").contains("chmod"));
+
     cluster.stop(&[1]);
     sh(
         "sed -i 's/^name.*/name = \"other\" # private remark/; s/^cache_mib.*/cache_mib = 999999999/' pulsar.toml
         sed -i 's/127[.0-9]*:/localhost:/' pulsar.toml; chmod 644 data/identity",
     );
+
     let report = sh("\"$P\" doctor -o report; cat report");
     assert!(
         ["daemon_down", "pulsard started", "[join token]"]
@@ -60,6 +62,7 @@ fn doctor_reports_mistakes_but_no_secrets() {
         !report.contains(&token.trim()[20..]) && !report.contains("private remark"),
         "{report}"
     );
+
     cluster.start(&[1]);
     let events = sh("\"$P\" events");
     let start = sh("\"$P\" start 2>&1");
@@ -105,6 +108,7 @@ fn status_shows_the_build_of_each_node() {
             node["commit"].as_str()?
         ))
     };
+
     cluster.wait_status(1, build, crate::common::SOON, |status| {
         (0..3).all(|n| named(&status["nodes"][n]).as_deref() == Some(build))
     });
@@ -126,6 +130,7 @@ fn status_tells_starting_from_cut_off() {
             && !first.contains("cut off"),
         "{first}"
     );
+
     cluster.wait_status(1, "it is cut off", crate::common::SOON, |status| {
         status["problems"][0]["code"] == "cut_off"
     });

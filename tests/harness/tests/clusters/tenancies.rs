@@ -20,6 +20,7 @@ fn ask(cluster: &RealCluster, node: usize, request: &Value) -> impl Iterator<Ite
         json!({ "schema_version": 1, "request": request })
     )
     .expect("the request");
+
     let answer =
         |line: String| serde_json::from_str::<Value>(&line).expect("JSON")["answer"].take();
     BufReader::new(socket)
@@ -57,6 +58,7 @@ fn only_a_taken_volume_gets_a_fence() {
         );
         near.join(name).metadata().expect("it exists").ino()
     };
+
     let take = |node, dir: u64, pid: Option<u32>| {
         order(
             &cluster,
@@ -73,16 +75,19 @@ fn only_a_taken_volume_gets_a_fence() {
         );
         !told.is_empty()
     };
+
     let taken = volume("taken");
     let spared = volume("spared");
     assert!(is_granted(take(2, taken, None)) && is_granted(take(2, spared, None)));
     assert_eq!(take(1, taken, None)["in_the_way"][0]["node"], "n2");
+
     refused(
         &cluster,
         1,
         &["quota", "remove", &near.join("taken").display().to_string()],
         "in use",
     );
+
     let mut reports = ask(&cluster, 2, &json!({ "broken": { "follow": true } }));
     let first = reports.next().expect("a report")["broken"].take();
     assert_eq!(
@@ -109,10 +114,12 @@ fn only_a_taken_volume_gets_a_fence() {
         .stdin(Stdio::piped())
         .spawn()
         .expect("it runs");
+
     soon("the eviction", || {
         is_granted(take(1, taken, Some(owner.id())))
     });
     let size = sh(&near, "stat -c %s taken/log");
+
     // The count that the absence calls for waits a minute for the node.
     volume("new");
     assert!(
@@ -120,8 +127,10 @@ fn only_a_taken_volume_gets_a_fence() {
             .replace(' ', "")
             .contains("\"is_counting\":true")
     );
+
     cluster.verb("resume", &[2]);
     assert!(is_fenced());
+
     // A busy machine may have written the change in time.
     let is_blocked = |report: &Value| size != "0\n" || report["programs"][0]["pid"] == writer.id();
     let mut reports = reports.take(20).map(|mut report| report["broken"].take());
@@ -129,6 +138,7 @@ fn only_a_taken_volume_gets_a_fence() {
         reports
             .any(|report| report["tenancies"][0][1]["standing"] == "lost" && is_blocked(&report))
     );
+
     writer.wait().expect("it ends with its input");
     sh(&far, "setsid -w sh -c 'sync spared/log; touch spared/new'");
     assert_eq!(
@@ -141,6 +151,7 @@ fn only_a_taken_volume_gets_a_fence() {
 
     pulsar(&cluster, 2, &["restart"]);
     assert!(is_fenced() && !is_granted(take(1, spared, None)) && !is_granted(take(2, taken, None)));
+
     // Its end releases the tenancy of the first node.
     drop(owner.stdin.take());
     soon("the return of the tenancy", || {
@@ -156,6 +167,7 @@ fn only_a_taken_volume_gets_a_fence() {
         )["is_fenced"],
         false
     );
+
     assert!(!is_fenced());
     order(
         &cluster,

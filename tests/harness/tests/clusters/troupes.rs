@@ -90,6 +90,7 @@ fn sums_survive_deaths_lies_and_repetitions() {
     );
     assert!(post(3, "-H 'Idempotency-Key: x' -d 'add 6'").ends_with("409"));
     assert!(post(3, "-d 'die 1'").ends_with("has exited with code 3 502"));
+
     // A status from before the deaths would show current members too, and a member that lies in its
     // rebuild has no vote.
     let is_rebuilt = |member: &Value| member["state"] == "current" && member["applied"] == 2;
@@ -106,6 +107,7 @@ fn sums_survive_deaths_lies_and_repetitions() {
     });
     fs::write(cluster.dir().join("state/liar"), "nobody").unwrap();
     assert_eq!(call(&cluster, 1, "a", "add 0"), "7");
+
     until_whole(&cluster);
 
     let leader: usize = troupe(&cluster, 1)["node"].as_str().unwrap()[1..]
@@ -114,6 +116,7 @@ fn sums_survive_deaths_lies_and_repetitions() {
     let other = leader % 3 + 1;
     cluster.kill(&[leader]);
     assert_eq!(post(other, "-d 'add 3'"), "10  200");
+
     soon("status tells", || {
         codes(&cluster, other).contains(&"troupe_degraded".into())
     });
@@ -150,6 +153,7 @@ fn a_restart_stops_at_another_reply() {
     let cluster = with_network();
     add(&cluster, "a");
     assert_eq!(call(&cluster, 1, "a", "wait 0"), "0");
+
     // This call comes during the replay.
     std::thread::scope(|scope| {
         let restart = scope.spawn(|| {
@@ -165,6 +169,7 @@ fn a_restart_stops_at_another_reply() {
         fs::write(cluster.dir().join("state/go"), "").unwrap();
         assert!(restart.join().unwrap().contains("keeps its old program"));
     });
+
     assert!(
         refusal(
             &cluster,
@@ -172,6 +177,7 @@ fn a_restart_stops_at_another_reply() {
         )
         .contains("another reply to call 2")
     );
+
     let file = cluster.dir().join("state/all.toml");
     let old = on(&cluster, 1, "apply --print");
     fs::write(&file, old.replace("\"1\"]", "\"2\"]")).unwrap();
@@ -182,6 +188,7 @@ fn a_restart_stops_at_another_reply() {
         "the catalog must name the program that runs"
     );
     assert_eq!(call(&cluster, 2, "a", "add 1"), "5");
+
     soon("status is calm", || codes(&cluster, 1).is_empty());
     assert_eq!(call(&cluster, 2, "a", "quit 0"), "5");
     soon("status names the call", || {
@@ -205,6 +212,7 @@ fn random_members_stay_one() {
     if !has_criu() {
         return;
     }
+
     let cluster = with_network();
     add(&cluster, "a");
     call(&cluster, 1, "a", "random 1");
@@ -213,11 +221,13 @@ fn random_members_stay_one() {
         0,
         "clones have the same seed"
     );
+
     let first = pulsar(&cluster, 2, &["troupe", "call", "a", "--id", "x", "uuid 2"]);
     assert!(
         first.starts_with("3 ") && call(&cluster, 3, "a", "random 3").starts_with("6 "),
         "{first}"
     );
+
     cluster.kill(&[1, 2, 3]);
     cluster.start(&[1, 2, 3]);
     assert_eq!(
@@ -249,6 +259,7 @@ fn status_warns_of_clocks_and_long_logs() {
             script,
         ],
     );
+
     assert!(call(&cluster, 1, "a", "x").starts_with("1 "));
     soon("status warns", || {
         codes(&cluster, 2) == ["troupe_diverging"]
@@ -263,6 +274,7 @@ fn status_warns_of_clocks_and_long_logs() {
         call(&cluster, 1, "a", &line);
     }
     assert!(refusal(&cluster, "troupe call a x").contains("no effect"));
+
     soon("status tells", || codes(&cluster, 2) == ["troupe_full"]);
     let file = cluster.dir().join("state/all.toml");
     fs::write(&file, on(&cluster, 1, "apply --print").replace("1M", "2M")).unwrap();
@@ -270,6 +282,7 @@ fn status_warns_of_clocks_and_long_logs() {
         on(&cluster, 1, &format!("apply {}", file.display()))
             .contains("(max_log), without a restart")
     );
+
     soon("the limit has risen", || {
         cluster
             .pulsar(1, &["troupe", "call", "a", "x"])

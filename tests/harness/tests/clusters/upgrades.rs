@@ -54,6 +54,7 @@ fn nodes_upgrade_under_their_programs() {
             installed.path(),
             &format!("rm pulsar; cp '{}' pulsar", cluster.program().display()),
         );
+
         for node in order {
             pulsar(&cluster, node, &["restart"]);
             cluster.wait_healthy();
@@ -63,6 +64,7 @@ fn nodes_upgrade_under_their_programs() {
                 &format!("fallocate -l 200M big-{node}; sync big-{node}"),
             );
         }
+
         for (node, load) in loads {
             let files = load.stop();
             check(
@@ -70,6 +72,7 @@ fn nodes_upgrade_under_their_programs() {
                 files,
             );
         }
+
         cluster.wait_status(1, "no problem", SOON, |status| {
             status["problems"].as_array().is_some_and(Vec::is_empty)
         });
@@ -85,6 +88,7 @@ fn helpers_and_daemons_of_both_versions_agree() {
     let Some(previous) = release(VERSION_0_2) else {
         return;
     };
+
     let (installed, cluster) = running(&previous);
     let dir = cluster.dir();
     let new = cluster.program().display().to_string();
@@ -103,18 +107,22 @@ fn helpers_and_daemons_of_both_versions_agree() {
             "1\n"
         )
     };
+
     mount(&new);
     works("old-daemon");
     sh(installed.path(), &format!("rm pulsar; cp '{new}' pulsar"));
     pulsar(&cluster, 1, &["restart"]);
     works("restarted");
+
     let advises = || pulsar(&cluster, 1, &["status"]).contains("mount it again");
     assert!(advises());
+
     // The old daemon has switched INTERRUPT off, so only polling can end this wait.
     let _lock = crate::handover::locked(&cluster.mount(2).join("lock"));
     sh(dir, "flock -w 0.2 n1/lock true || [ $? = 1 ]");
     mount(&previous);
     assert!(!advises());
+
     works("old-helper");
     // A crash that undoes the removal would block this test's session.
     sh(dir, "sync -f n1");
@@ -123,6 +131,7 @@ fn helpers_and_daemons_of_both_versions_agree() {
         cluster.start(&[1]);
         works(end);
     }
+
     assert_eq!(
         sh(dir, "findmnt -vno SOURCE --mountpoint n1"),
         "dev\n",
@@ -137,6 +146,7 @@ fn an_upgrade_keeps_a_mounts_source() {
     let Some(previous) = release(WITH_PREFIX) else {
         return;
     };
+
     let (installed, cluster) = running(&previous);
     let dir = cluster.dir();
     let new = cluster.program().display().to_string();
@@ -156,6 +166,7 @@ fn an_upgrade_keeps_a_mounts_source() {
         );
         shown(2)
     };
+
     assert_eq!(mount(&new), "dev[/root]\n");
     refused(
         &cluster,
@@ -168,6 +179,7 @@ fn an_upgrade_keeps_a_mounts_source() {
         pulsar(&cluster, node, &["restart"]);
         cluster.wait_healthy();
     }
+
     assert_eq!(
         [shown(1), shown(2)],
         ["pulsar:dev[/root]\n", "dev[/root]\n"]
@@ -176,6 +188,7 @@ fn an_upgrade_keeps_a_mounts_source() {
         [mount(&previous), mount(&new)],
         ["pulsar:dev[/root]\n", "dev[/.pulsarfs-root]\n"]
     );
+
     cluster.stop(&[1]);
     cluster.start(&[1]);
     assert_eq!(shown(1), "pulsar:dev[/.pulsarfs-root]\n");
@@ -188,11 +201,13 @@ fn new_features_wait_for_the_last_node() {
     let Some(previous) = release(VERSION_0_2) else {
         return;
     };
+
     let (installed, cluster) = running(&previous);
     sh(
         installed.path(),
         &format!("rm pulsar; cp '{}' pulsar", cluster.program().display()),
     );
+
     let upgrade = |node| {
         pulsar(&cluster, node, &["restart"]);
         cluster.wait_healthy();
@@ -208,6 +223,7 @@ fn new_features_wait_for_the_last_node() {
     for command in first_uses.iter() {
         refused(&cluster, 1, command, "upgrade or start n3");
     }
+
     sh(
         dir,
         "chattr +i n1/file 2>&1 | grep 'not supported'; echo two >> n3/file",
@@ -216,6 +232,7 @@ fn new_features_wait_for_the_last_node() {
     for command in first_uses.iter() {
         drop(pulsar(&cluster, 1, command));
     }
+
     sh(
         dir,
         "echo three >> n3/file; chattr +i n1/file; rm n3/file 2>&1 | grep 'not permitted'; chattr \
@@ -248,6 +265,7 @@ fn nodes_upgrade_one_by_one() {
                     "upgrade or start",
                 );
             }
+
             refused(&cluster, node, &["restart"], "cannot hand over");
             let name = |other: usize| format!("by-{other}-beside-{node}");
             let others = order.into_iter().filter(|other| *other != node);
@@ -257,6 +275,7 @@ fn nodes_upgrade_one_by_one() {
             cluster.stop(&[node]);
             cluster.start(&[node]);
             cluster.wait_healthy();
+
             let written: Vec<_> = loads
                 .into_iter()
                 .map(|(other, load)| (other, load.stop()))
@@ -265,6 +284,7 @@ fn nodes_upgrade_one_by_one() {
                 check(cluster.mount(node).join(name(other)), files);
             }
         }
+
         pulsar(&cluster, 2, &["fs", "set", "dev", "limit=none"]);
         cluster.fsck(2);
     }
@@ -284,6 +304,7 @@ fn upgrade_the_package_of(commit: &str) {
             program.display()
         ),
     );
+
     on_machines(
         "long_packages.sh",
         &[

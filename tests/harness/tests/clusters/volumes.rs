@@ -52,6 +52,7 @@ fn docker(
         stream.write_all(request.as_bytes())?;
         stream.read_to_string(&mut answer)
     };
+
     UnixStream::connect(socket)
         .and_then(converse)
         .map_err(|error| error.to_string())?;
@@ -73,6 +74,7 @@ fn the_plugin_gives_one_node_the_volume() {
         "a cluster that enables nothing has no driver"
     );
     assert!(pulsar(&cluster, 1, &words("docker enable")).contains("the driver runs on n1 and n2"));
+
     docker(
         &cluster,
         1,
@@ -80,6 +82,7 @@ fn the_plugin_gives_one_node_the_volume() {
         &json!({ "size": "2M", "exclusive": "true" }),
     )
     .expect("a volume");
+
     let data = PathBuf::from(
         call(2, "Mount").expect("a mount")["Mountpoint"]
             .as_str()
@@ -97,6 +100,7 @@ fn the_plugin_gives_one_node_the_volume() {
             .into_iter()
             .all(|name| call(1, name).is_err_and(|why| why.ends_with("another node: n2")))
     );
+
     refused(&cluster, 1, &words("docker disable"), "containers on n2");
     refused(
         &cluster,
@@ -105,6 +109,7 @@ fn the_plugin_gives_one_node_the_volume() {
         "pulsar docker disable",
     );
     assert!(pulsar(&cluster, 1, &words("volume list")).contains("2.0 MiB  n2 (exclusive)"));
+
     cluster.wait_status(1, "n2 has the volume", SOON, |status| {
         status["volumes"][0]["nodes"] == json!(["n2"])
     });
@@ -127,6 +132,7 @@ fn the_plugin_gives_one_node_the_volume() {
         .args(["-m", "--propagation", "slave", "sh", "-c", &script])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped());
+
     let mut container = container.spawn().expect("a namespace");
     container
         .stdout
@@ -152,6 +158,7 @@ fn the_plugin_gives_one_node_the_volume() {
     cluster.start(&[2]);
     soon("n1 gets the volume", || call(1, "Mount").is_ok());
     assert_eq!(sh(&path(&cluster, 1, "db"), "cat kept"), "1\n");
+
     call(1, "Unmount")
         .and_then(|_| call(1, "Remove"))
         .expect("a removal");
@@ -175,6 +182,7 @@ fn commands_clone_restore_and_mount_directories() {
     });
     let on = |line| pulsar(&cluster, 1, &words(line));
     assert_eq!(on("volume list"), "no volumes\n");
+
     on("volume create db --size 4M");
     assert!(on("volume create db --size 4M").contains("exists already"));
     refused(
@@ -189,6 +197,7 @@ fn commands_clone_restore_and_mount_directories() {
         &words("volume create ../db"),
         "cannot be the name",
     );
+
     let data = path(&cluster, 1, "db");
     sh(
         &data,
@@ -203,6 +212,7 @@ fn commands_clone_restore_and_mount_directories() {
     );
     refused(&cluster, 1, &words("volume resize db 1M"), "holds");
     on("volume clone db copy");
+
     let tree = |dir: &Path| {
         sh(
             dir,
@@ -211,6 +221,7 @@ fn commands_clone_restore_and_mount_directories() {
     };
     let before = tree(&data);
     assert_eq!(tree(&path(&cluster, 1, "copy")), before);
+
     sh(&data, "rm hole; touch new");
     on("volume resize db 8M");
     on("volume restore db one --no-save");
@@ -221,6 +232,7 @@ fn commands_clone_restore_and_mount_directories() {
         ),
         (before, "8")
     );
+
     refused(&cluster, 1, &words("volume remove db"), "--yes");
     on("volume remove db --yes");
     assert_eq!(
@@ -261,6 +273,7 @@ fn commands_clone_restore_and_mount_directories() {
             options,
         ]
     };
+
     sh(
         cluster.dir(),
         "mkdir app n1/app; echo 1 >n1/app/a; ln -s /etc n1/link",
@@ -270,6 +283,7 @@ fn commands_clone_restore_and_mount_directories() {
     refused(&cluster, 1, &mount("dev:app", "ro"), "dev:/app");
     pulsar(&cluster, 1, &mount("dev:/app", "rw,_netdev"));
     pulsar(&cluster, 1, &mount("dev:/app", "remount,ro"));
+
     let is_right = || {
         sh(
             cluster.dir(),
@@ -278,6 +292,7 @@ fn commands_clone_restore_and_mount_directories() {
         .ends_with("Read-only file system\n")
     };
     assert!(is_right());
+
     cluster.stop(&[1]);
     cluster.start(&[1]);
     soon("the directory is back", is_right);
@@ -295,6 +310,7 @@ fn the_status_finds_copied_volumes() {
         ..Options::default()
     });
     pulsar(&cluster, 1, &words("mkfs pulsar.volumes --copies 1"));
+
     let copy = r#"mkdir -p volumes/db/data volumes/stray; echo '{"size_bytes":8388608}' >volumes/db/volume.json"#;
     sh(&path(&cluster, 1, "pulsar.volumes:/"), copy);
     let db = json!({
@@ -317,6 +333,7 @@ fn a_remount_changes_only_its_directory() {
         ..Options::default()
     });
     pulsar(&cluster, 1, &words("volume create db --exclusive"));
+
     let script = format!(
         r#"export PULSAR_CONFIG=$PWD/state/n1/pulsar.toml
         program='{}'
@@ -329,6 +346,7 @@ fn a_remount_changes_only_its_directory() {
         mount -o remount,ro n1; findmnt -no FS-OPTIONS --mountpoint "$PWD/n1" | cut -d, -f1; mount -o remount,rw n1"#,
         cluster.program().display()
     );
+
     std::fs::write(cluster.dir().join("script"), script).expect("a script");
     assert_eq!(
         sh(
@@ -351,12 +369,14 @@ fn a_clone_says_why_it_waits() {
     cluster.wait_status(1, "n3 is down", SOON, |status| {
         status["problems"].to_string().contains("node_down")
     });
+
     let mut command = Command::new(cluster.program());
     command
         .arg("--config")
         .arg(cluster.config(1))
         .args(words("volume clone db copy"))
         .stderr(Stdio::piped());
+
     let mut clone = command.spawn().expect("a clone");
     let mut lines = BufReader::new(clone.stderr.take().expect("a pipe")).lines();
     let has_told = lines.any(|line| line.is_ok_and(|line| line.contains("for node n3")));

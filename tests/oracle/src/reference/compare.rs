@@ -57,6 +57,7 @@ impl Comparer {
             right.kind == FileKind::Dir || right.nlink == got.nlink,
             "nlink",
         )?;
+
         let sized = matches!(right.kind, FileKind::File | FileKind::Symlink);
         same(!sized || right.size == got.size, "size")?;
         same(
@@ -66,6 +67,7 @@ impl Comparer {
         if let Some(seconds) = right.mtime_set {
             same(got.mtime == (seconds, 0), "mtime is not what was set")?;
         }
+
         let later =
             |old: (i64, u32), new: (i64, u32)| old < new || old == new && self.traits.coarse_times;
         if let Some((old_right, old_got)) = self.times.insert(right.ino, (*right, *got)) {
@@ -87,6 +89,7 @@ impl Comparer {
                     "mtime is what a program set though the data was changed since",
                 )?;
             }
+
             // Otherwise a program has set the time since, so the earlier time does not matter.
             if old_right.ctime == right.ctime {
                 same(
@@ -99,6 +102,7 @@ impl Comparer {
                     "ctime is not later though the inode was changed",
                 )?;
             }
+
             // Reads reveal little about the access time: the kernel answers some, and sets the time
             // of others later. But once the time is later than the last change, it stays the same
             // for a day, whatever is read.
@@ -111,6 +115,7 @@ impl Comparer {
             }
             same(old_got.atime <= got.atime, "atime went back")?;
         }
+
         Ok(())
     }
 
@@ -158,6 +163,7 @@ mod tests {
             mtime: 7,
         };
         let stat = Op::Stat { path: path() };
+
         oracle
             .run(
                 0,
@@ -168,6 +174,7 @@ mod tests {
                 },
             )
             .unwrap();
+
         // Each step has the operations before a `stat`, and then the mtime and ctime that it
         // returns.
         let mut seen = |traits: Traits, steps: &[(&[&Op], i64, i64)]| {
@@ -186,8 +193,10 @@ mod tests {
                 result = result
                     .and_then(|()| comparer.compare(&stat, &Ok(right), &Ok(Reply::Stat(got))));
             }
+
             result
         };
+
         let fine = Traits::default();
         let coarse = Traits {
             coarse_times: true,
@@ -203,6 +212,7 @@ mod tests {
             ],
         )
         .unwrap();
+
         for (mtime, ctime, what) in [
             (50, 51, "mtime is not later"),
             (51, 50, "ctime is not later"),
@@ -214,6 +224,7 @@ mod tests {
             );
             seen(coarse, &[(&[], 50, 50), (&[&write], mtime, ctime)]).unwrap();
         }
+
         assert!(
             seen(coarse, &[(&[], 50, 50), (&[&write], 49, 51)])
                 .unwrap_err()
@@ -229,6 +240,7 @@ mod tests {
                 .unwrap_err()
                 .contains("ctime is not later")
         );
+
         // A time that a program has set can be in the far future.
         seen(fine, &[(&[], 50, 50), (&[&utimes, &write], 49, 51)]).unwrap();
         seen(fine, &[(&[&utimes], 7, 50), (&[&write], 6, 51)]).unwrap();
@@ -258,6 +270,7 @@ mod tests {
                 },
             )
             .unwrap();
+
         let write = Op::Write {
             slot: 0,
             offset: 0,
@@ -265,6 +278,7 @@ mod tests {
             fill: 1,
         };
         let stat = Op::Stat { path: path() };
+
         // Each step says whether the file is written first, and then the atime. All changes are
         // made in second 50.
         let mut seen = |steps: &[(bool, i64)]| {
@@ -286,8 +300,10 @@ mod tests {
                 got.atime = (*atime, 0);
                 result = comparer.compare(&stat, &Ok(right), &Ok(Reply::Stat(got)));
             }
+
             result
         };
+
         seen(&[
             (false, 50),
             (false, 51),
@@ -296,6 +312,7 @@ mod tests {
             (false, 52),
         ])
         .unwrap();
+
         assert!(
             seen(&[(false, 51), (false, 52)])
                 .unwrap_err()

@@ -61,6 +61,7 @@ impl Contents {
         if offset >= end {
             return Vec::new();
         }
+
         let mut out = vec![0; (end - offset) as usize];
         for (page, data) in self.pages.range(offset / PAGE..=(end - 1) / PAGE) {
             let from = (page * PAGE).max(offset);
@@ -87,6 +88,7 @@ impl Contents {
                 .copy_from_slice(&bytes[(at - offset) as usize..(to - offset) as usize]);
             at = to;
         }
+
         self.size = self.size.max(end);
     }
 
@@ -96,6 +98,7 @@ impl Contents {
         if offset >= end {
             return;
         }
+
         let pages: Vec<u64> = self
             .pages
             .range(offset / PAGE..=(end - 1) / PAGE)
@@ -129,6 +132,7 @@ impl Contents {
         if offset >= self.size {
             return Err(ENXIO);
         }
+
         let first = self.first_byte(offset);
         if data {
             return Ok(Reply::Places(
@@ -136,6 +140,7 @@ impl Contents {
                 first.is_none(),
             ));
         }
+
         let mut ranges = Vec::new();
         let mut at = offset;
         for (page, data) in self.pages.range(offset / PAGE..) {
@@ -151,6 +156,7 @@ impl Contents {
             }
             at = start + PAGE;
         }
+
         ranges.push((at, self.size.max(at)));
         ranges.push((self.size, self.size));
         Ok(Reply::Places(ranges, false))

@@ -18,6 +18,7 @@ impl Oracle {
             Err(ENOENT) => {}
             Err(e) => return Err(e),
         }
+
         self.check(dir, WRITE | SEARCH)?;
         let is_dir = matches!(body, Body::Dir(_));
         let ino = self.insert_in(dir, body, mode);
@@ -80,6 +81,7 @@ impl Oracle {
             Err(ENOENT) => {}
             Err(e) => return Err(e),
         }
+
         if self
             .nodes
             .get(&ino)
@@ -87,11 +89,13 @@ impl Oracle {
         {
             return Err(ENOENT);
         }
+
         self.check_link_source(ino)?;
         self.check(dir, WRITE | SEARCH)?;
         if self.node(ino).is_dir() {
             return Err(EPERM);
         }
+
         self.entries(dir).insert(name.to_owned(), ino);
         let node = self.node_mut(ino);
         node.nlink += 1;
@@ -155,10 +159,12 @@ impl Oracle {
             (RenameFlag::Exchange, None) => return Err(ENOENT),
             _ => {}
         }
+
         let moves_dir = self.node(moved).is_dir();
         if moves_dir && self.is_below(to_dir, moved) {
             return Err(EINVAL);
         }
+
         if let Some(target) = target
             && self.node(target).is_dir()
             && self.is_below(from_dir, target)
@@ -169,14 +175,17 @@ impl Oracle {
                 ENOTEMPTY
             });
         }
+
         if target == Some(moved) {
             return Ok(Reply::Done);
         }
+
         self.check_remove(from_dir, moved)?;
         match target {
             None => self.check(to_dir, WRITE | SEARCH)?,
             Some(target) => self.check_remove(to_dir, target)?,
         }
+
         if let Some(target) = target.filter(|_| flag != RenameFlag::Exchange) {
             match (moves_dir, self.node(target).is_dir()) {
                 (true, false) => return Err(ENOTDIR),
@@ -184,6 +193,7 @@ impl Oracle {
                 _ => {}
             }
         }
+
         if from_dir != to_dir {
             // A directory that gets another parent must be writable, because its `..` changes.
             let other =
@@ -192,6 +202,7 @@ impl Oracle {
                 self.check(dir, WRITE)?;
             }
         }
+
         if let Some(target) = target {
             if flag == RenameFlag::Exchange {
                 self.entries(from_dir).insert(from_name.to_owned(), target);
@@ -209,6 +220,7 @@ impl Oracle {
                 return Err(ENOTEMPTY);
             }
         }
+
         self.entries(from_dir).remove(from_name);
         self.entries(to_dir).insert(to_name.to_owned(), moved);
         self.touch_inode(moved);
@@ -217,6 +229,7 @@ impl Oracle {
         if let Some(target) = target {
             self.drop_link(target);
         }
+
         self.reparent(moved, to_dir);
         if matches!(flag, RenameFlag::Whiteout | RenameFlag::WhiteoutNoReplace) {
             let whiteout = self.insert(Body::Whiteout, 0, from_dir);
@@ -227,6 +240,7 @@ impl Oracle {
             self.entries(from_dir)
                 .insert(from_name.to_owned(), whiteout);
         }
+
         Ok(Reply::Done)
     }
 

@@ -26,6 +26,7 @@ fn may(user: User, node: &Node, want: u32) -> bool {
     if node.uid == user.uid {
         return node.mode >> 6 & want == want;
     }
+
     let in_group = node.gid == user.gid;
     // Linux ignores an access list if the group bits of the mode are empty. The mode then decides,
     // and others can have more rights than the named user.
@@ -39,6 +40,7 @@ fn may(user: User, node: &Node, want: u32) -> bool {
             () => u32::from(acl.other) & want == want,
         };
     }
+
     let shift = if in_group { 3 } else { 0 };
     node.mode >> shift & want == want
 }
@@ -149,6 +151,7 @@ impl Oracle {
         if node.is_dir() || changed && (actor.is_root() || node.kind() != FileKind::File) {
             return;
         }
+
         // Without the group's right to execute, the set-group-id bit has another meaning, and group
         // members keep it.
         let group = node.mode & 0o010 != 0 || !actor.is_root() && actor.gid != node.gid;

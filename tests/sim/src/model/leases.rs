@@ -100,6 +100,7 @@ impl State {
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
         };
+
         let mut out = Vec::new();
         node.core.step(now, input, &mut out);
         let term = node.status.term;
@@ -134,6 +135,7 @@ impl State {
         if let Some(node) = self.nodes.get_mut(&id) {
             node.status = status.clone();
         }
+
         self.input(id, Input::Raft(status));
     }
 
@@ -142,6 +144,7 @@ impl State {
         let Some(node) = self.nodes.get_mut(&id) else {
             return false;
         };
+
         let Some(next) = self
             .committed
             .get(node.adopted)
@@ -149,6 +152,7 @@ impl State {
         else {
             return false;
         };
+
         node.adopted += 1;
         let config = Arc::clone(&next.config);
         self.input(id, Input::Config(config));
@@ -175,6 +179,7 @@ impl Model for LeaseModel {
         config.disks.clear();
         config.mirrors.clear();
         config.filesystems.clear();
+
         let timing = Timing {
             heartbeat: STEP,
             lease: STEP * 2,
@@ -198,6 +203,7 @@ impl Model for LeaseModel {
                 adopted: 1,
             }
         };
+
         let mut state = State {
             step: 0,
             nodes: (1..=NODES).map(NodeId).map(|id| (id, node(id))).collect(),
@@ -213,6 +219,7 @@ impl Model for LeaseModel {
         for id in (1..=NODES).map(NodeId) {
             state.set_status(id, 1, NodeId(1), true);
         }
+
         vec![state]
     }
 
@@ -225,6 +232,7 @@ impl Model for LeaseModel {
         } else if state.step < self.steps {
             actions.push(Action::Pass);
         }
+
         if !state.declared.is_empty() {
             actions.push(Action::Commit);
         }
@@ -237,6 +245,7 @@ impl Model for LeaseModel {
                 }
             }
         }
+
         for (id, node) in &state.nodes {
             if node.status.leading && !node.status.ready {
                 actions.push(Action::Ready(*id));
@@ -274,6 +283,7 @@ impl Model for LeaseModel {
                 } else {
                     state.declared.clear();
                 }
+
                 state.set_status(id, term, id, false);
                 // A leader has every committed entry.
                 while state.adopt(id) {}
@@ -305,6 +315,7 @@ impl Model for LeaseModel {
                 }
             }
         }
+
         Some(state)
     }
 

@@ -115,6 +115,7 @@ impl Model for MirrorModel {
         if state.waits {
             actions.push(Action::Repeat);
         }
+
         for (n, (session, copy)) in state.sessions.iter().zip(&state.copies).enumerate() {
             if !session.wire.is_empty() {
                 actions.push(Action::Deliver(n));
@@ -122,12 +123,14 @@ impl Model for MirrorModel {
             if copy.is_busy() {
                 actions.push(Action::Flush(n));
             }
+
             if !session.lost.is_empty() {
                 actions.push(Action::Learn(n));
             }
             if state.breaks > 0 && !session.asked.is_empty() {
                 actions.push(Action::Break(n));
             }
+
             if state.crashes > 0 {
                 actions.push(Action::Crash(n));
             }
@@ -180,6 +183,7 @@ impl Model for MirrorModel {
                 state.send(messages);
             }
         }
+
         Some(state)
     }
 

@@ -192,6 +192,7 @@ impl Model for GroupModel {
                 } else {
                     daemon.stored
                 };
+
                 state.wire = Some(daemon.tenure.service_lease(
                     state.lease_until,
                     false,
@@ -247,6 +248,7 @@ impl Model for GroupModel {
                     state.catch_up();
                     state.now = state.now + STEP;
                 }
+
                 let mark = match self.bug {
                     Some(Bug::NoWait) => Mark::Released,
                     Some(Bug::IgnoredMark) => Mark::Held,
@@ -258,6 +260,7 @@ impl Model for GroupModel {
                 state.plans = 0;
             }
         }
+
         Some(state)
     }
 

@@ -181,6 +181,7 @@ impl State {
             _ if self.goal == Goal::Wish => return Found::Scraps(0),
             _ => return Found::Nothing,
         };
+
         match self.block {
             _ if was_late && bug == Some(Bug::LateIsNothing) => Found::Nothing,
             _ if !self.is_hung => Found::Something,
@@ -222,11 +223,13 @@ impl State {
             self.step = Some(self.search.next(self.found, self.situation(bug)));
             return;
         };
+
         self.found = self.perform(step, bug);
         if !self.is_hung && matches!(self.block, Block::Asked | Block::Loading) {
             self.block = Block::Mine;
         }
         self.has_block = self.block == Block::Mine && !self.is_withholding && !self.is_cut_off;
+
         // The allocator enters a revision within moments, so the steps before that do not count.
         self.steps = if self.entered == self.revision {
             STEPS_MAX.min(self.steps + 1)
@@ -268,6 +271,7 @@ impl State {
             (Action::LoseOrRegainLease, ..) => self.is_cut_off ^= true,
             _ => return None,
         }
+
         self.disturbances = self.disturbances.checked_sub(1)?;
         Some(())
     }
@@ -300,14 +304,17 @@ impl Model for SpaceModel {
             steps: 0,
             disturbances: self.disturbances,
         };
+
         let states = blocks
             .into_iter()
             .flat_map(|block| pools.map(|pool| (block, pool)));
+
         // A repair differs from other operations only beside suspect mirrors.
         let repairs = pools.map(|pool| state(Goal::Repair, Suspect, pool));
         let states = states.flat_map(|(block, pool)| {
             [Goal::Blocks, Goal::Wish].map(|goal| state(goal, block, pool))
         });
+
         // A search without a recall may miss a removed file.
         let resting = |state: &State| {
             (state.block != Removed).then(|| State {
@@ -326,6 +333,7 @@ impl Model for SpaceModel {
         if state.has_ended() {
             return;
         }
+
         actions.push(Search);
         actions.extend((state.entered < state.revision).then_some(Enter));
         if state.disturbances > 0 {
@@ -355,6 +363,7 @@ impl Model for SpaceModel {
                 state.steps = 0;
             }
         }
+
         Some(state)
     }
 
@@ -444,6 +453,7 @@ mod tests {
                 assert!(checker.discovery(property).is_some(), "{bug:?}: {property}")
             }
         };
+
         finds(Bug::LateIsNothing, &[NO_VAIN_GROWTH, TRUE_CAUSE]);
         finds(Bug::NoRevisions, &[TRULY_FULL]);
         finds(Bug::NoRecall, &[TRULY_FULL]);

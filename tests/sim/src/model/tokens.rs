@@ -137,6 +137,7 @@ impl Hash for State {
             has_overtaken,
             has_woken,
         } = self;
+
         let rest = (
             broken,
             recovered,
@@ -149,6 +150,7 @@ impl Hash for State {
             has_woken,
             config.level,
         );
+
         hash_text(
             state,
             format_args!("{nodes:?}{wires:?}{}{rest:?}", config.epoch),
@@ -184,6 +186,7 @@ impl TokenModel {
         let Some(node) = state.nodes.get_mut(&id) else {
             return;
         };
+
         let mut step = Step::default();
         let mut has_written = false;
         act(node, &mut step);
@@ -241,11 +244,13 @@ impl TokenModel {
                 }
             }
         }
+
         if step.reset {
             node.using = None;
             node.waiting = None;
             node.flushing.clear();
         }
+
         for (_, other) in state
             .nodes
             .iter_mut()
@@ -255,6 +260,7 @@ impl TokenModel {
                 cached.is_current = false;
             }
         }
+
         for (to, envelope) in step.envelopes {
             state.has_yielded |= envelope
                 .messages
@@ -264,9 +270,11 @@ impl TokenModel {
                 state.wires.entry((id, to)).or_default().push_back(envelope);
             }
         }
+
         if step.finished == Some(state.config.epoch) {
             state.finished.insert(id);
         }
+
         let epoch = state.config.epoch;
         if state.recovered < Layer::Mirror
             && state
@@ -276,6 +284,7 @@ impl TokenModel {
         {
             state.recovered = Layer::Mirror;
         }
+
         if state.recovered == Layer::Mirror
             && state.nodes.keys().all(|n| state.finished.contains(n))
         {
@@ -328,6 +337,7 @@ impl Model for TokenModel {
             };
             (*id, node)
         });
+
         let mut state = State {
             nodes: nodes.collect(),
             wires: VecMap::new(),
@@ -342,6 +352,7 @@ impl Model for TokenModel {
             has_overtaken: false,
             has_woken: false,
         };
+
         // The first epoch recovers in a single order, because only the later events matter.
         for _ in 0..20 {
             for id in config.nodes.keys() {
@@ -360,6 +371,7 @@ impl Model for TokenModel {
                 }
             }
         }
+
         state.wires.clear();
         assert_eq!(state.recovered, Layer::Sld, "the first epoch recovers");
         vec![state]
@@ -374,22 +386,26 @@ impl Model for TokenModel {
                 actions.push(Action::Want(*id, true));
                 actions.push(Action::Want(*id, false));
             }
+
             if node.using.is_some() {
                 actions.push(Action::Done(*id));
             }
             if !node.flushing.is_empty() {
                 actions.push(Action::Flushed(*id));
             }
+
             if node.seen != state.newest() {
                 actions.push(Action::See(*id));
             }
             if state.deaths > 0 && state.nodes.len() > 1 {
                 actions.push(Action::Die(*id));
             }
+
             if state.broken.iter().any(|(from, _)| from == id) {
                 actions.push(Action::Resend(*id));
             }
         }
+
         for ((from, to), wire) in &state.wires {
             if !wire.is_empty() {
                 actions.push(Action::Deliver(*from, *to));
@@ -498,6 +514,7 @@ impl Model for TokenModel {
             }
             Action::See(id) => self.see(&mut state, id),
         }
+
         state.wires.retain(|_, wire| !wire.is_empty());
         Some(state)
     }

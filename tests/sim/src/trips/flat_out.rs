@@ -104,6 +104,7 @@ fn uploads_do_not_stall_a_listing() {
                 )
                 .await?;
         }
+
         kernels[1].fs.sync().await?;
         let [uploads, removals, listings, stats] = <[Times; 4]>::default();
         let upload = async |node: usize, n: usize| {
@@ -116,6 +117,7 @@ fn uploads_do_not_stall_a_listing() {
                 .of(kernels[node].unlink(&format!("top/{node}.{n}")))
                 .await
         };
+
         let watch = async |_| {
             // After this pause, the writers have the token.
             sleep(MILLISECOND * 5).await;
@@ -129,6 +131,7 @@ fn uploads_do_not_stall_a_listing() {
                 .await
                 .map(drop)
         };
+
         on_all(async |node| {
             if node < 2 {
                 repeat(async |n| upload(node, n).await).await
@@ -137,6 +140,7 @@ fn uploads_do_not_stall_a_listing() {
             }
         })
         .await?;
+
         for (call, times) in [
             ("an upload", &uploads),
             ("a removal", &removals),
@@ -145,6 +149,7 @@ fn uploads_do_not_stall_a_listing() {
         ] {
             times.assert_no_stall(call);
         }
+
         assert!(listings.median() <= 25.0 && uploads.per_second() >= 150);
         Ok(())
     });
@@ -165,6 +170,7 @@ fn replacing_a_file_starves_no_call() {
                 ))
                 .await
         };
+
         let read = async |_| {
             let before = hand_overs(world, Some(2));
             let file = reads.of(kernels[2].open("top/state")).await?;
@@ -183,6 +189,7 @@ fn replacing_a_file_starves_no_call() {
             }
         })
         .await?;
+
         saves.assert_no_stall("a save");
         reads.assert_no_stall("an open or a read");
         Ok(())
@@ -207,6 +214,7 @@ fn appends_do_not_stall_a_follower() {
             }
         })
         .await?;
+
         appends.assert_no_stall("an append");
         tails.assert_no_stall("a tail");
         Ok(())
@@ -225,6 +233,7 @@ fn moves_at_two_depths_never_stall() {
             .put("top/first", 0)
             .await
             .and(kernels[0].put("top/second", 0).await)?;
+
         let places = [
             ["top/a/job", "top/b/job"],
             ["top/first", "top/a/first"],
@@ -260,6 +269,7 @@ fn links_and_removals_never_stall() {
                 .of(kernels[node].unlink(&format!("{dir}/{node}")))
                 .await
         };
+
         on_all(async |node| repeat(async |_| step(node).await).await).await?;
         calls.assert_no_stall("a link or a removal");
         Ok(())
@@ -274,6 +284,7 @@ fn workers_share_a_queue() {
         for dir in ["top/tmp", "top/new", "top/cur"] {
             kernels[0].make(dir, NewNode::Directory).await?;
         }
+
         let deliver = async |node: usize, n: usize| {
             let kernel = &kernels[node];
             let draft = format!("top/tmp/{node}.{n}");
@@ -286,6 +297,7 @@ fn workers_share_a_queue() {
         for n in 0..30 {
             deliver(n % 3, 1000 + n).await?;
         }
+
         let jobs = Times::default();
         let rng = RefCell::new(Rng::new(1));
         let candidates = <[RefCell<Vec<String>>; 3]>::default();
@@ -296,6 +308,7 @@ fn workers_share_a_queue() {
                 names.truncate(5);
                 candidates[node].replace(names);
             }
+
             let name = candidates[node].borrow_mut().pop().expect("a message");
             let claimed = format!("top/cur/{name}");
             match kernels[node]
@@ -310,12 +323,14 @@ fn workers_share_a_queue() {
                 }
             }
         };
+
         let before = hand_overs(world, None);
         let job = async |node, n| {
             jobs.of(async { deliver(node, n).await.and(take(node).await) })
                 .await
         };
         on_all(async |node| repeat(async |n| job(node, n).await).await).await?;
+
         let each = (hand_overs(world, None) - before) as f64 / jobs.count() as f64;
         println!(
             "{each:.1} hand-overs for a job, {} jobs a second",
@@ -340,6 +355,7 @@ fn writers_share_a_directory_evenly() {
                 .map(drop)
         };
         on_all(async |node| repeat(async |n| create(node, n).await).await).await?;
+
         let some_of = |node: usize| (0..30).map(move |n| format!("top/{}.{n}", node % 3));
         on_all(async |node| {
             for path in some_of(node + 1) {
@@ -354,6 +370,7 @@ fn writers_share_a_directory_evenly() {
         for times in creates.iter() {
             times.assert_no_stall("a create");
         }
+
         stats.assert_no_stall("a stat");
         removals.assert_no_stall("a removal");
         assert!(creates.iter().all(|times| times.per_second() >= 800));
@@ -371,6 +388,7 @@ fn nodes_read_only_changed_pages_again() {
         for kernel in kernels {
             kernel.read(file, 0, PAGES as u32 * 4096).await?;
         }
+
         let calls = Times::default();
         let rng = RefCell::new(Rng::new(1));
         let call = async |kernel: &Kernel| {
@@ -382,6 +400,7 @@ fn nodes_read_only_changed_pages_again() {
                 kernel.read(file, at, 4096).await
             }
         };
+
         let before = world.taps.lock().fetches;
         on_all(async |node| repeat(async |_| calls.of(call(&kernels[node])).await).await).await?;
         let reads = (world.taps.lock().fetches - before) as f64 / calls.count() as f64;

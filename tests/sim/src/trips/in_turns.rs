@@ -56,6 +56,7 @@ async fn session(world: &World, kernels: &[Kernel], node: usize) -> fs::Result<(
         space: LockSpace::Flock,
     };
     let never = Box::pin(std::future::pending());
+
     locks
         .lock(
             target,
@@ -67,6 +68,7 @@ async fn session(world: &World, kernels: &[Kernel], node: usize) -> fs::Result<(
             never,
         )
         .await?;
+
     kernel.read(file, 0, 600).await?;
     kernel.write(file, At::Offset(0), 600).await?;
     kernel.close(file);
@@ -100,6 +102,7 @@ fn each_token_of_a_call_moves_once() {
                     .await
             },
         );
+
         let claim = claim.await?;
         let session = trips(nothing, async |node, _| {
             session(world, &kernels, node).await
@@ -131,6 +134,7 @@ fn a_queue_takes_six_hand_overs() {
             } else {
                 before
             };
+
             let kernel = &kernels[n % 3];
             let draft = format!("top/tmp/{n}");
             let claimed = format!("top/cur/{n}");
@@ -140,10 +144,12 @@ fn a_queue_takes_six_hand_overs() {
                 .await?;
             kernel.rename(&draft, &format!("top/new/{}", n + 1)).await?;
             assert_eq!(kernel.list("top/new").await?.len(), 2);
+
             kernel.rename(&format!("top/new/{n}"), &claimed).await?;
             kernel.get(&claimed).await?;
             kernel.unlink(&claimed).await?;
         }
+
         let each = (hand_overs(world, None) - before) as f64 / CALLS as f64;
         println!("{each} hand-overs for a job");
         assert!(each <= 6.0, "{each} hand-overs for a job");

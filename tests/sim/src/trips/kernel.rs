@@ -140,6 +140,7 @@ impl Kernel {
         self.find(new_dir, new_name).await?;
         self.check_permissions(dir).await?;
         self.check_permissions(new_dir).await?;
+
         let caller = Caller::default();
         let flags = RenameFlags::Replace;
         self.request(self.fs.rename(
@@ -172,6 +173,7 @@ impl Kernel {
                 break;
             }
         }
+
         self.close(dir);
         Ok(entries[2..]
             .iter()

@@ -84,10 +84,12 @@ pub(super) fn all(packaged: bool) -> Vec<(String, Contents)> {
             Contents::Completions(Shell::Fish),
         ),
     ]);
+
     let helpers = crate::cli::umount::NAMES
         .into_iter()
         .chain(crate::cli::mount::KERNEL_NAMES);
     files.extend(helpers.map(|name| (format!("usr/sbin/{name}"), Contents::Link)));
+
     let mut commands = Vec::from(others);
     commands.push(help::command());
     while let Some(mut command) = commands.pop() {
@@ -99,12 +101,14 @@ pub(super) fn all(packaged: bool) -> Vec<(String, Contents)> {
                 .filter(|below| !below.is_hide_set())
                 .cloned(),
         );
+
         let name = command.get_display_name().unwrap_or(command.get_name());
         files.push((
             format!("usr/share/man/man8/{name}.8"),
             Contents::Manual(Box::new(command)),
         ));
     }
+
     files
 }
 

@@ -70,6 +70,7 @@ pub(super) fn run(args: &InstallArgs) -> Outcome<u8> {
     if args.only_updatedb {
         return Ok(0);
     }
+
     // All users read the manual, whatever root's mask is.
     umask(Mode::S_IWGRP | Mode::S_IWOTH);
     for (path, contents) in files::all(args.package) {
@@ -86,6 +87,7 @@ pub(super) fn run(args: &InstallArgs) -> Outcome<u8> {
             say!("would write {}: {}", path.display(), contents.description());
             continue;
         }
+
         contents
             .write(&path)
             .context(|| format!("cannot write {}", path.display()))?;
@@ -93,6 +95,7 @@ pub(super) fn run(args: &InstallArgs) -> Outcome<u8> {
             say!("{}: {}", path.display(), contents.description());
         }
     }
+
     args.systemctl("daemon-reload");
     let node = Settings::load(Path::new(CONFIG_FILE))
         .ok()
@@ -111,6 +114,7 @@ pub(super) fn run(args: &InstallArgs) -> Outcome<u8> {
             );
         }
     }
+
     Ok(0)
 }
 
@@ -122,6 +126,7 @@ pub(super) fn uninstall(args: &InstallArgs) -> Outcome<u8> {
     let paths = files
         .filter(|(path, contents)| !contents.is_taken(path))
         .map(|(path, _)| path);
+
     // The program goes last, so that the user can repeat a command that failed.
     let paths: Vec<PathBuf> = paths
         .rev()
@@ -131,6 +136,7 @@ pub(super) fn uninstall(args: &InstallArgs) -> Outcome<u8> {
         say!("Pulsar is not installed below {}", args.root.display());
         return Ok(0);
     }
+
     if args.dry_run {
         for path in guards(&args.root, None).iter().chain(&paths) {
             say!("would remove {}", path.display());
@@ -138,6 +144,7 @@ pub(super) fn uninstall(args: &InstallArgs) -> Outcome<u8> {
         updatedb::set(&args.root, false, true);
         return Ok(0);
     }
+
     if args.is_live() && Path::new(CONFIG_FILE).exists() {
         stop_node(args)?;
     }
@@ -145,6 +152,7 @@ pub(super) fn uninstall(args: &InstallArgs) -> Outcome<u8> {
     for path in guards(&args.root, None) {
         remove_guard(&path).context(|| format!("cannot remove {}", path.display()))?;
     }
+
     if args
         .root
         .join("etc/systemd/system/multi-user.target.wants")
@@ -153,6 +161,7 @@ pub(super) fn uninstall(args: &InstallArgs) -> Outcome<u8> {
     {
         args.systemctl(&format!("disable --quiet {}", volumes::UNIT));
     }
+
     if !args.package {
         args.systemctl("disable --quiet pulsard.service");
         for path in &paths {
@@ -167,22 +176,26 @@ pub(super) fn uninstall(args: &InstallArgs) -> Outcome<u8> {
         args.systemctl("daemon-reload");
         say!("removed the {} files of Pulsar", paths.len());
     }
+
     Ok(0)
 }
 
 fn stop_node(args: &InstallArgs) -> Outcome<()> {
     let driver = Settings::load(Path::new(CONFIG_FILE)).map(|settings| Driver::of(&settings));
     driver.iter().for_each(super::volume::unmount_unused);
+
     // After a forced unmount, programs would write into the directory below.
     if let Some(mount) = daemon::mounts::table::mounted().unwrap_or_default().first() {
         let name = mount.name();
         let dir = mount.dir.display();
         bail!("{name} is still mounted on {dir}; unmount it first, and remove it from /etc/fstab");
     }
+
     if args.no_stop {
         say!("policy-rc.d forbids stopping pulsard. If it runs, end it with SIGTERM.");
         return Ok(());
     }
+
     let settings = Settings::load(Path::new(CONFIG_FILE))?;
     args.systemctl("stop pulsard.service");
     daemons::stop_daemon(&settings, daemon::STOP_TIME_MAX)?;
@@ -191,6 +204,7 @@ fn stop_node(args: &InstallArgs) -> Outcome<()> {
         args.systemctl(&format!("stop {}", volumes::UNIT));
         driver.end()?;
     }
+
     say!(
         "Node {} has stopped. It keeps its disks, {CONFIG_FILE} and {}.",
         settings.name,

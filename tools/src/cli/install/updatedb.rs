@@ -36,6 +36,7 @@ fn edit(text: &str, is_listed: bool) -> Option<String> {
         }
         start += line.len();
     }
+
     let gap = if text.is_empty() || text.ends_with('\n') {
         ""
     } else {
@@ -64,6 +65,7 @@ fn edit_list(list: &str, is_listed: bool) -> String {
             words.push(kind);
         }
     }
+
     words.join(" ")
 }
 
@@ -98,6 +100,7 @@ pub(super) fn set(root: &Path, is_listed: bool, dry_run: bool) {
         Some(text) if !dry_run => write(&file, &text).map(|()| true),
         text => Ok(text.is_some()),
     });
+
     match done {
         Ok(false) => {}
         Ok(true) if dry_run => say!("would {change} in {}", file.display()),

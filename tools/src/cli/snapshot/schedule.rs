@@ -111,6 +111,7 @@ pub(super) fn run(place: &Place, args: ScheduleArgs) -> Outcome<()> {
     if args.off {
         return carry_out(place, args.fs, SnapshotOrder::Schedule(None));
     }
+
     let list = list(place, args.fs.clone(), false)?;
     if !args.changes_anything() {
         say!(
@@ -119,6 +120,7 @@ pub(super) fn run(place: &Place, args: ScheduleArgs) -> Outcome<()> {
         );
         return Ok(());
     }
+
     let new = args.change(present(&list).unwrap_or_default());
     if (Schedule {
         deletes_when_full: false,
@@ -130,6 +132,7 @@ pub(super) fn run(place: &Place, args: ScheduleArgs) -> Outcome<()> {
              with --off"
         );
     }
+
     let doomed = doomed(&list, &new, unix_seconds());
     let consequence = format!(
         "deletes {} of the snapshots of {}:\n  {}",
@@ -148,6 +151,7 @@ pub(super) fn run(place: &Place, args: ScheduleArgs) -> Outcome<()> {
             bail!("this change {consequence}\nnothing was changed; add --yes to confirm")
         }
     }
+
     match args.at {
         _ if args.dry_run => Ok(()),
         Some(at) => carry_out(place, args.fs, SnapshotOrder::ScheduleAt(new.schedule, at)),
@@ -183,6 +187,7 @@ pub(super) fn describe(list: &SnapshotList) -> Option<String> {
     } else {
         "paused schedule"
     };
+
     Some(format!(
         "{state}: {}",
         Vec::from_iter(periods.chain(others.into_iter().flatten())).join(" ")
@@ -213,6 +218,7 @@ mod tests {
             daily: Some(0),
             ..ScheduleArgs::default()
         };
+
         assert_eq!(
             changed(args),
             Schedule {
@@ -221,6 +227,7 @@ mod tests {
                 ..old
             }
         );
+
         let args = ScheduleArgs {
             keep_when_full: true,
             ..ScheduleArgs::default()
@@ -248,6 +255,7 @@ mod tests {
             ..SnapshotList::default()
         };
         list.snapshots[1].holds.push("keep".into());
+
         let new = Periods {
             schedule: Schedule {
                 hourly: 2,

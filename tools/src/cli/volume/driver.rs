@@ -39,6 +39,7 @@ pub(super) fn serve(place: &Place, detach: bool) -> Outcome<u8> {
             .map(|_| 0)
             .context(|| "cannot start the driver".into());
     }
+
     let volumes = open(place)?;
     let driver = Driver::of(&Settings::load(&place.config_file())?);
     umask(Mode::S_IRWXG | Mode::S_IRWXO);
@@ -52,6 +53,7 @@ pub(super) fn serve(place: &Place, detach: bool) -> Outcome<u8> {
     if flock(&only, FlockOperation::NonBlockingLockExclusive).is_err() {
         bail!("the driver runs already; pulsard starts it");
     }
+
     Process::this().write(&driver.pid_file()).context(what)?;
     // A driver that has lost a thread would still report that all is well.
     let report = std::panic::take_hook();
@@ -78,6 +80,7 @@ pub(in crate::cli) fn unmount_unused(driver: &Driver) {
     if records.any(|record| record.file_name().to_string_lossy().starts_with("docker")) {
         return;
     }
+
     let is_alone = |device| all.iter().filter(|mount| mount.device == device).count() == 1;
     for mount in all
         .iter()
@@ -111,6 +114,7 @@ pub(in crate::cli) fn enable(place: &Place, part: &str, setting: &str) -> Outcom
         .make_filesystem()
         .and_then(|()| daemon.set_setting(part, Some(setting)))
         .map_err(failure)?;
+
     let trouble = |driver: &DriverStatus| match driver.report.parts.get(part) {
         _ if driver.report.absence.is_some() => driver.report.absence.clone(),
         Some(part) => part.trouble.clone(),
@@ -129,6 +133,7 @@ pub(in crate::cli) fn enable(place: &Place, part: &str, setting: &str) -> Outcom
         std::thread::sleep(PATIENCE.1);
         all = drivers(place)?;
     }
+
     let mut running = Vec::new();
     for driver in &all {
         match trouble(driver) {
@@ -148,6 +153,7 @@ pub(in crate::cli) fn enable(place: &Place, part: &str, setting: &str) -> Outcom
             None => running.push(&*driver.node),
         }
     }
+
     if running.is_empty() {
         bail!("the driver works on no node yet. Each node keeps trying; see 'pulsar status'");
     }
@@ -174,6 +180,7 @@ pub(in crate::cli) fn require_unused(place: &Place, part: &str) -> Outcome<()> {
                 .map(|own| own.node),
         );
     }
+
     // Some binds have no tenancy. The report of the last unbind can be on its way.
     let is_used = |driver: &DriverStatus| {
         driver.is_up
@@ -196,6 +203,7 @@ pub(in crate::cli) fn require_unused(place: &Place, part: &str) -> Outcome<()> {
             std::thread::sleep(PATIENCE.1);
         }
     }
+
     if !nodes.is_empty() {
         let nodes = in_words(&Vec::from_iter(nodes.iter().map(String::as_str)));
         bail!(

@@ -84,6 +84,7 @@ impl Link {
                 eprintln!("{text}");
             }
         };
+
         loop {
             let failure = match self
                 .client
@@ -97,6 +98,7 @@ impl Link {
                 Err(NoAnswer::Starting | NoAnswer::Broken(_)) if patience > 0 => patience -= 1,
                 Err(_) => return Err(Error::new(Kind::Unavailable, failure.message)),
             }
+
             std::thread::sleep(PATIENCE.1);
         }
     }
@@ -152,6 +154,7 @@ impl Link {
                     && is_writable)
                     .then_some(there)
             };
+
             let best = state
                 .mounts
                 .iter()
@@ -185,6 +188,7 @@ impl Daemon for Link {
         if let Some(mount) = self.served(fs)? {
             return Ok(mount);
         }
+
         self.require_filesystem(fs)?;
         let dir = self.mounts.join(fs);
         let what = || format!("cannot mount {fs} below {}", self.mounts.display());
@@ -193,12 +197,14 @@ impl Daemon for Link {
             .mode(0o700)
             .create(&self.mounts)
             .context(what)?;
+
         // The driver's threads and the commands may all want it at once.
         let exclusive = std::fs::File::open(&self.mounts).context(what)?;
         flock(&exclusive, FlockOperation::LockExclusive).context(what)?;
         if let Some(mount) = self.served(fs)? {
             return Ok(mount);
         }
+
         let _ = std::fs::create_dir(&dir);
         // The command takes over the signals of its process.
         let mut command = Command::new("/proc/self/exe");
@@ -214,6 +220,7 @@ impl Daemon for Link {
                 .iter()
                 .filter(|_| Path::new("/sys/fs/selinux/enforce").exists()),
         );
+
         let why = command.output().context(what)?.stderr;
         let why = || {
             format!(
@@ -305,6 +312,7 @@ impl Daemon for Link {
                 pid,
             },
         )?;
+
         Ok(Grant {
             in_the_way: list.in_the_way.into_iter().map(tenancy).collect(),
             is_fenced: list.is_fenced,
@@ -366,6 +374,7 @@ impl Daemon for Link {
                 },
             )
         });
+
         let groups = state.refused_groups.into_iter();
         let groups = groups.map(|group| {
             (
@@ -427,6 +436,7 @@ impl Daemon for Link {
         if name.contains("..") {
             return Ok(());
         }
+
         let deleted = self.snapshot_order(
             fs,
             SnapshotOrder::Delete {
@@ -500,6 +510,7 @@ impl Daemon for Link {
                 },
             )
         };
+
         let report = DriverReport {
             absence: None,
             parts: parts.into_iter().map(part).collect(),

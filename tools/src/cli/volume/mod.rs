@@ -145,6 +145,7 @@ fn link(place: &Place) -> Outcome<(Link, Settings)> {
     if !nix::unistd::geteuid().is_root() {
         bail!("this command needs root; try with sudo");
     }
+
     let settings = Settings::load(&config)?;
     // The table of mounts has no links in its paths.
     let run_dir = Driver::of(&settings).run_dir;
@@ -170,6 +171,7 @@ pub(super) fn open(place: &Place) -> Outcome<Volumes> {
         owns_machine,
         ..
     } = Driver::of(&settings);
+
     // The nodes of a local cluster would take the machine's socket from each other.
     let usual = || {
         if owns_machine {
@@ -195,9 +197,11 @@ fn resolve(volumes: &Volumes, text: &str) -> Outcome<Handle> {
     if !text.contains('/') || text.contains(":/") {
         return text.parse().map_err(failure);
     }
+
     if text.starts_with(['/', '.']) {
         bail!("{text:?} is a path; name a volume, or a directory of Pulsar as FS:/PATH");
     }
+
     let (claim, snapshot) = text.find('@').map_or((text, ""), |at| text.split_at(at));
     let mut names = Vec::new();
     for fs in volumes.filesystems().map_err(failure)? {
@@ -208,6 +212,7 @@ fn resolve(volumes: &Volumes, text: &str) -> Outcome<Handle> {
             .filter(|(_, spec)| spec.owner == claim);
         names.extend(own.map(|(name, _)| name.to_string()));
     }
+
     match &names[..] {
         [name] => format!("{name}{snapshot}").parse().map_err(failure),
         [] => bail!("no volume belongs to the claim {claim:?}; see 'pulsar volume list'"),
@@ -250,6 +255,7 @@ pub(super) fn run(place: &Place, command: VolumeCommand) -> Outcome<u8> {
     if !matches!(command, VolumeCommand::Serve { .. }) {
         warn_if_cut_off(place);
     }
+
     match command {
         VolumeCommand::Create { new, from } => create(volumes, &new, from.as_deref())?,
         VolumeCommand::Clone { source, new } => create(volumes, &new, Some(&source))?,
@@ -275,6 +281,7 @@ pub(super) fn run(place: &Place, command: VolumeCommand) -> Outcome<u8> {
                     "This returns all files of the volume {name} to {snapshot}. {present}."
                 ))?;
             }
+
             let path = volumes
                 .path(&Handle::Volume(name.clone()))
                 .map_err(failure)?;
@@ -296,6 +303,7 @@ pub(super) fn run(place: &Place, command: VolumeCommand) -> Outcome<u8> {
         ),
         VolumeCommand::Serve { detach } => return driver::serve(place, detach),
     }
+
     Ok(0)
 }
 
@@ -304,6 +312,7 @@ pub(super) fn docker(place: &Place, command: &DockerCommand) -> Outcome<u8> {
     if matches!(command, DockerCommand::Disable) {
         return disable(place, "docker").map(|()| 0);
     }
+
     enable(place, "docker", "")?;
     let socket = open(place)?.site.docker_socket;
     if socket.as_os_str() != DOCKER_SOCKET {
@@ -313,6 +322,7 @@ pub(super) fn docker(place: &Place, command: &DockerCommand) -> Outcome<u8> {
             socket.display()
         );
     }
+
     say!("Next:  docker volume create -d pulsar -o size=10G NAME");
     Ok(0)
 }
@@ -326,6 +336,7 @@ fn create(volumes: &Volumes, new: &NewVolume, from: Option<&str>) -> Outcome<()>
         never_restarts: new.no_restart,
         ..Spec::default()
     };
+
     // An earlier attempt may have left files, and no driver may run.
     if let Err(
         error @ Error {
@@ -336,6 +347,7 @@ fn create(volumes: &Volumes, new: &NewVolume, from: Option<&str>) -> Outcome<()>
     {
         return Err(failure(error));
     }
+
     let is_new = volumes
         .create(name, &spec, from.as_ref())
         .map_err(failure)?;
@@ -347,6 +359,7 @@ fn create(volumes: &Volumes, new: &NewVolume, from: Option<&str>) -> Outcome<()>
         ..volumes.spec(name).map_err(failure)?
     };
     let size_bytes = spec.size_bytes.or(from.as_ref().and(found.size_bytes));
+
     match (is_new, found == Spec { size_bytes, ..spec }) {
         (true, _) => say!("created the volume {name}"),
         // A script that wants a copy must not continue with other files.
@@ -355,6 +368,7 @@ fn create(volumes: &Volumes, new: &NewVolume, from: Option<&str>) -> Outcome<()>
             bail!("the volume {name} exists already, and stays as it is; see 'pulsar volume list'")
         }
     }
+
     Ok(())
 }
 
@@ -373,12 +387,14 @@ fn resize(volumes: &Volumes, name: &Name, Limit(size): Limit) -> Outcome<()> {
         .map_err(failure)?
         .first()
         .map_or(0, |usage| usage.used_bytes);
+
     if size.is_some_and(|size| size < used) {
         bail!(
             "the volume {name} holds {} already; choose a larger size, or remove files",
             human(used)
         );
     }
+
     volumes.resize(name, size).map_err(failure)?;
     say!(
         "the volume {name} has {}",
@@ -402,6 +418,7 @@ fn remove(volumes: &Volumes, name: &Name, yes: bool) -> Outcome<()> {
         // An earlier attempt may have ended after its rename.
         return volumes.tidy(name.fs()).and(Err(error)).map_err(failure);
     }
+
     if let Ok(Spec {
         kubernetes: Some(_),
         owner,
@@ -413,6 +430,7 @@ fn remove(volumes: &Volumes, name: &Name, yes: bool) -> Outcome<()> {
              hear of its removal"
         );
     }
+
     if !yes {
         confirm_deletion("volume", &name.to_string())?;
     }
@@ -428,6 +446,7 @@ fn remove(volumes: &Volumes, name: &Name, yes: bool) -> Outcome<()> {
             name.fs()
         );
     }
+
     volumes.tidy(name.fs()).map_err(failure)
 }
 
@@ -448,6 +467,7 @@ fn listed(volumes: &Volumes, fs: &str) -> volumes::Result<Vec<Listed>> {
     if all.is_empty() {
         return Ok(Vec::new());
     }
+
     let usage = BTreeMap::from_iter(
         volumes
             .daemon
@@ -472,6 +492,7 @@ fn describe(
                  volume resize {name} \"{size}\"', sets one"
             );
         }
+
         let tenants = tenancies.iter().filter(|tenancy| {
             tenancy.is_held && usage.is_some_and(|usage| usage.dir == tenancy.dir)
         });
@@ -496,6 +517,7 @@ fn list(volumes: &Volumes, as_json: bool) -> Outcome<()> {
     for fs in volumes.filesystems().map_err(failure)? {
         all.extend(listed(volumes, &fs).map_err(failure)?);
     }
+
     let or_dash = |text: String| if text.is_empty() { "-".into() } else { text };
     let row = |own: &Listed| {
         let nodes = or_dash(Vec::from_iter(own.nodes.iter().cloned()).join(", "))
@@ -510,6 +532,7 @@ fn list(volumes: &Volumes, as_json: bool) -> Outcome<()> {
             nodes,
         ]
     };
+
     if as_json {
         json(&serde_json::json!({ "schema_version": SCHEMA_VERSION, "volumes": all }))?;
     } else if all.is_empty() {
@@ -520,6 +543,7 @@ fn list(volumes: &Volumes, as_json: bool) -> Outcome<()> {
             all.iter().map(row),
         );
     }
+
     Ok(())
 }
 
@@ -567,15 +591,18 @@ pub(super) fn require_no_tenant(
     else {
         return Ok(());
     };
+
     tenancies.retain(|own| own.dir != 0 && (!is_forced || own.is_of_other_command()));
     if tenancies.is_empty() {
         return Ok(());
     }
+
     let mut tenants = tenants(path, &daemon.usage(fs, None).map_err(failure)?, &tenancies);
     if tenants.len() > TENANTS_SHOWN {
         let more = tenants.split_off(TENANTS_SHOWN).len();
         tenants.push(format!("and {more} more"));
     }
+
     match tenants.join("; ") {
         tenants if tenants.is_empty() => Ok(()),
         tenants if is_forced => bail!(
@@ -668,6 +695,7 @@ mod tests {
             )
             .join("; ")
         };
+
         assert_eq!(
             ["/", "/volumes"].map(below),
             ["db on n1 and n2; db2 on n3"; 2]

@@ -37,6 +37,7 @@ fn with_siblings() -> (Config, MirrorId, NodeId) {
     for node in 1..=3 {
         add_disk(&mut config, NodeId(node), 100);
     }
+
     run(&mut config, Command::Pool(PoolCommand::Balance));
     sync_all(&mut config);
     let (id, mirror) = config
@@ -121,6 +122,7 @@ fn random_changes_keep_copies_on_different_nodes() {
         for _ in 0..6 {
             extend(&mut config);
         }
+
         for _ in 0..200 {
             let config = &mut config;
             let node = NodeId(rng.range(1..6) as u32);
@@ -174,6 +176,7 @@ fn random_changes_keep_copies_on_different_nodes() {
                 34..=41 => clear_waste(config),
                 _ => drop(run(config, Command::Pool(PoolCommand::Balance))),
             }
+
             let is_loss = choice <= 3;
             let after = holders(config);
             assert!(
@@ -183,13 +186,16 @@ fn random_changes_keep_copies_on_different_nodes() {
                         .all(|(id, had)| after.get(id).is_none_or(|has| has >= had)),
                 "seed {seed}"
             );
+
             siblings += config
                 .mirrors
                 .keys()
                 .filter(|id| config.worse_sibling(**id).is_some())
                 .count();
         }
+
         crate::planner::balanced(&config).check_invariants();
     }
+
     assert!(siblings > 500, "{siblings}");
 }

@@ -12,6 +12,7 @@ fn drained_nodes_stay_empty_until_cancelled() {
     }
     assert!(drain(&mut config, THIRD, true));
     assert!(!config.is_vacant(THIRD) && !config.is_at_rest() && config.lacking().next().is_none());
+
     sync_all(&mut config);
     let later = add_disk(&mut config, NodeId(3), 100);
     assert_eq!(fill(&mut config), 100);

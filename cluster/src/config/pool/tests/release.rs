@@ -55,6 +55,7 @@ fn slow_zeroing_costs_no_space() {
     for disk in config.disks.values_mut() {
         disk.waste.remove(0);
     }
+
     assert!(config.space_for(FS) > 0 && config.is_early_to_extend(FS));
     for disk in config.disks.values_mut().take(2) {
         disk.waste.clear();
@@ -62,6 +63,7 @@ fn slow_zeroing_costs_no_space() {
     while !config.is_early_to_extend(FS) {
         assert!(extend(&mut config));
     }
+
     assert!(
         config.size_of(FS) > all * REGION / 5,
         "writers wait only when the space is at stake"
@@ -101,11 +103,13 @@ fn first_unsettled_and_reserved_mirrors_stay() {
     });
     run(&mut config, Command::FsFormatted { fs: OTHER });
     down(&mut config, NodeId(3));
+
     let mut staying = config.mirrors.clone();
     staying.retain(|id, mirror| {
         id.0 == 1 || mirror.fs == OTHER || mirror.members.iter().any(|copy| copy.disk == DiskId(3))
     });
     assert!(staying.len() < config.mirrors.len());
+
     let mirrors = all(&config);
     release(&mut config, mirrors);
     assert_eq!(config.mirrors, staying);
@@ -122,6 +126,7 @@ fn fresh_extensions_are_kept() {
         );
         before = all(&config);
     }
+
     let mirrors = config.dispensable(FS, config.releasable(FS));
     release(&mut config, mirrors);
     assert_eq!(

@@ -23,6 +23,7 @@ fn revert(config: &mut Config) {
             accept_loss: true
         }
     ));
+
     let all = config
         .mirrors
         .iter()
@@ -56,6 +57,7 @@ fn reverted_mirrors_await_repair_and_acknowledgement() {
     assert!(enable(&mut config));
     let before = config.epoch;
     revert(&mut config);
+
     let suspects = config.suspects(FS);
     let epoch = config.epoch;
     assert_eq!(suspects.len(), 1);
@@ -92,6 +94,7 @@ fn reverted_mirrors_await_repair_and_acknowledgement() {
         }
         assert!(!config.keeps_remains(FS) && suspects.is_subset(&config.releasable(FS)));
     }
+
     run(&mut config, Command::FsDelete { fs: FS });
     assert_eq!(config.safeguards, Default::default());
 }

@@ -63,6 +63,7 @@ impl Pair {
         )
         .await
         .unwrap();
+
         self.bytes.resize(self.bytes.len().max(end), 0);
         self.bytes[offset as usize..end].copy_from_slice(bytes);
         fs.memory().early_count() > before
@@ -110,6 +111,7 @@ async fn only_shared_writers_send_early() {
     for node in [0, 0, 0, 0, 1, 0, 0, 1] {
         early.push(pair.write(node, 0, &large(1)).await);
     }
+
     assert_eq!(early, [false, true, true, false, false, false, true, true]);
     assert!(!pair.write(0, 0, &large(1)[1..]).await);
     let fs = pair.scene.fs.clone();
@@ -119,6 +121,7 @@ async fn only_shared_writers_send_early() {
             .await
             .unwrap();
     }
+
     assert_eq!(fs.memory().early_count(), before);
     fs.memory().set_open_elsewhere(pair.ino.object(), false);
     assert_eq!(
@@ -179,11 +182,13 @@ async fn early_writes_match_a_vector() {
                     )
                 }
             }
+
             assert!(
                 contents(&fs, ino).await == pair.bytes,
                 "seed {seed}, step {step}"
             );
         }
+
         assert!(early > 15, "{early}");
         pair.scene.fs.trim(pair.ino, usize::MAX).await.unwrap();
         pair.check(&pair.bytes).await;
@@ -200,6 +205,7 @@ fn a_crash_keeps_old_or_new_data() {
         for at in (0..400).step_by(2).chain((1..400).step_by(2)) {
             pair.write(0, at * BS, &blocks(1, 1)).await;
         }
+
         pair.write(0, 400 * BS, &blocks(64, 1)).await;
         assert!(
             pair.scene
@@ -212,9 +218,11 @@ fn a_crash_keeps_old_or_new_data() {
                 .level()
                 > 0
         );
+
         let before = pair.scene.record();
         assert!(pair.write(0, 170 * BS, &blocks(250, 2)).await);
         let graph = Graph::new(&pair.scene.fs.memory().recorded());
+
         // One block gets its last contents, with only the versions that these must come after.
         let all = graph
             .versions
@@ -227,6 +235,7 @@ fn a_crash_keeps_old_or_new_data() {
             .into_values()
             .map(|last| graph.closure([last]))
             .chain((0..8).map(|seed| graph.random_closed(seed)));
+
         for durable in states {
             let crashed = pair.scene.crashed(&before, &graph, &durable);
             let bytes = contents(&crashed.fs, pair.ino).await;
@@ -263,6 +272,7 @@ async fn data_before_a_snapshot_is_written_again() {
     .await
     .unwrap();
     pair.check(&large(2)).await;
+
     let blocks = pair.scene.blocks_of(pair.ino, Kind::Data);
     assert!(disk.with_timeline(|timeline| {
         blocks
@@ -286,11 +296,13 @@ async fn a_refused_link_leaks_nothing() {
             .is_err()
     );
     assert_eq!(fs.memory().early_count(), 1);
+
     pair.check(&large(1)).await;
     assert!(
         !pair.write(0, 0, &large(1)).await,
         "a refusal ends the early data"
     );
+
     let remove = async {
         pair.other
             .memory()
@@ -327,6 +339,7 @@ async fn a_full_file_system_still_overwrites() {
             count += 1;
             pair.write(0, (100 + 2 * count) * BS, &[1]).await;
         }
+
         while fs.disk().usage().await.unwrap().free > spare {
             fs.disk().alloc(sld::Use::Data, None, 1).await.unwrap();
         }
@@ -350,11 +363,13 @@ async fn filling_a_reservation_needs_no_space() {
         if has_snapshot {
             pair.scene.take_snapshot().await;
         }
+
         let before = pair.scene.used().await;
         let mut early = 0;
         for n in 1..8 {
             early += u32::from(pair.write(n % 2, n * EARLY_MIN, &large(2)).await);
         }
+
         assert!(
             pair.scene.used().await < before + 8,
             "the writes have taken {} blocks",
@@ -380,6 +395,7 @@ async fn leaked_early_data_prevents_no_repair() {
         for at in (0..300).step_by(2).chain((1..300).step_by(2)) {
             pair.write(0, at * BS, &[1; BS as usize]).await;
         }
+
         let fs = pair.scene.fs.clone();
         let ino = pair.ino;
         let tag = fs.inode(ino).await.unwrap().tag(Kind::Data, 10);
@@ -389,6 +405,7 @@ async fn leaked_early_data_prevents_no_repair() {
             .await
             .unwrap();
         let blocks = leaked.extents().iter().flat_map(|blocks| blocks.blocks());
+
         fs.memory().with_timeline(|timeline| {
             timeline
                 .counters
@@ -399,6 +416,7 @@ async fn leaked_early_data_prevents_no_repair() {
         for block in pair.scene.blocks_of(ino, kind) {
             fs.memory().damage(block);
         }
+
         assert_eq!(fs.repair_all().await.unwrap().issues, []);
         pair.bytes[10 * BS as usize..][..EARLY_MIN as usize].fill(1 + u8::from(is_newer));
         assert!(contents(&fs, ino).await == pair.bytes);
@@ -417,12 +435,14 @@ async fn reverted_pointers_reach_no_other_place() {
     let runs = extent::map(Source::disk(fs.disk()), &inode, 0, 2)
         .await
         .unwrap();
+
     fs.memory().overwrite(
         runs[0].block(1),
         inode.tag(Kind::Data, 900),
         vec![2; BS as usize].into(),
     );
     fs.memory().set_awaits_repair(true);
+
     let read = async |at| {
         fs.read_unnoticed(ino, at * BS, 1)
             .await
@@ -434,6 +454,7 @@ async fn reverted_pointers_reach_no_other_place() {
             .await
             .is_err_and(|error| error.is_damage())
     );
+
     let punch = async |from, len| fs.allocate(ino, Allocate::Punch, from, len, true).await;
     for freed in [
         fs.truncate(ino, BS).await.map(drop),
@@ -442,10 +463,12 @@ async fn reverted_pointers_reach_no_other_place() {
     ] {
         assert!(freed.is_err_and(|error| error.is_damage()));
     }
+
     fs.write(ino, At::Offset(2 * BS), Payload::new(2 * BS, &[3]), false)
         .await
         .unwrap();
     assert_eq!([read(0).await, read(2).await], [Ok(1), Ok(3)]);
+
     fs.repair_all().await.unwrap();
     fs.memory().set_awaits_repair(false);
     assert_eq!(read(1).await, Ok(0));

@@ -82,6 +82,7 @@ impl Sites {
             skipped,
         };
         let (sink, mut batches) = tokio::sync::mpsc::channel(1 << 20);
+
         self.f
             .fs
             .send_steps((from, to), &self.scope, &request, &sink, &mut |_, _, _| {})
@@ -119,11 +120,13 @@ impl Sites {
             {
                 bytes += self.send(DOUBTS).await;
             }
+
             bytes += self.send(Purpose::Stage).await;
             if self.state().pending() == 0 {
                 return bytes;
             }
         }
+
         panic!("the copy still asks for {:?}", self.state().tally.lacks);
     }
 
@@ -136,6 +139,7 @@ impl Sites {
             case,
         )
         .await;
+
         self.send(VERIFY).await;
         assert_eq!(
             (self.state().differences, self.state().tally.lacks),
@@ -167,6 +171,7 @@ impl Sites {
                 };
                 stream.0 = position;
             }
+
             let mut target = Target::open(&self.sandbox.copy(), NO_SYNC).unwrap();
             target.save_every = save_every;
             CALLS_LEFT.set(Some(calls));
@@ -177,16 +182,19 @@ impl Sites {
                     receive(&mut target, &stream.1)
                 }
             }));
+
             CALLS_LEFT.set(None);
             match lived {
                 Ok(received) => received.unwrap(),
                 Err(death) if death.is::<Death>() => {}
                 Err(panic) => std::panic::resume_unwind(panic),
             }
+
             let after = self.state();
             if after.current == Some(version(&to)) {
                 break;
             }
+
             if after.is_in_place() {
                 assert!(after.has_arrived() || purpose == Purpose::InPlace);
             } else {
@@ -195,8 +203,10 @@ impl Sites {
                     old
                 );
             }
+
             calls = if after == before { calls + 1 } else { 0 };
         }
+
         self.last = Some(to);
     }
 }
@@ -243,6 +253,7 @@ async fn random_steps_arrive_equal() {
         for dir in ["sub", "sub/a", "sub/b"] {
             sites.f.make_at(dir, NewNode::Directory).await;
         }
+
         sites.scope.dir = path(["", "sub"][seed as usize % 2]);
         for round in 0..6 {
             let patterns = if seed % 4 < 2 {
@@ -253,6 +264,7 @@ async fn random_steps_arrive_equal() {
             sites.exclude =
                 Exclusions::new(&Vec::from_iter(patterns.iter().map(ToString::to_string))).unwrap();
             sites.f.churn(&mut random, 40, rights, &["sub"]).await;
+
             let stream = sites.stream(&sites.f.snap(), Purpose::Stage, 0).await;
             assert!(
                 sites
@@ -261,10 +273,12 @@ async fn random_steps_arrive_equal() {
                     .unwrap_err()
                     .is_of_stream()
             );
+
             sites.f.churn(&mut random, 10, rights, &["sub"]).await;
             sites
                 .send([Purpose::Stage, Purpose::InPlace][round % 2])
                 .await;
+
             let mut wanted = of_snapshot(
                 &sites.f,
                 sites.last.as_ref().unwrap(),
@@ -281,6 +295,7 @@ async fn random_steps_arrive_equal() {
                 !at.names().any(|name| sites.exclude.has_name(name))
                     && !sites.exclude.paths().any(is_below)
             });
+
             let mut got = of_directory(&sites.sandbox.copy(), rights);
             // An excluded name can be the first one of its inode.
             for shown in wanted
@@ -290,6 +305,7 @@ async fn random_steps_arrive_equal() {
             {
                 shown.first = path("");
             }
+
             assert_eq!(wanted, got, "{case}");
             assert_eq!(sites.state().tally.lacks, Default::default(), "{case}");
         }
@@ -323,6 +339,7 @@ async fn a_repair_mends_any_copy() {
             } else {
                 sites.run().await;
             }
+
             let names = Vec::from_iter(
                 of_directory(&sites.sandbox.copy(), rights)
                     .into_keys()
@@ -347,6 +364,7 @@ async fn a_repair_mends_any_copy() {
                     _ => remove_tree(&at),
                 };
             }
+
             sites.send(REPAIR).await;
             sites.f.churn(&mut random, 15, rights, &[]).await;
             sites.run().await;
@@ -370,6 +388,7 @@ async fn a_run_notices_foreign_changes() {
     for name in ["d/edited", "d/replaced"].iter() {
         std::fs::write(sites.at(name), "foreign").unwrap();
     }
+
     std::fs::remove_file(sites.at("removed")).unwrap();
     for file in files {
         sites.f.write_at(file, 9000, b"more").await.unwrap();
@@ -380,6 +399,7 @@ async fn a_run_notices_foreign_changes() {
         .move_to("new", "d/replaced", RenameFlags::Replace)
         .await;
     sites.run().await;
+
     let aside = |name| std::fs::read(sites.at(".pulsar-receive/aside/s2/d").join(name)).unwrap();
     assert_eq!(
         (
@@ -388,6 +408,7 @@ async fn a_run_notices_foreign_changes() {
         ),
         ([b"foreign"; 2].map(Vec::from), 2)
     );
+
     sites.assert_whole("the changed files").await;
 
     std::fs::remove_dir_all(sites.at("d")).unwrap();
@@ -418,6 +439,7 @@ async fn changes_during_a_break_survive() {
         .rmdir(&Caller::default(), sites.f.fs.root(), b"d")
         .await
         .unwrap();
+
     let to = sites.f.snap();
     let stream = sites.stream(&to, Purpose::Stage, 0).await;
     sites
@@ -430,6 +452,7 @@ async fn changes_during_a_break_survive() {
     for name in names.iter() {
         std::fs::write(sites.at(name), "foreign").unwrap();
     }
+
     let rest = sites
         .stream(
             &to,
@@ -440,6 +463,7 @@ async fn changes_during_a_break_survive() {
     sites.sandbox.receive(&rest).unwrap();
     sites.last = Some(to);
     sites.run().await;
+
     let kept = |name| {
         let streams = sites
             .at(".pulsar-receive/aside")
@@ -466,6 +490,7 @@ async fn a_new_link_unlocks_no_directory() {
     for ino in [dir, file] {
         sites.f.fs.set_flags(ino, locked).await.unwrap();
     }
+
     sites.run().await;
     sites.f.fs.set_flags(file, Flags::default()).await.unwrap();
     sites
@@ -500,6 +525,7 @@ async fn a_comparison_ignores_excluded_names() {
     for name in ["d/scratch", "d/x.tmp", "scratch"].iter() {
         std::fs::write(sites.at(name), "mine").unwrap();
     }
+
     sites.send(REPAIR).await;
     assert_eq!(
         Vec::from_iter(
@@ -527,6 +553,7 @@ async fn an_adoption_sends_only_what_differs() {
             .await
             .unwrap();
     }
+
     sites.run().await;
     let large = File::options().write(true).open(sites.at("large")).unwrap();
     let time = large.metadata().unwrap().modified().unwrap();
@@ -535,6 +562,7 @@ async fn an_adoption_sends_only_what_differs() {
         .and_then(|()| large.set_modified(time))
         .unwrap();
     sites.send(VERIFY).await;
+
     let note = Note {
         path: "/large".into(),
         reason: "it has other contents".into(),
@@ -564,6 +592,7 @@ async fn a_skipped_file_is_tried_again() {
     let link = sites.f.make_at("d/link", NewNode::Symlink(b"short")).await;
     sites.f.chmod(link, 0o777).await;
     sites.write("d/other", b"text").await;
+
     let to = sites.f.snap();
     let stream = sites.stream(&to, Purpose::Stage, 0).await;
     let mut encoder = Encoder::of_version(2);
@@ -584,6 +613,7 @@ async fn a_skipped_file_is_tried_again() {
         }
         encoder.add(&step);
     }
+
     sites.sandbox.receive(&encoder.bytes).unwrap();
     sites.last = Some(to);
     let lack = &sites.state().tally.lacks[&link.0];
@@ -595,6 +625,7 @@ async fn a_skipped_file_is_tried_again() {
         ),
         (true, "/d/link", 0)
     );
+
     assert!(sites.at("d/other").exists());
     sites.f.move_to("d", "e", RenameFlags::Replace).await;
     sites.run().await;
@@ -614,6 +645,7 @@ async fn a_known_refusal_is_no_difference() {
         .unwrap();
     sites.run().await;
     rustix::fs::removexattr(sites.at("f"), "user.a").unwrap();
+
     for (known, differences) in [(0, 1), (1, 0)] {
         let mut target = Target::open(&sites.sandbox.copy(), NO_SYNC).unwrap();
         target.state.tally.refused.attributes = known;
@@ -621,6 +653,7 @@ async fn a_known_refusal_is_no_difference() {
         sites.send(VERIFY).await;
         assert_eq!(sites.state().differences.0, differences);
     }
+
     sites.f.unlink(b"f").await;
     sites.run().await;
     assert_eq!(sites.state().tally.refused, Refused::default());
@@ -633,6 +666,7 @@ async fn a_lost_inode_is_damage() {
     let victim = sites.write("victim", b"text").await;
     sites.write("other", b"text").await;
     sites.run().await;
+
     let old = sites.last.clone().unwrap();
     sites.f.unlink(b"victim").await;
     let new = sites.f.snap();
@@ -651,6 +685,7 @@ async fn a_lost_inode_is_damage() {
             .await
             .is_err_and(|error| error.is_damage())
     );
+
     let lines = sites
         .f
         .fs
@@ -661,12 +696,14 @@ async fn a_lost_inode_is_damage() {
         lines.contains(&Difference::Removed(path("victim"))),
         "{lines:?}"
     );
+
     for from in [None, Some(&new)] {
         assert!(matches!(
             sites.f.try_stream((from, &old), &Scope::default(), 0).await,
             Err(FsError::Corrupt { .. })
         ));
     }
+
     sites.run().await;
     sites.assert_whole("the dead name").await;
     assert_eq!(sites.state().tally.moved_aside, 1);
@@ -695,6 +732,7 @@ async fn deep_trees_cost_linear_time() {
             .unwrap()
             .ino;
     }
+
     let bytes = sites.run().await;
     assert!(bytes < 300 * 2000, "{bytes}");
     sites.send(VERIFY).await;
@@ -708,6 +746,7 @@ fn no_step_reaches_outside_the_target() {
             .iter()
             .all(|(pick, steps)| receiver::hostile(*pick, steps))
     );
+
     let mut accepted = 0;
     for seed in seeds(600) {
         let random = &mut Prng::new(seed);
@@ -749,6 +788,7 @@ fn no_step_reaches_outside_the_target() {
                 },
                 ..Facts::default()
             };
+
             let fate = [
                 Fate::Stays,
                 Fate::Shares,
@@ -781,11 +821,13 @@ fn no_step_reaches_outside_the_target() {
                 _ => Step::Facts(entry, facts),
             }
         };
+
         accepted += u64::from(receiver::hostile(
             pick,
             &Vec::from_iter((0..12).map(&mut step)),
         ));
     }
+
     assert!(accepted > seeds(600).end / 3, "{accepted}");
 }
 
@@ -806,6 +848,7 @@ async fn streams_follow_restores() {
                     sites.run().await;
                 }
             }
+
             let present = sites.f.snap();
             let wanted = &taken[random.below(taken.len() as u64) as usize];
             let means = crate::restore::Means {
@@ -819,6 +862,7 @@ async fn streams_follow_restores() {
                 .plan_restore((wanted, &present), &sites.scope, means, &mut |_, _, _| {})
                 .await
                 .unwrap();
+
             assert_eq!(
                 sites
                     .f
@@ -829,6 +873,7 @@ async fn streams_follow_restores() {
                     .failures,
                 []
             );
+
             sites.run().await;
             sites
                 .assert_whole(&format!("seed {seed}, round {round}"))

@@ -152,6 +152,7 @@ async fn repairs_undo_planted_damage_across_crashes() {
         p.scatter(0..PIECES).await;
         let contents = p.contents().await;
         plant(&p);
+
         let found = issues(&p.fs).await;
         assert!(
             found
@@ -159,6 +160,7 @@ async fn repairs_undo_planted_damage_across_crashes() {
                 .any(|i| i.is_damage() && format!("{:?}", i.problem).starts_with(problem)),
             "{case}: {found:?}"
         );
+
         let automatic =
             p.fs.collect(
                 GcOptions {
@@ -174,6 +176,7 @@ async fn repairs_undo_planted_damage_across_crashes() {
             (0, 0, 0),
             "{case}"
         );
+
         let base = p.fs.memory().image();
         let damaged: Vec<_> = base
             .keys()
@@ -183,6 +186,7 @@ async fn repairs_undo_planted_damage_across_crashes() {
         p.fs.repair(p.fs.report().await, &|| true, &mut |_, _, _| {})
             .await
             .unwrap();
+
         let graph = Graph::new(&p.fs.memory().recorded());
         for state in (0..6)
             .map(|seed| graph.random_closed(seed * 7919))
@@ -197,6 +201,7 @@ async fn repairs_undo_planted_damage_across_crashes() {
             for block in damaged.iter().filter(|block| !is_rewritten(***block)) {
                 disk.damage(**block);
             }
+
             let p = Planted {
                 fs: FileSystem::mount(Arc::new(disk), clock()).await.unwrap(),
                 ..p
@@ -205,6 +210,7 @@ async fn repairs_undo_planted_damage_across_crashes() {
                 p.contents().await.is_err() || p.contents().await == contents,
                 "{case}: a crash shows wrong contents"
             );
+
             let left = p.fs.repair_all().await.unwrap();
             assert!(
                 left.is_clean() && p.contents().await == contents,
@@ -216,6 +222,7 @@ async fn repairs_undo_planted_damage_across_crashes() {
                 path.as_bytes(),
                 "{case}"
             );
+
             for i in 0..60 {
                 p.fs.lookup(p.dir, format!("{i:0>100}").as_bytes())
                     .await
@@ -303,6 +310,7 @@ async fn outdated_copies_cost_no_file() {
             p.block_of(Kind::Extents, p.file),
             p.block_of(Kind::Directory, p.dir),
         ];
+
         p.scatter(PIECES / 2..PIECES).await;
         p.fs.write(p.file, At::Offset(5 << 12), Payload::new(0, &[1; 5]), false)
             .await
@@ -318,10 +326,12 @@ async fn outdated_copies_cost_no_file() {
             .await
             .unwrap();
         }
+
         let current = p.fs.memory().image();
         let block = blocks[case / 2];
         p.fs.memory().set_back(block, old[&block].clone());
         assert!(!p.fs.report().await.is_clean(), "{case}");
+
         if case % 2 == 0 {
             p.collect(false).await;
         }
@@ -342,6 +352,7 @@ async fn repair_opens_a_cycle_of_directories() {
         .await
         .unwrap()
         .ino;
+
     // While `inner` claims to be in the root, nothing forbids the move.
     p.rewrite(inner, |inode| inode.parents[0].dir = root.0);
     fs.rename(&ROOT, root, b"dir", inner, b"dir", RenameFlags::Replace)
@@ -411,6 +422,7 @@ async fn a_busy_file_system_is_clean() {
             }
         }
     };
+
     let checks = async {
         let mut examined = 0;
         for _ in 0..40 {
@@ -427,8 +439,10 @@ async fn a_busy_file_system_is_clean() {
                 report.issues
             );
         }
+
         assert!(examined > 40, "the work does not disturb the survey");
     };
+
     tokio::select! {
         biased;
         () = checks => {}

@@ -43,11 +43,13 @@ async fn images() -> (Image, Image) {
             );
             continue;
         }
+
         let file = fs
             .make(&ROOT, dir, name.as_bytes(), NewNode::File, 0o644)
             .await
             .unwrap()
             .ino;
+
         // Most files are small. Some have a tree of extents, because every second block is a hole.
         let blocks = if i % 50 == 1 { 150 } else { 1 };
         for block in 0..blocks {
@@ -61,6 +63,7 @@ async fn images() -> (Image, Image) {
             .await
             .unwrap();
         }
+
         if i % 5 == 0 {
             fs.set_xattr(file, b"user.x", &vec![7; i % 600 * 9], SetMode::Any)
                 .await
@@ -69,10 +72,12 @@ async fn images() -> (Image, Image) {
                 .await
                 .unwrap();
         }
+
         if i == files() / 3 * 2 {
             older = Some(fs.memory().image());
         }
     }
+
     (fs.memory().image(), older.unwrap())
 }
 
@@ -92,6 +97,7 @@ async fn read_all(fs: &FileSystem) -> Files {
         let _ = fs
             .read_directory_unnoticed(dir, 2, &mut sink, Detail::Attributes)
             .await;
+
         for entry in entries {
             let path = format!("{path}/{}", String::from_utf8_lossy(&entry.name));
             if entry.kind == FileKind::Directory {
@@ -105,6 +111,7 @@ async fn read_all(fs: &FileSystem) -> Files {
             }
         }
     }
+
     files
 }
 
@@ -146,9 +153,11 @@ fn damage(disk: &MemoryDisk, image: &Image, older: &Image, random: &mut Prng) ->
                     .to_vec()
             }
         }
+
         hit.push(tag.owner);
         disk.overwrite(block, *tag, Bytes::from(bytes));
     }
+
     hit
 }
 
@@ -166,11 +175,13 @@ async fn survive(seed: u64, image: &Image, older: &Image) -> bool {
         .await
         .unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     let has_key = fs.superblock().hash_key != [0; 16];
+
     assert!(
         left.is_sound() || !is_known || !has_key,
         "seed {seed}: the repair leaves {:?}",
         left.issues
     );
+
     let after = read_all(&fs).await;
     for (path, (ino, data)) in &before {
         if after.get(path).is_none_or(|(_, now)| now != data) {
@@ -186,6 +197,7 @@ async fn survive(seed: u64, image: &Image, older: &Image) -> bool {
             );
         }
     }
+
     !found.is_sound()
 }
 

@@ -36,6 +36,7 @@ impl Spinners {
             .process_group(0)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
+
         let mut spinners = Spinners(command.spawn()?);
         let said = spinners
             .0
@@ -68,6 +69,7 @@ pub(crate) fn spin() {
     else {
         return println!("this machine has no control groups");
     };
+
     let group = root.join(format!("bench-idle-{}", std::process::id()));
     let joined = fs::create_dir(&group)
         .and_then(|()| fs::write(group.join("cpu.idle"), "1"))
@@ -79,6 +81,7 @@ pub(crate) fn spin() {
         }
         Err(e) => println!("cannot use the idle control group {}: {e}", group.display()),
     }
+
     // The kernel removes only empty groups.
     let _ = join(root).and_then(|()| fs::remove_dir(&group));
 }
@@ -102,5 +105,6 @@ fn spin_on_each_core() -> io::Result<()> {
             }
         })?;
     }
+
     Ok(sched_setaffinity(THIS_THREAD, &allowed)?)
 }

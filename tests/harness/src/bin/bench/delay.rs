@@ -41,6 +41,7 @@ impl Switch {
         if !(0.0..=100.0).contains(&round_trip_ms) {
             return Err("--delay takes a number from 0 to 100".into());
         }
+
         let failed =
             |e: io::Error| format!("cannot delay the frames in {}: {e}", namespace.display());
         let file = File::open(namespace).map_err(failed)?;
@@ -58,6 +59,7 @@ impl Switch {
             }
             Err(e) => drop(tell.send(Err(e))),
         });
+
         started
             .recv()
             .map_err(io::Error::other)
@@ -127,12 +129,14 @@ fn open_port(index: libc::c_int) -> io::Result<OwnedFd> {
         (libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, SOCKET_BYTES),
         (libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, SOCKET_BYTES),
     ];
+
     for (level, name, value) in options {
         // SAFETY: the kernel reads one `int`, and `value` is one.
         nix::errno::Errno::result(unsafe {
             libc::setsockopt(port.as_raw_fd(), level, name, (&raw const value).cast(), 4)
         })?;
     }
+
     let address = libc::sockaddr_ll {
         sll_family: libc::AF_PACKET as u16,
         sll_protocol: (libc::ETH_P_ALL as u16).to_be(),
@@ -142,6 +146,7 @@ fn open_port(index: libc::c_int) -> io::Result<OwnedFd> {
         sll_halen: 0,
         sll_addr: [0; 8],
     };
+
     // SAFETY: the kernel reads the address, and the length is its size.
     let bound = unsafe {
         libc::bind(
@@ -180,6 +185,7 @@ fn forward(ports: &[OwnedFd], one_way: Duration, is_stopped: &AtomicBool) {
                 queue.push_back((clock() + one_way, from, buffer[..length].to_vec()));
             }
         }
+
         let now = clock();
         for (_, from, frame) in queue.drain(..queue.partition_point(|(due, ..)| *due <= now)) {
             let known = addresses

@@ -147,6 +147,7 @@ impl<'a> Work<'a> {
         );
         let dir = place.dirs[0].join(&name);
         fs::create_dir(&dir).map_err(|e| format!("cannot create {}: {e}", dir.display()))?;
+
         let [other, third] = [1, 2].map(|node| place.dirs.get(node).map(|dir| dir.join(&name)));
         Ok(Work {
             dir,
@@ -269,6 +270,7 @@ fn large_file(work: &Work) -> io::Result<Vec<Figure>> {
         file.write_all(&piece)
     })?;
     writes.also(|| file.sync_all())?;
+
     let mut figures = vec![Figure::stream("write 1 MiB blocks, then fsync", &writes)];
     figures.extend(work.read_cold("read 1 MiB blocks from the disks", "large", &piece)?);
     read_in_order(&path, &piece)?;
@@ -299,12 +301,14 @@ fn sparse_file(work: &Work) -> io::Result<Vec<Figure>> {
     let length = (work.effort.bytes / 4).next_multiple_of(PIECE as u64);
     let mut places: Vec<u64> = (0..length).step_by(BLOCK).collect();
     places.sort_by_cached_key(|_| prng.next_u64());
+
     let file = File::create(work.dir.join("sparse"))?;
     file.set_len(length)?;
     let mut writes = each(places, |at| {
         file.write_all_at(&piece[at as usize % PIECE..][..BLOCK], at)
     })?;
     writes.also(|| file.sync_all())?;
+
     let fill = Figure::rate("fill a sparse file at random", &writes);
     Ok([fill]
         .into_iter()
@@ -346,6 +350,7 @@ fn blocks(work: &Work) -> io::Result<Vec<Figure>> {
         (0..length / PIECE as u64).try_for_each(|_| file.write_all(&piece))?;
         file.sync_all()?;
     }
+
     let block = random(BLOCK, 9);
     let place = |prng: &mut Prng| prng.below(length / BLOCK as u64) * BLOCK as u64;
     let read = |file: &File, prng: &mut Prng| file.read_exact_at(&mut [0; BLOCK], place(prng));
@@ -360,6 +365,7 @@ fn blocks(work: &Work) -> io::Result<Vec<Figure>> {
     };
     let reads = File::options().read(true).clone();
     let writes = File::options().read(true).write(true).clone();
+
     Ok(vec![
         threads(
             "write 4 KiB at random + fdatasync",
@@ -401,6 +407,7 @@ fn names(work: &Work) -> io::Result<Vec<Figure>> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => fs::remove_file(path("a", i)),
         done => done,
     })?;
+
     Ok(vec![
         Figure::rate("create", &create),
         Figure::rate("stat", &stat),
@@ -430,6 +437,7 @@ fn small_files(work: &Work) -> io::Result<Vec<Figure>> {
         }
     };
     let first = work.repeat(create.steps(), read)?;
+
     // The first pass may have run out of time before the last files.
     let again = work.repeat(first.steps(), read)?;
     Ok(vec![

@@ -118,6 +118,7 @@ impl FromStr for Place {
         if dirs.len() > 3 {
             return Err("the jobs use at most three nodes".into());
         }
+
         // Absolute paths lead through the root of a mount, which can cost an ordinary user a
         // request.
         let absolute = |dir: &str| {
@@ -148,6 +149,7 @@ fn main() -> ExitCode {
         awake::spin();
         return ExitCode::SUCCESS;
     }
+
     match args.serve_null.as_deref().map_or_else(
         || run(&args),
         |dir| null::serve(dir).map(|()| ExitCode::SUCCESS),
@@ -174,6 +176,7 @@ fn run(args: &Args) -> Result<ExitCode, String> {
     if !(0.01..=3600.0).contains(&args.seconds) {
         return Err("--seconds takes a number from 0.01 to 3600".into());
     }
+
     let effort = Effort {
         time: Duration::from_secs_f64(args.seconds),
         bytes: args.mib << 20,
@@ -195,12 +198,14 @@ fn run(args: &Args) -> Result<ExitCode, String> {
     let mut suites: Vec<&Suite> = all()
         .filter(|suite| is_named(suite) && (suite.is_everyday || !args.everyday))
         .collect();
+
     if suites.is_empty() {
         return Err(format!(
             "--jobs selects nothing out of: {}",
             all().map(|suite| suite.name).collect::<Vec<_>>().join(", ")
         ));
     }
+
     // No other job may run before the pause has ended, because it could empty the caches.
     suites.sort_by_key(|suite| suite.later.is_some());
 
@@ -221,6 +226,7 @@ fn run(args: &Args) -> Result<ExitCode, String> {
         let at = position(&places, base)?;
         places[..=at].rotate_right(1);
     }
+
     for meters in &args.meters {
         let at = position(&places, &meters.label)?;
         places[at].meters = Some(meters.clone());
@@ -242,6 +248,7 @@ fn run(args: &Args) -> Result<ExitCode, String> {
             })
             .ok()
     };
+
     for turn in 1..=args.runs {
         let mut measure =
             |jobs: Jobs, suite: &Suite, place: &Place, work: &Work| -> Result<(), String> {
@@ -249,6 +256,7 @@ fn run(args: &Args) -> Result<ExitCode, String> {
                     "turn {turn} of {}: {} on {}",
                     args.runs, suite.name, place.label
                 );
+
                 let measured = match args.user {
                     Some(user) => user.act(|| jobs(work)),
                     None => jobs(work),
@@ -264,6 +272,7 @@ fn run(args: &Args) -> Result<ExitCode, String> {
                 );
                 Ok(())
             };
+
         let mut waiting = Vec::new();
         let mut _awake = keep_awake();
         for suite in &suites {
@@ -278,6 +287,7 @@ fn run(args: &Args) -> Result<ExitCode, String> {
                 }
             }
         }
+
         if !waiting.is_empty() {
             nix::unistd::sync();
             eprintln!("turn {turn} of {}: a pause of {} s", args.runs, args.pause);
@@ -285,22 +295,26 @@ fn run(args: &Args) -> Result<ExitCode, String> {
             std::thread::sleep(Duration::from_secs(args.pause));
             _awake = keep_awake();
         }
+
         waiting
             .iter()
             .try_for_each(|(later, suite, place, work)| measure(*later, suite, place, work))?;
     }
+
     figures.were_cores_awake = keeps_awake;
     if figures.is_empty() {
         eprintln!(
             "these jobs have measured nothing; those on several nodes need DIR,DIR or DIR,DIR,DIR"
         );
     }
+
     let labels: Vec<&str> = places.iter().map(|place| place.label.as_str()).collect();
     println!("{}", figures.table(&labels));
     if let Some(path) = &args.json {
         std::fs::write(path, figures.json(&labels))
             .map_err(|e| format!("cannot write {}: {e}", path.display()))?;
     }
+
     if let Some(path) = &args.plot {
         std::fs::write(path, figures.plot(&labels))
             .map_err(|e| format!("cannot write {}: {e}", path.display()))?;

@@ -69,6 +69,7 @@ fn count(socket: &Path, (layer, name): Meter) -> io::Result<u64> {
         json!({ "schema_version": 1, "request": "work" })
     )?;
     BufReader::new(socket).read_line(&mut line)?;
+
     let answer: Value = serde_json::from_str(&line)?;
     let readings: Vec<Reading> =
         serde_json::from_value(answer["answer"]["work"]["meters"].clone())?;

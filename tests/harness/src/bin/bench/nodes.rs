@@ -24,11 +24,13 @@ fn first_change(work: &Work) -> io::Result<Vec<Figure>> {
     let Some(other) = &work.other else {
         return Ok(Vec::new());
     };
+
     for trial in 0..TRIALS {
         fs::create_dir(work.dir.join(trial.to_string()))?;
         (0..FILES).try_for_each(|i| fs::write(work.dir.join(format!("{trial}/f{i}")), "text"))?;
     }
     outwait_lifetimes();
+
     let mut waits = Vec::new();
     for trial in 0..TRIALS {
         list(&other.join(trial.to_string()), &mut Calls::since(clock()))?;
@@ -42,6 +44,7 @@ fn first_change(work: &Work) -> io::Result<Vec<Figure>> {
         }?;
         waits.push(seconds_since(begun) * 1e3);
     }
+
     waits.sort_by(f64::total_cmp);
     let job = "first change in a directory that another node has just read";
     Ok(vec![Figure::new(
@@ -58,6 +61,7 @@ fn other_node(work: &Work) -> io::Result<Vec<Figure>> {
     let Some(other) = &work.other else {
         return Ok(Vec::new());
     };
+
     let make = |name: &str| -> io::Result<PathBuf> {
         let top = work.dir.join(name);
         fs::create_dir(&top)?;
@@ -74,10 +78,12 @@ fn other_node(work: &Work) -> io::Result<Vec<Figure>> {
     })?;
     let made = make("list")?;
     let mut listed = Calls::since(clock());
+
     list(&made, &mut listed)?;
     let made = make("remove")?;
     let begun = clock();
     fs::remove_dir_all(made)?;
+
     let remove = (DIRS * (FILES + 1)) as f64 / seconds_since(begun);
     Ok(vec![
         Figure::rate("another node's files: stat", &stats),
@@ -96,15 +102,18 @@ fn older_files(work: &Work) -> io::Result<Vec<Figure>> {
         ("another node's older tree: tar c", "tar cf - 1 | wc -c"),
         ("another node's older tree: rm -r", "rm -r 2"),
     ];
+
     let Some(other) = &work.other else {
         return Ok(Vec::new());
     };
+
     let text = random(6000, 7);
     for dir in (0..JOBS.len() * DIRS).map(|n| work.dir.join(format!("{}/{}/{n}", n / DIRS, n % 10)))
     {
         fs::create_dir_all(&dir)?;
         (0..FILES).try_for_each(|i| fs::write(dir.join(format!("f{i}")), &text))?;
     }
+
     nix::unistd::syncfs(File::open(&work.dir)?)?;
     outwait_lifetimes();
     let rate = |command| {
@@ -131,6 +140,7 @@ fn two_nodes(work: &Work) -> io::Result<Vec<Figure>> {
     let Some(other) = &work.other else {
         return Ok(Vec::new());
     };
+
     let dirs = [&work.dir, other];
     let both = |job, step: &(dyn Fn(usize, u64) -> io::Result<()> + Sync)| {
         in_threads(job, dirs.len(), |node| {
@@ -147,6 +157,7 @@ fn two_nodes(work: &Work) -> io::Result<Vec<Figure>> {
                 .open(dir.join("log"))?,
         );
     }
+
     let create = |node: usize, name: String| File::create_new(dirs[node].join(name)).map(drop);
     Ok(vec![
         both("two nodes: create in a directory each", &|node, i| {

@@ -32,6 +32,7 @@ pub(crate) fn run(dir: &Path, program: &str, args: &[&str]) -> io::Result<f64> {
         .stdin(Stdio::null())
         .output()
         .map_err(|e| io::Error::new(e.kind(), format!("cannot run {program}: {e}")))?;
+
     if !output.status.success() {
         let text = String::from_utf8_lossy(&output.stderr);
         return Err(io::Error::other(format!(
@@ -61,6 +62,7 @@ fn source_tree(work: &Work) -> io::Result<Vec<Figure>> {
         figures.push(Figure::new(job, run(&work.dir, program, args)?, unit));
         Ok(())
     };
+
     timed("tar x", "tar", &["xf", archive])?;
     timed("cp -r", "cp", &["-r", source, copy])?;
     timed("grep -r", "grep", &["-r", "-c", "value_", copy])?;
@@ -84,6 +86,7 @@ fn source_tree(work: &Work) -> io::Result<Vec<Figure>> {
     } else {
         eprintln!("no jobs with git, because it is not installed");
     }
+
     timed("rm -r", "rm", &["-r", copy])?;
     if is_installed("git") {
         // The last run before the pause must ask the server itself, as it does for a user who
@@ -110,11 +113,13 @@ fn sqlite(work: &Work) -> io::Result<Vec<Figure>> {
         eprintln!("no job with sqlite3, because it is not installed");
         return Ok(Vec::new());
     }
+
     run(
         &work.dir,
         "sqlite3",
         &["base", "create table t(id integer primary key, text text);"],
     )?;
+
     let here = ("sqlite: commit", &work.dir);
     let places = [here].into_iter().chain(
         work.other
@@ -140,6 +145,7 @@ fn commit_rows(base: &Path) -> io::Result<f64> {
         .stdout(Stdio::null())
         .spawn()?;
     let begun = clock();
+
     if let Some(mut input) = child.stdin.take() {
         for i in 0..COMMITS {
             writeln!(
@@ -148,6 +154,7 @@ fn commit_rows(base: &Path) -> io::Result<f64> {
             )?;
         }
     }
+
     if !child.wait()?.success() {
         return Err(io::Error::other("sqlite3 failed"));
     }

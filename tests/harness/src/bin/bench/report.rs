@@ -142,6 +142,7 @@ impl Figures {
                     .map_or_else(String::new, |r| format!(" ({r:.2} ×)"));
                 let _ = write!(text, " {value}{ratio} |");
             }
+
             for label in labels {
                 let _ = write!(
                     text,
@@ -150,6 +151,7 @@ impl Figures {
                 );
             }
         }
+
         if !self.wrong.is_empty() {
             text.push_str("\n\nWrong results:\n");
         }
@@ -176,6 +178,7 @@ impl Figures {
         let wrong = self.wrong.iter();
         let wrong =
             wrong.map(|((label, suite, what), times)| json!({ "label": label, "suite": suite, "what": what, "times": times }));
+
         format!(
             "{:#}\n",
             json!({ "schema_version": 1, "cores_awake": self.were_cores_awake, "figures": rows, "wrong": Vec::from_iter(wrong) })
@@ -202,6 +205,7 @@ impl Figures {
         let mut bars = String::new();
         let mut y = 60.0 + ROW * others.len() as f64;
         let top = y - 6.0;
+
         for job in self.jobs.iter().filter(|job| {
             others
                 .iter()
@@ -219,10 +223,12 @@ impl Figures {
                     .map(|ms| format!("{} ms", short(ms)))
             };
             bars.extend(longest(labels[0]).map(|text| cell(1, y + 11.0, &text)));
+
             for (i, label) in others.iter().enumerate() {
                 let Some(ratio) = job.ratio(label, labels[0]) else {
                     continue;
                 };
+
                 // A factor of 100 fills each half.
                 let length = (ratio.log10() / 2.0).clamp(-1.0, 1.0) * HALF;
                 let from = middle + length.min(0.0);
@@ -243,8 +249,10 @@ impl Figures {
                 bars.extend(longest(label).map(|text| cell(0, y + 11.0, &text)));
                 y += ROW;
             }
+
             y += 6.0;
         }
+
         let mut head = format!(
             r#"<text x="8" y="22" class="title">Speed, compared with {}</text>"#,
             escape(labels[0])
@@ -263,10 +271,12 @@ impl Figures {
                 escape(label)
             );
         }
+
         head.extend([
             cell(0, top - 6.0, "longest call"),
             cell(1, top - 6.0, labels[0]),
         ]);
+
         let width = columns[1] + 10.0;
         let height = y + 10.0;
         format!(
@@ -308,10 +318,12 @@ mod tests {
             };
             figures.add(label, vec![rate, Figure::new("tar", time, Unit::Seconds)]);
         }
+
         let table = figures.table(&["disk", "a<b"]);
         let rows = "| write | per s | 200 | 50.0 (0.25 ×) | 60.0 | 120 |\n| tar | s | 4.00 | 1.00 \
                     (4.00 ×) | - | - |";
         assert!(table.ends_with(rows), "{table}");
+
         let json: serde_json::Value =
             serde_json::from_str(&figures.json(&["disk", "a<b"])).unwrap();
         assert_eq!(
@@ -322,6 +334,7 @@ mod tests {
             json["figures"][0]["longest_calls_ms"],
             json!([60.0, 20.0, 30.0])
         );
+
         let plot = figures.plot(&["disk", "a<b"]);
         assert!(
             plot.contains("a&lt;b") && plot.contains(">120 ms<"),

@@ -18,12 +18,14 @@ impl FromStr for User {
         if !Uid::effective().is_root() {
             return Err("only root can act as another user".into());
         }
+
         if let Ok(id) = text.parse() {
             return Ok(User {
                 uid: Uid::from_raw(id),
                 gid: Gid::from_raw(id),
             });
         }
+
         let user = unistd::User::from_name(text)
             .ok()
             .flatten()

@@ -61,10 +61,12 @@ impl Grounds {
         {
             return Ok(ground);
         }
+
         drop(resting);
         let number = self.made.fetch_add(1, Ordering::SeqCst);
         let name = number.to_string();
         changes::set_up(&self.roots[number as usize % self.roots.len()].join(&name))?;
+
         let views = self
             .roots
             .iter()

@@ -154,6 +154,7 @@ fn stat(m: fs::Metadata) -> Found {
     let mode = m.mode();
     let nlink = m.nlink();
     let size = m.size();
+
     // A directory's link count is not reliable.
     let nlink = if m.is_dir() { 0 } else { nlink };
     format!(

@@ -111,6 +111,7 @@ impl Cell {
             self.held_up_stale += u32::from(found != right);
             return;
         }
+
         // A round does not count if the change made no difference to the look.
         self.rounds += u32::from(right != before || found != right);
         if found != right {
@@ -174,6 +175,7 @@ fn get_ready(far: &mut View, how: &str) -> Ready {
         .map(|how| look(how).1)
         .max()
         .unwrap_or_default();
+
     // A look that changes the directory also waits until names expire, so its duration does not
     // count.
     let longest = if looks::is_quiet(how) {
@@ -194,11 +196,13 @@ impl Matrix<'_> {
             LOOKS.iter().partition(|how| looks::is_quiet(how));
         let view = &mut ground.views[changer];
         changes::prepare(what, view.dir())?;
+
         // Looks that affect others run before them the first time, and after them the second time.
         let mut before: BTreeMap<&str, Found> =
             loud.iter().map(|how| (*how, view.look(how))).collect();
         before.extend(quiet.iter().map(|how| (*how, view.look(looks::truth(how)))));
         changes::change(what, view.dir(), ground.turn)?;
+
         let all = quiet.iter().chain(&loud);
         let found = all
             .filter(|how| view.look(looks::truth(how)) != before[**how])
@@ -237,6 +241,7 @@ impl Matrix<'_> {
             .enumerate()
             .map(|(n, cell)| (view(n + 1), cell.how))
             .collect();
+
         // Alternate the node that prepares and undoes the change, so that the token comes from
         // either side.
         let other = if turn % 4 < 2 {
@@ -246,6 +251,7 @@ impl Matrix<'_> {
         }
         .to_owned();
         changes::prepare(what, &other)?;
+
         if thorough {
             let all = || {
                 LOOKS
@@ -259,6 +265,7 @@ impl Matrix<'_> {
                 }
             }
         }
+
         let here: Vec<Found> = cells
             .iter()
             .map(|cell| near.look(looks::truth(cell.how)))
@@ -280,6 +287,7 @@ impl Matrix<'_> {
                     (ready, far.look(how))
                 })
             };
+
             let others: Vec<_> = others.into_iter().map(follow).collect();
             let ready = get_ready(first, how);
             barrier.wait();
@@ -287,6 +295,7 @@ impl Matrix<'_> {
             let changed =
                 changes::change(what, near.dir(), turn).map(|()| clock().saturating_sub(since));
             barrier.wait();
+
             let mut seen = vec![(ready, first.look(how))];
             seen.extend(
                 others
@@ -295,6 +304,7 @@ impl Matrix<'_> {
             );
             (changed, seen)
         });
+
         let changed = changed?;
         for ((cell, (ready, found)), here) in cells.iter_mut().zip(seen).zip(&here) {
             let truth = looks::truth(cell.how);
@@ -307,6 +317,7 @@ impl Matrix<'_> {
             cell.count(&ready, &found, &near.look(truth));
             cell.changing += changed;
         }
+
         changes::undo(what, &other, turn)
     }
 
@@ -320,6 +331,7 @@ impl Matrix<'_> {
                 ..Cell::default()
             })
             .collect();
+
         let promised = hows.iter().all(|how| looks::is_promised(how));
         let rounds = if promised {
             self.args.rounds
@@ -328,24 +340,28 @@ impl Matrix<'_> {
         };
         let nodes = self.args.dirs.len();
         let mut ground = None;
+
         // Some rounds may not count, so allow more than necessary.
         for round in 0..rounds * 2 + 10 {
             if cells.iter().all(|cell| cell.rounds >= rounds) || self.failed.load(Ordering::SeqCst)
             {
                 break;
             }
+
             let mut here = ground.take().map_or_else(|| self.grounds.take(), Ok)?;
             // Every node makes changes in turn, and every other node does each look.
             let changer = round as usize % nodes;
             let turned = round as usize / nodes % (nodes - 1);
             let mut others: Vec<usize> = (1..nodes).map(|n| (changer + n) % nodes).collect();
             others.rotate_left(turned);
+
             let roles: Vec<usize> = iter::once(changer).chain(others).collect();
             let thorough = round < 2 || round % THOROUGH == 0;
             self.play(&mut cells, &mut here, &roles, thorough)
                 .map_err(|error| {
                     io::Error::other(format!("{what} and {hows:?}, round {round}: {error}"))
                 })?;
+
             if changes::is_of_directory(what) {
                 self.grounds.put(here);
             } else {
@@ -355,6 +371,7 @@ impl Matrix<'_> {
                 ground = Some(here);
             }
         }
+
         if let Some(ground) = ground {
             self.grounds.put(ground);
         }
@@ -387,12 +404,14 @@ impl Matrix<'_> {
             {
                 continue;
             }
+
             let mut hows = self.differing(what, number % self.args.dirs.len())?;
             hows.retain(|how| format!("{what}:{how}").contains(&self.args.only));
             self.rows[number]
                 .get_mut()
                 .unwrap_or_else(PoisonError::into_inner)
                 .left = hows.len();
+
             let queue = &self.queues[usize::from(changes::is_of_directory(what))];
             // A look that affects others runs alone.
             let (quiet, loud): (Vec<_>, Vec<_>) =
@@ -406,6 +425,7 @@ impl Matrix<'_> {
                 .chain(loud.chunks(1));
             lock(queue).extend(groups.map(|group| (number, group.to_vec())));
         }
+
         let matrix = &*self;
         let [ordinary, waiting] = &self.queues;
         thread::scope(|scope| {
@@ -420,6 +440,7 @@ impl Matrix<'_> {
                     })
                 })
                 .collect();
+
             // Wait for all workers before returning an error.
             let ends: Vec<_> = workers
                 .into_iter()
@@ -449,6 +470,7 @@ impl Matrix<'_> {
                 );
             }
         }
+
         let stale = promised.iter().filter(|cell| cell.stale > 0).count();
         let rounds: u64 = promised.iter().map(|cell| u64::from(cell.rounds)).sum();
         let least = promised.iter().map(|cell| cell.rounds).min().unwrap_or(0);
@@ -463,14 +485,17 @@ impl Matrix<'_> {
                  {old} of them were stale"
             );
         }
+
         println!(
             "{stale} stale of {cells} cells, at least {least} rounds for each, {rounds} in all, \
              in {made} directories"
         );
+
         let disagreements = self.disagreements.load(Ordering::SeqCst);
         if disagreements > 0 {
             println!("{disagreements} looks differed between nodes before a change");
         }
+
         let mut lacking = Vec::new();
         if least < self.args.rounds {
             lacking.push("not all rounds could run".to_owned());
@@ -481,17 +506,20 @@ impl Matrix<'_> {
                  constant outdated?"
             ));
         }
+
         if u64::from(held_up) * HELD_UP_SHARE > rounds + u64::from(held_up) {
             lacking.push(format!(
                 "{held_up} rounds were delayed, and {rounds} count: the machine is too busy"
             ));
         }
+
         if self.args.deaf && stale < cells {
             lacking.push(format!("{} cells cannot fail", cells - stale));
         }
         for what in lacking.iter() {
             eprintln!("coherence: {what}");
         }
+
         match stale > 0 || disagreements > 0 {
             // A stale result counts even if some cells were not tested.
             true if lacking.is_empty() || !self.args.deaf => FOUND,
@@ -506,6 +534,7 @@ impl Row {
         let Some(what) = self.done.first().map(|cell| cell.what) else {
             return;
         };
+
         let rounds: u32 = self.done.iter().map(|cell| cell.rounds).sum();
         let changing: Duration = self.done.iter().map(|cell| cell.changing).sum();
         let stale = |promised| {
@@ -516,6 +545,7 @@ impl Row {
         let cells = self.done.len();
         let bad = stale(true).count();
         let each = changing / rounds.max(1);
+
         println!(
             "{what}: {cells} cells, {rounds} rounds, {bad} stale; a change took {} ms",
             each.as_millis()
@@ -538,6 +568,7 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+
     let rows = CHANGES.map(|_| Mutex::default()).into();
     let mut matrix = Matrix {
         args: &args,
@@ -551,6 +582,7 @@ fn main() -> ExitCode {
     if let Err(error) = &result {
         eprintln!("coherence: {error}");
     }
+
     let end = matrix.sum_up();
     if let Err(error) = matrix.grounds.remove() {
         eprintln!("coherence: cannot remove the test files: {error}");

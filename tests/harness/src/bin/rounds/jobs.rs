@@ -163,6 +163,7 @@ fn digest(path: &Path, hasher: &mut DefaultHasher) -> io::Result<()> {
         paths.sort();
         return paths.iter().try_for_each(|path| digest(path, hasher));
     }
+
     let file = File::open(path)?;
     let mut piece = Vec::new();
     while (&file).take(1 << 20).read_to_end(&mut piece)? > 0 {
@@ -197,11 +198,13 @@ impl<'a> Jobs<'a> {
                 &format!("{QUOTA_MIB}M"),
             ],
         )?;
+
         jobs.on(1, &["quota", "set", &dir("load"), "--files", "1M"])?;
         jobs.on(
             1,
             &["snapshot", "schedule", "dev", "--hourly", "1", "--yes"],
         )?;
+
         let copy = text(&cluster.dir().join("state/copy"));
         jobs.on(
             1,
@@ -218,6 +221,7 @@ impl<'a> Jobs<'a> {
                 "pool-*",
             ],
         )?;
+
         let script = "while :; do echo $$ > beat; sync beat; echo beat; sleep 5; done";
         jobs.on(
             1,
@@ -249,6 +253,7 @@ impl<'a> Jobs<'a> {
             .arg(self.cluster.dir())
             .args(["exec", &node.to_string(), "--"])
             .args(args);
+
         match run(command, COMMAND_TIME)? {
             output if output.code == 0 => Ok(output.text),
             output => {
@@ -306,6 +311,7 @@ impl<'a> Jobs<'a> {
             File::open(dir)?.sync_all()?;
             self.archived.lock()[at] = true;
         }
+
         // Otherwise the kernel would answer.
         posix_fadvise(
             File::open(&path)?,
@@ -342,6 +348,7 @@ impl<'a> Jobs<'a> {
                 "n{node} reads other bytes in the snapshot turn-{taken}"
             )));
         }
+
         self.delete_snapshots(node, "turn-")?;
         self.on(
             node,
@@ -376,6 +383,7 @@ impl<'a> Jobs<'a> {
         let written = (0..2 * QUOTA_MIB).try_for_each(|_| file.write_all(&piece));
         drop(file);
         fs::remove_file(path)?;
+
         match written {
             Ok(()) => Err(Trouble::Failed(
                 "a file has grown to twice its quota".into(),
@@ -400,6 +408,7 @@ impl<'a> Jobs<'a> {
         for name in self.names(node, &["status", "--json"], "volumes")? {
             self.on(node, &["volume", "remove", &name, "--yes"])?;
         }
+
         let first = format!("first-{turn}");
         let second = format!("second-{turn}");
         self.on(node, &["volume", "create", &first, "--size", "16M"])?;
@@ -434,6 +443,7 @@ impl<'a> Jobs<'a> {
                 )));
             }
         }
+
         call(&[
             "SET",
             &format!("key-{turn}"),
@@ -470,6 +480,7 @@ impl<'a> Jobs<'a> {
                 PAGE,
             ],
         )?;
+
         let commands: [&[&str]; 5] = [
             &["events"],
             &["locks"],

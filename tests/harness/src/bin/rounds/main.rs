@@ -114,6 +114,7 @@ impl Args {
         if self.nodes < 3 || self.seconds < Some(60) {
             return Err("a soak needs at least 3 nodes and 60 seconds".into());
         }
+
         let missing = soak::PROGRAMS
             .into_iter()
             .find(|program| !harness::sys::is_installed(program));
@@ -187,6 +188,7 @@ impl Rounds {
             kinds @ [Kind::Small] => (kinds, small, "1G"),
             kinds => (kinds, small, "8G"),
         };
+
         let cluster = RealCluster::up(&Options {
             nodes: args.nodes,
             netns,
@@ -201,6 +203,7 @@ impl Rounds {
             disks.extend(nodes.iter().map(|node| BadDisk::below(&cluster, *node)));
             cluster.start(&nodes);
         }
+
         cluster.wait_healthy();
         let load = Load::start(cluster.mounts(), kinds, args.mib, Pace { small, large })
             .map_err(|e| format!("the load does not start: {e}"))?;
@@ -210,6 +213,7 @@ impl Rounds {
             HEAL_TIME
         };
         let (forgives, is_over) = Default::default();
+
         Ok(Rounds {
             load,
             cluster,
@@ -271,6 +275,7 @@ impl Rounds {
                     found += 1;
                 }
             }
+
             if let Some(Call { node, what, .. }) = older_than(self.silence + CALL_TIME).next() {
                 let status = self
                     .cluster
@@ -328,6 +333,7 @@ impl Rounds {
                     },
                     &[victim],
                 );
+
                 if let Some(other) = self
                     .nodes
                     .iter()
@@ -337,6 +343,7 @@ impl Rounds {
                         status["nodes"][victim - 1]["up"] == false
                     });
                 }
+
                 cluster.start(&[victim]);
             }
             Fault::Freeze | Fault::Cut => {
@@ -382,6 +389,7 @@ impl Rounds {
                 cluster.start(&self.nodes);
             }
         }
+
         self.forgives
             .store(!self.victims(fault, victim).is_empty(), Ordering::SeqCst);
         cluster.wait_healthy_within(self.heal_time);
@@ -389,6 +397,7 @@ impl Rounds {
         if self.forgives.swap(false, Ordering::SeqCst) {
             self.forgive();
         }
+
         // From now on, a content status means something again.
         cluster.wait_status(victim, "no loss", SETTLE_TIME, |status| {
             status["problems"].as_array().is_some_and(|problems| {
@@ -416,11 +425,13 @@ impl Rounds {
         for node in victims.iter() {
             self.load.excuse(*node);
         }
+
         drop(self.load.take_calls());
         let begun = clock();
         self.fault(fault, victim, turn)?;
         let mut calls = self.load.take_calls();
         calls.retain(|call| !victims.contains(&call.node));
+
         let whom = if matches!(fault, Fault::Power | Fault::Slow) {
             "all".into()
         } else {
@@ -431,6 +442,7 @@ impl Rounds {
             "{fault:?} {whom}{led}: healthy again after {:.1?}",
             clock() - begun
         );
+
         if fault != Fault::Power {
             let longest = calls.iter().max_by_key(|call| call.ended - call.begun);
             if let Some(Call {
@@ -446,6 +458,7 @@ impl Rounds {
                     from.saturating_sub(begun)
                 );
             }
+
             tally
                 .stalls
                 .push(longest.map_or(Duration::ZERO, |call| call.ended - call.begun));
@@ -458,6 +471,7 @@ impl Rounds {
                 tally.epochs.push(held);
             }
         }
+
         let files = self.load.check_new();
         if fault == Fault::Power {
             // Stop the load, because a file system that changes during a check may look damaged.
@@ -469,6 +483,7 @@ impl Rounds {
                 return Err(format!("fsck finds:\n{}{}", output.text, output.errors));
             }
         }
+
         tally.rounds += 1;
         tally.files += files;
         tally.losses += self.load.complaints().0 - lost;
@@ -494,6 +509,7 @@ impl Rounds {
                 tallies.entry(fault).or_default(),
             )
         });
+
         println!(
             "{} acknowledged files read at the end",
             self.load.check_all()
@@ -526,6 +542,7 @@ impl Rounds {
                 }
             }
         }
+
         epochs
     }
 
@@ -565,6 +582,7 @@ fn run(args: &Args) -> Result<u64, String> {
     if args.soak {
         args.check_soak()?;
     }
+
     let rounds = Rounds::start(args)?;
     let found = AtomicU64::new(0);
     let mut tallies: BTreeMap<Fault, Tally> = BTreeMap::new();
@@ -581,6 +599,7 @@ fn run(args: &Args) -> Result<u64, String> {
         if args.load.contains(&Kind::Pool) {
             scope.spawn(|| rounds.trim());
         }
+
         // The harness panics if the cluster does not recover. The logs matter most then.
         let play = || {
             if args.soak {
@@ -596,6 +615,7 @@ fn run(args: &Args) -> Result<u64, String> {
             watch.join().unwrap_or(1),
         )
     });
+
     println!(
         "{:8} {:>6} {:>8} {:>6} {:>20} {:>7} {:>20}",
         "fault", "rounds", "files", "lost", "stall (median/max)", "epochs", "held up by epoch"
@@ -616,12 +636,14 @@ fn run(args: &Args) -> Result<u64, String> {
             summary(epochs)
         );
     }
+
     if let Some(dir) = &args.logs {
         for node in &rounds.nodes {
             let copied = std::fs::copy(rounds.log(*node), dir.join(format!("n{node}.log")));
             copied.map_err(|e| format!("cannot keep the log of n{node}: {e}"))?;
         }
     }
+
     let (losses, failures) = rounds.load.complaints();
     let mut found = losses + stuck + found.into_inner();
     if result.is_ok() {
@@ -629,17 +651,20 @@ fn run(args: &Args) -> Result<u64, String> {
     } else {
         rounds.load.give_up();
     }
+
     if args.soak
         && let Err(why) = soak::check_disks(&rounds.cluster, &rounds.nodes)
     {
         eprintln!("rounds: {why}");
         found += 1;
     }
+
     if failures > 0 {
         result = result.and(Err(format!(
             "{failures} calls failed on nodes that had no fault"
         )));
     }
+
     match result {
         Err(why) if found == 0 => Err(why),
         result => {

@@ -102,6 +102,7 @@ impl Soak<'_> {
             let mut all = self.turns.lock();
             let turns = all.entry(job.name).or_default();
             turns.open_since = None;
+
             match outcome {
                 Ok(()) => turns.succeeded += 1,
                 Err(Trouble::Failed(why)) if begun < *self.calm_since.lock() => {
@@ -151,12 +152,14 @@ impl Soak<'_> {
                 }
                 samples.push(sample);
             }
+
             self.watch_jobs();
             if clock() >= shown + PROGRESS_PAUSE {
                 shown = clock();
                 self.show_progress(&all);
             }
         }
+
         all
     }
 
@@ -169,6 +172,7 @@ impl Soak<'_> {
         let memory: Vec<String> = last
             .map(|one| format!("{:.0} ({:.0})", one.daemon.anon_mib, one.cache_mib))
             .collect();
+
         self.say(&format!(
             "{:.0} %: {} calls, {turns} jobs, {} found, {} failed; MiB of memory (cache): {}",
             100.0
@@ -195,6 +199,7 @@ impl Soak<'_> {
             {
                 break;
             }
+
             let turn = round / faults.len();
             let count = rounds.nodes.len();
             let victim = if fault.ends_daemon() {
@@ -204,6 +209,7 @@ impl Soak<'_> {
             };
             self.say(&format!("round {}", round + 1));
             *self.calm_since.lock() = Duration::MAX;
+
             let result =
                 attempt(|| rounds.round(fault, victim, turn, tallies.entry(fault).or_default()));
             in_a_row = if result.is_ok() { 0 } else { in_a_row + 1 };
@@ -219,8 +225,10 @@ impl Soak<'_> {
                     }));
                 }
             }
+
             *self.calm_since.lock() = clock();
         }
+
         failed
     }
 
@@ -231,6 +239,7 @@ impl Soak<'_> {
             "{:12} {:>9} {:>14} {:>6}",
             "job", "succeeded", "met by a fault", "failed"
         );
+
         let mut failures = 0;
         for Job { name, .. } in JOBS {
             let Turns {
@@ -242,6 +251,7 @@ impl Soak<'_> {
             println!("{name:12} {succeeded:9} {excused:14} {failed:6}");
             failures += failed + u64::from(succeeded == 0);
         }
+
         failures
     }
 
@@ -291,6 +301,7 @@ pub(crate) fn play(
         .map_err(|e| format!("cannot create {}: {e}", args.csv.display()))?;
     writeln!(csv, "{HEADER}").map_err(|e| format!("cannot write {}: {e}", args.csv.display()))?;
     rounds.load.settle(SETTLE_TIME)?;
+
     let jobs = Jobs::prepare(&rounds.cluster, args.nodes)
         .map_err(|(Trouble::Failed(why) | Trouble::Lost(why))| why)?;
     let soak = &Soak {
@@ -303,11 +314,13 @@ pub(crate) fn play(
         found,
         ends: AtomicBool::new(false),
     };
+
     soak.say(&format!(
         "the cluster is in {}, and the samples go to {}",
         rounds.cluster.dir().display(),
         args.csv.display()
     ));
+
     let (failed_rounds, samples) = std::thread::scope(|scope| {
         let jobs = &jobs;
         let threads: Vec<_> = JOBS
@@ -321,16 +334,19 @@ pub(crate) fn play(
             soak.watch_jobs();
             std::thread::sleep(crate::PAUSE);
         }
+
         (
             failed_rounds,
             samples.join().expect("the measuring thread does not panic"),
         )
     });
+
     soak.show_progress(&samples);
     println!(
         "{} acknowledged files read at the end",
         rounds.load.check_all()
     );
+
     let failed_jobs = soak.judge_jobs();
     soak.judge_use(&samples);
     match (failed_rounds, failed_jobs) {

@@ -32,6 +32,7 @@ impl Server {
                 .process_group(0)
                 .stdin(Stdio::piped())
                 .stdout(Stdio::piped());
+
             let mut child = command.spawn()?;
             if child
                 .stdout
@@ -40,6 +41,7 @@ impl Server {
             {
                 return Err(io::Error::other(child.wait()?.to_string()));
             }
+
             Ok(Server {
                 child,
                 dir: dir.keep(),

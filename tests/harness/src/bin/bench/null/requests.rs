@@ -109,9 +109,11 @@ impl fuser::Filesystem for Null {
         let Ok(inode) = store.inode(ino) else {
             return reply.error(Errno::ENOENT);
         };
+
         if let Some(size) = size {
             inode.resize(size);
         }
+
         let attr = &mut inode.attr;
         attr.perm = mode.map_or(attr.perm, |mode| (mode & 0o7777) as u16);
         attr.uid = uid.unwrap_or(attr.uid);

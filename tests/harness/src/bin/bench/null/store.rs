@@ -173,12 +173,14 @@ mod tests {
         };
         let full = make(root, a);
         let empty = make(root, b);
+
         make(full, c);
         assert_eq!(store.rename(root, b, root, a), Err(Errno::ENOTEMPTY));
         store.rename(root, a, root, b).unwrap();
         for ino in [full, empty] {
             store.forget(ino);
         }
+
         assert_eq!(store.find(root, b).unwrap().attr.ino, full);
         assert!(store.find(root, a).is_err() && store.inode(empty).is_err());
     }

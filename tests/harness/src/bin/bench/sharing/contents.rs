@@ -51,6 +51,7 @@ pub(super) fn log(team: &Team) -> io::Result<Vec<Figure>> {
             Ok(())
         }
     })?;
+
     let append = |program: &mut Program| {
         let mut file = File::options().append(true).open(program.path("log"))?;
         program.repeat(u64::MAX, |program, step| {
@@ -74,6 +75,7 @@ pub(super) fn log(team: &Team) -> io::Result<Vec<Figure>> {
         })?;
         checked
     };
+
     let timed = team.run(NODES + 1, |program| {
         if program.role == FOLLOWER {
             follow(program)
@@ -96,6 +98,7 @@ pub(super) fn log(team: &Team) -> io::Result<Vec<Figure>> {
 pub(super) fn sessions(team: &Team) -> io::Result<Vec<Figure>> {
     const REQUEST: &str = "sessions: lock, read and rewrite a file";
     const SESSIONS: u64 = 200;
+
     // A session begins with the number of its requests.
     let requests = |session: &[u8]| {
         session
@@ -113,11 +116,13 @@ pub(super) fn sessions(team: &Team) -> io::Result<Vec<Figure>> {
         flock(&file, FlockOperation::LockExclusive)?;
         file.write_all_at(&session(requests(&read_from(&file, 0)?).wrapping_add(1)), 0)
     };
+
     team.prepare(|role, dir| {
         (role as u64..SESSIONS)
             .step_by(NODES)
             .try_for_each(|id| fs::write(dir.join(id.to_string()), session(0)))
     })?;
+
     let timed = team.run(NODES, |program| {
         program.repeat(u64::MAX, |program, step| {
             let id = if step % 20 == 19 {
@@ -129,6 +134,7 @@ pub(super) fn sessions(team: &Team) -> io::Result<Vec<Figure>> {
             program.step(REQUEST, || request(&path))
         })
     })?;
+
     let counted: io::Result<u64> = fs::read_dir(team.dir(0))?
         .map(|entry| Ok(requests(&fs::read(entry?.path())?)))
         .sum();
@@ -158,6 +164,7 @@ pub(super) fn pages(team: &Team) -> io::Result<Vec<Figure>> {
             .open(dir.join("pages"))
     };
     let mut file = File::create_new(team.dir(0).join("pages"))?;
+
     file.write_all(&Vec::from_iter((0..PAGES).map(|index| page(index, 0))).concat())?;
     file.sync_all()?;
     drop(file);
@@ -177,11 +184,13 @@ pub(super) fn pages(team: &Team) -> io::Result<Vec<Figure>> {
                     versions[index as usize].store(step + 1, SeqCst);
                     return Ok(());
                 }
+
                 let index = program.prng.below(PAGES);
                 let oldest = versions[index as usize].load(SeqCst);
                 program.step(CALL, || {
                     file.read_exact_at(&mut found, index * BLOCK as u64)
                 })?;
+
                 let version = found
                     .first_chunk()
                     .map_or(0, |version| u64::from_le_bytes(*version));
@@ -222,6 +231,7 @@ fn streams(
     let pieces = team.work.effort.bytes / (NODES * PIECE) as u64;
     let place = |role| place(role, pieces * PIECE as u64);
     (0..NODES).try_for_each(|role| fs::write(team.dir(role).join(place(role).0), ""))?;
+
     let timed = team.run(NODES, |program| {
         let (name, start) = place(program.role);
         let file = File::options().write(true).open(program.path(name))?;
@@ -235,8 +245,10 @@ fn streams(
                 file.write_all_at(&piece, start + number * PIECE as u64)
             })?;
         }
+
         program.also(job, || file.sync_all())
     })?;
+
     // On a slow link, reading everything would take as long as the job.
     team.run(NODES, |program| {
         let writer = (program.role + 1) % NODES;
@@ -253,6 +265,7 @@ fn streams(
                 )
             })
     })?;
+
     Ok(timed
         .calls(job)
         .map(|calls| Figure::stream(job, calls))

@@ -36,6 +36,7 @@ pub(super) fn spool(team: &Team) -> io::Result<Vec<Figure>> {
     const WATCHER: usize = 2;
     /// Each uploader keeps this many files.
     const KEPT: u64 = 100;
+
     let noise = random(16 << 10, 11);
     team.prepare(|role, dir| {
         let mut names = (0..KEPT)
@@ -43,6 +44,7 @@ pub(super) fn spool(team: &Team) -> io::Result<Vec<Figure>> {
             .map(|number| name(role, number));
         names.try_for_each(|name| fs::write(dir.join(&name), stamped(&noise, &name)))
     })?;
+
     let upload = |program: &mut Program, step| {
         let [oldest, new] = [step, step + KEPT].map(|number| name(program.role, number));
         let [oldest, draft, path] =
@@ -51,6 +53,7 @@ pub(super) fn spool(team: &Team) -> io::Result<Vec<Figure>> {
         program.step(UPLOAD, || save(&draft, &path, &contents))?;
         program.also(UPLOAD, || fs::remove_file(oldest))
     };
+
     let watch = |program: &mut Program, _| {
         let dir = program.path("");
         let mut names = program.step(LIST, || list(&dir))?;
@@ -59,6 +62,7 @@ pub(super) fn spool(team: &Team) -> io::Result<Vec<Figure>> {
             name.split_once('-')
                 .and_then(|(_, number)| number.parse::<u64>().ok())
         });
+
         for name in names.iter().rev().take(5) {
             let found = unless_gone(program.also(LIST, || Ok(stat(&dir.join(name))?)))?;
             verify(
@@ -66,15 +70,18 @@ pub(super) fn spool(team: &Team) -> io::Result<Vec<Figure>> {
                 "an upload had a wrong size",
             )?;
         }
+
         let Some(newest) = names.last() else {
             return Ok(());
         };
+
         let read = unless_gone(program.also(LIST, || fs::read(dir.join(newest))))?;
         verify(
             read.is_none_or(|read| read == stamped(&noise, newest)),
             "an upload had wrong contents",
         )
     };
+
     let timed = team.run(NODES, |program| match program.role {
         WATCHER => program.repeat(u64::MAX, watch),
         _ => program.repeat(u64::MAX, upload),
@@ -83,6 +90,7 @@ pub(super) fn spool(team: &Team) -> io::Result<Vec<Figure>> {
         list(team.dir(WATCHER))
             .and_then(|names| verify(names.len() as u64 == 2 * KEPT, "the last listing was wrong")),
     )?;
+
     let median = timed.calls(LIST).map(|calls| {
         Figure::new(
             "spool: its median listing",
@@ -101,6 +109,7 @@ pub(super) fn queue(team: &Team) -> io::Result<Vec<Figure>> {
     const BACKLOG: u64 = 10;
     /// A worker tries this many names of a listing.
     const CANDIDATES: usize = 5;
+
     /// After this many lost races, a worker delivers again.
     const CLAIMS_MAX: usize = 20;
     let noise = random(2 << 10, 12);
@@ -116,6 +125,7 @@ pub(super) fn queue(team: &Team) -> io::Result<Vec<Figure>> {
         waiting.lock().insert(name);
         fs::rename(draft, path)
     };
+
     let take = |program: &mut Program, candidates: &mut Vec<String>| {
         let new = program.path("new");
         for _ in 0..CLAIMS_MAX {
@@ -124,6 +134,7 @@ pub(super) fn queue(team: &Team) -> io::Result<Vec<Figure>> {
                 candidates.sort_by_cached_key(|_| program.prng.next_u64());
                 candidates.truncate(CANDIDATES);
             }
+
             let Some(name) = candidates.pop() else { break };
             let claimed = program.path(format!("cur/{name}:{}", program.role));
             if unless_gone(program.also(JOB, || fs::rename(new.join(&name), &claimed)))?.is_some() {
@@ -139,14 +150,17 @@ pub(super) fn queue(team: &Team) -> io::Result<Vec<Figure>> {
                 );
             }
         }
+
         Ok(())
     };
+
     team.prepare(|role, dir| {
         ["tmp", "new", "cur"]
             .iter()
             .try_for_each(|part| fs::create_dir_all(dir.join(part)))?;
         (0..BACKLOG).try_for_each(|number| deliver(dir, name(role, number)))
     })?;
+
     let figures = team.metered(
         JOB,
         ("queue: hand-overs for each message", HAND_OVERS),
@@ -160,6 +174,7 @@ pub(super) fn queue(team: &Team) -> io::Result<Vec<Figure>> {
             })
         },
     )?;
+
     let left = list(&team.dir(0).join("new")).map(BTreeSet::from_iter);
     team.judge(
         left.and_then(|left| verify(left == *waiting.lock(), "the last listing was wrong")),
@@ -178,6 +193,7 @@ pub(super) fn mdtest(team: &Team) -> io::Result<Vec<Figure>> {
         ("mdtest: stat", |path| Ok(stat(path).map(drop)?)),
         ("mdtest: remove", |path| fs::remove_file(path)),
     ];
+
     let made = [const { AtomicU64::new(0) }; NODES];
     let mut figures = Vec::new();
     for (phase, (job, call)) in PHASES.into_iter().enumerate() {
@@ -198,6 +214,7 @@ pub(super) fn mdtest(team: &Team) -> io::Result<Vec<Figure>> {
         })?;
         figures.extend(timed.rates([job]));
     }
+
     Ok(figures)
 }
 
@@ -214,6 +231,7 @@ pub(super) fn replace(team: &Team) -> io::Result<Vec<Figure>> {
             Ok(())
         }
     })?;
+
     let timed = team.run(NODES, |program| {
         let path = program.path("state");
         program.repeat(u64::MAX, |program, step| {

@@ -97,6 +97,7 @@ impl<'a> Team<'a> {
             };
             self.judge(body(&mut program)).map(|()| program.jobs)
         })?;
+
         let mut all = BTreeMap::new();
         for (job, calls) in programs.into_iter().flatten() {
             let calls = all.remove(job).into_iter().fold(calls, Calls::join);
