@@ -58,7 +58,7 @@ pub(crate) async fn tell(
     let Programs { safe, refusals } = tokio::task::spawn_blocking(move || programs(&found))
         .await
         .unwrap_or_default();
-    for refusal in refusals.iter() {
+    for refusal in &refusals {
         tracing::warn!("{refusal}");
     }
 

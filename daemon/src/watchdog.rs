@@ -28,7 +28,7 @@ fn repeat(runtime: &Handle, period: Duration, ping: impl Fn() + Send + 'static) 
     std::thread::Builder::new()
         .name("pulsar-watchdog".into())
         .spawn(move || {
-            for () in beats.iter() {
+            for () in &beats {
                 ping();
             }
         })?;

@@ -433,7 +433,7 @@ impl ClientCore {
                 queue.sent = 0;
                 queue.in_flight = 0;
                 queue.broken.clear();
-                for g in queue.groups.iter_mut() {
+                for g in &mut queue.groups {
                     g.waiting.clear();
                 }
             }

@@ -295,7 +295,7 @@ impl Node {
                     .map(|(name, why)| (node, name, why)),
             );
             facts.lost_block = facts.lost_block.or(known.lost_block);
-            for marks in known.loss_marks.iter() {
+            for marks in &known.loss_marks {
                 self.hear_of_losses(marks);
             }
 

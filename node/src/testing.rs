@@ -100,15 +100,13 @@ pub fn peers_decoder() -> Decoder {
 
     let decode = |bytes: &[u8]| {
         if let Wire::Facts { facts, .. } = serde_json::from_slice(bytes).ok()? {
-            for open in [
+            for open in &[
                 open::<NodeFacts>,
                 open::<GcReply>,
                 open::<LocksReply>,
                 open::<LossesReply>,
                 open::<GrantsReply>,
-            ]
-            .iter()
-            {
+            ] {
                 open(&facts);
             }
         }

@@ -255,7 +255,7 @@ impl Services {
 
     fn strike_all(&self) {
         let groups: Vec<Name> = self.groups.borrow().keys().cloned().collect();
-        for group in groups.iter() {
+        for group in &groups {
             self.machine.strike(group);
         }
     }
@@ -565,7 +565,7 @@ impl Services {
                 idle = if must_read { 0 } else { idle };
                 let failure = self.run_round(must_read, &mut free).await.err();
                 if std::mem::replace(&mut said, failure.clone()) != failure {
-                    for failure in failure.iter() {
+                    for failure in &failure {
                         tracing::warn!("this node cannot take services now: {failure}")
                     }
                 }

@@ -46,7 +46,7 @@ pub(crate) struct Volume {
 fn checksum(parts: &[&[u8]]) -> [u8; 16] {
     let mut hasher = blake3::Hasher::new();
     let mut sum = [0; 16];
-    for part in parts.iter() {
+    for part in parts {
         hasher.update(part);
     }
     hasher.finalize_xof().fill(&mut sum);
@@ -92,13 +92,11 @@ impl Volume {
     fn frame(&self, record: &[u8]) -> BytesMut {
         let start = [self.mark(self.end), (record.len() as u64).to_le_bytes()];
         let mut framed = BytesMut::with_capacity(HEAD_BYTES + record.len() + ALIGN);
-        for part in [
+        for part in &[
             start.as_flattened(),
             &checksum(&[start.as_flattened(), record]),
             record,
-        ]
-        .iter()
-        {
+        ] {
             framed.put_slice(part);
         }
 

@@ -43,7 +43,7 @@ impl Overview {
     /// Adds all this to the status of a node in the majority.
     pub fn add_to(self, status: &mut Status) {
         if status.current {
-            for node in status.nodes.iter_mut() {
+            for node in &mut status.nodes {
                 node.standby = self.standby.contains(&node.name);
             }
             status.services = self.services;

@@ -182,7 +182,7 @@ impl Driver {
                 .lock()
                 .get(Client::Kubernetes.name())
                 .and_then(|started| started.part.clone().ok());
-            for part in part.iter() {
+            for part in &part {
                 part.restarted(bind, why);
             }
         };

@@ -33,7 +33,7 @@ pub(super) fn finish_work(config: &mut Config) {
         .copied()
         .filter(|disk| config.serves(*disk) || !config.is_planned())
         .collect();
-    for disk in serving.iter() {
+    for disk in &serving {
         _ = config
             .disks
             .entry(*disk)

@@ -206,7 +206,7 @@ impl Draft {
         if draft.config.lacking().next().is_some() {
             for mirror in super::mended(config).mirrors.values() {
                 let area = |base: u64| base / REGION..base / REGION + regions_of(mirror);
-                for copy in mirror.members.iter() {
+                for copy in &mirror.members {
                     draft.space.take(copy.disk, area(copy.base));
                 }
             }
@@ -322,7 +322,7 @@ impl Draft {
                 &Vec::from_iter(places.iter().map(|(disk, _)| *disk)),
                 size,
             );
-            for (disk, start) in places.iter() {
+            for (disk, start) in &places {
                 self.space.take(*disk, *start..start + size);
             }
 

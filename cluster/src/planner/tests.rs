@@ -97,7 +97,7 @@ fn cluster(disks: &[u64], level: Level) -> Config {
             name: "test".into(),
         },
     );
-    for regions in disks.iter() {
+    for regions in disks {
         join(&mut config, *regions);
     }
 
@@ -294,7 +294,7 @@ fn promises_hold_while_nodes_are_down() {
     ];
     for (disks, absent) in cases {
         let mut config = pooled(disks);
-        for node in absent.iter() {
+        for node in absent {
             down(&mut config, NodeId(*node));
         }
         let promised = promised(&config);

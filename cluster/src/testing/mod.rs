@@ -310,7 +310,7 @@ mod tests {
         let nodes: Vec<_> = (1..=3).map(|n| group.node(NodeId(n))).collect();
         assert_eq!(group.recovered(), Layer::Cluster);
 
-        for n in nodes.iter() {
+        for n in &nodes {
             n.finish(Epoch(1), Layer::Mirror);
         }
         assert_eq!(group.recovered(), Layer::Mirror);

@@ -493,7 +493,7 @@ impl NetShared {
                 match call {
                     Call::Receive(receiver, from, message) => receiver.receive(from, message),
                     Call::Ended(receivers, node) => {
-                        for r in receivers.iter() {
+                        for r in &receivers {
                             r.session_ended(node);
                         }
                     }

@@ -830,7 +830,7 @@ fn no_rack_has_most_voters() {
     ] {
         let mut config = test_config(layout.len() as u32, 2, 1024);
         config.level = Level::OWN;
-        for (id, node) in config.nodes.iter_mut() {
+        for (id, node) in &mut config.nodes {
             node.voter = *id == NodeId(1);
         }
 

@@ -644,7 +644,7 @@ async fn two_silent_nodes_cost_one_epoch() {
     let leader = world.leader().unwrap();
     let epoch = world.view(leader).unwrap().epoch();
     let victims: Vec<u32> = (1..=5).filter(|n| *n != leader).take(2).collect();
-    for n in victims.iter() {
+    for n in &victims {
         world.kill(*n, false);
     }
     world.settled(3).await;
@@ -1018,8 +1018,8 @@ async fn faults(seed: u64, nodes: u32) {
             9 if a != b => world.net.break_session(NodeId(a), NodeId(b)),
             10 | 11 => {
                 let (one, other): (Vec<u32>, Vec<u32>) = (1..=nodes).partition(|_| rng.percent(40));
-                for a in one.iter() {
-                    for b in other.iter() {
+                for a in &one {
+                    for b in &other {
                         world.net.cut(NodeId(*a), NodeId(*b));
                     }
                 }

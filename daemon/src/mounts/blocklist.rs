@@ -233,7 +233,7 @@ impl Blocklist for MountBlocklist {
     }
 
     fn lift(&self) {
-        for (_, server) in self.servers().iter() {
+        for (_, server) in &self.servers() {
             server.unblock_programs();
         }
         let mut found = self.found.lock();

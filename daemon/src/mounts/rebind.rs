@@ -161,7 +161,7 @@ pub fn main() -> Outcome<()> {
         }
     }
 
-    for ended in late.iter() {
+    for ended in &late {
         let _ = ended.recv();
     }
     Ok(())

@@ -170,7 +170,7 @@ impl Walk {
             self.credit = CREDIT_FIRST;
             self.used = 0;
             self.todo.clear();
-            for (_, directory) in self.directories.iter_mut() {
+            for (_, directory) in &mut self.directories {
                 directory.is_planned = false;
             }
 
@@ -495,7 +495,7 @@ mod tests {
     fn walked(dirs: &[u64]) -> Trees {
         let trees = Trees::default();
         trees.opened(Ino(1), Ino(1), 0);
-        for dir in dirs.iter() {
+        for dir in dirs {
             trees.opened(Ino(*dir), Ino(1), 0);
         }
         trees

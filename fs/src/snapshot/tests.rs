@@ -164,7 +164,7 @@ impl Scene {
                 snapshots: self.fs.disk().snapshots(),
                 ..timeline.clone()
             };
-            for version in durable.iter() {
+            for version in durable {
                 own.write(graph.versions[*version].block);
             }
         });

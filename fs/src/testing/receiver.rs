@@ -58,10 +58,7 @@ impl Drop for Scratch {
 
 fn deliver(dir: &Path, header: Header, steps: &[Step]) -> Result<(), ReceiveError> {
     let mut encoder = Encoder::of_version(2);
-    for step in [&[Step::Begin(Box::new(header), 0)], steps, &[Step::End]]
-        .concat()
-        .iter()
-    {
+    for step in &[&[Step::Begin(Box::new(header), 0)], steps, &[Step::End]].concat() {
         encoder.add(step);
     }
 

@@ -507,7 +507,7 @@ impl Writer<'_> {
         let mut made = BTreeSet::new();
 
         all.sort_by_key(|(name, _)| order.get(&name.dir));
-        for (_, change) in all.iter() {
+        for (_, change) in &all {
             *left.entry(change.ino).or_default() += 1;
         }
         for some in all.chunks(REQUEST_INODES) {

@@ -175,7 +175,7 @@ pub(super) fn checksum(previous: &Checksum, record: &[u8]) -> Checksum {
 /// Gives an encoded record its frame. Returns the frame's checksum.
 pub(crate) fn frame(bytes: &mut Vec<u8>, previous: &Checksum, record: &[u8]) -> Checksum {
     let sum = checksum(previous, record);
-    for part in [&(record.len() as u32).to_le_bytes()[..], &sum, record].iter() {
+    for part in &[&(record.len() as u32).to_le_bytes()[..], &sum, record] {
         bytes.extend_from_slice(part);
     }
     sum

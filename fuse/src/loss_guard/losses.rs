@@ -364,7 +364,7 @@ impl Losses {
                 .range((ino, Program(0))..=(ino, Program(u64::MAX)))
                 .map(|(key, _)| *key),
         );
-        for key in ended.iter() {
+        for key in &ended {
             self.witnesses.remove(key);
         }
     }

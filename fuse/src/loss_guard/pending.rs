@@ -128,7 +128,7 @@ impl Pending {
 
     fn remove(&mut self, change: &Change) {
         self.changes.remove(change);
-        for other in change.others.iter() {
+        for other in &change.others {
             self.by_others.remove(&(*other, change.clone()));
         }
         for fact in SmallVec::<[Fact; 6]>::from_iter(change.facts())
@@ -164,7 +164,7 @@ impl Pending {
                 .filter(|(_, mark)| **mark <= until)
                 .map(|(change, _)| change.clone()),
         );
-        for change in saved.iter() {
+        for change in &saved {
             self.remove(change);
         }
     }
@@ -182,7 +182,7 @@ impl Pending {
                 .filter(|change| self.changes[*change] <= until)
                 .cloned(),
         );
-        for change in saved.iter() {
+        for change in &saved {
             self.remove(change);
         }
     }

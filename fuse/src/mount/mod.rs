@@ -58,7 +58,7 @@ fn data(fuse: &OwnedFd, options: &MountOptions) -> String {
          max_read={TRANSFER_MAX}"
     );
     if Path::new(SELINUX).exists() {
-        for label in options.labels.iter() {
+        for label in &options.labels {
             data.extend([",", label]);
         }
     }

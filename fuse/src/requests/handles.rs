@@ -312,7 +312,7 @@ impl Handles {
         }
 
         let owners = self.owners.lock().remove(&handle.0).unwrap_or_default();
-        for &owner in owners.iter() {
+        for &owner in &owners {
             self.mount_state.erase(Fact::Owner {
                 handle: handle.0,
                 owner,

@@ -89,7 +89,7 @@ impl Peer for Context {
     }
 
     fn lost(&self, files: &BTreeSet<Ino>) {
-        for ino in files.iter() {
+        for ino in files {
             self.twins.lose(self.identity.node(*ino));
         }
         self.note_losses(files);

@@ -99,7 +99,7 @@ impl Server {
     /// Lets all programs change the mounts and open all files again. Spoiled descriptors still
     /// fail, and `fsync` still reports the losses.
     pub fn unblock_programs(&self) {
-        for loss_guard in self.mounts.loss_guards().iter() {
+        for loss_guard in &self.mounts.loss_guards() {
             loss_guard.acknowledge();
         }
     }

@@ -118,7 +118,7 @@ impl Mounts {
             mount,
         });
         self.peers.add(Arc::<Context>::downgrade(&cx));
-        for locks in cx.locks.iter() {
+        for locks in &cx.locks {
             Self::follow_locks(locks, Arc::downgrade(&cx));
         }
         Ok(cx)
@@ -174,7 +174,7 @@ impl Mounts {
     }
 
     pub(super) fn each(&self, mut call: impl FnMut(&dyn Peer)) {
-        for peer in self.peers().iter() {
+        for peer in &self.peers() {
             call(&**peer);
         }
     }

@@ -22,7 +22,7 @@ impl Upcalls for Mounts {
     }
 
     fn reset(&self) {
-        for loss_guard in self.loss_guards().iter() {
+        for loss_guard in &self.loss_guards() {
             loss_guard.declared_dead();
         }
         self.each(|peer| peer.reset());
@@ -56,7 +56,7 @@ impl Upcalls for Mounts {
         let peers = self.peers.except(None);
         let mut pending = self.pending.lock();
         let facts = Vec::from_iter(inodes(objects).flat_map(|ino| pending.facts(ino)));
-        for peer in peers.iter() {
+        for peer in &peers {
             peer.undone(&facts);
         }
         pending.begin_loss(inodes(objects), &foldhash::HashSet::default());

@@ -820,7 +820,7 @@ async fn a_repeated_run_spares_newer_blocks() {
     let device = new_disk(1).await;
     let (disk, tasks) = open(&device).await;
     let mut runs = incoming(2, 1, false, &[(0, 0), (100, 0)]);
-    for slot in runs.head.slots.iter_mut() {
+    for slot in &mut runs.head.slots {
         slot.len = 70;
     }
 

@@ -23,7 +23,7 @@ async fn world() -> World {
         };
         config.mirrors.clear();
         for id in 1..=MIRRORS {
-            for copy in mirror.members.iter_mut() {
+            for copy in &mut mirror.members {
                 copy.base = u64::from((id - 1) * BLOCKS);
             }
             config.mirrors.insert(MirrorId(id), mirror.clone());

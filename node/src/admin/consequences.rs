@@ -193,7 +193,7 @@ mod tests {
         let before = three();
         let said = |commands: &[Command]| {
             let mut after = before.clone();
-            for command in commands.iter() {
+            for command in commands {
                 assert!(
                     !matches!(after.apply(command), Applied::Refused(_)),
                     "{command:?}"

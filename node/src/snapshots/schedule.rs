@@ -125,7 +125,7 @@ impl Periods {
         let mut surplus = VecSet::from_iter(taken.iter().rev().skip(1).map(|(number, _)| *number));
         for (period, kept) in Period::of(self.schedule) {
             let mut firsts = VecMap::new();
-            for (number, time) in taken.iter() {
+            for (number, time) in taken {
                 _ = firsts
                     .entry(period.number(*time, &self.at))
                     .or_insert(*number)

@@ -111,7 +111,7 @@ impl Reply {
                     (Reply::Map(_), Protocol::Resp3) => head('%', &(items.len() / 2)),
                     _ => head('*', &items.len()),
                 }
-                for item in items.iter() {
+                for item in items {
                     item.encode(protocol, out);
                 }
             }

@@ -312,10 +312,9 @@ impl Session {
             )
             .await;
 
-        for reply in replies
+        for reply in &replies
             .filter(|replies| (1..=count).contains(&replies.len()))
             .ok_or(Unknown)?
-            .iter()
         {
             self.reply(reply);
         }

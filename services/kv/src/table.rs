@@ -338,7 +338,7 @@ impl Table {
         let (index, old) = shard.insert_full(key, entry);
         // The limit counts a name once, so the deadline must share its bytes.
         let key = shard.keys()[index].clone();
-        for old in old.iter() {
+        for old in &old {
             self.discount(key.clone(), old);
         }
 
@@ -393,7 +393,7 @@ impl Table {
                 .keys()
                 .rev()
                 .filter(|key| db.is_none_or(|db| key.db == db));
-            for key in Vec::from_iter(keys.cloned()).iter() {
+            for key in &Vec::from_iter(keys.cloned()) {
                 self.remove(key);
             }
             if self.shards[shard].is_empty() && self.shards[shard].capacity() > 0 {

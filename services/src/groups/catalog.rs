@@ -533,7 +533,7 @@ pub(crate) mod tests {
     fn checkpoints_need_a_directory_of_their_own() {
         let refusal = |lines| {
             let mut catalog = catalog(lines).unwrap();
-            for service in catalog.services.iter_mut() {
+            for service in &mut catalog.services {
                 service.home = Some(Home {
                     fs: FsId(1),
                     mount: "/m".into(),

@@ -183,7 +183,7 @@ mod tests {
             .remove(0);
         world.catalog.services.clear();
         world.catalog.set(&entry.name, &entry.spec, None).unwrap();
-        for (node, offer) in world.offers.iter_mut() {
+        for (node, offer) in &mut world.offers {
             offer.means.memory_bytes = Some(u64::from(node.0) << 30);
         }
 

@@ -246,7 +246,7 @@ mod tests {
         let mut world = world("a.on = 'n1, n2'");
         world.catalog.services[0].spec.unit = Some("db.service".into());
         for (old, warns) in [(2, true), (3, false)] {
-            for (node, offer) in world.offers.iter_mut() {
+            for (node, offer) in &mut world.offers {
                 offer.means.has_systemd = true;
                 offer.means.has_guards = node.0 != old;
             }

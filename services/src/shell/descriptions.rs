@@ -36,7 +36,7 @@ mod tests {
     #[test]
     fn a_new_catalog_spares_the_old_text() {
         let dir = tempfile::tempdir().unwrap();
-        for text in ["1\na", "1\nb", "2\nc", "2\nd"].iter() {
+        for text in &["1\na", "1\nb", "2\nc", "2\nd"] {
             save(dir.path(), text).unwrap();
         }
         let read = |name| fs::read_to_string(dir.path().join(name)).unwrap();

@@ -259,7 +259,7 @@ impl<'a> Leader<'a> {
                 .filter(|first| *first.key() < leader_state.voter.log.decided)
             {
                 let answer = answer_in(&leader_state.voter.log, *callers.key());
-                for caller in callers.remove().iter() {
+                for caller in &callers.remove() {
                     self.answer(caller, &answer);
                 }
             }
@@ -297,7 +297,7 @@ impl<'a> Leader<'a> {
                     .catalog
                     .get(&self.home.service.name)
                     .filter(|own| own.born == self.home.service.born);
-                for own in own.iter() {
+                for own in &own {
                     leader_state.voter.want(
                         own.edition,
                         &own.spec.command,

@@ -168,7 +168,7 @@ impl ReplyVoter {
                 oldest_peer: edition,
                 ..self.wanted.clone()
             }));
-            for slot in self.slots.iter_mut() {
+            for slot in &mut self.slots {
                 slot.strikes = 0;
                 slot.failure = None;
                 slot.ended_after = None;
@@ -261,7 +261,7 @@ impl ReplyVoter {
         }
 
         // No rebuild could reach this verdict. These members vote again on the new program.
-        for ballot in ballots.iter_mut() {
+        for ballot in &mut ballots {
             ballot.take_if(|ballot| Some(*ballot) == winner);
         }
         (ballots, None)
@@ -502,7 +502,7 @@ impl ReplyVoter {
                 self.queued
                     .extend(adopted.map(|(_, reply)| Entry::Verdict(Ok(reply.clone()))));
                 self.pardoned = if wins { image.applied() } else { self.pardoned };
-                for slot in self.slots.iter_mut() {
+                for slot in &mut self.slots {
                     slot.shuns_image = false;
                 }
                 self.image = Some(image);

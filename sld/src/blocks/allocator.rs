@@ -546,7 +546,7 @@ impl Allocator {
             .copied()
             .filter(|id| !exists(id.0))
             .collect();
-        for id in released.iter() {
+        for id in &released {
             drop(self.gone(*id));
         }
         released

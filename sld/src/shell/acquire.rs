@@ -22,7 +22,7 @@ impl Drop for Held {
         if !self.held.is_empty() {
             self.node.step(|t, now, step| {
                 t.with(now, step, |h, out| {
-                    for (object, mode) in self.held.iter() {
+                    for (object, mode) in &self.held {
                         h.done(self.generation, *object, *mode, out);
                     }
                 });

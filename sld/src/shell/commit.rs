@@ -171,7 +171,7 @@ impl DiskShared {
                     .filter(|block| state.cache.vouches(w.object, *block))
             });
             let vouched: SmallVec<[BlockNo; 4]> = vouched.collect();
-            for write in operation.writes.iter() {
+            for write in &operation.writes {
                 state.prepare(write);
             }
 

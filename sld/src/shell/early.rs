@@ -126,7 +126,7 @@ impl EarlyData for Sent {
 
     fn linked(&self) {
         self.is_linked.store(true, Ordering::Relaxed);
-        for blocks in self.extents.iter() {
+        for blocks in &self.extents {
             self.tenure.settle(*blocks, false);
         }
     }

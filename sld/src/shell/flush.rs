@@ -89,7 +89,7 @@ impl DiskShared {
         if running.is_some() {
             // The disks may have refused some of the data.
             self.when_told(|state| {
-                for t in targets.iter() {
+                for t in targets {
                     lost |= state.losses.report(t);
                 }
             })

@@ -529,7 +529,7 @@ impl Node {
         loop {
             if changed {
                 let v = view.borrow_and_update().clone();
-                for disk in self.disks().iter() {
+                for disk in &self.disks() {
                     disk.look_around(&v.config);
                 }
                 self.step_state(|s, now, step| {
@@ -647,7 +647,7 @@ impl Sld {
     pub fn keep_open(&self, objects: &[ObjectId]) {
         self.node.step(|t, now, step| {
             t.with(now, step, |h, out| {
-                for object in objects.iter() {
+                for object in objects {
                     h.set_open(*object, true, out);
                 }
             })

@@ -207,7 +207,7 @@ impl DiskShared {
         mut spaces: Vec<(MirrorId, Space)>,
         search: &mut Search,
     ) -> Result<Lease, DiskError> {
-        for (_, space) in spaces.iter_mut() {
+        for (_, space) in &mut spaces {
             space.offers.retain(|(_, free)| *free >= 2 * STRIDE);
         }
         self.lease_among(&spaces, Use::Data, None, Asking::Ahead, search)
@@ -241,7 +241,7 @@ impl DiskShared {
             return Ok(late.into());
         }
 
-        for (_, space) in spaces.iter_mut() {
+        for (_, space) in &mut spaces {
             space.offers.retain(|(_, free)| *free > REGION_BLOCKS / 2);
         }
 

@@ -511,7 +511,7 @@ impl Returning<'_> {
             .map(|(why, _)| *why)
             .collect();
         self.locks.lose_parked(&is_lost);
-        for disk in disks.iter() {
+        for disk in &disks {
             disk.unpark(self.generation, kept_by(disk));
         }
 

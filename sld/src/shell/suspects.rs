@@ -31,7 +31,7 @@ impl DiskShared {
         state.cache.clear();
         let mut regions = state.allocator.regions();
         regions.retain(|region| new.contains(&region.0));
-        for region in regions.iter() {
+        for region in &regions {
             drop(state.allocator.close(*region));
         }
 

@@ -66,7 +66,7 @@ impl EarlyData for Sent {
 impl Drop for Sent {
     fn drop(&mut self) {
         if !*self.is_linked.get_mut() {
-            for blocks in self.extents.iter() {
+            for blocks in &self.extents {
                 self.write(*blocks, Tag::default(), Content::Free);
             }
         }

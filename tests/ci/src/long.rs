@@ -213,7 +213,7 @@ impl<'a> Long<'a> {
                 "ANOTHER SOURCE"
             };
             let mut steps = BTreeMap::<&str, usize>::new();
-            for check in checks.iter() {
+            for check in checks {
                 *steps
                     .entry(check.split(' ').next().unwrap_or_default())
                     .or_default() += 1

@@ -569,8 +569,8 @@ impl History {
                     mode: 0o644,
                 },
             );
-            for client in clients.iter() {
-                for op in self.opens().iter() {
+            for client in &clients {
+                for op in &self.opens() {
                     drop(oracle.run(*client, op));
                 }
             }
@@ -655,7 +655,7 @@ impl History {
             }
         }
 
-        for l in losses.iter() {
+        for l in losses {
             _ = writeln!(
                 text,
                 "  n{} may lose something from {} to {}",
@@ -1284,15 +1284,15 @@ impl Spec for Posix {
         let numbers = state.oracle.fingerprint(hasher);
         // An inode without a name has no number here, so use the oracle's number.
         let name = |ino: &u64| numbers.get(ino).map_or((1, *ino), |n| (0, *n));
-        for (ino, real) in state.bound.iter() {
+        for (ino, real) in &state.bound {
             (name(ino), real).hash(hasher);
         }
 
-        for (key, (ino, is_dir)) in state.held.iter() {
+        for (key, (ino, is_dir)) in &state.held {
             (key, name(ino), is_dir).hash(hasher);
         }
         (state.past.len(), state.by).hash(hasher);
-        for past in state.past.iter() {
+        for past in &state.past {
             past.digest.hash(hasher);
         }
     }

@@ -30,7 +30,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
             .map(|command| Vec::from_iter(command.split(' ')))
         {
             bytes += &format!("*{}\r\n", words.len());
-            for word in words.iter() {
+            for word in &words {
                 bytes += &format!("${}\r\n{word}\r\n", word.len());
             }
         }

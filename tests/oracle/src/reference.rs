@@ -868,7 +868,7 @@ impl Oracle {
                 Body::File(contents) => contents.hash(hasher),
                 Body::Dir(entries) => {
                     entries.len().hash(hasher);
-                    for (name, ino) in entries.iter() {
+                    for (name, ino) in entries {
                         (name, number(*ino, &mut order)).hash(hasher);
                     }
                 }

@@ -43,7 +43,7 @@ impl World {
         self.check_files().await?;
         // A disk that hung during the sync has left its mirrors, and must catch up first.
         self.until("all copies are in sync", World::in_sync).await?;
-        for machine in self.nodes.iter() {
+        for machine in &self.nodes {
             *machine.host.level.lock() = Level::OWN;
         }
 

@@ -91,14 +91,14 @@ impl Shared {
     pub(super) fn lose(&self, node: usize) {
         self.depart(node, false);
         self.forfeit(node);
-        for r in self.registers_of(node).iter() {
+        for r in self.registers_of(node) {
             r.lock().tell();
         }
     }
 
     /// A node may drop all its changes.
     fn forfeit(&self, node: usize) {
-        for r in self.registers_of(node).iter() {
+        for r in self.registers_of(node) {
             r.lock().lose();
         }
     }
@@ -141,7 +141,7 @@ impl Shared {
     pub(super) fn trust(&self, node: usize) {
         self.uncertain[node].store(false, Ordering::Relaxed);
         self.is_spared[node].store(false, Ordering::Relaxed);
-        for r in self.registers_of(node).iter() {
+        for r in self.registers_of(node) {
             r.lock().is_doubtful = false;
         }
     }

@@ -230,7 +230,7 @@ pub(super) async fn mend(world: &mut World, node: usize) -> Result<(), String> {
         ));
     }
 
-    for device in world.bay(node).all().iter() {
+    for device in &world.bay(node).all() {
         device.disk.clear_faults();
     }
     Ok(())

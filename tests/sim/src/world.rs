@@ -183,7 +183,7 @@ impl World {
         }
 
         if options.planted == Some(Planted::MissedWrites) {
-            for device in world.nodes[0].bay.all().iter() {
+            for device in &world.nodes[0].bay.all() {
                 device.disk.inject(Fault::LosesWrites(100));
             }
         }
@@ -648,7 +648,7 @@ impl World {
         self.cover("kill");
         tracing::info!("fault: kill n{}", node + 1);
         self.end(node, false);
-        for device in self.nodes[node].bay.all().iter() {
+        for device in &self.nodes[node].bay.all() {
             device.disk.process_died();
         }
     }
@@ -766,7 +766,7 @@ impl World {
             closed.map_err(|_| format!("n{} does not stop", node + 1))?;
         }
         self.end(node, false);
-        for device in self.nodes[node].bay.all().iter() {
+        for device in &self.nodes[node].bay.all() {
             device.disk.process_died();
         }
         Ok(())

@@ -349,7 +349,7 @@ pub(super) fn warn_of_setup(place: &Place) {
     let Ok(settings) = Settings::load(&file) else {
         return;
     };
-    for warning in daemon::warnings::find(&file, &settings).iter() {
+    for warning in &daemon::warnings::find(&file, &settings) {
         eprintln!("warning: {warning}");
     }
 }
@@ -390,13 +390,13 @@ pub(super) fn stop(place: &Place, unmount: bool) -> Outcome<u8> {
             "warning: these bind mounts still return errors after the next start; restart their \
              containers then, or bind again:"
         );
-        for bind in binds.iter() {
+        for bind in &binds {
             eprintln!("  {bind}");
         }
     }
 
     if unmount {
-        for dir in mounts::take_away(&settings.state_dir)?.iter() {
+        for dir in &mounts::take_away(&settings.state_dir)? {
             say!("{} is unmounted", dir.display());
         }
     }

@@ -58,7 +58,7 @@ pub(super) fn run(place: &Place, args: &DoctorArgs) -> Outcome<u8> {
         |settings| warnings::find(&config, settings),
     );
     warnings.extend(super::install::updatedb::warning());
-    for warning in warnings.iter() {
+    for warning in &warnings {
         eprintln!("warning: {warning}");
     }
 

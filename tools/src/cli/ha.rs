@@ -531,7 +531,7 @@ fn problems(place: &Place, name: Option<&Name>, as_json: bool) -> Outcome<u8> {
     }
 
     for item in items.iter().filter(|_| !as_json) {
-        for problem in item.problems.iter() {
+        for problem in &item.problems {
             say!("{}: {}\n  {}", problem.code, problem.what, problem.action);
         }
         if item.problems.is_empty() {

@@ -47,7 +47,7 @@ pub(super) fn run(place: &Place, args: &LossesArgs) -> Outcome<u8> {
         Answer::Losses(report) if args.json => json(&report)?,
         Answer::Losses(report) if report.items.is_empty() => say!("no losses"),
         Answer::Losses(report) => {
-            for loss in report.items.iter() {
+            for loss in &report.items {
                 say!("{}", describe(loss));
             }
             for node in &report.silent {

@@ -280,7 +280,7 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
     }
 
     say("pulsard serves it".into());
-    for lack in kernel_lacks().iter() {
+    for lack in &kernel_lacks() {
         say!("mount.pulsarfs: on this kernel, {lack}");
     }
 

@@ -653,7 +653,7 @@ pub(super) fn run(place: &Place, args: &ReceiveArgs) -> Outcome<u8> {
         );
     }
 
-    for line in flaw_lines(&flaws(&state)).iter() {
+    for line in &flaw_lines(&flaws(&state)) {
         eprintln!("warning: {line}");
     }
 

@@ -205,7 +205,7 @@ pub(super) fn run(place: &Place, args: &RecoverArgs) -> Outcome<u8> {
         say!(
             "If the other nodes do not come back, this data is lost or reverts to an older state:"
         );
-        for line in missing.iter() {
+        for line in &missing {
             say!("{line}");
         }
     }

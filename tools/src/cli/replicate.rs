@@ -329,11 +329,11 @@ fn status(client: &Client, fs: Option<&str>, as_json: bool) -> Outcome<u8> {
             role,
             received_s,
             ..
-        } in roles.iter()
+        } in &roles
         {
             say!("{fs} is {}", describe_role(*role, *received_s));
         }
-        for replica in replicas.iter() {
+        for replica in &replicas {
             say!("{}", line(replica));
         }
     }
@@ -388,7 +388,7 @@ fn verify(client: &Client, fs: String, target: String) -> Outcome<u8> {
         count => say!("{name}: {count} files differ; --repair sends them"),
     }
 
-    for line in super::receive::flaw_lines(&flaws).iter() {
+    for line in &super::receive::flaw_lines(&flaws) {
         say!("  {line}");
     }
     Ok((!flaws.is_whole()).into())

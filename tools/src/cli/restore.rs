@@ -324,7 +324,7 @@ fn print(differences: &[DifferenceLine], as_json: bool) -> Outcome<u8> {
     if as_json {
         json(&serde_json::json!({ "schema_version": SCHEMA_VERSION, "differences": differences }))?;
     } else {
-        for line in differences.iter() {
+        for line in differences {
             say!("{line}");
         }
     }
@@ -372,7 +372,7 @@ fn print_result(what: &str, snapshot: &str, report: &RestoreReport) {
         above_limits,
         ..
     } = report;
-    for FlawedFile { path, reason } in failures.iter() {
+    for FlawedFile { path, reason } in failures {
         eprintln!("cannot restore {path}: {reason}");
     }
 

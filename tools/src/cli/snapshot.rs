@@ -211,7 +211,7 @@ fn list_all(place: &Place, with_space: bool, as_json: bool) -> Outcome<()> {
                 .map(move |own| row(format!("{fs}@{}", own.name), own))
         });
         show_rows(rows.collect());
-        for (fs, list) in lists.iter() {
+        for (fs, list) in &lists {
             for note in notes(list) {
                 say!("{fs}: {note}");
             }

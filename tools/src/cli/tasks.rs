@@ -85,7 +85,7 @@ fn report(answer: Answer, as_json: bool) -> Outcome<TaskReport> {
         return json(&report).map(|()| report);
     }
 
-    for line in report.lines.iter() {
+    for line in &report.lines {
         say!("{line}");
     }
 

@@ -43,7 +43,7 @@ impl Dev {
                         Signal::SIGCONT
                     },
                 )?;
-                for node in nodes.iter() {
+                for node in nodes {
                     say!("n{node} {}", if pause { "frozen" } else { "resumed" });
                 }
             }

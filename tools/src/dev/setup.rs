@@ -369,7 +369,7 @@ impl Dev {
         }
 
         // A daemon removes its PID file a moment before it unlocks its state.
-        for process in processes.iter() {
+        for process in &processes {
             let _ = process.wait_gone(Duration::from_secs(5));
         }
         for settings in dev.all().filter_map(|node| dev.settings(node).ok()) {

@@ -187,7 +187,7 @@ async fn check_one(disks: &Arc<Disks>, id: FsId, info: &FsInfo, args: &FsckArgs)
     if args.json {
         crate::show::json(&report)?;
     } else {
-        for line in report.lines.iter() {
+        for line in &report.lines {
             say!("{line}");
         }
     }

@@ -146,7 +146,7 @@ async fn copies(disks: &Disks, block: BlockNo) -> Outcome<()> {
                     tag.kind,
                     tag.offset
                 );
-                for line in fs::upkeep::dump::describe(block, tag.kind, &data).iter() {
+                for line in &fs::upkeep::dump::describe(block, tag.kind, &data) {
                     say!("  {line}");
                 }
             }

@@ -175,7 +175,7 @@ impl Source {
                 .read_run(first.mirror, base, first.index, count)
                 .await
             else {
-                for damaged in damaged.iter_mut() {
+                for damaged in &mut damaged {
                     *damaged += 1;
                 }
                 continue;

@@ -82,7 +82,7 @@ pub fn salvage(what: &What, tell: &Tell) -> Outcome<bool> {
 
 async fn salvage_all(what: &What, tell: &Tell) -> Outcome<bool> {
     let disks = Arc::new(open(&what.disks).await?);
-    for line in age::describe(&disks.config, &disks.given).iter() {
+    for line in &age::describe(&disks.config, &disks.given) {
         say!("{line}");
     }
 
@@ -174,7 +174,7 @@ async fn salvage_one(
     }
 
     let doubts = disks.doubts(info);
-    for doubt in doubts.iter() {
+    for doubt in &doubts {
         say!("{doubt}");
     }
 

@@ -280,7 +280,7 @@ impl<'a> Round<'a> {
 
         // A container that starts from now on sees all that the other node has written.
         let users = users()?;
-        for container in users.iter() {
+        for container in &users {
             self.kill(
                 container,
                 record,

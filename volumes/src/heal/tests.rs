@@ -151,7 +151,7 @@ fn only_empty_points_of_subpaths_go() {
     let pod = tempfile::tempdir().unwrap();
     let points = ["db/main/0", "db/main/1/full", "other/main/0"]
         .map(|point| pod.path().join(SUBPATHS).join(point));
-    for point in points.iter() {
+    for point in &points {
         std::fs::create_dir_all(point).unwrap();
     }
     remove_subpaths(&pod.path().join("volumes/kubernetes.io~csi/db/mount"));

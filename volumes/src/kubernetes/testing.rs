@@ -39,7 +39,7 @@ pub(super) struct State {
 fn merge(old: &mut Value, patch: &Value) {
     match patch.as_object() {
         Some(fields) => {
-            for (key, value) in fields.iter() {
+            for (key, value) in fields {
                 merge(&mut old[key], value);
             }
         }

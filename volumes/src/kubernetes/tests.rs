@@ -264,7 +264,7 @@ fn a_vanished_claim_leaves_no_volume() {
 #[test]
 fn a_deletion_survives_each_crash() {
     with_each_crash(|world, crash| {
-        for claim in ["gone", "kept"].iter() {
+        for claim in &["gone", "kept"] {
             world.filled(claim);
         }
 
@@ -295,7 +295,7 @@ fn growth_survives_each_crash() {
 
         let need = || claims::need_of_claim(&world.server.state().get(CLAIMS, "db"));
         crash(&need().unwrap());
-        for task in need().iter() {
+        for task in &need() {
             world.run(task).unwrap();
         }
 
@@ -512,7 +512,7 @@ fn a_class_shapes_its_volumes() {
 #[test]
 fn a_rebuilt_kubernetes_gets_its_volumes() {
     let world = World::new();
-    for claim in ["old", "db"].iter() {
+    for claim in &["old", "db"] {
         world.filled(claim);
     }
     world.snapshot("monday", "db", "Delete");
@@ -600,7 +600,7 @@ fn the_last_user_deletes_a_snapshot() {
         (b"a".into(), 3)
     );
 
-    for name in ["of-a", "of-b"].iter() {
+    for name in &["of-a", "of-b"] {
         world.delete_snapshot(name);
     }
     world.run(&Task::Snapshots).unwrap();
@@ -645,12 +645,12 @@ fn a_retained_snapshot_outlives_its_content() {
     let world = World::new();
     world.filled("db");
     let policies = [("a", "Delete"), ("b", "Retain"), ("c", "Delete")];
-    for (name, policy) in policies.iter() {
+    for (name, policy) in &policies {
         world.snapshot(name, "db", policy);
     }
 
     world.run(&Task::Snapshots).unwrap();
-    for (name, _) in policies.iter() {
+    for (name, _) in &policies {
         world.delete_snapshot(name);
     }
     world.run(&Task::Snapshots).unwrap();

@@ -79,7 +79,7 @@ fn pooled(disks: &[u64], limit: Option<u64>) -> Config {
             name: "test".into(),
         },
     );
-    for regions in disks.iter() {
+    for regions in disks {
         join(&mut config, *regions);
     }
 

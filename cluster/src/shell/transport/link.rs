@@ -219,7 +219,7 @@ pub(super) async fn run(
             tracing::warn!(peer = %node, "data over TCP does not arrive, and goes over QUIC now; check the MTU of the network");
         }
 
-        for connection in connection.iter() {
+        for connection in &connection {
             shared.note_end(connection);
         }
         tracing::debug!(peer = %node, ?channel, "the session is over: {why}");

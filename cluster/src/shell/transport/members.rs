@@ -73,7 +73,7 @@ impl Shared {
 
         self.sessions.close(node);
         peer.redial.notify_waiters();
-        for link in peer.links.iter() {
+        for link in &peer.links {
             link.stir();
         }
 
@@ -163,7 +163,7 @@ impl Shared {
         };
 
         tracing::warn!(claimed = %node, from = ?connection.map(quinn::Connection::remote_address), "refused a connection: {why}");
-        for connection in connection.iter() {
+        for connection in &connection {
             connection.close(code.into(), why.as_bytes());
         }
         false

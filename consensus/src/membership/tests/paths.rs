@@ -323,7 +323,7 @@ fn a_witness_leaves_before_a_data_node() {
 fn mounts_and_services_outweigh_the_leadership() {
     let action = |own: &[Role], other: Option<&[Role]>| {
         let mut leader = Leader::with_data(3, 2);
-        for role in own.iter() {
+        for role in own {
             leader.step(leader.clock, Input::Role(*role, true));
         }
         leader

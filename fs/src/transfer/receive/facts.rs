@@ -293,7 +293,7 @@ pub(super) fn set(inode: &OwnedFd, facts: &Facts) -> io::Result<Refused> {
         }
     }
 
-    for (name, value) in facts.xattrs.iter() {
+    for (name, value) in &facts.xattrs {
         if !set_xattr(inode, name, Some(value))? {
             // An older value could grant more.
             set_xattr(inode, name, None)?;

@@ -469,7 +469,7 @@ impl Target<'_> {
                     self.no_space(header, needed.max(stream.bytes.saturating_add(run.needs)))
                 );
             }
-            for run in self.state.run.iter_mut() {
+            for run in &mut self.state.run {
                 run.is_full = true;
             }
             let _ = self.save();
@@ -551,7 +551,7 @@ impl Target<'_> {
             match &step {
                 Ok(Step::End) | Err(_) => {}
                 Ok(step) if effects.cursor.follow(step)? => {
-                    for log in logs.iter_mut() {
+                    for log in &mut logs {
                         match step {
                             Step::Down(dir) => log.way.dirs.push(dir.clone()),
                             _ => log.way.truncate(effects.cursor.way.dirs.len()),

@@ -682,7 +682,7 @@ fn no_record_reaches_outside_the_target() {
             assert!(result.is_err() || !leaving.contains(&text), "{attempt:?}");
             assert_eq!(of_directory(&outside, rights), before, "{attempt:?}");
 
-            for name in ["dir", "file", "own", "alias"].iter() {
+            for name in &["dir", "file", "own", "alias"] {
                 tree::remove_all(&target.root, name.as_bytes()).unwrap();
             }
         }

@@ -179,7 +179,7 @@ impl FileSystem {
                 leaks.remove(&block);
             }
             if let Some(history) = History::of(source, &inode).await? {
-                for node in history.nodes(source).await?.iter() {
+                for node in &history.nodes(source).await? {
                     leaks.remove(node);
                 }
 

@@ -127,7 +127,7 @@ async fn repair_restores_names_in_damaged_directories() {
 #[tokio::test]
 async fn interrupted_repairs_resume() {
     let d = prepare().await;
-    for block in d.blocks.iter() {
+    for block in &d.blocks {
         d.fs.memory().damage(*block);
     }
     d.fs.mend_directory(d.dir, &|| true).await.unwrap();
@@ -171,7 +171,7 @@ async fn repair_restores_names_from_unreachable_leaves() {
 #[tokio::test]
 async fn repair_preserves_newly_created_names() {
     let d = prepare().await;
-    for block in d.blocks.iter() {
+    for block in &d.blocks {
         d.fs.memory().damage(*block);
     }
 

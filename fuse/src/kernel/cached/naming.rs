@@ -20,7 +20,7 @@ impl Drop for Renaming<'_> {
     fn drop(&mut self) {
         let mut names = self.0.names();
         let now = Instant::now();
-        for directory in self.1.iter() {
+        for directory in &self.1 {
             names.end_change(now, *directory);
         }
     }

@@ -125,7 +125,7 @@ mod tests {
             .collect();
         assert_eq!(mount_state.reopen().unwrap().names(), noted);
 
-        for (slot, _) in noted.iter() {
+        for (slot, _) in &noted {
             mount_state.erase_name(Some(*slot));
         }
         assert!(

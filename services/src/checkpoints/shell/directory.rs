@@ -505,7 +505,7 @@ mod tests {
 
         for _ in 0..2 {
             let restore = dir.prepare(&wanted, &BTreeSet::new()).unwrap();
-            for name in [b"b".to_vec(), b"same".to_vec()].iter() {
+            for name in &[b"b".to_vec(), b"same".to_vec()] {
                 restore.fill(name, 0, b"old\nmore").unwrap();
             }
             restore.finish(false).unwrap();

@@ -83,7 +83,7 @@ impl Rules {
             .try_for_each(|(program, words)| run(program, &words))?;
         // The closing sockets of an earlier program would end the connections that the next one
         // restores.
-        for ip in self.addresses.iter() {
+        for ip in &self.addresses {
             let _ = run("ss", &format!("--kill --tcp src [{ip}]"));
         }
         Ok(())

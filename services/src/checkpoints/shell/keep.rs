@@ -287,7 +287,7 @@ pub(super) fn run(
     while shim.stage == Some(Stage::Done) && !must_end() {
         shim.look_around(TICK, None);
         // The end of the program is durable, so its last packets may leave.
-        for queues in shim.queues.iter_mut() {
+        for queues in &mut shim.queues {
             if let Some(output) = queues.admit() {
                 queues.release(output);
             }
@@ -449,7 +449,7 @@ impl<'a> Shim<'a> {
             )
         };
         let job = (commit.stage == Stage::Alive).then(restore).transpose()?;
-        for _ in job.iter() {
+        for _ in &job {
             eprintln!("pulsar: the program continues from its checkpoint");
         }
 
@@ -657,7 +657,7 @@ impl<'a> Shim<'a> {
         job: &Job,
         is_last: bool,
     ) -> io::Result<Option<Duration>> {
-        for _ in self.queues.iter() {
+        for _ in &self.queues {
             std::thread::sleep(GATHER);
         }
 

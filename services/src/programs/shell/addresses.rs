@@ -68,7 +68,7 @@ fn bits(ip: IpAddr) -> (u128, u32) {
 /// could not reach the next owner, and would wait for many minutes. It gets an error instead.
 pub(super) fn give_up(addresses: &[Placed]) {
     addresses.iter().for_each(Placed::remove);
-    for placed in addresses.iter() {
+    for placed in addresses {
         let _ = netlink::abort_inner_connections(placed.ip);
     }
 }
@@ -314,7 +314,7 @@ impl Addresses {
                 && has_service_lease()
             {
                 // The next announcement follows soon.
-                for card in working.iter() {
+                for card in &working {
                     let _ = announce(placed.ip, &card.interface);
                 }
             }

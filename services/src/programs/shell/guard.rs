@@ -429,7 +429,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join(UNITS).join("db.service.d");
         let nodes = ["/a", "/b"].map(Path::new);
-        for node in nodes.iter() {
+        for node in &nodes {
             write(&dir.join(file_name(node)), "").unwrap();
         }
 
@@ -439,7 +439,7 @@ mod tests {
             [dir.join(file_name(nodes[0]))]
         );
 
-        for path in guards(root.path(), None).iter() {
+        for path in &guards(root.path(), None) {
             remove_guard(path).unwrap();
         }
         assert_eq!(
@@ -526,7 +526,7 @@ mod tests {
             root.path().join(UNITS).join("db.service.d/guard"),
             unit::no_stop_file(root.path(), "db.service.d".as_ref()),
         ];
-        for path in files.iter() {
+        for path in &files {
             write(path, "").unwrap();
         }
         remove_guard(&files[0]).unwrap();

@@ -59,7 +59,7 @@ impl Shared {
         self.is_frozen.store(is_frozen, Ordering::Relaxed);
         let traces = self.traces.lock();
         // The group of a unit exists only while the unit has processes.
-        for unit in traces.units.iter() {
+        for unit in &traces.units {
             let _ = unit.cgroup.freeze(is_frozen);
         }
         traces.programs().freeze(is_frozen)

@@ -788,7 +788,7 @@ impl Program {
         }
 
         // The commands of a unit may use `su` for its stop.
-        for own in self.descendants().filter(|_| self.unit().is_none()).iter() {
+        for own in &self.descendants().filter(|_| self.unit().is_none()) {
             own.signal(Some(Signal::SIGTERM));
         }
         Ok(())

@@ -336,7 +336,7 @@ fn maintenance_neither_checks_nor_restarts() {
     bench.pass(2);
     let maintain = |bench: &mut Bench, is_maintained: bool| {
         bench.is_healthy = !is_maintained;
-        for member in bench.members.iter_mut() {
+        for member in &mut bench.members {
             member.is_maintained = is_maintained;
         }
         bench.pass(100)
@@ -392,7 +392,7 @@ fn a_maintenance_ends_in_order() {
     }
 
     assert_eq!(bench.pass(2), "Thaw +a +b +c");
-    for member in bench.members.iter_mut() {
+    for member in &mut bench.members {
         member.is_maintained = false;
     }
     bench.members[0].permission = RunPermission::Wait(Reason::WaitsFor("x".into()));

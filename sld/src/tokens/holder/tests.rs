@@ -63,7 +63,7 @@ fn tokens_asked_ahead_need_no_wait() {
 
     assert!(holder.try_acquire(&wants) && out.events.is_empty());
     // The holder releases an idle token as soon as another node wants it.
-    for (object, mode) in wants.iter() {
+    for (object, mode) in &wants {
         holder.done(0, *object, *mode, &mut out);
     }
 
@@ -215,7 +215,7 @@ fn after_first_use(mode: Mode) -> Holder {
 fn operations_in_slice(mode: Mode, messages: &[Msg]) -> usize {
     let mut holder = after_first_use(mode);
     let mut out = Out::default();
-    for msg in messages.iter() {
+    for msg in messages {
         holder.receive(MASTER, msg.clone(), &mut out);
     }
 

@@ -180,7 +180,7 @@ impl Shared {
         }
 
         self.call(node, LONG_CALL, || file.sync_all())?;
-        for place in places.iter() {
+        for place in &places {
             pieces[*place as usize] = number..=number;
         }
 

@@ -467,11 +467,11 @@ fn survivors_keep_their_pages_or_fail() {
         );
     }
 
-    for mapper in killed.iter_mut() {
+    for mapper in &mut killed {
         assert_eq!(mapper.ask("store 0 two"), ok());
     }
     crash_at_once(&cluster, 1);
-    for mapper in killed.iter() {
+    for mapper in &killed {
         kill(Pid::from_raw(mapper.pid().cast_signed()), Signal::SIGKILL).expect("it runs")
     }
 

@@ -152,14 +152,12 @@ fn moves_and_restarts_lose_no_step() {
     );
     add(&cluster, "count --keep 1h --on n1,n2", "sh", &script);
 
-    for line in [
+    for line in &[
         "restart",
         "ha move count",
         "ha stop count",
         "ha start count",
-    ]
-    .iter()
-    {
+    ] {
         on(&cluster, 1, line);
     }
 
@@ -240,7 +238,7 @@ fn obstacles_are_named() {
     let connects = "import socket, time; s = socket.create_server(('127.0.0.1', 0)); c = \
                     socket.create_connection(s.getsockname()); time.sleep(999)";
     assert!(add(&cluster, "c --keep 1s", "/usr/bin/python3", connects).contains("needs --hold"));
-    for name in ["a", "b", "c"].iter() {
+    for name in &["a", "b", "c"] {
         on(&cluster, 1, &format!("ha remove {name}"));
     }
 

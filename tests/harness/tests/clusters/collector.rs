@@ -289,7 +289,7 @@ fn old_images_cost_no_file() {
             "{what} did not change"
         );
 
-        for (at, bytes) in old.iter() {
+        for (at, bytes) in &old {
             disk.write_all_at(bytes, *at).expect("a write");
         }
         cluster.start(&[1]);

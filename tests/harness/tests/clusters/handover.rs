@@ -222,17 +222,17 @@ fn released_locks_never_come_back() {
     };
     let ours = files(1);
     let theirs = files(2);
-    for file in ours.iter() {
+    for file in &ours {
         set(file, LockMode::Write, 0, 10, false).expect("a lock");
     }
 
-    for file in theirs.iter() {
+    for file in &theirs {
         set(file, LockMode::Write, 10, 10, false).expect("a lock");
     }
 
     // Some of these locks grow during the pause.
     std::thread::scope(|scope| {
-        for file in ours.iter() {
+        for file in &ours {
             drop(scope.spawn(move || set(file, LockMode::Write, 10, 10, true).expect("a lock")))
         }
         let waiters = || pulsar(&cluster, 1, &["locks"]).matches("wait").count();
@@ -245,7 +245,7 @@ fn released_locks_never_come_back() {
             set(file, LockMode::Unlock, 0, 0, false).expect("an unlock");
         }
     });
-    for file in ours.iter() {
+    for file in &ours {
         set(file, LockMode::Unlock, 0, 0, false).expect("an unlock");
     }
 
@@ -253,7 +253,7 @@ fn released_locks_never_come_back() {
     cluster.verb("crash", &[1]);
     cluster.start(&[1]);
     ours[0].metadata().expect("the mount continues");
-    for file in theirs.iter() {
+    for file in &theirs {
         set(file, LockMode::Write, 0, 0, false).expect("nobody holds a lock");
     }
 }

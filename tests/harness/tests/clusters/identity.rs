@@ -200,7 +200,7 @@ fn stale_handles_never_open_reused_inodes() {
             }
         }
 
-        for dir in dirs.iter() {
+        for dir in &dirs {
             fs::remove_dir(dir).expect("the removal succeeds");
         }
     };

@@ -167,7 +167,7 @@ fn beside<T>(jobs: &[&(dyn Fn(u64) + Sync)], main: impl FnOnce() -> T) -> T {
     let is_over = &AtomicBool::new(false);
     scope(|scope| {
         let _stop = Stop(is_over);
-        for job in jobs.iter() {
+        for job in jobs {
             _ = scope.spawn(move || (0..).take_while(|_| !is_over.load(SeqCst)).for_each(job))
         }
         main()

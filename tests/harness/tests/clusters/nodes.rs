@@ -541,7 +541,7 @@ fn a_cut_off_node_loses_its_locks() {
         );
     }
 
-    for (what, other) in others.iter_mut() {
+    for (what, other) in &mut others {
         other.tell(what);
     }
     cluster.verb("heal", &[2]);

@@ -250,7 +250,7 @@ fn a_cut_off_site_overwrites_nothing() {
         sites.each_ref().map(RealCluster::logs).concat()
     );
 
-    for site in sites.iter() {
+    for site in &sites {
         site.fsck(1);
     }
 }

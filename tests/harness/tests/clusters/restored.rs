@@ -91,7 +91,7 @@ fn agreeing_disks_continue_with_all_members() {
     let cluster = backed_up();
     kill_in_agreement(&cluster);
     sh(cluster.dir(), "tar -xf backup.tar");
-    for node in [1, 2].iter() {
+    for node in &[1, 2] {
         drop(pulsar(&cluster, *node, &["start"]));
     }
     assert!(advice(&cluster, 1, "no answer from n3").contains("pulsar recover"));
@@ -106,7 +106,7 @@ fn differing_disks_continue_after_recover() {
     write_synced(&cluster.mount(2).join("late"), b"without n1");
     cluster.stop(&[2, 3]);
     sh(cluster.dir(), "tar -xf backup.tar");
-    for node in [1, 2, 3].iter() {
+    for node in &[1, 2, 3] {
         drop(pulsar(&cluster, *node, &["start"]));
     }
 
@@ -145,7 +145,7 @@ fn recover_refuses_a_store_behind_running_disks() {
     write_synced(&cluster.mount(2).join("late"), b"without n1");
     cluster.stop(&[2, 3]);
     sh(cluster.dir(), "rm state/n[23]/data/raft.redb");
-    for node in [2, 3].iter() {
+    for node in &[2, 3] {
         drop(pulsar(&cluster, *node, &["start"]));
     }
 

@@ -319,7 +319,7 @@ fn answers_wait_for_a_slow_link() {
 
     let before = peak_kib();
     let mut clients = Vec::from_iter((0..300).map(|_| connect(&cluster, 2).unwrap()));
-    for client in clients.iter_mut() {
+    for client in &mut clients {
         client.write_all(b"get k\r\n").unwrap();
     }
 

@@ -135,7 +135,7 @@ fn sums_survive_deaths_lies_and_repetitions() {
 #[ignore = "long: takes much processor time"]
 fn a_nested_call_happens_once() {
     let cluster = with_network();
-    for options in ["a", "b --replicas 1"].iter() {
+    for options in &["a", "b --replicas 1"] {
         add(&cluster, options);
     }
     assert_eq!(

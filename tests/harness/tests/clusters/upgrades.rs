@@ -220,7 +220,7 @@ fn new_features_wait_for_the_last_node() {
     sh(dir, "echo one > n3/file");
     upgrade(1);
     upgrade(2);
-    for command in first_uses.iter() {
+    for command in &first_uses {
         refused(&cluster, 1, command, "upgrade or start n3");
     }
 
@@ -229,7 +229,7 @@ fn new_features_wait_for_the_last_node() {
         "chattr +i n1/file 2>&1 | grep 'not supported'; echo two >> n3/file",
     );
     upgrade(3);
-    for command in first_uses.iter() {
+    for command in &first_uses {
         drop(pulsar(&cluster, 1, command));
     }
 

@@ -181,7 +181,7 @@ mod tests {
             let mut comparer = Comparer::with(traits);
             let mut result = Ok(());
             for (before, mtime, ctime) in steps {
-                for op in before.iter() {
+                for op in *before {
                     drop(oracle.run(0, op).unwrap());
                 }
                 let right = oracle.run(0, &stat).unwrap();

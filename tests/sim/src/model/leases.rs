@@ -277,7 +277,7 @@ impl Model for LeaseModel {
                 state.elections -= 1;
                 let term = state.term() + 1;
                 if inherits {
-                    for (of, _) in state.declared.iter_mut() {
+                    for (of, _) in &mut state.declared {
                         *of = term;
                     }
                 } else {

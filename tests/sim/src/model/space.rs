@@ -449,7 +449,7 @@ mod tests {
             .checker()
             .spawn_bfs()
             .join();
-            for property in properties.iter() {
+            for property in properties {
                 assert!(checker.discovery(property).is_some(), "{bug:?}: {property}")
             }
         };

@@ -76,7 +76,7 @@ async fn on_all(program: impl AsyncFn(usize) -> fs::Result<()>) -> fs::Result<()
 fn with_kernels(test: impl AsyncFnOnce(&World, &[Kernel; 3]) -> fs::Result<()>) {
     let solid_state = disks(25 * u64::from(SLOWDOWN), 500 * u64::from(SLOWDOWN));
     with_slowed_cluster(SLOWDOWN, solid_state, async |world, nodes| {
-        for fs in nodes.iter() {
+        for fs in &nodes {
             fs.keep_replaced();
         }
         let kernels = nodes.map(|fs| Kernel {
@@ -367,7 +367,7 @@ fn writers_share_a_directory_evenly() {
             Ok(())
         })
         .await?;
-        for times in creates.iter() {
+        for times in &creates {
             times.assert_no_stall("a create");
         }
 

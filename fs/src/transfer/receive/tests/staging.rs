@@ -385,7 +385,7 @@ async fn a_run_notices_foreign_changes() {
     ];
     sites.write("d/replaced", b"old").await;
     sites.run().await;
-    for name in ["d/edited", "d/replaced"].iter() {
+    for name in &["d/edited", "d/replaced"] {
         std::fs::write(sites.at(name), "foreign").unwrap();
     }
 
@@ -449,7 +449,7 @@ async fn changes_during_a_break_survive() {
 
     let names = ["edited", "removed", "link", "d/new"];
     std::fs::remove_file(sites.at("link")).unwrap();
-    for name in names.iter() {
+    for name in &names {
         std::fs::write(sites.at(name), "foreign").unwrap();
     }
 
@@ -522,7 +522,7 @@ async fn a_comparison_ignores_excluded_names() {
     sites.exclude = Exclusions::new(&["/d/scratch".into(), "*.tmp".into()]).unwrap();
     sites.f.make_at("d", NewNode::Directory).await;
     sites.run().await;
-    for name in ["d/scratch", "d/x.tmp", "scratch"].iter() {
+    for name in &["d/scratch", "d/x.tmp", "scratch"] {
         std::fs::write(sites.at(name), "mine").unwrap();
     }
 

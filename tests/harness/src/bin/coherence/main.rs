@@ -516,7 +516,7 @@ impl Matrix<'_> {
         if self.args.deaf && stale < cells {
             lacking.push(format!("{} cells cannot fail", cells - stale));
         }
-        for what in lacking.iter() {
+        for what in &lacking {
             eprintln!("coherence: {what}");
         }
 

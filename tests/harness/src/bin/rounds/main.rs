@@ -422,7 +422,7 @@ impl Rounds {
             .status(victim)
             .and_then(|status| Some(status["leader"].as_str()? == format!("n{victim}")));
         let lost = self.load.complaints().0;
-        for node in victims.iter() {
+        for node in &victims {
             self.load.excuse(*node);
         }
 
@@ -668,7 +668,7 @@ fn run(args: &Args) -> Result<u64, String> {
     match result {
         Err(why) if found == 0 => Err(why),
         result => {
-            for why in result.err().iter() {
+            for why in &result.err() {
                 eprintln!("rounds: {why}");
             }
             Ok(found)
