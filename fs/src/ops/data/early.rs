@@ -26,8 +26,10 @@ const EARLY_MIN: u64 = 256 << 10;
 /// So many writes go early after another node has changed the file, even while the token is here.
 /// Dirty data would keep the token from the others until it has crossed the network.
 const AFTER_A_CHANGE: u32 = 8;
-/// The same after the first write to a file that another node has open. That node may only read.
+/// So many writes go early after this node's first write to a file that another node has open.
+/// They are fewer, because that node may only read.
 const AFTER_A_GUESS: u32 = 2;
+/// Maximum number of files in `SharedFiles`.
 const FILES_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 
 /// The state of a file at this node's last write.
@@ -74,18 +76,20 @@ impl Early {
         }
 
         tx.links = Some(&*self.data);
-        let mut next = self.first;
-        let runs = self.data.extents().iter().map(|blocks| {
+        let extents = self.data.extents();
+        let mut runs = Vec::with_capacity(extents.len());
+        let mut at = self.first;
+        for blocks in extents {
             let run = Run {
-                at: next,
+                at,
                 start: blocks.start,
                 len: blocks.len,
                 unwritten: false,
             };
-            next = run.end();
-            run
-        });
-        Ok(runs.collect())
+            at = run.end();
+            runs.push(run);
+        }
+        Ok(runs)
     }
 }
 
@@ -119,25 +123,15 @@ impl FileSystem {
             .disk()
             .flush_quietly(&[FlushTarget::Object(ino.object())])
             .await;
-        let blocks = payload.piece(position + (first * BS - offset), (end - first) * BS);
-        let data = self
-            .disk()
-            .send_early(
-                known.near,
-                Tag {
-                    offset: first,
-                    ..known.tag
-                },
-                blocks,
-            )
-            .await?;
 
-        if let Some((known, last)) = self
-            .shared_files
-            .0
-            .lock()
-            .peek_mut(&ino)
-            .zip(data.extents().last())
+        let blocks = payload.piece(position + (first * BS - offset), (end - first) * BS);
+        let tag = Tag {
+            offset: first,
+            ..known.tag
+        };
+        let data = self.disk().send_early(known.near, tag, blocks).await?;
+        if let Some(known) = self.shared_files.0.lock().peek_mut(&ino)
+            && let Some(last) = data.extents().last()
         {
             known.near = last.end();
         }
@@ -152,41 +146,32 @@ impl FileSystem {
     /// Learns from a write of `len` bytes whether other nodes write the file too. The write has
     /// found the version `found`. The caller must hold the token exclusively.
     pub(super) fn note_write(&self, inode: &Inode, found: u64, len: u64) {
-        let is_shared =
-            (len >= EARLY_MIN).then(|| self.disk().open_elsewhere(inode.object()) == Some(true));
+        let is_large = len >= EARLY_MIN;
+        let is_shared = is_large && self.disk().open_elsewhere(inode.object()) == Some(true);
         let mut files = self.shared_files.0.lock();
-        match (
-            is_shared,
-            files
-                .peek_mut(&inode.ino)
-                .filter(|known| known.generation == inode.generation),
-        ) {
-            (Some(false), _) => drop(files.pop(&inode.ino)),
-            (_, Some(known)) => {
-                let is_changed =
-                    std::mem::replace(&mut known.data_version, inode.data_version) != found;
-                known.credit = if is_changed {
-                    AFTER_A_CHANGE
-                } else {
-                    known.credit.saturating_sub(is_shared.is_some().into())
-                };
+        if is_large && !is_shared {
+            files.pop(&inode.ino);
+            return;
+        }
+
+        if let Some(known) = files.peek_mut(&inode.ino)
+            && known.generation == inode.generation
+        {
+            if known.data_version != found {
+                known.credit = AFTER_A_CHANGE;
+            } else if is_large {
+                known.credit = known.credit.saturating_sub(1);
             }
-            (Some(true), None) => {
-                let generation = inode.generation;
-                let data_version = inode.data_version;
-                let tag = inode.tag(Kind::Data, 0);
-                files.put(
-                    inode.ino,
-                    Known {
-                        generation,
-                        data_version,
-                        tag,
-                        credit: AFTER_A_GUESS,
-                        near: inode.ino.block(),
-                    },
-                );
-            }
-            (None, None) => {}
+            known.data_version = inode.data_version;
+        } else if is_shared {
+            let known = Known {
+                generation: inode.generation,
+                data_version: inode.data_version,
+                tag: inode.tag(Kind::Data, 0),
+                credit: AFTER_A_GUESS,
+                near: inode.ino.block(),
+            };
+            files.put(inode.ino, known);
         }
     }
 

@@ -11,6 +11,8 @@ use cluster::{BLOCK_SIZE, BlockNo};
 use sld::{After, Content, Extent, Kind, RUN_MAX, RUN_MIN, Write, WriteClass, ZEROS};
 use std::ops::Range;
 
+/// Adds a write of whole blocks of a file. `at` is the first of them within the file, and `block`
+/// is its place on the disk.
 fn write_data(
     tx: &mut Transaction<'_>,
     inode: &Inode,
@@ -44,6 +46,15 @@ pub(super) struct Put {
     pub(super) was_reserved: bool,
 }
 
+/// The new contents of the bytes `from..to` of a file.
+struct Patch<'a> {
+    from: u64,
+    to: u64,
+    fill: Fill<'a>,
+    /// The bytes that have left the inode, and that must still go into block 0.
+    inline: Bytes,
+}
+
 /// Puts contents into `from..to` of a file: writes data blocks and changes the tree. Changes the
 /// inode in memory, except for its size and times. The caller must write the inode. The runs in
 /// `early` already have their part of the contents, and leave no gap between them.
@@ -55,27 +66,10 @@ pub(super) async fn put(
     fill: Fill<'_>,
     early: &[Run],
 ) -> Result<Put> {
-    let size = inode.size;
-    let had_tree = matches!(inode.body, Body::Tree(_));
     if let Body::Inline(bytes) = &inode.body
         && to <= BODY_LEN as u64
     {
-        let mut body = bytes.to_vec();
-        match fill {
-            Fill::Payload(payload, position) => {
-                body.resize(body.len().max(to as usize), 0);
-                body[from as usize..to as usize]
-                    .copy_from_slice(&payload.piece(position, to - from));
-            }
-            Fill::Zeros => {
-                let len = body.len();
-                body[len.min(from as usize)..len.min(to as usize)].fill(0);
-            }
-            // The body has space, and bytes that it lacks are zeros.
-            Fill::Reserve => {}
-        }
-
-        inode.body = Body::Inline(Bytes::from(body));
+        inode.body = Body::Inline(patch_inline(bytes, from, to, fill));
         return Ok(Put {
             after: Vec::new(),
             is_overwrite: false,
@@ -84,163 +78,223 @@ pub(super) async fn put(
         });
     }
 
-    let mut inline = leave_inline(inode);
-    let object = inode.object();
-    let mut first = from / BS;
+    let had_tree = matches!(inode.body, Body::Tree(_));
+    let inline = leave_inline(inode);
+    let mut patch = Patch {
+        from,
+        to,
+        fill,
+        inline,
+    };
+    let first = patch.prepare(tx, inode).await?;
     let end = blocks_of(to);
-    let reserves = matches!(fill, Fill::Reserve);
-    if !inline.is_empty() && (first > 0 || reserves) {
-        // The bytes from the inode go to block 0, wherever the range is.
-        write_first_block(tx, inode, &inline).await?;
-        first = first.max(1);
-        inline.clear();
-    }
 
-    if from > size || reserves && to > size {
-        // Reserving does not write the old last block, so zero its tail here.
-        zero_tail(tx, inode, size, if reserves { u64::MAX } else { first }).await?;
-    }
-
+    // Find a place for each block. The block before the range shows where new ones should go.
     let mapped = extent::map(tx.source(), inode, first.saturating_sub(1), end).await?;
-    extent::check_places(
-        tx.disk(),
-        inode,
-        mapped.iter().filter_map(|run| run.clip(first, end)),
-    )
-    .await?;
-
+    let within = mapped.iter().filter_map(|run| run.clip(first, end));
+    extent::check_places(tx.disk(), inode, within).await?;
     let was_reserved = mapped.iter().any(|run| run.unwritten && run.end() > first);
     let (mapped, replaced) = overlay(inode, mapped, early);
-    let (all, fresh) = fill_holes(tx, inode, first..end, &mapped, !fill.is_zeros()).await?;
-    let mut is_changed = fresh > 0 || !early.is_empty();
+    let (places, fresh) = fill_holes(tx, inode, first..end, &mapped, !fill.is_zeros()).await?;
 
-    // Zeros need no write if the block has no contents, unless bytes from the inode must go there.
-    let stays_empty =
-        |run: &Place| fill.is_zeros() && inline.is_empty() && (run.fresh || run.run.unwritten);
-    for run in all.iter().filter(|place| !early.contains(&place.run)) {
-        let was_there = !run.fresh && !run.run.unwritten;
-        if stays_empty(run) {
-            if run.fresh {
-                let block = run.run.start;
-                let len = run.run.len;
-                let tag = inode.tag(Kind::Data, run.run.at);
-                let class = WriteClass::FreshData;
-                tx.push(Write {
-                    block,
-                    len,
-                    object,
-                    content: Content::Zeros,
-                    tag,
-                    class,
-                    after: Vec::new(),
-                });
+    // Write the data. The early runs are on the disks already.
+    let mut changes_tree = fresh > 0 || !early.is_empty();
+    for place in places.iter().filter(|place| !early.contains(&place.run)) {
+        if patch.leaves_empty(place) {
+            if place.fresh {
+                write_reserved(tx, inode, place.run);
             }
             continue;
         }
 
-        is_changed |= run.run.unwritten;
-        if reserves {
-            continue;
+        changes_tree |= place.run.unwritten;
+        if !patch.reserves() {
+            patch.write_place(tx, inode, place).await?;
+        }
+    }
+
+    // The tree and the inode must not point to data before that is durable.
+    let is_elsewhere = |place: &Place| place.run.start.mirror != inode.ino.block().mirror;
+    let after = if changes_tree {
+        inode.blocks += fresh;
+        let new_run = |place: &Place| Run {
+            unwritten: patch.leaves_empty(place),
+            ..place.run
+        };
+        let runs: Vec<Run> = places.iter().map(new_run).collect();
+        let data = [After::DataOf(inode.object())];
+        extent::replace(tx, inode, first, end, &runs, &data).await?
+    } else if to <= inode.size && places.iter().all(is_elsewhere) {
+        // The inode already points to these blocks. Ordering writes across two mirrors would cost
+        // each fsync a second round trip.
+        Vec::new()
+    } else {
+        vec![After::DataOf(inode.object())]
+    };
+
+    Ok(Put {
+        after,
+        is_overwrite: had_tree && !changes_tree,
+        replaced,
+        was_reserved,
+    })
+}
+
+/// Returns the inline data of a file, with new contents in `from..to`.
+fn patch_inline(old: &[u8], from: u64, to: u64, fill: Fill<'_>) -> Bytes {
+    let mut body = old.to_vec();
+    match fill {
+        Fill::Payload(payload, position) => {
+            body.resize(body.len().max(to as usize), 0);
+            body[from as usize..to as usize].copy_from_slice(&payload.piece(position, to - from));
+        }
+        Fill::Zeros => {
+            let len = body.len();
+            body[len.min(from as usize)..len.min(to as usize)].fill(0);
+        }
+        // The body has space, and bytes that it lacks are zeros.
+        Fill::Reserve => {}
+    }
+    Bytes::from(body)
+}
+
+/// Marks newly allocated blocks as the file's own, without giving them contents.
+fn write_reserved(tx: &mut Transaction<'_>, inode: &Inode, run: Run) {
+    tx.push(Write {
+        block: run.start,
+        len: run.len,
+        object: inode.object(),
+        content: Content::Zeros,
+        tag: inode.tag(Kind::Data, run.at),
+        class: WriteClass::FreshData,
+        after: Vec::new(),
+    });
+}
+
+impl Patch<'_> {
+    fn reserves(&self) -> bool {
+        matches!(self.fill, Fill::Reserve)
+    }
+
+    /// Whether a place needs no data. Zeros need no write if the blocks have no contents, unless
+    /// bytes from the inode must go there.
+    fn leaves_empty(&self, place: &Place) -> bool {
+        self.fill.is_zeros() && self.inline.is_empty() && !place.has_contents()
+    }
+
+    /// Writes the blocks that must change although the patch will not write them: block 0 if it
+    /// gets the bytes from the inode, and the old last block. Returns the first block that remains
+    /// for the patch.
+    async fn prepare(&mut self, tx: &mut Transaction<'_>, inode: &mut Inode) -> Result<u64> {
+        let mut first = self.from / BS;
+        if !self.inline.is_empty() && (first > 0 || self.reserves()) {
+            // The bytes from the inode go to block 0, wherever the range is.
+            write_first_block(tx, inode, &self.inline).await?;
+            first = first.max(1);
+            self.inline.clear();
         }
 
+        // The bytes beyond the end can be old, and must not appear when the file grows.
+        let size = inode.size;
+        if self.from > size || self.reserves() && self.to > size {
+            // Reserving does not write the old last block, so zero its tail here.
+            let except = if self.reserves() { u64::MAX } else { first };
+            zero_tail(tx, inode, size, except).await?;
+        }
+
+        Ok(first)
+    }
+
+    /// Writes all blocks of one place.
+    async fn write_place(
+        &self,
+        tx: &mut Transaction<'_>,
+        inode: &Inode,
+        place: &Place,
+    ) -> Result<()> {
         // Until the file's tree says that a reserved block is written, no read returns its
-        // contents.
-        let class = if was_there {
+        // contents. So it counts as a fresh one.
+        let class = if place.has_contents() {
             WriteClass::OverwrittenData
         } else {
             WriteClass::FreshData
         };
-        let mut places = run.run.at..run.run.end();
-        while let Some(at) = places.next() {
-            let whole = (to / BS)
-                .min(places.end)
-                .saturating_sub(at)
-                .min(RUN_MAX.into());
-            if let Fill::Payload(payload, position) = fill
-                && at * BS >= from
-                && whole >= RUN_MIN.into()
-            {
-                let data = payload.piece(position + (at * BS - from), whole * BS);
-                write_data(tx, inode, at, run.run.block(at), data, class);
-                places.start = at + whole;
-                continue;
+
+        let end = place.run.end();
+        let mut at = place.run.at;
+        while at < end {
+            let block = place.run.block(at);
+            if let Some((data, count)) = self.whole_blocks(at, end) {
+                write_data(tx, inode, at, block, data, class);
+                at += count;
+            } else {
+                let data = self.partial_block(tx, inode, place, at).await?;
+                write_data(tx, inode, at, block, data, class);
+                at += 1;
             }
-
-            let begin = at * BS;
-            let limit = (at + 1) * BS;
-            let start = from.max(begin);
-            let stop = to.min(limit);
-            let is_whole = start == begin && stop == limit;
-            let block = run.run.block(at);
-            let data = match fill {
-                Fill::Payload(payload, position) if is_whole => {
-                    payload.piece(position + (start - from), BS)
-                }
-                Fill::Zeros if is_whole => ZEROS,
-                _ => {
-                    let mut base = if at == 0 && !inline.is_empty() {
-                        inline.to_vec()
-                    } else if was_there && begin < size {
-                        let old = tx.source().read(object, block).await?;
-                        old[..(size - begin).min(BS) as usize].to_vec()
-                    } else {
-                        Vec::new()
-                    };
-                    base.resize(BLOCK_SIZE, 0);
-
-                    let range = (start - begin) as usize..(stop - begin) as usize;
-                    match fill {
-                        Fill::Payload(payload, position) => {
-                            base[range].copy_from_slice(
-                                &payload.piece(position + (start - from), stop - start),
-                            );
-                        }
-                        Fill::Zeros | Fill::Reserve => base[range].fill(0),
-                    }
-
-                    Bytes::from(base)
-                }
-            };
-            write_data(tx, inode, at, block, data, class);
         }
+
+        Ok(())
     }
 
-    let is_overwrite = had_tree && !is_changed;
-    if !is_changed
-        && to <= size
-        && all
-            .iter()
-            .all(|place| place.run.start.mirror != inode.ino.block().mirror)
-    {
-        // The inode already points to these blocks. Ordering writes across two mirrors would cost
-        // each fsync a second round trip.
-        return Ok(Put {
-            after: Vec::new(),
-            is_overwrite,
-            replaced,
-            was_reserved,
-        });
+    /// The contents and the number of blocks for one write that begins with block `at`, and ends
+    /// before block `end` at the latest. That is a run if the payload has enough whole blocks, and
+    /// otherwise one block. Returns `None` if the patch covers only a part of block `at`.
+    fn whole_blocks(&self, at: u64, end: u64) -> Option<(Bytes, u64)> {
+        let begin = at * BS;
+        let whole = (self.to / BS).min(end).saturating_sub(at);
+        if begin < self.from || whole == 0 {
+            return None;
+        }
+
+        let Fill::Payload(payload, position) = self.fill else {
+            return Some((ZEROS, 1));
+        };
+        let count = if whole >= RUN_MIN.into() {
+            whole.min(RUN_MAX.into())
+        } else {
+            1
+        };
+        let data = payload.piece(position + (begin - self.from), count * BS);
+        Some((data, count))
     }
 
-    let mut after = vec![After::DataOf(object)];
-    if is_changed {
-        inode.blocks += fresh;
-        let runs: Vec<Run> = all
-            .iter()
-            .map(|place| Run {
-                unwritten: stays_empty(place),
-                ..place.run
-            })
-            .collect();
-        after = extent::replace(tx, inode, first, end, &runs, &after).await?;
-    }
+    /// The contents for block `at`, which the patch covers only in part. The rest keeps the bytes
+    /// that the file has there, and is zero beyond the file's end.
+    async fn partial_block(
+        &self,
+        tx: &Transaction<'_>,
+        inode: &Inode,
+        place: &Place,
+        at: u64,
+    ) -> Result<Bytes> {
+        let begin = at * BS;
+        let mut block = if at == 0 && !self.inline.is_empty() {
+            self.inline.to_vec()
+        } else if place.has_contents() && begin < inode.size {
+            let old = tx
+                .source()
+                .read(inode.object(), place.run.block(at))
+                .await?;
+            old[..(inode.size - begin).min(BS) as usize].to_vec()
+        } else {
+            Vec::new()
+        };
+        block.resize(BLOCK_SIZE, 0);
 
-    Ok(Put {
-        after,
-        is_overwrite,
-        replaced,
-        was_reserved,
-    })
+        let start = self.from.max(begin);
+        let stop = self.to.min(begin + BS);
+        let covered = &mut block[(start - begin) as usize..(stop - begin) as usize];
+        match self.fill {
+            Fill::Payload(payload, position) => {
+                let piece = payload.piece(position + (start - self.from), stop - start);
+                covered.copy_from_slice(&piece);
+            }
+            Fill::Zeros | Fill::Reserve => covered.fill(0),
+        }
+
+        Ok(Bytes::from(block))
+    }
 }
 
 /// Lays early runs over those of a file, and corrects its count of blocks. Also returns the blocks
@@ -252,21 +306,34 @@ fn overlay(inode: &mut Inode, mapped: Vec<Run>, early: &[Run]) -> (Vec<Run>, Vec
 
     let part = |from, to| mapped.iter().filter_map(move |run| run.clip(from, to));
     let below = Vec::from_iter(part(first.at, last.end()).map(|run| run.extent()));
-    inode.blocks = (inode.blocks + (last.end() - first.at))
-        .saturating_sub(below.iter().map(|blocks| u64::from(blocks.len)).sum());
-    (
-        part(0, first.at)
-            .chain(early.iter().copied())
-            .chain(part(last.end(), u64::MAX))
-            .collect(),
-        below,
-    )
+    let gained = last.end() - first.at;
+    let lost = below.iter().map(|blocks| u64::from(blocks.len)).sum();
+    inode.blocks = (inode.blocks + gained).saturating_sub(lost);
+
+    let runs = part(0, first.at)
+        .chain(early.iter().copied())
+        .chain(part(last.end(), u64::MAX))
+        .collect();
+    (runs, below)
 }
 
 /// A run, and whether its blocks are newly allocated.
 struct Place {
     run: Run,
     fresh: bool,
+}
+
+impl Place {
+    /// Whether the blocks hold bytes of the file already.
+    fn has_contents(&self) -> bool {
+        !self.fresh && !self.run.unwritten
+    }
+}
+
+/// The block that follows a run on the disk. A file stays contiguous if it grows there.
+fn block_after(run: &Run) -> Option<BlockNo> {
+    let index = run.start.index.checked_add(run.len)?;
+    Some(BlockNo::new(run.start.mirror, index))
 }
 
 /// Covers all of `first..end` with blocks: those that are mapped there, and new ones for holes. For
@@ -278,73 +345,58 @@ async fn fill_holes(
     mapped: &[Run],
     has_contents: bool,
 ) -> Result<(Vec<Place>, u64)> {
-    let mut all: Vec<Place> = Vec::new();
+    let mut places: Vec<Place> = Vec::new();
     let mut at = first;
     let mut fresh = 0;
     let mut near = None;
     let mut mapped = mapped.iter().peekable();
     while at < end {
         while let Some(run) = mapped.next_if(|run| run.end() <= at) {
-            near = run
-                .start
-                .index
-                .checked_add(run.len)
-                .map(|index| BlockNo::new(run.start.mirror, index));
+            near = block_after(run);
         }
-        match mapped.peek().and_then(|run| run.clip(at, end)) {
-            Some(run) if run.at == at => {
-                at = run.end();
-                near = run
-                    .start
-                    .index
-                    .checked_add(run.len)
-                    .map(|index| BlockNo::new(run.start.mirror, index));
-                all.push(Place { run, fresh: false });
-            }
-            next => {
-                if near.is_none() {
-                    near = match extent::before(tx.source(), inode, at).await? {
-                        Some(run) => run
-                            .start
-                            .index
-                            .checked_add(run.len)
-                            .map(|index| BlockNo::new(run.start.mirror, index)),
-                        None => Some(inode.ino.block()),
-                    };
-                }
 
-                let hole = next.map_or(end, |run| run.at) - at;
-                let count = u32::try_from(hole).unwrap_or(u32::MAX);
-                let windowed =
-                    match window::place(tx.source(), inode, at, count, has_contents).await? {
-                        Some(place) => tx.alloc_in_window(place, count).await,
-                        None => None,
-                    };
-                let extent = match windowed {
-                    Some(extent) => extent,
-                    None => tx.alloc_data(inode.ino.block(), near, count).await?,
-                };
-                let len = extent.len.min(count);
-                let run = Run {
-                    at,
-                    start: extent.start,
-                    len,
-                    unwritten: false,
-                };
-
-                fresh += u64::from(len);
-                at += u64::from(len);
-                near = extent
-                    .start
-                    .index
-                    .checked_add(len)
-                    .map(|index| BlockNo::new(extent.start.mirror, index));
-                all.push(Place { run, fresh: true });
-            }
+        let next = mapped.peek().and_then(|run| run.clip(at, end));
+        if let Some(run) = next
+            && run.at == at
+        {
+            at = run.end();
+            near = block_after(&run);
+            places.push(Place { run, fresh: false });
+            continue;
         }
+
+        // A hole begins here.
+        if near.is_none() {
+            near = match extent::before(tx.source(), inode, at).await? {
+                Some(run) => block_after(&run),
+                None => Some(inode.ino.block()),
+            };
+        }
+
+        let hole = next.map_or(end, |run| run.at) - at;
+        let count = u32::try_from(hole).unwrap_or(u32::MAX);
+        let windowed = match window::place(tx.source(), inode, at, count, has_contents).await? {
+            Some(place) => tx.alloc_in_window(place, count).await,
+            None => None,
+        };
+        let extent = match windowed {
+            Some(extent) => extent,
+            None => tx.alloc_data(inode.ino.block(), near, count).await?,
+        };
+
+        let run = Run {
+            at,
+            start: extent.start,
+            len: extent.len.min(count),
+            unwritten: false,
+        };
+        fresh += u64::from(run.len);
+        at += u64::from(run.len);
+        near = block_after(&run);
+        places.push(Place { run, fresh: true });
     }
 
-    Ok((all, fresh))
+    Ok((places, fresh))
 }
 
 /// Gives a file with inline data a tree instead, and returns that data.
@@ -442,14 +494,8 @@ pub(super) async fn zero_within_block(
     if old[range.clone()].iter().any(|byte| *byte != 0) {
         let mut new = old.to_vec();
         new[range].fill(0);
-        write_data(
-            tx,
-            inode,
-            at,
-            block,
-            Bytes::from(new),
-            WriteClass::OverwrittenData,
-        );
+        let class = WriteClass::OverwrittenData;
+        write_data(tx, inode, at, block, Bytes::from(new), class);
     }
 
     Ok(())

@@ -71,7 +71,11 @@ impl FileSystem {
         extent::check_places(self.disk(), inode, runs.iter().copied()).await?;
 
         let places: Vec<BlockNo> = written_blocks(&runs).collect();
-        if let (0, Some(first), Some(parent)) = (offset, places.first(), inode.parents.first()) {
+        if offset == 0
+            && let Some(first) = places.first()
+            && let Some(parent) = inode.parents.first()
+        {
+            // A program that reads one file after another may be walking a tree.
             self.trees.read(Ino(parent.dir), inode.blocks, || {
                 self.disk().try_read(inode.object(), *first).is_none()
             });
@@ -82,6 +86,8 @@ impl FileSystem {
             [one] => vec![Source::disk(self.disk()).read(inode.object(), *one).await?],
             many => self.disk().read_many(inode.object(), many).await?,
         };
+
+        // Cut the blocks to the range. Holes and reserved blocks read as zeros.
         let mut blocks = blocks.into_iter();
         let mut at = offset;
         for run in runs.iter().filter(|run| !run.unwritten) {
@@ -108,9 +114,8 @@ impl FileSystem {
         if let Ok(runs) =
             extent::map(Source::disk(self.disk()), inode, from / BS, blocks_of(to)).await
         {
-            self.disk().read_ahead(&Vec::from_iter(
-                written_blocks(&runs).map(|block| (inode.object(), block)),
-            ));
+            let wanted = Vec::from_iter(written_blocks(&runs).map(|block| (inode.object(), block)));
+            self.disk().read_ahead(&wanted);
         }
     }
 

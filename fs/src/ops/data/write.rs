@@ -7,11 +7,12 @@ use super::{At, BS, CHUNK, Fill, Parts, Payload, Step, Terms, Written, blocks_of
 use crate::ops::xattr::drop_capability;
 use crate::store::extent::Removed;
 use crate::store::format::FILE_SIZE_MAX;
-use crate::store::inode::{APPEND_ONLY, IMMUTABLE};
+use crate::store::inode::{APPEND_ONLY, IMMUTABLE, Inode};
 use crate::store::transaction::Source;
 use crate::{FileSystem, FsError, Ino, Result};
 use cluster::BoxFuture;
 use sld::{Mode, WriteClass};
+use std::ops::Range;
 
 /// The bytes that one operation writes.
 #[derive(Clone, Copy)]
@@ -20,6 +21,35 @@ struct Part<'a> {
     fill: Fill<'a>,
     len: u64,
     early: Option<&'a Early>,
+}
+
+impl At {
+    /// The distance of this position from the start of its block. The end counts as a start,
+    /// because only the holder of the file's token knows where it is.
+    fn within_block(self) -> u64 {
+        match self {
+            At::Offset(offset) | At::Within(offset) => offset % BS,
+            At::End => 0,
+        }
+    }
+
+    /// The position of the next part, after one that has ended at `end`.
+    fn continued_at(self, end: u64) -> At {
+        match self {
+            At::Within(_) => At::Within(end),
+            // An append continues where it began, even if another node appends meanwhile.
+            At::Offset(_) | At::End => At::Offset(end),
+        }
+    }
+
+    /// The bytes that a write of `len` bytes changes in a file of this size.
+    fn range(self, len: u64, size: u64) -> Range<u64> {
+        match self {
+            At::Offset(offset) => offset..offset.saturating_add(len),
+            At::End => size..size.saturating_add(len),
+            At::Within(offset) => offset..offset.saturating_add(len).min(size),
+        }
+    }
 }
 
 impl FileSystem {
@@ -36,17 +66,11 @@ impl FileSystem {
         kill: bool,
     ) -> BoxFuture<'_, Result<u64>> {
         Box::pin(async move {
-            let written = self
-                .write_parts(
-                    ino,
-                    at,
-                    &payload,
-                    Terms {
-                        kill,
-                        ..Terms::NONE
-                    },
-                )
-                .await;
+            let terms = Terms {
+                kill,
+                ..Terms::NONE
+            };
+            let written = self.write_parts(ino, at, &payload, terms).await;
             written.rest.map_or(Ok(written.offset), Err)
         })
     }
@@ -86,22 +110,20 @@ impl FileSystem {
         let mut at = at;
         let mut done = 0;
         let mut began = None;
-        let mut most = CHUNK;
+        let mut part_max = CHUNK;
         let mut lack = FsError::NoSpace;
 
         while done < payload.len() {
             // Parts end at block boundaries, so that no block is written twice.
-            let head = match at {
-                At::Offset(offset) | At::Within(offset) => offset % BS,
-                At::End => 0,
-            };
-            let len = (most - head).min(payload.len() - done);
+            let head = at.within_block();
+            let len = (part_max - head).min(payload.len() - done);
             let early = match at {
                 At::Offset(offset) if !appends && !payload.has_twins() => {
                     self.send_early(ino, offset, payload, done, len).await
                 }
                 _ => None,
             };
+
             let part = Part {
                 at,
                 fill: Fill::Payload(payload, done),
@@ -122,7 +144,7 @@ impl FileSystem {
                 Err(error @ (FsError::NoSpace | FsError::OverQuota)) if head + len > BS => {
                     lack = error;
                     // Write as much as fits, down to a single block.
-                    most = blocks_of(head + len) / 2 * BS;
+                    part_max = blocks_of(head + len) / 2 * BS;
                     continue;
                 }
                 Err(error) => {
@@ -137,7 +159,7 @@ impl FileSystem {
             parts.done();
             began.get_or_insert(offset);
             done += len;
-            if appends && most < CHUNK {
+            if appends && part_max < CHUNK {
                 // Another node may have appended meanwhile, and the rest must go after that.
                 return Written {
                     offset,
@@ -146,11 +168,7 @@ impl FileSystem {
                 };
             }
 
-            at = match at {
-                At::Within(_) => At::Within(offset.saturating_add(len)),
-                // An append continues where it began, even if another node appends meanwhile.
-                At::Offset(_) | At::End => At::Offset(offset.saturating_add(len)),
-            };
+            at = at.continued_at(offset.saturating_add(len));
         }
 
         Written {
@@ -160,6 +178,7 @@ impl FileSystem {
         }
     }
 
+    /// Writes one part, and returns its offset. First hides any old data that it would uncover.
     async fn write_chunk(&self, ino: Ino, part: Part<'_>, terms: Terms<'_>) -> Result<u64> {
         loop {
             match self.try_write(ino, part, terms).await? {
@@ -169,70 +188,46 @@ impl FileSystem {
         }
     }
 
-    async fn try_write(
-        &self,
-        ino: Ino,
-        Part {
-            at,
-            fill,
-            len,
-            early,
-        }: Part<'_>,
-        terms: Terms<'_>,
-    ) -> Result<Step<u64>> {
+    /// Writes one part in one operation.
+    async fn try_write(&self, ino: Ino, part: Part<'_>, terms: Terms<'_>) -> Result<Step<u64>> {
+        // Wait for space before taking the token, so that other nodes need not wait too. Ask the
+        // terms last, because they can change during both waits.
         self.disk().admit_to(ino.object()).await?;
         let _tokens = self.tokens(&[(ino.object(), Mode::Exclusive)]).await?;
         if !(terms.allowed)() {
             return Err(FsError::Disk(sld::DiskError::Lost));
         }
 
-        let mut inode = self.load(Source::disk(self.disk()), ino).await?;
-        check_file(&inode)?;
-        let (offset, end) = match at {
-            At::Offset(offset) => (offset, offset.saturating_add(len)),
-            At::End => (inode.size, inode.size.saturating_add(len)),
-            At::Within(offset) => (offset, offset.saturating_add(len).min(inode.size)),
-        };
-        inode.refuse_if(if offset == inode.size {
-            IMMUTABLE
-        } else {
-            IMMUTABLE | APPEND_ONLY
-        })?;
+        let source = Source::disk(self.disk());
+        let mut inode = self.load(source, ino).await?;
+        let Range { start: offset, end } = part.at.range(part.len, inode.size);
+        check_write(&inode, offset)?;
         if offset >= end {
             return Ok(Step::Done(offset));
         }
-
         if end > FILE_SIZE_MAX {
             return Err(FsError::TooLarge);
         }
-
         if end > inode.size
-            && let Some(upto) =
-                in_the_way_of_write(Source::disk(self.disk()), &inode, offset, end).await?
+            && let Some(upto) = in_the_way_of_write(source, &inode, offset, end).await?
         {
             return Ok(Step::InTheWay(upto));
         }
 
-        let merged;
-        let fill = match fill {
-            Fill::Payload(payload, position) if payload.has_twins() => {
-                match self.contents(&inode, offset, end.min(inode.size)).await {
-                    Ok(old) => {
-                        merged = payload.merge(position, end - offset, &old.into_payload());
-                        Fill::Payload(&merged, 0)
-                    }
-                    // The old contents are lost, so write the payload as it is.
-                    Err(error) if error.is_damage() => fill,
-                    Err(error) => return Err(error),
-                }
-            }
-            fill => fill,
+        let merged = self.merge_twins(&inode, part.fill, offset, end).await?;
+        let fill = match &merged {
+            Some(merged) => Fill::Payload(merged, 0),
+            None => part.fill,
         };
 
+        // Write the data and the tree.
         let mut tx = self.transaction();
         let before = (inode.size, inode.mode, inode.flags);
-        let found = inode.data_version;
-        let early = early.map_or(Ok(Vec::new()), |early| early.link(&mut tx, &inode))?;
+        let found_version = inode.data_version;
+        let early = match part.early {
+            Some(early) => early.link(&mut tx, &inode)?,
+            None => Vec::new(),
+        };
         let Put {
             mut after,
             is_overwrite,
@@ -242,40 +237,84 @@ impl FileSystem {
 
         // A snapshot would keep the reserved blocks that early data replaces, and the file would
         // take its space twice.
-        let must_stay = was_reserved
-            && self
-                .disk()
-                .snapshots()
-                .all
-                .last()
-                .is_some_and(|newest| newest.number > inode.age.born);
+        let must_stay = was_reserved && self.is_older_than_a_snapshot(&inode);
         if must_stay && !early.is_empty() {
             return Err(FsError::Again);
         }
 
+        // Write the inode. `fdatasync` may skip it if it has only new times.
         inode.size = inode.size.max(end);
         terms.clear_set_ids(&mut inode);
         let powerless = drop_capability(&mut tx, &mut inode).await?;
         after.extend(&powerless.after);
         self.changed(&mut inode);
-
         let written = inode.write_only_after(&mut tx, &after);
         if is_overwrite && before == (inode.size, inode.mode, inode.flags) {
             tx.classify(written, WriteClass::Times);
         }
+
+        // Free blocks last, so that no crash leaves a pointer to a free block.
         powerless.free(&mut tx, &inode, written);
-        Removed {
+        let removed = Removed {
             extents: replaced,
             after,
-        }
-        .free(&mut tx, &inode, written);
+        };
+        removed.free(&mut tx, &inode, written);
         tx.commit().await?;
 
         if must_stay {
             self.forget_shared(ino);
         } else {
-            self.note_write(&inode, found, len);
+            self.note_write(&inode, found_version, part.len);
         }
         Ok(Step::Done(offset))
     }
+
+    /// Merges a payload that has twins with the bytes that the file has in `offset..end` now.
+    /// Returns `None` if the caller must write the payload as it is.
+    async fn merge_twins(
+        &self,
+        inode: &Inode,
+        fill: Fill<'_>,
+        offset: u64,
+        end: u64,
+    ) -> Result<Option<Payload>> {
+        let Fill::Payload(payload, position) = fill else {
+            return Ok(None);
+        };
+        if !payload.has_twins() {
+            return Ok(None);
+        }
+
+        match self.contents(inode, offset, end.min(inode.size)).await {
+            Ok(old) => Ok(Some(payload.merge(
+                position,
+                end - offset,
+                &old.into_payload(),
+            ))),
+            // The old contents are lost, so nothing is left to merge.
+            Err(error) if error.is_damage() => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn is_older_than_a_snapshot(&self, inode: &Inode) -> bool {
+        let snapshots = self.disk().snapshots();
+        snapshots
+            .all
+            .last()
+            .is_some_and(|newest| newest.number > inode.age.born)
+    }
+}
+
+/// Fails unless the inode is a file whose `chattr` flags allow a write at this offset.
+fn check_write(inode: &Inode, offset: u64) -> Result<()> {
+    check_file(inode)?;
+    let appends = offset == inode.size;
+    let forbidding = if appends {
+        IMMUTABLE
+    } else {
+        IMMUTABLE | APPEND_ONLY
+    };
+    inode.refuse_if(forbidding)
 }
