@@ -18,8 +18,10 @@ pub struct Flags {
     pub is_append_only: bool,
 }
 
-/// `FS_IMMUTABLE_FL` and `FS_APPEND_FL` (include/uapi/linux/fs.h).
-const OF_LINUX: (u32, u32) = (0x10, 0x20);
+/// Linux's bit for an immutable inode (include/uapi/linux/fs.h).
+const FS_IMMUTABLE_FL: u32 = 0x10;
+/// Linux's bit for an append-only inode.
+const FS_APPEND_FL: u32 = 0x20;
 
 impl Flags {
     pub(crate) fn of(inode: &Inode) -> Flags {
@@ -31,13 +33,19 @@ impl Flags {
 
     /// Encodes the flags as these two bits.
     pub fn as_bits(self, (immutable, append_only): (u32, u32)) -> u32 {
-        (if self.is_immutable { immutable } else { 0 })
-            | if self.is_append_only { append_only } else { 0 }
+        let mut bits = 0;
+        if self.is_immutable {
+            bits |= immutable;
+        }
+        if self.is_append_only {
+            bits |= append_only;
+        }
+        bits
     }
 
     /// The bits of `FS_IOC_SETFLAGS`.
     pub fn of_linux(self) -> u32 {
-        self.as_bits(OF_LINUX)
+        self.as_bits((FS_IMMUTABLE_FL, FS_APPEND_FL))
     }
 }
 

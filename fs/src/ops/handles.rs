@@ -36,7 +36,9 @@ impl Opens {
         let mut all = Opens::default();
         for (ino, writes) in opens {
             *all.counts.entry(ino.0).or_default() += 1;
-            all.nameless.extend(writes.then_some(ino.0));
+            if writes {
+                all.nameless.insert(ino.0);
+            }
         }
         all
     }
@@ -149,23 +151,22 @@ impl Names {
 }
 
 impl FileSystem {
+    /// Notes the entry block of a name that this node has just committed.
     pub(crate) fn remember_name(&self, ino: Ino, entry_block: BlockNo) {
         let losses = self.disk.loss_count();
         let mut names = self.names.lock();
-        // In this order, because a loss may have followed the name's commit.
+        // Add the name before following the losses, because one may have come after its commit.
         names.add(ino, entry_block);
         names.follow(losses);
     }
 
-    /// A new inode gets this number. The names of its predecessor would tie its changes to those of
-    /// another directory.
+    /// Forgets the names of an earlier inode, whose number a new one gets. They would tie the new
+    /// inode's changes to those of another directory.
     pub(super) fn forget_names(&self, ino: Ino) {
         let mut names = self.names.lock();
-        names
-            .blocks
-            .get_mut(&ino.0)
-            .into_iter()
-            .for_each(Vec::clear);
+        if let Some(blocks) = names.blocks.get_mut(&ino.0) {
+            blocks.clear();
+        }
         names.doubtful.remove(&ino.0);
     }
 
@@ -333,24 +334,27 @@ impl FileSystem {
         Box::pin(async move {
             // Data that other nodes have written becomes durable when they give up the token.
             drop(self.tokens(&[(ino.object(), Mode::Shared)]).await?);
+
+            // The file and its names flush side by side. They are two flushes, because a loss in an
+            // entry block may concern only the names of other files.
             let names = self.name_blocks(ino);
-            let blocks: Vec<FlushTarget> = names
-                .iter()
-                .map(|block| FlushTarget::Block(*block))
-                .collect();
-            let object = [if data_only {
-                FlushTarget::Essentials
+            let blocks: Vec<FlushTarget> = names.iter().copied().map(FlushTarget::Block).collect();
+            let file = if data_only {
+                [FlushTarget::Essentials(ino.object())]
             } else {
-                FlushTarget::Object
-            }(ino.object())];
-            let (own, entries) = tokio::join!(self.disk.flush(&object), self.disk.flush(&blocks));
-            let result = match own {
+                [FlushTarget::Object(ino.object())]
+            };
+            let (file_flushed, names_flushed) =
+                tokio::join!(self.disk.flush(&file), self.disk.flush(&blocks));
+            let result = match file_flushed {
                 Ok(()) => {
-                    self.confirm_names(ino, &blocks, entries.map_err(Into::into))
-                        .await
+                    let names_flushed = names_flushed.map_err(Into::into);
+                    self.confirm_names(ino, &blocks, names_flushed).await
                 }
                 Err(error) => Err(error.into()),
             };
+
+            // A loss is reported once, so the report ends the doubt too.
             let mut remembered = self.names_now();
             if matches!(result, Ok(()) | Err(FsError::Disk(DiskError::Lost))) {
                 remembered.doubtful.remove(&ino.0);
@@ -461,8 +465,8 @@ impl FileSystem {
                 names
                     .blocks
                     .iter()
-                    .filter(|(_, b)| !b.is_empty())
-                    .map(|(ino, b)| (*ino, b.clone()))
+                    .filter(|(_, blocks)| !blocks.is_empty())
+                    .map(|(ino, blocks)| (*ino, blocks.clone()))
                     .collect()
             };
             match self.disk.flush_quietly(&[FlushTarget::All]).await {

@@ -16,6 +16,8 @@ const BATCH: usize = 64;
 /// Number of times that names are read again because an inode was removed before its attributes
 /// were read.
 const AGAIN_MAX: u32 = 8;
+/// The cookie after `.` and `..`, where the names of a directory begin.
+const AFTER_DOTS: u64 = 2;
 
 /// A directory entry in a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -88,47 +90,18 @@ impl FileSystem {
         sink: &mut (dyn FnMut(DirEntry) -> bool + Send),
         detail: Detail,
     ) -> Result<Option<Access>> {
-        let mut position = cookie;
-        let plus = detail != Detail::Names;
-        if position < 2 {
-            let up = match self.directory_above(ino).await {
-                Err(FsError::NotFound) => ino,
-                up => up?,
-            };
-            self.trees.opened(ino, up, self.now().as_nanos());
-            for (name, target, next) in [(&b"."[..], ino, 1), (b"..", up, 2)] {
-                if position >= next {
-                    continue;
-                }
-
-                let attributes = if plus {
-                    self.attributes(target).await.ok()
-                } else {
-                    None
-                };
-                let kind = FileKind::Directory;
-                let name = Bytes::from_static(name);
-                if !sink(DirEntry {
-                    ino: target,
-                    name,
-                    generation: 0,
-                    kind,
-                    next_cookie: next,
-                    attributes,
-                }) {
-                    return Ok(None);
-                }
-            }
-
-            position = 2;
+        let with_attributes = detail != Detail::Names;
+        if cookie < AFTER_DOTS && !self.list_dots(ino, cookie, sink, with_attributes).await? {
+            return Ok(None);
         }
 
+        let mut position = cookie.max(AFTER_DOTS);
         let mut again = 0;
         let mut shown_names = self.trees.listing(ino);
         let fs = self.for_look_up();
         loop {
             let (listed, end, access) = self.again(|| self.batch(ino, position)).await?;
-            let children = if plus {
+            let children = if with_attributes {
                 self.again(|| fs.attributes_of(ino, &listed, detail))
                     .await?
             } else {
@@ -163,7 +136,7 @@ impl FileSystem {
                     ino: entry.ino,
                     name: entry.name.clone(),
                     generation: entry.generation,
-                    kind: attributes.map_or(entry.kind, |a| a.kind),
+                    kind: attributes.map_or(entry.kind, |attributes| attributes.kind),
                     next_cookie: *next,
                     attributes,
                 };
@@ -178,6 +151,47 @@ impl FileSystem {
                 return Ok(access);
             }
         }
+    }
+
+    /// Lists those of `.` and `..` that follow a cookie. Returns false if the sink is full.
+    async fn list_dots(
+        &self,
+        ino: Ino,
+        cookie: u64,
+        sink: &mut (dyn FnMut(DirEntry) -> bool + Send),
+        with_attributes: bool,
+    ) -> Result<bool> {
+        let up = match self.directory_above(ino).await {
+            // A removed directory has none above it.
+            Err(FsError::NotFound) => ino,
+            up => up?,
+        };
+        self.trees.opened(ino, up, self.now().as_nanos());
+
+        for (name, target, next_cookie) in [(&b"."[..], ino, 1), (b"..", up, AFTER_DOTS)] {
+            if cookie >= next_cookie {
+                continue;
+            }
+
+            let attributes = if with_attributes {
+                self.attributes(target).await.ok()
+            } else {
+                None
+            };
+            let entry = DirEntry {
+                ino: target,
+                name: Bytes::from_static(name),
+                generation: 0,
+                kind: FileKind::Directory,
+                next_cookie,
+                attributes,
+            };
+            if !sink(entry) {
+                return Ok(false);
+            }
+        }
+
+        Ok(true)
     }
 
     /// Reads the next names after a position, each with its valid entry. Also returns whether these
@@ -244,14 +258,12 @@ impl FileSystem {
         let missing: Vec<&Entry> = entries().filter(|entry| !is_cached(entry)).collect();
         let fetches = detail == Detail::Attributes || self.trees.need(dir) >= Need::Attributes;
         if !missing.is_empty() {
-            self.trees.missed(
-                dir,
-                if fetches {
-                    Need::Attributes
-                } else {
-                    Need::Names
-                },
-            );
+            let need = if fetches {
+                Need::Attributes
+            } else {
+                Need::Names
+            };
+            self.trees.missed(dir, need);
             if !fetches {
                 return Ok(None);
             }
@@ -268,11 +280,10 @@ impl FileSystem {
             }
         }
 
-        self.disk().read_ahead(&Vec::from_iter(
-            missing
-                .iter()
-                .map(|entry| (entry.ino.object(), entry.ino.block())),
-        ));
+        let blocks = missing
+            .iter()
+            .map(|entry| (entry.ino.object(), entry.ino.block()));
+        self.disk().read_ahead(&Vec::from_iter(blocks));
 
         let mut children = Vec::with_capacity(listed.len());
         for (_, entry) in listed {
@@ -286,19 +297,31 @@ impl FileSystem {
             } else {
                 None
             };
-            children.push(match self.load(Source::disk(self.disk()), entry.ino).await {
-                Ok(inode) if inode.generation == entry.generation => Child::Known(inode.attributes()),
-                Err(FsError::Stale) if self.is_snapshot.get().is_some() => Child::Damaged,
-                Ok(_) | Err(FsError::Stale) => Child::Gone,
-                Err(error) if error.is_damage() => {
-                    tracing::warn!(%error, ino = %entry.ino, "cannot read the attributes of a listed inode");
-                    Child::Damaged
-                }
-                Err(error) => return Err(error),
-            });
+            children.push(self.child(entry).await?);
         }
 
         Ok(Some(children))
+    }
+
+    /// Reads the inode of a listed entry. The caller must hold its token.
+    async fn child(&self, entry: &Entry) -> Result<Child> {
+        match self.load(Source::disk(self.disk()), entry.ino).await {
+            Ok(inode) if inode.generation == entry.generation => {
+                Ok(Child::Known(inode.attributes()))
+            }
+            // Nothing is removed from a snapshot.
+            Err(FsError::Stale) if self.is_snapshot.get().is_some() => Ok(Child::Damaged),
+            Ok(_) | Err(FsError::Stale) => Ok(Child::Gone),
+            Err(error) if error.is_damage() => {
+                tracing::warn!(
+                    %error,
+                    ino = %entry.ino,
+                    "cannot read the attributes of a listed inode"
+                );
+                Ok(Child::Damaged)
+            }
+            Err(error) => Err(error),
+        }
     }
 }
 

@@ -50,10 +50,10 @@ impl FileSystem {
                 return self.attributes(parent).await;
             }
             if name == b".." {
-                return self
-                    .attributes(self.for_look_up().directory_above(parent).await?)
-                    .await;
+                let above = self.for_look_up().directory_above(parent).await?;
+                return self.attributes(above).await;
             }
+
             let fs = self.for_look_up();
             fs.again(|| fs.try_lookup(parent, name)).await
         })
@@ -75,32 +75,33 @@ impl FileSystem {
                 return Ok(work.inode(winner)?.attributes());
             }
 
-            if !std::mem::replace(&mut has_missed, true) {
-                work.missed(parent, name, Need::Attributes).await;
-                let hash = self.hash.of(name);
-                let dir = work.inodes.get(&parent).ok_or(FsError::Stale)?;
-                if let Some(entry) = directory::bucket(work.tx.source(), dir, hash)
-                    .await?
-                    .0
-                    .trusted(name)
-                {
-                    // The directory's writers need not wait for the inode's last holder.
-                    drop(work);
-                    match self
-                        .attributes_behind(entry, entry.record(parent, hash))
-                        .await
-                    {
-                        Ok(Some(attributes)) => return Ok(attributes),
-                        Err(error) if !error.is_damage() && error != FsError::Stale => {
-                            return Err(error);
-                        }
-                        // The next attempt judges the name under both tokens.
-                        Ok(None) | Err(_) => continue,
-                    }
-                }
+            // The token of a candidate is missing. Only the first miss tries the shortcut below.
+            if has_missed {
+                locks.retry(work);
+                continue;
             }
+            has_missed = true;
+            work.missed(parent, name, Need::Attributes).await;
 
-            locks.retry(work);
+            let hash = self.hash.of(name);
+            let dir = work.inodes.get(&parent).ok_or(FsError::Stale)?;
+            let (bucket, _) = directory::bucket(work.tx.source(), dir, hash).await?;
+            let Some(entry) = bucket.trusted(name) else {
+                locks.retry(work);
+                continue;
+            };
+
+            // Release the directory, so that its writers need not wait for the inode's last holder.
+            drop(work);
+            match self
+                .attributes_behind(entry, entry.record(parent, hash))
+                .await
+            {
+                Ok(Some(attributes)) => return Ok(attributes),
+                Err(error) if !error.is_damage() && error != FsError::Stale => return Err(error),
+                // The next attempt judges the name under both tokens.
+                Ok(None) | Err(_) => {}
+            }
         }
     }
 
@@ -157,11 +158,9 @@ impl FileSystem {
         if !dir.is_directory() {
             return Err(FsError::NotDirectory);
         }
-        Ok(
-            directory::bucket(Source::disk(self.disk()), &dir, self.hash.of(name))
-                .await?
-                .0,
-        )
+        let hash = self.hash.of(name);
+        let (bucket, _) = directory::bucket(Source::disk(self.disk()), &dir, hash).await?;
+        Ok(bucket)
     }
 
     /// Stand-in attributes for a name whose inode is damaged, so that users can remove and replace

@@ -273,7 +273,10 @@ impl FileSystem {
 
             let superblock = match read {
                 Err(error) if error.is_damage() => {
-                    tracing::error!(%error, "the superblock is damaged; trying its spare in the root directory");
+                    tracing::error!(
+                        %error,
+                        "the superblock is damaged; trying its spare in the root directory"
+                    );
                     spare_superblock(&*disk, root_after(block))
                         .await
                         .ok_or(error)?

@@ -286,13 +286,21 @@ impl FileSystem {
             Ok(is_finished) => return is_finished,
             Err(FsError::Stale) => {}
             Err(error) if error.is_damage() => {
-                tracing::error!(%ino, %error, "cannot free all blocks of a removed file: they are damaged; run fsck");
+                tracing::error!(
+                    %ino,
+                    %error,
+                    "cannot free all blocks of a removed file: they are damaged; run fsck"
+                );
             }
             Err(error @ FsError::Disk(DiskError::Shutdown)) => {
                 tracing::debug!(%ino, %error, "the blocks of a file are not free yet")
             }
             Err(error) => {
-                tracing::warn!(%ino, %error, "the blocks of a removed or truncated file are not free yet")
+                tracing::warn!(
+                    %ino,
+                    %error,
+                    "the blocks of a removed or truncated file are not free yet"
+                )
             }
         }
 
@@ -471,7 +479,10 @@ impl FileSystem {
                 match work.is_empty(ino).await? {
                     Some(true) => {}
                     Some(false) => {
-                        tracing::error!(%ino, "a removed directory still contains names; the collector keeps it");
+                        tracing::error!(
+                            %ino,
+                            "a removed directory still contains names; the collector keeps it"
+                        );
                         return Ok(Some(false));
                     }
                     None => {

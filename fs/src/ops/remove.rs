@@ -168,7 +168,11 @@ impl Work<'_> {
                 // The name is removed anyway. The inode's blocks are unknown, so none of them is
                 // freed.
                 Err(error) if error.is_damage() => {
-                    tracing::error!(%ino, %error, "cannot free the blocks of a removed file: they are damaged; run fsck");
+                    tracing::error!(
+                        %ino,
+                        %error,
+                        "cannot free the blocks of a removed file: they are damaged; run fsck"
+                    );
                     unused = false;
                     false
                 }

@@ -118,7 +118,7 @@ impl FileSystem {
         new_parent: Ino,
         new_name: &[u8],
         flags: RenameFlags,
-    ) -> Result<(Vec<Ino>, Option<(Ino, Option<Ino>)>)> {
+    ) -> Result<(Vec<Ino>, Option<Moved>)> {
         let mut locks = Locks::new([
             (parent.object(), Mode::Exclusive),
             (new_parent.object(), Mode::Exclusive),
@@ -131,90 +131,36 @@ impl FileSystem {
             let new = work
                 .resolve_damaged(new_parent, new_name, Mode::Exclusive)
                 .await?;
-            let Some(old) = old else {
-                locks.retry(work);
-                continue;
-            };
-            let Some(new) = new else {
+            let Some((old, new)) = old.zip(new) else {
                 locks.retry(work);
                 continue;
             };
 
-            let moved = old.winner().ok_or(FsError::NotFound)?.clone();
-            let displaced = new.winner().cloned();
-            let exchange = flags == RenameFlags::Exchange;
-            if (displaced.is_some() || new.damage.is_some()) && !exchange && !flags.replaces() {
-                return Err(FsError::Exists);
-            }
-
-            // A damaged inode can be replaced, but not moved.
-            if let Some(error) = new.damage.clone().filter(|_| exchange) {
-                return Err(error);
-            }
-            if displaced.is_none() && exchange {
-                return Err(FsError::NotFound);
-            }
-            if displaced.as_ref().is_some_and(|d| d.ino == moved.ino) {
+            let moved = old.winner().ok_or(FsError::NotFound)?.ino;
+            let displaced = new.winner().map(|entry| entry.ino);
+            check_new_name(&new, flags)?;
+            if displaced == Some(moved) {
                 return Ok((Vec::new(), None)); // Rule 6: two names of one inode.
             }
 
-            work.permit_rename(
-                (parent, moved.ino),
-                (new_parent, displaced.as_ref().map(|entry| entry.ino)),
-                exchange,
-            )?;
-
-            let moves_directory = work.inode(moved.ino)?.is_directory();
-            if moves_directory && new.damage.is_some() {
-                return Err(FsError::NotDirectory);
-            }
-
-            if moves_directory
-                && parent != new_parent
-                && !self.may_move(&mut work, moved.ino, new_parent).await?
+            let exchange = flags == RenameFlags::Exchange;
+            work.permit_rename((parent, moved), (new_parent, displaced), exchange)?;
+            if !self
+                .check_directories(&mut work, &old, &new, exchange)
+                .await?
             {
                 locks.retry(work);
                 continue;
             }
 
-            let mut displaces_directory = false;
-            if let Some(target) = &displaced {
-                displaces_directory = work.inode(target.ino)?.is_directory();
-                if let Some(error) = new.damage.clone().filter(|_| displaces_directory) {
-                    return Err(error);
-                }
-
-                match (moves_directory, displaces_directory) {
-                    (_, true) if exchange => {
-                        if parent != new_parent
-                            && !self.may_move(&mut work, target.ino, parent).await?
-                        {
-                            locks.retry(work);
-                            continue;
-                        }
-                    }
-                    _ if exchange => {}
-                    (true, false) => return Err(FsError::NotDirectory),
-                    (false, true) => return Err(FsError::IsDirectory),
-                    (true, true) => match work.is_empty(target.ino).await? {
-                        None => {
-                            locks.retry(work);
-                            continue;
-                        }
-                        Some(false) => return Err(FsError::NotEmpty),
-                        Some(true) => {}
-                    },
-                    (false, false) => {}
-                }
-            }
-
             // An exchange can move either inode. Prefer to move a directory, so that it never has
             // two records.
-            let swapped = exchange && displaces_directory && !moves_directory;
+            let swapped =
+                exchange && work.leads_to_directory(&new)? && !work.leads_to_directory(&old)?;
             let (old, new) = if swapped { (new, old) } else { (old, new) };
             let mut adopted = None;
-            let stand_in = match (&new.winner(), exchange) {
-                (Some(other), true) => StandIn::Other((*other).clone()),
+            let stand_in = match new.winner() {
+                Some(other) if exchange => StandIn::Other(other.clone()),
                 _ if flags.leaves_whiteout() => {
                     let (inode, after) = self.whiteout(&mut work, caller, old.dir).await?;
                     adopted = Some(self.disk().adopt(inode.ino.object()));
@@ -224,18 +170,67 @@ impl FileSystem {
                 _ => StandIn::Nobody,
             };
 
+            // Remember the names before the tokens go. The next operation on these inodes must find
+            // their entry blocks (rules 9 and 13).
             let done = work.rename(&old, &new, stand_in).await?;
             let held = work.commit().await?;
             for (ino, block) in done.names {
                 self.remember_name(ino, block);
             }
 
-            drop((held, adopted));
+            drop(held);
+            drop(adopted);
+
             new.tell_damage();
-            let back = displaced
-                .filter(|_| exchange)
-                .map(|displaced| displaced.ino);
-            return Ok((done.orphans, Some((moved.ino, back))));
+            let back = displaced.filter(|_| exchange);
+            return Ok((done.orphans, Some((moved, back))));
+        }
+    }
+
+    /// Checks the rules for directories. A directory does not move below itself, replaces only an
+    /// empty directory, and is replaced only by a directory. Returns false if tokens are missing.
+    async fn check_directories(
+        &self,
+        work: &mut Work<'_>,
+        old: &Resolved,
+        new: &Resolved,
+        exchange: bool,
+    ) -> Result<bool> {
+        let moved = old.winner().ok_or(FsError::NotFound)?.ino;
+        let moves_directory = work.inode(moved)?.is_directory();
+        let across = old.dir != new.dir;
+        // A damaged candidate is never a directory.
+        if moves_directory && new.damage.is_some() {
+            return Err(FsError::NotDirectory);
+        }
+        if moves_directory && across && !self.may_move(work, moved, new.dir).await? {
+            return Ok(false);
+        }
+
+        let Some(displaced) = new.winner().map(|entry| entry.ino) else {
+            return Ok(true);
+        };
+        let displaces_directory = work.inode(displaced)?.is_directory();
+        if displaces_directory && let Some(error) = &new.damage {
+            return Err(error.clone());
+        }
+
+        if exchange {
+            if displaces_directory && across {
+                return self.may_move(work, displaced, old.dir).await;
+            }
+            return Ok(true);
+        }
+
+        match (moves_directory, displaces_directory) {
+            (false, false) => Ok(true),
+            (true, false) => Err(FsError::NotDirectory),
+            (false, true) => Err(FsError::IsDirectory),
+            (true, true) => match work.is_empty(displaced).await? {
+                Some(true) => Ok(true),
+                Some(false) => Err(FsError::NotEmpty),
+                None => Ok(false),
+            },
         }
     }
 
@@ -256,17 +251,9 @@ impl FileSystem {
             caller.gid
         };
         let mode = FileKind::CharDevice.mode_bits();
-        let mut inode = Inode {
-            project: dir.project,
-            ..Inode::new(
-                ino,
-                self.next_generation(),
-                mode,
-                caller.uid,
-                gid,
-                self.now(),
-            )
-        };
+        let generation = self.next_generation();
+        let mut inode = Inode::new(ino, generation, mode, caller.uid, gid, self.now());
+        inode.project = dir.project;
 
         let dir = work.inodes.get(&parent).ok_or(FsError::Stale)?;
         let inherited = xattr::inherit(&mut work.tx, dir, &mut inode, caller.umask).await?;
@@ -321,11 +308,85 @@ impl FileSystem {
     async fn peek_parent(&self, ino: Ino) -> Option<Parent> {
         let _tokens = self.disk().try_acquire(&[(ino.object(), Mode::Shared)])?;
         let bytes = self.disk().try_read(ino.object(), ino.block())?;
-        crate::store::inode::Inode::decode(&bytes, ino)
-            .ok()?
-            .parents
-            .first()
-            .copied()
+        let inode = Inode::decode(&bytes, ino).ok()?;
+        inode.parents.first().copied()
+    }
+}
+
+/// Checks that the new name exists or is free, as the flags demand.
+fn check_new_name(new: &Resolved, flags: RenameFlags) -> Result<()> {
+    if flags == RenameFlags::Exchange {
+        // A damaged inode can be replaced, but not moved.
+        if let Some(error) = &new.damage {
+            return Err(error.clone());
+        }
+        if new.winner().is_none() {
+            return Err(FsError::NotFound);
+        }
+    } else if !flags.replaces() && (new.winner().is_some() || new.damage.is_some()) {
+        return Err(FsError::Exists);
+    }
+    Ok(())
+}
+
+/// The facts that all steps of one rename share.
+struct Move<'a> {
+    old: &'a Resolved,
+    new: &'a Resolved,
+    /// The entry of the moved inode under the old name.
+    moved: &'a Entry,
+    now: Time,
+    is_exchange: bool,
+    moves_directory: bool,
+    displaces_directory: bool,
+    /// The sequence number of the stand-in's entry under the old name. The stand-in loses at
+    /// first, because this is lower than `second_seq`.
+    hidden_seq: u64,
+    /// The sequence number of the moved inode's second entry under the old name.
+    second_seq: u64,
+    /// The sequence number of the moved inode's entry under the new name. It is the highest.
+    new_seq: u64,
+}
+
+impl Move<'_> {
+    fn is_across(&self) -> bool {
+        self.old.dir != self.new.dir
+    }
+
+    /// The stand-in's record for the old name.
+    fn hidden_record(&self) -> Parent {
+        Parent {
+            dir: self.old.dir.0,
+            hash: self.old.hash,
+            seq: self.hidden_seq,
+        }
+    }
+
+    /// The moved inode's record for the new name.
+    fn new_record(&self) -> Parent {
+        Parent {
+            dir: self.new.dir.0,
+            hash: self.new.hash,
+            seq: self.new_seq,
+        }
+    }
+}
+
+/// The writes of the entry blocks of the old and the new name. They can be one write.
+#[derive(Clone, Copy)]
+struct EntryWrites {
+    old: WriteId,
+    new: WriteId,
+}
+
+/// A flagged entry with this name and number, which leads to the same inode as `model`.
+fn flagged_entry(model: &Entry, name: &[u8], seq: u64) -> Entry {
+    Entry {
+        seq,
+        flagged: true,
+        slot: 0,
+        name: Bytes::copy_from_slice(name),
+        ..model.clone()
     }
 }
 
@@ -348,12 +409,21 @@ impl Buckets {
         buckets
     }
 
+    /// The bucket of the new name.
     fn target(&mut self) -> &mut Bucket {
         self.new.as_mut().unwrap_or(&mut self.old)
     }
 }
 
 impl Work<'_> {
+    /// Whether a name leads to a directory.
+    fn leads_to_directory(&mut self, name: &Resolved) -> Result<bool> {
+        match name.winner() {
+            Some(entry) => Ok(self.inode(entry.ino)?.is_directory()),
+            None => Ok(false),
+        }
+    }
+
     /// Checks the flags of `chattr` and the borders of projects. A file with one name joins the
     /// project of its new directory.
     fn permit_rename(
@@ -363,16 +433,16 @@ impl Work<'_> {
         exchange: bool,
     ) -> Result<()> {
         if self.fs.is_restore() {
-            // It moves only directories across a border, and marks them afterwards.
+            // A restore moves only directories across a border, and marks them afterwards.
             return Ok(());
         }
 
         self.inode(to)?.refuse_if(IMMUTABLE)?;
-        for ino in [from, moved]
-            .into_iter()
-            .chain(displaced.into_iter().flat_map(|displaced| [to, displaced]))
-        {
-            self.inode(ino)?.refuse_if(IMMUTABLE | APPEND_ONLY)?;
+        self.inode(from)?.refuse_if(IMMUTABLE | APPEND_ONLY)?;
+        self.inode(moved)?.refuse_if(IMMUTABLE | APPEND_ONLY)?;
+        if let Some(displaced) = displaced {
+            self.inode(to)?.refuse_if(IMMUTABLE | APPEND_ONLY)?;
+            self.inode(displaced)?.refuse_if(IMMUTABLE | APPEND_ONLY)?;
         }
 
         let project = self.inode(to)?.project;
@@ -387,22 +457,27 @@ impl Work<'_> {
         Ok(())
     }
 
+    /// Writes the buckets of both names.
     async fn put_both(
         &mut self,
-        old: &Resolved,
-        new: &Resolved,
+        rename: &Move<'_>,
         buckets: &Buckets,
-        counter: u64,
         after: &[After],
-    ) -> Result<(WriteId, WriteId)> {
+    ) -> Result<EntryWrites> {
+        let Move {
+            old, new, new_seq, ..
+        } = *rename;
         let old_write = self
-            .put(old.dir, old.hash, &buckets.old, counter, after)
+            .put(old.dir, old.hash, &buckets.old, new_seq, after)
             .await?;
         let new_write = match &buckets.new {
-            Some(bucket) => self.put(new.dir, new.hash, bucket, counter, after).await?,
+            Some(bucket) => self.put(new.dir, new.hash, bucket, new_seq, after).await?,
             None => old_write,
         };
-        Ok((old_write, new_write))
+        Ok(EntryWrites {
+            old: old_write,
+            new: new_write,
+        })
     }
 
     /// Replaces one record of an inode by another, in one write of its block, after `after`. A
@@ -449,157 +524,188 @@ impl Work<'_> {
         new: &Resolved,
         stand_in: StandIn,
     ) -> Result<Renamed> {
-        let moved = old.winner().ok_or(FsError::NotFound)?.clone();
-        let now = self.fs.now();
-        let across = old.dir != new.dir;
-        let moves_directory = self.inode(moved.ino)?.is_directory();
-        let exchange = matches!(stand_in, StandIn::Other(_));
-        let displaces_directory = match new.winner() {
-            Some(entry) => self.inode(entry.ino)?.is_directory(),
-            None => false,
+        let last_seq = old.counter.max(new.counter);
+        let rename = Move {
+            old,
+            new,
+            moved: old.winner().ok_or(FsError::NotFound)?,
+            now: self.fs.now(),
+            is_exchange: matches!(stand_in, StandIn::Other(_)),
+            moves_directory: self.leads_to_directory(old)?,
+            displaces_directory: self.leads_to_directory(new)?,
+            hidden_seq: last_seq + 1,
+            second_seq: last_seq + 2,
+            new_seq: last_seq + 3,
         };
-
-        // Sequence numbers: `hidden` for the stand-in's entry, `second` for a second entry of the
-        // moved inode under the old name, `seq` for the new name. The stand-in loses at first,
-        // because `hidden` is lower than `second`.
-        let last = old.counter.max(new.counter);
-        let hidden = last + 1;
-        let second = last + 2;
-        let seq = last + 3;
-        let new_record = Parent {
-            dir: new.dir.0,
-            hash: new.hash,
-            seq,
-        };
-        let hidden_record = Parent {
-            dir: old.dir.0,
-            hash: old.hash,
-            seq: hidden,
-        };
-
-        // Rule 6: flag the old entry and write the new one flagged, in one write if they share a
-        // block. Rule 7: drop losing candidates. This write goes after the inodes by which the
-        // candidates were judged (rules 8a, 10).
-        let mut after = self.before_entry(new.dir, now, moves_directory && across)?;
-        after.extend(self.before_entry(old.dir, now, exchange && displaces_directory && across)?);
-        after.extend(
-            old.judged()
-                .chain(new.judged())
-                .chain(self.name_of_dir(new.dir)),
-        );
-
+        let stands_in = stand_in.ino();
         let mut buckets = Buckets::of(old, new);
+
+        let flagged = self.flag_entries(&rename, &mut buckets, &stand_in).await?;
+        let commit = self.move_record(&rename, stand_in, flagged).await?;
+        let settled = self.settle_entries(&rename, &mut buckets, commit).await?;
+
+        let mut names = Vec::new();
+        for writes in [flagged, settled] {
+            names.push((rename.moved.ino, self.tx.block_of(writes.new)));
+            if let Some(ino) = stands_in {
+                names.push((ino, self.tx.block_of(writes.old)));
+            }
+        }
+
+        let orphans = self.drop_displaced(&rename, settled).await?;
+        Ok(Renamed { orphans, names })
+    }
+
+    /// The first step (rule 6): flags the old entry, and adds the new ones with flags. The same
+    /// writes drop the losing candidates (rule 7). Both names still lead where they did.
+    async fn flag_entries(
+        &mut self,
+        rename: &Move<'_>,
+        buckets: &mut Buckets,
+        stand_in: &StandIn,
+    ) -> Result<EntryWrites> {
+        let Move {
+            old,
+            new,
+            moved,
+            now,
+            ..
+        } = *rename;
+        let new_gains_subdir = rename.is_across() && rename.moves_directory;
+        let old_gains_subdir =
+            rename.is_across() && rename.is_exchange && rename.displaces_directory;
+        let mut after = self.before_entry(new.dir, now, new_gains_subdir)?;
+        after.extend(self.before_entry(old.dir, now, old_gains_subdir)?);
+
+        // Rules 8a and 10: the entries go after the inodes by which the candidates were judged.
+        after.extend(old.judged());
+        after.extend(new.judged());
+        after.extend(self.name_of_dir(new.dir));
+
         buckets.old.flag(&old.name, moved.seq, true);
         if let Some(entry) = stand_in.entry() {
             after.extend(self.name_of_dir(old.dir));
-            let name = Bytes::copy_from_slice(&old.name);
-            buckets.old.add(Entry {
-                seq: hidden,
-                flagged: true,
-                slot: 0,
-                name: name.clone(),
-                ..entry
-            })?;
-            buckets.old.add(Entry {
-                seq: second,
-                flagged: true,
-                slot: 0,
-                name,
-                ..moved.clone()
-            })?;
+            buckets
+                .old
+                .add(flagged_entry(&entry, &old.name, rename.hidden_seq))?;
+            buckets
+                .old
+                .add(flagged_entry(moved, &old.name, rename.second_seq))?;
         }
+        buckets
+            .target()
+            .add(flagged_entry(moved, &new.name, rename.new_seq))?;
 
-        buckets.target().add(Entry {
-            seq,
-            flagged: true,
-            slot: 0,
-            name: Bytes::copy_from_slice(&new.name),
-            ..moved.clone()
-        })?;
+        self.put_both(rename, buckets, &after).await
+    }
 
-        let (flagged, tentative) = self.put_both(old, new, &buckets, seq, &after).await?;
-        let mut names = vec![(moved.ino, self.tx.block_of(tentative))];
+    /// The second step: the moved inode swaps its record, in one write of its block. That write is
+    /// the commit point, and this function returns it.
+    async fn move_record(
+        &mut self,
+        rename: &Move<'_>,
+        stand_in: StandIn,
+        flagged: EntryWrites,
+    ) -> Result<WriteId> {
+        let Move {
+            old,
+            new,
+            moved,
+            now,
+            ..
+        } = *rename;
 
-        // Give the stand-in its record for the old name. It loses against the moved inode's second
-        // record, which is written first. Rule 9: a commit goes after the entry blocks of the
-        // inode's names. Rule 11: it goes after the displaced inodes.
-        let mut after = vec![After::Write(flagged), After::Write(tentative)];
+        // Rule 9: a commit goes after the entry blocks of the inode's names. Rule 11: it goes after
+        // the displaced inodes.
+        let mut after = vec![After::Write(flagged.old), After::Write(flagged.new)];
         after.extend(self.fs.name_blocks(moved.ino).into_iter().map(After::Block));
         after.extend(new.judged());
+
+        // Give the stand-in its record for the old name. It must lose against the moved inode's
+        // second record, so that one is written first.
         let mut from = moved.record(old.dir, old.hash);
-        let stands_in = stand_in.ino();
-        if let Some(ino) = stands_in {
-            let to = Parent {
-                seq: second,
+        if !matches!(stand_in, StandIn::Nobody) {
+            let second = Parent {
+                seq: rename.second_seq,
                 ..from
             };
             let renumbered = self
-                .swap_record(moved.ino, from, (to, &old.name), now, &after)
+                .swap_record(moved.ino, from, (second, &old.name), now, &after)
                 .await?;
-            from = to;
+            from = second;
 
             let shown = new.winner().map(|entry| entry.record(new.dir, new.hash));
+            let hidden = (rename.hidden_record(), &old.name[..]);
             let write = self
-                .add_hidden(stand_in, shown, (hidden_record, &old.name), now, renumbered)
+                .add_hidden(stand_in, shown, hidden, now, renumbered)
                 .await?;
             after.push(After::Write(write));
-            names.push((ino, self.tx.block_of(flagged)));
         }
 
-        // Commit: the moved inode swaps its record, in one block write.
-        let commit = self
-            .swap_record(moved.ino, from, (new_record, &new.name), now, &after)
+        let to = (rename.new_record(), &new.name[..]);
+        self.swap_record(moved.ino, from, to, now, &after).await
+    }
+
+    /// The third step (rules 6 and 8): removes the old entry. One write removes the displaced entry
+    /// and clears the flag of the new one.
+    async fn settle_entries(
+        &mut self,
+        rename: &Move<'_>,
+        buckets: &mut Buckets,
+        commit: WriteId,
+    ) -> Result<EntryWrites> {
+        let Move {
+            old,
+            new,
+            moved,
+            now,
+            ..
+        } = *rename;
+        buckets
+            .old
+            .remove(&old.name, &[moved.seq, rename.second_seq]);
+        buckets.old.flag(&old.name, rename.hidden_seq, false);
+        buckets.target().remove(&new.name, &new.displaced());
+        buckets.target().flag(&new.name, rename.new_seq, false);
+        let settled = self
+            .put_both(rename, buckets, &[After::Write(commit)])
             .await?;
 
-        // Rules 6 and 8: remove the old entry. In one write, remove the displaced entry and clear
-        // the new one's flag.
-        buckets.old.remove(&old.name, &[moved.seq, second]);
-        buckets.old.flag(&old.name, hidden, false);
-        let displaced: Vec<u64> = new
-            .valid
-            .iter()
-            .chain(&new.damaged)
-            .map(|entry| entry.seq)
-            .collect();
-        buckets.target().remove(&new.name, &displaced);
-        buckets.target().flag(&new.name, seq, false);
+        let old_loses_subdir = rename.moves_directory && rename.is_across();
+        let new_loses_subdir =
+            rename.displaces_directory && (rename.is_across() || !rename.is_exchange);
+        self.after_entry(old.dir, now, u32::from(old_loses_subdir), settled.old)?;
+        self.after_entry(new.dir, now, u32::from(new_loses_subdir), settled.new)?;
+        Ok(settled)
+    }
 
-        let (old_clean, new_clean) = self
-            .put_both(old, new, &buckets, seq, &[After::Write(commit)])
-            .await?;
-        self.after_entry(
-            old.dir,
-            now,
-            u32::from(moves_directory && across),
-            old_clean,
-        )?;
-        self.after_entry(
-            new.dir,
-            now,
-            u32::from(displaces_directory && (across || !exchange)),
-            new_clean,
-        )?;
-        names.push((moved.ino, self.tx.block_of(new_clean)));
-        names.extend(stands_in.map(|ino| (ino, self.tx.block_of(old_clean))));
-
-        // Then remove the displaced inode's record, and those of other valid candidates, which had
-        // lost before.
+    /// The last step: removes the displaced inode's record, and those of the other valid
+    /// candidates, which had lost before. Returns the orphans that the caller must free.
+    async fn drop_displaced(
+        &mut self,
+        rename: &Move<'_>,
+        settled: EntryWrites,
+    ) -> Result<Vec<Ino>> {
+        let Move { old, new, now, .. } = *rename;
         let mut orphans = Vec::new();
         if let Some(entry) = new.winner() {
             let record = entry.record(new.dir, new.hash);
             self.inode(entry.ino)?
-                .keep_records_of_directory(&[record, hidden_record]);
-            if entry.kind == FileKind::File && !exchange {
+                .keep_records_of_directory(&[record, rename.hidden_record()]);
+            if entry.kind == FileKind::File && !rename.is_exchange {
                 self.fs.linger(entry.ino);
                 let generation = self.inode(entry.ino)?.generation;
-                self.fs
-                    .call()
-                    .inspect(|call| call.replaces(entry.ino, generation));
+                if let Some(call) = self.fs.call() {
+                    call.replaces(entry.ino, generation);
+                }
             }
-            orphans.extend(self.drop_record(entry.ino, record, now, new_clean).await?);
+            orphans.extend(
+                self.drop_record(entry.ino, record, now, settled.new)
+                    .await?,
+            );
         }
 
-        for (resolved, gone) in [(new, new_clean), (old, old_clean)] {
+        for (resolved, gone) in [(new, settled.new), (old, settled.old)] {
             for entry in resolved.valid.iter().skip(1) {
                 if entry.kind == FileKind::File {
                     self.fs.linger(entry.ino);
@@ -609,7 +715,7 @@ impl Work<'_> {
             }
         }
 
-        Ok(Renamed { orphans, names })
+        Ok(orphans)
     }
 
     /// Gives the stand-in its record for the old name, after `renumbered`. `shown` is its record

@@ -10,7 +10,7 @@
 //!
 //! Excludes: finding such inodes (`gc`, `check`).
 
-use super::{Caller, FileSystem, Locks, NewNode};
+use super::{Caller, FileSystem, Locks, NewNode, Work};
 use crate::error::{FsError, Result, present};
 use crate::store::format::NAME_MAX;
 use crate::store::inode::{Attributes, FileKind, Ino, Parent};
@@ -60,30 +60,21 @@ impl FileSystem {
             if !is_private(&work.inode(home)?.attributes()) {
                 return Err(FsError::NotDirectory);
             }
-            if present(work.load(ino).await)?.is_none() {
+            if !self.is_still_lost(&mut work, ino, records).await? {
                 return Ok(false);
             }
 
-            let inode = work.inodes.get(&ino).ok_or(FsError::Stale)?;
-            if parents::all(work.tx.source(), inode).await? != records {
-                return Ok(false);
-            }
-            for record in records {
-                if self.find_readable_entry(ino, *record).await?.is_ok() {
-                    return Ok(false);
-                }
-            }
-
-            let own = records
+            let inode = work.inode(ino)?;
+            let old_name = records
                 .iter()
                 .find_map(|record| inode.name_of(*record))
                 .cloned()
                 .unwrap_or_default();
-            let is_numbered = is_taken || own.is_empty();
+            let is_numbered = is_taken || old_name.is_empty();
             let name = if is_numbered {
-                numbered(&own, ino)
+                numbered(&old_name, ino)
             } else {
-                own.to_vec()
+                old_name.to_vec()
             };
             let resolved = match work.resolve(home, &name, Mode::Shared).await {
                 // A damaged file has the name.
@@ -109,11 +100,8 @@ impl FileSystem {
             // Users could neither see nor remove the file, if it kept its place in their
             // directory's quota.
             let project = work.inode(home)?.project;
-            if let Some(inode) = work
-                .inodes
-                .get_mut(&ino)
-                .filter(|inode| !inode.is_directory())
-            {
+            let inode = work.inode(ino)?;
+            if !inode.is_directory() {
                 inode.project = project;
             }
 
@@ -123,6 +111,31 @@ impl FileSystem {
             self.remember_name(ino, entry_block);
             return Ok(true);
         }
+    }
+
+    /// Loads an inode, and checks that it still has these records and no readable entry. The caller
+    /// has found that without the tokens that the work holds now.
+    async fn is_still_lost(
+        &self,
+        work: &mut Work<'_>,
+        ino: Ino,
+        records: &[Parent],
+    ) -> Result<bool> {
+        if present(work.load(ino).await)?.is_none() {
+            return Ok(false);
+        }
+
+        let inode = work.inodes.get(&ino).ok_or(FsError::Stale)?;
+        if parents::all(work.tx.source(), inode).await? != records {
+            return Ok(false);
+        }
+        for record in records {
+            if self.find_readable_entry(ino, *record).await?.is_ok() {
+                return Ok(false);
+            }
+        }
+
+        Ok(true)
     }
 
     /// Records the names of an inode in its block, if an earlier version of Pulsar wrote it without

@@ -10,15 +10,17 @@
 //! Excludes: contents (`data::point_back`), and the choice of the inodes (`restore`).
 
 use super::time::next_timestamp;
+use super::work::Resolved;
 use super::{FileSystem, Locks, Work, load_even_removed, xattr};
 use crate::error::{FsError, Result};
 use crate::planted::{self, Bug};
 use crate::store::directory::Entry;
+use crate::store::format::Time;
 use crate::store::inode::{APPEND_ONLY, IMMUTABLE, Ino, Inode, PARTLY_FREED, Parent};
 use crate::store::parents;
 use crate::store::transaction::Source;
 use nix::libc;
-use sld::{After, Mode};
+use sld::{After, Mode, WriteId};
 
 /// The attributes that a restore brings back, besides the extended ones and the access time.
 fn essence(inode: &Inode) -> impl PartialEq + use<> {
@@ -63,6 +65,40 @@ impl Model {
     }
 }
 
+/// The way in which an inode comes to a name.
+#[derive(Clone, Copy)]
+struct Naming {
+    record: Parent,
+    /// Whether the inode is a removed one.
+    is_removed: bool,
+    /// Whether the inode still has `record`, from before its removal.
+    has_record: bool,
+}
+
+impl Naming {
+    /// A removed inode keeps its record if that is for this name, and its number is still free.
+    fn of(inode: &Inode, is_removed: bool, name: &Resolved) -> Naming {
+        let is_free = |seq| name.bucket.entries.iter().all(|entry| entry.seq != seq);
+        let fits = |old: &Parent| {
+            is_removed
+                && inode.links == 1
+                && (old.dir, old.hash) == (name.dir.0, name.hash)
+                && is_free(old.seq)
+        };
+        let old = inode.parents.first().copied().filter(fits);
+        let new = Parent {
+            dir: name.dir.0,
+            hash: name.hash,
+            seq: name.counter + 1,
+        };
+        Naming {
+            record: old.unwrap_or(new),
+            is_removed,
+            has_record: old.is_some(),
+        }
+    }
+}
+
 impl Work<'_> {
     /// Reads an inode that may be a removed one. Returns whether it is, and the transaction then
     /// revives it.
@@ -74,6 +110,47 @@ impl Work<'_> {
         self.tx.revives = inode.age.until.take().map(|_| ino);
         self.inodes.insert(ino, inode);
         Ok(self.tx.revives.is_some())
+    }
+
+    /// Writes a loaded inode with its record for a name, after the write of its flagged entry.
+    /// Returns that write, which is the commit point.
+    async fn write_named(
+        &mut self,
+        ino: Ino,
+        naming: Naming,
+        name: &Resolved,
+        now: Time,
+        tentative: WriteId,
+    ) -> Result<WriteId> {
+        let project = self.inode(name.dir)?.project;
+        let mut change = if naming.is_removed && !naming.has_record {
+            self.drop_records(ino).await?
+        } else {
+            parents::Change::default()
+        };
+
+        let inode = self.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
+        if !naming.has_record {
+            let added = parents::add(&mut self.tx, inode, naming.record, &name.name).await?;
+            change.after.extend(added.after);
+            change.free.extend(added.free);
+            inode.ctime = next_timestamp(now, inode.ctime);
+        }
+        if !inode.is_directory() {
+            inode.project = project;
+            inode.flags &= !PARTLY_FREED;
+        }
+
+        if !planted::is(Bug::RevivalBeforeEntry) {
+            change.after.push(After::Write(tentative));
+        }
+        let name_blocks = self.fs.name_blocks(ino);
+        change
+            .after
+            .extend(name_blocks.into_iter().map(After::Block));
+        let commit = inode.write(&mut self.tx, &change.after);
+        self.tx.free_after(ino.object(), change.free, commit);
+        Ok(commit)
     }
 
     /// Drops all parent records of a loaded inode. The caller must write it.
@@ -162,10 +239,7 @@ impl FileSystem {
         }
 
         let is_removed = work.load_to_revive(ino, generation).await?;
-        let project = work.inode(dir)?.project;
-        let mut bucket = resolved.bucket.clone();
         let now = self.now();
-        resolved.settle(&mut bucket);
 
         let inode = work.inode(ino)?;
         let is_directory = inode.is_directory();
@@ -173,92 +247,37 @@ impl FileSystem {
             return Err(FsError::Exists);
         }
 
-        let is_free = |seq| resolved.bucket.entries.iter().all(|entry| entry.seq != seq);
-        let fits = |old: &Parent| {
-            is_removed
-                && inode.links == 1
-                && (old.dir, old.hash) == (dir.0, resolved.hash)
-                && is_free(old.seq)
-        };
-        let old = inode.parents.first().copied().filter(fits);
-        let record = old.unwrap_or(Parent {
-            dir: dir.0,
-            hash: resolved.hash,
-            seq: resolved.counter + 1,
-        });
-        let counter = resolved.counter.max(record.seq);
+        let naming = Naming::of(inode, is_removed, &resolved);
+        let seq = naming.record.seq;
+        let counter = resolved.counter.max(seq);
 
         // Rule 4: a flagged entry, then the inode, and then the entry without its flag.
-        bucket.add(Entry::new(inode, record.seq, true, name))?;
+        let mut bucket = resolved.bucket.clone();
+        resolved.settle(&mut bucket);
+        bucket.add(Entry::new(inode, seq, true, name))?;
         let mut before = work.before_entry(dir, now, is_directory)?;
         before.extend(resolved.judged().chain(work.name_of_dir(dir)));
         let tentative = work
             .put(dir, resolved.hash, &bucket, counter, &before)
             .await?;
-        let mut change = if is_removed && old.is_none() {
-            work.drop_records(ino).await?
-        } else {
-            parents::Change::default()
-        };
-        let inode = work.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
-
-        if old.is_none() {
-            let added = parents::add(&mut work.tx, inode, record, name).await?;
-            change.after.extend(added.after);
-            change.free.extend(added.free);
-            inode.ctime = next_timestamp(now, inode.ctime);
-        }
-
-        if !is_directory {
-            inode.project = project;
-            inode.flags &= !PARTLY_FREED;
-        }
-        change
-            .after
-            .extend((!planted::is(Bug::RevivalBeforeEntry)).then_some(After::Write(tentative)));
-        change
-            .after
-            .extend(self.name_blocks(ino).into_iter().map(After::Block));
-
-        let commit = inode.write(&mut work.tx, &change.after);
-        work.tx.free_after(ino.object(), change.free, commit);
+        let commit = work
+            .write_named(ino, naming, &resolved, now, tentative)
+            .await?;
 
         // Rule 6: one write removes the displaced entry and clears the flag. The displaced inode
         // then loses its record.
-        bucket.remove(
-            name,
-            &Vec::from_iter(
-                resolved
-                    .valid
-                    .iter()
-                    .chain(&resolved.damaged)
-                    .map(|entry| entry.seq),
-            ),
-        );
-
-        bucket.flag(name, record.seq, false);
+        bucket.remove(name, &resolved.displaced());
+        bucket.flag(name, seq, false);
+        let after = [After::Write(commit)];
         let entry = work
-            .put(
-                dir,
-                resolved.hash,
-                &bucket,
-                counter,
-                &[After::Write(commit)],
-            )
+            .put(dir, resolved.hash, &bucket, counter, &after)
             .await?;
         work.after_entry(dir, now, 0, entry)?;
 
         let mut orphans = Vec::new();
         for displaced in &resolved.valid {
-            orphans.extend(
-                work.drop_record(
-                    displaced.ino,
-                    displaced.record(dir, resolved.hash),
-                    now,
-                    entry,
-                )
-                .await?,
-            );
+            let record = displaced.record(dir, resolved.hash);
+            orphans.extend(work.drop_record(displaced.ino, record, now, entry).await?);
         }
 
         let entry_block = work.tx.block_of(entry);

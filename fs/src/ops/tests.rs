@@ -1230,7 +1230,8 @@ async fn moves_take_their_ancestors_in_order() {
         drop(held);
     };
 
-    let (moved, ()) = tokio::join!(biased; fs.rename(&ROOT, from, b"job", to, b"job", crate::RenameFlags::Replace), other);
+    let rename = fs.rename(&ROOT, from, b"job", to, b"job", crate::RenameFlags::Replace);
+    let (moved, ()) = tokio::join!(biased; rename, other);
     assert_eq!(
         (moved, names(&fs, to).await),
         (Ok(()), vec!["job".to_owned()])

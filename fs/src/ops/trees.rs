@@ -42,8 +42,10 @@ const CREDIT_MAX: i64 = 4096;
 const GAIN: i64 = 8;
 /// The prefetch rests after it has found this many names in a row in memory.
 const WARM_MAX: usize = 1024;
-/// Minimum and maximum number of names in a batch.
-const BATCH_NAMES: (i64, i64) = (32, 512);
+/// Minimum number of names in a batch.
+const BATCH_NAMES_MIN: i64 = 32;
+/// Maximum number of names in a batch.
+const BATCH_NAMES_MAX: i64 = 512;
 /// The prefetch reads this many blocks of a file. The read-ahead of streams takes over from there.
 pub(super) const HEAD_BLOCKS: u64 = 32;
 
@@ -92,7 +94,7 @@ impl Misses {
             self.removals = 0;
             self.asked = 0;
         }
-        self.removals = self.removals + 1;
+        self.removals += 1;
         self.removed = hash;
         self.removals >= MISSES
     }
@@ -196,7 +198,7 @@ impl Walk {
         is_useful
             && !self.is_stopped
             && self.warm < WARM_MAX
-            && self.credit >= BATCH_NAMES.0
+            && self.credit >= BATCH_NAMES_MIN
             && !self.todo.is_empty()
     }
 }
@@ -433,7 +435,7 @@ impl Trees {
             .filter(|walk| walk.is_due())
             .max_by_key(|walk| walk.credit)?;
         let cost = if walk.need == Need::Data { 4 } else { 1 };
-        let names_max = (walk.credit / cost).clamp(BATCH_NAMES.0, BATCH_NAMES.1) as usize;
+        let names_max = (walk.credit / cost).clamp(BATCH_NAMES_MIN, BATCH_NAMES_MAX) as usize;
         let places = walk
             .todo
             .drain(..walk.todo.len().min(names_max / 4))

@@ -16,6 +16,8 @@ use smallvec::SmallVec;
 const ATTEMPTS_BEFORE_YIELD: u32 = 4;
 /// Number of attempts after which an operation gives up.
 const ATTEMPTS_MAX: u32 = 10_000;
+/// Number of names that `is_empty` reads at once. Mostly the first one decides.
+const NAMES_AT_ONCE: usize = 16;
 
 /// The tokens that an operation asks for.
 ///
@@ -54,15 +56,13 @@ impl Locks {
 
     /// Ends an attempt that has lacked tokens. The next one must follow at once.
     pub(crate) fn retry(&mut self, work: Work<'_>) {
+        // A missing ancestor joins the base, and the next attempt must take all of that in order.
         self.kept = work.held.base.filter(|_| work.ancestors.is_empty());
         self.base.extend(work.ancestors);
+
+        let is_extra = |want: &Want| !self.base.iter().any(|base| covers(*base, *want));
         self.extra = VecMap::new();
-        add_wants(
-            &mut self.extra,
-            work.wanted
-                .into_iter()
-                .filter(|want| !self.base.iter().any(|base| covers(*base, *want))),
-        );
+        add_wants(&mut self.extra, work.wanted.into_iter().filter(is_extra));
     }
 
     /// Takes the tokens for the next attempt.
@@ -100,7 +100,8 @@ impl Locks {
             self.failures += 1;
         }
 
-        // In their order, the tokens cause no deadlock.
+        // The base is released by now. One request takes all tokens in order, so it cannot
+        // deadlock.
         let all = fs.tokens(&[&self.base[..], &extra[..]].concat()).await?;
         Ok(Held {
             base: None,
@@ -110,6 +111,7 @@ impl Locks {
     }
 }
 
+/// Whether a token is for the wanted object, and is strong enough.
 fn covers(held: Want, want: Want) -> bool {
     held.0 == want.0 && held.1 >= want.1
 }
@@ -157,6 +159,7 @@ struct Judged {
 }
 
 impl Resolved {
+    /// The entry that the name leads to.
     pub(crate) fn winner(&self) -> Option<&Entry> {
         self.valid.first()
     }
@@ -170,21 +173,28 @@ impl Resolved {
             .map(|entry| After::Block(entry.ino.block()))
     }
 
+    /// The sequence numbers of the entries that must go when another inode takes the name.
+    pub(crate) fn displaced(&self) -> Vec<u64> {
+        let entries = self.valid.iter().chain(&self.damaged);
+        entries.map(|entry| entry.seq).collect()
+    }
+
     /// Logs damaged candidates after their name was removed. Their blocks are unknown, and
     /// therefore not freed.
     pub(crate) fn tell_damage(&self) {
         for entry in &self.damaged {
-            tracing::error!(ino = %entry.ino, "the name of a damaged inode was removed, but its blocks were not freed; run fsck");
+            tracing::error!(
+                ino = %entry.ino,
+                "the name of a damaged inode was removed, but its blocks were not freed; run fsck"
+            );
         }
     }
 
     /// Rule 7: drops the losing candidates from the bucket.
     pub(crate) fn settle(&self, bucket: &mut Bucket) {
         let losers = self.invalid.iter().chain(self.valid.iter().skip(1));
-        bucket.remove(
-            &self.name,
-            &losers.map(|entry| entry.seq).collect::<Vec<_>>(),
-        );
+        let seqs: Vec<u64> = losers.map(|entry| entry.seq).collect();
+        bucket.remove(&self.name, &seqs);
     }
 }
 
@@ -258,8 +268,9 @@ impl<'a> Work<'a> {
     /// in order. Its holder often waits for a directory below it.
     pub(crate) fn want_ancestor(&mut self, dir: Ino) -> bool {
         let is_taken = self.try_take(dir.object(), Mode::Shared);
-        self.ancestors
-            .extend((!is_taken).then_some((dir.object(), Mode::Shared)));
+        if !is_taken {
+            self.ancestors.push((dir.object(), Mode::Shared));
+        }
         is_taken
     }
 
@@ -328,6 +339,7 @@ impl<'a> Work<'a> {
         candidates: &[Entry],
         mode: Mode,
     ) -> Result<Option<Judged>> {
+        // Want all tokens even if one is missing, so that the next attempt has them all.
         let mut complete = true;
         for entry in candidates {
             complete &= self.want(entry.ino.object(), mode);
@@ -431,7 +443,11 @@ impl<'a> Work<'a> {
     pub(crate) async fn above(&mut self, ino: Ino) -> Result<Option<Parent>> {
         let records = self.inodes.get(&ino).ok_or(FsError::Stale)?.parents.clone();
         let first = *records.first().ok_or(FsError::NotFound)?;
-        for record in records.iter().filter(|_| records.len() > 1) {
+        if records.len() == 1 {
+            return Ok(Some(first));
+        }
+
+        for record in &records {
             let dir = Ino(record.dir);
             if !self.want(dir.object(), Mode::Shared) {
                 return Ok(None);
@@ -473,7 +489,7 @@ impl<'a> Work<'a> {
                 return Ok(Some(false));
             }
 
-            let listed = directory::list(self.tx.source(), inode, position, 16).await?;
+            let listed = directory::list(self.tx.source(), inode, position, NAMES_AT_ONCE).await?;
             let Some(last) = listed.last() else {
                 return Ok(Some(true));
             };
