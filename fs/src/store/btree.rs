@@ -730,10 +730,11 @@ async fn split(
     let parent = &mut path[at - 1];
     // The first slot can cover a range below its own key, and the separator can lie in that range.
     // So move the slot to the range's start.
-    if let (Some(first), key) = (parent.node.value(0), parent.node.key(0))
-        && key != parent.low
+    let first_key = parent.node.key(0);
+    if first_key != parent.low
+        && let Some(first) = parent.node.value(0)
     {
-        parent.node.remove(key);
+        parent.node.remove(first_key);
         parent.node.insert(parent.low, &first);
     }
 

@@ -134,11 +134,9 @@ impl Call {
             .tenanted
             .iter()
             .any(|(_, project)| rules.tenancies.fences(node(), *project));
-        match self
-            .author
-            .get()
-            .filter(|author| operation.writes.iter().any(|w| w.object == author.object()))
-        {
+        let changes = |object| operation.writes.iter().any(|write| write.object == object);
+        let author = self.author.get().filter(|author| changes(author.object()));
+        match author {
             Some(author) if is_fenced || !author.may_commit() => Err(FsError::Refused),
             Some(_) if !rules.sites.lets_write(self.admitted.get().copied()) => {
                 Err(FsError::ReadOnly)
@@ -150,17 +148,18 @@ impl Call {
 
     /// Tells the author about a commit, if that has changed its object.
     pub fn committed(&self, objects: &[ObjectId], mark: CommitMark) {
-        self.author
-            .get()
-            .filter(|author| objects.contains(&author.object()))
-            .inspect(|author| author.committed(objects, mark));
+        if let Some(author) = self.author.get()
+            && objects.contains(&author.object())
+        {
+            author.committed(objects, mark);
+        }
     }
 
     /// Tells the author that the next commit gives the name of this file to another one.
     pub(crate) fn replaces(&self, ino: Ino, generation: u64) {
-        self.author
-            .get()
-            .inspect(|author| author.replaces(ino, generation));
+        if let Some(author) = self.author.get() {
+            author.replaces(ino, generation);
+        }
     }
 }
 

@@ -10,7 +10,8 @@
 //!
 //! ```text
 //! bucket: entries, sorted by (slot, seq)
-//! entry:  u64 ino, u64 generation, u64 seq, u8 kind, u8 flags (1: flagged), u8 slot, u8 name length, name
+//! entry:  u64 ino, u64 generation, u64 seq, u8 kind, u8 flags (1: flagged), u8 slot,
+//!         u8 name length, name
 //! ```
 //!
 //! Invariants:

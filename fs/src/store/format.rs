@@ -23,8 +23,9 @@
 //!  48  u64  root         packed block number of the root directory's inode (block 1)
 //!  56  i64  created      seconds since 1970
 //!  64  [64] label        UTF-8, padded with zeros
-//! 128  u64  features     features that a version of Pulsar must support to use this file system: one bit each
-//!                       1: inodes with more than 160 bytes of inline attributes
+//! 128  u64  features     one bit for each feature that a version of Pulsar must support to use
+//!                        this file system
+//!                        1: inodes with more than 160 bytes of inline attributes
 //! ```
 //!
 //! A superblock with features has version 2. Versions of Pulsar that ignore the features read only
@@ -43,9 +44,9 @@
 //!  48  u64  blocks         blocks owned, without the inode itself
 //!  56  4 × (i64 s, u32 ns) atime, mtime, ctime, btime
 //! 104  u64  data_version   grows with every change of the data
-//! 112  u32  flags          1: old data beyond the end, 2: security.capability, 4: access list, 8: default list,
-//!                         16: a repair has begun, 32: it has dropped the tree, 64: immutable, 128: append only,
-//!                         256: the quota file of the quotas
+//! 112  u32  flags          1: old data beyond the end, 2: security.capability, 4: access list,
+//!                          8: default list, 16: a repair has begun, 32: it has dropped the tree,
+//!                          64: immutable, 128: append only, 256: the quota file of the quotas
 //! 116  u32  subdirs        directories in this directory
 //! 120  u16  parents        records in the tail
 //! 122  u16  overflow       pointers to blocks with further parent records, in the tail
@@ -56,12 +57,14 @@
 //! 132  u32  links          all parent records, inline and overflow
 //! 136  u64  attributes     first block of further extended attributes, or 0
 //! 144  u64  history        the root of its history, or 0
-//! 152  3 × u32             the numbers of snapshot points before its creation, its last change and its removal (0 while it
-//! lives) 164  u32  project
-//! 168  [24] spare          in the root: the superblock's hash_key and features. Otherwise, and from older programs, zeros
+//! 152  3 × u32             the numbers of snapshot points before its creation, its last change
+//!                          and its removal (0 while it lives)
+//! 164  u32  project
+//! 168  [24] spare          in the root: the superblock's hash_key and features. Otherwise, and
+//!                          from older programs, zeros
 //! 192  [2048] body
-//! 2240 [1856] tail: parents × (u64 dir, u64 hash, u64 seq), overflow × u64 block, attribute_len bytes,
-//!             parents × (u8 len, name), as far as they fit
+//! 2240 [1856] tail:        parents × (u64 dir, u64 hash, u64 seq), overflow × u64 block,
+//!                          attribute_len bytes, parents × (u8 len, name), as far as they fit
 //! ```
 //!
 //! Only repairs need the names in the tail.
@@ -93,7 +96,8 @@
 //! ```text
 //!  16  u64  owner          the inode
 //!  24  u64  generation     of the inode
-//!  32  u64  low            lowest key of the node's range when its contents last changed (the tag's offset)
+//!  32  u64  low            lowest key of the node's range when its contents last changed
+//!                          (the tag's offset)
 //!  40  node
 //!
 //! node:
@@ -498,9 +502,8 @@ mod tests {
         assert_eq!(get_u16(&bytes, 4), 1, "older versions can still read it");
 
         put_u16(&mut bytes, 4, 4);
-        assert!(
-            matches!(Superblock::decode(&bytes, block), Err(FsError::TooNew(what)) if what.contains("version 4"))
-        );
+        let decoded = Superblock::decode(&bytes, block);
+        assert!(matches!(decoded, Err(FsError::TooNew(what)) if what.contains("version 4")));
 
         put_u16(&mut bytes, 4, 0);
         assert!(matches!(

@@ -41,7 +41,7 @@ pub(super) struct Plan {
     /// The time of its removal, if it was a removed one before the operation.
     until: Option<SnapshotPoint>,
     /// The record for the inode's own block.
-    own: Option<Record>,
+    own_record: Option<Record>,
     /// The old blocks below each write that overwrites some.
     copies: Vec<(usize, Record, Vec<Block>)>,
     /// The keys of the records of returned blocks that get copies, each with the writes that
@@ -52,6 +52,53 @@ pub(super) struct Plan {
     /// The write that frees the inode, if snapshots still need it.
     removal: Option<usize>,
     history: Option<History>,
+}
+
+/// The blocks of an inode whose ages the disks must tell, each with the number of its write.
+#[derive(Default)]
+struct MaybeOld {
+    overwritten: Vec<(usize, BlockNo)>,
+    freed: Vec<(usize, Extent)>,
+}
+
+/// The effect of an operation on one inode.
+struct Effect {
+    /// The write that frees the inode's own block.
+    freed: Option<usize>,
+    /// Whether a write before that one changes anything that a snapshot shows.
+    is_changed: bool,
+}
+
+impl Effect {
+    /// `block` is the inode before the operation, and carries the age `old`.
+    fn of(
+        operation: &Operation,
+        ino: Ino,
+        block: &Block,
+        old: Age,
+        snapshots: &Snapshots,
+    ) -> Effect {
+        let frees_inode = |write: &Write| {
+            write.object == ino.object()
+                && write.block == ino.block()
+                && write.content == Content::Free
+        };
+        let freed = operation.writes.iter().position(frees_inode);
+
+        let is_counting = snapshots.counting().is_some();
+        let changes = |write: &Write| match &write.content {
+            Content::Data(new) if write.block == ino.block() => {
+                differs_for_snapshots(&old.stamp(new), block, is_counting)
+            }
+            _ => true,
+        };
+        let is_changed = operation
+            .writes
+            .iter()
+            .take(freed.unwrap_or(usize::MAX))
+            .any(|write| write.object == ino.object() && changes(write));
+        Effect { freed, is_changed }
+    }
 }
 
 fn extent(write: &Write) -> Extent {
@@ -139,7 +186,7 @@ impl Plan {
     }
 
     fn needs_history(&self) -> bool {
-        self.own.is_some() || !self.copies.is_empty() || !self.stays.is_empty()
+        self.own_record.is_some() || !self.copies.is_empty() || !self.stays.is_empty()
     }
 }
 
@@ -201,7 +248,11 @@ impl Transaction<'_> {
             }
 
             match old {
-                Some(block) => plans.extend(self.plan(operation, ino, block, snapshots).await?),
+                Some(block) => {
+                    if let Some(plan) = self.plan(operation, ino, block, snapshots).await? {
+                        plans.push(plan);
+                    }
+                }
                 // The snapshots must report a damaged inode that a repair replaces, and not omit
                 // it.
                 None => {
@@ -211,16 +262,13 @@ impl Transaction<'_> {
                         SnapshotPoint(0)
                     };
                     let history = new.and_then(|block| Age::of(block).history);
-                    stamp(
-                        operation,
-                        ino,
-                        Age {
-                            history,
-                            born,
-                            since: snapshots.made,
-                            until: None,
-                        },
-                    );
+                    let age = Age {
+                        history,
+                        born,
+                        since: snapshots.made,
+                        until: None,
+                    };
+                    stamp(operation, ino, age);
                 }
             }
         }
@@ -242,7 +290,7 @@ impl Transaction<'_> {
         }
     }
 
-    /// Returns `None` if the operation only needs its stamps.
+    /// Plans the additions for one inode. Returns `None` if the operation only needs its stamps.
     async fn plan(
         &self,
         operation: &mut Operation,
@@ -257,86 +305,64 @@ impl Transaction<'_> {
             until: until.filter(|_| self.revives != Some(ino)),
             ..Age::of(&block)
         };
-        let (block, has_returned) = (old.stamp(&block), Inode::flags_in(&block) & RETURNED != 0);
-        let own = || {
-            operation
-                .writes
-                .iter()
-                .enumerate()
-                .filter(|(_, write)| write.object == ino.object())
-        };
+        let has_returned = Inode::flags_in(&block) & RETURNED != 0;
+        let block = old.stamp(&block);
+        let Effect { freed, is_changed } = Effect::of(operation, ino, &block, old, snapshots);
+        let mut age = old;
+        if is_changed && old.until.is_none() {
+            age.since = snapshots.made;
+        }
+
+        // The first snapshot that sees the inode as it is now, and the last that sees it at all.
         let seer = snapshots
             .first_in(old.since.next()..=snapshots.made)
             .filter(|_| old.until.is_none())
             .map(|seer| seer.number);
-        let freed = own()
-            .find(|(_, write)| write.block == ino.block() && write.content == Content::Free)
-            .map(|(at, _)| at);
-        let removal = freed.filter(|_| seer.is_some() || old.history.is_some());
-        let is_counting = snapshots.counting().is_some();
-        let changes = |write: &Write| match &write.content {
-            Content::Data(new) if write.block == ino.block() => {
-                differs_for_snapshots(&old.stamp(new), &block, is_counting)
-            }
-            _ => true,
-        };
-        let is_changed =
-            own().any(|(at, write)| freed.is_none_or(|freed| at < freed) && changes(write));
-        let age = if is_changed && old.until.is_none() {
-            Age {
-                since: snapshots.made,
-                ..old
-            }
-        } else {
-            old
-        };
-
         let newest = snapshots
             .all
             .last()
             .map(|newest| newest.number)
             .filter(|newest| *newest > old.born);
-        let is_seen = is_changed && newest.is_some() && (freed.is_none() || removal.is_some());
-        let (overwritten, given_up) = if is_seen {
-            self.maybe_old(operation, ino, freed, has_returned)
-        } else {
-            Default::default()
-        };
-        let own = seer
-            .zip(newest)
-            .filter(|_| is_changed)
-            .map(|(first, last)| Record {
+
+        // Find what the snapshots may need: the inode itself, its block, and its other blocks.
+        let removal = freed.filter(|_| seer.is_some() || old.history.is_some());
+        let own_record = match seer.zip(newest) {
+            Some((first, last)) if is_changed => Some(Record {
                 blocks: one(ino.block()),
                 first,
                 last,
                 place: Place::Lost,
                 kind: Kind::Inode,
                 offset: 0,
-            });
+            }),
+            _ => None,
+        };
+        let is_seen = is_changed && newest.is_some() && (freed.is_none() || removal.is_some());
+        let maybe_old = if is_seen {
+            self.maybe_old(operation, ino, freed, has_returned)
+        } else {
+            MaybeOld::default()
+        };
 
-        let needs_plan = own.is_some()
+        let needs_plan = own_record.is_some()
             || removal.is_some()
-            || !overwritten.is_empty()
-            || !given_up.is_empty()
+            || !maybe_old.overwritten.is_empty()
+            || !maybe_old.freed.is_empty()
             || is_seen && has_returned;
-        let Some(inode) = needs_plan
-            .then(|| Inode::decode(&block, ino).ok())
-            .flatten()
-        else {
+        let Some(Ok(inode)) = needs_plan.then(|| Inode::decode(&block, ino)) else {
             stamp(operation, ino, age);
             return Ok(None);
         };
 
-        let (copies, returned, stays) = Default::default();
         let mut plan = Plan {
             inode,
             block,
             age,
             until,
-            own,
-            copies,
-            returned,
-            stays,
+            own_record,
+            copies: Vec::new(),
+            returned: BTreeMap::new(),
+            stays: BTreeMap::new(),
             removal,
             history: None,
         };
@@ -344,27 +370,23 @@ impl Transaction<'_> {
             self.read_returned(&mut plan, operation, snapshots).await?;
         }
 
-        self.read_overwritten(&mut plan, &overwritten, snapshots)
+        self.read_overwritten(&mut plan, &maybe_old.overwritten, snapshots)
             .await?;
-        for (at, blocks) in given_up {
+        for (at, blocks) in maybe_old.freed {
             self.date_freed(&mut plan, at, blocks, snapshots).await?;
         }
         Ok(Some(plan))
     }
 
-    /// The blocks of an inode whose ages the disks must tell: those that writes overwrite, and
-    /// those that they free.
-    #[allow(
-        clippy::type_complexity,
-        reason = "both lists pair a write's number with blocks"
-    )]
+    /// Collects the blocks of an inode that the writes before `end` overwrite or free, and that a
+    /// snapshot may see.
     fn maybe_old(
         &self,
         operation: &Operation,
         ino: Ino,
         end: Option<usize>,
         has_returned: bool,
-    ) -> (Vec<(usize, BlockNo)>, Vec<(usize, Extent)>) {
+    ) -> MaybeOld {
         let mut overwritten = Vec::new();
         let mut freed = Vec::<(usize, Extent)>::new();
         let mut written = BTreeSet::new();
@@ -393,33 +415,36 @@ impl Transaction<'_> {
                 .flat_map(Extent::blocks)
                 .filter(|block| !self.has_allocated(*block))
             {
-                match freed.last_mut() {
-                    _ if write.content != Content::Free => {
-                        overwritten.extend(written.insert(block).then_some((at, block)))
+                if write.content != Content::Free {
+                    // Only the first write of a block overwrites its old contents.
+                    if written.insert(block) {
+                        overwritten.push((at, block));
                     }
-                    _ if written.contains(&block) => {}
-                    Some((of, run)) if *of == at && run.end() == block && run.len < TAGS_MAX => {
-                        run.len += 1
+                } else if !written.contains(&block) {
+                    match freed.last_mut() {
+                        Some((of, run))
+                            if *of == at && run.end() == block && run.len < TAGS_MAX =>
+                        {
+                            run.len += 1
+                        }
+                        _ => freed.push((at, one(block))),
                     }
-                    _ => freed.push((at, one(block))),
                 }
             }
         }
 
-        (overwritten, freed)
+        MaybeOld { overwritten, freed }
     }
 
+    /// Plans copies for those overwritten blocks that a snapshot sees.
     async fn read_overwritten(
         &self,
         plan: &mut Plan,
         blocks: &[(usize, BlockNo)],
         snapshots: &Snapshots,
     ) -> Result<()> {
-        let reads = read_each(
-            self.disk(),
-            &Vec::from_iter(blocks.iter().map(|(_, block)| *block)),
-        )
-        .await?;
+        let places = Vec::from_iter(blocks.iter().map(|(_, block)| *block));
+        let reads = read_each(self.disk(), &places).await?;
         let unknown = Tag {
             kind: Kind::Data,
             owner: plan.inode.ino.0,
@@ -466,11 +491,8 @@ impl Transaction<'_> {
                 }
 
                 let blocks = Vec::from_iter(record.blocks.blocks());
-                for ((block, n), read) in blocks
-                    .iter()
-                    .zip(0..)
-                    .zip(read_each(self.disk(), &blocks).await?)
-                {
+                let reads = read_each(self.disk(), &blocks).await?;
+                for ((block, n), read) in blocks.iter().zip(0..).zip(reads) {
                     let data = read
                         .ok()
                         .filter(|read| marked_for(plan.inode.generation, read.tag) == record.first);
@@ -487,6 +509,7 @@ impl Transaction<'_> {
         Ok(())
     }
 
+    /// Plans records for those blocks that write `at` frees and that a snapshot sees.
     async fn date_freed(
         &self,
         plan: &mut Plan,
@@ -527,16 +550,15 @@ impl Transaction<'_> {
         mut plans: Vec<Plan>,
         made: SnapshotPoint,
     ) -> Result<()> {
+        // The copies come first. `before` has the further edges of each original write.
         let mut before: BTreeMap<usize, Vec<After>> = BTreeMap::new();
         for plan in plans.iter_mut().filter(|plan| plan.needs_history()) {
             self.open_history(plan).await?;
             for (at, record, data) in std::mem::take(&mut plan.copies) {
                 let records = self.copy(plan, record, &data).await?;
-                before.entry(at).or_default().extend(
-                    records
-                        .into_iter()
-                        .filter(|_| !planted::is(Bug::OverwriteBeforeRecord)),
-                );
+                if !planted::is(Bug::OverwriteBeforeRecord) {
+                    before.entry(at).or_default().extend(records);
+                }
             }
 
             for (key, writes) in std::mem::take(&mut plan.returned) {
@@ -551,6 +573,8 @@ impl Transaction<'_> {
             }
         }
 
+        // Then the original writes follow. `ids` has the writes that replace each of them, so that
+        // the edges can point there.
         let mut ids: Vec<Vec<WriteId>> = Vec::with_capacity(original.writes.len());
         for (at, write) in original.writes.iter().enumerate() {
             let mut after = before.remove(&at).unwrap_or_default();
@@ -565,15 +589,14 @@ impl Transaction<'_> {
                 after,
                 ..write.clone()
             };
-            ids.push(
-                match plans
-                    .iter_mut()
-                    .find(|plan| plan.inode.object() == write.object)
-                {
-                    Some(plan) => self.replace(plan, at, write, made).await?,
-                    None => vec![self.push(write)],
-                },
-            );
+            let plan = plans
+                .iter_mut()
+                .find(|plan| plan.inode.object() == write.object);
+            let replacements = match plan {
+                Some(plan) => self.replace(plan, at, write, made).await?,
+                None => vec![self.push(write)],
+            };
+            ids.push(replacements);
         }
 
         if original
@@ -600,7 +623,7 @@ impl Transaction<'_> {
         }
 
         let mut after = Vec::new();
-        if let Some(record) = plan.own {
+        if let Some(record) = plan.own_record {
             let old = [plan.block.clone()];
             after = self.copy(plan, record, &old).await?;
         }
@@ -608,7 +631,7 @@ impl Transaction<'_> {
         let Some(history) = plan
             .history
             .as_ref()
-            .filter(|_| is_new || plan.own.is_some())
+            .filter(|_| is_new || plan.own_record.is_some())
         else {
             return Ok(());
         };
@@ -687,10 +710,8 @@ impl Transaction<'_> {
                 Vec::from_iter((!planted::is(Bug::RecordBeforeCopy)).then_some(After::Write(copy)));
             edges.push(After::Write(history.add(self, &record, &after).await?));
             data = &data[place.len as usize..];
-            (rest.blocks.start, rest.offset) = (
-                record.blocks.end(),
-                rest.offset.wrapping_add(place.len.into()),
-            );
+            rest.blocks.start = record.blocks.end();
+            rest.offset = rest.offset.wrapping_add(place.len.into());
         }
 
         Ok(edges)
@@ -704,20 +725,19 @@ impl Transaction<'_> {
         mut write: Write,
         made: SnapshotPoint,
     ) -> Result<Vec<WriteId>> {
+        // A removed inode keeps its blocks.
         if plan.removal.is_some_and(|removal| removal < at) && write.content == Content::Free {
             return Ok(Vec::new());
         }
 
         if plan.removal == Some(at) {
             plan.age.until = Some(made);
-            (write.content, write.tag) = (
-                Content::Data(plan.block.clone()),
-                plan.inode.tag(Kind::Removed, 0),
-            );
+            write.content = Content::Data(plan.block.clone());
+            write.tag = plan.inode.tag(Kind::Removed, 0);
         }
 
-        if let (Content::Data(block), true) =
-            (&mut write.content, write.block == plan.inode.ino.block())
+        if write.block == plan.inode.ino.block()
+            && let Content::Data(block) = &mut write.content
         {
             *block = plan.age.stamp(block);
             plan.block = block.clone();
@@ -730,38 +750,31 @@ impl Transaction<'_> {
             return Ok(vec![self.push(write)]);
         };
 
+        // Records take the place of the free for the blocks that stay. The gaps are still freed.
+        let free = |from: BlockNo, to: BlockNo| Write {
+            block: from,
+            len: to.index - from.index,
+            ..write.clone()
+        };
+        let after = if planted::is(Bug::RecordBeforeUnlink) {
+            &[][..]
+        } else {
+            &write.after
+        };
         let mut ids = Vec::new();
         let mut next = write.block;
-        let mut free_until = |tx: &mut Self, blocks: Extent| {
-            let len = blocks.start.index - next.index;
-            let free = (len > 0).then(|| {
-                tx.push(Write {
-                    block: next,
-                    len,
-                    ..write.clone()
-                })
-            });
-            next = blocks.end();
-            free
-        };
-
         for record in &records {
-            ids.extend(free_until(self, record.blocks));
-            let after = if planted::is(Bug::RecordBeforeUnlink) {
-                &[][..]
-            } else {
-                &write.after
-            };
+            if next.index < record.blocks.start.index {
+                ids.push(self.push(free(next, record.blocks.start)));
+            }
             ids.push(history.add(self, record, after).await?);
+            next = record.blocks.end();
         }
 
-        ids.extend(free_until(
-            self,
-            Extent {
-                start: extent(&write).end(),
-                len: 0,
-            },
-        ));
+        let end = extent(&write).end();
+        if next.index < end.index {
+            ids.push(self.push(free(next, end)));
+        }
         ids.dedup();
         Ok(ids)
     }

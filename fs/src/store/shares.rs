@@ -111,9 +111,10 @@ impl State {
     }
 
     pub(crate) fn settled(&mut self, who: Who, part: Unsettled) {
-        let own = &mut self.accounts.entry(who).or_default().unsettled;
-        own.all = own.all - part.all;
-        add_recent(&mut own.recent, (part.recent.0, -part.recent.1));
+        let unsettled = &mut self.accounts.entry(who).or_default().unsettled;
+        unsettled.all = unsettled.all - part.all;
+        let (count, recent) = part.recent;
+        add_recent(&mut unsettled.recent, (count, -recent));
     }
 }
 
@@ -137,6 +138,8 @@ impl Shares {
         is_limited: bool,
         commit: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
+        // The lock spans the check, the commit and the charge, so that two commits cannot spend the
+        // same space.
         let mut state = self.state.lock();
         let demand = Demand {
             transfers,

@@ -68,22 +68,24 @@ pub(crate) async fn read_each(
 ) -> std::result::Result<Vec<std::result::Result<BlockRead, DiskError>>, DiskError> {
     let is_local =
         |error: &DiskError| matches!(error, DiskError::Corrupt(_) | DiskError::NoSuchBlock(_));
-    match if blocks.is_empty() {
-        Ok(Vec::new())
-    } else {
-        disk.stored(blocks).await
-    } {
+    if blocks.is_empty() {
+        return Ok(Vec::new());
+    }
+    match disk.stored(blocks).await {
+        Ok(reads) => return Ok(reads.into_iter().map(Ok).collect()),
         Err(error) if is_local(&error) => {}
-        reads => return Ok(reads?.into_iter().map(Ok).collect()),
+        Err(error) => return Err(error),
     }
 
+    // One bad block has failed the whole request, so ask for each block alone.
     let mut reads = Vec::with_capacity(blocks.len());
     for block in blocks {
-        match disk.stored(&[*block]).await {
-            Err(error) if !is_local(&error) => return Err(error),
-            read => reads
-                .push(read.and_then(|mut read| read.pop().ok_or(DiskError::NoSuchBlock(*block)))),
-        }
+        let read = match disk.stored(&[*block]).await {
+            Ok(mut read) => read.pop().ok_or(DiskError::NoSuchBlock(*block)),
+            Err(error) if is_local(&error) => Err(error),
+            Err(error) => return Err(error),
+        };
+        reads.push(read);
     }
     Ok(reads)
 }
@@ -92,9 +94,10 @@ pub(crate) async fn read_each(
 pub struct Transaction<'a> {
     disk: &'a dyn Disk,
     op: Operation,
-    /// Only the first block of a run is listed. No operation reads a run that it has written,
-    /// reserved or freed.
+    /// The newest write of each block. Only the first block of a run is listed. No operation reads
+    /// a run that it has written, reserved or freed.
     newest: BTreeMap<BlockNo, WriteId>,
+    /// The blocks that go back to the disk unless the transaction commits.
     allocated: Vec<Extent>,
     has_fetched: AtomicBool,
     features: u64,
@@ -112,7 +115,7 @@ pub struct Transaction<'a> {
 pub(crate) enum Duty {
     /// It keeps old blocks, charges the quotas, and respects their limits.
     Program,
-    /// The same without the limits.
+    /// It keeps old blocks and charges the quotas, but passes their limits.
     Upkeep,
     /// Like `Upkeep`, for a removal, a truncation or a restore. It may take the last free blocks.
     Removal,
@@ -248,10 +251,9 @@ impl<'a> Transaction<'a> {
 
     /// Like `alloc_data`, in a window. Returns `None` if there is no space for that.
     pub(crate) async fn alloc_in_window(&mut self, place: InWindow, count: u32) -> Option<Extent> {
-        self.disk
-            .alloc_in_window(place, count)
-            .await
-            .inspect(|extent| self.allocated.push(*extent))
+        let extent = self.disk.alloc_in_window(place, count).await?;
+        self.allocated.push(extent);
+        Some(extent)
     }
 
     async fn alloc_for(
@@ -304,14 +306,11 @@ impl<'a> Transaction<'a> {
 
     /// Frees a block.
     pub fn free(&mut self, object: ObjectId, block: BlockNo, after: &[After]) -> WriteId {
-        self.free_run(
-            object,
-            Extent {
-                start: block,
-                len: 1,
-            },
-            after,
-        )
+        let run = Extent {
+            start: block,
+            len: 1,
+        };
+        self.free_run(object, run, after)
     }
 
     /// Frees blocks after the write that drops the last pointers to them.
@@ -324,11 +323,20 @@ impl<'a> Transaction<'a> {
     /// Frees a run of blocks. If the last write frees the blocks before them on the same terms, it
     /// takes these as well.
     pub fn free_run(&mut self, object: ObjectId, run: Extent, after: &[After]) -> WriteId {
+        // The free of an inode's own block stays apart, because the commit may replace it.
+        let is_inode = |block: BlockNo| object == ObjectId::Inode(block.pack());
         if let Some(last) = self.op.writes.last_mut()
-            // The commit may replace the free of an inode.
-            && ![last.block, run.start].iter().any(|block| object == ObjectId::Inode(block.pack()))
-            && (last.object, &last.content, last.after.as_slice()) == (object, &Content::Free, after)
-            && (Extent { start: last.block, len: last.len }).end() == run.start
+            && !is_inode(last.block)
+            && !is_inode(run.start)
+            && last.object == object
+            && last.content == Content::Free
+            && last.after == after
+            && (Extent {
+                start: last.block,
+                len: last.len,
+            })
+            .end()
+                == run.start
         {
             last.len += run.len;
             let id = WriteId(self.op.writes.len() - 1);
@@ -336,16 +344,13 @@ impl<'a> Transaction<'a> {
             return id;
         }
 
-        let content = Content::Free;
-        let tag = Tag::default();
-        let class = WriteClass::Metadata;
         self.push(Write {
             block: run.start,
             len: run.len,
             object,
-            content,
-            tag,
-            class,
+            content: Content::Free,
+            tag: Tag::default(),
+            class: WriteClass::Metadata,
             after: after.to_vec(),
         })
     }
@@ -387,13 +392,22 @@ impl<'a> Transaction<'a> {
         let mut op = std::mem::take(&mut self.op);
         while !op.writes.is_empty() {
             let snapshots = self.disk.snapshots();
-            let committed = match snapshots.revision == 0 || self.duty == Duty::Bare {
-                true => self.submit(op, &snapshots, Vec::new()),
-                false => Box::pin(self.commit_under(op, &snapshots)).await,
+            let committed = if snapshots.revision == 0 || self.duty == Duty::Bare {
+                self.submit(op, &snapshots, Vec::new())
+            } else {
+                // The box keeps this large future out of the future of every operation.
+                Box::pin(self.commit_under(op, &snapshots)).await
             };
+
             match committed {
+                Ok(()) => {
+                    // The blocks are in use now, so the drop must not give them back.
+                    self.allocated.clear();
+                    return Ok(());
+                }
+                // The snapshots have changed, or are about to. Plan again under the new ones.
                 Err(FsError::Disk(DiskError::Outdated(original))) => op = *original,
-                committed => return committed.map(|()| self.allocated.clear()),
+                Err(error) => return Err(error),
             }
             self.disk.until_snapshot_point().await;
         }
@@ -401,13 +415,17 @@ impl<'a> Transaction<'a> {
         Ok(())
     }
 
+    /// Commits an operation together with the copies and records that these snapshots need.
+    ///
+    /// # Errors
+    /// `Outdated` has the operation without those additions, because the next attempt plans anew.
     async fn commit_under(&mut self, mut op: Operation, snapshots: &Snapshots) -> Result<()> {
         let (plans, transfers) = self.survey(&mut op, snapshots).await?;
         if plans.is_empty() {
             return self.submit(op, snapshots, transfers);
         }
 
-        let own = self.allocated.len();
+        let original_extents = self.allocated.len();
         self.newest.clear();
         self.rebuild(&op, plans, snapshots.made).await?;
         let rebuilt = Operation {
@@ -416,7 +434,7 @@ impl<'a> Transaction<'a> {
         };
         match self.submit(rebuilt, snapshots, transfers) {
             Err(FsError::Disk(DiskError::Outdated(_))) => {
-                for extent in self.allocated.drain(own..) {
+                for extent in self.allocated.drain(original_extents..) {
                     self.disk.unalloc(extent);
                 }
                 Err(DiskError::Outdated(op.into()).into())
@@ -425,42 +443,38 @@ impl<'a> Transaction<'a> {
         }
     }
 
+    /// Checks the rules of the call, charges the quotas, and hands the operation to the disk.
     fn submit(
         &self,
         mut op: Operation,
         snapshots: &Snapshots,
         transfers: Vec<Transfer>,
     ) -> Result<()> {
-        self.call.map_or(Ok(()), |call| {
-            call.check_commit(&op, snapshots, &|| self.disk.life().0)
-        })?;
-        (op.revision, op.is_of_service) = (
-            snapshots.revision,
-            self.call.is_some_and(Call::is_of_service),
-        );
+        if let Some(call) = self.call {
+            call.check_commit(&op, snapshots, &|| self.disk.life().0)?;
+        }
+        // The disk refuses the operation if this revision is no longer the current one.
+        op.revision = snapshots.revision;
+        op.is_of_service = self.call.is_some_and(Call::is_of_service);
         if self.links.is_some_and(|early| !early.can_link()) {
             return Err(FsError::Again);
         }
 
         let commit = || {
             self.disk.commit_for(op, self.call.map(|call| call as _))?;
-            self.links.inspect(|early| early.linked());
+            if let Some(early) = self.links {
+                early.linked();
+            }
             Ok(())
         };
+
+        let is_charged = !transfers.is_empty() && self.duty != Duty::Repair;
+        let Some(shares) = self.shares.filter(|_| is_charged) else {
+            return commit();
+        };
         let has_limits = self.duty == Duty::Program && !self.call.is_some_and(Call::is_receiver);
-        match self
-            .shares
-            .filter(|_| !transfers.is_empty() && self.duty != Duty::Repair)
-        {
-            Some(shares) => shares.spend(
-                self.disk.life(),
-                snapshots.counting(),
-                transfers,
-                has_limits,
-                commit,
-            ),
-            None => commit(),
-        }
+        let life = self.disk.life();
+        shares.spend(life, snapshots.counting(), transfers, has_limits, commit)
     }
 }
 
