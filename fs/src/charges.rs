@@ -143,14 +143,12 @@ impl Demand {
         let mut changes = BTreeMap::new();
         for Transfer(payer, amount) in &self.transfers {
             let mut add = |who| {
-                _ = changes
-                    .entry(who)
-                    .and_modify(|sum| *sum = *sum + *amount)
-                    .or_insert(*amount)
+                let sum = changes.entry(who).or_insert(Amount::ZERO);
+                *sum = *sum + *amount;
             };
-            [Who::User(payer.uid), Who::Group(payer.gid), Who::Project(0)]
-                .into_iter()
-                .for_each(&mut add);
+            add(Who::User(payer.uid));
+            add(Who::Group(payer.gid));
+            add(Who::Project(0));
 
             let mut project = payer.project;
             for _ in 0..DEPTH_MAX {

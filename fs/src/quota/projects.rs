@@ -250,9 +250,10 @@ impl FileSystem {
     pub fn mark_projects<'a>(&'a self, progress: Progress<'a>) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             for (who, account) in self.accounts().await? {
-                let (Who::Project(id), Some(project)) =
-                    (who, account.project.filter(|project| !project.is_marked))
-                else {
+                let Who::Project(id) = who else {
+                    continue;
+                };
+                let Some(project) = account.project.filter(|project| !project.is_marked) else {
                     continue;
                 };
 
@@ -280,10 +281,8 @@ impl FileSystem {
                 self.recall_shares().await?;
                 for inner in marking.inner {
                     let adopt = |_: &mut Account, inner: &mut Project| {
-                        inner.parent = if inner.parent == from {
-                            to
-                        } else {
-                            inner.parent
+                        if inner.parent == from {
+                            inner.parent = to;
                         }
                     };
                     let _ = damage(self.change_project(inner, &adopt).await)?;

@@ -77,8 +77,9 @@ impl Account {
             |share, limit| if limit == ENDLESS { 0 } else { share },
         );
 
-        self.shares
-            .extend((limit.blocks != ENDLESS || limit.files != ENDLESS).then_some((life, share)));
+        if limit.blocks != ENDLESS || limit.files != ENDLESS {
+            self.shares.push((life, share));
+        }
         share.zip(
             limit,
             |share, limit| if limit == ENDLESS { ENDLESS } else { share },
@@ -89,9 +90,23 @@ impl Account {
 /// The result of one visit to the quota file.
 enum Visit {
     Covered,
-    /// These accounts lack space. The flag says whether they would have it without the shares of
-    /// other nodes.
-    Short(Vec<Who>, bool),
+    Short {
+        /// The accounts that lack space.
+        accounts: Vec<Who>,
+        /// Whether they would have it without the shares of other nodes.
+        is_taken: bool,
+    },
+}
+
+/// The quota file's answer for one account.
+struct Grant {
+    who: Who,
+    /// The changes of this node that the account has taken in.
+    settled: Unsettled,
+    /// The space that this node may use.
+    free_space: Amount,
+    /// Whether the account has the needed space without the shares of other nodes.
+    fits_limit: bool,
 }
 
 impl FileSystem {
@@ -121,7 +136,7 @@ impl FileSystem {
         loop {
             let (accounts, is_taken) = match self.visit_quota_file(demand).await {
                 Ok(Visit::Covered) => return Ok(()),
-                Ok(Visit::Short(accounts, is_taken)) => (accounts, is_taken),
+                Ok(Visit::Short { accounts, is_taken }) => (accounts, is_taken),
                 // Only removals can end a lack of space.
                 Err(error)
                     if (error == FsError::NoSpace || error.is_damage())
@@ -157,6 +172,7 @@ impl FileSystem {
         }
     }
 
+    /// Asks the quota file for a new share of each account whose share does not cover a demand.
     async fn visit_quota_file(&self, demand: &Demand) -> Result<Visit> {
         let _exclusive = self.shares.exclusive.lock().await;
         // Another operation may have got enough meanwhile.
@@ -185,77 +201,100 @@ impl FileSystem {
         self.shares.state.lock().follow(life).slot = Some(Instant::now());
         quota_file.set_slot(life, true).await?;
         let nodes = quota_file.slots().await?.len() as i64;
+
+        let parent_of = |project| parents.get(&Who::Project(project)).copied();
         let mut grants = Vec::new();
         let mut short = Vec::new();
         let mut is_taken = true;
-        for (who, need) in demand
-            .changes(|project| parents.get(&Who::Project(project)).copied())
-            .unwrap_or_default()
-        {
-            let unsettled = {
-                let mut state = self.shares.state.lock();
-                let local = state.accounts.entry(who).or_default();
-                if local
-                    .terms
-                    .is_some_and(|(free_space, _)| !need.exceeds(free_space))
-                {
-                    continue;
-                }
-                local.terms = None;
-                local.unsettled
+        for (who, need) in demand.changes(parent_of).unwrap_or_default() {
+            let Some(grant) = self.renew_share(&mut quota_file, who, need, nodes).await? else {
+                continue;
             };
-
-            let mut account = quota_file.account(who).await?;
-            account.settle(life, unsettled);
-
-            // A successor must not wait for the count. Until that ends, the account can exceed its
-            // limit by these shares.
-            if matches!(who, Who::Project(id) if self.disk().snapshots().tenancies.is_alone(life.0, id))
-            {
-                account
-                    .shares
-                    .retain(|(holder, _)| !self.disk().has_ended(*holder));
-            }
-
-            let limit = quota_file.limit_of(who, &account).await?;
-            let free_space = account.grant(life, limit, need, nodes);
-            if demand.is_limited && need.exceeds(free_space) {
+            if demand.is_limited && need.exceeds(grant.free_space) {
                 short.push(who);
-                is_taken &= !need.exceeds(limit.as_amount() - account.used);
+                is_taken &= grant.fits_limit;
             }
-
-            quota_file.set(who, &account).await?;
-            grants.push((who, unsettled, free_space));
+            grants.push(grant);
         }
 
-        self.commit_settled(
-            quota_file,
-            grants
-                .iter()
-                .map(|(who, unsettled, _)| (*who, *unsettled))
-                .collect(),
-        )
-        .await?;
-
+        // This node spends the new shares only when the quota file has them durably.
+        let settled = grants
+            .iter()
+            .map(|grant| (grant.who, grant.settled))
+            .collect();
+        self.commit_settled(quota_file, settled).await?;
         self.flush_quota_file(ino, life).await?;
+
         let mut state = self.shares.state.lock();
         if state.life != life {
             return Err(DiskError::Lost.into());
         }
-
-        for (who, _, free_space) in grants {
+        for Grant {
+            who, free_space, ..
+        } in grants
+        {
             if is_taken || !short.contains(&who) {
                 state.refused.remove(&who);
             }
-            state.accounts.entry(who).or_default().terms =
-                Some((free_space, parents.get(&who).copied().unwrap_or(0)));
+            let parent = parents.get(&who).copied().unwrap_or(0);
+            state.accounts.entry(who).or_default().terms = Some((free_space, parent));
         }
 
-        Ok(if short.is_empty() {
-            Visit::Covered
-        } else {
-            Visit::Short(short, is_taken)
+        if short.is_empty() {
+            return Ok(Visit::Covered);
+        }
+        Ok(Visit::Short {
+            accounts: short,
+            is_taken,
         })
+    }
+
+    /// Settles this node's changes of one account, and takes a new share. Returns `None` if the old
+    /// share covers the need.
+    async fn renew_share(
+        &self,
+        quota_file: &mut QuotaFile<'_>,
+        who: Who,
+        need: Amount,
+        nodes: i64,
+    ) -> Result<Option<Grant>> {
+        let unsettled = {
+            let mut state = self.shares.state.lock();
+            let local = state.accounts.entry(who).or_default();
+            if local
+                .terms
+                .is_some_and(|(free_space, _)| !need.exceeds(free_space))
+            {
+                return Ok(None);
+            }
+            // No commit may spend the old share from now on.
+            local.terms = None;
+            local.unsettled
+        };
+
+        let life = quota_file.life;
+        let mut account = quota_file.account(who).await?;
+        account.settle(life, unsettled);
+
+        // A successor must not wait for the count. Until that ends, the account can exceed its
+        // limit by these shares.
+        if let Who::Project(id) = who
+            && self.disk().snapshots().tenancies.is_alone(life.0, id)
+        {
+            account
+                .shares
+                .retain(|(holder, _)| !self.disk().has_ended(*holder));
+        }
+
+        let limit = quota_file.limit_of(who, &account).await?;
+        let free_space = account.grant(life, limit, need, nodes);
+        quota_file.set(who, &account).await?;
+        Ok(Some(Grant {
+            who,
+            settled: unsettled,
+            free_space,
+            fits_limit: !need.exceeds(limit.as_amount() - account.used),
+        }))
     }
 
     /// No await lies between the commit and its note in memory, so a cancelled call settles nothing
@@ -290,18 +329,18 @@ impl FileSystem {
                     .follow(quota_file.life)
                     .accounts
                     .get(who)
-                    .map(|own| (own.unsettled, own.terms));
+                    .map(|local| (local.unsettled, local.terms));
                 let Some((unsettled, terms)) = local else {
                     continue;
                 };
 
                 let mut account = quota_file.account(*who).await?;
-                let rest = account
-                    .settle(quota_file.life, unsettled)
-                    .filter(|_| terms.is_some());
-                account
-                    .shares
-                    .extend(rest.map(|rest| (quota_file.life, rest)));
+                let rest = account.settle(quota_file.life, unsettled);
+                if let Some(rest) = rest
+                    && terms.is_some()
+                {
+                    account.shares.push((quota_file.life, rest));
+                }
                 quota_file.set(*who, &account).await?;
                 settled.push((*who, unsettled));
             }

@@ -82,7 +82,8 @@ impl Nodes {
         let had_ended = |life: Life| lives.iter().all(|own| own.0 != life.0 || own.1 > life.1);
         let snapshots = fs.disk().snapshots();
         let progress = &mut |_: &str, _, _| {};
-        let ((), counted) = tokio::join!(biased; meanwhile, fs.count(snapshots.all.last().unwrap(), &slots, &had_ended, progress));
+        let count = fs.count(snapshots.all.last().unwrap(), &slots, &had_ended, progress);
+        let ((), counted) = tokio::join!(biased; meanwhile, count);
         counted.unwrap();
         self.delete(number).await;
     }

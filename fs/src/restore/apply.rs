@@ -26,8 +26,10 @@ use std::sync::Arc;
 /// The restore frees the copies of returned blocks when it has this many. It needs space for both
 /// until then.
 pub(super) const RETURN_BLOCKS: u64 = if cfg!(test) { 8 } else { 1024 };
-/// The most blocks, and the most runs, that a file gets back in one operation.
-const POINTED_MAX: (u64, usize) = (4096, 64);
+/// The most blocks that a file gets back in one operation.
+const POINTED_BLOCKS_MAX: u64 = 4096;
+/// The most runs that a file gets back in one operation.
+const POINTED_RUNS_MAX: usize = 64;
 /// The number of failures that a result names.
 const FAILURES_MAX: usize = 100;
 const ROOT: Caller = Caller {
@@ -136,18 +138,23 @@ impl Restorer<'_> {
 
         let parts = |run: Run| {
             (run.at..run.end())
-                .step_by(POINTED_MAX.0 as usize)
-                .filter_map(move |at| run.clip(at, at + POINTED_MAX.0))
+                .step_by(POINTED_BLOCKS_MAX as usize)
+                .filter_map(move |at| run.clip(at, at + POINTED_BLOCKS_MAX))
         };
         let mut pointed = &Vec::from_iter(pointed.into_iter().flat_map(parts))[..];
         while !pointed.is_empty() {
             let mut blocks = 0;
             let fits = |run: &&Run| {
                 blocks += u64::from(run.len);
-                blocks <= POINTED_MAX.0
+                blocks <= POINTED_BLOCKS_MAX
             };
-            let (some, rest) =
-                pointed.split_at(pointed.iter().take(POINTED_MAX.1).take_while(fits).count());
+            let (some, rest) = pointed.split_at(
+                pointed
+                    .iter()
+                    .take(POINTED_RUNS_MAX)
+                    .take_while(fits)
+                    .count(),
+            );
             copied.extend(
                 self.fs
                     .point_back(ino, some, &self.plan.snapshot)

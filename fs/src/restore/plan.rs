@@ -145,6 +145,27 @@ impl Plan {
 
 type Names = BTreeMap<Bytes, Id>;
 
+/// A name of the snapshot that may need work.
+struct Candidate {
+    name: Bytes,
+    old: Id,
+    /// The inode that has the name now.
+    now: Option<Id>,
+}
+
+/// The state of the comparison of one directory.
+struct Comparison {
+    /// The position of the directory's item.
+    at: usize,
+    /// The directory that will have the names, unless the restore must make a new one.
+    live: Option<Ino>,
+    /// The names of the present that must go.
+    extras: Names,
+    /// The number of entries that the restore writes, and their size.
+    new_entries: u64,
+    new_bytes: u64,
+}
+
 async fn list(view: &FileSystem, dir: Ino) -> Result<Names> {
     let mut names = Names::new();
     let mut note = |entry: crate::DirEntry| {
@@ -414,75 +435,31 @@ impl Planner<'_> {
         }
 
         self.compared += wanted.len() as u64;
-        let mut names = 0;
-        let mut bytes = 0;
-        let mut wanted = Vec::from_iter(
-            wanted
-                .into_iter()
-                .map(|(name, old)| (found.remove(&name), name, old)),
-        );
-
-        wanted.retain(|(now, _, old)| {
-            *now != Some(*old) || old.is_directory() || self.may_differ(old.ino)
-        });
-        for some in wanted.chunks(REQUEST_INODES) {
-            progress("comparing files", self.compared, 0);
-            let stored = preloaded(
-                self.live.shared_disk(),
-                &Vec::from_iter(some.iter().map(|(.., old)| old.ino)),
-            )
-            .await;
-            let source = Source::disk(&stored);
-            let mut changed = Vec::new();
-            for (.., old) in some {
-                let now = load_even_removed(source, old.ino).await;
-                let is_needed = old.is_directory()
-                    || now.is_ok_and(|now| may_have_changed(&now, &self.plan.snapshot));
-                changed.extend(is_needed.then_some(old.ino.block()));
-            }
-
-            self.then.disk().preload(&changed).await;
-            for (now, name, old) in some {
-                let has_name = *now == Some(*old);
-                let judged = match old.is_directory() {
-                    true => self.judge_directory(source, *old, has_name).await,
-                    false => self.judge_file(source, *old, live, has_name).await,
-                };
-                let Some((way, cost)) =
-                    damage(judged)?.unwrap_or_else(|error| Some((Way::Fail(error.into()), 0)))
-                else {
-                    continue;
-                };
-
-                if !has_name {
-                    names = names + 1;
-                    bytes = bytes + ENTRY_BYTES + name.len() as u64;
-                    // A file loses its name to the right inode, and a directory must make way
-                    // first.
-                    found.extend(
-                        now.filter(|now| now.is_directory())
-                            .map(|now| (name.clone(), now)),
-                    );
-                }
-
-                let counts = &mut self.plan.counts;
-                counts.blocks += cost;
-                counts.added += u64::from(now.is_none());
-                counts.modified += u64::from(now.is_some() && way != Way::Pass);
-                self.plan.items.push(Item {
-                    above: at,
-                    name: name.clone(),
-                    old: *old,
-                    way,
-                    now: *now,
-                });
+        let mut candidates = Vec::new();
+        for (name, old) in wanted {
+            let now = found.remove(&name);
+            if now != Some(old) || old.is_directory() || self.may_differ(old.ino) {
+                candidates.push(Candidate { name, old, now });
             }
         }
 
-        names += found.len() as u64;
+        let mut comparison = Comparison {
+            at,
+            live,
+            extras: found,
+            new_entries: 0,
+            new_bytes: 0,
+        };
+        for some in candidates.chunks(REQUEST_INODES) {
+            progress("comparing files", self.compared, 0);
+            self.add_items(&mut comparison, some).await?;
+        }
+
+        // Add the cost of the directory itself.
+        let names = comparison.new_entries + comparison.extras.len() as u64;
         if differs || names > 0 {
-            self.plan.counts.blocks +=
-                INODE_COST + blocks.min(names) + 2 * bytes / BLOCK_SIZE as u64;
+            let new_blocks = 2 * comparison.new_bytes / BLOCK_SIZE as u64;
+            self.plan.counts.blocks += INODE_COST + blocks.min(names) + new_blocks;
             if is_named {
                 self.plan.items[at].way = Way::Stay;
                 self.plan.counts.modified += u64::from(differs && names == 0);
@@ -490,14 +467,72 @@ impl Planner<'_> {
         }
 
         let dir = present.unwrap_or_default();
-        self.plan
-            .extras
-            .extend(found.into_iter().map(|(name, id)| Extra {
+        for (name, id) in comparison.extras {
+            self.plan.extras.push(Extra {
                 above: Above::Item(at),
                 dir,
                 name,
                 id,
-            }));
+            });
+        }
+        Ok(())
+    }
+
+    /// Judges some names of a directory, and adds an item for each one that needs work.
+    async fn add_items(&mut self, dir: &mut Comparison, candidates: &[Candidate]) -> Result<()> {
+        // Read the inodes together, and then the snapshot's versions of those that may have
+        // changed.
+        let inodes = Vec::from_iter(candidates.iter().map(|candidate| candidate.old.ino));
+        let stored = preloaded(self.live.shared_disk(), &inodes).await;
+        let source = Source::disk(&stored);
+        let mut changed = Vec::new();
+        for Candidate { old, .. } in candidates {
+            let now = load_even_removed(source, old.ino).await;
+            if old.is_directory()
+                || now.is_ok_and(|now| may_have_changed(&now, &self.plan.snapshot))
+            {
+                changed.push(old.ino.block());
+            }
+        }
+        self.then.disk().preload(&changed).await;
+
+        for Candidate { name, old, now } in candidates {
+            let has_name = *now == Some(*old);
+            let judged = if old.is_directory() {
+                self.judge_directory(source, *old, has_name).await
+            } else {
+                self.judge_file(source, *old, dir.live, has_name).await
+            };
+            let (way, cost) = match damage(judged)? {
+                Ok(Some(work)) => work,
+                Ok(None) => continue,
+                Err(error) => (Way::Fail(error.into()), 0),
+            };
+
+            if !has_name {
+                dir.new_entries += 1;
+                dir.new_bytes += ENTRY_BYTES + name.len() as u64;
+                // A file loses its name to the right inode, and a directory must make way first.
+                if let Some(now) = now
+                    && now.is_directory()
+                {
+                    dir.extras.insert(name.clone(), *now);
+                }
+            }
+
+            let counts = &mut self.plan.counts;
+            counts.blocks += cost;
+            counts.added += u64::from(now.is_none());
+            counts.modified += u64::from(now.is_some() && way != Way::Pass);
+            self.plan.items.push(Item {
+                above: dir.at,
+                name: name.clone(),
+                old: *old,
+                way,
+                now: *now,
+            });
+        }
+
         Ok(())
     }
 

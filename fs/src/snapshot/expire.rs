@@ -246,7 +246,7 @@ async fn expire_portion(
         }
 
         inode.age.history = None;
-        inode.flags = inode.flags & !RETURNED;
+        inode.flags &= !RETURNED;
         let unlinked = inode.write_only_after(tx, &[tx.after_block(history.home())]);
         let nodes = history.nodes(tx.source()).await?;
         tx.free_after(object, nodes, unlinked);

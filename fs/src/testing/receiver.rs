@@ -161,10 +161,9 @@ pub(crate) fn hostile(pick: u8, steps: &[Step]) -> bool {
     let scratch = Scratch::new();
     let copy = scratch.0.join("copy");
     let outside = scratch.0.join("outside");
-    [&copy, &outside]
-        .into_iter()
-        .try_for_each(std::fs::create_dir)
-        .expect("two directories");
+    for dir in [&copy, &outside] {
+        std::fs::create_dir(dir).expect("a directory");
+    }
     std::fs::write(outside.join("f"), "mine").expect("a file");
 
     let shown = || {

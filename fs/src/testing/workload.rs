@@ -221,22 +221,31 @@ impl Workload {
         }
     }
 
-    async fn change_file(&mut self, fs: &FileSystem) -> Result<()> {
-        let (dir, own) = self.place();
-        let caller = self.caller();
-        let random = &mut self.random;
+    /// Picks an open file, or the file with this name. Creates that if it is missing.
+    async fn pick_file(
+        &mut self,
+        fs: &FileSystem,
+        caller: &Caller,
+        dir: Ino,
+        name: &[u8],
+    ) -> Result<Ino> {
         let open = self.open.as_deref().unwrap_or_default();
-        let ino = match (
-            open.get(random.below(8) as usize),
-            fs.lookup(dir, &own).await,
-        ) {
-            (Some(open), _) => *open,
+        let open = open.get(self.random.below(8) as usize);
+        match (open, fs.lookup(dir, name).await) {
+            (Some(open), _) => Ok(*open),
             (None, Err(FsError::NotFound)) => {
-                fs.make(&caller, dir, &own, NewNode::File, 0o644).await?.ino
+                Ok(fs.make(caller, dir, name, NewNode::File, 0o644).await?.ino)
             }
-            (None, found) => found?.ino,
-        };
+            (None, found) => Ok(found?.ino),
+        }
+    }
 
+    async fn change_file(&mut self, fs: &FileSystem) -> Result<()> {
+        let (dir, name) = self.place();
+        let caller = self.caller();
+        let ino = self.pick_file(fs, &caller, dir, &name).await?;
+
+        let random = &mut self.random;
         let scale = [1000, 3 * BLOCK, 40 * BLOCK][random.below(3) as usize];
         let offset = random.below(scale);
         let len = 1 + random.below(scale);

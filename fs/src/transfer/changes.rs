@@ -718,11 +718,11 @@ impl<'a> Pair<'a> {
         let inodes = [old, new];
         let is_top = self.sides.iter().all(|side| side.top == ino);
 
-        self.absent.extend(
-            (0..2)
-                .filter(|side| inodes[*side].is_none())
-                .map(|side| (side, ino)),
-        );
+        for (side, inode) in inodes.iter().enumerate() {
+            if inode.is_none() {
+                self.absent.insert((side, ino));
+            }
+        }
 
         let is_whole = self.whole.contains(&ino) && !is_top;
         let mut change = Change {
@@ -735,57 +735,11 @@ impl<'a> Pair<'a> {
         let [was_inside, is_inside] = [0, 1].map(|side| !change.names[side].is_empty() || is_top);
         match &inodes {
             [Some(old), Some(new)] if was_inside && is_inside && !is_whole => {
-                let is_flat = |inode: &Inode| {
-                    inode
-                        .root()
-                        .map_or(true, |root| inode.is_directory() && root.level() == 0)
-                };
-                let records = if is_flat(old) || is_flat(new) {
-                    Vec::new()
-                } else {
-                    self.records(ino).await?
-                };
-                if new.is_directory() {
-                    self.compare_entries([old, new], &records, further).await?;
-                }
-
-                let overwritten = records
-                    .iter()
-                    .filter(|record| record.kind == Kind::Data && record.place != Place::Stays);
-                let overwritten = overwritten
-                    .map(|record| record.offset..record.offset + u64::from(record.blocks.len))
-                    .collect();
-                let runs = [
-                    self.sides[0].runs(old).await?,
-                    self.sides[1].runs(new).await?,
-                ];
-                change.pieces = pieces(Some((old, &runs[0])), (new, &runs[1]), overwritten);
-
-                let essence = |inode: &Inode| {
-                    let facts = (
-                        inode.mode,
-                        inode.uid,
-                        inode.gid,
-                        inode.size,
-                        inode.mtime,
-                        crate::ops::Flags::of(inode),
-                    );
-                    (
-                        facts,
-                        inode.attribute_block,
-                        inode.attributes_inline.clone(),
-                    )
-                };
-
-                change.is_modified = essence(old) != essence(new) || !change.pieces.is_empty();
+                self.compare_versions(old, new, &mut change, further)
+                    .await?;
                 is_touched = old.age.since != new.age.since
                     || !further.is_empty()
                     || self.forced.contains(&ino);
-                if let Some(lack) = self.lacks.and_then(|lacks| lacks.get(&ino.0)) {
-                    change
-                        .pieces
-                        .extend(pieces_within(new, &runs[1], &lack.ranges));
-                }
             }
             [old, Some(new)] if is_inside => {
                 change.pieces = pieces(None, (new, &self.sides[1].runs(new).await?), Vec::new());
@@ -801,6 +755,65 @@ impl<'a> Pair<'a> {
 
         let is_renamed = (0..2).any(|side| change.only_in(side).next().is_some());
         Ok((is_renamed || is_touched || change.is_modified).then_some(change))
+    }
+
+    /// Compares the contents and the attributes of an inode that both snapshots have in the scope.
+    async fn compare_versions(
+        &mut self,
+        old: &Inode,
+        new: &Inode,
+        change: &mut Change,
+        further: &mut BTreeSet<Ino>,
+    ) -> Result<()> {
+        // An inode without a tree, or a directory within its inode, has no other blocks to compare.
+        let is_flat = |inode: &Inode| {
+            inode
+                .root()
+                .map_or(true, |root| inode.is_directory() && root.level() == 0)
+        };
+        let records = if is_flat(old) || is_flat(new) {
+            Vec::new()
+        } else {
+            self.records(change.ino).await?
+        };
+        if new.is_directory() {
+            self.compare_entries([old, new], &records, further).await?;
+        }
+
+        let overwritten = records
+            .iter()
+            .filter(|record| record.kind == Kind::Data && record.place != Place::Stays)
+            .map(|record| record.offset..record.offset + u64::from(record.blocks.len))
+            .collect();
+        let old_runs = self.sides[0].runs(old).await?;
+        let new_runs = self.sides[1].runs(new).await?;
+        change.pieces = pieces(Some((old, &old_runs)), (new, &new_runs), overwritten);
+
+        let essence = |inode: &Inode| {
+            let flags = crate::ops::Flags::of(inode);
+            let facts = (
+                inode.mode,
+                inode.uid,
+                inode.gid,
+                inode.size,
+                inode.mtime,
+                flags,
+            );
+            (
+                facts,
+                inode.attribute_block,
+                inode.attributes_inline.clone(),
+            )
+        };
+        change.is_modified = essence(old) != essence(new) || !change.pieces.is_empty();
+
+        // The target also gets the ranges that it lacks. They do not count as a modification.
+        if let Some(lack) = self.lacks.and_then(|lacks| lacks.get(&change.ino.0)) {
+            change
+                .pieces
+                .extend(pieces_within(new, &new_runs, &lack.ranges));
+        }
+        Ok(())
     }
 
     /// The records of the blocks that an inode has overwritten or freed between the two snapshot
@@ -907,11 +920,12 @@ impl FileSystem {
     /// look like removed ones.
     pub(crate) fn require_snapshots(&self, numbers: &[SnapshotPoint]) -> Result<()> {
         let all = self.disk().snapshots();
-        numbers.iter().try_for_each(|number| {
-            all.first_in(*number..=*number)
-                .map(drop)
-                .ok_or(FsError::Stale)
-        })
+        for number in numbers {
+            if all.first_in(*number..=*number).is_none() {
+                return Err(FsError::Stale);
+            }
+        }
+        Ok(())
     }
 
     /// Compares two snapshots. The lines are in the order of their paths.

@@ -96,18 +96,21 @@ fn matches(pattern: &[u8], name: &[u8]) -> bool {
     let mut star = None;
     while at < name.len() {
         match (pattern.get(wanted), star) {
-            (Some(b'*'), _) => (wanted, star) = (wanted + 1, Some((wanted + 1, at))),
+            (Some(b'*'), _) => {
+                wanted += 1;
+                star = Some((wanted, at));
+            }
             (Some(b'?'), _) => {
                 let rest_of_letter = name[at + 1..]
                     .iter()
                     .take_while(|byte| **byte & 0xc0 == 0x80)
                     .count();
-                wanted = wanted + 1;
-                at = at + 1 + rest_of_letter;
+                wanted += 1;
+                at += 1 + rest_of_letter;
             }
             (Some(byte), _) if *byte == name[at] => {
-                wanted = wanted + 1;
-                at = at + 1;
+                wanted += 1;
+                at += 1;
             }
             (_, Some((after, from))) => {
                 wanted = after;

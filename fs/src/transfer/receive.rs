@@ -474,10 +474,9 @@ impl<'a> Target<'a> {
     fn wipe(&mut self) -> Result<()> {
         let mut names = tree::names_in(&self.root).map_err(cannot("list it"))?;
         names.retain(|name| name != OWN_DIRECTORY.as_bytes());
-        names
-            .iter()
-            .try_for_each(|name| tree::remove_all(&self.root, name))
-            .map_err(cannot("empty it"))?;
+        for name in &names {
+            tree::remove_all(&self.root, name).map_err(cannot("empty it"))?;
+        }
         self.state = TargetState::default();
         self.save()
     }

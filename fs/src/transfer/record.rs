@@ -373,7 +373,7 @@ impl<R: Read> Decoder<R> {
             .flatten();
         let record = record.ok_or(StreamError::Damaged(self.bytes))?;
         self.previous = self.previous.map(|_| sum);
-        self.bytes = self.bytes + 20 + encoded.len() as u64;
+        self.bytes += 20 + encoded.len() as u64;
         Ok(record)
     }
 }

@@ -89,6 +89,18 @@ pub struct GcReport {
     pub next: Option<BlockNo>,
 }
 
+/// The parent records of an inode, sorted by what their directories say.
+#[derive(Default)]
+struct Entries {
+    /// The hash and the name of each record that has an entry.
+    names: Vec<(u64, Bytes)>,
+    /// The records without an entry.
+    stale: Vec<Parent>,
+    /// The records whose directory block is damaged, so that no program can reach the inode by
+    /// them.
+    hidden: Vec<Parent>,
+}
+
 impl FileSystem {
     /// Runs the collector. Calls `progress` after each batch, and stops if that returns false.
     ///
@@ -119,11 +131,8 @@ impl FileSystem {
 
                 for (owner, blocks) in owners {
                     let freed = self.free_leaks(Ino(owner), &blocks, options.dry_run).await;
-                    skip_in_doubt(
-                        Ino(owner),
-                        freed.map(|freed| report.leaked += freed),
-                        &mut report,
-                    )?;
+                    let done = freed.map(|freed| report.leaked += freed);
+                    skip_in_doubt(Ino(owner), done, &mut report)?;
                 }
 
                 report.swept = sweep.swept;
@@ -156,10 +165,25 @@ impl FileSystem {
             return Err(FsError::corrupt(ino.block(), "the inode needs a repair"));
         }
 
-        let is_directory = inode.is_directory();
-        let orphan = inode.is_orphan();
-        let lacks_names = inode.lacks_names();
-        if inode.flags & RESIDUE != 0 && !orphan {
+        if !inode.is_orphan() {
+            self.collect_contents(&inode, dry_run, report).await?;
+        }
+        if ino == self.root() || inode.is_quota_file() {
+            return Ok(());
+        }
+        self.collect_records(&inode, &records, options, report)
+            .await
+    }
+
+    /// Finishes the truncation of an inode, settles the names in it, and corrects its counts.
+    async fn collect_contents(
+        &self,
+        inode: &Inode,
+        dry_run: bool,
+        report: &mut GcReport,
+    ) -> Result<()> {
+        let ino = inode.ino;
+        if inode.flags & RESIDUE != 0 {
             if !dry_run {
                 self.require_current(ino).await?;
                 self.require_whole(ino, u32::MAX).await?;
@@ -168,31 +192,33 @@ impl FileSystem {
             report.truncations += 1;
         }
 
-        if is_directory && !orphan {
+        if inode.is_directory() {
             self.collect_names(ino, dry_run, report).await?;
         }
-        if !orphan && self.patiently(|| self.collect_counts(ino, dry_run)).await? {
+        if self.patiently(|| self.collect_counts(ino, dry_run)).await? {
             report.counts += 1;
         }
+        Ok(())
+    }
 
-        if ino == self.root() || inode.is_quota_file() {
-            return Ok(());
-        }
-
-        let mut names = Vec::new();
-        let mut stale = Vec::new();
-        let mut hidden = Vec::new();
-        for record in &records {
-            match self.has_entry(ino, *record).await {
-                Ok(Ok(name)) => names.push((record.hash, name)),
-                Ok(Err(_)) => stale.push(*record),
-                // The directory block with this name is damaged, so no program can reach the inode
-                // by it.
-                Err(error) if error.is_damage() => hidden.push(*record),
-                Err(error) => return Err(error),
-            }
-        }
-
+    /// Rule 16: rescues an inode that no entry leads to, drops its records without an entry, and
+    /// frees it if it is an orphan.
+    async fn collect_records(
+        &self,
+        inode: &Inode,
+        records: &[Parent],
+        options: GcOptions,
+        report: &mut GcReport,
+    ) -> Result<()> {
+        let ino = inode.ino;
+        let dry_run = options.dry_run;
+        let is_orphan = inode.is_orphan();
+        let lacks_names = inode.lacks_names();
+        let Entries {
+            names,
+            mut stale,
+            hidden,
+        } = self.find_entries(ino, records).await?;
         if options.is_automatic && !hidden.is_empty() {
             return Err(FsError::corrupt(
                 ino.block(),
@@ -200,7 +226,8 @@ impl FileSystem {
             ));
         }
 
-        if !dry_run && ((orphan && !self.is_open(ino)) || !stale.is_empty() || lacks_names) {
+        // An old copy of the inode or of an entry block must not cause a change.
+        if !dry_run && ((is_orphan && !self.is_open(ino)) || !stale.is_empty() || lacks_names) {
             self.require_current(ino).await?;
             for record in &stale {
                 self.require_current_entry(*record).await?;
@@ -210,44 +237,70 @@ impl FileSystem {
         if lacks_names && !names.is_empty() && !dry_run {
             self.add_names(ino, names).await?;
         }
-        for (record, is_hidden) in hidden
-            .iter()
-            .map(|record| (record, true))
-            .chain(stale.iter().map(|record| (record, false)))
-        {
-            // A repair gives the directory this name back (`repair`).
-            if self
-                .inode(Ino(record.dir))
-                .await
-                .is_ok_and(|dir| is_hidden || dir.flags & MENDED != 0)
-            {
-                report.skipped += 1;
-                return Ok(());
-            }
+        if self.repair_gives_name(&hidden, &stale).await {
+            report.skipped += 1;
+            return Ok(());
         }
 
-        let is_lost = if orphan {
-            is_directory && self.has_names(ino).await?
+        // A lost inode gets its new name before it loses any record.
+        let is_lost = if is_orphan {
+            inode.is_directory() && self.has_names(ino).await?
         } else {
             stale.len() + hidden.len() == records.len()
         };
-        if is_lost && !self.collect_lost(ino, &records, dry_run, report).await? {
-            return Ok(());
-        }
-
         if is_lost {
-            stale.append(&mut hidden);
+            if !self.collect_lost(ino, records, dry_run, report).await? {
+                return Ok(());
+            }
+            stale.extend(hidden);
         }
         for record in stale {
-            report.records += u64::from(
-                self.patiently(|| self.drop_stale_record(ino, record, dry_run))
-                    .await?,
-            );
+            if self
+                .patiently(|| self.drop_stale_record(ino, record, dry_run))
+                .await?
+            {
+                report.records += 1;
+            }
         }
 
-        if !orphan || is_lost {
-            return Ok(());
+        if is_orphan && !is_lost {
+            self.collect_orphan(ino, dry_run, report).await?;
         }
+        Ok(())
+    }
+
+    /// Looks for the entry of each parent record.
+    async fn find_entries(&self, ino: Ino, records: &[Parent]) -> Result<Entries> {
+        let mut entries = Entries::default();
+        for record in records {
+            match self.has_entry(ino, *record).await {
+                Ok(Ok(name)) => entries.names.push((record.hash, name)),
+                Ok(Err(_)) => entries.stale.push(*record),
+                Err(error) if error.is_damage() => entries.hidden.push(*record),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(entries)
+    }
+
+    /// Whether a repair can give one of these records its entry back (`repair`).
+    async fn repair_gives_name(&self, hidden: &[Parent], stale: &[Parent]) -> bool {
+        for record in hidden {
+            if self.inode(Ino(record.dir)).await.is_ok() {
+                return true;
+            }
+        }
+        for record in stale {
+            let dir = self.inode(Ino(record.dir)).await;
+            if dir.is_ok_and(|dir| dir.flags & MENDED != 0) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Frees an inode without records, unless it is open.
+    async fn collect_orphan(&self, ino: Ino, dry_run: bool, report: &mut GcReport) -> Result<()> {
         if dry_run {
             report.orphans += u64::from(!self.is_open(ino));
             return Ok(());
@@ -259,11 +312,10 @@ impl FileSystem {
             Ok(freed) => report.orphans += u64::from(freed),
             // The orphan stays, and the collector continues with other inodes.
             Err(error) if error.is_damage() => {
-                tracing::error!(%ino, %error, "cannot free a removed inode; run fsck")
+                tracing::error!(%ino, %error, "cannot free a removed inode; run fsck");
             }
             Err(error) => return Err(error),
         }
-
         Ok(())
     }
 
@@ -296,7 +348,11 @@ impl FileSystem {
                 | FsError::NotDirectory
                 | FsError::TooManyLinks),
             ) => {
-                tracing::warn!(%ino, %error, "an inode has no name, and cannot be moved to lost+found");
+                tracing::warn!(
+                    %ino,
+                    %error,
+                    "an inode has no name, and cannot be moved to lost+found"
+                );
                 report.skipped += 1;
                 Ok(false)
             }

@@ -111,7 +111,10 @@ impl FileSystem {
     /// The changes that the issues of a check call for, unless another copy has the blocks.
     pub fn plan_repair<'a>(&'a self, found: &'a Report) -> BoxFuture<'a, Vec<(Ino, Change)>> {
         Box::pin(async move {
-            let leads_to = |ino: Ino, issue: &Issue| matches!(&issue.problem, Problem::DamagedEntry(name) if name.entry.ino == ino);
+            let leads_to = |ino: Ino, issue: &Issue| match &issue.problem {
+                Problem::DamagedEntry(name) => name.entry.ino == ino,
+                _ => false,
+            };
             let mut plan = Vec::new();
             for Issue { ino, problem } in &found.issues {
                 let change = match problem {

@@ -362,50 +362,57 @@ impl Target<'_> {
             }
         }
 
-        let Tally {
-            mut lacks, refused, ..
-        } = comparer.found;
-        let state = &mut self.state;
         if !how.mends {
-            // No repair would mend what the target is known to refuse.
-            if refused.attributes <= state.tally.refused.attributes {
-                let has_contents = |lack: &Lack| {
-                    !lack.is_whole && lack.ranges.is_empty() && lack.surplus.is_empty()
-                };
-                lacks.retain(|number, lack| {
-                    !(comparer.doubtful.contains(number) && has_contents(lack))
-                });
-            }
-
-            lacks.retain(|number, _| {
-                !state
-                    .tally
-                    .lacks
-                    .get(number)
-                    .is_some_and(|known| known.is_skipped)
-            });
-
-            let notes = lacks
-                .values()
-                .filter_map(|lack| lack.note.clone())
-                .take(SHOWN_MAX);
-            state.differences = (lacks.values().map(count).sum(), notes.collect());
+            self.note_differences(comparer.found, &comparer.doubtful);
             return self.save();
         }
 
+        self.note_lacks(comparer.found, header, how);
+        self.save()?;
+        if self.state.run.is_some() {
+            self.drop_run()?;
+        }
+        Ok(())
+    }
+
+    /// Keeps the result of a comparison that only reports.
+    fn note_differences(&mut self, found: Tally, doubtful: &BTreeSet<u64>) {
+        let known = &self.state.tally;
+        let mut lacks = found.lacks;
+
+        // No repair would mend what the target is known to refuse.
+        if found.refused.attributes <= known.refused.attributes {
+            let has_contents =
+                |lack: &Lack| !lack.is_whole && lack.ranges.is_empty() && lack.surplus.is_empty();
+            lacks.retain(|number, lack| !(doubtful.contains(number) && has_contents(lack)));
+        }
+        lacks.retain(|number, _| !known.lacks.get(number).is_some_and(|lack| lack.is_skipped));
+
+        let notes = lacks
+            .values()
+            .filter_map(|lack| lack.note.clone())
+            .take(SHOWN_MAX);
+        self.state.differences = (lacks.values().map(count).sum(), notes.collect());
+    }
+
+    /// Keeps the result of a comparison for the stream that will mend the copy.
+    fn note_lacks(&mut self, found: Tally, header: &Header, how: Comparison) {
+        let state = &mut self.state;
+        let mut lacks = found.lacks;
         if how.is_thorough {
-            state.tally.refused = refused;
+            state.tally.refused = found.refused;
             state.differences = Default::default();
             state.has_gaps = false;
             let is_current = !state.is_torn
                 && state
                     .current
                     .as_ref()
-                    .is_some_and(|own| own.uuid == header.subject.to.uuid);
+                    .is_some_and(|current| current.uuid == header.subject.to.uuid);
             state.compared = (!is_current).then(|| header.subject.to.clone());
             state.source = header.subject.dir.clone();
             state.exclude = header.exclude[1].clone();
         } else {
+            // The comparison has not looked at everything, so the known lacks stay.
             for (number, known) in std::mem::take(&mut state.tally.lacks) {
                 let lack = lacks.entry(number).or_insert_with(|| Lack {
                     is_doubted: false,
@@ -420,12 +427,5 @@ impl Target<'_> {
 
         state.tally.lacks = lacks;
         state.numbered_by = header.source;
-        self.save().and_then(|()| {
-            if self.state.run.is_some() {
-                self.drop_run()
-            } else {
-                Ok(())
-            }
-        })
     }
 }

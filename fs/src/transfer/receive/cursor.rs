@@ -49,13 +49,12 @@ pub(super) fn misfit(what: &str) -> ReceiveError {
 
 impl Cursor {
     pub(super) fn new(root: &OwnedFd, waiting: &OwnedFd) -> io::Result<Cursor> {
-        let (root, open, waiting) = (io::dup(root)?, io::dup(root)?, io::dup(waiting)?);
         Ok(Cursor {
-            root,
-            waiting,
+            root: io::dup(root)?,
+            waiting: io::dup(waiting)?,
             follows_moves: false,
             way: Way::default(),
-            open,
+            open: io::dup(root)?,
             inodes: Vec::new(),
             valid: 0,
         })
@@ -158,7 +157,7 @@ impl Cursor {
             };
             self.inodes.push(fs::fstat(&below)?.st_ino);
             self.open = below;
-            self.valid = self.valid + 1;
+            self.valid += 1;
         }
 
         io::dup(&self.open)

@@ -261,14 +261,11 @@ impl Effects<'_> {
             } else {
                 reason
             };
-            self.tally.lack(
-                dir.number,
-                self.cursor.note(depth, &dir.name, reason),
-                |lack| {
-                    (lack.is_whole, lack.is_skipped) =
-                        (true, lack.is_skipped || !is_absence(error));
-                },
-            );
+            let note = self.cursor.note(depth, &dir.name, reason);
+            self.tally.lack(dir.number, note, |lack| {
+                lack.is_whole = true;
+                lack.is_skipped |= !is_absence(error);
+            });
         }
 
         Ok(None)
@@ -517,10 +514,8 @@ impl Effects<'_> {
             return Ok(());
         };
 
-        let (old, inode) = (
-            old.as_bytes(),
-            stat_of(&from, old.as_bytes()).ok_or(Errno::NOENT)?.st_ino,
-        );
+        let old = old.as_bytes();
+        let inode = stat_of(&from, old).ok_or(Errno::NOENT)?.st_ino;
         match present {
             Some(present) if present.st_ino == inode && is_last => {
                 return keeping_times(&from, || remove_all(&from, old));
@@ -538,13 +533,13 @@ impl Effects<'_> {
                 link(&from, old, dir, name)
             }
         };
-        match if is_parked {
+        let put = if is_parked {
             keeping_times(&from, step)
         } else {
             step()
-        } {
-            Err(Errno::XDEV) => {}
-            put => return put,
+        };
+        if put != Err(Errno::XDEV) {
+            return put;
         }
 
         // Only a rename takes a file into a directory quota. On some targets, and for a directory,

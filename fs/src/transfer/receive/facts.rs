@@ -44,8 +44,8 @@ pub struct Refused {
 
 impl Refused {
     pub(super) fn add(&mut self, other: Refused) {
-        self.owners = self.owners + other.owners;
-        self.attributes = self.attributes + other.attributes;
+        self.owners += other.owners;
+        self.attributes += other.attributes;
     }
 
     pub(super) fn subtract(&mut self, other: Refused) {
@@ -80,8 +80,8 @@ fn narrowed(facts: &Facts, stat: &Stat, has_list: bool) -> u32 {
             let rights = u32::from(entry[2]) & mask;
             match entry[0] {
                 NAMED_USER => {
-                    group = group & rights;
-                    other = other & rights;
+                    group &= rights;
+                    other &= rights;
                 }
                 OWNING_GROUP => group &= rights,
                 NAMED_GROUP => other &= rights,
@@ -91,7 +91,8 @@ fn narrowed(facts: &Facts, stat: &Stat, has_list: bool) -> u32 {
     }
 
     if !has_group {
-        (group, other) = (group & other, group & other);
+        group &= other;
+        other = group;
     }
 
     // A program must not run with the rights of the wrong owner.

@@ -121,11 +121,10 @@ impl Log {
     }
 
     fn add(&mut self, step: &Step) -> Result<()> {
-        self.way
-            .tell()
-            .iter()
-            .chain([step])
-            .try_for_each(|step| self.append(step))
+        for way_step in &self.way.tell() {
+            self.append(way_step)?;
+        }
+        self.append(step)
     }
 
     fn flush(&mut self) -> Result<u64> {
@@ -275,11 +274,38 @@ fn stage_whole(
     Ok(None)
 }
 
+/// Takes one step of a stream. Returns the space that the last step of the run will need for it.
+fn stage_step(
+    run: &Run,
+    effects: &mut Effects<'_>,
+    logs: &mut [Log; 2],
+    step: &Step,
+) -> Result<Option<u64>> {
+    if run.phase == Phase::Staging {
+        return if run.is_whole() {
+            stage_whole(effects, logs, step)
+        } else {
+            stage_change(effects, logs, step)
+        };
+    }
+
+    // The names are in place already, so the contents go straight into the copy.
+    match step {
+        Step::Write(..) | Step::Punch(..) | Step::Facts(..) | Step::Unreadable(..) => {
+            effects.fill(step, At::Name)?;
+            Ok(None)
+        }
+        _ => Err(misfit("a name after its contents")),
+    }
+}
+
 /// Applies one step of a log, if it belongs to the phase.
 fn apply(effects: &mut Effects<'_>, phase: Phase, step: &Step) -> Result<()> {
     match (phase, step) {
-        (Phase::Taking, Step::Old(entry, _, fate @ (Fate::Shares | Fate::Waits)))
-        | (Phase::Removing, Step::Old(entry, _, fate @ (Fate::Goes | Fate::Ends | Fate::Aside))) => {
+        (Phase::Taking, Step::Old(entry, _, fate @ (Fate::Shares | Fate::Waits))) => {
+            effects.depart(entry, *fate)
+        }
+        (Phase::Removing, Step::Old(entry, _, fate @ (Fate::Goes | Fate::Ends | Fate::Aside))) => {
             effects.depart(entry, *fate)
         }
         (Phase::Placing, Step::Make(entry, new, size, is_last)) => {
@@ -523,6 +549,8 @@ impl Target<'_> {
             .map(drop)
     }
 
+    /// Takes the steps of a stream until it ends or breaks, and saves the position from time to
+    /// time.
     fn stage_steps(
         &mut self,
         stream: &mut Decoder<impl Read>,
@@ -560,31 +588,17 @@ impl Target<'_> {
                 }
                 Ok(_) if number < run.position => number += 1,
                 Ok(step) => {
-                    if matches!(step, Step::Write(..))
-                        && !std::mem::replace(&mut has_spare, true)
-                        && !self.keep_spare()
-                    {
-                        return Err(cannot("keep space for its state")(Errno::NOSPC));
+                    if !has_spare && matches!(step, Step::Write(..)) {
+                        if !self.keep_spare() {
+                            return Err(cannot("keep space for its state")(Errno::NOSPC));
+                        }
+                        has_spare = true;
                     }
 
-                    let needs = match (run.phase, step) {
-                        (Phase::Staging, _) if run.is_whole() => {
-                            stage_whole(&mut effects, &mut logs, step)?
-                        }
-                        (Phase::Staging, _) => stage_change(&mut effects, &mut logs, step)?,
-                        (
-                            _,
-                            Step::Write(..)
-                            | Step::Punch(..)
-                            | Step::Facts(..)
-                            | Step::Unreadable(..),
-                        ) => effects.fill(step, At::Name).map(|()| None)?,
-                        _ => return Err(misfit("a name after its contents")),
-                    };
-
+                    let needs = stage_step(run, &mut effects, &mut logs, step)?;
                     run.needs += needs.map_or(0, |bytes| bytes + self.step_bytes);
-                    number = number + 1;
-                    run.position = run.position + 1;
+                    number += 1;
+                    run.position += 1;
                     is_named = *step == Step::Named && run.header.purpose == Purpose::InPlace;
                 }
             }
@@ -597,7 +611,9 @@ impl Target<'_> {
                 if is_named || matches!(step, Ok(Step::End)) && run.phase == Phase::Staging {
                     self.judge_again(run)?;
                 }
-                run.phase = if is_named { Phase::Taking } else { run.phase };
+                if is_named {
+                    run.phase = Phase::Taking;
+                }
                 saved = self.store_run(run)?;
             }
 
@@ -625,9 +641,8 @@ impl Target<'_> {
         let mut log = read_log(&dir, LOGS[0])?;
         while log.bytes < run.logs[0] {
             let step = log.step().map_err(damaged)?;
-            if let (false, Step::Old(entry, Some(was), fate)) =
-                (effects.cursor.follow(&step)?, &step)
-            {
+            let is_of_way = effects.cursor.follow(&step)?;
+            if !is_of_way && let Step::Old(entry, Some(was), fate) = &step {
                 effects.judge_again(entry, was, *fate)?;
             }
         }

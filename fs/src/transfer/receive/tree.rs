@@ -126,9 +126,9 @@ pub(super) fn insist<T>(
 
     for (dir, name) in names {
         unlock(dir);
-        fs::openat(dir, *name, HANDLE, Mode::empty())
-            .iter()
-            .for_each(unlock);
+        if let Ok(inode) = fs::openat(dir, *name, HANDLE, Mode::empty()) {
+            unlock(&inode);
+        }
     }
     step()
 }
@@ -330,11 +330,12 @@ pub(super) fn punch(file: &File, offset: u64, len: u64) -> io::Result<()> {
         .saturating_add(len)
         .min(fs::fstat(file)?.st_size as u64);
     let zeros = vec![0; 1 << 20];
-    let write = |at| file.write_all_at(&zeros[..zeros.len().min((end - at) as usize)], at);
-    (offset..end)
-        .step_by(zeros.len())
-        .try_for_each(write)
-        .map_err(|error| errno_of(&error))
+    for at in (offset..end).step_by(zeros.len()) {
+        let len = zeros.len().min((end - at) as usize);
+        file.write_all_at(&zeros[..len], at)
+            .map_err(|error| errno_of(&error))?;
+    }
+    Ok(())
 }
 
 /// The target of a stream.
@@ -377,14 +378,10 @@ impl Tree {
         {
             self.is_filling = true;
             // Later the removal of a waiting name would lift the flags that its inode has got.
-            let clear = |names: Vec<Vec<u8>>| {
-                names
-                    .iter()
-                    .try_for_each(|name| remove_all(&self.staging, name))
-            };
-            names_in(&self.staging)
-                .and_then(clear)
-                .map_err(cannot("empty its staging directory"))?;
+            let failed = || cannot("empty its staging directory");
+            for name in names_in(&self.staging).map_err(failed())? {
+                remove_all(&self.staging, &name).map_err(failed())?;
+            }
         }
 
         let (verb, path, result) = match record {
@@ -417,11 +414,12 @@ impl Tree {
             // An old name that stays would get the contents of another file.
             let is_of_file = OF_ONE_FILE.contains(&error)
                 && !matches!(record, Record::Remove(_) | Record::Take(..));
-            (if is_of_file {
-                ReceiveError::File
+            let action = format!("{verb} {path}{place}");
+            if is_of_file {
+                ReceiveError::File(action, error.into())
             } else {
-                ReceiveError::Target
-            })(format!("{verb} {path}{place}"), error.into())
+                ReceiveError::Target(action, error.into())
+            }
         })
     }
 
@@ -446,7 +444,10 @@ impl Tree {
             .get_or_insert_with(|| (0, why.to_string()))
             .0 += 1;
 
-        let is_too_large = matches!(why, ReceiveError::File(_, error) if error.kind() == std::io::ErrorKind::FileTooLarge);
+        let is_too_large = match why {
+            ReceiveError::File(_, error) => error.kind() == std::io::ErrorKind::FileTooLarge,
+            _ => false,
+        };
         let path = match record {
             Record::Write(path, ..) | Record::Punch(path, ..) => path,
             Record::Facts(path, _) if is_too_large => path,

@@ -289,10 +289,14 @@ pub(super) async fn in_place(
     blocks: &[(BlockNo, Tag)],
 ) -> Result<usize> {
     let count = in_use(source, inode, blocks).await?;
-    let (0, Some((block, tag)), Some(history)) =
-        (count, blocks.first(), History::of(source, inode).await?)
-    else {
+    let history = History::of(source, inode).await?;
+    if count > 0 {
         return Ok(count);
+    }
+
+    // The inode does not use the first block, but its history may.
+    let Some(((block, tag), history)) = blocks.first().zip(history) else {
+        return Ok(0);
     };
 
     if tag.kind == Kind::History {
@@ -316,17 +320,12 @@ pub(super) async fn in_place(
         );
     };
 
-    history
-        .around(
-            source,
-            if tag.kind == Kind::Kept {
-                BlockNo::unpack(tag.offset)
-            } else {
-                *block
-            },
-            &mut note,
-        )
-        .await?;
+    let key = if tag.kind == Kind::Kept {
+        BlockNo::unpack(tag.offset)
+    } else {
+        *block
+    };
+    history.around(source, key, &mut note).await?;
     Ok(count)
 }
 

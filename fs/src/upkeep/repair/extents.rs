@@ -38,6 +38,34 @@ pub(super) struct Found {
     is_partial: bool,
 }
 
+impl Found {
+    /// Adds a data block whose tag names the file, unless it is no part of the file now. The marks
+    /// of the file's own blocks are below `marks`.
+    fn add_block(&mut self, block: BlockNo, tag: Tag, marks: u64) {
+        // A crash may have leaked blocks of an earlier inode with the same number.
+        let is_own = tag.birth == BIRTH_UNKNOWN
+            || u64::from(marked_for(self.before.generation, tag).0) < marks;
+        let is_kept = self
+            .kept
+            .range(..=block)
+            .next_back()
+            .is_some_and(|(_, end)| block < *end);
+        if !is_own || is_kept || tag.offset > FILE_SIZE_MAX / BLOCK_SIZE as u64 {
+            return;
+        }
+
+        match self.runs.last_mut() {
+            Some(last) if last.extent().end() == block && last.end() == tag.offset => last.len += 1,
+            _ => self.runs.push(Run {
+                at: tag.offset,
+                start: block,
+                len: 1,
+                unwritten: false,
+            }),
+        }
+    }
+}
+
 /// Whether a repair has replaced the inode, so that its size is unknown.
 fn is_replaced(inode: &Inode) -> bool {
     inode.parents == [own_parent(inode.ino)] && inode.size == 0
@@ -174,6 +202,33 @@ impl FileSystem {
         Ok(kept)
     }
 
+    /// Sets the flag that keeps programs away from a file. Returns `None` if the file needs no
+    /// search any more.
+    async fn close_for_search(&self, ino: Ino) -> Result<Option<Found>> {
+        let Ok((work, before)) = damage(self.edit(ino).await)? else {
+            return Ok(None);
+        };
+        // A program may have replaced the contents by a small file since the check.
+        let needs_tree = before.root().is_ok() || before.flags & EMPTIED != 0;
+        if before.kind() != FileKind::File || before.is_orphan() || !needs_tree {
+            return Ok(None);
+        }
+
+        let closed = Inode {
+            flags: before.flags | MENDED,
+            ..before.clone()
+        };
+        store(work, &closed, &|| true).await?;
+        self.show_in_tags(ino).await?;
+        let kept = self.kept_in_place(ino).await?;
+        Ok(Some(Found {
+            before,
+            kept,
+            runs: Vec::new(),
+            is_partial: false,
+        }))
+    }
+
     /// Closes files to programs, and finds their blocks. The caller must pass each result to
     /// `rebuild_extents`.
     pub(super) async fn search_extents(
@@ -183,33 +238,8 @@ impl FileSystem {
     ) -> Result<BTreeMap<Ino, Found>> {
         let mut found = BTreeMap::new();
         for ino in files {
-            // A program may have replaced the contents by a small file since the check.
-            if let Ok((work, before)) = damage(self.edit(*ino).await)?
-                && before.kind() == FileKind::File
-                && !before.is_orphan()
-                && (before.root().is_ok() || before.flags & EMPTIED != 0)
-            {
-                store(
-                    work,
-                    &Inode {
-                        flags: before.flags | MENDED,
-                        ..before.clone()
-                    },
-                    &|| true,
-                )
-                .await?;
-
-                self.show_in_tags(*ino).await?;
-                let kept = self.kept_in_place(*ino).await?;
-                found.insert(
-                    *ino,
-                    Found {
-                        before,
-                        kept,
-                        runs: Vec::new(),
-                        is_partial: false,
-                    },
-                );
+            if let Some(file) = self.close_for_search(*ino).await? {
+                found.insert(*ino, file);
             }
         }
 
@@ -227,31 +257,8 @@ impl FileSystem {
             && let Some(batch) = sweep.next(self.disk()).await?
         {
             for (start, tag) in batch.into_iter().filter(|(_, tag)| tag.kind == Kind::Data) {
-                let Some(Found {
-                    before, kept, runs, ..
-                }) = found.get_mut(&Ino(tag.owner))
-                else {
-                    continue;
-                };
-
-                // A crash may have leaked blocks of an earlier inode with the same number.
-                let is_own = (tag.birth == BIRTH_UNKNOWN
-                    || u64::from(marked_for(before.generation, tag).0) < marks)
-                    && kept
-                        .range(..=start)
-                        .next_back()
-                        .is_none_or(|(_, end)| *end <= start);
-                match runs.last_mut() {
-                    _ if !is_own || tag.offset > FILE_SIZE_MAX / BLOCK_SIZE as u64 => {}
-                    Some(last) if (last.extent().end(), last.end()) == (start, tag.offset) => {
-                        last.len += 1
-                    }
-                    _ => runs.push(Run {
-                        at: tag.offset,
-                        start,
-                        len: 1,
-                        unwritten: false,
-                    }),
+                if let Some(file) = found.get_mut(&Ino(tag.owner)) {
+                    file.add_block(start, tag, marks);
                 }
             }
             progress("searching for blocks", sweep.swept, sweep.sizes.blocks());

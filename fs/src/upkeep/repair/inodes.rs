@@ -282,7 +282,8 @@ impl FileSystem {
             inode.mode &= !0o077;
         }
 
-        (inode.flags, inode.size) = (flags, possible_size(&inode));
+        inode.size = possible_size(&inode);
+        inode.flags = flags;
         store(work, &inode, is_whole).await
     }
 
