@@ -6,6 +6,7 @@ use crate::store::btree;
 use crate::store::directory::{Entry, check_name};
 use crate::store::format::{BODY_LEN, TARGET_MAX, Time};
 use crate::store::inode::{Attributes, Body, FileKind, IMMUTABLE, Ino, Inode, Parent};
+use crate::store::transaction::Transaction;
 use bytes::Bytes;
 use cluster::BoxFuture;
 use nix::libc;
@@ -41,6 +42,21 @@ impl NewNode<'_> {
             NewNode::Special { kind, .. } => *kind,
         }
     }
+}
+
+/// Gives a new symbolic link its target. The caller must write the inode.
+async fn set_target(tx: &mut Transaction<'_>, inode: &mut Inode, target: &[u8]) -> Result<()> {
+    inode.size = target.len() as u64;
+    if target.len() <= BODY_LEN {
+        inode.body = Body::Inline(Bytes::copy_from_slice(target));
+        return Ok(());
+    }
+
+    inode.make_tree();
+    for (index, chunk) in (0..).zip(target.chunks(TARGET_CHUNK)) {
+        btree::insert(tx, inode, index, chunk, 0, &[]).await?;
+    }
+    Ok(())
 }
 
 impl FileSystem {
@@ -105,31 +121,18 @@ impl FileSystem {
                 .await?;
             let ino = inode.ino;
             let seq = resolved.counter + 1;
-            inode.add_record(
-                Parent {
-                    dir: parent.0,
-                    hash: resolved.hash,
-                    seq,
-                },
-                name,
-            );
-
+            let record = Parent {
+                dir: parent.0,
+                hash: resolved.hash,
+                seq,
+            };
+            inode.add_record(record, name);
             match node {
                 NewNode::Special {
                     rdev,
                     kind: FileKind::CharDevice | FileKind::BlockDevice,
                 } => inode.rdev = rdev,
-                NewNode::Symlink(target) => {
-                    inode.size = target.len() as u64;
-                    if target.len() <= BODY_LEN {
-                        inode.body = Body::Inline(Bytes::copy_from_slice(target));
-                    } else {
-                        inode.make_tree();
-                        for (index, chunk) in (0..).zip(target.chunks(TARGET_CHUNK)) {
-                            btree::insert(&mut work.tx, &mut inode, index, chunk, 0, &[]).await?;
-                        }
-                    }
-                }
+                NewNode::Symlink(target) => set_target(&mut work.tx, &mut inode, target).await?,
                 _ => {}
             }
 
@@ -236,12 +239,8 @@ impl FileSystem {
             }
         }
 
-        Ok((
-            Inode {
-                project: dir.project,
-                ..Inode::new(ino, self.next_generation(), mode, caller.uid, gid, now)
-            },
-            adopted,
-        ))
+        let mut inode = Inode::new(ino, self.next_generation(), mode, caller.uid, gid, now);
+        inode.project = dir.project;
+        Ok((inode, adopted))
     }
 }

@@ -224,7 +224,7 @@ impl FileSystem {
             };
 
             let generation = params.now.as_nanos().max(1);
-            let mode = 0o040_000 | params.mode & 0o7777;
+            let mode = nix::libc::S_IFDIR | params.mode & 0o7777;
             let mut inode = Inode::new(root, generation, mode, params.uid, params.gid, params.now);
 
             // The root's only parent record names the root itself. No entry leads to it.
@@ -290,13 +290,14 @@ impl FileSystem {
     /// Checks that programs can use the root directory.
     pub fn require_root(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            match self.for_look_up().inode(self.root()).await?.is_directory() {
-                true => Ok(()),
-                false => Err(FsError::corrupt(
+            let root = self.for_look_up().inode(self.root()).await?;
+            if !root.is_directory() {
+                return Err(FsError::corrupt(
                     self.root().block(),
                     "the root is not a directory",
-                )),
+                ));
             }
+            Ok(())
         })
     }
 
@@ -306,15 +307,11 @@ impl FileSystem {
         Box::pin(async move {
             let block = first_block(&*disk).unwrap_or(BlockNo::new(MirrorId(0), 0));
             let object = ObjectId::Inode(block.pack());
-            let superblock = match disk
-                .read(object, block)
-                .await
-                .ok()
-                .and_then(|bytes| Superblock::decode(&bytes, block).ok())
-            {
-                None => spare_superblock(&*disk, root_after(block)).await,
-                intact => intact,
-            };
+            let bytes = disk.read(object, block).await.ok();
+            let mut superblock = bytes.and_then(|bytes| Superblock::decode(&bytes, block).ok());
+            if superblock.is_none() {
+                superblock = spare_superblock(&*disk, root_after(block)).await;
+            }
 
             let root = root_after(block).0;
             let superblock = superblock.unwrap_or_else(|| Superblock {
@@ -510,8 +507,9 @@ impl FileSystem {
     /// Reads an inode. The caller must hold its token.
     pub(crate) async fn load(&self, source: Source<'_>, ino: Ino) -> Result<Inode> {
         let inode = load(source, ino).await?;
-        self.call()
-            .map_or(Ok(()), |call| call.check_generation(ino, inode.generation))?;
+        if let Some(call) = self.call() {
+            call.check_generation(ino, inode.generation)?;
+        }
         Ok(inode)
     }
 

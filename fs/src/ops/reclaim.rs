@@ -196,11 +196,8 @@ impl FileSystem {
                 // A close that is cancelled leaves its file to the collector, so it has a task of
                 // its own.
                 let fs = self.clone();
-                let _ = timeout(
-                    STEP_TIME_MAX,
-                    tokio::spawn(async move { fs.let_go(true).await }),
-                )
-                .await;
+                let closing = tokio::spawn(async move { fs.let_go(true).await });
+                let _ = timeout(STEP_TIME_MAX, closing).await;
             }
 
             while timeout(STEP_TIME_MAX, self.free_next(1))
@@ -225,21 +222,15 @@ impl FileSystem {
             let mut is_busy = true;
             loop {
                 let mut pace = Pace::new(SHARE, Some(self.activity()));
-                match self
-                    .free_next(if is_busy { 1 } else { BATCH_OPERATIONS })
-                    .await
-                {
+                let operations = if is_busy { 1 } else { BATCH_OPERATIONS };
+                match self.free_next(operations).await {
                     Batch::Idle => return,
                     Batch::Finished => {}
                     Batch::Unfinished(ino) => {
                         // Otherwise the frees would fill the write-behind, and programs would wait
                         // for space there.
-                        let _ = timeout(
-                            MOMENT,
-                            self.disk()
-                                .flush_quietly(&[FlushTarget::Object(ino.object())]),
-                        )
-                        .await;
+                        let file = [FlushTarget::Object(ino.object())];
+                        let _ = timeout(MOMENT, self.disk().flush_quietly(&file)).await;
                         is_busy = pace.give_way(self.activity()).await;
                     }
                 }
@@ -367,7 +358,7 @@ impl FileSystem {
     ) -> Result<T> {
         self.removed.operations.fetch_add(1, Ordering::Relaxed);
         let mut lost = 0;
-        let mut replaced = true;
+        let mut may_close_replaced = true;
         let mut portions = 0;
         loop {
             let lack = match attempt().await {
@@ -392,7 +383,8 @@ impl FileSystem {
             };
 
             portions += u32::from(lack == FsError::OverQuota);
-            if portions > PORTIONS_MAX || !Box::pin(self.make_space(&mut replaced)).await {
+            if portions > PORTIONS_MAX || !Box::pin(self.make_space(&mut may_close_replaced)).await
+            {
                 return Err(lack);
             }
         }
@@ -400,17 +392,19 @@ impl FileSystem {
 
     /// Frees some removed files, or once all that a rename has replaced. Returns false if there
     /// were none.
-    async fn make_space(&self, replaced: &mut bool) -> bool {
+    async fn make_space(&self, may_close_replaced: &mut bool) -> bool {
         // A large file is freed in batches, and the first one may be enough.
         if timeout(PORTION, self.free_removed()).await.unwrap_or(true) {
             return true;
         }
-        let lingers = self.lingers() && std::mem::take(replaced);
-        if lingers {
-            self.let_go(true).await;
-            self.free_removed().await;
+        if !self.lingers() || !*may_close_replaced {
+            return false;
         }
-        lingers
+
+        *may_close_replaced = false;
+        self.let_go(true).await;
+        self.free_removed().await;
+        true
     }
 
     /// Prepares the next attempt of an operation that lacked shares of the quotas.
@@ -499,30 +493,7 @@ impl FileSystem {
 
             let inode = work.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
             if inode.kind() == FileKind::File && matches!(inode.body, Body::Tree(_)) {
-                inode.flags |= PARTLY_FREED;
-                // A crash must not keep a shorter leaf without the flag, or without the removal of
-                // the name.
-                let after = Vec::from_iter(
-                    (inode.root()?.level() > 0)
-                        .then(|| After::Write(inode.write(&mut work.tx, &[]))),
-                );
-                let (removed, _) = extent::remove(
-                    &mut work.tx,
-                    inode,
-                    0,
-                    u64::MAX,
-                    super::data::FREE_MAX,
-                    &after,
-                )
-                .await?;
-
-                if removed.extents.is_empty() {
-                    // The tree leads to no data, so the inode's count of blocks is wrong, as a
-                    // crash can leave it. Without this correction the inode would never count as
-                    // small.
-                    inode.blocks = 0;
-                }
-                removed.write_and_free(&mut work.tx, inode);
+                free_data(&mut work.tx, inode).await?;
             } else {
                 free_entries(&mut work.tx, inode).await?;
             }
@@ -534,6 +505,26 @@ impl FileSystem {
 
         Ok(None)
     }
+}
+
+/// Frees the last blocks of a large removed file.
+async fn free_data(tx: &mut Transaction<'_>, inode: &mut Inode) -> Result<()> {
+    // A crash must not keep a shorter leaf without the flag, or without the removal of the name.
+    inode.flags |= PARTLY_FREED;
+    let mut after = Vec::new();
+    if inode.root()?.level() > 0 {
+        after.push(After::Write(inode.write(tx, &[])));
+    }
+
+    let (removed, _) =
+        extent::remove(tx, inode, 0, u64::MAX, super::data::FREE_MAX, &after).await?;
+    if removed.extents.is_empty() {
+        // The tree leads to no data, so the inode's count of blocks is wrong, as a crash can leave
+        // it. Without this correction the inode would never count as small.
+        inode.blocks = 0;
+    }
+    removed.write_and_free(tx, inode);
+    Ok(())
 }
 
 /// Removes some entries from the tree of a large removed directory. They are all invalid, since the

@@ -78,19 +78,20 @@ impl FileSystem {
             };
 
             let winner = resolved.winner().map(|entry| entry.ino);
-            let is_directory = match (winner, &resolved.damage) {
-                (Some(winner), damage) => match (work.inode(winner)?.is_directory(), damage) {
-                    (true, Some(error)) => return Err(error.clone()),
-                    (is_directory, _) => is_directory,
-                },
-                (None, None) => return Err(FsError::NotFound),
-                // Damaged candidates are never directories. Their blocks are left to fsck.
-                (None, Some(_)) => false,
-            };
-            for ino in winner.into_iter().chain([parent]) {
-                work.inode(ino)?
-                    .refuse_if(self.forbidding(IMMUTABLE | APPEND_ONLY))?;
+            if winner.is_none() && resolved.damage.is_none() {
+                return Err(FsError::NotFound);
             }
+            // Damaged candidates are never directories. Their blocks are left to fsck.
+            let is_directory = work.leads_to_directory(&resolved)?;
+            if is_directory && let Some(error) = &resolved.damage {
+                return Err(error.clone());
+            }
+
+            let forbidding = self.forbidding(IMMUTABLE | APPEND_ONLY);
+            if let Some(winner) = winner {
+                work.inode(winner)?.refuse_if(forbidding)?;
+            }
+            work.inode(parent)?.refuse_if(forbidding)?;
 
             match (is_directory, directory) {
                 (true, false) => return Err(FsError::IsDirectory),
@@ -106,11 +107,10 @@ impl FileSystem {
                 (false, false) => {}
             }
 
-            let now = self.now();
             // Rule 5: remove all candidates in one block write (rule 10: after their inodes), then
             // the record of each inode.
+            let now = self.now();
             work.before_entry(parent, now, false)?;
-
             let mut bucket = resolved.bucket.clone();
             let all: Vec<u64> = bucket.of(name).map(|entry| entry.seq).collect();
             bucket.remove(name, &all);
@@ -162,9 +162,15 @@ impl Work<'_> {
 
         // If it is unknown whether another node has the inode open, `reclaim` waits for the answer
         // and frees it.
-        let freed = unused
-            && open_elsewhere.is_some()
-            && match self.free_small(ino, &after).await {
+        if unused && open_elsewhere.is_some() {
+            match self.free_small(ino, &after).await {
+                Ok(true) => {
+                    // The inode no longer owns overflow blocks that the change replaced, so
+                    // `free_small` has not freed them.
+                    self.tx.free_after(ino.object(), change.free, gone);
+                    return Ok(None);
+                }
+                Ok(false) => {}
                 // The name is removed anyway. The inode's blocks are unknown, so none of them is
                 // freed.
                 Err(error) if error.is_damage() => {
@@ -174,16 +180,9 @@ impl Work<'_> {
                         "cannot free the blocks of a removed file: they are damaged; run fsck"
                     );
                     unused = false;
-                    false
                 }
-                freed => freed?,
-            };
-
-        if freed {
-            // The inode no longer owns overflow blocks that the change replaced, so `free_small`
-            // has not freed them.
-            self.tx.free_after(ino.object(), change.free, gone);
-            return Ok(None);
+                Err(error) => return Err(error),
+            }
         }
 
         let inode = self.inodes.get_mut(&ino).ok_or(FsError::Stale)?;

@@ -416,14 +416,6 @@ impl Buckets {
 }
 
 impl Work<'_> {
-    /// Whether a name leads to a directory.
-    fn leads_to_directory(&mut self, name: &Resolved) -> Result<bool> {
-        match name.winner() {
-            Some(entry) => Ok(self.inode(entry.ino)?.is_directory()),
-            None => Ok(false),
-        }
-    }
-
     /// Checks the flags of `chattr` and the borders of projects. A file with one name joins the
     /// project of its new directory.
     fn permit_rename(

@@ -300,6 +300,14 @@ impl<'a> Work<'a> {
         self.inodes.get_mut(&ino).ok_or(FsError::Stale)
     }
 
+    /// Whether a resolved name leads to a directory.
+    pub(crate) fn leads_to_directory(&mut self, name: &Resolved) -> Result<bool> {
+        match name.winner() {
+            Some(entry) => Ok(self.inode(entry.ino)?.is_directory()),
+            None => Ok(false),
+        }
+    }
+
     /// Reads a directory for an operation on its names.
     pub(crate) async fn load_dir(&mut self, ino: Ino) -> Result<&mut Inode> {
         let dir = self.load(ino).await?;

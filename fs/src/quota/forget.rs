@@ -63,7 +63,9 @@ impl FileSystem {
                     }
                     loaded => damage(loaded)?.is_ok_and(|dir| dir.generation != project.generation),
                 };
-                dead.extend(is_gone.then_some(id));
+                if is_gone {
+                    dead.insert(id);
+                }
             }
 
             Ok(dead)

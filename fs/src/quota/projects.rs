@@ -67,8 +67,10 @@ impl FileSystem {
                 return Err(FsError::NotDirectory);
             }
 
-            let is_own = |own: Project| {
-                (own.dir, own.generation, own.is_dissolved) == (dir, inode.generation, false)
+            let is_own = |project: Project| {
+                project.dir == dir
+                    && project.generation == inode.generation
+                    && !project.is_dissolved
             };
             let found = self
                 .accounts()
@@ -92,8 +94,10 @@ impl FileSystem {
         Box::pin(async move {
             let inode = self.for_look_up().inode(dir).await?;
             let accounts = self.accounts().await?;
-            let is_own = |own: &Project| {
-                (own.dir, own.generation, own.is_dissolved) == (dir, inode.generation, false)
+            let is_own = |project: &Project| {
+                project.dir == dir
+                    && project.generation == inode.generation
+                    && !project.is_dissolved
             };
             let own = accounts
                 .iter()

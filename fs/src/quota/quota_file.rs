@@ -262,11 +262,9 @@ impl<'a> QuotaFile<'a> {
         for (key, value) in
             btree::range(self.work.tx.source(), &self.inode, SLOTS, usize::MAX).await?
         {
-            slots.extend(
-                self.decode::<Vec<Incarnation>>(&value)?
-                    .into_iter()
-                    .map(|own| Life(NodeId(key as u32), own)),
-            );
+            for incarnation in self.decode::<Vec<Incarnation>>(&value)? {
+                slots.push(Life(NodeId(key as u32), incarnation));
+            }
         }
         Ok(slots)
     }

@@ -236,9 +236,9 @@ impl Restorer<'_> {
             self.fs.set_flags(ino, Flags::of(&now)).await?;
         }
 
-        self.result
-            .reowned
-            .extend((is_reowned? && !now.is_orphan()).then_some(ino));
+        if is_reowned? && !now.is_orphan() {
+            self.result.reowned.push(ino);
+        }
         Ok(())
     }
 
@@ -438,11 +438,10 @@ impl Restorer<'_> {
     }
 
     async fn date_directory(&mut self, ino: Ino, item: &Item) -> Result<()> {
-        let is_reowned = self
-            .fs
-            .take_attributes(ino, &Model::read(&self.then, item.old.ino).await?)
-            .await?;
-        self.result.reowned.extend(is_reowned.then_some(ino));
+        let model = Model::read(&self.then, item.old.ino).await?;
+        if self.fs.take_attributes(ino, &model).await? {
+            self.result.reowned.push(ino);
+        }
         Ok(())
     }
 
@@ -458,9 +457,11 @@ impl Restorer<'_> {
             (None, _) => Ok(()),
             (_, Way::Fail(error)) => Err(FsError::clone(error)),
             (Some(dir), _) if item.old.is_directory() => {
-                Box::pin(self.restore_directory(dir, item))
-                    .await
-                    .map(|ino| _ = self.dirs.insert(at, ino))
+                let restored = Box::pin(self.restore_directory(dir, item)).await;
+                if let Ok(ino) = restored {
+                    self.dirs.insert(at, ino);
+                }
+                restored.map(drop)
             }
             (Some(dir), _) => Box::pin(self.restore_file(dir, item)).await,
         };

@@ -114,9 +114,9 @@ impl<'a> Old<'a> {
         if matches!(self.inode.body, Body::Inline(_))
             || matches!(now.body, Body::Inline(_)) && self.inode.size <= BS / 2
         {
-            steps
-                .copied
-                .extend((self.inode.size > 0 && self.inode.body != now.body).then_some(0..1));
+            if self.inode.size > 0 && self.inode.body != now.body {
+                steps.copied.push(0..1);
+            }
             return Ok(steps);
         }
 

@@ -140,8 +140,8 @@ impl FileSystem {
         })
     }
 
-    /// The same for the removed inodes among some blocks, and for the histories whose roots are
-    /// there.
+    /// Like `expire`, but only for the removed inodes among some blocks, and for the histories
+    /// whose roots are there.
     pub(crate) async fn expire_among(&self, tagged: &[(BlockNo, Tag)]) -> Result<u64> {
         self.expire_inodes(
             with_past(tagged.iter().filter(|(_, tag)| tag.offset == 0)),

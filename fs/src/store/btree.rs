@@ -56,6 +56,26 @@ struct Step {
 }
 
 impl Step {
+    /// The first step of every path.
+    fn root(node: Node) -> Step {
+        Step {
+            block: None,
+            node,
+            index: 0,
+            low: 0,
+            high: None,
+        }
+    }
+
+    /// The number of nodes directly below this one.
+    fn child_count(&self) -> usize {
+        if self.node.level() == 0 {
+            0
+        } else {
+            self.node.len()
+        }
+    }
+
     /// The slot and the range of the child that covers a key.
     fn child_for(&self, key: u64) -> (usize, u64, Option<u64>) {
         let index = self
@@ -161,8 +181,9 @@ pub(crate) fn generation_of(bytes: &[u8], block: BlockNo) -> Option<u64> {
 pub(super) fn encode_block(node: &Node, block: BlockNo, host: &Host, low: u64) -> Bytes {
     let mut bytes = vec![0; BLOCK_SIZE];
     put_header(&mut bytes, magic::TREE, host.node_kind(), block);
-    put_u64(&mut bytes, 16, host.owner().0.0);
-    put_u64(&mut bytes, 24, host.owner().1);
+    let (ino, generation) = host.owner();
+    put_u64(&mut bytes, 16, ino.0);
+    put_u64(&mut bytes, 24, generation);
     put_u64(&mut bytes, 32, low);
     bytes[NODE_AT..][..node.bytes().len()].copy_from_slice(node.bytes());
     Bytes::from(bytes)
@@ -189,13 +210,7 @@ async fn descend_into(
     key: u64,
     path: &mut Vec<Step>,
 ) -> Result<()> {
-    path.push(Step {
-        block: None,
-        node: host.root()?.clone(),
-        index: 0,
-        low: 0,
-        high: None,
-    });
+    path.push(Step::root(host.root()?.clone()));
     loop {
         let last = &path[path.len() - 1];
         let at = last.block.unwrap_or(host.home());
@@ -272,7 +287,8 @@ pub(crate) async fn visit(source: Source<'_>, host: &Host, key: u64) -> Visit {
         if last.node.level() == 0 {
             last.high
         } else {
-            last.child_for(key).2
+            let (_, _, high) = last.child_for(key);
+            high
         }
     });
     Visit {
@@ -335,12 +351,11 @@ pub(crate) async fn range(
             if found.len() == max {
                 return Ok(found);
             }
-            found.push((
-                key,
-                leaf.node
-                    .value(index)
-                    .ok_or(FsError::corrupt(leaf.block, "damaged slot in a tree"))?,
-            ));
+            let value = leaf
+                .node
+                .value(index)
+                .ok_or(FsError::corrupt(leaf.block, "damaged slot in a tree"))?;
+            found.push((key, value));
         }
 
         match leaf.high {
@@ -451,20 +466,10 @@ async fn readable(
 pub(crate) async fn damaged(source: Source<'_>, host: &Host) -> Result<(usize, u64)> {
     let mut count = 0;
     let mut aux = 0;
-    let mut pending = vec![Step {
-        block: None,
-        node: host.root()?.clone(),
-        index: 0,
-        low: 0,
-        high: None,
-    }];
+    let mut pending = vec![Step::root(host.root()?.clone())];
     while let Some(step) = pending.pop() {
         aux = aux.max(step.node.aux());
-        for index in 0..if step.node.level() == 0 {
-            0
-        } else {
-            step.node.len()
-        } {
+        for index in 0..step.child_count() {
             match readable(source, host, &step, index).await? {
                 Some(child) => pending.push(child),
                 None => count += 1,
@@ -483,21 +488,11 @@ pub(crate) async fn damaged(source: Source<'_>, host: &Host) -> Result<(usize, u
 /// `NoSpace`, those of the disk, `Corrupt`. After an error the caller must not write the host.
 pub(crate) async fn mend(tx: &mut Transaction<'_>, host: &mut Host, after: After) -> Result<usize> {
     let mut count = 0;
-    let mut pending = vec![Step {
-        block: None,
-        node: host.root()?.clone(),
-        index: 0,
-        low: 0,
-        high: None,
-    }];
+    let mut pending = vec![Step::root(host.root()?.clone())];
     while let Some(mut step) = pending.pop().filter(|_| count < MEND_MAX) {
         let mut leaves = Vec::new();
         let mut edges = vec![after];
-        for index in 0..if step.node.level() == 0 {
-            0
-        } else {
-            step.node.len()
-        } {
+        for index in 0..step.child_count() {
             if let Some(child) = readable(tx.source(), host, &step, index).await? {
                 pending.push(child);
                 continue;
@@ -578,13 +573,8 @@ fn write_node(tx: &mut Transaction<'_>, host: &mut Host, step: &Step, after: &[A
         }
         Some(block) => {
             let tag = host.node_tag(step.low);
-            tx.write(
-                host.object(),
-                block,
-                encode_block(&step.node, block, host, step.low),
-                tag,
-                after,
-            )
+            let bytes = encode_block(&step.node, block, host, step.low);
+            tx.write(host.object(), block, bytes, tag, after)
         }
     }
 }
@@ -669,18 +659,7 @@ async fn grow(tx: &mut Transaction<'_>, host: &mut Host, after: &[After]) -> Res
 
     let mut edges = after.to_vec();
     edges.push(After::Write(first));
-    let pointer = write_node(
-        tx,
-        host,
-        &Step {
-            block: None,
-            node,
-            index: 0,
-            low: 0,
-            high: None,
-        },
-        &edges,
-    );
+    let pointer = write_node(tx, host, &Step::root(node), &edges);
 
     // Write the child again, so that its newest version implies the pointer to it.
     write_node(tx, host, &child, &[After::Write(pointer)]);

@@ -21,7 +21,7 @@ use crate::error::{FsError, Result};
 use crate::planted::{self, Bug};
 use bytes::Bytes;
 use cluster::BlockNo;
-use sld::{After, Disk, Extent, Kind, RUN_MAX, WriteId};
+use sld::{After, Disk, Extent, Kind, RUN_MAX, Tag, WriteId};
 use std::collections::BTreeMap;
 
 /// Flag of an inode: a truncation is unfinished, so records beyond the end of the file still point
@@ -192,14 +192,14 @@ pub(crate) async fn check_places(
 
     for run in runs {
         for at in (run.at..run.end()).step_by(RUN_MAX as usize) {
-            let tags = disk
-                .tags(run.block(at), (run.end() - at).min(RUN_MAX.into()) as u32)
-                .await?;
-            let mut own = (at..).zip(tags).filter(|(_, tag)| {
-                tag.owner == inode.ino.0 && !matches!(tag.kind, Kind::Free | Kind::Kept)
-            });
-            if let Some((at, _)) = own.find(|(at, tag)| (tag.kind, tag.offset) != (Kind::Data, *at))
-            {
+            let count = (run.end() - at).min(RUN_MAX.into()) as u32;
+            let tags = disk.tags(run.block(at), count).await?;
+            let is_misplaced = |(at, tag): &(u64, Tag)| {
+                let is_of_file =
+                    tag.owner == inode.ino.0 && !matches!(tag.kind, Kind::Free | Kind::Kept);
+                is_of_file && (tag.kind != Kind::Data || tag.offset != *at)
+            };
+            if let Some((at, _)) = (at..).zip(tags).find(is_misplaced) {
                 return Err(FsError::corrupt(
                     run.block(at),
                     "the block holds another part of the file",
@@ -314,15 +314,11 @@ pub(crate) async fn replace(
 /// write has all steps.
 fn after_last(inode: &Inode, after: &[After], written: &[WriteId]) -> Result<Vec<After>> {
     let has_leaves = inode.root()?.level() > 0 && !planted::is(Bug::UnorderedRecords);
+    let previous = written.last().filter(|_| has_leaves).copied();
     Ok(after
         .iter()
         .copied()
-        .chain(
-            written
-                .last()
-                .filter(|_| has_leaves)
-                .map(|last| After::Write(*last)),
-        )
+        .chain(previous.map(After::Write))
         .collect())
 }
 

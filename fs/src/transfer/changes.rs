@@ -956,8 +956,9 @@ impl FileSystem {
                     .first()
                     .filter(|_| change.is_modified)
                     .map(|name| sides[1].path(name));
-                let counts = change.is_modified && (path.is_some() || scope.only.is_none());
-                lines.extend(counts.then(|| Difference::Modified(path.unwrap_or_default())));
+                if change.is_modified && (path.is_some() || scope.only.is_none()) {
+                    lines.push(Difference::Modified(path.unwrap_or_default()));
+                }
             }
 
             lines.sort_by(|a, b| a.path().cmp(b.path()).then(b.cmp(a)));

@@ -89,7 +89,8 @@ impl Exclusions {
     }
 }
 
-/// It returns only to the last `*`, so no name makes it slow.
+/// Whether a name matches a pattern. The search goes back only to the last `*`, so no name makes it
+/// slow.
 fn matches(pattern: &[u8], name: &[u8]) -> bool {
     let mut wanted = 0;
     let mut at = 0;

@@ -427,7 +427,7 @@ impl<'a> Target<'a> {
         };
         self.state
             .partial()
-            .is_some_and(|own| identity(&own.subject) == identity(subject))
+            .is_some_and(|partial| identity(&partial.subject) == identity(subject))
     }
 
     /// Fails unless the target can begin a stream.

@@ -220,15 +220,15 @@ impl Encoder {
 /// Why a receiver refuses a stream.
 #[derive(Debug, thiserror::Error)]
 pub enum StreamError {
-    /// It has no proper beginning.
+    /// The input has no proper beginning.
     #[error("the input is not a stream of 'pulsar send'")]
     Foreign,
     /// Its version is unknown.
     #[error("the stream has version {0}, and this program reads only versions 1 and 2; upgrade it")]
     Version(u32),
-    /// It ends before its last record.
+    /// The stream ends before its last record.
     #[error("the stream is cut off after {0} bytes")]
-    SnapshotPoint(u64),
+    CutOff(u64),
     /// A frame fails its checks.
     #[error("the stream is damaged after {0} bytes")]
     Damaged(u64),
@@ -338,7 +338,7 @@ impl<R: Read> Decoder<R> {
         self.input
             .read_exact(buffer)
             .map_err(|error| match error.kind() {
-                io::ErrorKind::UnexpectedEof => StreamError::SnapshotPoint(self.bytes),
+                io::ErrorKind::UnexpectedEof => StreamError::CutOff(self.bytes),
                 _ => StreamError::Input(error),
             })
     }
@@ -362,18 +362,25 @@ impl<R: Read> Decoder<R> {
     fn frame<T: DeserializeOwned>(&mut self) -> Result<T, StreamError> {
         let mut length = [0; 4];
         let mut sum = Checksum::default();
-        self.fill(&mut length).and_then(|()| self.fill(&mut sum))?;
-        let length =
-            Some(u32::from_le_bytes(length) as usize).filter(|length| *length <= RECORD_BYTES_MAX);
-        let mut encoded = vec![0; length.ok_or(StreamError::Damaged(self.bytes))?];
+        self.fill(&mut length)?;
+        self.fill(&mut sum)?;
+        let header_bytes = length.len() + sum.len();
+
+        // Check the length first, so that a damaged one cannot exhaust the memory.
+        let length = u32::from_le_bytes(length) as usize;
+        if length > RECORD_BYTES_MAX {
+            return Err(StreamError::Damaged(self.bytes));
+        }
+        let mut encoded = vec![0; length];
         self.fill(&mut encoded)?;
 
-        let record = (checksum(&self.previous.unwrap_or_default(), &encoded) == sum)
-            .then(|| postcard::from_bytes(&encoded).ok())
-            .flatten();
-        let record = record.ok_or(StreamError::Damaged(self.bytes))?;
+        if checksum(&self.previous.unwrap_or_default(), &encoded) != sum {
+            return Err(StreamError::Damaged(self.bytes));
+        }
+        let record =
+            postcard::from_bytes(&encoded).map_err(|_| StreamError::Damaged(self.bytes))?;
         self.previous = self.previous.map(|_| sum);
-        self.bytes += 20 + encoded.len() as u64;
+        self.bytes += (header_bytes + length) as u64;
         Ok(record)
     }
 }

@@ -208,7 +208,9 @@ impl Sender<'_> {
                     &pieces(None, (&inode, &side.runs(&inode).await?), Vec::new()),
                 )
                 .await?;
-                first_names.extend((inode.links > 1).then_some((inode.ino, path)));
+                if inode.links > 1 {
+                    first_names.insert(inode.ino, path);
+                }
             }
         }
 

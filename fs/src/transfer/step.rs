@@ -45,12 +45,12 @@ pub struct Comparison {
 /// The use that a receiver makes of a stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Purpose {
-    /// It changes the copy after the stream's end.
+    /// The receiver changes the copy after the stream's end.
     #[default]
     Stage,
-    /// It changes the copy while the data arrives.
+    /// The receiver changes the copy while the data arrives.
     InPlace,
-    /// It changes no file.
+    /// The receiver changes no file.
     Compare(Comparison),
 }
 
@@ -91,15 +91,16 @@ pub struct Was {
 pub enum Fate {
     /// The name keeps its inode.
     Stays,
-    /// It stays, and its inode waits for a further name.
+    /// The name stays, and its inode waits for a further name.
     Shares,
-    /// It goes, and its inode waits for another name.
+    /// The name goes, and its inode waits for another name.
     Waits,
-    /// It goes, and its inode keeps another name.
+    /// The name goes, and its inode keeps another name.
     Goes,
-    /// It goes with its inode.
+    /// The name goes with its inode.
     Ends,
-    /// It goes, but the receiver keeps what it leads to, because the source does not have that.
+    /// The name goes, but the receiver keeps what it leads to, because the source does not have
+    /// that.
     Aside,
 }
 

@@ -446,7 +446,7 @@ async fn every_damaged_byte_stops_a_stream() {
         damaged[at] ^= 1;
         assert!(
             records(&damaged).is_err()
-                && matches!(records(&stream[..at]), Err(StreamError::SnapshotPoint(_))),
+                && matches!(records(&stream[..at]), Err(StreamError::CutOff(_))),
             "byte {at}"
         );
     }

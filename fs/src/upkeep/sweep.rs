@@ -10,7 +10,7 @@ use sld::{Disk, DiskError, Extent, Kind, Tag};
 
 /// Maximum number of tags that are read together.
 pub(crate) const TAGS_MAX: u32 = 4096;
-/// The same limit after a batch with many inodes, because each of them takes time and memory.
+/// Maximum number of tags after a batch with many inodes. Each inode takes time and memory.
 const TAGS_AMONG_INODES: u32 = 512;
 
 /// Walks over the inodes and histories that have changed after a counter.
@@ -174,7 +174,7 @@ pub(crate) fn inodes_in(batch: &[(BlockNo, Tag)]) -> Vec<BlockNo> {
         .collect()
 }
 
-/// The same with the removed inodes that snapshots need.
+/// The blocks of a batch that hold inodes, including the removed ones that snapshots need.
 pub(crate) fn owners_in(batch: &[(BlockNo, Tag)]) -> Vec<BlockNo> {
     batch
         .iter()

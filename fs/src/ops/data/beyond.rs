@@ -40,10 +40,11 @@ pub(super) async fn is_in_the_way(source: Source<'_>, inode: &Inode, to: u64) ->
 
 /// Whether a file has blocks in this range.
 async fn has_blocks(source: Source<'_>, inode: &Inode, from: u64, to: u64) -> Result<bool> {
-    Ok(matches!(inode.body, Body::Tree(_))
-        && extent::next(source, inode, from)
-            .await?
-            .is_some_and(|run| run.at < to))
+    if !matches!(inode.body, Body::Tree(_)) {
+        return Ok(false);
+    }
+    let next = extent::next(source, inode, from).await?;
+    Ok(next.is_some_and(|run| run.at < to))
 }
 
 /// Whether a truncation has left blocks that can stay while the file grows. The tree must be in the
@@ -62,17 +63,14 @@ pub(super) async fn in_the_way_of_write(
     end: u64,
 ) -> Result<Option<u64>> {
     if !can_stay(inode) {
-        return Ok(is_in_the_way(source, inode, offset / BS)
-            .await?
-            .then_some(offset));
+        let has_old_data = is_in_the_way(source, inode, offset / BS).await?;
+        return Ok(has_old_data.then_some(offset));
     }
+
     // The write must not reuse these blocks. After a crash, the file could still have its old size,
     // with the new data in it.
-    Ok(
-        has_blocks(source, inode, blocks_of(inode.size), blocks_of(end))
-            .await?
-            .then_some(end),
-    )
+    let has_old_data = has_blocks(source, inode, blocks_of(inode.size), blocks_of(end)).await?;
+    Ok(has_old_data.then_some(end))
 }
 
 impl FileSystem {
@@ -171,10 +169,8 @@ impl FileSystem {
             let mut runs: Vec<Run> = Vec::new();
             let mut at = first;
             while runs.len() < RUNS_MAX && matches!(inode.body, Body::Tree(_)) {
-                let Some(run) = extent::next(tx.source(), &inode, at)
-                    .await?
-                    .and_then(|run| run.clip(at, to))
-                else {
+                let next = extent::next(tx.source(), &inode, at).await?;
+                let Some(run) = next.and_then(|run| run.clip(at, to)) else {
                     break;
                 };
                 at = run.end();

@@ -43,12 +43,8 @@ impl FileSystem {
             }
 
             // Do not copy data that is appended to the source meanwhile, perhaps by this very copy.
-            let len = len.min(
-                self.attributes(from)
-                    .await?
-                    .size
-                    .saturating_sub(from_offset),
-            );
+            let size = self.attributes(from).await?.size;
+            let len = len.min(size.saturating_sub(from_offset));
             let parts = Parts::new(self.disk(), to, terms);
             let terms = Terms {
                 allowed: &|| parts.allowed(),
@@ -67,12 +63,12 @@ impl FileSystem {
                         return Ok(0);
                     }
                     let at = At::Offset(to_offset.saturating_add(copied));
-                    let written = self
+                    let (_, count) = self
                         .write_parts(to, at, &data.into_payload(), terms)
                         .await
                         .some()?;
                     parts.done();
-                    Ok::<u64, FsError>(written.1)
+                    Ok::<u64, FsError>(count)
                 };
 
                 match step.await {

@@ -11,9 +11,15 @@ pub(crate) struct Parts<'a> {
     disk: &'a dyn Disk,
     ino: Ino,
     allowed: Allowed<'a>,
-    /// The disk's count of losses when the first part had its token, and whether that part is
-    /// committed.
-    first: Mutex<(u64, bool)>,
+    first: Mutex<FirstPart>,
+}
+
+/// The state of the first part of a call.
+#[derive(Default)]
+struct FirstPart {
+    /// The disk's count of losses when the part had its token.
+    loss_count: u64,
+    is_committed: bool,
 }
 
 impl<'a> Parts<'a> {
@@ -28,18 +34,24 @@ impl<'a> Parts<'a> {
 
     /// Takes the place of [`Terms::allowed`], which each part evaluates under its token.
     pub(crate) fn allowed(&self) -> bool {
-        let is_whole = match &mut *self.first.lock() {
-            (before, true) => !self.disk.has_lost_since(self.ino.object(), *before),
-            (before, false) => {
-                *before = self.disk.loss_count();
-                true
-            }
-        };
-        is_whole && (self.allowed)()
+        self.has_lost_nothing() && (self.allowed)()
     }
 
-    /// The call has committed a part.
+    fn has_lost_nothing(&self) -> bool {
+        let mut first = self.first.lock();
+        if first.is_committed {
+            return !self
+                .disk
+                .has_lost_since(self.ino.object(), first.loss_count);
+        }
+
+        // The call has written nothing yet, so only later losses can concern it.
+        first.loss_count = self.disk.loss_count();
+        true
+    }
+
+    /// Notes that the call has committed a part.
     pub(crate) fn done(&self) {
-        self.first.lock().1 = true;
+        self.first.lock().is_committed = true;
     }
 }

@@ -36,13 +36,12 @@ impl FileSystem {
     ) -> BoxFuture<'a, Result<Attributes>> {
         Box::pin(async move {
             loop {
-                match self
-                    .again_if(terms.allowed, || self.try_truncate(ino, size, terms))
-                    .await?
-                {
-                    Step::Done((attributes, true)) => return Ok(attributes),
-                    Step::Done((attributes, false)) => {
-                        self.free_tail(ino).await;
+                let attempt = || self.try_truncate(ino, size, terms);
+                match self.again_if(terms.allowed, attempt).await? {
+                    Step::Done((attributes, is_finished)) => {
+                        if !is_finished {
+                            self.free_tail(ino).await;
+                        }
                         return Ok(attributes);
                     }
                     Step::InTheWay(end) => {
@@ -53,6 +52,8 @@ impl FileSystem {
         })
     }
 
+    /// Sets the size in one operation. Also returns whether that has left no old block beyond the
+    /// end.
     async fn try_truncate(
         &self,
         ino: Ino,
@@ -153,10 +154,8 @@ impl FileSystem {
                 Allocate::Punch => return self.punch(ino, offset, end, terms).await,
             };
 
-            if !self
-                .again_if(terms.allowed, || self.may_fit(ino, offset, end))
-                .await?
-            {
+            let may_fit = || self.may_fit(ino, offset, end);
+            if !self.again_if(terms.allowed, may_fit).await? {
                 return Err(FsError::NoSpace);
             }
 
@@ -165,20 +164,16 @@ impl FileSystem {
                 allowed: &|| parts.allowed(),
                 ..terms
             };
+            let part_max = if what == Allocate::Reserve {
+                RESERVE_CHUNK
+            } else {
+                CHUNK
+            };
             let mut at = offset;
             while at < end {
-                let most = if what == Allocate::Reserve {
-                    RESERVE_CHUNK
-                } else {
-                    CHUNK
-                };
-                let to = end.min(at + (most - at % BS));
-                match self
-                    .again_if(terms.allowed, || {
-                        self.try_allocate(ino, fill, at, to, keep_size, terms)
-                    })
-                    .await?
-                {
+                let to = end.min(at + (part_max - at % BS));
+                let attempt = || self.try_allocate(ino, fill, at, to, keep_size, terms);
+                match self.again_if(terms.allowed, attempt).await? {
                     Step::Done(()) => {
                         parts.done();
                         at = to;
@@ -216,14 +211,11 @@ impl FileSystem {
             return Ok(Step::InTheWay(shown));
         }
 
-        terms.apply(
-            &mut inode,
-            if matches!(fill, Fill::Reserve) {
-                IMMUTABLE
-            } else {
-                IMMUTABLE | APPEND_ONLY
-            },
-        )?;
+        let forbidding = match fill {
+            Fill::Reserve => IMMUTABLE,
+            _ => IMMUTABLE | APPEND_ONLY,
+        };
+        terms.apply(&mut inode, forbidding)?;
 
         let mut tx = self.transaction();
         let after = put(&mut tx, &mut inode, from, to, fill, &[]).await?.after;
@@ -244,19 +236,13 @@ impl FileSystem {
             allowed: &|| parts.allowed(),
             ..terms
         };
-        let mut done = self
-            .again_if(terms.allowed, || {
-                self.try_punch(ino, offset, end, true, terms)
-            })
-            .await?;
+        let first_part = || self.try_punch(ino, offset, end, true, terms);
+        let mut done = self.again_if(terms.allowed, first_part).await?;
         parts.done();
 
         while !done {
-            done = self
-                .again_if(terms.allowed, || {
-                    self.try_punch(ino, offset, end, false, terms)
-                })
-                .await?;
+            let next_part = || self.try_punch(ino, offset, end, false, terms);
+            done = self.again_if(terms.allowed, next_part).await?;
         }
         Ok(())
     }

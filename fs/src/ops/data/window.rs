@@ -13,6 +13,7 @@ use sld::{InWindow, RUN_MAX, RUN_MIN};
 
 /// A smaller file costs few seeks in any order.
 const SIZE_MIN: u64 = 4 << 20;
+/// Size of a window, in blocks.
 const WINDOW: u64 = RUN_MAX as u64;
 
 /// The place for `count` new blocks from the file's block `at` on. Returns `None` if the usual
@@ -38,10 +39,9 @@ pub(super) async fn place(
             .filter_map(|run| run.clip(first, first + WINDOW))
     };
     if let Some(run) = inside().find(|run| u64::from(run.start.index) % WINDOW == run.at % WINDOW) {
-        return Ok(Some(InWindow::At(BlockNo::new(
-            run.start.mirror,
-            run.start.index - run.start.index % RUN_MAX + offset,
-        ))));
+        let window_start = run.start.index - run.start.index % RUN_MAX;
+        let block = BlockNo::new(run.start.mirror, window_start + offset);
+        return Ok(Some(InWindow::At(block)));
     }
 
     let is_stream = count >= RUN_MIN && offset == 0 && (at == 0 || !around.is_empty());

@@ -196,8 +196,9 @@ impl Comparer {
         if let Some(reason) = difference {
             self.found
                 .lack(entry.number, self.note(&entry.name, reason), |_| {});
-            self.doubtful
-                .extend((reason == facts::OTHER_EXTRAS).then_some(entry.number));
+            if reason == facts::OTHER_EXTRAS {
+                self.doubtful.insert(entry.number);
+            }
         }
 
         if new.kind == FileKind::File

@@ -205,9 +205,9 @@ fn read_parked(staging: &OwnedFd) -> io::Result<BTreeSet<u64>> {
     ) {
         Err(Errno::NOENT) => {}
         file => {
-            _ = File::from(file?)
+            File::from(file?)
                 .read_to_end(&mut list)
-                .map_err(|error| errno_of(&error))?
+                .map_err(|error| errno_of(&error))?;
         }
     }
 

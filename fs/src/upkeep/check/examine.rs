@@ -138,16 +138,11 @@ impl<'a> Examiner<'a> {
     /// The blocks of a pointer whose tags disagree with it. The pointer has at most `TAGS_MAX`
     /// blocks.
     async fn mismatches(&self, Pointer { blocks, tag }: Pointer) -> Result<Vec<BlockNo>> {
-        let tags = match self.exist(blocks.start, blocks.len) {
-            true => damage(
-                self.fs
-                    .disk()
-                    .tags(blocks.start, blocks.len)
-                    .await
-                    .map_err(FsError::from),
-            )?
-            .unwrap_or_default(),
-            false => Vec::new(),
+        let tags = if self.exist(blocks.start, blocks.len) {
+            let read = self.fs.disk().tags(blocks.start, blocks.len).await;
+            damage(read.map_err(FsError::from))?.unwrap_or_default()
+        } else {
+            Vec::new()
         };
         let differs = |(_, n): &(BlockNo, u32)| {
             tags.get(*n as usize).copied().map(claim) != Some(claim(tag.nth(*n)))

@@ -103,10 +103,12 @@ impl Part {
 
     async fn read_fields(&mut self, source: Source<'_>, inode: &Inode) -> Result<()> {
         self.next = matches!(inode.body, Body::Tree(_)).then_some(0);
-        self.problems
-            .extend((inode.flags & MENDED != 0).then_some(Problem::Mended));
-        self.problems
-            .extend((inode.flags & RESIDUE != 0).then_some(Problem::Residue));
+        if inode.flags & MENDED != 0 {
+            self.problems.push(Problem::Mended);
+        }
+        if inode.flags & RESIDUE != 0 {
+            self.problems.push(Problem::Residue);
+        }
         self.records = parents::all(source, inode).await?;
 
         let chain = attribute_blocks(source, inode).await?;

@@ -48,7 +48,7 @@ impl FileSystem {
             .ok_or(FsError::Stale)
     }
 
-    /// The same with the removed inodes that snapshots need.
+    /// Like `load_tagged`, but also loads a removed inode that snapshots need.
     pub(crate) async fn load_owner(&self, ino: Ino) -> Result<Inode> {
         let loaded = load_even_removed(Source::disk(self.disk()), ino).await;
         if matches!(loaded, Err(FsError::Stale)) {
@@ -329,7 +329,7 @@ pub(super) async fn in_place(
     Ok(count)
 }
 
-/// The same without the blocks that only snapshots need.
+/// Like `in_place`, but does not count the blocks that only snapshots need.
 async fn in_use(source: Source<'_>, inode: &Inode, blocks: &[(BlockNo, Tag)]) -> Result<usize> {
     let Some((block, tag)) = blocks.first() else {
         return Ok(0);

@@ -33,7 +33,9 @@ impl FileSystem {
         for some in inodes_in(batch).chunks(REQUEST_INODES) {
             stored.preload(some).await;
             for ino in some.iter().map(|block| Ino(block.pack())) {
-                inodes.extend((self.is_sound_file(source, ino).await != Ok(true)).then_some(ino));
+                if self.is_sound_file(source, ino).await != Ok(true) {
+                    inodes.push(ino);
+                }
             }
         }
 

@@ -192,7 +192,9 @@ impl FileSystem {
                 record.place == Place::Stays && !planted::is(Bug::RepairIgnoresHistory)
             };
             let mut note = |record: Record| {
-                kept.extend(stays(&record).then(|| (record.blocks.start, record.blocks.end())))
+                if stays(&record) {
+                    kept.insert(record.blocks.start, record.blocks.end());
+                }
             };
             // Blocks of a damaged part count as the file's. If that makes the tags ambiguous, the
             // repair says so.
