@@ -253,7 +253,12 @@ impl FileSystem {
 
         let is_finished = self.free(job, operations).await;
         let mut jobs = self.removed.jobs.lock();
-        jobs.pop_front();
+        let first = jobs.pop_front();
+        assert_eq!(
+            first,
+            Some(job),
+            "a job stays first while its owner runs it"
+        );
         if is_finished {
             return Batch::Finished;
         }

@@ -185,6 +185,16 @@ impl Plan {
         }
     }
 
+    /// The history that gets this plan's records.
+    ///
+    /// # Panics
+    /// If `open_history` has not run. Without the records, snapshots would lose their blocks.
+    fn history(&mut self) -> &mut History {
+        self.history
+            .as_mut()
+            .expect("a plan with records has opened its history")
+    }
+
     fn needs_history(&self) -> bool {
         self.own_record.is_some() || !self.copies.is_empty() || !self.stays.is_empty()
     }
@@ -562,7 +572,7 @@ impl Transaction<'_> {
             }
 
             for (key, writes) in std::mem::take(&mut plan.returned) {
-                let history = plan.history.as_mut().ok_or(FsError::Stale)?;
+                let history = plan.history();
                 let copies = before.entry(writes[0]).or_default();
                 let gone = btree::remove(self, history, key, copies)
                     .await?
@@ -669,7 +679,7 @@ impl Transaction<'_> {
     ) -> Result<Vec<After>> {
         let ino = plan.inode.ino;
         let mut edges = Vec::new();
-        let history = plan.history.as_mut().ok_or(FsError::Stale)?;
+        let history = plan.history();
         if data.is_empty() {
             return Ok(vec![After::Write(history.add(self, &rest, &[]).await?)]);
         }
@@ -746,9 +756,7 @@ impl Transaction<'_> {
         let Some(records) = plan.stays.remove(&at) else {
             return Ok(vec![self.push(write)]);
         };
-        let Some(history) = &mut plan.history else {
-            return Ok(vec![self.push(write)]);
-        };
+        let history = plan.history();
 
         // Records take the place of the free for the blocks that stay. The gaps are still freed.
         let free = |from: BlockNo, to: BlockNo| Write {

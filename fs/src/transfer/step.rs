@@ -205,7 +205,8 @@ pub(super) fn sum(bytes: &[u8]) -> Checksum {
 
 /// The checksum of a value.
 pub(super) fn sum_of(value: &impl Serialize) -> Checksum {
-    sum(&postcard::to_stdvec(value).unwrap_or_default())
+    let encoded = postcard::to_stdvec(value).expect("postcard encodes each part of a stream");
+    sum(&encoded)
 }
 
 /// Whether an attribute belongs to the target, and not to the copy. The target's own policy labels

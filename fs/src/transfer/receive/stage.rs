@@ -108,12 +108,9 @@ impl Log {
     }
 
     fn append(&mut self, record: &impl Serialize) -> Result<()> {
+        let encoded = postcard::to_stdvec(record).expect("postcard encodes each step and record");
         let mut frame = Vec::new();
-        record::frame(
-            &mut frame,
-            &Checksum::default(),
-            &postcard::to_stdvec(record).unwrap_or_default(),
-        );
+        record::frame(&mut frame, &Checksum::default(), &encoded);
         self.len += frame.len() as u64;
         self.file
             .write_all(&frame)
