@@ -787,17 +787,14 @@ pub(crate) async fn remove(
                 .node
                 .value(index + 1)
                 .ok_or(FsError::corrupt(leaf_block, "damaged parent"))?;
-            heir = Some((
-                child_of(&path[top - 1].node, index + 1, leaf_block)?,
-                Edge::Left,
-            ));
+            let sibling = child_of(&path[top - 1].node, index + 1, leaf_block)?;
+            heir = Some((sibling, Edge::Left));
             path[top - 1].node.remove(next);
             path[top - 1].node.insert(low, &pointer);
         } else {
-            heir = Some((
-                trim_left(tx, host, &path, top, &mut edges).await?,
-                Edge::Right,
-            ));
+            // The node was the last one, so the left sibling takes over the range.
+            let sibling = trim_left(tx, host, &path, top, &mut edges).await?;
+            heir = Some((sibling, Edge::Right));
             let low = path[top - 1].node.key(index);
             path[top - 1].node.remove(low);
         }
@@ -842,15 +839,11 @@ async fn rewrite_edge(
             return Ok(());
         }
 
-        block = child_of(
-            &node,
-            if edge == Edge::Left {
-                0
-            } else {
-                node.len() - 1
-            },
-            block,
-        )?;
+        let index = match edge {
+            Edge::Left => 0,
+            Edge::Right => node.len() - 1,
+        };
+        block = child_of(&node, index, block)?;
     }
 }
 

@@ -170,9 +170,9 @@ impl Bucket {
     /// The entry of a name that has only one, without a flag. It needs no judgement (rule 2).
     pub(crate) fn trusted(&self, name: &[u8]) -> Option<&Entry> {
         let mut candidates = self.entries.iter().filter(|entry| entry.name == name);
-        candidates
-            .next()
-            .filter(|entry| !entry.flagged && candidates.next().is_none())
+        let first = candidates.next()?;
+        let is_alone = candidates.next().is_none();
+        (is_alone && !first.flagged).then_some(first)
     }
 
     /// Decodes a bucket. Returns `None` if it is damaged.
@@ -204,8 +204,12 @@ impl Bucket {
 
     /// Encodes the bucket.
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes =
-            Vec::with_capacity(self.entries.iter().map(|e| ENTRY_LEN + e.name.len()).sum());
+        let mut bytes = Vec::with_capacity(
+            self.entries
+                .iter()
+                .map(|entry| ENTRY_LEN + entry.name.len())
+                .sum(),
+        );
         for entry in &self.entries {
             bytes.extend_from_slice(&entry.ino.0.to_le_bytes());
             bytes.extend_from_slice(&entry.generation.to_le_bytes());
@@ -224,7 +228,7 @@ impl Bucket {
 
     /// The candidates of a name.
     pub fn of<'a>(&'a self, name: &'a [u8]) -> impl Iterator<Item = &'a Entry> {
-        self.entries.iter().filter(move |e| e.name == name)
+        self.entries.iter().filter(move |entry| entry.name == name)
     }
 
     /// The slot of a name. A new name gets a free slot, or `None` if all are taken.
@@ -232,7 +236,7 @@ impl Bucket {
         if let Some(entry) = self.of(name).next() {
             return Some(entry.slot);
         }
-        (1..=SLOT_MAX).find(|slot| self.entries.iter().all(|e| e.slot != *slot))
+        (1..=SLOT_MAX).find(|slot| self.entries.iter().all(|entry| entry.slot != *slot))
     }
 
     /// Adds an entry, and chooses its slot.
@@ -242,14 +246,14 @@ impl Bucket {
     pub fn add(&mut self, mut entry: Entry) -> Result<()> {
         entry.slot = self.slot(&entry.name).ok_or(FsError::NoSpace)?;
         self.entries.push(entry);
-        self.entries.sort_by_key(|e| (e.slot, e.seq));
+        self.entries.sort_by_key(|entry| (entry.slot, entry.seq));
         Ok(())
     }
 
     /// Removes those entries of a name that have one of these sequence numbers.
     pub fn remove(&mut self, name: &[u8], seqs: &[u64]) {
         self.entries
-            .retain(|e| e.name != name || !seqs.contains(&e.seq));
+            .retain(|entry| entry.name != name || !seqs.contains(&entry.seq));
     }
 
     /// Sets or clears the flag of an entry.
@@ -257,7 +261,7 @@ impl Bucket {
         for entry in self
             .entries
             .iter_mut()
-            .filter(|e| e.name == name && e.seq == seq)
+            .filter(|entry| entry.name == name && entry.seq == seq)
         {
             entry.flagged = flagged;
         }
@@ -328,7 +332,7 @@ pub struct Listed {
 impl Listed {
     /// Whether a reader must check the candidates' inodes to know what the name leads to.
     pub fn flagged(&self) -> bool {
-        self.candidates.len() > 1 || self.candidates.iter().any(|e| e.flagged)
+        self.candidates.len() > 1 || self.candidates.iter().any(|entry| entry.flagged)
     }
 }
 

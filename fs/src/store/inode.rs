@@ -31,6 +31,35 @@ use serde::{Deserialize, Serialize};
 use sld::{After, Content, Kind, ObjectId, Tag, Write, WriteClass, WriteId};
 use std::fmt;
 
+/// The offsets of the fields within an inode's block. `format` describes them.
+mod offset {
+    pub(super) const MODE: usize = 24;
+    pub(super) const UID: usize = 28;
+    pub(super) const GID: usize = 32;
+    pub(super) const RDEV: usize = 36;
+    pub(super) const SIZE: usize = 40;
+    pub(super) const BLOCKS: usize = 48;
+    pub(super) const ATIME: usize = 56;
+    pub(super) const MTIME: usize = 68;
+    pub(super) const CTIME: usize = 80;
+    pub(super) const BTIME: usize = 92;
+    pub(super) const DATA_VERSION: usize = 104;
+    pub(super) const FLAGS: usize = 112;
+    pub(super) const SUBDIRS: usize = 116;
+    pub(super) const PARENTS: usize = 120;
+    pub(super) const OVERFLOW: usize = 122;
+    pub(super) const ATTRIBUTE_LEN: usize = 124;
+    pub(super) const BODY_KIND: usize = 126;
+    pub(super) const BODY_LEN: usize = 128;
+    pub(super) const LINKS: usize = 132;
+    pub(super) const ATTRIBUTE_BLOCK: usize = 136;
+    pub(super) const HISTORY: usize = 144;
+    pub(super) const BORN: usize = 152;
+    pub(super) const SINCE: usize = 156;
+    pub(super) const UNTIL: usize = 160;
+    pub(super) const PROJECT: usize = 164;
+}
+
 /// An inode's number: the packed number of its block.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
@@ -144,23 +173,27 @@ pub struct Age {
 }
 
 impl Age {
-    /// Reads it from an inode's block.
+    /// Reads the age from an inode's block.
     pub(crate) fn of(bytes: &[u8]) -> Age {
         Age {
-            history: Some(get_u64(bytes, 144))
+            history: Some(get_u64(bytes, offset::HISTORY))
                 .filter(|root| *root != 0)
                 .map(BlockNo::unpack),
-            born: SnapshotPoint(get_u32(bytes, 152)),
-            since: SnapshotPoint(get_u32(bytes, 156)),
-            until: Some(SnapshotPoint(get_u32(bytes, 160))).filter(|until| until.0 != 0),
+            born: SnapshotPoint(get_u32(bytes, offset::BORN)),
+            since: SnapshotPoint(get_u32(bytes, offset::SINCE)),
+            until: Some(SnapshotPoint(get_u32(bytes, offset::UNTIL))).filter(|until| until.0 != 0),
         }
     }
 
     fn put(self, bytes: &mut [u8]) {
-        put_u64(bytes, 144, self.history.map_or(0, BlockNo::pack));
-        put_u32(bytes, 152, self.born.0);
-        put_u32(bytes, 156, self.since.0);
-        put_u32(bytes, 160, self.until.unwrap_or_default().0);
+        put_u64(
+            bytes,
+            offset::HISTORY,
+            self.history.map_or(0, BlockNo::pack),
+        );
+        put_u32(bytes, offset::BORN, self.born.0);
+        put_u32(bytes, offset::SINCE, self.since.0);
+        put_u32(bytes, offset::UNTIL, self.until.unwrap_or_default().0);
     }
 
     /// An inode's block with this age.
@@ -187,27 +220,28 @@ impl Payer {
     /// Reads the payer from an inode's block, with the number of blocks that the inode costs.
     pub(crate) fn of(bytes: &[u8]) -> Option<(Payer, u64)> {
         let payer = Payer {
-            project: get_u32(bytes, 164),
-            uid: get_u32(bytes, 28),
-            gid: get_u32(bytes, 32),
+            project: get_u32(bytes, offset::PROJECT),
+            uid: get_u32(bytes, offset::UID),
+            gid: get_u32(bytes, offset::GID),
         };
         let is_charged = Inode::looks_like_one(bytes)
             && Age::of(bytes).until.is_none()
             && Inode::flags_in(bytes) & QUOTA_FILE == 0;
-        is_charged.then(|| (payer, get_u64(bytes, 48).min(BLOCKS_MAX) + 1))
+        is_charged.then(|| (payer, get_u64(bytes, offset::BLOCKS).min(BLOCKS_MAX) + 1))
     }
 }
 
 /// A damaged count of blocks must not overflow when it is turned into bytes.
 const BLOCKS_MAX: u64 = i64::MAX as u64 / BLOCK_SIZE as u64;
 
-/// Whether snapshots can tell two blocks of an inode apart. None freezes the access time, and only
-/// a count reads the project.
+/// Whether snapshots can tell two blocks of an inode apart. No snapshot freezes the access time,
+/// and only a count reads the project.
 pub(crate) fn differs_for_snapshots(a: &[u8], b: &[u8], is_counting: bool) -> bool {
-    a[..56] != b[..56]
-        || a[68..164] != b[68..164]
-        || a[168..] != b[168..]
-        || is_counting && a[164..168] != b[164..168]
+    let differs = |from: usize, to: usize| a[from..to] != b[from..to];
+    differs(0, offset::ATIME)
+        || differs(offset::MTIME, offset::PROJECT)
+        || a[SPARE_AT..] != b[SPARE_AT..]
+        || is_counting && differs(offset::PROJECT, SPARE_AT)
 }
 
 /// An inode's own record of one of its names. A directory entry is valid only if its inode has the
@@ -529,7 +563,7 @@ impl Inode {
 
     /// Reads only the flags from an inode's block.
     pub(crate) fn flags_in(bytes: &[u8]) -> u32 {
-        get_u32(bytes, 112)
+        get_u32(bytes, offset::FLAGS)
     }
 
     /// Decodes an inode from its block.
@@ -545,11 +579,11 @@ impl Inode {
 
         check_header(bytes, magic::INODE, block)?;
         let bad = |what| FsError::corrupt(block, what);
-        let mode = get_u32(bytes, 24);
+        let mode = get_u32(bytes, offset::MODE);
         let kind = FileKind::of_mode(mode).ok_or(bad("inode of no known type"))?;
-        let parents = usize::from(get_u16(bytes, 120));
-        let overflow = usize::from(get_u16(bytes, 122));
-        let attributes = usize::from(get_u16(bytes, 124));
+        let parents = usize::from(get_u16(bytes, offset::PARENTS));
+        let overflow = usize::from(get_u16(bytes, offset::OVERFLOW));
+        let attributes = usize::from(get_u16(bytes, offset::ATTRIBUTE_LEN));
 
         // There is always space for future overflow pointers.
         if overflow > OVERFLOW_MAX
@@ -563,8 +597,8 @@ impl Inode {
         let parents: Vec<Parent> = (0..parents)
             .map(|i| Parent::get(bytes, TAIL_AT + i * PARENT_LEN))
             .collect();
-        let body_len = usize::from(get_u16(bytes, 128));
-        let body = match (bytes[126], kind) {
+        let body_len = usize::from(get_u16(bytes, offset::BODY_LEN));
+        let body = match (bytes[offset::BODY_KIND], kind) {
             (
                 0,
                 FileKind::Fifo | FileKind::CharDevice | FileKind::BlockDevice | FileKind::Socket,
@@ -587,27 +621,27 @@ impl Inode {
             ino,
             generation: get_u64(bytes, HEADER_LEN),
             mode,
-            uid: get_u32(bytes, 28),
-            gid: get_u32(bytes, 32),
-            rdev: get_u32(bytes, 36),
-            size: get_u64(bytes, 40),
-            blocks: get_u64(bytes, 48).min(BLOCKS_MAX),
-            atime: time(56),
-            mtime: time(68),
-            ctime: time(80),
-            btime: time(92),
-            data_version: get_u64(bytes, 104),
+            uid: get_u32(bytes, offset::UID),
+            gid: get_u32(bytes, offset::GID),
+            rdev: get_u32(bytes, offset::RDEV),
+            size: get_u64(bytes, offset::SIZE),
+            blocks: get_u64(bytes, offset::BLOCKS).min(BLOCKS_MAX),
+            atime: time(offset::ATIME),
+            mtime: time(offset::MTIME),
+            ctime: time(offset::CTIME),
+            btime: time(offset::BTIME),
+            data_version: get_u64(bytes, offset::DATA_VERSION),
             flags: Self::flags_in(bytes),
-            subdirs: get_u32(bytes, 116),
-            links: get_u32(bytes, 132),
+            subdirs: get_u32(bytes, offset::SUBDIRS),
+            links: get_u32(bytes, offset::LINKS),
             names: decode_names(bytes.slice(attributes_at + attributes..), &parents),
             parents,
             overflow: (0..overflow)
                 .map(|i| get_u64(bytes, overflow_at + i * 8))
                 .collect(),
-            attribute_block: get_u64(bytes, 136),
+            attribute_block: get_u64(bytes, offset::ATTRIBUTE_BLOCK),
             age: Age::of(bytes),
-            project: get_u32(bytes, 164),
+            project: get_u32(bytes, offset::PROJECT),
             spare: bytes[SPARE_AT..].first_chunk().copied().unwrap_or_default(),
             attributes_inline: bytes.slice(attributes_at..attributes_at + attributes),
             body,
@@ -622,30 +656,30 @@ impl Inode {
         let mut bytes = vec![0; BLOCK_SIZE];
         put_header(&mut bytes, magic::INODE, Kind::Inode, self.ino.block());
         put_u64(&mut bytes, HEADER_LEN, self.generation);
-        put_u32(&mut bytes, 24, self.mode);
-        put_u32(&mut bytes, 28, self.uid);
-        put_u32(&mut bytes, 32, self.gid);
-        put_u32(&mut bytes, 36, self.rdev);
-        put_u64(&mut bytes, 40, self.size);
-        put_u64(&mut bytes, 48, self.blocks);
+        put_u32(&mut bytes, offset::MODE, self.mode);
+        put_u32(&mut bytes, offset::UID, self.uid);
+        put_u32(&mut bytes, offset::GID, self.gid);
+        put_u32(&mut bytes, offset::RDEV, self.rdev);
+        put_u64(&mut bytes, offset::SIZE, self.size);
+        put_u64(&mut bytes, offset::BLOCKS, self.blocks);
 
         for (at, time) in [
-            (56, self.atime),
-            (68, self.mtime),
-            (80, self.ctime),
-            (92, self.btime),
+            (offset::ATIME, self.atime),
+            (offset::MTIME, self.mtime),
+            (offset::CTIME, self.ctime),
+            (offset::BTIME, self.btime),
         ] {
             put_u64(&mut bytes, at, time.seconds as u64);
             put_u32(&mut bytes, at + 8, time.nanos);
         }
 
-        put_u64(&mut bytes, 104, self.data_version);
-        put_u32(&mut bytes, 112, self.flags);
-        put_u32(&mut bytes, 116, self.subdirs);
-        put_u32(&mut bytes, 132, self.links);
-        put_u64(&mut bytes, 136, self.attribute_block);
+        put_u64(&mut bytes, offset::DATA_VERSION, self.data_version);
+        put_u32(&mut bytes, offset::FLAGS, self.flags);
+        put_u32(&mut bytes, offset::SUBDIRS, self.subdirs);
+        put_u32(&mut bytes, offset::LINKS, self.links);
+        put_u64(&mut bytes, offset::ATTRIBUTE_BLOCK, self.attribute_block);
         self.age.put(&mut bytes);
-        put_u32(&mut bytes, 164, self.project);
+        put_u32(&mut bytes, offset::PROJECT, self.project);
         bytes[SPARE_AT..][..SPARE_LEN].copy_from_slice(&self.spare);
 
         match &self.body {
@@ -657,19 +691,23 @@ impl Inode {
                     data.len(),
                     self.ino
                 );
-                bytes[126] = 1;
-                put_u16(&mut bytes, 128, data.len() as u16);
+                bytes[offset::BODY_KIND] = 1;
+                put_u16(&mut bytes, offset::BODY_LEN, data.len() as u16);
                 bytes[BODY_AT..BODY_AT + data.len()].copy_from_slice(data);
             }
             Body::Tree(root) => {
-                bytes[126] = 2;
+                bytes[offset::BODY_KIND] = 2;
                 bytes[BODY_AT..BODY_AT + BODY_LEN].copy_from_slice(root.bytes());
             }
         }
 
-        put_u16(&mut bytes, 120, self.parents.len() as u16);
-        put_u16(&mut bytes, 122, self.overflow.len() as u16);
-        put_u16(&mut bytes, 124, self.attributes_inline.len() as u16);
+        put_u16(&mut bytes, offset::PARENTS, self.parents.len() as u16);
+        put_u16(&mut bytes, offset::OVERFLOW, self.overflow.len() as u16);
+        put_u16(
+            &mut bytes,
+            offset::ATTRIBUTE_LEN,
+            self.attributes_inline.len() as u16,
+        );
         let mut at = TAIL_AT;
         for parent in &self.parents {
             parent.put(&mut bytes, at);

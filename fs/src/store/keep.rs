@@ -15,7 +15,7 @@
 use super::btree::{self, Rooted};
 use super::history::{History, Place, Record, marked_for};
 use super::inode::{Age, Ino, Inode, RETURNED, differs_for_snapshots};
-use super::transaction::{Source, Transaction, read_each};
+use super::transaction::{Source, Transaction, extent, read_each};
 use crate::charges::{Payer, Transfer};
 use crate::error::{FsError, Result};
 use crate::planted::{self, Bug};
@@ -98,13 +98,6 @@ impl Effect {
             .take(freed.unwrap_or(usize::MAX))
             .any(|write| write.object == ino.object() && changes(write));
         Effect { freed, is_changed }
-    }
-}
-
-fn extent(write: &Write) -> Extent {
-    Extent {
-        start: write.block,
-        len: write.len,
     }
 }
 

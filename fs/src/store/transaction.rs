@@ -90,6 +90,14 @@ pub(crate) async fn read_each(
     Ok(reads)
 }
 
+/// The blocks that a write changes.
+pub(super) fn extent(write: &Write) -> Extent {
+    Extent {
+        start: write.block,
+        len: write.len,
+    }
+}
+
 /// The changes of one file operation.
 pub struct Transaction<'a> {
     disk: &'a dyn Disk,
@@ -331,12 +339,7 @@ impl<'a> Transaction<'a> {
             && last.object == object
             && last.content == Content::Free
             && last.after == after
-            && (Extent {
-                start: last.block,
-                len: last.len,
-            })
-            .end()
-                == run.start
+            && extent(last).end() == run.start
         {
             last.len += run.len;
             let id = WriteId(self.op.writes.len() - 1);
