@@ -201,7 +201,7 @@ impl<'a> Old<'a> {
                     if run_in(&returned, &range).is_some() || then == now && !is_overwritten => {}
                 Some(then) if points_back && !is_overwritten => {
                     steps.pointed.push(then);
-                    if let Some(_) = now {
+                    if now.is_some() {
                         extend(&mut steps.punched, range.clone());
                     }
                 }

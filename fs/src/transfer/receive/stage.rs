@@ -492,7 +492,7 @@ impl Target<'_> {
                     self.no_space(header, needed.max(stream.bytes.saturating_add(run.needs)))
                 );
             }
-            for run in &mut self.state.run {
+            if let Some(run) = &mut self.state.run {
                 run.is_full = true;
             }
             let _ = self.save();
