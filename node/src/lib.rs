@@ -12,7 +12,6 @@ pub mod admin;
 mod collector;
 mod disks;
 mod facts;
-pub mod failure;
 mod features;
 mod filesystems;
 mod host;
@@ -40,6 +39,7 @@ mod witnesses;
 
 pub use collector::Collector;
 pub use disks::Device;
+pub use failure;
 pub use host::Host;
 pub use loss_record::RECORD_FILE;
 pub use node::{Answers, Deciders, Node, in_full, time};

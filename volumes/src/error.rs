@@ -1,5 +1,6 @@
 //! Why a call failed: a kind for the caller, and a sentence for the user.
 
+use failure::Failure;
 use rustix::io::Errno;
 use std::{fmt, io};
 
@@ -49,6 +50,12 @@ impl fmt::Display for Error {
 }
 
 impl std::error::Error for Error {}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        Failure::new(error.message)
+    }
+}
 
 /// Adds context to the error of a system call.
 pub trait Context<T> {

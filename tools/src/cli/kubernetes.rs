@@ -2,7 +2,7 @@
 //! stores an administrator's credentials.
 
 use super::Place;
-use super::volume::{self, failure};
+use super::volume;
 use crate::show::json;
 use clap::{Args, Subcommand};
 use node::failure::{Context, Outcome, bail};
@@ -201,8 +201,7 @@ pub(super) fn run(place: &Place, command: KubernetesCommand) -> Outcome<u8> {
             let volumes = volume::open(place)?;
             let all = fs.map_or_else(|| volumes.filesystems(), |fs| Ok(vec![fs]));
             json(&setup::list(
-                &all.and_then(|all| setup::export(&volumes, &all))
-                    .map_err(failure)?,
+                &all.and_then(|all| setup::export(&volumes, &all))?,
             ))?;
         }
     }
@@ -212,8 +211,7 @@ pub(super) fn run(place: &Place, command: KubernetesCommand) -> Outcome<u8> {
 fn stored(place: &Place) -> Outcome<Option<Setting>> {
     Ok(volume::open(place)?
         .daemon
-        .setting(PART)
-        .map_err(failure)?
+        .setting(PART)?
         .and_then(|text| serde_json::from_str(&text).ok()))
 }
 

@@ -319,10 +319,7 @@ fn bind_options(options: &MountOptions) -> Outcome<Vec<String>> {
 
 /// Mounts `FS:/PATH`, as a bind mount. So all such mounts of a node share one cache.
 fn mount_directory(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()> {
-    let handle = args
-        .name
-        .parse::<volumes::Handle>()
-        .map_err(volume::failure)?;
+    let handle = args.name.parse::<volumes::Handle>()?;
     let options = bind_options(options)?;
     if args.namespace.is_some() {
         bail!("cannot mount {handle} in another namespace; mount the whole file system there");
@@ -335,11 +332,7 @@ fn mount_directory(place: &Place, args: &MountArgs, options: &MountOptions) -> O
     } else {
         dir
     };
-    if !args.fake
-        && !volume::open(place)?
-            .mount_directory(&handle, &dir, options)
-            .map_err(volume::failure)?
-        && !is_for_all()
+    if !args.fake && !volume::open(place)?.mount_directory(&handle, &dir, options)? && !is_for_all()
     {
         bail!("{handle} is already mounted on {}", dir.display());
     }
@@ -355,7 +348,7 @@ fn remount_directory(place: &Place, dir: &Path, options: Vec<String>) -> Outcome
     };
     volumes
         .remount_directory(&dir, options)
-        .map_err(volume::failure)
+        .map_err(Failure::from)
 }
 
 fn mount_point(dir: &Path) -> Outcome<PathBuf> {

@@ -1,6 +1,6 @@
 //! `pulsar volume serve`, and the commands that enable and disable a part of it on all nodes.
 
-use super::{failure, link, open};
+use super::{link, open};
 use crate::cli::Place;
 use daemon::mounts::table;
 use daemon::process::Process;
@@ -61,7 +61,7 @@ pub(super) fn serve(place: &Place, detach: bool) -> Outcome<u8> {
         report(panic);
         std::process::exit(101);
     }));
-    if volumes::serve(volumes).map_err(failure)? {
+    if volumes::serve(volumes)? {
         unmount_unused(&driver);
     }
     Ok(0)
@@ -91,10 +91,7 @@ pub(in crate::cli) fn unmount_unused(driver: &Driver) {
 }
 
 fn drivers(place: &Place) -> Outcome<Vec<DriverStatus>> {
-    let answer = link(place)?
-        .0
-        .order(VolumeOrder::Drivers)
-        .map_err(failure)?;
+    let answer = link(place)?.0.order(VolumeOrder::Drivers)?;
     expect_answer!(answer, Answer::Volumes(VolumeAnswer::Drivers(drivers)) => Ok(drivers))
 }
 
@@ -112,8 +109,7 @@ pub(in crate::cli) fn enable(place: &Place, part: &str, setting: &str) -> Outcom
     let daemon = open(place)?.daemon;
     daemon
         .make_filesystem()
-        .and_then(|()| daemon.set_setting(part, Some(setting)))
-        .map_err(failure)?;
+        .and_then(|()| daemon.set_setting(part, Some(setting)))?;
 
     let trouble = |driver: &DriverStatus| match driver.report.parts.get(part) {
         _ if driver.report.absence.is_some() => driver.report.absence.clone(),
@@ -165,7 +161,7 @@ pub(in crate::cli) fn enable(place: &Place, part: &str, setting: &str) -> Outcom
 pub(in crate::cli) fn require_unused(place: &Place, part: &str) -> Outcome<()> {
     let volumes = open(place)?;
     let mut nodes = BTreeSet::new();
-    for fs in volumes.filesystems().map_err(failure)? {
+    for fs in volumes.filesystems()? {
         let all = volumes.daemon.tenancies(&fs).or_else(|error| {
             if error.kind == Kind::NotFound {
                 Ok(Vec::new())
@@ -174,8 +170,7 @@ pub(in crate::cli) fn require_unused(place: &Place, part: &str) -> Outcome<()> {
             }
         });
         nodes.extend(
-            all.map_err(failure)?
-                .into_iter()
+            all?.into_iter()
                 .filter(|own| own.user.starts_with(part))
                 .map(|own| own.node),
         );
@@ -190,7 +185,7 @@ pub(in crate::cli) fn require_unused(place: &Place, part: &str) -> Outcome<()> {
                 .get(part)
                 .is_some_and(|part| part.is_used)
     };
-    if nodes.is_empty() && volumes.daemon.setting(part).map_err(failure)?.is_some() {
+    if nodes.is_empty() && volumes.daemon.setting(part)?.is_some() {
         for _ in 0..TROUBLE_AFTER / 2 {
             nodes = drivers(place)?
                 .into_iter()
@@ -217,10 +212,7 @@ pub(in crate::cli) fn require_unused(place: &Place, part: &str) -> Outcome<()> {
 /// Stops a part of the driver on all nodes.
 pub(in crate::cli) fn disable(place: &Place, part: &str) -> Outcome<()> {
     require_unused(place, part)?;
-    open(place)?
-        .daemon
-        .set_setting(part, None)
-        .map_err(failure)?;
+    open(place)?.daemon.set_setting(part, None)?;
     say!("the driver for {part} stops on all nodes. The volumes remain");
     Ok(())
 }

@@ -135,10 +135,6 @@ fn limit(text: &str) -> Result<Limit, String> {
         .map(Limit)
 }
 
-pub(super) fn failure(error: Error) -> Failure {
-    Failure::new(error.message)
-}
-
 fn link(place: &Place) -> Outcome<(Link, Settings)> {
     let client = place.client()?;
     let config = place.config_file();
@@ -195,7 +191,7 @@ pub(super) fn open(place: &Place) -> Outcome<Volumes> {
 /// Reads a handle, in which a claim may stand for its volume.
 fn resolve(volumes: &Volumes, text: &str) -> Outcome<Handle> {
     if !text.contains('/') || text.contains(":/") {
-        return text.parse().map_err(failure);
+        return text.parse().map_err(Failure::from);
     }
 
     if text.starts_with(['/', '.']) {
@@ -204,17 +200,16 @@ fn resolve(volumes: &Volumes, text: &str) -> Outcome<Handle> {
 
     let (claim, snapshot) = text.find('@').map_or((text, ""), |at| text.split_at(at));
     let mut names = Vec::new();
-    for fs in volumes.filesystems().map_err(failure)? {
+    for fs in volumes.filesystems()? {
         let own = volumes
-            .list(&fs)
-            .map_err(failure)?
+            .list(&fs)?
             .into_iter()
             .filter(|(_, spec)| spec.owner == claim);
         names.extend(own.map(|(name, _)| name.to_string()));
     }
 
     match &names[..] {
-        [name] => format!("{name}{snapshot}").parse().map_err(failure),
+        [name] => format!("{name}{snapshot}").parse().map_err(Failure::from),
         [] => bail!("no volume belongs to the claim {claim:?}; see 'pulsar volume list'"),
         _ => bail!(
             "several volumes have belonged to the claim {claim:?}; name one of {}",
@@ -268,9 +263,7 @@ pub(super) fn run(place: &Place, command: VolumeCommand) -> Outcome<u8> {
             yes,
         } => {
             let name = volume.name(volumes)?;
-            volumes
-                .path(&format!("{name}@{snapshot}").parse().map_err(failure)?)
-                .map_err(failure)?;
+            volumes.path(&format!("{name}@{snapshot}").parse()?)?;
             if !yes && std::io::stdin().is_terminal() {
                 let present = if no_save {
                     "The present is lost"
@@ -282,24 +275,19 @@ pub(super) fn run(place: &Place, command: VolumeCommand) -> Outcome<u8> {
                 ))?;
             }
 
-            let path = volumes
-                .path(&Handle::Volume(name.clone()))
-                .map_err(failure)?;
+            let path = volumes.path(&Handle::Volume(name.clone()))?;
             let mut code = Ok(0);
             let mut restore = || {
                 code = super::restore::directory(place, name.fs(), &snapshot, &path, no_save);
                 Ok(())
             };
-            volumes.alone(&name, &mut restore).map_err(failure)?;
+            volumes.alone(&name, &mut restore)?;
             return code;
         }
         VolumeCommand::Remove { volume, yes } => remove(volumes, &volume.name(volumes)?, yes)?,
         VolumeCommand::Path(volume) => say!(
             "{}",
-            volumes
-                .path(&resolve(volumes, &volume.text)?)
-                .map_err(failure)?
-                .display()
+            volumes.path(&resolve(volumes, &volume.text)?)?.display()
         ),
         VolumeCommand::Serve { detach } => return driver::serve(place, detach),
     }
@@ -345,18 +333,14 @@ fn create(volumes: &Volumes, new: &NewVolume, from: Option<&str>) -> Outcome<()>
         },
     ) = volumes.tidy_unfinished(name.fs())
     {
-        return Err(failure(error));
+        return Err(error.into());
     }
 
-    let is_new = volumes
-        .create(name, &spec, from.as_ref())
-        .map_err(failure)?;
-    let size_bytes = volumes
-        .size(&Handle::Volume(name.clone()))
-        .map_err(failure)?;
+    let is_new = volumes.create(name, &spec, from.as_ref())?;
+    let size_bytes = volumes.size(&Handle::Volume(name.clone()))?;
     let found = Spec {
         size_bytes,
-        ..volumes.spec(name).map_err(failure)?
+        ..volumes.spec(name)?
     };
     let size_bytes = spec.size_bytes.or(from.as_ref().and(found.size_bytes));
 
@@ -374,17 +358,14 @@ fn create(volumes: &Volumes, new: &NewVolume, from: Option<&str>) -> Outcome<()>
 
 fn resize(volumes: &Volumes, name: &Name, Limit(size): Limit) -> Outcome<()> {
     use std::os::unix::fs::MetadataExt;
-    let path = volumes
-        .path(&Handle::Volume(name.clone()))
-        .map_err(failure)?;
+    let path = volumes.path(&Handle::Volume(name.clone()))?;
     let dir = path
         .metadata()
         .context(|| format!("cannot open {}", path.display()))?
         .ino();
     let used = volumes
         .daemon
-        .usage(name.fs(), Some(dir))
-        .map_err(failure)?
+        .usage(name.fs(), Some(dir))?
         .first()
         .map_or(0, |usage| usage.used_bytes);
 
@@ -395,7 +376,7 @@ fn resize(volumes: &Volumes, name: &Name, Limit(size): Limit) -> Outcome<()> {
         );
     }
 
-    volumes.resize(name, size).map_err(failure)?;
+    volumes.resize(name, size)?;
     say!(
         "the volume {name} has {}",
         size.map_or_else(
@@ -416,7 +397,10 @@ fn remove(volumes: &Volumes, name: &Name, yes: bool) -> Outcome<()> {
     ) = found
     {
         // An earlier attempt may have ended after its rename.
-        return volumes.tidy(name.fs()).and(Err(error)).map_err(failure);
+        return volumes
+            .tidy(name.fs())
+            .and(Err(error))
+            .map_err(Failure::from);
     }
 
     if let Ok(Spec {
@@ -434,7 +418,7 @@ fn remove(volumes: &Volumes, name: &Name, yes: bool) -> Outcome<()> {
     if !yes {
         confirm_deletion("volume", &name.to_string())?;
     }
-    volumes.remove(name).map_err(failure)?;
+    volumes.remove(name)?;
     say!("removed the volume {name}");
     if volumes
         .daemon
@@ -447,7 +431,7 @@ fn remove(volumes: &Volumes, name: &Name, yes: bool) -> Outcome<()> {
         );
     }
 
-    volumes.tidy(name.fs()).map_err(failure)
+    volumes.tidy(name.fs()).map_err(Failure::from)
 }
 
 /// A line of `pulsar volume list`.
@@ -514,8 +498,8 @@ fn describe(
 
 fn list(volumes: &Volumes, as_json: bool) -> Outcome<()> {
     let mut all = Vec::new();
-    for fs in volumes.filesystems().map_err(failure)? {
-        all.extend(listed(volumes, &fs).map_err(failure)?);
+    for fs in volumes.filesystems()? {
+        all.extend(listed(volumes, &fs)?);
     }
 
     let or_dash = |text: String| if text.is_empty() { "-".into() } else { text };
@@ -597,7 +581,7 @@ pub(super) fn require_no_tenant(
         return Ok(());
     }
 
-    let mut tenants = tenants(path, &daemon.usage(fs, None).map_err(failure)?, &tenancies);
+    let mut tenants = tenants(path, &daemon.usage(fs, None)?, &tenancies);
     if tenants.len() > TENANTS_SHOWN {
         let more = tenants.split_off(TENANTS_SHOWN).len();
         tenants.push(format!("and {more} more"));

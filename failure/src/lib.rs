@@ -1,5 +1,8 @@
-//! Why a command failed. The message tells a person what happened, to what, and what to do. It
-//! comes with the exit code.
+//! `failure`: why a command failed. The message tells a person what happened, to what, and what to
+//! do. It comes with the exit code.
+//!
+//! It is a crate of its own, because `node` and `volumes` both report failures, and neither knows
+//! the other.
 
 use std::fmt;
 
@@ -60,10 +63,9 @@ impl std::error::Error for Failure {}
 #[macro_export]
 macro_rules! bail {
     ($($message:tt)+) => {
-        return Err($crate::failure::Failure::new(format!($($message)+)))
+        return Err($crate::Failure::new(format!($($message)+)))
     };
 }
-pub use bail;
 
 /// Adds context to an error.
 pub trait Context<T> {
