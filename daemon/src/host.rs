@@ -1,6 +1,5 @@
 //! The real machine of a node: its clock, its randomness, and its state directory.
 
-use crate::settings::write_atomically;
 use cluster::BoxFuture;
 use linux::procfs::Stat;
 use node::Host;
@@ -38,7 +37,7 @@ impl Host for Machine {
     fn write(&self, file: &'static str, bytes: Vec<u8>) -> BoxFuture<'static, io::Result<()>> {
         let path = self.state_dir.join(file);
         Box::pin(async {
-            tokio::task::spawn_blocking(move || write_atomically(&path, &bytes, 0o600)).await?
+            tokio::task::spawn_blocking(move || linux::files::replace(&path, &bytes, 0o600)).await?
         })
     }
 

@@ -1,7 +1,7 @@
 //! Identifies processes by pid *and* start time, so that no signal ever goes to another process
 //! that got the same pid.
 
-use crate::settings::{Settings, write_atomically};
+use crate::settings::Settings;
 use linux::procfs::Stat;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -69,7 +69,7 @@ impl Process {
     /// Writes `pid start-time` to a file.
     pub fn write(self, path: &Path) -> std::io::Result<()> {
         path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
-        write_atomically(
+        linux::files::replace(
             path,
             format!("{} {}\n", self.pid, self.started).as_bytes(),
             0o600,

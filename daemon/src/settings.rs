@@ -14,9 +14,7 @@ pub(crate) use units::matches_unit;
 
 use node::failure::{Context, Failure, Outcome};
 use serde::{Deserialize, Serialize};
-use std::io::Write;
 use std::ops::Range;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -255,7 +253,7 @@ impl Settings {
         let text =
             format!("# Pulsar: settings of this node. Read by pulsard when it starts.\n\n{body}");
         // The file holds no secret, and ordinary users find the socket through it.
-        write_atomically(path, text.as_bytes(), 0o644).context(what)
+        linux::files::replace(path, text.as_bytes(), 0o644).context(what)
     }
 }
 
@@ -288,27 +286,6 @@ fn in_plain_words(error: &toml::de::Error, text: &str) -> String {
         "expected `path`",
         "a section [[disk]] takes only `path`; put other settings above the first [[disk]]",
     )
-}
-
-/// Replaces a file's contents atomically. After a crash the file has the old or the new ones.
-pub fn write_atomically(path: &Path, contents: &[u8], mode: u32) -> std::io::Result<()> {
-    let mut name = path.file_name().unwrap_or_default().to_os_string();
-    name.push(".new");
-    let new = path.with_file_name(name);
-    let mut file = std::fs::OpenOptions::new()
-        .create(true)
-        .truncate(true)
-        .write(true)
-        .mode(mode)
-        .open(&new)?;
-
-    file.write_all(contents)?;
-    file.sync_all()?;
-    std::fs::rename(&new, path)?;
-    match path.parent() {
-        Some(dir) if !dir.as_os_str().is_empty() => std::fs::File::open(dir)?.sync_all(),
-        _ => Ok(()),
-    }
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 //! All errors are those of the system calls.
 
 pub mod bind_flags;
+pub mod files;
 pub mod mounts;
 pub mod names;
 pub mod procfs;

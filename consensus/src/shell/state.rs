@@ -25,7 +25,6 @@ use cluster::member_list::{MemberList, PeerAddr};
 use cluster::{Timing, VecMap};
 use nix::fcntl::{Flock, FlockArg};
 use std::fs::{DirBuilder, File, OpenOptions};
-use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -177,22 +176,7 @@ impl NewState {
         let body = postcard::to_allocvec(&(identity, &identity.members))
             .map_err(|e| io(&path)(std::io::Error::other(e)))?;
         let bytes = seal(&body);
-        let new = self.dir.join("identity.new");
-        let mut file = OpenOptions::new()
-            .create(true)
-            .truncate(true)
-            .write(true)
-            .mode(0o600)
-            .open(&new)
-            .map_err(io(&new))?;
-
-        file.write_all(&bytes)
-            .and_then(|()| file.sync_all())
-            .map_err(io(&new))?;
-        std::fs::rename(&new, &path).map_err(io(&path))?;
-        File::open(&self.dir)
-            .and_then(|d| d.sync_all())
-            .map_err(io(&self.dir))
+        linux::files::replace(&path, &bytes, 0o600).map_err(io(&path))
     }
 }
 

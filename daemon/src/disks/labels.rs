@@ -4,7 +4,6 @@
 //! The record is in the state directory, in `disks.json`. The settings belong to the administrator,
 //! and other programs may write them.
 
-use crate::settings::write_atomically;
 use mirror::FileDevice;
 use mirror::format::{DISK_BLOCKS_MIN, Label, read_label};
 use node::failure::{Context, Outcome};
@@ -47,7 +46,7 @@ impl Labels {
             .iter()
             .map(|(path, uuid)| (path, cluster::ids::hex(uuid)))
             .collect();
-        write_atomically(
+        linux::files::replace(
             &path,
             &serde_json::to_vec_pretty(&text).context(what)?,
             0o600,

@@ -7,7 +7,7 @@
 use super::Remembered;
 use super::fd_keeper::MountFds;
 use crate::host::wall_ns;
-use crate::settings::{Settings, write_atomically};
+use crate::settings::Settings;
 use fuse::MountState;
 use node::report::losses::{Cause, Loss, LostFile, Record};
 use node::{Node, RECORD_FILE};
@@ -96,7 +96,7 @@ impl Note {
             .recursive(true)
             .mode(0o700)
             .create(&directory)?;
-        write_atomically(
+        linux::files::replace(
             &directory.join(&self.key).with_extension("json"),
             &serde_json::to_vec(self)?,
             0o600,

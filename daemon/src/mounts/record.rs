@@ -6,7 +6,6 @@
 //! - A record from before the last boot is stale, because fstab mounts again at boot.
 
 use super::{Mounts, Source, table};
-use crate::settings::write_atomically;
 use linux::mounts::Mounted;
 use node::failure::Outcome;
 use serde::{Deserialize, Serialize};
@@ -160,7 +159,7 @@ impl Mounts {
         };
         let text = serde_json::to_vec_pretty(&record).unwrap_or_default();
 
-        if let Err(e) = write_atomically(&self.file, &text, 0o600) {
+        if let Err(e) = linux::files::replace(&self.file, &text, 0o600) {
             let file = self.file.display();
             tracing::warn!(
                 "cannot write {file}: {e}; after a restart of pulsard, mount the file systems by \

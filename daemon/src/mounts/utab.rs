@@ -4,7 +4,6 @@
 //! `/`. The kernel shows another one for Pulsar, so that line matches no mount. This module adds
 //! one that does.
 
-use crate::settings::write_atomically;
 use rustix::fs::{FlockOperation, flock};
 use std::fs::File;
 use std::io;
@@ -65,7 +64,7 @@ pub fn note(dir: &Path, options: &[String]) -> io::Result<()> {
         return Ok(());
     }
 
-    write_atomically(&file, &new, 0o644)?;
+    linux::files::replace(&file, &new, 0o644)?;
     std::fs::set_permissions(&file, PermissionsExt::from_mode(0o644))
 }
 

@@ -119,7 +119,6 @@ fn remove_span(text: &mut String, part: Range<usize>) -> Option<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::settings::write_atomically;
     use std::os::unix::fs::PermissionsExt;
 
     const HEAD: &str = "name = 'a' # the first\nlisten = 'a'\nhold_s = 60\n";
@@ -129,7 +128,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("file");
         let link = dir.path().join("link");
-        write_atomically(&file, text.as_bytes(), 0o600).unwrap();
+        linux::files::replace(&file, text.as_bytes(), 0o600).unwrap();
         std::os::unix::fs::symlink(&file, &link).unwrap();
         assert_eq!(
             (

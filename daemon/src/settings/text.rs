@@ -3,7 +3,7 @@
 //! Invariant: all other text stays as the administrator wrote it, with its comments, line ends and
 //! byte order mark.
 
-use super::{Settings, write_atomically};
+use super::Settings;
 use node::failure::Failure;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -29,7 +29,7 @@ pub(super) fn edit(
     })?;
     let mark = &old[..old.len() - text.len()];
 
-    Ok(write_atomically(
+    Ok(linux::files::replace(
         &file,
         [mark, &new].concat().as_bytes(),
         file.metadata()?.permissions().mode(),

@@ -9,7 +9,7 @@ mod restarts;
 mod rules;
 
 use crate::mounts::MountBlocklist;
-use crate::settings::{Settings, write_atomically};
+use crate::settings::Settings;
 use nix::time::{ClockId, clock_gettime};
 use node::report::events::{EventLog, Kind};
 use restarts::{Restarts, Systemd};
@@ -140,7 +140,7 @@ pub(crate) async fn restart_blocked(
                 let mut note = |units: BTreeMap<String, Duration>| {
                     if units != noted
                         && serde_json::to_vec(&units)
-                            .is_ok_and(|text| write_atomically(&file, &text, 0o600).is_ok())
+                            .is_ok_and(|text| linux::files::replace(&file, &text, 0o600).is_ok())
                     {
                         noted = units;
                     }

@@ -13,7 +13,7 @@ pub use driver::{Driver, UNIT};
 
 use crate::commands::Commands;
 use crate::control::Request;
-use crate::settings::{Settings, write_atomically};
+use crate::settings::Settings;
 use cluster::NodeId;
 use cluster::config::Level;
 use node::failure::{Context, Outcome, bail};
@@ -136,7 +136,7 @@ impl Volumes {
             Ok(old) if serde_json::from_slice::<Shared>(&old).is_ok_and(|old| old == *parts) => {
                 Ok(())
             }
-            _ => write_atomically(file, &serde_json::to_vec(parts).context(what)?, 0o600)
+            _ => linux::files::replace(file, &serde_json::to_vec(parts).context(what)?, 0o600)
                 .context(what),
         }
     }

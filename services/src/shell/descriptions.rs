@@ -1,15 +1,14 @@
 //! Keeps the descriptions of all services in the node's state directory.
 
-use std::fs::{self, File};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs;
+use std::io;
 use std::path::Path;
 
 /// Replaces the file in one step. The text of another catalog, which has another first line, stays
 /// beside it.
 pub(super) fn save(dir: &Path, text: &str) -> io::Result<()> {
-    let [path, new, lost] =
-        ["", ".new", ".before"].map(|suffix| dir.join(format!("services.toml{suffix}")));
+    let path = dir.join("services.toml");
+    let lost = dir.join("services.toml.before");
     match fs::read_to_string(&path) {
         Ok(old) if old == text => return Ok(()),
         Ok(old) if old.lines().next() != text.lines().next() => fs::rename(&path, lost)?,
@@ -17,16 +16,7 @@ pub(super) fn save(dir: &Path, text: &str) -> io::Result<()> {
     }
 
     // Descriptions may hold passwords.
-    let mut file = File::options()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&new)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(new, path)?;
-    File::open(dir)?.sync_all()
+    linux::files::replace(&path, text.as_bytes(), 0o600)
 }
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ use daemon::control::Request;
 use daemon::control::client::{Client, QUICK};
 use daemon::mounts::table;
 use daemon::process::{self, Process};
-use daemon::settings::{Settings, write_atomically};
+use daemon::settings::Settings;
 use netns::Network;
 use nix::unistd::geteuid;
 use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
@@ -232,7 +232,7 @@ impl Dev {
     fn save(&self) -> Outcome<()> {
         let what = || format!("cannot write {}", self.dir.join(RECORD).display());
         let text = serde_json::to_vec_pretty(&self.record).context(what)?;
-        write_atomically(&self.dir.join(RECORD), &text, 0o644).context(what)
+        linux::files::replace(&self.dir.join(RECORD), &text, 0o644).context(what)
     }
 
     /// This program, as a person would run it on a node's machine.

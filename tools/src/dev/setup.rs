@@ -7,7 +7,6 @@ use crate::daemons;
 use consensus::membership::voters_among;
 use daemon::mounts::table;
 use daemon::process::Process;
-use daemon::settings::write_atomically;
 use nix::sys::signal::Signal;
 use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
 use node::report::size::Size;
@@ -157,7 +156,7 @@ impl Dev {
 
             self.command(node, &words)?;
             if node == 1 {
-                write_atomically(&token_file, self.command(1, &["token"])?.as_bytes(), 0o600)
+                linux::files::replace(&token_file, self.command(1, &["token"])?.as_bytes(), 0o600)
                     .context(|| format!("cannot write {token}"))?;
             }
             say!("n{node} is running at {address}");

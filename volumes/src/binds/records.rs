@@ -180,9 +180,13 @@ impl Volumes {
                 .recursive(true)
                 .mode(0o700)
                 .create(&dir)?;
-            let new = dir.join(format!(".{}", record.user));
-            std::fs::write(&new, serde_json::to_vec(record)?)?;
-            std::fs::rename(new, dir.join(&record.user))
+
+            // A draft must not look like a record.
+            let draft = dir.join(format!(".{}", record.user));
+            let text = serde_json::to_vec(record)?;
+            linux::files::replace_with(&dir.join(&record.user), &draft, |draft| {
+                linux::files::write(draft, &text, 0o600)
+            })
         };
         write().context(|| format!("cannot write to {}", dir.display()))
     }

@@ -237,14 +237,7 @@ impl Plugin {
             .ok()
             .filter(|listed| known.as_ref() != Some(listed))
         {
-            let new = file.with_extension("new");
-            let write = |mut new: std::fs::File| {
-                new.write_all(listed.as_bytes())
-                    .and_then(|()| new.sync_all())
-            };
-            let _ = std::fs::File::create(&new)
-                .and_then(write)
-                .and_then(|()| std::fs::rename(new, &file));
+            let _ = linux::files::replace(&file, listed.as_bytes(), 0o644);
         }
 
         Ok(listed

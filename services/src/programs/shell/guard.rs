@@ -19,8 +19,7 @@ use crate::shell::{Site, failed};
 use crate::{Guarded, Holes, UnitFault};
 use cluster::BoxFuture;
 use parking_lot::Mutex;
-use std::io::{self, Write};
-use std::os::unix::fs::PermissionsExt;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -98,16 +97,9 @@ fn reload_if(has_changed: bool) {
 /// A guard must be whole at the boot after a power failure.
 fn write(path: &Path, text: &str) -> io::Result<()> {
     let dir = path.with_file_name("");
-    let new = path.with_extension("new");
     std::fs::create_dir_all(&dir)?;
-    let mut file = std::fs::File::create(&new)?;
-    file.set_permissions(PermissionsExt::from_mode(0o644))?;
-    file.write_all(text.as_bytes())
-        .and_then(|()| file.sync_all())?;
-    std::fs::rename(&new, path)?;
-    dir.ancestors()
-        .take(2)
-        .try_for_each(|dir| std::fs::File::open(dir)?.sync_all())
+    linux::files::sync_parent(&dir)?;
+    linux::files::replace(path, text.as_bytes(), 0o644)
 }
 
 /// The units of the catalog, and whether this node allows root.

@@ -207,10 +207,9 @@ impl Supervisors {
     }
 
     pub(super) fn save(&self, group: &Name, traces: &Traces) -> io::Result<()> {
-        let new = self.file(group, "new");
-        let saved = std::fs::write(&new, serde_json::to_vec(traces)?)
-            .and_then(|()| std::fs::rename(&new, self.file(group, "json")));
-        saved.map_err(failed(format!("cannot write to {}", self.0.display())))
+        let text = serde_json::to_vec(traces)?;
+        linux::files::replace(&self.file(group, "json"), &text, 0o644)
+            .map_err(failed(format!("cannot write to {}", self.0.display())))
     }
 
     fn load(&self, group: &Name) -> Option<Traces> {

@@ -141,11 +141,8 @@ impl Contents {
     /// Replaces the file in one step, because the program may be running.
     pub(super) fn write(&self, path: &Path) -> io::Result<()> {
         path.parent().map_or(Ok(()), fs::create_dir_all)?;
-        let new = path.with_file_name(".pulsar.new");
-        let _ = fs::remove_file(&new);
-        self.create(&new)
-            .and_then(|()| fs::rename(&new, path))
-            .inspect_err(|_| drop(fs::remove_file(&new)))
+        let draft = path.with_file_name(".pulsar.new");
+        linux::files::replace_with(path, &draft, |draft| self.create(draft))
     }
 
     fn create(&self, path: &Path) -> io::Result<()> {

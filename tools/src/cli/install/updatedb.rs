@@ -4,7 +4,6 @@
 //! Invariant: only Pulsar's own types in `PRUNEFS` change. Everything else in the file stays as the
 //! administrator wrote it.
 
-use daemon::settings::write_atomically;
 use linux::mounts::MOUNT_TYPES;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
@@ -82,7 +81,7 @@ fn changed(file: &Path, is_listed: bool) -> io::Result<Option<String>> {
 
 fn write(file: &Path, text: &str) -> io::Result<()> {
     let (file, permissions) = (file.canonicalize()?, file.metadata()?.permissions());
-    write_atomically(&file, text.as_bytes(), permissions.mode())?;
+    linux::files::replace(&file, text.as_bytes(), permissions.mode())?;
     std::fs::set_permissions(&file, permissions)
 }
 
