@@ -94,7 +94,7 @@ pub(super) fn is_signed_by(
     })
 }
 
-/// Checks that a peer has the key in its certificate.
+/// Checks that a peer has the key in its certificate. Both ends of a connection use it.
 #[derive(Debug)]
 struct KeyOwner {
     algorithms: WebPkiSupportedAlgorithms,
@@ -111,8 +111,32 @@ impl KeyOwner {
     }
 }
 
-fn only_tls13() -> rustls::Error {
-    rustls::Error::General("members use TLS 1.3 only".into())
+/// The checks of the handshake's signature, which proves that the peer has the key. `rustls`
+/// declares these methods in both of its verifier traits, and they must not differ.
+macro_rules! signature_checks {
+    () => {
+        fn verify_tls12_signature(
+            &self,
+            _: &[u8],
+            _: &CertificateDer<'_>,
+            _: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, rustls::Error> {
+            Err(rustls::Error::General("members use TLS 1.3 only".into()))
+        }
+
+        fn verify_tls13_signature(
+            &self,
+            message: &[u8],
+            certificate: &CertificateDer<'_>,
+            signature: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, rustls::Error> {
+            verify_tls13_signature(message, certificate, signature, &self.algorithms)
+        }
+
+        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+            self.algorithms.supported_schemes()
+        }
+    };
 }
 
 impl ServerCertVerifier for KeyOwner {
@@ -132,27 +156,7 @@ impl ServerCertVerifier for KeyOwner {
         Ok(ServerCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(only_tls13())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, certificate, signature, &self.algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
-    }
+    signature_checks!();
 }
 
 impl ClientCertVerifier for KeyOwner {
@@ -175,27 +179,7 @@ impl ClientCertVerifier for KeyOwner {
         Ok(ClientCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(only_tls13())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, certificate, signature, &self.algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
-    }
+    signature_checks!();
 }
 
 /// Settings of every connection: windows for a fast local network, and a short timeout for silent
@@ -261,8 +245,8 @@ pub(super) fn for_records(
 ) -> (Arc<rustls::ServerConfig>, Arc<rustls::ClientConfig>) {
     server.enable_secret_extraction = true;
     server.send_tls13_tickets = 0;
-    (client.enable_secret_extraction, client.resumption) =
-        (true, rustls::client::Resumption::disabled());
+    client.enable_secret_extraction = true;
+    client.resumption = rustls::client::Resumption::disabled();
     (Arc::new(server), Arc::new(client))
 }
 
