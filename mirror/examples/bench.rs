@@ -62,7 +62,9 @@ async fn measure<F>(
 
     tokio::time::sleep(Duration::from_secs(seconds)).await;
     let n = done.load(Ordering::Relaxed);
-    tasks.iter().for_each(tokio::task::JoinHandle::abort);
+    for task in &tasks {
+        task.abort();
+    }
     let per_second = n / seconds;
     println!(
         "{name:32} {per_second:>8}/s {:>8.1} MB/s",
@@ -108,7 +110,18 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         );
     }
 
-    let mirrors: Arc<dyn Mirrors> = nodes[0].mirrors();
+    measure_all(nodes[0].mirrors(), seconds).await;
+
+    for node in nodes {
+        node.shutdown().await;
+    }
+    for n in 1..=2 {
+        std::fs::remove_file(dir.join(format!("mirror-bench-{n}")))?;
+    }
+    Ok(())
+}
+
+async fn measure_all(mirrors: Arc<dyn Mirrors>, seconds: u64) {
     let write = |count: u32, fresh: bool, random: bool| {
         let mirrors = Arc::clone(&mirrors);
         move |i: u64| {
@@ -169,12 +182,4 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     measure("read 4 KiB, 1 at a time", seconds, 1, 4096, read(1)).await;
     measure("read 4 KiB, 16 at a time", seconds, 16, 4096, read(1)).await;
     measure("read 1 MiB, 4 at a time", seconds, 4, 1 << 20, read(256)).await;
-    for node in nodes {
-        node.shutdown().await;
-    }
-
-    for n in 1..=2 {
-        std::fs::remove_file(dir.join(format!("mirror-bench-{n}")))?;
-    }
-    Ok(())
 }

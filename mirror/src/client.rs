@@ -106,19 +106,17 @@ struct Group {
     waiting: VecMap<DiskId, Attempt>,
 }
 
+/// Estimates the size of a group's message.
 fn bytes_of(group: &WriteGroup) -> usize {
     let tags = |len: u32| (len as usize * TAG_BYTES).max(BLOCK_SIZE / 8);
-    group
-        .writes
-        .iter()
-        .map(|w| {
-            if w.data.is_some() {
-                w.len as usize * (tags(1) + BLOCK_SIZE)
-            } else {
-                tags(w.len)
-            }
-        })
-        .sum()
+    let mut bytes = 0;
+    for write in &group.writes {
+        bytes += match write.data {
+            Some(_) => write.len as usize * (tags(1) + BLOCK_SIZE),
+            None => tags(write.len),
+        };
+    }
+    bytes
 }
 
 impl Group {
@@ -133,30 +131,26 @@ impl Group {
         let version = Version::new(epoch, self.counter);
         let mut digests = self.digests.iter().flatten();
         let mut slots = Vec::with_capacity(self.writes.weight());
-        for w in &self.writes.writes {
-            // Each block with contents has a checksum of its own.
-            let has_data = w.data.is_some();
-            let (count, len) = if has_data { (w.len, 1) } else { (1, w.len) };
-            slots.extend((0..count).map(|n| {
-                let index = w.block.index + n;
-                let tag = w.tag.nth(n);
-                let checksum = seal(
-                    mirror,
-                    index,
-                    version,
-                    &tag,
-                    has_data.then(|| digests.next()).flatten(),
-                );
-                Slot {
+        for write in &self.writes.writes {
+            // Each block with contents has a checksum of its own, and so a slot. Blocks without
+            // contents share one slot.
+            let has_data = write.data.is_some();
+            let count = if has_data { write.len } else { 1 };
+            let len = if has_data { 1 } else { write.len };
+            for n in 0..count {
+                let index = write.block.index + n;
+                let tag = write.tag.nth(n);
+                let digest = if has_data { digests.next() } else { None };
+                slots.push(Slot {
                     index,
                     len,
                     tag,
                     version,
                     has_data,
                     lost: false,
-                    checksum,
-                }
-            }));
+                    checksum: seal(mirror, index, version, &tag, digest),
+                });
+            }
         }
 
         WriteHead {
@@ -180,13 +174,25 @@ impl Group {
     }
 }
 
+/// The copies of a mirror that take writes, and what all messages to them have in common.
+#[derive(Clone, Copy)]
+struct Route<'a> {
+    mirror: MirrorId,
+    writer: Writer,
+    epoch: Epoch,
+    targets: &'a [Target],
+}
+
+/// The incomplete groups of one mirror.
 #[derive(Clone, Debug, Default)]
 struct Queue {
     /// Oldest first. The first `sent` groups are in flight.
     groups: VecDeque<Group>,
     sent: usize,
+    /// The bytes of the groups in flight.
     in_flight: usize,
     last_wseq: u64,
+    /// The last group that all copies have acknowledged.
     completed: u64,
     /// The last complete group that the copies know of.
     announced: u64,
@@ -198,6 +204,100 @@ impl Queue {
     /// The positions of the groups in flight whose last attempt for a copy is in the given state.
     fn attempts(&self, disk: DiskId, state: Attempt) -> impl Iterator<Item = usize> + '_ {
         (0..self.sent).filter(move |at| self.groups[*at].waiting.get(&disk) == Some(&state))
+    }
+
+    /// Sends lost groups again, in order. Returns false if some must still wait.
+    fn resend_lost(
+        &mut self,
+        route: Route<'_>,
+        last_counter: u64,
+        take_space: TakeSpace<'_>,
+        out: &mut Vec<Output>,
+    ) -> bool {
+        let Route {
+            mirror,
+            writer,
+            epoch,
+            targets,
+        } = route;
+        let mut has_resent_all = true;
+        for target in targets {
+            let lost: Vec<usize> = self.attempts(target.disk, Attempt::Lost).collect();
+            for at in lost {
+                // The copy refuses the groups behind a lost one. The resend waits for these
+                // replies, to keep the order.
+                let is_due = !self.broken.contains(&target.disk)
+                    && self
+                        .attempts(target.disk, Attempt::InFlight)
+                        .all(|other| other < at);
+                let group = &mut self.groups[at];
+                if !is_due || !take_space(&[*target], group.bytes) {
+                    has_resent_all = false;
+                    break;
+                }
+
+                group.waiting.insert(target.disk, Attempt::InFlight);
+                out.push(Output::Send {
+                    target: *target,
+                    epoch,
+                    head: group.head(mirror, writer, epoch, self.completed, last_counter),
+                    data: group.data(),
+                    bytes: group.bytes,
+                });
+            }
+        }
+        has_resent_all
+    }
+
+    /// Sends waiting groups to all copies, as far as the window and the links have space.
+    fn send_waiting(
+        &mut self,
+        route: Route<'_>,
+        last_counter: &mut u64,
+        clock: &mut dyn FnMut() -> u64,
+        take_space: TakeSpace<'_>,
+        out: &mut Vec<Output>,
+    ) {
+        let Route {
+            mirror,
+            writer,
+            epoch,
+            targets,
+        } = route;
+        while let Some(group) = self.groups.get_mut(self.sent) {
+            let bytes = group.bytes;
+            let is_full = self.sent > 0
+                && (self.in_flight + bytes > WINDOW_BYTES || self.sent >= WINDOW_GROUPS);
+            if is_full || group.digests.is_none() || !take_space(targets, bytes) {
+                break;
+            }
+
+            // A group of an earlier epoch keeps its counter, so that it cannot replace a later
+            // write.
+            if group.counter == 0 {
+                group.counter = clock();
+                *last_counter = group.counter.max(*last_counter);
+            }
+            group.waiting = targets
+                .iter()
+                .map(|target| (target.disk, Attempt::InFlight))
+                .collect();
+            self.sent += 1;
+            self.in_flight += bytes;
+
+            // The head tells the copies which groups are complete.
+            self.announced = self.completed;
+            let head = group.head(mirror, writer, epoch, self.completed, *last_counter);
+            for (target, head) in targets.iter().zip(std::iter::repeat_n(head, targets.len())) {
+                out.push(Output::Send {
+                    target: *target,
+                    epoch,
+                    head,
+                    data: group.data(),
+                    bytes,
+                });
+            }
+        }
     }
 }
 
@@ -276,71 +376,15 @@ impl ClientCore {
             return;
         }
 
-        let epoch = self.facts.epoch;
-        let mut is_behind = false;
-        for target in targets {
-            let lost: Vec<usize> = queue.attempts(target.disk, Attempt::Lost).collect();
-            for at in lost {
-                // The copy refuses the groups behind a lost one. The resend waits for these
-                // replies, to keep the order.
-                let is_due = !queue.broken.contains(&target.disk)
-                    && queue
-                        .attempts(target.disk, Attempt::InFlight)
-                        .all(|other| other < at);
-                let group = &mut queue.groups[at];
-                let bytes = group.bytes;
-                if !is_due || !take_space(&[*target], bytes) {
-                    is_behind = true;
-                    break;
-                }
-
-                group.waiting.insert(target.disk, Attempt::InFlight);
-                let head = group.head(mirror, writer, epoch, queue.completed, self.last_counter);
-                out.push(Output::Send {
-                    target: *target,
-                    epoch,
-                    head,
-                    data: group.data(),
-                    bytes,
-                });
-            }
-        }
-
-        if is_behind {
-            return;
-        }
-
-        while let Some(group) = queue.groups.get_mut(queue.sent) {
-            let bytes = group.bytes;
-            let is_full = queue.sent > 0
-                && (queue.in_flight + bytes > WINDOW_BYTES || queue.sent >= WINDOW_GROUPS);
-            if is_full || group.digests.is_none() || !take_space(targets, bytes) {
-                break;
-            }
-
-            if group.counter == 0 {
-                group.counter = clock();
-                self.last_counter = self.last_counter.max(group.counter);
-            }
-            group.waiting = targets
-                .iter()
-                .map(|t| (t.disk, Attempt::InFlight))
-                .collect();
-            queue.sent += 1;
-            queue.in_flight += bytes;
-            queue.announced = queue.completed;
-
-            let group = &queue.groups[queue.sent - 1];
-            let head = group.head(mirror, writer, epoch, queue.completed, self.last_counter);
-            for (target, head) in targets.iter().zip(std::iter::repeat_n(head, targets.len())) {
-                out.push(Output::Send {
-                    target: *target,
-                    epoch,
-                    head,
-                    data: group.data(),
-                    bytes,
-                });
-            }
+        let route = Route {
+            mirror,
+            writer,
+            epoch: self.facts.epoch,
+            targets,
+        };
+        // A copy would refuse new groups while it lacks an earlier one.
+        if queue.resend_lost(route, self.last_counter, take_space, out) {
+            queue.send_waiting(route, &mut self.last_counter, clock, take_space, out);
         }
     }
 
@@ -364,6 +408,8 @@ impl ClientCore {
         if let Some(group) = queue.groups.iter_mut().take(sent).find(|g| g.wseq == wseq) {
             group.waiting.remove(&disk);
         }
+
+        // Groups complete in order, even if the copies have acknowledged a later one first.
         while queue.sent > 0 && queue.groups.front().is_some_and(|g| g.waiting.is_empty()) {
             let Some(group) = queue.groups.pop_front() else {
                 break;
@@ -400,41 +446,36 @@ impl ClientCore {
     pub(crate) fn view(&mut self, facts: Facts, out: &mut Vec<Output>) {
         if facts.writer.is_none() || facts.writer != self.facts.writer {
             for queue in std::mem::take(&mut self.queues).into_values() {
-                out.extend(queue.groups.into_iter().map(|g| {
-                    Output::Done(g.ticket, Err(MirrorError::Fenced { counter: g.counter }))
-                }));
+                for group in queue.groups {
+                    let error = MirrorError::Fenced {
+                        counter: group.counter,
+                    };
+                    out.push(Output::Done(group.ticket, Err(error)));
+                }
             }
         }
 
         // No copy will ever acknowledge the groups of a mirror that no longer exists.
-        for mirror in self
-            .facts
-            .mirrors
-            .keys()
-            .filter(|mirror| !facts.mirrors.contains_key(mirror))
-        {
-            let groups = self
-                .queues
-                .remove(mirror)
-                .into_iter()
-                .flat_map(|queue| queue.groups);
-            out.extend(groups.map(|g| {
-                Output::Done(
-                    g.ticket,
-                    Err(MirrorError::NoSuchBlock {
-                        block: BlockNo::new(*mirror, 0),
-                    }),
-                )
-            }));
+        for mirror in self.facts.mirrors.keys() {
+            if !facts.mirrors.contains_key(mirror)
+                && let Some(queue) = self.queues.remove(mirror)
+            {
+                let block = BlockNo::new(*mirror, 0);
+                for group in queue.groups {
+                    let error = MirrorError::NoSuchBlock { block };
+                    out.push(Output::Done(group.ticket, Err(error)));
+                }
+            }
         }
 
+        // The new epoch may have other copies, so every incomplete group starts again.
         if facts.epoch != self.facts.epoch {
             for queue in self.queues.values_mut() {
                 queue.sent = 0;
                 queue.in_flight = 0;
                 queue.broken.clear();
-                for g in &mut queue.groups {
-                    g.waiting.clear();
+                for group in &mut queue.groups {
+                    group.waiting.clear();
                 }
             }
         }
@@ -506,12 +547,9 @@ impl ClientCore {
         let Some(writer) = self.facts.writer else {
             return;
         };
-        let true = self.facts.ready else {
+        if !self.facts.ready || !lease {
             return;
-        };
-        let true = lease else {
-            return;
-        };
+        }
 
         let epoch = self.facts.epoch;
         for (mirror, queue) in &mut self.queues {
@@ -537,12 +575,9 @@ impl ClientCore {
     /// Fails all groups with `Shutdown`.
     pub(crate) fn close(&mut self, out: &mut Vec<Output>) {
         for queue in std::mem::take(&mut self.queues).into_values() {
-            out.extend(
-                queue
-                    .groups
-                    .into_iter()
-                    .map(|g| Output::Done(g.ticket, Err(MirrorError::Shutdown))),
-            );
+            for group in queue.groups {
+                out.push(Output::Done(group.ticket, Err(MirrorError::Shutdown)));
+            }
         }
         self.facts.writer = None;
     }
@@ -591,11 +626,9 @@ impl ClientCore {
                         is_next && t.node != me
                     }
                 };
-                Some((
-                    *mirror,
-                    targets
-                        .map(|targets| targets.iter().filter(is_awaited).map(|t| t.disk).collect()),
-                ))
+                let awaited = targets
+                    .map(|targets| targets.iter().filter(is_awaited).map(|t| t.disk).collect());
+                Some((*mirror, awaited))
             })
     }
 

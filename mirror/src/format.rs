@@ -1,8 +1,10 @@
 //! Disk format: label, areas and tag table. The log's records are in `log`.
 //!
 //! ```text
-//! block 0, 1   label (two copies, written alternately; the valid one with the higher generation counts)
-//! block 2 ..   reserved for the daemon: a copy of the cluster's configuration, for checks of a stopped cluster
+//! block 0, 1   label (two copies, written alternately; the valid one with the higher
+//!              generation counts)
+//! block 2 ..   reserved for the daemon: a copy of the cluster's configuration, for checks of a
+//!              stopped cluster
 //!              log        circular, 1/16 of the disk, 16 MiB to 256 MiB
 //!              bitmap     1 bit per data block, set: allocated
 //!              tags       64 bytes per data block
@@ -97,7 +99,11 @@ pub enum OpenError {
     #[error("both copies of the disk's label are damaged; replace the disk, or restore the label")]
     LabelDamaged,
     /// This program does not read the disk's format version.
-    #[error("the disk has format version {found}, this program reads versions {} to {FORMAT_VERSION}; use a newer one", FORMATS_READ.start())]
+    #[error(
+        "the disk has format version {found}, this program reads versions {} to {FORMAT_VERSION}; \
+         use a newer one",
+        FORMATS_READ.start()
+    )]
     Version {
         /// The version in the label.
         found: u32,
@@ -824,9 +830,10 @@ mod tests {
             with(8, &4u32.to_le_bytes()),
             Err(OpenError::Version { found: 4 })
         ));
-        assert!(
-            matches!(with(176, &(1u64 << 63).to_le_bytes()), Err(OpenError::Features { unknown }) if unknown == 1 << 63)
-        );
+        assert!(matches!(
+            with(176, &(1u64 << 63).to_le_bytes()),
+            Err(OpenError::Features { unknown }) if unknown == 1 << 63
+        ));
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! The log of a disk: circular, with records of whole blocks.
 //!
 //! ```text
-//! record = head blocks (fixed part, a 64-byte slot per block or run, skipped blocks of runs) + payload blocks, in slot order
+//! record  = head blocks + payload blocks, in slot order
+//! head    = fixed part + a 64-byte slot per block or run + skipped blocks of runs
 //! ```
 //!
 //! Invariants:

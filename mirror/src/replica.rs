@@ -86,7 +86,10 @@ impl Incoming {
         } else {
             0
         };
-        (2 + self.head.slots.len() / 63 + skipped + self.data.count()) as u64
+        // A block of the head holds 64 slots. The two spare blocks cover the record's fixed part,
+        // and the rounding.
+        let head = 2 + self.head.slots.len() / 63 + skipped;
+        (head + self.data.count()) as u64
     }
 
     /// Whether it writes runs. These take little space in the log, but change many tags.
@@ -124,6 +127,63 @@ fn are_apart(writes: &[Incoming]) -> bool {
     let mut spans = Vec::from_iter(writes.iter().flat_map(Incoming::spans));
     spans.sort_unstable_by_key(|span| span.start);
     spans.windows(2).all(|pair| pair[0].end <= pair[1].start)
+}
+
+/// Whether no group of a batch writes a block that an earlier one may send directly home.
+fn spares_fresh_blocks(writes: &[Incoming]) -> bool {
+    let mut fresh = BTreeSet::new();
+    for write in writes {
+        let slots = &write.head.slots;
+        let writes_fresh = |slot: &Slot| {
+            let first = slot.addr(write.base);
+            let blocks = first..first + u64::from(slot.len);
+            fresh.range(blocks).next().is_some()
+        };
+        if !fresh.is_empty() && slots.iter().any(writes_fresh) {
+            return false;
+        }
+
+        let direct = slots.iter().filter(|slot| write.may_bypass(slot));
+        fresh.append(&mut direct.map(|slot| slot.addr(write.base)).collect());
+    }
+    true
+}
+
+/// The entries that a batch will leave, as far as it is planned. The tags show them only after
+/// `commit`.
+struct Planned {
+    entries: BTreeMap<Addr, TagEntry>,
+    /// Whether no block occurs twice in the batch. No group needs the entries then.
+    are_apart: bool,
+}
+
+impl Planned {
+    fn note(&mut self, addr: Addr, slot: &Slot) {
+        if !self.are_apart {
+            self.entries.insert(addr, slot.entry());
+        }
+    }
+}
+
+/// What one group changes, and where its contents go.
+#[derive(Default)]
+struct Layout {
+    slots: Vec<LogSlot>,
+    skipped: Skipped,
+    /// The contents that go into the log.
+    payload: Vec<Bytes>,
+    /// The positions of the slots whose contents go directly home, with neighbouring blocks joined.
+    home: Vec<Range<usize>>,
+}
+
+impl Layout {
+    /// Sends the contents of slot `i` directly home.
+    fn send_home(&mut self, slots: &[Slot], i: usize) {
+        match self.home.last_mut() {
+            Some(run) if run.end == i && slots[i - 1].index + 1 == slots[i].index => run.end += 1,
+            _ => self.home.push(i..i + 1),
+        }
+    }
 }
 
 /// A group that may not be complete on all members.
@@ -242,6 +302,9 @@ pub(crate) struct DiskCore {
     pub conflicts: u64,
 }
 
+/// The smallest cache of tag blocks.
+const TAG_BLOCKS_MIN: usize = 64;
+
 /// Fills the entries of tags that could not be read. No real tag looks like this: it is not zero,
 /// and its checksum is wrong.
 const LOST: u8 = 0xff;
@@ -270,7 +333,7 @@ impl DiskCore {
             bitmap: Bitmap::new(geometry.bitmap_blocks),
             zones: label.zones.clone(),
             tags: LruCache::unbounded(),
-            tags_max: tags_max.max(64),
+            tags_max: tags_max.max(TAG_BLOCKS_MIN),
             tags_dirty: 0,
             tags_lost: Vec::new(),
             changes: 0,
@@ -338,10 +401,14 @@ impl DiskCore {
         if self.tags.contains(&block) || generation != self.generation {
             return;
         }
-        let bytes = read.map(|bytes| bytes.to_vec()).unwrap_or_else(|why| {
-            self.tags_lost.push((block, why.to_string()));
-            vec![LOST; BLOCK_SIZE]
-        });
+
+        let bytes = match read {
+            Ok(bytes) => bytes.to_vec(),
+            Err(why) => {
+                self.tags_lost.push((block, why.to_string()));
+                vec![LOST; BLOCK_SIZE]
+            }
+        };
         self.tags.put(block, TagBlock { bytes, dirty: 0 });
     }
 
@@ -375,13 +442,12 @@ impl DiskCore {
         let mut tries = self.tags.len();
         while self.tags.len() > self.tags_max && tries > 0 {
             tries -= 1;
-            match self.tags.pop_lru() {
-                // Dirty blocks stay until they are home. Those of the current batch stay until it
-                // is committed.
-                Some((block, tags)) if tags.dirty != 0 || self.pinned.contains(&block) => {
-                    self.tags.put(block, tags);
-                }
-                _ => {}
+            // Dirty blocks stay until they are home. Those of the current batch stay until it is
+            // committed.
+            if let Some((block, tags)) = self.tags.pop_lru()
+                && (tags.dirty != 0 || self.pinned.contains(&block))
+            {
+                self.tags.put(block, tags);
             }
         }
     }
@@ -478,11 +544,11 @@ impl DiskCore {
     /// already, or complete on all members. Otherwise that group was lost with its session. A crash
     /// could then leave the later group without it.
     pub(crate) fn follows(&mut self, epoch: Epoch, head: &WriteHead) -> bool {
-        let (of, accepted) = &mut self.accepted;
-        if *of != epoch {
+        let (accepted_in, accepted) = &mut self.accepted;
+        if *accepted_in != epoch {
             // Groups still queued from an older epoch are dropped, and their writers send them
             // again.
-            *of = epoch;
+            *accepted_in = epoch;
             *accepted = VecMap::new();
         }
 
@@ -553,57 +619,34 @@ impl DiskCore {
     }
 
     /// A block's entry after the groups that are planned so far; `None` if it is damaged.
-    fn planned_entry(&mut self, batch: &BTreeMap<Addr, TagEntry>, addr: Addr) -> Option<TagEntry> {
-        batch
-            .get(&addr)
-            .copied()
-            .or_else(|| self.entry(addr).flatten())
+    fn planned_entry(&mut self, planned: &Planned, addr: Addr) -> Option<TagEntry> {
+        match planned.entries.get(&addr) {
+            Some(entry) => Some(*entry),
+            None => self.entry(addr).flatten(),
+        }
     }
 
     /// Whether a batch with fresh data needs only one flush. If one of its groups freed such a
     /// block again, the next batch could reuse the block before its own record is durable. A replay
     /// would then take this batch for a torn one.
     fn may_hurry(&self, writes: &[Incoming], are_apart: bool) -> bool {
-        if self.label.features & FEATURE_ONE_FLUSH == 0
-            || !writes.iter().any(|write| write.head.fresh_data)
-        {
-            return false;
-        }
-
-        let mut fresh = BTreeSet::new();
-        are_apart
-            || writes.iter().all(|write| {
-                let blocks = |slot: &Slot| {
-                    slot.addr(write.base)..slot.addr(write.base) + u64::from(slot.len)
-                };
-                let is_apart = fresh.is_empty()
-                    || write
-                        .head
-                        .slots
-                        .iter()
-                        .all(|slot| fresh.range(blocks(slot)).next().is_none());
-                let direct = write
-                    .head
-                    .slots
-                    .iter()
-                    .filter(|slot| write.may_bypass(slot));
-                fresh.append(&mut direct.map(|slot| slot.addr(write.base)).collect());
-                is_apart
-            })
+        self.label.features & FEATURE_ONE_FLUSH != 0
+            && writes.iter().any(|write| write.head.fresh_data)
+            && (are_apart || spares_fresh_blocks(writes))
     }
 
     /// Decides what each incoming group changes, and lays out the writes.
     /// The log must have space, and `missing` must return nothing.
     pub(crate) fn plan(&mut self, writes: Vec<Incoming>) -> Plan {
+        // Reads evict tag blocks while the shell writes the batch, and `commit` needs these.
         self.pinned = writes.iter().flat_map(Incoming::tag_blocks).collect();
-        let start = self.log.head();
-        let mut sequence = start.sequence;
-        let mut chain = start.chain;
 
-        // The planned entries matter only if a block occurs twice.
-        let mut batch = BTreeMap::<Addr, TagEntry>::new();
-        let are_apart = are_apart(&writes);
-        let is_hasty = self.may_hurry(&writes, are_apart);
+        let mut planned = Planned {
+            entries: BTreeMap::new(),
+            are_apart: are_apart(&writes),
+        };
+        let is_hasty = self.may_hurry(&writes, planned.are_apart);
+        let start = self.log.head();
         let mut plan = Plan {
             home: Vec::new(),
             is_hasty,
@@ -614,100 +657,15 @@ impl DiskCore {
         #[cfg(test)]
         let is_hasty = is_hasty && !self.hides_haste;
 
-        for write in writes {
-            let mut skipped = Skipped::default();
-            let mut bits = 0..;
-            let mut slots = Vec::with_capacity(write.head.slots.len());
-
-            // The slots whose contents go directly home.
-            let mut payload = Vec::new();
-            let mut home = Vec::<Range<usize>>::new();
-            for i in 0..write.head.slots.len() {
-                let slot = write.head.slots[i];
-                let addr = slot.addr(write.base);
-                if slot.is_run() && write.kind == RecordKind::Write {
-                    for (addr, bit) in (addr..addr + u64::from(slot.len)).zip(&mut bits) {
-                        let now = self.planned_entry(&batch, addr);
-                        if !self.replaces(&write, &slot, now) {
-                            skipped.insert(bit);
-                        } else if !are_apart {
-                            // Later groups compare only the version, which all blocks of the run
-                            // share.
-                            batch.insert(addr, slot.entry());
-                        }
-                    }
-
-                    slots.push(LogSlot {
-                        slot,
-                        in_log: false,
-                        applied: true,
-                    });
-                    continue;
+        let mut chain = start.chain;
+        for (sequence, write) in (start.sequence..).zip(writes) {
+            let mut layout = self.lay_out(&write, &mut planned);
+            for run in layout.home {
+                for (i, part) in write.data.within(run) {
+                    plan.home.push((write.head.slots[i].addr(write.base), part));
                 }
-
-                let now = self.planned_entry(&batch, addr);
-                let applied = write.kind == RecordKind::Write && self.replaces(&write, &slot, now);
-                tracing::trace!(
-                    "disk {:02x}: {}:{} {:?} of {} group {} version {} {} syncing {:?}, had {:?}: \
-                     {}",
-                    self.uuid[0],
-                    write.head.mirror,
-                    slot.index,
-                    write.head.mode,
-                    write.head.writer.node,
-                    write.head.wseq,
-                    slot.version.epoch(),
-                    counter(slot.version),
-                    write.is_syncing,
-                    now.map(|n| (n.version.epoch(), counter(n.version))),
-                    if applied { "written" } else { "left" },
-                );
-
-                // Contents go directly home only if they overwrite nothing durable there, and if no
-                // older contents are being written there.
-                let is_empty = now.is_some_and(|now| !now.has_data && !now.lost);
-                let direct = write.may_bypass(&slot)
-                    && !batch.contains_key(&addr)
-                    && (is_empty || !self.is_allocated(addr))
-                    && !self.overlay.contains_key(&addr)
-                    && !self.writing_home.contains(&addr);
-                if applied && !are_apart {
-                    batch.insert(addr, slot.entry());
-                }
-
-                let goes_home = applied && direct;
-                match home
-                    .last_mut()
-                    .filter(|run| run.end == i && write.head.slots[i - 1].index + 1 == slot.index)
-                {
-                    _ if !goes_home => {}
-                    Some(run) => run.end += 1,
-                    None => home.push(i..i + 1),
-                }
-
-                // A repeated group is uncertain again. After a restart, other copies need it as its
-                // writer sent it.
-                let in_log = !goes_home && (applied || write.head.wseq != 0) && write.data.has(i);
-                payload.extend(in_log.then(|| write.data.get(i)).flatten());
-                slots.push(LogSlot {
-                    slot,
-                    in_log,
-                    applied,
-                });
             }
 
-            let home = home.into_iter().flat_map(|run| write.data.within(run));
-            plan.home
-                .extend(home.map(|(i, part)| (write.head.slots[i].addr(write.base), part)));
-
-            // The group may have become certain while its carry record was queued. A replay must
-            // not make it uncertain again.
-            let key = (write.head.writer, write.head.wseq);
-            let is_certain = write.kind == RecordKind::Carry
-                && self
-                    .uncertain
-                    .get(&write.head.mirror)
-                    .is_none_or(|groups| !groups.contains_key(&key));
             let record = Record {
                 kind: write.kind,
                 sequence,
@@ -717,21 +675,117 @@ impl DiskCore {
                 base: write.base,
                 epoch: write.epoch,
                 writer: write.head.writer,
-                wseq: if is_certain { 0 } else { write.head.wseq },
+                wseq: self.wseq_to_log(&write),
                 completed_upto: write.head.completed_upto,
-                slots,
-                skipped,
+                slots: layout.slots,
+                skipped: layout.skipped,
             };
-
             let (head, sum) = record.encode(&self.uuid, &chain);
             plan.parts.push(head);
-            plan.parts.append(&mut payload);
+            plan.parts.append(&mut layout.payload);
             plan.records.push((record, sum, write));
-            sequence += 1;
             chain = sum;
         }
 
         plan
+    }
+
+    /// Decides which blocks a group changes, and whether their contents go through the log.
+    fn lay_out(&mut self, write: &Incoming, planned: &mut Planned) -> Layout {
+        let is_write = write.kind == RecordKind::Write;
+        let mut layout = Layout {
+            slots: Vec::with_capacity(write.head.slots.len()),
+            ..Layout::default()
+        };
+        // The blocks of all runs of a record share one numbering.
+        let mut bits = 0..;
+
+        for (i, slot) in write.head.slots.iter().enumerate() {
+            let addr = slot.addr(write.base);
+            if slot.is_run() && is_write {
+                for (addr, bit) in (addr..addr + u64::from(slot.len)).zip(&mut bits) {
+                    let now = self.planned_entry(planned, addr);
+                    if self.replaces(write, slot, now) {
+                        // Later groups compare only the version, which all blocks of the run share.
+                        planned.note(addr, slot);
+                    } else {
+                        layout.skipped.insert(bit);
+                    }
+                }
+                layout.slots.push(LogSlot {
+                    slot: *slot,
+                    in_log: false,
+                    applied: true,
+                });
+                continue;
+            }
+
+            let now = self.planned_entry(planned, addr);
+            let applied = is_write && self.replaces(write, slot, now);
+            self.trace_slot(write, slot, now, applied);
+
+            let goes_home =
+                applied && write.may_bypass(slot) && self.is_home_vacant(planned, addr, now);
+            if goes_home {
+                layout.send_home(&write.head.slots, i);
+            }
+            if applied {
+                planned.note(addr, slot);
+            }
+
+            // A repeated group is uncertain again. After a restart, other copies need it as its
+            // writer sent it.
+            let in_log = !goes_home && (applied || write.head.wseq != 0) && write.data.has(i);
+            if in_log && let Some(contents) = write.data.get(i) {
+                layout.payload.push(contents);
+            }
+            layout.slots.push(LogSlot {
+                slot: *slot,
+                in_log,
+                applied,
+            });
+        }
+
+        layout
+    }
+
+    /// Whether contents may go directly to a block's home. They must overwrite nothing durable
+    /// there, and no older contents may be on their way there.
+    fn is_home_vacant(&self, planned: &Planned, addr: Addr, now: Option<TagEntry>) -> bool {
+        let is_empty = now.is_some_and(|now| !now.has_data && !now.lost);
+        !planned.entries.contains_key(&addr)
+            && (is_empty || !self.is_allocated(addr))
+            && !self.overlay.contains_key(&addr)
+            && !self.writing_home.contains(&addr)
+    }
+
+    fn trace_slot(&self, write: &Incoming, slot: &Slot, now: Option<TagEntry>, applied: bool) {
+        tracing::trace!(
+            "disk {:02x}: {}:{} {:?} of {} group {} version {} {} syncing {:?}, had {:?}: {}",
+            self.uuid[0],
+            write.head.mirror,
+            slot.index,
+            write.head.mode,
+            write.head.writer.node,
+            write.head.wseq,
+            slot.version.epoch(),
+            counter(slot.version),
+            write.is_syncing,
+            now.map(|now| (now.version.epoch(), counter(now.version))),
+            if applied { "written" } else { "left" },
+        );
+    }
+
+    /// The group's number for its record. It is 0 if the group became certain while its carry
+    /// record was queued, so that a replay does not make it uncertain again.
+    fn wseq_to_log(&self, write: &Incoming) -> u64 {
+        let head = &write.head;
+        let is_certain = write.kind == RecordKind::Carry
+            && self
+                .uncertain
+                .get(&head.mirror)
+                .is_none_or(|groups| !groups.contains_key(&(head.writer, head.wseq)));
+        if is_certain { 0 } else { head.wseq }
     }
 
     /// Makes the planned batch visible. The caller must have made it durable.
@@ -745,89 +799,89 @@ impl DiskCore {
         self.durable = self.log.head().sequence - 1;
     }
 
-    /// Applies a record, at commit or at replay. `data` has the contents that are in memory.
+    /// Applies a record, at commit (`live`) or at replay. `data` has the contents that are in
+    /// memory.
     fn apply(&mut self, record: &Record, data: Contents, live: bool) {
-        self.clock = record
-            .slots
-            .iter()
-            .map(|s| counter(s.slot.version))
-            .fold(self.clock, u64::max);
-
-        let is_mixed = record.direct().next().is_some();
-        for (i, n) in record.applied() {
-            let s = &record.slots[i];
-            let addr = s.slot.addr(record.base) + u64::from(n);
-            self.set_entry(addr, s.slot.nth_entry(record.mirror, n));
-            match s.in_log.then(|| data.get(i)).flatten() {
-                Some(data) => {
-                    // The block waits for a checkpoint, and must not keep the buffer of its group's
-                    // fresh data alive.
-                    let data = if is_mixed {
-                        Bytes::copy_from_slice(&data)
-                    } else {
-                        data
-                    };
-                    self.overlay.insert(
-                        addr,
-                        Pending {
-                            data,
-                            sequence: record.sequence,
-                        },
-                    );
-                }
-                None => {
-                    self.overlay.remove(&addr);
-                }
-            }
+        for logged in &record.slots {
+            self.clock = self.clock.max(counter(logged.slot.version));
         }
+        self.apply_to_blocks(record, &data);
 
-        let key = (record.mirror, record.writer);
         match record.kind {
             RecordKind::Forget => {
-                self.forget(record.mirror, Some(record.writer).filter(|w| w.node.0 != 0))
+                // Writer 0 stands for all writers.
+                let writer = Some(record.writer).filter(|writer| writer.node.0 != 0);
+                self.forget(record.mirror, writer);
             }
             RecordKind::Write | RecordKind::Carry if record.wseq != 0 => {
                 self.complete(record.mirror, record.writer, record.completed_upto);
-                if self
-                    .completed
-                    .get(&key)
-                    .is_none_or(|upto| *upto < record.wseq)
-                {
-                    let groups = self.uncertain.entry(record.mirror).or_default();
-                    if record.kind == RecordKind::Carry
-                        && let Some(group) = groups.get_mut(&(record.writer, record.wseq))
-                    {
-                        group.sequence = record.sequence;
-                        return;
-                    }
-
-                    if record.kind == RecordKind::Carry && live {
-                        // The group became certain while its carry record was being written.
-                        return;
-                    }
-
-                    let head = WriteHead {
-                        mirror: record.mirror,
-                        mode: WriteMode::Normal,
-                        writer: record.writer,
-                        wseq: record.wseq,
-                        completed_upto: record.completed_upto,
-                        clock: 0,
-                        fresh_data: false,
-                        slots: record.slots.iter().map(|s| s.slot).collect(),
-                    };
-                    let group = Uncertain {
-                        head,
-                        data,
-                        base: record.base,
-                        epoch: record.epoch,
-                        sequence: record.sequence,
-                    };
-                    groups.insert((record.writer, record.wseq), group);
-                }
+                self.note_uncertain(record, data, live);
             }
             RecordKind::Write | RecordKind::Carry => {}
         }
+    }
+
+    /// Gives a record's blocks their new tags. Contents in the log stay in the overlay until a
+    /// checkpoint writes them home.
+    fn apply_to_blocks(&mut self, record: &Record, data: &Contents) {
+        let is_mixed = record.direct().next().is_some();
+        for (i, n) in record.applied() {
+            let LogSlot { slot, in_log, .. } = &record.slots[i];
+            let addr = slot.addr(record.base) + u64::from(n);
+            self.set_entry(addr, slot.nth_entry(record.mirror, n));
+
+            if *in_log && let Some(mut data) = data.get(i) {
+                if is_mixed {
+                    // The block waits for a checkpoint, and must not keep the buffer of its group's
+                    // fresh data alive.
+                    data = Bytes::copy_from_slice(&data);
+                }
+                let sequence = record.sequence;
+                self.overlay.insert(addr, Pending { data, sequence });
+            } else {
+                self.overlay.remove(&addr);
+            }
+        }
+    }
+
+    /// Remembers a record's group as uncertain, unless its writer has completed it.
+    fn note_uncertain(&mut self, record: &Record, data: Contents, live: bool) {
+        let completed = self.completed.get(&(record.mirror, record.writer));
+        if completed.is_some_and(|upto| *upto >= record.wseq) {
+            return;
+        }
+
+        let key = (record.writer, record.wseq);
+        let groups = self.uncertain.entry(record.mirror).or_default();
+        if record.kind == RecordKind::Carry {
+            if let Some(group) = groups.get_mut(&key) {
+                group.sequence = record.sequence;
+                return;
+            }
+            if live {
+                // The group became certain while its carry record was being written.
+                return;
+            }
+        }
+
+        let head = WriteHead {
+            mirror: record.mirror,
+            mode: WriteMode::Normal,
+            writer: record.writer,
+            wseq: record.wseq,
+            completed_upto: record.completed_upto,
+            clock: 0,
+            fresh_data: false,
+            slots: record.slots.iter().map(|logged| logged.slot).collect(),
+        };
+        let group = Uncertain {
+            head,
+            data,
+            base: record.base,
+            epoch: record.epoch,
+            sequence: record.sequence,
+        };
+        groups.insert(key, group);
     }
 
     // --- uncertain groups ---
@@ -849,18 +903,16 @@ impl DiskCore {
 
     /// Makes groups of a mirror certain. If `writer` is `None`, this covers all writers.
     pub(crate) fn forget(&mut self, mirror: MirrorId, writer: Option<Writer>) {
-        match (writer, self.uncertain.get_mut(&mirror)) {
-            (Some(writer), groups) => {
-                if let Some(groups) = groups {
-                    groups.retain(|(w, _), _| *w != writer);
-                }
-                self.completed.remove(&(mirror, writer));
-            }
-            (None, _) => {
-                self.uncertain.remove(&mirror);
-                self.completed.retain(|(m, _), _| *m != mirror);
-            }
+        let Some(writer) = writer else {
+            self.uncertain.remove(&mirror);
+            self.completed.retain(|(other, _), _| *other != mirror);
+            return;
+        };
+
+        if let Some(groups) = self.uncertain.get_mut(&mirror) {
+            groups.retain(|(other, _), _| *other != writer);
         }
+        self.completed.remove(&(mirror, writer));
     }
 
     /// Writers with uncertain groups in a mirror.
@@ -966,6 +1018,7 @@ impl DiskCore {
 
     /// Ends a checkpoint whose writes are durable. Returns the label to write if the tail can move.
     pub(crate) fn checkpoint_end(&mut self, checkpoint: &Checkpoint) -> Option<Label> {
+        // A block or a tag block that has changed again since the checkpoint began is not home yet.
         for (addr, _, sequence) in &checkpoint.home {
             if self
                 .overlay
@@ -987,15 +1040,14 @@ impl DiskCore {
         }
 
         self.generation += 1;
-        let pinned = self
+
+        // The record of an uncertain group must stay in the log.
+        let upto = self
             .uncertain
             .values()
             .flat_map(BTreeMap::values)
-            .map(|g| g.sequence)
-            .min();
-        let upto = pinned.map_or(checkpoint.upto.sequence, |p| {
-            p.min(checkpoint.upto.sequence)
-        });
+            .map(|group| group.sequence)
+            .fold(checkpoint.upto.sequence, u64::min);
         let first = self.log.tail().sequence;
         if upto <= first {
             return None;
@@ -1064,6 +1116,7 @@ impl DiskCore {
 
     /// Skips records that cannot be read, up to the next one that can.
     pub(crate) fn skip(&mut self, to: Mark) {
+        // `marks` needs one entry for each sequence number.
         let passed = to.sequence - self.log.head().sequence;
         self.marks.extend((0..passed).map(|_| to));
         self.log.skip(to);
@@ -1074,18 +1127,19 @@ impl DiskCore {
     pub(crate) fn replay(&mut self, record: &Record, blocks: u64, sum: Checksum, payload: &Bytes) {
         self.marks.push_back(self.log.head());
         self.log.append(blocks, sum);
+
+        let mut data = Vec::with_capacity(record.slots.len());
         let mut at = 0;
-        let data = record
-            .slots
-            .iter()
-            .map(|s| {
-                s.in_log.then(|| {
-                    at += BLOCK_SIZE;
-                    payload.slice(at - BLOCK_SIZE..at)
-                })
-            })
-            .collect();
-        self.apply(record, data, false);
+        for slot in &record.slots {
+            if slot.in_log {
+                data.push(Some(payload.slice(at..at + BLOCK_SIZE)));
+                at += BLOCK_SIZE;
+            } else {
+                data.push(None);
+            }
+        }
+
+        self.apply(record, Contents::from_iter(data), false);
         self.durable = record.sequence;
     }
 

@@ -144,59 +144,65 @@ impl Client {
             .clock
             .fetch_max(FIRST_COUNTER, Ordering::AcqRel);
 
-        let ticker = Arc::downgrade(&client);
-        tasks.spawn(async move {
-            loop {
-                let Some(client) = ticker.upgrade() else {
-                    return;
-                };
-                if client.core.lock().needs_tick() {
-                    drop(client);
-                    tokio::time::sleep(RETRY).await;
-                    let Some(client) = ticker.upgrade() else {
-                        return;
-                    };
-                    client.tick();
-                } else {
-                    client.wake.notified().await;
-                }
-            }
-        });
-
-        let sender = Arc::downgrade(&client);
-        let links = Arc::clone(&client.links);
-        tasks.spawn(async move {
-            loop {
-                links.has_space.notified().await;
-                let Some(client) = sender.upgrade() else {
-                    return;
-                };
-
-                let lease = client.cluster.lease_valid();
-                client.step(|core, out| {
-                    let line = links
-                        .window
-                        .lock()
-                        .next_round(|mirror| core.bytes_before_small(mirror));
-                    for mirror in line {
-                        client.pump_in(core, mirror, lease, out);
-                    }
-                });
-                if !lease {
-                    client.wake.notify_one();
-                }
-            }
-        });
-
-        let holder = Arc::clone(&client);
-        tasks.spawn(async move {
-            loop {
-                holder.deletions.release(&holder).await;
-                holder.tick();
-                holder.wake.notify_one();
-            }
-        });
+        tasks.spawn(Client::tick_while_needed(Arc::downgrade(&client)));
+        tasks.spawn(Client::send_when_links_have_space(
+            Arc::downgrade(&client),
+            Arc::clone(&client.links),
+        ));
+        tasks.spawn(Arc::clone(&client).send_after_deletions());
         client
+    }
+
+    /// Ticks every `RETRY` while the core has something to retry or to announce.
+    async fn tick_while_needed(weak: Weak<Client>) {
+        while let Some(client) = weak.upgrade() {
+            let needs_tick = client.core.lock().needs_tick();
+            if !needs_tick {
+                client.wake.notified().await;
+                continue;
+            }
+
+            drop(client);
+            tokio::time::sleep(RETRY).await;
+            let Some(client) = weak.upgrade() else {
+                return;
+            };
+            client.tick();
+        }
+    }
+
+    /// Lets the waiting mirrors send, in the window's order, whenever a link has space again.
+    async fn send_when_links_have_space(weak: Weak<Client>, links: Arc<Links>) {
+        loop {
+            links.has_space.notified().await;
+            let Some(client) = weak.upgrade() else {
+                return;
+            };
+
+            let lease = client.cluster.lease_valid();
+            client.step(|core, out| {
+                let line = links
+                    .window
+                    .lock()
+                    .next_round(|mirror| core.bytes_before_small(mirror));
+                for mirror in line {
+                    client.pump_in(core, mirror, lease, out);
+                }
+            });
+            if !lease {
+                // Nothing was sent, so the ticks must try again.
+                client.wake.notify_one();
+            }
+        }
+    }
+
+    /// Sends the groups that `deletions` has held back, whenever it releases them.
+    async fn send_after_deletions(self: Arc<Self>) {
+        loop {
+            self.deletions.release(&self).await;
+            self.tick();
+            self.wake.notify_one();
+        }
     }
 
     /// Handles a new view of the cluster.
@@ -275,6 +281,7 @@ impl Client {
                 return;
             }
 
+            // The outputs enter the outbox under the core's lock, which fixes their order.
             let mut outbox = self.outbox.lock();
             outbox.queue.extend(out);
             if outbox.draining {
@@ -283,6 +290,9 @@ impl Client {
             }
             outbox.draining = true;
         }
+
+        // No lock is held during `perform`: a reply from this node's server may step the core
+        // again.
         loop {
             let next = {
                 let mut outbox = self.outbox.lock();
@@ -386,6 +396,56 @@ impl Client {
         }
     }
 
+    /// Checks that a group's blocks exist. Panics if the caller has built a malformed group.
+    fn check_group(view: &View, mirror: MirrorId, group: &WriteGroup) -> Result<(), MirrorError> {
+        let mut result = Ok(());
+        for write in &group.writes {
+            let is_whole = write
+                .data
+                .as_ref()
+                .is_none_or(|data| data.len() == write.len as usize * BLOCK_SIZE);
+            assert!(
+                is_whole && write.block.mirror == mirror,
+                "a group's writes are whole blocks of one mirror"
+            );
+
+            let last = BlockNo::new(mirror, write.block.index.saturating_add(write.len - 1));
+            if let Err(error) = Self::check_block(view, last) {
+                result = Err(error);
+            }
+        }
+
+        assert!(
+            group.weight() <= WriteGroup::BLOCKS_MAX,
+            "a group is bounded"
+        );
+        result
+    }
+
+    /// Returns the ticket for a new group, and the receiver of the group's result.
+    fn new_ticket(&self) -> (u64, oneshot::Receiver<Result<Version, MirrorError>>) {
+        let (tx, rx) = oneshot::channel();
+        let mut tickets = self.tickets.lock();
+        tickets.last += 1;
+        let ticket = tickets.last;
+        tickets.waiting.insert(ticket, tx);
+        (ticket, rx)
+    }
+
+    /// Computes the digests of a queued group in a task of its own, and then sends the group.
+    fn hash_aside(&self, mirror: MirrorId, ticket: u64, contents: Vec<Bytes>) {
+        let client = self.weak.clone();
+        tokio::spawn(async move {
+            let digests = digests_of(&contents);
+            let Some(client) = client.upgrade() else {
+                return;
+            };
+            client.core.lock().hashed(mirror, ticket, digests);
+            client.pump(mirror);
+            client.wake.notify_one();
+        });
+    }
+
     /// Waits until this node may read: it is a member, its lease is valid, and the mirrors have
     /// recovered.
     pub(crate) async fn ready(&self) -> Result<Arc<View>, MirrorError> {
@@ -405,7 +465,11 @@ impl Client {
             tokio::select! {
                 biased;
                 _ = closed.wait_for(|c| *c) => {}
-                changed = views.changed(), if waits => if changed.is_err() { return Err(MirrorError::Shutdown) },
+                changed = views.changed(), if waits => {
+                    if changed.is_err() {
+                        return Err(MirrorError::Shutdown);
+                    }
+                }
                 () = tokio::time::sleep(RETRY), if !waits => {}
             }
         }
@@ -590,16 +654,16 @@ impl Client {
         for (mirror, disks) in self.core.lock().awaited() {
             match disks {
                 Some(disks) => backlog.awaited.extend(disks),
-                None => drop(backlog.unreachable.insert(mirror)),
+                None => {
+                    backlog.unreachable.insert(mirror);
+                }
             }
         }
 
         for (id, disk) in self.server.disks() {
-            backlog.strides.extend(
-                disk.strides()
-                    .into_iter()
-                    .map(|(writer, strides)| ((id, writer), strides)),
-            );
+            for (writer, strides) in disk.strides() {
+                backlog.strides.insert((id, writer), strides);
+            }
         }
         backlog
     }
@@ -646,6 +710,28 @@ fn is_blocked(view: &View, mirror: MirrorId) -> bool {
         .is_some_and(|info| info.members.iter().any(is_away))
 }
 
+/// The copies of a mirror that take writes. There are none while an in-sync copy is away, or if no
+/// copy is in sync.
+fn targets(view: &View, mirror: MirrorId) -> Vec<Target> {
+    let reachable = sources(view, mirror);
+    let has_current = reachable
+        .iter()
+        .any(|copy| copy.state == MemberState::InSync);
+    if is_blocked(view, mirror) || !has_current {
+        return Vec::new();
+    }
+
+    reachable
+        .iter()
+        .filter(|copy| !matches!(copy.state, MemberState::Stale { .. }))
+        .map(|copy| Target {
+            disk: copy.disk,
+            node: copy.node,
+        })
+        .collect()
+}
+
+/// Extracts what the core needs from a view.
 pub(crate) fn facts(view: &View) -> Facts {
     let config = &view.config;
     let writer = config
@@ -657,24 +743,7 @@ pub(crate) fn facts(view: &View) -> Facts {
             incarnation: n.incarnation,
         });
 
-    let mirrors = config.mirrors.keys().map(|id| {
-        let reachable = sources(view, *id);
-        let targets =
-            if is_blocked(view, *id) || reachable.iter().all(|s| s.state != MemberState::InSync) {
-                Vec::new()
-            } else {
-                let takes = |s: &&Source| !matches!(s.state, MemberState::Stale { .. });
-                reachable
-                    .iter()
-                    .filter(takes)
-                    .map(|s| Target {
-                        disk: s.disk,
-                        node: s.node,
-                    })
-                    .collect()
-            };
-        (*id, targets)
-    });
+    let mirrors = config.mirrors.keys().map(|id| (*id, targets(view, *id)));
 
     Facts {
         epoch: view.epoch(),
@@ -695,35 +764,11 @@ impl Mirrors for Client {
         mirror: MirrorId,
         group: WriteGroup,
     ) -> BoxFuture<'static, Result<Version, MirrorError>> {
-        let bad = {
-            let view = self.cluster.view().borrow().clone();
-            self.deletions.check(&view.config);
-            let mut bad = None;
-            for write in &group.writes {
-                let is_whole = write
-                    .data
-                    .as_ref()
-                    .is_none_or(|data| data.len() == write.len as usize * BLOCK_SIZE);
-                assert!(
-                    is_whole && write.block.mirror == mirror,
-                    "a group's writes are whole blocks of one mirror"
-                );
-                let last = BlockNo::new(mirror, write.block.index.saturating_add(write.len - 1));
-                if let Err(e) = Self::check_block(&view, last) {
-                    bad = Some(e);
-                }
-            }
-
-            assert!(
-                group.weight() <= WriteGroup::BLOCKS_MAX,
-                "a group is bounded"
-            );
-            bad
-        };
-        if let Some(error) = bad {
+        let view = self.cluster.view().borrow().clone();
+        self.deletions.check(&view.config);
+        if let Err(error) = Self::check_group(&view, mirror, &group) {
             return Box::pin(std::future::ready(Err(error)));
         }
-
         if *self.closed.borrow() {
             return Box::pin(std::future::ready(Err(MirrorError::Shutdown)));
         }
@@ -734,45 +779,31 @@ impl Mirrors for Client {
             .iter()
             .filter_map(|write| write.data.clone())
             .collect();
-        meters::WRITE.moved(count_blocks(&contents) * BLOCK_SIZE);
+        let blocks = count_blocks(&contents);
+        meters::WRITE.moved(blocks * BLOCK_SIZE);
 
-        let digests = (count_blocks(&contents) < HASH_ASIDE_MIN).then(|| digests_of(&contents));
-        let is_hashed = digests.is_some();
-        let (tx, rx) = oneshot::channel();
-        let ticket = {
-            let mut tickets = self.tickets.lock();
-            tickets.last += 1;
-            let ticket = tickets.last;
-            tickets.waiting.insert(ticket, tx);
-            ticket
-        };
+        // The group takes its place in the queue within this call, even if its digests come later.
+        // So groups keep the order of the calls.
+        let hashes_here = blocks < HASH_ASIDE_MIN;
+        let digests = hashes_here.then(|| digests_of(&contents));
+        let (ticket, rx) = self.new_ticket();
         let lease = self.cluster.lease_valid();
-
         self.step(|core, out| {
-            if writer.is_some() && writer != core.writer().map(|own| own.incarnation) {
-                return out.push(Output::Done(
-                    ticket,
-                    Err(MirrorError::Fenced { counter: 0 }),
-                ));
+            let incarnation = core.writer().map(|current| current.incarnation);
+            if writer.is_some() && writer != incarnation {
+                let error = MirrorError::Fenced { counter: 0 };
+                out.push(Output::Done(ticket, Err(error)));
+                return;
             }
             core.submit(mirror, group, digests, ticket, out);
             self.pump_in(core, mirror, lease, out);
         });
         if !lease {
+            // Nothing was sent, so the ticks must try again.
             self.wake.notify_one();
         }
-
-        if !is_hashed {
-            let client = self.weak.clone();
-            tokio::spawn(async move {
-                let digests = digests_of(&contents);
-                let Some(client) = client.upgrade() else {
-                    return;
-                };
-                client.core.lock().hashed(mirror, ticket, digests);
-                client.pump(mirror);
-                client.wake.notify_one();
-            });
+        if !hashes_here {
+            self.hash_aside(mirror, ticket, contents);
         }
 
         Box::pin(async move {

@@ -2,8 +2,10 @@
 //! check a stopped cluster or to recover its data.
 //!
 //! ```text
-//! the two halves of the blocks between the labels and the log, written one after the other; the higher valid number wins
-//!   magic "PULSARCF" | format u32 | length u32 | number u64 | blake3 of the rest (32) | configuration (postcard)
+//! the two halves of the blocks between the labels and the log, written one after the other;
+//! the higher valid number wins
+//!   magic "PULSARCF" | format u32 | length u32 | number u64 | blake3 of the rest (32)
+//!   | configuration (postcard)
 //! ```
 //!
 //! Invariants: a cluster never reads it while it runs. People and checks of stopped clusters use

@@ -42,13 +42,23 @@ const ALL_DISKS_MAX: Duration = Duration::from_secs(3);
 pub(crate) struct Rounds {
     /// The number of callers that have asked for a round.
     asked: watch::Sender<u64>,
-    /// The number of callers that the last round has served, and whether the disk then carried the
-    /// configuration.
-    served: watch::Sender<(u64, bool)>,
+    served: watch::Sender<Served>,
+}
+
+/// The result of the last round.
+#[derive(Clone, Copy, Default)]
+struct Served {
+    /// The number of callers that the rounds have served so far.
+    callers: u64,
+    /// Whether the disk then carried the configuration.
+    is_carried: bool,
 }
 
 /// A disk without a task lets no caller wait.
-const NO_TASK: (u64, bool) = (u64::MAX, false);
+const NO_TASK: Served = Served {
+    callers: u64::MAX,
+    is_carried: false,
+};
 
 impl Default for Rounds {
     fn default() -> Rounds {
@@ -72,7 +82,7 @@ impl Drop for Running {
 /// waited for space tells the disk that there is space again.
 pub(crate) fn follow(disk: Arc<Disk>, mut views: watch::Receiver<Arc<View>>, tasks: &Tasks) {
     let mut asked = disk.rounds.asked.subscribe();
-    disk.rounds.served.send_replace((0, false));
+    disk.rounds.served.send_replace(Served::default());
     let running = Running(disk);
     tasks.spawn(async move {
         let disk = &running.0;
@@ -92,9 +102,10 @@ pub(crate) fn follow(disk: Arc<Disk>, mut views: watch::Receiver<Arc<View>>, tas
                 last = wanted;
             }
 
-            disk.rounds
-                .served
-                .send_replace((callers, carried.is_some()));
+            disk.rounds.served.send_replace(Served {
+                callers,
+                is_carried: carried.is_some(),
+            });
             let changed = async {
                 tokio::time::sleep(PAUSE).await;
                 views.changed().await
@@ -141,12 +152,15 @@ pub(crate) async fn on_disk(disk: &Disk) -> bool {
         *asked += 1;
         caller = *asked;
     });
+
+    let is_stalled =
+        |condition: &Condition| disk.is_faulted() || *condition != Condition::default();
     tokio::select! {
         biased;
-        _ = condition.wait_for(|condition| disk.is_faulted() || *condition != Condition::default()) => return false,
-        _ = served.wait_for(|(callers, _)| *callers >= caller) => {}
+        _ = condition.wait_for(is_stalled) => return false,
+        _ = served.wait_for(|served| served.callers >= caller) => {}
     }
-    served.borrow().1
+    served.borrow().is_carried
 }
 
 /// Like [`on_disk`], for all disks here that the cluster uses. Returns the number of those that

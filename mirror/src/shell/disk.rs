@@ -21,13 +21,13 @@ use crate::events::DiskErrors;
 use crate::format::{Addr, Label, OpenError, TagEntry, first_in_tag_block, upgrade_labels};
 use crate::log::{BATCH_BLOCKS_MAX, RecordKind};
 use crate::message::{Damage, WriteHead, WriteMode, Writer};
-use crate::replica::{Checkpoint, DiskCore, Incoming, has_lost};
+use crate::replica::{Checkpoint, DiskCore, Incoming, Plan, has_lost};
 use crate::shell::open::{Expected, open_core};
 use crate::shell::patient::{Condition, PatientDevice};
 use crate::shell::tasks::{Tasks, parallel};
 use bytes::Bytes;
 use cluster::unflushed::is_no_space;
-use cluster::{BLOCK_SIZE, BoxFuture, Epoch, MirrorId, NodeId, VecMap, VecSet, watch};
+use cluster::{BLOCK_SIZE, BoxFuture, Epoch, MirrorId, NodeId, VecMap, watch};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::io;
@@ -50,6 +50,10 @@ const QUESTIONS_MAX: usize = 128;
 const CHECKPOINT_EVERY: Duration = Duration::from_secs(10);
 /// A checkpoint is due if more than this many blocks have contents that are not home yet (64 MiB).
 const OVERLAY_BLOCKS_MAX: usize = 16_384;
+/// Maximum number of uncertain groups in one reply.
+const UNCERTAIN_GROUPS_MAX: usize = 4096;
+/// An upper estimate of the size of a slot in a message, without its contents.
+const SLOT_BYTES: usize = 80;
 
 /// The result of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,6 +96,100 @@ struct Queue {
     committing: Vec<NodeId>,
     /// See [`Disk::strides`].
     strides: VecMap<NodeId, u64>,
+}
+
+/// Groups that share a flush, each with its callback.
+type Batch = Vec<(Incoming, Done)>;
+
+/// What the committer finds in the queue.
+enum Next {
+    Batch(Batch),
+    /// The first group must wait for a checkpoint.
+    Starved,
+    Idle,
+}
+
+/// The space for the next batch.
+struct Room {
+    /// The free blocks of the log.
+    free: u64,
+    /// An eighth of the log.
+    reserve: u64,
+    /// See [`DiskCore::tags_full`].
+    tags_full: bool,
+}
+
+impl Room {
+    /// Whether a group fits into a batch that takes `blocks` of the log with it.
+    fn admits(&self, incoming: &Incoming, blocks: u64) -> bool {
+        // Writes leave some space, so that uncertain groups can always be carried forward.
+        let keep = match (incoming.kind, incoming.head.mode) {
+            // An epoch must recover even if the log cannot be emptied for lack of space.
+            (RecordKind::Write, WriteMode::Recover) => self.reserve,
+            (RecordKind::Write, _) => 2 * self.reserve,
+            _ => 0,
+        };
+        let lacks_tags =
+            self.tags_full && incoming.has_runs() && incoming.head.mode == WriteMode::Normal;
+        blocks + keep <= self.free && !lacks_tags
+    }
+}
+
+impl Queue {
+    /// Takes the next batch from the front, and answers the barriers before it. The caller must
+    /// have finished the previous batch.
+    fn take_batch(&mut self, room: &Room) -> Next {
+        self.committing.clear();
+        let mut batch = Vec::new();
+        let mut blocks = 0;
+        let mut weight = 0;
+
+        while let Some(work) = self.work.front() {
+            match work {
+                // A barrier waits until the groups before it are durable.
+                Work::Barrier(_) if !batch.is_empty() => break,
+                Work::Barrier(_) => {}
+                Work::Log(incoming, _) => {
+                    blocks += incoming.log_blocks_max();
+                    weight += incoming.head.weight() as u64;
+                    let fits = room.admits(incoming, blocks);
+                    if batch.is_empty() && !fits {
+                        return Next::Starved;
+                    }
+                    if !batch.is_empty() && (!fits || blocks.max(weight) > BATCH_BLOCKS_MAX) {
+                        break;
+                    }
+                }
+            }
+
+            match self.work.pop_front().expect("the queue has a front") {
+                Work::Barrier(tx) => {
+                    let _ = tx.send(());
+                }
+                Work::Log(incoming, done) => {
+                    self.committing.push(incoming.head.writer.node);
+                    batch.push((incoming, done));
+                }
+            }
+        }
+
+        if batch.is_empty() {
+            Next::Idle
+        } else {
+            Next::Batch(batch)
+        }
+    }
+}
+
+/// A disk's numbers for the status.
+pub(crate) struct Counts {
+    /// The blocks of the log that are in use.
+    pub log_used: u64,
+    pub log_blocks: u64,
+    /// The blocks whose contents are only in the log.
+    pub not_home: u64,
+    /// See [`DiskCore::conflicts`].
+    pub conflicts: u64,
 }
 
 /// An event of a disk, for the disk's owner.
@@ -161,12 +259,9 @@ impl Disk {
             }
 
             if core.has_torn_record {
-                device
-                    .write_and_flush(
-                        core.geometry.log_start + core.log().head().pos,
-                        vec![vec![0; BLOCK_SIZE].into()],
-                    )
-                    .await?;
+                let at = core.geometry.log_start + core.log().head().pos;
+                let zeros = Bytes::from(vec![0; BLOCK_SIZE]);
+                device.write_and_flush(at, vec![zeros]).await?;
             }
 
             Ok::<_, OpenError>(core)
@@ -176,7 +271,10 @@ impl Disk {
         tokio::select! {
             biased;
             core = replay => core,
-            _ = condition.wait_for(|c| c.silent) => Err(OpenError::Io(io::Error::new(io::ErrorKind::TimedOut, "it does not answer"))),
+            _ = condition.wait_for(|c| c.silent) => {
+                let error = io::Error::new(io::ErrorKind::TimedOut, "it does not answer");
+                Err(OpenError::Io(error))
+            }
             () = device.look_after() => unreachable!("it never ends"),
         }
     }
@@ -215,29 +313,30 @@ impl Disk {
         // The copy of the configuration is often the only write to a disk without copies.
         let watched = Arc::clone(&disk);
         tasks.spawn(async move { watched.fault(&watched.device.failure().await) });
-        let committer = Arc::clone(&disk);
-        tasks.spawn(async move {
-            while let Some(batch) = committer.next_batch().await {
-                if let Err(e) = committer.commit(batch).await {
-                    committer.fault(&e);
-                }
-            }
-        });
 
-        let checkpointer = Arc::clone(&disk);
-        tasks.spawn(async move {
-            loop {
-                let _ = tokio::time::timeout(CHECKPOINT_EVERY, checkpointer.checkpoint.notified())
-                    .await;
-                if checkpointer.is_faulted() {
-                    return;
-                }
-                if let Err(e) = checkpointer.checkpoint_once().await {
-                    checkpointer.fault(&e);
-                }
-            }
-        });
+        tasks.spawn(Arc::clone(&disk).run_committer());
+        tasks.spawn(Arc::clone(&disk).run_checkpointer());
         disk
+    }
+
+    async fn run_committer(self: Arc<Self>) {
+        while let Some(batch) = self.next_batch().await {
+            if let Err(e) = self.commit(batch).await {
+                self.fault(&e);
+            }
+        }
+    }
+
+    async fn run_checkpointer(self: Arc<Self>) {
+        loop {
+            let _ = tokio::time::timeout(CHECKPOINT_EVERY, self.checkpoint.notified()).await;
+            if self.is_faulted() {
+                return;
+            }
+            if let Err(e) = self.checkpoint_once().await {
+                self.fault(&e);
+            }
+        }
     }
 
     pub(crate) fn is_faulted(&self) -> bool {
@@ -344,18 +443,14 @@ impl Disk {
             strides,
             ..
         } = &mut *self.queue.lock();
-        let queued = work.iter().filter_map(|work| {
+        for work in work.iter() {
             if let Work::Log(group, _) = work {
-                Some(group.head.writer.node)
-            } else {
-                None
+                strides.insert(group.head.writer.node, changes);
             }
-        });
-        strides.extend(
-            queued
-                .chain(committing.iter().copied())
-                .map(|writer| (writer, changes)),
-        );
+        }
+        for writer in committing.iter() {
+            strides.insert(*writer, changes);
+        }
         strides.clone()
     }
 
@@ -414,79 +509,34 @@ impl Disk {
     }
 
     /// Waits for work, and for space in the log for it. Returns `None` if the disk has failed.
-    async fn next_batch(&self) -> Option<Vec<(Incoming, Done)>> {
+    async fn next_batch(&self) -> Option<Batch> {
         loop {
             if self.is_faulted() {
                 return None;
             }
 
+            // Listen before the look at the log, or a checkpoint could end unnoticed in between.
             let released = self.released.notified();
             tokio::pin!(released);
             released.as_mut().enable();
 
-            // Some space is reserved, so that uncertain groups can always be carried forward.
-            let (free_space, reserve, tags_full) =
-                self.with(|c| (c.log().free(), c.log().blocks() / 8, c.tags_full()));
-            let mut batch = Vec::new();
-            let mut blocks = 0;
-            let mut weight = 0;
-            let mut starved = false;
-            {
-                let mut queue = self.queue.lock();
-                queue.committing.clear();
-                while let Some(work) = queue.work.front() {
-                    match work {
-                        Work::Barrier(_) if !batch.is_empty() => break,
-                        Work::Barrier(_) => {
-                            if let Some(Work::Barrier(tx)) = queue.work.pop_front() {
-                                let _ = tx.send(());
-                            }
-                        }
-                        Work::Log(incoming, _) => {
-                            let need = incoming.log_blocks_max();
-                            let keep = match (incoming.kind, incoming.head.mode) {
-                                // An epoch must recover even if the log cannot be emptied for lack
-                                // of space.
-                                (RecordKind::Write, WriteMode::Recover) => reserve,
-                                (RecordKind::Write, _) => 2 * reserve,
-                                _ => 0,
-                            };
-                            let lacks_tags = tags_full
-                                && incoming.has_runs()
-                                && incoming.head.mode == WriteMode::Normal;
-                            if blocks + need + keep > free_space || lacks_tags {
-                                starved = batch.is_empty();
-                                break;
-                            }
-
-                            weight += incoming.head.weight() as u64;
-                            if !batch.is_empty() && (blocks + need).max(weight) > BATCH_BLOCKS_MAX {
-                                break;
-                            }
-
-                            blocks += need;
-                            if let Some(Work::Log(incoming, done)) = queue.work.pop_front() {
-                                queue.committing.push(incoming.head.writer.node);
-                                batch.push((incoming, done));
-                            }
-                        }
+            let room = self.with(|core| Room {
+                free: core.log().free(),
+                reserve: core.log().blocks() / 8,
+                tags_full: core.tags_full(),
+            });
+            let next = self.queue.lock().take_batch(&room);
+            match next {
+                Next::Batch(batch) => return Some(batch),
+                Next::Starved => {
+                    self.checkpoint.notify_one();
+                    tokio::select! {
+                        biased;
+                        () = released => {}
+                        () = self.wake.notified() => {}
                     }
                 }
-            }
-
-            if !batch.is_empty() {
-                return Some(batch);
-            }
-
-            if starved {
-                self.checkpoint.notify_one();
-                tokio::select! {
-                    biased;
-                    () = released => {}
-                    () = self.wake.notified() => {}
-                }
-            } else {
-                self.wake.notified().await;
+                Next::Idle => self.wake.notified().await,
             }
         }
     }
@@ -494,15 +544,14 @@ impl Disk {
     /// Makes a batch durable through the log, then reports the outcome to each write's callback. If
     /// fresh data finds no space at home, requeues the batch instead. Returns any other I/O error,
     /// so that the caller faults the disk.
-    async fn commit(&self, batch: Vec<(Incoming, Done)>) -> io::Result<()> {
+    async fn commit(&self, batch: Batch) -> io::Result<()> {
         let (writes, dones): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
-        let fresh = writes
-            .iter()
-            .any(|w| w.head.fresh_data)
-            .then(|| writes.clone());
+        let has_fresh_data = writes.iter().any(|write| write.head.fresh_data);
+        let for_retry = has_fresh_data.then(|| writes.clone());
+
         let result = self.log_writes(writes).await;
         if let Err(error) = &result
-            && let Some(writes) = fresh
+            && let Some(writes) = for_retry
             && is_no_space(error)
         {
             self.again_through_log(writes, dones);
@@ -541,77 +590,87 @@ impl Disk {
         self.wake.notify_one();
     }
 
+    /// Makes a batch durable, and then visible.
     async fn log_writes(&self, writes: Vec<Incoming>) -> io::Result<()> {
         self.after_discards(&writes).await;
-        let is_stream = writes
-            .iter()
-            .any(|write| write.head.fresh_data && write.head.slots.len() >= reads::STREAM_BLOCKS);
-        let mut writes = Some(writes);
-        let plan = loop {
-            let missing = {
-                let mut core = self.core.lock();
-                let missing = core.missing(writes.iter().flatten());
-                if missing.is_empty() {
-                    break core.plan(writes.take().unwrap_or_default());
-                }
-                missing
-            };
-            self.load_tags_for(is_stream, missing).await;
-            if self.is_faulted() {
-                return Err(io::Error::other("the disk has failed"));
-            }
-        };
-
-        if !plan.home.is_empty() {
-            let mut home = plan.home.clone();
-            home.sort_unstable_by_key(|(addr, _)| *addr);
-            let start = self.with(|c| c.geometry.data_start);
-            let writes = runs(start, home)
-                .map(|(at, run)| -> BoxFuture<'_, _> { Box::pin(self.device.write_now(at, run)) });
-            parallel(FRESH_PARALLEL, writes.collect())
-                .await
-                .into_iter()
-                .collect::<io::Result<()>>()?;
-            if !plan.is_hasty {
-                self.device.flush().await?;
-            }
-        }
-
-        let (start, blocks) = self.with(|c| (c.geometry.log_start, c.geometry.log_blocks));
-        let mut first = Vec::new();
-        let mut second = Vec::new();
-        let mut left = (blocks - plan.pos) as usize * BLOCK_SIZE;
-        for part in &plan.parts {
-            if left >= part.len() {
-                left -= part.len();
-                first.push(part.clone());
-            } else {
-                if left > 0 {
-                    first.push(part.slice(..left));
-                }
-                second.push(part.slice(left..));
-                left = 0;
-            }
-        }
-
-        if second.is_empty() {
-            self.device.write_and_flush(start + plan.pos, first).await?;
-        } else {
-            self.device.write(start + plan.pos, first).await?;
-            self.device.write_and_flush(start, second).await?;
-        }
+        let plan = self.plan(writes).await?;
+        self.write_fresh(&plan).await?;
+        self.append_records(&plan).await?;
 
         let mut core = self.core.lock();
         core.commit(plan);
         core.evict_tags();
-        let due = core.log().used() > core.log().blocks() / 2
+        let is_checkpoint_due = core.log().used() > core.log().blocks() / 2
             || core.tags_crowded()
             || core.dirty().0 > OVERLAY_BLOCKS_MAX;
         drop(core);
-        if due {
+
+        if is_checkpoint_due {
             self.checkpoint.notify_one();
         }
         Ok(())
+    }
+
+    /// Loads the tag blocks of a batch, and plans it.
+    async fn plan(&self, writes: Vec<Incoming>) -> io::Result<Plan> {
+        let is_stream = writes
+            .iter()
+            .any(|write| write.head.fresh_data && write.head.slots.len() >= reads::STREAM_BLOCKS);
+        loop {
+            // The check and the plan share one lock, because a read may evict the tag blocks.
+            let missing = {
+                let mut core = self.core.lock();
+                let missing = core.missing(writes.iter());
+                if missing.is_empty() {
+                    return Ok(core.plan(writes));
+                }
+                missing
+            };
+
+            self.load_tags_for(is_stream, missing).await;
+            if self.is_faulted() {
+                return Err(io::Error::other("the disk has failed"));
+            }
+        }
+    }
+
+    /// Writes the contents that bypass the log to their home.
+    async fn write_fresh(&self, plan: &Plan) -> io::Result<()> {
+        if plan.home.is_empty() {
+            return Ok(());
+        }
+
+        let mut home = plan.home.clone();
+        home.sort_unstable_by_key(|(addr, _)| *addr);
+        let start = self.with(|c| c.geometry.data_start);
+        let writes = runs(start, home)
+            .map(|(at, run)| -> BoxFuture<'_, _> { Box::pin(self.device.write_now(at, run)) });
+        for written in parallel(FRESH_PARALLEL, writes.collect()).await {
+            written?;
+        }
+
+        // A replay trusts a record that is not hasty, so its contents must be durable before it.
+        if !plan.is_hasty {
+            self.device.flush().await?;
+        }
+        Ok(())
+    }
+
+    /// Appends a batch's records to the log, and flushes. They wrap around at the log's end.
+    async fn append_records(&self, plan: &Plan) -> io::Result<()> {
+        let geometry = self.with(|c| c.geometry);
+        let bytes_to_end = (geometry.log_blocks - plan.pos) as usize * BLOCK_SIZE;
+        let (at_head, wrapped) = split_parts(&plan.parts, bytes_to_end);
+
+        let head = geometry.log_start + plan.pos;
+        if wrapped.is_empty() {
+            self.device.write_and_flush(head, at_head).await
+        } else {
+            self.device.write(head, at_head).await?;
+            self.device
+                .write_and_flush(geometry.log_start, wrapped)
+                .await
+        }
     }
 
     /// Performs writes of a checkpoint, with neighbouring blocks coalesced.
@@ -631,9 +690,9 @@ impl Disk {
     pub(crate) async fn checkpoint_detached(self: &Arc<Self>) -> bool {
         let disk = Arc::clone(self);
         let ended = tokio::spawn(async move {
-            disk.checkpoint_once()
-                .await
-                .unwrap_or_else(|e| disk.fault(&e))
+            if let Err(e) = disk.checkpoint_once().await {
+                disk.fault(&e);
+            }
         });
         ended.await.is_ok() && !self.is_faulted()
     }
@@ -644,7 +703,7 @@ impl Disk {
     /// the dirty bitmap blocks.
     pub(crate) async fn checkpoint_once(&self) -> io::Result<()> {
         let _one_at_a_time = self.checkpointing.lock().await;
-        let (checkpoint, g) = {
+        let (checkpoint, geometry) = {
             let mut core = self.core.lock();
             if core.log().used() == 0 && core.dirty() == (0, 0) {
                 return Ok(());
@@ -656,34 +715,39 @@ impl Disk {
             .iter()
             .map(|(addr, data, _)| (*addr, data.clone()))
             .collect();
-        self.write_runs(g.data_start, home).await?;
+        self.write_runs(geometry.data_start, home).await?;
 
         let mut tags = checkpoint.tags.clone();
         for (block, bytes) in &mut tags {
             // Entries that could not be read keep their contents on the disk, if the disk can read
             // them again.
             if has_lost(bytes)
-                && let Ok(old) = self.device.read(g.tags_start + u64::from(*block), 1).await
+                && let Ok(old) = self
+                    .device
+                    .read(geometry.tags_start + u64::from(*block), 1)
+                    .await
             {
                 *bytes = self.with(|c| c.find_again(*block, &old, bytes));
             }
         }
 
-        self.write_runs(g.tags_start, tags).await?;
-        self.write_runs(g.bitmap_start, checkpoint.bitmap.clone())
+        self.write_runs(geometry.tags_start, tags).await?;
+        self.write_runs(geometry.bitmap_start, checkpoint.bitmap.clone())
             .await?;
+
+        // All this must be durable before a label gives up the records that could restore it.
         self.device.flush().await?;
         self.release(&checkpoint).await
     }
 
+    /// Moves the log's tail behind a durable checkpoint.
     async fn release(&self, checkpoint: &Checkpoint) -> io::Result<()> {
         let labelling = self.labelling.lock().await;
         let label = self.core.lock().checkpoint_end(checkpoint);
         if let Some(label) = label {
-            self.device
-                .write(label.generation % 2, vec![label.encode()])
-                .await?;
-            self.device.flush().await?;
+            // A replay starts at the tail in the label. So new records may overwrite the old tail
+            // only once the new label is durable.
+            write_label(&*self.device, &label).await?;
             self.core.lock().release(label);
         }
 
@@ -737,13 +801,7 @@ impl Disk {
                 return;
             };
 
-            let written = async {
-                disk.device
-                    .write(label.generation % 2, vec![label.encode()])
-                    .await?;
-                disk.device.flush().await
-            };
-            match written.await {
+            match write_label(&*disk.device, &label).await {
                 Ok(()) => disk.with(|c| c.relabel(label)),
                 Err(e) => disk.fault(&e),
             }
@@ -802,11 +860,11 @@ impl Disk {
         let mut size = 0;
         self.with(|core| {
             for group in core.uncertain_after(mirror, after) {
-                if size > bytes || groups.len() >= 4096 {
+                if size > bytes || groups.len() >= UNCERTAIN_GROUPS_MAX {
                     more = true;
                     break;
                 }
-                size += group.head.slots.len() * (BLOCK_SIZE + 80);
+                size += group.head.slots.len() * (BLOCK_SIZE + SLOT_BYTES);
                 let data =
                     Vec::from_iter((0..group.head.slots.len()).map(|slot| group.data.get(slot)));
                 groups.push((group.head.clone(), data, group.base));
@@ -827,35 +885,26 @@ impl Disk {
             } else {
                 self.read(&addrs).await?
             };
-            let mut unreadable = VecSet::new();
 
-            for (i, got) in lack.iter().zip(got) {
+            let mut unreadable = Vec::new();
+            for (i, got) in lack.into_iter().zip(got) {
                 match got {
                     Got::Block(entry, contents) => {
-                        let slot = &mut head.slots[*i];
+                        let slot = &mut head.slots[i];
                         slot.version = entry.version;
                         slot.tag = entry.tag;
                         slot.has_data = entry.has_data;
                         slot.checksum = entry.checksum;
-                        data[*i] = contents;
+                        data[i] = contents;
                     }
-                    Got::Damaged(_) => {
-                        unreadable.insert(*i);
-                    }
+                    Got::Damaged(_) => unreadable.push(i),
                 }
             }
 
-            if !unreadable.is_empty() {
-                let mut i = 0;
-                head.slots.retain(|_| {
-                    i += 1;
-                    !unreadable.contains(&(i - 1))
-                });
-                let mut i = 0;
-                data.retain(|_| {
-                    i += 1;
-                    !unreadable.contains(&(i - 1))
-                });
+            // Remove from the back, so that the other positions stay valid.
+            for i in unreadable.into_iter().rev() {
+                head.slots.remove(i);
+                data.remove(i);
             }
 
             head.mode = WriteMode::Normal;
@@ -902,15 +951,12 @@ impl Disk {
         self.checkpoint_detached().await;
     }
 
-    /// Counts for status: (log used, log blocks, not home, conflicts).
-    pub(crate) fn counts(&self) -> (u64, u64, u64, u64) {
-        self.with(|c| {
-            (
-                c.log().used(),
-                c.log().blocks(),
-                c.dirty().0 as u64,
-                c.conflicts,
-            )
+    pub(crate) fn counts(&self) -> Counts {
+        self.with(|core| Counts {
+            log_used: core.log().used(),
+            log_blocks: core.log().blocks(),
+            not_home: core.dirty().0 as u64,
+            conflicts: core.conflicts,
         })
     }
 }
@@ -925,12 +971,38 @@ async fn doubt(device: &dyn BlockDevice, core: &mut DiskCore) -> io::Result<()> 
         zones: core.zones.clone(),
         ..core.label().clone()
     };
+    write_label(device, &label).await?;
+    core.relabel(label);
+    Ok(())
+}
+
+/// Makes a label durable. Generations alternate between two blocks, so a torn write leaves the
+/// previous label intact.
+async fn write_label(device: &dyn BlockDevice, label: &Label) -> io::Result<()> {
     device
         .write(label.generation % 2, vec![label.encode()])
         .await?;
-    device.flush().await?;
-    core.relabel(label);
-    Ok(())
+    device.flush().await
+}
+
+/// Splits parts into their first `bytes` bytes and the rest.
+fn split_parts(parts: &[Bytes], bytes: usize) -> (Vec<Bytes>, Vec<Bytes>) {
+    let mut first = Vec::new();
+    let mut rest = Vec::new();
+    let mut left = bytes;
+    for part in parts {
+        if left >= part.len() {
+            left -= part.len();
+            first.push(part.clone());
+        } else {
+            if left > 0 {
+                first.push(part.slice(..left));
+            }
+            rest.push(part.slice(left..));
+            left = 0;
+        }
+    }
+    (first, rest)
 }
 
 /// Coalesces neighbouring blocks into writes: (place, contents). `blocks` is sorted: (block from

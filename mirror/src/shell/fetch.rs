@@ -25,6 +25,8 @@ use tokio::sync::oneshot;
 const NEWER_TRIES: u32 = 50;
 /// Number of pieces of one read that are fetched in parallel.
 const READ_PARALLEL: usize = 8;
+/// Number of neighbouring blocks that are read from the same copy.
+const STRETCH_BLOCKS: u32 = 1024;
 
 /// Blocks of a piece of a read, with their positions in the read.
 type Piece = Result<Vec<(usize, BlockRead)>, MirrorError>;
@@ -43,7 +45,7 @@ impl Client {
                 // Neighbouring blocks are read from one copy, and different ranges from different
                 // copies.
                 pieces
-                    .entry((block.mirror, block.index / 1024))
+                    .entry((block.mirror, block.index / STRETCH_BLOCKS))
                     .or_default()
                     .push(i);
             }
@@ -130,12 +132,12 @@ impl Client {
             let mut parts = with_digests(parts);
             let mut rest = Vec::new();
             for ((i, index), found) in std::mem::take(&mut wanted).into_iter().zip(found) {
+                let is_outdated = |read: &BlockRead| {
+                    let mut copies = bad.get(&index).into_iter().flatten();
+                    copies.any(|(_, damaged)| counter(*damaged) > counter(read.version))
+                };
                 match check_found(mirror, index, found, &mut parts) {
-                    Ok((read, _))
-                        if bad.get(&index).is_some_and(|bad| {
-                            bad.iter().any(|(_, v)| counter(*v) > counter(read.version))
-                        }) =>
-                    {
+                    Ok((read, _)) if is_outdated(&read) => {
                         older = true;
                         bad.entry(index).or_default().push((source, read.version));
                         rest.push((i, index));
@@ -151,10 +153,8 @@ impl Client {
                         good.push((i, read));
                     }
                     Err(damage) => {
-                        owners
-                            .entry(index)
-                            .and_modify(|o| *o = damage.owner().max(*o))
-                            .or_insert(damage.owner());
+                        let owner = owners.entry(index).or_default();
+                        *owner = damage.owner().max(*owner);
                         bad.entry(index).or_default().push((source, damage.version));
                         rest.push((i, index));
                     }
@@ -169,17 +169,20 @@ impl Client {
             && let Some((_, index)) = wanted.first()
             && bad.contains_key(index)
         {
-            let block = BlockNo::new(mirror, *index);
-            self.corrupt.fetch_add(1, Ordering::Relaxed);
-            tracing::error!("{}", MirrorError::Corrupt { block });
-            let _ = self.events.send(MirrorEvent::Corrupt {
-                block,
-                owner: owners.get(index).copied().unwrap_or(0),
-            });
-            return Err(MirrorError::Corrupt { block });
+            let owner = owners.get(index).copied().unwrap_or(0);
+            return Err(self.report_corrupt(BlockNo::new(mirror, *index), owner));
         }
 
         Ok(good)
+    }
+
+    /// Reports that no copy has a block intact, and returns the error for the reader.
+    fn report_corrupt(&self, block: BlockNo, owner: u64) -> MirrorError {
+        let error = MirrorError::Corrupt { block };
+        self.corrupt.fetch_add(1, Ordering::Relaxed);
+        tracing::error!("{error}");
+        let _ = self.events.send(MirrorEvent::Corrupt { block, owner });
+        error
     }
 
     /// Overwrites bad copies of a block with a good one, and returns how many it has repaired.
@@ -230,27 +233,7 @@ impl Client {
             } else {
                 Vec::new()
             };
-            let (tx, rx) = oneshot::channel();
-            if source.node == self.me {
-                let respond = Box::new(move |reply| {
-                    let _ = tx.send(reply);
-                });
-                self.server.write(epoch, source.disk, head, data, respond);
-            } else {
-                let on_reply = Box::new(move |reply: Option<(Reply, Vec<Bytes>)>| {
-                    if let Some((reply, _)) = reply {
-                        let _ = tx.send(reply);
-                    }
-                });
-                self.rpc.ask(
-                    source.node,
-                    epoch,
-                    source.disk,
-                    Request::Write(head),
-                    data,
-                    on_reply,
-                );
-            }
+            let rx = self.send_repair(epoch, source, head, data);
 
             let reply = tokio::select! {
                 biased;
@@ -277,6 +260,33 @@ impl Client {
         }
 
         repaired
+    }
+
+    /// Sends a repair to a copy, here or on another node. Returns the receiver of the reply.
+    fn send_repair(
+        &self,
+        epoch: Epoch,
+        to: Source,
+        head: WriteHead,
+        data: Vec<Bytes>,
+    ) -> oneshot::Receiver<Reply> {
+        let (tx, rx) = oneshot::channel();
+        if to.node == self.me {
+            let respond = Box::new(move |reply| {
+                let _ = tx.send(reply);
+            });
+            self.server.write(epoch, to.disk, head, data, respond);
+        } else {
+            let on_reply = Box::new(move |reply: Option<(Reply, Vec<Bytes>)>| {
+                if let Some((reply, _)) = reply {
+                    let _ = tx.send(reply);
+                }
+            });
+            let request = Request::Write(head);
+            self.rpc
+                .ask(to.node, epoch, to.disk, request, data, on_reply);
+        }
+        rx
     }
 
     pub(super) async fn tags_of(

@@ -6,10 +6,10 @@
 use crate::api::{BlockDevice, Mirrors, Tag, Version};
 use crate::events::{CopyStatus, DiskErrors, DiskStatus, MirrorEvent, MirrorStatus, ScrubReport};
 use crate::format::{FEATURE_ONE_FLUSH, FEATURE_SNAPSHOTS, OpenError, TagEntry};
-use crate::message::{Reply, Wire, WriteHead, WriteMode, Writer};
+use crate::message::{Reply, Request, Wire, WriteHead, WriteMode, Writer};
 use crate::replica::DiskCore;
 use crate::shell::client::Client;
-use crate::shell::disk::{Disk, Got, News};
+use crate::shell::disk::{Disk, Got, News, OnNews};
 use crate::shell::open::Expected;
 use crate::shell::patient::{Condition, PatientDevice};
 use crate::shell::progress::Job;
@@ -323,97 +323,10 @@ impl Mirror {
             }),
             _ => Ok(core),
         });
-        let client = Arc::downgrade(&self.client);
-        let server = Arc::downgrade(&self.server);
-        let tasks = Arc::downgrade(&self.tasks);
-        let on_news = Box::new(move |news| {
-            let (Some(server), Some(tasks)) = (server.upgrade(), tasks.upgrade()) else {
-                return;
-            };
-            match news {
-                News::Faulted { why } => {
-                    let _ = server
-                        .events
-                        .send(MirrorEvent::DiskFaulted { disk: id, why });
-                    tasks.spawn(async move { server.report_fault(id).await });
-                }
-                News::TagsLost { blocks, why } => {
-                    let _ = server.events.send(MirrorEvent::TagsLost {
-                        disk: id,
-                        blocks: blocks.end - blocks.start,
-                        why,
-                    });
-                    let client = client.clone();
-                    tasks.spawn(async move {
-                        let Some(client) = client.upgrade() else {
-                            return;
-                        };
-                        scrub::repair_area(&client, id, blocks).await;
-                    });
-                }
-            }
-        });
 
         match core {
-            Ok(mut core) => {
-                core.is_offline = self.options.is_offline;
-                let tasks = Tasks::default();
-                let is_new = core.label().epoch == Epoch(0);
-                let disk = Disk::start(device, core, on_news, &tasks);
-                if !self.options.is_offline {
-                    config_sync::follow(Arc::clone(&disk), self.cluster.view(), &tasks);
-                }
-
-                self.server.add_disk(id, Arc::clone(&disk));
-                let view = self.cluster.view().borrow().clone();
-                let has_copies = view
-                    .config
-                    .mirrors
-                    .values()
-                    .any(|mirror| mirror.members.iter().any(|copy| copy.disk == id));
-                if is_new && !has_copies {
-                    // The copies that the disk gets from now on are complete. An image from before
-                    // this moment has none of them.
-                    let disk = Arc::clone(&disk);
-                    let copies = recovery::places(&view.config, id, |_| true);
-                    tasks.spawn(async move {
-                        disk.note_epoch(view.epoch(), copies).await;
-                    });
-                }
-
-                let mut views = self.cluster.view();
-                let upgraded = Arc::clone(&disk);
-                tasks.spawn(async move {
-                    // Until then, the node may go back to an older program.
-                    for (level, feature) in [
-                        (Level::SHORTCUTS, FEATURE_ONE_FLUSH),
-                        (Level::SNAPSHOTS, FEATURE_SNAPSHOTS),
-                    ] {
-                        if views
-                            .wait_for(|view| view.config.level >= level)
-                            .await
-                            .is_ok()
-                        {
-                            upgraded.note_feature(feature).await;
-                        }
-                    }
-                });
-
-                tasks.spawn(clear::check_free_space(
-                    Arc::clone(&self.client),
-                    id,
-                    Arc::clone(&disk),
-                ));
-
-                let server = Arc::clone(&self.server);
-                let client = Arc::clone(&self.client);
-                tasks.spawn(async move {
-                    tokio::join!(
-                        server.follow_condition(id, Arc::clone(&disk)),
-                        full::follow_space(&client, id, &disk)
-                    );
-                });
-                self.disk_tasks.lock().insert(id, tasks);
+            Ok(core) => {
+                self.start_disk(id, device, core);
                 Ok(())
             }
             Err(error @ (OpenError::LabelDamaged | OpenError::Io(_))) => {
@@ -430,6 +343,104 @@ impl Mirror {
             }
             Err(error) => Err(StartError { disk: id, error }),
         }
+    }
+
+    /// Hands a disk to the server, and starts the tasks that look after it.
+    fn start_disk(&self, id: DiskId, device: Arc<PatientDevice>, mut core: DiskCore) {
+        core.is_offline = self.options.is_offline;
+        let tasks = Tasks::default();
+        let is_new = core.label().epoch == Epoch(0);
+        let disk = Disk::start(device, core, self.on_news(id), &tasks);
+        if !self.options.is_offline {
+            config_sync::follow(Arc::clone(&disk), self.cluster.view(), &tasks);
+        }
+        self.server.add_disk(id, Arc::clone(&disk));
+
+        let view = self.cluster.view().borrow().clone();
+        let has_copies = view
+            .config
+            .mirrors
+            .values()
+            .any(|mirror| mirror.members.iter().any(|copy| copy.disk == id));
+        if is_new && !has_copies {
+            // The copies that the disk gets from now on are complete. An image from before this
+            // moment has none of them.
+            let disk = Arc::clone(&disk);
+            let copies = recovery::places(&view.config, id, |_| true);
+            tasks.spawn(async move {
+                disk.note_epoch(view.epoch(), copies).await;
+            });
+        }
+
+        let mut views = self.cluster.view();
+        let upgraded = Arc::clone(&disk);
+        tasks.spawn(async move {
+            // A feature waits for its level. Until then, the node may go back to an older program.
+            for (level, feature) in [
+                (Level::SHORTCUTS, FEATURE_ONE_FLUSH),
+                (Level::SNAPSHOTS, FEATURE_SNAPSHOTS),
+            ] {
+                if views
+                    .wait_for(|view| view.config.level >= level)
+                    .await
+                    .is_ok()
+                {
+                    upgraded.note_feature(feature).await;
+                }
+            }
+        });
+
+        tasks.spawn(clear::check_free_space(
+            Arc::clone(&self.client),
+            id,
+            Arc::clone(&disk),
+        ));
+
+        let server = Arc::clone(&self.server);
+        let client = Arc::clone(&self.client);
+        tasks.spawn(async move {
+            tokio::join!(
+                server.follow_condition(id, Arc::clone(&disk)),
+                full::follow_space(&client, id, &disk)
+            );
+        });
+        self.disk_tasks.lock().insert(id, tasks);
+    }
+
+    /// Returns the handler of a disk's events. Its references are weak, because the server owns
+    /// the disk.
+    fn on_news(&self, id: DiskId) -> OnNews {
+        let client = Arc::downgrade(&self.client);
+        let server = Arc::downgrade(&self.server);
+        let tasks = Arc::downgrade(&self.tasks);
+        Box::new(move |news| {
+            let Some(server) = server.upgrade() else {
+                return;
+            };
+            let Some(tasks) = tasks.upgrade() else { return };
+
+            match news {
+                News::Faulted { why } => {
+                    let _ = server
+                        .events
+                        .send(MirrorEvent::DiskFaulted { disk: id, why });
+                    tasks.spawn(async move { server.report_fault(id).await });
+                }
+                News::TagsLost { blocks, why } => {
+                    let _ = server.events.send(MirrorEvent::TagsLost {
+                        disk: id,
+                        blocks: blocks.end - blocks.start,
+                        why,
+                    });
+                    let client = client.clone();
+                    tasks.spawn(async move {
+                        if let Some(client) = client.upgrade() {
+                            scrub::repair_area(&client, id, blocks).await;
+                        }
+                    });
+                }
+            }
+        })
     }
 
     /// Stops serving a disk, and closes it. For disks that the cluster no longer uses.
@@ -462,7 +473,9 @@ impl Mirror {
 
     /// Likewise for this node's disks, however slow they are.
     pub fn until_config_is_on_own_disks(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move { _ = config_sync::on_own_disks(&self.server).await })
+        Box::pin(async move {
+            config_sync::on_own_disks(&self.server).await;
+        })
     }
 
     #[cfg(test)]
@@ -570,7 +583,7 @@ impl Mirror {
             .disks()
             .into_iter()
             .map(|(id, disk)| {
-                let (log_used, log_blocks, not_home, conflicts) = disk.counts();
+                let counts = disk.counts();
                 let faulted = disk.is_faulted();
                 let Condition { silent, no_space } = disk.condition().borrow().clone();
                 let errors = disk.errors();
@@ -584,10 +597,10 @@ impl Mirror {
                     buffered,
                     no_space,
                     errors,
-                    log_used,
-                    log_blocks,
-                    not_home,
-                    conflicts,
+                    log_used: counts.log_used,
+                    log_blocks: counts.log_blocks,
+                    not_home: counts.not_home,
+                    conflicts: counts.conflicts,
                     copies,
                 }
             })
@@ -730,88 +743,78 @@ fn may_write(from: Peer, head: &WriteHead) -> bool {
 
 impl Receiver for MessageHandler {
     fn receive(&self, from: Peer, message: Message) {
-        use crate::message::Request;
-        let (Some(server), Some(rpc), Some(tasks)) = (
-            self.server.upgrade(),
-            self.rpc.upgrade(),
-            self.tasks.upgrade(),
-        ) else {
+        let Some(server) = self.server.upgrade() else {
+            return;
+        };
+        let Some(rpc) = self.rpc.upgrade() else {
+            return;
+        };
+        let Some(tasks) = self.tasks.upgrade() else {
             return;
         };
 
-        let Some(wire) = Wire::decode(&message) else {
-            tracing::error!("malformed message from {}", from.node);
-            return;
-        };
-
-        match wire {
-            Wire::Reply { id, epoch, reply } => {
-                rpc.calls
-                    .replied(id, (from.node, epoch), (reply, message.parts))
-            }
-            Wire::Request {
+        let (id, epoch, disk, request) = match Wire::decode(&message) {
+            Some(Wire::Request {
                 id,
                 epoch,
                 disk,
-                request: Request::Write(head),
-            } => {
-                // No node may write on behalf of another: order and completeness are tracked by
-                // writer.
-                if !may_write(from, &head) {
-                    tracing::error!(
-                        "a write of {} in the name of {} is refused",
-                        from.node,
-                        head.writer.node
-                    );
-                    return rpc.answer(from.node, id, epoch, Reply::Refused);
-                }
+                request,
+            }) => (id, epoch, disk, request),
+            Some(Wire::Reply { id, epoch, reply }) => {
+                rpc.calls
+                    .replied(id, (from.node, epoch), (reply, message.parts));
+                return;
+            }
+            None => {
+                tracing::error!("malformed message from {}", from.node);
+                return;
+            }
+        };
+
+        match request {
+            // No node may write on behalf of another: order and completeness are tracked by writer.
+            Request::Write(head) if !may_write(from, &head) => {
+                tracing::error!(
+                    "a write of {} in the name of {} is refused",
+                    from.node,
+                    head.writer.node
+                );
+                rpc.answer(from.node, id, epoch, Reply::Refused);
+            }
+            // A write gets no task, so that writes reach the disk's queue in arrival order.
+            Request::Write(head) => {
                 let respond = Box::new(move |reply| rpc.answer(from.node, id, epoch, reply));
                 server.write(epoch, disk, head, message.parts, respond);
             }
-            Wire::Request {
-                epoch,
-                disk,
-                request:
-                    Request::Completed {
-                        mirror,
-                        writer,
-                        upto,
-                    },
-                ..
+            Request::Completed {
+                mirror,
+                writer,
+                upto,
             } => {
                 if writer.node == from.node && writer.incarnation == from.incarnation {
                     server.completed(epoch, disk, mirror, writer, upto);
                 }
             }
-            Wire::Request {
-                id,
-                epoch,
-                disk,
-                request,
-            } => {
+            request => {
                 let Ok(place) = Arc::clone(&self.places).try_acquire_owned() else {
                     // The sender retries after a pause.
-                    return rpc.answer(from.node, id, epoch, Reply::Refused);
+                    rpc.answer(from.node, id, epoch, Reply::Refused);
+                    return;
                 };
                 let Some(replies) = self.replies.upgrade() else {
                     return;
                 };
 
+                let question = Question {
+                    from: from.node,
+                    id,
+                    epoch,
+                    disk,
+                    request,
+                };
                 tasks.spawn_unboxed(async move {
                     let _place = place;
-                    replies
-                        .answer(
-                            &server,
-                            &rpc,
-                            Question {
-                                from: from.node,
-                                id,
-                                epoch,
-                                disk,
-                                request,
-                            },
-                        )
-                        .await;
+                    replies.answer(&server, &rpc, question).await;
                 });
             }
         }

@@ -7,8 +7,8 @@
 
 use crate::api::BlockDevice;
 use crate::format::{
-    BITS_PER_BLOCK, Geometry, OpenError, TAG_BYTES, TAGS_PER_BLOCK, TagEntry, block_checksum,
-    read_label,
+    BITS_PER_BLOCK, Checksum, Geometry, Label, OpenError, TAG_BYTES, TAGS_PER_BLOCK, TagEntry,
+    block_checksum, read_label,
 };
 use crate::log::{BATCH_BLOCKS_MAX, LogState, Mark, RECORD_BLOCKS_MAX, Record};
 use crate::message::Slot;
@@ -118,6 +118,45 @@ pub(crate) struct Expected {
     pub uuid: Option<[u8; 16]>,
 }
 
+impl Expected {
+    fn check(&self, label: &Label) -> Result<(), OpenError> {
+        if let Some(cluster) = self.cluster
+            && cluster != label.cluster
+        {
+            return Err(OpenError::OtherCluster {
+                found: hex(&label.cluster),
+                expected: hex(&cluster),
+            });
+        }
+
+        if let Some(uuid) = self.uuid
+            && uuid != label.uuid
+        {
+            return Err(OpenError::OtherDisk {
+                found: hex(&label.uuid),
+                expected: hex(&uuid),
+            });
+        }
+        Ok(())
+    }
+}
+
+/// A record that is ready for the replay.
+struct Replayable {
+    record: Record,
+    /// Its length in the log, which includes contents that were dropped as damaged.
+    blocks: u64,
+    sum: Checksum,
+    payload: Bytes,
+}
+
+/// Records that are replayed together, so that their tags can be read in disk order.
+struct Stretch {
+    records: Vec<Replayable>,
+    /// Whether the log ends after them.
+    is_last: bool,
+}
+
 /// Opens a disk and replays its log.
 pub(crate) async fn open_core(
     device: &dyn BlockDevice,
@@ -125,143 +164,70 @@ pub(crate) async fn open_core(
     tags_max: usize,
 ) -> Result<DiskCore, OpenError> {
     let label = read_label(device).await?;
-    if let Some(cluster) = expected.cluster
-        && cluster != label.cluster
-    {
-        return Err(OpenError::OtherCluster {
-            found: hex(&label.cluster),
-            expected: hex(&cluster),
-        });
-    }
+    expected.check(&label)?;
 
-    if let Some(uuid) = expected.uuid
-        && uuid != label.uuid
-    {
-        return Err(OpenError::OtherDisk {
-            found: hex(&label.uuid),
-            expected: hex(&uuid),
-        });
-    }
-
-    let g = label.geometry;
-    let uuid = label.uuid;
     let mut core = DiskCore::new(label, tags_max);
+    load_bitmap(device, &mut core).await;
+    replay_log(device, &mut core).await;
+    Ok(core)
+}
+
+/// Loads the bitmap, and rebuilds those of its blocks that cannot be read.
+async fn load_bitmap(device: &dyn BlockDevice, core: &mut DiskCore) {
+    let geometry = core.geometry;
     let mut remade = Vec::new();
-    let mut at = 0;
-    while at < g.bitmap_blocks {
-        let count = CHUNK.min(g.bitmap_blocks - at);
-        match device.read(g.bitmap_start + at, count as usize).await {
-            Ok(read) => core.bitmap.load(at, &read),
-            Err(_) => {
-                for block in at..at + count {
-                    match device.read(g.bitmap_start + block, 1).await {
-                        Ok(read) => core.bitmap.load(block, &read),
-                        Err(e) => {
-                            tracing::warn!(
-                                "block {block} of the disk's bitmap cannot be read ({e}); \
-                                 rebuilding it from the tags"
-                            );
-                            core.bitmap
-                                .load(block, &bitmap_from_tags(device, &g, block as u32).await);
-                            remade.push(block as u32);
-                        }
-                    }
+    for at in (0..geometry.bitmap_blocks).step_by(CHUNK as usize) {
+        let count = CHUNK.min(geometry.bitmap_blocks - at);
+        if let Ok(read) = device
+            .read(geometry.bitmap_start + at, count as usize)
+            .await
+        {
+            core.bitmap.load(at, &read);
+            continue;
+        }
+
+        for block in at..at + count {
+            match device.read(geometry.bitmap_start + block, 1).await {
+                Ok(read) => core.bitmap.load(block, &read),
+                Err(e) => {
+                    tracing::warn!(
+                        "block {block} of the disk's bitmap cannot be read ({e}); rebuilding it \
+                         from the tags"
+                    );
+                    let bits = bitmap_from_tags(device, &geometry, block as u32).await;
+                    core.bitmap.load(block, &bits);
+                    remade.push(block as u32);
                 }
             }
         }
-
-        at += count;
     }
 
     core.bitmap.mark_dirty(remade);
-    let mut log = LogReader::new(device, &g);
-    let mut state = core.log().clone();
+}
+
+/// Applies the records from the log's tail to its end.
+async fn replay_log(device: &dyn BlockDevice, core: &mut DiskCore) {
+    let mut log = LogReader::new(device, &core.geometry);
     loop {
-        // Many records are replayed together, so that their tags can be read in disk order.
-        let mut records = Vec::new();
-        let mut bytes = 0;
-        let mut is_end = false;
-        loop {
-            let head = state.head();
-            let next = log.record(head.pos, state.free(), &uuid).await;
-            let next = next.filter(|(r, chain, ..)| {
-                r.sequence == head.sequence && *chain == head.chain && core.fits(r)
-            });
-            let next = match next {
-                Some((record, _, sum, payload)) if record.payload_is_right(&payload) => {
-                    // The last batch must stay together, for its check.
-                    if bytes >= REPLAY_BYTES && record.durable + 1 == record.sequence {
-                        break;
-                    }
-                    (record.blocks(), record, sum, payload)
-                }
-                damaged => {
-                    let later = later_record(&mut log, &state, &uuid).await;
-                    is_end = later.is_none();
-
-                    // Replay the records before the damage first.
-                    let Some(later) = later.filter(|_| records.is_empty()) else {
-                        break;
-                    };
-
-                    core.is_doubtful = true;
-                    let Some((record, _, sum, payload)) = damaged else {
-                        tracing::error!(
-                            "the disk's log is damaged: records {} to {} are lost",
-                            head.sequence,
-                            later.sequence - 1
-                        );
-                        core.skip(later);
-                        state = core.log().clone();
-                        continue;
-                    };
-
-                    tracing::error!(
-                        "the disk's log is damaged: some contents of record {} are lost",
-                        head.sequence
-                    );
-
-                    let blocks = record.blocks();
-                    let (record, payload) = without_damaged(record, &payload);
-                    (blocks, record, sum, payload)
-                }
-            };
-
-            state.append(next.0, next.2);
-            bytes += BLOCK_SIZE + next.3.len();
-            records.push(next);
+        let Stretch {
+            mut records,
+            is_last,
+        } = read_stretch(&mut log, core).await;
+        if is_last {
+            drop_torn(device, core, &mut records).await;
         }
 
-        if is_end
-            && let Some(torn) = first_torn(
-                device,
-                &mut core,
-                &Vec::from_iter(records.iter().map(|read| &read.1)),
-            )
-            .await
-        {
-            tracing::warn!(
-                "the last {} records of the disk's log do not count: some contents are torn",
-                records.len() - torn
-            );
-            records.truncate(torn);
-            core.has_torn_record = true;
+        // `replay` needs these tag blocks, and nothing evicts them while the disk is being opened.
+        let needed = records
+            .iter()
+            .flat_map(|read| tag_blocks(&read.record))
+            .collect();
+        load_tags(device, core, needed).await;
+        for read in records {
+            core.replay(&read.record, read.blocks, read.sum, &read.payload);
         }
 
-        load_tags(
-            device,
-            &mut core,
-            records
-                .iter()
-                .flat_map(|(_, record, ..)| tag_blocks(record))
-                .collect(),
-        )
-        .await;
-        for (blocks, record, sum, payload) in records {
-            core.replay(&record, blocks, sum, &payload);
-        }
-
-        if is_end {
+        if is_last {
             break;
         }
     }
@@ -273,7 +239,91 @@ pub(crate) async fn open_core(
         .unreadable
         .iter()
         .any(|pos| (pos + blocks - end) % blocks < LOOK_AHEAD);
-    Ok(core)
+}
+
+/// Reads the records that follow those that the core has replayed. Stops after about
+/// `REPLAY_BYTES`, before damage, or at the end of the log.
+async fn read_stretch(log: &mut LogReader<'_>, core: &mut DiskCore) -> Stretch {
+    let uuid = core.label().uuid;
+    let mut state = core.log().clone();
+    let mut records = Vec::new();
+    let mut bytes = 0;
+
+    let is_last = loop {
+        let head = state.head();
+        let next = log.record(head.pos, state.free(), &uuid).await;
+        let next = next.filter(|(record, chain, ..)| {
+            record.sequence == head.sequence && *chain == head.chain && core.fits(record)
+        });
+        let next = match next {
+            Some((record, _, sum, payload)) if record.payload_is_right(&payload) => {
+                // The last batch must stay together, for its check.
+                if bytes >= REPLAY_BYTES && record.durable + 1 == record.sequence {
+                    break false;
+                }
+                let blocks = record.blocks();
+                Replayable {
+                    record,
+                    blocks,
+                    sum,
+                    payload,
+                }
+            }
+            damaged => {
+                let Some(later) = later_record(log, &state, &uuid).await else {
+                    break true;
+                };
+                if !records.is_empty() {
+                    // Replay the records before the damage first.
+                    break false;
+                }
+
+                core.is_doubtful = true;
+                let Some((record, _, sum, payload)) = damaged else {
+                    tracing::error!(
+                        "the disk's log is damaged: records {} to {} are lost",
+                        head.sequence,
+                        later.sequence - 1
+                    );
+                    core.skip(later);
+                    state = core.log().clone();
+                    continue;
+                };
+
+                tracing::error!(
+                    "the disk's log is damaged: some contents of record {} are lost",
+                    head.sequence
+                );
+                let blocks = record.blocks();
+                let (record, payload) = without_damaged(record, &payload);
+                Replayable {
+                    record,
+                    blocks,
+                    sum,
+                    payload,
+                }
+            }
+        };
+
+        state.append(next.blocks, next.sum);
+        bytes += BLOCK_SIZE + next.payload.len();
+        records.push(next);
+    };
+
+    Stretch { records, is_last }
+}
+
+/// Drops the last records of the log, from the first torn one on.
+async fn drop_torn(device: &dyn BlockDevice, core: &mut DiskCore, records: &mut Vec<Replayable>) {
+    let heads = Vec::from_iter(records.iter().map(|read| &read.record));
+    if let Some(torn) = first_torn(device, core, &heads).await {
+        tracing::warn!(
+            "the last {} records of the disk's log do not count: some contents are torn",
+            records.len() - torn
+        );
+        records.truncate(torn);
+        core.has_torn_record = true;
+    }
 }
 
 /// Finds the first hasty record of the last batch whose contents have not reached their home.

@@ -107,7 +107,12 @@ pub(crate) async fn refused(
         {
             let block = BlockNo::new(mirror, claim.index);
             let blocks = refused.len() as u64;
-            tracing::error!(owner = claim.owner, %block, blocks, "the disks refuse to change blocks through a wrong pointer");
+            tracing::error!(
+                owner = claim.owner,
+                %block,
+                blocks,
+                "the disks refuse to change blocks through a wrong pointer"
+            );
             client.refused.fetch_add(blocks, Ordering::Relaxed);
             let _ = client.events.send(MirrorEvent::WrongPointer {
                 block,

@@ -69,11 +69,14 @@ pub(crate) struct PatientDevice {
 }
 
 /// A call that is in flight. It ends when it returns, or when its caller stops waiting.
-struct Call<'a>(&'a PatientDevice, u64);
+struct Call<'a> {
+    device: &'a PatientDevice,
+    number: u64,
+}
 
 impl Drop for Call<'_> {
     fn drop(&mut self) {
-        self.0.calls.lock().under_way.remove(&self.1);
+        self.device.calls.lock().under_way.remove(&self.number);
     }
 }
 
@@ -106,7 +109,10 @@ impl PatientDevice {
             calls.under_way.insert(number);
             number
         };
-        let _call = Call(self, number);
+        let _call = Call {
+            device: self,
+            number,
+        };
         call.await
     }
 
@@ -116,15 +122,20 @@ impl PatientDevice {
             return Err(io::Error::other("the disk has left the cluster"));
         }
 
-        let changed = self
-            .call(call)
-            .await
-            .inspect(|()| self.calls.lock().changes += 1);
-        if let Some(error) = changed.as_ref().err().filter(|error| !is_no_space(error)) {
-            self.errors.lock().write += 1;
-            self.failure.send_if_modified(|first| {
-                first.is_none() && first.replace(error.to_string()).is_none()
-            });
+        let changed = self.call(call).await;
+        match &changed {
+            Ok(()) => self.calls.lock().changes += 1,
+            Err(error) if is_no_space(error) => {}
+            Err(error) => {
+                self.errors.lock().write += 1;
+                self.failure.send_if_modified(|failure| {
+                    let is_first = failure.is_none();
+                    if is_first {
+                        *failure = Some(error.to_string());
+                    }
+                    is_first
+                });
+            }
         }
         changed
     }
@@ -216,7 +227,8 @@ impl PatientDevice {
                     .await
                     .is_ok();
             if !has_space && is_spare().await {
-                return self.set(|c| c.silent = c.no_space.is_some());
+                self.set(|c| c.silent = c.no_space.is_some());
+                return;
             }
         }
     }
@@ -294,8 +306,12 @@ impl BlockDevice for PatientDevice {
                         .change(self.device.write_and_flush(at, parts.clone()))
                         .await
                     {
+                        Ok(()) => {
+                            self.unflushed.lock().cover(last);
+                            return Ok(());
+                        }
                         Err(error) if is_no_space(&error) => {}
-                        done => return done.map(|()| self.unflushed.lock().cover(last)),
+                        Err(error) => return Err(error),
                     }
                 }
             }

@@ -49,6 +49,8 @@ use std::time::Duration;
 
 /// Pause before retrying a request to an unreachable peer.
 const RETRY: Duration = Duration::from_millis(20);
+/// Number of copies that are reconciled at once.
+const RECONCILE_PARALLEL: usize = 16;
 
 type Groups = BTreeMap<(Writer, u64), Vec<(WriteHead, Vec<Option<Bytes>>)>>;
 
@@ -92,7 +94,7 @@ pub(crate) async fn recover(client: &Client, view: &Arc<View>) {
             })
         });
 
-    crate::shell::tasks::parallel(16, work.collect()).await;
+    crate::shell::tasks::parallel(RECONCILE_PARALLEL, work.collect()).await;
     config_sync::on_own_disks(&client.server).await;
 
     // Excluded disks took no part in this recovery.
@@ -103,10 +105,14 @@ pub(crate) async fn recover(client: &Client, view: &Arc<View>) {
         .filter(|(id, _)| view.config.serves(*id))
     {
         let copies = places(&view.config, id, |state| *state == MemberState::InSync);
+        let note = async {
+            disk.note_epoch(view.epoch(), copies).await
+                && disk.note_cleared(view.config.cleared_on(id)).await
+        };
         tokio::select! {
             biased;
             // If this fails, the disk reports its failure to the cluster.
-            _ = async { disk.note_epoch(view.epoch(), copies).await && disk.note_cleared(view.config.cleared_on(id)).await } => {}
+            _ = note => {}
             () = disk.lacks_space_for_long() => std::future::pending().await,
         }
     }
@@ -156,10 +162,12 @@ fn behind(client: &Client, view: &View) -> Vec<(DiskId, Epoch, Epoch)> {
     // Format 1 records no epoch, so recovery assumes that such a disk is current, unless it never
     // held a block.
     let noted = |core: &mut DiskCore| {
-        (
-            core.label().epoch.max(Epoch(u64::from(core.clock() == 0))),
-            core.label().copies,
-        )
+        let earliest = if core.clock() == 0 {
+            Epoch(1)
+        } else {
+            Epoch(0)
+        };
+        (core.label().epoch.max(earliest), core.label().copies)
     };
     let lack_of = |(id, disk): (DiskId, Arc<Disk>)| {
         let (epoch, whole) = disk.with(noted);
@@ -168,14 +176,16 @@ fn behind(client: &Client, view: &View) -> Vec<(DiskId, Epoch, Epoch)> {
             return Some((id, epoch, Epoch(0)));
         }
 
+        if epoch == Epoch(0) || !is_behind(id, epoch) {
+            return None;
+        }
+
         // A copy that was being made in that epoch, or was added later, also lacks older writes.
-        let now = || {
-            places(&view.config, id, |state| {
-                has_less(state, epoch) || *state == MemberState::InSync
-            })
-        };
-        (epoch != Epoch(0) && is_behind(id, epoch))
-            .then(|| (id, epoch, if now() == whole { epoch } else { Epoch(0) }))
+        let now = places(&view.config, id, |state| {
+            has_less(state, epoch) || *state == MemberState::InSync
+        });
+        let since = if now == whole { epoch } else { Epoch(0) };
+        Some((id, epoch, since))
     };
 
     client
@@ -194,15 +204,14 @@ async fn report_behind(client: &Client, disk: DiskId, epoch: Epoch, since: Epoch
         let events = client.events.clone();
         // The new epoch drops this future, perhaps before the reply arrives.
         let reported = tokio::spawn(async move {
-            cluster
+            let result = cluster
                 .propose(Command::DiskBehind { disk, epoch: since })
-                .await
-                .inspect(|_| {
-                    tracing::warn!(
-                        "{disk} has no data newer than epoch {epoch}; resyncing its copies"
-                    );
-                    let _ = events.send(MirrorEvent::DiskBehind { disk, epoch });
-                })
+                .await;
+            if result.is_ok() {
+                tracing::warn!("{disk} has no data newer than epoch {epoch}; resyncing its copies");
+                let _ = events.send(MirrorEvent::DiskBehind { disk, epoch });
+            }
+            result
         });
 
         match reported.await.unwrap_or(Err(ProposeError::Unavailable)) {
@@ -255,16 +264,17 @@ async fn exchange_clocks(client: &Client, view: &View) {
     crate::shell::tasks::parallel(usize::MAX, asks.collect()).await;
 }
 
+/// Writes the union of all members' uncertain groups to a copy here.
 async fn reconcile(client: &Client, view: &View, mirror: MirrorId, disk: DiskId, copy: Copy) {
     let mut groups = Groups::new();
-    if !own(mirror, &copy, &mut groups).await {
+    if !collect_local(mirror, &copy, &mut groups).await {
         return;
     }
 
     for source in sources(view, mirror) {
         if source.disk != disk && !matches!(source.state, MemberState::Stale { .. }) {
             let in_sync = source.state == MemberState::InSync;
-            theirs(
+            collect_from(
                 client,
                 view,
                 mirror,
@@ -284,7 +294,7 @@ async fn reconcile(client: &Client, view: &View, mirror: MirrorId, disk: DiskId,
         );
     }
 
-    for ((_, _), versions) in groups {
+    for versions in groups.into_values() {
         for (head, data) in distinct(versions) {
             let renewed = renew(view.epoch(), head, data, copy.blocks);
             let incoming = Incoming {
@@ -301,7 +311,8 @@ async fn reconcile(client: &Client, view: &View, mirror: MirrorId, disk: DiskId,
     }
 }
 
-async fn own(mirror: MirrorId, copy: &Copy, groups: &mut Groups) -> bool {
+/// Adds the uncertain groups of a copy here to `groups`. Returns false if its disk has failed.
+async fn collect_local(mirror: MirrorId, copy: &Copy, groups: &mut Groups) -> bool {
     if !copy.disk.barrier().await {
         return false;
     }
@@ -328,7 +339,7 @@ async fn own(mirror: MirrorId, copy: &Copy, groups: &mut Groups) -> bool {
 
 /// Collects a peer's uncertain groups, and retries the request until the peer replies. If a copy
 /// that is being synced has failed, it is skipped.
-async fn theirs(
+async fn collect_from(
     client: &Client,
     view: &View,
     mirror: MirrorId,

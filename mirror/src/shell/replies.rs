@@ -107,13 +107,18 @@ impl Replies {
         tokio::select! {
             biased;
             reservation = self.in_link.take((from, size), size.share(), bytes) => {
-                let channel = if bytes <= TINY_BYTES { rpc.reply_channel(from) } else { Channel::Mirror };
+                let channel = if bytes <= TINY_BYTES {
+                    rpc.reply_channel(from)
+                } else {
+                    Channel::Mirror
+                };
                 self.transport.send_counted(from, channel, message, Box::new(reservation));
             }
             // The peer asks again in the new epoch. Old replies would delay its recovery.
             _ = views.wait_for(|view| view.epoch() > epoch) => {
                 let reply = Reply::Stale { epoch: self.cluster.view().borrow().epoch() };
-                self.transport.send(from, Channel::Mirror, Wire::Reply { id, epoch, reply }.encode(Vec::new()));
+                let stale = Wire::Reply { id, epoch, reply }.encode(Vec::new());
+                self.transport.send(from, Channel::Mirror, stale);
             }
         }
     }

@@ -364,48 +364,29 @@ async fn damaged(mirror: MirrorId, copy: &Copy, blocks: &[u32]) -> Option<Vec<u3
     )
 }
 
-/// Copies blocks from the sources, and returns their number. Returns `None` if the caller must try
-/// again.
-async fn fetch(
-    client: &Client,
-    view: &View,
-    mirror: MirrorId,
-    copy: &Copy,
-    blocks: &[u32],
-) -> Option<u64> {
-    let mut wanted = blocks.to_vec();
-    let mut damaged: BTreeMap<u32, Damage> = BTreeMap::new();
-    let mut under_way: Vec<(u32, Version)> = Vec::new();
-    let mut copied = 0;
-    let mut all_answered = true;
-    for source in sources(view, mirror)
-        .into_iter()
-        .filter(|s| s.state == MemberState::InSync)
-    {
-        if wanted.is_empty() {
-            break;
-        }
+/// The blocks that `fetch` has not copied so far.
+struct Uncopied {
+    /// The blocks to read from the next source.
+    wanted: Vec<u32>,
+    /// The blocks that no source had intact so far, each with its newest damage.
+    damaged: BTreeMap<u32, Damage>,
+    /// The versions of uncertain groups. The copy gets these from their writers.
+    under_way: Vec<(u32, Version)>,
+}
 
-        let request = Request::Read {
-            mirror,
-            blocks: wanted.clone(),
-            uncertain: true,
-        };
-        let answer = client
-            .ask(view.epoch(), source.node, source.disk, request)
-            .await;
-        let Some((Reply::Blocks(found), parts)) =
-            answer.filter(|(r, _)| matches!(r, Reply::Blocks(f) if f.len() == wanted.len()))
-        else {
-            all_answered = false;
-            continue;
-        };
-
+impl Uncopied {
+    /// Takes a source's reply for the wanted blocks. Returns the slots to write, and their
+    /// contents.
+    fn take_reply(
+        &mut self,
+        mirror: MirrorId,
+        found: Vec<Found>,
+        parts: Vec<Bytes>,
+    ) -> (Vec<Slot>, Vec<Option<Bytes>>) {
         let mut parts = with_digests(parts);
         let mut slots = Vec::new();
         let mut data = Vec::new();
-        let mut rest = Vec::new();
-        for (index, found) in std::mem::take(&mut wanted).into_iter().zip(found) {
+        for (index, found) in std::mem::take(&mut self.wanted).into_iter().zip(found) {
             if let Found::Block {
                 uncertain: true,
                 version,
@@ -416,12 +397,13 @@ async fn fetch(
                 if has_data {
                     parts.next();
                 }
-                damaged.remove(&index);
-                under_way.push((index, version));
+                self.damaged.remove(&index);
+                self.under_way.push((index, version));
                 continue;
             }
 
-            let newest = damaged.get(&index).map_or(0, |d| counter(d.version));
+            // An intact version does not count if another source has a newer, damaged one.
+            let newest = self.damaged.get(&index).map_or(0, |d| counter(d.version));
             match check_found(mirror, index, found, &mut parts) {
                 Ok((read, sum)) if counter(read.version) >= newest => {
                     let (checksum, has_data) = sum.unwrap_or_default();
@@ -435,32 +417,85 @@ async fn fetch(
                         checksum,
                     });
                     data.push(has_data.then_some(read.data));
-                    damaged.remove(&index);
+                    self.damaged.remove(&index);
                 }
-                Ok(_) => rest.push(index),
+                Ok(_) => self.wanted.push(index),
                 Err(damage) => {
                     if counter(damage.version) >= newest {
-                        damaged.insert(index, damage);
+                        self.damaged.insert(index, damage);
                     }
-                    rest.push(index);
+                    self.wanted.push(index);
                 }
             }
         }
+        (slots, data)
+    }
+}
 
-        wanted = rest;
+/// Copies blocks from the sources, and returns their number. Returns `None` if the caller must try
+/// again.
+async fn fetch(
+    client: &Client,
+    view: &View,
+    mirror: MirrorId,
+    copy: &Copy,
+    blocks: &[u32],
+) -> Option<u64> {
+    let mut left = Uncopied {
+        wanted: blocks.to_vec(),
+        damaged: BTreeMap::new(),
+        under_way: Vec::new(),
+    };
+    let mut copied = 0;
+    let mut all_answered = true;
+    for source in sources(view, mirror)
+        .into_iter()
+        .filter(|s| s.state == MemberState::InSync)
+    {
+        if left.wanted.is_empty() {
+            break;
+        }
+
+        let request = Request::Read {
+            mirror,
+            blocks: left.wanted.clone(),
+            uncertain: true,
+        };
+        let answer = client
+            .ask(view.epoch(), source.node, source.disk, request)
+            .await;
+        let (slots, data) = match answer {
+            Some((Reply::Blocks(found), parts)) if found.len() == left.wanted.len() => {
+                left.take_reply(mirror, found, parts)
+            }
+            _ => {
+                all_answered = false;
+                continue;
+            }
+        };
         copied += slots.len() as u64;
         write(client, view, mirror, copy, slots, data).await?;
     }
 
-    if !all_answered && !wanted.is_empty() {
+    if !all_answered && !left.wanted.is_empty() {
         return None;
     }
 
-    arrival(copy, under_way).await?;
-    keep_equal(client, view, mirror, copy, &mut damaged).await?;
+    arrival(copy, left.under_way).await?;
+    keep_equal(client, view, mirror, copy, &mut left.damaged).await?;
+    mark_lost(client, view, mirror, copy, left.damaged).await?;
+    Some(copied)
+}
 
-    // No source has the contents. From now on the copy must say so, because its own contents are
-    // older.
+/// Marks blocks as lost whose contents no source has. From now on the copy must say so, because its
+/// own contents are older.
+async fn mark_lost(
+    client: &Client,
+    view: &View,
+    mirror: MirrorId,
+    copy: &Copy,
+    damaged: BTreeMap<u32, Damage>,
+) -> Option<()> {
     let lost = |(index, damage): (&u32, &Damage)| {
         let known = damage.version != Version(0);
         let version = if known {
@@ -488,7 +523,7 @@ async fn fetch(
             owner: damage.owner(),
         });
     }
-    Some(copied)
+    Some(())
 }
 
 /// Waits until the copy has received versions from their writers. If it copied them from the

@@ -97,25 +97,23 @@ impl Rpc {
         on_reply: OnReply,
     ) {
         let id = self.calls.expect((to.node, epoch), on_reply);
-        let message = Wire::Request {
+        let wire = Wire::Request {
             id,
             epoch,
             disk: to.disk,
             request: Request::Write(head),
-        }
-        .encode(parts);
-        let large = (Size::of(message.len()) == Size::Large)
-            .then(|| self.large_writes.lock().entry(to.node).or_default().clone());
-        self.transport.send_counted(
-            to.node,
-            Channel::Mirror,
-            message,
-            if large.is_some() {
-                Box::new((reservation, large))
-            } else {
-                reservation
-            },
-        );
+        };
+        let message = wire.encode(parts);
+
+        let receipt: Receipt = if Size::of(message.len()) == Size::Large {
+            // `reply_channel` sees this write until the transport drops the receipt.
+            let mark = Arc::clone(self.large_writes.lock().entry(to.node).or_default());
+            Box::new((reservation, mark))
+        } else {
+            reservation
+        };
+        self.transport
+            .send_counted(to.node, Channel::Mirror, message, receipt);
     }
 
     /// Sends a request that gets no reply.

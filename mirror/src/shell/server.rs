@@ -6,20 +6,18 @@
 //! - Writes are queued in arrival order. A group is refused if the one before it has not arrived.
 //! - No callback runs while the state is locked.
 
-use crate::api::{Space, Version};
+mod answers;
+
 use crate::completions::Completions;
 use crate::contents::Contents;
 use crate::events::MirrorEvent;
 use crate::format::Addr;
 use crate::log::RecordKind;
-use crate::message::{
-    Change, Found, FoundTag, READ_BLOCKS_MAX, Reply, Request, Slot, TAGS_MAX, UNCERTAIN_BYTES,
-    WriteHead, WriteMode, Writer,
-};
+use crate::message::{Reply, Request, Slot, UNCERTAIN_BYTES, WriteHead, WriteMode, Writer};
 use crate::probation::Probation;
 use crate::replica::{Incoming, counter};
 use crate::shell::config_sync;
-use crate::shell::disk::{Disk, Faulted, Got, Outcome};
+use crate::shell::disk::{Disk, Faulted, Outcome};
 use crate::shell::patient::Condition;
 use crate::shell::progress::Progress;
 use bytes::Bytes;
@@ -33,6 +31,8 @@ use tokio::sync::{Notify, broadcast, oneshot};
 
 /// The interval between two looks at this node's position in the log.
 const POSITION_POLL: Duration = Duration::from_millis(5);
+/// The pause before a failed report of a disk's health is proposed again.
+const REPORT_RETRY: Duration = Duration::from_millis(200);
 
 /// Called with the reply to a write.
 pub(crate) type Respond = Box<dyn FnOnce(Reply) + Send>;
@@ -97,10 +97,9 @@ impl Copy {
 
     /// The first block from `first` on that may have been written, or the size of the copy.
     pub(crate) fn skip_unwritten(&self, first: u32) -> u32 {
-        (self.disk.with(|c| {
-            c.zones
-                .skip_unwritten(self.addr(first)..self.addr(self.blocks))
-        }) - self.base) as u32
+        let rest = self.addr(first)..self.addr(self.blocks);
+        let next = self.disk.with(|c| c.zones.skip_unwritten(rest));
+        (next - self.base) as u32
     }
 }
 
@@ -276,6 +275,8 @@ impl Server {
                 Vec::new()
             }
         };
+
+        // `purge` calls the callbacks of the dropped writes, so the state must not be locked.
         for disk in purge {
             disk.purge(new.epoch());
         }
@@ -294,32 +295,34 @@ impl Server {
     ) {
         self.adopt();
         self.activity.fetch_add(1, Ordering::Relaxed);
-        let refused = {
-            let state = self.state.lock();
-            match self.incoming(&state, epoch, disk, head, parts) {
-                Ok((disk, incoming)) => {
-                    let done = Box::new(move |outcome| {
-                        respond(match outcome {
-                            Outcome::Written => Reply::Written,
-                            Outcome::Stale(epoch) => Reply::Stale { epoch },
-                            Outcome::Faulted => Reply::Faulted,
-                        });
-                    });
-                    match disk.write(incoming, done) {
-                        Ok(()) => return,
-                        Err(done) => {
-                            drop(state);
-                            done(Outcome::Faulted);
-                            return;
-                        }
-                    }
-                }
-                Err(reply) => reply,
+
+        // The check of the epoch and the queueing share one lock, so that `adopt` cannot come
+        // between them.
+        let state = self.state.lock();
+        let (disk, incoming) = match self.incoming(&state, epoch, disk, head, parts) {
+            Ok(accepted) => accepted,
+            Err(refusal) => {
+                drop(state);
+                respond(refusal);
+                return;
             }
         };
-        respond(refused);
+        let done = Box::new(move |outcome| {
+            respond(match outcome {
+                Outcome::Written => Reply::Written,
+                Outcome::Stale(epoch) => Reply::Stale { epoch },
+                Outcome::Faulted => Reply::Faulted,
+            });
+        });
+        let queued = disk.write(incoming, done);
+        drop(state);
+
+        if let Err(done) = queued {
+            done(Outcome::Faulted);
+        }
     }
 
+    /// Checks a write. Returns its disk and what to queue there, or else the refusal.
     fn incoming(
         &self,
         state: &State,
@@ -346,14 +349,9 @@ impl Server {
             .lock()
             .note(head.writer, head.mirror, head.completed_upto);
         let data = Contents::of(&head.slots, parts).ok_or(Reply::Refused)?;
-        self.clock.fetch_max(
-            head.slots
-                .iter()
-                .map(|slot| counter(slot.version))
-                .max()
-                .unwrap_or(0),
-            Ordering::AcqRel,
-        );
+        let counters = head.slots.iter().map(|slot| counter(slot.version));
+        self.clock
+            .fetch_max(counters.max().unwrap_or(0), Ordering::AcqRel);
 
         let is_syncing = copy.is_syncing();
         let Copy { disk, base, .. } = copy;
@@ -361,17 +359,15 @@ impl Server {
             return Err(Reply::Refused);
         }
 
-        Ok((
-            disk,
-            Incoming {
-                kind: RecordKind::Write,
-                head,
-                data,
-                base,
-                epoch,
-                is_syncing,
-            },
-        ))
+        let incoming = Incoming {
+            kind: RecordKind::Write,
+            head,
+            data,
+            base,
+            epoch,
+            is_syncing,
+        };
+        Ok((disk, incoming))
     }
 
     /// Writes blocks from recovery or resync to a copy here. Refuses them if the epoch in which
@@ -384,7 +380,9 @@ impl Server {
             if state.view.epoch() != incoming.epoch {
                 return Outcome::Stale(state.view.epoch());
             }
-            let done = Box::new(move |outcome| _ = tx.send(outcome));
+            let done = Box::new(move |outcome| {
+                let _ = tx.send(outcome);
+            });
             if disk.write(incoming, done).is_err() {
                 return Outcome::Faulted;
             }
@@ -407,12 +405,9 @@ impl Server {
             // Under this lock, the write is queued before any write of the next copy there.
             let state = self.state.lock();
             let epoch = state.view.epoch();
-            state
-                .view
-                .config
-                .disks
-                .get(&disk)
-                .filter(|d| d.waste.contains(area))?;
+            if !state.is_waste(disk, area) {
+                return None;
+            }
 
             let mut incoming = Incoming::forget(area.mirror, None, epoch);
             if !blocks.is_empty() {
@@ -429,7 +424,9 @@ impl Server {
                 incoming.base = area.base;
             }
 
-            let done = Box::new(move |outcome| _ = tx.send(outcome));
+            let done = Box::new(move |outcome| {
+                let _ = tx.send(outcome);
+            });
             state.disks.get(&disk)?.write(incoming, done).ok()?;
         }
 
@@ -448,19 +445,11 @@ impl Server {
             // Under this lock, the discard begins before any write of the next copy there is
             // queued.
             let state = self.state.lock();
-            let is_waste = state
-                .view
-                .config
-                .disks
-                .get(&disk)
-                .is_some_and(|d| d.waste.contains(area));
-            state
-                .disks
-                .get(&disk)
-                .filter(|_| is_waste)
-                .map(|disk| disk.discard(blocks))
+            match state.disks.get(&disk) {
+                Some(open) if state.is_waste(disk, area) => open.discard(blocks),
+                _ => return false,
+            }
         };
-        let Some(running) = running else { return false };
         running.await.unwrap_or(false)
     }
 
@@ -509,9 +498,11 @@ impl Server {
             if adopted > epoch {
                 return (Reply::Stale { epoch: adopted }, Vec::new());
             }
-            if adopted == epoch
-                && !matches!(request, Request::Knows(mirror, _) if mirror.0 >= view.config.next.mirror)
-            {
+            let lacks_mirror = matches!(
+                request,
+                Request::Knows(mirror, _) if mirror.0 >= view.config.next.mirror
+            );
+            if adopted == epoch && !lacks_mirror {
                 break;
             }
             if views.changed().await.is_err() {
@@ -519,12 +510,10 @@ impl Server {
             }
         }
 
-        let (found, is_recovery) = (
-            self.state.lock().disks.get(&disk).cloned(),
-            matches!(request, Request::Uncertain { .. }),
-        );
+        let found = self.state.lock().disks.get(&disk).cloned();
+        let is_recovery = matches!(request, Request::Uncertain { .. });
         let answer = async {
-            let _exclusive = match &found {
+            let _permit = match &found {
                 Some(disk) => disk.questions.acquire().await.ok(),
                 None => None,
             };
@@ -553,208 +542,48 @@ impl Server {
         }
     }
 
+    /// The copy of a mirror on a disk that works, or else the refusal.
+    fn working_copy(&self, mirror: MirrorId, disk: DiskId) -> Result<Copy, Reply> {
+        let state = self.state.lock();
+        if state.disks.get(&disk).is_none_or(|d| d.is_faulted()) {
+            return Err(Reply::Faulted);
+        }
+        state.copy(mirror, disk).ok_or(Reply::Refused)
+    }
+
     async fn answer(&self, disk: DiskId, request: Request) -> Result<(Reply, Vec<Bytes>), Reply> {
-        let fault = |Faulted| Reply::Faulted;
-        let copy = |mirror| {
-            let state = self.state.lock();
-            if state.disks.get(&disk).is_none_or(|d| d.is_faulted()) {
-                return Err(Reply::Faulted);
-            }
-            state.copy(mirror, disk).ok_or(Reply::Refused)
-        };
+        let copy = |mirror| self.working_copy(mirror, disk);
         let reply = match request {
             Request::Read {
                 mirror,
                 blocks,
                 uncertain,
             } => {
-                self.activity
-                    .fetch_add(u64::from(!uncertain), Ordering::Relaxed);
-                let copy = copy(mirror)?;
-                if blocks.len() > READ_BLOCKS_MAX || blocks.iter().any(|b| *b >= copy.blocks) {
-                    return Err(Reply::Refused);
+                // Only resync and scrub ask about uncertain groups, and they are background work.
+                if !uncertain {
+                    self.activity.fetch_add(1, Ordering::Relaxed);
                 }
-
-                let addrs: Vec<Addr> = blocks.iter().map(|b| copy.addr(*b)).collect();
-                let got = copy.disk.read(&addrs).await.map_err(fault)?;
-                let mut parts = Vec::new();
-                let mut found = Vec::with_capacity(got.len());
-                for (got, index) in got.into_iter().zip(blocks) {
-                    found.push(match got {
-                        Got::Damaged(damage) => Found::Damaged(damage),
-                        Got::Block(entry, data) => {
-                            let uncertain = uncertain
-                                && copy
-                                    .disk
-                                    .with(|c| c.is_uncertain(mirror, index, entry.version));
-                            let has_data = data.is_some();
-                            parts.extend(data);
-
-                            let tag = entry.tag;
-                            let version = entry.version;
-                            let checksum = entry.checksum;
-                            Found::Block {
-                                tag,
-                                version,
-                                has_data,
-                                checksum,
-                                uncertain,
-                            }
-                        }
-                    });
-                }
-
-                return Ok((Reply::Blocks(found), parts));
+                return answers::read(&copy(mirror)?, mirror, blocks, uncertain).await;
+            }
+            Request::Uncertain { mirror, after } => {
+                return self.uncertain(&copy(mirror)?, mirror, after).await;
             }
             Request::Tags {
                 mirror,
                 first,
                 count,
-            } => {
-                let copy = copy(mirror)?;
-                let entries = tags(&copy, first, count).await?.into_iter();
-                let found = entries.map(|e| FoundTag {
-                    tag: e.map(|e| e.tag),
-                    version: e.map_or(Version(0), |e| e.version),
-                });
-                Reply::Tags(found.collect())
-            }
+            } => answers::tags(&copy(mirror)?, first, count).await?,
             Request::Changed {
                 mirror,
                 first,
                 count,
                 since,
-            } => {
-                let copy = copy(mirror)?;
-                let entries = if copy.is_unchanged(first, count, since) {
-                    Vec::new()
-                } else {
-                    tags(&copy, first, count).await?
-                };
-                let changes = entries
-                    .into_iter()
-                    .zip(first..)
-                    .filter_map(|(e, index)| match e {
-                        Some(e) if e.version > Version(0) && e.version.epoch() >= since => {
-                            Some(Change {
-                                index,
-                                version: e.version,
-                                checksum: e.checksum,
-                            })
-                        }
-                        Some(_) => None,
-                        None => Some(Change {
-                            index,
-                            version: Version(0),
-                            checksum: [0; 16],
-                        }),
-                    });
-                Reply::Changed(changes.collect())
-            }
-            Request::RegionFree { mirror, region } => {
-                let copy = copy(mirror)?;
-                if region >= copy.blocks.div_ceil(crate::api::REGION_BLOCKS) {
-                    return Err(Reply::Refused);
-                }
-                let words = copy
-                    .disk
-                    .with(|c| c.bitmap.region_free(copy.base, region, copy.blocks));
-                Reply::Free {
-                    words,
-                    clock: self.clock.load(Ordering::Acquire),
-                }
-            }
-            Request::Space { mirror } => {
-                let copy = copy(mirror)?;
-                let free = copy
-                    .disk
-                    .with(|c| c.bitmap.free_counts(copy.base, copy.blocks));
-                Reply::Space(Space::of(copy.blocks, free))
-            }
-            Request::CountFree(copies) => {
-                let count = |(mirror, disk)| {
-                    let copy = self
-                        .state
-                        .lock()
-                        .copy(mirror, disk)
-                        .filter(|copy| !copy.disk.is_faulted())?;
-                    Some(
-                        copy.disk
-                            .with(|c| c.bitmap.free_counts(copy.base, copy.blocks))
-                            .into_iter()
-                            .map(u64::from)
-                            .sum::<u64>(),
-                    )
-                };
-                Reply::Counts(
-                    copies
-                        .into_iter()
-                        .map(count)
-                        .collect::<Option<_>>()
-                        .ok_or(Reply::Refused)?,
-                )
-            }
-            Request::Uncertain { mirror, after } => {
-                let copy = copy(mirror)?;
-                // Writes that were accepted in older epochs must be durable or refused before they
-                // are reported.
-                if !copy.disk.barrier().await {
-                    return Err(Reply::Faulted);
-                }
-
-                // A syncing copy may have groups that the others have long dropped. It forgets them
-                // once its node is a member.
-                if copy.is_syncing() && !self.view().member {
-                    return Ok((
-                        Reply::Uncertain {
-                            groups: Vec::new(),
-                            more: false,
-                        },
-                        Vec::new(),
-                    ));
-                }
-
-                let (groups, more) = copy
-                    .disk
-                    .uncertain(mirror, after, UNCERTAIN_BYTES)
-                    .await
-                    .map_err(fault)?;
-                let mut parts = Vec::new();
-                let mut heads = Vec::with_capacity(groups.len());
-                for (head, data) in groups {
-                    parts.extend(data.into_iter().flatten());
-                    heads.push(head);
-                }
-
-                return Ok((
-                    Reply::Uncertain {
-                        groups: heads,
-                        more,
-                    },
-                    parts,
-                ));
-            }
-            Request::Same { mirror, blocks } => {
-                let copy = copy(mirror)?;
-                if blocks.len() > READ_BLOCKS_MAX || blocks.iter().any(|(b, _)| *b >= copy.blocks) {
-                    return Err(Reply::Refused);
-                }
-                let mut same = Vec::with_capacity(blocks.len());
-                for (index, theirs) in blocks {
-                    same.push(
-                        copy.disk.contents(copy.addr(index)).await.map_err(fault)? == Some(theirs),
-                    );
-                }
-                Reply::Same(same)
-            }
-            Request::SkipEmpty { mirror, first } => {
-                let copy = copy(mirror)?;
-                let next = copy.disk.with(|c| {
-                    c.bitmap
-                        .skip_empty(copy.addr(first.min(copy.blocks))..copy.addr(copy.blocks))
-                });
-                Reply::Index((next - copy.base) as u32)
-            }
+            } => answers::changed(&copy(mirror)?, first, count, since).await?,
+            Request::RegionFree { mirror, region } => self.region_free(&copy(mirror)?, region)?,
+            Request::Space { mirror } => answers::space(&copy(mirror)?),
+            Request::CountFree(copies) => self.count_free(copies)?,
+            Request::Same { mirror, blocks } => answers::same(&copy(mirror)?, blocks).await?,
+            Request::SkipEmpty { mirror, first } => answers::skip_empty(&copy(mirror)?, first),
             Request::Newer {
                 mirror,
                 first,
@@ -765,25 +594,10 @@ impl Server {
             }
             Request::Activity => Reply::Activity(self.activity.load(Ordering::Relaxed)),
             Request::Knows(newest, position) => {
-                let carrying = config_sync::on_own_disks(self).await;
-                let config = Arc::clone(&self.view().config);
-                // A disk may have missed the configuration. After a power loss, only its label can
-                // reveal that.
-                for (mirror, disk, copy) in self.copies().into_iter().rev() {
-                    if mirror <= newest && config.serves(disk) {
-                        copy.disk.note_mirror(mirror).await;
-                    }
-                }
+                let carrying = self.note_mirrors(newest).await;
                 position.map_or(Reply::Written, |_| Reply::Index(carrying))
             }
-            Request::HasSpace => match self.state.lock().disks.get(&disk) {
-                Some(disk)
-                    if !disk.is_faulted() && disk.condition().borrow().no_space.is_none() =>
-                {
-                    Reply::Written
-                }
-                _ => Reply::Refused,
-            },
+            Request::HasSpace if self.has_space(disk) => Reply::Written,
             Request::Clock { clock } => {
                 self.clock.fetch_max(clock, Ordering::AcqRel);
                 Reply::Clock(self.clock.load(Ordering::Acquire))
@@ -796,10 +610,103 @@ impl Server {
                 self.completed(self.view().epoch(), disk, mirror, writer, upto);
                 Reply::Written
             }
-            Request::Write(_) => Reply::Refused,
+            Request::HasSpace | Request::Write(_) => Reply::Refused,
         };
         Ok((reply, Vec::new()))
     }
+
+    /// Reports the uncertain groups of a copy that follow `after`, with their contents.
+    async fn uncertain(
+        &self,
+        copy: &Copy,
+        mirror: MirrorId,
+        after: Option<(Writer, u64)>,
+    ) -> Result<(Reply, Vec<Bytes>), Reply> {
+        // Writes that were accepted in older epochs must be durable or refused before they are
+        // reported.
+        if !copy.disk.barrier().await {
+            return Err(Reply::Faulted);
+        }
+
+        // A syncing copy may have groups that the others have long dropped. It forgets them once
+        // its node is a member.
+        if copy.is_syncing() && !self.view().member {
+            let none = Reply::Uncertain {
+                groups: Vec::new(),
+                more: false,
+            };
+            return Ok((none, Vec::new()));
+        }
+
+        let (found, more) = copy
+            .disk
+            .uncertain(mirror, after, UNCERTAIN_BYTES)
+            .await
+            .map_err(|Faulted| Reply::Faulted)?;
+        let mut parts = Vec::new();
+        let mut groups = Vec::with_capacity(found.len());
+        for (head, data) in found {
+            parts.extend(data.into_iter().flatten());
+            groups.push(head);
+        }
+        Ok((Reply::Uncertain { groups, more }, parts))
+    }
+
+    /// Reports the free blocks of a region. The clock is read after the bitmap, so it covers the
+    /// writes that freed them.
+    fn region_free(&self, copy: &Copy, region: u32) -> Result<Reply, Reply> {
+        if region >= copy.blocks.div_ceil(crate::api::REGION_BLOCKS) {
+            return Err(Reply::Refused);
+        }
+
+        let words = copy
+            .disk
+            .with(|c| c.bitmap.region_free(copy.base, region, copy.blocks));
+        let clock = self.clock.load(Ordering::Acquire);
+        Ok(Reply::Free { words, clock })
+    }
+
+    /// Counts the free blocks of each copy. Refuses if one of them is not on a working disk here.
+    fn count_free(&self, copies: Vec<(MirrorId, DiskId)>) -> Result<Reply, Reply> {
+        let mut counts = Vec::new();
+        for (mirror, disk) in copies {
+            let copy = self
+                .working_copy(mirror, disk)
+                .map_err(|_| Reply::Refused)?;
+            let free = copy
+                .disk
+                .with(|c| c.bitmap.free_counts(copy.base, copy.blocks));
+            counts.push(free.into_iter().map(u64::from).sum());
+        }
+        Ok(Reply::Counts(counts))
+    }
+
+    /// Makes the disks here remember the mirrors up to `newest`. Returns the number of disks that
+    /// carry the configuration.
+    async fn note_mirrors(&self, newest: MirrorId) -> u32 {
+        let carrying = config_sync::on_own_disks(self).await;
+
+        // A disk may have missed the configuration. After a power loss, only its label can reveal
+        // that.
+        let config = Arc::clone(&self.view().config);
+        for (mirror, disk, copy) in self.copies().into_iter().rev() {
+            if mirror <= newest && config.serves(disk) {
+                copy.disk.note_mirror(mirror).await;
+            }
+        }
+        carrying
+    }
+
+    /// Whether a disk works, and its storage is not full.
+    fn has_space(&self, disk: DiskId) -> bool {
+        let state = self.state.lock();
+        state
+            .disks
+            .get(&disk)
+            .is_some_and(|disk| !disk.is_faulted() && disk.condition().borrow().no_space.is_none())
+    }
+
+    // --- the health of the disks ---
 
     /// Reports a failed disk until the configuration lists it as failed.
     pub(crate) async fn report_fault(&self, disk: DiskId) {
@@ -822,7 +729,7 @@ impl Server {
         {
             if let Err(e) = self.cluster.propose(command.clone()).await {
                 tracing::warn!("cannot report the health of {disk}: {e}");
-                tokio::time::sleep(Duration::from_millis(200)).await;
+                tokio::time::sleep(REPORT_RETRY).await;
             }
         }
     }
@@ -849,10 +756,12 @@ impl Server {
                 );
 
                 let mut views = self.cluster.view();
+                let is_needed =
+                    |view: &Arc<View>| !view.config.only_on(|disk| disk == id).is_empty();
                 tokio::select! {
                     biased;
                     // Programs wait for the disk.
-                    _ = views.wait_for(|view| !view.config.only_on(|disk| disk == id).is_empty()) => {}
+                    _ = views.wait_for(is_needed) => {}
                     _ = conditions.wait_for(|condition| condition.silent) => {
                         told.no_space = now.no_space;
                         continue;
@@ -893,23 +802,15 @@ impl Server {
     }
 }
 
-async fn tags(
-    copy: &Copy,
-    first: u32,
-    count: u32,
-) -> Result<Vec<Option<crate::format::TagEntry>>, Reply> {
-    if count > TAGS_MAX || first.checked_add(count).is_none_or(|end| end > copy.blocks) {
-        return Err(Reply::Refused);
-    }
-    copy.disk
-        .tags(copy.addr(first), count)
-        .await
-        .map_err(|Faulted| Reply::Faulted)
-}
-
 type Notes = Vec<(Arc<Disk>, Incoming)>;
 
 impl State {
+    /// Whether the adopted configuration still lists an area of a disk as vacated.
+    fn is_waste(&self, disk: DiskId, area: &Waste) -> bool {
+        let info = self.view.config.disks.get(&disk);
+        info.is_some_and(|info| info.waste.contains(area))
+    }
+
     /// Records which copies start syncing. Their uncertain groups no longer matter, because
     /// everything that the copies have of their last epochs will be compared with a good copy. The
     /// note must be durable, so that the groups do not come back as uncertain once the copy is in

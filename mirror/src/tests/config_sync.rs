@@ -132,7 +132,9 @@ async fn new_mirrors_wait_for_the_disks() {
 async fn one_disk_suffices_beside_broken_ones() {
     let world = World::new(4, 3, 3).await;
     world.take_snapshot().await;
-    world.disks.values().for_each(SimDisk::freeze);
+    for disk in world.disks.values() {
+        disk.freeze();
+    }
     world.disks[&3].inject(Fault::Gone);
     world.delete_snapshots();
     sleep(Duration::from_millis(20)).await;
@@ -152,7 +154,9 @@ async fn one_disk_suffices_beside_broken_ones() {
 async fn hung_disks_end_the_wait() {
     let world = World::new(5, 3, 3).await;
     world.take_snapshot().await;
-    world.disks.values().for_each(SimDisk::freeze);
+    for disk in world.disks.values() {
+        disk.freeze();
+    }
     world.delete_snapshots();
     sleep(Duration::from_millis(20)).await;
     within(60, world.nodes[&1].1.until_config_is_on_disks()).await;

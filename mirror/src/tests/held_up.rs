@@ -117,7 +117,9 @@ async fn reads_continue_when_all_disks_are_full() {
     tokio::time::sleep(Duration::from_secs(200)).await;
     assert_eq!(within(1, read(&a, 1)).await, 7);
 
-    world.disks.values().for_each(SimDisk::clear_faults);
+    for disk in world.disks.values() {
+        disk.clear_faults();
+    }
     for write in writes {
         within(100, write).await.unwrap();
     }

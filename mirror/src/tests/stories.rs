@@ -877,7 +877,9 @@ async fn small_writes_cost_one_flush_per_copy() {
     let a = world.at(1);
     a.submit(M, group(vec![write(1, 1)])).await.unwrap();
     tokio::time::sleep(Duration::from_secs(1)).await;
-    world.disks.values().for_each(SimDisk::reset_counts);
+    for disk in world.disks.values() {
+        disk.reset_counts();
+    }
     a.submit(M, group(vec![write(1, 2)])).await.unwrap();
 
     for n in [1, 2] {
@@ -896,7 +898,9 @@ async fn small_writes_cost_one_flush_per_copy() {
 
     assert_eq!(world.disks[&3].counts().writes, 0);
     // Many writes at once share a flush.
-    world.disks.values().for_each(SimDisk::reset_counts);
+    for disk in world.disks.values() {
+        disk.reset_counts();
+    }
     let many: Vec<_> = (0..100)
         .map(|i| a.submit(M, group(vec![write(i % 50, 3)])))
         .collect();

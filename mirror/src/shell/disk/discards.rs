@@ -25,10 +25,9 @@ impl Disk {
                 .discard(start + blocks.start, blocks.end - blocks.start)
                 .await;
             disk.discards.send_modify(|running| {
-                _ = running
-                    .iter()
-                    .position(|other| *other == blocks)
-                    .map(|at| running.remove(at))
+                if let Some(at) = running.iter().position(|other| *other == blocks) {
+                    running.remove(at);
+                }
             });
             is_wanted
         })

@@ -20,9 +20,10 @@ use std::sync::Arc;
 const READ_PARALLEL: usize = 8;
 /// A request for this many blocks belongs to a stream, if they are neighbours.
 pub(super) const STREAM_BLOCKS: usize = 32;
-/// The tag blocks that a stream reads at its start, and those that it reads later: the tags of 16
-/// MiB and of 64 MiB.
-const TAGS_AHEAD: (u32, u32) = (64, 256);
+/// The tag blocks that a stream reads ahead at its start: the tags of 16 MiB.
+const AHEAD_FIRST_BLOCKS: u32 = 64;
+/// The tag blocks that a stream reads ahead later: the tags of 64 MiB.
+const AHEAD_LATER_BLOCKS: u32 = 256;
 
 impl Disk {
     /// Reads one block. If the read fails, tests whether only this sector is bad or the whole disk
@@ -375,17 +376,18 @@ impl Disk {
 /// the start of a stream.
 fn tags_ahead(core: &DiskCore, first: u32) -> Option<Range<u32>> {
     let continues = first
-        .checked_sub(TAGS_AHEAD.0)
+        .checked_sub(AHEAD_FIRST_BLOCKS)
         .is_some_and(|before| (before..first).all(|block| core.has_tags(block)));
     let end = first
         + if continues {
-            TAGS_AHEAD.1
+            AHEAD_LATER_BLOCKS
         } else {
-            TAGS_AHEAD.0
+            AHEAD_FIRST_BLOCKS
         };
     let follows = first
         .checked_sub(1)
         .is_none_or(|before| core.has_tags(before));
-    let is_due = follows && !core.has_tags(first) && core.tags_max() >= 8 * TAGS_AHEAD.1 as usize;
+    let is_due =
+        follows && !core.has_tags(first) && core.tags_max() >= 8 * AHEAD_LATER_BLOCKS as usize;
     is_due.then(|| first..u64::from(end).min(core.geometry.tags_blocks) as u32)
 }

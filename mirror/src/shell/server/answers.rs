@@ -1,0 +1,145 @@
+//! The answers that need nothing but one copy. An `Err` is the refusal for the peer.
+//!
+//! Invariant: no request reaches blocks outside its copy.
+//!
+//! Excludes: the fence (`server`).
+
+use super::Copy;
+use crate::api::{Space, Version};
+use crate::format::{Digest, TagEntry};
+use crate::message::{Change, Found, FoundTag, READ_BLOCKS_MAX, Reply, TAGS_MAX};
+use crate::shell::disk::{Faulted, Got};
+use bytes::Bytes;
+use cluster::{Epoch, MirrorId};
+
+/// Reads blocks. With `marks_uncertain`, also says which of them belong to uncertain groups.
+pub(super) async fn read(
+    copy: &Copy,
+    mirror: MirrorId,
+    blocks: Vec<u32>,
+    marks_uncertain: bool,
+) -> Result<(Reply, Vec<Bytes>), Reply> {
+    if blocks.len() > READ_BLOCKS_MAX || blocks.iter().any(|index| *index >= copy.blocks) {
+        return Err(Reply::Refused);
+    }
+
+    let addrs = Vec::from_iter(blocks.iter().map(|index| copy.addr(*index)));
+    let got = copy
+        .disk
+        .read(&addrs)
+        .await
+        .map_err(|Faulted| Reply::Faulted)?;
+
+    let mut parts = Vec::new();
+    let mut found = Vec::with_capacity(got.len());
+    for (got, index) in got.into_iter().zip(blocks) {
+        match got {
+            Got::Damaged(damage) => found.push(Found::Damaged(damage)),
+            Got::Block(entry, data) => {
+                let uncertain = marks_uncertain
+                    && copy
+                        .disk
+                        .with(|core| core.is_uncertain(mirror, index, entry.version));
+                found.push(Found::Block {
+                    tag: entry.tag,
+                    version: entry.version,
+                    has_data: data.is_some(),
+                    checksum: entry.checksum,
+                    uncertain,
+                });
+                if let Some(data) = data {
+                    parts.push(data);
+                }
+            }
+        }
+    }
+    Ok((Reply::Blocks(found), parts))
+}
+
+/// Reports the tags of a range.
+pub(super) async fn tags(copy: &Copy, first: u32, count: u32) -> Result<Reply, Reply> {
+    let entries = entries(copy, first, count).await?;
+    let found = entries.into_iter().map(|entry| FoundTag {
+        tag: entry.map(|entry| entry.tag),
+        version: entry.map_or(Version(0), |entry| entry.version),
+    });
+    Ok(Reply::Tags(found.collect()))
+}
+
+/// Reports the blocks of a range that were written from epoch `since` on. A block with a damaged
+/// tag may be one of them, so it is reported with version 0.
+pub(super) async fn changed(
+    copy: &Copy,
+    first: u32,
+    count: u32,
+    since: Epoch,
+) -> Result<Reply, Reply> {
+    let mut changes = Vec::new();
+    if copy.is_unchanged(first, count, since) {
+        return Ok(Reply::Changed(changes));
+    }
+
+    let entries = entries(copy, first, count).await?;
+    for (entry, index) in entries.into_iter().zip(first..) {
+        match entry {
+            Some(entry) if entry.version > Version(0) && entry.version.epoch() >= since => {
+                changes.push(Change {
+                    index,
+                    version: entry.version,
+                    checksum: entry.checksum,
+                });
+            }
+            Some(_) => {}
+            None => changes.push(Change {
+                index,
+                version: Version(0),
+                checksum: [0; 16],
+            }),
+        }
+    }
+    Ok(Reply::Changed(changes))
+}
+
+/// Reports the copy's free space.
+pub(super) fn space(copy: &Copy) -> Reply {
+    let free = copy
+        .disk
+        .with(|core| core.bitmap.free_counts(copy.base, copy.blocks));
+    Reply::Space(Space::of(copy.blocks, free))
+}
+
+/// Says for each block whether its contents here are the peer's.
+pub(super) async fn same(copy: &Copy, blocks: Vec<(u32, Option<Digest>)>) -> Result<Reply, Reply> {
+    if blocks.len() > READ_BLOCKS_MAX || blocks.iter().any(|(index, _)| *index >= copy.blocks) {
+        return Err(Reply::Refused);
+    }
+
+    let mut same = Vec::with_capacity(blocks.len());
+    for (index, theirs) in blocks {
+        let ours = copy
+            .disk
+            .contents(copy.addr(index))
+            .await
+            .map_err(|Faulted| Reply::Faulted)?;
+        same.push(ours == Some(theirs));
+    }
+    Ok(Reply::Same(same))
+}
+
+/// Reports the first block from `first` on that may be in use.
+pub(super) fn skip_empty(copy: &Copy, first: u32) -> Reply {
+    let rest = copy.addr(first.min(copy.blocks))..copy.addr(copy.blocks);
+    let next = copy.disk.with(|core| core.bitmap.skip_empty(rest));
+    Reply::Index((next - copy.base) as u32)
+}
+
+/// Reads the tag entries of a range. A damaged one is `None`.
+async fn entries(copy: &Copy, first: u32, count: u32) -> Result<Vec<Option<TagEntry>>, Reply> {
+    if count > TAGS_MAX || first.checked_add(count).is_none_or(|end| end > copy.blocks) {
+        return Err(Reply::Refused);
+    }
+    copy.disk
+        .tags(copy.addr(first), count)
+        .await
+        .map_err(|Faulted| Reply::Faulted)
+}
