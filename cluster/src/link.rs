@@ -171,7 +171,8 @@ impl<M: Weighed> Link<M> {
                 self.received = n;
                 fresh.push(msg);
             } else if n <= self.received {
-                self.acked_to_peer = self.acked_to_peer.min(self.received.saturating_sub(1)); // acknowledge it again
+                // Acknowledge it again.
+                self.acked_to_peer = self.acked_to_peer.min(self.received.saturating_sub(1));
             }
             // A gap means that a session has broken in between. The sender will send everything
             // again.

@@ -111,7 +111,9 @@ impl MemberList {
                     known.incarnation = known.incarnation.max(peer.incarnation);
                     known.key = known.key.or(peer.key);
                 }
-                None if node.0 >= self.next => drop(self.nodes.insert(*node, peer.clone())),
+                None if node.0 >= self.next => {
+                    self.nodes.insert(*node, peer.clone());
+                }
                 // The node has left.
                 None => {}
             }

@@ -296,10 +296,11 @@ impl<T: Ord> VecSet<T> {
     }
 
     pub fn remove(&mut self, member: &T) -> bool {
-        self.0
-            .binary_search(member)
-            .inspect(|at| _ = self.0.remove(*at))
-            .is_ok()
+        let Ok(at) = self.0.binary_search(member) else {
+            return false;
+        };
+        self.0.remove(at);
+        true
     }
 
     pub fn pop_first(&mut self) -> Option<T> {

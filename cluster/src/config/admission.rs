@@ -17,7 +17,9 @@ impl Config {
                 .iter()
                 .min_by_key(|(hash, t)| (t.expires_unix, **hash))
                 .map(|(hash, _)| *hash);
-            first.map(|hash| self.tokens.remove(&hash));
+            if let Some(hash) = first {
+                self.tokens.remove(&hash);
+            }
         }
         Applied::Ok
     }

@@ -1,6 +1,6 @@
 //! Disks come, fail and return. Their copies fall behind and catch up.
 
-use super::{Applied, Config, DiskHealth, DiskInfo, Member, MemberState, refuse};
+use super::{Applied, Config, DiskHealth, DiskInfo, Member, MemberState, MirrorInfo, refuse};
 use crate::VecSet;
 use crate::ids::{DiskId, Epoch, MirrorId, NodeId, REGION_BLOCKS};
 
@@ -200,54 +200,13 @@ impl Config {
             )));
         }
 
-        let on = |id: DiskId| {
-            self.mirrors.iter().flat_map(move |(m, info)| {
-                info.members
-                    .iter()
-                    .filter(move |c| c.disk == id)
-                    .map(move |c| (m, info, c))
-            })
-        };
-        if on(old).next().is_none() {
+        if self.copies_held_by(old).next().is_none() {
             if self.has_safeguards() {
                 self.retire(old);
             }
             return Ok(Applied::Ok);
         }
-
-        if on(new).next().is_some() || to.leaving {
-            return Err(refuse(format!(
-                "{new} holds data, or is being removed: a disk that replaces another must be empty"
-            )));
-        }
-        if self.is_drained(new) {
-            return Err(refuse(format!(
-                "{new} is drained, so it takes no copies; cancel the drain, or remove {old}"
-            )));
-        }
-        if !to.waste.is_empty() {
-            return Err(refuse(format!(
-                "{new} is still being cleared of old data; try again in a minute"
-            )));
-        }
-
-        let need = on(old)
-            .map(|(_, info, copy)| copy.base + u64::from(info.blocks))
-            .max()
-            .unwrap_or(0);
-        if need > to.blocks {
-            return Err(refuse(format!(
-                "{new} is too small: it has room for {} MiB of data, but needs {} MiB",
-                to.blocks / 256,
-                need.div_ceil(256)
-            )));
-        }
-
-        if let Some((mirror, ..)) = on(old).find(|(.., copy)| copy.state == MemberState::InSync) {
-            return Err(refuse(format!(
-                "{old} has the only current copy of {mirror}: without it that data would be lost"
-            )));
-        }
+        self.check_replacement(old, new, to)?;
 
         let since = Epoch(0);
         let up = self.nodes.get(&to.node).is_some_and(|n| n.up);
@@ -275,6 +234,60 @@ impl Config {
 
         self.epoch = self.epoch.next();
         Ok(Applied::Ok)
+    }
+
+    /// The copies on a disk, each with its mirror.
+    fn copies_held_by(
+        &self,
+        disk: DiskId,
+    ) -> impl Iterator<Item = (&MirrorId, &MirrorInfo, &Member)> {
+        self.mirrors.iter().flat_map(move |(id, mirror)| {
+            let copies = mirror.members.iter().filter(move |copy| copy.disk == disk);
+            copies.map(move |copy| (id, mirror, copy))
+        })
+    }
+
+    /// Checks that the disk `new`, which `to` describes, can take over all copies of `old` at their
+    /// present places, and that no data is lost by that.
+    fn check_replacement(&self, old: DiskId, new: DiskId, to: &DiskInfo) -> Result<(), Applied> {
+        if self.copies_held_by(new).next().is_some() || to.leaving {
+            return Err(refuse(format!(
+                "{new} holds data, or is being removed: a disk that replaces another must be empty"
+            )));
+        }
+        if self.is_drained(new) {
+            return Err(refuse(format!(
+                "{new} is drained, so it takes no copies; cancel the drain, or remove {old}"
+            )));
+        }
+        if !to.waste.is_empty() {
+            return Err(refuse(format!(
+                "{new} is still being cleared of old data; try again in a minute"
+            )));
+        }
+
+        let need = self
+            .copies_held_by(old)
+            .map(|(_, info, copy)| copy.base + u64::from(info.blocks))
+            .max()
+            .unwrap_or(0);
+        if need > to.blocks {
+            return Err(refuse(format!(
+                "{new} is too small: it has room for {} MiB of data, but needs {} MiB",
+                to.blocks / 256,
+                need.div_ceil(256)
+            )));
+        }
+
+        let current = self
+            .copies_held_by(old)
+            .find(|(.., copy)| copy.state == MemberState::InSync);
+        if let Some((mirror, ..)) = current {
+            return Err(refuse(format!(
+                "{old} has the only current copy of {mirror}: without it that data would be lost"
+            )));
+        }
+        Ok(())
     }
 
     /// Makes stale copies `Syncing` if their disks are in service.

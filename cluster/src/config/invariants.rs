@@ -7,6 +7,15 @@ use crate::ids::{Incarnation, REGION_BLOCKS};
 impl Config {
     /// Panics if an invariant of [`crate::config`] does not hold. For tests and the simulator.
     pub fn check_invariants(&self) {
+        self.assert_mirrors();
+        self.assert_disks();
+        self.assert_nodes();
+        self.assert_filesystems();
+        self.assert_placement();
+        assert!(self.tokens.len() <= TOKENS_MAX);
+    }
+
+    fn assert_mirrors(&self) {
         for (id, mirror) in &self.mirrors {
             assert!(
                 id.0 > 0 && id.0 < self.next.mirror,
@@ -79,7 +88,9 @@ impl Config {
                 }
             }
         }
+    }
 
+    fn assert_disks(&self) {
         for (id, disk) in &self.disks {
             assert!(
                 id.0 > 0 && id.0 < self.next.disk && self.nodes.contains_key(&disk.node),
@@ -112,7 +123,9 @@ impl Config {
                 "{id}: area beyond its end"
             );
         }
+    }
 
+    fn assert_nodes(&self) {
         for (id, node) in &self.nodes {
             assert!(id.0 > 0 && id.0 < self.next.node, "{id}");
             assert!(
@@ -125,6 +138,15 @@ impl Config {
             );
         }
 
+        let names: VecSet<_> = self.nodes.values().map(|n| &n.name).collect();
+        let addrs: VecSet<_> = self.nodes.values().map(|n| &n.addr).collect();
+        assert!(
+            names.len() == self.nodes.len() && addrs.len() == self.nodes.len(),
+            "duplicate name or address"
+        );
+    }
+
+    fn assert_filesystems(&self) {
         for (id, fs) in &self.filesystems {
             assert!(
                 id.0 > 0 && id.0 < self.next.fs && !fs.mirrors.is_empty(),
@@ -137,15 +159,10 @@ impl Config {
                 "{id}: lists a foreign mirror"
             );
         }
+    }
 
-        let names: VecSet<_> = self.nodes.values().map(|n| &n.name).collect();
-        let addrs: VecSet<_> = self.nodes.values().map(|n| &n.addr).collect();
-        assert!(
-            names.len() == self.nodes.len() && addrs.len() == self.nodes.len(),
-            "duplicate name or address"
-        );
-        assert!(self.tokens.len() <= TOKENS_MAX);
-
+    /// Drains, labels and moves name only what exists.
+    fn assert_placement(&self) {
         let Drains { nodes, disks } = &self.drains;
         assert!(
             nodes.iter().all(|node| self.nodes.contains_key(node)),

@@ -86,7 +86,9 @@ impl Config {
             .ok_or_else(|| refuse(format!("there is no node {node}")))?
             .name;
         check_name("label", key)?;
-        value.iter().try_for_each(|value| check_name(key, value))?;
+        if let Some(value) = value {
+            check_name(key, value)?;
+        }
 
         let labels = self.placement.labels.entry(node).or_default();
         match value {

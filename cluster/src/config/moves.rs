@@ -181,6 +181,35 @@ impl Config {
             .filter(|(_, d)| d.node == id)
             .map(|(disk, _)| *disk)
             .collect();
+        for (mirror, disk) in self.successors(&name, &disks, accept_loss)? {
+            self.promote(mirror, disk);
+        }
+
+        for mirror in self.mirrors.values_mut() {
+            mirror.members.retain(|m| !disks.contains(&m.disk));
+        }
+        for disk in disks {
+            self.retire(disk);
+        }
+
+        self.nodes.remove(&id);
+        self.returns.remove(&id);
+        self.placement.labels.remove(&id);
+        self.drains.nodes.remove(&id);
+        self.epoch = self.epoch.next();
+        self.heal(self.epoch);
+        self.shed();
+        Ok(Applied::Ok)
+    }
+
+    /// Chooses an older copy for each mirror whose current copies are all on `disks`, the disks of
+    /// the node `name`. Refuses if there is none, or if the loss is not accepted.
+    fn successors(
+        &self,
+        name: &str,
+        disks: &VecSet<DiskId>,
+        accept_loss: bool,
+    ) -> Result<Vec<(MirrorId, DiskId)>, Applied> {
         let mut promoted = Vec::new();
         for (mirror, fs) in self.only_on(|disk| disks.contains(&disk)) {
             let members = self.mirrors.get(&mirror).map_or(&[][..], |m| &m.members);
@@ -212,37 +241,26 @@ impl Config {
             }
             promoted.push((mirror, best.disk));
         }
+        Ok(promoted)
+    }
 
-        for (mirror, disk) in promoted {
-            self.note_reverted(mirror);
-            let members = self.mirrors.get_mut(&mirror).map(|m| &mut m.members);
-            for member in members.into_iter().flatten() {
-                member.state = match member.state {
-                    _ if member.disk == disk => MemberState::InSync,
-                    // The other copies may have writes that the promoted one lacks, so resync must
-                    // compare everything.
-                    MemberState::Stale { .. } => MemberState::Stale { since: Epoch(0) },
-                    MemberState::Syncing { .. } => MemberState::Syncing { since: Epoch(0) },
-                    MemberState::InSync => MemberState::InSync,
-                };
-            }
-        }
+    /// Declares the outdated copy on `disk` to be the current one.
+    fn promote(&mut self, mirror: MirrorId, disk: DiskId) {
+        self.note_reverted(mirror);
+        let Some(info) = self.mirrors.get_mut(&mirror) else {
+            return;
+        };
 
-        for mirror in self.mirrors.values_mut() {
-            mirror.members.retain(|m| !disks.contains(&m.disk));
+        for member in &mut info.members {
+            member.state = match member.state {
+                _ if member.disk == disk => MemberState::InSync,
+                // The other copies may have writes that the promoted one lacks, so resync must
+                // compare everything.
+                MemberState::Stale { .. } => MemberState::Stale { since: Epoch(0) },
+                MemberState::Syncing { .. } => MemberState::Syncing { since: Epoch(0) },
+                MemberState::InSync => MemberState::InSync,
+            };
         }
-        for disk in disks {
-            self.retire(disk);
-        }
-
-        self.nodes.remove(&id);
-        self.returns.remove(&id);
-        self.placement.labels.remove(&id);
-        self.drains.nodes.remove(&id);
-        self.epoch = self.epoch.next();
-        self.heal(self.epoch);
-        self.shed();
-        Ok(Applied::Ok)
     }
 
     /// Makes this node the only voter and marks all others as down. Used when a majority of the

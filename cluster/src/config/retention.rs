@@ -219,6 +219,13 @@ impl Config {
             self.admit_snapshot(fs, title, *expiry).map_err(refuse)?;
         }
 
+        self.apply_retention(fs, command)?;
+        self.tidy_retention(fs);
+        Ok(())
+    }
+
+    /// Applies a command that `change_retention` has admitted.
+    fn apply_retention(&mut self, fs: FsId, command: &RetentionCommand) -> Result<(), Applied> {
         let all = self.snapshots.entry(fs).or_default();
         let own = self.retention.entry(fs).or_default();
         match command {
@@ -234,8 +241,11 @@ impl Config {
                     .filter(|_| !title.origin.is_passing())
                     .unwrap_or(NO_SLOT);
                 let number = all.add_in(slot, *counter, title.clone());
-                own.expiries.extend(expiry.map(|expiry| (number, expiry)));
-                (all.attempts, all.quota_file) = (all.attempts + 1, all.quota_file.or(*quota_file));
+                if let Some(expiry) = expiry {
+                    own.expiries.insert(number, *expiry);
+                }
+                all.attempts += 1;
+                all.quota_file = all.quota_file.or(*quota_file);
             }
             RetentionCommand::Delete(numbers) => {
                 if numbers
@@ -249,13 +259,10 @@ impl Config {
                 all.delete(numbers);
                 own.owes_space = true;
             }
-            RetentionCommand::Thin(numbers) => all.delete(
-                &numbers
-                    .iter()
-                    .copied()
-                    .filter(|snapshot_point| !own.holds(*snapshot_point))
-                    .collect(),
-            ),
+            RetentionCommand::Thin(numbers) => {
+                let unheld = numbers.iter().copied().filter(|number| !own.holds(*number));
+                all.delete(&unheld.collect());
+            }
             RetentionCommand::Schedule(schedule, at) => {
                 all.schedule = Some(*schedule);
                 own.paused = None;
@@ -282,21 +289,23 @@ impl Config {
                     }
                 }
             }
-            RetentionCommand::Release(numbers, tag) => own
-                .tags
-                .retain(|(held, own)| own != tag || !numbers.contains(held)),
-            RetentionCommand::Work(life, holds) => _ = own.work.insert(*life, holds.clone()),
+            RetentionCommand::Release(numbers, tag) => {
+                own.tags
+                    .retain(|(number, held_by)| held_by != tag || !numbers.contains(number));
+            }
+            RetentionCommand::Work(life, holds) => {
+                own.work.insert(*life, holds.clone());
+            }
             RetentionCommand::Expire(numbers, date) => {
-                let waiting = own.expiries.iter_mut().filter(|(snapshot_point, end)| {
-                    numbers.contains(snapshot_point) && **end == Expiry::AfterNext
-                });
+                let waiting = own
+                    .expiries
+                    .iter_mut()
+                    .filter(|(number, end)| numbers.contains(number) && **end == Expiry::AfterNext);
                 for (_, end) in waiting {
                     *end = Expiry::At(*date);
                 }
             }
         }
-
-        self.tidy_retention(fs);
         Ok(())
     }
 
@@ -445,7 +454,7 @@ mod tests {
                     .snapshots_of(FS)
                     .all
                     .iter()
-                    .map(|own| config.expiry_of(FS, own)),
+                    .map(|number| config.expiry_of(FS, number)),
             )
         };
         assert_eq!(dates(&config), [None, Some(5), None]);

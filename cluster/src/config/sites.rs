@@ -160,7 +160,7 @@ impl Snapshots {
         if self.sites.role.replace(role) != Some(role) {
             self.sites.changes.0 += 1;
             self.sites.since = self.made;
-            self.revision = self.revision + 1;
+            self.revision += 1;
         }
     }
 }
@@ -194,7 +194,7 @@ impl Config {
                 )?;
             }
             SiteCommand::Lacks(target, lacks) if own.replicas.contains_key(target) => {
-                _ = own.sites.lacks.insert(target.clone(), *lacks)
+                own.sites.lacks.insert(target.clone(), *lacks);
             }
             SiteCommand::Lacks(..) => {}
             SiteCommand::Keep(number, name) => {
@@ -266,7 +266,7 @@ mod tests {
     #[test]
     fn only_later_snapshots_lead_back() {
         let mut config = config();
-        let snapshot_point = |config: &mut Config, origin| {
+        let take = |config: &mut Config, origin| {
             config.snapshots.entry(FS).or_default().add(
                 0,
                 Title {
@@ -275,7 +275,7 @@ mod tests {
                 },
             )
         };
-        let received = snapshot_point(
+        let received = take(
             &mut config,
             Origin::Received {
                 dir: "/".into(),
@@ -293,7 +293,7 @@ mod tests {
             None
         );
 
-        let sent = snapshot_point(&mut config, Origin::Replication("a1".into()));
+        let sent = take(&mut config, Origin::Replication("a1".into()));
         let order = SiteCommand::Replicate("a1".into(), Box::default());
         assert_eq!(change(&mut config, &order).ways_back().count(), 0);
         config

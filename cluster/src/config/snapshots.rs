@@ -393,7 +393,7 @@ impl Snapshots {
             self.last_slot = slot;
         }
         self.made = self.made.next();
-        self.revision = self.revision + 1;
+        self.revision += 1;
 
         let counter = self
             .all
@@ -500,7 +500,8 @@ impl Config {
             } => {
                 own.admit(title).map_err(refuse)?;
                 own.add(*counter, title.clone());
-                (own.attempts, own.quota_file) = (own.attempts + 1, own.quota_file.or(*quota_file));
+                own.attempts += 1;
+                own.quota_file = own.quota_file.or(*quota_file);
             }
             SnapshotCommand::Abandon(_) => own.attempts += 1,
             SnapshotCommand::Delete(numbers) => own.delete(numbers),

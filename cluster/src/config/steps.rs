@@ -90,9 +90,9 @@ impl Config {
             } = step
             {
                 self.check_fs_name(name)?;
-                spread
-                    .iter()
-                    .try_for_each(|key| super::check_name("label", key))?;
+                if let Some(key) = spread {
+                    super::check_name("label", key)?;
+                }
                 applied = Applied::Fs(*fs);
             }
 
@@ -242,8 +242,10 @@ impl Config {
     }
 
     fn is_free(&self, disk: DiskId, base: u64, blocks: u32) -> bool {
-        let (Some(info), Some(end)) = (self.disks.get(&disk), base.checked_add(blocks.into()))
-        else {
+        let Some(info) = self.disks.get(&disk) else {
+            return false;
+        };
+        let Some(end) = base.checked_add(blocks.into()) else {
             return false;
         };
 

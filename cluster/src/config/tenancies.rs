@@ -137,7 +137,7 @@ impl Tenancies {
     /// Whether a node has one of a project.
     #[must_use]
     pub fn has(&self, node: NodeId, project: u32) -> bool {
-        self.of(project).iter().any(|own| own.node == node)
+        self.of(project).iter().any(|tenancy| tenancy.node == node)
     }
 
     /// Whether the programs of a node may change nothing in a project.
@@ -145,7 +145,7 @@ impl Tenancies {
     pub fn fences(&self, node: NodeId, project: u32) -> bool {
         self.of(project)
             .iter()
-            .any(|own| own.node == node && own.standing != Standing::Held)
+            .any(|tenancy| tenancy.node == node && tenancy.standing != Standing::Held)
     }
 
     /// Whether a node keeps all others out of a project, and has no fence there.
@@ -153,7 +153,7 @@ impl Tenancies {
     pub fn is_alone(&self, node: NodeId, project: u32) -> bool {
         self.of(project)
             .iter()
-            .any(|own| own.node == node && own.access > Access::Shared)
+            .any(|tenancy| tenancy.node == node && tenancy.access > Access::Shared)
             && !self.fences(node, project)
     }
 
@@ -187,7 +187,7 @@ impl Tenancies {
 
     fn end(&mut self, is_over: &dyn Fn(&Tenancy) -> bool) {
         self.0.retain(|_, all| {
-            all.retain(|own| !is_over(own));
+            all.retain(|tenancy| !is_over(tenancy));
             !all.is_empty()
         });
     }
@@ -208,7 +208,7 @@ impl Config {
     pub(super) fn forget_removed_tenants(&mut self) {
         for own in self.snapshots.values_mut() {
             own.tenancies
-                .end(&|own| !self.nodes.contains_key(&own.node))
+                .end(&|tenancy| !self.nodes.contains_key(&tenancy.node))
         }
     }
 
@@ -249,31 +249,30 @@ impl Config {
                 }
             }
             TenancyCommand::Lift(node, dir, user) => {
-                let mut own = all
-                    .0
-                    .values_mut()
-                    .flatten()
-                    .filter(|own| (own.node, own.dir, &own.user) == (*node, *dir, user));
-                let own = own.rfind(|own| own.standing != Standing::Lost);
+                let mut own = all.0.values_mut().flatten().filter(|tenancy| {
+                    (tenancy.node, tenancy.dir, &tenancy.user) == (*node, *dir, user)
+                });
+                let own = own.rfind(|tenancy| tenancy.standing != Standing::Lost);
                 own.ok_or_else(|| {
                     refuse("this node has lost the directory, or has never had it; take it first")
                 })?
                 .standing = Standing::Held;
             }
             TenancyCommand::Release(node, dir, user) => {
-                all.end(&|own| {
-                    (own.node, &own.user) == (*node, user) && dir.is_none_or(|dir| dir == own.dir)
+                all.end(&|tenancy| {
+                    (tenancy.node, &tenancy.user) == (*node, user)
+                        && dir.is_none_or(|dir| dir == tenancy.dir)
                 });
             }
             TenancyCommand::Expire(node, term) => {
-                all.end(&|own| (own.node, own.term) == (*node, *term))
+                all.end(&|tenancy| (tenancy.node, tenancy.term) == (*node, *term))
             }
         }
 
         if all != self.snapshots_of(fs).tenancies {
             let own = self.snapshots.entry(fs).or_default();
             own.tenancies = all;
-            own.revision = own.revision + 1;
+            own.revision += 1;
         }
         Ok(())
     }
@@ -338,7 +337,7 @@ mod tests {
                 .snapshots_of(FS)
                 .tenancies
                 .all()
-                .map(|own| (own.node.0, own.standing))
+                .map(|tenancy| (tenancy.node.0, tenancy.standing))
                 .collect(),
         )
     }

@@ -34,10 +34,9 @@ pub(super) fn finish_work(config: &mut Config) {
         .filter(|disk| config.serves(*disk) || !config.is_planned())
         .collect();
     for disk in &serving {
-        _ = config
-            .disks
-            .entry(*disk)
-            .and_modify(|disk| disk.waste.clear())
+        if let Some(info) = config.disks.get_mut(disk) {
+            info.waste.clear();
+        }
     }
 }
 

@@ -125,10 +125,12 @@ pub fn creation(config: &Config, new: &NewFs) -> Result<Command, String> {
         });
     }
 
-    let has_names = config
-        .check_fs_name(&name)
-        .and_then(|()| spread.iter().try_for_each(|key| check_name("label", key)));
-    if let Err(Applied::Refused(why)) = has_names {
+    if let Err(Applied::Refused(why)) = config.check_fs_name(&name) {
+        return Err(why);
+    }
+    if let Some(key) = &spread
+        && let Err(Applied::Refused(why)) = check_name("label", key)
+    {
         return Err(why);
     }
     if copies == 0 {
@@ -255,10 +257,10 @@ impl Draft {
     }
 
     fn extend(&mut self, fs: FsId) {
-        let (Some(allowed), before) = (self.config.allowed_regions(fs), self.config.size_of(fs))
-        else {
+        let Some(allowed) = self.config.allowed_regions(fs) else {
             return;
         };
+        let before = self.config.size_of(fs);
         let (mirrors, size) = self.config.extension(before);
         // A file system with a low limit must use all disks, too.
         let size = size.min(power_below(
@@ -396,10 +398,10 @@ impl Draft {
         let nodes = self.space.by_node();
         let mut offers = Vec::new();
         for (disk, pool_disk) in &self.space.0 {
-            let (Some(domain), Some(start)) = (
-                domain_space.domains.get(&pool_disk.node).copied(),
-                pool_disk.fit(size),
-            ) else {
+            let Some(&domain) = domain_space.domains.get(&pool_disk.node) else {
+                continue;
+            };
+            let Some(start) = pool_disk.fit(size) else {
                 continue;
             };
 

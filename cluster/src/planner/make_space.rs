@@ -62,7 +62,9 @@ impl Draft {
                         .push((window.regions, None));
                     emptied += 1;
                 }
-                None => drop(hopeless.insert(need)),
+                None => {
+                    hopeless.insert(need);
+                }
             }
         }
     }

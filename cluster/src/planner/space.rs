@@ -201,8 +201,8 @@ fn spend(domain_space: &mut VecMap<NodeId, u64>, regions: u64, copies: usize) {
     let mut left = regions * copies as u64;
     for free_space in order {
         let taken = regions.min(*free_space).min(left);
-        *free_space = *free_space - taken;
-        left = left - taken;
+        *free_space -= taken;
+        left -= taken;
     }
 }
 

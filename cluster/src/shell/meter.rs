@@ -201,7 +201,12 @@ impl Reading {
 #[macro_export]
 macro_rules! meters {
     ($layer:literal: $($(#[$doc:meta])* $name:ident = $text:literal,)+) => {
-        $(#[doc = $text] $(#[$doc])* pub static $name: $crate::shell::meter::Meter = $crate::shell::meter::Meter::new($layer, $text);)+
+        $(
+            #[doc = $text]
+            $(#[$doc])*
+            pub static $name: $crate::shell::meter::Meter =
+                $crate::shell::meter::Meter::new($layer, $text);
+        )+
         /// All meters of this layer, in the order in which reports show them.
         pub static ALL: &[&$crate::shell::meter::Meter] = &[$(&$name),+];
     };

@@ -317,7 +317,7 @@ impl SimNet {
 
             let old = state.nodes.remove(&node);
             state.break_all(node, now, silently);
-            if let (Some(old), false) = (&old, silently) {
+            if !silently && let Some(old) = &old {
                 let others: Vec<_> = state.nodes.keys().copied().collect();
                 for at in others {
                     let range = state.options.death_ms.clone();

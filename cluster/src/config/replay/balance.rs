@@ -112,7 +112,8 @@ impl Config {
             .worse_sibling(id)
             .or_else(|| self.worst_copy(id))
             .cloned();
-        let (Some(worst), Some(mirror)) = (worst, self.mirrors.get_mut(&id)) else {
+        let Some(worst) = worst else { return };
+        let Some(mirror) = self.mirrors.get_mut(&id) else {
             return;
         };
 

@@ -176,7 +176,9 @@ pub(crate) async fn read(
     let mut start = [0u8; 6];
     match stream.read(&mut start).await? {
         0 => return Ok(None),
-        some => _ = stream.read_exact(&mut start[some..]).await?,
+        some => {
+            stream.read_exact(&mut start[some..]).await?;
+        }
     }
 
     let head_len = u32::from_le_bytes([start[0], start[1], start[2], start[3]]) as usize;

@@ -216,10 +216,14 @@ pub(super) async fn run(
         // happens if a switch does not allow jumbo frames.
         tcp = !(began && why.kind() == io::ErrorKind::TimedOut);
         if !tcp {
-            tracing::warn!(peer = %node, "data over TCP does not arrive, and goes over QUIC now; check the MTU of the network");
+            tracing::warn!(
+                peer = %node,
+                "data over TCP does not arrive, and goes over QUIC now; check the MTU of the \
+                 network"
+            );
         }
 
-        for connection in &connection {
+        if let Some(connection) = &connection {
             shared.note_end(connection);
         }
         tracing::debug!(peer = %node, ?channel, "the session is over: {why}");
@@ -255,7 +259,10 @@ impl Stream {
             match Bulk::connect(&shared, node, connection.remote_address()).await {
                 Ok(bulk) => return Ok(Stream::Bulk(bulk)),
                 Err(e) => {
-                    tracing::debug!(peer = %node, "bulk data goes over QUIC, since there is no TCP connection: {e}")
+                    tracing::debug!(
+                        peer = %node,
+                        "bulk data goes over QUIC, since there is no TCP connection: {e}"
+                    )
                 }
             }
         }
@@ -272,8 +279,11 @@ impl Stream {
         strides: &AtomicU64,
     ) -> io::Result<()> {
         let began = Instant::now();
-        let advanced =
-            || _ = strides.fetch_add(u64::from(began.elapsed() >= BATCH_SLOW), Ordering::Relaxed);
+        let advanced = || {
+            if began.elapsed() >= BATCH_SLOW {
+                strides.fetch_add(1, Ordering::Relaxed);
+            }
+        };
         match self {
             Stream::Quic(stream) => {
                 while !chunks.is_empty() {

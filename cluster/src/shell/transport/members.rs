@@ -162,8 +162,12 @@ impl Shared {
             return true;
         };
 
-        tracing::warn!(claimed = %node, from = ?connection.map(quinn::Connection::remote_address), "refused a connection: {why}");
-        for connection in &connection {
+        tracing::warn!(
+            claimed = %node,
+            from = ?connection.map(quinn::Connection::remote_address),
+            "refused a connection: {why}"
+        );
+        if let Some(connection) = &connection {
             connection.close(code.into(), why.as_bytes());
         }
         false

@@ -327,7 +327,11 @@ impl Transport for QuicTransport {
         if let Some(peer) = self.shared.peers.read().get(&to) {
             link::of(&peer.links, channel).push(message, receipt);
         } else {
-            tracing::debug!(peer = %to, ?channel, "dropped a message for a node with no known address");
+            tracing::debug!(
+                peer = %to,
+                ?channel,
+                "dropped a message for a node with no known address"
+            );
         }
     }
 
@@ -687,11 +691,17 @@ async fn connection(shared: Weak<Shared>, incoming: quinn::Incoming) -> io::Resu
         tokio::select! {
             biased;
             stream = connection.accept_uni() => match stream {
-                Ok(stream) => tasks.spawn(boxed(inbound(shared, Some(connection.clone()), certificate, stream))),
+                Ok(stream) => {
+                    let serve = inbound(shared, Some(connection.clone()), certificate, stream);
+                    tasks.spawn(boxed(serve))
+                }
                 Err(e) => break e,
             },
             streams = connection.accept_bi() => match streams {
-                Ok(streams) => tasks.spawn(boxed(members::answer(shared, connection.clone(), certificate, streams))),
+                Ok(streams) => {
+                    let answer = members::answer(shared, connection.clone(), certificate, streams);
+                    tasks.spawn(boxed(answer))
+                }
                 Err(e) => break e,
             },
         };
@@ -730,11 +740,15 @@ async fn inbound(
             "the peer sent no hello in time",
         ))
     });
-    let Ok(hello) = hello.inspect_err(|e| tracing::warn!("refused a stream from a peer: {e}"))
-    else {
-        return connection
-            .iter()
-            .for_each(|connection| connection.close(5u32.into(), b"bad hello"));
+    let hello = match hello {
+        Ok(hello) => hello,
+        Err(e) => {
+            tracing::warn!("refused a stream from a peer: {e}");
+            if let Some(connection) = &connection {
+                connection.close(5u32.into(), b"bad hello");
+            }
+            return;
+        }
     };
 
     let Some(strong) = shared.upgrade() else {
@@ -780,7 +794,11 @@ async fn inbound(
     };
 
     if let Some(shared) = shared.upgrade() {
-        tracing::debug!(peer = %hello.node, channel = ?hello.channel, "an incoming session is over: {why}");
+        tracing::debug!(
+            peer = %hello.node,
+            channel = ?hello.channel,
+            "an incoming session is over: {why}"
+        );
         if shared.sessions.end(hello) {
             shared.session_ended(hello.node, hello.channel);
         }

@@ -96,9 +96,9 @@ pub(super) async fn run(shared: Weak<Shared>, node: NodeId, path: Arc<Path>, dea
             }
         };
 
-        shared
-            .upgrade()
-            .inspect(|shared| shared.note_end(&connection));
+        if let Some(shared) = shared.upgrade() {
+            shared.note_end(&connection);
+        }
         tokio::time::sleep(pause).await;
     }
 }

@@ -427,7 +427,8 @@ impl AsyncRead for Reader {
 
             if !is_direct {
                 let (len, next) = opener.open(&mut buffer[..end])?;
-                (*data, *partial) = (0..len, next..end);
+                *data = 0..len;
+                *partial = next..end;
                 continue;
             }
 

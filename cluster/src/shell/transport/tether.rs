@@ -143,7 +143,9 @@ pub(super) async fn watch(shared: Weak<Shared>, node: NodeId, path: Arc<Path>, i
                 closed = None;
                 if let Some(shared) = shared.upgrade() {
                     let watcher = shared.watcher.read().clone();
-                    watcher.inspect(|watcher| watcher.process_exited(node, life));
+                    if let Some(watcher) = watcher {
+                        watcher.process_exited(node, life);
+                    }
                     shared.process_gone(node, life);
                 }
             }
