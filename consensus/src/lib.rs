@@ -13,8 +13,8 @@
 //! ```no_run
 //! use consensus::shell::{identity::JoinToken, join, launch, state};
 //! use cluster::{Cluster, Timing};
-//! # use std::{path::Path, time::Duration};
-//! # async fn example(dir: &Path, listen: std::net::SocketAddr) -> Result<(), Box<dyn std::error::Error>> {
+//! # use std::{error::Error, net::SocketAddr, path::Path, time::Duration};
+//! # async fn example(dir: &Path, listen: SocketAddr) -> Result<(), Box<dyn Error>> {
 //! // `pulsar init`: files only, no daemon runs yet.
 //! let token = state::init(dir, "n1", "10.0.0.1:7440", "home", Timing::default())?.print();
 //! // `pulsar join TOKEN`, on another machine: asks a running member, then files only.

@@ -426,8 +426,12 @@ impl Membership {
             }
             Input::Paths(faults) => self.paths.on_faults(now, faults),
             Input::Rates(rates) => self.paths.on_rates(rates),
-            Input::Role(role, true) => _ = self.roles.insert(role),
-            Input::Role(role, false) => _ = self.roles.remove(&role),
+            Input::Role(role, true) => {
+                self.roles.insert(role);
+            }
+            Input::Role(role, false) => {
+                self.roles.remove(&role);
+            }
             Input::Restarting(node) => {
                 self.restarting.extend(
                     self.config

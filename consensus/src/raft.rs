@@ -367,14 +367,18 @@ impl RaftCore {
     pub fn step(&mut self, from: NodeId, bytes: &[u8]) {
         let message = match shape::parse(bytes) {
             Ok(message) => message,
-            Err(e) => return tracing::warn!("{from} sent a malformed raft message: {e}"),
+            Err(e) => {
+                tracing::warn!("{from} sent a malformed raft message: {e}");
+                return;
+            }
         };
         if node(message.from) != from || node(message.to) != node(self.raw.raft.id) {
-            return tracing::warn!(
+            tracing::warn!(
                 "{from} sent a raft message from {} to {}",
                 message.from,
                 message.to
             );
+            return;
         }
 
         let is_heartbeat = message.get_msg_type() == MessageType::MsgHeartbeat;
@@ -402,11 +406,12 @@ impl RaftCore {
         if is_heartbeat && self.lacks_entries {
             // The crate would panic. The message shows that this node has lost entries that it had
             // acknowledged.
-            return tracing::error!(
+            tracing::error!(
                 "the leader {from} expects log entry {}, but this node's log ends at {last}; stop \
                  pulsard, delete raft.redb in its state directory, and start it",
                 message.commit
             );
+            return;
         }
 
         if let Err(e) = self.raw.step(message) {
@@ -434,9 +439,13 @@ impl RaftCore {
 
     /// Appends a request if this node is the leader. Returns whether it did.
     pub fn propose(&mut self, request: &Request) -> bool {
-        self.raw.raft.state == StateRole::Leader
-            && postcard::to_allocvec(request)
-                .is_ok_and(|data| self.raw.propose(Vec::new(), data).is_ok())
+        if self.raw.raft.state != StateRole::Leader {
+            return false;
+        }
+        let Ok(data) = postcard::to_allocvec(request) else {
+            return false;
+        };
+        self.raw.propose(Vec::new(), data).is_ok()
     }
 
     /// On the leader, moves the set of voters one step towards the one in the configuration.
@@ -455,7 +464,8 @@ impl RaftCore {
                 "this node is losing its vote, and transfers leadership to {}",
                 node(successor)
             );
-            return self.raw.transfer_leader(successor);
+            self.raw.transfer_leader(successor);
+            return;
         }
 
         let Some(change) = next_change(&cs, &self.machine.config, raft.id) else {
@@ -477,12 +487,8 @@ impl RaftCore {
 
     /// On the leader, asks another voter to take over.
     pub fn hand_over(&mut self, heir: NodeId) {
-        if let Some(info) = self
-            .machine
-            .config
-            .nodes
-            .get(&heir)
-            .filter(|_| self.raw.raft.state == StateRole::Leader)
+        if self.raw.raft.state == StateRole::Leader
+            && let Some(info) = self.machine.config.nodes.get(&heir)
         {
             self.raw.transfer_leader(voter(heir, info.memory));
         }
@@ -553,8 +559,8 @@ impl RaftCore {
         // Only a leader continues while a batch is being made durable. The messages of other nodes
         // promise that it is durable.
         let leads = self.raw.raft.state == StateRole::Leader;
-        let may = self.saving.is_empty() || (leads && self.led);
-        if !may || !self.raw.has_ready() {
+        let may_continue = self.saving.is_empty() || (leads && self.led);
+        if !may_continue || !self.raw.has_ready() {
             return None;
         }
 
@@ -715,32 +721,49 @@ impl RaftCore {
             EntryType::EntryNormal => {
                 let request: Request = postcard::from_bytes(&entry.data)?;
                 if let Some(applied) = self.machine.apply(&request) {
-                    tracing::debug!(index = entry.index, command = ?request.command, answer = ?applied, "applied");
+                    tracing::debug!(
+                        index = entry.index,
+                        command = ?request.command,
+                        answer = ?applied,
+                        "applied"
+                    );
                     work.answers
                         .push((request.origin, request.life, request.number, applied));
                 }
                 work.changed = true;
             }
-            EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => {
-                let change = if entry.get_entry_type() == EntryType::EntryConfChangeV2 {
-                    ConfChangeV2::parse_from_bytes(&entry.data)
-                } else {
-                    ConfChange::parse_from_bytes(&entry.data).map(|c| voters::upgrade(&c))
-                };
-                match change
-                    .map_err(|e| e.to_string())
-                    .and_then(|c| self.raw.apply_conf_change(&c).map_err(|e| e.to_string()))
-                {
-                    Ok(cs) => {
-                        tracing::info!(voters = ?cs.voters, learners = ?cs.learners, outgoing = ?cs.voters_outgoing, "voters changed");
-                        // New nodes start from a snapshot that lists them.
-                        self.snapshot_due = true;
-                    }
-                    Err(e) => tracing::error!("cannot apply a change of the voters: {e}"),
-                }
-            }
+            EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => self.change_voters(entry),
         }
         Ok(())
+    }
+
+    fn change_voters(&mut self, entry: &Entry) {
+        let change = if entry.get_entry_type() == EntryType::EntryConfChangeV2 {
+            ConfChangeV2::parse_from_bytes(&entry.data)
+        } else {
+            ConfChange::parse_from_bytes(&entry.data).map(|c| voters::upgrade(&c))
+        };
+        let changed = match change {
+            Ok(change) => self
+                .raw
+                .apply_conf_change(&change)
+                .map_err(|e| e.to_string()),
+            Err(e) => Err(e.to_string()),
+        };
+
+        match changed {
+            Ok(state) => {
+                tracing::info!(
+                    voters = ?state.voters,
+                    learners = ?state.learners,
+                    outgoing = ?state.voters_outgoing,
+                    "voters changed"
+                );
+                // New nodes start from a snapshot that lists them.
+                self.snapshot_due = true;
+            }
+            Err(e) => tracing::error!("cannot apply a change of the voters: {e}"),
+        }
     }
 
     /// Encodes messages. Reports each snapshot as delivered when it is sent. If it was lost, the

@@ -157,110 +157,149 @@ pub fn voters_of(config: &Config, nodes: usize) -> usize {
     }
 }
 
+/// Whether a node is leaving, and has become empty.
+fn is_ready_to_leave(config: &Config, id: NodeId, node: &NodeInfo) -> bool {
+    node.leaving && !config.has_copies(id)
+}
+
+/// The nodes that stay in the cluster, while `voters_wanted` moves votes between them.
+struct Seats<'a> {
+    config: &'a Config,
+    voters: Vec<(NodeId, &'a NodeInfo)>,
+    /// The nodes that are up and could get a vote.
+    spare: Vec<NodeId>,
+    /// The number of voters in each failure domain.
+    by_domain: VecMap<Option<NodeId>, usize>,
+}
+
+impl<'a> Seats<'a> {
+    fn of(config: &'a Config) -> Self {
+        let mut seats = Seats {
+            config,
+            voters: Vec::new(),
+            spare: Vec::new(),
+            by_domain: VecMap::new(),
+        };
+        for (id, node) in &config.nodes {
+            if is_ready_to_leave(config, *id, node) {
+                continue;
+            }
+            if node.voter {
+                let domain = seats.domain(*id);
+                *seats.by_domain.entry(domain).or_default() += 1;
+                seats.voters.push((*id, node));
+            } else if node.up {
+                seats.spare.push(*id);
+            }
+        }
+        seats
+    }
+
+    fn domain(&self, node: NodeId) -> Option<NodeId> {
+        match self.config.voters_spread() {
+            Some(key) => self.config.domain_by(key, node),
+            None => Some(node),
+        }
+    }
+
+    fn voters_in(&self, domain: Option<NodeId>) -> usize {
+        self.by_domain.get(&domain).copied().unwrap_or(0)
+    }
+
+    /// The best node for a further vote: one of the domain with the fewest voters. Nodes without a
+    /// domain come last.
+    fn best_spare(&self) -> Option<NodeId> {
+        self.spare.iter().copied().min_by_key(|node| {
+            let domain = self.domain(*node);
+            (domain.is_none(), self.voters_in(domain))
+        })
+    }
+
+    /// Chooses `count` further voters. Returns `None` if there are too few nodes.
+    fn choose_new(mut self, count: usize) -> Option<Vec<NodeId>> {
+        let mut new = Vec::new();
+        for _ in 0..count {
+            let node = self.best_spare()?;
+            let domain = self.domain(node);
+            *self.by_domain.entry(domain).or_default() += 1;
+            self.spare.retain(|other| *other != node);
+            new.push(node);
+        }
+        Some(new)
+    }
+
+    /// Chooses the voters beyond `wanted`: first those that are down, then those of the largest
+    /// domain, and the leader last.
+    fn choose_surplus(mut self, wanted: usize, leader: NodeId) -> Vec<NodeId> {
+        let mut remaining = std::mem::take(&mut self.voters);
+        let mut surplus = Vec::new();
+        while remaining.len() > wanted {
+            remaining.sort_by_key(|(id, node)| {
+                let in_domain = self.voters_in(self.domain(*id));
+                (node.up, Reverse(in_domain), *id == leader, Reverse(*id))
+            });
+            let (id, _) = remaining.remove(0);
+            let domain = self.domain(id);
+            *self.by_domain.entry(domain).or_default() -= 1;
+            surplus.push(id);
+        }
+        surplus
+    }
+}
+
 /// Returns the next changes to the set of voters. An intermediate set can be unsuitable, so Raft's
 /// voters change only when no changes remain.
 ///
 /// A leaving node votes until it is empty. That can take hours, and the others need its vote if one
 /// of them fails.
 pub(crate) fn voters_wanted(config: &Config, leader: NodeId) -> Vec<Command> {
-    let leaves = |id: &NodeId, node: &NodeInfo| node.leaving && !config.has_copies(*id);
-    let staying = || config.nodes.iter().filter(|(id, node)| !leaves(id, node));
-    let up = staying().filter(|(_, n)| n.up).count();
-    let voters = staying().filter(|(_, n)| n.voter).count();
-    let domain = |id: &NodeId| {
-        config
-            .voters_spread()
-            .map_or(Some(*id), |key| config.domain_by(key, *id))
-    };
+    let add = |node| Command::SetVoter { node, voter: true };
+    let remove = |node| Command::SetVoter { node, voter: false };
+
+    let seats = Seats::of(config);
+    let voters = seats.voters.len();
+    let up = seats.spare.len() + seats.voters.iter().filter(|(_, node)| node.up).count();
     let wanted = voters_of(config, up.max(voters));
-    let mut voter_count = VecMap::<Option<NodeId>, usize>::new();
-    for (id, _) in staying().filter(|(_, n)| n.voter) {
-        *voter_count.entry(domain(id)).or_default() += 1;
-    }
-
-    let mut spare: Vec<NodeId> = staying()
-        .filter(|(_, n)| n.up && !n.voter)
-        .map(|(id, _)| *id)
-        .collect();
-    let mut add_one = |voter_count: &mut VecMap<Option<NodeId>, usize>| {
-        let at = (0..spare.len()).min_by_key(|at| {
-            (
-                domain(&spare[*at]).is_none(),
-                voter_count.get(&domain(&spare[*at])).copied(),
-            )
-        })?;
-        *voter_count.entry(domain(&spare[at])).or_default() += 1;
-        Some(spare.remove(at))
-    };
-
     if voters < wanted {
         // Add all missing voters or none: two voters are worse than one.
-        let new: Option<Vec<NodeId>> = (voters..wanted)
-            .map(|_| add_one(&mut voter_count))
-            .collect();
-        return new
-            .into_iter()
-            .flatten()
-            .map(|node| Command::SetVoter { node, voter: true })
-            .collect();
+        return match seats.choose_new(wanted - voters) {
+            Some(new) => new.into_iter().map(add).collect(),
+            None => Vec::new(),
+        };
     }
 
     // One domain has the majority. Another one gets a voter, and the next round removes the
     // surplus.
-    if voters == wanted && voter_count.values().any(|count| *count > 1.max(wanted / 2)) {
-        let mut after = voter_count.clone();
-        if let Some(node) = add_one(&mut after)
-            .filter(|node| domain(node).is_some() && after[&domain(node)] <= wanted / 2)
-        {
-            return vec![Command::SetVoter { node, voter: true }];
-        }
+    let minority = wanted / 2;
+    if voters == wanted
+        && seats
+            .by_domain
+            .values()
+            .any(|count| *count > minority.max(1))
+        && let Some(node) = seats.best_spare()
+        && let Some(domain) = seats.domain(node)
+        && seats.voters_in(Some(domain)) < minority
+    {
+        return vec![add(node)];
     }
 
-    if let Some(node) = config
-        .nodes
-        .get(&leader)
-        .filter(|node| leaves(&leader, node))
+    if let Some(node) = config.nodes.get(&leader)
+        && is_ready_to_leave(config, leader, node)
     {
         // The next leader removes the others. That leader is known to be reachable.
         return if node.voter {
-            vec![Command::SetVoter {
-                node: leader,
-                voter: false,
-            }]
+            vec![remove(leader)]
         } else {
             Vec::new()
         };
     }
 
-    // An even number of voters tolerates no more losses than the odd number below it. Among the
-    // remaining voters, remove a voter that is down first, then one of the largest domain, and the
-    // leader last.
-    let mut remaining: Vec<(&NodeId, &NodeInfo)> = staying().filter(|(_, n)| n.voter).collect();
-    let mut surplus = Vec::new();
-    while remaining.len() > wanted {
-        remaining.sort_by_key(|(id, n)| {
-            (
-                n.up,
-                Reverse(voter_count[&domain(id)]),
-                **id == leader,
-                Reverse(**id),
-            )
-        });
-        voter_count
-            .entry(domain(remaining[0].0))
-            .and_modify(|count| *count -= 1);
-        surplus.push(remaining.remove(0));
-    }
-
+    // An even number of voters tolerates no more losses than the odd number below it.
+    let surplus = seats.choose_surplus(wanted, leader);
     let leaving = config
         .nodes
         .iter()
-        .filter(|(id, node)| node.voter && leaves(id, node));
-    leaving
-        .chain(surplus)
-        .map(|(id, _)| Command::SetVoter {
-            node: *id,
-            voter: false,
-        })
-        .collect()
+        .filter(|(id, node)| node.voter && is_ready_to_leave(config, **id, node))
+        .map(|(id, _)| *id);
+    leaving.chain(surplus).map(remove).collect()
 }

@@ -148,48 +148,15 @@ impl Membership {
         // The nodes that leave if this one keeps leading, and a better choice that includes this
         // one.
         let (mut leaving, better) = if survey.broken.is_empty() {
-            (
-                &new.suspects.confirmed(now, timing) - &[me].into(),
-                Some(blamed).filter(|blamed| blamed.contains(&me)),
-            )
+            let leaving = &new.suspects.confirmed(now, timing) - &[me].into();
+            (leaving, blamed.contains(&me).then_some(blamed))
         } else {
-            let price = |nodes: &Nodes| self.price(nodes, &survey, old);
-            let best = |first: Nodes| {
-                choices(&survey.broken, first)
-                    .into_iter()
-                    .min_by_key(price)
-                    .unwrap_or_default()
-            };
-            let without_me = best(partners(&survey.broken, me));
-            let with_me = best([me].into());
-            let is_better = price(&with_me) < price(&without_me);
-            (without_me, is_better.then_some(with_me))
+            self.cheapest_choices(&survey, old)
         };
 
-        // A lossy link slows the hand-over down, and may allow it at a later attempt.
-        let is_weak = !partners(&survey.weak(), me).is_empty();
-        let limit = if is_weak { timing.absent } else { timing.lease };
-        let is_unsettled = better.is_some() || !survey.broken.is_empty();
-        new.yielding = old
-            .yielding
-            .filter(|since| is_unsettled && (!is_weak || now.since(*since) < limit * 2));
-
-        let may_yield = |heir: &NodeId| {
-            (now.since(lead.elected) >= timing.dead
-                || !self.config.has_copies(me) && self.config.has_copies(*heir))
-                && new.yielding.is_none_or(|since| now.since(since) < limit)
-        };
-        if let Some((heir, better)) =
-            better.and_then(|better| Some((self.heir(&survey, &better).filter(may_yield)?, better)))
-        {
-            if new.yielding.is_none() {
-                let partners = partners(&(&survey.broken | &survey.weak()), me);
-                tracing::warn!(
-                    "the paths to {partners:?} are broken or lossy: this node asks {heir} to lead"
-                );
-                new.yielding = Some(now);
-            }
-            (new.spared, leaving) = (&survey.alive - &better, Nodes::new());
+        if let Some(heir) = self.hand_over(now, lead, &survey, better, &mut new) {
+            // The heir decides who leaves.
+            leaving = Nodes::new();
             out.push(Output::HandOver(heir));
         } else if let Some(heir) = self.relief(&survey, old) {
             new.relievable = old
@@ -232,6 +199,65 @@ impl Membership {
         if let Some(lead) = &mut self.lead {
             lead.exclusion = new;
         }
+    }
+
+    /// Returns the cheapest nodes to exclude so that no broken pair remains, without this node.
+    /// Also returns the cheapest choice with this node, if that is cheaper.
+    fn cheapest_choices(&self, survey: &Survey, old: &Exclusion) -> (Nodes, Option<Nodes>) {
+        let price = |nodes: &Nodes| self.price(nodes, survey, old);
+        let best = |first: Nodes| {
+            choices(&survey.broken, first)
+                .into_iter()
+                .min_by_key(price)
+                .unwrap_or_default()
+        };
+
+        let without_me = best(partners(&survey.broken, self.me));
+        let with_me = best([self.me].into());
+        let is_better = price(&with_me) < price(&without_me);
+        (without_me, is_better.then_some(with_me))
+    }
+
+    /// Returns the node that should lead now, if `better` is a choice that excludes this one. Notes
+    /// the attempt in `new`.
+    fn hand_over(
+        &self,
+        now: Instant,
+        lead: &Lead,
+        survey: &Survey,
+        better: Option<Nodes>,
+        new: &mut Exclusion,
+    ) -> Option<NodeId> {
+        let me = self.me;
+        let timing = self.timing;
+
+        // A lossy link slows the hand-over down, and may allow it at a later attempt.
+        let is_weak = !partners(&survey.weak(), me).is_empty();
+        let limit = if is_weak { timing.absent } else { timing.lease };
+        let is_unsettled = better.is_some() || !survey.broken.is_empty();
+        new.yielding = lead
+            .exclusion
+            .yielding
+            .filter(|since| is_unsettled && (!is_weak || now.since(*since) < limit * 2));
+
+        let better = better?;
+        let heir = self.heir(survey, &better)?;
+        let is_new_leader = now.since(lead.elected) < timing.dead;
+        let only_heir_has_copies = !self.config.has_copies(me) && self.config.has_copies(heir);
+        let has_timed_out = new.yielding.is_some_and(|since| now.since(since) >= limit);
+        if (is_new_leader && !only_heir_has_copies) || has_timed_out {
+            return None;
+        }
+
+        if new.yielding.is_none() {
+            let partners = partners(&(&survey.broken | &survey.weak()), me);
+            tracing::warn!(
+                "the paths to {partners:?} are broken or lossy: this node asks {heir} to lead"
+            );
+            new.yielding = Some(now);
+        }
+        new.spared = &survey.alive - &better;
+        Some(heir)
     }
 
     /// Whether the leader must ignore a command, because it would bring an excluded node back too

@@ -66,11 +66,11 @@ impl Membership {
         let Some(lead) = &self.lead else { return };
         let leaves =
             lead.declaring.contains_key(&from) || lead.exclusion.banned.contains_key(&from);
-        let may = alive && self.raft.ready && !leaves && !self.gone.contains_key(&from);
+        let may_grant = alive && self.raft.ready && !leaves && !self.gone.contains_key(&from);
         let lease = match lead.quorum {
             // The lease counts from `sent`, which is earlier than now. So it ends at most `lease`
             // after `quorum`.
-            Some(quorum) if may => timing.lease.saturating_sub(now.since(quorum)),
+            Some(quorum) if may_grant => timing.lease.saturating_sub(now.since(quorum)),
             _ => Duration::ZERO,
         };
         let Heartbeat {
@@ -151,17 +151,16 @@ impl Membership {
         }
 
         let reached = |(id, info): (&NodeId, &NodeInfo)| {
-            let peer = lead
-                .peers
-                .get(id)
-                .and_then(|peer| Some((peer.incarnation, peer.report?)));
-            match if *id == self.me {
+            let report = if *id == self.me {
                 Some((self.incarnation, own))
             } else {
-                peer
-            } {
-                Some((incarnation, (of, layer)))
-                    if of == epoch && incarnation == info.incarnation =>
+                lead.peers
+                    .get(id)
+                    .and_then(|peer| Some((peer.incarnation, peer.report?)))
+            };
+            match report {
+                Some((incarnation, (reported_in, layer)))
+                    if reported_in == epoch && incarnation == info.incarnation =>
                 {
                     layer
                 }
@@ -229,7 +228,6 @@ impl Membership {
     pub(super) fn declare(&mut self, now: Instant, out: &mut Vec<Output>) {
         let timing = self.timing;
         let Some(lead) = &self.lead else { return };
-        let unbound = self.unbound(lead);
 
         // Without a majority the command would get stuck, and would be out of date later.
         let supported = lead.quorum.is_some_and(|q| now.since(q) < timing.lease);
@@ -237,113 +235,146 @@ impl Membership {
             return;
         }
 
-        // Returns how long a node has been silent, and the limit for that. A node that has sent
-        // this leader no heartbeat in its current incarnation has no lease from it. Such a node is
-        // dead when the leases of earlier leaders have expired.
-        let silence = |id: &NodeId, incarnation: Incarnation| {
-            let peer = lead.peers.get(id);
-            if let Some(peer) = peer.filter(|p| p.incarnation > incarnation) {
-                // A later incarnation is running, so this one has ended. Wait a moment for the
-                // later one to come up. That takes one epoch instead of two, and the node's copies
-                // stay in sync.
-                return (now.since(peer.first_heard), timing.retry * 2);
-            }
-
-            let base = peer.map_or(lead.since, |p| p.up_since.max(lead.since));
-            match peer
-                .filter(|p| p.incarnation == incarnation)
-                .and_then(|p| p.heard)
-            {
-                Some(heard) if heard >= base => (now.since(heard), timing.dead),
-                _ => {
-                    let limit = timing.surely_expired();
-                    // Running nodes need a moment to find their new leader.
-                    let found = now.since(base) + limit.saturating_sub(timing.dead / 2);
-                    (
-                        now.since(peer.map_or(unbound, |p| p.up_since.max(unbound)))
-                            .min(found),
-                        limit,
-                    )
-                }
-            }
+        let signs = LifeSigns {
+            membership: self,
+            lead,
+            now,
+            unbound: self.unbound(lead),
         };
-
-        let is_excluded = |id: &NodeId| {
-            let base = lead
-                .peers
-                .get(id)
-                .map_or(lead.since, |p| p.up_since.max(lead.since));
-            lead.exclusion
-                .banned
-                .get(id)
-                .is_some_and(|since| now.since(base.max(*since)) >= timing.surely_expired())
-        };
-        let too_long = |id: &NodeId, incarnation: Incarnation| {
-            let (silent, limit) = silence(id, incarnation);
-            silent >= limit || is_excluded(id)
-        };
-        let waits_for = |id: &NodeId, n: &NodeInfo| {
-            self.restarts(now, *id, n) || lead.exclusion.spared.contains(id)
-        };
-        let up = || {
-            self.config
-                .nodes
-                .iter()
-                .filter(|(id, n)| n.up && **id != self.me && !waits_for(id, n))
-        };
-        let is_gone = |id: &NodeId, incarnation: Incarnation| {
-            let later = lead
-                .peers
-                .get(id)
-                .is_some_and(|p| p.incarnation > incarnation);
-            !later && self.gone.get(id).is_some_and(|upto| incarnation <= *upto)
-        };
-        let due = up().any(|(id, n)| {
-            let proposed = lead.declaring.get(id).map(|(_, at)| *at);
-            let dead =
-                is_gone(id, n.incarnation) || too_long(id, n.incarnation) || proposed.is_some();
-            dead && proposed.is_none_or(|at| now.since(at) >= timing.retry)
-        });
-        if !due {
+        if !signs
+            .candidates()
+            .any(|(id, incarnation)| signs.is_due(id, incarnation))
+        {
             return;
         }
 
         // Nodes that fell silent together are declared dead together, in one epoch. Their last
         // heartbeats may be up to one interval apart.
-        let nodes: Vec<(NodeId, Incarnation)> = up()
-            .filter(|(id, n)| {
-                let (silent, limit) = silence(id, n.incarnation);
-                let expired = silent >= limit.min(timing.surely_expired());
-                lead.declaring.contains_key(id)
-                    || is_gone(id, n.incarnation)
-                    || expired
-                    || is_excluded(id)
-            })
-            .map(|(id, n)| (*id, n.incarnation))
+        let nodes: Vec<(NodeId, Incarnation)> = signs
+            .candidates()
+            .filter(|(id, incarnation)| signs.may_declare(*id, *incarnation))
             .collect();
-
-        for (id, incarnation) in nodes
-            .iter()
-            .filter(|(id, _)| !lead.declaring.contains_key(id))
-        {
-            let why = match (
-                is_gone(id, *incarnation),
-                lead.exclusion.banned.contains_key(id),
-            ) {
-                (true, _) => "its process is gone",
-                (_, true) => "its paths are broken or lossy",
-                _ => "it is silent",
-            };
-            tracing::warn!("declaring {id} dead ({incarnation}): {why}");
+        for (id, incarnation) in &nodes {
+            if !lead.declaring.contains_key(id) {
+                let why = signs.cause(*id, *incarnation);
+                tracing::warn!("declaring {id} dead ({incarnation}): {why}");
+            }
         }
 
         if let Some(lead) = &mut self.lead {
-            lead.declaring.extend(
-                nodes
-                    .iter()
-                    .map(|(id, incarnation)| (*id, (*incarnation, now))),
-            );
+            for (id, incarnation) in &nodes {
+                lead.declaring.insert(*id, (*incarnation, now));
+            }
         }
         out.push(Output::Propose(Command::NodesDown { nodes }));
+    }
+}
+
+/// What the leader knows at one moment about the lives of the other nodes.
+struct LifeSigns<'a> {
+    membership: &'a Membership,
+    lead: &'a Lead,
+    now: Instant,
+    /// See [`Membership::unbound`].
+    unbound: Instant,
+}
+
+impl LifeSigns<'_> {
+    /// The other nodes that are up, except those that the leader waits for.
+    fn candidates(&self) -> impl Iterator<Item = (NodeId, Incarnation)> {
+        let nodes = self.membership.config.nodes.iter();
+        nodes
+            .filter(|(id, node)| {
+                node.up
+                    && **id != self.membership.me
+                    && !self.membership.restarts(self.now, **id, node)
+                    && !self.lead.exclusion.spared.contains(id)
+            })
+            .map(|(id, node)| (*id, node.incarnation))
+    }
+
+    /// Whether a node calls for a command now: it has died, or the last proposal is overdue.
+    fn is_due(&self, id: NodeId, incarnation: Incarnation) -> bool {
+        if let Some((_, proposed)) = self.lead.declaring.get(&id) {
+            return self.now.since(*proposed) >= self.membership.timing.retry;
+        }
+        let (silent, limit) = self.silence(id, incarnation);
+        self.is_gone(id, incarnation) || silent >= limit || self.is_excluded(id)
+    }
+
+    /// Whether a command that is due may cover a node.
+    fn may_declare(&self, id: NodeId, incarnation: Incarnation) -> bool {
+        let (silent, limit) = self.silence(id, incarnation);
+        let expired = silent >= limit.min(self.membership.timing.surely_expired());
+        self.lead.declaring.contains_key(&id)
+            || self.is_gone(id, incarnation)
+            || expired
+            || self.is_excluded(id)
+    }
+
+    /// Returns how long a node has been silent, and the limit for that. A node that has sent this
+    /// leader no heartbeat in its current incarnation has no lease from it. Such a node is dead
+    /// when the leases of earlier leaders have expired.
+    fn silence(&self, id: NodeId, incarnation: Incarnation) -> (Duration, Duration) {
+        let now = self.now;
+        let timing = self.membership.timing;
+        let peer = self.lead.peers.get(&id);
+        if let Some(peer) = peer.filter(|p| p.incarnation > incarnation) {
+            // A later incarnation is running, so this one has ended. Wait a moment for the later
+            // one to come up. That takes one epoch instead of two, and the node's copies stay in
+            // sync.
+            return (now.since(peer.first_heard), timing.retry * 2);
+        }
+
+        let base = self.watched_since(id);
+        let heard = peer
+            .filter(|p| p.incarnation == incarnation)
+            .and_then(|p| p.heard);
+        if let Some(heard) = heard
+            && heard >= base
+        {
+            return (now.since(heard), timing.dead);
+        }
+
+        let limit = timing.surely_expired();
+        let unbound = peer.map_or(self.unbound, |p| p.up_since.max(self.unbound));
+        // Running nodes need a moment to find their new leader.
+        let found = now.since(base) + limit.saturating_sub(timing.dead / 2);
+        (now.since(unbound).min(found), limit)
+    }
+
+    /// Since when a node has been up under this leader.
+    fn watched_since(&self, id: NodeId) -> Instant {
+        let since = self.lead.since;
+        let peer = self.lead.peers.get(&id);
+        peer.map_or(since, |peer| peer.up_since.max(since))
+    }
+
+    /// Whether a node has been banned for so long that its last lease has expired.
+    fn is_excluded(&self, id: NodeId) -> bool {
+        let Some(banned) = self.lead.exclusion.banned.get(&id) else {
+            return false;
+        };
+        let since = self.watched_since(id).max(*banned);
+        self.now.since(since) >= self.membership.timing.surely_expired()
+    }
+
+    /// Whether an incarnation's process has exited, and no later one has been heard.
+    fn is_gone(&self, id: NodeId, incarnation: Incarnation) -> bool {
+        let peer = self.lead.peers.get(&id);
+        let has_successor = peer.is_some_and(|peer| peer.incarnation > incarnation);
+        let gone_upto = self.membership.gone.get(&id);
+        !has_successor && gone_upto.is_some_and(|upto| incarnation <= *upto)
+    }
+
+    /// Why a node is declared dead, for the log.
+    fn cause(&self, id: NodeId, incarnation: Incarnation) -> &'static str {
+        if self.is_gone(id, incarnation) {
+            "its process is gone"
+        } else if self.lead.exclusion.banned.contains_key(&id) {
+            "its paths are broken or lossy"
+        } else {
+            "it is silent"
+        }
     }
 }

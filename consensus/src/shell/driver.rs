@@ -199,20 +199,7 @@ pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
         slots: Semaphore::new(REQUESTS_MAX),
     });
 
-    let receiver = |channel| {
-        Arc::new(Incoming {
-            channel,
-            shared: Arc::downgrade(&shared),
-        })
-    };
-    shared
-        .transport
-        .register(Channel::Raft, receiver(Channel::Raft));
-    shared
-        .transport
-        .register(Channel::Membership, receiver(Channel::Membership));
-    shared.transport.watch(receiver(Channel::Membership));
-
+    register_receivers(&shared);
     let task = RaftTask {
         shared: Arc::clone(&shared),
         core,
@@ -233,11 +220,27 @@ pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
     }))
 }
 
+/// Lets the transport deliver the messages of Raft and of the membership to a node.
+fn register_receivers(shared: &Arc<Shared>) {
+    let receiver = |channel| {
+        Arc::new(Incoming {
+            channel,
+            shared: Arc::downgrade(shared),
+        })
+    };
+    let transport = &shared.transport;
+    transport.register(Channel::Raft, receiver(Channel::Raft));
+    transport.register(Channel::Membership, receiver(Channel::Membership));
+    transport.watch(receiver(Channel::Membership));
+}
+
 impl ClusterNode {
     /// Stops all tasks of the node. Changes that were proposed may still happen.
     pub fn shutdown(&self) {
         self.shared.stop();
-        self.task.lock().iter().for_each(JoinHandle::abort);
+        if let Some(task) = &*self.task.lock() {
+            task.abort();
+        }
     }
 
     /// Like `shutdown`, but waits until all tasks have ended and have released the store.
@@ -588,7 +591,11 @@ impl Shared {
                     Err(_) => Err(ProposeError::Unavailable),
                 },
                 () = tokio::time::sleep_until(deadline) => return Err(ProposeError::Unavailable),
-                changed = leader.changed() => if changed.is_err() { return Err(ProposeError::Unavailable) },
+                changed = leader.changed() => {
+                    if changed.is_err() {
+                        return Err(ProposeError::Unavailable);
+                    }
+                }
                 () = tokio::time::sleep_until(again) => {}
             }
         }
@@ -854,13 +861,9 @@ impl RaftTask {
             .chain(reports.keys())
             .copied()
             .collect();
-        self.send(
-            known
-                .into_iter()
-                .filter(|node| *node != me)
-                .map(|node| (node, RaftWire::Report(own.clone())))
-                .collect(),
-        );
+        let others = known.into_iter().filter(|node| *node != me);
+        let messages = others.map(|node| (node, RaftWire::Report(own.clone())));
+        self.send(messages.collect());
 
         let config = if stored.nodes.is_empty() {
             self.disks.config.as_ref()
@@ -888,8 +891,12 @@ impl RaftTask {
         let knows_more = |(report, _): &(Report, Instant)| {
             report.rank() > Some(self.core.machine().config.rank())
         };
-        matches!(command, Command::MemoryLost { node, .. } if self.reports.get(node).is_some_and(knows_more))
-            || self.shared.membership.lock().holds_back(command)
+        if let Command::MemoryLost { node, .. } = command
+            && self.reports.get(node).is_some_and(knows_more)
+        {
+            return true;
+        }
+        self.shared.membership.lock().holds_back(command)
     }
 
     fn saved(&mut self, what: Saved) {
@@ -915,41 +922,22 @@ impl RaftTask {
             ToRaft::Message(_, RaftWire::Request(request) | RaftWire::Forwarded(request))
                 if self.holds_back(&request.command) => {}
             ToRaft::Message(from, RaftWire::Raft(bytes)) => self.core.step(from, &bytes),
-            ToRaft::Message(from, RaftWire::Request(request)) => {
-                // A node may only send its own requests, and only the leader's own membership may
-                // declare nodes dead.
-                let may_ask = match &request.command {
-                    Command::MemoryLost { node, .. } | Command::NodeKey { node, .. } => {
-                        *node == from
-                    }
-                    other => !other.declares_dead(),
-                };
-                if request.origin == from
-                    && may_ask
-                    && !self.core.propose(&request)
-                    && let Some(leader) = self
-                        .core
-                        .status()
-                        .leader
-                        .filter(|l| *l != from && *l != self.shared.me)
-                {
-                    self.shared
-                        .send(leader, Channel::Raft, &RaftWire::Forwarded(request));
-                }
-            }
+            ToRaft::Message(from, RaftWire::Request(request)) => self.take_request(from, request),
             ToRaft::Message(_, RaftWire::Forwarded(request)) => {
                 if !request.command.declares_dead() {
                     self.core.propose(&request);
                 }
             }
             ToRaft::Message(from, RaftWire::Report(report)) => {
-                drop(self.reports.insert(from, (report, self.shared.clock.now())))
+                self.reports.insert(from, (report, self.shared.clock.now()));
             }
-            ToRaft::Message(from, RaftWire::Inquiry) => self.send(vec![(
-                from,
-                RaftWire::Report(self.core.report(&self.disks)),
-            )]),
-            ToRaft::Propose(request) => _ = self.core.propose(&request),
+            ToRaft::Message(from, RaftWire::Inquiry) => {
+                let report = self.core.report(&self.disks);
+                self.send(vec![(from, RaftWire::Report(report))]);
+            }
+            ToRaft::Propose(request) => {
+                self.core.propose(&request);
+            }
             ToRaft::SessionEnded(node) => self.core.unreachable(node),
             ToRaft::LeaderGone(node) => self.core.process_gone(node),
             ToRaft::HandOver(heir) => self.core.hand_over(heir),
@@ -959,14 +947,35 @@ impl RaftTask {
                 if above > now {
                     self.shared.own_since.store(new.0, Ordering::Release);
                 }
-                self.batches.push_back((
-                    Batch {
-                        incarnation: Some(new),
-                        ..Batch::default()
-                    },
-                    Saved::Incarnation(new),
-                ));
+                let batch = Batch {
+                    incarnation: Some(new),
+                    ..Batch::default()
+                };
+                self.batches.push_back((batch, Saved::Incarnation(new)));
             }
+        }
+    }
+
+    /// Proposes another node's request, or else forwards it to the leader.
+    fn take_request(&mut self, from: NodeId, request: Request) {
+        // A node may only send its own requests, and only the leader's own membership may declare
+        // nodes dead.
+        let may_ask = match &request.command {
+            Command::MemoryLost { node, .. } | Command::NodeKey { node, .. } => *node == from,
+            other => !other.declares_dead(),
+        };
+        if request.origin != from || !may_ask {
+            return;
+        }
+
+        let is_proposed = self.core.propose(&request);
+        if !is_proposed
+            && let Some(leader) = self.core.status().leader
+            && leader != from
+            && leader != self.shared.me
+        {
+            self.shared
+                .send(leader, Channel::Raft, &RaftWire::Forwarded(request));
         }
     }
 
@@ -1014,7 +1023,9 @@ impl RaftTask {
         }
 
         self.send(send);
-        self.batches.extend(save.map(|batch| (batch, Saved::Core)));
+        if let Some(batch) = save {
+            self.batches.push_back((batch, Saved::Core));
+        }
         if changed {
             self.adopt();
         }

@@ -152,7 +152,10 @@ impl JoinServer {
                 )),
             }
         } else {
-            tracing::warn!(from = %connection.remote_address(), "refused a join: its token is unknown or has expired");
+            tracing::warn!(
+                from = %connection.remote_address(),
+                "refused a join: its token is unknown or has expired"
+            );
             let why = "the token is not known, has expired, was used up or revoked; print a new \
                        one with `pulsar token` on a member";
             Answer::Refused(why.into())

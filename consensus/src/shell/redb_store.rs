@@ -133,11 +133,11 @@ fn upgrade_first(log: &mut Table<'_, u64, &[u8]>) -> Result<(), StoreError> {
         }
     }
 
-    changed.iter().try_for_each(|entry| {
+    for entry in &changed {
         log.insert(entry.index, encode(entry)?.as_slice())
-            .map(drop)
-            .map_err(failed)
-    })
+            .map_err(failed)?;
+    }
+    Ok(())
 }
 
 /// Begins a transaction that commits in two phases. After a crash, `redb` would otherwise take a
@@ -171,17 +171,18 @@ fn save(database: &Database, batch: Batch) -> Result<(), StoreError> {
                 .map(|_| ())
                 .map_err(failed)
         };
-        memory
-            .iter()
-            .try_for_each(|memory| put("memory", encode(memory)?))?;
-        incarnation
-            .iter()
-            .try_for_each(|incarnation| put("incarnation", encode(incarnation)?))?;
-        snapshot
-            .iter()
-            .try_for_each(|snapshot| put("snapshot", encode(snapshot)?))?;
-        hard.iter()
-            .try_for_each(|hard| put("hard", encode(hard)?))?;
+        if let Some(memory) = &memory {
+            put("memory", encode(memory)?)?;
+        }
+        if let Some(incarnation) = &incarnation {
+            put("incarnation", encode(incarnation)?)?;
+        }
+        if let Some(snapshot) = &snapshot {
+            put("snapshot", encode(snapshot)?)?;
+        }
+        if let Some(hard) = &hard {
+            put("hard", encode(hard)?)?;
+        }
 
         let mut log = write.open_table(LOG).map_err(failed)?;
         if reset_log {

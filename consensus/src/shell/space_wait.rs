@@ -123,12 +123,13 @@ impl StorageBackend for PatientFile {
         self.wait(|| {
             let (last, in_doubt) = unflushed.begin_flush();
             if in_doubt {
-                unflushed
-                    .writes()
-                    .iter()
-                    .try_for_each(|(offset, parts)| self.file.write(*offset, &parts.concat()))?;
+                for (offset, parts) in unflushed.writes() {
+                    self.file.write(offset, &parts.concat())?;
+                }
             }
-            self.file.sync_data().map(|()| unflushed.cover(last))
+            self.file.sync_data()?;
+            unflushed.cover(last);
+            Ok(())
         })
     }
 

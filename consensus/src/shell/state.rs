@@ -1,12 +1,10 @@
 //! A node's state directory: its identity, its store, and the lock that keeps a second daemon out.
 //!
-//! | file | what |
-//! |---|---|
-//! | `identity` | the node's identity, with its keys; mode 0600; written once |
-//! | `raft.redb` | the replicated configuration, and the promises that the node has made as a voter |
-//! | `raft.redb.old` | the previous store, after it was found to be outdated |
-//! | `raft.redb.damaged` | the previous store, after it failed its check |
-//! | `state.lock` | locked while a daemon uses the directory |
+//! - `identity`: the node's identity, with its keys; mode 0600; written once.
+//! - `raft.redb`: the replicated configuration, and the promises that the node has made as a voter.
+//! - `raft.redb.old`: the previous store, after it was found to be outdated.
+//! - `raft.redb.damaged`: the previous store, after it failed its check.
+//! - `state.lock`: locked while a daemon uses the directory.
 //!
 //! `identity` holds the magic `PLSRNODE`, the version (u16 little-endian), blake3 of the rest (32
 //! bytes), and the rest in `postcard`, followed by the members at that time. It is written last. A
