@@ -414,6 +414,11 @@ impl ClientCore {
             let Some(group) = queue.groups.pop_front() else {
                 break;
             };
+            assert_eq!(
+                group.wseq,
+                queue.completed + 1,
+                "groups complete in the order of `submit`"
+            );
             queue.sent -= 1;
             queue.in_flight -= group.bytes;
             queue.completed = group.wseq;

@@ -385,10 +385,9 @@ const _: () = assert!(
 impl Wire {
     /// Encodes a message.
     pub(crate) fn encode(&self, parts: Vec<Bytes>) -> Message {
-        // Serialising plain enums into a vector cannot fail. If it did, the receiver would refuse
-        // the empty head.
+        let head = postcard::to_stdvec(self).expect("a message is plain data");
         Message {
-            head: postcard::to_stdvec(self).unwrap_or_default().into(),
+            head: head.into(),
             parts,
         }
     }

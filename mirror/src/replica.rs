@@ -482,18 +482,19 @@ impl DiskCore {
         (!entry.lost || entry.tag.kind != Kind::Free).then_some(entry)
     }
 
+    /// Changes a block's tag, whose tag block must be in memory. `plan` pins it for a commit, and
+    /// `shell::open` loads it for a replay. Even a tag block that cannot be read is in memory then.
     fn set_entry(&mut self, addr: Addr, entry: TagEntry) {
-        self.changes += 1;
-        // The caller has loaded the tag block.
-        if let Some(tags) = self.tags.get_mut(&tag_block_of(addr)) {
-            tags.bytes[tag_bytes_of(addr)].copy_from_slice(&entry.encode(addr));
-            if tags.dirty == 0 {
-                self.tags_dirty += 1;
-            }
-            tags.dirty = self.changes;
-        } else {
-            debug_assert!(false, "tag block not loaded");
+        let tags = self
+            .tags
+            .get_mut(&tag_block_of(addr))
+            .expect("the tag blocks of a record are in memory");
+        tags.bytes[tag_bytes_of(addr)].copy_from_slice(&entry.encode(addr));
+        if tags.dirty == 0 {
+            self.tags_dirty += 1;
         }
+        self.changes += 1;
+        tags.dirty = self.changes;
 
         self.bitmap.set(addr, entry.is_allocated());
         self.zones.note(addr, entry.version.epoch());
@@ -640,6 +641,10 @@ impl DiskCore {
     pub(crate) fn plan(&mut self, writes: Vec<Incoming>) -> Plan {
         // Reads evict tag blocks while the shell writes the batch, and `commit` needs these.
         self.pinned = writes.iter().flat_map(Incoming::tag_blocks).collect();
+        assert!(
+            self.pinned.iter().all(|block| self.tags.contains(block)),
+            "the tag blocks of a batch are in memory"
+        );
 
         let mut planned = Planned {
             entries: BTreeMap::new(),
@@ -791,6 +796,11 @@ impl DiskCore {
     /// Makes the planned batch visible. The caller must have made it durable.
     pub(crate) fn commit(&mut self, plan: Plan) {
         for (record, sum, write) in plan.records {
+            assert_eq!(
+                record.sequence,
+                self.log.head().sequence,
+                "nothing is appended between a batch's plan and its commit"
+            );
             self.marks.push_back(self.log.head());
             self.log.append(record.blocks(), sum);
             self.apply(&record, write.data, true);
