@@ -804,7 +804,7 @@ impl RaftCore {
 /// start.
 #[must_use]
 pub fn bootstrap(config: Config, first: NodeId) -> Batch {
-    let machine = encode_machine(&Machine::new(config)).unwrap_or_default();
+    let machine = encode_machine(&Machine::new(config)).expect("a configuration is plain data");
     let voters = Voters {
         voters: vec![voter(first, 0)],
         ..Voters::default()

@@ -284,5 +284,5 @@ pub fn encode_2(c: &Config) -> Vec<u8> {
         tokens,
         &c.next,
     );
-    postcard::to_allocvec(&old).unwrap_or_default()
+    postcard::to_allocvec(&old).expect("a configuration is plain data")
 }

@@ -259,7 +259,7 @@ impl JoinToken {
 
     /// Encodes the token as a string.
     pub fn print(&self) -> String {
-        let mut bytes = postcard::to_allocvec(self).unwrap_or_default();
+        let mut bytes = postcard::to_allocvec(self).expect("a token is plain data");
         let check = blake3::hash(&bytes);
         bytes.extend_from_slice(&check.as_bytes()[..TOKEN_CHECK_BYTES]);
         format!("{TOKEN_PREFIX}{}", base64url(&bytes))

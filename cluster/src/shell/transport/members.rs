@@ -246,7 +246,7 @@ pub(super) async fn answer(
     };
 
     let bytes = if padding.is_empty() {
-        postcard::to_allocvec(&*shared.member_list.read()).unwrap_or_default()
+        postcard::to_allocvec(&*shared.member_list.read()).expect("a member list is plain data")
     } else {
         padding
     };
