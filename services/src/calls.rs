@@ -39,9 +39,10 @@ const SOON: Duration = Duration::from_millis(50);
 pub(crate) const SPACE_AGAIN: Duration = Duration::from_millis(5);
 /// The first pause before a call is repeated after silence. It doubles.
 const LATER: Duration = Duration::from_secs(3);
-/// The size of the calls that may wait for the owners on one node, and the least size that a call
-/// counts for.
-const WAITING_BYTES: (usize, usize) = (256 << 20, 1 << 10);
+/// The size of the calls that may wait for the owners on one node.
+const WAITING_BYTES_MAX: usize = 256 << 20;
+/// Each waiting call counts for this much beside its body, which also limits their number.
+const CALL_OVERHEAD_BYTES: usize = 1 << 10;
 
 /// A message between two nodes.
 #[derive(Debug, Serialize, Deserialize)]
@@ -159,7 +160,7 @@ impl Line {
 
 impl Calls {
     pub(crate) fn new(node: Arc<Node>) -> Arc<Calls> {
-        let free_space = Arc::new(Semaphore::new(WAITING_BYTES.0));
+        let free_space = Arc::new(Semaphore::new(WAITING_BYTES_MAX));
         let calls = Arc::new(Calls {
             node,
             caller: OnceLock::new(),
@@ -321,7 +322,7 @@ impl Calls {
                 ticket,
                 body,
             } => {
-                let bytes = u32::try_from(body.len() + WAITING_BYTES.1).unwrap_or(u32::MAX);
+                let bytes = u32::try_from(body.len() + CALL_OVERHEAD_BYTES).unwrap_or(u32::MAX);
                 let Ok(_space) = self.free_space.clone().try_acquire_many_owned(bytes) else {
                     return;
                 };

@@ -20,8 +20,10 @@ use tokio::time::{Instant, sleep};
 
 /// Only root may listen on lower ports.
 const PORT_UNPRIVILEGED: u16 = 1024;
-/// How long a command waits for the nodes to listen, and the pause between its looks.
-const LISTEN_TIME: (Duration, Duration) = (Duration::from_secs(10), Duration::from_millis(50));
+/// How long a command waits for the nodes to listen.
+const LISTEN_TIME_MAX: Duration = Duration::from_secs(10);
+/// The pause between two looks of that command.
+const LISTEN_LOOK: Duration = Duration::from_millis(50);
 
 /// An address on which a node listens for clients.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -196,7 +198,7 @@ impl Services {
                 };
 
                 let listeners = world.listeners(service);
-                if !listeners.are_late || began.elapsed() >= LISTEN_TIME.0 {
+                if !listeners.are_late || began.elapsed() >= LISTEN_TIME_MAX {
                     break (
                         service
                             .listen_address()
@@ -205,7 +207,7 @@ impl Services {
                     );
                 }
 
-                sleep(LISTEN_TIME.1).await;
+                sleep(LISTEN_LOOK).await;
             };
 
             let Some(address) = address else { continue };

@@ -26,8 +26,10 @@ use tokio::sync::{Mutex, mpsc};
 const STATE_BYTES: u64 = 64 << 20;
 /// Both file systems have this many copies, even if no other one has.
 const COPIES_MIN: u8 = 2;
-/// The pause after a step that has worked, and after one that has failed.
-const AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
+/// The pause after each attempt to make a file system safer.
+const STEP_PAUSE: Duration = Duration::from_secs(1);
+/// The pause after a step that has failed.
+const FAILURE_PAUSE: Duration = Duration::from_secs(300);
 
 /// A node's work for that safety.
 #[derive(Default)]
@@ -262,9 +264,9 @@ impl Services {
                 tracing::warn!(
                     "file system {name} stays less safe than the others for now: {error}"
                 );
-                tokio::time::sleep(AGAIN.1).await;
+                tokio::time::sleep(FAILURE_PAUSE).await;
             }
-            tokio::time::sleep(AGAIN.0).await;
+            tokio::time::sleep(STEP_PAUSE).await;
             drop(one);
         });
     }
@@ -302,7 +304,7 @@ impl Services {
                     tracing::warn!(
                         "this node has no current copy of the services' descriptions: {why}"
                     );
-                    tokio::time::sleep(AGAIN.1).await;
+                    tokio::time::sleep(FAILURE_PAUSE).await;
                 }
             }
         });

@@ -28,8 +28,10 @@ use transaction::Transaction;
 
 /// The size limit of a command before the password.
 const STRANGER_BYTES_MAX: usize = 16 << 10;
-/// The session reads ahead until it has this many commands, or this many bytes.
-const AHEAD: (usize, usize) = (512, 1 << 20);
+/// The session reads ahead until it has this many commands.
+const AHEAD_COMMANDS_MAX: usize = 512;
+/// The session also stops reading ahead when its commands have this size.
+const AHEAD_BYTES_MAX: usize = 1 << 20;
 /// The space for one read.
 const READ_BYTES: usize = 16 << 10;
 /// The session runs no command while this much waits for its client. Many clients read only after
@@ -197,11 +199,14 @@ impl Session {
     fn read_ahead(&mut self) {
         // The command after a password may be large.
         let (most, limit) = if self.is_admitted {
-            (AHEAD.0, REQUEST_BYTES_MAX)
+            (AHEAD_COMMANDS_MAX, REQUEST_BYTES_MAX)
         } else {
             (1, STRANGER_BYTES_MAX)
         };
-        while self.mistake.is_none() && self.queue.len() < most && self.queued_bytes < AHEAD.1 {
+        while self.mistake.is_none()
+            && self.queue.len() < most
+            && self.queued_bytes < AHEAD_BYTES_MAX
+        {
             match self.parser.next(&mut self.input, limit) {
                 Ok(Some(words)) => {
                     self.queued_bytes += parser::size_of(&words);

@@ -25,9 +25,10 @@ pub(crate) const DATABASES: usize = 16;
 /// Both are estimates.
 const KEY_BYTES: usize = 256;
 const ITEM_BYTES: usize = 96;
-/// The table forgets its oldest scripts beyond this number, or this size. Clients then load them
-/// again.
-const SCRIPTS_MAX: (usize, usize) = (1000, 16 << 20);
+/// The table forgets its oldest scripts beyond this number. Clients then load them again.
+const SCRIPTS_MAX: usize = 1000;
+/// The table also forgets its oldest scripts while all of them together exceed this size.
+const SCRIPTS_BYTES_MAX: usize = 16 << 20;
 /// An effect of a snapshot takes no further item beyond this size.
 const PIECE_BYTES: usize = 1 << 20;
 
@@ -293,8 +294,8 @@ impl Table {
             Effect::Flush(db) => self.flush(db),
             Effect::Script(sha, source) => {
                 self.scripts.insert(sha, source);
-                while self.scripts.len() > SCRIPTS_MAX.0
-                    || self.scripts.values().map(Bytes::len).sum::<usize>() > SCRIPTS_MAX.1
+                while self.scripts.len() > SCRIPTS_MAX
+                    || self.scripts.values().map(Bytes::len).sum::<usize>() > SCRIPTS_BYTES_MAX
                 {
                     self.scripts.shift_remove_index(0);
                 }

@@ -34,8 +34,10 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 /// The size that the changes may have beyond that of a whole checkpoint.
 const CHANGES_BYTES: u64 = 16 << 20;
-/// The pause after an error of the journal, and the longest one while the pool lacks space.
-const RETRY: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(600));
+/// The pause after an error of the journal.
+const RETRY: Duration = Duration::from_secs(2);
+/// After a failure, the checkpointer refuses checkpoints at most this long for a lack of space.
+const FULL_POOL_PAUSE_MAX: Duration = Duration::from_secs(600);
 /// A checkpoint counts as failing when it is this much later than announced.
 const LATE: Duration = Duration::from_secs(60);
 /// The resource group's record has the time of the last checkpoint with this precision.
@@ -66,7 +68,7 @@ impl FailedCheckpoint {
         let is_short = |space: fs::StatFs| {
             space.available * u64::from(space.block_size) < self.bytes + self.bytes / 4
         };
-        self.at.elapsed() < RETRY.1 && store.fs().stat_fs().await.is_ok_and(is_short)
+        self.at.elapsed() < FULL_POOL_PAUSE_MAX && store.fs().stat_fs().await.is_ok_and(is_short)
     }
 }
 
@@ -78,7 +80,7 @@ pub(crate) async fn attend(checkpointer: Checkpointer) -> Infallible {
         let (born, stage) = match pipe.from.recv().await {
             Some(FromShim::Hello(born, stage)) => (born, stage),
             _ => {
-                sleep(RETRY.0 / 40).await;
+                sleep(RETRY / 40).await;
                 continue;
             }
         };
@@ -119,7 +121,7 @@ pub(crate) async fn attend(checkpointer: Checkpointer) -> Infallible {
         if let Some(why) = trouble {
             note_trouble(&checkpointer, why);
         }
-        sleep(RETRY.0).await;
+        sleep(RETRY).await;
     }
 }
 

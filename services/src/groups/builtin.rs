@@ -18,8 +18,10 @@ use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The pause between two looks at the lease, and at the orders.
-const LOOK: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
+/// The pause between two looks at the lease.
+const LEASE_LOOK: Duration = Duration::from_millis(20);
+/// The pause between two looks at the orders.
+const ORDERS_LOOK: Duration = Duration::from_millis(500);
 /// How often the resource group's record follows its figures.
 const FIGURES_EVERY: Duration = Duration::from_secs(3);
 /// A built-in group reports after each batch of calls. After this time without a report, it counts
@@ -88,7 +90,7 @@ impl<'a> BuiltinTerm<'a> {
             if has_lease {
                 return Ok(());
             }
-            sleep(LOOK.0).await;
+            sleep(LEASE_LOOK).await;
         }
     }
 
@@ -196,7 +198,7 @@ impl<'a> BuiltinTerm<'a> {
                 _ = figures.changed() => figures_at = Instant::now(),
                 _ = worlds.changed() => {}
                 _ = plans.changed() => {}
-                () = sleep(LOOK.1) => {}
+                () = sleep(ORDERS_LOOK) => {}
             }
         }
     }
@@ -222,7 +224,7 @@ mod tests {
             usage: Some(Usage::default()),
             ..Progress::default()
         };
-        let states = [LOOK.1, STALL].map(|age| state_of(&progress, age).0);
+        let states = [ORDERS_LOOK, STALL].map(|age| state_of(&progress, age).0);
         assert_eq!(states, [ServiceState::Running, ServiceState::Starting]);
     }
 }

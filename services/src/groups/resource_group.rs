@@ -36,8 +36,10 @@ const UNCONFIRMED_MAX: u64 = 40;
 const GREETING_MAX: Duration = Duration::from_secs(5);
 /// The pause before the owner tries the store again.
 const RETRY: Duration = Duration::from_millis(500);
-/// The first and the longest pause between two attempts to clear a resource group.
-const CLEAR: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
+/// The first pause between two attempts to clear a resource group.
+const CLEAR_PAUSE_MIN: Duration = Duration::from_millis(10);
+/// That pause doubles up to this length.
+const CLEAR_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// The owner's part of the record.
 type Word = (Marking, Progress);
@@ -129,10 +131,10 @@ impl Services {
 
     /// Returns when nothing of a resource group is left on this machine.
     async fn clear(&self, name: &Name) {
-        let mut pause = CLEAR.0;
+        let mut pause = CLEAR_PAUSE_MIN;
         while !self.machine.clear(name).await {
             sleep(pause).await;
-            pause = (pause * 2).min(CLEAR.1);
+            pause = (pause * 2).min(CLEAR_PAUSE_MAX);
         }
     }
 }

@@ -20,9 +20,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 /// A session ends after it has waited this long for an owner.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// The memory that each session may take for commands and replies, and the further memory that all
-/// sessions of a node share.
-const SESSION_BYTES: (usize, usize) = (64 << 10, 512 << 20);
+/// The memory that each session may take for commands and replies.
+const SESSION_BYTES: usize = 64 << 10;
+/// The further memory that all sessions of a node share.
+const SHARED_BYTES_MAX: usize = 512 << 20;
 
 impl Service {
     fn settings(&self) -> Option<Settings> {
@@ -84,13 +85,13 @@ impl Owners for Gateway<'_> {
     }
 
     fn can_hold(&self, bytes: usize) -> bool {
-        let new = bytes.saturating_sub(SESSION_BYTES.0);
+        let new = bytes.saturating_sub(SESSION_BYTES);
         let all = &self.services.session_bytes;
         let old = self.shared_bytes.swap(new, Ordering::Relaxed);
         if new < old {
             all.fetch_sub(old - new, Ordering::Relaxed);
         }
-        new <= old || all.fetch_add(new - old, Ordering::Relaxed) + new - old <= SESSION_BYTES.1
+        new <= old || all.fetch_add(new - old, Ordering::Relaxed) + new - old <= SHARED_BYTES_MAX
     }
 }
 

@@ -28,13 +28,17 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 /// The longest pause between two batches.
 const TICK: Duration = Duration::from_millis(500);
-/// A batch begins no further call after this time, this number of calls, or calls and answers of
-/// this size.
-const BATCH: (Duration, usize, usize) = (Duration::from_millis(20), 1024, 4 << 20);
-/// After a flush for at least this many calls, the owner waits this long for their clients' next
-/// ones. Busy clients would otherwise form two groups, and each would wait for the other one's
-/// flush too.
-const GATHER: (usize, Duration) = (8, Duration::from_millis(1));
+/// A batch begins no further call after this time.
+const BATCH_TIME_MAX: Duration = Duration::from_millis(20);
+/// The owner takes at most this many calls from its inbox for one batch.
+const BATCH_CALLS_MAX: usize = 1024;
+/// A batch begins no further call once its calls, or its answers, have this size.
+const BATCH_BYTES_MAX: usize = 4 << 20;
+/// After a flush for at least this many calls, the owner waits for their clients' next ones. Busy
+/// clients would otherwise form two groups, and each would wait for the other one's flush too.
+const GATHER_CALLS_MIN: usize = 8;
+/// How long the owner waits for those calls.
+const GATHER_TIME_MAX: Duration = Duration::from_millis(1);
 /// The space in the journal that only removals may use.
 const SPARE_BYTES: u64 = 2 << 20;
 /// The space in the volume that is not in use. So a store whose log has filled the pool can still
@@ -175,7 +179,7 @@ pub(crate) async fn own(home: &BuiltinTerm<'_>) -> Outcome<Infallible> {
     let batches = async {
         loop {
             let flushed = owner.run_batch().await?;
-            if flushed >= GATHER.0 {
+            if flushed >= GATHER_CALLS_MIN {
                 owner.gather(&mut inbox, flushed).await;
             }
 
@@ -194,7 +198,7 @@ pub(crate) async fn own(home: &BuiltinTerm<'_>) -> Outcome<Infallible> {
                 biased;
                 Some(result) = results.recv() => owner.end_job(result).await?,
                 () = tokio::task::yield_now(), if !owner.backlog.is_empty() => {}
-                _ = inbox.recv_many(&mut calls, BATCH.1), if owner.backlog.is_empty() => owner.backlog.extend(calls),
+                _ = inbox.recv_many(&mut calls, BATCH_CALLS_MAX), if owner.backlog.is_empty() => owner.backlog.extend(calls),
                 () = sleep_until(next) => {}
             }
         }
@@ -245,8 +249,8 @@ async fn do_job(writer: Writer<'_>, job: BackgroundJob) -> Outcome<Volume> {
 impl Owner<'_> {
     /// Waits briefly for this many calls beyond those that have arrived.
     async fn gather(&mut self, inbox: &mut mpsc::UnboundedReceiver<Incoming>, count: usize) {
-        let wanted = (self.backlog.len() + inbox.len() + count).min(BATCH.1);
-        let until = Instant::now() + GATHER.1;
+        let wanted = (self.backlog.len() + inbox.len() + count).min(BATCH_CALLS_MAX);
+        let until = Instant::now() + GATHER_TIME_MAX;
         while self.backlog.len() < wanted
             && let Ok(Some(call)) = timeout_at(until, inbox.recv()).await
         {
@@ -271,7 +275,7 @@ impl Owner<'_> {
         let sizes = self.backlog.iter().scan(0, |sum, call| {
             Some(std::mem::replace(sum, *sum + call.body.len()))
         });
-        let count = sizes.take_while(|before| *before < BATCH.2).count();
+        let count = sizes.take_while(|before| *before < BATCH_BYTES_MAX).count();
         self.make_space(
             self.backlog
                 .iter()
@@ -312,7 +316,7 @@ impl Owner<'_> {
                 answers.push((call, answer));
             }
 
-            if bytes >= BATCH.2 || began.elapsed() >= BATCH.0 {
+            if bytes >= BATCH_BYTES_MAX || began.elapsed() >= BATCH_TIME_MAX {
                 break;
             }
         }

@@ -18,8 +18,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The pause between two looks at a troupe, and between two signs of life to the client.
-const LOOK: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+/// The pause between two looks at a troupe.
+const LOOK: Duration = Duration::from_millis(50);
+/// The pause between two signs of life to the client.
+const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 /// A command gives up when a troupe's members have made no progress for this long.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
@@ -96,9 +98,9 @@ impl Services {
                     let _ = answers.send(Answer::output(&[&reply[..], b"\n"].concat())).await;
                     return Ok(String::new());
                 }
-                () = sleep(LOOK.1) => {
+                () = sleep(PROGRESS_EVERY) => {
                     // A node without a task for services learns of a new leader only here.
-                    let _ = tokio::time::timeout(LOOK.1, self.refresh()).await;
+                    let _ = tokio::time::timeout(PROGRESS_EVERY, self.refresh()).await;
                     let waiting = Answer::Progress { text: format!("waiting for {name}"), done: 0, total: 0 };
                     answers.send(waiting).await.map_err(|_| Failure::new("the client has left"))?;
                 }
@@ -271,7 +273,7 @@ impl Services {
                             .filter(|(standing, _)| *standing == Standing::Rebuilding)
                             .map(|(_, applied)| *applied),
                     );
-                    if told.elapsed() >= LOOK.1 {
+                    if told.elapsed() >= PROGRESS_EVERY {
                         let text = format!("a member of {name} replays the log");
                         let done = lagging.first().copied().unwrap_or(0);
                         let _ = answers.try_send(Answer::Progress {
@@ -304,7 +306,7 @@ impl Services {
                 )));
             }
 
-            sleep(LOOK.0).await;
+            sleep(LOOK).await;
         }
     }
 }

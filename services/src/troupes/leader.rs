@@ -37,21 +37,27 @@ const IMAGE_TIME_MAX: Duration = Duration::from_secs(120);
 /// A nested call fails after this time. Two troupes that call each other at once would otherwise
 /// wait for ever.
 const NESTED_TIME_MAX: Duration = Duration::from_secs(60);
-/// The leader takes no call in while this many wait for their verdicts, or calls of this size.
-const UNDECIDED: (Index, usize) = (1024, 16 << 20);
+/// The leader takes no call in while this many wait for their verdicts.
+const UNDECIDED_MAX: Index = 1024;
+/// The leader also takes no call in while those that wait have this size.
+const UNDECIDED_BYTES_MAX: usize = 16 << 20;
 /// This many may wait even close to the limit of the log.
 const UNDECIDED_MIN: Index = 8;
 /// How often a trial is repeated to tell a clock from random numbers.
 const REPEATS: usize = 3;
-/// The calls in memory.
-const WINDOW: (usize, usize) = (4096, 32 << 20);
+/// The leader shrinks the log in its memory to this many calls.
+const WINDOW_CALLS: usize = 4096;
+/// The leader also shrinks that log to this size.
+const WINDOW_BYTES: usize = 32 << 20;
 /// The number of repeated calls that may wait for a search of the journal. Further callers try
 /// again.
 const SEARCHES_MAX: usize = 64;
 /// The space in the journal that is kept for verdicts.
 const SPARE_BYTES: u64 = 4 << 20;
-/// A troupe counts as diverging after this many disagreements within this time.
-const DIVERGING: (usize, Duration) = (3, Duration::from_secs(600));
+/// A troupe counts as diverging after this many disagreements within [`DIVERGING_TIME`].
+const DIVERGING_COUNT: usize = 3;
+/// A disagreement counts for this long.
+const DIVERGING_TIME: Duration = Duration::from_secs(600);
 
 /// A caller whose verdict only the journal has, and the index of the call.
 type Search = (Incoming, Index);
@@ -126,8 +132,8 @@ impl Replay<'_> {
     async fn reach(&mut self, index: Index) -> Outcome<&Log> {
         let mut has_ended = false;
         while self.log.decided <= index
-            || self.log.decided < index + UNDECIDED.0 / 2
-                && self.log.bytes_from(index) < UNDECIDED.1 / 8
+            || self.log.decided < index + UNDECIDED_MAX / 2
+                && self.log.bytes_from(index) < UNDECIDED_BYTES_MAX / 8
         {
             self.log.forget(index);
             match self.reader.next().await? {
@@ -163,8 +169,10 @@ pub(crate) async fn lead(home: &BuiltinTerm<'_>) -> Outcome<Infallible> {
             ids.note(&entry, &log);
             log.apply(entry);
         }
-        if log.end() - log.base > 2 * WINDOW.0 as Index || record.len() > WINDOW.1 / WINDOW.0 {
-            log.shrink_to(WINDOW.0, WINDOW.1);
+        if log.end() - log.base > 2 * WINDOW_CALLS as Index
+            || record.len() > WINDOW_BYTES / WINDOW_CALLS
+        {
+            log.shrink_to(WINDOW_CALLS, WINDOW_BYTES);
         }
     }
 
@@ -226,7 +234,7 @@ impl LeaderState<'_> {
         self.ids.note(&entry, &self.voter.log);
         if matches!(entry, Entry::Disagreement) {
             self.disagreements.push_front(Instant::now());
-            self.disagreements.truncate(DIVERGING.0);
+            self.disagreements.truncate(DIVERGING_COUNT);
         }
         self.voter.log.apply(entry);
     }
@@ -316,11 +324,11 @@ impl<'a> Leader<'a> {
                     }
                 }
 
-                leader_state.voter.log.shrink_to(WINDOW.0, WINDOW.1);
+                leader_state.voter.log.shrink_to(WINDOW_CALLS, WINDOW_BYTES);
                 let is_diverging = leader_state
                     .disagreements
-                    .get(DIVERGING.0 - 1)
-                    .is_some_and(|at| at.elapsed() < DIVERGING.1);
+                    .get(DIVERGING_COUNT - 1)
+                    .is_some_and(|at| at.elapsed() < DIVERGING_TIME);
                 Roster {
                     is_diverging,
                     log_bytes: leader_state.journal.bytes(),
@@ -369,10 +377,10 @@ impl<'a> Leader<'a> {
                 .saturating_sub(leader_state.journal.bytes());
 
             // Each call that waits may get a reply of the largest size.
-            let most = (left / super::LINE_BYTES_MAX as u64).clamp(UNDECIDED_MIN, UNDECIDED.0);
+            let most = (left / super::LINE_BYTES_MAX as u64).clamp(UNDECIDED_MIN, UNDECIDED_MAX);
             next = Some(first);
             while count < most
-                && bytes < UNDECIDED.1
+                && bytes < UNDECIDED_BYTES_MAX
                 && leader_state.record.len() < super::LINE_BYTES_MAX
                 && let Some(caller) = next.take()
             {
@@ -391,7 +399,7 @@ impl<'a> Leader<'a> {
                 let _ = searches.try_send(search);
             }
 
-            if count >= most || bytes >= UNDECIDED.1 {
+            if count >= most || bytes >= UNDECIDED_BYTES_MAX {
                 let _ = changes.changed().await;
                 // Callers repeat their calls, and the copies would take the space that all stores
                 // of this node share.

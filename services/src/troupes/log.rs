@@ -14,8 +14,10 @@ use std::collections::{BTreeMap, VecDeque};
 const IDS_MAX: usize = 100_000;
 /// Larger verdicts stay in the journal alone.
 const KNOWN_BYTES_MAX: usize = 512;
-/// One order to a member has at most this many calls, and takes no further one beyond this size.
-const BATCH: (usize, usize) = (512, 2 << 20);
+/// One order to a member has at most this many calls.
+const BATCH_CALLS_MAX: usize = 512;
+/// An order takes no further call beyond this size.
+const BATCH_BYTES_MAX: usize = 2 << 20;
 
 /// A call's reply, or why it is void.
 pub(super) type Verdict = Result<Bytes, String>;
@@ -139,7 +141,7 @@ impl Log {
         let mut bytes = 0;
         for (index, logged) in (first..end)
             .map_while(|index| Some((index, self.get(index)?)))
-            .take(BATCH.0)
+            .take(BATCH_CALLS_MAX)
         {
             let expected = logged.verdict.as_ref().map(|verdict| match verdict {
                 Err(_) => Expected::Void,
@@ -153,7 +155,7 @@ impl Log {
                 nested: logged.nested.clone(),
                 expected,
             });
-            if bytes >= BATCH.1 {
+            if bytes >= BATCH_BYTES_MAX {
                 break;
             }
         }

@@ -31,9 +31,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 const VARIABLE: &str = "PULSAR_TROUPE";
-/// The pause between two looks at a program that starts, and the number of looks at which it must
-/// be idle.
-const IDLE: (Duration, u32) = (Duration::from_millis(10), 5);
+/// The pause between two looks at a program that starts.
+const IDLE_LOOK: Duration = Duration::from_millis(10);
+/// The number of looks at which that program must be idle.
+const IDLE_LOOKS_MIN: u32 = 5;
 
 /// Makes a call from inside a member. `None` anywhere else.
 ///
@@ -267,8 +268,8 @@ impl Program for Lines {
         let mut watch = Watch::new();
         let mut idle = 0;
 
-        while idle < IDLE.1 && watch.passed() < limit {
-            wait_for([running.job.fd()], IDLE.0);
+        while idle < IDLE_LOOKS_MIN && watch.passed() < limit {
+            wait_for([running.job.fd()], IDLE_LOOK);
             if let Some(status) = running.job.status() {
                 return Err(format!("{} at its start", describe(status)));
             }

@@ -10,9 +10,10 @@ use tokio::time::Instant;
 
 /// The trials cover this many calls from the start of the log.
 const CALLS_MAX: Index = 100;
-/// The first and the longest pause between a call and its trial. After them, a clock shows another
-/// second, or another minute.
-const PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(64));
+/// The first pause between a call and its trial. After it, a clock shows another second.
+const PAUSE_MIN: Duration = Duration::from_secs(2);
+/// The longest such pause. After it, a clock shows another minute.
+const PAUSE_MAX: Duration = Duration::from_secs(64);
 
 /// The trials of one version of the program, in one term.
 #[derive(Debug, Default)]
@@ -51,13 +52,13 @@ impl Trials {
             .take_if(|(next, _)| *next == self.tried.0 && calls > *next);
         let (calls, since) = *self.next.get_or_insert((calls, now));
         let pause = if calls == self.tried.0 {
-            PAUSE.1
+            PAUSE_MAX
         } else {
-            (PAUSE.0 * (1 << self.count.min(5))).min(PAUSE.1)
+            (PAUSE_MIN * (1 << self.count.min(5))).min(PAUSE_MAX)
         };
         (now >= since + pause).then(|| {
             self.count = self.count + 1;
-            self.tried = (calls, pause == PAUSE.1);
+            self.tried = (calls, pause == PAUSE_MAX);
             self.next = None;
             calls
         })

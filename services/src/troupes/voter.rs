@@ -23,8 +23,10 @@ use tokio::time::Instant;
 
 /// The leader takes an image after calls of this length. That bounds the time of a rebuild.
 const IMAGE_EVERY: Duration = Duration::from_secs(10);
-/// The first and the longest pause before a rebuild. It doubles with each strike.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(30));
+/// The first pause before a rebuild.
+const REBUILD_PAUSE_MIN: Duration = Duration::from_millis(100);
+/// That pause doubles with each strike, up to this length.
+const REBUILD_PAUSE_MAX: Duration = Duration::from_secs(30);
 /// A member's strikes expire after this time.
 const MEMORY: Duration = Duration::from_secs(60);
 /// After this many strikes, a member's resource group should move.
@@ -605,10 +607,9 @@ impl ReplyVoter {
         let is_second = self.slots.iter().any(has_begun);
         let has_image = self.usable_image().is_some();
         let slot = &mut self.slots[member];
-        let pause = PAUSE
-            .0
+        let pause = REBUILD_PAUSE_MIN
             .saturating_mul(2u32.saturating_pow(slot.strikes.saturating_sub(1)))
-            .min(PAUSE.1);
+            .min(REBUILD_PAUSE_MAX);
         if slot.struck_at.is_some_and(|at| now < at + pause) || self.log.version.command.is_empty()
         {
             return Plan::Rest;

@@ -42,8 +42,10 @@ const KEPT_BYTES: usize = 256 << 20;
 const FIRST: Duration = Duration::from_millis(700);
 /// The program runs at least this many times as long as it has stood still, unless packets wait.
 const STRETCH: u32 = 9;
-/// The longest pause after a failed checkpoint, without and with packets that wait.
-const AGAIN: (Duration, Duration) = (Duration::from_secs(10), Duration::from_millis(200));
+/// The longest pause after a failed checkpoint, unless packets wait.
+const RETRY_MAX: Duration = Duration::from_secs(10);
+/// The pause after a failed checkpoint if packets wait, or if it was meant to be the last one.
+const RETRY_URGENT: Duration = Duration::from_millis(200);
 /// The pause between two searches for obstacles, so that `move` knows of one long before the next
 /// checkpoint.
 const SEARCH_EVERY: Duration = Duration::from_secs(1);
@@ -551,10 +553,14 @@ impl<'a> Shim<'a> {
                     }
 
                     due = Some(
-                        rested.max(Instant::now() + self.every.unwrap_or(AGAIN.0).min(AGAIN.0)),
+                        rested.max(Instant::now() + self.every.unwrap_or(RETRY_MAX).min(RETRY_MAX)),
                     );
-                    again = Instant::now() + AGAIN.1;
-                    std::thread::sleep(if is_last { AGAIN.1 } else { Duration::ZERO });
+                    again = Instant::now() + RETRY_URGENT;
+                    std::thread::sleep(if is_last {
+                        RETRY_URGENT
+                    } else {
+                        Duration::ZERO
+                    });
                 }
             }
         }

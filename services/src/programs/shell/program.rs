@@ -37,10 +37,14 @@ use tokio::time::{sleep, timeout};
 
 /// The pause between two looks at a unit that runs.
 const UNIT_LOOK: Duration = Duration::from_secs(1);
-/// The first and the longest pause between two looks at a service that ends.
-const END_LOOK: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(200));
-/// The same for the looks for processes outside its control group.
-const ESCAPE_LOOK: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+/// The first pause between two looks at a service that ends.
+const END_LOOK_MIN: Duration = Duration::from_millis(5);
+/// That pause grows up to this length.
+const END_LOOK_MAX: Duration = Duration::from_millis(200);
+/// The first pause between two looks for processes outside the service's control group.
+const ESCAPE_LOOK_MIN: Duration = Duration::from_millis(50);
+/// On a small machine, that pause grows up to this length.
+const ESCAPE_LOOK_MAX: Duration = Duration::from_secs(1);
 /// Each such look reads a file of every process. So the pause on a large machine grows by this much
 /// for each.
 const ESCAPE_LOOK_EACH: Duration = Duration::from_millis(2);
@@ -208,7 +212,7 @@ pub(super) async fn run(
         let _ = program.blocking(Program::ask_to_end).await;
     }
 
-    let mut pause = END_LOOK.0;
+    let mut pause = END_LOOK_MIN;
     while !program
         .blocking(move |program| Ok(program.finish(is_forced)))
         .await
@@ -217,7 +221,7 @@ pub(super) async fn run(
         match timeout(pause, tasks.recv()).await {
             Ok(Some(Task::Note(text))) => program.note(text).await,
             Ok(Some(Task::Kill)) => is_forced = true,
-            _ => pause = (pause + pause / 4).min(END_LOOK.1),
+            _ => pause = (pause + pause / 4).min(END_LOOK_MAX),
         }
     }
 
@@ -411,12 +415,12 @@ impl Program {
         if self.member.spec.fence != Fence::Checked {
             return;
         }
-        let mut pause = ESCAPE_LOOK.0;
+        let mut pause = ESCAPE_LOOK_MIN;
         loop {
             sleep(pause).await;
             self.kill_escaped().await;
             let count = linux::procfs::processes().map_or(0, |all| all.len() as u32);
-            pause = (pause + pause / 4).min(ESCAPE_LOOK.1.max(ESCAPE_LOOK_EACH * count));
+            pause = (pause + pause / 4).min(ESCAPE_LOOK_MAX.max(ESCAPE_LOOK_EACH * count));
         }
     }
 
@@ -455,7 +459,7 @@ impl Program {
             .and_then(|path| path.rsplit('/').next());
         if self.member.spec.fence == Fence::Checked && matches!(program, Some("su" | "runuser")) {
             while self.cgroup.child("main").processes().len() == 1 {
-                sleep(ESCAPE_LOOK.0).await;
+                sleep(ESCAPE_LOOK_MIN).await;
             }
             self.kill_escaped().await;
         }
@@ -733,7 +737,7 @@ impl Program {
                 }
                 Ok(()) => {
                     while kill(main, None).is_ok() {
-                        sleep(END_LOOK.1 / 10).await;
+                        sleep(END_LOOK_MAX / 10).await;
                     }
                 }
             }

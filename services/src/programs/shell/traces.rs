@@ -21,8 +21,10 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The pause between two rounds of [`Supervisors::clear_all`], and their number.
-const ROUNDS: (Duration, u32) = (Duration::from_millis(20), 100);
+/// The pause between two rounds of [`Supervisors::clear_all`].
+const ROUND_PAUSE: Duration = Duration::from_millis(20);
+/// The number of rounds after which that function gives up.
+const ROUNDS_MAX: u32 = 100;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Traces {
@@ -250,7 +252,7 @@ impl Supervisors {
     /// Ends all supervisors and their programs, while no daemon runs. Returns false if a process
     /// survives.
     pub fn clear_all(&self) -> bool {
-        for _ in 0..ROUNDS.1 {
+        for _ in 0..ROUNDS_MAX {
             if self
                 .groups()
                 .iter()
@@ -261,7 +263,7 @@ impl Supervisors {
                 let _ = std::fs::remove_dir(&self.0);
                 return true;
             }
-            std::thread::sleep(ROUNDS.0);
+            std::thread::sleep(ROUND_PAUSE);
         }
         false
     }

@@ -22,25 +22,26 @@ const RUNTIME_UNITS: &str = "/run/systemd/system";
 /// The file with the settings that a supervisor adds to a unit. The unit's guard asserts that it
 /// exists.
 const DROP_IN: &str = "zz-pulsar.conf";
-/// The file that takes a unit's commands for a stop away, and its text.
-const NO_STOP: (&str, &str) = (
-    "zz-pulsar-kill.conf",
-    "[Service]\nRestart=no\nExecStop=\nExecStopPost=\n",
-);
-/// The pause between two kills of a unit that runs without a supervisor, and their number.
-const BLOWS: (Duration, u32) = (Duration::from_millis(50), 40);
+/// The drop-in that takes a unit's commands for a stop away.
+const NO_STOP_FILE: &str = "zz-pulsar-kill.conf";
+/// The text of that drop-in.
+const NO_STOP_TEXT: &str = "[Service]\nRestart=no\nExecStop=\nExecStopPost=\n";
+/// The pause between two kills of a unit that runs without a supervisor.
+const KILL_PAUSE: Duration = Duration::from_millis(50);
+/// The node kills such a unit at most this many times in a row.
+const KILLS_MAX: u32 = 40;
 
 /// Whether systemd runs this machine.
 pub fn has_systemd() -> bool {
     Path::new(RUNTIME_UNITS).is_dir()
 }
 
-/// The place of [`NO_STOP`] below a root directory, for the unit whose drop-ins have this
+/// The place of [`NO_STOP_FILE`] below a root directory, for the unit whose drop-ins have this
 /// directory.
 pub(super) fn no_stop_file(root: &Path, dir: &std::ffi::OsStr) -> PathBuf {
     root.join(RUNTIME_UNITS.trim_start_matches('/'))
         .join(dir)
-        .join(NO_STOP.0)
+        .join(NO_STOP_FILE)
 }
 
 /// Whether the machine shuts down. systemd then stops the units before their supervisor.
@@ -397,7 +398,7 @@ impl Unit {
     /// Gives the unit its commands for a stop back, after a kill that has ended late. Returns
     /// whether systemd must reload.
     pub(super) fn restore_stop(&self) -> bool {
-        let is_late = self.file(NO_STOP.0).exists() && self.has_ended();
+        let is_late = self.file(NO_STOP_FILE).exists() && self.has_ended();
         if is_late {
             self.tidy();
         }
@@ -423,7 +424,7 @@ impl Unit {
         env: &BTreeMap<String, String>,
         slack_ns: Option<u32>,
     ) -> io::Result<()> {
-        self.remove_file(NO_STOP.0);
+        self.remove_file(NO_STOP_FILE);
         // Only a stop could end a unit that remains, and that would run its commands after a kill.
         let ends = if self.is_checked {
             "RemainAfterExit=no\n"
@@ -496,7 +497,7 @@ impl Unit {
 
     fn tidy(&self) {
         let _ = self.cgroup.freeze(false);
-        self.remove_file(NO_STOP.0);
+        self.remove_file(NO_STOP_FILE);
         let _ = systemctl(&["reset-failed", "--", &self.name]);
     }
 
@@ -538,11 +539,11 @@ impl Unit {
     /// Ends a unit that no supervisor runs. This blocks.
     pub(super) fn kill_stray(&self) {
         let _ = self.cgroup.freeze(true);
-        let may_stop =
-            self.write_file(NO_STOP.0, NO_STOP.1).is_ok() && systemctl(&["daemon-reload"]).is_ok();
+        let may_stop = self.write_file(NO_STOP_FILE, NO_STOP_TEXT).is_ok()
+            && systemctl(&["daemon-reload"]).is_ok();
 
         // This node's supervisor may start the unit as soon as it has ended.
-        for _ in (0..BLOWS.1).take_while(|_| !self.supervisors_file().exists()) {
+        for _ in (0..KILLS_MAX).take_while(|_| !self.supervisors_file().exists()) {
             self.strike();
             if self.has_ended() {
                 self.tidy();
@@ -553,7 +554,7 @@ impl Unit {
             if may_stop && self.outlives_kills() {
                 self.stop();
             }
-            std::thread::sleep(BLOWS.0);
+            std::thread::sleep(KILL_PAUSE);
         }
     }
 }
