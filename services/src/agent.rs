@@ -513,10 +513,8 @@ impl Services {
     /// Writes this node's offer if it has changed. Returns whether it has.
     pub(crate) async fn offer(&self) -> Outcome<bool> {
         let mut offered = self.offered.lock().await;
-        let (store, (fs, _)) = (
-            Store::open(&self.node).await?,
-            self.node.filesystem(store::FS_NAME).await?,
-        );
+        let store = Store::open(&self.node).await?;
+        let (fs, _) = self.node.filesystem(store::FS_NAME).await?;
         let life = lock::life(&self.node).ok_or_else(|| Failure::new("this node is no member"))?;
         let offer = Offer {
             life,

@@ -120,8 +120,10 @@ impl Line {
         from: u64,
         is_due: impl Fn(&Pending) -> bool,
     ) -> Vec<(NodeId, Note)> {
-        let (Some((node, term)), Some(&floor)) = (self.route.owner, self.pending.keys().next())
-        else {
+        let Some((node, term)) = self.route.owner else {
+            return Vec::new();
+        };
+        let Some(&floor) = self.pending.keys().next() else {
             return Vec::new();
         };
 
@@ -129,32 +131,30 @@ impl Line {
             .pending
             .range_mut(from..)
             .filter(|(_, call)| is_due(call) && call.term <= Some(term));
-        let note = |(&number, call): (&u64, &mut Pending)| {
+        let mut notes = Vec::new();
+        for (&number, call) in due {
             let pause = if call.term == Some(term) {
                 call.pause
             } else {
                 LATER
             };
-            (call.term, call.repeat_at, call.pause) = (
-                Some(term),
-                Instant::now() + pause,
-                pause.saturating_mul(2).min(8 * LATER),
-            );
-            (
-                node,
-                Note::Call {
-                    group: group.clone(),
-                    term,
-                    ticket: Ticket {
-                        caller,
-                        number,
-                        floor,
-                    },
-                    body: call.body.clone(),
+            call.term = Some(term);
+            call.repeat_at = Instant::now() + pause;
+            call.pause = pause.saturating_mul(2).min(8 * LATER);
+
+            let note = Note::Call {
+                group: group.clone(),
+                term,
+                ticket: Ticket {
+                    caller,
+                    number,
+                    floor,
                 },
-            )
-        };
-        due.map(note).collect()
+                body: call.body.clone(),
+            };
+            notes.push((node, note));
+        }
+        notes
     }
 }
 
@@ -386,9 +386,9 @@ impl Calls {
             .lines
             .values_mut()
             .filter(|line| line.route.owner.is_some_and(|(owner, _)| owner == node));
-        lines
-            .flat_map(|line| line.pending.values_mut())
-            .for_each(Pending::hasten);
+        for call in lines.flat_map(|line| line.pending.values_mut()) {
+            call.hasten();
+        }
     }
 }
 

@@ -109,9 +109,9 @@ impl World {
     }
 
     pub(crate) fn listeners(&self, service: &Service) -> Listeners {
-        let (mut found, Some(listen_address)) = (Listeners::default(), service.listen_address())
-        else {
-            return Listeners::default();
+        let mut found = Listeners::default();
+        let Some(listen_address) = service.listen_address() else {
+            return found;
         };
 
         let tried = |node: &NodeId| {

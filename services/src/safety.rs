@@ -251,12 +251,10 @@ impl Services {
             return;
         };
 
-        let (node, Ok(one)) = (
-            self.node.clone(),
-            self.safety.raising.clone().try_lock_owned(),
-        ) else {
+        let Ok(one) = self.safety.raising.clone().try_lock_owned() else {
             return;
         };
+        let node = self.node.clone();
 
         self.node.spawn(async move {
             let (answers, _) = mpsc::channel(1);
@@ -273,10 +271,10 @@ impl Services {
 
     /// Leaves the descriptions on this machine, where they survive the loss of their file system.
     pub(crate) fn save_descriptions(&self, world: &Arc<World>) {
-        let (Some((fs, _)), Ok(mut saved)) = (
-            world.config.fs_named(FS_NAME),
-            self.safety.saved.clone().try_lock_owned(),
-        ) else {
+        let Some((fs, _)) = world.config.fs_named(FS_NAME) else {
+            return;
+        };
+        let Ok(mut saved) = self.safety.saved.clone().try_lock_owned() else {
             return;
         };
 

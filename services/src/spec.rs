@@ -105,9 +105,10 @@ impl From<Address> for String {
 impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.ip)?;
-        self.interface
-            .iter()
-            .try_for_each(|interface| write!(f, "%{interface}"))
+        if let Some(interface) = &self.interface {
+            write!(f, "%{interface}")?;
+        }
+        Ok(())
     }
 }
 
@@ -427,10 +428,12 @@ impl Spec {
             self.check_program()?;
         }
         self.check_listener()?;
-        self.store.iter().try_for_each(|store| store.check(&self))?;
-        self.troupe
-            .iter()
-            .try_for_each(|troupe| troupe.check(&self))?;
+        if let Some(store) = &self.store {
+            store.check(&self)?;
+        }
+        if let Some(troupe) = &self.troupe {
+            troupe.check(&self)?;
+        }
 
         if self.is_kept() && self.command.is_empty() {
             return Err(Mistake::new(

@@ -170,7 +170,9 @@ impl Store {
 
         // Nothing of an old owner may reach a file after this node's absence.
         let fs = fs.for_call(None);
-        fs.call().inspect(|call| call.set_of_service());
+        if let Some(call) = fs.call() {
+            call.set_of_service();
+        }
         Ok(Store(Arc::new(fs), name))
     }
 

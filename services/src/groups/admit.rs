@@ -82,7 +82,8 @@ impl World {
             };
             if old.spec.check != new.spec.check
                 && old.edition == new.edition
-                && let (None, Some(why)) = (fault(self, old), fault(after, new))
+                && fault(self, old).is_none()
+                && let Some(why) = fault(after, new)
             {
                 return Err(Failure::new(format!(
                     "service {} would fail its new check: its node {why}; nothing was changed",
@@ -105,9 +106,10 @@ impl World {
             .catalog
             .active(&service.group)
             .skip_while(|other| other.name != service.name);
-        restarted
-            .filter(|other| self.is_ready(&other.name))
-            .try_for_each(|other| self.require_start(other, &is_excused))
+        for other in restarted.filter(|other| self.is_ready(&other.name)) {
+            self.require_start(other, &is_excused)?;
+        }
+        Ok(())
     }
 
     /// Fails if no node could start a service that runs now. `is_excused` accepts the lacks that

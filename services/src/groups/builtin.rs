@@ -120,7 +120,13 @@ impl<'a> BuiltinTerm<'a> {
         tokio::select! {
             biased;
             ended = self.follow(progress, tell) => ended,
-            Err(failure) = work => Err(if (self.is_held)() { Reason::Failed(failure.message) } else { Reason::NodeDead }),
+            Err(failure) = work => {
+                if (self.is_held)() {
+                    Err(Reason::Failed(failure.message))
+                } else {
+                    Err(Reason::NodeDead)
+                }
+            }
         }
     }
 
@@ -189,8 +195,9 @@ impl<'a> BuiltinTerm<'a> {
                 starts: 1,
                 inside: None,
             };
-            (progress.edition, progress.basis, progress.members) =
-                (orders.edition, orders.basis, [(name.clone(), own)].into());
+            progress.edition = orders.edition;
+            progress.basis = orders.basis;
+            progress.members = [(name.clone(), own)].into();
             progress.is_steady = state == ServiceState::Running && began.elapsed() >= STEADY;
             tell(&progress);
             tokio::select! {

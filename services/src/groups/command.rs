@@ -256,10 +256,12 @@ impl Services {
                 return Ok(());
             }
 
-            world
-                .groups_of(node)
-                .filter_map(|group| world.catalog.get(group))
-                .try_for_each(|own| world.require_no_maintenance(own))?;
+            for group in world.groups_of(node) {
+                if let Some(service) = world.catalog.get(group) {
+                    world.require_no_maintenance(service)?;
+                }
+            }
+
             if let Some(group) = world.groups_of(node).find(|group| {
                 !world.catalog.is_member(group) && world.others_for(group, node).next().is_none()
             }) {

@@ -130,32 +130,31 @@ fn refuse(file: Option<&str>, name: &Name, entry: Option<&Entry>, mistake: &Mist
 
 impl Located {
     pub(super) fn put_into(&self, catalog: &mut Catalog) -> Outcome<()> {
-        let set = |(entry, home): &(Entry, Option<Home>)| {
-            catalog
-                .set(&entry.name, &entry.spec, home.as_ref())
-                .map_err(|mistake| (entry.name.clone(), mistake))?;
-            let more = self
-                .more_homes
-                .get(&entry.name)
-                .cloned()
-                .unwrap_or_default();
-            if let Some(service) = catalog.get_mut(&entry.name) {
-                service.more_homes.clone_from(&more);
+        let mut put_all = || {
+            for (entry, home) in &self.entries {
+                catalog
+                    .set(&entry.name, &entry.spec, home.as_ref())
+                    .map_err(|mistake| (entry.name.clone(), mistake))?;
+                let more = self
+                    .more_homes
+                    .get(&entry.name)
+                    .cloned()
+                    .unwrap_or_default();
+                if let Some(service) = catalog.get_mut(&entry.name) {
+                    service.more_homes.clone_from(&more);
+                }
             }
-            Ok(())
+            catalog.arrange()
         };
-        self.entries
-            .iter()
-            .try_for_each(set)
-            .and_then(|()| catalog.arrange())
-            .map_err(|(name, mistake)| {
-                let entry = self
-                    .entries
-                    .iter()
-                    .map(|(entry, _)| entry)
-                    .find(|entry| entry.name == name);
-                refuse(self.file.as_deref(), &name, entry, &mistake)
-            })
+
+        put_all().map_err(|(name, mistake)| {
+            let entry = self
+                .entries
+                .iter()
+                .map(|(entry, _)| entry)
+                .find(|entry| entry.name == name);
+            refuse(self.file.as_deref(), &name, entry, &mistake)
+        })
     }
 }
 

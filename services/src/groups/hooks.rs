@@ -26,7 +26,10 @@ pub(crate) struct LateHook {
 impl Services {
     /// Notes that the hooks for a start of a service have ended on this node.
     pub fn hooks_ended(&self, service: &str) {
-        let (Ok(name), Some(world)) = (service.parse::<Name>(), self.world.borrow().clone()) else {
+        let Ok(name) = service.parse::<Name>() else {
+            return;
+        };
+        let Some(world) = self.world.borrow().clone() else {
             return;
         };
 

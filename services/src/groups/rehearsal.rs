@@ -121,14 +121,13 @@ impl Services {
 
         for series in due.into_iter().take(BURST_MAX) {
             let spec = &series.rehearsal.spec;
-            (series.is_running, series.due) = (
-                true,
-                now + if spec.check.is_some() {
-                    spec.check_every()
-                } else {
-                    every
-                },
-            );
+            let pause = if spec.check.is_some() {
+                spec.check_every()
+            } else {
+                every
+            };
+            series.is_running = true;
+            series.due = now + pause;
             self.node
                 .spawn(self.clone().rehearse_once(series.rehearsal.clone()));
         }

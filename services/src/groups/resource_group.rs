@@ -245,7 +245,8 @@ impl ResourceGroup<'_> {
     }
 
     async fn reside(&self, service: Service, word: &watch::Sender<Word>) -> Result<(), Reason> {
-        let ((marking, first), is_held) = (word.borrow().clone(), || self.is_held());
+        let (marking, first) = word.borrow().clone();
+        let is_held = || self.is_held();
         let tell = |progress: &Progress| {
             let before = word.borrow().1.clone();
             if before != *progress {
@@ -412,10 +413,12 @@ impl ResourceGroup<'_> {
                     })
                     .is_ok()
                 {
-                    (sent, yields) = (
-                        orders.or(sent),
-                        yields.or(is_last.then_some(service_lease.serial)),
-                    );
+                    if orders.is_some() {
+                        sent = orders;
+                    }
+                    if is_last && yields.is_none() {
+                        yields = Some(service_lease.serial);
+                    }
                 }
 
                 next = Instant::now() + RENEW;

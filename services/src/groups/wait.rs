@@ -228,7 +228,8 @@ impl Services {
                 .filter(|service| world.has_arrived(service))
                 .count();
             if ready > most {
-                (most, advanced) = (ready, Instant::now());
+                most = ready;
+                advanced = Instant::now();
             }
 
             let hopeless = world.hopeless();

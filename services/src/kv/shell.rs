@@ -77,10 +77,13 @@ fn confine() -> io::Result<()> {
         Resource::RLIMIT_CORE,
     ]
     .map(|resource| (resource, 0));
-    let mut limits = none
+    let limits = none
         .into_iter()
         .chain([(Resource::RLIMIT_DATA, MEMORY_BYTES_MAX)]);
-    Ok(limits.try_for_each(|(resource, limit)| setrlimit(resource, limit, limit))?)
+    for (resource, limit) in limits {
+        setrlimit(resource, limit, limit)?;
+    }
+    Ok(())
 }
 
 /// The daemon's end. It starts the process for the first script, and again after a script has been

@@ -588,8 +588,9 @@ impl Supervisor {
                 && !run.is_idle
                 && !run.must_end
                 && matches!(run.check, Check::Due(at) if at <= calm);
-            if let (true, Phase::Starting | Phase::Ready, Some(line)) =
-                (is_due, run.phase, &spec.check)
+            if is_due
+                && matches!(run.phase, Phase::Starting | Phase::Ready)
+                && let Some(line) = &spec.check
             {
                 run.check = Check::Running {
                     counts: !(self.orders.stalled.contains(name) && spec.dir.is_some()),

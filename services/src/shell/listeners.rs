@@ -368,7 +368,10 @@ async fn serve(
                     .await
             }
         };
-        let (Ending::Paused, Ok(saved)) = (ending, postcard::to_stdvec(&session)) else {
+        if !matches!(ending, Ending::Paused) {
+            return;
+        }
+        let Ok(saved) = postcard::to_stdvec(&session) else {
             return;
         };
 

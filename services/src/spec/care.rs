@@ -100,7 +100,8 @@ impl Spec {
     /// Sets its directories, the working directory first.
     pub fn set_dirs(&mut self, dirs: Vec<String>) {
         let mut dirs = dirs.into_iter();
-        (self.dir, self.care.more_dirs) = (dirs.next(), dirs.collect());
+        self.dir = dirs.next();
+        self.care.more_dirs = dirs.collect();
     }
 
     pub(super) fn check_care(&self) -> Result<(), Mistake> {

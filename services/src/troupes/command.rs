@@ -133,16 +133,11 @@ impl Services {
                 .map_err(|mistake| Failure::new(format!("troupe {own}: {}", mistake.text)))?;
 
             set_command(catalog, &own, &spec.command);
-            let leader = catalog.get_mut(&own).into_iter();
-            for leader in leader {
-                (leader.edition, leader.excused) = (
-                    edition,
-                    if accepts_loss {
-                        edition
-                    } else {
-                        leader.excused
-                    },
-                )
+            if let Some(leader) = catalog.get_mut(&own) {
+                leader.edition = edition;
+                if accepts_loss {
+                    leader.excused = edition;
+                }
             }
 
             Ok(())

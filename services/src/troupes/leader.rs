@@ -163,7 +163,10 @@ pub(crate) async fn lead(home: &BuiltinTerm<'_>) -> Outcome<Infallible> {
     let image_key = format!("{key}{}", super::IMAGE_SUFFIX);
     let log_files = Files::open(&store, &key).await?;
     let image_files = Files::open(&store, &image_key).await?;
-    let (mut reader, mut log, mut ids) = (log_files.read().await?, Log::default(), Ids::default());
+
+    let mut reader = log_files.read().await?;
+    let mut log = Log::default();
+    let mut ids = Ids::default();
     while let Some(record) = reader.next().await? {
         for entry in entries(&record)? {
             ids.note(&entry, &log);
@@ -357,7 +360,9 @@ impl<'a> Leader<'a> {
                     .await
                     .ok_or_else(|| Failure::new("another term has begun"))?,
             };
-            let (mut leader_state, mut old) = (self.leader_state.lock().await, Vec::new());
+
+            let mut leader_state = self.leader_state.lock().await;
+            let mut old = Vec::new();
             let log = &leader_state.voter.log;
             let lacks_space = |journal: &Journal<'_>| journal.free_space() < SPARE_BYTES;
             let mut count = log.end() - log.decided;
@@ -384,11 +389,15 @@ impl<'a> Leader<'a> {
                 && leader_state.record.len() < super::LINE_BYTES_MAX
                 && let Some(caller) = next.take()
             {
-                (count, bytes, next) =
-                    (count + 1, bytes + caller.body.len(), inbox.try_recv().ok());
+                count += 1;
+                bytes += caller.body.len();
+                next = inbox.try_recv().ok();
+
                 let has_space = !lacks_space(&leader_state.journal)
                     && (leader_state.record.len() as u64) < left;
-                old.extend(self.admit(&mut leader_state, caller, has_space));
+                if let Some(search) = self.admit(&mut leader_state, caller, has_space) {
+                    old.push(search);
+                }
             }
 
             self.settle(&mut leader_state).await?;
@@ -726,7 +735,8 @@ impl<'a> Leader<'a> {
     /// Sends the image to a member, and returns the order that restores it.
     async fn load_image(&self, member: usize) -> Outcome<Act> {
         let _images = self.images.lock().await;
-        let (mut reader, mut offset) = (self.image_files.read().await?, 0);
+        let mut reader = self.image_files.read().await?;
+        let mut offset = 0;
         let image = read_image(&mut reader)
             .await?
             .ok_or_else(|| Failure::new("its image is gone"))?;
@@ -743,9 +753,7 @@ impl<'a> Leader<'a> {
 
     /// Makes a member's image the newest one. The inner error ends a sentence about its program.
     async fn save_image(&self, member: usize) -> Outcome<Result<Image, String>> {
-        let (mut journal, silent) = (self.images.lock().await, || {
-            Err("has not answered".to_owned())
-        });
+        let mut journal = self.images.lock().await;
         let (state, size) = match self.order(member, Act::Save).await? {
             Some(Report {
                 state,
@@ -762,7 +770,7 @@ impl<'a> Leader<'a> {
             Some(Report {
                 image: Err(why), ..
             }) => return Ok(Err(why)),
-            _ => return Ok(silent()),
+            _ => return Ok(Err("has not answered".to_owned())),
         };
 
         let image = Image {
@@ -782,7 +790,7 @@ impl<'a> Leader<'a> {
             {
                 Some(Ok((whole, piece))) if whole == size && !piece.is_empty() => {
                     written = writer.add(&mut volume, &piece).await;
-                    offset = offset + piece.len();
+                    offset += piece.len();
                 }
                 _ => written = Err(Failure::new("its member has not answered")),
             }

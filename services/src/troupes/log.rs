@@ -194,9 +194,9 @@ impl Ids {
                 });
 
                 if self.known.len() > IDS_MAX {
-                    self.known
-                        .pop_front()
-                        .map(|oldest| self.indexes.remove(&oldest.id));
+                    if let Some(oldest) = self.known.pop_front() {
+                        self.indexes.remove(&oldest.id);
+                    }
                     self.base += 1;
                 }
             }

@@ -291,7 +291,8 @@ impl<P: Program> Member<P> {
                 self.image = Err("is amid a nested call".into())
             }
             Act::Save if can_copy && self.state.health == Health::Fine => {
-                (self.image, self.saved_at) = (self.program.save(), self.program.busy());
+                self.image = self.program.save();
+                self.saved_at = self.program.busy();
             }
             Act::Save => self.image = Err("has ended".into()),
             Act::Load(offset, bytes) => {
@@ -320,8 +321,8 @@ impl<P: Program> Member<P> {
             .ok()
             .filter(|_| is_new)
             .and_then(|trial| self.try_replay(&trial, limit));
-        (self.state.can_copy, self.state.busy) =
-            (can_copy, self.program.busy().saturating_sub(self.saved_at));
+        self.state.can_copy = can_copy;
+        self.state.busy = self.program.busy().saturating_sub(self.saved_at);
 
         let image = self
             .image
@@ -374,22 +375,21 @@ impl<P: Program> Member<P> {
 
     fn begin(&mut self, version: Edition, verified: Index, started: Result<(), String>) {
         let health = started.map_or_else(Health::Stillborn, |()| Health::Fine);
-        (self.state, self.saved_at) = (
-            State {
-                version,
-                health,
-                verified,
-                ..State::default()
-            },
-            self.program.busy(),
-        );
+        self.state = State {
+            version,
+            health,
+            verified,
+            ..State::default()
+        };
+        self.saved_at = self.program.busy();
     }
 
     fn run(&mut self, first: Index, steps: &[Step], limit: Duration) {
-        let (Some(known), began) = (self.state.verified.checked_sub(first), self.program.busy())
-        else {
+        let began = self.program.busy();
+        let Some(known) = self.state.verified.checked_sub(first) else {
             return;
         };
+
         for (index, step) in (first..).zip(steps).skip(known as usize) {
             let is_next = index == self.state.applied();
             let is_weary = self.program.busy() - began >= BATCH || self.state.is_weary();

@@ -122,14 +122,11 @@ impl World {
 
     /// Adds the members and their figures to the status of a troupe.
     pub(crate) fn add_members(&self, leader: &Service, summary: &mut ServiceStatus) {
-        (summary.calls, summary.disagreements) = self
-            .roster(leader)
-            .map(|roster| (roster.calls, roster.disagreements))
-            .unzip();
-        (summary.log_bytes, summary.max_log_bytes) = (
-            self.roster(leader).map(|roster| roster.log_bytes),
-            leader.spec.max_log(),
-        );
+        let roster = self.roster(leader);
+        summary.calls = roster.map(|roster| roster.calls);
+        summary.disagreements = roster.map(|roster| roster.disagreements);
+        summary.log_bytes = roster.map(|roster| roster.log_bytes);
+        summary.max_log_bytes = leader.spec.max_log();
 
         if summary.reason.is_empty()
             && summary

@@ -138,9 +138,10 @@ impl Running {
     fn new(make: impl FnOnce(PipeReader, PipeWriter) -> io::Result<Job>) -> io::Result<Running> {
         let (its_input, input) = io::pipe()?;
         let (output, its_output) = io::pipe()?;
-        [input.as_fd(), output.as_fd()]
-            .into_iter()
-            .try_for_each(|own| fcntl(own, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).map(drop))?;
+        for end in [input.as_fd(), output.as_fd()] {
+            fcntl(end, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
+        }
+
         Ok(Running {
             job: make(its_input, its_output)?,
             input,
@@ -299,10 +300,11 @@ impl Program for Lines {
         let line = match heard {
             Heard::Line(line) => [line, b"\n"].concat(),
             Heard::Answer(answer) => {
-                running
-                    .caller
-                    .take()
-                    .map(|mut caller| caller.write_all(&wire::frame(answer)?));
+                if let Some(mut caller) = running.caller.take()
+                    && let Ok(frame) = wire::frame(answer)
+                {
+                    let _ = caller.write_all(&frame);
+                }
                 Vec::new()
             }
         };
@@ -384,9 +386,9 @@ impl Program for Lines {
             self.criu
                 .clear()
                 .and_then(|()| lend_stderr(&self.plan.user))?;
-            files.iter().try_for_each(|(name, bytes)| {
-                fs::write(self.criu.images.join(name.replace('/', "_")), bytes)
-            })?;
+            for (name, bytes) in &files {
+                fs::write(self.criu.images.join(name.replace('/', "_")), bytes)?;
+            }
 
             let running = Running::new(|its_input, its_output| {
                 self.criu.restore(

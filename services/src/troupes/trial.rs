@@ -56,12 +56,14 @@ impl Trials {
         } else {
             (PAUSE_MIN * (1 << self.count.min(5))).min(PAUSE_MAX)
         };
-        (now >= since + pause).then(|| {
-            self.count = self.count + 1;
-            self.tried = (calls, pause == PAUSE_MAX);
-            self.next = None;
-            calls
-        })
+        if now < since + pause {
+            return None;
+        }
+
+        self.count += 1;
+        self.tried = (calls, pause == PAUSE_MAX);
+        self.next = None;
+        Some(calls)
     }
 }
 

@@ -495,7 +495,9 @@ impl ReplyVoter {
             .source
             .take_if(|(source, _)| *source == member)
             .is_some_and(|(_, wins)| wins);
-        (self.wants_image, self.no_image) = (false, image.as_ref().err().cloned());
+        self.wants_image = false;
+        self.no_image = image.as_ref().err().cloned();
+
         match image {
             Ok(image) => {
                 let adopted = (image.verified..)
@@ -503,7 +505,9 @@ impl ReplyVoter {
                     .filter(|(index, _)| *index >= self.log.decided);
                 self.queued
                     .extend(adopted.map(|(_, reply)| Entry::Verdict(Ok(reply.clone()))));
-                self.pardoned = if wins { image.applied() } else { self.pardoned };
+                if wins {
+                    self.pardoned = image.applied();
+                }
                 for slot in &mut self.slots {
                     slot.shuns_image = false;
                 }
@@ -581,7 +585,8 @@ impl ReplyVoter {
     fn begin(&mut self, member: usize, plan: Plan) -> Plan {
         self.source.take_if(|(source, _)| *source == member);
         let slot = &mut self.slots[member];
-        (slot.goal, slot.is_restored) = (Some(self.log.decided), matches!(plan, Plan::Restore));
+        slot.goal = Some(self.log.decided);
+        slot.is_restored = matches!(plan, Plan::Restore);
         // A failure of this attempt is news.
         slot.state = Some(State {
             health: Health::Fine,

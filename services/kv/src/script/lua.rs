@@ -70,9 +70,11 @@ pub fn serve(exchange: impl FnMut(Output) -> Option<Input> + 'static) -> Result<
     let mut output = Output::Done(Vec::new());
 
     loop {
-        let (Some(input), mut tokens) = (exchange.borrow_mut()(output), Vec::new()) else {
+        let Some(input) = exchange.borrow_mut()(output) else {
             return Ok(());
         };
+
+        let mut tokens = Vec::new();
 
         let ended =
             run(&lua, &runner, input).and_then(|value| flatten(&value, 0, &mut tokens, &mut 0));
@@ -159,9 +161,9 @@ fn to_lua(lua: &Lua, reply: Reply) -> mlua::Result<Value> {
         Reply::Error(text) => Value::Table(lua.create_table_from([("err", &*text)])?),
         Reply::Array(items) | Reply::Set(items) | Reply::Map(items) => {
             let list = lua.create_table_with_capacity(items.len(), 0)?;
-            items
-                .into_iter()
-                .try_for_each(|item| list.raw_push(to_lua(lua, item)?))?;
+            for item in items {
+                list.raw_push(to_lua(lua, item)?)?;
+            }
             Value::Table(list)
         }
     })
@@ -196,9 +198,9 @@ fn flatten(
             }
             _ => {
                 tokens.push(Token::Open);
-                table
-                    .sequence_values()
-                    .try_for_each(|item| flatten(&item?, depth + 1, tokens, bytes))?;
+                for item in table.sequence_values() {
+                    flatten(&item?, depth + 1, tokens, bytes)?;
+                }
                 Token::Close
             }
         },

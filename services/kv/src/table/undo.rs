@@ -148,7 +148,8 @@ impl Table {
                 .map(|entry| &mut entry.value)
             {
                 Some(Value::String(text)) => *text = Bytes::copy_from_slice(text),
-                value => value.into_iter().for_each(Value::shrink),
+                Some(value) => value.shrink(),
+                None => {}
             }
         }
 

@@ -224,11 +224,12 @@ impl Directory {
             .iter()
             .filter(|(_, entry)| matches!(entry.kind, Kind::File | Kind::Directory))
             .map(|(name, _)| &name[..]);
-        names.chain([&b"."[..]]).try_for_each(|name| {
+        for name in names.chain([&b"."[..]]) {
             self.open(name)?
                 .sync_all()
-                .map_err(self.cannot("flush", name))
-        })
+                .map_err(self.cannot("flush", name))?;
+        }
+        Ok(())
     }
 
     /// Begins a return to `wanted`. `suspects` have changed without a new stamp.

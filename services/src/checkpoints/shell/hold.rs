@@ -79,8 +79,10 @@ impl Rules {
 
     pub(crate) fn add(&self) -> io::Result<()> {
         self.remove();
-        self.each('I')
-            .try_for_each(|(program, words)| run(program, &words))?;
+        for (program, words) in self.each('I') {
+            run(program, &words)?;
+        }
+
         // The closing sockets of an earlier program would end the connections that the next one
         // restores.
         for ip in &self.addresses {
@@ -138,9 +140,9 @@ impl Queues {
                 (2, &[0, 0, 0, 0, 1, 0, 0, 0]),
                 (3, &PACKETS_MAX.to_be_bytes()),
             ];
-            settings.into_iter().try_for_each(|(attribute, value)| {
-                queues.tell(CONFIGURE, side, attribute, value)
-            })?;
+            for (attribute, value) in settings {
+                queues.tell(CONFIGURE, side, attribute, value)?;
+            }
         }
 
         // Only a failure has an answer. The rules' packets may be there already.

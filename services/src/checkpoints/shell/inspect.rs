@@ -171,12 +171,13 @@ impl Bounds<'_> {
                 .flatten()
                 .flatten()
             {
-                let (Ok(path), Some(Ok(fd))) = (
-                    fs::read_link(entry.path()),
-                    entry.file_name().to_str().map(str::parse),
-                ) else {
+                let Ok(path) = fs::read_link(entry.path()) else {
                     continue;
                 };
+                let Some(Ok(fd)) = entry.file_name().to_str().map(str::parse) else {
+                    continue;
+                };
+
                 if !self.has(&path) {
                     self.inspect_outside(pid, fd, &entry.path(), &path, &mut found)?;
                 } else if seen.insert(path.clone()) {
@@ -202,18 +203,24 @@ impl Bounds<'_> {
             String::from_utf8_lossy(&fs::read(format!("/proc/{pid}/maps")).unwrap_or_default())
                 .into_owned();
         for line in maps.lines().filter(|line| !line.ends_with(" (deleted)")) {
-            let (Some(rights), Some(path)) =
-                (line.split(' ').nth(1), line.find('/').map(|at| &line[at..]))
-            else {
+            let Some(rights) = line.split(' ').nth(1) else {
                 continue;
             };
+            let Some(path) = line.find('/').map(|at| &line[at..]) else {
+                continue;
+            };
+
             match (self.has(path.as_ref()), rights.ends_with('s')) {
-                (true, true) => _ = found.mapped.insert(path.into()),
+                (true, true) => {
+                    found.mapped.insert(path.into());
+                }
                 (true, false) => {}
                 (false, true) if rights.contains('w') => {
                     return refuse(format!("it has mapped {path:?} for writing, outside --dir"));
                 }
-                (false, _) => _ = found.libraries.insert(path.into()),
+                (false, _) => {
+                    found.libraries.insert(path.into());
+                }
             }
         }
 
@@ -228,7 +235,10 @@ impl Bounds<'_> {
         path: &Path,
         found: &mut Findings,
     ) -> io::Result<()> {
-        let (Ok(file), Ok(opened)) = (fs::metadata(link), fs::symlink_metadata(link)) else {
+        let Ok(file) = fs::metadata(link) else {
+            return Ok(());
+        };
+        let Ok(opened) = fs::symlink_metadata(link) else {
             return Ok(());
         };
 

@@ -200,9 +200,10 @@ impl Draft {
             BTreeSet::from_iter(inside.map(|path| path.as_os_str().as_encoded_bytes().to_vec()));
 
         // A store into a mapping reaches the file only with its page.
-        mapped
-            .iter()
-            .try_for_each(|name| dir.open(name)?.sync_data())?;
+        for name in &mapped {
+            dir.open(name)?.sync_data()?;
+        }
+
         let entries = dir.list()?;
         for (name, entry) in &entries {
             if let Kind::Link(first) = &entry.kind
@@ -356,9 +357,11 @@ impl<'a> Shim<'a> {
                 _ => {}
             }
         }
-        (!must_end())
-            .then(|| Job::start(self.plan, std::process::Stdio::null(), io::stderr().into()))
-            .transpose()
+
+        if must_end() {
+            return Ok(None);
+        }
+        Job::start(self.plan, std::process::Stdio::null(), io::stderr().into()).map(Some)
     }
 
     fn restore(&mut self, criu: &Criu, commit: &Commit) -> io::Result<Option<Job>> {
@@ -410,10 +413,11 @@ impl<'a> Shim<'a> {
             } in part.pieces
             {
                 match (blob, &dir) {
-                    (Blob::Image(name), _) => images
-                        .get(&name)
-                        .iter()
-                        .try_for_each(|(file, _)| file.write_all_at(&bytes, offset))?,
+                    (Blob::Image(name), _) => {
+                        if let Some((file, _)) = images.get(&name) {
+                            file.write_all_at(&bytes, offset)?;
+                        }
+                    }
                     (Blob::File(name), Some(dir)) => dir.fill(&name, offset, &bytes)?,
                     _ => {}
                 }
@@ -424,36 +428,33 @@ impl<'a> Shim<'a> {
             }
         }
 
-        images
-            .into_values()
-            .try_for_each(|(file, size)| file.set_len(size))?;
-        for line in dir
-            .map(|dir| dir.finish(is_last))
-            .transpose()?
-            .into_iter()
-            .flatten()
-        {
-            eprintln!("pulsar: {line}");
+        for (file, size) in images.into_values() {
+            file.set_len(size)?;
+        }
+        if let Some(dir) = dir {
+            for line in dir.finish(is_last)? {
+                eprintln!("pulsar: {line}");
+            }
         }
 
         lend_stderr(&self.plan.user)?;
         let retake = || {
-            manifest
-                .locks
-                .iter()
-                .try_for_each(|lock| lock.retake(manifest.pid))
+            for lock in &manifest.locks {
+                lock.retake(manifest.pid)?;
+            }
+            Ok(())
         };
-        let restore = || {
-            criu.restore(
+        let job = if commit.stage == Stage::Alive {
+            let job = criu.restore(
                 manifest.pid,
                 &[(&manifest.output, io::stderr().as_fd())],
                 retake,
-            )
-        };
-        let job = (commit.stage == Stage::Alive).then(restore).transpose()?;
-        for _ in &job {
+            )?;
             eprintln!("pulsar: the program continues from its checkpoint");
-        }
+            Some(job)
+        } else {
+            None
+        };
 
         self.stage = Some(commit.stage);
         self.daemon.send(&FromShim::Restored(commit.stage));
@@ -515,9 +516,11 @@ impl<'a> Shim<'a> {
 
             // An obstacle that is still there needs no halt of the program.
             let began = Instant::now();
-            let searched = trouble
-                .iter()
-                .try_for_each(|_| self.bounds().search(job.pid));
+            let searched = if trouble.is_some() {
+                self.bounds().search(job.pid)
+            } else {
+                Ok(())
+            };
             let result = searched.and_then(|()| self.checkpoint(criu, &job, is_last));
             let rested = Instant::now() + STRETCH * began.elapsed();
             search = search.max(rested);
@@ -567,7 +570,11 @@ impl<'a> Shim<'a> {
 
         // The administrator may remove the checkpoint next.
         drop(job);
-        self.dir.iter().try_for_each(Directory::sync)
+        self.sync_directory()
+    }
+
+    fn sync_directory(&self) -> io::Result<()> {
+        self.dir.as_ref().map_or(Ok(()), Directory::sync)
     }
 
     /// Makes the end of the program durable, if no checkpoint should take it back.
@@ -590,9 +597,7 @@ impl<'a> Shim<'a> {
         // A program that refuses to begin waits for a correction in its directory, which a restore
         // would take back.
         if failure.is_none() || !has_checkpoint && status.code().is_some() {
-            self.dir
-                .iter()
-                .try_for_each(Directory::sync)
+            self.sync_directory()
                 .map_err(failed("has ended, but its results are not durable"))?;
 
             let stage = if failure.is_none() {
@@ -644,10 +649,12 @@ impl<'a> Shim<'a> {
         }
 
         let mut draft = self.draft();
-        let dir = self.dir.as_ref().filter(|_| with_directory);
-        let added = dir
-            .iter()
-            .try_for_each(|dir| draft.add_directory(dir, &Findings::default(), &mut self.daemon));
+        let added = match &self.dir {
+            Some(dir) if with_directory => {
+                draft.add_directory(dir, &Findings::default(), &mut self.daemon)
+            }
+            _ => Ok(()),
+        };
         self.libraries.clear();
         match added.and_then(|()| self.commit(draft, stage, None)) {
             Err(error) if error.kind() == io::ErrorKind::NotConnected => Ok(false),
@@ -663,7 +670,7 @@ impl<'a> Shim<'a> {
         job: &Job,
         is_last: bool,
     ) -> io::Result<Option<Duration>> {
-        for _ in &self.queues {
+        if self.queues.is_some() {
             std::thread::sleep(GATHER);
         }
 
@@ -680,9 +687,9 @@ impl<'a> Shim<'a> {
             .inspect(job.pid, Some(halted.pid()))
             .and_then(|found| {
                 let mut draft = self.draft();
-                self.dir
-                    .iter()
-                    .try_for_each(|dir| draft.add_directory(dir, &found, &mut self.daemon))?;
+                if let Some(dir) = &self.dir {
+                    draft.add_directory(dir, &found, &mut self.daemon)?;
+                }
                 Ok((draft, found))
             });
 
@@ -695,11 +702,15 @@ impl<'a> Shim<'a> {
         };
         let next_in = self.every.map(|every| every.max(STRETCH * began.elapsed()));
         if let Err(error) = self.store_images(criu, draft, found, job, next_in) {
-            halted.map(criu::Halted::resume);
+            if let Some(halted) = halted {
+                let _ = halted.resume();
+            }
             return Err(error);
         }
 
-        for (queues, output) in self.queues.iter_mut().zip(output) {
+        if let Some(queues) = &mut self.queues
+            && let Some(output) = output
+        {
             queues.release(output);
         }
         Ok(next_in)
@@ -713,15 +724,15 @@ impl<'a> Shim<'a> {
         job: &Job,
         next_in: Option<Duration>,
     ) -> io::Result<()> {
-        self.queues.as_mut().map(Queues::admit);
+        if let Some(queues) = &mut self.queues {
+            queues.admit();
+        }
+
         inputs::note(&criu.images, &found.inputs)?;
         for entry in fs::read_dir(&criu.images)? {
-            let (name, path) = entry.map(|entry| {
-                (
-                    entry.file_name().to_string_lossy().into_owned(),
-                    entry.path(),
-                )
-            })?;
+            let entry = entry?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let path = entry.path();
             let size = draft.add(
                 Blob::Image(name.clone()),
                 &File::open(&path)?,
@@ -733,8 +744,9 @@ impl<'a> Shim<'a> {
         }
 
         let manifest = &mut draft.manifest;
-        (manifest.pid, manifest.output, manifest.locks) =
-            (job.pid, criu::label(io::stderr().as_fd())?, found.locks);
+        manifest.pid = job.pid;
+        manifest.output = criu::label(io::stderr().as_fd())?;
+        manifest.locks = found.locks;
 
         // An upgrade that replaces a library also takes it off this list.
         let mut known = std::mem::take(&mut self.libraries);

@@ -67,7 +67,9 @@ fn bits(ip: IpAddr) -> (u128, u32) {
 /// Removes addresses for good. A client on this machine has such an address as its own too, so it
 /// could not reach the next owner, and would wait for many minutes. It gets an error instead.
 pub(super) fn give_up(addresses: &[Placed]) {
-    addresses.iter().for_each(Placed::remove);
+    for placed in addresses {
+        placed.remove();
+    }
     for placed in addresses {
         let _ = netlink::abort_inner_connections(placed.ip);
     }
@@ -286,10 +288,9 @@ impl Addresses {
         } else {
             BTreeSet::new()
         };
-        present
-            .keys()
-            .filter(|placed| !wanted.contains(*placed))
-            .for_each(Placed::remove);
+        for placed in present.keys().filter(|placed| !wanted.contains(*placed)) {
+            placed.remove();
+        }
         present.retain(|placed, _| wanted.contains(placed));
         self.misses
             .lock()

@@ -253,14 +253,12 @@ impl Guards {
         } else {
             Vec::new()
         };
-        (*self.holes.lock(), *last) = (
-            holes,
-            Some(Look {
-                wanted,
-                at: Instant::now(),
-                units,
-            }),
-        );
+        *self.holes.lock() = holes;
+        *last = Some(Look {
+            wanted,
+            at: Instant::now(),
+            units,
+        });
     }
 
     fn is_settled(&self, Seen { unit, standing }: &Seen) -> bool {

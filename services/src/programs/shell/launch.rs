@@ -83,9 +83,9 @@ fn run(plan: &Plan) -> io::Result<Infallible> {
     let _ = rustix::process::configure_io_flusher_behavior(false);
     let _ = std::fs::write("/proc/self/oom_score_adj", "0");
     umask(Mode::S_IWGRP | Mode::S_IWOTH);
-    plan.slack_ns
-        .iter()
-        .try_for_each(|slack| prctl::set_timerslack((*slack).into()))?;
+    if let Some(slack_ns) = plan.slack_ns {
+        prctl::set_timerslack(slack_ns.into())?;
+    }
 
     // The mount may cover `/etc`. A shim stays root, and looks its user up itself.
     let user = plan
@@ -94,9 +94,9 @@ fn run(plan: &Plan) -> io::Result<Infallible> {
         .then(|| join_groups(&plan.user))
         .transpose()?;
     let places = plan.mount.iter().chain(&plan.more_mounts);
-    places
-        .clone()
-        .try_for_each(|place| require_mounted(&place.here))?;
+    for place in places.clone() {
+        require_mounted(&place.here)?;
+    }
 
     let moved = Vec::from_iter(places.filter(|place| place.here != place.expected));
     bind(&moved, user.is_none()).map_err(failed("cannot put the mount in its expected place"))?;

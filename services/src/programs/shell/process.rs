@@ -214,9 +214,9 @@ impl Process {
                 return Ok(());
             }
 
-            actions
-                .into_iter()
-                .try_for_each(|action| self.perform(action))?;
+            for action in actions {
+                self.perform(action)?;
+            }
             if self.shared.is_frozen.load(Ordering::Relaxed) {
                 // systemd may have made the group of a unit since.
                 self.shared.freeze(true)?;

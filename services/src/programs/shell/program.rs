@@ -246,10 +246,9 @@ impl Program {
 
     async fn note(self: &Arc<Self>, text: String) {
         let line = log::note(&text);
-        let written = self.blocking(move |this| {
-            this.log
-                .iter()
-                .try_for_each(|mut log| log.write_all(line.as_bytes()))
+        let written = self.blocking(move |this| match this.log.as_ref() {
+            Some(mut log) => log.write_all(line.as_bytes()),
+            None => Ok(()),
         });
         let _ = timeout(NOTE_TIME_MAX, written).await;
     }
@@ -317,10 +316,14 @@ impl Program {
             })?;
         }
 
-        self.rules().iter().try_for_each(Rules::add)?;
-        let slack_ns = descendants.map(|own| own.slack_ns);
-        unit.iter()
-            .try_for_each(|unit| unit.prepare(shared.setup.unit.as_deref(), &self.env, slack_ns))?;
+        if let Some(rules) = self.rules() {
+            rules.add()?;
+        }
+        if let Some(unit) = &unit {
+            let slack_ns = descendants.map(|descendants| descendants.slack_ns);
+            unit.prepare(shared.setup.unit.as_deref(), &self.env, slack_ns)?;
+        }
+
         shared.addresses.want(&placed, true);
         if placed.is_empty() {
             Ok(())
@@ -365,7 +368,10 @@ impl Program {
     ) {
         // The administrator may have started the unit during a maintenance.
         let is_running = self.unit().is_some_and(|unit| !unit.cgroup.is_empty());
-        if let (Ok(()), Some(line), false) = (&prepared, &before_start, is_running) {
+        if prepared.is_ok()
+            && !is_running
+            && let Some(line) = &before_start
+        {
             // The core ends a start that takes too long.
             let ended = self
                 .run_line(line, BEFORE_START, TIME_MAX, [self.output(), self.output()])
@@ -785,7 +791,10 @@ impl Program {
             return shim.shutdown(std::net::Shutdown::Write);
         }
 
-        self.unit().iter().for_each(Unit::stop);
+        if let Some(unit) = self.unit() {
+            unit.stop();
+        }
+
         // A stopped process would not see the request.
         for signal in [Signal::SIGTERM, Signal::SIGCONT] {
             self.cgroup.child("main").signal(signal);
@@ -808,7 +817,8 @@ impl Program {
             }
         }
 
-        let ((placed, unit), descendants) = (self.taken.lock().clone(), self.descendants());
+        let (placed, unit) = self.taken.lock().clone();
+        let descendants = self.descendants();
         let has_escaped = |signal| descendants.as_ref().is_some_and(|own| own.signal(signal));
         if is_forced {
             has_escaped(Some(Signal::SIGKILL));
@@ -834,7 +844,9 @@ impl Program {
 
         if !placed.is_empty() || unit.is_some() || descendants.is_some() {
             self.give_up(&placed);
-            self.rules().iter().for_each(Rules::remove);
+            if let Some(rules) = self.rules() {
+                rules.remove();
+            }
             let _ = self.shared.trace(|traces| {
                 traces
                     .descendants

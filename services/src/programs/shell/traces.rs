@@ -66,7 +66,9 @@ impl Traces {
     /// Kills the units, and the processes that have left their groups. Returns whether it has found
     /// one of the latter.
     pub(super) fn strike_outside(&self) -> bool {
-        self.units.iter().for_each(Unit::strike);
+        for unit in &self.units {
+            unit.strike();
+        }
         self.descendants.iter().filter(|own| own.kill()).count() > 0
     }
 
@@ -84,10 +86,11 @@ impl Traces {
         let is_clear = self.units.iter().filter(|unit| !unit.clear()).count() == 0
             && self.programs().is_empty()
             && !has_escaped;
-        self.rules
-            .iter()
-            .filter(|_| is_clear && self.network == network())
-            .for_each(Rules::remove);
+        if is_clear && self.network == network() {
+            for rules in &self.rules {
+                rules.remove();
+            }
+        }
         is_clear
     }
 }
