@@ -190,15 +190,12 @@ impl Services {
         | Order::Maintain { name, .. }
         | Order::Logs { name, .. } = &order
         {
-            find_as(
-                &self.look().await?.catalog,
-                name,
-                if name.index() > 0 {
-                    Kind::Troupe
-                } else {
-                    Kind::Service
-                },
-            )?;
+            let kind = if name.index() > 0 {
+                Kind::Troupe
+            } else {
+                Kind::Service
+            };
+            find_as(&self.look().await?.catalog, name, kind)?;
         }
 
         let text = match order {
@@ -230,10 +227,8 @@ impl Services {
             Order::Start(name) => self.start(name, Start::IfDown, answers).await?,
             Order::Restart(name) => self.start(name, Start::Again, answers).await?,
             Order::StartAnew(name) => {
-                format!(
-                    "{name} has started anew\n{}",
-                    self.start(name.clone(), Start::Anew, answers).await?
-                )
+                let started = self.start(name.clone(), Start::Anew, answers).await?;
+                format!("{name} has started anew\n{started}")
             }
             Order::Remove(name) => self.remove(Kind::Service, name, answers).await?,
             Order::Delete(kind, name) => self.remove(kind, name, answers).await?,
@@ -244,18 +239,7 @@ impl Services {
                 accept_loss,
             } => Box::pin(self.restart_troupe(name, command, accept_loss, answers)).await?,
             Order::Export(name) => Box::pin(self.export(&name, answers)).await?,
-            Order::Status(name) => {
-                let world = self.look().await?;
-                let chosen = name.map_or(Ok(Vec::from_iter(world.catalog.wholes())), |name| {
-                    find(&world.catalog, &name).map(|one| vec![one])
-                })?;
-                return Ok(Answer::Services {
-                    items: chosen
-                        .into_iter()
-                        .map(|service| world.summary(service))
-                        .collect(),
-                });
-            }
+            Order::Status(name) => return self.summaries(name).await,
             Order::Logs {
                 name,
                 node,
@@ -268,6 +252,20 @@ impl Services {
             Order::Standby { node, cancel } => self.standby(&node, cancel, answers).await?,
         };
         Ok(Answer::done(text))
+    }
+
+    /// Describes one service, or all of them.
+    async fn summaries(self: &Arc<Self>, name: Option<Name>) -> Outcome<Answer> {
+        let world = self.look().await?;
+        let chosen = match name {
+            Some(name) => vec![find(&world.catalog, &name)?],
+            None => world.catalog.wholes().collect(),
+        };
+        let items = chosen
+            .into_iter()
+            .map(|service| world.summary(service))
+            .collect();
+        Ok(Answer::Services { items })
     }
 
     fn carry_out_boxed<'a>(

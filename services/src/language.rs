@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::str::FromStr;
+use std::time::Duration;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
@@ -387,107 +388,104 @@ fn exact_size(bytes: u64) -> String {
     )
 }
 
-/// Writes one service as a section.
-pub(crate) fn write(name: &Name, spec: &Spec) -> String {
-    fn list(items: &[impl ToString]) -> Option<String> {
-        let items: Vec<String> = items.iter().map(|item| quote(&item.to_string())).collect();
-        (!items.is_empty()).then(|| format!("[{}]", items.join(", ")))
-    }
+/// A key of a section, and its value as text. `None` if the section leaves the key out.
+type Setting = (&'static str, Option<String>);
 
-    let one = |text: Option<&str>| text.map(quote);
-    let time =
-        |time: Option<_>| time.map(|time| quote(&humantime::format_duration(time).to_string()));
-    let env: Vec<String> = spec
+fn write_list(items: &[impl ToString]) -> Option<String> {
+    let items: Vec<String> = items.iter().map(|item| quote(&item.to_string())).collect();
+    (!items.is_empty()).then(|| format!("[{}]", items.join(", ")))
+}
+
+fn write_time(time: Duration) -> String {
+    quote(&humantime::format_duration(time).to_string())
+}
+
+fn write_env(spec: &Spec) -> Option<String> {
+    let pairs: Vec<String> = spec
         .env
         .iter()
         .map(|(key, value)| format!("{key} = {}", quote(value)))
         .collect();
-    let pairs = [
-        ("command", list(&spec.command)),
-        ("unit", one(spec.unit.as_deref())),
-        ("ip", list(&spec.ip)),
-        (
-            "dir",
-            if spec.care.more_dirs.is_empty() {
-                one(spec.dir.as_deref())
-            } else {
-                list(&Vec::from_iter(spec.dirs()))
-            },
-        ),
-        ("check", one(spec.check.as_deref())),
-        ("check_every", time(spec.care.check_every)),
-        ("check_timeout", time(spec.care.check_timeout)),
+    (!pairs.is_empty()).then(|| format!("{{ {} }}", pairs.join(", ")))
+}
+
+/// The settings that describe a program and its place.
+fn program_settings(spec: &Spec) -> Vec<Setting> {
+    let care = &spec.care;
+    let dir = if care.more_dirs.is_empty() {
+        spec.dir.as_deref().map(quote)
+    } else {
+        write_list(&Vec::from_iter(spec.dirs()))
+    };
+    let is_unfenced = spec.fence == Fence::Waived;
+
+    vec![
+        ("command", write_list(&spec.command)),
+        ("unit", spec.unit.as_deref().map(quote)),
+        ("ip", write_list(&spec.ip)),
+        ("dir", dir),
+        ("check", spec.check.as_deref().map(quote)),
+        ("check_every", care.check_every.map(write_time)),
+        ("check_timeout", care.check_timeout.map(write_time)),
         (
             "check_misses",
-            spec.care.check_misses.map(|count| count.to_string()),
+            care.check_misses.map(|count| count.to_string()),
         ),
-        ("before_start", one(spec.care.before_start.as_deref())),
-        ("stop", one(spec.care.stop.as_deref())),
-        ("reload", one(spec.care.reload.as_deref())),
-        ("apart", list(&spec.care.apart)),
-        ("with", one(spec.with.as_ref().map(Name::as_str))),
-        ("after", list(&spec.after)),
-        ("on", list(&spec.on)),
-        ("user", one(spec.user.as_deref())),
-        (
-            "env",
-            (!env.is_empty()).then(|| format!("{{ {} }}", env.join(", "))),
-        ),
-        (
-            "unfenced",
-            (spec.fence == Fence::Waived).then(|| "true".into()),
-        ),
-        ("start_time", time(spec.start_time)),
-        ("stop_time", time(spec.stop_time)),
-        ("keep", time(spec.keep)),
+        ("before_start", care.before_start.as_deref().map(quote)),
+        ("stop", care.stop.as_deref().map(quote)),
+        ("reload", care.reload.as_deref().map(quote)),
+        ("apart", write_list(&care.apart)),
+        ("with", spec.with.as_ref().map(Name::as_str).map(quote)),
+        ("after", write_list(&spec.after)),
+        ("on", write_list(&spec.on)),
+        ("user", spec.user.as_deref().map(quote)),
+        ("env", write_env(spec)),
+        ("unfenced", is_unfenced.then(|| "true".into())),
+        ("start_time", spec.start_time.map(write_time)),
+        ("stop_time", spec.stop_time.map(write_time)),
+        ("keep", spec.keep.map(write_time)),
         ("hold", spec.hold.then(|| "true".into())),
+    ]
+}
+
+/// The settings of troupes and stores.
+fn listener_settings(spec: &Spec) -> Vec<Setting> {
+    let troupe = spec.troupe.as_ref();
+    let store = spec.store.as_ref();
+    let size = |bytes| quote(&exact_size(bytes));
+
+    vec![
         (
             "listen",
             spec.listen.map(|address| quote(&address.to_string())),
         ),
-        (
-            "replicas",
-            spec.troupe
-                .as_ref()
-                .map(|troupe| troupe.replicas.to_string()),
-        ),
+        ("replicas", troupe.map(|troupe| troupe.replicas.to_string())),
         (
             "spread",
-            one(spec
-                .troupe
-                .as_ref()
-                .and_then(|troupe| troupe.spread.as_deref())),
+            troupe
+                .and_then(|troupe| troupe.spread.as_deref())
+                .map(quote),
         ),
-        (
-            "timeout",
-            time(spec.troupe.as_ref().map(|troupe| troupe.timeout)),
-        ),
+        ("timeout", troupe.map(|troupe| write_time(troupe.timeout))),
         (
             "replace_after",
-            time(spec.troupe.as_ref().map(|troupe| troupe.replace_after)),
+            troupe.map(|troupe| write_time(troupe.replace_after)),
         ),
-        (
-            "max_log",
-            spec.max_log().map(|bytes| quote(&exact_size(bytes))),
-        ),
+        ("max_log", spec.max_log().map(size)),
         (
             "partitions",
-            spec.store
-                .as_ref()
-                .map(|store| store.partitions.to_string()),
+            store.map(|store| store.partitions.to_string()),
         ),
-        (
-            "max_memory",
-            spec.store
-                .as_ref()
-                .map(|store| quote(&exact_size(store.max_memory))),
-        ),
+        ("max_memory", store.map(|store| size(store.max_memory))),
         (
             "password_hash",
             spec.password.as_ref().map(|hash| quote(&hash.to_string())),
         ),
-    ];
+    ]
+}
 
+/// Writes one service as a section.
+pub(crate) fn write(name: &Name, spec: &Spec) -> String {
     let name = if name.as_str().contains('.') {
         quote(name.as_str())
     } else {
@@ -499,11 +497,13 @@ pub(crate) fn write(name: &Name, spec: &Spec) -> String {
         .map_or("", |(_, word, _)| word);
     let mut section = format!("[{word}.{name}]");
 
-    for (key, value) in pairs
+    for (key, value) in program_settings(spec)
         .into_iter()
-        .filter_map(|(key, value)| Some((key, value?)))
+        .chain(listener_settings(spec))
     {
-        let _ = write!(section, "\n{key} = {value}");
+        if let Some(value) = value {
+            let _ = write!(section, "\n{key} = {value}");
+        }
     }
 
     if let Some(key) = spec.unknown_key() {

@@ -435,6 +435,16 @@ impl Spec {
             troupe.check(&self)?;
         }
 
+        self.check_keep_and_fence()?;
+        self.check_texts()?;
+        self.check_care()?;
+        self.check_limits()?;
+
+        self.complete_names()?;
+        Ok(self)
+    }
+
+    fn check_keep_and_fence(&self) -> Result<(), Mistake> {
         if self.is_kept() && self.command.is_empty() {
             return Err(Mistake::new(
                 if self.hold { "hold" } else { "keep" },
@@ -456,8 +466,10 @@ impl Spec {
             ));
         }
 
-        self.check_texts()?;
-        self.check_care()?;
+        Ok(())
+    }
+
+    fn check_limits(&self) -> Result<(), Mistake> {
         if self.ip.len() > ADDRESSES_MAX {
             return Err(Mistake::new(
                 "ip",
@@ -478,6 +490,11 @@ impl Spec {
             }
         }
 
+        Ok(())
+    }
+
+    /// Gives the unit its suffix, and each directory its shortest form.
+    fn complete_names(&mut self) -> Result<(), Mistake> {
         if let Some(unit) = self
             .unit
             .as_mut()
@@ -500,7 +517,7 @@ impl Spec {
             *dir = format!("/{}", steps.join("/"));
         }
 
-        Ok(self)
+        Ok(())
     }
 
     fn check_program(&self) -> Result<(), Mistake> {

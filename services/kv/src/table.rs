@@ -424,7 +424,9 @@ impl Table {
         let mut steps = Vec::new();
         let is_noted = self.undos.is_some();
         let (added, removed) = change(&mut entry.value, effect, &mut |step| {
-            steps.extend(is_noted.then_some(step))
+            if is_noted {
+                steps.push(step);
+            }
         });
         let undo = Undo::Edited(key.clone(), steps, entry.bytes, entry.changed);
         entry.bytes = entry.bytes + added - removed;
@@ -453,48 +455,16 @@ fn change(value: &mut Value, effect: Effect, note: &mut dyn FnMut(Step)) -> (usi
             (more.len(), 0)
         }
         (Value::Hash(fields), Effect::SetFields(_, words)) => {
-            let fields = Arc::make_mut(fields);
-            note(Step::Grown(fields.len()));
-            let set = |pair: &[Bytes]| {
-                let (index, old) = fields.insert_full(pair[0].clone(), pair[1].clone());
-                let freed = weight(&pair[0]) + weight(old.as_ref()?);
-                note(Step::Replaced(index, old?));
-                Some(freed)
-            };
-            (
-                words.iter().map(weight).sum(),
-                words.chunks_exact(2).filter_map(set).sum(),
-            )
+            set_fields(Arc::make_mut(fields), &words, note)
         }
         (Value::Hash(fields), Effect::RemoveFields(_, names)) => {
-            let fields = Arc::make_mut(fields);
-            let remove = |name: &Bytes| {
-                let (index, name, old) = fields.swap_remove_full(name)?;
-                let freed = weight(&name) + weight(&old);
-                note(Step::Left(index, name, Some(old)));
-                Some(freed)
-            };
-            (0, names.iter().filter_map(remove).sum())
+            (0, remove_fields(Arc::make_mut(fields), &names, note))
         }
         (Value::Set(members), Effect::AddMembers(_, new)) => {
-            let members = Arc::make_mut(members);
-            note(Step::Grown(members.len()));
-            (
-                new.iter()
-                    .filter(|member| members.insert((*member).clone()))
-                    .map(weight)
-                    .sum(),
-                0,
-            )
+            (add_members(Arc::make_mut(members), &new, note), 0)
         }
         (Value::Set(members), Effect::RemoveMembers(_, old)) => {
-            let members = Arc::make_mut(members);
-            let remove = |member: &Bytes| {
-                let (index, own) = members.swap_remove_full(member)?;
-                note(Step::Left(index, own, None));
-                Some(weight(member))
-            };
-            (0, old.iter().filter_map(remove).sum())
+            (0, remove_members(Arc::make_mut(members), &old, note))
         }
         (Value::List(items), Effect::Push(_, end, new)) => {
             let items = Arc::make_mut(items);
@@ -506,36 +476,121 @@ fn change(value: &mut Value, effect: Effect, note: &mut dyn FnMut(Step)) -> (usi
             (added, 0)
         }
         (Value::List(items), Effect::Pop(_, end, count)) => {
-            let items = Arc::make_mut(items);
-            let popped = std::iter::from_fn(|| end.pop(items))
-                .take(count)
-                .inspect(|item| note(Step::Popped(end, item.clone())));
-            (0, popped.map(|item| weight(&item)).sum())
+            (0, pop_items(Arc::make_mut(items), end, count, note))
         }
-        (Value::List(items), Effect::RemoveItems(_, end, count, value)) => {
-            let items = Arc::make_mut(items);
-            let mut kept = Vec::new();
-            let mut depths = Vec::new();
-            while depths.len() < count
-                && let Some(item) = end.pop(items)
-            {
-                if item == value {
-                    depths.push(kept.len())
-                } else {
-                    kept.push(item)
-                }
-            }
-
-            for item in kept.into_iter().rev() {
-                end.push(items, item);
-            }
-
-            let freed = depths.len() * weight(&value);
-            note(Step::Sifted(end, depths, value));
-            (0, freed)
-        }
+        (Value::List(items), Effect::RemoveItems(_, end, count, value)) => (
+            0,
+            remove_items(Arc::make_mut(items), end, count, value, note),
+        ),
         _ => (0, 0),
     }
+}
+
+/// Names and values alternate in `words`. Returns the added and the freed memory.
+fn set_fields(
+    fields: &mut IndexMap<Bytes, Bytes>,
+    words: &[Bytes],
+    note: &mut dyn FnMut(Step),
+) -> (usize, usize) {
+    note(Step::Grown(fields.len()));
+    let mut freed = 0;
+    for pair in words.chunks_exact(2) {
+        let name = &pair[0];
+        if let (index, Some(old)) = fields.insert_full(name.clone(), pair[1].clone()) {
+            freed += weight(name) + weight(&old);
+            note(Step::Replaced(index, old));
+        }
+    }
+    (words.iter().map(weight).sum(), freed)
+}
+
+/// Returns the freed memory.
+fn remove_fields(
+    fields: &mut IndexMap<Bytes, Bytes>,
+    names: &[Bytes],
+    note: &mut dyn FnMut(Step),
+) -> usize {
+    let mut freed = 0;
+    for name in names {
+        if let Some((index, name, old)) = fields.swap_remove_full(name) {
+            freed += weight(&name) + weight(&old);
+            note(Step::Left(index, name, Some(old)));
+        }
+    }
+    freed
+}
+
+/// Returns the added memory.
+fn add_members(members: &mut IndexSet<Bytes>, new: &[Bytes], note: &mut dyn FnMut(Step)) -> usize {
+    note(Step::Grown(members.len()));
+    let mut added = 0;
+    for member in new {
+        if members.insert(member.clone()) {
+            added += weight(member);
+        }
+    }
+    added
+}
+
+/// Returns the freed memory.
+fn remove_members(
+    members: &mut IndexSet<Bytes>,
+    old: &[Bytes],
+    note: &mut dyn FnMut(Step),
+) -> usize {
+    let mut freed = 0;
+    for member in old {
+        if let Some((index, removed)) = members.swap_remove_full(member) {
+            freed += weight(member);
+            note(Step::Left(index, removed, None));
+        }
+    }
+    freed
+}
+
+/// Removes up to `count` items from one end. Returns the freed memory.
+fn pop_items(
+    items: &mut VecDeque<Bytes>,
+    end: End,
+    count: usize,
+    note: &mut dyn FnMut(Step),
+) -> usize {
+    let mut freed = 0;
+    for _ in 0..count {
+        let Some(item) = end.pop(items) else { break };
+        freed += weight(&item);
+        note(Step::Popped(end, item));
+    }
+    freed
+}
+
+/// Removes up to `count` items that equal `value`, beginning at one end. Returns the freed memory.
+fn remove_items(
+    items: &mut VecDeque<Bytes>,
+    end: End,
+    count: usize,
+    value: Bytes,
+    note: &mut dyn FnMut(Step),
+) -> usize {
+    let mut kept = Vec::new();
+    let mut depths = Vec::new();
+    while depths.len() < count
+        && let Some(item) = end.pop(items)
+    {
+        if item == value {
+            depths.push(kept.len());
+        } else {
+            kept.push(item);
+        }
+    }
+
+    for item in kept.into_iter().rev() {
+        end.push(items, item);
+    }
+
+    let freed = depths.len() * weight(&value);
+    note(Step::Sifted(end, depths, value));
+    freed
 }
 
 impl End {

@@ -36,6 +36,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 const CHANGES_BYTES: u64 = 16 << 20;
 /// The pause after an error of the journal.
 const RETRY: Duration = Duration::from_secs(2);
+/// The pause after a connection that has not begun with a greeting.
+const HELLO_RETRY: Duration = Duration::from_millis(50);
 /// After a failure, the checkpointer refuses checkpoints at most this long for a lack of space.
 const FULL_POOL_PAUSE_MAX: Duration = Duration::from_secs(600);
 /// A checkpoint counts as failing when it is this much later than announced.
@@ -80,7 +82,7 @@ pub(crate) async fn attend(checkpointer: Checkpointer) -> Infallible {
         let (born, stage) = match pipe.from.recv().await {
             Some(FromShim::Hello(born, stage)) => (born, stage),
             _ => {
-                sleep(RETRY / 40).await;
+                sleep(HELLO_RETRY).await;
                 continue;
             }
         };
@@ -140,11 +142,9 @@ async fn survey(reader: &mut Reader<'_>) -> Outcome<(Option<Commit>, Vec<Range<u
     let mut first = 0;
     let mut number = 0;
     while let Some(part) = next_part(reader).await? {
-        first = if part.opening.is_some() {
-            number
-        } else {
-            first
-        };
+        if part.opening.is_some() {
+            first = number;
+        }
         number += 1;
         if let Some(commit) = part.commit {
             newest = Some(commit);
@@ -170,19 +170,11 @@ async fn serve(
     let files = Files::open(&store, &key).await?;
     let mut reader = files.read().await?;
     let (newest, complete) = survey(&mut reader).await?;
-    let mut journal = reader
-        .into_journal(
-            &is_held,
-            node.wall_clock() ^ u64::from(checkpointer.term.0) << 32,
-        )
-        .await?;
+    let seed = node.wall_clock() ^ (u64::from(checkpointer.term.0) << 32);
+    let mut journal = reader.into_journal(&is_held, seed).await?;
 
     if must_begin {
-        let _ = pipe.to.send(ToShim::Begin(newest.clone())).await;
-        match newest {
-            None => checkpointer.report(|inside| inside.phase = Phase::Unknown),
-            Some(commit) => send_pieces(files.read().await?, &complete, commit, pipe).await?,
-        }
+        begin(checkpointer, &files, newest, &complete, pipe).await?;
     }
 
     let calls = &checkpointer.services.calls;
@@ -212,12 +204,10 @@ async fn serve(
             None | Some(FromShim::Hello(..) | FromShim::Member(_)) => return Ok(()),
             Some(FromShim::Begun) => due = Some(Instant::now() + LATE),
             Some(FromShim::Restored(stage)) => {
-                // The program is again one whose checkpoint has worked.
-                checkpointer.report(|inside| {
-                    inside.phase = stage.into();
-                    inside.trouble = None;
-                });
-                failed_checkpoint.take_if(|_| stage == Stage::Alive);
+                note_restore(checkpointer, stage);
+                if stage == Stage::Alive {
+                    *failed_checkpoint = None;
+                }
             }
             Some(FromShim::Trouble(why)) => {
                 checkpointer.report(|inside| inside.phase = Phase::Running);
@@ -227,16 +217,8 @@ async fn serve(
             }
             Some(FromShim::Part(part)) => {
                 due = due.map(|due: Instant| due.max(Instant::now() + LATE));
-                // One part fits into the space that a failure gives back. It may say that the
-                // program is done.
-                if let Some(last) = failed_checkpoint
-                    .as_ref()
-                    .filter(|_| part.opening.is_some())
-                    && (part.commit.is_some() || !Box::pin(last.lasts(&store)).await)
-                {
-                    *failed_checkpoint = None;
-                }
 
+                forget_failure(failed_checkpoint, &part, &store).await;
                 if let Some(FailedCheckpoint { why, .. }) = failed_checkpoint {
                     if part.commit.is_some() {
                         let _ = pipe.to.send(ToShim::Refused(why.clone())).await;
@@ -244,31 +226,16 @@ async fn serve(
                     continue;
                 }
 
-                *unfinished += part
-                    .pieces
-                    .iter()
-                    .map(|piece| piece.bytes.len() as u64)
-                    .sum::<u64>();
+                *unfinished += bytes_of(&part);
                 if let Err(error) = Box::pin(store_part(&mut journal, &mut draft, &part)).await {
-                    // The parts of a checkpoint that does not fit would keep the pool full.
-                    if let Err(error) = Box::pin(journal.abandon(committed)).await {
-                        tracing::warn!(service = %checkpointer.service.name, %error, "cannot free a failed checkpoint yet");
-                    }
+                    abandon(checkpointer, journal, committed).await;
                     return Err(error);
                 }
 
                 let Some(commit) = part.commit else { continue };
                 committed = journal.bytes();
                 *unfinished = 0;
-                let is_long = journal.bytes() > 2 * journal.base_bytes() + CHANGES_BYTES;
-                let _ = pipe
-                    .to
-                    .send(ToShim::Stored(if is_long {
-                        Opening::Whole
-                    } else {
-                        Opening::Changes
-                    }))
-                    .await;
+                let _ = pipe.to.send(ToShim::Stored(next_opening(&journal))).await;
 
                 due = commit.next_in.map(|time| Instant::now() + 2 * time + LATE);
                 note_commit(checkpointer, commit);
@@ -277,6 +244,60 @@ async fn serve(
                 }
             }
         }
+    }
+}
+
+/// Tells a new shim where its program begins, and sends it the newest checkpoint.
+async fn begin(
+    checkpointer: &Checkpointer,
+    files: &Files<'_>,
+    newest: Option<Commit>,
+    complete: &[Range<usize>],
+    pipe: &Pipe,
+) -> Outcome<()> {
+    let _ = pipe.to.send(ToShim::Begin(newest.clone())).await;
+    match newest {
+        None => checkpointer.report(|inside| inside.phase = Phase::Unknown),
+        Some(commit) => send_pieces(files.read().await?, complete, commit, pipe).await?,
+    }
+    Ok(())
+}
+
+/// Forgets the last failure if `part` opens a checkpoint that may fit.
+async fn forget_failure(failed: &mut Option<FailedCheckpoint>, part: &Part, store: &Store) {
+    let Some(last) = failed.as_ref().filter(|_| part.opening.is_some()) else {
+        return;
+    };
+
+    // A checkpoint of one part fits into the space that a failure gives back. It may say that the
+    // program is done.
+    if part.commit.is_some() || !Box::pin(last.lasts(store)).await {
+        *failed = None;
+    }
+}
+
+/// Frees the parts after the last commit. Those of a checkpoint that does not fit would keep the
+/// pool full.
+async fn abandon(checkpointer: &Checkpointer, journal: Journal<'_>, committed: u64) {
+    if let Err(error) = Box::pin(journal.abandon(committed)).await {
+        let service = &checkpointer.service.name;
+        tracing::warn!(%service, %error, "cannot free a failed checkpoint yet");
+    }
+}
+
+fn bytes_of(part: &Part) -> u64 {
+    part.pieces
+        .iter()
+        .map(|piece| piece.bytes.len() as u64)
+        .sum()
+}
+
+/// Asks for a whole checkpoint once the changes have outgrown the last whole one.
+fn next_opening(journal: &Journal<'_>) -> Opening {
+    if journal.bytes() > 2 * journal.base_bytes() + CHANGES_BYTES {
+        Opening::Whole
+    } else {
+        Opening::Changes
     }
 }
 
@@ -350,6 +371,14 @@ fn note_trouble(checkpointer: &Checkpointer, why: String) {
             let text = format!("the checkpoints of service {name} fail: {why}");
             events.add_about(Some(name.to_string()), Kind::CheckpointFailed, true, text);
         }
+    });
+}
+
+fn note_restore(checkpointer: &Checkpointer, stage: Stage) {
+    // The program is again one whose checkpoint has worked.
+    checkpointer.report(|inside| {
+        inside.phase = stage.into();
+        inside.trouble = None;
     });
 }
 

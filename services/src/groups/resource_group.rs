@@ -12,8 +12,8 @@ use super::builtin::BuiltinTerm;
 use super::catalog::{Service, Term};
 use super::handover::{Mark, Marking, Tenure};
 use super::lock::{self, Lock};
-use super::world::Record;
-use crate::agent::{Services, Stage, is_recovered};
+use super::world::{Record, World};
+use crate::agent::{Plans, Services, Stage, is_recovered};
 use crate::checkpoints::checkpointer::Checkpointers;
 use crate::messages::{Directive, Orders, Progress, Report, ServiceState};
 use crate::programs::supervisor::STUCK;
@@ -49,6 +49,33 @@ enum Occupant {
     /// The error says why the group has no supervisor.
     Supervisor(Result<Link, String>),
     Builtin(Box<Service>),
+}
+
+/// The orders that a supervisor has got in this term.
+#[derive(Default)]
+struct Sent {
+    orders: Option<Orders>,
+    /// The serial of the service lease that went with the last orders of the term.
+    yields: Option<u64>,
+}
+
+/// The orders that a supervisor lacks.
+struct NewOrders {
+    /// `None` if the supervisor is up to date, or the node knows no catalog yet.
+    orders: Option<Orders>,
+    /// Whether the term ends.
+    is_last: bool,
+}
+
+impl Sent {
+    fn note(&mut self, new: NewOrders, serial: u64) {
+        if new.orders.is_some() {
+            self.orders = new.orders;
+        }
+        if new.is_last && self.yields.is_none() {
+            self.yields = Some(serial);
+        }
+    }
 }
 
 /// A resource group whose lock this node has taken.
@@ -101,7 +128,7 @@ impl Services {
             if let Some((link, report)) = greet(self.machine.connect(&name).await)
                 .await
                 .ok()
-                .filter(|(_, r)| r.progress.term.0 > 0)
+                .filter(|(_, report)| report.progress.term.0 > 0)
             {
                 group
                     .hold(
@@ -284,9 +311,10 @@ impl ResourceGroup<'_> {
             };
 
             if let Err(error) = written.await {
-                if !std::mem::replace(&mut has_warned, true) && self.is_held() {
+                if !has_warned && self.is_held() {
                     tracing::warn!("cannot record the state of service {}: {error}", self.name);
                 }
+                has_warned = true;
                 sleep(RETRY).await;
                 continue;
             }
@@ -319,21 +347,20 @@ impl ResourceGroup<'_> {
         let mut said = progress.clone();
         let mut insides = checkpointers.insides.subscribe();
 
-        // `yields` is the service lease that went with the last orders of this term.
-        let mut sent = None::<Orders>;
-        let mut yields = None::<u64>;
+        let mut sent = Sent::default();
         let mut confirmed = 0;
         let mut next = Instant::now();
         loop {
+            // A service lease is safe only if the node has held the lock after it read its own
+            // lease.
             let lease = cluster.lease_until();
             let plan = *plans.borrow_and_update();
             if !self.is_held() {
                 return Err(Reason::NodeDead);
             }
 
-            if said.is_idle()
-                && (said.has_given_up || yields.is_some_and(|serial| confirmed >= serial))
-            {
+            let has_yielded = sent.yields.is_some_and(|serial| confirmed >= serial);
+            if said.is_idle() && (said.has_given_up || has_yielded) {
                 self.tell(&progress, &said);
                 word.send_modify(|(_, last)| last.clone_from(&said));
                 return Ok(());
@@ -341,63 +368,7 @@ impl ResourceGroup<'_> {
 
             if Instant::now() >= next {
                 let world = worlds.borrow_and_update().clone();
-                if let Some(world) = &world {
-                    checkpointers.follow(
-                        services,
-                        &world.catalog.services,
-                        (self.name, progress.term, self.life),
-                    );
-                }
-
-                let owner = (cluster.local(), progress.term);
-                let means = services.means();
-                let mut wanted = world.map(|world| {
-                    // A store may have taken the name since.
-                    let has_supervisor = world
-                        .catalog
-                        .get(self.name)
-                        .is_none_or(|service| !service.is_builtin());
-                    let orders = world
-                        .orders(self.name, owner, &means, &progress)
-                        .filter(|_| has_supervisor)?;
-                    Some(Orders {
-                        stalled: world.stalled(self.name, &services.node.held_up()),
-                        ..orders
-                    })
-                });
-
-                if let Some(Some(orders)) = wanted
-                    .as_mut()
-                    .filter(|_| !store::is_within_reach(&services.node.config()))
-                {
-                    // No other node could take the resource group.
-                    orders.stays_from = Some(0);
-                }
-
-                for orders in wanted.iter_mut().flatten() {
-                    checkpointers.describe(orders);
-                }
-
-                let is_last = yields.is_some() || plan.closes || wanted == Some(None);
-                let Progress {
-                    term,
-                    edition,
-                    basis,
-                    ..
-                } = progress;
-                let orders = if is_last {
-                    Some(Orders {
-                        term,
-                        edition,
-                        basis,
-                        ..Orders::default()
-                    })
-                } else {
-                    wanted.flatten()
-                };
-
-                let orders =
-                    orders.filter(|orders| sent.as_ref() != Some(orders) && yields.is_none());
+                let new = self.new_orders(world, &progress, &sent, plan, checkpointers);
                 let is_calm = cluster.now() < lease && is_recovered(&cluster.view().borrow());
                 let service_lease = tenure.service_lease(
                     lease,
@@ -405,22 +376,13 @@ impl ResourceGroup<'_> {
                     plan.restarts,
                     *stored.borrow_and_update(),
                 );
-                if link
-                    .directives
-                    .try_send(Directive {
-                        service_lease,
-                        orders: orders.clone(),
-                    })
-                    .is_ok()
-                {
-                    if orders.is_some() {
-                        sent = orders;
-                    }
-                    if is_last && yields.is_none() {
-                        yields = Some(service_lease.serial);
-                    }
+                let directive = Directive {
+                    service_lease,
+                    orders: new.orders.clone(),
+                };
+                if link.directives.try_send(directive).is_ok() {
+                    sent.note(new, service_lease.serial);
                 }
-
                 next = Instant::now() + RENEW;
             }
 
@@ -432,21 +394,9 @@ impl ResourceGroup<'_> {
             let mut complete = said.clone();
             checkpointers.complete(&mut complete);
             services.add_users(&mut complete);
-            self.tell(
-                &std::mem::replace(&mut progress, complete.clone()),
-                &complete,
-            );
-
-            let new = (tenure.marking(plan.restarts), progress.clone());
-            word.send_if_modified(|old| std::mem::replace(old, new.clone()) != new);
-            services.set_stage(
-                self.name,
-                if plan.restarts && tenure.is_warned() {
-                    Stage::Warned
-                } else {
-                    Stage::Held
-                },
-            );
+            self.tell(&progress, &complete);
+            progress = complete;
+            self.publish(word, &mut tenure, plan, &progress);
 
             tokio::select! {
                 biased;
@@ -478,6 +428,94 @@ impl ResourceGroup<'_> {
             }
             next = Instant::now();
         }
+    }
+
+    /// Finds the orders that the supervisor lacks, and lets the checkpointers follow the catalog.
+    fn new_orders(
+        &self,
+        world: Option<Arc<World>>,
+        progress: &Progress,
+        sent: &Sent,
+        plan: Plans,
+        checkpointers: &mut Checkpointers,
+    ) -> NewOrders {
+        let mut wanted = None;
+        let mut is_last = sent.yields.is_some() || plan.closes;
+        if let Some(world) = world {
+            checkpointers.follow(
+                self.services,
+                &world.catalog.services,
+                (self.name, progress.term, self.life),
+            );
+            wanted = self.wanted_orders(&world, progress, checkpointers);
+            is_last |= wanted.is_none();
+        }
+
+        if is_last {
+            // Orders without members end all services.
+            wanted = Some(Orders {
+                term: progress.term,
+                edition: progress.edition,
+                basis: progress.basis,
+                ..Orders::default()
+            });
+        }
+
+        let orders =
+            wanted.filter(|orders| sent.orders.as_ref() != Some(orders) && sent.yields.is_none());
+        NewOrders { orders, is_last }
+    }
+
+    /// The orders that the catalog asks for. `None` if this node must give the resource group up.
+    fn wanted_orders(
+        &self,
+        world: &World,
+        progress: &Progress,
+        checkpointers: &mut Checkpointers,
+    ) -> Option<Orders> {
+        let node = &self.services.node;
+        let owner = (node.cluster().local(), progress.term);
+        let mut orders = world.orders(self.name, owner, &self.services.means(), progress)?;
+
+        // A store may have taken the name since.
+        if world
+            .catalog
+            .get(self.name)
+            .is_some_and(Service::is_builtin)
+        {
+            return None;
+        }
+
+        orders.stalled = world.stalled(self.name, &node.held_up());
+        if !store::is_within_reach(&node.config()) {
+            // No other node could take the resource group.
+            orders.stays_from = Some(0);
+        }
+        checkpointers.describe(&mut orders);
+        Some(orders)
+    }
+
+    /// Hands the state of the term to the task that writes the record, and to the node's agent.
+    fn publish(
+        &self,
+        word: &watch::Sender<Word>,
+        tenure: &mut Tenure,
+        plan: Plans,
+        progress: &Progress,
+    ) {
+        let new = (tenure.marking(plan.restarts), progress.clone());
+        word.send_if_modified(|old| {
+            let has_changed = *old != new;
+            *old = new;
+            has_changed
+        });
+
+        let stage = if plan.restarts && tenure.is_warned() {
+            Stage::Warned
+        } else {
+            Stage::Held
+        };
+        self.services.set_stage(self.name, stage);
     }
 
     /// Clears the group, and completes its record. `lost` says what has happened to the services,

@@ -1,6 +1,6 @@
 //! Waits until the owners have acted on a change, and says why if they never will.
 
-use super::catalog::{Catalog, Service};
+use super::catalog::{Catalog, Edition, Service, Term};
 use super::handover::Mark;
 use super::lack::Effect;
 use super::world::World;
@@ -323,6 +323,34 @@ impl Services {
         Failure::new(lines.join("\n"))
     }
 
+    /// Whether a service has ended after the catalog's `edition`. `free_since` remembers when the
+    /// command has first seen each term without an owner.
+    fn is_down(
+        &self,
+        world: &World,
+        service: &Service,
+        edition: Edition,
+        free_since: &mut BTreeMap<(Name, Term), Instant>,
+    ) -> bool {
+        let Some(record) = world.records.get(&service.group) else {
+            return true;
+        };
+
+        if world.holder(&service.group).is_none() {
+            // An owner that is dead may still have a service lease.
+            let since = *free_since
+                .entry((service.group.clone(), record.term))
+                .or_insert_with(Instant::now);
+            return record.mark == Mark::Released
+                || since.elapsed() >= record.mark.delay(&self.timing);
+        }
+
+        world.live(&service.group).is_some_and(|record| {
+            let member = record.progress.members.get(&service.name);
+            record.progress.edition >= edition && member.is_none_or(|member| member.runs.is_none())
+        })
+    }
+
     /// Waits until these services of a durable catalog have ended.
     pub(crate) async fn until_down(
         &self,
@@ -349,37 +377,12 @@ impl Services {
 
         loop {
             let world = self.look().await?;
-            let mut is_down = |service: &&Service| {
-                let Some(record) = world.records.get(&service.group) else {
-                    return true;
-                };
-
-                if world.holder(&service.group).is_none() {
-                    // An owner that is dead may still have a service lease.
-                    let since = *free_since
-                        .entry((service.group.clone(), record.term))
-                        .or_insert_with(Instant::now);
-                    return record.mark == Mark::Released
-                        || since.elapsed() >= record.mark.delay(&self.timing);
+            let mut awaited = Vec::new();
+            for &service in &services {
+                if !self.is_down(&world, service, catalog.edition, &mut free_since) {
+                    awaited.push(service);
                 }
-
-                world
-                    .live(&service.group)
-                    .map(|record| &record.progress)
-                    .is_some_and(|progress| {
-                        progress.edition >= catalog.edition
-                            && progress
-                                .members
-                                .get(&service.name)
-                                .is_none_or(|member| member.runs.is_none())
-                    })
-            };
-
-            let awaited: Vec<&Service> = services
-                .iter()
-                .copied()
-                .filter(|service| !is_down(service))
-                .collect();
+            }
             let Some(first) = awaited.first() else {
                 return Ok(());
             };

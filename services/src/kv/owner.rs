@@ -48,7 +48,7 @@ const NEXT_BYTES: u64 = 512 << 10;
 const SLACK_BYTES: u64 = 64 << 10;
 /// The pause before the owner asks a full pool again.
 const RETRY: Duration = Duration::from_secs(2);
-/// The same after a compaction has failed, unless the data has shrunk. Each attempt takes the last
+/// The pause after a compaction has failed, unless the data has shrunk. Each attempt takes the last
 /// space from other programs for a moment.
 const COMPACT_AGAIN: Duration = Duration::from_secs(60);
 /// The owner writes a new volume when the journal has twice the size of its data, and this much
@@ -198,7 +198,9 @@ pub(crate) async fn own(home: &BuiltinTerm<'_>) -> Outcome<Infallible> {
                 biased;
                 Some(result) = results.recv() => owner.end_job(result).await?,
                 () = tokio::task::yield_now(), if !owner.backlog.is_empty() => {}
-                _ = inbox.recv_many(&mut calls, BATCH_CALLS_MAX), if owner.backlog.is_empty() => owner.backlog.extend(calls),
+                _ = inbox.recv_many(&mut calls, BATCH_CALLS_MAX), if owner.backlog.is_empty() => {
+                    owner.backlog.extend(calls);
+                }
                 () = sleep_until(next) => {}
             }
         }
@@ -258,48 +260,24 @@ impl Owner<'_> {
         }
     }
 
-    /// Returns the number of calls that have waited for a flush.
+    /// Carries out one batch. Returns the number of calls that have waited for a flush.
     async fn run_batch(&mut self) -> Outcome<usize> {
-        let calls = &self.home.services.calls;
-        for (_, deferred) in self
-            .deferred
-            .iter_mut()
-            .filter(|(node, _)| calls.has_space(**node))
-        {
-            for call in std::mem::take(deferred).into_values().rev() {
-                self.backlog.push_front(call);
-            }
-        }
+        self.resume_deferred();
+        let (count, call_bytes) = self.measure_batch();
+        self.make_space(call_bytes as u64).await;
 
-        self.deferred.retain(|_, deferred| !deferred.is_empty());
-        let sizes = self.backlog.iter().scan(0, |sum, call| {
-            Some(std::mem::replace(sum, *sum + call.body.len()))
-        });
-        let count = sizes.take_while(|before| *before < BATCH_BYTES_MAX).count();
-        self.make_space(
-            self.backlog
-                .iter()
-                .take(count)
-                .map(|call| call.body.len() as u64)
-                .sum(),
-        )
-        .await;
-
+        // The wait for space may be long, so the check of the lease comes after it.
         self.home.until_sure().await?;
         let began = Instant::now();
-        let mut answers = Vec::new();
-        let mut record = Vec::new();
-        let mut bytes = 0;
         self.partition.bytes_max = self
             .home
             .spec(|spec| spec.store.as_ref().map_or(0, StoreSpec::partition_bytes));
+        self.advance_clock(began).await;
 
-        while !self.partition.advance(Millis(
-            self.clock.0.0 + (began - self.clock.1).as_millis() as u64,
-        )) {
-            tokio::task::yield_now().await;
-        }
-
+        let calls = &self.home.services.calls;
+        let mut answers = Vec::new();
+        let mut record = Vec::new();
+        let mut bytes = 0;
         self.log_effects(&mut record);
         for _ in 0..count {
             let Some(call) = self.backlog.pop_front() else {
@@ -321,6 +299,7 @@ impl Owner<'_> {
             }
         }
 
+        // No answer may leave before the record is durable.
         let flushed = if record.is_empty() { 0 } else { answers.len() };
         if !record.is_empty() {
             self.journal.append(&record).await?;
@@ -334,7 +313,47 @@ impl Owner<'_> {
         }
         self.wake_waiters();
         self.begin_compaction();
+        self.report_usage();
+        Ok(flushed)
+    }
 
+    /// Puts the deferred calls of each node that takes answers again at the front of the backlog,
+    /// in the order of their numbers.
+    fn resume_deferred(&mut self) {
+        for (node, deferred) in &mut self.deferred {
+            if self.home.services.calls.has_space(*node) {
+                for call in std::mem::take(deferred).into_values().rev() {
+                    self.backlog.push_front(call);
+                }
+            }
+        }
+        self.deferred.retain(|_, deferred| !deferred.is_empty());
+    }
+
+    /// Returns the number and the size of the calls that the next batch may begin.
+    fn measure_batch(&self) -> (usize, usize) {
+        let mut count = 0;
+        let mut bytes = 0;
+        for call in &self.backlog {
+            if bytes >= BATCH_BYTES_MAX {
+                break;
+            }
+            count += 1;
+            bytes += call.body.len();
+        }
+        (count, bytes)
+    }
+
+    /// Moves the partition's time to this moment. If many keys expire, other tasks run in between.
+    async fn advance_clock(&mut self, moment: Instant) {
+        let (Millis(start_ms), started) = self.clock;
+        let now = Millis(start_ms + (moment - started).as_millis() as u64);
+        while !self.partition.advance(now) {
+            tokio::task::yield_now().await;
+        }
+    }
+
+    fn report_usage(&self) {
         let keys = self.partition.keys();
         let bytes = self.partition.bytes();
         let has_space = self.partition.free_space == LogSpace::Plenty;
@@ -344,7 +363,6 @@ impl Owner<'_> {
             is_full: bytes >= self.partition.bytes_max,
             has_space,
         }));
-        Ok(flushed)
     }
 
     /// Reserves the space for calls of this size, and tells the partition what it may do.

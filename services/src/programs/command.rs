@@ -10,6 +10,7 @@ use crate::groups::wait::{Pace, SLACK};
 use crate::messages::ServiceState;
 use crate::reason::Reason;
 use crate::{Name, Services};
+use cluster::NodeId;
 use node::admin::find_node;
 use node::failure::{Failure, Outcome};
 use node::report::status::node_name;
@@ -23,6 +24,52 @@ pub(crate) enum Start {
     Again,
     /// Again, and without its checkpoint.
     Anew,
+}
+
+/// The change that moves a service's resource group. It fails if no node could take the group.
+fn order_move(name: Name, to: Option<NodeId>) -> Change {
+    Box::new(move |world, catalog| {
+        let service = find(&world.catalog, &name)?;
+        let Some(&(owner, term)) = world.holders.get(&service.group) else {
+            return Err(Failure::new(format!(
+                "service {name} runs nowhere; 'pulsar ha status {name}' says why"
+            )));
+        };
+        if to == Some(owner) {
+            return Ok(());
+        }
+
+        world.require_no_maintenance(service)?;
+        // The administrator may have mended a node, and then names it.
+        let mut world = world.clone();
+        if let Some(to) = to
+            && let Some(record) = world.records.get_mut(&service.group)
+        {
+            record.forgive(to);
+        }
+
+        if !world
+            .others_for(&service.group, owner)
+            .any(|other| to.is_none_or(|to| to == other))
+        {
+            let reasons = world.refusals_of(&service.group, |node| {
+                node != owner && to.is_none_or(|to| to == node)
+            });
+            return Err(Failure::new(format!(
+                "service {name} cannot move: {reasons}"
+            )));
+        }
+
+        catalog.moves.insert(
+            service.group.clone(),
+            Move {
+                term,
+                to,
+                from: Some(owner),
+            },
+        );
+        Ok(())
+    })
 }
 
 impl Services {
@@ -111,48 +158,7 @@ impl Services {
         self.until_tried(answers).await?;
         self.rehearse_group(&name).await?;
 
-        let own = name.clone();
-        let change: Change = Box::new(move |world, catalog| {
-            let service = find(&world.catalog, &own)?;
-            let Some(&(owner, term)) = world.holders.get(&service.group) else {
-                return Err(Failure::new(format!(
-                    "service {own} runs nowhere; 'pulsar ha status {own}' says why"
-                )));
-            };
-            if to == Some(owner) {
-                return Ok(());
-            }
-
-            world.require_no_maintenance(service)?;
-            // The administrator may have mended a node, and then names it.
-            let mut world = world.clone();
-            for (to, record) in to.iter().zip(world.records.get_mut(&service.group)) {
-                record.forgive(*to);
-            }
-
-            if !world
-                .others_for(&service.group, owner)
-                .any(|other| to.is_none_or(|to| to == other))
-            {
-                let reasons = world.refusals_of(&service.group, |node| {
-                    node != owner && to.is_none_or(|to| to == node)
-                });
-                return Err(Failure::new(format!(
-                    "service {own} cannot move: {reasons}"
-                )));
-            }
-
-            catalog.moves.insert(
-                service.group.clone(),
-                Move {
-                    term,
-                    to,
-                    from: Some(owner),
-                },
-            );
-            Ok(())
-        });
-
+        let change = order_move(name.clone(), to);
         let world = self.edit(change, answers).await?;
         let group = &find(&world.catalog, &name)?.group;
         let Some(owner) = world.holder(group) else {
@@ -181,13 +187,14 @@ impl Services {
         let now = self.look().await?;
         let holder = now.holder(group);
 
-        match to.or_else(|| {
+        let last_owner = || {
             now.history(group)
                 .nodes
                 .last()
                 .copied()
                 .filter(|_| holder == Some(owner))
-        }) {
+        };
+        match to.or_else(last_owner) {
             Some(to) if holder != Some(to) => {
                 let is_up = now.offers.contains_key(&to);
                 let to = node_name(&world.config, to);

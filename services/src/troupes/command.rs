@@ -50,6 +50,32 @@ impl World {
     }
 }
 
+/// Says why a command gives up on the members of a troupe.
+fn no_progress(world: &World, leader: &Service) -> Failure {
+    let name = &leader.name;
+    let status = world.status_of(leader);
+    if status.state == ServiceState::Stuck {
+        return Failure::new(format!(
+            "troupe {name} {}; see 'pulsar troupe logs {name}'",
+            status.reason
+        ));
+    }
+    Failure::new(format!(
+        "the members of {name} make no progress, and the change stays ordered; it needs a \
+         majority beside the member that restarts; see 'pulsar troupe status {name}'"
+    ))
+}
+
+/// Words a troupe's refusal of a call for the command line.
+fn refused(name: &Name, refusal: &Refusal) -> Failure {
+    match refusal {
+        Refusal::Void(_) => Failure::new(format!(
+            "troupe {name}: {refusal}; see 'pulsar troupe logs {name}'"
+        )),
+        _ => Failure::new(format!("troupe {name}: {refusal}")),
+    }
+}
+
 impl Services {
     /// Refuses a chosen limit of a log while older nodes would drop it.
     pub(crate) async fn admit_log_limits(&self, before: &Catalog, next: &Catalog) -> Outcome<()> {
@@ -91,17 +117,15 @@ impl Services {
             tokio::select! {
                 biased;
                 answer = &mut answer => {
-                    let reply = answer.map_err(|refusal| match refusal {
-                        Refusal::Void(_) => Failure::new(format!("troupe {name}: {refusal}; see 'pulsar troupe logs {name}'")),
-                        _ => Failure::new(format!("troupe {name}: {refusal}")),
-                    })?;
+                    let reply = answer.map_err(|refusal| refused(name, &refusal))?;
                     let _ = answers.send(Answer::output(&[&reply[..], b"\n"].concat())).await;
                     return Ok(String::new());
                 }
                 () = sleep(PROGRESS_EVERY) => {
                     // A node without a task for services learns of a new leader only here.
                     let _ = tokio::time::timeout(PROGRESS_EVERY, self.refresh()).await;
-                    let waiting = Answer::Progress { text: format!("waiting for {name}"), done: 0, total: 0 };
+                    let text = format!("waiting for {name}");
+                    let waiting = Answer::Progress { text, done: 0, total: 0 };
                     answers.send(waiting).await.map_err(|_| Failure::new("the client has left"))?;
                 }
             }
@@ -279,26 +303,16 @@ impl Services {
                         told = Instant::now();
                     }
 
-                    if std::mem::replace(&mut seen, lagging) != seen && roster.failure.is_none() {
+                    if lagging != seen && roster.failure.is_none() {
                         advanced = Instant::now();
                     }
+                    seen = lagging;
                 }
                 None => {}
             }
 
             if advanced.elapsed() >= IDLE_MAX {
-                let status = world.status_of(leader);
-                if status.state == ServiceState::Stuck {
-                    return Err(Failure::new(format!(
-                        "troupe {name} {}; see 'pulsar troupe logs {name}'",
-                        status.reason
-                    )));
-                }
-                return Err(Failure::new(format!(
-                    "the members of {name} make no progress, and the change stays ordered; it \
-                     needs a majority beside the member that restarts; see 'pulsar troupe status \
-                     {name}'"
-                )));
+                return Err(no_progress(&world, leader));
             }
 
             sleep(LOOK).await;

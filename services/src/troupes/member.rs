@@ -268,15 +268,8 @@ impl<P: Program> Member<P> {
         }
 
         match act {
-            Act::Fetch(offset) => {
-                let rest = self
-                    .image
-                    .as_deref()
-                    .unwrap_or_default()
-                    .get(offset..)
-                    .unwrap_or_default();
-                piece = Bytes::copy_from_slice(&rest[..rest.len().min(PIECE_BYTES)]);
-            }
+            Act::Fetch(offset) => piece = self.piece_at(offset),
+            // A repeated order gets its report again, and has no effect.
             _ if !is_new => {}
             Act::Run(first, steps) => {
                 self.image = Ok(Vec::new());
@@ -295,16 +288,7 @@ impl<P: Program> Member<P> {
                 self.saved_at = self.program.busy();
             }
             Act::Save => self.image = Err("has ended".into()),
-            Act::Load(offset, bytes) => {
-                let mut image =
-                    std::mem::replace(&mut self.image, Err("has an incomplete image".into()))
-                        .unwrap_or_default();
-                image.truncate(offset);
-                if image.len() == offset {
-                    image.extend_from_slice(&bytes);
-                    self.image = Ok(image);
-                }
-            }
+            Act::Load(offset, bytes) => self.load(offset, &bytes),
             Act::Restore(version, applied) => {
                 let image = std::mem::replace(&mut self.image, Ok(Vec::new()));
                 let restored = if can_copy {
@@ -329,18 +313,33 @@ impl<P: Program> Member<P> {
             .as_ref()
             .map(|image| (image.len(), piece))
             .map_err(String::clone);
-        let report = postcard::to_stdvec(&Report {
+        let report = Report {
             state: self.state.clone(),
             image,
-        });
-        report
-            .and_then(|report| {
-                found
-                    .iter()
-                    .try_fold(report, |report, found| postcard::to_extend(found, report))
-            })
-            .ok()
-            .map(Bytes::from)
+        };
+        let mut bytes = postcard::to_stdvec(&report).ok()?;
+        if let Some(found) = &found {
+            bytes = postcard::to_extend(found, bytes).ok()?;
+        }
+        Some(bytes.into())
+    }
+
+    /// The piece of the image that begins at `offset`. It is empty beyond the image's end.
+    fn piece_at(&self, offset: usize) -> Bytes {
+        let image = self.image.as_deref().unwrap_or_default();
+        let rest = image.get(offset..).unwrap_or_default();
+        Bytes::copy_from_slice(&rest[..rest.len().min(PIECE_BYTES)])
+    }
+
+    /// Puts a piece into the image. A gap before the piece spoils the image.
+    fn load(&mut self, offset: usize, piece: &[u8]) {
+        let incomplete = Err("has an incomplete image".into());
+        let mut image = std::mem::replace(&mut self.image, incomplete).unwrap_or_default();
+        image.truncate(offset);
+        if image.len() == offset {
+            image.extend_from_slice(piece);
+            self.image = Ok(image);
+        }
     }
 
     /// `None` if the second program does not work. It may need something that the first one holds.

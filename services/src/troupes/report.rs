@@ -267,20 +267,7 @@ impl World {
                 )
             }
             (ServiceState::Running, roster) => {
-                let (part, standing, _) = self
-                    .members(leader)
-                    .find(|(_, standing, _)| *standing != Standing::Current)?;
-                let why = match (
-                    standing,
-                    roster.and_then(|roster| roster.failure.as_ref()),
-                    self.state_of(part).1,
-                ) {
-                    (Standing::Absent, _, Reason::None) => "does not answer".into(),
-                    (Standing::Absent, _, reason) => reason.to_string(),
-                    (_, Some(why), _) => format!("cannot be rebuilt, because its program {why}"),
-                    _ => "is being rebuilt".into(),
-                };
-                degraded(Level::Warning, format!("{} {why}", part.title()), look)
+                degraded(Level::Warning, self.missing_member(leader, roster)?, look)
             }
             _ => degraded(
                 Level::Bad,
@@ -288,5 +275,23 @@ impl World {
                 format!("its callers wait; {look}"),
             ),
         }
+    }
+
+    /// Says which member is the first that is not current, and why.
+    fn missing_member(&self, leader: &Service, roster: Option<&Roster>) -> Option<String> {
+        let (part, standing, _) = self
+            .members(leader)
+            .find(|(_, standing, _)| *standing != Standing::Current)?;
+        let why = match (
+            standing,
+            roster.and_then(|roster| roster.failure.as_ref()),
+            self.state_of(part).1,
+        ) {
+            (Standing::Absent, _, Reason::None) => "does not answer".into(),
+            (Standing::Absent, _, reason) => reason.to_string(),
+            (_, Some(why), _) => format!("cannot be rebuilt, because its program {why}"),
+            _ => "is being rebuilt".into(),
+        };
+        Some(format!("{} {why}", part.title()))
     }
 }

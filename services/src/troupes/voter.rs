@@ -93,6 +93,12 @@ struct MemberSlot {
     ended_after: Option<Index>,
 }
 
+impl MemberSlot {
+    fn can_copy(&self) -> bool {
+        self.state.as_ref().is_some_and(|state| state.can_copy)
+    }
+}
+
 pub(super) struct ReplyVoter {
     pub log: Log,
     slots: Vec<MemberSlot>,
@@ -299,78 +305,66 @@ impl ReplyVoter {
 
         let why = match self.ballots() {
             (_, Some(Ballot::Reply(reply))) => return Some(Entry::Verdict(Ok(reply.clone()))),
-            (_, Some(Ballot::Death)) => {
-                let mut healths = self
-                    .slots
-                    .iter()
-                    .filter_map(|slot| Some(&slot.state.as_ref()?.health));
-                let why = healths.find_map(|health| {
-                    if let Health::Died(why) = health {
-                        Some(&**why)
-                    } else {
-                        None
-                    }
-                });
-                format!(
-                    "the program {}",
-                    why.unwrap_or("has made other nested calls")
-                )
-            }
+            (_, Some(Ballot::Death)) => self.cause_of_death(),
             (ballots, None) if ballots.iter().all(Option::is_some) => {
-                let can_copy =
-                    |slot: &MemberSlot| slot.state.as_ref().is_some_and(|state| state.can_copy);
-                let can_win = |(slot, ballot): (&MemberSlot, &Option<Ballot<'_>>)| {
-                    let is_idle = |state: &State| {
-                        state.waits_for.is_none() && state.version == self.log.version.edition
-                    };
-                    can_copy(slot)
-                        && self.is_current(slot)
-                        && matches!(ballot, Some(Ballot::Reply(_)))
-                        && slot.state.as_ref().is_some_and(is_idle)
-                };
-
                 let can_adopt =
-                    self.slots.iter().filter(|slot| can_copy(slot)).count() >= self.majority();
-                match self
-                    .slots
-                    .iter()
-                    .zip(&ballots)
-                    .position(can_win)
-                    .filter(|_| can_adopt)
-                {
+                    self.slots.iter().filter(|slot| slot.can_copy()).count() >= self.majority();
+                if can_adopt && let Some(winner) = self.first_to_adopt(&ballots) {
                     // An image that is under way comes first.
-                    Some(_)
-                        if self.source.is_some_and(|(source, _)| {
-                            self.slots[source]
-                                .state
-                                .as_ref()
-                                .is_some_and(|state| state.replies.is_empty())
-                        }) =>
-                    {
-                        return None;
-                    }
-                    Some(winner) => {
+                    if !self.is_source_without_replies() {
                         self.source = Some((winner, true));
-                        return None;
                     }
-                    None => {
-                        self.queued.push(Entry::Disagreement);
-                        let cause = if can_adopt {
-                            "amid a nested call"
-                        } else {
-                            "without CRIU"
-                        };
-                        format!(
-                            "the replies of the members differ, and {cause} none can adopt \
-                             another's state"
-                        )
-                    }
+                    return None;
                 }
+
+                self.queued.push(Entry::Disagreement);
+                let cause = if can_adopt {
+                    "amid a nested call"
+                } else {
+                    "without CRIU"
+                };
+                format!(
+                    "the replies of the members differ, and {cause} none can adopt another's state"
+                )
             }
             _ => return None,
         };
         self.pardoned = self.log.decided + 1;
         Some(Entry::Verdict(Err(why)))
+    }
+
+    /// Says why the majority has no reply to a call.
+    fn cause_of_death(&self) -> String {
+        let why = self
+            .slots
+            .iter()
+            .find_map(|slot| match &slot.state.as_ref()?.health {
+                Health::Died(why) => Some(&**why),
+                _ => None,
+            });
+        format!(
+            "the program {}",
+            why.unwrap_or("has made other nested calls")
+        )
+    }
+
+    /// The first member whose state the others could adopt, when no reply has a majority.
+    fn first_to_adopt(&self, ballots: &[Option<Ballot<'_>>]) -> Option<usize> {
+        let is_idle =
+            |state: &State| state.waits_for.is_none() && state.version == self.log.version.edition;
+        self.slots.iter().zip(ballots).position(|(slot, ballot)| {
+            slot.can_copy()
+                && self.is_current(slot)
+                && matches!(ballot, Some(Ballot::Reply(_)))
+                && slot.state.as_ref().is_some_and(is_idle)
+        })
+    }
+
+    /// Whether a member makes an image, and all its replies have their verdicts.
+    fn is_source_without_replies(&self) -> bool {
+        self.source
+            .and_then(|(source, _)| self.slots[source].state.as_ref())
+            .is_some_and(|state| state.replies.is_empty())
     }
 
     /// Notes whether a member's resource group has an owner that answers.

@@ -441,34 +441,36 @@ impl Restore<'_> {
             .iter()
             .partition(|(_, entry)| matches!(entry.kind, Kind::Link(_)));
 
+        // A hard link needs the file that it names, so the links come last.
         for (name, entry) in others.into_iter().chain(links) {
-            let path = dir.path(name);
-            let made = match &entry.kind {
-                Kind::Directory => fs::create_dir(path),
-                Kind::Symlink(target) => {
-                    std::os::unix::fs::symlink(OsStr::from_bytes(target), path)
-                }
-                Kind::Link(first) => fs::hard_link(dir.path(first), path),
-                Kind::File => {
-                    let is_same = |found: &&Entry| {
-                        found.stamp.0 == entry.stamp.0
-                            && matches!(found.kind, Kind::File | Kind::Link(_))
-                    };
-                    match present
-                        .get(*name)
-                        .filter(is_same)
-                        .and_then(|_| open_to_write(&path).ok())
-                    {
-                        Some(file) => File::open(dir.staged(name))
-                            .and_then(|staged| overwrite(&file, &staged)),
-                        None => fs::rename(dir.staged(name), path),
-                    }
-                }
-            };
-            made.map_err(dir.cannot("make", name))?;
+            self.make(name, entry, present.get(*name))
+                .map_err(dir.cannot("make", name))?;
         }
 
         Ok(lines)
+    }
+
+    /// Makes one entry of the checkpoint. `found` is the entry that had its name before the
+    /// restore.
+    fn make(&self, name: &[u8], entry: &Entry, found: Option<&Entry>) -> io::Result<()> {
+        let dir = self.dir;
+        let path = dir.path(name);
+        match &entry.kind {
+            Kind::Directory => fs::create_dir(path),
+            Kind::Symlink(target) => std::os::unix::fs::symlink(OsStr::from_bytes(target), path),
+            Kind::Link(first) => fs::hard_link(dir.path(first), path),
+            Kind::File => {
+                let is_same_file = found.is_some_and(|found| {
+                    found.stamp.0 == entry.stamp.0
+                        && matches!(found.kind, Kind::File | Kind::Link(_))
+                });
+                if is_same_file && let Ok(file) = open_to_write(&path) {
+                    overwrite(&file, &File::open(dir.staged(name))?)
+                } else {
+                    fs::rename(dir.staged(name), path)
+                }
+            }
+        }
     }
 }
 

@@ -7,7 +7,7 @@
 //! - A packet leaves only when a checkpoint is durable that has begun after it.
 
 use super::criu::Criu;
-use super::directory::{Directory, Entries, Kind};
+use super::directory::{Directory, Entries, Kind, Restore};
 use super::hold::{Queues, Rules};
 use super::inspect::{Bounds, Findings, Lock, fingerprint, is_deserted};
 use super::job::Job;
@@ -67,6 +67,18 @@ struct Manifest {
     /// The label of the pipe to the log.
     output: String,
     locks: Vec<Lock>,
+}
+
+impl Manifest {
+    /// The files of the checkpoint that the directory lacks, or has with other contents.
+    fn changed_files(&self, dir: &Directory) -> BTreeSet<Vec<u8>> {
+        let present = |name: &[u8]| dir.open(name).and_then(|file| digest_of(&file)).ok();
+        self.digests
+            .iter()
+            .filter(|(name, known)| present(name) != Some(**known))
+            .map(|(name, _)| name.clone())
+            .collect()
+    }
 }
 
 /// The last checkpoint that the daemon has stored on this connection.
@@ -300,6 +312,86 @@ pub(super) fn run(
     Ok(())
 }
 
+/// Writes the pieces of a checkpoint into CRIU's images and the directory, up to the commit.
+fn receive_pieces(
+    daemon: &mut Daemon,
+    criu: &Criu,
+    manifest: &Manifest,
+    dir: Option<&Restore<'_>>,
+) -> io::Result<()> {
+    let mut images = BTreeMap::new();
+    for (name, size) in &manifest.images {
+        let file = File::create_new(criu.images.join(name.replace('/', "_")))?;
+        images.insert(name, (file, *size));
+    }
+
+    loop {
+        let Some(ToShim::Part(part)) = daemon.receive() else {
+            return Err(gone());
+        };
+        for piece in part.pieces {
+            match (piece.blob, dir) {
+                (Blob::Image(name), _) => {
+                    if let Some((file, _)) = images.get(&name) {
+                        file.write_all_at(&piece.bytes, piece.offset)?;
+                    }
+                }
+                (Blob::File(name), Some(dir)) => dir.fill(&name, piece.offset, &piece.bytes)?,
+                _ => {}
+            }
+        }
+        if part.commit.is_some() {
+            break;
+        }
+    }
+
+    // A whole checkpoint has no pieces for zeros, so an image may still lack its end.
+    for (file, size) in images.into_values() {
+        file.set_len(size)?;
+    }
+    Ok(())
+}
+
+/// Says when a running program gets its next checkpoint.
+struct Schedule {
+    /// The time of the next checkpoint, unless packets wait.
+    due: Option<Instant>,
+    /// Packets that wait cause no checkpoint before this time.
+    again: Instant,
+    /// The time of the next search for obstacles.
+    search: Instant,
+    /// Why the last checkpoint has failed.
+    trouble: Option<String>,
+    /// The shim gives up on the last checkpoint if an attempt fails that has begun after this time.
+    last_chance: Option<Instant>,
+}
+
+impl Schedule {
+    fn new(first: Option<Duration>) -> Schedule {
+        let now = Instant::now();
+        Schedule {
+            due: first.map(|time| now + time),
+            again: now,
+            search: now + SEARCH_EVERY,
+            trouble: None,
+            last_chance: None,
+        }
+    }
+
+    fn is_due(&self, has_output: bool) -> bool {
+        self.due.is_some_and(|due| due <= Instant::now())
+            || has_output && self.again <= Instant::now()
+    }
+
+    /// How long the shim may wait for an event.
+    fn pause(&self) -> Duration {
+        self.due.map_or(TICK, |due| {
+            due.saturating_duration_since(Instant::now())
+                .clamp(GATHER, TICK)
+        })
+    }
+}
+
 impl<'a> Shim<'a> {
     /// Waits for any event, and greets a new daemon.
     fn look_around(&mut self, time: Duration, job: Option<&Job>) {
@@ -378,59 +470,12 @@ impl<'a> Shim<'a> {
             )));
         }
 
-        let dir = self
-            .dir
-            .as_ref()
-            .zip(manifest.entries.as_ref())
-            .map(|(dir, entries)| {
-                let differs = |name: &[u8], known| {
-                    dir.open(name).and_then(|file| digest_of(&file)).ok() != Some(known)
-                };
-                let changed = manifest
-                    .digests
-                    .iter()
-                    .filter(|(name, known)| differs(name, **known));
-                dir.prepare(entries, &changed.map(|(name, _)| name.clone()).collect())
-            });
-
-        let dir = dir.transpose()?;
+        let dir = match (&self.dir, &manifest.entries) {
+            (Some(dir), Some(entries)) => Some(dir.prepare(entries, &manifest.changed_files(dir))?),
+            _ => None,
+        };
         criu.clear()?;
-        let create = |name: &str| File::create_new(criu.images.join(name.replace('/', "_")));
-        let images = manifest
-            .images
-            .iter()
-            .map(|(name, size)| create(name).map(|file| (name, (file, *size))));
-        let images = images.collect::<io::Result<BTreeMap<_, _>>>()?;
-        loop {
-            let Some(ToShim::Part(part)) = self.daemon.receive() else {
-                return Err(gone());
-            };
-
-            for Piece {
-                blob,
-                offset,
-                bytes,
-            } in part.pieces
-            {
-                match (blob, &dir) {
-                    (Blob::Image(name), _) => {
-                        if let Some((file, _)) = images.get(&name) {
-                            file.write_all_at(&bytes, offset)?;
-                        }
-                    }
-                    (Blob::File(name), Some(dir)) => dir.fill(&name, offset, &bytes)?,
-                    _ => {}
-                }
-            }
-
-            if part.commit.is_some() {
-                break;
-            }
-        }
-
-        for (file, size) in images.into_values() {
-            file.set_len(size)?;
-        }
+        receive_pieces(&mut self.daemon, criu, &manifest, dir.as_ref())?;
         if let Some(dir) = dir {
             for line in dir.finish(is_last)? {
                 eprintln!("pulsar: {line}");
@@ -465,17 +510,13 @@ impl<'a> Shim<'a> {
     fn live(&mut self, criu: &Criu, mut job: Job) -> io::Result<()> {
         // After a restore, the newest checkpoint is as good as a new one.
         let mut has_checkpoint = self.stage.replace(Stage::Alive) == Some(Stage::Alive);
-        let now = Instant::now();
+
         let first = if has_checkpoint {
             self.every
         } else {
             Some(FIRST)
         };
-        let mut due = first.map(|time| now + time);
-        let mut again = now;
-        let mut search = now + SEARCH_EVERY;
-        let mut trouble = None;
-        let mut last_chance = None;
+        let mut schedule = Schedule::new(first);
 
         loop {
             if let Some(status) = job.status() {
@@ -489,81 +530,64 @@ impl<'a> Shim<'a> {
                 break;
             }
 
-            if trouble.is_none() && search <= Instant::now() {
-                search = Instant::now() + SEARCH_EVERY;
-                due = self.bounds().search(job.pid).map_or(Some(now), |()| due);
+            if schedule.trouble.is_none() && schedule.search <= Instant::now() {
+                schedule.search = Instant::now() + SEARCH_EVERY;
+                if self.bounds().search(job.pid).is_err() {
+                    schedule.due = Some(Instant::now());
+                }
             }
             if std::mem::take(&mut self.is_asked) {
-                due = Some(now);
+                schedule.due = Some(Instant::now());
             }
 
-            let is_due = due.is_some_and(|due| due <= Instant::now())
-                || has_output && again <= Instant::now();
-            if self.daemon.stream.is_none() || self.is_obsolete || !is_last && !is_due {
-                let was_connected = self.daemon.stream.is_some();
-                self.look_around(
-                    due.map_or(TICK, |due| {
-                        due.saturating_duration_since(Instant::now())
-                            .clamp(GATHER, TICK)
-                    }),
-                    Some(&job),
-                );
-                if let Some(why) = trouble.clone().filter(|_| !was_connected) {
-                    self.daemon.send(&FromShim::Trouble(why));
+            let is_due = is_last || schedule.is_due(has_output);
+            let is_connected = self.daemon.stream.is_some();
+            if !is_connected || self.is_obsolete || !is_due {
+                self.look_around(schedule.pause(), Some(&job));
+                // A new daemon has not heard of the trouble yet.
+                if !is_connected && let Some(why) = &schedule.trouble {
+                    self.daemon.send(&FromShim::Trouble(why.clone()));
                 }
                 continue;
             }
 
             // An obstacle that is still there needs no halt of the program.
             let began = Instant::now();
-            let searched = if trouble.is_some() {
+            let searched = if schedule.trouble.is_some() {
                 self.bounds().search(job.pid)
             } else {
                 Ok(())
             };
             let result = searched.and_then(|()| self.checkpoint(criu, &job, is_last));
             let rested = Instant::now() + STRETCH * began.elapsed();
-            search = search.max(rested);
+            schedule.search = schedule.search.max(rested);
 
             match result {
                 Ok(_) if is_last => break,
                 Ok(next_in) => {
-                    due = next_in.map(|time| Instant::now() + time);
-                    trouble = None;
+                    schedule.due = next_in.map(|time| Instant::now() + time);
+                    schedule.trouble = None;
                     has_checkpoint = true;
                 }
                 Err(error)
                     if error.kind() == io::ErrorKind::NotConnected
                         || job.status_soon().is_some() =>
                 {
-                    due = Some(rested)
+                    schedule.due = Some(rested);
                 }
                 Err(error) => {
-                    let why = log::printable(&error.to_string());
-                    let known = trouble.replace(why.clone());
-                    if known.as_ref() != Some(&why) {
-                        eprintln!("pulsar: a checkpoint has failed: {why}");
-                    }
-
-                    self.daemon.send(&FromShim::Trouble(why));
-                    let may_pass = known.is_none() && error.kind() != io::ErrorKind::StorageFull;
-                    if is_last
-                        && *last_chance.get_or_insert(if may_pass { began + GRACE } else { began })
-                            <= began
-                    {
+                    let grace = self.report_failure(&mut schedule, &error);
+                    if is_last && *schedule.last_chance.get_or_insert(began + grace) <= began {
                         eprintln!("pulsar: the work since the last good checkpoint is lost");
                         break;
                     }
 
-                    due = Some(
-                        rested.max(Instant::now() + self.every.unwrap_or(RETRY_MAX).min(RETRY_MAX)),
-                    );
-                    again = Instant::now() + RETRY_URGENT;
-                    std::thread::sleep(if is_last {
-                        RETRY_URGENT
-                    } else {
-                        Duration::ZERO
-                    });
+                    let pause = self.every.unwrap_or(RETRY_MAX).min(RETRY_MAX);
+                    schedule.due = Some(rested.max(Instant::now() + pause));
+                    schedule.again = Instant::now() + RETRY_URGENT;
+                    if is_last {
+                        std::thread::sleep(RETRY_URGENT);
+                    }
                 }
             }
         }
@@ -571,6 +595,20 @@ impl<'a> Shim<'a> {
         // The administrator may remove the checkpoint next.
         drop(job);
         self.sync_directory()
+    }
+
+    /// Tells the log and the daemon of a failed checkpoint. Returns how long a last checkpoint may
+    /// wait for the obstacle to pass.
+    fn report_failure(&mut self, schedule: &mut Schedule, error: &io::Error) -> Duration {
+        let why = log::printable(&error.to_string());
+        let known = schedule.trouble.replace(why.clone());
+        if known.as_ref() != Some(&why) {
+            eprintln!("pulsar: a checkpoint has failed: {why}");
+        }
+        self.daemon.send(&FromShim::Trouble(why));
+
+        let may_pass = known.is_none() && error.kind() != io::ErrorKind::StorageFull;
+        if may_pass { GRACE } else { Duration::ZERO }
     }
 
     fn sync_directory(&self) -> io::Result<()> {

@@ -117,6 +117,21 @@ struct Seen {
     standing: Standing,
 }
 
+impl Seen {
+    /// A unit that the node uses for itself. `was` is its standing at the last look.
+    fn own(unit: Unit, was: Option<Standing>) -> Seen {
+        let since = match was {
+            Some(Standing::Own { runs_since }) => runs_since,
+            _ => None,
+        };
+        let runs_since = (!unit.cgroup.is_empty()).then(|| since.unwrap_or_else(Instant::now));
+        Seen {
+            unit,
+            standing: Standing::Own { runs_since },
+        }
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Standing {
     /// Only a supervisor may run the unit, also if the guard could not be written.
@@ -275,15 +290,7 @@ impl Guards {
     }
 
     fn renew(&self, (all, allows_root): &Wanted, before: &[Seen], holes: &mut Holes) -> Vec<Seen> {
-        let is_needed = |text: String| {
-            all.iter()
-                .any(|own| text.starts_with(&format!("# {}\n", own.unit)))
-        };
-        let old = self
-            .own()
-            .into_iter()
-            .filter(|path| std::fs::read_to_string(path).is_ok_and(|text| !is_needed(text)));
-        let mut has_changed = old.filter(|path| remove_guard(path).is_ok()).count() > 0;
+        let mut has_changed = self.remove_needless(all);
         let mut units = Vec::new();
         let mut first_guards = Vec::new();
 
@@ -302,9 +309,9 @@ impl Guards {
                 let is_open = guarded.is_selected
                     && !facts.has_guard
                     && facts.fault != Some(UnitFault::Missing);
-                holes
-                    .unguarded
-                    .extend(is_open.then(|| (guarded.service.clone(), why.into())));
+                if is_open {
+                    holes.unguarded.insert(guarded.service.clone(), why.into());
+                }
             };
             if !allows_root {
                 report("it does not allow root");
@@ -313,29 +320,21 @@ impl Guards {
 
             if facts.is_own() {
                 report("it runs or enables the unit for itself");
-                let since = if let Some(Standing::Own { runs_since }) = was {
-                    runs_since
-                } else {
-                    None
-                };
-                let runs_since =
-                    (!unit.cgroup.is_empty()).then(|| since.unwrap_or_else(Instant::now));
-
                 // A unit that is not installed may come as a copy of the service's.
-                units.extend((facts.fault != Some(UnitFault::Missing)).then_some(Seen {
-                    unit,
-                    standing: Standing::Own { runs_since },
-                }));
+                if facts.fault != Some(UnitFault::Missing) {
+                    units.push(Seen::own(unit, was));
+                }
                 continue;
             }
 
             let hole = found
                 .unfenceable()
                 .or_else(|| unit.has_no_process(&found).then(|| found.without_process()));
-            holes.unfenced.extend(
-                hole.filter(|_| guarded.is_selected)
-                    .map(|why| (guarded.service.clone(), why)),
-            );
+            if guarded.is_selected
+                && let Some(why) = hole
+            {
+                holes.unfenced.insert(guarded.service.clone(), why);
+            }
 
             if !facts.is_claimed() {
                 first_guards.push(guarded);
@@ -356,21 +355,44 @@ impl Guards {
             match added {
                 Ok(is_new) => has_changed |= is_new,
                 Err(error) => {
-                    _ = holes
+                    holes
                         .unguarded
-                        .insert(guarded.service.clone(), error.to_string())
+                        .insert(guarded.service.clone(), error.to_string());
                 }
             }
         }
 
         reload_if(has_changed);
-        // The node's own instance may have started before systemd has read the guard.
-        let looks = first_guards
-            .into_iter()
-            .filter_map(|guarded| Unit::look(&guarded.unit, guarded.fence).ok());
-        for (unit, _) in
-            looks.filter(|(unit, found)| unit.is_busy(found) && !unit.supervisors_file().exists())
-        {
+        self.spare_early_starts(&first_guards, &mut units);
+        units
+    }
+
+    /// Removes the guards of the units that no service has any more. Returns whether it has removed
+    /// one.
+    fn remove_needless(&self, all: &[Guarded]) -> bool {
+        let is_needed = |text: &str| {
+            all.iter()
+                .any(|guarded| text.starts_with(&format!("# {}\n", guarded.unit)))
+        };
+        let mut has_removed = false;
+        for path in self.own() {
+            if std::fs::read_to_string(&path).is_ok_and(|text| !is_needed(&text)) {
+                has_removed |= remove_guard(&path).is_ok();
+            }
+        }
+        has_removed
+    }
+
+    /// Takes a new guard back if the node's own instance has started before systemd has read it.
+    fn spare_early_starts(&self, first_guards: &[&Guarded], units: &mut [Seen]) {
+        for guarded in first_guards {
+            let Ok((unit, found)) = Unit::look(&guarded.unit, guarded.fence) else {
+                continue;
+            };
+            if !unit.is_busy(&found) || unit.supervisors_file().exists() {
+                continue;
+            }
+
             reload_if(remove_guard(&self.path(&unit)).is_ok());
             let standing = Standing::Own {
                 runs_since: Some(Instant::now()),
@@ -379,8 +401,6 @@ impl Guards {
                 seen.standing = standing;
             }
         }
-
-        units
     }
 
     /// Returns whether systemd has yet to read the guard.

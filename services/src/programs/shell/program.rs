@@ -106,13 +106,28 @@ struct Program {
     taken: Mutex<(Vec<Placed>, Option<Unit>)>,
     /// The first process of its command, while that runs.
     main: Mutex<Option<u32>>,
-    /// The same for its processes, with the file that reserves their value.
+    /// The mark of its processes, with the file that reserves that value.
     descendants: Mutex<Option<(Descendants, std::fs::File)>>,
     has_passed_check: AtomicBool,
     /// Copies the output of a unit.
     journal: Mutex<Option<Child>>,
     /// The socket to the program's shim.
     shim: Mutex<Option<std::os::unix::net::UnixStream>>,
+}
+
+/// The variables that a service's processes get. Those of its description win.
+fn environment(member: &Member, node: &str, term: Term) -> BTreeMap<String, String> {
+    let mut env = BTreeMap::new();
+    env.insert("PULSAR_SERVICE".into(), member.name.whole().to_string());
+
+    // The members of a troupe must not be able to tell themselves apart.
+    if GroupKind::of(&member.name, &member.spec) != GroupKind::Member {
+        env.insert("PULSAR_NODE".into(), node.into());
+        env.insert("PULSAR_TERM".into(), term.0.to_string());
+    }
+
+    env.extend(member.spec.env.clone());
+    env
 }
 
 /// Runs a service until the core ends it.
@@ -125,25 +140,8 @@ pub(super) async fn run(
     let name = member.name.clone();
     let site = &shared.setup.site;
     let term = Term(term.0.saturating_add(member.term_lead));
-    let own = [
-        ("PULSAR_SERVICE", name.whole().to_string()),
-        ("PULSAR_NODE", site.node.clone()),
-        ("PULSAR_TERM", term.0.to_string()),
-    ];
-
-    // The members of a troupe must not be able to tell themselves apart.
-    let own = own
-        .into_iter()
-        .take(if GroupKind::of(&name, &member.spec) == GroupKind::Member {
-            1
-        } else {
-            usize::MAX
-        });
     let program = Arc::new(Program {
-        env: own
-            .map(|(key, value)| (key.to_owned(), value))
-            .chain(member.spec.env.clone())
-            .collect(),
+        env: environment(&member, &site.node, term),
         cgroup: shared.programs().child(&format!("service-{name}")),
         log: log::open(log::path(&site.logs, &name)).ok(),
         taken: Mutex::default(),
@@ -156,14 +154,8 @@ pub(super) async fn run(
         shared: shared.clone(),
     });
 
-    program
-        .note(format!(
-            "{}{}, in term {}",
-            start_note(&name),
-            site.node,
-            term.0
-        ))
-        .await;
+    let note = format!("{}{}, in term {}", start_note(&name), site.node, term.0);
+    program.note(note).await;
 
     // A blocking step cannot be cancelled, so the end must come after it.
     let prepared = program.blocking(Program::prepare).await;
@@ -177,14 +169,14 @@ pub(super) async fn run(
     work.spawn(program.clone().watch_addresses());
     work.spawn(program.clone().watch_descendants());
 
-    let (mut is_forced, stop) = loop {
+    let (is_forced, stop) = loop {
         while work.try_join_next().is_some() {}
         match tasks.recv().await {
             Some(Task::Check(line, limit, is_logged)) => {
-                _ = work.spawn(program.clone().check(line, limit, is_logged))
+                work.spawn(program.clone().check(line, limit, is_logged));
             }
             Some(Task::Resume(line)) => {
-                _ = work.spawn(program.clone().live(prepared.clone(), line, true))
+                work.spawn(program.clone().live(prepared.clone(), line, true));
             }
             Some(Task::Readdress(next)) => {
                 let done = program.blocking(move |this| this.readdress(&next)).await;
@@ -196,7 +188,7 @@ pub(super) async fn run(
                     .send(Input::Readdressed(name.clone(), done.map_err(why)));
             }
             Some(Task::Reload(edition, line, limit)) => {
-                _ = work.spawn(program.clone().reload(edition, line, limit))
+                work.spawn(program.clone().reload(edition, line, limit));
             }
             Some(Task::Note(text)) => program.note(text).await,
             Some(Task::Stop(line)) => break (false, line),
@@ -205,8 +197,19 @@ pub(super) async fn run(
     };
 
     work.shutdown().await;
+    end(&program, is_forced, stop, &mut tasks).await;
+    let _ = shared.inputs.send(Input::Gone(name));
+}
+
+/// Ends a service, and returns when nothing of it is left. `stop` is its command for that.
+async fn end(
+    program: &Arc<Program>,
+    mut is_forced: bool,
+    stop: Option<String>,
+    tasks: &mut mpsc::UnboundedReceiver<Task>,
+) {
     if let Some(line) = stop {
-        is_forced = program.stop_with(line, &mut tasks).await;
+        is_forced = program.stop_with(line, tasks).await;
     }
     if !is_forced {
         let _ = program.blocking(Program::ask_to_end).await;
@@ -224,8 +227,6 @@ pub(super) async fn run(
             _ => pause = (pause + pause / 4).min(END_LOOK_MAX),
         }
     }
-
-    let _ = shared.inputs.send(Input::Gone(name));
 }
 
 impl Program {

@@ -114,66 +114,80 @@ pub(crate) async fn run(site: &Site, rehearsal: Rehearsal) -> Option<Findings> {
         ..Plan::default()
     };
 
-    let shell = |line: &str, args: Vec<String>| Plan {
+    if !needs.is_empty() || spec.dir.is_some() {
+        match search(&plan, &needs).await? {
+            Searched::Fault(fault) => found.fault = Some(fault),
+            Searched::Owner(id) if spec.dir.is_some() => {
+                found.users = spawn_blocking(move || ids(user, id)).await.ok()?;
+            }
+            Searched::Owner(_) | Searched::Unclear => {}
+        }
+    }
+
+    if found.fault.is_none()
+        && let Some(line) = &spec.check
+    {
+        let limit = spec.check_timeout();
+        let ended = launch(&in_shell(&plan, line, Vec::new()), Stdio::null(), limit).await;
+        let status = ended.map(|ended| ended.map(|(status, _)| status));
+        found.check = Some(judge(status, limit));
+    }
+
+    Some(found)
+}
+
+/// The plan with a shell in the place of its program.
+fn in_shell(plan: &Plan, line: &str, args: Vec<String>) -> Plan {
+    Plan {
         command: [vec!["/bin/sh".into(), "-c".into(), line.into()], args].concat(),
         ..plan.clone()
-    };
-    if !needs.is_empty() || spec.dir.is_some() {
-        let pairs = needs.iter().flat_map(|need| match need {
+    }
+}
+
+/// The result of [`SEARCH`].
+enum Searched {
+    /// A start would fail. The text ends a sentence about the node.
+    Fault(String),
+    /// All files are there, and this user owns the directory.
+    Owner(u32),
+    Unclear,
+}
+
+/// Looks for the files that a start needs, as the service's user. `None` if that takes too long.
+async fn search(plan: &Plan, needs: &[Need]) -> Option<Searched> {
+    let mut args = vec!["sh".to_owned()];
+    for need in needs {
+        args.extend(match need {
             Need::Program(path) => ["-x".into(), path.clone()],
             Need::Word(word) => ["-c".into(), word.clone()],
             Need::Path(path) => ["-e".into(), path.clone()],
         });
-        match launch(
-            &shell(SEARCH, ["sh".into()].into_iter().chain(pairs).collect()),
-            Stdio::piped(),
-            TIME_MAX,
-        )
-        .await?
-        {
-            Err(error) => {
-                found.fault = Some(format!(
-                    "could not start it: {}",
-                    log::printable(&error.to_string())
-                ))
-            }
-            Ok((_, said)) => {
-                match said
-                    .trim()
-                    .split_once(' ')
-                    .and_then(|(word, number)| Some((word, number.parse::<u32>().ok()?)))
-                {
-                    Some(("lacks", at)) => {
-                        found.fault = needs.get(at as usize).map(|need| match need {
-                            Need::Program(path) | Need::Word(path) => {
-                                format!("has no program {path:?} that {} can run", spec.user())
-                            }
-                            Need::Path(path) => format!("has no {path:?}, which it needs"),
-                        });
-                    }
-                    Some(("owner", id)) if spec.dir.is_some() => {
-                        found.users = spawn_blocking(move || ids(user, id)).await.ok()?
-                    }
-                    _ => {}
-                }
-            }
+    }
+
+    let said = match launch(&in_shell(plan, SEARCH, args), Stdio::piped(), TIME_MAX).await? {
+        Ok((_, said)) => said,
+        Err(error) => {
+            let why = log::printable(&error.to_string());
+            return Some(Searched::Fault(format!("could not start it: {why}")));
         }
-    }
+    };
 
-    if let Some(line) = spec.check.as_ref().filter(|_| found.fault.is_none()) {
-        let ended = launch(
-            &shell(line, Vec::new()),
-            Stdio::null(),
-            spec.check_timeout(),
-        )
-        .await;
-        found.check = Some(judge(
-            ended.map(|ended| ended.map(|(status, _)| status)),
-            spec.check_timeout(),
-        ));
-    }
-
-    Some(found)
+    let answer = said
+        .trim()
+        .split_once(' ')
+        .and_then(|(word, number)| Some((word, number.parse::<u32>().ok()?)));
+    Some(match answer {
+        Some(("lacks", at)) => match needs.get(at as usize) {
+            Some(Need::Program(path) | Need::Word(path)) => Searched::Fault(format!(
+                "has no program {path:?} that {} can run",
+                plan.user
+            )),
+            Some(Need::Path(path)) => Searched::Fault(format!("has no {path:?}, which it needs")),
+            None => Searched::Unclear,
+        },
+        Some(("owner", id)) => Searched::Owner(id),
+        _ => Searched::Unclear,
+    })
 }
 
 /// The program of a line for the shell, if that is plain to see. Files in `/run` appear only with
