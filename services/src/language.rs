@@ -581,9 +581,12 @@ mod tests {
 
     #[test]
     fn files_work_as_people_save_them() {
-        let text = "\u{feff}[Service.z]\r\nUNIT = 'db'\r\nip = '::2, ::3'\r\nStart-Time = '2 MIN'\r\n\
-                    [service.\"a.b\"]\r\ncommand = 'echo \"$A\"'\r\nstop_time = 5\r\nenv = { A = \"\\u001b\\\\\\n\", B = 7 }\r\n\
-                    [KV.k]\r\nlisten = '*:6379'\r\nMax-Memory = '1.5 GiB'\r\npartitions = 3\r\npassword_file = 'p'";
+        let text = "\u{feff}[Service.z]\r\nUNIT = 'db'\r\nip = '::2, ::3'\r\n\
+                    Start-Time = '2 MIN'\r\n\
+                    [service.\"a.b\"]\r\ncommand = 'echo \"$A\"'\r\nstop_time = 5\r\n\
+                    env = { A = \"\\u001b\\\\\\n\", B = 7 }\r\n\
+                    [KV.k]\r\nlisten = '*:6379'\r\nMax-Memory = '1.5 GiB'\r\n\
+                    partitions = 3\r\npassword_file = 'p'";
         let entries = read_with(text.as_bytes(), &|_| Ok(b"secret".into())).unwrap();
         let first = &entries[0];
         let second = &entries[1];
@@ -649,7 +652,8 @@ mod tests {
 
     #[test]
     fn set_changes_only_its_keys() {
-        let text = b"[service.a]\ncommand = ['x', 'y']\nip = '::2'\ncheck = 'c'\ndir = '/m'\nenv = { A = '1', B = '2' }";
+        let text = b"[service.a]\ncommand = ['x', 'y']\nip = '::2'\ncheck = 'c'\ndir = '/m'\n\
+                     env = { A = '1', B = '2' }";
         let Entry { name, spec, .. } = read(text).unwrap().remove(0);
         let set = |line: &str| {
             amend(

@@ -14,7 +14,10 @@ use std::fmt;
 
 /// Defines each variant together with its sentence, so that the two directions cannot differ.
 macro_rules! reasons {
-    (whole { $($whole:ident = $sentence:literal,)* } begun { $($begun:ident = $start:literal,)* }) => {
+    (
+        whole { $($whole:ident = $sentence:literal,)* }
+        begun { $($begun:ident = $start:literal,)* }
+    ) => {
         /// Why a service is in its state. As text, it ends a sentence about the service.
         #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(from = "String", into = "String")]
@@ -42,11 +45,14 @@ macro_rules! reasons {
         impl From<String> for Reason {
             fn from(text: String) -> Reason {
                 match &*text {
-                    "" => Reason::None,
-                    $($sentence => Reason::$whole,)*
-                    _ => None$(.or_else(|| text.strip_prefix($start).map(|rest| Reason::$begun(rest.into()))))*
-                        .unwrap_or(Reason::Other(text)),
+                    "" => return Reason::None,
+                    $($sentence => return Reason::$whole,)*
+                    _ => {}
                 }
+                $(if let Some(rest) = text.strip_prefix($start) {
+                    return Reason::$begun(rest.into());
+                })*
+                Reason::Other(text)
             }
         }
     };
@@ -57,7 +63,8 @@ reasons! {
         AboutToStart = "is about to start",
         NotReady = "is not ready yet",
         FailsCheck = "is not ready, because its check fails",
-        HeldUp = "fails its check, which does not count while its files wait for a disk or another node",
+        HeldUp = "fails its check, which does not count while its files wait for a disk or \
+                  another node",
         Maintained = "is in maintenance",
         Stopping = "is stopping",
         Stopped = "is stopped",

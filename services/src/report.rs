@@ -220,7 +220,10 @@ mod tests {
         let after = |world: &mut World, failure: &str| {
             let record = serde_json::json!({
                 "owner": [1, 1], "term": 1, "mark": "released",
-                "progress": { "has_given_up": true, "failures": { "count": 2, "last": ["a", failure] } },
+                "progress": {
+                    "has_given_up": true,
+                    "failures": { "count": 2, "last": ["a", failure] },
+                },
                 "checkpoints": { "a": { "libraries": { "/lib/c": "old" } } },
             });
             world

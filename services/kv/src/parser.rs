@@ -271,7 +271,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_size_of_pieces_never_matters(text in "(\\*[0-3]\r\n|\\$[0-2]\r\n|\r\n|[a\"'\\\\ x1$*-]){0,40}", piece in 1..9usize) {
+        fn the_size_of_pieces_never_matters(
+            text in "(\\*[0-3]\r\n|\\$[0-2]\r\n|\r\n|[a\"'\\\\ x1$*-]){0,40}",
+            piece in 1..9usize,
+        ) {
             prop_assert_eq!(read(text.as_bytes(), piece), read(text.as_bytes(), 1000));
         }
     }

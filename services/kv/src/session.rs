@@ -165,6 +165,7 @@ impl Session {
             self.fit_buffers();
 
             let has_output = !self.output.is_empty();
+            let may_read = reads && (!can_work || self.blocked.is_some());
             tokio::select! {
                 biased;
                 () = &mut pause => return Ending::Paused,
@@ -173,14 +174,22 @@ impl Session {
                         return Ending::Closed;
                     }
                 }
-                read = reader.read_buf(&mut self.input), if reads && (!can_work || self.blocked.is_some()) => {
+                read = reader.read_buf(&mut self.input), if may_read => {
                     has_input = matches!(read, Ok(1..));
                 }
                 () = ready(()), if can_work && !is_over => match self.work(owners).await {
-                    Ok(()) => waiting = self.blocked.as_ref().map(|blocked| Box::pin(blocked.wait(owners))),
+                    Ok(()) => {
+                        let blocked = self.blocked.as_ref();
+                        waiting = blocked.map(|blocked| Box::pin(blocked.wait(owners)));
+                    }
                     Err(Unknown) => self.is_closing = true,
                 },
-                () = async { if let Some(waiting) = &mut waiting { waiting.await } else { pending().await } } => waiting = None,
+                () = async {
+                    match &mut waiting {
+                        Some(waiting) => waiting.await,
+                        None => pending().await,
+                    }
+                } => waiting = None,
                 () = async { sleep(WRITE_TIME_MAX).await }, if has_output => return Ending::Closed,
             }
         }

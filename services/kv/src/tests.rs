@@ -503,21 +503,34 @@ fn commands() -> impl Strategy<Value = String> {
     commands.prop_map(|commands| commands.join(";"))
 }
 
+fn paused_runtime() -> tokio::runtime::Runtime {
+    tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .unwrap()
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(12))]
 
     #[test]
     fn an_undo_leaves_no_trace(first in commands(), second in commands()) {
-        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap().block_on(async {
+        paused_runtime().block_on(async {
             // Equal names of two databases share a shard, so the order within a shard shows too.
             let (mut store, mut plain) = (Store::new(1), Store::new(1));
-            let filled = "del a b;rpush a 0 1 a 1 b 1 2;hset b 0 0 1 1 a a b b;select 1;sadd a 0 1 2 a b;set b 1 ex 9";
-            for (before, undone) in [(&*first, &*second), (filled, &*first), (filled, &format!("select 1;{second}"))] {
+            let filled = "del a b;rpush a 0 1 a 1 b 1 2;hset b 0 0 1 1 a a b b;\
+                          select 1;sadd a 0 1 2 a b;set b 1 ex 9";
+            let selected = format!("select 1;{second}");
+            for (before, undone) in [(&*first, &*second), (filled, &*first), (filled, &selected)] {
                 tokio::join!(store.ask(before), plain.ask(before));
                 let point = store.first().begin();
                 store.ask(&undone.replace("script", "echo").replace("eval", "echo")).await;
                 store.first().end(point, false);
-                assert_eq!(format!("{:?}", store.first().table()), format!("{:?}", plain.first().table()));
+                assert_eq!(
+                    format!("{:?}", store.first().table()),
+                    format!("{:?}", plain.first().table())
+                );
                 assert_eq!(store.first().take_effects(), plain.first().take_effects());
             }
         });
@@ -529,13 +542,14 @@ proptest! {
 
     #[test]
     fn logs_snapshots_and_exports_rebuild_the_table(commands in commands()) {
-        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap().block_on(async {
+        paused_runtime().block_on(async {
             let (mut store, mut copy) = (Store::new(1), Store::new(1));
             store.ask(&commands).await;
             let (expected, snapshot) = (contents(store.first()), store.first().snapshot());
             assert_eq!(contents(&replayed(store.first().take_effects())), expected);
             assert_eq!(contents(&replayed(snapshot.effects())), expected);
-            copy.send(&mut Session::default(), &snapshot.export().flatten().collect::<Vec<u8>>()).await;
+            let exported: Vec<u8> = snapshot.export().flatten().collect();
+            copy.send(&mut Session::default(), &exported).await;
             assert_eq!(contents(copy.first()), expected);
             store.ask("flushall").await;
             assert_eq!((store.first().bytes(), store.first().keys()), (0, 0));

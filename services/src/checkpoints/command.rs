@@ -160,7 +160,10 @@ impl Services {
             }
             tokio::select! {
                 biased;
-                answer = &mut call => return Ok(answer.is_none().then(|| "a checkpoint takes longer than its --stop-time".into())),
+                answer = &mut call => {
+                    let why = "a checkpoint takes longer than its --stop-time";
+                    return Ok(answer.is_none().then(|| why.into()));
+                }
                 () = pace.wait(|| format!("waiting for a checkpoint of {name}"), 0, 0) => {}
             }
         }

@@ -567,7 +567,12 @@ pub(crate) mod tests {
     #[test]
     fn keys_of_later_versions_survive() {
         let store = serde_json::json!({ "partitions": 1, "max_memory": 1 << 20, "later": 1 });
-        let service = |name, spec| serde_json::json!({ "name": name, "seat": name, "spec": spec, "edition": 1, "is_stopped": false, "later": 2 });
+        let service = |name, spec| {
+            serde_json::json!({
+                "name": name, "seat": name, "spec": spec,
+                "edition": 1, "is_stopped": false, "later": 2,
+            })
+        };
         let services = [
             service("a", serde_json::json!({ "store": store, "later": 3 })),
             service("b", serde_json::json!({ "queue": { "later": 4 } })),

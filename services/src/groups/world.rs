@@ -336,9 +336,19 @@ mod tests {
 
     #[test]
     fn unknown_variants_hide_only_themselves() {
-        let listen_address = |kind| serde_json::json!([{ "name": "a", "born": 1, "address": "[::1]:1", "kind": kind }, null]);
-        let survey = serde_json::json!({ "units": { "a": "later", "b": "active" }, "criu": { "later": 1 }, "edition": 7 });
-        let means = serde_json::json!({ "allowed": ["root"], "survey": survey, "doors": [listen_address("later"), listen_address("troupe")] });
+        let listen_address = |kind| {
+            serde_json::json!([
+                { "name": "a", "born": 1, "address": "[::1]:1", "kind": kind },
+                null,
+            ])
+        };
+        let survey = serde_json::json!({
+            "units": { "a": "later", "b": "active" }, "criu": { "later": 1 }, "edition": 7,
+        });
+        let means = serde_json::json!({
+            "allowed": ["root"], "survey": survey,
+            "doors": [listen_address("later"), listen_address("troupe")],
+        });
         let Offer { means, .. } = serde_json::from_value(
             serde_json::json!({ "life": 1, "is_closing": false, "means": means }),
         )
@@ -354,9 +364,12 @@ mod tests {
         );
 
         let inside = serde_json::json!({ "phase": "later", "checkpoint_at": 9 });
-        let member = serde_json::json!({ "state": "later", "reason": "", "runs": 1, "starts": 1, "inside": inside });
+        let member = serde_json::json!({
+            "state": "later", "reason": "", "runs": 1, "starts": 1, "inside": inside,
+        });
         let record = serde_json::json!({
-            "term": 3, "mark": "later", "progress": { "members": { "a": member } }, "checkpoints": { "a": inside }, "later": 1,
+            "term": 3, "mark": "later", "progress": { "members": { "a": member } },
+            "checkpoints": { "a": inside }, "later": 1,
         });
         let record: Record = serde_json::from_value(record).unwrap();
         let catalog = catalog("a").unwrap();

@@ -334,12 +334,15 @@ async fn accept(
             Some(_) = clients.join_next() => {}
             accepted = listener.accept() => match accepted {
                 Ok((stream, _)) if shared.sockets.load(Ordering::Relaxed) > most => {
-                    let _ = socket2::SockRef::from(&stream).send(b"-ERR max number of clients reached\r\n");
+                    let refusal = b"-ERR max number of clients reached\r\n";
+                    let _ = socket2::SockRef::from(&stream).send(refusal);
                 }
                 Ok((stream, _)) => {
                     let _ = stream.set_nodelay(true);
-                    let _ = socket2::SockRef::from(&stream).set_tcp_keepalive(&socket2::TcpKeepalive::new().with_time(KEEP_ALIVE));
-                    clients.spawn(serve((stream, Session::new(shared.last_client.fetch_add(1, Ordering::Relaxed) + 1))));
+                    let keep_alive = socket2::TcpKeepalive::new().with_time(KEEP_ALIVE);
+                    let _ = socket2::SockRef::from(&stream).set_tcp_keepalive(&keep_alive);
+                    let id = shared.last_client.fetch_add(1, Ordering::Relaxed) + 1;
+                    clients.spawn(serve((stream, Session::new(id))));
                 }
                 Err(_) => sleep(POLL).await,
             },

@@ -99,8 +99,10 @@ impl Services {
                 tokio::select! {
                     biased;
                     () = &mut pause => return Ending::Paused,
-                    read = timeout(TIME_MAX, reader.read_buf(&mut input)) => if !matches!(read, Ok(Ok(1..))) {
-                        return Ending::Closed;
+                    read = timeout(TIME_MAX, reader.read_buf(&mut input)) => {
+                        if !matches!(read, Ok(Ok(1..))) {
+                            return Ending::Closed;
+                        }
                     }
                 }
             }
@@ -124,9 +126,11 @@ impl Services {
                         }
                         tokio::time::sleep(TIME_MAX).await;
                     };
+                    let name = &listen_address.name;
+                    let born = listen_address.born;
                     let answer = tokio::select! {
                         biased;
-                        answer = self.call_troupe(&listen_address.name, listen_address.born, &call, PATIENCE) => answer,
+                        answer = self.call_troupe(name, born, &call, PATIENCE) => answer,
                         () = has_left => break,
                     };
                     let status = |refusal: &Refusal| match refusal {

@@ -601,10 +601,19 @@ impl<'a> Leader<'a> {
             .borrow()
             .as_ref()
             .is_some_and(|world| world.holder(&group).is_some());
+        let owner_is_gone = async {
+            let _ = worlds
+                .wait_for(|world| {
+                    world
+                        .as_ref()
+                        .is_some_and(|world| world.holder(&group).is_none())
+                })
+                .await;
+        };
         tokio::select! {
             biased;
             answer = answer => answer,
-            _ = async { worlds.wait_for(|world| world.as_ref().is_some_and(|world| world.holder(&group).is_none())).await.map(drop) }, if had_owner => None,
+            () = owner_is_gone, if had_owner => None,
         }
     }
 

@@ -142,8 +142,8 @@ pub(crate) async fn relay(checkpointer: Checkpointer) -> Infallible {
     loop {
         checkpointer.report(|inside| inside.phase = Phase::Unknown);
         let mut pipe = checkpointer.attach().await;
-        if !matches!(pipe.from.recv().await, Some(FromShim::Hello(born, _)) if born == checkpointer.service.born)
-        {
+        let hello = pipe.from.recv().await;
+        if !matches!(hello, Some(FromShim::Hello(born, _)) if born == checkpointer.service.born) {
             tokio::time::sleep(Duration::from_millis(200)).await;
             continue;
         }

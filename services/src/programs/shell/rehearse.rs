@@ -460,8 +460,10 @@ mod tests {
 
     #[test]
     fn a_unit_needs_its_asserted_paths() {
-        let text = "AssertPathExists=/old\nAssertPathExists=\nAssertPathExists=/etc/pg/%I/conf\nConditionPathExists=!/no\n\
-                    # AssertPathExists=/comment\nAssertPathExists=/run/guard\nConditionPathExists=/%h";
+        let text = "AssertPathExists=/old\nAssertPathExists=\nAssertPathExists=/etc/pg/%I/conf\n\
+                    ConditionPathExists=!/no\n\
+                    # AssertPathExists=/comment\nAssertPathExists=/run/guard\n\
+                    ConditionPathExists=/%h";
         assert_eq!(
             asserted_paths("pg@15-main.service", text),
             ["/etc/pg/15/main/conf"]
