@@ -363,16 +363,14 @@ impl Calls {
 
                 match body {
                     Some(body) => {
-                        _ = line
-                            .pending
-                            .remove(&ticket.number)
-                            .map(|call| call.done.send(body))
+                        if let Some(call) = line.pending.remove(&ticket.number) {
+                            let _ = call.done.send(body);
+                        }
                     }
                     None => {
-                        _ = line
-                            .pending
-                            .entry(ticket.number)
-                            .and_modify(Pending::hasten)
+                        if let Some(call) = line.pending.get_mut(&ticket.number) {
+                            call.hasten();
+                        }
                     }
                 }
             }

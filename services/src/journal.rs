@@ -20,6 +20,8 @@ use node::failure::{Context, Failure, Outcome};
 const MAGIC: &[u8; 8] = b"PLSRLOG1";
 /// The offset of the first record.
 const FIRST: u64 = 4096;
+/// The size of a volume's header: the magic, three numbers and their checksum.
+const HEADER_BYTES: u32 = 48;
 /// A record's mark, its length and its checksum.
 const HEAD_BYTES: usize = 32;
 /// Records begin at multiples of this.
@@ -28,6 +30,8 @@ const ALIGN: usize = 8;
 const READ_BYTES: u32 = 1 << 20;
 /// The space that the journal reserves beyond what it needs.
 const STEP_BYTES: u64 = 4 << 20;
+/// The reserved space ends at a multiple of this.
+const RESERVE_UNIT_BYTES: u64 = 1 << 20;
 
 /// One of the two files, with a header or on its way to one.
 #[derive(Clone, Copy, Debug)]
@@ -64,8 +68,9 @@ impl Volume {
         [fields.as_flattened(), &checksum(&[fields.as_flattened()])].concat()
     }
 
+    /// Returns the volume if the file has a whole header, and the size of the file.
     async fn read_header(fs: &FileSystem, file: Ino) -> fs::Result<(Option<Volume>, u64)> {
-        let bytes = fs.read(file, 0, 48).await?.contiguous();
+        let bytes = fs.read(file, 0, HEADER_BYTES).await?.contiguous();
         let reserved = fs.attributes(file).await?.size;
         let field = |at: usize| {
             bytes
@@ -92,13 +97,9 @@ impl Volume {
     fn frame(&self, record: &[u8]) -> BytesMut {
         let start = [self.mark(self.end), (record.len() as u64).to_le_bytes()];
         let mut framed = BytesMut::with_capacity(HEAD_BYTES + record.len() + ALIGN);
-        for part in &[
-            start.as_flattened(),
-            &checksum(&[start.as_flattened(), record]),
-            record,
-        ] {
-            framed.put_slice(part);
-        }
+        framed.put_slice(start.as_flattened());
+        framed.put_slice(&checksum(&[start.as_flattened(), record]));
+        framed.put_slice(record);
 
         framed.resize(framed.len().next_multiple_of(ALIGN), 0);
         framed
@@ -147,14 +148,12 @@ impl<'a> Files<'a> {
         ))
     }
 
+    /// The volume that is in use. `None` if the journal has never had an owner.
     async fn newest(&self) -> Outcome<Option<Volume>> {
         let mut found = Vec::new();
         for file in self.both {
-            found.push(
-                Box::pin(Volume::read_header(self.fs, file))
-                    .await
-                    .context(|| self.cannot("read"))?,
-            );
+            let header = Box::pin(Volume::read_header(self.fs, file)).await;
+            found.push(header.context(|| self.cannot("read"))?);
         }
 
         match found
@@ -191,21 +190,15 @@ impl<'a> Reader<'a> {
     /// Reads until the buffer has this many bytes. Returns false at the end of the file.
     async fn fill(&mut self, volume: Volume, bytes: usize) -> Outcome<bool> {
         while self.buffer.len() < bytes {
-            let read = self
-                .files
-                .fs
-                .read(
-                    volume.file,
-                    volume.end + self.buffer.len() as u64,
-                    READ_BYTES,
-                )
-                .await;
-            match read.context(|| self.files.cannot("read"))?.contiguous() {
-                more if more.is_empty() => return Ok(false),
-                more => self.buffer.extend_from_slice(&more),
+            let offset = volume.end + self.buffer.len() as u64;
+            let read = self.files.fs.read(volume.file, offset, READ_BYTES).await;
+            let more = read.context(|| self.files.cannot("read"))?.contiguous();
+            if more.is_empty() {
+                return Ok(false);
             }
+            self.buffer.extend_from_slice(&more);
 
-            // Reads from the cache never wait.
+            // Reads from the cache never wait, so a long journal would keep the thread.
             tokio::task::yield_now().await;
         }
         Ok(true)
@@ -217,6 +210,7 @@ impl<'a> Reader<'a> {
             return Ok(None);
         }
 
+        // A damaged length must not overflow the sum below.
         let length = usize::try_from((&self.buffer[8..]).get_u64_le())
             .unwrap_or(usize::MAX)
             .min(isize::MAX as usize);
@@ -232,12 +226,8 @@ impl<'a> Reader<'a> {
             end: volume.end + total as u64,
             ..volume
         });
-        Ok(Some(
-            self.buffer
-                .split_to(total)
-                .freeze()
-                .slice(HEAD_BYTES..HEAD_BYTES + length),
-        ))
+        let framed = self.buffer.split_to(total).freeze();
+        Ok(Some(framed.slice(HEAD_BYTES..HEAD_BYTES + length)))
     }
 
     /// The next record. If an owner writes meanwhile, the end lies at some moment after the start
@@ -250,18 +240,15 @@ impl<'a> Reader<'a> {
             return Ok(Some(record));
         }
 
-        if self
-            .files
-            .newest()
-            .await?
-            .is_none_or(|newest| newest.generation != volume.generation)
-        {
+        let newest = self.files.newest().await?;
+        if newest.is_none_or(|newest| newest.generation != volume.generation) {
             return Err(Failure::new(format!(
                 "{}: its owner has replaced it meanwhile",
                 self.files.cannot("read")
             )));
         }
 
+        // Only the last record can be torn, and none that was durable before the header.
         if volume.end < volume.base || self.has_later_record(volume).await? {
             // The owner may have added both records since the first look.
             return self
@@ -274,6 +261,7 @@ impl<'a> Reader<'a> {
         Ok(None)
     }
 
+    /// Searches the rest of the file for the mark of a record.
     async fn has_later_record(&mut self, volume: Volume) -> Outcome<bool> {
         let mut rest = volume;
         let mut is_found = false;
@@ -348,23 +336,16 @@ impl Writer<'_> {
     }
 
     async fn write(&self, file: Ino, offset: u64, bytes: &[u8]) -> Outcome<()> {
+        let payload = Payload::new(offset, bytes);
         let written = self
             .files
             .fs
-            .write_with(
-                file,
-                At::Offset(offset),
-                Payload::new(offset, bytes),
-                self.terms(),
-            )
+            .write_with(file, At::Offset(offset), payload, self.terms())
             .await;
-        let whole = written.and_then(|(_, count)| {
-            if count < bytes.len() as u64 {
-                Err(FsError::NoSpace)
-            } else {
-                Ok(())
-            }
-        });
+        let whole = match written {
+            Ok((_, count)) if count < bytes.len() as u64 => Err(FsError::NoSpace),
+            written => written.map(drop),
+        };
         whole.context(|| self.files.cannot("write"))
     }
 
@@ -408,7 +389,7 @@ impl Writer<'_> {
     /// Makes this much space certain for a volume.
     pub(crate) async fn reserve(&self, volume: &mut Volume, bytes: u64) -> Outcome<()> {
         let from = volume.reserved.max(FIRST);
-        let to = (volume.end + bytes).next_multiple_of(1 << 20);
+        let to = (volume.end + bytes).next_multiple_of(RESERVE_UNIT_BYTES);
         if from < to {
             let reserving = self.files.fs.allocate_with(
                 volume.file,
@@ -487,6 +468,8 @@ impl Journal<'_> {
             base: next.end,
             ..next
         };
+
+        // A reader takes the volume with the newest header, so the records must be durable first.
         self.writer.flush(&next).await?;
         self.writer.write(next.file, 0, &next.header()).await?;
         self.writer.flush(&next).await?;

@@ -535,12 +535,16 @@ pub(crate) fn amend(name: &Name, spec: &Spec, pairs: &[(String, String)]) -> Res
             _ if keys.split(", ").all(|known| known != key) => {
                 return Err(format!("the key {key:?} is unknown; the keys are {keys}"));
             }
-            ("env", Some((variable, text))) => _ = spec.env.insert(variable.into(), text.into()),
+            ("env", Some((variable, text))) => {
+                spec.env.insert(variable.into(), text.into());
+            }
             ("env", None) if value.is_empty() => spec.env.clear(),
             ("env", None) => {
-                _ = spec.env.remove(value).ok_or_else(|| {
-                    format!("it has no variable {value:?}; set one with env=KEY=VALUE")
-                })?
+                if spec.env.remove(value).is_none() {
+                    return Err(format!(
+                        "it has no variable {value:?}; set one with env=KEY=VALUE"
+                    ));
+                }
             }
             _ => {
                 let is_flag =

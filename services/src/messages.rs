@@ -206,7 +206,7 @@ pub struct Progress {
     pub takes_care: bool,
     /// The figures of a partition, once it serves calls.
     pub usage: Option<Usage>,
-    /// The same for a troupe's leader.
+    /// The figures of a troupe's leader.
     pub roster: Option<Roster>,
 }
 

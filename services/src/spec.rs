@@ -29,7 +29,7 @@ const START_TIME: Duration = Duration::from_secs(60);
 const CHECK_SLACK: Duration = Duration::from_secs(1);
 /// The default of `stop_time`.
 const STOP_TIME: Duration = Duration::from_secs(30);
-/// The same for a service that takes a last checkpoint.
+/// The default of `stop_time` for a service that takes a last checkpoint.
 const KEPT_STOP_TIME: Duration = Duration::from_secs(120);
 /// The limit of all times.
 pub(crate) const TIME_MAX: Duration = Duration::from_secs(24 * 3600);

@@ -157,9 +157,9 @@ impl Store {
 
     pub(crate) async fn named(node: &Node, name: &'static str) -> Outcome<Store> {
         let config = node.config();
-        config
-            .fs_named(name)
-            .map_or(Ok(()), |(fs, _)| require_copies(&config, fs))?;
+        if let Some((fs, _)) = config.fs_named(name) {
+            require_copies(&config, fs)?;
+        }
 
         let (_, fs) = Box::pin(node.filesystem(name)).await?;
         // Readers would otherwise take the tokens from each other.
@@ -214,19 +214,18 @@ impl Store {
             .read_both(key)
             .await?
             .map(|contents| contents.sequence());
+
+        // The write may tear, so it goes to the file with the older value.
         let file = files[usize::from(a > b)];
         let bytes = [heading(a.max(b) + 1, &json).as_bytes(), &json, b"\n"].concat();
+        let payload = Payload::new(0, &bytes);
+        let terms = Terms {
+            allowed,
+            ..Terms::NONE
+        };
         let (_, written) = self
             .0
-            .write_with(
-                file,
-                At::Offset(0),
-                Payload::new(0, &bytes),
-                Terms {
-                    allowed,
-                    ..Terms::NONE
-                },
-            )
+            .write_with(file, At::Offset(0), payload, terms)
             .await?;
         if written < bytes.len() as u64 {
             return Err(FsError::NoSpace);
@@ -258,12 +257,13 @@ impl Store {
         fs.read_directory(fs.root(), 0, &mut note, fs::ops::Detail::Names)
             .await?;
 
-        for name in names.iter().filter(|name| {
+        let has_meant_key = |name: &[u8]| {
             str::from_utf8(name)
                 .ok()
                 .and_then(|name| name.rsplit_once('.'))
                 .is_some_and(|(key, _)| is_meant(key))
-        }) {
+        };
+        for name in names.iter().filter(|name| has_meant_key(name)) {
             match fs.unlink(&Caller::default(), fs.root(), name).await {
                 Err(FsError::NotFound) => {}
                 removed => removed?,
@@ -305,14 +305,10 @@ impl Store {
     }
 
     async fn read_one(&self, name: &str) -> fs::Result<FileContents> {
+        let fs = &self.0;
         let read = async {
-            self.0
-                .read(
-                    self.0.lookup(self.0.root(), name.as_bytes()).await?.ino,
-                    0,
-                    BYTES_MAX,
-                )
-                .await
+            let file = fs.lookup(fs.root(), name.as_bytes()).await?;
+            fs.read(file.ino, 0, BYTES_MAX).await
         };
         match read.await {
             Ok(data) => Ok(FileContents::of(&data.contiguous())),

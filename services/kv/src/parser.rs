@@ -93,7 +93,7 @@ impl Parser {
             // The table keeps words for a long time, so they must not share the input's buffer.
             self.words.push(Bytes::copy_from_slice(&input[..length]));
             input.advance(length + 2);
-            self.missing = self.missing - 1;
+            self.missing -= 1;
             self.length = None;
         }
 

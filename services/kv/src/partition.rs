@@ -67,11 +67,9 @@ impl Request {
         let (Work::Pipeline(commands) | Work::Transaction(commands, _)) = &self.work else {
             return false;
         };
-        let specs = commands
+        commands
             .iter()
-            .filter_map(|command| Spec::of(&command.words).ok());
-        specs
-            .into_iter()
+            .filter_map(|command| Spec::of(&command.words).ok())
             .any(|spec| spec.access > Access::Reads || matches!(spec.body, Body::Script))
     }
 }
@@ -81,9 +79,9 @@ impl Request {
 pub enum LogSpace {
     /// Nothing can change, and the clock stands still.
     None,
-    /// It suffices for removals.
+    /// The log has space only for removals.
     Little,
-    /// It suffices for everything.
+    /// The log has space for any change.
     #[default]
     Plenty,
 }
@@ -362,8 +360,12 @@ impl Partition {
         };
 
         // A command with two keys can make a new key, or a longer name.
-        let trial = (allowed < Access::Grows && spec.reach == Reach::First(2))
-            .then(|| (self.bytes(), self.begin()));
+        let needs_trial = allowed < Access::Grows && spec.reach == Reach::First(2);
+        let trial = if needs_trial {
+            Some((self.bytes(), self.begin()))
+        } else {
+            None
+        };
         let reply = run(&mut Call {
             partition: self,
             name: spec.name,

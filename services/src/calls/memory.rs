@@ -46,25 +46,35 @@ struct Account {
 pub(crate) struct Memory(Vec<Account>);
 
 impl Memory {
+    /// Opens an account for a new caller, and returns its position. It may replace the oldest one
+    /// of the same node.
+    fn open(&mut self, caller: Caller) -> usize {
+        let is_of_node = |account: &Account| account.caller.node == caller.node;
+        let count = self.0.iter().filter(|account| is_of_node(account)).count();
+        if count >= CALLERS_MAX
+            && let Some(oldest) = self.0.iter().position(is_of_node)
+        {
+            self.0.remove(oldest);
+        }
+
+        self.0.push(Account {
+            caller,
+            floor: 0,
+            answers: BTreeMap::new(),
+        });
+        self.0.len() - 1
+    }
+
+    /// The account of a ticket's caller, without the answers that the caller no longer waits for.
     fn account(&mut self, ticket: Ticket) -> &mut Account {
-        let at = self
+        let known = self
             .0
             .iter()
-            .position(|account| account.caller == ticket.caller)
-            .unwrap_or_else(|| {
-                let own = Vec::from_iter(
-                    (0..self.0.len()).filter(|at| self.0[*at].caller.node == ticket.caller.node),
-                );
-                if own.len() >= CALLERS_MAX {
-                    self.0.remove(own[0]);
-                }
-                self.0.push(Account {
-                    caller: ticket.caller,
-                    floor: 0,
-                    answers: BTreeMap::new(),
-                });
-                self.0.len() - 1
-            });
+            .position(|account| account.caller == ticket.caller);
+        let at = match known {
+            Some(at) => at,
+            None => self.open(ticket.caller),
+        };
 
         let account = &mut self.0[at];
         account.floor = account.floor.max(ticket.floor);

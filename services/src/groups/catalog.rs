@@ -57,7 +57,7 @@ pub(crate) struct Service {
     pub group: Name,
     pub spec: Spec,
     pub home: Option<Home>,
-    /// The same for its further directories.
+    /// The homes of its further directories.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub more_homes: Vec<Home>,
     /// The last change that has asked for a reload.
@@ -398,7 +398,9 @@ impl Catalog {
                 .into_iter()
                 .map(|(key, _)| key)
                 .collect();
-            keys.extend((keys.is_empty() && old.group != new.group).then_some("group"));
+            if keys.is_empty() && old.group != new.group {
+                keys.push("group");
+            }
 
             let restarts =
                 (old.edition != new.edition || old.group != new.group) && !new.is_stopped;

@@ -150,7 +150,9 @@ impl Services {
             let _restart_lock = self.restart_lock.read().await;
             Lock::of(name).release(&self.node).await;
         }
-        self.groups.send_modify(|groups| _ = groups.remove(name));
+        self.groups.send_modify(|groups| {
+            groups.remove(name);
+        });
         if may_have_lock {
             self.announce();
         }
@@ -525,7 +527,7 @@ impl ResourceGroup<'_> {
         let (marking, before) = word.borrow().clone();
         let mut last = before.clone();
         if let Some(why) = lost {
-            last.failures.count = last.failures.count + 1;
+            last.failures.count += 1;
             last.failures.last = Some((self.name.clone(), why.clone()));
             last.has_given_up = true;
             for member in last

@@ -48,7 +48,9 @@ impl Terms {
             group.term
         };
         let lead = last.map_or(0, |last| last.saturating_add(1).saturating_sub(first.0));
-        self.leads.extend((lead > 0).then(|| (name.clone(), lead)));
+        if lead > 0 {
+            self.leads.insert(name.clone(), lead);
+        }
     }
 }
 

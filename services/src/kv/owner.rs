@@ -368,18 +368,13 @@ impl Owner<'_> {
     /// Reserves the space for calls of this size, and tells the partition what it may do.
     async fn make_space(&mut self, bytes: u64) {
         let needed = 2 * bytes + SLACK_BYTES;
-        if self
-            .full_until
-            .map_or(self.journal.free_space() < needed + SPARE_BYTES, |until| {
-                until <= Instant::now()
-            })
-        {
-            self.full_until = self
-                .journal
-                .reserve(needed + SPARE_BYTES)
-                .await
-                .err()
-                .map(|_| Instant::now() + RETRY);
+        let must_ask = match self.full_until {
+            Some(until) => until <= Instant::now(),
+            None => self.journal.free_space() < needed + SPARE_BYTES,
+        };
+        if must_ask {
+            let reserved = self.journal.reserve(needed + SPARE_BYTES).await;
+            self.full_until = reserved.is_err().then(|| Instant::now() + RETRY);
         }
 
         self.partition.free_space = match self.full_until {
@@ -389,14 +384,14 @@ impl Owner<'_> {
         };
     }
 
-    /// Returns whether there were any.
+    /// Adds the partition's new effects to the record. Returns whether there were any.
     fn log_effects(&mut self, record: &mut Vec<u8>) -> bool {
-        self.partition
-            .take_effects()
-            .into_iter()
-            .map(|effect| Entry::Effect(effect).put(record))
-            .count()
-            > 0
+        let effects = self.partition.take_effects();
+        let has_effects = !effects.is_empty();
+        for effect in effects {
+            Entry::Effect(effect).put(record);
+        }
+        has_effects
     }
 
     /// Returns the call with its answer, unless it gets none in this batch.
@@ -441,10 +436,11 @@ impl Owner<'_> {
             let key = keys
                 .iter()
                 .find(|key| self.partition.items(key) > promised.get(key).copied().unwrap_or(0));
-            let is_due = key
-                .map(|key| *promised.entry(key.clone()).or_default() += 1)
-                .is_some()
-                || *until <= now;
+            if let Some(key) = key {
+                *promised.entry(key.clone()).or_default() += 1;
+            }
+
+            let is_due = key.is_some() || *until <= now;
             if is_due {
                 self.home.services.calls.answer(call, NO_REPLIES);
             }
@@ -454,14 +450,14 @@ impl Owner<'_> {
 
     fn begin_compaction(&mut self) {
         // The last snapshot tells the size of the data, unless its keys have gone since.
-        let is_due = |data: u64| {
+        let is_long_for = |data: u64| {
             self.journal.bytes()
                 > 2 * self.journal.base_bytes().min(data + GARBAGE_BYTES) + GARBAGE_BYTES
         };
 
         // The sum of the remembered answers takes time, so the batches rarely compute it.
-        let is_due =
-            is_due(self.partition.bytes()) && is_due(self.partition.bytes() + self.memory.bytes());
+        let is_due = is_long_for(self.partition.bytes())
+            && is_long_for(self.partition.bytes() + self.memory.bytes());
         let has_hope = self.failure.is_none_or(|(at, data)| {
             at.elapsed() >= COMPACT_AGAIN || self.partition.bytes() < data / 2
         });
@@ -484,6 +480,8 @@ impl Owner<'_> {
 
         self.upkeep = Upkeep::Freeing;
         let writer = self.journal.writer;
+
+        // The snapshot lacks the batches that have run while the job wrote it.
         let complete = async {
             let mut next = result?;
             for record in later {

@@ -40,7 +40,7 @@ pub(crate) fn starts_container(line: &str) -> bool {
     runs("docker") || runs("docker-compose") || runs("podman") && !stays
 }
 
-/// The same as a sentence, for a program with this name.
+/// Says in a sentence that the program with this name starts such a container, if it does.
 pub(crate) fn container_fault(name: &str, line: &str) -> Option<String> {
     let advice = "use 'podman run --cgroups=split'";
     starts_container(line)

@@ -248,14 +248,12 @@ impl Supervisor {
 
         if self.is_frozen != (now >= self.service_lease.until) {
             self.is_frozen = !self.is_frozen;
-            out.insert(
-                0,
-                if self.is_frozen {
-                    Action::Freeze
-                } else {
-                    Action::Thaw
-                },
-            );
+            let change = if self.is_frozen {
+                Action::Freeze
+            } else {
+                Action::Thaw
+            };
+            out.insert(0, change);
         }
 
         self.watch(&mut out);
@@ -281,9 +279,13 @@ impl Supervisor {
     }
 
     fn pass_time(&mut self, now: Instant) {
-        let passed = now.since(std::mem::replace(&mut self.now, now));
+        let passed = now.since(self.now);
+        self.now = now;
         let is_calm = self.is_calm();
-        self.calm += if is_calm { passed } else { Duration::ZERO };
+        if is_calm {
+            self.calm += passed;
+        }
+
         for run in &mut self.runs {
             let is_stalled = self.orders.stalled.contains(&run.member.name);
             if let Check::Running { counts, since } = &mut run.check {
@@ -291,11 +293,10 @@ impl Supervisor {
                 *counts &= is_calm && !run.member.is_maintained && !(is_stalled && may_suffer);
             }
 
-            run.began += if is_calm && (is_stalled || run.member.is_maintained) {
-                passed
-            } else {
-                Duration::ZERO
-            };
+            // The start time does not count during a stall or a maintenance.
+            if is_calm && (is_stalled || run.member.is_maintained) {
+                run.began += passed;
+            }
 
             // A start keeps the extra time that earlier failures have earned it, so these failures
             // must not expire meanwhile.
@@ -355,11 +356,9 @@ impl Supervisor {
             {
                 if let Some(run) = self.run(&name) {
                     run.is_idle = true;
-                    run.phase = if run.phase == Phase::Launching {
-                        Phase::Starting
-                    } else {
-                        run.phase
-                    };
+                    if run.phase == Phase::Launching {
+                        run.phase = Phase::Starting;
+                    }
                 }
                 out.push(Action::Note(
                     name.clone(),
@@ -375,7 +374,7 @@ impl Supervisor {
             Input::Unreachable(name, why) => self.fail(&name, why, false, out),
             Input::Checked(name, result) => self.checked(&name, result, out),
             Input::Reloaded(name, edition, result) => {
-                _ = self.reloads.insert(name, (edition, result))
+                self.reloads.insert(name, (edition, result));
             }
             Input::Readdressed(name, result) => {
                 if let Some(run) = self.run(&name)
@@ -438,7 +437,7 @@ impl Supervisor {
                 || members
                     .iter()
                     .chain(runs.iter().map(|run| &run.member))
-                    .any(|m| m.name == *name)
+                    .any(|member| member.name == *name)
         });
     }
 
@@ -458,19 +457,18 @@ impl Supervisor {
                 }
             }
             Err(why) if counts => {
-                run.misses = run.misses + 1;
+                run.misses += 1;
                 run.miss = Some(why);
             }
             Err(_) => {}
         }
 
-        run.check = Check::Due(
-            calm + if run.phase == Phase::Ready {
-                run.member.spec.check_every()
-            } else {
-                CHECK_EARLY
-            },
-        );
+        let pause = if run.phase == Phase::Ready {
+            run.member.spec.check_every()
+        } else {
+            CHECK_EARLY
+        };
+        run.check = Check::Due(calm + pause);
 
         if run.phase == Phase::Ready && counts && run.misses >= run.member.spec.check_misses() {
             let why = Reason::FailedChecks(format!(
@@ -520,21 +518,21 @@ impl Supervisor {
             .position(|member| member.name == *name);
         let is_from = |first: Option<usize>| first.is_some() && position >= first;
         let is_spared = may_pass && is_from(self.orders.spares_from);
-        let is_second = !is_spared
-            && self
-                .struck_at
-                .replace(self.now)
-                .is_some_and(|at| self.now.since(at) < MEMORY);
+        let mut is_second = false;
+        if !is_spared {
+            is_second = self.struck_at.is_some_and(|at| self.now.since(at) < MEMORY);
+            self.struck_at = Some(self.now);
+        }
 
         self.has_given_up =
             !is_spared && (is_second || !can_restart) && !is_from(self.orders.stays_from);
         let must_pause = self.streak > 1 || is_second || !can_restart;
-        self.paused_until = self.now
-            + if must_pause {
-                pause_after(self.streak.saturating_sub(2))
-            } else {
-                Duration::ZERO
-            };
+        let pause = if must_pause {
+            pause_after(self.streak.saturating_sub(2))
+        } else {
+            Duration::ZERO
+        };
+        self.paused_until = self.now + pause;
     }
 
     /// Runs the checks that are due, and enforces the time limits.

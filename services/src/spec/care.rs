@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// The default of `check_every`.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
-/// The same for a service that has only addresses. Its move restarts nothing, so it may come
+/// That default for a service that has only addresses. Its move restarts nothing, so it may come
 /// sooner.
 const ADDRESS_CHECK_EVERY: Duration = Duration::from_secs(1);
 /// The default of `check_timeout`.

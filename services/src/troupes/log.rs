@@ -105,7 +105,7 @@ impl Log {
             (Entry::Nested(digest, answer), Some(first)) => first.nested.push((digest, answer)),
             (Entry::Verdict(verdict), Some(first)) => {
                 first.verdict = Some(verdict);
-                self.decided = self.decided + 1;
+                self.decided += 1;
             }
             (Entry::Nested(..) | Entry::Verdict(_), None) => {}
             (Entry::Version(version), _) => self.version = version,

@@ -76,7 +76,7 @@ impl Roster {
         ))
     }
 
-    /// The same without the figures that change with each call.
+    /// The roster without the figures that change with each call.
     pub(crate) fn health(&self) -> Roster {
         let members = self
             .members

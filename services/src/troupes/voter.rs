@@ -465,8 +465,9 @@ impl ReplyVoter {
             }
             (_, None) => {
                 slot.ended_after = (state.health == Health::Empty).then(|| state.applied());
-                self.queued
-                    .extend((state.health == Health::Differs).then_some(Entry::Disagreement));
+                if state.health == Health::Differs {
+                    self.queued.push(Entry::Disagreement);
+                }
                 self.news.push((member, fault));
             }
             (health, Some(_)) => {
@@ -479,7 +480,7 @@ impl ReplyVoter {
             }
         }
 
-        slot.strikes = slot.strikes + 1;
+        slot.strikes += 1;
         slot.struck_at = Some(now);
     }
 
@@ -516,7 +517,9 @@ impl ReplyVoter {
             Err(_) => {}
         }
 
-        self.queued.extend(wins.then_some(Entry::Disagreement));
+        if wins {
+            self.queued.push(Entry::Disagreement);
+        }
     }
 
     /// Whether an image of this state may become the newest one.

@@ -119,14 +119,16 @@ impl Table {
         let mut edited = BTreeSet::new();
         for undo in undos.drain(point.undos.unwrap_or(0)..).rev() {
             match undo {
-                Undo::Put(key, old) => _ = self.put_back(key, old),
+                Undo::Put(key, old) => {
+                    self.put_back(key, old);
+                }
                 Undo::Removed(gap, entry) => self.fill(gap, entry),
                 Undo::Renamed(gap, to, old) => {
                     let entry = self.put_back(to, old).expect("the rename has made the key");
                     self.fill(gap, entry);
                 }
                 Undo::Deadline(key, deadline, changed) => {
-                    _ = self.set_deadline(&key, deadline, changed)
+                    self.set_deadline(&key, deadline, changed);
                 }
                 Undo::Edited(key, steps, bytes, changed) => {
                     let entry = &mut Arc::make_mut(&mut self.shards[shard_of(&key)])[&key];

@@ -197,7 +197,9 @@ impl Directory {
                     },
                 };
 
-                todo.extend((kind == Kind::Directory).then_some(path));
+                if kind == Kind::Directory {
+                    todo.push(path);
+                }
                 let mode = found.mode() & 0o7777;
                 let owner = (found.uid(), found.gid());
                 let modified = (found.mtime(), found.mtime_nsec());

@@ -176,8 +176,8 @@ pub(super) fn place(addresses: &[Address], own: IpAddr) -> io::Result<Vec<Placed
     addresses.iter().map(place).collect()
 }
 
-/// The same for a service that has the addresses `old`. One that stays keeps its interface, unless
-/// it now names another.
+/// Finds the interfaces for a service that has the addresses `old`. An address that stays keeps its
+/// interface, unless it now names another.
 pub(super) fn replace(
     old: &[Placed],
     addresses: &[Address],

@@ -35,7 +35,7 @@ use std::process::{Command, Stdio};
 
 /// The first argument of this program.
 pub(crate) const NAME: &str = "pulsar-launch";
-/// The same in a shim, which has prepared everything except the user.
+/// The first argument in a shim, which has prepared everything except the user.
 pub(crate) const INSIDE: &str = "pulsar-launch-inside";
 /// The default of the variable `PATH`, as under systemd.
 pub(crate) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";

@@ -311,7 +311,7 @@ pub(super) fn abort_inner_connections(ip: IpAddr) -> io::Result<()> {
 
         // A socket may have closed meanwhile.
         for order in &orders {
-            _ = exchange(libc::NETLINK_SOCK_DIAG, SOCK_DESTROY, 0, order, |_| {})
+            let _ = exchange(libc::NETLINK_SOCK_DIAG, SOCK_DESTROY, 0, order, |_| {});
         }
     }
     Ok(())

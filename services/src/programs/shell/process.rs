@@ -204,7 +204,9 @@ impl Process {
 
             match &input {
                 Input::DaemonGone => daemon = None,
-                Input::Gone(name) => _ = self.tasks.remove(name),
+                Input::Gone(name) => {
+                    self.tasks.remove(name);
+                }
                 _ => {}
             }
 

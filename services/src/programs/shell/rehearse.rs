@@ -281,10 +281,10 @@ fn outline(spec: &Spec, own: IpAddr, is_fit: bool) -> Outline {
 
     match user.map(|name| (User::from_name(&name), name)) {
         Some((Ok(None), name)) => {
-            _ = outline
+            outline
                 .found
                 .fault
-                .get_or_insert(format!("has no user {}", log::printable(&name)))
+                .get_or_insert(format!("has no user {}", log::printable(&name)));
         }
         Some((Ok(user), _)) => outline.user = user,
         _ => {}

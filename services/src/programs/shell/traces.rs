@@ -123,7 +123,7 @@ impl Supervisors {
         self.short_path(group, "sock")
     }
 
-    /// The same for the shim of a service.
+    /// The path of a shim's socket. It too is valid only while the directory is open.
     pub(crate) fn shim_socket(&self, service: &Name) -> io::Result<(PathBuf, File)> {
         self.short_path(service, "cell")
     }
