@@ -464,6 +464,11 @@ impl Journal<'_> {
 
     /// Continues in the next volume, whose records must replace all present ones.
     pub(crate) async fn switch(&mut self, next: Volume) -> Outcome<()> {
+        assert_eq!(
+            next.generation,
+            self.volume.generation + 1,
+            "the next volume is a draft of the present one"
+        );
         let next = Volume {
             base: next.end,
             ..next

@@ -46,7 +46,8 @@ impl Post {
         let outbox = self.0.lock().entry(to).or_insert_with(start).clone();
         let mut bytes = outbox.bytes.lock();
         if bytes.len() < OUTBOX_BYTES_MAX {
-            *bytes = postcard::to_extend(&note, std::mem::take(&mut *bytes)).unwrap_or_default();
+            *bytes = postcard::to_extend(&note, std::mem::take(&mut *bytes))
+                .expect("a vector takes any value");
         }
         drop(bytes);
         outbox.wake.notify_one();
@@ -64,7 +65,7 @@ impl Outbox {
             let whole = Bytes::from(std::mem::take(&mut *self.bytes.lock()));
             for (offset, piece) in (0..).step_by(PIECE_BYTES).zip(whole.chunks(PIECE_BYTES)) {
                 let head = postcard::to_stdvec::<(usize, usize)>(&(offset, whole.len()))
-                    .unwrap_or_default();
+                    .expect("a vector takes any value");
                 let message = Message {
                     head: head.into(),
                     parts: vec![whole.slice_ref(piece)],

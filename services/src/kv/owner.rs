@@ -410,10 +410,8 @@ impl Owner<'_> {
             return None;
         }
 
-        let answer = Bytes::from(
-            postcard::to_stdvec(&self.partition.perform(&request, &mut *self.scripts).await)
-                .ok()?,
-        );
+        let replies = self.partition.perform(&request, &mut *self.scripts).await;
+        let answer = Bytes::from(postcard::to_stdvec(&replies).expect("a vector takes any value"));
         if request.may_change() {
             self.memory.remember(call.ticket, answer.clone());
         }

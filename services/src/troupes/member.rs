@@ -56,7 +56,7 @@ pub struct Nested {
 
 impl Nested {
     pub(super) fn digest(&self) -> Digest {
-        Digest::of(&postcard::to_stdvec(self).unwrap_or_default())
+        Digest::of(&postcard::to_stdvec(self).expect("a vector takes any value"))
     }
 }
 
