@@ -560,13 +560,16 @@ impl Services {
                 drop(is_recovered(&view).then(|| self.guard()));
             } else if is_recovered(&view) {
                 let must_read = idle >= TICKS_MAX || !free.is_empty();
-                idle = if must_read { 0 } else { idle };
-                let failure = self.run_round(must_read, &mut free).await.err();
-                if std::mem::replace(&mut said, failure.clone()) != failure {
-                    for failure in &failure {
-                        tracing::warn!("this node cannot take services now: {failure}")
-                    }
+                if must_read {
+                    idle = 0;
                 }
+                let failure = self.run_round(must_read, &mut free).await.err();
+                if failure != said
+                    && let Some(failure) = &failure
+                {
+                    tracing::warn!("this node cannot take services now: {failure}");
+                }
+                said = failure;
             }
 
             idle = tokio::select! {

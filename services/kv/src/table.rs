@@ -339,12 +339,13 @@ impl Table {
         let (index, old) = shard.insert_full(key, entry);
         // The limit counts a name once, so the deadline must share its bytes.
         let key = shard.keys()[index].clone();
-        for old in &old {
+        if let Some(old) = &old {
             self.discount(key.clone(), old);
         }
 
-        self.deadlines
-            .extend(deadline.map(|deadline| (deadline, key)));
+        if let Some(deadline) = deadline {
+            self.deadlines.insert((deadline, key));
+        }
         old
     }
 

@@ -308,7 +308,7 @@ impl<'a> Leader<'a> {
                     .catalog
                     .get(&self.home.service.name)
                     .filter(|own| own.born == self.home.service.born);
-                for own in &own {
+                if let Some(own) = &own {
                     leader_state.voter.want(
                         own.edition,
                         &own.spec.command,

@@ -58,11 +58,9 @@ pub(super) async fn spread(
     let mut parts: BTreeMap<u16, Vec<usize>> = BTreeMap::new();
     match spec.reach {
         Reach::Each(_) => {
-            for at in 1..words.len() {
-                parts
-                    .entry(Slot::of(&words[at]).partition(partitions))
-                    .or_default()
-                    .push(at)
+            for (at, word) in words.iter().enumerate().skip(1) {
+                let partition = Slot::of(word).partition(partitions);
+                parts.entry(partition).or_default().push(at);
             }
         }
         _ => parts.extend((0..partitions).map(|partition| (partition, (1..words.len()).collect()))),

@@ -302,10 +302,10 @@ pub(super) fn run(
     while shim.stage == Some(Stage::Done) && !must_end() {
         shim.look_around(TICK, None);
         // The end of the program is durable, so its last packets may leave.
-        for queues in &mut shim.queues {
-            if let Some(output) = queues.admit() {
-                queues.release(output);
-            }
+        if let Some(queues) = &mut shim.queues
+            && let Some(output) = queues.admit()
+        {
+            queues.release(output);
         }
     }
 

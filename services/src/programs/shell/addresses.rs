@@ -313,11 +313,10 @@ impl Addresses {
             let renewals = present.entry(placed.clone()).or_default();
             if (*renewals < FIRST_ANNOUNCEMENTS || renewals.is_multiple_of(ANNOUNCE_EVERY))
                 && has_service_lease()
+                && let Some(card) = &working
             {
                 // The next announcement follows soon.
-                for card in &working {
-                    let _ = announce(placed.ip, &card.interface);
-                }
+                let _ = announce(placed.ip, &card.interface);
             }
 
             *renewals = renewals.wrapping_add(1);

@@ -802,8 +802,10 @@ impl Program {
         }
 
         // The commands of a unit may use `su` for its stop.
-        for own in &self.descendants().filter(|_| self.unit().is_none()) {
-            own.signal(Some(Signal::SIGTERM));
+        if let Some(descendants) = self.descendants()
+            && self.unit().is_none()
+        {
+            descendants.signal(Some(Signal::SIGTERM));
         }
         Ok(())
     }

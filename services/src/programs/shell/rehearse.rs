@@ -221,10 +221,9 @@ fn outline(spec: &Spec, own: IpAddr, is_fit: bool) -> Outline {
     let mut outline = Outline::default();
     for address in &spec.ip {
         if let Err(error) = addresses::place(std::slice::from_ref(address), own) {
-            outline
-                .found
-                .taken
-                .extend((error.kind() == io::ErrorKind::AddrInUse).then_some(address.ip));
+            if error.kind() == io::ErrorKind::AddrInUse {
+                outline.found.taken.push(address.ip);
+            }
             outline
                 .found
                 .fault

@@ -225,11 +225,11 @@ impl Supervisors {
 
     /// Kills a supervisor together with its programs. It would otherwise start them again.
     pub(crate) fn strike(&self, group: &Name) {
-        for traces in &self.load(group) {
+        if let Some(traces) = self.load(group) {
             traces.cgroup.kill();
         }
         // The supervisor may have listed another unit until then.
-        for traces in &self.load(group) {
+        if let Some(traces) = self.load(group) {
             traces.strike_outside();
         }
     }
