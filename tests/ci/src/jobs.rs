@@ -371,8 +371,8 @@ fn execute(job: &Job, logs: &Path) -> std::io::Result<(bool, f64)> {
     unsafe { command.pre_exec(move || begin_session(yields)) };
     let pid = command.spawn()?.id().cast_signed();
 
-    // SAFETY: `rusage` consists of numbers, for which zeros are valid.
     let mut status = 0;
+    // SAFETY: `rusage` consists of numbers, for which zeros are valid.
     let mut usage = unsafe { std::mem::zeroed::<nix::libc::rusage>() };
     // SAFETY: both pointers lead to local variables.
     nix::errno::Errno::result(unsafe { nix::libc::wait4(pid, &mut status, 0, &mut usage) })?;

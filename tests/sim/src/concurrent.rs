@@ -770,7 +770,9 @@ impl Programs {
 
 impl Drop for Programs {
     fn drop(&mut self) {
-        self.tasks.iter().flatten().for_each(JoinHandle::abort);
+        for task in self.tasks.iter().flatten() {
+            task.abort();
+        }
     }
 }
 

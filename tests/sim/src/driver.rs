@@ -42,7 +42,8 @@ fn below(top: &str, mut op: Op) -> Op {
     };
     match &mut op {
         Op::Link { from, to } | Op::Rename { from, to, .. } => {
-            [from, to].into_iter().for_each(enter)
+            enter(from);
+            enter(to);
         }
         Op::OpenNameless { dir: path, .. }
         | Op::LinkOpen { to: path, .. }

@@ -61,7 +61,9 @@ impl Clients {
 
 impl Drop for Clients {
     fn drop(&mut self) {
-        self.tasks.iter().flatten().for_each(JoinHandle::abort);
+        for task in self.tasks.iter().flatten() {
+            task.abort();
+        }
     }
 }
 

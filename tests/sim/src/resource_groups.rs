@@ -378,9 +378,9 @@ impl<'a> Run<'a> {
             if !self.world.is_up(node) {
                 self.start(node, false).await?;
             }
-            self.services[node]
-                .iter()
-                .for_each(Services::follow_consent);
+            if let Some(services) = &self.services[node] {
+                services.follow_consent();
+            }
         }
 
         self.world.settled().await?;

@@ -319,7 +319,11 @@ fn programs_outlive_crashes() {
         });
 
         let crashing = scope
-            .spawn(|| (0..crashes).for_each(crash_and_continue))
+            .spawn(|| {
+                for round in 0..crashes {
+                    crash_and_continue(round);
+                }
+            })
             .join();
         done.store(true, Ordering::Relaxed);
         crashing.expect("all crashes end");

@@ -318,7 +318,9 @@ fn device_numbers_are_the_same_everywhere() {
     let all: BTreeSet<u64> = (1..=3).map(|node| device(&cluster, node).0).collect();
     assert_eq!(all.len(), 3);
     let unmount = |node| sys::unmount(&cluster.mount(node)).expect("nobody uses it");
-    (1..=3).for_each(unmount);
+    for node in 1..=3 {
+        unmount(node);
+    }
 
     let mut own = BTreeSet::new();
     for node in [3, 1, 2] {

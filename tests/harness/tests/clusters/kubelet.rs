@@ -95,7 +95,11 @@ fn a_kubelet_gets_its_volumes() {
     // This server ends each connection.
     let server = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = server.local_addr().expect("a port").port();
-    std::thread::spawn(move || server.incoming().for_each(drop));
+    std::thread::spawn(move || {
+        for connection in server.incoming() {
+            drop(connection);
+        }
+    });
     let slices = format!(
         r#"{{"items": [{{"ports": [{{"port": {port}}}], "endpoints": [{{"addresses": ["127.0.0.1"]}}]}}]}}"#
     );

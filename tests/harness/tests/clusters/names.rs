@@ -168,7 +168,11 @@ fn beside<T>(jobs: &[&(dyn Fn(u64) + Sync)], main: impl FnOnce() -> T) -> T {
     scope(|scope| {
         let _stop = Stop(is_over);
         for job in jobs {
-            _ = scope.spawn(move || (0..).take_while(|_| !is_over.load(SeqCst)).for_each(job))
+            scope.spawn(move || {
+                for round in (0..).take_while(|_| !is_over.load(SeqCst)) {
+                    job(round);
+                }
+            });
         }
         main()
     })
@@ -386,7 +390,9 @@ fn saving_by_rename_never_fails() {
         fs::write(&own, "text")
             .and_then(|()| fs::rename(&own, dir.join("saved")))
             .expect("a save");
-        fs::read_dir(&dir).expect("a listing").for_each(drop);
+        for entry in fs::read_dir(&dir).expect("a listing") {
+            drop(entry);
+        }
     };
     beside(&[&|_| save(2), &|_| save(3)], || {
         for _ in 0..300 {

@@ -98,7 +98,8 @@ fn a_cluster_moves_to_other_machines() {
         remove(1);
 
         let sixth = Joined::new(&cluster, 2, "n6", &free_address());
-        [2, 3].into_iter().for_each(remove);
+        remove(2);
+        remove(3);
         (fifth, sixth)
     };
 

@@ -76,7 +76,9 @@ impl Grounds {
     }
 
     pub(crate) fn put(&self, mut ground: Ground) {
-        ground.views.iter_mut().for_each(View::close);
+        for view in &mut ground.views {
+            view.close();
+        }
         self.resting
             .lock()
             .unwrap_or_else(PoisonError::into_inner)

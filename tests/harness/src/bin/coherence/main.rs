@@ -366,7 +366,9 @@ impl Matrix<'_> {
                 self.grounds.put(here);
             } else {
                 if thorough {
-                    here.views.iter_mut().for_each(View::close);
+                    for view in &mut here.views {
+                        view.close();
+                    }
                 }
                 ground = Some(here);
             }
