@@ -53,6 +53,7 @@ mod second_site;
 mod sectors;
 mod services;
 mod sharing;
+mod sites;
 mod snapshots;
 mod space;
 mod stalls;

@@ -1,19 +1,13 @@
 //! The role of a replica, and the state of a replication. The tests need root and /dev/fuse. `ci`
 //! runs them.
 
-use harness::cluster::{Options, RealCluster, run, sh};
+use harness::cluster::{Options, RealCluster, run};
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-/// The file system `copy` stands for the second site, and a script for ssh.
+/// The file system `copy` stands for the second site.
 const PREAMBLE: &str = r#"
-cat >ssh <<END
-#!/bin/sh
-until [ "\$1" = -- ]; do shift; done; shift 2
-PATH='$PWD/bin':\$PATH PULSAR_CONFIG='$PULSAR_CONFIG' exec sh -c "\$*"
-END
-chmod +x ssh; mkdir bin copy; ln -s "$program" bin/pulsar; PATH=$PWD/bin:$PATH
 refused() { why=$1; shift; if "$@" >said 2>&1; then exit 1; fi; grep -e "$why" said || { cat said; exit 1; }; }
 pulsar mkfs copy --copies 1; pulsar mount copy copy; trap 'umount -l copy' EXIT
 there="b:$PWD/copy" back="a:$PWD/n1"
@@ -150,19 +144,7 @@ refused Read-only touch small/new
 "#;
 
 fn script(nodes: usize, script: &str) {
-    let cluster = RealCluster::up(&Options {
-        nodes,
-        ..Options::default()
-    });
-    let program = cluster.program().display();
-    let config = cluster.config(1);
-    let script = format!(
-        "program='{program}'; export PULSAR_CONFIG='{}'{PREAMBLE}{script}",
-        config.display()
-    );
-    std::fs::write(cluster.dir().join("script"), script).expect("a script");
-    sh(cluster.dir(), "sh -eux script");
-    cluster.fsck(1);
+    crate::sites::run(nodes, &format!("{PREAMBLE}{script}"));
 }
 
 #[test]

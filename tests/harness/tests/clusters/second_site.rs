@@ -1,18 +1,11 @@
 //! Streams, restores and replications. The tests need root and /dev/fuse. `ci` runs them.
 
-use harness::cluster::{Options, RealCluster, sh};
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-/// A script stands for ssh.
+/// The functions that all scripts share.
 const PREAMBLE: &str = r#"
-cat >ssh <<END
-#!/bin/sh
-until [ "\$1" = -- ]; do shift; done; shift 2
-PATH='$PWD/bin':\$PATH PULSAR_CONFIG='$PULSAR_CONFIG' exec sh -c "\$*"
-END
-chmod +x ssh; mkdir bin copy; ln -s "$program" bin/pulsar; PATH=$PWD/bin:$PATH
 list() { (cd "$1"; find . -name .pulsar-receive -prune -o -printf '%p %y %m %T@ %l\n' -type f -exec cksum {} \; | sort); }
 same() { list "$1" >one; list "$2" >other; diff one other; }
 refused() { why=$1; shift; if "$@" 2>errors; then exit 1; fi; grep -e "$why" errors; }
@@ -157,16 +150,7 @@ grep text copy/f
 "#;
 
 fn run(script: &str) {
-    let cluster = RealCluster::up(&Options::default());
-    let program = cluster.program().display();
-    let config = cluster.config(1);
-    let script = format!(
-        "program='{program}'; export PULSAR_CONFIG='{}'{PREAMBLE}{script}",
-        config.display()
-    );
-    std::fs::write(cluster.dir().join("script"), script).expect("a script");
-    sh(cluster.dir(), "sh -eux script");
-    cluster.fsck(1);
+    crate::sites::run(3, &format!("{PREAMBLE}{script}"));
 }
 
 #[test]
