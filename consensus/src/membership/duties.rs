@@ -163,7 +163,7 @@ fn is_ready_to_leave(config: &Config, id: NodeId, node: &NodeInfo) -> bool {
 }
 
 /// The nodes that stay in the cluster, while `voters_wanted` moves votes between them.
-struct Seats<'a> {
+struct Electorate<'a> {
     config: &'a Config,
     voters: Vec<(NodeId, &'a NodeInfo)>,
     /// The nodes that are up and could get a vote.
@@ -172,9 +172,9 @@ struct Seats<'a> {
     by_domain: VecMap<Option<NodeId>, usize>,
 }
 
-impl<'a> Seats<'a> {
+impl<'a> Electorate<'a> {
     fn of(config: &'a Config) -> Self {
-        let mut seats = Seats {
+        let mut electorate = Electorate {
             config,
             voters: Vec::new(),
             spare: Vec::new(),
@@ -185,14 +185,14 @@ impl<'a> Seats<'a> {
                 continue;
             }
             if node.voter {
-                let domain = seats.domain(*id);
-                *seats.by_domain.entry(domain).or_default() += 1;
-                seats.voters.push((*id, node));
+                let domain = electorate.domain(*id);
+                *electorate.by_domain.entry(domain).or_default() += 1;
+                electorate.voters.push((*id, node));
             } else if node.up {
-                seats.spare.push(*id);
+                electorate.spare.push(*id);
             }
         }
-        seats
+        electorate
     }
 
     fn domain(&self, node: NodeId) -> Option<NodeId> {
@@ -256,13 +256,13 @@ pub(crate) fn voters_wanted(config: &Config, leader: NodeId) -> Vec<Command> {
     let add = |node| Command::SetVoter { node, voter: true };
     let remove = |node| Command::SetVoter { node, voter: false };
 
-    let seats = Seats::of(config);
-    let voters = seats.voters.len();
-    let up = seats.spare.len() + seats.voters.iter().filter(|(_, node)| node.up).count();
+    let electorate = Electorate::of(config);
+    let voters = electorate.voters.len();
+    let up = electorate.spare.len() + electorate.voters.iter().filter(|(_, node)| node.up).count();
     let wanted = voters_of(config, up.max(voters));
     if voters < wanted {
         // Add all missing voters or none: two voters are worse than one.
-        return match seats.choose_new(wanted - voters) {
+        return match electorate.choose_new(wanted - voters) {
             Some(new) => new.into_iter().map(add).collect(),
             None => Vec::new(),
         };
@@ -272,13 +272,13 @@ pub(crate) fn voters_wanted(config: &Config, leader: NodeId) -> Vec<Command> {
     // surplus.
     let minority = wanted / 2;
     if voters == wanted
-        && seats
+        && electorate
             .by_domain
             .values()
             .any(|count| *count > minority.max(1))
-        && let Some(node) = seats.best_spare()
-        && let Some(domain) = seats.domain(node)
-        && seats.voters_in(Some(domain)) < minority
+        && let Some(node) = electorate.best_spare()
+        && let Some(domain) = electorate.domain(node)
+        && electorate.voters_in(Some(domain)) < minority
     {
         return vec![add(node)];
     }
@@ -295,7 +295,7 @@ pub(crate) fn voters_wanted(config: &Config, leader: NodeId) -> Vec<Command> {
     }
 
     // An even number of voters tolerates no more losses than the odd number below it.
-    let surplus = seats.choose_surplus(wanted, leader);
+    let surplus = electorate.choose_surplus(wanted, leader);
     let leaving = config
         .nodes
         .iter()

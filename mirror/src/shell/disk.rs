@@ -110,7 +110,7 @@ enum Next {
 }
 
 /// The space for the next batch.
-struct Room {
+struct LogSpace {
     /// The free blocks of the log.
     free: u64,
     /// An eighth of the log.
@@ -119,7 +119,7 @@ struct Room {
     tags_full: bool,
 }
 
-impl Room {
+impl LogSpace {
     /// Whether a group fits into a batch that takes `blocks` of the log with it.
     fn admits(&self, incoming: &Incoming, blocks: u64) -> bool {
         // Writes leave some space, so that uncertain groups can always be carried forward.
@@ -138,7 +138,7 @@ impl Room {
 impl Queue {
     /// Takes the next batch from the front, and answers the barriers before it. The caller must
     /// have finished the previous batch.
-    fn take_batch(&mut self, room: &Room) -> Next {
+    fn take_batch(&mut self, space: &LogSpace) -> Next {
         self.committing.clear();
         let mut batch = Vec::new();
         let mut blocks = 0;
@@ -152,7 +152,7 @@ impl Queue {
                 Work::Log(incoming, _) => {
                     blocks += incoming.log_blocks_max();
                     weight += incoming.head.weight() as u64;
-                    let fits = room.admits(incoming, blocks);
+                    let fits = space.admits(incoming, blocks);
                     if batch.is_empty() && !fits {
                         return Next::Starved;
                     }
@@ -520,12 +520,12 @@ impl Disk {
             tokio::pin!(released);
             released.as_mut().enable();
 
-            let room = self.with(|core| Room {
+            let space = self.with(|core| LogSpace {
                 free: core.log().free(),
                 reserve: core.log().blocks() / 8,
                 tags_full: core.tags_full(),
             });
-            let next = self.queue.lock().take_batch(&room);
+            let next = self.queue.lock().take_batch(&space);
             match next {
                 Next::Batch(batch) => return Some(batch),
                 Next::Starved => {
