@@ -109,7 +109,7 @@ fn a_lost_disk_is_replaced_without_delay() {
 }
 
 #[test]
-#[ignore = "long: takes much processor time"]
+#[ignore = "needs root and /dev/fuse"]
 fn damaged_copies_are_read_around_and_repaired() {
     const BLOCKS: usize = (20 << 20) / 4096;
     const DOOMED: &[u8] = b"nothing else on these disks says this";

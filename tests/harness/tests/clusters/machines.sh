@@ -1,7 +1,8 @@
 # Boots three machines that form a cluster, and mount the file system `data` on /mnt. Each is a container with its own systemd.
 # A script defines the function `all`, and ends with `main "$@"`. Its first argument is the program `pulsar`.
 set -Eeuo pipefail
-VERSION=$(ls /usr/lib/postgresql | tail -n 1)
+# Only some scripts need PostgreSQL.
+VERSION=$(ls /usr/lib/postgresql 2>/dev/null | tail -n 1) || true
 UNIT=postgresql@$VERSION-main.service
 export PATH=/usr/sbin:/usr/bin:/usr/lib/postgresql/$VERSION/bin LC_ALL=C PGDATABASE=postgres
 
@@ -38,7 +39,8 @@ boot() {
 make_machine() {
     mkdir -p "root$1"/{usr,upper,work,old,proc,sys,dev,run,tmp,var/{tmp,log,lib/postgresql},mnt,etc/systemd/system}
     for name in bin sbin lib lib64; do ln -s usr/$name "root$1/$name"; done
-    cp -r /etc/{passwd,group,postgresql-common,os-release,protocols} "root$1/etc"
+    cp -r /etc/{passwd,group,os-release,protocols} "root$1/etc"
+    [ -z "$VERSION" ] || cp -r /etc/postgresql-common "root$1/etc"
     install "$pulsar" "root$1/pulsar"
     chmod 1777 "root$1/tmp"
     printf '%032d\n' "$1" >"root$1/etc/machine-id"

@@ -64,3 +64,4 @@ mod tenancies;
 mod troupes;
 mod upgrades;
 mod volumes;
+mod wire;

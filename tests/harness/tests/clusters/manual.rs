@@ -7,24 +7,19 @@ const LIMIT: Duration = Duration::from_secs(300);
 
 /// Runs the sessions of the README and of `docs/getting-started.md`, and compares their output.
 #[test]
-#[ignore = "long: needs root and /dev/fuse"]
+#[ignore = "needs root and /dev/fuse"]
 fn first_examples_print_what_they_show() {
     script("manual.sh", &["examples"], &[], LIMIT);
 }
 
 #[test]
-#[ignore = "long: starts the program 200 times"]
+#[ignore = "needs root and /dev/fuse"]
 fn commands_in_the_manual_exist() {
     script("manual.sh", &["commands"], &[], LIMIT);
 }
 
 #[test]
-#[ignore = "long: needs systemd"]
+#[ignore = "needs systemd"]
 fn three_machines_follow_the_readme() {
-    script(
-        "long_manual.sh",
-        &[],
-        &["/usr/lib/systemd/systemd", "/usr/bin/pg_createcluster"],
-        LIMIT,
-    );
+    script("readme.sh", &[], &["/usr/lib/systemd/systemd"], LIMIT);
 }

@@ -4,7 +4,7 @@ set -euo pipefail
 . "$(dirname "$0")/examples.sh"
 pulsar=$(realpath "$1")
 
-# long_manual.sh has the commands of real machines, and `./ci` is running already.
+# readme.sh has the commands of real machines, and `./ci` is running already.
 run() {
     [ "$1" = '$' ] && [ "$2" != ./ci ] || return $ELSEWHERE
     # A reader takes a moment before asking, in which the cluster notices a fault.

@@ -381,7 +381,7 @@ fn a_waiting_rename_wins_no_claim() {
 }
 
 #[test]
-#[ignore = "long: has a heavy load"]
+#[ignore = "needs root and /dev/fuse"]
 fn saving_by_rename_never_fails() {
     let cluster = RealCluster::up(&Options::default());
     let save = |node: usize| {

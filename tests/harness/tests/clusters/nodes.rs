@@ -80,7 +80,7 @@ fn nothing_is_stale_on_another_node() {
 /// semantics.md: "`O_DIRECT` works at any offset and length, and sees the same data as all other
 /// calls."
 #[test]
-#[ignore = "long: has a heavy load"]
+#[ignore = "needs root and /dev/fuse"]
 fn three_mounts_change_one_file_coherently() {
     let cluster = RealCluster::up(&Options::default());
     let fsx = env!("CARGO_BIN_EXE_fsx2");

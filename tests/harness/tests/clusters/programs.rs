@@ -115,6 +115,7 @@ macro_rules! scripts {
 
 scripts! { "needs root and /dev/fuse":
     sqlite_from_three_nodes: "sqlite.sh";
+    pjdfstest_passes: "pjdfstest.sh";
 }
 
 scripts! { "long: keeps all processors busy for a minute":
@@ -134,7 +135,6 @@ scripts! { "long: needs programs that take minutes to install":
     any_node_serves_any_mailbox: "mail.sh";
     redis_clients_work_unchanged: "redis.sh";
     listed_libraries_work_with_a_store: "kv-clients.sh";
-    pjdfstest_passes: "pjdfstest.sh";
     fsx_finds_nothing: "fsx.sh", "OPS" = "20000";
     monitors_see_locks_and_failures: "monitoring.sh";
 }

@@ -154,61 +154,61 @@ fn a_replica_binds_open_files() {
 }
 
 #[test]
-#[ignore = "long: has many runs"]
+#[ignore = "needs root and /dev/fuse"]
 fn a_replica_keeps_its_history() {
     script(2, HISTORY);
 }
 
 #[test]
-#[ignore = "long: has many runs"]
+#[ignore = "needs root and /dev/fuse"]
 fn the_direction_turns_both_ways() {
     script(1, BOTH_WAYS);
 }
 
 #[test]
-#[ignore = "long: has many runs"]
+#[ignore = "needs root and /dev/fuse"]
 fn a_part_returns_to_its_directory() {
     script(1, PARTS);
 }
 
 #[test]
-#[ignore = "long: has several streams"]
+#[ignore = "needs root and /dev/fuse"]
 fn a_promotion_keeps_foreign_changes() {
     script(1, LATE_PROMOTION);
 }
 
 #[test]
-#[ignore = "long: has several runs"]
+#[ignore = "needs root and /dev/fuse"]
 fn the_status_follows_each_stream() {
     script(1, BETWEEN_STREAMS);
 }
 
 #[test]
-#[ignore = "long: has a second file system"]
+#[ignore = "needs root and /dev/fuse"]
 fn no_users_receiver_stops_a_restore() {
     script(1, USERS_COPY);
 }
 
 #[test]
-#[ignore = "long: has many runs"]
+#[ignore = "needs root and /dev/fuse"]
 fn the_old_source_keeps_excluded_files() {
     script(1, FULL_OLD_SOURCE);
 }
 
 #[test]
-#[ignore = "long: has many runs"]
+#[ignore = "needs root and /dev/fuse"]
 fn the_way_back_leaves_no_file_behind() {
     script(1, QUOTAS_AT_HOME);
 }
 
 #[test]
-#[ignore = "long: fills a file system"]
+#[ignore = "needs root and /dev/fuse"]
 fn a_refused_restore_promotes_no_replica() {
     script(1, REFUSED_RESTORE);
 }
 
 #[test]
-#[ignore = "long: needs sshd"]
+#[ignore = "needs sshd"]
 fn a_cut_off_site_overwrites_nothing() {
     let sites = [(); 2].map(|()| {
         RealCluster::up(&Options {

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 #[test]
-#[ignore = "long: has a round for each fault"]
+#[ignore = "needs root and /dev/fuse"]
 fn acknowledged_data_survives_all_faults() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_rounds"));
     command.args([

@@ -160,19 +160,19 @@ fn a_copy_fails_over_and_back() {
 }
 
 #[test]
-#[ignore = "long: needs root and /dev/fuse"]
+#[ignore = "needs root and /dev/fuse"]
 fn a_restore_ends_a_partial_stream() {
     run(RESTORED_COPY);
 }
 
 #[test]
-#[ignore = "long: copies the program"]
+#[ignore = "needs root and /dev/fuse"]
 fn no_mode_locks_a_receiver_out() {
     run(CLOSED_TOP);
 }
 
 #[test]
-#[ignore = "long: has many runs"]
+#[ignore = "needs root and /dev/fuse"]
 fn a_copy_is_adopted_and_mended() {
     run(ADOPTION);
 }

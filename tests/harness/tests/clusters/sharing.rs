@@ -132,12 +132,24 @@ fn one_node_builds_while_another_searches() {
 #[test]
 #[ignore = "quick: needs root and /dev/fuse"]
 fn sqlite_works_on_each_node_in_turn() {
+    sqlite_in_turns("delete");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn wal_mode_works_on_nodes_in_turn() {
+    sqlite_in_turns("wal");
+}
+
+fn sqlite_in_turns(journal_mode: &str) {
     let cluster = RealCluster::up(&Options::default());
     let turns = 12;
     sh(
         &cluster.mount(1),
-        "sqlite3 base.db 'create table t(n integer primary key, what text)' 'create index i on \
-         t(what)'",
+        &format!(
+            "sqlite3 base.db 'pragma journal_mode = {journal_mode}' 'create table t(n integer \
+             primary key, what text)' 'create index i on t(what)'"
+        ),
     );
 
     for turn in 0..turns {

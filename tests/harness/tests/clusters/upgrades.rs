@@ -35,48 +35,52 @@ fn running(release: &str) -> (TempDir, RealCluster) {
     (installed, cluster)
 }
 
-/// The programs of all nodes keep running, also those of the node that restarts.
+/// Restarts each node with today's program. The programs of all nodes keep running, also those of
+/// the node that restarts.
+fn upgrade_under_programs(previous: &str, order: [usize; 3]) {
+    let (installed, cluster) = running(previous);
+    let load_dir = |node: usize, by: usize| cluster.mount(node).join(format!("by-{by}"));
+    let loads = order.map(|node| (node, Load::start(load_dir(node, node))));
+    sh(
+        installed.path(),
+        &format!("rm pulsar; cp '{}' pulsar", cluster.program().display()),
+    );
+
+    for node in order {
+        pulsar(&cluster, node, &["restart"]);
+        cluster.wait_healthy();
+        // Each step makes the pool grow, with daemons of both versions.
+        sh(
+            &cluster.mount(order[2]),
+            &format!("fallocate -l 200M big-{node}; sync big-{node}"),
+        );
+    }
+
+    for (node, load) in loads {
+        let files = load.stop();
+        check(load_dir(node % 3 + 1, node), files);
+    }
+
+    cluster.wait_status(1, "no problem", SOON, |status| {
+        status["problems"].as_array().is_some_and(Vec::is_empty)
+    });
+    cluster.fsck(2);
+}
+
+#[test]
+#[ignore = "needs root, /dev/fuse and the history"]
+fn the_last_release_upgrades_under_programs() {
+    if let Some(previous) = release("last") {
+        upgrade_under_programs(&previous, [1, 2, 3]);
+    }
+}
+
 #[test]
 #[ignore = "long: builds an old release"]
 fn nodes_upgrade_under_their_programs() {
-    let Some(previous) = release(VERSION_0_2) else {
-        return;
-    };
-    for order in [[1, 2, 3], [3, 2, 1]] {
-        let (installed, cluster) = running(&previous);
-        let loads = order.map(|node| {
-            (
-                node,
-                Load::start(cluster.mount(node).join(format!("by-{node}"))),
-            )
-        });
-        sh(
-            installed.path(),
-            &format!("rm pulsar; cp '{}' pulsar", cluster.program().display()),
-        );
-
-        for node in order {
-            pulsar(&cluster, node, &["restart"]);
-            cluster.wait_healthy();
-            // Each step makes the pool grow, with daemons of both versions.
-            sh(
-                &cluster.mount(order[2]),
-                &format!("fallocate -l 200M big-{node}; sync big-{node}"),
-            );
-        }
-
-        for (node, load) in loads {
-            let files = load.stop();
-            check(
-                cluster.mount(node % 3 + 1).join(format!("by-{node}")),
-                files,
-            );
-        }
-
-        cluster.wait_status(1, "no problem", SOON, |status| {
-            status["problems"].as_array().is_some_and(Vec::is_empty)
-        });
-        cluster.fsck(2);
+    if let Some(previous) = release(VERSION_0_2) {
+        upgrade_under_programs(&previous, [1, 2, 3]);
+        upgrade_under_programs(&previous, [3, 2, 1]);
     }
 }
 

@@ -1,6 +1,6 @@
 #!/bin/bash
 # Runs the commands of README.md for the machines a, b and c as they stand, on three booted machines. They have no Kubernetes, so its
-# commands only get a check of their syntax. Usage: long_manual.sh PULSAR, as root in an empty directory
+# commands only get a check of their syntax. Usage: readme.sh PULSAR, as root in an empty directory
 . "$(dirname "$0")/machines.sh"
 . "$(dirname "$0")/examples.sh"
 NAMES=([1]=a b c)
