@@ -1,0 +1,290 @@
+//! Rules about the documents: they agree with each other, and with the code.
+
+use crate::{check, files, root, sources};
+use std::fs;
+
+/// Maximum number of words in the guides, as `wc -w` counts them.
+const GUIDE_WORDS_MAX: usize = 22_000;
+/// The pages in `docs/` that are no guides: the references, and the pages for developers.
+const NO_GUIDES: [&str; 9] = [
+    "semantics",
+    "commands",
+    "settings",
+    "problems",
+    "design",
+    "protocol",
+    "format",
+    "kernel-cache",
+    "testing",
+];
+
+/// The anchors that GitHub gives to the headings of a page.
+fn anchors(page: &str) -> Vec<String> {
+    let headings = page
+        .split("```")
+        .step_by(2)
+        .flat_map(str::lines)
+        .filter(|line| line.starts_with('#'));
+    let kept = |c: char| c.is_alphanumeric() || " -_".contains(c);
+    headings
+        .map(|line| {
+            line.trim_start_matches('#')
+                .trim()
+                .to_lowercase()
+                .replace(|c| !kept(c), "")
+                .replace(' ', "-")
+        })
+        .collect()
+}
+
+#[test]
+fn links_in_documents_resolve() {
+    let mut problems = Vec::new();
+    for (name, text) in files()
+        .into_iter()
+        .filter(|(name, _)| name.ends_with(".md"))
+    {
+        let page = root().join(&name);
+        let targets = text
+            .split("](")
+            .skip(1)
+            .filter_map(|rest| rest.split(')').next());
+        for target in targets.filter(|target| !target.contains("://")) {
+            let (path, anchor) = target.split_once('#').unwrap_or((target, ""));
+            let path = if path.is_empty() {
+                page.clone()
+            } else {
+                page.with_file_name(path)
+            };
+            let has_anchor = || {
+                fs::read_to_string(&path)
+                    .is_ok_and(|page| anchors(&page).iter().any(|one| one == anchor))
+            };
+            if !path.exists() || !anchor.is_empty() && !has_anchor() {
+                problems.push(format!("{name}: link to {target}, which does not exist"));
+            }
+        }
+    }
+
+    check(problems);
+}
+
+#[test]
+fn pages_that_comments_name_exist() {
+    let mut problems = Vec::new();
+    for (name, text) in sources() {
+        let pages = text
+            .split("docs/")
+            .skip(1)
+            .filter_map(|rest| Some(rest.split_once(".md")?.0));
+        let pages = pages.filter(|page| page.chars().all(|c| c.is_ascii_lowercase() || c == '-'));
+        let missing = pages.filter(|page| !root().join(format!("docs/{page}.md")).exists());
+        problems.extend(
+            missing.map(|page| format!("{name}: names docs/{page}.md, which does not exist")),
+        );
+    }
+
+    check(problems);
+}
+
+/// An administrator can read all guides in an evening, and finds each from the README.
+#[test]
+fn guides_are_short_and_listed() {
+    let readme = fs::read_to_string(root().join("README.md")).expect("the README can be read");
+    let mut words = readme.split_whitespace().count();
+    let mut problems = Vec::new();
+    for (name, text) in files() {
+        let page = name
+            .strip_prefix("docs/")
+            .and_then(|rest| rest.strip_suffix(".md"));
+        if page.is_some_and(|page| !NO_GUIDES.contains(&page)) {
+            words += text.split_whitespace().count();
+            if !readme.contains(&format!("]({name})")) {
+                problems.push(format!("README.md: no link to {name}"));
+            }
+        }
+    }
+
+    if words > GUIDE_WORDS_MAX {
+        problems.push(format!(
+            "the guides have {words} words, more than {GUIDE_WORDS_MAX}: cut the rare cases"
+        ));
+    }
+    check(problems);
+}
+
+/// Every function that a document names must exist. (Shorter words are options, fields or system
+/// calls.)
+#[test]
+fn functions_that_documents_name_exist() {
+    let code: String = files()
+        .into_iter()
+        .filter(|(name, _)| name.ends_with(".rs"))
+        .map(|(_, text)| text)
+        .collect();
+    let functions: std::collections::BTreeSet<&str> = code
+        .split("fn ")
+        .skip(1)
+        .map(|rest| {
+            rest.split(|c: char| !c.is_ascii_alphanumeric() && c != '_')
+                .next()
+                .unwrap_or_default()
+        })
+        .collect();
+
+    let mut problems = Vec::new();
+    for (name, text) in files()
+        .into_iter()
+        .filter(|(name, _)| name.ends_with(".md"))
+    {
+        for word in text.split('`').skip(1).step_by(2) {
+            let is_name = word
+                .chars()
+                .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_');
+            if is_name && word.matches('_').count() >= 3 && !functions.contains(word) {
+                problems.push(format!("{name}: {word} does not exist"));
+            }
+        }
+    }
+
+    check(problems);
+}
+
+/// A test that checks a promise quotes it in its doc comment, as `semantics.md: "The sentence."`
+#[test]
+fn quoted_promises_appear_in_the_manual() {
+    let fold = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
+    let manual = fold(
+        &fs::read_to_string(root().join("docs/semantics.md")).expect("the manual can be read"),
+    );
+    let mut problems = Vec::new();
+    let mut seen = 0;
+    for (name, text) in sources() {
+        let comments: Vec<&str> = text
+            .lines()
+            .filter_map(|line| line.trim_start().strip_prefix("///"))
+            .collect();
+        for rest in fold(&comments.join(" ")).split("semantics.md: \"").skip(1) {
+            let sentence = rest.split('"').next().unwrap_or_default();
+            seen += 1;
+            if !sentence.ends_with('.') || !manual.contains(sentence) {
+                problems.push(format!(
+                    "{name}: docs/semantics.md does not say \"{sentence}\""
+                ));
+            }
+        }
+    }
+
+    assert!(seen > 40, "only {seen} promises found");
+    check(problems);
+}
+
+/// `pulsar explain` prints the rows of this page.
+#[test]
+fn manual_explains_every_problem_code() {
+    let page = fs::read_to_string(root().join("docs/problems.md")).expect("the manual can be read");
+    let rows = page.lines().filter(|line| line.matches(" | ").count() == 2);
+    let explained: Vec<&str> = rows
+        .filter_map(|row| row.strip_prefix("| `")?.split('`').next())
+        .collect();
+    let tools = sources().filter(|(name, _)| {
+        ["node/", "services/", "daemon/", "tools/"]
+            .iter()
+            .any(|place| name.starts_with(place))
+    });
+    let code: String = tools
+        .map(|(_, text)| text.split_whitespace().collect::<String>())
+        .collect();
+    let parts: Vec<&str> = code.split('"').collect();
+    let is_code = |at: &&[&str]| {
+        at[0].ends_with("Problem{code:") || at[0].ends_with("add(") && at[2].contains("Level::")
+    };
+    let used: Vec<&str> = parts.windows(3).filter(is_code).map(|at| at[1]).collect();
+
+    assert!(used.len() > 10, "only {used:?} found");
+    let missing = used
+        .iter()
+        .filter(|code| !explained.contains(code))
+        .map(|code| format!("docs/problems.md lacks {code}"));
+    let unused = explained
+        .iter()
+        .filter(|code| !parts.contains(code))
+        .map(|code| format!("no problem has the code {code}"));
+    check(missing.chain(unused).collect());
+}
+
+/// The text of a page's section with this heading.
+fn section(page: &str, heading: &str) -> String {
+    let text = fs::read_to_string(root().join(page)).expect("the page can be read");
+    let (_, rest) = text
+        .split_once(&format!("\n## {heading}\n"))
+        .expect("the page has the section");
+    rest.split("\n## ").next().unwrap_or(rest).to_owned()
+}
+
+/// Markdown as a reader sees it: on one line, and without emphasis, pictures and targets of links.
+fn as_read(text: &str) -> String {
+    let lines = text.lines().filter(|line| !line.starts_with("!["));
+    let lines = lines.map(|line| line.trim_start_matches("- "));
+    let words: Vec<&str> = lines.flat_map(str::split_whitespace).collect();
+    let mut text = words.join(" ").replace("**", "").replace('[', "");
+    while let Some(start) = text.find("](") {
+        let len = text[start..].find(')').expect("the link ends");
+        text.replace_range(start..=start + len, "");
+    }
+    text
+}
+
+/// Whether `./ci` runs a test of this name, and not only `./ci long`.
+fn runs_in_ci(code: &str, test: &str) -> bool {
+    let attributes = if let Some((before, _)) = code.split_once(&format!("fn {test}(")) {
+        before.rsplit("\n\n").next()
+    } else if let Some((before, _)) = code.split_once(&format!("    {test}: \"")) {
+        before.rsplit("scripts! {").next()
+    } else {
+        None
+    };
+    attributes.is_some_and(|attributes| !attributes.contains("\"long:"))
+}
+
+#[test]
+fn each_promise_has_a_test_in_ci() {
+    const NO_PROMISE: &str = "The crates' Rust interfaces are internal.";
+    let readme = fs::read_to_string(root().join("README.md")).expect("the README can be read");
+    let readme = as_read(&readme);
+    let code: String = sources().map(|(_, text)| text).collect();
+    let promises = ["What Pulsar offers", "What 1.x promises"];
+    let promises = promises.map(|heading| section("README.md", heading));
+    let mut untested = as_read(&promises.concat()).replace(NO_PROMISE, "");
+
+    let mut problems = Vec::new();
+    let table = section("docs/testing.md", "The promises of the README");
+    for row in table.lines().filter(|line| line.starts_with("| \"")) {
+        let (quotes, tests) = row.split_once(" | ").expect("a row has two cells");
+        for quote in quotes.split('"').skip(1).step_by(2) {
+            if !readme.contains(quote) {
+                problems.push(format!(
+                    "docs/testing.md: the README does not say \"{quote}\""
+                ));
+            }
+            untested = untested.replace(quote, "");
+        }
+
+        let in_backticks = tests.split('`').skip(1).step_by(2);
+        let tests: Vec<&str> = in_backticks.filter(|name| name.contains('_')).collect();
+        if tests.is_empty() {
+            problems.push(format!("docs/testing.md: no test for {quotes}"));
+        }
+        for test in tests {
+            if !runs_in_ci(&code, test) {
+                problems.push(format!("docs/testing.md: ./ci does not run {test}"));
+            }
+        }
+    }
+
+    let untested = untested.trim();
+    if !untested.is_empty() {
+        problems.push(format!("docs/testing.md names no test for: {untested}"));
+    }
+    check(problems);
+}
