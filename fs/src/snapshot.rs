@@ -249,7 +249,9 @@ impl BlockSource for AsOf {
                     return Err(DiskError::NoSuchBlock(block));
                 };
                 results.push(self.judge(Ino(ino), block, read).unwrap_or_else(|| {
-                    for read in read.iter().filter(|_| block.pack() == ino) {
+                    if block.pack() == ino
+                        && let Ok(read) = &read
+                    {
                         stored.remember((object, block), &read.data);
                     }
                     misses

@@ -323,15 +323,8 @@ impl History {
         show: &mut (dyn FnMut(Record) + Send),
     ) -> Result<()> {
         let window = window_of(block);
-        self.visit(
-            source,
-            keys(
-                window,
-                BlockNo::new(window.mirror, window.index + (WINDOW - 1)),
-            ),
-            show,
-        )
-        .await
+        let last = BlockNo::new(window.mirror, window.index + (WINDOW - 1));
+        self.visit(source, keys(window, last), show).await
     }
 
     /// The records that cover any of some blocks, with their keys.
@@ -444,13 +437,9 @@ impl History {
             }
 
             let gone = Vec::from_iter(btree::remove(tx, self, key, &[]).await?.map(After::Write));
-            for rest in [
-                record.part(record.blocks.start, blocks.start),
-                record.part(blocks.end(), record.blocks.end()),
-            ]
-            .into_iter()
-            .flatten()
-            {
+            let head = record.part(record.blocks.start, blocks.start);
+            let tail = record.part(blocks.end(), record.blocks.end());
+            for rest in [head, tail].into_iter().flatten() {
                 self.add(tx, &rest, &gone).await?;
             }
         }
@@ -484,7 +473,8 @@ impl History {
         Ok(())
     }
 
-    /// A sweep that is late can leave all slots of a block to deleted snapshots.
+    /// Puts a record into the slot of one that no snapshot needs. A sweep that is late can leave
+    /// all slots of a block to deleted snapshots.
     async fn replace_unneeded(
         &mut self,
         tx: &mut Transaction<'_>,

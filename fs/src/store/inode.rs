@@ -701,26 +701,30 @@ impl Inode {
             }
         }
 
-        put_u16(&mut bytes, offset::PARENTS, self.parents.len() as u16);
-        put_u16(&mut bytes, offset::OVERFLOW, self.overflow.len() as u16);
-        put_u16(
-            &mut bytes,
-            offset::ATTRIBUTE_LEN,
-            self.attributes_inline.len() as u16,
-        );
+        self.encode_tail(&mut bytes);
+        Bytes::from(bytes)
+    }
+
+    /// Encodes the parts of variable length, and their lengths.
+    fn encode_tail(&self, bytes: &mut [u8]) {
+        let attributes = &self.attributes_inline;
+        put_u16(bytes, offset::PARENTS, self.parents.len() as u16);
+        put_u16(bytes, offset::OVERFLOW, self.overflow.len() as u16);
+        put_u16(bytes, offset::ATTRIBUTE_LEN, attributes.len() as u16);
+
         let mut at = TAIL_AT;
         for parent in &self.parents {
-            parent.put(&mut bytes, at);
+            parent.put(bytes, at);
             at += PARENT_LEN;
         }
-
         for block in &self.overflow {
-            put_u64(&mut bytes, at, *block);
+            put_u64(bytes, at, *block);
             at += 8;
         }
-        bytes[at..at + self.attributes_inline.len()].copy_from_slice(&self.attributes_inline);
-        at += self.attributes_inline.len();
+        bytes[at..at + attributes.len()].copy_from_slice(attributes);
+        at += attributes.len();
 
+        // Only repairs need the names, so those that do not fit are left out.
         for record in &self.parents {
             let name = self.name_of(*record).map_or(&[][..], Bytes::as_ref);
             let Some(free_space) = bytes.get_mut(at..=at + name.len()) else {
@@ -730,8 +734,6 @@ impl Inode {
             free_space[1..].copy_from_slice(name);
             at += 1 + name.len();
         }
-
-        Bytes::from(bytes)
     }
 
     /// The tag of a block that this inode owns.

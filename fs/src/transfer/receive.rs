@@ -26,7 +26,7 @@ use crate::transfer::{Exclusions, OWN_DIRECTORY};
 use rustix::fs::{FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
-use stage::{LOGS, Phase, Run};
+use stage::{LOGS, NAMES, Phase, Run};
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
@@ -201,7 +201,7 @@ fn read_state(own: &OwnedFd) -> Result<TargetState> {
     };
     state
         .run
-        .take_if(|run| run.phase == Phase::Staging && is_gone(&format!("{RUN}/{}", LOGS[0])));
+        .take_if(|run| run.phase == Phase::Staging && is_gone(&format!("{RUN}/{}", LOGS[NAMES])));
 
     // The administrator removes that directory.
     if is_gone(ASIDE) {
@@ -609,7 +609,7 @@ impl<'a> Target<'a> {
             // A full target may need the space of its staging directories first.
             let _ = self.save();
         } else if let Ok(dir) = self.run_directory() {
-            tree::remove_all(&dir, LOGS[0].as_bytes())
+            tree::remove_all(&dir, LOGS[NAMES].as_bytes())
                 .map_err(cannot("empty its staging directory"))?;
             rustix::fs::fsync(&dir).map_err(cannot("empty its staging directory"))?;
         }

@@ -85,12 +85,8 @@ impl FileSystem {
         runs: &[Run],
         snapshot: &Snapshot,
     ) -> Result<Vec<Run>> {
-        let mut work = self
-            .begin_for(
-                Duty::Bare,
-                &mut Locks::new([(ino.object(), Mode::Exclusive)]),
-            )
-            .await?;
+        let mut locks = Locks::new([(ino.object(), Mode::Exclusive)]);
+        let mut work = self.begin_for(Duty::Bare, &mut locks).await?;
         self.show_in_tags(ino).await?;
 
         let mut inode = self.load(work.tx.source(), ino).await?;
@@ -110,11 +106,10 @@ impl FileSystem {
                     .is_intact(&inode, run, history.as_ref(), snapshot)
                     .await?
             {
-                &mut taken
+                taken.push(*run);
             } else {
-                &mut refused
+                refused.push(*run);
             }
-            .push(*run);
         }
 
         if taken.is_empty() {
@@ -133,16 +128,18 @@ impl FileSystem {
             (0..work.tx.len()).map(|write| After::Block(work.tx.block_of(WriteId(write)))),
         );
         released.dedup();
-        released.retain(|_| !planted::is(Bug::PointerBeforeRelease));
+        if planted::is(Bug::PointerBeforeRelease) {
+            released.clear();
+        }
 
         let _held = work.commit().await?;
         let mut tx = self.transaction();
         let mut after = Vec::new();
         for run in &taken {
             inode.blocks += u64::from(run.len);
-            after.extend(
-                extent::replace(&mut tx, &mut inode, run.at, run.end(), &[*run], &released).await?,
-            );
+            let edges =
+                extent::replace(&mut tx, &mut inode, run.at, run.end(), &[*run], &released).await?;
+            after.extend(edges);
         }
 
         self.changed(&mut inode);
@@ -200,12 +197,8 @@ impl FileSystem {
     }
 
     async fn try_drop_copies(&self, ino: Ino, records: &[Record]) -> Result<()> {
-        let mut work = self
-            .begin_for(
-                Duty::Bare,
-                &mut Locks::new([(ino.object(), Mode::Exclusive)]),
-            )
-            .await?;
+        let mut locks = Locks::new([(ino.object(), Mode::Exclusive)]);
+        let mut work = self.begin_for(Duty::Bare, &mut locks).await?;
         self.show_in_tags(ino).await?;
 
         let inode = self.load(work.tx.source(), ino).await?;

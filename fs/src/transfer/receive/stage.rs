@@ -27,8 +27,12 @@ use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::fd::OwnedFd;
 use tokio::time::Instant;
 
-/// The logs of the names and of the contents. A stream of version 1 lies in the first.
+/// The files of the two logs.
 pub(super) const LOGS: [&str; 2] = ["names", "contents"];
+/// The index of the log of the names. A stream of version 1 lies there too.
+pub(super) const NAMES: usize = 0;
+/// The index of the log of the contents.
+const CONTENTS: usize = 1;
 const WAITING: &str = "waiting";
 /// The tree of a whole stream.
 const TREE: &str = "tree";
@@ -509,7 +513,8 @@ impl Target<'_> {
         skipped: u64,
     ) -> Result<()> {
         let dir = make_directory(&self.own, RUN).map_err(cannot("write in it"))?;
-        let mut log = Log::open(&dir, LOGS[0], run.logs[0]).map_err(cannot("stage the stream"))?;
+        let mut log =
+            Log::open(&dir, LOGS[NAMES], run.logs[NAMES]).map_err(cannot("stage the stream"))?;
         let mut saved = self.store_run(run)?;
         for number in skipped.. {
             let record = stream.record();
@@ -531,7 +536,7 @@ impl Target<'_> {
 
             let is_last = matches!(record, Ok(Record::End) | Err(_));
             if is_last || saved.elapsed() >= self.save_every {
-                run.logs[0] = log.flush()?;
+                run.logs[NAMES] = log.flush()?;
                 saved = self.store_run(run)?;
             }
 
@@ -562,7 +567,7 @@ impl Target<'_> {
         let Work { dir, mut effects } = self.work(&own, run)?;
         let open =
             |at: usize| Log::open(&dir, LOGS[at], run.logs[at]).map_err(cannot("stage the stream"));
-        let mut logs = [open(0)?, open(1)?];
+        let mut logs = [open(NAMES)?, open(CONTENTS)?];
         let mut number = skipped;
 
         // A stream that stays after it has filled the target must leave the space in which a later
@@ -603,7 +608,7 @@ impl Target<'_> {
             if is_last || is_named || saved.elapsed() >= self.save_every {
                 // A write that a file still holds back must precede the position.
                 effects.file = None;
-                run.logs = [logs[0].flush()?, logs[1].flush()?];
+                run.logs = [logs[NAMES].flush()?, logs[CONTENTS].flush()?];
                 run.tally = effects.tally.clone();
                 if is_named || matches!(step, Ok(Step::End)) && run.phase == Phase::Staging {
                     self.judge_again(run)?;
@@ -635,8 +640,8 @@ impl Target<'_> {
     fn judge_again(&self, run: &mut Run) -> Result<()> {
         let own = self.own()?;
         let Work { dir, mut effects } = self.work(&own, run)?;
-        let mut log = read_log(&dir, LOGS[0])?;
-        while log.bytes < run.logs[0] {
+        let mut log = read_log(&dir, LOGS[NAMES])?;
+        while log.bytes < run.logs[NAMES] {
             let step = log.step().map_err(damaged)?;
             let is_of_way = effects.cursor.follow(&step)?;
             if !is_of_way && let Step::Old(entry, Some(was), fate) = &step {
@@ -653,7 +658,11 @@ impl Target<'_> {
         let own = self.own()?;
         let Work { dir, mut effects } = self.work(&own, run)?;
         let phase = run.phase;
-        let at = usize::from(run.phase == Phase::Filling);
+        let at = if phase == Phase::Filling {
+            CONTENTS
+        } else {
+            NAMES
+        };
         let mut log = read_log(&dir, LOGS[at])?;
         let mut saved = Instant::now();
         let with_reserve =
@@ -791,7 +800,7 @@ impl Target<'_> {
         if run.phase < Phase::Done && run.version == 1 {
             let dir = self.run_directory()?;
             while release(&dir) {}
-            omissions = self.receive(&mut read_log(&dir, LOGS[0])?, &run.header.subject, 0)?;
+            omissions = self.receive(&mut read_log(&dir, LOGS[NAMES])?, &run.header.subject, 0)?;
             self.end_in_place(&run.header)?;
         } else if run.phase < Phase::Done {
             self.change_names(&mut run)?;
