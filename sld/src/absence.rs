@@ -16,26 +16,6 @@ use cluster::{Epoch, NodeId};
 use mirror::Completion;
 use serde::{Deserialize, Serialize};
 
-/// A bug in a rule of the shared disk. The simulator plants it, and must find it.
-#[doc(hidden)]
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Planted {
-    /// The node asks only before it takes its tokens.
-    AsksFirst,
-    /// The node drops a used object without those that are tied to it.
-    IgnoresTies,
-    /// Only a change counts as a use.
-    FreeReads,
-    /// A snapshot costs the node nothing.
-    IgnoresSnapshots,
-    /// A holder does not report the data that it has overwritten, so other nodes wake old blocks.
-    HidesOverwrites,
-    /// A search for leaks does not wait for early data.
-    SearchesWithoutLockout,
-    /// The loss of a tenancy costs the node none of its changes.
-    IgnoresEvictions,
-}
-
 /// The question of a node that returns.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsedAfter {

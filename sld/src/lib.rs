@@ -9,6 +9,8 @@ pub mod api;
 pub mod blocks;
 pub mod calls;
 pub mod locks;
+#[doc(hidden)]
+pub mod planted;
 pub mod shell;
 pub mod testing;
 pub mod tokens;

@@ -41,6 +41,7 @@ mod ties;
 pub use parked::{Dropped, TiedSet};
 
 use crate::api::{After, Block, Content, Extent, FlushTarget, ObjectId, Operation, WriteClass};
+use crate::planted::{Bug, Planted};
 use cluster::{BLOCK_SIZE, BlockNo, Instant, MirrorId, VecMap, VecSet};
 use mirror::{Kind, Ownership, Tag, WriteGroup};
 use runs::Runs;
@@ -224,20 +225,6 @@ pub struct Settled {
     pub kept: Vec<BlockNo>,
     /// Flushes that are complete.
     pub flushed: Vec<FlushId>,
-}
-
-/// Disables a rule, so that tests can show that they would notice.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Planted {
-    /// All rules apply.
-    #[default]
-    None,
-    /// Versions do not wait for versions in other mirrors.
-    IgnoreCrossEdges,
-    /// Contents merge, whatever level they need.
-    CoalesceAlways,
-    /// The versions of a freed block are dropped, even if other versions need them.
-    CancelAlways,
 }
 
 /// The objects that one commit ties. Most commits have few.
@@ -733,7 +720,7 @@ impl WriteBack {
             return false;
         }
 
-        needed <= w.level || self.planted == Planted::CoalesceAlways
+        needed <= w.level || self.planted.is(Bug::CoalesceAlways)
     }
 
     fn merge(&mut self, id: VersionId, mut v: Version) {
@@ -812,7 +799,7 @@ impl WriteBack {
                 .copied()
                 .chain(self.data_waiters(*id, c))
                 .all(|u| fine(&u))
-                && self.planted != Planted::CancelAlways
+                && !self.planted.is(Bug::CancelAlways)
             {
                 return false;
             }

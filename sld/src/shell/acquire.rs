@@ -2,8 +2,9 @@
 
 use super::disk::PulsarDisk;
 use super::node::Node;
-use crate::absence::{Courtesy, Planted};
+use crate::absence::Courtesy;
 use crate::api::{Mode, ObjectId, Purpose, TokenSet, Want};
+use crate::planted::Bug;
 use crate::tokens::Tokens;
 use std::sync::Arc;
 
@@ -91,7 +92,7 @@ impl PulsarDisk {
     /// Notes the uses of an operation that has got its tokens. Returns the generation of the
     /// tokens.
     fn begin_use(&self, tokens: &mut Tokens, wants: &[Want]) -> u64 {
-        let has_free_reads = self.shared.node.options.planted == Some(Planted::FreeReads);
+        let has_free_reads = self.shared.node.options.planted.is(Bug::FreeReads);
         let is_look_up =
             |mode| self.purpose == Purpose::LookUp || has_free_reads && mode == Mode::Shared;
         for (object, _) in wants

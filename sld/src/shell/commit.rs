@@ -1,10 +1,10 @@
 //! Admits changes and applies them to the memory of a disk.
 
 use super::disk::{DiskShared, State};
-use crate::absence::Planted;
 use crate::api::{CommitMark, Content, DiskError, Extent, ObjectId, Operation, Write, WriteClass};
 use crate::blocks::allocator::Outcome;
 use crate::calls::{self, Cause, waiting_for};
+use crate::planted::Bug;
 use cluster::{BlockNo, Instant};
 use smallvec::SmallVec;
 use std::any::Any;
@@ -119,7 +119,7 @@ impl DiskShared {
                 t.holder
                     .writes(writes[0].object, writes[0].class.is_essential())
             });
-            let hides_overwrites = self.node.options.planted == Some(Planted::HidesOverwrites);
+            let hides_overwrites = self.node.options.planted.is(Bug::HidesOverwrites);
             for write in operation
                 .writes
                 .iter()

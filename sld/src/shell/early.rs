@@ -18,13 +18,13 @@
 use super::disk::{DiskShared, PulsarDisk, State};
 use super::lease::PATIENCE;
 use super::placing::REST;
-use crate::absence::Planted;
 use crate::api::{
     Disk, DiskError, EarlyData, EarlyLockout, Extent, Mode, ObjectId, RUN_MAX, TokenSet, Use,
 };
 use crate::blocks::allocator::Outcome;
 use crate::blocks::search::Goal;
 use crate::calls::{self, Cause, waiting_for};
+use crate::planted::Bug;
 use bytes::Bytes;
 use cluster::config::{Level, SnapshotPoint};
 use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, Incarnation};
@@ -176,7 +176,12 @@ impl PulsarDisk {
     }
 
     pub(super) async fn lockout(&self) -> Result<Box<dyn EarlyLockout>, DiskError> {
-        let is_planted = self.shared.node.options.planted == Some(Planted::SearchesWithoutLockout);
+        let is_planted = self
+            .shared
+            .node
+            .options
+            .planted
+            .is(Bug::SearchesWithoutLockout);
         Ok(Box::new(
             self.tenure(if is_planted {
                 Mode::Shared

@@ -8,10 +8,11 @@ use super::disk::{DiskShared, PulsarDisk};
 use super::handover::Revoked;
 use super::meters;
 use super::parking::Kept;
-use crate::absence::{Courtesy, History, Planted, Used, UsedAfter};
+use crate::absence::{Courtesy, History, Used, UsedAfter};
 use crate::api::{DiskError, Mode, ObjectId, Purpose};
 use crate::blocks::allocator::Question;
 use crate::calls::{Calls, Cause, waiting_for};
+use crate::planted::Planted;
 use crate::tokens::holder::{Event, Holder, Out, SliceTimes, WaiterId};
 use crate::tokens::message::{Envelope, fs_of};
 use crate::tokens::{Step, Tokens};
@@ -60,7 +61,7 @@ pub struct Options {
     /// node takes longer.
     pub patience: Duration,
     #[doc(hidden)]
-    pub planted: Option<Planted>,
+    pub planted: Planted,
 }
 
 impl Default for Options {
@@ -74,7 +75,7 @@ impl Default for Options {
             read_ahead_blocks: 16_384,
             time_slices: SliceTimes::default(),
             patience: Duration::from_millis(100),
-            planted: None,
+            planted: Planted::default(),
         }
     }
 }

@@ -17,9 +17,10 @@ use super::disk::DiskShared;
 use super::locks::{Grant, Locks, ParkedLocks, broken};
 use super::node::{Absence, LEASE_POLL, Node, Sld};
 use super::parking::Kept;
-use crate::absence::{Planted, Used, UsedAfter};
+use crate::absence::{Used, UsedAfter};
 use crate::api::{Mode, ObjectId};
 use crate::blocks::writeback::TiedSet;
+use crate::planted::Bug;
 use crate::tokens::message::fs_of;
 use cluster::{BoxFuture, Config, Epoch, FsId, Layer, VecMap};
 use mirror::Completion;
@@ -199,10 +200,6 @@ fn removed(config: &Config) -> usize {
 }
 
 impl Returning<'_> {
-    fn has(&self, bug: Planted) -> bool {
-        self.node.options.planted == Some(bug)
-    }
-
     fn step(&self) {
         *self.idle.lock() = Duration::ZERO;
     }
@@ -249,7 +246,7 @@ impl Returning<'_> {
         self.take_back(&candidates, proof)
             .await
             .ok_or(Forfeit::Stalled)?;
-        if !self.has(Planted::AsksFirst) {
+        if !self.node.options.planted.is(Bug::AsksFirst) {
             self.forfeit_used(before, &mut candidates, proof).await?;
         }
 
@@ -325,7 +322,8 @@ impl Returning<'_> {
             let me = self.node.cluster.local();
             let tenancies = &config.snapshots_of(disk.fs).tenancies;
             let is_evicted = |project: &u32| {
-                tenancies.fences(me, *project) && !self.has(Planted::IgnoresEvictions)
+                tenancies.fences(me, *project)
+                    && !self.node.options.planted.is(Bug::IgnoresEvictions)
             };
             let (evicted, mut sets): (Vec<_>, Vec<_>) = sets
                 .into_iter()
@@ -345,7 +343,7 @@ impl Returning<'_> {
             {
                 proof.forfeit(Forfeit::Reverted, &sets);
             } else if config.snapshots_of(disk.fs).made != before.snapshots_of(disk.fs).made
-                && !self.has(Planted::IgnoresSnapshots)
+                && !self.node.options.planted.is(Bug::IgnoresSnapshots)
             {
                 proof.forfeit(Forfeit::Snapshot, &sets);
             } else {
@@ -458,7 +456,7 @@ impl Returning<'_> {
         self.check_witnesses()?;
         tracing::debug!(?used, "other nodes have used these during the absence");
         candidates.retain_mut(|(_, sets)| {
-            if self.has(Planted::IgnoresTies) {
+            if self.node.options.planted.is(Bug::IgnoresTies) {
                 for set in sets.iter_mut() {
                     set.objects.retain(|object| !used.contains(object));
                 }

@@ -4,7 +4,8 @@
 //! The model runs random operations, flushes and acknowledgements. It checks all (or many) crash
 //! states after every step.
 
-use crate::blocks::writeback::{FlushId, Planted, Settled, Ticket, WriteBack};
+use crate::blocks::writeback::{FlushId, Settled, Ticket, WriteBack};
+use crate::planted::{Bug, Planted};
 use crate::{After, Content, FlushTarget, ObjectId, Operation, Tag, Write, WriteClass, WriteId};
 use bytes::Bytes;
 use cluster::testing::Rng;
@@ -538,7 +539,7 @@ fn crash_states_are_closed_under_after() {
             seed,
             1 + (seed % 3) as u32,
             3 + (seed % 7) as u32,
-            Planted::None,
+            Planted::default(),
         );
         m.run(120);
         states += m.states;
@@ -551,7 +552,8 @@ fn crash_states_are_closed_under_after() {
     );
 }
 
-fn caught(planted: Planted) {
+fn caught(bug: Bug) {
+    let planted = Planted::new(bug).unwrap();
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(|_| {}));
     let found = (0..40).any(|seed| {
@@ -559,14 +561,14 @@ fn caught(planted: Planted) {
             .is_err()
     });
     std::panic::set_hook(hook);
-    assert!(found, "{planted:?} was not noticed");
+    assert!(found, "{bug:?} was not noticed");
 }
 
 #[test]
 fn planted_bugs_are_noticed() {
-    caught(Planted::IgnoreCrossEdges);
-    caught(Planted::CoalesceAlways);
-    caught(Planted::CancelAlways);
+    caught(Bug::IgnoreCrossEdges);
+    caught(Bug::CoalesceAlways);
+    caught(Bug::CancelAlways);
 }
 
 /// Both inodes are in one mirror and level. The data of the first file never arrives.

@@ -213,6 +213,12 @@ fn planted(args: &Args) -> bool {
         args.mode
             .is_none_or(|mode| bug.plan(1, args.nodes).mode == mode)
     }) {
+        if let Err(why) = bug.require_built_in() {
+            println!("{bug:18} NOT PLANTED: {why}");
+            all = false;
+            continue;
+        }
+
         let begun = clock();
         let found = (1..=PLANTED_SEEDS).find_map(|seed| {
             let plan = Plan {
@@ -360,8 +366,18 @@ impl tracing_subscriber::fmt::time::FormatTime for VirtualTime {
     }
 }
 
+/// The exit code for a wrong argument. A failure would claim that the run has found the bug.
+const EXIT_USAGE: u8 = 2;
+
 fn main() -> ExitCode {
     let args = Args::parse();
+    if let Some(bug) = args.plant
+        && let Err(why) = bug.require_built_in()
+    {
+        println!("cannot plant {bug}: {why}");
+        return ExitCode::from(EXIT_USAGE);
+    }
+
     if args.verbose {
         let filter =
             tracing_subscriber::EnvFilter::try_from_default_env().unwrap_or_else(|_| "info".into());

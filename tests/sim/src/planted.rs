@@ -87,15 +87,38 @@ impl Transport for Wire {
 }
 
 /// Likewise within the shared disk.
-pub(super) fn in_disk(bug: Option<Planted>) -> Option<sld::absence::Planted> {
-    match bug? {
-        Planted::EarlyQuestions => Some(sld::absence::Planted::AsksFirst),
-        Planted::IgnoredTies => Some(sld::absence::Planted::IgnoresTies),
-        Planted::FreeReads => Some(sld::absence::Planted::FreeReads),
-        Planted::IgnoredSnapshots => Some(sld::absence::Planted::IgnoresSnapshots),
-        Planted::StaleSleepers => Some(sld::absence::Planted::HidesOverwrites),
-        Planted::CollectedEarlyData => Some(sld::absence::Planted::SearchesWithoutLockout),
-        Planted::IgnoredEvictions => Some(sld::absence::Planted::IgnoresEvictions),
+pub(super) fn in_disk(bug: Option<Planted>) -> sld::planted::Planted {
+    match bug.and_then(bug_of_disk) {
+        Some(bug) => sld::planted::Planted::new(bug).expect(NEEDS_ASSERTIONS),
+        None => sld::planted::Planted::default(),
+    }
+}
+
+const NEEDS_ASSERTIONS: &str = "this bug exists only with debug assertions; build with '--config \
+                                .cargo/checks.toml --profile trial'";
+
+impl Planted {
+    /// Checks that this build contains the bug.
+    ///
+    /// # Errors
+    /// The error says how to get a build that does.
+    pub fn require_built_in(self) -> Result<(), &'static str> {
+        match bug_of_disk(self) {
+            Some(bug) if sld::planted::Planted::new(bug).is_none() => Err(NEEDS_ASSERTIONS),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn bug_of_disk(bug: Planted) -> Option<sld::planted::Bug> {
+    match bug {
+        Planted::EarlyQuestions => Some(sld::planted::Bug::AsksFirst),
+        Planted::IgnoredTies => Some(sld::planted::Bug::IgnoresTies),
+        Planted::FreeReads => Some(sld::planted::Bug::FreeReads),
+        Planted::IgnoredSnapshots => Some(sld::planted::Bug::IgnoresSnapshots),
+        Planted::StaleSleepers => Some(sld::planted::Bug::HidesOverwrites),
+        Planted::CollectedEarlyData => Some(sld::planted::Bug::SearchesWithoutLockout),
+        Planted::IgnoredEvictions => Some(sld::planted::Bug::IgnoresEvictions),
         _ => None,
     }
 }

@@ -1,8 +1,9 @@
 //! Gathers wanted versions into groups for the mirrors, and settles the groups that have become
 //! durable.
 
-use super::{Planted, Settled, Submission, Ticket, Version, VersionId, WriteBack};
+use super::{Settled, Submission, Ticket, Version, VersionId, WriteBack};
 use crate::api::{Content, ObjectId, RUN_MAX};
+use crate::planted::Bug;
 use cluster::{BLOCK_SIZE, Instant, MirrorId, VecMap};
 use mirror::{BlockWrite, Tag, WriteGroup};
 
@@ -101,7 +102,7 @@ impl WriteBack {
 
     /// Whether no version in another mirror must become durable first.
     pub(super) fn ready(&self, id: VersionId) -> bool {
-        if self.planted == Planted::IgnoreCrossEdges {
+        if self.planted.is(Bug::IgnoreCrossEdges) {
             return true;
         }
         let Some(v) = self.versions.get(&id) else {

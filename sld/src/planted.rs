@@ -1,0 +1,60 @@
+//! Bugs that tests and the simulator switch on, to show that they would notice.
+//!
+//! Invariant: a build without debug assertions contains none of them. [`Planted`] is empty there,
+//! and each question to it is the constant `false`.
+
+/// A rule of the shared disk that a test can break.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Bug {
+    /// A node that returns asks only before it takes its tokens.
+    AsksFirst,
+    /// A node that returns drops a used object without those that are tied to it.
+    IgnoresTies,
+    /// Only a change counts as a use.
+    FreeReads,
+    /// A snapshot costs an absent node nothing.
+    IgnoresSnapshots,
+    /// A holder does not report the data that it has overwritten, so other nodes wake old blocks.
+    HidesOverwrites,
+    /// A search for leaks does not wait for early data.
+    SearchesWithoutLockout,
+    /// The loss of a tenancy costs the node none of its changes.
+    IgnoresEvictions,
+    /// Versions do not wait for versions in other mirrors.
+    IgnoreCrossEdges,
+    /// Contents merge, whatever level they need.
+    CoalesceAlways,
+    /// The write-behind drops the versions of a freed block, even if other versions need them.
+    CancelAlways,
+}
+
+/// The bug that a test has planted. The default is none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Planted {
+    #[cfg(any(test, debug_assertions))]
+    bug: Option<Bug>,
+}
+
+#[cfg(any(test, debug_assertions))]
+impl Planted {
+    /// Plants a bug. Only a build without debug assertions returns `None`.
+    pub fn new(bug: Bug) -> Option<Planted> {
+        Some(Planted { bug: Some(bug) })
+    }
+
+    pub(crate) fn is(self, bug: Bug) -> bool {
+        self.bug == Some(bug)
+    }
+}
+
+#[cfg(not(any(test, debug_assertions)))]
+impl Planted {
+    /// Returns `None`, because this build has no bugs to plant.
+    pub fn new(_: Bug) -> Option<Planted> {
+        None
+    }
+
+    pub(crate) const fn is(self, _: Bug) -> bool {
+        false
+    }
+}
