@@ -23,6 +23,7 @@ mod shares;
 
 pub use crate::charges::{Amount, Demand, Who};
 pub use crate::store::shares::Recall;
+pub use projects::Tenants;
 pub use quota_file::{Account, Limit, Project};
 
 use crate::error::Result;

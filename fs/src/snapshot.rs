@@ -1,6 +1,6 @@
 //! Reads snapshots, and frees their blocks after a deletion.
 //!
-//! [`AsOf`] shows the blocks of one snapshot, and the ordinary read operations do the rest. It
+//! `AsOf` shows the blocks of one snapshot, and the ordinary read operations do the rest. It
 //! reads past tokens and caches. Only after a miss does it take an inode's token, so a backup
 //! seldom disturbs a writer.
 //!
@@ -16,9 +16,9 @@ use crate::ops::{FileSystem, load_even_removed};
 use crate::store::history::{Found, History};
 use crate::store::inode::{Age, Ino};
 use crate::store::transaction::{Source, read_each};
-use crate::upkeep::frozen::{BlockSource, Frozen};
+use crate::upkeep::frozen::Frozen;
 use cluster::config::{Snapshot, SnapshotPoint};
-use cluster::{BlockNo, BoxFuture, MirrorId};
+use cluster::{BlockNo, BoxFuture};
 use sld::{Block, BlockRead, Disk, DiskError, FlushTarget, Kind, Mode, ObjectId, Tag};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,12 +40,7 @@ impl FileSystem {
         let known = views
             .extract_if(.., |(number, _)| *number == snapshot.number)
             .next();
-        let open = || {
-            Arc::new(self.on(Frozen::new(Arc::new(AsOf::new(
-                self.shared_disk(),
-                snapshot,
-            )))))
-        };
+        let open = || Arc::new(self.on(Frozen::as_of(self.shared_disk(), snapshot)));
         let view = known.map_or_else(open, |(_, view)| view);
 
         view.is_snapshot.get_or_init(|| ());
@@ -75,13 +70,13 @@ async fn preload_roots(stored: &Frozen, inodes: &[Ino]) {
 
 /// A disk without tokens that has read some inodes and the roots of their histories.
 pub(crate) async fn preloaded(disk: Arc<dyn Disk>, inodes: &[Ino]) -> Frozen {
-    let stored = Frozen::of(disk);
+    let stored = Frozen::new(disk);
     preload_roots(&stored, inodes).await;
     stored
 }
 
 /// The blocks of a disk as one snapshot sees them.
-pub struct AsOf {
+pub(crate) struct AsOf {
     disk: Arc<dyn Disk>,
     number: SnapshotPoint,
     counter: u64,
@@ -92,7 +87,7 @@ type Misses = BTreeMap<Ino, BTreeMap<BlockNo, Vec<usize>>>;
 
 impl AsOf {
     /// The blocks of a snapshot of this disk.
-    pub fn new(disk: Arc<dyn Disk>, snapshot: &Snapshot) -> Self {
+    pub(crate) fn new(disk: Arc<dyn Disk>, snapshot: &Snapshot) -> Self {
         // A reader of the past misses no change of the present.
         let disk = disk.for_purpose(sld::Purpose::LookUp).unwrap_or(disk);
         AsOf {
@@ -228,10 +223,9 @@ impl AsOf {
 
         Ok(())
     }
-}
 
-impl BlockSource for AsOf {
-    fn owned<'a>(
+    /// Reads blocks for their owners. A block that the snapshot lacks fails by itself.
+    pub(crate) fn owned<'a>(
         &'a self,
         blocks: &'a [(ObjectId, BlockNo)],
     ) -> BoxFuture<'a, Read<Vec<Read<Block>>>> {
@@ -243,7 +237,7 @@ impl BlockSource for AsOf {
             .await?;
             let mut results = Vec::new();
             let mut misses = Misses::new();
-            let stored = Frozen::of(self.disk.clone());
+            let stored = Frozen::new(self.disk.clone());
             for (at, (&(object, block), read)) in blocks.iter().zip(&reads).enumerate() {
                 let ObjectId::Inode(ino) = object else {
                     return Err(DiskError::NoSuchBlock(block));
@@ -269,22 +263,6 @@ impl BlockSource for AsOf {
             }
             Ok(results)
         })
-    }
-
-    fn stored<'a>(&'a self, blocks: &'a [BlockNo]) -> BoxFuture<'a, Read<Vec<BlockRead>>> {
-        self.disk.stored(blocks)
-    }
-
-    fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'_, Read<Vec<Tag>>> {
-        self.disk.tags(first, count)
-    }
-
-    fn skip_empty(&self, first: BlockNo) -> BoxFuture<'_, BlockNo> {
-        self.disk.skip_empty(first)
-    }
-
-    fn mirrors(&self) -> Vec<(MirrorId, u32)> {
-        self.disk.mirrors()
     }
 }
 

@@ -18,6 +18,7 @@ use crate::report::answer::Answer;
 use crate::report::quotas::{NewLimit, QuotaList, QuotaOrder, QuotaStatus, Subject};
 use crate::report::status::{BLOCK, SCHEMA_VERSION};
 use crate::snapshots::Task;
+use crate::tenancies::CurrentTenants;
 use cluster::FsId;
 use cluster::config::{Level, Origin};
 use fs::quota::{Account, Limit, Who};
@@ -142,6 +143,7 @@ async fn begin_projects(id: FsId, fs: &FileSystem, progress: Progress<'_>) -> Ou
 
 /// Gives a directory a project, unless it has one.
 async fn make_project(
+    node: &Node,
     id: FsId,
     fs: &FileSystem,
     dir: Ino,
@@ -152,8 +154,9 @@ async fn make_project(
     if let Some(who) = who_is(fs, Subject::Directory(dir.0)).await? {
         return Ok(who);
     }
+    let tenants = CurrentTenants { node, fs: id };
     let project = fs
-        .add_project(dir)
+        .add_project(dir, &tenants)
         .await
         .context(|| "cannot change the quota".into())?;
     mark(fs, purpose, progress)
@@ -303,7 +306,7 @@ impl Node {
             && fs.has_no_names(Ino(dir)).await == Ok(true)
         {
             set(
-                make_project(id, fs, Ino(dir), Purpose::Ordinary, progress).await?,
+                make_project(self, id, fs, Ino(dir), Purpose::Ordinary, progress).await?,
                 bytes,
                 files,
             )
@@ -329,7 +332,7 @@ impl Node {
                 self.complete_accounts(id, fs, progress).await?;
                 let who = match (who_is(fs, subject).await?, subject) {
                     (None, Subject::Directory(dir)) => {
-                        make_project(id, fs, Ino(dir), Purpose::Upkeep, progress).await?
+                        make_project(self, id, fs, Ino(dir), Purpose::Upkeep, progress).await?
                     }
                     (who, _) => who.unwrap_or(Who::Project(0)),
                 };
@@ -341,7 +344,8 @@ impl Node {
                 Some(Who::Project(project @ 1..)) => {
                     self.delete_counts(id).await?;
                     let task_lock = begin_projects(id, fs, progress).await?;
-                    fs.dissolve_project(project).await.context(what)?;
+                    let tenants = CurrentTenants { node: self, fs: id };
+                    fs.dissolve_project(project, &tenants).await.context(what)?;
                     fs.recall_shares().await.context(what)?;
                     mark(fs, Purpose::Upkeep, progress).await?;
                     drop(task_lock);

@@ -32,6 +32,30 @@ fn command(fs: FsId, command: TenancyCommand) -> Command {
     Command::Pool(PoolCommand::Tenancies(fs, command))
 }
 
+/// Asks the majority for the tenants of one file system.
+pub(crate) struct CurrentTenants<'a> {
+    pub(crate) node: &'a Node,
+    pub(crate) fs: FsId,
+}
+
+impl fs::quota::Tenants for CurrentTenants<'_> {
+    fn has_tenant(&self, project: u32) -> cluster::BoxFuture<'_, Option<bool>> {
+        Box::pin(async move {
+            let cluster = &self.node.cluster;
+            if self.node.config().level >= Level::TENANCIES {
+                // No user has this name, so the command changes nothing. This node applies it after
+                // all earlier ones, so its configuration is current afterwards.
+                let nothing = TenancyCommand::Release(cluster.local(), None, String::new());
+                cluster.propose(command(self.fs, nothing)).await.ok()?;
+            }
+
+            let config = self.node.config();
+            let tenancies = &config.snapshots_of(self.fs).tenancies;
+            Some(!tenancies.of(project).is_empty())
+        })
+    }
+}
+
 impl Node {
     /// Carries out an order for the tenancies of a file system.
     pub async fn order_tenancies(

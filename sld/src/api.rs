@@ -11,10 +11,14 @@
 //! The disk writes the versions behind, in an order that respects every `after`. It does so within
 //! seconds, when another node wants a token, or when `flush` is called.
 
+mod stored;
+
+pub use stored::{StoredBlocks, newer_by_tags};
+
 use bytes::Bytes;
 use cluster::config::{Life, Snapshots};
 use cluster::{BLOCK_SIZE, BlockNo, BoxFuture};
-use mirror::{BlockRead, Newer, Tag};
+use mirror::Tag;
 use serde::{Deserialize, Serialize};
 use std::any::Any;
 use std::sync::Arc;
@@ -308,7 +312,7 @@ pub trait Upcalls: Send + Sync + 'static {
     fn reset(&self);
 
     /// An accepted loss has put older contents into some blocks, although no token has moved.
-    fn reverted(&self) {}
+    fn reverted(&self);
 
     /// Data of these objects that was written behind is lost. This call is for callers that must
     /// know at once. The disk also remembers the loss until [`Disk::flush`] has reported it, once
@@ -317,21 +321,19 @@ pub trait Upcalls: Send + Sync + 'static {
 
     /// An object has changes that a crash would lose, or no longer has any. The disk holds its lock
     /// during this call.
-    fn unsaved(&self, _object: ObjectId, _is_unsaved: bool) {}
+    fn unsaved(&self, object: ObjectId, is_unsaved: bool);
 
     /// A commit has changed these objects. The disk calls this from `commit`, and holds its lock.
-    fn committed(&self, _objects: &[ObjectId], _mark: CommitMark, _call: Option<&dyn Any>) {}
+    fn committed(&self, objects: &[ObjectId], mark: CommitMark, call: Option<&dyn Any>);
 
     /// Whether a program would miss the unsaved changes of an object. If not, they are only upkeep,
     /// or the clean-up after durable calls, and a node that returns drops them without a report.
     /// The disk holds its lock.
-    fn is_missed(&self, _object: ObjectId) -> bool {
-        true
-    }
+    fn is_missed(&self, object: ObjectId) -> bool;
 
     /// The disk drops the unsaved changes of these objects. It holds its lock, and calls `unsaved`
     /// and `lost` afterwards.
-    fn undone(&self, _objects: &[ObjectId]) {}
+    fn undone(&self, objects: &[ObjectId]);
 }
 
 /// The purpose of allocated blocks. The kinds are kept apart, so that none fragments the space of
@@ -392,13 +394,6 @@ pub trait EarlyLockout: Send + Sync {
     fn stands(&self) -> bool;
 }
 
-/// The lockout of a disk that has no early data.
-impl EarlyLockout for () {
-    fn stands(&self) -> bool {
-        true
-    }
-}
-
 /// The kind of work that a handle of a disk serves. Some kinds are exempt from a rule that protects
 /// programs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -419,13 +414,36 @@ pub enum Purpose {
     Upkeep,
 }
 
+/// What a disk remembers of data that it has lost before it was durable. [`Disk::flush`] reports
+/// each loss once.
+pub trait LossReports: Send + Sync {
+    /// Returns whether data of an object was lost since the last report. This does not count as a
+    /// report.
+    fn has_loss(&self, object: ObjectId) -> bool;
+
+    /// A number that rises with each loss. Unlike a report, which one caller takes, it tells every
+    /// caller.
+    fn loss_count(&self) -> u64;
+
+    /// Whether an object may have lost data since [`LossReports::loss_count`] has returned this
+    /// number.
+    fn has_lost_since(&self, object: ObjectId, count: u64) -> bool;
+
+    /// Remembers a loss that the previous daemon knew, and has not reported. It causes no
+    /// [`Upcalls::lost`].
+    fn restore_loss(&self, object: ObjectId);
+
+    /// Reports inodes that have lost changes outside this disk, as in a crashed daemon.
+    fn inherit_losses(&self, objects: &[ObjectId]);
+}
+
 /// The shared logical disk of one file system, seen from one node. Callers use it as a trait
 /// object, so that the compiler translates the file operations only once.
-pub trait Disk: Any + Send + Sync {
+///
+/// Only hints have a default answer, so that no disk can answer a question of safety by omission.
+pub trait Disk: StoredBlocks + LossReports + Any {
     /// Another handle of the same disk. Returns `None` if this disk treats all purposes alike.
-    fn for_purpose(&self, _purpose: Purpose) -> Option<Arc<dyn Disk>> {
-        None
-    }
+    fn for_purpose(&self, purpose: Purpose) -> Option<Arc<dyn Disk>>;
 
     /// Gets all of the tokens, or none. `wants` may be in any order, and of duplicates the stronger
     /// one counts. Tokens are taken in the order of `ObjectId`, so that there are no deadlocks.
@@ -434,34 +452,8 @@ pub trait Disk: Any + Send + Sync {
     /// other operations of this node. Never call this while holding tokens.
     fn acquire<'a>(&'a self, wants: &'a [Want]) -> BoxFuture<'a, Result<TokenSet, DiskError>>;
 
-    /// Like `acquire`, for a caller that holds other tokens. That can break their order, so the
-    /// wait ends after a moment. A caller that gets `None` must drop its tokens before it waits
-    /// again. The moment doubles with each of these `failures`, so that operations also end on a
-    /// slow network.
-    fn acquire_more<'a>(
-        &'a self,
-        wants: &'a [Want],
-        _failures: u32,
-    ) -> BoxFuture<'a, Option<TokenSet>> {
-        Box::pin(async move { self.try_acquire(wants) })
-    }
-
-    /// Whether another node waits for a token that this one holds. It then waits for each change of
-    /// the object too.
-    fn is_wanted(&self, _object: ObjectId) -> bool {
-        false
-    }
-
     /// Like `acquire`, but returns `None` if that would involve another node or a wait.
     fn try_acquire(&self, wants: &[Want]) -> Option<TokenSet>;
-
-    /// Prefetches tokens of inodes that an operation will probably want soon. Returns at once.
-    fn ask_ahead(&self, wants: &[Want]);
-
-    /// How often other nodes have wanted tokens back that this node had prefetched.
-    fn contention(&self) -> u64 {
-        0
-    }
 
     /// Declares a new object: an inode in a block that `alloc` has just returned. Takes its token
     /// exclusively without asking anyone, because no other node can know the object. Does not wait,
@@ -483,16 +475,6 @@ pub trait Disk: Any + Send + Sync {
         blocks: &'a [BlockNo],
     ) -> BoxFuture<'a, Result<Vec<Block>, DiskError>>;
 
-    /// Starts to fetch blocks into the cache, many to a request, and returns at once. It skips
-    /// objects whose tokens are elsewhere.
-    fn read_ahead(&self, _blocks: &[(ObjectId, BlockNo)]) {}
-
-    /// Reads many inodes into memory at once, if the disk needs no tokens for that. Later reads
-    /// report any errors.
-    fn preload<'a>(&'a self, _inodes: &'a [BlockNo]) -> BoxFuture<'a, ()> {
-        Box::pin(async {})
-    }
-
     /// Allocates up to `count` contiguous blocks, but at least 1. They begin at `near` if it is
     /// free, otherwise close to it, preferably in the same mirror. A large file changes its mirror
     /// every few MiB. Mirrors unreachable are not used. The allocation becomes durable only when
@@ -511,12 +493,159 @@ pub trait Disk: Any + Send + Sync {
         use_: Use,
         near: Option<BlockNo>,
         count: u32,
-    ) -> BoxFuture<'_, Result<Extent, DiskError>> {
-        self.alloc(use_, near, count)
-    }
+    ) -> BoxFuture<'_, Result<Extent, DiskError>>;
 
     /// Like `alloc`, but returns `None` if that would involve another node or a wait.
     fn try_alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> Option<Extent>;
+
+    /// Releases allocated blocks that were never written.
+    fn unalloc(&self, extent: Extent);
+
+    /// Waits until all early data is linked or freed, and keeps new data out. Whoever judges data
+    /// blocks by their tags needs that. Call this before `acquire`, never while holding tokens.
+    fn lock_out_early_data(&self) -> BoxFuture<'_, Result<Box<dyn EarlyLockout>, DiskError>>;
+
+    /// Waits until there is space for more dirty data. Call this before `acquire`, never while
+    /// holding tokens.
+    fn admit(&self) -> BoxFuture<'_, Result<(), DiskError>>;
+
+    /// Makes the disk begin to write all changes so far within a second. Returns at once.
+    fn hasten(&self);
+
+    /// Applies an operation: from now on `read` returns its versions. This is atomic with respect
+    /// to `flush` and revocation. The caller must hold the tokens of all its objects exclusively.
+    /// Fails if the node was cut off or is stopping, and then applies nothing.
+    ///
+    /// The disks refuse file data and frees for blocks of another owner, and refused data counts as
+    /// lost. If only this node's memory knows the other owner, the call fails with `Corrupt`. The
+    /// caller must have read each structure that it overwrites.
+    ///
+    /// This is short for [`Disk::commit_for`] without a call.
+    fn commit(&self, operation: Operation) -> Result<(), DiskError> {
+        self.commit_for(operation, None)
+    }
+
+    /// Like `commit`. The disk passes `call` on to [`Upcalls::committed`].
+    fn commit_for(&self, operation: Operation, call: Option<&dyn Any>) -> Result<(), DiskError>;
+
+    /// The snapshots that a commit must respect.
+    fn snapshots(&self) -> Arc<Snapshots>;
+
+    /// Waits until a snapshot point that is under way has ended. The caller may hold tokens,
+    /// because a snapshot point needs none.
+    fn until_snapshot_point(&self) -> BoxFuture<'_, ()>;
+
+    /// Whether an accepted loss has reverted some mirrors, and their repair has not ended. Pointers
+    /// may be wrong until then.
+    fn awaits_repair(&self) -> bool;
+
+    /// This node's incarnation. It changes when the cluster has declared the node dead.
+    fn life(&self) -> Life;
+
+    /// Whether an incarnation has certainly ended.
+    fn has_ended(&self, life: Life) -> bool;
+
+    /// The object's commits up to this mark are durable, or were undone.
+    fn saved_until(&self, object: ObjectId) -> CommitMark;
+
+    /// The mark of the newest commit.
+    fn last_commit(&self) -> CommitMark;
+
+    /// Makes targets durable on every in-sync copy, with everything that must come before them.
+    /// Returns `Lost` if data of the targets was lost since the last report.
+    fn flush<'a>(&'a self, targets: &'a [FlushTarget]) -> BoxFuture<'a, Result<(), DiskError>>;
+
+    /// Like `flush`, but does not count as a report of a loss. It is for callers that have not
+    /// written the data: the collector, other nodes, `sync(2)`. If something is lost in the
+    /// meantime, it continues with the rest. Returns `Lost` if data of the targets was lost, and
+    /// that was not reported yet.
+    fn flush_quietly<'a>(
+        &'a self,
+        targets: &'a [FlushTarget],
+    ) -> BoxFuture<'a, Result<(), DiskError>>;
+
+    /// Like `flush_quietly`, for a caller that holds tokens. It fails with `Lost` as soon as they
+    /// are gone, because the node's return waits for their users.
+    fn flush_under_tokens<'a>(
+        &'a self,
+        targets: &'a [FlushTarget],
+    ) -> BoxFuture<'a, Result<(), DiskError>>;
+
+    /// Declares whether this node has the object open. The master learns this when the token is
+    /// given up, so that `open_elsewhere` is correct on the node that gets the token. The
+    /// declaration holds until it is withdrawn. If the node is cut off, the masters forget it. They
+    /// learn it again when the cluster readmits the node, before the node serves anything.
+    fn set_open(&self, object: ObjectId, open: bool);
+
+    /// Whether another node has the object open. `None` if that is not known yet, because a node
+    /// has just joined or come back. The caller must hold the object's token exclusively.
+    fn open_elsewhere(&self, object: ObjectId) -> Option<bool>;
+
+    /// Space of the file system. Returns within seconds, even if mirrors are unreachable.
+    fn usage(&self) -> BoxFuture<'_, Result<Usage, DiskError>>;
+
+    /// Makes the other nodes free their removed files, and waits a limited time for that. `alloc`
+    /// does so by itself.
+    fn recall_frees(&self) -> BoxFuture<'_, Result<(), DiskError>>;
+
+    /// Whether so many blocks are available. If they are not, it recalls the other nodes' frees
+    /// while the free space grows.
+    fn has_space(&self, blocks: u64) -> BoxFuture<'_, Result<bool, DiskError>>;
+
+    /// Drops the clean blocks of an object on all nodes, because they may come from an outdated
+    /// copy. The caller must hold its token exclusively.
+    fn distrust(&self, object: ObjectId);
+
+    /// Gives up the token of an inode that has proved to be freed. No node can allocate its block
+    /// while one has that token.
+    fn let_go(&self, object: ObjectId);
+
+    /// Sets the receiver of the upcalls. Call this once per disk.
+    fn set_upcalls(&self, upcalls: Arc<dyn Upcalls>);
+
+    // The rest are hints. A disk that keeps their defaults is slower or tells less, but is correct.
+
+    /// Like `acquire`, for a caller that holds other tokens. That can break their order, so the
+    /// wait ends after a moment. A caller that gets `None` must drop its tokens before it waits
+    /// again. The moment doubles with each of these `failures`, so that operations also end on a
+    /// slow network.
+    fn acquire_more<'a>(
+        &'a self,
+        wants: &'a [Want],
+        _failures: u32,
+    ) -> BoxFuture<'a, Option<TokenSet>> {
+        Box::pin(async move { self.try_acquire(wants) })
+    }
+
+    /// Prefetches tokens of inodes that an operation will probably want soon. Returns at once.
+    fn ask_ahead(&self, _wants: &[Want]) {}
+
+    /// Whether another node waits for a token that this one holds. It then waits for each change of
+    /// the object too.
+    fn is_wanted(&self, _object: ObjectId) -> bool {
+        false
+    }
+
+    /// Whether this node has the exclusive token, and another one has recently had to wait for its
+    /// changes to the object.
+    fn is_changed_in_turns(&self, _object: ObjectId) -> bool {
+        false
+    }
+
+    /// How often other nodes have wanted tokens back that this node had prefetched.
+    fn contention(&self) -> u64 {
+        0
+    }
+
+    /// Starts to fetch blocks into the cache, many to a request, and returns at once. It skips
+    /// objects whose tokens are elsewhere.
+    fn read_ahead(&self, _blocks: &[(ObjectId, BlockNo)]) {}
+
+    /// Reads many inodes into memory at once, if the disk needs no tokens for that. Later reads
+    /// report any errors.
+    fn preload<'a>(&'a self, _inodes: &'a [BlockNo]) -> BoxFuture<'a, ()> {
+        Box::pin(async {})
+    }
 
     /// Allocates exactly `count` blocks in the mirror of an inode, at `near` if possible. A flush
     /// then takes one round trip for both. Returns `None` if that does not pay, or would need a
@@ -537,9 +666,6 @@ pub trait Disk: Any + Send + Sync {
         Box::pin(async move { None })
     }
 
-    /// Releases allocated blocks that were never written.
-    fn unalloc(&self, extent: Extent);
-
     /// Writes file data to new blocks close to `near`, without the file's token, and waits until it
     /// is durable. `tag` is that of the first block. Returns `None` if the caller should write it
     /// in an operation instead. Never call this while holding tokens.
@@ -552,56 +678,10 @@ pub trait Disk: Any + Send + Sync {
         Box::pin(async { None })
     }
 
-    /// Waits until all early data is linked or freed, and keeps new data out. Whoever judges data
-    /// blocks by their tags needs that. Call this before `acquire`, never while holding tokens.
-    fn lock_out_early_data(&self) -> BoxFuture<'_, Result<Box<dyn EarlyLockout>, DiskError>> {
-        Box::pin(async { Ok(Box::new(()) as Box<dyn EarlyLockout>) })
-    }
-
-    /// Waits until there is space for more dirty data. Call this before `acquire`, never while
-    /// holding tokens.
-    fn admit(&self) -> BoxFuture<'_, Result<(), DiskError>>;
-
     /// Like `admit`, for data of one file. A file that other nodes watch gets little space, because
     /// they wait for all of it.
     fn admit_to(&self, _object: ObjectId) -> BoxFuture<'_, Result<(), DiskError>> {
         self.admit()
-    }
-
-    /// Starts all changes so far for the disks within a second, and returns at once.
-    fn hasten(&self) {}
-
-    /// Applies an operation: from now on `read` returns its versions. This is atomic with respect
-    /// to `flush` and revocation. The caller must hold the tokens of all its objects exclusively.
-    /// Fails if the node was cut off or is stopping, and then applies nothing.
-    ///
-    /// The disks refuse file data and frees for blocks of another owner, and refused data counts as
-    /// lost. If only this node's memory knows the other owner, the call fails with `Corrupt`. The
-    /// caller must have read each structure that it overwrites.
-    fn commit(&self, operation: Operation) -> Result<(), DiskError> {
-        self.commit_for(operation, None)
-    }
-
-    /// Like `commit`. The disk passes `call` on to [`Upcalls::committed`].
-    fn commit_for(&self, operation: Operation, call: Option<&dyn Any>) -> Result<(), DiskError>;
-
-    /// The snapshots that a commit must respect.
-    fn snapshots(&self) -> Arc<Snapshots> {
-        Arc::default()
-    }
-
-    /// Whether a project has a tenant, even one that this node has yet to hear of. Returns `None`
-    /// if no majority answers in time. The caller may hold tokens.
-    fn has_tenant(&self, project: u32) -> BoxFuture<'_, Option<bool>> {
-        Box::pin(std::future::ready(Some(
-            !self.snapshots().tenancies.of(project).is_empty(),
-        )))
-    }
-
-    /// Waits until a snapshot point that is under way has ended. The caller may hold tokens,
-    /// because a snapshot point needs none.
-    fn until_snapshot_point(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async {})
     }
 
     /// The parts of a run that this node has not written since the last snapshot point, as far as
@@ -610,182 +690,8 @@ pub trait Disk: Any + Send + Sync {
         vec![blocks]
     }
 
-    /// Whether this node has the exclusive token, and another one has recently had to wait for its
-    /// changes to the object.
-    fn is_changed_in_turns(&self, _object: ObjectId) -> bool {
-        false
-    }
-
-    /// Whether an accepted loss has reverted some mirrors, and their repair has not ended. Pointers
-    /// may be wrong until then.
-    fn awaits_repair(&self) -> bool {
-        false
-    }
-
-    /// This node's incarnation. It changes when the cluster has declared the node dead.
-    fn life(&self) -> Life {
-        Life::default()
-    }
-
-    /// Whether an incarnation has certainly ended.
-    fn has_ended(&self, _life: Life) -> bool {
-        false
-    }
-
-    /// The object's commits up to this mark are durable, or were undone.
-    fn saved_until(&self, _object: ObjectId) -> CommitMark {
-        CommitMark::default()
-    }
-
-    /// The mark of the newest commit.
-    fn last_commit(&self) -> CommitMark {
-        CommitMark::default()
-    }
-
-    /// Makes targets durable on every in-sync copy, with everything that must come before them.
-    /// Returns `Lost` if data of the targets was lost since the last report.
-    fn flush<'a>(&'a self, targets: &'a [FlushTarget]) -> BoxFuture<'a, Result<(), DiskError>>;
-
-    /// Like `flush`, but does not count as a report of a loss. It is for callers that have not
-    /// written the data: the collector, other nodes, `sync(2)`. If something is lost in the
-    /// meantime, it continues with the rest. Returns `Lost` if data of the targets was lost, and
-    /// that was not reported yet.
-    fn flush_quietly<'a>(
-        &'a self,
-        targets: &'a [FlushTarget],
-    ) -> BoxFuture<'a, Result<(), DiskError>>;
-
-    /// Like `flush_quietly`, for a caller that holds tokens. It fails with `Lost` as soon as they
-    /// are gone, because the node's return waits for their users.
-    fn flush_under_tokens<'a>(
-        &'a self,
-        targets: &'a [FlushTarget],
-    ) -> BoxFuture<'a, Result<(), DiskError>> {
-        self.flush_quietly(targets)
-    }
-
-    /// Returns whether data of an object was lost since the last report. This does not count as a
-    /// report.
-    fn has_loss(&self, object: ObjectId) -> bool;
-
-    /// A number that rises with each loss. Unlike a report, which one caller takes, it tells every
-    /// caller.
-    fn loss_count(&self) -> u64 {
-        0
-    }
-
-    /// Whether an object may have lost data since [`Disk::loss_count`] has returned this number.
-    fn has_lost_since(&self, _object: ObjectId, count: u64) -> bool {
-        self.loss_count() != count
-    }
-
-    /// Remembers a loss that the previous daemon knew, and has not reported. It causes no
-    /// [`Upcalls::lost`].
-    fn restore_loss(&self, _object: ObjectId) {}
-
-    /// Reports inodes that have lost changes outside this disk, as in a crashed daemon.
-    fn inherit_losses(&self, _objects: &[ObjectId]) {}
-
-    /// Declares whether this node has the object open. The master learns this when the token is
-    /// given up, so that `open_elsewhere` is correct on the node that gets the token. The
-    /// declaration holds until it is withdrawn. If the node is cut off, the masters forget it. They
-    /// learn it again when the cluster readmits the node, before the node serves anything.
-    fn set_open(&self, object: ObjectId, open: bool);
-
-    /// Whether another node has the object open. `None` if that is not known yet, because a node
-    /// has just joined or come back. The caller must hold the object's token exclusively.
-    fn open_elsewhere(&self, object: ObjectId) -> Option<bool>;
-
-    /// Space of the file system. Returns within seconds, even if mirrors are unreachable.
-    fn usage(&self) -> BoxFuture<'_, Result<Usage, DiskError>>;
-
-    /// Makes the other nodes free their removed files, and waits a limited time for that. `alloc`
-    /// does so by itself.
-    fn recall_frees(&self) -> BoxFuture<'_, Result<(), DiskError>> {
-        Box::pin(async { Ok(()) })
-    }
-
-    /// Whether so many blocks are available. If they are not, it recalls the other nodes' frees
-    /// while the free space grows.
-    fn has_space(&self, blocks: u64) -> BoxFuture<'_, Result<bool, DiskError>> {
-        Box::pin(async move { Ok(blocks <= self.usage().await?.available()) })
-    }
-
-    /// Tags of blocks as they are on the disks, for the collector and the checker. See
-    /// `mirror::Mirrors::tags`. The blocks of a mirror that has gone back to the pool count as
-    /// free.
-    fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'_, Result<Vec<Tag>, DiskError>>;
-
-    /// Like `tags`, with the counter of each version.
-    fn dated_tags(&self, blocks: Extent) -> BoxFuture<'_, Result<Vec<(Tag, u64)>, DiskError>> {
-        Box::pin(async move {
-            Ok(self
-                .stored(&Vec::from_iter(blocks.blocks()))
-                .await?
-                .iter()
-                .map(|r| (r.tag, r.version.counter()))
-                .collect())
-        })
-    }
-
-    /// See `mirror::Mirrors::newer`.
-    fn newer(&self, first: BlockNo, counter: u64) -> BoxFuture<'_, Result<Newer, DiskError>> {
-        Box::pin(async move {
-            let size = self
-                .mirrors()
-                .into_iter()
-                .find(|(mirror, _)| *mirror == first.mirror)
-                .map_or(0, |(_, size)| size);
-            let blocks = Extent {
-                start: first,
-                len: size.saturating_sub(first.index).min(mirror::REGION_BLOCKS),
-            };
-            let all = blocks.blocks().zip(self.dated_tags(blocks).await?);
-            let newer = all.filter(|(_, (tag, own))| tag.kind.is_tracked() && *own > counter);
-
-            Ok(Newer {
-                blocks: newer.map(|(block, (tag, _))| (block, tag)).collect(),
-                next: blocks.end().index,
-            })
-        })
-    }
-
-    /// Skips blocks from `first` on that are certainly free on the disks, at most to the end of the
-    /// mirror.
-    fn skip_empty(&self, first: BlockNo) -> BoxFuture<'_, BlockNo> {
-        Box::pin(async move { first })
-    }
-
-    /// Reads blocks with their tags as they are on the disks, past tokens and caches. Any node may
-    /// have newer versions.
-    fn stored<'a>(
-        &'a self,
-        blocks: &'a [BlockNo],
-    ) -> BoxFuture<'a, Result<Vec<BlockRead>, DiskError>>;
-
-    /// Brings outdated copies of blocks up to date, and returns whether all agreed. See
-    /// `mirror::Mirrors::compare`.
-    fn compare(&self, _blocks: Extent) -> BoxFuture<'_, Result<bool, DiskError>> {
-        Box::pin(async move { Ok(true) })
-    }
-
-    /// Drops the clean blocks of an object on all nodes, because they may come from an outdated
-    /// copy. The caller must hold its token exclusively.
-    fn distrust(&self, _object: ObjectId) {}
-
-    /// Gives up the token of an inode that has proved to be freed. No node can allocate its block
-    /// while one has that token.
-    fn let_go(&self, _object: ObjectId) {}
-
-    /// The file system's mirrors, with their sizes in blocks. Block 0 of the first one is the
-    /// superblock.
-    fn mirrors(&self) -> Vec<(cluster::MirrorId, u32)>;
-
     /// The node's table of calls that wait, if it has one, and the file system of this disk.
     fn calls(&self) -> Option<(&Arc<crate::calls::Calls>, cluster::FsId)> {
         None
     }
-
-    /// Sets the receiver of the upcalls. Call this once per disk.
-    fn set_upcalls(&self, upcalls: Arc<dyn Upcalls>);
 }

@@ -17,8 +17,8 @@ pub mod tokens;
 
 pub use api::{
     After, Block, CommitMark, Content, Disk, DiskError, EarlyData, EarlyLockout, Extent,
-    FlushTarget, InWindow, Mode, ObjectId, Operation, Purpose, RUN_MAX, RUN_MIN, TokenSet, Upcalls,
-    Usage, Use, Want, Write, WriteClass, WriteId, ZEROS,
+    FlushTarget, InWindow, LossReports, Mode, ObjectId, Operation, Purpose, RUN_MAX, RUN_MIN,
+    StoredBlocks, TokenSet, Upcalls, Usage, Use, Want, Write, WriteClass, WriteId, ZEROS,
 };
 pub use mirror::{BlockRead, Kind, Newer, Tag, Version};
 pub use shell::meters;

@@ -12,15 +12,15 @@
 
 use crate::api::{
     After, Block, CommitMark, Content, Disk, DiskError, EarlyData, EarlyLockout, Extent,
-    FlushTarget, Mode, ObjectId, Operation, TokenSet, Upcalls, Usage, Use, Want, Write, WriteId,
-    ZEROS,
+    FlushTarget, LossReports, Mode, ObjectId, Operation, Purpose, StoredBlocks, TokenSet, Upcalls,
+    Usage, Use, Want, Write, WriteId, ZEROS, newer_by_tags,
 };
 use crate::blocks::allocator::{Allocator, Outcome, floor_of, has_floor};
 use crate::tokens::holder::Forgotten;
 use bytes::Bytes;
 use cluster::config::{Life, Snapshots, Title};
 use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, MirrorId, VecMap};
-use mirror::{BlockRead, REGION_BLOCKS, Tag, Version};
+use mirror::{BlockRead, Newer, REGION_BLOCKS, Tag, Version};
 use parking_lot::Mutex;
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -468,8 +468,6 @@ impl Disk for MemoryDisk {
         })
     }
 
-    fn ask_ahead(&self, _: &[Want]) {}
-
     fn try_acquire(&self, wants: &[Want]) -> Option<TokenSet> {
         let mut tokens = MemoryTokens::default();
         for (object, mode) in Self::sorted(wants) {
@@ -712,18 +710,6 @@ impl Disk for MemoryDisk {
         CommitMark(self.shared.state.lock().commits)
     }
 
-    fn has_loss(&self, object: ObjectId) -> bool {
-        self.shared
-            .state
-            .lock()
-            .lost
-            .contains(&FlushTarget::Object(object))
-    }
-
-    fn loss_count(&self) -> u64 {
-        self.shared.state.lock().loss_count
-    }
-
     fn set_open(&self, object: ObjectId, open: bool) {
         let mut state = self.shared.state.lock();
         if open {
@@ -758,6 +744,90 @@ impl Disk for MemoryDisk {
         })
     }
 
+    fn snapshots(&self) -> Arc<Snapshots> {
+        self.shared.state.lock().timeline.snapshots.clone()
+    }
+
+    fn awaits_repair(&self) -> bool {
+        self.shared.state.lock().awaits_repair
+    }
+
+    fn life(&self) -> Life {
+        self.life
+    }
+
+    fn has_ended(&self, life: Life) -> bool {
+        life.1 < self.life.1
+    }
+
+    fn set_upcalls(&self, upcalls: Arc<dyn Upcalls>) {
+        self.shared.state.lock().upcalls = Some(upcalls);
+    }
+
+    fn for_purpose(&self, _purpose: Purpose) -> Option<Arc<dyn Disk>> {
+        None
+    }
+
+    fn flush_under_tokens<'a>(
+        &'a self,
+        targets: &'a [FlushTarget],
+    ) -> BoxFuture<'a, Result<(), DiskError>> {
+        self.flush_quietly(targets)
+    }
+
+    /// Confirms no commit.
+    fn saved_until(&self, _object: ObjectId) -> CommitMark {
+        CommitMark::default()
+    }
+
+    fn hasten(&self) {}
+
+    fn until_snapshot_point(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+
+    fn recall_frees(&self) -> BoxFuture<'_, Result<(), DiskError>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    fn has_space(&self, blocks: u64) -> BoxFuture<'_, Result<bool, DiskError>> {
+        Box::pin(async move { Ok(blocks <= self.usage().await?.available()) })
+    }
+
+    fn distrust(&self, _object: ObjectId) {}
+
+    fn let_go(&self, _object: ObjectId) {}
+}
+
+impl StoredBlocks for MemoryDisk {
+    fn mirrors(&self) -> Vec<(MirrorId, u32)> {
+        self.shared
+            .state
+            .lock()
+            .mirrors
+            .iter()
+            .map(|(id, space)| (*id, space.blocks))
+            .collect()
+    }
+
+    fn stored<'a>(
+        &'a self,
+        blocks: &'a [BlockNo],
+    ) -> BoxFuture<'a, Result<Vec<BlockRead>, DiskError>> {
+        Box::pin(async move {
+            let read = |block: &BlockNo| {
+                let data = self.block(*block)?;
+                let (tag, counter) = self.dated(*block);
+                Ok(BlockRead {
+                    data,
+                    tag,
+                    version: Version(counter.into()),
+                })
+            };
+            blocks.iter().map(read).collect()
+        })
+    }
+
     fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'_, Result<Vec<Tag>, DiskError>> {
         Box::pin(async move {
             let state = self.shared.state.lock();
@@ -779,42 +849,8 @@ impl Disk for MemoryDisk {
         })
     }
 
-    fn stored<'a>(
-        &'a self,
-        blocks: &'a [BlockNo],
-    ) -> BoxFuture<'a, Result<Vec<BlockRead>, DiskError>> {
-        Box::pin(async move {
-            let read = |block: &BlockNo| {
-                let data = self.block(*block)?;
-                let (tag, counter) = self.dated(*block);
-                Ok(BlockRead {
-                    data,
-                    tag,
-                    version: Version(counter.into()),
-                })
-            };
-            blocks.iter().map(read).collect()
-        })
-    }
-
     fn dated_tags(&self, blocks: Extent) -> BoxFuture<'_, Result<Vec<(Tag, u64)>, DiskError>> {
         Box::pin(async move { Ok(blocks.blocks().map(|block| self.dated(block)).collect()) })
-    }
-
-    fn snapshots(&self) -> Arc<Snapshots> {
-        self.shared.state.lock().timeline.snapshots.clone()
-    }
-
-    fn awaits_repair(&self) -> bool {
-        self.shared.state.lock().awaits_repair
-    }
-
-    fn life(&self) -> Life {
-        self.life
-    }
-
-    fn has_ended(&self, life: Life) -> bool {
-        life.1 < self.life.1
     }
 
     fn compare(&self, blocks: Extent) -> BoxFuture<'_, Result<bool, DiskError>> {
@@ -829,19 +865,32 @@ impl Disk for MemoryDisk {
         })
     }
 
-    fn mirrors(&self) -> Vec<(MirrorId, u32)> {
+    fn newer(&self, first: BlockNo, counter: u64) -> BoxFuture<'_, Result<Newer, DiskError>> {
+        newer_by_tags(self, first, counter)
+    }
+}
+
+impl LossReports for MemoryDisk {
+    fn has_loss(&self, object: ObjectId) -> bool {
         self.shared
             .state
             .lock()
-            .mirrors
-            .iter()
-            .map(|(id, space)| (*id, space.blocks))
-            .collect()
+            .lost
+            .contains(&FlushTarget::Object(object))
     }
 
-    fn set_upcalls(&self, upcalls: Arc<dyn Upcalls>) {
-        self.shared.state.lock().upcalls = Some(upcalls);
+    fn loss_count(&self) -> u64 {
+        self.shared.state.lock().loss_count
     }
+
+    /// Any loss counts for all objects.
+    fn has_lost_since(&self, _object: ObjectId, count: u64) -> bool {
+        self.loss_count() != count
+    }
+
+    fn restore_loss(&self, _object: ObjectId) {}
+
+    fn inherit_losses(&self, _objects: &[ObjectId]) {}
 }
 
 #[cfg(test)]

@@ -67,7 +67,7 @@ pub(crate) struct Names {
     /// Inodes whose names were not durable at the time of a loss. Many names share an entry block,
     /// and the disk reports the block's loss to one caller only.
     doubtful: BTreeSet<u64>,
-    /// The [`Disk::loss_count`] that `doubtful` accounts for.
+    /// The [`sld::LossReports::loss_count`] that `doubtful` accounts for.
     losses: u64,
 }
 

@@ -10,7 +10,6 @@ use crate::ops::FileSystem;
 use crate::planted::{self, Bug};
 use crate::snapshot::{AsOf, REQUEST_INODES};
 use crate::upkeep::check::Progress;
-use crate::upkeep::frozen::BlockSource;
 use crate::upkeep::sweep::{Changed, owners_in};
 use cluster::BoxFuture;
 use cluster::config::{Life, Snapshot};

@@ -20,6 +20,13 @@ use std::iter::successors;
 /// The number of names that a walk keeps in memory for one directory.
 const PORTION: usize = 1024;
 
+/// Knows the tenants of a file system's projects.
+pub trait Tenants: Sync {
+    /// Whether a project has a tenant, even one that this node has yet to hear of. Returns `None`
+    /// if no majority answers in time. The caller may hold tokens.
+    fn has_tenant(&self, project: u32) -> BoxFuture<'_, Option<bool>>;
+}
+
 /// A walk that moves inodes from one project to another.
 struct Marking {
     from: u32,
@@ -129,14 +136,14 @@ impl FileSystem {
     ///
     /// The question comes under the token, and a new tenant reads the quota file after its grant.
     /// So one of the two sees the other.
-    async fn open_to_split(&self, project: u32) -> Result<QuotaFile<'_>> {
+    async fn open_to_split(&self, project: u32, tenants: &dyn Tenants) -> Result<QuotaFile<'_>> {
         let quota_file = QuotaFile::open(self, Mode::Exclusive).await?;
         // The root's project takes no tenant.
-        match if project == 0 {
-            Some(false)
-        } else {
-            self.disk().has_tenant(project).await
-        } {
+        if project == 0 {
+            return Ok(quota_file);
+        }
+
+        match tenants.has_tenant(project).await {
             Some(false) => Ok(quota_file),
             Some(true) => Err(FsError::Invalid(
                 "the directory belongs to a volume that is in use; see 'pulsar volume list'",
@@ -178,10 +185,14 @@ impl FileSystem {
     /// # Errors
     /// `Invalid` if projects would nest too deeply, or in one with a tenant; `NoSpace`, `Stale`,
     /// those of the disk.
-    pub fn add_project(&self, dir: Ino) -> BoxFuture<'_, Result<u32>> {
+    pub fn add_project<'a>(
+        &'a self,
+        dir: Ino,
+        tenants: &'a dyn Tenants,
+    ) -> BoxFuture<'a, Result<u32>> {
         Box::pin(async move {
             let inode = self.inode(dir).await?;
-            let mut quota_file = self.open_to_split(inode.project).await?;
+            let mut quota_file = self.open_to_split(inode.project, tenants).await?;
             let parent_of = |(who, account): (Who, Account)| match who {
                 Who::Project(id @ 1..) => Some((id, account.project.unwrap_or_default().parent)),
                 _ => None,
@@ -228,9 +239,14 @@ impl FileSystem {
 
     /// Removes the limits of a project. [`FileSystem::mark_projects`] must then return its inodes
     /// to the project around it.
-    pub fn dissolve_project(&self, id: u32) -> BoxFuture<'_, Result<()>> {
+    pub fn dissolve_project<'a>(
+        &'a self,
+        id: u32,
+        tenants: &'a dyn Tenants,
+    ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            change_in(self.open_to_split(id).await?, id, &|account, project| {
+            let quota_file = self.open_to_split(id, tenants).await?;
+            change_in(quota_file, id, &|account, project| {
                 account.limit = None;
                 project.is_dissolved = true;
                 project.is_marked = false;

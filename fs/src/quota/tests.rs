@@ -14,6 +14,13 @@ use std::sync::{Arc, Weak};
 
 type Fs = FileSystem;
 
+impl Tenants for sld::testing::MemoryDisk {
+    fn has_tenant(&self, project: u32) -> cluster::BoxFuture<'_, Option<bool>> {
+        let has_tenant = !sld::Disk::snapshots(self).tenancies.of(project).is_empty();
+        Box::pin(std::future::ready(Some(has_tenant)))
+    }
+}
+
 /// Nodes that share a disk in memory. A crash there loses only a node's shares and unsettled
 /// changes.
 struct Nodes {
@@ -121,7 +128,11 @@ impl Nodes {
     }
 
     async fn project(&self, dir: Ino) -> u32 {
-        let id = self.get(0).add_project(dir).await.unwrap();
+        let id = self
+            .get(0)
+            .add_project(dir, self.get(0).memory())
+            .await
+            .unwrap();
         self.get(0).mark_projects(&mut |_, _, _| {}).await.unwrap();
         id
     }
@@ -482,7 +493,7 @@ async fn moves_and_new_owners_carry_the_charge() {
         "{stat:?}"
     );
 
-    fs.dissolve_project(outer_id)
+    fs.dissolve_project(outer_id, fs.memory())
         .await
         .and(fs.mark_projects(&mut |_, _, _| {}).await)
         .unwrap();
@@ -730,7 +741,7 @@ async fn a_marking_takes_no_space() {
     let id = nodes.project(dir).await;
     assert_eq!(nodes.truth().await[&Who::Project(id)].files, 51);
 
-    fs.dissolve_project(id)
+    fs.dissolve_project(id, fs.memory())
         .await
         .and(fs.mark_projects(&mut |_, _, _| {}).await)
         .unwrap();
@@ -874,7 +885,7 @@ async fn projects_nest_at_most_31_deep() {
 
     for dir in [above, nodes.dir(dir, "below").await] {
         assert!(matches!(
-            fs.add_project(dir).await,
+            fs.add_project(dir, fs.memory()).await,
             Err(FsError::Invalid(_))
         ));
     }
@@ -898,8 +909,13 @@ async fn no_quota_splits_a_tenancy() {
 
     grant(&fs, project, Access::Shared);
     assert!(
-        fs.add_project(plain).await.is_err_and(is_invalid)
-            && fs.dissolve_project(project).await.is_err_and(is_invalid)
+        fs.add_project(plain, fs.memory())
+            .await
+            .is_err_and(is_invalid)
+            && fs
+                .dissolve_project(project, fs.memory())
+                .await
+                .is_err_and(is_invalid)
     );
 }
 
@@ -953,7 +969,7 @@ async fn accounts_go_with_their_last_snapshot() {
     let seen = add("seen").await;
     let snapshot_point = fs.memory().take_snapshot(Title::default());
     let (_, dissolved, last) = (add("gone").await, add("dissolved").await, add("last").await);
-    fs.dissolve_project(dissolved).await.unwrap();
+    fs.dissolve_project(dissolved, fs.memory()).await.unwrap();
     fs.mark_projects(&mut |_, _, _| {}).await.unwrap();
     for name in ["seen", "gone", "last"] {
         fs.rmdir(&ROOT, root, name.as_bytes()).await.unwrap();

@@ -72,10 +72,7 @@ impl Scene {
     /// Reads each snapshot through a view that has cached nothing.
     pub(crate) async fn verify(&self, context: &str) {
         for snapshot in &self.fs.disk().snapshots().all {
-            let view = self.fs.on(Frozen::new(std::sync::Arc::new(AsOf::new(
-                self.fs.shared_disk(),
-                snapshot,
-            ))));
+            let view = self.fs.on(Frozen::as_of(self.fs.shared_disk(), snapshot));
             self.expected[&snapshot.number]
                 .require_in(&view, &format!("{context}, snapshot {:?}", snapshot.number))
                 .await;

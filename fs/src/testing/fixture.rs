@@ -1,13 +1,14 @@
 //! Shared by the tests of operations: a file system in memory.
 
 use crate::{Caller, FileSystem, FormatParams, Ino, NewNode, SetAttributes, Time};
+use cluster::config::{Life, Snapshots};
 use cluster::prng::Prng;
 use cluster::{BlockNo, BoxFuture, MirrorId};
 use parking_lot::Mutex;
 use sld::testing::{Image, MemoryDisk};
 use sld::{
-    Block, Disk, DiskError, Extent, FlushTarget, ObjectId, Operation, Tag, TokenSet, Upcalls,
-    Usage, Use, Want,
+    Block, CommitMark, Disk, DiskError, EarlyLockout, Extent, FlushTarget, LossReports, Newer,
+    ObjectId, Operation, Purpose, StoredBlocks, Tag, TokenSet, Upcalls, Usage, Use, Want,
 };
 use std::any::Any;
 use std::sync::Arc;
@@ -152,8 +153,6 @@ impl Disk for CutOff {
         Box::pin(async move { self.disk.acquire(wants).await.ok() })
     }
 
-    fn ask_ahead(&self, _: &[Want]) {}
-
     fn try_acquire(&self, wants: &[Want]) -> Option<TokenSet> {
         self.reads.0.store(0, Ordering::Relaxed);
         if self.times.load(Ordering::Relaxed) > 0 {
@@ -226,10 +225,6 @@ impl Disk for CutOff {
         })
     }
 
-    fn has_loss(&self, object: ObjectId) -> bool {
-        self.disk.has_loss(object)
-    }
-
     fn set_open(&self, object: ObjectId, open: bool) {
         self.disk.set_open(object, open);
     }
@@ -242,8 +237,86 @@ impl Disk for CutOff {
         Box::pin(self.disk.usage())
     }
 
-    fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'_, Result<Vec<Tag>, DiskError>> {
-        Box::pin(self.disk.tags(first, count))
+    fn set_upcalls(&self, upcalls: Arc<dyn Upcalls>) {
+        self.disk.set_upcalls(upcalls);
+    }
+
+    fn for_purpose(&self, _purpose: Purpose) -> Option<Arc<dyn Disk>> {
+        None
+    }
+
+    fn flush_under_tokens<'a>(
+        &'a self,
+        targets: &'a [FlushTarget],
+    ) -> BoxFuture<'a, Result<(), DiskError>> {
+        self.flush_quietly(targets)
+    }
+
+    fn alloc_for_removal(
+        &self,
+        use_: Use,
+        near: Option<BlockNo>,
+        count: u32,
+    ) -> BoxFuture<'_, Result<Extent, DiskError>> {
+        self.disk.alloc_for_removal(use_, near, count)
+    }
+
+    fn lock_out_early_data(&self) -> BoxFuture<'_, Result<Box<dyn EarlyLockout>, DiskError>> {
+        self.disk.lock_out_early_data()
+    }
+
+    fn hasten(&self) {
+        self.disk.hasten();
+    }
+
+    fn snapshots(&self) -> Arc<Snapshots> {
+        self.disk.snapshots()
+    }
+
+    fn until_snapshot_point(&self) -> BoxFuture<'_, ()> {
+        self.disk.until_snapshot_point()
+    }
+
+    fn awaits_repair(&self) -> bool {
+        self.disk.awaits_repair()
+    }
+
+    fn life(&self) -> Life {
+        self.disk.life()
+    }
+
+    fn has_ended(&self, life: Life) -> bool {
+        self.disk.has_ended(life)
+    }
+
+    fn saved_until(&self, object: ObjectId) -> CommitMark {
+        self.disk.saved_until(object)
+    }
+
+    fn last_commit(&self) -> CommitMark {
+        self.disk.last_commit()
+    }
+
+    fn recall_frees(&self) -> BoxFuture<'_, Result<(), DiskError>> {
+        self.disk.recall_frees()
+    }
+
+    fn has_space(&self, blocks: u64) -> BoxFuture<'_, Result<bool, DiskError>> {
+        self.disk.has_space(blocks)
+    }
+
+    fn distrust(&self, object: ObjectId) {
+        self.disk.distrust(object);
+    }
+
+    fn let_go(&self, object: ObjectId) {
+        self.disk.let_go(object);
+    }
+}
+
+impl StoredBlocks for CutOff {
+    fn mirrors(&self) -> Vec<(MirrorId, u32)> {
+        self.disk.mirrors()
     }
 
     fn stored<'a>(
@@ -257,12 +330,46 @@ impl Disk for CutOff {
         })
     }
 
-    fn mirrors(&self) -> Vec<(MirrorId, u32)> {
-        self.disk.mirrors()
+    fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'_, Result<Vec<Tag>, DiskError>> {
+        Box::pin(self.disk.tags(first, count))
     }
 
-    fn set_upcalls(&self, upcalls: Arc<dyn Upcalls>) {
-        self.disk.set_upcalls(upcalls);
+    fn dated_tags(&self, blocks: Extent) -> BoxFuture<'_, Result<Vec<(Tag, u64)>, DiskError>> {
+        Box::pin(async move {
+            // Like `stored`, this lets a test step in.
+            tokio::task::yield_now().await;
+            self.disk.dated_tags(blocks).await
+        })
+    }
+
+    fn newer(&self, first: BlockNo, counter: u64) -> BoxFuture<'_, Result<Newer, DiskError>> {
+        sld::api::newer_by_tags(self, first, counter)
+    }
+
+    fn compare(&self, blocks: Extent) -> BoxFuture<'_, Result<bool, DiskError>> {
+        self.disk.compare(blocks)
+    }
+}
+
+impl LossReports for CutOff {
+    fn has_loss(&self, object: ObjectId) -> bool {
+        self.disk.has_loss(object)
+    }
+
+    fn loss_count(&self) -> u64 {
+        self.disk.loss_count()
+    }
+
+    fn has_lost_since(&self, object: ObjectId, count: u64) -> bool {
+        self.disk.has_lost_since(object, count)
+    }
+
+    fn restore_loss(&self, object: ObjectId) {
+        self.disk.restore_loss(object);
+    }
+
+    fn inherit_losses(&self, objects: &[ObjectId]) {
+        self.disk.inherit_losses(objects);
     }
 }
 

@@ -174,7 +174,7 @@ impl FileSystem {
     /// Checks the superblock and the root directory. Returns false if the key of the name hash is
     /// lost with them.
     async fn check_top(&self, report: &mut Report) -> Result<bool> {
-        let stored = Frozen::of(self.shared_disk());
+        let stored = Frozen::new(self.shared_disk());
         let block = first_block(self.disk())?;
         let read = async { Superblock::decode(&stored.read(self.whole(), block).await?, block) };
         if let Err(error) = damage(read.await)? {

@@ -1,15 +1,18 @@
-//! A read-only disk, backed by a [`BlockSource`]. With it, all read operations of
+//! A read-only disk, backed by [`StoredBlocks`]. With it, all read operations of
 //! [`FileSystem`](crate::FileSystem) work on the disks of a stopped cluster. A check uses it to
 //! read a running cluster without tokens.
 //!
 //! Tokens are always granted, and every change is refused as if no space was left.
 
+use crate::snapshot::AsOf;
+use cluster::config::{Life, Snapshot, Snapshots};
 use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, MirrorId};
 use lru::LruCache;
 use parking_lot::Mutex;
 use sld::{
-    Block, BlockRead, Disk, DiskError, Extent, FlushTarget, Kind, ObjectId, Operation, Tag,
-    TokenSet, Upcalls, Usage, Use, Want,
+    Block, BlockRead, CommitMark, Disk, DiskError, EarlyLockout, Extent, FlushTarget, Kind,
+    LossReports, Newer, ObjectId, Operation, Purpose, StoredBlocks, Tag, TokenSet, Upcalls, Usage,
+    Use, Want,
 };
 use std::any::Any;
 use std::num::NonZeroUsize;
@@ -18,82 +21,52 @@ use std::sync::Arc;
 /// Blocks kept in memory: 16 MiB. They are mostly inodes and directories.
 const CACHE_BLOCKS: NonZeroUsize = NonZeroUsize::new((16 << 20) / BLOCK_SIZE).unwrap();
 
-/// The blocks of a file system as its disks store them.
-pub trait BlockSource: Send + Sync {
-    /// See [`Disk::stored`].
-    fn stored<'a>(
-        &'a self,
-        blocks: &'a [BlockNo],
-    ) -> BoxFuture<'a, Result<Vec<BlockRead>, DiskError>>;
-    /// Reads blocks for their owners. A block that is free or has another owner fails by itself.
-    fn owned<'a>(
-        &'a self,
-        blocks: &'a [(ObjectId, BlockNo)],
-    ) -> BoxFuture<'a, Result<Vec<Result<Block, DiskError>>, DiskError>> {
-        Box::pin(async move {
-            let stored = self
-                .stored(&Vec::from_iter(blocks.iter().map(|(_, block)| *block)))
-                .await?;
-            Ok(blocks
-                .iter()
-                .zip(stored)
-                .map(|((object, block), read)| owned(*object, *block, read))
-                .collect())
-        })
-    }
-    /// See [`Disk::tags`].
-    fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'_, Result<Vec<Tag>, DiskError>>;
-    /// See [`Disk::skip_empty`].
-    fn skip_empty(&self, first: BlockNo) -> BoxFuture<'_, BlockNo>;
-    /// See [`Disk::mirrors`].
-    fn mirrors(&self) -> Vec<(MirrorId, u32)>;
-}
-
-/// A disk in use as a source.
-struct Stored(Arc<dyn Disk>);
-
-impl BlockSource for Stored {
-    fn stored<'a>(
-        &'a self,
-        blocks: &'a [BlockNo],
-    ) -> BoxFuture<'a, Result<Vec<BlockRead>, DiskError>> {
-        self.0.stored(blocks)
-    }
-
-    fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'_, Result<Vec<Tag>, DiskError>> {
-        self.0.tags(first, count)
-    }
-
-    fn skip_empty(&self, first: BlockNo) -> BoxFuture<'_, BlockNo> {
-        self.0.skip_empty(first)
-    }
-
-    fn mirrors(&self) -> Vec<(MirrorId, u32)> {
-        self.0.mirrors()
-    }
-}
-
 /// A read-only disk.
 pub struct Frozen {
-    source: Arc<dyn BlockSource>,
+    source: Arc<dyn StoredBlocks>,
+    /// If this is set, reads for an owner return the blocks of that snapshot.
+    snapshot: Option<AsOf>,
     cache: Mutex<LruCache<(ObjectId, BlockNo), Block>>,
     /// The inodes that a listing will read next. They come along with the first of them.
     ahead: Mutex<Vec<(ObjectId, BlockNo)>>,
 }
 
 impl Frozen {
-    /// A disk with the contents of a source.
-    pub fn new(source: Arc<dyn BlockSource>) -> Self {
+    /// A disk with the present contents of a source. If that is a disk in use, this one reads past
+    /// its tokens and caches.
+    pub fn new(source: Arc<dyn StoredBlocks>) -> Self {
         Frozen {
             source,
+            snapshot: None,
             cache: Mutex::new(LruCache::sparse(CACHE_BLOCKS)),
             ahead: Mutex::default(),
         }
     }
 
-    /// Reads a disk that is in use, past its tokens and caches.
-    pub(crate) fn of(disk: Arc<dyn Disk>) -> Self {
-        Frozen::new(Arc::new(Stored(disk)))
+    /// A disk with the contents of a snapshot.
+    pub fn as_of(disk: Arc<dyn Disk>, snapshot: &Snapshot) -> Self {
+        Frozen {
+            snapshot: Some(AsOf::new(disk.clone(), snapshot)),
+            ..Frozen::new(disk)
+        }
+    }
+
+    /// Reads blocks for their owners. A block that is free or has another owner fails by itself.
+    async fn read_owned(
+        &self,
+        blocks: &[(ObjectId, BlockNo)],
+    ) -> Result<Vec<Result<Block, DiskError>>, DiskError> {
+        if let Some(snapshot) = &self.snapshot {
+            return snapshot.owned(blocks).await;
+        }
+
+        let numbers = Vec::from_iter(blocks.iter().map(|(_, block)| *block));
+        let reads = self.source.stored(&numbers).await?;
+        Ok(blocks
+            .iter()
+            .zip(reads)
+            .map(|((object, block), read)| owned(*object, *block, read))
+            .collect())
     }
 
     /// Like [`Disk::preload`], for any blocks.
@@ -110,7 +83,7 @@ impl Frozen {
 
         for (key, data) in missing
             .iter()
-            .zip(self.source.owned(&missing).await.unwrap_or_default())
+            .zip(self.read_owned(&missing).await.unwrap_or_default())
         {
             if let Ok(data) = data {
                 self.remember(*key, &data);
@@ -138,6 +111,15 @@ fn owned(
     }
 }
 
+/// The lockout of a disk that cannot free a block, and so cannot harm early data.
+struct NothingToFree;
+
+impl EarlyLockout for NothingToFree {
+    fn stands(&self) -> bool {
+        true
+    }
+}
+
 impl Disk for Frozen {
     fn acquire<'a>(&'a self, _wants: &'a [Want]) -> BoxFuture<'a, Result<TokenSet, DiskError>> {
         Box::pin(async move { Ok(TokenSet::new(())) })
@@ -146,8 +128,6 @@ impl Disk for Frozen {
     fn try_acquire(&self, _wants: &[Want]) -> Option<TokenSet> {
         Some(TokenSet::new(()))
     }
-
-    fn ask_ahead(&self, _wants: &[Want]) {}
 
     fn adopt(&self, _object: ObjectId) -> TokenSet {
         TokenSet::new(())
@@ -189,8 +169,7 @@ impl Disk for Frozen {
         blocks: &'a [BlockNo],
     ) -> BoxFuture<'a, Result<Vec<Block>, DiskError>> {
         Box::pin(async move {
-            self.source
-                .owned(&Vec::from_iter(blocks.iter().map(|block| (object, *block))))
+            self.read_owned(&Vec::from_iter(blocks.iter().map(|block| (object, *block))))
                 .await?
                 .into_iter()
                 .collect()
@@ -254,10 +233,6 @@ impl Disk for Frozen {
         Box::pin(async move { Ok(()) })
     }
 
-    fn has_loss(&self, _object: ObjectId) -> bool {
-        false
-    }
-
     fn set_open(&self, _object: ObjectId, _open: bool) {}
 
     fn open_elsewhere(&self, _object: ObjectId) -> Option<bool> {
@@ -278,8 +253,79 @@ impl Disk for Frozen {
         })
     }
 
-    fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'_, Result<Vec<Tag>, DiskError>> {
-        self.source.tags(first, count)
+    fn set_upcalls(&self, _upcalls: Arc<dyn Upcalls>) {}
+
+    fn for_purpose(&self, _purpose: Purpose) -> Option<Arc<dyn Disk>> {
+        None
+    }
+
+    fn flush_under_tokens<'a>(
+        &'a self,
+        targets: &'a [FlushTarget],
+    ) -> BoxFuture<'a, Result<(), DiskError>> {
+        self.flush_quietly(targets)
+    }
+
+    fn alloc_for_removal(
+        &self,
+        use_: Use,
+        near: Option<BlockNo>,
+        count: u32,
+    ) -> BoxFuture<'_, Result<Extent, DiskError>> {
+        self.alloc(use_, near, count)
+    }
+
+    fn lock_out_early_data(&self) -> BoxFuture<'_, Result<Box<dyn EarlyLockout>, DiskError>> {
+        Box::pin(async { Ok(Box::new(NothingToFree) as Box<dyn EarlyLockout>) })
+    }
+
+    /// No commit succeeds, so there are none to respect.
+    fn snapshots(&self) -> Arc<Snapshots> {
+        Arc::default()
+    }
+
+    fn awaits_repair(&self) -> bool {
+        false
+    }
+
+    fn life(&self) -> Life {
+        Life::default()
+    }
+
+    fn has_ended(&self, _life: Life) -> bool {
+        false
+    }
+
+    fn saved_until(&self, _object: ObjectId) -> CommitMark {
+        CommitMark::default()
+    }
+
+    fn last_commit(&self) -> CommitMark {
+        CommitMark::default()
+    }
+
+    fn hasten(&self) {}
+
+    fn until_snapshot_point(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+
+    fn recall_frees(&self) -> BoxFuture<'_, Result<(), DiskError>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    fn has_space(&self, blocks: u64) -> BoxFuture<'_, Result<bool, DiskError>> {
+        Box::pin(async move { Ok(blocks <= self.usage().await?.available()) })
+    }
+
+    fn distrust(&self, _object: ObjectId) {}
+
+    fn let_go(&self, _object: ObjectId) {}
+}
+
+impl StoredBlocks for Frozen {
+    fn mirrors(&self) -> Vec<(MirrorId, u32)> {
+        self.source.mirrors()
     }
 
     fn stored<'a>(
@@ -289,13 +335,43 @@ impl Disk for Frozen {
         self.source.stored(blocks)
     }
 
-    fn mirrors(&self) -> Vec<(MirrorId, u32)> {
-        self.source.mirrors()
+    fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'_, Result<Vec<Tag>, DiskError>> {
+        self.source.tags(first, count)
     }
 
     fn skip_empty(&self, first: BlockNo) -> BoxFuture<'_, BlockNo> {
         self.source.skip_empty(first)
     }
 
-    fn set_upcalls(&self, _upcalls: Arc<dyn Upcalls>) {}
+    fn dated_tags(&self, blocks: Extent) -> BoxFuture<'_, Result<Vec<(Tag, u64)>, DiskError>> {
+        self.source.dated_tags(blocks)
+    }
+
+    fn newer(&self, first: BlockNo, counter: u64) -> BoxFuture<'_, Result<Newer, DiskError>> {
+        self.source.newer(first, counter)
+    }
+
+    /// Compares nothing, because that may write. No caller can free or repair a block here.
+    fn compare(&self, _blocks: Extent) -> BoxFuture<'_, Result<bool, DiskError>> {
+        Box::pin(async { Ok(true) })
+    }
+}
+
+/// A disk that takes no changes loses none.
+impl LossReports for Frozen {
+    fn has_loss(&self, _object: ObjectId) -> bool {
+        false
+    }
+
+    fn loss_count(&self) -> u64 {
+        0
+    }
+
+    fn has_lost_since(&self, _object: ObjectId, _count: u64) -> bool {
+        false
+    }
+
+    fn restore_loss(&self, _object: ObjectId) {}
+
+    fn inherit_losses(&self, _objects: &[ObjectId]) {}
 }

@@ -1,4 +1,4 @@
-//! `PulsarDisk` as its callers see it: its status, and `api::Disk`.
+//! `PulsarDisk` as its callers see it: its status, and the traits of `api`.
 
 use super::acquire::{Held, Wants, sorted};
 use super::disk::PulsarDisk;
@@ -7,12 +7,13 @@ use super::node::{LEASE_POLL, TokenState};
 use super::search::Wanted;
 use crate::api::{
     Block, CommitMark, Disk, DiskError, EarlyData, EarlyLockout, Extent, FlushTarget, InWindow,
-    Mode, ObjectId, Operation, Purpose, TokenSet, Upcalls, Usage, Use, Want,
+    LossReports, Mode, ObjectId, Operation, Purpose, StoredBlocks, TokenSet, Upcalls, Usage, Use,
+    Want,
 };
 use crate::blocks::allocator::Outcome;
 use crate::blocks::search::Goal;
 use crate::calls::Calls;
-use cluster::config::{Command, Level, Life, PoolCommand, Snapshots, TenancyCommand};
+use cluster::config::{Life, Snapshots};
 use cluster::{BlockNo, BoxFuture, FsId, MirrorId};
 use mirror::{BlockRead, Newer, Tag};
 use serde::Serialize;
@@ -354,34 +355,6 @@ impl Disk for PulsarDisk {
         CommitMark(self.shared.state.lock().wb.last_id().0)
     }
 
-    fn has_loss(&self, object: ObjectId) -> bool {
-        self.shared
-            .state
-            .lock()
-            .losses
-            .has(&FlushTarget::Object(object))
-    }
-
-    fn loss_count(&self) -> u64 {
-        self.shared.state.lock().losses.count()
-    }
-
-    fn has_lost_since(&self, object: ObjectId, count: u64) -> bool {
-        self.shared.state.lock().losses.has_since(object, count)
-    }
-
-    fn restore_loss(&self, object: ObjectId) {
-        self.shared.state.lock().losses.restore_inode(object);
-    }
-
-    fn inherit_losses(&self, objects: &[ObjectId]) {
-        let mut state = self.shared.state.lock();
-        state.losses.add_inodes(objects);
-        state.untold += 1;
-        drop(state);
-        self.shared.tell_lost(objects);
-    }
-
     fn set_open(&self, object: ObjectId, open: bool) {
         self.shared
             .node
@@ -404,20 +377,55 @@ impl Disk for PulsarDisk {
         Box::pin(self.shared.has_space(blocks))
     }
 
-    fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'_, Result<Vec<Tag>, DiskError>> {
-        Box::pin(async move {
-            match self.shared.node.mirrors.tags(first, count).await {
-                Ok(tags) => Ok(tags.into_iter().map(|(tag, _)| tag).collect()),
-                Err(_) if self.shared.is_released(first.mirror) => {
-                    Ok(vec![Tag::default(); count as usize])
-                }
-                Err(error) => Err(super::fetch::disk_error(error)),
-            }
-        })
+    fn snapshots(&self) -> Arc<Snapshots> {
+        self.shared.state.lock().commit_barrier.snapshots.clone()
     }
 
-    fn skip_empty(&self, first: BlockNo) -> BoxFuture<'_, BlockNo> {
-        self.shared.node.mirrors.skip_empty(first)
+    fn until_snapshot_point(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move { self.shared.until_snapshot_point().await })
+    }
+
+    fn maybe_old(&self, blocks: Extent) -> Vec<Extent> {
+        self.shared.maybe_old(blocks)
+    }
+
+    fn awaits_repair(&self) -> bool {
+        !self.shared.state.lock().reverts.is_empty()
+    }
+
+    fn life(&self) -> Life {
+        self.shared.state.lock().commit_barrier.life
+    }
+
+    fn has_ended(&self, life: Life) -> bool {
+        self.shared.config().has_ended(life)
+    }
+
+    fn let_go(&self, object: ObjectId) {
+        self.shared.let_go(object);
+    }
+
+    fn distrust(&self, object: ObjectId) {
+        self.shared
+            .node
+            .look(|t| t.holder.outdate_all_blocks(object));
+        self.shared.state.lock().cache.drop_object(object);
+    }
+
+    fn calls(&self) -> Option<(&Arc<Calls>, FsId)> {
+        Some((&self.shared.node.calls, self.shared.fs))
+    }
+
+    fn set_upcalls(&self, upcalls: Arc<dyn Upcalls>) {
+        if self.shared.upcalls.set(upcalls).is_err() {
+            tracing::warn!(fs = %self.shared.fs, "the upcalls were set twice; the first ones stay");
+        }
+    }
+}
+
+impl StoredBlocks for PulsarDisk {
+    fn mirrors(&self) -> Vec<(MirrorId, u32)> {
+        self.shared.mirrors()
     }
 
     fn stored<'a>(
@@ -431,6 +439,18 @@ impl Disk for PulsarDisk {
                 .read(blocks.to_vec())
                 .await
                 .map_err(super::fetch::disk_error)
+        })
+    }
+
+    fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'_, Result<Vec<Tag>, DiskError>> {
+        Box::pin(async move {
+            match self.shared.node.mirrors.tags(first, count).await {
+                Ok(tags) => Ok(tags.into_iter().map(|(tag, _)| tag).collect()),
+                Err(_) if self.shared.is_released(first.mirror) => {
+                    Ok(vec![Tag::default(); count as usize])
+                }
+                Err(error) => Err(super::fetch::disk_error(error)),
+            }
         })
     }
 
@@ -462,49 +482,6 @@ impl Disk for PulsarDisk {
         })
     }
 
-    fn snapshots(&self) -> Arc<Snapshots> {
-        self.shared.state.lock().commit_barrier.snapshots.clone()
-    }
-
-    fn until_snapshot_point(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move { self.shared.until_snapshot_point().await })
-    }
-
-    fn maybe_old(&self, blocks: Extent) -> Vec<Extent> {
-        self.shared.maybe_old(blocks)
-    }
-
-    fn has_tenant(&self, project: u32) -> BoxFuture<'_, Option<bool>> {
-        Box::pin(async move {
-            let cluster = &self.shared.node.cluster;
-            let fs = self.shared.fs;
-            let config = || cluster.view().borrow().config.clone();
-            if config().level >= Level::TENANCIES {
-                // No user has this name, so the command changes nothing. This node applies it after
-                // all earlier ones.
-                let nothing = TenancyCommand::Release(cluster.local(), None, String::new());
-                cluster
-                    .propose(Command::Pool(PoolCommand::Tenancies(fs, nothing)))
-                    .await
-                    .ok()?;
-            }
-
-            Some(!config().snapshots_of(fs).tenancies.of(project).is_empty())
-        })
-    }
-
-    fn awaits_repair(&self) -> bool {
-        !self.shared.state.lock().reverts.is_empty()
-    }
-
-    fn life(&self) -> Life {
-        self.shared.state.lock().commit_barrier.life
-    }
-
-    fn has_ended(&self, life: Life) -> bool {
-        self.shared.config().has_ended(life)
-    }
-
     fn compare(&self, blocks: Extent) -> BoxFuture<'_, Result<bool, DiskError>> {
         Box::pin(async move {
             let agree = self
@@ -519,28 +496,37 @@ impl Disk for PulsarDisk {
         })
     }
 
-    fn let_go(&self, object: ObjectId) {
-        self.shared.let_go(object);
+    fn skip_empty(&self, first: BlockNo) -> BoxFuture<'_, BlockNo> {
+        self.shared.node.mirrors.skip_empty(first)
     }
+}
 
-    fn distrust(&self, object: ObjectId) {
+impl LossReports for PulsarDisk {
+    fn has_loss(&self, object: ObjectId) -> bool {
         self.shared
-            .node
-            .look(|t| t.holder.outdate_all_blocks(object));
-        self.shared.state.lock().cache.drop_object(object);
+            .state
+            .lock()
+            .losses
+            .has(&FlushTarget::Object(object))
     }
 
-    fn mirrors(&self) -> Vec<(MirrorId, u32)> {
-        self.shared.mirrors()
+    fn loss_count(&self) -> u64 {
+        self.shared.state.lock().losses.count()
     }
 
-    fn calls(&self) -> Option<(&Arc<Calls>, FsId)> {
-        Some((&self.shared.node.calls, self.shared.fs))
+    fn has_lost_since(&self, object: ObjectId, count: u64) -> bool {
+        self.shared.state.lock().losses.has_since(object, count)
     }
 
-    fn set_upcalls(&self, upcalls: Arc<dyn Upcalls>) {
-        if self.shared.upcalls.set(upcalls).is_err() {
-            tracing::warn!(fs = %self.shared.fs, "the upcalls were set twice; the first ones stay");
-        }
+    fn restore_loss(&self, object: ObjectId) {
+        self.shared.state.lock().losses.restore_inode(object);
+    }
+
+    fn inherit_losses(&self, objects: &[ObjectId]) {
+        let mut state = self.shared.state.lock();
+        state.losses.add_inodes(objects);
+        state.untold += 1;
+        drop(state);
+        self.shared.tell_lost(objects);
     }
 }

@@ -1,5 +1,6 @@
 //! Promises, and mirrors that have gone back to the pool.
 
+use crate::StoredBlocks;
 use crate::calls::Cause;
 use crate::tests::world::{REGION, World, inode, number, one, write};
 use crate::{Disk, Extent, FlushTarget, Mode, Promise, Use};

@@ -1,6 +1,7 @@
 //! Stories: a node that is cut off and readmitted, limits, tokens and regions that change hands,
 //! shutdowns.
 
+use crate::LossReports;
 use crate::tests::world::fake::{FakeMirrors, FakeStore};
 use crate::tests::world::{REGION, Told, World, change, create, inode, number, one, read, write};
 use crate::{
@@ -312,6 +313,14 @@ impl Upcalls for Asks {
     }
     fn lost(&self, _: &[ObjectId]) {
         self.ask();
+    }
+
+    fn reverted(&self) {}
+    fn unsaved(&self, _: ObjectId, _: bool) {}
+    fn committed(&self, _: &[ObjectId], _: crate::CommitMark, _: Option<&dyn std::any::Any>) {}
+    fn undone(&self, _: &[ObjectId]) {}
+    fn is_missed(&self, _: ObjectId) -> bool {
+        true
     }
 }
 

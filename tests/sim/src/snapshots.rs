@@ -17,7 +17,6 @@ use cluster::{BLOCK_SIZE, BlockNo};
 use fs::ops::Detail;
 use fs::ops::data::{At, Payload};
 use fs::quota::Who;
-use fs::snapshot::AsOf;
 use fs::upkeep::frozen::Frozen;
 use fs::{Caller, DirEntry, FileKind, FileSystem, FsError, Ino, Inode, NewNode, Time};
 use mirror::{Kind, REGION_BLOCKS, Tag};
@@ -98,7 +97,7 @@ pub(super) async fn within<T>(what: &str, work: impl Future<Output = T>) -> Resu
 /// Opens a snapshot without any cached blocks.
 pub(super) async fn open(fs: &FileSystem, snapshot: &Snapshot) -> fs::Result<FileSystem> {
     FileSystem::mount(
-        Arc::new(Frozen::new(Arc::new(AsOf::new(fs.shared_disk(), snapshot)))),
+        Arc::new(Frozen::as_of(fs.shared_disk(), snapshot)),
         Arc::new(Time::default),
     )
     .await

@@ -18,12 +18,11 @@ use crate::setup::small_runtime;
 use bytes::Bytes;
 use cluster::config::{Config, FsInfo, MemberState};
 use cluster::{BlockNo, BoxFuture, DiskId, MirrorId, VecMap};
-use fs::upkeep::frozen::BlockSource;
 use mirror::{DiskReader, OfflineBlock, Tag, Version};
 use node::failure::{Context, Failure, Outcome};
 use node::report::status::node_name;
 use open::open;
-use sld::DiskError;
+use sld::{DiskError, Extent, Newer, StoredBlocks};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::signal::unix::{SignalKind, signal};
@@ -215,7 +214,7 @@ impl Source {
     }
 }
 
-impl BlockSource for Source {
+impl StoredBlocks for Source {
     fn stored<'a>(
         &'a self,
         blocks: &'a [BlockNo],
@@ -285,5 +284,24 @@ impl BlockSource for Source {
             )
         });
         sizes.collect()
+    }
+
+    fn dated_tags(&self, blocks: Extent) -> BoxFuture<'_, Result<Vec<(Tag, u64)>, DiskError>> {
+        Box::pin(async move {
+            let reads = self.stored(&Vec::from_iter(blocks.blocks())).await?;
+            Ok(reads
+                .iter()
+                .map(|read| (read.tag, read.version.counter()))
+                .collect())
+        })
+    }
+
+    fn newer(&self, first: BlockNo, counter: u64) -> BoxFuture<'_, Result<Newer, DiskError>> {
+        sld::api::newer_by_tags(self, first, counter)
+    }
+
+    /// Each read returns the newest of all copies, so no outdated one can mislead the caller.
+    fn compare(&self, _blocks: Extent) -> BoxFuture<'_, Result<bool, DiskError>> {
+        Box::pin(async { Ok(true) })
     }
 }

@@ -16,8 +16,7 @@ use cluster::config::FsInfo;
 use cluster::{BLOCK_SIZE, BlockNo, FsId};
 use fs::ops::Detail;
 use fs::ops::data::Seek;
-use fs::snapshot::AsOf;
-use fs::upkeep::frozen::{BlockSource, Frozen};
+use fs::upkeep::frozen::Frozen;
 use fs::{Attributes, DirEntry, FileKind, FileSystem, FsError, Ino, Time};
 use nix::sys::stat::{Mode, SFlag, UtimensatFlags, mknod, utimensat};
 use nix::sys::statfs::{FUSE_SUPER_MAGIC, fstatfs};
@@ -135,9 +134,9 @@ async fn salvage_all(what: &What, tell: &Tell) -> Outcome<bool> {
         }
 
         let stored = Arc::new(Source::new(&disks, info));
-        let source: Arc<dyn BlockSource> = match snapshot_in(id) {
-            Some(snapshot) => Arc::new(AsOf::new(Arc::new(Frozen::new(stored)), snapshot)),
-            None => stored,
+        let source = match snapshot_in(id) {
+            Some(snapshot) => Frozen::as_of(Arc::new(Frozen::new(stored)), snapshot),
+            None => Frozen::new(stored),
         };
         complete &= salvage_one(&disks, (id, info), source, top, tell).await?;
     }
@@ -159,7 +158,7 @@ fn list_snapshots(disks: &Disks, systems: &[(FsId, &FsInfo)]) -> String {
 async fn salvage_one(
     disks: &Disks,
     (id, info): (FsId, &FsInfo),
-    source: Arc<dyn BlockSource>,
+    source: Frozen,
     top: PathBuf,
     tell: &Tell,
 ) -> Outcome<bool> {
@@ -180,7 +179,7 @@ async fn salvage_one(
 
     // A flush reports only the errors that occur after its descriptor was opened.
     let target = File::open(&top).context(|| format!("cannot open {}", top.display()))?;
-    let fs = FileSystem::open_damaged(Arc::new(Frozen::new(source)), Arc::new(Time::default)).await;
+    let fs = FileSystem::open_damaged(Arc::new(source), Arc::new(Time::default)).await;
     let mut work = Salvage {
         fs,
         name: name.clone(),

@@ -79,7 +79,7 @@ impl<'a> Survey<'a> {
         let accounts = Accounts::new(sizes.blocks());
         Survey {
             fs,
-            disk: Frozen::of(fs.shared_disk()),
+            disk: Frozen::new(fs.shared_disk()),
             sizes,
             accounts,
             followed: LruCache::sparse(FOLLOWED_MAX),

@@ -26,7 +26,7 @@ impl FileSystem {
         &self,
         batch: &[(BlockNo, Tag)],
     ) -> (Vec<Ino>, Vec<(u64, Tagged)>) {
-        let stored = Frozen::of(self.shared_disk());
+        let stored = Frozen::new(self.shared_disk());
         let source = Source::disk(&stored);
         let mut inodes = Vec::new();
         let mut owners = Vec::new();

@@ -43,6 +43,11 @@ impl Upcalls for Told {
     fn is_missed(&self, object: ObjectId) -> bool {
         !self.unmissed.lock().contains(&object)
     }
+
+    fn reverted(&self) {}
+    fn unsaved(&self, _: ObjectId, _: bool) {}
+    fn committed(&self, _: &[ObjectId], _: crate::CommitMark, _: Option<&dyn std::any::Any>) {}
+    fn undone(&self, _: &[ObjectId]) {}
 }
 
 #[allow(dead_code)]
