@@ -64,9 +64,11 @@ const LOW: u32 = 512;
 const RUN_MIN: u32 = 64;
 /// In a compact file system, a file counts as large from this many blocks on: 1 MiB.
 const LARGE: u32 = 256;
-/// The allocator keeps the next blocks for a growing file: as many as the file got recently, within
-/// these limits.
-const AHEAD: (u32, u32) = (16, 1024);
+/// The allocator keeps the next blocks for a growing file: as many as the file got recently, but at
+/// least this many.
+const AHEAD_BLOCKS_MIN: u32 = 16;
+/// The allocator keeps at most this many blocks for a growing file.
+const AHEAD_BLOCKS_MAX: u32 = 1024;
 /// Maximum number of growing files for which blocks are kept. The most recently extended files take
 /// priority.
 const GROWING_MAX: usize = 32;
@@ -321,7 +323,8 @@ impl Allocator {
     /// Keeps blocks for a file that has recently got `len` blocks, up to the next one that is in
     /// use or kept for another file.
     fn keep_after(&mut self, id: RegionId, first: u32, len: u32) {
-        let ahead = free_space(first, len.clamp(AHEAD.0, AHEAD.1), &self.kept(id));
+        let wanted = len.clamp(AHEAD_BLOCKS_MIN, AHEAD_BLOCKS_MAX);
+        let ahead = free_space(first, wanted, &self.kept(id));
         let kept = first..first + self.regions.get(&id).map_or(0, |r| r.run(first, ahead));
         self.growing.push_back(Growing {
             region: id,

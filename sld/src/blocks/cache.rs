@@ -303,10 +303,10 @@ impl<W> Cache<W> {
             len: blocks.len() as u32,
         };
         if extent.len < RUN_MIN || blocks.iter().any(|(tag, _)| tag.kind != Kind::Data) {
-            return extent
-                .blocks()
-                .zip(blocks)
-                .for_each(|(block, (tag, data))| self.insert(object, block, tag.kind, data));
+            for (block, (tag, data)) in extent.blocks().zip(blocks) {
+                self.insert(object, block, tag.kind, data);
+            }
+            return;
         }
 
         self.drop_asleep(object);
@@ -341,8 +341,9 @@ impl<W> Cache<W> {
 
         self.data_blocks += entry.blocks.len();
         self.owned.insert((entry.object, start));
-        self.free
-            .extend((!entry.is_owned).then_some((entry.object, start)));
+        if !entry.is_owned {
+            self.free.insert((entry.object, start));
+        }
         self.data.put(start, entry);
     }
 
@@ -756,51 +757,104 @@ mod tests {
     proptest! {
         /// Blocks change their owners, their kinds and their lists, in a cache that overflows.
         #[test]
-        fn the_lists_agree_with_a_model(steps in prop::collection::vec((0..13u8, 0..4u32, 0..60u32, 0..BLOCK_SIZE), 0..400)) {
-            let (mut cache, mut model) = (Cache::<()>::new(40 * WHOLE_BYTES), BTreeMap::new());
-            for (step, object, block, head) in steps {
-                let (object, data, block) = (own(object), sparse(block, head), b(block));
-                match step {
-                    0..6 => {
-                        cache.insert(object, block, if step < 2 { Kind::Data } else { Kind::Directory }, &data);
-                        model.insert(block, (object, data));
-                    }
-                    6 => {
-                        let blocks = Extent { start: block, len: 1 + head as u32 % 20 };
-                        cache.written(blocks);
-                        blocks.blocks().for_each(|block| drop(model.remove(&block)));
-                    }
-                    8 => {
-                        let blocks = Extent { start: block, len: RUN_MIN + head as u32 % 4 };
-                        let run = Vec::from_iter(blocks.blocks().map(|block| (DATA, sparse(block.index, head))));
-                        cache.insert_all(object, block, &run);
-                        model.extend(blocks.blocks().zip(run).map(|(block, (_, data))| (block, (object, data))));
-                    }
-                    7 if head < 500 => {
-                        cache.drop_object(object);
-                        model.retain(|_, (owner, _)| *owner != object);
-                        prop_assert!(!cache.has_object(object));
-                    }
-                    9 => {
-                        let (changed, is_known) = (Extent { start: block, len: 1 + head as u32 % 20 }, head % 8 > 0);
-                        cache.put_asleep(object, 1);
-                        prop_assert!((0..80).all(|i| !cache.has(object, b(i)) && !cache.vouches(object, b(i))));
-                        cache.wake(object, is_known.into(), &[changed]);
-                        let is_outdated = |block: &BlockNo| !is_known || (changed.start..changed.end()).contains(block);
-                        model.retain(|block, (owner, _)| *owner != object || !is_outdated(block));
-                    }
-                    _ => {
-                        let (has, found) = (cache.has(object, block), cache.get(object, block));
-                        prop_assert_eq!(has, found.is_some());
-                        prop_assert!(found.is_none_or(|found| model.get(&block) == Some(&(object, found))));
+        fn the_lists_agree_with_a_model(
+            steps in prop::collection::vec((0..13u8, 0..4u32, 0..60u32, 0..BLOCK_SIZE), 0..400)
+        ) {
+            compare_with_model(steps)?;
+        }
+    }
+
+    fn compare_with_model(steps: Vec<(u8, u32, u32, usize)>) -> Result<(), TestCaseError> {
+        let mut cache = Cache::<()>::new(40 * WHOLE_BYTES);
+        let mut model = BTreeMap::new();
+        for (step, object, block, head) in steps {
+            let object = own(object);
+            let data = sparse(block, head);
+            let block = b(block);
+            match step {
+                0..6 => {
+                    cache.insert(
+                        object,
+                        block,
+                        if step < 2 {
+                            Kind::Data
+                        } else {
+                            Kind::Directory
+                        },
+                        &data,
+                    );
+                    model.insert(block, (object, data));
+                }
+                6 => {
+                    let blocks = Extent {
+                        start: block,
+                        len: 1 + head as u32 % 20,
+                    };
+                    cache.written(blocks);
+                    for block in blocks.blocks() {
+                        model.remove(&block);
                     }
                 }
-                prop_assert!(cache.bytes() <= cache.bytes_max);
-                prop_assert_eq!(cache.owned.len(), cache.data.len() + cache.recent.len() + cache.cold.len());
+                8 => {
+                    let blocks = Extent {
+                        start: block,
+                        len: RUN_MIN + head as u32 % 4,
+                    };
+                    let run = Vec::from_iter(
+                        blocks
+                            .blocks()
+                            .map(|block| (DATA, sparse(block.index, head))),
+                    );
+                    cache.insert_all(object, block, &run);
+                    model.extend(
+                        blocks
+                            .blocks()
+                            .zip(run)
+                            .map(|(block, (_, data))| (block, (object, data))),
+                    );
+                }
+                7 if head < 500 => {
+                    cache.drop_object(object);
+                    model.retain(|_, (owner, _)| *owner != object);
+                    prop_assert!(!cache.has_object(object));
+                }
+                9 => {
+                    let changed = Extent {
+                        start: block,
+                        len: 1 + head as u32 % 20,
+                    };
+                    let is_known = head % 8 > 0;
+                    cache.put_asleep(object, 1);
+                    prop_assert!(
+                        (0..80).all(|i| !cache.has(object, b(i)) && !cache.vouches(object, b(i)))
+                    );
+                    cache.wake(object, is_known.into(), &[changed]);
+                    let is_outdated = |block: &BlockNo| {
+                        !is_known || (changed.start..changed.end()).contains(block)
+                    };
+                    model.retain(|block, (owner, _)| *owner != object || !is_outdated(block));
+                }
+                _ => {
+                    let has = cache.has(object, block);
+                    let found = cache.get(object, block);
+                    prop_assert_eq!(has, found.is_some());
+                    prop_assert!(
+                        found.is_none_or(|found| model.get(&block) == Some(&(object, found)))
+                    );
+                }
             }
-            (0..4).for_each(|object| cache.drop_object(own(object)));
-            prop_assert_eq!(cache.bytes(), 0);
+            prop_assert!(cache.bytes() <= cache.bytes_max);
+            prop_assert_eq!(
+                cache.owned.len(),
+                cache.data.len() + cache.recent.len() + cache.cold.len()
+            );
         }
+
+        for object in 0..4 {
+            cache.drop_object(own(object));
+        }
+        prop_assert_eq!(cache.bytes(), 0);
+        Ok(())
     }
 
     #[test]

@@ -61,7 +61,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn unpacking_restores_the_block(runs in prop::collection::vec((0..BLOCK_SIZE, 1..300usize, any::<u8>()), 0..40)) {
+        fn unpacking_restores_the_block(
+            runs in prop::collection::vec((0..BLOCK_SIZE, 1..300usize, any::<u8>()), 0..40)
+        ) {
             let mut block = vec![0; BLOCK_SIZE];
             for (at, length, byte) in runs {
                 block[at..(at + length).min(BLOCK_SIZE)].fill(byte);

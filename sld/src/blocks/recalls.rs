@@ -53,7 +53,9 @@ impl Recalls {
     /// Returns whether the caller must start a recall now.
     pub fn begin(&mut self) -> bool {
         let is_due = self.begun == self.ended && self.ended < self.wanted;
-        self.begun.0 += u64::from(is_due);
+        if is_due {
+            self.begun.0 += 1;
+        }
         is_due
     }
 

@@ -40,7 +40,9 @@ mod ties;
 
 pub use parked::{Dropped, TiedSet};
 
-use crate::api::{After, Block, Content, Extent, FlushTarget, ObjectId, Operation, WriteClass};
+use crate::api::{
+    After, Block, Content, Extent, FlushTarget, ObjectId, Operation, Write, WriteClass,
+};
 use crate::planted::{Bug, Planted};
 use cluster::{BLOCK_SIZE, BlockNo, Instant, MirrorId, VecMap, VecSet};
 use mirror::{Kind, Ownership, Tag, WriteGroup};
@@ -193,6 +195,41 @@ struct Object {
     tenancy: Option<u32>,
 }
 
+impl Object {
+    /// Forgets one of the object's versions, which is durable or cancelled.
+    fn remove(&mut self, id: VersionId, version: &Version, settled: &mut Settled) {
+        self.all.remove(&id);
+        self.bytes -= version.bytes();
+        if version.class.is_essential() {
+            self.essentials -= 1;
+            if self.essentials == 0 {
+                settled.saved.push(version.object);
+            }
+        }
+
+        // A freed inode's block comes back only with its last version, because its token ends then.
+        if self.all.is_empty()
+            && let Some(block) = self.freed.take()
+        {
+            settled.freed.push((block, version.object));
+        }
+
+        if version.is_data() {
+            let mirror = version.block.mirror;
+            if let Some(data) = self.data.get_mut(&mirror) {
+                data.remove(&id);
+                if data.is_empty() {
+                    self.data.remove(&mirror);
+                    self.data_level.remove(&mirror);
+                }
+            }
+            if !version.wanted {
+                self.data_unwanted -= version.weight();
+            }
+        }
+    }
+}
+
 /// A group for a mirror. The shell must submit groups in the order in which they are returned.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Submission {
@@ -236,6 +273,25 @@ fn tie(tied: &mut Tied, objects: impl Iterator<Item = ObjectId>) {
             tied.push(object);
         }
     }
+}
+
+/// What a new version must come after.
+#[derive(Default)]
+struct Edges {
+    deps: BTreeSet<VersionId>,
+    /// All data of these objects, up to the given version.
+    data_of: Vec<(ObjectId, VersionId)>,
+}
+
+/// What a commit has done so far.
+struct Commit {
+    now: Instant,
+    /// Versions from this number on belong to the commit.
+    start: VersionId,
+    /// The versions of each earlier write of the operation.
+    made: Vec<SmallVec<[VersionId; 1]>>,
+    tied: Tied,
+    settled: Settled,
 }
 
 /// The versions of one disk that are not durable yet.
@@ -427,118 +483,131 @@ impl WriteBack {
         first: impl Fn(BlockNo) -> bool,
         vouched: &[BlockNo],
     ) -> Settled {
-        let start = VersionId(self.next + 1);
-        let mut made: Vec<SmallVec<[VersionId; 1]>> = Vec::with_capacity(operation.writes.len());
-        let mut settled = Settled::default();
-        let mut tied = Tied::new();
-        for w in operation.writes {
-            let mut deps = BTreeSet::new();
-            let mut data_of = Vec::new();
-            for after in &w.after {
-                match after {
-                    After::Write(i) => deps.extend(
-                        made.get(i.0)
-                            .into_iter()
-                            .flatten()
-                            .filter(|d| self.versions.contains_key(d)),
-                    ),
-                    After::Block(b) => {
-                        let chain = self.chains.get(b);
-                        deps.extend(
-                            chain
-                                .and_then(|c| c.iter().rev().find(|v| **v < start))
-                                .copied(),
-                        );
-                        deps.extend(self.runs.over(*b, 1).filter(|run| *run < start));
-                    }
-                    After::DataOf(o) => {
-                        if self.objects.get(o).is_some_and(|o| !o.data.is_empty()) {
-                            data_of.push((*o, VersionId(self.next)));
-                        }
-                    }
-                }
-            }
-
-            let mut ids = SmallVec::new();
-            let mut rest = Extent {
-                start: w.block,
-                len: w.len,
-            };
-            tie(
-                &mut tied,
-                data_of.iter().map(|(object, _)| *object).chain([w.object]),
-            );
-            tie(
-                &mut tied,
-                deps.iter()
-                    .filter_map(|id| self.versions.get(id))
-                    .map(|v| v.object),
-            );
-
-            while rest.len > 0 {
-                let piece = self.equally_new(self.next_piece(rest, &w.content), &first);
-                rest = Extent {
-                    start: piece.end(),
-                    len: rest.len - piece.len,
-                };
-
-                let Extent { start: block, len } = piece;
-                if w.content == Content::Free
-                    && self.cancel((piece, w.object), &deps, &data_of, &mut settled)
-                {
-                    continue;
-                }
-
-                let id = self.put(
-                    &mut tied,
-                    Version {
-                        block,
-                        len,
-                        object: w.object,
-                        content: runs::contents(&w, piece),
-                        tag: w.tag.nth(block.index - w.block.index),
-                        class: w.class,
-                        level: 0,
-                        deps: deps.clone(),
-                        data_of: data_of.clone(),
-                        dependents: BTreeSet::new(),
-                        wanted: false,
-                        ticket: None,
-                        first: first(block) && !self.touches(piece),
-                        has_claim: !first(block)
-                            && (len > 1 || !vouched.contains(&block))
-                            && owners::needs_claim(w.object, piece, &w.content, w.class),
-                        born: now,
-                        flushes: Vec::new(),
-                    },
-                );
-                if len > 1 && w.content == Content::Zeros {
-                    // Data for these blocks can bypass the log only once the run is submitted.
-                    self.want([id]);
-                }
-
-                ids.push(id);
-            }
-
-            made.push(ids);
+        let mut commit = Commit {
+            now,
+            start: VersionId(self.next + 1),
+            made: Vec::with_capacity(operation.writes.len()),
+            tied: Tied::new(),
+            settled: Settled::default(),
+        };
+        for write in operation.writes {
+            self.add_write(&write, &mut commit, &first, vouched);
             if operation.is_of_service
-                && let Some(object) = self.objects.get_mut(&w.object)
+                && let Some(object) = self.objects.get_mut(&write.object)
             {
                 object.is_of_service = true;
             }
         }
 
-        for (object, project) in operation.tenanted {
-            if let Some(own) = self.objects.get_mut(&object) {
-                own.tenancy = Some(project);
+        for (id, project) in operation.tenanted {
+            if let Some(object) = self.objects.get_mut(&id) {
+                object.tenancy = Some(project);
             }
         }
 
-        if tied.len() > 1 {
-            tied.retain(|object| self.objects.contains_key(object));
-            self.ties.join(&tied);
+        if commit.tied.len() > 1 {
+            commit
+                .tied
+                .retain(|object| self.objects.contains_key(object));
+            self.ties.join(&commit.tied);
         }
-        settled
+        commit.settled
+    }
+
+    /// Turns the `after` of a write into edges to versions that are not durable yet.
+    fn resolve(&self, write: &Write, commit: &Commit) -> Edges {
+        let mut edges = Edges::default();
+        for after in &write.after {
+            match after {
+                After::Write(earlier) => {
+                    let made = commit.made.get(earlier.0).into_iter().flatten();
+                    edges
+                        .deps
+                        .extend(made.filter(|id| self.versions.contains_key(id)));
+                }
+                After::Block(block) => {
+                    if let Some(chain) = self.chains.get(block)
+                        && let Some(newest) = chain.iter().rev().find(|id| **id < commit.start)
+                    {
+                        edges.deps.insert(*newest);
+                    }
+                    let runs = self.runs.over(*block, 1);
+                    edges.deps.extend(runs.filter(|run| *run < commit.start));
+                }
+                After::DataOf(object) => {
+                    if self.objects.get(object).is_some_and(|o| !o.data.is_empty()) {
+                        edges.data_of.push((*object, VersionId(self.next)));
+                    }
+                }
+            }
+        }
+        edges
+    }
+
+    /// Applies one write of a commit. Each piece of it becomes a version, merges into one, or
+    /// cancels some.
+    fn add_write(
+        &mut self,
+        write: &Write,
+        commit: &mut Commit,
+        first: &impl Fn(BlockNo) -> bool,
+        vouched: &[BlockNo],
+    ) {
+        let Edges { deps, data_of } = self.resolve(write, commit);
+        let awaited_data = data_of.iter().map(|(object, _)| *object);
+        tie(&mut commit.tied, awaited_data.chain([write.object]));
+        let awaited = deps.iter().filter_map(|id| self.versions.get(id));
+        tie(&mut commit.tied, awaited.map(|version| version.object));
+
+        let mut ids = SmallVec::new();
+        let mut rest = Extent {
+            start: write.block,
+            len: write.len,
+        };
+        while rest.len > 0 {
+            let piece = self.equally_new(self.next_piece(rest, &write.content), first);
+            rest = Extent {
+                start: piece.end(),
+                len: rest.len - piece.len,
+            };
+            if write.content == Content::Free
+                && self.cancel((piece, write.object), &deps, &data_of, &mut commit.settled)
+            {
+                continue;
+            }
+
+            let Extent { start: block, len } = piece;
+            let is_new = first(block);
+            let is_vouched = len == 1 && vouched.contains(&block);
+            let version = Version {
+                block,
+                len,
+                object: write.object,
+                content: runs::contents(write, piece),
+                tag: write.tag.nth(block.index - write.block.index),
+                class: write.class,
+                level: 0,
+                deps: deps.clone(),
+                data_of: data_of.clone(),
+                dependents: BTreeSet::new(),
+                wanted: false,
+                ticket: None,
+                first: is_new && !self.touches(piece),
+                has_claim: !is_new
+                    && !is_vouched
+                    && owners::needs_claim(write.object, piece, &write.content, write.class),
+                born: commit.now,
+                flushes: Vec::new(),
+            };
+
+            let id = self.put(&mut commit.tied, version);
+            if len > 1 && write.content == Content::Zeros {
+                // Data for these blocks can bypass the log only once the run is submitted.
+                self.want([id]);
+            }
+            ids.push(id);
+        }
+        commit.made.push(ids);
     }
 
     /// The level that `v` needs because of the versions that it comes after.
@@ -563,6 +632,8 @@ impl WriteBack {
         deps.chain(data).max().unwrap_or(0)
     }
 
+    /// Merges a new version into its block's newest one, or gives it a level of its own. Returns
+    /// the version that has the new contents.
     fn put(&mut self, tied: &mut Tied, mut v: Version) -> VersionId {
         let newest = self.chains.get(&v.block).and_then(|c| c.back().copied());
         // The mirror's order already enforces edges to versions that were submitted to the same
@@ -606,6 +677,8 @@ impl WriteBack {
         v.deps.extend(&runs);
 
         let below = runs.into_iter().chain(newest).filter_map(level_of).max();
+
+        // Fresh data comes after nothing. So data that must wait takes the ordered way.
         let is_reservation = v.len > 1 && !v.has_contents();
         if v.class == WriteClass::FreshData
             && (newest.is_some() || is_reservation || !v.deps.is_empty() || !v.data_of.is_empty())
@@ -615,6 +688,7 @@ impl WriteBack {
 
         v.level = needed.max(below.map_or(0, |level| level + 1));
         if v.class != WriteClass::FreshData {
+            // All versions of one mirror and level must fit into one group.
             while self
                 .batches
                 .get(&(mirror, v.level))
@@ -625,6 +699,12 @@ impl WriteBack {
             *self.batches.entry((mirror, v.level)).or_default() += v.weight();
         }
 
+        self.insert(v)
+    }
+
+    /// Enters a version that has its level into the indexes and the sums.
+    fn insert(&mut self, v: Version) -> VersionId {
+        let mirror = v.block.mirror;
         let id = VersionId(self.id());
         self.bytes += v.bytes();
         self.unwanted_bytes += v.bytes();
@@ -651,6 +731,7 @@ impl WriteBack {
         id
     }
 
+    /// Records the reverse of the edges from a version to those that it comes after.
     fn edges(
         &mut self,
         id: VersionId,
@@ -667,6 +748,7 @@ impl WriteBack {
         }
     }
 
+    /// Whether the new version `v`, which needs this level, may merge into the version `id`.
     fn merges(&self, id: VersionId, v: &Version, needed: u64) -> bool {
         let Some(w) = self.versions.get(&id) else {
             return false;
@@ -769,7 +851,7 @@ impl WriteBack {
         (blocks, object): (Extent, ObjectId),
         deps: &BTreeSet<VersionId>,
         data_of: &[(ObjectId, VersionId)],
-        s: &mut Settled,
+        settled: &mut Settled,
     ) -> bool {
         let chain: BTreeSet<VersionId> = match self.chains.get(&blocks.start) {
             Some(chain) => chain.iter().copied().collect(),
@@ -779,12 +861,13 @@ impl WriteBack {
             return false;
         }
 
-        let newest = |u: &VersionId| {
-            self.versions
-                .get(u)
-                .is_some_and(|u_| self.chains.get(&u_.block).and_then(VecDeque::back) == Some(u))
+        let is_newest = |id: &VersionId| {
+            self.versions.get(id).is_some_and(|version| {
+                self.chains.get(&version.block).and_then(VecDeque::back) == Some(id)
+            })
         };
-        let fine = |u: &VersionId| chain.contains(u) || (deps.contains(u) && newest(u));
+        let is_harmless =
+            |id: &VersionId| chain.contains(id) || (deps.contains(id) && is_newest(id));
         for (i, id) in chain.iter().enumerate() {
             let Some(c) = self.versions.get(id) else {
                 return false;
@@ -793,14 +876,12 @@ impl WriteBack {
                 return false;
             }
 
-            if !c
+            let mut later = c
                 .dependents
                 .iter()
                 .copied()
-                .chain(self.data_waiters(*id, c))
-                .all(|u| fine(&u))
-                && !self.planted.is(Bug::CancelAlways)
-            {
+                .chain(self.data_waiters(*id, c));
+            if !later.all(|id| is_harmless(&id)) && !self.planted.is(Bug::CancelAlways) {
                 return false;
             }
         }
@@ -843,9 +924,11 @@ impl WriteBack {
         }
 
         for id in chain {
-            self.remove(id, s);
+            self.remove(id, settled);
         }
-        s.freed.extend(blocks.blocks().map(|block| (block, object)));
+        settled
+            .freed
+            .extend(blocks.blocks().map(|block| (block, object)));
         true
     }
 
@@ -904,31 +987,9 @@ impl WriteBack {
             }
         }
 
-        if let Some(o) = self.objects.get_mut(&v.object) {
-            o.all.remove(&id);
-            o.bytes -= v.bytes();
-            o.essentials -= usize::from(v.class.is_essential());
-            settled
-                .saved
-                .extend((v.class.is_essential() && o.essentials == 0).then_some(v.object));
-            settled.freed.extend(
-                o.freed
-                    .take_if(|_| o.all.is_empty())
-                    .map(|block| (block, v.object)),
-            );
-
-            if v.is_data() {
-                if let Some(set) = o.data.get_mut(&v.block.mirror) {
-                    set.remove(&id);
-                    if set.is_empty() {
-                        o.data.remove(&v.block.mirror);
-                        o.data_level.remove(&v.block.mirror);
-                    }
-                }
-                o.data_unwanted -= if v.wanted { 0 } else { v.weight() };
-            }
+        if let Some(object) = self.objects.get_mut(&v.object) {
+            object.remove(id, &v, settled);
         }
-
         self.tidy(v.object);
         if v.ticket.is_none() {
             if v.class == WriteClass::FreshData {
@@ -951,6 +1012,7 @@ impl WriteBack {
         Some(v)
     }
 
+    /// Forgets an object that has no versions, and whose data no version waits for.
     fn tidy(&mut self, object: ObjectId) {
         if self
             .objects
@@ -1006,10 +1068,11 @@ impl WriteBack {
         let ranks: BTreeMap<u64, u64> = levels.into_iter().zip(0..).collect();
         let rank = |level: &mut u64| *level = ranks.get(level).copied().unwrap_or(*level);
 
-        self.objects
-            .values_mut()
-            .flat_map(|o| o.data_level.values_mut())
-            .for_each(rank);
+        for object in self.objects.values_mut() {
+            for level in object.data_level.values_mut() {
+                rank(level);
+            }
+        }
         self.batches.clear();
         self.queue.clear();
 
@@ -1070,7 +1133,11 @@ impl WriteBack {
                 .copied()
                 .chain(self.data_waiters(id, v))
                 .chain(newer);
-            stack.extend(after.filter(|after| held.insert(*after)));
+            for later in after {
+                if held.insert(later) {
+                    stack.push(later);
+                }
+            }
         }
 
         held
@@ -1209,12 +1276,9 @@ impl WriteBack {
 
     /// Asks for the versions of an object to be written.
     pub fn want_object(&mut self, object: ObjectId) {
-        self.want(
-            self.objects
-                .get(&object)
-                .map(|o| o.all.clone())
-                .unwrap_or_default(),
-        );
+        if let Some(dirty) = self.objects.get(&object) {
+            self.want(dirty.all.clone());
+        }
     }
 
     /// Asks for versions to be written, oldest first. These are versions that were created by time

@@ -121,6 +121,7 @@ impl WriteBack {
             })
     }
 
+    /// Makes one group of some versions of one mirror. From now on they must not change.
     pub(super) fn submit(
         &mut self,
         ids: Vec<VersionId>,

@@ -1,6 +1,6 @@
 //! Checks the invariants of the write-behind, for tests and the simulator.
 
-use super::WriteBack;
+use super::{Version, VersionId, WriteBack};
 use crate::api::WriteClass;
 use cluster::MirrorId;
 use mirror::WriteGroup;
@@ -41,53 +41,8 @@ impl WriteBack {
                 );
             }
 
-            for d in &v.deps {
-                let w = self
-                    .versions
-                    .get(d)
-                    .expect("an edge to a version that is gone");
-                assert!(w.dependents.contains(id));
-                assert_eq!(
-                    self.ties.set_of(v.object),
-                    self.ties.set_of(w.object),
-                    "{id:?} after {d:?} of another set"
-                );
-
-                let strict = u64::from(w.block.mirror != v.block.mirror);
-                assert!(
-                    v.level >= w.level + strict || w.ticket.is_some() && strict == 0,
-                    "{id:?} {v:?} after {d:?} {w:?}"
-                );
-                assert!(!v.wanted || w.wanted, "{id:?} wanted, {d:?} not");
-
-                if v.ticket.is_some() {
-                    assert!(
-                        strict == 0 && w.ticket.is_some_and(|t| Some(t) <= v.ticket),
-                        "{id:?} submitted before {d:?}"
-                    );
-                }
-            }
-
-            for (o, upto) in &v.data_of {
-                for (m, set) in self.objects.get(o).map(|o| &o.data).into_iter().flatten() {
-                    for d in set.range(..=*upto) {
-                        let w = &self.versions[d];
-                        assert_eq!(
-                            self.ties.set_of(v.object),
-                            self.ties.set_of(*o),
-                            "{id:?} after data of another set"
-                        );
-                        assert!(
-                            v.level >= w.level + u64::from(*m != v.block.mirror),
-                            "{id:?} {v:?} after data {d:?} {w:?}"
-                        );
-                        assert!(!v.wanted || w.wanted);
-                        assert!(
-                            v.ticket.is_none() || w.ticket.is_some_and(|t| Some(t) <= v.ticket)
-                        );
-                    }
-                }
-            }
+            self.check_edges(id, v);
+            self.check_data_edges(id, v);
         }
 
         assert_eq!(
@@ -122,6 +77,63 @@ impl WriteBack {
             assert!(*n <= WriteGroup::BLOCKS_MAX, "batch {m} {l} of {n} blocks");
         }
 
+        self.check_chains();
+    }
+
+    /// Checks the order between a version and those that it comes after.
+    fn check_edges(&self, id: &VersionId, v: &Version) {
+        for d in &v.deps {
+            let w = self
+                .versions
+                .get(d)
+                .expect("an edge to a version that is gone");
+            assert!(w.dependents.contains(id));
+            assert_eq!(
+                self.ties.set_of(v.object),
+                self.ties.set_of(w.object),
+                "{id:?} after {d:?} of another set"
+            );
+
+            let strict = u64::from(w.block.mirror != v.block.mirror);
+            assert!(
+                v.level >= w.level + strict || w.ticket.is_some() && strict == 0,
+                "{id:?} {v:?} after {d:?} {w:?}"
+            );
+            assert!(!v.wanted || w.wanted, "{id:?} wanted, {d:?} not");
+
+            if v.ticket.is_some() {
+                assert!(
+                    strict == 0 && w.ticket.is_some_and(|t| Some(t) <= v.ticket),
+                    "{id:?} submitted before {d:?}"
+                );
+            }
+        }
+    }
+
+    /// Checks the order between a version and the data that it comes after.
+    fn check_data_edges(&self, id: &VersionId, v: &Version) {
+        for (o, upto) in &v.data_of {
+            for (m, set) in self.objects.get(o).map(|o| &o.data).into_iter().flatten() {
+                for d in set.range(..=*upto) {
+                    let w = &self.versions[d];
+                    assert_eq!(
+                        self.ties.set_of(v.object),
+                        self.ties.set_of(*o),
+                        "{id:?} after data of another set"
+                    );
+                    assert!(
+                        v.level >= w.level + u64::from(*m != v.block.mirror),
+                        "{id:?} {v:?} after data {d:?} {w:?}"
+                    );
+                    assert!(!v.wanted || w.wanted);
+                    assert!(v.ticket.is_none() || w.ticket.is_some_and(|t| Some(t) <= v.ticket));
+                }
+            }
+        }
+    }
+
+    /// Checks the order among the versions of each block.
+    fn check_chains(&self) {
         let mut chained = 0;
         for (block, chain) in &self.chains {
             chained += chain.len();

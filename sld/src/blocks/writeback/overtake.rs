@@ -67,7 +67,9 @@ impl WriteBack {
                     || !self.ready(*id)
                     || v.deps.iter().chain(older).any(stays_behind)
                     || v.data_of.iter().any(|(object, _)| held.contains(object));
-                held.extend(waits.then_some(v.object));
+                if waits {
+                    held.insert(v.object);
+                }
                 !waits
             });
 

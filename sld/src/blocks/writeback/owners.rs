@@ -17,8 +17,12 @@ pub(super) fn needs_claim(
     content: &Content,
     class: WriteClass,
 ) -> bool {
+    let ObjectId::Inode(ino) = object else {
+        return false;
+    };
     let is_structure = matches!(content, Content::Data(_)) && !class.is_data();
-    matches!(object, ObjectId::Inode(own) if !is_structure && (blocks.start.pack(), blocks.len) != (own, 1))
+    let is_inode = blocks.len == 1 && blocks.start.pack() == ino;
+    !is_structure && !is_inode
 }
 
 impl Version {
@@ -103,7 +107,9 @@ impl WriteBack {
                 continue;
             };
             let len = kept(v.block, v.len, indexes);
-            self.refused.extend((len < v.len).then_some((*id, len)));
+            if len < v.len {
+                self.refused.insert(*id, len);
+            }
         }
     }
 

@@ -90,21 +90,23 @@ impl WriteBack {
         let mut sets: BTreeMap<SetId, TiedSet> = BTreeMap::new();
         for (id, v) in &self.versions {
             let set = sets.entry(self.ties.set_of(v.object)).or_default();
-            let own = self.objects.get(&v.object);
+            let object = self.objects.get(&v.object);
             set.objects.insert(v.object);
-            set.allocates_in
-                .extend(is_new(v.extent()).then(|| region_of(v.block)));
+            if is_new(v.extent()) {
+                set.allocates_in.insert(region_of(v.block));
+            }
 
             let has_freed = frees_inode(v)
                 && sent
                     .get(id)
                     .is_some_and(|counter| counter_of(v.block) >= *counter);
-            if has_freed || own.is_some_and(|own| own.freed.is_some()) {
+            if has_freed || object.is_some_and(|object| object.freed.is_some()) {
                 set.freed.insert(v.object);
             }
 
             set.is_of_service |= self.is_of_service(v.object);
-            set.tenancies.insert(own.and_then(|own| own.tenancy));
+            set.tenancies
+                .insert(object.and_then(|object| object.tenancy));
         }
 
         sets.into_values().collect()
@@ -136,7 +138,7 @@ impl WriteBack {
     pub fn is_of_service(&self, object: ObjectId) -> bool {
         self.objects
             .get(&object)
-            .is_some_and(|own| own.is_of_service)
+            .is_some_and(|dirty| dirty.is_of_service)
     }
 
     /// Drops the versions of all objects but the `kept` ones, which must be whole sets. Only the
