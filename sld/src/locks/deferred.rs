@@ -64,8 +64,9 @@ impl Deferred {
                     return true;
                 };
                 let keeps = free_space > 0 && !self.dropped.contains_key(from);
-                free_space -= usize::from(keeps);
-                if !keeps {
+                if keeps {
+                    free_space -= 1;
+                } else {
                     self.drop_of(*from, epoch);
                 }
                 keeps

@@ -390,32 +390,18 @@ impl LockMaster {
         request: LockRequest,
         out: &mut LockSends,
     ) {
-        let epoch = self.epoch;
         let state = self.targets.entry(target).or_default();
-        let answers = &mut self.answers;
-        let first = answers.get(&(owner.node, ticket)).cloned();
-        let mut answer = |answer: LockAnswer| {
-            answers.insert((owner.node, ticket), answer.clone());
-            out.push((
-                owner.node,
-                LockMessage::Answer {
-                    epoch,
-                    ticket,
-                    answer,
-                },
-            ));
-        };
-
         match request {
             LockRequest::Query { kind } => {
-                answer(match state.table.conflict(&owner, range, kind) {
+                let answer = match state.table.conflict(&owner, range, kind) {
                     Some(held) => LockAnswer::Conflict(held.clone()),
                     None => LockAnswer::Free,
-                })
+                };
+                self.reply(owner.node, ticket, answer, out);
             }
             LockRequest::Unlock => {
                 state.table.unlock(&owner, range);
-                answer(LockAnswer::Done);
+                self.reply(owner.node, ticket, LockAnswer::Done, out);
                 self.grant(target, out);
             }
             LockRequest::Cancel => {
@@ -423,71 +409,102 @@ impl LockMaster {
                 state
                     .waiters
                     .retain(|w| w.ticket != ticket || w.owner.node != owner.node);
-                if state.waiters.len() < before {
+                let answer = if state.waiters.len() < before {
                     self.waiting -= 1;
-                    answer(LockAnswer::Cancelled);
+                    LockAnswer::Cancelled
                 } else {
                     // If there is no first answer, the request was lost with its session, and only
                     // the cancellation arrived. Or both were answered and forgotten.
-                    answer(first.unwrap_or(LockAnswer::Cancelled));
-                }
+                    let first = self.answers.get(&(owner.node, ticket));
+                    first.cloned().unwrap_or(LockAnswer::Cancelled)
+                };
+                self.reply(owner.node, ticket, answer, out);
             }
             LockRequest::Lock { kind, pid, wait } => {
-                if state
-                    .waiters
-                    .iter()
-                    .any(|w| w.ticket == ticket && w.owner == owner)
-                {
-                    return;
-                }
-                match state.table.conflict(&owner, range, kind).cloned() {
-                    None => {
-                        state.table.lock(HeldLock {
-                            owner,
-                            range,
-                            kind,
-                            pid,
-                        });
-                        answer(LockAnswer::Done);
-                        // A downgrade may allow other grants.
-                        self.grant(target, out);
-                    }
-                    Some(held) if wait == Wait::No || self.waiting >= WAITERS_MAX => {
-                        answer(LockAnswer::Conflict(held))
-                    }
-                    Some(_) => {
-                        state.waiters.push_back(Waiter {
-                            owner,
-                            ticket,
-                            range,
-                            kind,
-                            pid,
-                            wait,
-                        });
-
-                        self.waiting += 1;
-                        if wait == Wait::UnlessDeadlock {
-                            // A cycle closes when its last owner begins to wait.
-                            let chase = Chase {
-                                owner,
-                                ticket,
-                                round: 0,
-                                victim: (owner, ticket),
-                            };
-                            self.chase(chase, target, owner.node, ticket, out);
-                        }
-                    }
-                }
+                let applicant = Waiter {
+                    owner,
+                    ticket,
+                    range,
+                    kind,
+                    pid,
+                    wait,
+                };
+                self.lock_or_queue(target, applicant, out);
             }
         }
 
         if self
             .targets
             .get(&target)
-            .is_some_and(|o| o.table.is_empty() && o.waiters.is_empty())
+            .is_some_and(|state| state.table.is_empty() && state.waiters.is_empty())
         {
             self.targets.remove(&target);
         }
+    }
+
+    /// Grants a lock, refuses it, or lets its request wait.
+    fn lock_or_queue(&mut self, target: LockTarget, applicant: Waiter, out: &mut LockSends) {
+        let Waiter {
+            owner,
+            ticket,
+            range,
+            kind,
+            pid,
+            wait,
+        } = applicant;
+        let state = self.targets.entry(target).or_default();
+        // A repeated request keeps its place in the queue.
+        if state
+            .waiters
+            .iter()
+            .any(|w| w.ticket == ticket && w.owner == owner)
+        {
+            return;
+        }
+
+        let Some(held) = state.table.conflict(&owner, range, kind).cloned() else {
+            state.table.lock(HeldLock {
+                owner,
+                range,
+                kind,
+                pid,
+            });
+            self.reply(owner.node, ticket, LockAnswer::Done, out);
+            // A downgrade may allow other grants.
+            self.grant(target, out);
+            return;
+        };
+        if wait == Wait::No || self.waiting >= WAITERS_MAX {
+            self.reply(owner.node, ticket, LockAnswer::Conflict(held), out);
+            return;
+        }
+
+        state.waiters.push_back(applicant);
+        self.waiting += 1;
+        if wait == Wait::UnlessDeadlock {
+            // A cycle closes when its last owner begins to wait.
+            let chase = Chase {
+                owner,
+                ticket,
+                round: 0,
+                victim: (owner, ticket),
+            };
+            self.chase(chase, target, owner.node, ticket, out);
+        }
+    }
+
+    /// Sends an answer, and remembers it in case the request comes again.
+    fn reply(&mut self, to: NodeId, ticket: u64, answer: LockAnswer, out: &mut LockSends) {
+        self.answers.insert((to, ticket), answer.clone());
+        let epoch = self.epoch;
+        out.push((
+            to,
+            LockMessage::Answer {
+                epoch,
+                ticket,
+                answer,
+            },
+        ));
     }
 
     /// Grants waiting requests that no longer conflict.

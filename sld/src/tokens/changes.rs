@@ -261,8 +261,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_list_has_exactly_its_blocks(added in prop::collection::vec((1..3u32, 0..80u32, 1..9u32), 0..30)) {
-            let (mut list, mut model) = (Changes::default(), BTreeSet::new());
+        fn a_list_has_exactly_its_blocks(
+            added in prop::collection::vec((1..3u32, 0..80u32, 1..9u32), 0..30)
+        ) {
+            let mut list = Changes::default();
+            let mut model = BTreeSet::new();
             for (mirror, index, len) in added {
                 list.add(extent(mirror, index, len), false);
                 model.extend(extent(mirror, index, len).blocks());

@@ -173,6 +173,7 @@ struct Entry {
     queue: VecDeque<(WaiterId, Mode)>,
     /// Whether the token was granted for a waiter that was not admitted yet.
     owed: bool,
+    /// Set while the token must leave: the mode that may stay.
     revoke: Option<Option<Mode>>,
     /// Set while the shell handles `Event::Revoke`: the mode that may stay.
     flushing: Option<Option<Mode>>,
@@ -242,7 +243,11 @@ impl Entry {
         }
 
         // The end of an operation leads here again.
-        (!is_in_use && !std::mem::replace(&mut time_slice.has_timer, true)).then_some(end)
+        if is_in_use || time_slice.has_timer {
+            return None;
+        }
+        time_slice.has_timer = true;
+        Some(end)
     }
 
     /// Whether the whole token goes to a node that has asked only for the shared one.
@@ -278,6 +283,30 @@ impl Entry {
             Mode::Shared => self.readers += 1,
             Mode::Exclusive => self.writer = true,
         }
+    }
+
+    /// Admits the first waiter, if the token and its users allow that. Returns whether it has.
+    fn admit_first(&mut self, out: &mut Out) -> bool {
+        let Some((waiter, mode)) = self.queue.front().copied() else {
+            return false;
+        };
+        if !self.fits(mode) {
+            return false;
+        }
+
+        self.queue.pop_front();
+        self.owed = false;
+        self.admit(mode);
+        out.events.push(Event::Admitted(waiter));
+        true
+    }
+
+    /// Admits waiters in their order, as far as possible. Returns the mode that the next one lacks,
+    /// unless a request is under way.
+    fn admit_waiters(&mut self, out: &mut Out) -> Option<Mode> {
+        while self.admit_first(out) {}
+        let (_, mode) = self.queue.front().copied()?;
+        (self.held < Some(mode) && self.asked.is_none()).then_some(mode)
     }
 }
 
@@ -333,6 +362,13 @@ pub struct Holder {
 /// token while it runs operations, so it would wait for itself.
 fn is_for_operations(object: ObjectId) -> bool {
     !matches!(object, ObjectId::Task(..))
+}
+
+/// All inodes that can lie in a region.
+fn inodes_in(mirror: u32, region: u32) -> std::ops::RangeInclusive<ObjectId> {
+    let first = BlockNo::new(cluster::MirrorId(mirror), region * REGION_BLOCKS).pack();
+    let last = first + u64::from(REGION_BLOCKS - 1);
+    ObjectId::Inode(first)..=ObjectId::Inode(last)
 }
 
 impl Holder {
@@ -398,11 +434,11 @@ impl Holder {
     /// Whether an operation has the exclusive token. Notes whether that operation makes a change
     /// that programs see.
     pub fn writes(&mut self, object: ObjectId, is_change: bool) -> bool {
-        self.objects
-            .get_mut(&object)
-            .filter(|e| e.writer)
-            .map(|e| e.has_changed |= is_change)
-            .is_some()
+        let Some(entry) = self.objects.get_mut(&object).filter(|entry| entry.writer) else {
+            return false;
+        };
+        entry.has_changed |= is_change;
+        true
     }
 
     /// Notes blocks that an operation writes or frees, for the nodes that have them asleep.
@@ -447,10 +483,8 @@ impl Holder {
 
     /// Notes that the object has got an essential write with a new version of its data.
     pub fn stamp(&mut self, object: ObjectId, generation: u64) {
-        if let Some(e) = self
-            .objects
-            .get_mut(&object)
-            .filter(|_| generation == self.generation)
+        if generation == self.generation
+            && let Some(e) = self.objects.get_mut(&object)
         {
             e.is_stamped = true;
         }
@@ -760,74 +794,14 @@ impl Holder {
                 busy,
             } => {
                 self.follow_changes(object, mode, seq, out);
-                out.events.extend(
-                    carried
-                        .filter(|(of, _)| *of == (object, seq))
-                        .map(|(_, blocks)| Event::Carried { object, blocks }),
-                );
-
-                let e = self.objects.entry(object).or_default();
-                if e.held.is_none() {
-                    self.held_count += 1;
+                if let Some((of, blocks)) = carried
+                    && of == (object, seq)
+                {
+                    out.events.push(Event::Carried { object, blocks });
                 }
 
-                let asked = e.asked;
-                e.held = Some(mode);
-                e.seq = seq;
-                e.asked = None;
-                e.open_elsewhere = open_elsewhere;
-                e.untold = false;
-                e.is_wanted = false;
-                e.has_reader = false;
-                e.has_use = false;
-                e.operations = 0;
-                e.revoke = None; // it was for an older grant, and the master has decided otherwise
-                e.owed = !e.queue.is_empty();
-                if mode == Mode::Exclusive {
-                    self.changed.pop(&object);
-                }
-
-                let has_time_slice =
-                    e.owed || matches!(object, ObjectId::Inode(_)) && !e.is_prefetched;
-                let awaited = self.now.since(e.asked_at);
-                e.time_slice = has_time_slice.then(|| {
-                    Box::new(TimeSlice::begin(
-                        self.now,
-                        self.time_slices,
-                        awaited,
-                        asked == Some(Mode::Exclusive),
-                    ))
-                });
-
-                match object {
-                    ObjectId::Region(mirror, region) => {
-                        // Inodes that this node wants or holds must not be allocated either.
-                        let first =
-                            BlockNo::new(cluster::MirrorId(mirror), region * REGION_BLOCKS).pack();
-                        let last = first + u64::from(REGION_BLOCKS - 1);
-                        let mut busy: BTreeSet<u32> = busy.into_iter().collect();
-                        for (o, e) in self
-                            .objects
-                            .range(ObjectId::Inode(first)..=ObjectId::Inode(last))
-                        {
-                            if let ObjectId::Inode(p) = o
-                                && (e.held.is_some() || e.asked.is_some() || !e.queue.is_empty())
-                            {
-                                busy.insert(BlockNo::unpack(*p).index);
-                            }
-                        }
-
-                        out.events.push(Event::Leased {
-                            region: object,
-                            busy: busy.into_iter().collect(),
-                        });
-                    }
-                    ObjectId::Inode(p) if self.held(region_of(BlockNo::unpack(p))).is_some() => {
-                        out.events.push(Event::Known { object });
-                    }
-                    _ => {}
-                }
-
+                self.take_grant(object, mode, seq, open_elsewhere);
+                self.tell_allocator(object, busy, out);
                 self.poll(object, out);
             }
             // This node wants the token again, so the block must not become another inode.
@@ -856,23 +830,93 @@ impl Holder {
                     self.poll(object, out);
                 }
             }
-            Msg::Revoke { object, seq, keep } => {
-                let known = self
-                    .objects
-                    .get(&object)
-                    .is_some_and(|e| e.held.is_some() || e.flushing.is_some());
-                if let ObjectId::Inode(p) = object
-                    && !known
-                    && (self.held(region_of(BlockNo::unpack(p))).is_some()
-                        || self.reserved.contains(&BlockNo::unpack(p)))
-                {
-                    out.events.push(Event::Unknown { object, seq, keep });
-                } else {
-                    self.revoke(object, seq, keep, out);
+            Msg::Revoke { object, seq, keep } if self.may_adopt(object) => {
+                out.events.push(Event::Unknown { object, seq, keep });
+            }
+            Msg::Revoke { object, seq, keep } => self.revoke(object, seq, keep, out),
+            _ => {}
+        }
+    }
+
+    /// Records a grant, and begins its time slice.
+    fn take_grant(&mut self, object: ObjectId, mode: Mode, seq: u64, open_elsewhere: bool) {
+        let entry = self.objects.entry(object).or_default();
+        if entry.held.is_none() {
+            self.held_count += 1;
+        }
+
+        let asked = entry.asked.take();
+        entry.held = Some(mode);
+        entry.seq = seq;
+        entry.open_elsewhere = open_elsewhere;
+        entry.untold = false;
+        entry.is_wanted = false;
+        entry.has_reader = false;
+        entry.has_use = false;
+        entry.operations = 0;
+        // A revoke was for an older grant, and the master has decided otherwise.
+        entry.revoke = None;
+        entry.owed = !entry.queue.is_empty();
+        if mode == Mode::Exclusive {
+            self.changed.pop(&object);
+        }
+
+        let is_inode = matches!(object, ObjectId::Inode(_));
+        entry.time_slice = if entry.owed || is_inode && !entry.is_prefetched {
+            let awaited = self.now.since(entry.asked_at);
+            let is_for_change = asked == Some(Mode::Exclusive);
+            let time_slice = TimeSlice::begin(self.now, self.time_slices, awaited, is_for_change);
+            Some(Box::new(time_slice))
+        } else {
+            None
+        };
+    }
+
+    /// Tells the shell which blocks it must not allocate after a grant. For a region, the master
+    /// has named those in `busy`.
+    fn tell_allocator(&self, object: ObjectId, busy: Vec<u32>, out: &mut Out) {
+        match object {
+            ObjectId::Region(mirror, region) => {
+                // Inodes that this node wants or holds must not be allocated either.
+                let mut busy: BTreeSet<u32> = busy.into_iter().collect();
+                for (inode, entry) in self.objects.range(inodes_in(mirror, region)) {
+                    if let ObjectId::Inode(packed) = inode
+                        && (entry.held.is_some()
+                            || entry.asked.is_some()
+                            || !entry.queue.is_empty())
+                    {
+                        busy.insert(BlockNo::unpack(*packed).index);
+                    }
                 }
+
+                out.events.push(Event::Leased {
+                    region: object,
+                    busy: busy.into_iter().collect(),
+                });
+            }
+            ObjectId::Inode(packed) if self.held(region_of(BlockNo::unpack(packed))).is_some() => {
+                out.events.push(Event::Known { object });
             }
             _ => {}
         }
+    }
+
+    /// Whether this is an inode whose block this node can allocate, or has reserved.
+    fn is_in_own_space(&self, object: ObjectId) -> bool {
+        let ObjectId::Inode(packed) = object else {
+            return false;
+        };
+        let block = BlockNo::unpack(packed);
+        self.reserved.contains(&block) || self.held(region_of(block)).is_some()
+    }
+
+    /// Whether this node lacks an inode's token, but could take it without asking the master.
+    fn may_adopt(&self, object: ObjectId) -> bool {
+        let is_known = self
+            .objects
+            .get(&object)
+            .is_some_and(|entry| entry.held.is_some() || entry.flushing.is_some());
+        !is_known && self.is_in_own_space(object)
     }
 
     /// Tells the shell what has changed before a grant, and begins to note what changes under it.
@@ -887,11 +931,9 @@ impl Holder {
         }
 
         let before = self.held(object);
-        out.events.extend(
-            before
-                .is_none()
-                .then_some(Event::Granted { object, missed }),
-        );
+        if before.is_none() {
+            out.events.push(Event::Granted { object, missed });
+        }
 
         if mode == Mode::Exclusive && before < Some(mode) {
             self.written.begin(object);
@@ -927,13 +969,16 @@ impl Holder {
                 e.seq = seq;
                 e.untold = false;
                 e.is_wanted = true;
-                self.contention += u64::from(std::mem::take(&mut e.is_prefetched));
+                if std::mem::take(&mut e.is_prefetched) {
+                    self.contention += 1;
+                }
                 e.revoke = Some(e.revoke.map_or(keep, |k| k.min(keep)));
                 self.poll(object, out);
             }
             _ => {
-                out.events
-                    .extend((self.level >= Level::SHARING).then_some(Event::Disclaimed { object }));
+                if self.level >= Level::SHARING {
+                    out.events.push(Event::Disclaimed { object });
+                }
                 self.send_release(object, seq, None, Vec::new(), out);
             }
         }
@@ -971,10 +1016,12 @@ impl Holder {
         blocks: Structures,
         out: &mut Out,
     ) -> Option<u64> {
-        let e = self
-            .objects
-            .get_mut(&object)
-            .filter(|_| generation == self.generation)?;
+        // The node has lost all its tokens during the flush.
+        if generation != self.generation {
+            return None;
+        }
+
+        let e = self.objects.get_mut(&object)?;
         let done = e.flushing.take()?;
         let mut asleep = None;
 
@@ -987,7 +1034,9 @@ impl Holder {
             let was = e.held;
             let yields = e.yields();
             e.held = e.held.and_then(|h| keep.map(|k| k.min(h)));
-            self.held_count -= usize::from(was.is_some() && e.held.is_none());
+            if was.is_some() && e.held.is_none() {
+                self.held_count -= 1;
+            }
             if std::mem::take(&mut e.has_changed) && e.is_wanted {
                 self.changed.put(object, ());
             }
@@ -997,7 +1046,10 @@ impl Holder {
             let untold = e.untold;
             let is_wanted = e.is_wanted;
             asleep = (is_wanted && held.is_none() && self.level >= Level::SHARING).then_some(seq);
-            if let Some(changes) = self.written.end(object).filter(|_| is_wanted) {
+
+            // The list of changes goes first, so the master has it for the next grant.
+            let changes = self.written.end(object);
+            if is_wanted && let Some(changes) = changes {
                 self.send(
                     object,
                     Msg::Changed {
@@ -1044,13 +1096,12 @@ impl Holder {
         out: &mut Out,
     ) {
         let mut adopted = Vec::new();
-        if let (ObjectId::Region(mirror, region), None) = (object, keep) {
-            let first = BlockNo::new(cluster::MirrorId(mirror), region * REGION_BLOCKS).pack();
-            let last = first + u64::from(REGION_BLOCKS - 1);
-            for (o, e) in self
-                .objects
-                .range_mut(ObjectId::Inode(first)..=ObjectId::Inode(last))
-            {
+        if let ObjectId::Region(mirror, region) = object
+            && keep.is_none()
+        {
+            // The master presumes that the lessee holds all unknown inodes of a region. That ends
+            // with the lease, so it must learn of the adopted ones now.
+            for (o, e) in self.objects.range_mut(inodes_in(mirror, region)) {
                 if let Some(mode) = e.held
                     && std::mem::take(&mut e.untold)
                 {
@@ -1121,55 +1172,40 @@ impl Holder {
 
         let is_sharing = self.level >= Level::SHARING;
         let is_kept = e.has_writers_time_slice() && e.revoke.is_some() && self.waits.keeps(object);
-        out.events.extend(
-            e.advance_time_slice(self.now, self.time_slices, is_sharing, is_kept)
-                .map(|until| Event::TimeSlice { object, until }),
-        );
+        if let Some(until) = e.advance_time_slice(self.now, self.time_slices, is_sharing, is_kept) {
+            out.events.push(Event::TimeSlice { object, until });
+        }
 
-        let mut ask = None;
-        if self.zombies == 0 {
-            if let Some(keep) = e.revoking() {
-                if !e.used() && e.flushing.is_none() {
-                    match e.queue.front().copied() {
-                        Some((waiter, mode)) if e.owed && e.fits(mode) => {
-                            e.queue.pop_front();
-                            e.owed = false;
-                            e.admit(mode);
-                            out.events.push(Event::Admitted(waiter));
-                        }
-                        _ if e.held > keep => {
-                            let keep = keep.filter(|_| !e.yields());
-                            e.owed = false;
-                            e.revoke = Some(keep);
-                            e.flushing = Some(keep);
-                            out.events.push(Event::Revoke {
-                                object,
-                                keep,
-                                generation: self.generation,
-                            });
-                        }
-                        _ => {
-                            e.owed = false;
-                            e.revoke = None;
-                            let seq = e.seq;
-                            let held = e.held;
-                            self.send_release(object, seq, held, Vec::new(), out);
-                            return self.advance(object, out);
-                        }
-                    }
+        let mut lacking = None;
+        if self.zombies == 0 && e.flushing.is_none() {
+            match e.revoking() {
+                None => lacking = e.admit_waiters(out),
+                // The end of the last use leads here again.
+                Some(_) if e.used() => {}
+                // A grant serves one waiter before it leaves, or this node could starve.
+                Some(_) if e.owed && e.queue.front().is_some_and(|(_, mode)| e.fits(*mode)) => {
+                    e.admit_first(out);
                 }
-            } else if e.flushing.is_none() {
-                while let Some((waiter, mode)) = e.queue.front().copied() {
-                    if !e.fits(mode) {
-                        if e.held < Some(mode) && e.asked.is_none() {
-                            ask = Some(mode);
-                        }
-                        break;
-                    }
-                    e.queue.pop_front();
+                Some(keep) if e.held > keep => {
+                    let keep = keep.filter(|_| !e.yields());
                     e.owed = false;
-                    e.admit(mode);
-                    out.events.push(Event::Admitted(waiter));
+                    e.revoke = Some(keep);
+                    e.flushing = Some(keep);
+                    out.events.push(Event::Revoke {
+                        object,
+                        keep,
+                        generation: self.generation,
+                    });
+                }
+                // The node holds no more than it may keep, so it has nothing to flush.
+                Some(_) => {
+                    e.owed = false;
+                    e.revoke = None;
+                    let seq = e.seq;
+                    let held = e.held;
+                    self.send_release(object, seq, held, Vec::new(), out);
+                    self.advance(object, out);
+                    return;
                 }
             }
         }
@@ -1178,55 +1214,60 @@ impl Holder {
         e.ahead = e.ahead.filter(|mode| {
             e.held < Some(*mode) && e.asked.is_none() && e.revoke.is_none() && self.zombies == 0
         });
-        let is_prefetch = ask.is_none() && e.is_prefetched;
-        let ask = ask.max(e.ahead);
-        if let Some(_) = ask
-            && let ObjectId::Inode(p) = object
-        {
-            let b = BlockNo::unpack(p);
-            let consent = std::mem::take(&mut e.consent);
-            let asking = e.asking;
-            if !consent && (self.reserved.contains(&b) || self.held(region_of(b)).is_some()) {
-                if !asking && let Some(e) = self.objects.get_mut(&object) {
-                    e.asking = true;
-                    out.events.push(Event::Asking { object });
-                }
-                return;
-            }
+        let is_prefetch = lacking.is_none() && e.is_prefetched;
+        if let Some(mode) = lacking.max(e.ahead) {
+            self.ask_master(object, mode, is_prefetch, out);
+        } else if e.is_quiet() {
+            self.retire(object, out);
         }
+    }
 
-        let Some(e) = self.objects.get_mut(&object) else {
+    /// Requests a token. An inode in this node's own space needs the shell's consent first, because
+    /// an operation may be about to adopt it.
+    fn ask_master(&mut self, object: ObjectId, mode: Mode, is_prefetch: bool, out: &mut Out) {
+        let needs_consent = self.is_in_own_space(object);
+        let Some(entry) = self.objects.get_mut(&object) else {
             return;
         };
 
-        if let Some(mode) = ask {
-            let mode = if !is_prefetch && self.changed.contains(&object) {
-                Mode::Exclusive
-            } else {
-                mode
-            };
-            e.asked = Some(mode);
-            e.asked_at = self.now;
-            e.steal = true;
-            e.ahead = None;
-
-            let request = match mode {
-                Mode::Shared if is_prefetch && is_sharing => Msg::Prefetch { object },
-                _ => Msg::Request {
-                    object,
-                    mode,
-                    steal: true,
-                },
-            };
-            self.send(object, request, out);
+        let has_consent = std::mem::take(&mut entry.consent);
+        if needs_consent && !has_consent {
+            if !entry.asking {
+                entry.asking = true;
+                out.events.push(Event::Asking { object });
+            }
             return;
         }
 
-        let quiet = e.is_quiet();
-        if quiet && e.held.is_none() {
+        // A node that has changed the object before will probably change it again.
+        let mode = if !is_prefetch && self.changed.contains(&object) {
+            Mode::Exclusive
+        } else {
+            mode
+        };
+        entry.asked = Some(mode);
+        entry.asked_at = self.now;
+        entry.steal = true;
+        entry.ahead = None;
+
+        let request = match mode {
+            Mode::Shared if is_prefetch && self.level >= Level::SHARING => Msg::Prefetch { object },
+            _ => Msg::Request {
+                object,
+                mode,
+                steal: true,
+            },
+        };
+        self.send(object, request, out);
+    }
+
+    /// Forgets a quiet object, or keeps its token among the idle ones. Of too many idle tokens, the
+    /// oldest one leaves.
+    fn retire(&mut self, object: ObjectId, out: &mut Out) {
+        if self.held(object).is_none() {
             self.objects.remove(&object);
             self.idle.pop(&object);
-        } else if quiet && !matches!(object, ObjectId::Region(..)) {
+        } else if !matches!(object, ObjectId::Region(..)) {
             self.idle.put(object, ());
             if self.idle.len() > self.idle_max
                 && let Some((oldest, ())) = self.idle.pop_lru()

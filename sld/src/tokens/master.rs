@@ -64,6 +64,27 @@ struct Waiting {
 }
 
 impl Waiting {
+    fn new(node: NodeId, mode: Mode, steal: bool) -> Waiting {
+        Waiting {
+            node,
+            mode,
+            steal,
+            is_prefetch: false,
+        }
+    }
+
+    fn prefetch(node: NodeId) -> Waiting {
+        Waiting {
+            is_prefetch: true,
+            ..Waiting::new(node, Mode::Shared, true)
+        }
+    }
+
+    /// Whether a holder must give up its token, or a part of it, for this request.
+    fn conflicts_with(&self, holder: NodeId, held: &Held) -> bool {
+        holder != self.node && (self.mode == Mode::Exclusive || held.mode == Mode::Exclusive)
+    }
+
     /// Whether an operation waits for the shared token.
     fn is_reader(&self) -> bool {
         self.mode == Mode::Shared && !self.is_prefetch
@@ -144,6 +165,12 @@ impl Entry {
         {
             out.push((*holder, Msg::Opened { object }));
         }
+    }
+
+    fn pop_request(&mut self) {
+        self.unwant(|wanted| {
+            wanted.queue.pop_front();
+        });
     }
 
     /// Adds to `wanted`, and creates it if necessary.
@@ -261,28 +288,8 @@ impl Master {
                 object,
                 mode,
                 steal,
-            } => self.request(
-                object,
-                Waiting {
-                    node: from,
-                    mode,
-                    steal,
-                    is_prefetch: false,
-                },
-                out,
-            ),
-            Msg::Prefetch { object } => {
-                self.request(
-                    object,
-                    Waiting {
-                        node: from,
-                        mode: Mode::Shared,
-                        steal: true,
-                        is_prefetch: true,
-                    },
-                    out,
-                );
-            }
+            } => self.request(object, Waiting::new(from, mode, steal), out),
+            Msg::Prefetch { object } => self.request(object, Waiting::prefetch(from), out),
             Msg::Carried { object, seq, .. } | Msg::CarriedMany { object, seq, .. } => {
                 self.carried = Some(((from, object, seq), msg.into_structures()));
             }
@@ -309,17 +316,7 @@ impl Master {
             Msg::Yield { object, seq, open } => {
                 let blocks = self.carried_by(from, object, seq, carried);
                 self.release(from, object, seq, None, open);
-                let unheld = self
-                    .objects
-                    .get_mut(&object)
-                    .filter(|e| e.holders.0.is_empty());
-                if let Some(next) = unheld
-                    .and_then(|e| e.wanted.as_mut()?.queue.front_mut())
-                    .filter(|next| next.is_reader())
-                {
-                    next.mode = Mode::Exclusive;
-                }
-
+                self.promote_next_reader(object);
                 self.pass_on(object, &blocks, out);
             }
             Msg::Changed {
@@ -335,29 +332,21 @@ impl Master {
                 }
             }
             Msg::Adopted { object } => {
-                self.register(
-                    from,
-                    Asserted {
-                        object,
-                        mode: Mode::Exclusive,
-                        seq: 0,
-                    },
-                );
+                let adopted = Asserted {
+                    object,
+                    mode: Mode::Exclusive,
+                    seq: 0,
+                };
+                self.register(from, adopted);
             }
             Msg::Open { object, open } => {
                 self.set_open(from, object, open);
-                if let Some(e) = self.objects.get(&object).filter(|_| open) {
+                if open && let Some(e) = self.objects.get(&object) {
                     e.tell_open(object, out);
                 }
                 self.tidy(object);
             }
-            Msg::Unreserve { blocks } => {
-                for b in blocks {
-                    if self.reserved.get(&b.pack()) == Some(&from) {
-                        self.reserved.remove(&b.pack());
-                    }
-                }
-            }
+            Msg::Unreserve { blocks } => self.unreserve(from, &blocks),
             Msg::Reassert {
                 history,
                 full,
@@ -371,17 +360,8 @@ impl Master {
                 parts.opens.extend(opens);
                 parts.reserved.extend(reserved);
                 if last {
-                    let parts = self.parts.remove(&from).unwrap_or_default();
-                    if full || history == self.history.epochs() {
-                        self.asserted(from, full, parts);
-                        if self.awaiting.remove(&from) && self.awaiting.is_empty() {
-                            self.tell_opens(out);
-                            self.pump_all(out);
-                        }
-                    } else {
-                        self.asked_at.insert(from, self.seq);
-                        out.push((from, Msg::ReassertAll));
-                    }
+                    let is_valid = full || history == self.history.epochs();
+                    self.end_assertion(from, full, is_valid, out);
                 }
             }
             Msg::Forgotten { .. }
@@ -394,6 +374,45 @@ impl Master {
             | Msg::Missed { .. }
             | Msg::OpensKnown
             | Msg::Nothing => {}
+        }
+    }
+
+    /// Gives the exclusive token to the reader that comes next after a node has yielded it. That
+    /// reader will probably change the object too.
+    fn promote_next_reader(&mut self, object: ObjectId) {
+        if let Some(entry) = self.objects.get_mut(&object)
+            && entry.holders.0.is_empty()
+            && let Some(wanted) = &mut entry.wanted
+            && let Some(next) = wanted.queue.front_mut()
+            && next.is_reader()
+        {
+            next.mode = Mode::Exclusive;
+        }
+    }
+
+    fn unreserve(&mut self, from: NodeId, blocks: &[BlockNo]) {
+        for block in blocks {
+            if self.reserved.get(&block.pack()) == Some(&from) {
+                self.reserved.remove(&block.pack());
+            }
+        }
+    }
+
+    /// Handles the last part of a node's assertion. A partial one is valid only if the node has
+    /// seen the same epochs as this master. Otherwise the two disagree about the objects that have
+    /// moved.
+    fn end_assertion(&mut self, from: NodeId, full: bool, is_valid: bool, out: &mut Sends) {
+        let parts = self.parts.remove(&from).unwrap_or_default();
+        if !is_valid {
+            self.asked_at.insert(from, self.seq);
+            out.push((from, Msg::ReassertAll));
+            return;
+        }
+
+        self.asserted(from, full, parts);
+        if self.awaiting.remove(&from) && self.awaiting.is_empty() {
+            self.tell_opens(out);
+            self.pump_all(out);
         }
     }
 
@@ -431,10 +450,10 @@ impl Master {
         let mut sends = Sends::new();
         self.pump(object, &mut sends);
         for (to, msg) in sends {
-            if let Msg::Grant { seq, .. } = msg {
-                out.extend(
-                    Msg::carrying(object, seq, false, blocks.clone()).map(|carried| (to, carried)),
-                );
+            if let Msg::Grant { seq, .. } = msg
+                && let Some(carried) = Msg::carrying(object, seq, false, blocks.clone())
+            {
+                out.push((to, carried));
             }
             out.push((to, msg));
         }
@@ -527,7 +546,11 @@ impl Master {
             });
         debug_assert!(!clash, "{from} asserts {a:?} against {entry:?}");
         if clash {
-            tracing::error!(node = %from, asserted = ?a, "refused a node's claim to a token that another node holds");
+            tracing::error!(
+                node = %from,
+                asserted = ?a,
+                "refused a node's claim to a token that another node holds"
+            );
             return;
         }
 
@@ -589,106 +612,107 @@ impl Master {
     /// Grants as many requests as possible. For the first blocked request, revokes the conflicting
     /// tokens.
     fn pump(&mut self, object: ObjectId, out: &mut Sends) {
-        let ready =
+        let is_ready =
             self.mirrors_recovered && (self.awaiting.is_empty() || !self.history.moved(object));
-        while let Some(entry) = self.objects.get_mut(&object).filter(|_| ready) {
+        while is_ready && let Some(entry) = self.objects.get_mut(&object) {
             let Some(first) = entry.queue().next().copied() else {
                 break;
             };
 
-            let stands = |n: &NodeId, h: &Held| {
-                *n != first.node && (first.mode == Mode::Exclusive || h.mode == Mode::Exclusive)
-            };
-            if entry.holders.0.iter().any(|(n, h)| stands(n, h)) {
-                if !first.steal {
-                    entry.unwant(|wanted| {
-                        wanted.queue.pop_front();
-                    });
-                    out.push((first.node, Msg::Denied { object }));
-                    continue;
-                }
-
-                let keep = (first.mode == Mode::Shared).then_some(Mode::Shared);
-                let has_reader =
-                    self.level >= Level::SHARING && entry.queue().any(Waiting::is_reader);
-                for (n, h) in entry.holders.0.iter_mut().filter(|(n, h)| stands(n, h)) {
-                    if has_reader
-                        && h.mode == Mode::Exclusive
-                        && !std::mem::replace(&mut h.knows_reader, true)
-                    {
-                        out.push((*n, Msg::ReaderWaits { object, seq: h.seq }));
-                    }
-                    if !std::mem::replace(&mut h.revoking, true) {
-                        *self.waits.entry((first.node, *n)).or_default() += 1;
-                        out.push((
-                            *n,
-                            Msg::Revoke {
-                                object,
-                                seq: h.seq,
-                                keep,
-                            },
-                        ));
-                    }
-                }
-
+            let holders = &entry.holders.0;
+            let is_blocked = holders
+                .iter()
+                .any(|(node, held)| first.conflicts_with(*node, held));
+            if is_blocked && first.steal {
+                self.revoke_for(object, first, out);
                 break;
-            }
-
-            if entry.holders.0.is_empty() && !entry.asked {
+            } else if is_blocked {
+                entry.pop_request();
+                out.push((first.node, Msg::Denied { object }));
+            } else if holders.is_empty() && !entry.asked {
                 entry.asked = true;
-                if let Some(node) = self.presumed(object).filter(|n| *n != first.node) {
-                    self.sleepers.forget(object);
-                    self.seq += 1;
-                    let held = Held::new(Mode::Exclusive, self.seq);
-                    self.objects
-                        .entry(object)
-                        .or_default()
-                        .holders
-                        .insert(node, held);
-                }
-                continue;
+                self.presume_holder(object, first.node);
+            } else {
+                self.grant(object, first, out);
             }
-
-            entry.unwant(|wanted| {
-                wanted.queue.pop_front();
-            });
-            self.seq += 1;
-
-            // The node must not get a weaker token than the one it has, because it has not flushed
-            // for that.
-            let mode = entry
-                .holders
-                .get(first.node)
-                .map_or(first.mode, |h| h.mode.max(first.mode));
-            entry.holders.insert(first.node, Held::new(mode, self.seq));
-
-            let open_elsewhere = entry.opens().any(|n| n != first.node);
-            let busy = self.busy(object);
-            let missed = self.sleepers.granted(object, first.node, mode, self.seq);
-            out.extend(missed.map(|missed| {
-                (
-                    first.node,
-                    Msg::Missed {
-                        object,
-                        seq: self.seq,
-                        missed,
-                    },
-                )
-            }));
-
-            out.push((
-                first.node,
-                Msg::Grant {
-                    object,
-                    mode,
-                    seq: self.seq,
-                    open_elsewhere,
-                    busy,
-                },
-            ));
         }
 
         self.tidy(object);
+    }
+
+    /// Asks each holder that blocks a request to give way, unless it was asked already.
+    fn revoke_for(&mut self, object: ObjectId, request: Waiting, out: &mut Sends) {
+        let entry = self.objects.entry(object).or_default();
+        let keep = (request.mode == Mode::Shared).then_some(Mode::Shared);
+        let has_reader = self.level >= Level::SHARING && entry.queue().any(Waiting::is_reader);
+        for (node, held) in &mut entry.holders.0 {
+            if !request.conflicts_with(*node, held) {
+                continue;
+            }
+
+            let seq = held.seq;
+            if has_reader && held.mode == Mode::Exclusive && !held.knows_reader {
+                held.knows_reader = true;
+                out.push((*node, Msg::ReaderWaits { object, seq }));
+            }
+            if !held.revoking {
+                held.revoking = true;
+                *self.waits.entry((request.node, *node)).or_default() += 1;
+                out.push((*node, Msg::Revoke { object, seq, keep }));
+            }
+        }
+    }
+
+    /// Counts the node that may have adopted an unknown object as its exclusive holder. So that
+    /// node gets a revoke before the applicant gets the token.
+    fn presume_holder(&mut self, object: ObjectId, applicant: NodeId) {
+        let Some(node) = self.presumed(object).filter(|node| *node != applicant) else {
+            return;
+        };
+
+        self.sleepers.forget(object);
+        self.seq += 1;
+        let entry = self.objects.entry(object).or_default();
+        entry
+            .holders
+            .insert(node, Held::new(Mode::Exclusive, self.seq));
+    }
+
+    /// Grants the first request of an object, which no holder blocks.
+    fn grant(&mut self, object: ObjectId, request: Waiting, out: &mut Sends) {
+        let node = request.node;
+        let entry = self.objects.entry(object).or_default();
+        entry.pop_request();
+        self.seq += 1;
+        let seq = self.seq;
+
+        // The node must not get a weaker token than the one it has, because it has not flushed for
+        // that.
+        let held = entry.holders.get(node);
+        let mode = held.map_or(request.mode, |held| held.mode.max(request.mode));
+        entry.holders.insert(node, Held::new(mode, seq));
+
+        let open_elsewhere = entry.opens().any(|other| other != node);
+        let busy = self.busy(object);
+        // The holder keeps this message for the grant that follows it.
+        if let Some(missed) = self.sleepers.granted(object, node, mode, seq) {
+            out.push((
+                node,
+                Msg::Missed {
+                    object,
+                    seq,
+                    missed,
+                },
+            ));
+        }
+        let grant = Msg::Grant {
+            object,
+            mode,
+            seq,
+            open_elsewhere,
+            busy,
+        };
+        out.push((node, grant));
     }
 
     /// Blocks of a region that its new lessee must not allocate. Some node knows them as inodes, or

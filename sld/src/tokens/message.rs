@@ -265,7 +265,10 @@ impl Msg {
     /// Whether its regions and blocks can exist, and its grant numbers leave space to grow. Nodes
     /// compute with them.
     pub(crate) fn fits(&self) -> bool {
-        let can_exist = |object| !matches!(object, ObjectId::Region(_, region) if region > u32::MAX / REGION_BLOCKS);
+        let can_exist = |object| match object {
+            ObjectId::Region(_, region) => region <= u32::MAX / REGION_BLOCKS,
+            _ => true,
+        };
         let asserted = match self {
             Msg::Release {
                 adopted: tokens, ..
@@ -422,7 +425,8 @@ impl History {
     /// Adds the membership of a new epoch.
     pub fn push(&mut self, membership: Membership) {
         if self.members.is_empty() {
-            self.members.push(Membership::default()); // without members, so that everything has moved
+            // The first membership is empty, so that all objects count as moved.
+            self.members.push(Membership::default());
         }
         if self.members.len() >= Self::LENGTH_MAX {
             self.members = vec![Membership::default()];

@@ -153,7 +153,9 @@ impl Waits {
             .awaited
             .range((Bound::Excluded(object), Bound::Unbounded));
         let keeps = matches!(object, ObjectId::Inode(_)) && later.next().is_some();
-        self.kept.extend(keeps.then_some(object));
+        if keeps {
+            self.kept.insert(object);
+        }
         keeps
     }
 }
