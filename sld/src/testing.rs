@@ -453,6 +453,66 @@ fn in_single_blocks(operation: Operation) -> Operation {
     split
 }
 
+impl State {
+    /// Applies a write of one block. Panics if the file system has broken a rule of the disk.
+    fn apply(&mut self, write: &Write) {
+        self.damaged.remove(&write.block);
+        self.newer.remove(&write.block);
+        if self.timeline.snapshots.made.0 > 0 {
+            self.timeline.write(write.block);
+        }
+
+        let space = self.mirrors.get_mut(&write.block.mirror);
+        let Some(space) = space.filter(|s| write.block.index < s.blocks) else {
+            panic!("a write to block {}, which does not exist", write.block);
+        };
+        match &write.content {
+            content @ (Content::Data(_) | Content::Zeros) => {
+                let data = if let Content::Data(data) = content {
+                    data
+                } else {
+                    &ZEROS
+                };
+                assert_eq!(
+                    data.len(),
+                    BLOCK_SIZE,
+                    "a write of {} bytes to block {}",
+                    data.len(),
+                    write.block
+                );
+                assert!(
+                    write.tag.kind != mirror::Kind::Free,
+                    "a write to {} with a tag that says free",
+                    write.block
+                );
+                assert!(
+                    space.is_used(write.block.index) || !write.class.is_data(),
+                    "a write to block {}, which is free",
+                    write.block
+                );
+
+                if !space.is_used(write.block.index) {
+                    space.set(write.block.index, true);
+                    self.allocator.known(write.block);
+                }
+                self.allocator.durable(write.block, &mut Outcome::default());
+                self.blocks.insert(write.block, (write.tag, data.clone()));
+            }
+            Content::Free => {
+                assert!(
+                    space.is_used(write.block.index),
+                    "block {} is freed twice",
+                    write.block
+                );
+                space.set(write.block.index, false);
+                self.blocks.remove(&write.block);
+                self.allocator.leaves(write.block);
+                self.leaving.push(write.block);
+            }
+        }
+    }
+}
+
 impl Disk for MemoryDisk {
     fn acquire<'a>(&'a self, wants: &'a [Want]) -> BoxFuture<'a, Result<TokenSet, DiskError>> {
         Box::pin(async move {
@@ -595,62 +655,7 @@ impl Disk for MemoryDisk {
                 }
             }
 
-            state.damaged.remove(&write.block);
-            state.newer.remove(&write.block);
-            if state.timeline.snapshots.made.0 > 0 {
-                state.timeline.write(write.block);
-            }
-
-            let space = state.mirrors.get_mut(&write.block.mirror);
-            let Some(space) = space.filter(|s| write.block.index < s.blocks) else {
-                panic!("a write to block {}, which does not exist", write.block);
-            };
-            match &write.content {
-                content @ (Content::Data(_) | Content::Zeros) => {
-                    let data = if let Content::Data(data) = content {
-                        data
-                    } else {
-                        &ZEROS
-                    };
-                    assert_eq!(
-                        data.len(),
-                        BLOCK_SIZE,
-                        "a write of {} bytes to block {}",
-                        data.len(),
-                        write.block
-                    );
-                    assert!(
-                        write.tag.kind != mirror::Kind::Free,
-                        "a write to {} with a tag that says free",
-                        write.block
-                    );
-                    assert!(
-                        space.is_used(write.block.index) || !write.class.is_data(),
-                        "a write to block {}, which is free",
-                        write.block
-                    );
-
-                    if !space.is_used(write.block.index) {
-                        space.set(write.block.index, true);
-                        state.allocator.known(write.block);
-                    }
-                    state
-                        .allocator
-                        .durable(write.block, &mut Outcome::default());
-                    state.blocks.insert(write.block, (write.tag, data.clone()));
-                }
-                Content::Free => {
-                    assert!(
-                        space.is_used(write.block.index),
-                        "block {} is freed twice",
-                        write.block
-                    );
-                    space.set(write.block.index, false);
-                    state.blocks.remove(&write.block);
-                    state.allocator.leaves(write.block);
-                    state.leaving.push(write.block);
-                }
-            }
+            state.apply(write);
         }
 
         state.commits += 1;
@@ -660,9 +665,10 @@ impl Disk for MemoryDisk {
             upcalls.committed(&Vec::from_iter(objects), CommitMark(state.commits), call);
         }
 
-        match &mut state.recorded {
-            Some(recorded) => recorded.push(operation),
-            None => _ = state.come_back(),
+        if let Some(recorded) = &mut state.recorded {
+            recorded.push(operation);
+        } else {
+            state.come_back();
         }
         Ok(())
     }

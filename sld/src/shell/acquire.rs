@@ -32,6 +32,8 @@ impl Drop for Held {
     }
 }
 
+/// Sorts wants into the order in which all operations take tokens, so that they cannot deadlock.
+/// Of two wants for one object, the stronger one stays.
 pub(super) fn sorted(wants: &[Want]) -> Wants {
     let mut wants = Wants::from_slice(wants);
     wants.sort_by(|a, b| a.0.cmp(&b.0).then(b.1.cmp(&a.1)));
@@ -49,13 +51,17 @@ impl PulsarDisk {
         }
     }
 
+    /// Takes sorted tokens if that needs neither a message nor a wait.
     pub(super) fn try_tokens(&self, wants: &[Want]) -> Option<TokenSet> {
         if !self.trusts_memory() || self.gives_way(wants) {
             return None;
         }
-        let generation = self.shared.node.look_state(|s| {
-            (s.absence.is_none() && s.tokens.holder.try_acquire(wants))
-                .then(|| self.begin_use(&mut s.tokens, wants))
+
+        let generation = self.shared.node.look_state(|state| {
+            if state.absence.is_some() || !state.tokens.holder.try_acquire(wants) {
+                return None;
+            }
+            Some(self.begin_use(&mut state.tokens, wants))
         })?;
         Some(TokenSet::new(Held {
             node: self.shared.node.clone(),
@@ -72,6 +78,7 @@ impl PulsarDisk {
             node.step(|t, now, step| t.with(now, step, |h, out| h.ask_together(wants, out)));
         }
 
+        // If the wait fails or is cancelled, this gives back the tokens that have come so far.
         let mut tokens = Held {
             node: node.clone(),
             generation,
@@ -83,23 +90,23 @@ impl PulsarDisk {
         }
 
         // The death of the last holder may have ended the wait.
-        (node.serving() && !self.gives_way(wants)).then(|| {
-            node.look(|t| self.begin_use(t, wants));
-            TokenSet::new(tokens)
-        })
+        if !node.serving() || self.gives_way(wants) {
+            return None;
+        }
+        node.look(|t| self.begin_use(t, wants));
+        Some(TokenSet::new(tokens))
     }
 
     /// Notes the uses of an operation that has got its tokens. Returns the generation of the
     /// tokens.
     fn begin_use(&self, tokens: &mut Tokens, wants: &[Want]) -> u64 {
         let has_free_reads = self.shared.node.options.planted.is(Bug::FreeReads);
-        let is_look_up =
-            |mode| self.purpose == Purpose::LookUp || has_free_reads && mode == Mode::Shared;
-        for (object, _) in wants
-            .iter()
-            .filter(|(object, mode)| tokens.holder.begins_use(*object, is_look_up(*mode)))
-        {
-            self.shared.node.uses.lock().note(*object);
+        for &(object, mode) in wants {
+            let is_look_up =
+                self.purpose == Purpose::LookUp || has_free_reads && mode == Mode::Shared;
+            if tokens.holder.begins_use(object, is_look_up) {
+                self.shared.node.uses.lock().note(object);
+            }
         }
         tokens.holder.generation()
     }

@@ -4,7 +4,7 @@
 use super::disk::{DiskShared, State};
 use crate::api::ObjectId;
 use crate::blocks::allocator::Outcome;
-use crate::blocks::writeback::{Settled, Ticket, WriteBack};
+use crate::blocks::writeback::{Settled, Submission, Ticket};
 use crate::blocks::young::Young;
 use cluster::{BlockNo, MirrorId};
 use mirror::{Kind, MirrorError, Version};
@@ -39,45 +39,8 @@ impl DiskShared {
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut has_ticked = false;
         loop {
-            let pump = if std::mem::take(&mut has_ticked) {
-                WriteBack::overtake
-            } else {
-                WriteBack::pump
-            };
-            let mut questions = Vec::new();
-            let (submissions, writer) = {
-                let mut state = self.state.lock();
-                let new = if state.parked.is_none() {
-                    pump(&mut state.wb)
-                } else {
-                    Vec::new()
-                };
-                for s in std::mem::take(&mut state.again).into_iter().chain(new) {
-                    questions.extend(
-                        (!s.claims.is_empty()).then(|| (s.ticket, s.mirror, s.claims.clone())),
-                    );
-                    state.vetting.push(s);
-                }
-
-                let ready = state.vetting.take_ready();
-                state.writing += ready.len();
-                (ready, Some(state.incarnation))
-            };
-            for (ticket, mirror, claims) in questions {
-                let answer = self.node.mirrors.refused(mirror, claims);
-                groups.spawn(async move { (ticket, Step::Vetted(mirror, answer.await)) });
-            }
-
-            for s in submissions {
-                let write = (!s.group.writes.is_empty())
-                    .then(|| self.node.mirrors.submit_as(writer, s.mirror, s.group));
-                groups.spawn(async move {
-                    let Some(write) = write else {
-                        return (s.ticket, Step::Written(Ok(0)));
-                    };
-                    (s.ticket, Step::Written(write.await.map(Version::counter)))
-                });
-            }
+            self.submit_groups(has_ticked, &mut groups);
+            has_ticked = false;
 
             tokio::select! {
                 biased;
@@ -100,28 +63,84 @@ impl DiskShared {
         }
     }
 
+    /// Hands all groups that are ready to the mirrors, in their order. After a tick, versions may
+    /// also overtake those that wait for a slow mirror.
+    fn submit_groups(&self, has_ticked: bool, groups: &mut JoinSet<(Ticket, Step)>) {
+        let mut state = self.state.lock();
+        // Parked versions wait until the node's return has decided which of them stay.
+        let new = if state.parked.is_some() {
+            Vec::new()
+        } else if has_ticked {
+            state.wb.overtake()
+        } else {
+            state.wb.pump()
+        };
+
+        let mut questions = Vec::new();
+        for submission in std::mem::take(&mut state.again).into_iter().chain(new) {
+            if !submission.claims.is_empty() {
+                questions.push((
+                    submission.ticket,
+                    submission.mirror,
+                    submission.claims.clone(),
+                ));
+            }
+            state.vetting.push(submission);
+        }
+
+        let ready = state.vetting.take_ready();
+        state.writing += ready.len();
+        let writer = Some(state.incarnation);
+        drop(state);
+
+        for (ticket, mirror, claims) in questions {
+            let answer = self.node.mirrors.refused(mirror, claims);
+            groups.spawn(async move { (ticket, Step::Vetted(mirror, answer.await)) });
+        }
+
+        for Submission {
+            ticket,
+            mirror,
+            group,
+            ..
+        } in ready
+        {
+            if group.writes.is_empty() {
+                groups.spawn(async move { (ticket, Step::Written(Ok(0))) });
+            } else {
+                // This call fixes the order of the groups, so it must not move into the task.
+                let write = self.node.mirrors.submit_as(writer, mirror, group);
+                groups.spawn(
+                    async move { (ticket, Step::Written(write.await.map(Version::counter))) },
+                );
+            }
+        }
+    }
+
+    /// Asks for the versions to be written that have been dirty for long enough.
     fn age(&self) {
         let now = self.node.cluster.now();
-        let o = &self.node.options;
+        let options = &self.node.options;
+        let unwanted_max = options.dirty_bytes / 4;
         cluster::buffer::trim();
-        let mut state = self.state.lock();
-        let State { wb, hastened, .. } = &mut *state;
+
+        let State { wb, hastened, .. } = &mut *self.state.lock();
         wb.want_old(
             (now - AGE_HASTENED).min(*hastened),
             usize::MAX,
-            o.dirty_bytes / 4,
+            unwanted_max,
         );
-        state
-            .wb
-            .want_old(now - o.age_start, AGE_BYTES, o.dirty_bytes / 4);
-        state
-            .wb
-            .want_old(now - o.age_max, usize::MAX, o.dirty_bytes / 4);
+        wb.want_old(now - options.age_start, AGE_BYTES, unwanted_max);
+        wb.want_old(now - options.age_max, usize::MAX, unwanted_max);
     }
 
+    /// Handles the end of a call to the mirrors.
     fn advance(self: &Arc<Self>, ticket: Ticket, step: Step) {
         let mut state = self.state.lock();
-        state.writing -= usize::from(matches!(step, Step::Written(_)));
+        if matches!(step, Step::Written(_)) {
+            state.writing -= 1;
+        }
+
         match step {
             Step::Vetted(mirror, Ok(refused)) => {
                 state.vetting.answered(mirror, ticket, &refused);
@@ -134,7 +153,8 @@ impl DiskShared {
             Step::Written(Ok(counter)) => state.wb.sent(ticket, counter),
             // The node's return decides about the group.
             Step::Written(Err(MirrorError::Fenced { counter })) => {
-                return state.wb.sent(ticket, counter);
+                state.wb.sent(ticket, counter);
+                return;
             }
             Step::Vetted(_, Err(MirrorError::Fenced { .. } | MirrorError::Shutdown))
             | Step::Written(Err(MirrorError::Shutdown)) => return,
@@ -159,19 +179,16 @@ impl DiskShared {
     pub(super) fn settle(self: &Arc<Self>, mut state: MutexGuard<'_, State>, mut settled: Settled) {
         let mut outcome = Outcome::default();
         state.moved = self.node.cluster.now();
-        let lost = Vec::from_iter(
-            settled
-                .lost
-                .iter()
-                .map(|(_, object)| *object)
-                .collect::<BTreeSet<_>>(),
-        );
-        self.upcalls
-            .get()
-            .filter(|_| !lost.is_empty())
-            .inspect(|upcalls| upcalls.undone(&lost));
+        let losers: BTreeSet<ObjectId> = settled.lost.iter().map(|(_, object)| *object).collect();
+        let lost = Vec::from_iter(losers);
+        if !lost.is_empty() {
+            if let Some(upcalls) = self.upcalls.get() {
+                upcalls.undone(&lost);
+            }
+            // New flushes wait until `tell_lost` has told the file system.
+            state.untold += 1;
+        }
         self.tell_unsaved(&state, &settled.saved, false);
-        state.untold += u32::from(!lost.is_empty());
         state.losses.add(std::mem::take(&mut settled.lost));
 
         let (freed, wakes) = state.settled(settled, &mut outcome);
@@ -221,21 +238,18 @@ impl State {
             self.allocator.stays(block);
         }
 
-        for (block, object, tag, data) in settled
-            .clean
-            .into_iter()
-            .filter(|(_, _, tag, _)| tag.kind != Kind::Kept)
-        {
-            self.cache.insert_written(object, block, tag, &data);
+        for (block, object, tag, data) in settled.clean {
+            if tag.kind != Kind::Kept {
+                self.cache.insert_written(object, block, tag, &data);
+            }
         }
 
-        (
-            settled.freed,
-            settled
-                .flushed
-                .iter()
-                .filter_map(|flush| self.flushes.remove(flush))
-                .collect(),
-        )
+        let mut wakes = Vec::new();
+        for flush in &settled.flushed {
+            if let Some(wake) = self.flushes.remove(flush) {
+                wakes.push(wake);
+            }
+        }
+        (settled.freed, wakes)
     }
 }

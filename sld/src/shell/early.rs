@@ -84,14 +84,14 @@ impl Tenure {
     fn settle(&self, blocks: Extent, are_free: bool) {
         let mut state = self.disk.state.lock();
         let mut outcome = Outcome::default();
-        match (self.lasts(&state), are_free) {
-            (true, true) => state.allocator.unalloc(blocks, &mut outcome),
-            (true, false) => {
+        if self.lasts(&state) {
+            if are_free {
+                state.allocator.unalloc(blocks, &mut outcome);
+            } else {
                 for block in blocks.blocks() {
                     state.allocator.durable(block, &mut outcome);
                 }
             }
-            (false, _) => {}
         }
 
         drop(state);
@@ -108,8 +108,10 @@ impl EarlyLockout for Tenure {
 struct Sent {
     tenure: Arc<Tenure>,
     extents: Vec<Extent>,
-    /// The newest snapshot point, and the number of reverts, before the first block has left.
-    since: (SnapshotPoint, u64),
+    /// The newest snapshot point before the first block has left.
+    snapshot_point: SnapshotPoint,
+    /// The number of reverts at that time.
+    revert_count: u64,
     is_linked: AtomicBool,
 }
 
@@ -121,7 +123,8 @@ impl EarlyData for Sent {
     fn can_link(&self) -> bool {
         let state = self.tenure.disk.state.lock();
         self.tenure.lasts(&state)
-            && self.since == (state.commit_barrier.snapshots.made, state.revert_count)
+            && self.snapshot_point == state.commit_barrier.snapshots.made
+            && self.revert_count == state.revert_count
     }
 
     fn linked(&self) {
@@ -140,7 +143,7 @@ impl Drop for Sent {
 
         let tenure = self.tenure.clone();
         let extents = std::mem::take(&mut self.extents);
-        let reverts = self.since.1;
+        let reverts = self.revert_count;
 
         // A mirror keeps the order, so each free also follows data that is still on its way.
         self.tenure.disk.node.spawn(async move {
@@ -176,20 +179,18 @@ impl PulsarDisk {
     }
 
     pub(super) async fn lockout(&self) -> Result<Box<dyn EarlyLockout>, DiskError> {
-        let is_planted = self
+        let mode = if self
             .shared
             .node
             .options
             .planted
-            .is(Bug::SearchesWithoutLockout);
-        Ok(Box::new(
-            self.tenure(if is_planted {
-                Mode::Shared
-            } else {
-                Mode::Exclusive
-            })
-            .await?,
-        ))
+            .is(Bug::SearchesWithoutLockout)
+        {
+            Mode::Shared
+        } else {
+            Mode::Exclusive
+        };
+        Ok(Box::new(self.tenure(mode).await?))
     }
 
     pub(super) async fn send(
@@ -206,12 +207,8 @@ impl PulsarDisk {
             return None;
         }
 
-        let Ok(Some(sent)) = tokio::time::timeout(
-            BLOCKS_WAIT,
-            self.allocate(near, (data.len() / BLOCK_SIZE) as u32),
-        )
-        .await
-        else {
+        let allocating = self.allocate(near, (data.len() / BLOCK_SIZE) as u32);
+        let Ok(Some(sent)) = tokio::time::timeout(BLOCKS_WAIT, allocating).await else {
             shared.state.lock().early_from = shared.node.cluster.now() + REST;
             return None;
         };
@@ -220,11 +217,8 @@ impl PulsarDisk {
         let mut done = 0;
         let mut writes = Vec::new();
         for blocks in &sent.extents {
-            writes.push(sent.tenure.submit(
-                *blocks,
-                tag.nth(done),
-                Some(rest.split_to(blocks.len as usize * BLOCK_SIZE)),
-            ));
+            let part = rest.split_to(blocks.len as usize * BLOCK_SIZE);
+            writes.push(sent.tenure.submit(*blocks, tag.nth(done), Some(part)));
             done += blocks.len;
         }
 
@@ -247,20 +241,20 @@ impl PulsarDisk {
             return None;
         }
 
-        let tenure = Arc::new(
-            tokio::time::timeout(TOKEN_WAIT, self.tenure(Mode::Shared))
-                .await
-                .ok()?
-                .ok()?,
-        );
-        let since = {
+        let tenure = tokio::time::timeout(TOKEN_WAIT, self.tenure(Mode::Shared)).await;
+        let Ok(Ok(tenure)) = tenure else {
+            return None;
+        };
+
+        let (snapshot_point, revert_count) = {
             let state = shared.state.lock();
             (state.commit_barrier.snapshots.made, state.revert_count)
         };
         let mut sent = Sent {
-            tenure,
+            tenure: Arc::new(tenure),
             extents: Vec::new(),
-            since,
+            snapshot_point,
+            revert_count,
             is_linked: AtomicBool::new(false),
         };
 
@@ -275,7 +269,7 @@ impl PulsarDisk {
             }
             sent.extents.push(blocks);
             near = blocks.end();
-            count = count - blocks.len;
+            count -= blocks.len;
         }
 
         Some(sent)

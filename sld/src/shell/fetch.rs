@@ -83,22 +83,18 @@ impl State {
         let runs = missing
             .chunk_by(follows)
             .flat_map(|run| run.chunks(RUN_MAX as usize));
-        let runs = runs.map(|run| {
-            (
-                run[0].1,
-                Extent {
-                    start: run[0].0,
-                    len: run.len() as u32,
-                },
-            )
-        });
 
-        runs.map(|(object, blocks)| Fetch {
-            object,
-            blocks,
-            id: self.cache.begin(object, blocks),
-        })
-        .collect()
+        let mut fetches = Vec::new();
+        for run in runs {
+            let (start, object) = run[0];
+            let blocks = Extent {
+                start,
+                len: run.len() as u32,
+            };
+            let id = self.cache.begin(object, blocks);
+            fetches.push(Fetch { object, blocks, id });
+        }
+        fetches
     }
 }
 
@@ -123,17 +119,13 @@ impl DiskShared {
     async fn fetch(self: Arc<Self>, request: Vec<Fetch>) {
         let _running = meters::FETCH.begin();
         let began = self.node.cluster.now();
-        let mut reads = self
-            .read_stored(
-                request
-                    .iter()
-                    .flat_map(|fetch| fetch.blocks.blocks())
-                    .collect(),
-            )
-            .await
-            .into_iter();
-
+        let numbers = request
+            .iter()
+            .flat_map(|fetch| fetch.blocks.blocks())
+            .collect();
+        let mut reads = self.read_stored(numbers).await.into_iter();
         self.node.calls.done(began);
+
         for Fetch { object, blocks, id } in request {
             let results: Results = blocks
                 .blocks()
@@ -221,9 +213,10 @@ impl DiskShared {
                         }
                         _ => {
                             let (tx, rx) = oneshot::channel();
-                            let fetch = state.cache.join(object, blocks[i], || tx);
-                            again |= fetch.is_none();
-                            waits.extend(fetch.map(|fetch| (fetch, vec![i], rx)));
+                            match state.cache.join(object, blocks[i], || tx) {
+                                Some(fetch) => waits.push((fetch, vec![i], rx)),
+                                None => again = true,
+                            }
                         }
                     }
                 }
@@ -242,11 +235,9 @@ impl DiskShared {
                 calls::step();
                 self.state.lock().cache.delivered(fetch.start, places.len());
                 for i in places {
-                    found[i] = Some(
-                        results[(blocks[i].index - fetch.start.index) as usize]
-                            .clone()?
-                            .1,
-                    );
+                    let offset = (blocks[i].index - fetch.start.index) as usize;
+                    let (_, data) = results[offset].clone()?;
+                    found[i] = Some(data);
                 }
             }
 

@@ -27,6 +27,8 @@ impl DiskShared {
         }
     }
 
+    /// Asks the driver to write the targets. Returns `None` if they are durable already. The
+    /// receiver fails if the flush breaks, or if the node stops.
     pub(super) fn begin_flush(
         &self,
         state: &mut State,
@@ -49,57 +51,50 @@ impl DiskShared {
             return Err(DiskError::Shutdown);
         }
 
-        let mut lost = false;
-        let done = self.when_told(|state| {
-            for t in targets {
-                lost |= state.losses.report(t);
-            }
-
-            let is_small = |t: &FlushTarget| match t {
-                FlushTarget::Object(o) | FlushTarget::Essentials(o) => {
-                    (1..=SMALL_BYTES).contains(&state.wb.bytes_of(*o))
+        let mut is_lost = false;
+        let done = self
+            .when_told(|state| {
+                is_lost = state.report_losses(targets);
+                if targets.iter().any(|target| state.is_small(target)) {
+                    state.syncs_until = self.node.cluster.now() + SYNC_PAUSE;
                 }
-                FlushTarget::Block(_) | FlushTarget::All => false,
-            };
-            if targets.iter().any(is_small) {
-                state.syncs_until = self.node.cluster.now() + SYNC_PAUSE;
-            }
-            self.begin_flush(state, targets)
-        });
-
-        let done = done.await;
-        let running = done.is_some().then(|| meters::cache::FLUSH.begin());
-        if let Some(done) = done
-            && !flushed(done).await
-        {
-            if self.node.is_stopped() {
-                return Err(DiskError::Shutdown);
-            }
-            // The data was lost while this call waited. This is the one report of the loss.
-            for t in targets {
-                self.state.lock().losses.report(t);
-            }
-            lost = true;
-            // The node may have kept other targets.
-            if self.flush_quietly(targets).await == Err(DiskError::Shutdown) {
-                return Err(DiskError::Shutdown);
-            }
-        }
-
-        if running.is_some() {
-            // The disks may have refused some of the data.
-            self.when_told(|state| {
-                for t in targets {
-                    lost |= state.losses.report(t);
-                }
+                self.begin_flush(state, targets)
             })
             .await;
+
+        if let Some(done) = done {
+            let _running = meters::cache::FLUSH.begin();
+            if !flushed(done).await {
+                self.finish_broken_flush(targets).await?;
+                is_lost = true;
+            }
+            // The disks may have refused some of the data.
+            is_lost |= self.when_told(|state| state.report_losses(targets)).await;
         }
 
-        drop(running);
-        if lost { Err(DiskError::Lost) } else { Ok(()) }
+        if is_lost {
+            Err(DiskError::Lost)
+        } else {
+            Ok(())
+        }
     }
 
+    /// Takes the one report of a loss that has broken a flush. Then it flushes again, because the
+    /// node may have kept other targets. Fails only with `Shutdown`.
+    async fn finish_broken_flush(&self, targets: &[FlushTarget]) -> Result<(), DiskError> {
+        if self.node.is_stopped() {
+            return Err(DiskError::Shutdown);
+        }
+
+        self.state.lock().report_losses(targets);
+        match self.flush_quietly(targets).await {
+            Err(DiskError::Shutdown) => Err(DiskError::Shutdown),
+            _ => Ok(()),
+        }
+    }
+
+    /// Like `flush`, but leaves the report of a loss to another caller. It begins again whenever a
+    /// loss breaks its flush.
     pub(super) async fn flush_quietly(&self, targets: &[FlushTarget]) -> Result<(), DiskError> {
         loop {
             if self.node.is_stopped() {
@@ -131,7 +126,9 @@ impl DiskShared {
     /// Reports a loss to the file system (`State::untold`), and then wakes the callers that wait
     /// for a flush. In that order no program gets the same error twice.
     pub(super) fn tell_lost(&self, objects: &[ObjectId]) {
-        if let Some(upcalls) = self.upcalls.get().filter(|_| !objects.is_empty()) {
+        if !objects.is_empty()
+            && let Some(upcalls) = self.upcalls.get()
+        {
             upcalls.lost(objects);
         }
         let mut state = self.state.lock();
@@ -139,15 +136,38 @@ impl DiskShared {
         if state.untold == 0 {
             let broken = std::mem::take(&mut state.broken);
             drop(state);
+            // Each waiter wakes when its sender closes.
             drop(broken);
+        }
+    }
+}
+
+impl State {
+    /// Returns whether any target has an unreported loss. This counts as the report for all.
+    fn report_losses(&mut self, targets: &[FlushTarget]) -> bool {
+        let mut is_lost = false;
+        for target in targets {
+            is_lost |= self.losses.report(target);
+        }
+        is_lost
+    }
+
+    /// Whether a target is a dirty object so small that round trips decide the time of its flush.
+    fn is_small(&self, target: &FlushTarget) -> bool {
+        match target {
+            FlushTarget::Object(object) | FlushTarget::Essentials(object) => {
+                (1..=SMALL_BYTES).contains(&self.wb.bytes_of(*object))
+            }
+            FlushTarget::Block(_) | FlushTarget::All => false,
         }
     }
 }
 
 /// Waits for a flush. Returns false if it broke.
 pub(super) async fn flushed(done: oneshot::Receiver<()>) -> bool {
-    waiting_for(Cause::Writes, done)
-        .await
-        .inspect(|()| calls::step())
-        .is_ok()
+    let is_durable = waiting_for(Cause::Writes, done).await.is_ok();
+    if is_durable {
+        calls::step();
+    }
+    is_durable
 }

@@ -134,8 +134,11 @@ impl Disk for PulsarDisk {
             let generation = self
                 .shared
                 .node
-                .look_state(|s| is_current(s).then(|| s.tokens.holder.generation()));
-            let generation = generation.filter(|_| !self.gives_way(&wants))?;
+                .look_state(|s| is_current(s).then(|| s.tokens.holder.generation()))?;
+            if self.gives_way(&wants) {
+                return None;
+            }
+
             let patience = self.shared.node.options.patience * (1 << failures.min(DOUBLINGS_MAX));
             tokio::time::timeout(patience, self.wait_tokens(&wants, generation))
                 .await
@@ -223,9 +226,10 @@ impl Disk for PulsarDisk {
     }
 
     fn try_read(&self, object: ObjectId, block: BlockNo) -> Option<Block> {
-        self.trusts_memory()
-            .then(|| self.shared.state.lock().local(object, block))
-            .flatten()
+        if !self.trusts_memory() {
+            return None;
+        }
+        self.shared.state.lock().local(object, block)
     }
 
     fn read_many<'a>(
@@ -272,10 +276,10 @@ impl Disk for PulsarDisk {
     }
 
     fn try_alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> Option<Extent> {
-        self.shared
-            .lacks_peers(use_, near, count)
-            .is_none()
-            .then(|| self.shared.try_alloc(use_, near, count))?
+        if self.shared.lacks_peers(use_, near, count).is_some() {
+            return None;
+        }
+        self.shared.try_alloc(use_, near, count)
     }
 
     fn alloc_beside(&self, use_: Use, inode: BlockNo, near: BlockNo, count: u32) -> Option<Extent> {

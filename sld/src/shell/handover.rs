@@ -7,6 +7,7 @@ use crate::api::{Extent, FlushTarget, Mode, ObjectId, RUN_MAX};
 use crate::blocks::allocator::Outcome;
 use crate::blocks::cache::Outdated;
 use crate::tokens::changes::Missed;
+use crate::tokens::holder::{Holder, Out};
 use crate::tokens::message::Structures;
 use cluster::{BlockNo, Instant, MirrorId};
 use lru::LruCache;
@@ -35,9 +36,15 @@ pub(super) struct Revoked {
     pub(super) generation: u64,
 }
 
+impl Revoked {
+    fn is_region(&self) -> bool {
+        matches!(self.object, ObjectId::Region(..))
+    }
+}
+
 /// The recent hand-overs of dirty inodes.
 pub(super) struct Handovers {
-    /// The time of each inode's last one.
+    /// The time of each inode's last hand-over.
     times: LruCache<ObjectId, Instant>,
     /// The number of operations under each inode's last grant, also for clean ones.
     operations: LruCache<ObjectId, u16>,
@@ -66,6 +73,7 @@ impl Handovers {
 impl DiskShared {
     /// Gives up tokens that other nodes want, and that have no users any more.
     pub(super) fn revoke(self: &Arc<Self>, mut tokens: Vec<Revoked>) {
+        // A token that cannot leave at once drops out of the list, and a task gives it up later.
         tokens.retain(|token| !self.delays_revoke(*token) && self.prepare_revoke(*token));
         self.give_up(&tokens);
     }
@@ -96,21 +104,26 @@ impl DiskShared {
             let _running = running;
             if let Some(done) = flush {
                 let is_durable = flushed(done).await;
+                // The node has lost all its tokens meanwhile, so it has none to give up.
                 if disk.state.lock().generation != token.generation {
                     return;
                 }
                 if !is_durable {
-                    // The node's return has dropped some of the blocks.
-                    return disk.revoke(vec![token]);
+                    // The node's return has dropped some of the blocks, and the rest may still be
+                    // dirty.
+                    disk.revoke(vec![token]);
+                    return;
                 }
             }
 
+            // The kernel may use what it has cached until then.
             if !wait.is_zero() {
                 tokio::time::sleep_until(until).await;
             }
             disk.state.lock().handovers.flushed.push(token);
 
-            // A new task runs after those that the same group has woken.
+            // A new task runs after those that the same group has woken. So their tokens
+            // leave together, and share envelopes.
             let node = disk.node.clone();
             node.spawn(async move {
                 let tokens = std::mem::take(&mut disk.state.lock().handovers.flushed);
@@ -123,6 +136,7 @@ impl DiskShared {
         false
     }
 
+    /// Begins the flush of an object that another node wants. Returns `None` if none is needed.
     fn flush_for_other(
         &self,
         state: &mut State,
@@ -140,47 +154,54 @@ impl DiskShared {
             state.wb.want_old(now, SMALL_BYTES, usize::MAX);
         }
 
-        if state.handovers.times.put(object, now).is_some() {
+        // A file that changes hands again and again waits for small flushes, as a program that
+        // syncs does.
+        let earlier = state.handovers.times.put(object, now);
+        if earlier.is_some() {
             state.syncs_until = now + SYNC_PAUSE;
         }
         Some(flush)
     }
 
+    /// Answers the masters of tokens whose flushes are over.
     fn give_up(self: &Arc<Self>, tokens: &[Revoked]) {
-        let is_region = |token: &&Revoked| matches!(token.object, ObjectId::Region(..));
-        for token in tokens.iter().filter(is_region) {
+        for token in tokens.iter().filter(|token| token.is_region()) {
             self.give_up_region(*token);
         }
-        if tokens.iter().all(|token| is_region(&token)) {
+        if tokens.iter().all(Revoked::is_region) {
             return;
         }
 
+        // One step serves all tokens, so that their messages share envelopes.
         self.node.step(|t, now, step| {
-            t.with(now, step, |h, out| {
-                for &Revoked {
-                    object,
-                    keep,
-                    generation,
-                } in tokens.iter().filter(|token| !is_region(token))
-                {
-                    let mut state = self.state.lock();
-                    let blocks = if h.passes_on(object) {
-                        state.to_carry(object, h.written_blocks(object))
-                    } else {
-                        Vec::new()
-                    };
-                    let operations = h.operations(object);
-                    match h.flushed_with(generation, object, blocks, out) {
-                        Some(grant) => {
-                            state.cache.put_asleep(object, grant);
-                            state.handovers.operations.put(object, operations);
-                        }
-                        None if keep.is_none() => state.cache.drop_object(object),
-                        None => {}
-                    }
+            t.with(now, step, |holder, out| {
+                for token in tokens.iter().filter(|token| !token.is_region()) {
+                    self.give_up_object(*token, holder, out);
                 }
             });
         });
+    }
+
+    /// Gives up a token, and puts the object's clean blocks to sleep or drops them. Both happen
+    /// under the `tokens` lock, so no new grant can come between them.
+    fn give_up_object(&self, token: Revoked, holder: &mut Holder, out: &mut Out) {
+        let object = token.object;
+        let mut state = self.state.lock();
+        let carried = if holder.passes_on(object) {
+            state.to_carry(object, holder.written_blocks(object))
+        } else {
+            Vec::new()
+        };
+
+        let operations = holder.operations(object);
+        match holder.flushed_with(token.generation, object, carried, out) {
+            Some(grant) => {
+                state.cache.put_asleep(object, grant);
+                state.handovers.operations.put(object, operations);
+            }
+            None if token.keep.is_none() => state.cache.drop_object(object),
+            None => {}
+        }
     }
 
     fn give_up_region(
@@ -294,10 +315,15 @@ impl State {
             .cache
             .structures_in(object, written)
             .filter(|block| *block != own);
-        let others = Some(Vec::from_iter(others.take(CARRIED_MAX + 1)))
-            .filter(|others| others.len() <= CARRIED_MAX);
-        let all = others.into_iter().flatten().chain([own]);
-        all.filter_map(|block| Some((block, self.cache.packed(object, block)?)))
+        let mut blocks = Vec::from_iter(others.take(CARRIED_MAX + 1));
+        if blocks.len() > CARRIED_MAX {
+            blocks.clear();
+        }
+
+        blocks
+            .into_iter()
+            .chain([own])
+            .filter_map(|block| Some((block, self.cache.packed(object, block)?)))
             .collect()
     }
 }

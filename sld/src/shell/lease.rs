@@ -102,7 +102,7 @@ impl DiskShared {
             near.filter(|mirror| asking != Asking::Rudely && is_within_reach(&config, *mirror))
             && let Ok(Ok(space)) =
                 tokio::time::timeout(PATIENCE, self.node.mirrors.space(mirror)).await
-            && let space = self.seen_by(search, |own| own.above_floor(space))
+            && let space = self.seen_by(search, |allocator| allocator.above_floor(space))
             && let lease @ Lease {
                 found: Found::Something,
                 ..
@@ -117,9 +117,50 @@ impl DiskShared {
         let lease = self
             .lease_among(&spaces, use_, near, asking, search)
             .await?;
-        Ok(late
-            .filter(|_| lease.found != Found::Something)
-            .map_or(lease, Lease::from))
+        match late {
+            Some(late) if lease.found != Found::Something => Ok(Lease::from(late)),
+            _ => Ok(lease),
+        }
+    }
+
+    /// The regions to ask for, the best one first.
+    fn candidates(
+        &self,
+        spaces: &[(MirrorId, Space)],
+        offers: &BTreeMap<RegionId, u32>,
+        use_: Use,
+        near: Option<MirrorId>,
+        search: &Search,
+        steals: bool,
+    ) -> Vec<RegionId> {
+        // This takes the lock of the tokens, so it comes before the disk's lock.
+        let me = self.node.cluster.local();
+        let mine: BTreeSet<RegionId> = offers
+            .keys()
+            .copied()
+            .filter(|id| self.node.is_master(me, object(*id)))
+            .collect();
+
+        let mut state = self.state.lock();
+        state.lease_for = use_;
+        let (mut candidates, leased) = state.allocator.for_goal(search.goal(), |allocator| {
+            let candidates = allocator.candidates(spaces, near, |id| mine.contains(&id));
+            (candidates, allocator.regions())
+        });
+        drop(state);
+        candidates.retain(|id| search.has_hope(*id, offers[id]));
+
+        // The node acts as if those that have just been declared dead still had their regions.
+        self.node.courtesy(|courtesy| {
+            let may_be_taken = |id: &RegionId| courtesy.may_be_taken(me, object(*id));
+            if steals {
+                candidates
+                    .sort_by_key(|id| (may_be_taken(id), courtesy.is_likely_taken(object(*id))));
+            } else {
+                candidates.retain(|id| leased.contains(id) || !may_be_taken(id));
+            }
+        });
+        candidates
     }
 
     /// Like `lease_one`, among the regions that these mirrors offer.
@@ -131,37 +172,9 @@ impl DiskShared {
         asking: Asking,
         search: &mut Search,
     ) -> Result<Lease, DiskError> {
-        let me = self.node.cluster.local();
         let steals = asking == Asking::Rudely;
         let offers: BTreeMap<RegionId, u32> = offers(spaces).collect();
-        let mine: BTreeSet<RegionId> = offers
-            .keys()
-            .copied()
-            .filter(|id| self.node.is_master(me, object(*id)))
-            .collect();
-        let (mut candidates, leased) = {
-            let mut state = self.state.lock();
-            state.lease_for = use_;
-            state.allocator.for_goal(search.goal(), |own| {
-                (
-                    own.candidates(spaces, near, |id| mine.contains(&id)),
-                    own.regions(),
-                )
-            })
-        };
-
-        candidates.retain(|id| search.has_hope(*id, offers[id]));
-        // The node acts as if those that have just been declared dead still had their regions.
-        self.node.courtesy(|courtesy| match steals {
-            true => candidates.sort_by_key(|id| {
-                (
-                    courtesy.may_be_taken(me, object(*id)),
-                    courtesy.is_likely_taken(object(*id)),
-                )
-            }),
-            false => candidates
-                .retain(|id| leased.contains(id) || !courtesy.may_be_taken(me, object(*id))),
-        });
+        let candidates = self.candidates(spaces, &offers, use_, near, search, steals);
 
         let most = if steals { usize::MAX } else { ASK_MAX };
         let mut found = if candidates.len() <= most {
@@ -201,13 +214,15 @@ impl DiskShared {
                 );
                 state
                     .allocator
-                    .for_goal(search.goal(), |own| own.free_in(id))
+                    .for_goal(search.goal(), |allocator| allocator.free_in(id))
             };
 
             self.node
                 .step(|t, now, step| t.with(now, step, |h, out| h.lease(object(id), steals, out)));
             match tokio::time::timeout(PATIENCE, answered).await {
-                Ok(Ok(Leased::Yes)) if self.seen_by(search, |own| own.free_in(id)) > before => {
+                Ok(Ok(Leased::Yes))
+                    if self.seen_by(search, |allocator| allocator.free_in(id)) > before =>
+                {
                     return Ok(Lease {
                         found: Found::Something,
                         _grace: Some(grace),
@@ -215,7 +230,7 @@ impl DiskShared {
                 }
                 // A region that has gained nothing may still have free blocks, which the other use
                 // has.
-                Ok(Ok(Leased::Yes)) if self.seen_by(search, |own| own.is_spent(id)) => {
+                Ok(Ok(Leased::Yes)) if self.seen_by(search, |allocator| allocator.is_spent(id)) => {
                     search.note_spent(id, offers[&id])
                 }
                 Ok(Ok(Leased::Unreadable)) => search.note_spent(id, offers[&id]),
@@ -228,18 +243,17 @@ impl DiskShared {
             }
         }
 
+        Ok(self.late_among(&offers).map_or(found, Found::Late).into())
+    }
+
+    /// What the node still waits for, if one of these regions is loading or requested.
+    fn late_among(&self, offers: &BTreeMap<RegionId, u32>) -> Option<Cause> {
         let state = self.state.lock();
-        let loading = offers
-            .keys()
-            .find(|id| state.allocator.is_loading(**id))
-            .map(|id| Cause::Mirror(id.0));
-        let asked = || {
-            offers
-                .keys()
-                .find(|id| state.leases.contains_key(id))
-                .map(|id| Cause::Token(object(*id)))
-        };
-        Ok(loading.or_else(asked).map_or(found, Found::Late).into())
+        if let Some((mirror, _)) = offers.keys().find(|id| state.allocator.is_loading(**id)) {
+            return Some(Cause::Mirror(*mirror));
+        }
+        let asked = offers.keys().find(|id| state.leases.contains_key(id))?;
+        Some(Cause::Token(object(*asked)))
     }
 
     /// Takes a region for the node's return, whoever has it.
@@ -342,15 +356,28 @@ impl DiskShared {
         let disk = self.clone();
         self.node.spawn(async move {
             let free = disk.node.mirrors.region_free(id.0, id.1).await;
-            let blocks = disk.mirrors().into_iter().find(|(m, _)| *m == id.0).map_or(0, |(_, b)| b);
+            let blocks = disk
+                .mirrors()
+                .into_iter()
+                .find(|(mirror, _)| *mirror == id.0)
+                .map_or(0, |(_, blocks)| blocks);
+
             let leased = match free {
-                Ok(free) if disk.state.lock().allocator.loaded(id, load, blocks, &free.words) => Leased::Yes,
-                Ok(_) => Leased::No,
+                Ok(free) => {
+                    let allocator = &mut disk.state.lock().allocator;
+                    let is_loaded = allocator.loaded(id, load, blocks, &free.words);
+                    if is_loaded { Leased::Yes } else { Leased::No }
+                }
                 Err(_) if disk.is_released(id.0) => Leased::No,
                 Err(error) => {
-                    tracing::warn!(region = ?id, %error, "cannot read which blocks of a region are free");
+                    tracing::warn!(
+                        region = ?id,
+                        %error,
+                        "cannot read which blocks of a region are free"
+                    );
                     // The region would otherwise count as late for ever.
-                    disk.node.step(|t, now, step| t.with(now, step, |h, out| h.give_up(region, out)));
+                    disk.node
+                        .step(|t, now, step| t.with(now, step, |h, out| h.give_up(region, out)));
                     Leased::Unreadable
                 }
             };

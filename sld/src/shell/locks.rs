@@ -692,8 +692,8 @@ impl Node {
                     LockOutput::Send(to, message) => self.send(to, &message),
                     LockOutput::Answered(ticket, answer) => {
                         if let Some(w) = state.waiters.remove(&ticket) {
-                            if let (LockRequest::Lock { kind, .. }, LockAnswer::Done) =
-                                (w.request, &answer)
+                            if let LockRequest::Lock { kind, .. } = w.request
+                                && matches!(answer, LockAnswer::Done)
                             {
                                 state.grants.note((w.target, kind));
                             }
@@ -853,7 +853,11 @@ impl Receiver for Inbox {
         let message: LockMessage = match postcard::from_bytes(&message.head) {
             Ok(m) => m,
             Err(error) => {
-                tracing::warn!(node = %from.node, %error, "ignored a lock message that cannot be decoded");
+                tracing::warn!(
+                    node = %from.node,
+                    %error,
+                    "ignored a lock message that cannot be decoded"
+                );
                 return;
             }
         };

@@ -19,9 +19,13 @@ pub(super) struct Losses {
     /// The time of each object's last loss, as a sequence number.
     objects: BTreeMap<ObjectId, u64>,
     blocks: BTreeMap<BlockNo, ObjectId>,
+    /// The newest sequence number. Each lost block takes one.
     last: u64,
-    /// The objects of the newest loss, reported or not, and the count before it.
-    newest: (BTreeSet<ObjectId>, u64),
+    /// The objects of the newest loss, reported or not.
+    newest: BTreeSet<ObjectId>,
+    /// The value of `last` before the newest loss.
+    before_newest: u64,
+    /// Whether the next flush of everything must report a loss.
     any: bool,
 }
 
@@ -31,9 +35,10 @@ impl Losses {
         let before = self.last;
         for (block, object) in lost {
             if self.last == before {
-                self.newest = (BTreeSet::new(), before);
+                self.newest = BTreeSet::new();
+                self.before_newest = before;
             }
-            self.newest.0.insert(object);
+            self.newest.insert(object);
             self.any = true;
             self.last += 1;
             self.objects.insert(object, self.last);
@@ -75,7 +80,7 @@ impl Losses {
     /// Whether an object may have lost blocks since the count had this value. Only the newest loss
     /// has names.
     pub(super) fn has_since(&self, object: ObjectId, count: u64) -> bool {
-        count != self.last && (count != self.newest.1 || self.newest.0.contains(&object))
+        count != self.last && (count != self.before_newest || self.newest.contains(&object))
     }
 
     /// Forgets the oldest losses, so that at most `max` objects stay.

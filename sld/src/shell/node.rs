@@ -1,8 +1,8 @@
 //! `Sld`: one node's part in the shared logical disk, with the token protocol of all its file
 //! systems.
 //!
-//! Lock order: `tokens` → `disks` → a disk's `state`. No lock is held over an await. Regions are
-//! handled under `tokens`, so that replies to a master always agree with the allocator.
+//! Lock order: `tokens`, then `disks`, then a disk's `state`. No lock is held over an await.
+//! Regions are handled under `tokens`, so that replies to a master always agree with the allocator.
 
 use super::disk::{DiskShared, PulsarDisk};
 use super::handover::Revoked;
@@ -111,10 +111,9 @@ impl TokenState {
                 .follow(now, before, view, &|node| self.tokens.regions_of(node));
         }
         self.tokens.view(now, view, step);
-        if let Some(config) = self
-            .config
-            .clone()
-            .filter(|_| step.reset && self.has_return)
+        if step.reset
+            && self.has_return
+            && let Some(config) = self.config.clone()
         {
             self.absence.get_or_insert(Absence { config, since: now });
         }
@@ -150,6 +149,54 @@ enum Action {
     Denied { region: ObjectId },
 }
 
+/// The work that a step leaves for the time after the lock, because it makes upcalls or steps the
+/// tokens again.
+#[derive(Default)]
+struct Deferred {
+    /// The disks that the step has parked, each with the new generation of the tokens.
+    parked: Vec<(Arc<DiskShared>, u64)>,
+    actions: Vec<(Arc<DiskShared>, Action)>,
+}
+
+impl Deferred {
+    /// Adds a revoke. Consecutive ones of a disk form one action, so that their answers share
+    /// envelopes.
+    fn revoke(&mut self, disk: Arc<DiskShared>, token: Revoked) {
+        match self.actions.last_mut() {
+            Some((last, Action::Revoke(tokens))) if Arc::ptr_eq(last, &disk) => tokens.push(token),
+            _ => self.actions.push((disk, Action::Revoke(vec![token]))),
+        }
+    }
+
+    /// Handles an event that concerns only a disk, and defers the part that must not run under the
+    /// lock.
+    fn tell_disk(&mut self, disk: Arc<DiskShared>, event: Event) {
+        match event {
+            Event::Granted { object, missed } => {
+                let outdated = disk.granted(object, missed);
+                if !outdated.is_empty() {
+                    self.actions.push((disk, Action::Fetch(outdated)));
+                }
+            }
+            Event::Disclaimed { object } => disk.state.lock().cache.drop_asleep(object),
+            Event::Carried { object, blocks } => disk.carried(object, &blocks),
+            Event::Known { object } => disk.known(object),
+            Event::Forgotten { object } => disk.forgotten(object),
+            Event::Leased { region, busy } => {
+                let load = disk.lease_begins(region, &busy);
+                self.actions.push((disk, Action::Load { region, load }));
+            }
+            Event::Denied { region } => self.actions.push((disk, Action::Denied { region })),
+            // `Node::handle` takes these, because they need an answer even without a disk.
+            Event::Admitted(_)
+            | Event::TimeSlice { .. }
+            | Event::Revoke { .. }
+            | Event::Unknown { .. }
+            | Event::Asking { .. } => {}
+        }
+    }
+}
+
 /// Answers a question about an inode whose block is decided.
 pub(super) fn answer(holder: &mut Holder, object: ObjectId, question: Question, out: &mut Out) {
     match question {
@@ -172,13 +219,12 @@ impl Node {
         f: impl FnOnce(&mut TokenState, cluster::Instant, &mut Step) -> R,
     ) -> R {
         let now = self.cluster.now();
-        let mut actions: Vec<(Arc<DiskShared>, Action)> = Vec::new();
-        let mut parked = Vec::new();
-        let (r, finished, has_return) = {
+        let mut deferred = Deferred::default();
+        let (result, finished, has_return) = {
             let mut state = self.tokens.lock();
             let mut step = Step::default();
-            let r = f(&mut state, now, &mut step);
-            self.settle(&mut state, now, &mut step, &mut actions, &mut parked);
+            let result = f(&mut state, now, &mut step);
+            self.settle(&mut state, now, &mut step, &mut deferred);
 
             // Envelopes are sent under the lock, because their order matters. Sending never blocks.
             for (to, mut envelope) in step.envelopes {
@@ -188,17 +234,17 @@ impl Node {
                     Err(error) => tracing::error!(%error, "cannot encode a token message"),
                 }
             }
-            (r, step.finished, state.has_return)
+            (result, step.finished, state.has_return)
         };
 
-        for (disk, generation) in parked {
+        for (disk, generation) in deferred.parked {
             disk.tell_reset();
             if !has_return {
                 disk.unpark(generation, &Kept::default());
             }
         }
 
-        for (disk, action) in actions {
+        for (disk, action) in deferred.actions {
             match action {
                 Action::Revoke(tokens) => disk.revoke(tokens),
                 Action::Fetch(blocks) => disk.read_ahead(&blocks),
@@ -210,7 +256,7 @@ impl Node {
         if let Some(epoch) = finished {
             self.cluster.finish(epoch, Layer::Sld);
         }
-        r
+        result
     }
 
     /// Performs the part of a step that must happen under the lock.
@@ -219,121 +265,97 @@ impl Node {
         state: &mut TokenState,
         now: cluster::Instant,
         step: &mut Step,
-        actions: &mut Vec<(Arc<DiskShared>, Action)>,
-        parked: &mut Vec<(Arc<DiskShared>, u64)>,
+        deferred: &mut Deferred,
     ) {
         if step.reset {
             state.waiters.clear();
             let generation = state.tokens.holder.generation();
             for disk in self.disks.lock().values() {
                 disk.park(generation);
-                parked.push((disk.clone(), generation));
+                deferred.parked.push((disk.clone(), generation));
             }
         }
+
+        // An answer to the holder can cause further events.
         while !step.events.is_empty() {
             // The answers go to the holder together, so that their messages share envelopes.
             let mut answers = Vec::new();
             for event in std::mem::take(&mut step.events) {
-                let object = match &event {
-                    Event::Admitted(waiter) => {
-                        if let Some(tx) = state.waiters.remove(waiter) {
-                            let _ = tx.send(());
-                        }
-                        continue;
-                    }
-                    Event::TimeSlice { object, until } => {
-                        self.spawn(self.clone().check_time_slice(*object, *until));
-                        continue;
-                    }
-                    Event::Revoke { object, .. }
-                    | Event::Unknown { object, .. }
-                    | Event::Known { object }
-                    | Event::Granted { object, .. }
-                    | Event::Disclaimed { object }
-                    | Event::Carried { object, .. }
-                    | Event::Forgotten { object }
-                    | Event::Asking { object } => *object,
-                    Event::Leased { region, .. } | Event::Denied { region } => *region,
-                };
-
-                let disk = self.disk_of(object);
-                match (event, disk) {
-                    (
-                        Event::Revoke {
-                            object,
-                            keep,
-                            generation,
-                        },
-                        Some(disk),
-                    ) => {
-                        let token = Revoked {
-                            object,
-                            keep,
-                            generation,
-                        };
-                        match actions.last_mut() {
-                            Some((last, Action::Revoke(tokens))) if Arc::ptr_eq(last, &disk) => {
-                                tokens.push(token)
-                            }
-                            _ => actions.push((disk, Action::Revoke(vec![token]))),
-                        }
-                    }
-                    (
-                        Event::Revoke {
-                            object, generation, ..
-                        },
-                        None,
-                    ) => {
-                        state.tokens.with(now, step, |h, out| {
-                            h.flushed(generation, object, Vec::new(), out)
-                        });
-                    }
-                    (Event::Unknown { object, seq, keep }, disk)
-                        if disk
-                            .as_ref()
-                            .is_none_or(|d| d.asked(object, Question::Revoke { seq, keep })) =>
-                    {
-                        answers.push((object, Question::Revoke { seq, keep }));
-                    }
-                    (Event::Asking { object }, disk)
-                        if disk
-                            .as_ref()
-                            .is_none_or(|d| d.asked(object, Question::Local)) =>
-                    {
-                        answers.push((object, Question::Local));
-                    }
-                    (Event::Granted { object, missed }, Some(disk)) => {
-                        let outdated = disk.granted(object, missed);
-                        actions.extend(
-                            (!outdated.is_empty()).then_some((disk, Action::Fetch(outdated))),
-                        );
-                    }
-                    (Event::Disclaimed { object }, Some(disk)) => {
-                        disk.state.lock().cache.drop_asleep(object)
-                    }
-                    (Event::Carried { object, blocks }, Some(disk)) => {
-                        disk.carried(object, &blocks)
-                    }
-                    (Event::Known { object }, Some(disk)) => disk.known(object),
-                    (Event::Forgotten { object }, Some(disk)) => disk.forgotten(object),
-                    (Event::Leased { region, busy }, Some(disk)) => {
-                        let load = disk.lease_begins(region, &busy);
-                        actions.push((disk, Action::Load { region, load }));
-                    }
-                    (Event::Denied { region }, Some(disk)) => {
-                        actions.push((disk, Action::Denied { region }))
-                    }
-                    _ => {}
+                if let Some(decided) = self.handle(event, state, now, step, deferred) {
+                    answers.push(decided);
                 }
             }
 
             if !answers.is_empty() {
-                state.tokens.with(now, step, |h, out| {
-                    for (object, asked) in answers {
-                        answer(h, object, asked, out);
+                state.tokens.with(now, step, |holder, out| {
+                    for (object, question) in answers {
+                        answer(holder, object, question, out);
                     }
                 });
             }
+        }
+    }
+
+    /// Handles an event of the holder. If that is a question which can be answered now, returns it.
+    fn handle(
+        self: &Arc<Self>,
+        event: Event,
+        state: &mut TokenState,
+        now: cluster::Instant,
+        step: &mut Step,
+        deferred: &mut Deferred,
+    ) -> Option<(ObjectId, Question)> {
+        match event {
+            Event::Unknown { object, seq, keep } => {
+                return self.ask_disk(object, Question::Revoke { seq, keep });
+            }
+            Event::Asking { object } => return self.ask_disk(object, Question::Local),
+            Event::Admitted(waiter) => {
+                if let Some(wake) = state.waiters.remove(&waiter) {
+                    let _ = wake.send(());
+                }
+            }
+            Event::TimeSlice { object, until } => {
+                self.spawn(self.clone().check_time_slice(object, until));
+            }
+            Event::Revoke {
+                object,
+                keep,
+                generation,
+            } => match self.disk_of(object) {
+                Some(disk) => deferred.revoke(
+                    disk,
+                    Revoked {
+                        object,
+                        keep,
+                        generation,
+                    },
+                ),
+                // Without an open disk, the node has nothing to flush.
+                None => state.tokens.with(now, step, |holder, out| {
+                    holder.flushed(generation, object, Vec::new(), out);
+                }),
+            },
+            Event::Known { object }
+            | Event::Granted { object, .. }
+            | Event::Disclaimed { object }
+            | Event::Carried { object, .. }
+            | Event::Forgotten { object }
+            | Event::Leased { region: object, .. }
+            | Event::Denied { region: object } => {
+                if let Some(disk) = self.disk_of(object) {
+                    deferred.tell_disk(disk, event);
+                }
+            }
+        }
+        None
+    }
+
+    /// Passes a question about an inode to its disk. Returns it unless the disk will answer later.
+    fn ask_disk(&self, object: ObjectId, question: Question) -> Option<(ObjectId, Question)> {
+        match self.disk_of(object) {
+            Some(disk) if !disk.asked(object, question) => None,
+            _ => Some((object, question)),
         }
     }
 
@@ -399,6 +421,8 @@ impl Node {
         mode: Mode,
         generation: u64,
     ) -> Option<()> {
+        /// Undoes a wait that its caller has cancelled: it leaves the queue, or ends the use of a
+        /// token that has come meanwhile.
         struct Waiting<'a> {
             node: &'a Arc<Node>,
             object: ObjectId,
@@ -567,7 +591,11 @@ impl Receiver for Inbox {
         let envelope: Envelope = match postcard::from_bytes(&message.head) {
             Ok(e) => e,
             Err(error) => {
-                tracing::warn!(node = %from.node, %error, "ignored a token message that cannot be decoded");
+                tracing::warn!(
+                    node = %from.node,
+                    %error,
+                    "ignored a token message that cannot be decoded"
+                );
                 return;
             }
         };

@@ -125,7 +125,10 @@ impl Notices {
                         _ = waiting_for(Cause::Notice, call) => drop(left.pop()),
                         () = &mut again => break,
                         changed = view.changed() => {
-                            let Some(up) = others(&view.borrow_and_update()).filter(|_| changed.is_ok()) else { return };
+                            let up = others(&view.borrow_and_update());
+                            let Some(up) = up.filter(|_| changed.is_ok()) else {
+                                return;
+                            };
                             left.retain(|(to, life, _)| up.get(to) == Some(life));
                         }
                     }

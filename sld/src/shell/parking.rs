@@ -66,7 +66,9 @@ impl DiskShared {
 
     pub(super) fn tell_reset(&self) {
         self.cache_space.notify_waiters();
-        self.upcalls.get().inspect(|upcalls| upcalls.reset());
+        if let Some(upcalls) = self.upcalls.get() {
+            upcalls.reset();
+        }
     }
 
     pub(super) async fn flush_under_tokens(
@@ -202,7 +204,11 @@ impl DiskShared {
         state.again = again;
         state.incarnation = kept.incarnation;
         if !dropped.lost.is_empty() {
-            tracing::error!(fs = %self.fs, blocks = dropped.lost.len(), "this node was cut off, and has lost unwritten data");
+            tracing::error!(
+                fs = %self.fs,
+                blocks = dropped.lost.len(),
+                "this node was cut off, and has lost unwritten data"
+            );
         }
 
         settled.saved.extend(dropped.unsaved);

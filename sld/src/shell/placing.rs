@@ -111,7 +111,12 @@ impl DiskShared {
     ) -> Option<Extent> {
         let is_hopeless = {
             let state = self.state.lock();
-            let is_taken = matches!(place, InWindow::At(block) if state.allocator.is_leased((block.mirror, block.index / REGION_BLOCKS)));
+            let is_taken = match place {
+                InWindow::At(block) => state
+                    .allocator
+                    .is_leased((block.mirror, block.index / REGION_BLOCKS)),
+                InWindow::New(_) => false,
+            };
             is_taken || self.node.cluster.now() < state.windows_from
         };
         let wanted = Wanted::Window { place, count };
@@ -140,7 +145,7 @@ impl DiskShared {
         search: &mut Search,
     ) -> Result<Lease, DiskError> {
         let space = self.node.mirrors.space(mirror).await.map_err(disk_error)?;
-        let space = self.seen_by(search, |own| own.above_floor(space));
+        let space = self.seen_by(search, |allocator| allocator.above_floor(space));
         self.lease_among(&[(mirror, space)], use_, None, Asking::Ahead, search)
             .await
     }
@@ -179,7 +184,7 @@ impl DiskShared {
         // mirrors.
         for home in others.keys().rev().take(NEWEST_MAX) {
             let space = self.node.mirrors.space(*home).await.map_err(disk_error)?;
-            let space = self.seen_by(search, |own| own.above_floor(space));
+            let space = self.seen_by(search, |allocator| allocator.above_floor(space));
             if let lease @ Lease {
                 found: Found::Something,
                 ..

@@ -171,14 +171,19 @@ async fn follow(node: Arc<Node>, locks: Arc<Locks>, witnesses: Box<dyn Witnesses
                 });
             if is_due {
                 let mut proof = Proof::default();
+                let has_left = |view: &Arc<cluster::View>| {
+                    !view.member || view.config.life_of(view.me) != life
+                };
                 let proved = tokio::select! {
                     biased;
-                    _ = views.wait_for(|view| !view.member || view.config.life_of(view.me) != life) => None,
+                    _ = views.wait_for(has_left) => None,
                     proved = returning.prove(&mut proof) => Some(proved),
                     () = returning.stalls() => Some(Err(Forfeit::Stalled)),
                 };
                 if let Some(proved) = proved {
-                    proof.why.extend(proved.err().map(|why| (why, None)));
+                    if let Err(why) = proved {
+                        proof.why.push((why, None));
+                    }
                     returning.conclude(proof);
                 }
 
@@ -291,7 +296,9 @@ impl Returning<'_> {
         };
 
         lost.extend(broken(parked.departed.iter().copied(), granted));
-        proof.why.extend((!lost.is_empty()).then_some((why, None)));
+        if !lost.is_empty() {
+            proof.why.push((why, None));
+        }
         proof.locks = parked
             .claims
             .iter()
@@ -354,12 +361,14 @@ impl Returning<'_> {
                     .any(|object| fs_of(&config, *object) == Some(disk.fs))
                 {
                     sets.retain(|set| {
-                        set.tenancies
-                            .iter()
-                            .all(|own| own.is_some_and(|own| tenancies.is_alone(me, own)))
+                        set.tenancies.iter().all(|tenancy| {
+                            tenancy.is_some_and(|project| tenancies.is_alone(me, project))
+                        })
                     });
                 }
-                candidates.extend((!sets.is_empty()).then_some((disk, sets)));
+                if !sets.is_empty() {
+                    candidates.push((disk, sets));
+                }
             }
         }
 
@@ -426,9 +435,10 @@ impl Returning<'_> {
         let absent = before.life_of(node).1..self.config().life_of(node).1;
         let is_known = |seen: &Completion| {
             !absent.contains(&seen.writer)
-                || own.iter().any(|own| {
-                    (own.writer, own.mirror) == (seen.writer, seen.mirror)
-                        && own.groups >= seen.groups
+                || own.iter().any(|sent| {
+                    sent.writer == seen.writer
+                        && sent.mirror == seen.mirror
+                        && sent.groups >= seen.groups
                 })
         };
 
@@ -461,10 +471,9 @@ impl Returning<'_> {
                     set.objects.retain(|object| !used.contains(object));
                 }
             }
-            proof.forfeit(
-                Forfeit::Used,
-                &Vec::from_iter(sets.extract_if(.., |set| set.needs().any(|o| used.contains(&o)))),
-            );
+            let is_used = |set: &mut TiedSet| set.needs().any(|object| used.contains(&object));
+            let forfeited = Vec::from_iter(sets.extract_if(.., is_used));
+            proof.forfeit(Forfeit::Used, &forfeited);
             !sets.is_empty()
         });
         Ok(())
@@ -514,15 +523,16 @@ impl Returning<'_> {
         }
 
         let is_back = self.node.look_state(|state| {
-            state
-                .absence
-                .take_if(|_| state.tokens.holder.generation() == self.generation);
+            // After another departure, the absence lasts until the next return ends.
+            if state.tokens.holder.generation() == self.generation {
+                state.absence = None;
+            }
             state.absence.is_none()
         });
         drop(proof.tokens);
 
         // Changes that are still parked depend on the locks at the first departure.
-        for parked in self.parked_locks.iter().filter(|_| is_back) {
+        if is_back && let Some(parked) = &self.parked_locks {
             self.locks.unpark(parked.incarnation);
         }
         self.witnesses.returned(Return { why, ..report });

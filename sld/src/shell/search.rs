@@ -161,12 +161,9 @@ impl DiskShared {
             _ if !self.node.serving() => None,
             Wanted::Blocks { use_, count, .. } if search.is_in_suspects() => {
                 let suspects = self.config().suspects(self.fs);
-                self.used(
-                    self.state
-                        .lock()
-                        .allocator
-                        .for_goal(goal, |own| own.alloc_despite(&suspects, use_, count)),
-                )
+                self.used(self.state.lock().allocator.for_goal(goal, |allocator| {
+                    allocator.alloc_despite(&suspects, use_, count)
+                }))
             }
             Wanted::Blocks { use_, near, count } if goal.passes_floor() => {
                 self.try_alloc(use_, near, count).or_else(|| {
@@ -174,7 +171,7 @@ impl DiskShared {
                         self.state
                             .lock()
                             .allocator
-                            .for_goal(goal, |own| own.alloc(use_, near, count)),
+                            .for_goal(goal, |allocator| allocator.alloc(use_, near, count)),
                     )
                 })
             }
@@ -246,9 +243,10 @@ impl DiskShared {
     /// Asks the mirrors whether they have a block that a search may still get.
     async fn count(&self, search: &Search) -> Result<Found, DiskError> {
         let (spaces, late) = self.open_spaces(search).await?;
-        let has_hope = self.seen_by(search, |own| {
-            offers(&spaces)
-                .any(|(region, free)| search.has_hope(region, free) && own.may_gain(region, free))
+        let has_hope = self.seen_by(search, |allocator| {
+            offers(&spaces).any(|(region, free)| {
+                search.has_hope(region, free) && allocator.may_gain(region, free)
+            })
         });
         Ok(late.unwrap_or(if has_hope {
             Found::Something

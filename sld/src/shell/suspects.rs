@@ -36,7 +36,9 @@ impl DiskShared {
         }
 
         drop(state);
-        self.upcalls.get().inspect(|upcalls| upcalls.reverted());
+        if let Some(upcalls) = self.upcalls.get() {
+            upcalls.reverted();
+        }
         for region in regions {
             self.node
                 .step(|t, now, step| t.with(now, step, |h, out| h.give_up(object(region), out)));

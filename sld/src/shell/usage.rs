@@ -92,10 +92,10 @@ impl DiskShared {
             .find(is_late);
 
         spaces.retain(|(mirror, _)| search.is_in_suspects() || !suspects.contains(mirror));
-        let spaces = self.seen_by(search, |own| {
+        let spaces = self.seen_by(search, |allocator| {
             spaces
                 .into_iter()
-                .map(|(mirror, space)| (mirror, own.above_floor(space)))
+                .map(|(mirror, space)| (mirror, allocator.above_floor(space)))
                 .collect()
         });
         Ok((

@@ -413,7 +413,9 @@ fn deadlocks_are_reported_on_request() {
                 told,
                 "{wait:?}"
             );
-            waits.iter().for_each(tokio::task::JoinHandle::abort);
+            for task in &waits {
+                task.abort();
+            }
         });
     }
 }

@@ -804,7 +804,10 @@ impl World {
                 }
             }
 
-            let stored = |o: &ObjectId| matches!(o, ObjectId::Inode(p) if self.disk.contains_key(&BlockNo::unpack(*p)));
+            let stored = |o: &ObjectId| match o {
+                ObjectId::Inode(p) => self.disk.contains_key(&BlockNo::unpack(*p)),
+                _ => false,
+            };
             self.gone.extend(
                 self.opens
                     .keys()
