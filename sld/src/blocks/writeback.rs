@@ -812,6 +812,8 @@ impl WriteBack {
             return;
         };
 
+        assert!(w.ticket.is_none(), "a version in flight never changes");
+
         let before = w.bytes();
         self.frees += v.frees();
         self.frees -= w.frees();

@@ -371,13 +371,16 @@ impl LockMaster {
         }
 
         let table = &mut self.targets.entry(target).or_default().table;
-        if table.conflict(&owner, range, kind).is_none() {
+        let is_free = table.conflict(&owner, range, kind).is_none();
+        // The claim comes from a peer, so it stops only a test.
+        debug_assert!(
+            is_free,
+            "two members re-assert conflicting locks on {target:?}"
+        );
+        if is_free {
             table.lock(lock);
         } else {
-            debug_assert!(
-                false,
-                "two members re-assert conflicting locks on {target:?}"
-            );
+            tracing::error!(node = %from, ?target, "refused a node's claim to a lock that is held");
         }
     }
 

@@ -746,10 +746,8 @@ impl Node {
     }
 
     fn send(&self, to: NodeId, message: &LockMessage) {
-        match postcard::to_stdvec(message) {
-            Ok(head) => self.transport.send(to, Channel::Lock, Message::new(head)),
-            Err(error) => tracing::error!(%error, "cannot encode a lock message"),
-        }
+        let head = postcard::to_stdvec(message).expect("postcard can encode a lock message");
+        self.transport.send(to, Channel::Lock, Message::new(head));
     }
 
     /// Passes a message to the master, behind earlier ones that came too early.

@@ -229,10 +229,9 @@ impl Node {
             // Envelopes are sent under the lock, because their order matters. Sending never blocks.
             for (to, mut envelope) in step.envelopes {
                 envelope.clock = self.mirrors.clock();
-                match postcard::to_stdvec(&envelope) {
-                    Ok(head) => self.transport.send(to, Channel::Token, Message::new(head)),
-                    Err(error) => tracing::error!(%error, "cannot encode a token message"),
-                }
+                let head =
+                    postcard::to_stdvec(&envelope).expect("postcard can encode a token message");
+                self.transport.send(to, Channel::Token, Message::new(head));
             }
             (result, step.finished, state.has_return)
         };

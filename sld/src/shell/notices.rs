@@ -174,10 +174,8 @@ impl Node {
     }
 
     fn send(&self, to: NodeId, message: NoticeMessage) {
-        match postcard::to_stdvec(&message) {
-            Ok(head) => self.transport.send(to, Channel::Notice, Message::new(head)),
-            Err(error) => tracing::error!(%error, "cannot encode a notice"),
-        }
+        let head = postcard::to_stdvec(&message).expect("postcard can encode a notice");
+        self.transport.send(to, Channel::Notice, Message::new(head));
     }
 
     async fn heed(&self, object: ObjectId) {

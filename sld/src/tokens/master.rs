@@ -691,6 +691,10 @@ impl Master {
         let held = entry.holders.get(node);
         let mode = held.map_or(request.mode, |held| held.mode.max(request.mode));
         entry.holders.insert(node, Held::new(mode, seq));
+        assert!(
+            mode == Mode::Shared || entry.holders.0.len() == 1,
+            "an exclusive token has no other holder"
+        );
 
         let open_elsewhere = entry.opens().any(|other| other != node);
         let busy = self.busy(object);
