@@ -1,9 +1,8 @@
 //! Promises, and mirrors that have gone back to the pool.
 
-use crate::StoredBlocks;
 use crate::calls::Cause;
 use crate::tests::world::{REGION, World, inode, number, one, write};
-use crate::{Disk, Extent, FlushTarget, Mode, Promise, Use};
+use crate::{Disk, Extent, FlushTarget, Mode, Promise, StoredBlocks, Use};
 use cluster::config::{Applied, Command, PoolCommand};
 use cluster::{BlockNo, FsId, MirrorId, Revision, VecSet};
 use std::future::poll_fn;

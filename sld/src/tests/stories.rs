@@ -1,12 +1,11 @@
 //! Stories: a node that is cut off and readmitted, limits, tokens and regions that change hands,
 //! shutdowns.
 
-use crate::LossReports;
 use crate::tests::world::fake::{FakeMirrors, FakeStore};
 use crate::tests::world::{REGION, Told, World, change, create, inode, number, one, read, write};
 use crate::{
-    After, Content, Disk, DiskError, FlushTarget, Mode, ObjectId, Operation, Options, PulsarDisk,
-    Sld, Upcalls, Use, Write, WriteClass,
+    After, Content, Disk, DiskError, FlushTarget, LossReports, Mode, ObjectId, Operation, Options,
+    PulsarDisk, Sld, Upcalls, Use, Write, WriteClass,
 };
 use cluster::config::Command;
 use cluster::testing::{SimClock, SimNet, test_config};
