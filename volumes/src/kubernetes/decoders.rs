@@ -6,7 +6,6 @@ use super::http2::{
 };
 use super::http2::{Connection, envelope, frame, header};
 use super::kubelet::Request;
-use super::protobuf::{nested, number, text};
 use super::{https, quantity};
 use std::path::Component;
 
@@ -18,22 +17,12 @@ const PUBLISH: &str = "/csi.v1.Node/NodePublishVolume";
 /// Lists the decoders.
 #[must_use]
 pub fn all() -> Vec<Decoder> {
-    let target = text(
-        4,
-        "/var/lib/kubelet/pods/1/volumes/kubernetes.io~csi/v/mount",
-    );
-    let capability = nested(
-        5,
-        &[
-            nested(2, &[text(2, "noexec"), text(3, "2000")]),
-            nested(3, &[number(1, 7)]),
-        ],
-    );
+    // The fields are the volume, the target, the capability and one attribute.
     let request = [
-        text(1, "fast:db@monday"),
-        target,
-        capability,
-        nested(8, &[text(1, "restart"), text(2, "false")]),
+        &b"\x0a\x0efast:db@monday"[..],
+        b"\x22\x39/var/lib/kubelet/pods/1/volumes/kubernetes.io~csi/v/mount",
+        b"\x2a\x14\x12\x0e\x12\x06noexec\x1a\x042000\x1a\x02\x08\x07",
+        b"\x42\x10\x0a\x07restart\x12\x05false",
     ]
     .concat();
 

@@ -5,10 +5,17 @@
 
 use super::grpc::Server;
 use super::http2::{Code, Status};
-use super::protobuf::{Malformed, Message, nested, number, text};
+use super::messages::{
+    AccessType, Mode, NodeGetCapabilitiesResponse, NodeGetInfoResponse, NodeGetVolumeStatsRequest,
+    NodeGetVolumeStatsResponse, NodePublishVolumeRequest, NodeServiceCapability,
+    NodeUnpublishVolumeRequest, PluginInfo, RegistrationStatus, Rpc, RpcType, Topology, Unit,
+    VolumeUsage,
+};
 use super::{DRIVER, Driver, NODE_LABEL, claims};
 use crate::{Access, Bind, Context, Error, Handle, Kind, Result};
 use parking_lot::Mutex;
+use prost::{DecodeError, Message};
+use rustix::fs::StatVfs;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -22,15 +29,8 @@ const USUAL_DIRS: [&str; 3] = [
     "/var/lib/k0s/kubelet",
     "/var/snap/microk8s/common/var/lib/kubelet",
 ];
+/// The time between two searches for kubelets.
 const SEARCH: Duration = Duration::from_secs(1);
-
-const GET_VOLUME_STATS: u64 = 2;
-/// With this, the kubelet tells ReadWriteOnce from ReadWriteOncePod.
-const SINGLE_NODE_MULTI_WRITER: u64 = 5;
-/// With this, the kubelet leaves `fsGroup` to the driver.
-const VOLUME_MOUNT_GROUP: u64 = 6;
-const UNIT_BYTES: u64 = 1;
-const UNIT_INODES: u64 = 2;
 
 #[derive(Default)]
 pub(super) struct Kubelets {
@@ -60,6 +60,22 @@ impl Kubelets {
                 .map(|why| format!("the kubelet refuses the driver: {why}"))
         })
     }
+
+    /// Measures a target, unless another call still does. Otherwise a mount that hangs would
+    /// collect a thread from each call.
+    fn measure_once(&self, target: &Path) -> Reply<StatVfs> {
+        let is_first = self.measured.lock().insert(target.into());
+        if !is_first {
+            return Err(Status(
+                Code::Aborted,
+                format!("an earlier call still waits for {target:?}"),
+            ));
+        }
+
+        let found = measure(target);
+        self.measured.lock().remove(target);
+        Ok(found?)
+    }
 }
 
 /// A call of the kubelet.
@@ -74,8 +90,8 @@ pub(super) enum Request {
     Stats(PathBuf),
 }
 
-impl From<Malformed> for Status {
-    fn from(Malformed: Malformed) -> Status {
+impl From<DecodeError> for Status {
+    fn from(_: DecodeError) -> Status {
         Status(Code::InvalidArgument, "the request is malformed".into())
     }
 }
@@ -103,24 +119,35 @@ fn refuse<T>(text: impl Into<String>) -> Reply<T> {
 
 impl Request {
     pub(super) fn parse(method: &str, bytes: &[u8]) -> Reply<Request> {
-        let message = Message::parse(bytes)?;
-        Ok(match method {
-            "/pluginregistration.Registration/GetInfo" => Request::GetInfo,
-            "/pluginregistration.Registration/NotifyRegistrationStatus" => Request::Registered {
-                refusal: (message.number(1)? == 0).then_some(message.text(2)?.into()),
-            },
-            "/csi.v1.Node/NodeGetInfo" => Request::NodeGetInfo,
-            "/csi.v1.Node/NodeGetCapabilities" => Request::NodeGetCapabilities,
-            "/csi.v1.Node/NodePublishVolume" => Request::Publish(bind_of(&message)?),
-            "/csi.v1.Node/NodeUnpublishVolume" => Request::Unpublish(target_of(message.text(2)?)?),
-            "/csi.v1.Node/NodeGetVolumeStats" => Request::Stats(target_of(message.text(2)?)?),
-            _ => {
-                return Err(Status(
-                    Code::Unimplemented,
-                    format!("the driver has no method {method:?}"),
-                ));
+        // A request must be a message even if the driver needs none of its fields.
+        <()>::decode(bytes)?;
+
+        match method {
+            "/pluginregistration.Registration/GetInfo" => Ok(Request::GetInfo),
+            "/pluginregistration.Registration/NotifyRegistrationStatus" => {
+                let status = RegistrationStatus::decode(bytes)?;
+                let refusal = (!status.plugin_registered).then_some(status.error);
+                Ok(Request::Registered { refusal })
             }
-        })
+            "/csi.v1.Node/NodeGetInfo" => Ok(Request::NodeGetInfo),
+            "/csi.v1.Node/NodeGetCapabilities" => Ok(Request::NodeGetCapabilities),
+            "/csi.v1.Node/NodePublishVolume" => {
+                let request = NodePublishVolumeRequest::decode(bytes)?;
+                bind_of(request).map(Request::Publish)
+            }
+            "/csi.v1.Node/NodeUnpublishVolume" => {
+                let request = NodeUnpublishVolumeRequest::decode(bytes)?;
+                target_of(&request.target_path).map(Request::Unpublish)
+            }
+            "/csi.v1.Node/NodeGetVolumeStats" => {
+                let request = NodeGetVolumeStatsRequest::decode(bytes)?;
+                target_of(&request.volume_path).map(Request::Stats)
+            }
+            _ => Err(Status(
+                Code::Unimplemented,
+                format!("the driver has no method {method:?}"),
+            )),
+        }
     }
 }
 
@@ -142,62 +169,69 @@ fn target_of(path: &str) -> Reply<PathBuf> {
     }
 }
 
-fn bind_of(request: &Message<'_>) -> Reply<Bind> {
-    let capability = request.message(5)?;
-    let mount = capability.message(2)?;
-    let attribute = |key: &str| request.lookup(8, key);
-    if !capability.has(2) {
+fn bind_of(request: NodePublishVolumeRequest) -> Reply<Bind> {
+    let capability = request.volume_capability.unwrap_or_default();
+    let Some(AccessType::Mount(mount)) = capability.access_type else {
         return refuse(claims::NO_BLOCKS);
-    }
+    };
 
     // The author of a pod must not choose a handle.
-    if attribute("csi.storage.k8s.io/ephemeral")? == Some("true") {
+    let attribute = |key: &str| request.volume_context.get(key).map(String::as_str);
+    if attribute("csi.storage.k8s.io/ephemeral") == Some("true") {
         return refuse("Pulsar has no inline volumes; use a claim");
     }
 
-    let (access, only_reads) = match capability.message(3)?.number(1)? {
-        1 | 7 => (Access::Exclusive, false),
-        2 => (Access::Exclusive, true),
-        3 => (Access::Shared, true),
-        5 => (Access::Shared, false),
-        6 => (Access::Sole, false),
-        other => return refuse(format!("Pulsar does not know the access mode {other}")),
+    let mode = capability.access_mode.unwrap_or_default().mode;
+    let (access, only_reads) = match Mode::try_from(mode) {
+        Ok(Mode::SingleNodeWriter | Mode::SingleNodeMultiWriter) => (Access::Exclusive, false),
+        Ok(Mode::SingleNodeReaderOnly) => (Access::Exclusive, true),
+        Ok(Mode::MultiNodeReaderOnly) => (Access::Shared, true),
+        Ok(Mode::MultiNodeMultiWriter) => (Access::Shared, false),
+        Ok(Mode::SingleNodeSingleWriter) => (Access::Sole, false),
+        Ok(Mode::Unknown | Mode::MultiNodeSingleWriter) | Err(_) => {
+            return refuse(format!("Pulsar does not know the access mode {mode}"));
+        }
     };
 
-    let group = match mount.text(3)? {
-        "" => None,
-        group => Some(
-            group
-                .parse()
-                .or_else(|_| refuse(format!("fsGroup {group:?} is not the number of a group")))?,
-        ),
-    };
+    let group = group_of(&mount.volume_mount_group)?;
+    let mut options = mount.mount_flags;
+    options.push("nodev".into());
+    let restarts = attribute("restart").map_or(Ok(true), claims::restarts)?;
+    let pod = ["namespace", "name", "uid"]
+        .map(|field| attribute(&format!("csi.storage.k8s.io/pod.{field}")).unwrap_or_default());
 
-    let pod = ["namespace", "name", "uid"].map(|field| {
-        attribute(&format!("csi.storage.k8s.io/pod.{field}"))
-            .ok()
-            .flatten()
-    });
+    let handle = request.volume_id.parse()?;
+    let target = target_of(&request.target_path)?;
     Ok(Bind {
         access,
-        is_read_only: only_reads || request.number(6)? != 0,
+        is_read_only: only_reads || request.readonly,
         group,
-        options: mount
-            .texts(2)?
-            .into_iter()
-            .chain(["nodev"])
-            .map(String::from)
-            .collect(),
-        restarts: attribute("restart")?.map_or(Ok(true), claims::restarts)?,
-        note: pod.map(Option::unwrap_or_default).join("/"),
-        ..Bind::new(request.text(1)?.parse()?, target_of(request.text(4)?)?)
+        options,
+        restarts,
+        note: pod.join("/"),
+        ..Bind::new(handle, target)
     })
+}
+
+/// Reads a pod's `fsGroup`. The text is empty if the pod has none.
+fn group_of(text: &str) -> Reply<Option<u32>> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+    match text.parse() {
+        Ok(group) => Ok(Some(group)),
+        Err(_) => refuse(format!("fsGroup {text:?} is not the number of a group")),
+    }
 }
 
 /// The pod of a bind, as far as an event needs it.
 pub(super) fn pod_of(bind: &Bind) -> Value {
     let mut fields = bind.note.split('/');
-    json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"namespace": fields.next(), "name": fields.next(), "uid": fields.next()}})
+    json!({
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": {"namespace": fields.next(), "name": fields.next(), "uid": fields.next()},
+    })
 }
 
 impl Driver {
@@ -233,9 +267,9 @@ impl Driver {
         });
         for socket in sockets {
             let driver = self.clone();
-            let own = socket.clone();
+            let endpoint = socket.clone();
             let service = move |method: &str, bytes: &[u8]| {
-                driver.answer(&own, Request::parse(method, bytes)?)
+                driver.answer(&endpoint, Request::parse(method, bytes)?)
             };
             servers
                 .entry(socket)
@@ -243,90 +277,227 @@ impl Driver {
         }
     }
 
+    /// Carries out a call, and returns the encoded reply. A reply without fields has no bytes.
     fn answer(&self, socket: &Path, request: Request) -> Reply<Vec<u8>> {
-        let fields = match request {
-            Request::GetInfo => vec![
-                text(1, "CSIPlugin"),
-                text(2, DRIVER),
-                text(3, &socket.to_string_lossy()),
-                text(4, "1.0.0"),
-            ],
+        match request {
+            Request::GetInfo => Ok(plugin_info(socket).encode_to_vec()),
             Request::Registered { refusal } => {
                 *self.kubelets.refusal.lock() = refusal;
-                Vec::new()
+                Ok(Vec::new())
             }
-            Request::NodeGetInfo => {
-                vec![
-                    text(1, &self.volumes.site.node),
-                    nested(3, &[nested(1, &[text(1, NODE_LABEL), text(2, "true")])]),
-                ]
-            }
-            Request::NodeGetCapabilities => [
-                GET_VOLUME_STATS,
-                SINGLE_NODE_MULTI_WRITER,
-                VOLUME_MOUNT_GROUP,
-            ]
-            .map(|kind| nested(1, &[nested(1, &[number(1, kind)])]))
-            .into(),
+            Request::NodeGetInfo => Ok(node_info(&self.volumes.site.node).encode_to_vec()),
+            Request::NodeGetCapabilities => Ok(capabilities().encode_to_vec()),
             Request::Publish(bind) => {
                 if let Handle::Volume(name) = &bind.handle {
                     self.settle(name)?;
                 }
-                self.volumes.bind(&bind).map(|()| Vec::new())?
+                self.volumes.bind(&bind)?;
+                Ok(Vec::new())
             }
-            Request::Unpublish(target) => self.volumes.unbind(&target).map(|()| Vec::new())?,
+            Request::Unpublish(target) => {
+                self.volumes.unbind(&target)?;
+                Ok(Vec::new())
+            }
             Request::Stats(target) => {
-                if !self.kubelets.measured.lock().insert(target.clone()) {
-                    return Err(Status(
-                        Code::Aborted,
-                        format!("an earlier call still waits for {target:?}"),
-                    ));
-                }
-                let usage = usage(&target);
-                self.kubelets.measured.lock().remove(&target);
-                usage?
+                let found = self.kubelets.measure_once(&target)?;
+                Ok(stats(&found).encode_to_vec())
             }
-        };
-        Ok(fields.concat())
+        }
     }
 }
 
-fn usage(target: &Path) -> Result<Vec<Vec<u8>>> {
+fn plugin_info(socket: &Path) -> PluginInfo {
+    PluginInfo {
+        r#type: "CSIPlugin".into(),
+        name: DRIVER.into(),
+        endpoint: socket.to_string_lossy().into(),
+        supported_versions: vec!["1.0.0".into()],
+    }
+}
+
+fn node_info(node: &str) -> NodeGetInfoResponse {
+    let segments = BTreeMap::from([(NODE_LABEL.into(), "true".into())]);
+    NodeGetInfoResponse {
+        node_id: node.into(),
+        accessible_topology: Some(Topology { segments }),
+    }
+}
+
+fn capabilities() -> NodeGetCapabilitiesResponse {
+    let types = [
+        RpcType::GetVolumeStats,
+        RpcType::SingleNodeMultiWriter,
+        RpcType::VolumeMountGroup,
+    ];
+    let capabilities = types.map(|r#type| NodeServiceCapability {
+        rpc: Some(Rpc {
+            r#type: r#type.into(),
+        }),
+    });
+    NodeGetCapabilitiesResponse {
+        capabilities: capabilities.into(),
+    }
+}
+
+fn measure(target: &Path) -> Result<StatVfs> {
     let dir = linux::mounts::mount_point(target).unwrap_or_else(|_| target.into());
-    if !linux::mounts::visible(crate::binds::table()?, &dir).is_some_and(|mount| mount.is_pulsar())
-    {
+    let mount = linux::mounts::visible(crate::binds::table()?, &dir);
+    if !mount.is_some_and(|mount| mount.is_pulsar()) {
         return Err(Error::new(
             Kind::NotFound,
             format!("no volume is bound on {target:?}"),
         ));
     }
+    rustix::fs::statvfs(&dir).context(|| format!("cannot measure {target:?}"))
+}
 
-    let found = rustix::fs::statvfs(&dir).context(|| format!("cannot measure {target:?}"))?;
-    let figures = |unit: u64, scale: u64, [available, total, free]: [u64; 3]| {
-        let scaled =
-            |field, count: u64| number(field, count.saturating_mul(scale).min(i64::MAX as u64));
-        nested(
-            1,
-            &[
-                scaled(1, available),
-                scaled(2, total),
-                scaled(3, total.saturating_sub(free)),
-                number(4, unit),
-            ],
-        )
+fn stats(found: &StatVfs) -> NodeGetVolumeStatsResponse {
+    let signed = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
+    let bytes = |blocks: u64| signed(blocks.saturating_mul(found.f_frsize));
+
+    let space = VolumeUsage {
+        available: bytes(found.f_bavail),
+        total: bytes(found.f_blocks),
+        used: bytes(found.f_blocks.saturating_sub(found.f_bfree)),
+        unit: Unit::Bytes.into(),
     };
+    let inodes = VolumeUsage {
+        available: signed(found.f_ffree),
+        total: signed(found.f_files),
+        used: signed(found.f_files.saturating_sub(found.f_ffree)),
+        unit: Unit::Inodes.into(),
+    };
+    NodeGetVolumeStatsResponse {
+        usage: vec![space, inodes],
+    }
+}
 
-    let space = figures(
-        UNIT_BYTES,
-        found.f_frsize,
-        [found.f_bavail, found.f_blocks, found.f_bfree],
-    );
-    Ok(vec![
-        space,
-        figures(
-            UNIT_INODES,
-            1,
-            [found.f_ffree, found.f_files, found.f_ffree],
-        ),
-    ])
+/// These tests spell the bytes out, so that a wrong number in `messages` cannot cancel itself out.
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TARGET: &str = "/k/pods/1/volumes/kubernetes.io~csi/v/mount";
+
+    fn parse(method: &str, fields: &[&[u8]]) -> std::result::Result<Request, Code> {
+        Request::parse(method, &fields.concat()).map_err(|status| status.0)
+    }
+
+    #[test]
+    fn the_driver_describes_itself() {
+        assert_eq!(
+            plugin_info(Path::new("/s")).encode_to_vec(),
+            b"\x0a\x09CSIPlugin\x12\x08pulsarfs\x1a\x02/s\x22\x051.0.0"
+        );
+        assert_eq!(
+            node_info("n1").encode_to_vec(),
+            b"\x0a\x02n1\x1a\x17\x0a\x15\x0a\x0dpulsarfs/node\x12\x04true"
+        );
+        assert_eq!(
+            capabilities().encode_to_vec(),
+            b"\x0a\x04\x0a\x02\x08\x02\x0a\x04\x0a\x02\x08\x05\x0a\x04\x0a\x02\x08\x06"
+        );
+    }
+
+    #[test]
+    fn statistics_have_bytes_and_inodes() {
+        let mut found = StatVfs {
+            f_frsize: 2,
+            f_blocks: 10,
+            f_bfree: 4,
+            f_bavail: 3,
+            f_files: 9,
+            f_ffree: 5,
+            ..rustix::fs::statvfs("/").unwrap()
+        };
+        assert_eq!(
+            stats(&found).encode_to_vec(),
+            b"\x0a\x08\x08\x06\x10\x14\x18\x0c\x20\x01\x0a\x08\x08\x05\x10\x09\x18\x04\x20\x02"
+        );
+
+        found.f_blocks = u64::MAX;
+        assert_eq!(stats(&found).usage[0].total, i64::MAX);
+    }
+
+    #[test]
+    fn a_registration_may_be_refused() {
+        let method = "/pluginregistration.Registration/NotifyRegistrationStatus";
+        assert_eq!(
+            parse(method, &[b"\x08\x01"]),
+            Ok(Request::Registered { refusal: None })
+        );
+
+        let refusal = Some("no".into());
+        assert_eq!(
+            parse(method, &[b"\x12\x02no"]),
+            Ok(Request::Registered { refusal })
+        );
+    }
+
+    #[test]
+    fn requests_name_their_target() {
+        let fields = [b"\x0a\x02db\x12\x2b", TARGET.as_bytes()];
+        assert_eq!(
+            parse("/csi.v1.Node/NodeUnpublishVolume", &fields),
+            Ok(Request::Unpublish(TARGET.into()))
+        );
+        assert_eq!(
+            parse("/csi.v1.Node/NodeGetVolumeStats", &fields),
+            Ok(Request::Stats(TARGET.into()))
+        );
+    }
+
+    #[test]
+    fn a_publication_skips_unknown_fields() {
+        let fields = [
+            b"\x0a\x02db\x1a\x08/staging\x22\x2b",
+            TARGET.as_bytes(),
+            b"\x2a\x12\x12\x0c\x0a\x01x\x12\x04sync\x1a\x017\x1a\x02\x08\x05",
+            b"\x30\x01",
+            b"\x42\x10\x0a\x07restart\x12\x05false",
+            b"\x42\x22\x0a\x1bcsi.storage.k8s.io/pod.name\x12\x03web",
+            b"\xe0\x12\x01",
+        ];
+        let bind = Bind {
+            access: Access::Shared,
+            is_read_only: true,
+            group: Some(7),
+            options: vec!["sync".into(), "nodev".into()],
+            restarts: false,
+            note: "/web/".into(),
+            ..Bind::new("db".parse().unwrap(), PathBuf::from(TARGET))
+        };
+        assert_eq!(
+            parse("/csi.v1.Node/NodePublishVolume", &fields),
+            Ok(Request::Publish(bind))
+        );
+    }
+
+    #[test]
+    fn malformed_requests_are_refused() {
+        let malformed = Some(Status(
+            Code::InvalidArgument,
+            "the request is malformed".into(),
+        ));
+        let huge = b"\x0a\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01";
+        let deep = [0x0b; 10_000];
+        for bytes in [
+            &b"\x0a\x05abc"[..],
+            b"\x08",
+            &[0xff; 11],
+            b"\x09\x01",
+            b"\x0b",
+            huge,
+            &deep,
+        ] {
+            let refusal = Request::parse("/csi.v1.Node/NodeGetInfo", bytes).err();
+            assert_eq!(refusal, malformed, "{bytes:?}");
+        }
+
+        // These have a number or no UTF-8 in the place of a text, and a text for a flag.
+        for bytes in [&b"\x08\x01"[..], b"\x0a\x01\xff", b"\x32\x01x"] {
+            let refusal = Request::parse("/csi.v1.Node/NodePublishVolume", bytes).err();
+            assert_eq!(refusal, malformed, "{bytes:?}");
+        }
+    }
 }

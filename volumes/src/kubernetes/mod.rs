@@ -1,6 +1,6 @@
 //! The driver for Kubernetes. It needs no pod.
 //!
-//! - `kubelet` answers the kubelet of this machine, through `grpc`.
+//! - `kubelet` answers the kubelet of this machine, through `grpc`. `messages` has their types.
 //! - `controller` runs on one of the nodes that have a kubelet. It watches the API, and gives tasks
 //!   to `claims` and `snapshots`.
 //! - `setup` has the objects that an administrator applies.
@@ -17,8 +17,8 @@ mod grpc;
 mod http2;
 mod https;
 mod kubelet;
+mod messages;
 mod objects;
-mod protobuf;
 mod quantity;
 mod queue;
 pub mod setup;

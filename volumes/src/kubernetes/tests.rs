@@ -1,7 +1,6 @@
 use super::http2::Code;
 use super::kubelet::Request;
 use super::objects::{Claimed, FINALIZER, Object, PROVISIONER, SNAPSHOT_GROUP};
-use super::protobuf::{nested, number, text};
 use super::queue::Task;
 use super::testing::Server;
 use super::*;
@@ -806,10 +805,28 @@ fn the_socket_follows_its_directory() {
     assert_eq!(fs::read_dir(&registry).unwrap().count(), 0);
 }
 
+/// Encodes a field with a small number. The tests use no `prost`, so they check its fields'
+/// numbers.
+fn number(field: u8, value: u8) -> Vec<u8> {
+    assert!(value < 0x80);
+    vec![field << 3, value]
+}
+
+/// Encodes a field with a short message.
+fn nested(field: u8, fields: &[Vec<u8>]) -> Vec<u8> {
+    let body = fields.concat();
+    assert!(body.len() < 0x80);
+    [vec![field << 3 | 2, body.len() as u8], body].concat()
+}
+
+fn text(field: u8, value: &str) -> Vec<u8> {
+    nested(field, &[value.into()])
+}
+
 #[test]
 fn a_publication_is_checked() {
     let target = "/k/pods/1/volumes/kubernetes.io~csi/v/mount";
-    let parse = |mode: u64, more: Vec<u8>| {
+    let parse = |mode: u8, more: Vec<u8>| {
         let capability = nested(
             5,
             &[nested(2, &[text(3, "2000")]), nested(3, &[number(1, mode)])],
@@ -852,6 +869,8 @@ fn a_publication_is_checked() {
         ),
         attribute("csi.storage.k8s.io/ephemeral", "true"),
         number(1, 1),
+        nested(5, &[nested(2, &[]), nested(3, &[number(1, 4)])]),
+        nested(5, &[nested(2, &[]), nested(3, &[number(1, 8)])]),
     ];
 
     for more in wrong {
