@@ -20,8 +20,8 @@ const NAME_BYTES_MAX: usize = 200;
 fn check(what: &str, text: &str, first: &str, others: &str) -> Result<String> {
     let is_in = |set: &str, letter: char| letter.is_ascii_alphanumeric() || set.contains(letter);
     if text.len() <= NAME_BYTES_MAX
-        && text.starts_with(|own| is_in(first, own))
-        && text.chars().all(|own| is_in(others, own))
+        && text.starts_with(|letter| is_in(first, letter))
+        && text.chars().all(|letter| is_in(others, letter))
     {
         return Ok(text.into());
     }
@@ -148,7 +148,7 @@ impl Handle {
         }
     }
 
-    /// The same directory in a snapshot.
+    /// The handle of this directory in a snapshot.
     pub(crate) fn at(&self, snapshot: &str) -> Handle {
         match self.clone() {
             Handle::Volume(name) | Handle::Past(name, _) => Handle::Past(name, snapshot.into()),

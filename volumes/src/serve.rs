@@ -85,21 +85,23 @@ pub fn serve(volumes: Volumes) -> Result<bool> {
     let mut has_served = false;
     loop {
         driver.follow_settings()?;
-        let (report, records) = driver.report()?;
+        let (report, clients) = driver.report()?;
         driver.volumes.daemon.report(&report);
         has_served |= !report.parts.is_empty();
 
         // The mounts of fstab need only one round after each start of the daemon.
         let is_healed = driver.healed.lock().as_ref().is_some_and(Vec::is_empty);
         if report.parts.is_empty()
-            && records
+            && clients
                 .iter()
                 .all(|client| *client == Client::Mount && is_healed)
         {
             return Ok(has_served);
         }
 
-        driver.failure.lock().take().map_or(Ok(()), Err)?;
+        if let Some(failure) = driver.failure.lock().take() {
+            return Err(failure);
+        }
         std::thread::sleep(STEP);
     }
 }
@@ -131,11 +133,16 @@ impl Driver {
             if !parts.get(name).is_some_and(is_current) {
                 // The old part removes its socket, so it must end first.
                 parts.remove(name);
-                let started = |setting: &String| Started {
-                    setting: setting.clone(),
-                    part: start(&self.volumes, setting).map(Arc::from),
-                };
-                parts.extend(wanted.map(|setting| (*name, started(setting))));
+                if let Some(setting) = wanted {
+                    let part = start(&self.volumes, setting).map(Arc::from);
+                    parts.insert(
+                        name,
+                        Started {
+                            setting: setting.clone(),
+                            part,
+                        },
+                    );
+                }
             }
         }
 
@@ -163,13 +170,8 @@ impl Driver {
         };
 
         let parts = self.parts.lock().iter().map(describe).collect();
-        Ok((
-            Report {
-                parts,
-                broken: self.healed.lock().clone().unwrap_or_default(),
-            },
-            clients,
-        ))
+        let broken = self.healed.lock().clone().unwrap_or_default();
+        Ok((Report { parts, broken }, clients))
     }
 
     fn heal(&self) {
@@ -182,7 +184,7 @@ impl Driver {
                 .lock()
                 .get(Client::Kubernetes.name())
                 .and_then(|started| started.part.clone().ok());
-            for part in &part {
+            if let Some(part) = part {
                 part.restarted(bind, why);
             }
         };
@@ -206,7 +208,8 @@ impl Driver {
                     let troubles = round.clone().unwrap_or_else(|error| vec![error.message]);
                     *self.healed.lock() = Some(troubles).filter(|_| !broken.is_restoring);
                     log(&mut logged, round.map(drop));
-                    (last, due) = (broken, clock::now() + HEAL);
+                    last = broken;
+                    due = clock::now() + HEAL;
                 }
             }
             std::thread::sleep(STEP);
@@ -227,7 +230,7 @@ impl Driver {
                 .volumes
                 .filesystems()?
                 .iter()
-                .filter(|fs| live.iter().any(|(own, _)| own == *fs))
+                .filter(|fs| live.iter().any(|(mounted, _)| mounted == *fs))
             {
                 result = result.and(self.volumes.tidy(fs));
             }

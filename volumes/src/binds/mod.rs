@@ -47,18 +47,15 @@ pub struct Bind {
 impl Bind {
     /// A shared and writable bind.
     pub fn new(handle: Handle, target: PathBuf) -> Bind {
-        let access = Access::Shared;
-        let options = Vec::new();
-        let note = String::new();
         Bind {
             handle,
             target,
-            access,
+            access: Access::Shared,
             is_read_only: false,
             group: None,
-            options,
+            options: Vec::new(),
             restarts: true,
-            note,
+            note: String::new(),
         }
     }
 
@@ -97,20 +94,24 @@ fn place(client: Client, target: &Path) -> Result<(PathBuf, String)> {
 impl Record {
     fn new(client: Client, user: &str, mut bind: Bind, opened: &Opened) -> Result<Record> {
         if let Some(spec) = &opened.spec {
-            bind.access = bind.access.max(if spec.is_exclusive {
-                Access::Exclusive
-            } else {
-                Access::Shared
-            });
+            if spec.is_exclusive {
+                bind.access = bind.access.max(Access::Exclusive);
+            }
             bind.restarts &= !spec.never_restarts;
         }
 
         let has_tenancy = bind.handle.snapshot().is_none()
             && (opened.spec.is_some() || bind.access > Access::Shared);
-        let tenancy = has_tenancy
-            .then(|| opened.dir.ino())
-            .transpose()
-            .context(|| format!("cannot open {}", bind.handle))?;
+        let tenancy = if has_tenancy {
+            Some(
+                opened
+                    .dir
+                    .ino()
+                    .context(|| format!("cannot open {}", bind.handle))?,
+            )
+        } else {
+            None
+        };
         let device = (opened.mount.device.0, opened.mount.device.1);
         let root = opened.mount.root.join(bind.handle.path());
 
@@ -126,7 +127,7 @@ impl Record {
         })
     }
 
-    /// The same bind through the present mount.
+    /// Returns the record that this bind has after a move to the present mount.
     pub(crate) fn moved_to(&self, opened: &Opened) -> Record {
         let Mounted { device, root, .. } = &opened.mount;
         Record {
@@ -149,12 +150,10 @@ impl Volumes {
     /// tenancy, so two nodes could write.
     fn refuse_bypass(&self, bind: &Bind) -> Result<()> {
         let handle = &bind.handle;
-        let is_writable = !bind.flags()?.is_read_only();
-        let Some(name) = is_writable
-            .then(|| self.exclusive_around(handle))
-            .transpose()?
-            .flatten()
-        else {
+        if bind.flags()?.is_read_only() {
+            return Ok(());
+        }
+        let Some(name) = self.exclusive_around(handle)? else {
             return Ok(());
         };
 
@@ -171,15 +170,17 @@ impl Volumes {
         ))
     }
 
-    /// Notes a record, and takes its tenancy.
+    /// Notes a record, and takes its tenancy. The record comes first, because `heal` releases each
+    /// tenancy that has none.
     fn admit(&self, record: &Record, opened: &Opened) -> Result<()> {
         let Bind { handle, access, .. } = &record.bind;
         self.note(record)?;
-        if record.tenancy.is_some()
-            && self
-                .take(handle, opened, &record.user, *access, None)?
-                .is_fenced
-        {
+        if record.tenancy.is_none() {
+            return Ok(());
+        }
+
+        let grant = self.take(handle, opened, &record.user, *access, None)?;
+        if grant.is_fenced {
             let text = format!(
                 "another node has used the volume {handle}, and containers from before that still \
                  have it here"
@@ -197,7 +198,7 @@ impl Volumes {
         let has_tenancy = || {
             self.daemon
                 .tenancies(fs)
-                .is_ok_and(|all| all.iter().any(|own| own.user == record.user))
+                .is_ok_and(|all| all.iter().any(|tenancy| tenancy.user == record.user))
         };
         if record.tenancy.is_some() && has_tenancy() {
             let _ = self.daemon.release(fs, &record.user);
@@ -217,11 +218,13 @@ impl Volumes {
                 .create(dir)
                 .context(what)
         };
-        let user = place(Client::Kubernetes, &bind.target)?.1;
+        let (_, user) = place(Client::Kubernetes, &bind.target)?;
         let bind_lock = self.bind_lock(&user)?;
 
-        bind.target.parent().map_or(Ok(()), make)?;
-        let target = place(Client::Kubernetes, &bind.target)?.0;
+        if let Some(parent) = bind.target.parent() {
+            make(parent)?;
+        }
+        let (target, _) = place(Client::Kubernetes, &bind.target)?;
         let is_mounted = mounts::on(&table()?, &target).next().is_some();
         match self.record(&user)?.filter(|_| is_mounted) {
             Some(record) if record.bind.handle == *handle => return Ok(()),
@@ -246,9 +249,9 @@ impl Volumes {
             &opened,
         )?;
         let bound = self.admit(&record, &opened).and_then(|()| {
-            if let Some(group) = bind
-                .group
-                .filter(|_| opened.spec.is_some() && !flags.is_read_only())
+            if let Some(group) = bind.group
+                && opened.spec.is_some()
+                && !flags.is_read_only()
             {
                 self.regroup(handle, &opened.dir, group)?;
             }
@@ -269,8 +272,9 @@ impl Volumes {
         let (dir, user) = place(Client::Kubernetes, target)?;
         let bind_lock = self.bind_lock(&user)?;
         mounts::detach(&dir).context(|| format!("cannot unmount {dir:?}"))?;
-        self.record(&user)?
-            .map_or(Ok(()), |record| self.end(&record, &bind_lock))?;
+        if let Some(record) = self.record(&user)? {
+            self.end(&record, &bind_lock)?;
+        }
         if_there(std::fs::remove_dir(&dir))
             .map(drop)
             .context(|| format!("cannot remove {dir:?}"))
@@ -299,13 +303,12 @@ impl Volumes {
         // `docker cp` asks again in the name of a container that runs. `heal` may have work with
         // its record.
         let old = self.record(user)?;
-        let record = Record {
-            expires: Some(expires),
-            ..old
-                .clone()
-                .filter(|old| old.tenancy == record.tenancy)
-                .unwrap_or(record)
+        let mut record = match &old {
+            Some(old) if old.tenancy == record.tenancy => old.clone(),
+            _ => record,
         };
+        record.expires = Some(expires);
+
         let admitted = self.admit(&record, &opened);
         if admitted.is_err() && old.is_none() {
             self.end(&record, &bind_lock)?;
@@ -354,9 +357,11 @@ impl Volumes {
 
         // The driver is another process, and would forget a record without a mount.
         record.attach(&opened)?;
-        self.note(&record)
-            .map(|()| true)
-            .inspect_err(|_| drop(mounts::detach(&record.bind.target)))
+        if let Err(error) = self.note(&record) {
+            let _ = mounts::detach(&record.bind.target);
+            return Err(error);
+        }
+        Ok(true)
     }
 
     /// Changes the options of such a mount. Returns false if the target has none.

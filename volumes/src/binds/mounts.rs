@@ -37,14 +37,9 @@ pub(super) fn flags(options: &[String], is_read_only: bool) -> Result<Flags> {
 
 /// Changes the bind on a directory, and no other mount of its file system.
 pub(super) fn change(target: &Path, flags: Flags) -> io::Result<()> {
-    flags.apply(
-        &open_tree(
-            CWD,
-            target,
-            OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_SYMLINK_NOFOLLOW,
-        )?,
-        0,
-    )
+    let how = OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_SYMLINK_NOFOLLOW;
+    let bind = open_tree(CWD, target, how)?;
+    flags.apply(&bind, 0)
 }
 
 /// The mounts of Pulsar on a directory.
@@ -85,8 +80,11 @@ pub(super) fn attach(source: &Dir, target: &Path, flags: Flags) -> io::Result<()
         )
     };
 
+    // One earlier bind stays until the new one is in place, so the directory is never bare.
     let earlier = count(target)?;
-    (1..earlier).try_for_each(|_| detach_top(target))?;
+    for _ in 1..earlier {
+        detach_top(target)?;
+    }
 
     // Before Linux 6.5, one dead bind stays below the new one.
     if earlier > 0 && put(MoveMountFlags::MOVE_MOUNT_BENEATH).is_ok() {
@@ -97,5 +95,8 @@ pub(super) fn attach(source: &Dir, target: &Path, flags: Flags) -> io::Result<()
 
 /// Removes all binds from a directory.
 pub(crate) fn detach(target: &Path) -> io::Result<()> {
-    (0..count(target)?).try_for_each(|_| detach_top(target))
+    for _ in 0..count(target)? {
+        detach_top(target)?;
+    }
+    Ok(())
 }

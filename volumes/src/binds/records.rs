@@ -18,8 +18,10 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// How long a call waits for another thread that works on its bind, and how often it looks.
-const LOCK_TRIES: (u32, Duration) = (100, Duration::from_millis(50));
+/// How often a call tries to lock a bind on which another thread works.
+const LOCK_TRIES_MAX: u32 = 100;
+/// The pause after each such try.
+const LOCK_PAUSE: Duration = Duration::from_millis(50);
 
 /// Who has asked for a bind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -103,15 +105,16 @@ impl Volumes {
     }
 
     pub(crate) fn bind_lock(&self, user: &str) -> Result<BindLock<'_>> {
-        let attempt = |_| {
-            self.try_lock_bind(user).or_else(|| {
-                std::thread::sleep(LOCK_TRIES.1);
-                None
-            })
-        };
-        (0..LOCK_TRIES.0)
-            .find_map(attempt)
-            .ok_or_else(|| Error::new(Kind::Busy, "an earlier call still prepares this volume"))
+        for _ in 0..LOCK_TRIES_MAX {
+            if let Some(lock) = self.try_lock_bind(user) {
+                return Ok(lock);
+            }
+            std::thread::sleep(LOCK_PAUSE);
+        }
+        Err(Error::new(
+            Kind::Busy,
+            "an earlier call still prepares this volume",
+        ))
     }
 
     fn records_dir(&self) -> PathBuf {
@@ -127,7 +130,7 @@ impl Volumes {
         let record = bytes.map(|bytes| {
             serde_json::from_slice::<Record>(&bytes)
                 .ok()
-                .filter(|own| own.boot == linux::boot_id())
+                .filter(|record| record.boot == linux::boot_id())
         });
         if record == Some(None) {
             self.forget(user)?;

@@ -108,8 +108,9 @@ fn read_request(stream: &mut dyn Read) -> Result<(String, Value)> {
                     .iter()
                     .find(|header| header.name.eq_ignore_ascii_case(name))
             };
-            let length = header("content-length")
-                .map_or(Some(0), |own| str::from_utf8(own.value).ok()?.parse().ok());
+            let length = header("content-length").map_or(Some(0), |header| {
+                str::from_utf8(header.value).ok()?.parse().ok()
+            });
             let length = length.filter(|length| {
                 *length <= REQUEST_BYTES_MAX && header("transfer-encoding").is_none()
             });
@@ -192,9 +193,9 @@ impl Plugin {
                 return Ok(json!({ "Capabilities": { "Scope": "global" } }));
             }
             "/VolumeDriver.List" => {
-                return Ok(
-                    json!({ "Volumes": Vec::from_iter(self.names()?.iter().map(|name| json!({ "Name": name }))) }),
-                );
+                let names = self.names()?;
+                let volumes = Vec::from_iter(names.iter().map(|name| json!({ "Name": name })));
+                return Ok(json!({ "Volumes": volumes }));
             }
             "/VolumeDriver.Get" => return self.describe(&name()?),
             "/VolumeDriver.Path" => {
@@ -327,7 +328,7 @@ impl Plugin {
                     .daemon
                     .tenancies(FS_NAME)?
                     .into_iter()
-                    .filter(|own| own.dir == dir),
+                    .filter(|tenancy| tenancy.dir == dir),
             );
             if !tenants.is_empty() {
                 return Err(in_use(&handle, &tenants));

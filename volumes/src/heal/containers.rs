@@ -20,8 +20,10 @@ pub(super) const SUBPATHS: &str = "volume-subpaths";
 const KUBELET_DIRS: [&str; 2] = ["kubernetes.io~csi", SUBPATHS];
 /// The unit of the times in `/proc`.
 const TICK: Duration = Duration::from_millis(10);
-/// How often the driver looks for killed containers to end, and the pause after each look.
-const END: (u32, Duration) = (50, Duration::from_millis(100));
+/// How often the driver looks whether killed containers have ended.
+const END_LOOKS_MAX: u32 = 50;
+/// The pause after each such look.
+const END_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Debug)]
 pub(crate) struct Container {
@@ -77,8 +79,10 @@ pub(crate) fn namespaces(records: &[Record]) -> Result<Vec<Container>> {
             namespaces.entry(namespace).or_default().push(pid);
         }
     }
+    if let Some(own) = procfs::link(std::process::id(), "ns/mnt") {
+        namespaces.remove(&own);
+    }
 
-    procfs::link(std::process::id(), "ns/mnt").and_then(|own| namespaces.remove(&own));
     let own = table()?;
     let describe = |(namespace, processes): (PathBuf, Vec<u32>)| {
         let mounts = without_copies(processes.iter().find_map(|pid| mounts::of(pid).ok())?, &own);
@@ -102,12 +106,10 @@ pub(crate) fn find(records: &[Record]) -> Result<Vec<Container>> {
     let mut found = Vec::new();
     for whole in namespaces(records)? {
         let mut by_id = BTreeMap::<String, Vec<u32>>::new();
-        for (id, pid) in whole
-            .processes
-            .iter()
-            .filter_map(|pid| Some((id_of(*pid)?, *pid)))
-        {
-            by_id.entry(id).or_default().push(pid);
+        for &pid in &whole.processes {
+            if let Some(id) = id_of(pid) {
+                by_id.entry(id).or_default().push(pid);
+            }
         }
 
         let inner = by_id
@@ -142,12 +144,14 @@ pub(super) fn has_unknown_user(record: &Record) -> Result<bool> {
 
 /// Kills containers until no process is left. Returns false if one survives.
 pub(super) fn end(containers: &[Container]) -> bool {
-    for _ in 0..END.0 {
+    for _ in 0..END_LOOKS_MAX {
         if containers.iter().all(Container::is_gone) {
             return true;
         }
-        containers.iter().for_each(Container::kill);
-        std::thread::sleep(END.1);
+        for container in containers {
+            container.kill();
+        }
+        std::thread::sleep(END_PAUSE);
     }
     false
 }

@@ -1,11 +1,11 @@
 //! Mends the binds of this node, and restarts the containers that cannot recover by themselves.
 //!
-//! | what is broken | remedy |
-//! |---|---|
-//! | the mount, after a stop of the daemon | bind again, and then kill the containers that have the dead one |
-//! | the tenancy, because another node has taken the volume | take it again, kill the containers, and then lift the fence |
-//! | the tenancy, because a late release has ended it | take it again |
-//! | a program, which a loss has blocked | kill its container |
+//! - After a stop of the daemon, the mount is dead. The driver binds again, and then kills the
+//!   containers that have the dead mount.
+//! - If another node has taken the volume, the driver takes the tenancy again, kills the
+//!   containers, and then lifts the fence.
+//! - If a late release has ended the tenancy, the driver takes it again.
+//! - If a loss has blocked a program, the driver kills its container.
 //!
 //! Invariants:
 //! - A fence is lifted only after all containers that have run behind it are gone.
@@ -132,22 +132,22 @@ impl<'a> Round<'a> {
         let Volumes { daemon, .. } = self.volumes;
         let own = own_prefix();
         let is_ours = |user: &str| Client::of(user).is_some() || user.starts_with(&own);
-        for fs in BTreeSet::from_iter(
-            self.broken
-                .live
-                .iter()
-                .map(|(fs, _)| fs)
-                .chain(self.broken.fenced.iter().map(|(fs, _)| fs)),
-        ) {
+        let live = self.broken.live.iter().map(|(fs, _)| fs);
+        let fenced = self.broken.fenced.iter().map(|(fs, _)| fs);
+
+        for fs in BTreeSet::from_iter(live.chain(fenced)) {
             let all = daemon.tenancies(fs).unwrap_or_default();
             for tenancy in all
                 .iter()
                 .filter(|tenancy| tenancy.is_here && is_ours(&tenancy.user))
             {
-                if self
+                // A bind may have begun since the round read the records. So look again, under its
+                // lock.
+                let has_record = self
                     .records
                     .iter()
-                    .all(|record| record.user != tenancy.user)
+                    .any(|record| record.user == tenancy.user);
+                if !has_record
                     && let Some(_bind_lock) = self.volumes.try_lock_bind(&tenancy.user)
                     && self.volumes.record(&tenancy.user) == Ok(None)
                 {
@@ -179,12 +179,12 @@ impl<'a> Round<'a> {
                 continue;
             };
 
-            let users =
-                BTreeSet::from_iter(all.iter().filter(|own| own.is_here).map(|own| &own.user));
-            for (record, dir) in tenants
-                .iter()
-                .filter(|(own, _)| own.bind.handle.fs() == fs && !users.contains(&own.user))
-            {
+            let here = all.iter().filter(|tenancy| tenancy.is_here);
+            let users = BTreeSet::from_iter(here.map(|tenancy| &tenancy.user));
+            for (record, dir) in &tenants {
+                if record.bind.handle.fs() != fs || users.contains(&record.user) {
+                    continue;
+                }
                 let Some(_bind_lock) = self.bind_lock(record) else {
                     continue;
                 };
@@ -206,7 +206,7 @@ impl<'a> Round<'a> {
         let used = Vec::from_iter(
             self.records
                 .iter()
-                .filter(|own| own.client != Client::Mount && container.uses(own)),
+                .filter(|record| record.client != Client::Mount && container.uses(record)),
         );
         !used.is_empty() && used.iter().all(|record| record.bind.restarts)
     }
@@ -250,12 +250,10 @@ impl<'a> Round<'a> {
     fn regain_one(&mut self, record: &Record, dir: u64) -> Result<()> {
         let daemon = &self.volumes.daemon;
         let Bind { handle, access, .. } = &record.bind;
-        let users = || {
-            Result::Ok(Vec::from_iter(
-                containers::find(std::slice::from_ref(record))?
-                    .into_iter()
-                    .filter(|own| own.uses(record)),
-            ))
+        let users = || -> Result<Vec<Container>> {
+            let mut found = containers::find(std::slice::from_ref(record))?;
+            found.retain(|container| container.uses(record));
+            Ok(found)
         };
         if containers::has_unknown_user(record)?
             || !users()?.iter().all(|container| self.may_restart(container))
@@ -313,26 +311,7 @@ impl<'a> Round<'a> {
 
         let containers = containers::find(&dead)?;
         // A mount that the daemon has continued since its answer must not cost a restart.
-        dead.retain(|record| {
-            let own = self
-                .table
-                .iter()
-                .find(|mount| mount.dir == record.bind.target && record.is_shown_by(mount));
-            let inner = || {
-                containers
-                    .iter()
-                    .find_map(|container| Some(container.path_of(container.mount_of(record)?)))
-            };
-            let is_covered = |own: &&Mounted| {
-                self.table
-                    .iter()
-                    .any(|above| above.ids.1 == own.ids.0 && above.dir == own.dir)
-            };
-            own.filter(|own| !is_covered(own))
-                .map(|own| own.dir.clone())
-                .or_else(inner)
-                .is_none_or(|path| statfs(&path).is_err())
-        });
+        dead.retain(|record| !self.still_answers(record, &containers));
 
         let mut moved = Vec::new();
         for record in dead {
@@ -370,6 +349,27 @@ impl<'a> Round<'a> {
         Ok(())
     }
 
+    /// Whether the mount of a record answers, on its target or else inside a container.
+    fn still_answers(&self, record: &Record, containers: &[Container]) -> bool {
+        let is_covered = |mount: &Mounted| {
+            self.table
+                .iter()
+                .any(|above| above.ids.1 == mount.ids.0 && above.dir == mount.dir)
+        };
+        let on_target = self
+            .table
+            .iter()
+            .find(|mount| mount.dir == record.bind.target && record.is_shown_by(mount));
+
+        let path = match on_target {
+            Some(mount) if !is_covered(mount) => Some(mount.dir.clone()),
+            _ => containers
+                .iter()
+                .find_map(|container| Some(container.path_of(container.mount_of(record)?))),
+        };
+        path.is_some_and(|path| statfs(&path).is_ok())
+    }
+
     /// Replaces the dead mounts of a record on this machine. Returns its next state.
     fn bind_one(&self, record: &Record) -> Result<Record> {
         let opened = self.volumes.open(&record.bind.handle)?;
@@ -399,12 +399,10 @@ impl<'a> Round<'a> {
         let is_part = |mount: &&Mounted| {
             record.is_shown_by(mount) && mount.dir.iter().any(|step| step == SUBPATHS)
         };
-        for part in table
-            .iter()
-            .filter(is_part)
-            .filter(|_| new.device != record.device)
-        {
-            mounts::detach(&part.dir).context(|| format!("cannot unmount {:?}", part.dir))?;
+        if new.device != record.device {
+            for part in table.iter().filter(is_part) {
+                mounts::detach(&part.dir).context(|| format!("cannot unmount {:?}", part.dir))?;
+            }
         }
         Ok(new)
     }
@@ -426,7 +424,7 @@ impl<'a> Round<'a> {
             self.records
                 .iter()
                 .filter(is_struck)
-                .filter(|own| own.client != Client::Mount)
+                .filter(|record| record.client != Client::Mount)
                 .cloned(),
         );
         for container in containers::find(&struck)? {
@@ -442,7 +440,7 @@ impl<'a> Round<'a> {
                     && broken
                         .blocked
                         .iter()
-                        .any(|(fs, own)| fs == record.bind.handle.fs() && is_meant(own))
+                        .any(|(fs, blocked)| fs == record.bind.handle.fs() && is_meant(blocked))
             };
 
             match struck
@@ -477,10 +475,11 @@ fn remove_subpaths(target: &Path) {
             .map(|entry| entry.path())
     };
 
-    let (Some(volume), Some(pod)) = (
-        target.parent().and_then(Path::file_name),
-        target.ancestors().nth(4),
-    ) else {
+    let Some(volume) = target.parent().and_then(Path::file_name) else {
+        return;
+    };
+    // The target is `POD/volumes/kubernetes.io~csi/VOLUME/mount`.
+    let Some(pod) = target.ancestors().nth(4) else {
         return;
     };
 

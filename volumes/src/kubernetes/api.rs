@@ -242,8 +242,15 @@ impl Api {
         let host = &servers[place];
         let body = body.map(Value::to_string).unwrap_or_default();
         let request = format!(
-            "{method} {path} HTTP/1.1\r\nHost: {host}\r\nAuthorization: Bearer {token}\r\nUser-Agent: pulsar\r\nConnection: close\r\n\
-             Accept: application/json\r\nContent-Type: application/{kind}\r\nContent-Length: {}\r\n\r\n{body}",
+            "{method} {path} HTTP/1.1\r\n\
+             Host: {host}\r\n\
+             Authorization: Bearer {token}\r\n\
+             User-Agent: pulsar\r\n\
+             Connection: close\r\n\
+             Accept: application/json\r\n\
+             Content-Type: application/{kind}\r\n\
+             Content-Length: {}\r\n\r\n\
+             {body}",
             body.len()
         );
         let response = https::exchange(link, request.as_bytes(), SILENCE);
@@ -295,7 +302,8 @@ fn items(page: &mut Value) -> impl Iterator<Item = Value> {
         .into_iter()
         .filter(Value::is_object)
         .map(move |mut item| {
-            (item["apiVersion"], item["kind"]) = (version.clone(), kind.clone());
+            item["apiVersion"] = version.clone();
+            item["kind"] = kind.clone();
             item
         })
 }

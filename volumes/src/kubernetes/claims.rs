@@ -46,6 +46,14 @@ fn source_of(claim: &Value) -> Option<&Value> {
         .find(|source| source.is_object())
 }
 
+/// The old annotation wins over the field.
+fn class_name_of(claim: &Value) -> &str {
+    match claim.annotation("volume.beta.kubernetes.io/storage-class") {
+        "" => claim.text("/spec/storageClassName"),
+        name => name,
+    }
+}
+
 pub(super) fn need_of_claim(claim: &Value) -> Option<Task> {
     let [namespace, name, uid] = [claim.namespace(), claim.name(), claim.uid()].map(String::from);
     let is_copy = lacks_volume(claim) && source_of(claim).is_some();
@@ -98,7 +106,7 @@ impl Class {
             ));
         }
 
-        let mut own = Class {
+        let mut parsed = Class {
             fs: FS_NAME.into(),
             restarts: true,
             options,
@@ -106,8 +114,8 @@ impl Class {
         };
         for (key, value) in class["parameters"].as_object().into_iter().flatten() {
             match (key.as_str(), value.text("")) {
-                ("filesystem", fs) => own.fs = fs.into(),
-                ("restart", text) => own.restarts = restarts(text)?,
+                ("filesystem", fs) => parsed.fs = fs.into(),
+                ("restart", text) => parsed.restarts = restarts(text)?,
                 _ => {
                     let known = "Pulsar knows only 'filesystem' and 'restart'";
                     return invalid(format!(
@@ -118,7 +126,7 @@ impl Class {
             }
         }
 
-        Ok(own)
+        Ok(parsed)
     }
 }
 
@@ -154,6 +162,14 @@ impl Driver {
         Ok(volume.filter(|volume| volume.text("/spec/claimRef/uid") == claim.uid()))
     }
 
+    fn class(&self, name: &str) -> Result<Class> {
+        let path = format!("/apis/storage.k8s.io/v1/storageclasses/{}", escape(name));
+        match self.api.get(&path)? {
+            Some(class) if class.text("/provisioner") == DRIVER => Class::of(&class),
+            _ => invalid(format!("Pulsar has no storage class {name:?}")),
+        }
+    }
+
     fn provision(&self, claim: &Value) -> Result<()> {
         if claim.text("/spec/volumeMode") == "Block" {
             return invalid(NO_BLOCKS);
@@ -165,16 +181,8 @@ impl Driver {
             return invalid(format!("{:?} is no size", claim.text(REQUEST)));
         };
 
-        let class_name = Some(claim.annotation("volume.beta.kubernetes.io/storage-class"))
-            .filter(|name| !name.is_empty());
-        let class_name = class_name.unwrap_or(claim.text("/spec/storageClassName"));
-        let class = match self.api.get(&format!(
-            "/apis/storage.k8s.io/v1/storageclasses/{}",
-            escape(class_name)
-        ))? {
-            Some(class) if class.text("/provisioner") == DRIVER => Class::of(&class)?,
-            _ => return invalid(format!("Pulsar has no storage class {class_name:?}")),
-        };
+        let class_name = class_name_of(claim);
+        let class = self.class(class_name)?;
         let wanted = claim.texts("/spec/accessModes");
         let claimed = Claimed {
             namespace: claim.namespace().into(),
@@ -195,16 +203,13 @@ impl Driver {
         let offer = |handle: &Handle| -> Result<()> {
             let volume = claimed.volume(name.name(), handle, bytes, class.is_retained);
             if unless(CONFLICT, self.api.create(VOLUMES, &volume))?.is_some() {
-                self.tell(
-                    claim,
-                    "Normal",
-                    "ProvisioningSucceeded",
-                    &format!("the claim has the volume {handle}"),
-                );
+                let text = format!("the claim has the volume {handle}");
+                self.tell(claim, "Normal", "ProvisioningSucceeded", &text);
             }
             Ok(())
         };
 
+        // A claim that only reads a snapshot gets that snapshot itself, and no copy.
         if claimed.modes == ["ReadOnlyMany"]
             && source_of(claim).is_some_and(|source| source.text("/kind") == "VolumeSnapshot")
         {
@@ -228,12 +233,8 @@ impl Driver {
         claimed.write_to(&mut spec);
 
         if let Some(source) = &source {
-            self.tell(
-                claim,
-                "Normal",
-                "Provisioning",
-                &format!("Pulsar copies {source}"),
-            );
+            let text = format!("Pulsar copies {source}");
+            self.tell(claim, "Normal", "Provisioning", &text);
         }
 
         self.volumes.create(&name, &spec, source.as_ref())?;
@@ -294,12 +295,9 @@ impl Driver {
         }
 
         self.volumes.update(name, &|spec| {
-            if let Some(own) = pending(spec) {
-                Claimed {
-                    is_pending: false,
-                    ..own
-                }
-                .write_to(spec)
+            if let Some(mut claimed) = pending(spec) {
+                claimed.is_pending = false;
+                claimed.write_to(spec);
             }
         })
     }
@@ -331,7 +329,12 @@ impl Driver {
         }
 
         let size = quantity::show(bytes);
-        let patch = |object: &Value, part: &str| json!({"metadata": {"uid": object.uid()}, part: {"capacity": {"storage": size}}});
+        let patch = |object: &Value, part: &str| {
+            json!({
+                "metadata": {"uid": object.uid()},
+                part: {"capacity": {"storage": size}},
+            })
+        };
         self.api
             .patch(&path_in(VOLUMES, &volume), &patch(&volume, "spec"))?;
         self.api.patch(
@@ -359,7 +362,9 @@ impl Driver {
         let path = path_in(VOLUMES, &volume);
         if is_reclaimed(&volume) {
             if !volume.has_finalizer(FINALIZER) && !volume.is_deleted() {
-                let patch = json!({"metadata": {"resourceVersion": volume.version(), "finalizers": [FINALIZER]}});
+                let patch = json!({
+                    "metadata": {"resourceVersion": volume.version(), "finalizers": [FINALIZER]},
+                });
                 volume = self.api.patch(&path, &patch)?;
             }
 

@@ -64,14 +64,17 @@ fn identity(path: &Path) -> io::Result<(u64, u64)> {
 }
 
 fn accept(listener: &UnixListener, service: &Arc<Service>) {
+    // The thread of each connection holds a reference, so their count is that of the connections.
     let open = Arc::new(());
     for socket in listener.incoming() {
         match socket {
             Ok(socket) if Arc::strong_count(&open) <= CONNECTIONS_MAX => {
                 let service = service.clone();
                 let open = open.clone();
-                let _ = thread::Builder::new()
-                    .spawn(move || drop((converse(&socket, &*service), open)));
+                let _ = thread::Builder::new().spawn(move || {
+                    let _ = converse(&socket, &*service);
+                    drop(open);
+                });
             }
             Ok(_) => {}
             // The server has shut the socket down.
@@ -101,21 +104,18 @@ fn converse(mut socket: &UnixStream, service: &Service) -> io::Result<()> {
             let calls = locked.receive(&buffer[..len]);
             flush(&mut locked)?;
             drop(locked);
+
+            let calls = calls.map_err(|_| io::ErrorKind::InvalidData)?;
             for Call {
                 stream,
                 method,
                 request,
-            } in calls.map_err(|_| io::ErrorKind::InvalidData)?
+            } in calls
             {
                 let work = move || finish(stream, service(&method, &request));
                 if let Err(error) = thread::Builder::new().spawn_scoped(scope, work) {
-                    finish(
-                        stream,
-                        Err(Status(
-                            Code::Aborted,
-                            format!("the driver cannot start a thread: {error}"),
-                        )),
-                    )?;
+                    let text = format!("the driver cannot start a thread: {error}");
+                    finish(stream, Err(Status(Code::Aborted, text)))?;
                 }
             }
         }

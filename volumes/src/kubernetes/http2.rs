@@ -271,7 +271,9 @@ impl Connection {
                     phase: Phase::Working { is_reset },
                     ..
                 }) => *is_reset = true,
-                _ => drop(self.streams.remove(&id)),
+                _ => {
+                    self.streams.remove(&id);
+                }
             },
             (_, SETTINGS, _) if flags & ACK == 0 => self.read_settings(body)?,
             (_, PING, _) if body.len() != 8 => return Err(Violation::FrameSize),
@@ -302,9 +304,9 @@ impl Connection {
             if let [0, INITIAL_WINDOW_SIZE, value @ ..] = *setting {
                 let more = i64::from(u32::from_be_bytes(value)) - self.initial_window;
                 widen(&mut self.initial_window, more)?;
-                self.streams
-                    .values_mut()
-                    .try_for_each(|stream| widen(&mut stream.window, more))?;
+                for stream in self.streams.values_mut() {
+                    widen(&mut stream.window, more)?;
+                }
             }
         }
 
@@ -439,8 +441,8 @@ impl Connection {
                 };
                 let piece =
                     Vec::from_iter(rest.drain(..free_space.min(rest.len()).min(FRAME_BYTES_MAX)));
-                self.window = self.window - piece.len() as i64;
-                *window = *window - piece.len() as i64;
+                self.window -= piece.len() as i64;
+                *window -= piece.len() as i64;
                 self.output.extend(frame(DATA, 0, *id, &piece));
             }
 

@@ -50,7 +50,7 @@ pub(super) trait Object {
     fn has_finalizer(&self, finalizer: &str) -> bool {
         self.texts("/metadata/finalizers")
             .iter()
-            .any(|own| own == finalizer)
+            .any(|found| found == finalizer)
     }
 }
 
@@ -158,23 +158,33 @@ impl Claimed {
         bytes: u64,
         is_retained: bool,
     ) -> Value {
-        let mut claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "namespace": self.namespace, "name": self.claim});
+        let mut claim = json!({
+            "apiVersion": "v1",
+            "kind": "PersistentVolumeClaim",
+            "namespace": self.namespace,
+            "name": self.claim,
+        });
         if !self.uid.is_empty() {
             claim["uid"] = json!(self.uid);
         }
 
+        let has_driver = json!({"matchExpressions": [{"key": NODE_LABEL, "operator": "Exists"}]});
         let finalizers = Vec::from_iter((!is_retained).then_some(FINALIZER));
         json!({
             "apiVersion": "v1",
             "kind": "PersistentVolume",
-            "metadata": {"name": name, "annotations": {PROVISIONED_BY: DRIVER}, "finalizers": finalizers},
+            "metadata": {
+                "name": name,
+                "annotations": {PROVISIONED_BY: DRIVER},
+                "finalizers": finalizers,
+            },
             "spec": {
                 "accessModes": self.modes,
                 "capacity": {"storage": quantity::show(bytes)},
                 "claimRef": claim,
                 "csi": {"driver": DRIVER, "volumeHandle": handle},
                 "mountOptions": self.options,
-                "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [{"key": NODE_LABEL, "operator": "Exists"}]}]}},
+                "nodeAffinity": {"required": {"nodeSelectorTerms": [has_driver]}},
                 "persistentVolumeReclaimPolicy": if is_retained { "Retain" } else { "Delete" },
                 "storageClassName": self.class,
             },

@@ -13,7 +13,7 @@ pub(super) fn parse(text: &str) -> Option<u64> {
     let place = |units: &[&str]| {
         units
             .iter()
-            .position(|own| *own == unit)
+            .position(|known| *known == unit)
             .map(|at| at as i32)
     };
     let (twos, tens) = match (

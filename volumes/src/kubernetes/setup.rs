@@ -23,10 +23,15 @@ pub fn list(items: &[Value]) -> Value {
     json!({"apiVersion": "v1", "kind": "List", "items": items})
 }
 
-/// All that the driver needs in Kubernetes.
-#[must_use]
-pub fn objects(is_default_class: bool, has_snapshots: bool) -> Vec<Value> {
-    let rule = |group: &str, resource: &str, verbs: &[&str]| json!({"apiGroups": [group], "resources": [resource], "verbs": verbs});
+/// The rights of the driver.
+fn rules(has_snapshots: bool) -> Vec<Value> {
+    let rule = |group: &str, resource: &str, verbs: &[&str]| {
+        json!({
+            "apiGroups": [group],
+            "resources": [resource],
+            "verbs": verbs,
+        })
+    };
     let mut rules = vec![
         rule(
             "",
@@ -39,8 +44,6 @@ pub fn objects(is_default_class: bool, has_snapshots: bool) -> Vec<Value> {
         rule("storage.k8s.io", "storageclasses", &["get"]),
     ];
 
-    let named = json!({"name": NAME});
-    let mut all = Vec::new();
     if has_snapshots {
         rules.push(rule(SNAPSHOT_GROUP, "volumesnapshots", &["get"]));
         rules.push(rule(
@@ -53,7 +56,23 @@ pub fn objects(is_default_class: bool, has_snapshots: bool) -> Vec<Value> {
             "volumesnapshotcontents/status",
             &["patch"],
         ));
-        all.push(json!({"apiVersion": SNAPSHOT_API, "kind": "VolumeSnapshotClass", "metadata": named, "driver": DRIVER, "deletionPolicy": "Delete"}));
+    }
+    rules
+}
+
+/// All that the driver needs in Kubernetes.
+#[must_use]
+pub fn objects(is_default_class: bool, has_snapshots: bool) -> Vec<Value> {
+    let named = json!({"name": NAME});
+    let mut all = Vec::new();
+    if has_snapshots {
+        all.push(json!({
+            "apiVersion": SNAPSHOT_API,
+            "kind": "VolumeSnapshotClass",
+            "metadata": named,
+            "driver": DRIVER,
+            "deletionPolicy": "Delete",
+        }));
     }
 
     let class = if is_default_class {
@@ -61,6 +80,7 @@ pub fn objects(is_default_class: bool, has_snapshots: bool) -> Vec<Value> {
     } else {
         named.clone()
     };
+    let rules = rules(has_snapshots);
     let storage = "storage.k8s.io/v1";
     let rbac = "rbac.authorization.k8s.io/v1";
     all.extend([
@@ -68,16 +88,34 @@ pub fn objects(is_default_class: bool, has_snapshots: bool) -> Vec<Value> {
             "apiVersion": storage, "kind": "CSIDriver", "metadata": {"name": DRIVER},
             "spec": {"attachRequired": false, "podInfoOnMount": true, "fsGroupPolicy": "File"},
         }),
-        json!({"apiVersion": storage, "kind": "StorageClass", "metadata": class, "provisioner": DRIVER, "allowVolumeExpansion": true}),
-        json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": NAME, "namespace": NAMESPACE}}),
+        json!({
+            "apiVersion": storage,
+            "kind": "StorageClass",
+            "metadata": class,
+            "provisioner": DRIVER,
+            "allowVolumeExpansion": true,
+        }),
+        json!({
+            "apiVersion": "v1",
+            "kind": "ServiceAccount",
+            "metadata": {"name": NAME, "namespace": NAMESPACE},
+        }),
         json!({
             "apiVersion": "v1", "kind": "Secret", "type": "kubernetes.io/service-account-token",
-            "metadata": {"name": NAME, "namespace": NAMESPACE, "annotations": {"kubernetes.io/service-account.name": NAME}},
+            "metadata": {
+                "name": NAME,
+                "namespace": NAMESPACE,
+                "annotations": {"kubernetes.io/service-account.name": NAME},
+            },
         }),
         json!({"apiVersion": rbac, "kind": "ClusterRole", "metadata": named, "rules": rules}),
         json!({
             "apiVersion": rbac, "kind": "ClusterRoleBinding", "metadata": named,
-            "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": NAME},
+            "roleRef": {
+                "apiGroup": "rbac.authorization.k8s.io",
+                "kind": "ClusterRole",
+                "name": NAME,
+            },
             "subjects": [{"kind": "ServiceAccount", "name": NAME, "namespace": NAMESPACE}],
         }),
     ]);

@@ -124,8 +124,10 @@ impl Driver {
 
     fn set_finalizer(&self, content: &Value, has_it: bool) -> super::api::Answer<Value> {
         let mut all = content.texts("/metadata/finalizers");
-        all.retain(|own| own != FINALIZER);
-        all.extend(has_it.then(|| FINALIZER.into()));
+        all.retain(|finalizer| finalizer != FINALIZER);
+        if has_it {
+            all.push(FINALIZER.into());
+        }
         self.api.patch(
             &path_in(CONTENTS, content),
             &json!({"metadata": {"resourceVersion": content.version(), "finalizers": all}}),
@@ -186,7 +188,13 @@ impl Driver {
         let taken_ns = self
             .snapshot(past)?
             .map(|snapshot| snapshot.taken_s * 1_000_000_000);
-        let status = json!({"snapshotHandle": past, "readyToUse": true, "creationTime": taken_ns, "restoreSize": size, "error": null});
+        let status = json!({
+            "snapshotHandle": past,
+            "readyToUse": true,
+            "creationTime": taken_ns,
+            "restoreSize": size,
+            "error": null,
+        });
         self.set_status(content, status).map(drop)
     }
 

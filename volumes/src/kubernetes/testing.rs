@@ -128,7 +128,12 @@ impl State {
             .get(PAGE_ITEMS)
             .map(|_| format!("{version}/{}", items[PAGE_ITEMS - 1].name()));
         items.truncate(PAGE_ITEMS);
-        json!({"apiVersion": "v1", "kind": "SomeList", "metadata": {"resourceVersion": version, "continue": next}, "items": items})
+        json!({
+            "apiVersion": "v1",
+            "kind": "SomeList",
+            "metadata": {"resourceVersion": version, "continue": next},
+            "items": items,
+        })
     }
 
     fn perform(&mut self, verb: &str, mut key: Key, mut body: Value) -> Result<Value, u16> {
@@ -243,14 +248,10 @@ impl Server {
             }
         }
 
-        let mut body = vec![
-            0;
-            head.lines()
-                .find_map(|line| line.strip_prefix("Content-Length: "))
-                .unwrap()
-                .parse()
-                .unwrap()
-        ];
+        let length = head
+            .lines()
+            .find_map(|line| line.strip_prefix("Content-Length: "));
+        let mut body = vec![0; length.unwrap().parse().unwrap()];
         link.read_exact(&mut body)?;
 
         let [method, target, ..] = Vec::from_iter(head.split(' '))[..] else {
@@ -279,15 +280,8 @@ impl Server {
             .chain(steps.get(2).copied())
             .collect::<Vec<_>>()
             .join("/");
-        let role = setup::objects(false, true)
-            .into_iter()
-            .find(|object| object["kind"] == "ClusterRole")
-            .unwrap();
-        let grants = |rule: &Value| {
-            rule.texts("/resources").contains(&asked) && rule.texts("/verbs").contains(&verb)
-        };
-        let mut state = self.state();
 
+        let mut state = self.state();
         state.requests.push(format!("{verb} {asked}"));
         let mut hook = state.hook.take();
         let refusal = hook
@@ -298,7 +292,7 @@ impl Server {
         let answer = match refusal {
             Some(status) => Err(status),
             None if !head.contains(&format!("Bearer {TOKEN}\r\n")) => Err(401),
-            None if !role["rules"].as_array().unwrap().iter().any(grants) => Err(403),
+            None if !is_granted(&verb, &asked) => Err(403),
             None if verb == "watch" => {
                 drop(state);
                 return self.watch(
@@ -316,23 +310,19 @@ impl Server {
         };
 
         drop(state);
-        let (status, body) = answer.map_or_else(
-            |status| {
-                (
-                    status,
-                    json!({"message": format!("{status} for {verb} {asked}")}),
-                )
-            },
-            |body| (200, body),
-        );
+        let (status, body) = match answer {
+            Ok(body) => (200, body),
+            Err(status) => (
+                status,
+                json!({"message": format!("{status} for {verb} {asked}")}),
+            ),
+        };
         let body = body.to_string();
-        link.get_mut().write_all(
-            format!(
-                "HTTP/1.1 {status} x\r\nContent-Length: {}\r\n\r\n{body}",
-                body.len()
-            )
-            .as_bytes(),
-        )
+        let head = format!(
+            "HTTP/1.1 {status} x\r\nContent-Length: {}\r\n\r\n",
+            body.len()
+        );
+        link.get_mut().write_all((head + &body).as_bytes())
     }
 
     fn watch(&self, link: &mut impl Write, resource: &str, mut seen: usize) -> io::Result<()> {
@@ -360,15 +350,29 @@ impl Server {
             );
             seen = state.changes.len();
             drop(state);
-            changes
-                .into_iter()
-                .try_for_each(|(_, object)| send(json!({"type": "MODIFIED", "object": object})))?;
+            for (_, object) in changes {
+                send(json!({"type": "MODIFIED", "object": object}))?;
+            }
             thread::sleep(Duration::from_millis(10));
         }
 
-        send(
-            json!({"type": "BOOKMARK", "object": {"metadata": {"resourceVersion": seen.to_string()}}}),
-        )?;
+        send(json!({
+            "type": "BOOKMARK",
+            "object": {"metadata": {"resourceVersion": seen.to_string()}},
+        }))?;
         link.write_all(b"0\r\n\r\n")
     }
+}
+
+/// Whether the driver's role allows a request.
+fn is_granted(verb: &String, resource: &String) -> bool {
+    let objects = setup::objects(false, true);
+    let role = objects
+        .iter()
+        .find(|object| object["kind"] == "ClusterRole")
+        .unwrap();
+    let grants = |rule: &Value| {
+        rule.texts("/resources").contains(resource) && rule.texts("/verbs").contains(verb)
+    };
+    role["rules"].as_array().unwrap().iter().any(grants)
 }

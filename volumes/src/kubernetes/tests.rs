@@ -27,7 +27,13 @@ fn name_of(claim: &str) -> Name {
 }
 
 fn copy_of(kind: &str, name: &str) -> Value {
-    json!({"dataSource": {"apiGroup": (kind == "VolumeSnapshot").then_some(SNAPSHOT_GROUP), "kind": kind, "name": name}})
+    json!({
+        "dataSource": {
+            "apiGroup": (kind == "VolumeSnapshot").then_some(SNAPSHOT_GROUP),
+            "kind": kind,
+            "name": name,
+        },
+    })
 }
 
 #[track_caller]
@@ -65,7 +71,11 @@ impl World {
     fn claim(&self, name: &str, more: &Value) -> Task {
         let metadata =
             json!({"namespace": "app", "name": name, "annotations": {PROVISIONER: DRIVER}});
-        let spec = json!({"storageClassName": "pulsar", "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "8Mi"}}});
+        let spec = json!({
+            "storageClassName": "pulsar",
+            "accessModes": ["ReadWriteOnce"],
+            "resources": {"requests": {"storage": "8Mi"}},
+        });
         let mut state = self.server.state();
         state.put(CLAIMS, json!({"metadata": metadata, "spec": spec}));
         state.change(CLAIMS, name, &json!({"spec": more}));
@@ -108,7 +118,12 @@ impl World {
             json!({"metadata": {"namespace": "app", "name": name}, "status": status}),
         );
         let source = json!({"volumeHandle": name_of(claim).to_string()});
-        let spec = json!({"driver": DRIVER, "deletionPolicy": policy, "source": source, "volumeSnapshotRef": {"uid": user.uid()}});
+        let spec = json!({
+            "driver": DRIVER,
+            "deletionPolicy": policy,
+            "source": source,
+            "volumeSnapshotRef": {"uid": user.uid()},
+        });
         state.put(CONTENTS, json!({"metadata": {"name": name}, "spec": spec}));
     }
 
@@ -294,7 +309,7 @@ fn growth_survives_each_crash() {
 
         let need = || claims::need_of_claim(&world.server.state().get(CLAIMS, "db"));
         crash(&need().unwrap());
-        for task in &need() {
+        if let Some(task) = &need() {
             world.run(task).unwrap();
         }
 
@@ -392,10 +407,13 @@ fn each_refusal_says_why() {
     world.class("nfs", &json!({"mountOptions": ["vers=4"]}));
 
     // This claim of another tenant names a volume that is not its own.
-    world
-        .server
-        .state()
-        .put(CLAIMS, json!({"metadata": {"namespace": "app", "name": "thief"}, "spec": {"volumeName": "pvc-uid-db"}}));
+    world.server.state().put(
+        CLAIMS,
+        json!({
+            "metadata": {"namespace": "app", "name": "thief"},
+            "spec": {"volumeName": "pvc-uid-db"},
+        }),
+    );
 
     let mut small = copy_of("PersistentVolumeClaim", "db");
     small["resources"] = json!({"requests": {"storage": "1Mi"}});
@@ -444,7 +462,13 @@ fn each_refusal_says_why() {
         (copy_of("VolumeSnapshot", "none"), "is no VolumeSnapshot"),
         (copy_of("Backup", "db"), "a populator"),
         (
-            json!({"dataSourceRef": {"kind": "PersistentVolumeClaim", "name": "db", "namespace": "other"}}),
+            json!({
+                "dataSourceRef": {
+                    "kind": "PersistentVolumeClaim",
+                    "name": "db",
+                    "namespace": "other",
+                },
+            }),
             "within one namespace",
         ),
         (small, "request 8Mi"),
@@ -518,7 +542,10 @@ fn a_rebuilt_kubernetes_gets_its_volumes() {
     world.run(&Task::Snapshots).unwrap();
 
     // An administrator has given this volume to a later claim of the other name.
-    let moved = json!({"metadata": {"creationTimestamp": "2030"}, "spec": {"claimRef": {"name": "db", "uid": "later"}}});
+    let moved = json!({
+        "metadata": {"creationTimestamp": "2030"},
+        "spec": {"claimRef": {"name": "db", "uid": "later"}},
+    });
     world.server.state().change(VOLUMES, "pvc-uid-old", &moved);
     world.run(&Task::Sweep).unwrap();
     *world.server.state() = testing::State::default();

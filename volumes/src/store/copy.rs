@@ -47,15 +47,18 @@ pub(super) fn tree(from: Dir, to: Dir) -> io::Result<()> {
     let (files, queue) = sync_channel::<(Arc<Pair>, OsString)>(THREADS);
     let queue = Mutex::new(queue);
     let next = || queue.lock().recv().ok();
-    let fail = |error| _ = failure.lock().get_or_insert(error);
+    let fail = |error| {
+        failure.lock().get_or_insert(error);
+    };
+
     std::thread::scope(|scope| {
         for _ in 0..THREADS {
             scope.spawn(|| {
                 while let Some((pair, name)) = next() {
-                    file(&pair, &name)
-                        .map_err(|error| at(&pair, &name, &error))
-                        .and_then(|()| leave(pair))
-                        .unwrap_or_else(fail);
+                    let copied = file(&pair, &name).map_err(|error| at(&pair, &name, &error));
+                    if let Err(error) = copied.and_then(|()| leave(pair)) {
+                        fail(error);
+                    }
                 }
             });
         }
@@ -66,15 +69,14 @@ pub(super) fn tree(from: Dir, to: Dir) -> io::Result<()> {
             failure: &failure,
             linked: HashMap::new(),
         };
-        walk.directory(
-            Pair {
-                from,
-                to,
-                path: PathBuf::new(),
-            },
-            0,
-        )
-        .unwrap_or_else(fail);
+        let root = Pair {
+            from,
+            to,
+            path: PathBuf::new(),
+        };
+        if let Err(error) = walk.directory(root, 0) {
+            fail(error);
+        }
     });
     failure.into_inner().map_or(Ok(()), Err)
 }
@@ -127,8 +129,9 @@ impl Walk<'_> {
 
         if let Some((first, left)) = self.linked.remove(&about.ino()) {
             fs::linkat(self.top, &first, &pair.to, name, AtFlags::empty())?;
-            self.linked
-                .extend((left > 1).then(|| (about.ino(), (first, left - 1))));
+            if left > 1 {
+                self.linked.insert(about.ino(), (first, left - 1));
+            }
             return Ok(None);
         }
 
@@ -142,9 +145,10 @@ impl Walk<'_> {
                 .map_err(|_| io::Error::other("the copy has stopped"))?;
         }
 
-        self.linked.extend(
-            (about.nlink() > 1).then(|| (about.ino(), (pair.path.join(name), about.nlink() - 1))),
-        );
+        if about.nlink() > 1 {
+            let first = pair.path.join(name);
+            self.linked.insert(about.ino(), (first, about.nlink() - 1));
+        }
         Ok(None)
     }
 }

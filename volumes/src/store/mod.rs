@@ -38,7 +38,7 @@ const SPEC: &str = "volume.json";
 /// The file of an unfinished clone that names the file system with its snapshot.
 const SOURCE: &str = "source";
 const NEW: &str = ".new-";
-/// How the users of removals and restores begin.
+/// The prefix of the users under which removals and restores take their tenancies.
 const COMMAND: &str = "command/";
 /// The settings with this prefix name the other file systems that have volumes.
 const FS_KEY: &str = "filesystem.";
@@ -98,7 +98,7 @@ fn snapshot_of(id: &str) -> String {
     format!("clone-{id}")
 }
 
-/// How the users of [`Volumes::alone`] begin in this process.
+/// The prefix of the users that [`Volumes::alone`] takes in this process.
 pub(crate) fn own_prefix() -> String {
     format!("{COMMAND}{}/", std::process::id())
 }
@@ -200,16 +200,14 @@ impl Volumes {
             self.daemon.make_filesystem()?;
         }
 
-        let root = self.root(fs)?.1;
-        let made = root.make(TOP).map(drop).or_else(|error| {
-            if is_errno(&error, Errno::EXIST) {
-                Ok(())
-            } else {
-                Err(error)
-            }
-        });
-        made.and_then(|()| root.sync())
-            .context(|| format!("cannot create {fs}:/{TOP}"))?;
+        let what = || format!("cannot create {fs}:/{TOP}");
+        let (_, root) = self.root(fs)?;
+        if let Err(error) = root.make(TOP)
+            && !is_errno(&error, Errno::EXIST)
+        {
+            return Err(error).context(what);
+        }
+        root.sync().context(what)?;
         self.top(fs)
     }
 
@@ -250,12 +248,10 @@ impl Volumes {
     /// The description of a volume.
     pub fn spec(&self, name: &Name) -> Result<Spec> {
         let handle = Handle::Volume(name.clone());
-        read_spec(
-            &if_found(self.root(name.fs()))?
-                .ok_or_else(|| missing(&handle))?
-                .1,
-            &handle,
-        )
+        let Some((_, root)) = if_found(self.root(name.fs()))? else {
+            return Err(missing(&handle));
+        };
+        read_spec(&root, &handle)
     }
 
     /// The volume in which a directory lies, if only one node may write to that volume.
@@ -274,31 +270,26 @@ impl Volumes {
             .ok()
             .and_then(|below| Name::new(fs, below.iter().next()?.to_str()?).ok());
         let Some(name) = name else { return Ok(None) };
-        let spec: Spec = match self.root(fs)?.1.read(name.data().with_file_name(SPEC)) {
+
+        let (_, root) = self.root(fs)?;
+        let bytes = match root.read(name.data().with_file_name(SPEC)) {
             Err(error) if is_no_directory(&error) => return Ok(None),
-            bytes => serde_json::from_slice(
-                &bytes.context(|| format!("cannot read {SPEC} of the volume {name}"))?,
-            )
-            .unwrap_or_default(),
+            read => read.context(|| format!("cannot read {SPEC} of the volume {name}"))?,
         };
+        let spec: Spec = serde_json::from_slice(&bytes).unwrap_or_default();
         Ok((spec.is_exclusive || crate::kubernetes::is_for_one_node(&spec)).then_some(name))
     }
 
     /// The limit of a handle. The quota decides, because `pulsar quota set` changes no description.
     pub fn size(&self, handle: &Handle) -> Result<Option<u64>> {
         let Opened { dir, spec, .. } = self.open(handle)?;
-        let quota = match handle {
-            Handle::Volume(name) => self.daemon.usage(
-                name.fs(),
-                Some(dir.ino().context(|| format!("cannot open {name}"))?),
-            )?,
-            _ => Vec::new(),
-        };
-        Ok(quota
-            .first()
-            .map_or(spec.and_then(|spec| spec.size_bytes), |quota| {
-                quota.size_bytes
-            }))
+        if let Handle::Volume(name) = handle {
+            let ino = dir.ino().context(|| format!("cannot open {name}"))?;
+            if let Some(quota) = self.daemon.usage(name.fs(), Some(ino))?.first() {
+                return Ok(quota.size_bytes);
+            }
+        }
+        Ok(spec.and_then(|spec| spec.size_bytes))
     }
 
     /// The file systems that may have volumes.
@@ -319,7 +310,11 @@ impl Volumes {
         let mut names = Vec::new();
         for name in top.names().context(|| format!("cannot list {fs}:/{TOP}"))? {
             let name = name.context(|| format!("cannot list {fs}:/{TOP}"))?;
-            names.extend(name.to_str().and_then(|name| Name::new(fs, name).ok()));
+            if let Some(name) = name.to_str()
+                && let Ok(name) = Name::new(fs, name)
+            {
+                names.push(name);
+            }
         }
         names.sort();
         Ok(names)
@@ -355,9 +350,11 @@ impl Volumes {
         let mut is_new = false;
         if if_found(self.spec(name))?.is_none() {
             self.require_no_restore(name.fs(), &name.data())?;
-            let size_bytes = spec
-                .size_bytes
-                .or(from.map(|from| self.size(from)).transpose()?.flatten());
+            let source_bytes = match from {
+                Some(from) => self.size(from)?,
+                None => None,
+            };
+            let size_bytes = spec.size_bytes.or(source_bytes);
             let spec = Spec {
                 size_bytes: size_bytes.map(|size| size.max(SIZE_MIN)),
                 ..spec.clone()
@@ -377,6 +374,8 @@ impl Volumes {
         Ok(is_new)
     }
 
+    /// Builds a volume under a hidden name, and then gives it its own. Returns false if another
+    /// node has created it meanwhile.
     fn build(
         &self,
         top: &Dir,
@@ -392,11 +391,14 @@ impl Volumes {
         // The lock tells `tidy` that this process still works.
         let file = home.create(SPEC).context(what)?;
         let lock = || {
-            try_lock(&file)?
-                .then_some(())
-                .ok_or_else(|| io::Error::other("another process has removed its files"))
+            if try_lock(&file)? {
+                Ok(())
+            } else {
+                Err(io::Error::other("another process has removed its files"))
+            }
         };
-        lock().and_then(|()| spec.write(&file)).context(what)?;
+        lock().context(what)?;
+        spec.write(&file).context(what)?;
 
         let data = home.make(DATA).context(what)?;
         // A container may run as any user. The directories above keep the users of the machine out.
@@ -453,7 +455,10 @@ impl Volumes {
                 let written = spec
                     .write(&home.create(&new)?)
                     .and_then(|()| home.rename(&new, &home, SPEC));
-                written.inspect_err(|_| drop(home.unlink(&new, AtFlags::empty())))?;
+                if let Err(error) = written {
+                    let _ = home.unlink(&new, AtFlags::empty());
+                    return Err(error);
+                }
             }
             home.sync()
         };
@@ -496,18 +501,15 @@ impl Volumes {
             (Err(error), spec)
                 if error.kind == Kind::Failed && self.daemon.usage(fs, Some(dir))?.is_empty() =>
             {
-                let advice =
-                    "share it among the nodes, or give it a quota with 'pulsar quota set DIR'";
-                let lacks = || {
-                    Error::new(
-                        Kind::Invalid,
-                        format!(
-                            "{handle} has no quota, so one node cannot have it alone; {advice}"
-                        ),
-                    )
+                let Some(spec) = spec else {
+                    let advice =
+                        "share it among the nodes, or give it a quota with 'pulsar quota set DIR'";
+                    let text = format!(
+                        "{handle} has no quota, so one node cannot have it alone; {advice}"
+                    );
+                    return Err(Error::new(Kind::Invalid, text));
                 };
-                self.daemon
-                    .limit(fs, dir, spec.as_ref().ok_or_else(lacks)?.size_bytes)?;
+                self.daemon.limit(fs, dir, spec.size_bytes)?;
                 self.daemon.take(fs, dir, user, access, pid)?
             }
             (grant, _) => grant?,
@@ -543,15 +545,13 @@ impl Volumes {
             Some(std::process::id()),
         );
 
-        if let Err(
-            error @ Error {
-                kind: Kind::InUse, ..
-            },
-        ) = taken
+        if let Err(error) = &taken
+            && error.kind == Kind::InUse
         {
-            return Err(error);
+            return taken.map(drop);
         }
 
+        // After any other failure, this process may have the tenancy. So it must release that too.
         let done = taken.and_then(|_| work());
         // If this fails, the tenancy ends with this process, or in its next round of `heal`.
         let _ = self.daemon.release(name.fs(), &user);
@@ -576,10 +576,13 @@ impl Volumes {
             .is_ok();
         match top.enter(format!("{}/{DATA}", name.name())) {
             // Nobody can bind such a volume.
-            Err(error) if has_spec && is_no_directory(&error) => self
-                .require_no_restore(name.fs(), &name.data())
-                .and_then(|()| discard())?,
-            _ => _ = if_found(self.alone(name, &mut discard))?,
+            Err(error) if has_spec && is_no_directory(&error) => {
+                self.require_no_restore(name.fs(), &name.data())?;
+                discard()?;
+            }
+            _ => {
+                if_found(self.alone(name, &mut discard))?;
+            }
         }
 
         // A removal in place leaves the empty directory.

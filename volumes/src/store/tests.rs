@@ -70,7 +70,7 @@ fn a_creation_survives_each_crash() {
         for steps in 0.. {
             let fake = Fake::new();
             let volumes = fake.node("n1");
-            for _ in &from {
+            if from.is_some() {
                 filled(&volumes, "old");
             }
 

@@ -32,10 +32,12 @@ fn ids(top: &Dir, prefix: &str) -> io::Result<Vec<String>> {
     for name in top.names()? {
         let name = name?;
         let id = name.to_str().and_then(|name| name.strip_prefix(prefix));
-        ids.extend(
-            id.filter(|id| id.len() == 32 && id.bytes().all(|digit| digit.is_ascii_hexdigit()))
-                .map(String::from),
-        );
+        if let Some(id) = id
+            && id.len() == 32
+            && id.bytes().all(|digit| digit.is_ascii_hexdigit())
+        {
+            ids.push(id.into());
+        }
     }
     Ok(ids)
 }
@@ -170,13 +172,12 @@ impl Volumes {
             }
 
             // One failure must not prevent the removal of the others.
-            let results = Vec::from_iter(
-                ids(&top, TRASH)
-                    .context(what)?
-                    .iter()
-                    .map(|id| self.empty(&top, TRASH, id)),
-            );
-            results.into_iter().collect::<Result<()>>()?;
+            let mut result = Ok(());
+            for id in ids(&top, TRASH).context(what)? {
+                let emptied = self.empty(&top, TRASH, &id);
+                result = result.and(emptied);
+            }
+            result?;
         }
 
         discarded.map(drop)
@@ -187,9 +188,10 @@ impl Volumes {
         let Some(top) = if_found(self.top(fs))? else {
             return Ok(());
         };
-        self.discard_abandoned(&top)?
-            .iter()
-            .try_for_each(|id| self.empty(&top, TRASH, id))
+        for id in self.discard_abandoned(&top)? {
+            self.empty(&top, TRASH, &id)?;
+        }
+        Ok(())
     }
 
     /// Moves the volumes whose builders have ended into the trash, and returns their ids. Without
@@ -213,7 +215,9 @@ impl Volumes {
                 Err(error) if is_errno(&error, Errno::NOSPC) => {
                     top.unlink(&new, AtFlags::REMOVEDIR).context(what)?
                 }
-                moved => discarded.extend(moved.context(what)?.map(|()| id)),
+                Err(error) => return Err(error).context(what),
+                Ok(Some(())) => discarded.push(id),
+                Ok(None) => {}
             }
         }
 
