@@ -44,7 +44,7 @@ impl Failure {
         }
     }
 
-    /// The same failure with another exit code.
+    /// Gives the failure another exit code.
     #[must_use]
     pub fn code(self, code: u8) -> Self {
         Failure { code, ..self }

@@ -149,7 +149,7 @@ impl Node {
     pub(crate) fn disown(&self, uuid: &[u8; 16]) {
         self.own
             .lock()
-            .retain(|own, id| own != uuid || id.is_some());
+            .retain(|known, id| known != uuid || id.is_some());
     }
 
     /// Identities of this node's disks that have left the cluster.

@@ -43,34 +43,7 @@ impl Node {
     pub(crate) fn answer(&self, question: Question) -> Envelope {
         match question {
             Question::Facts => self.facts().seal(),
-            Question::Scrub(action) => {
-                if action == TaskAction::Start {
-                    self.mirror.scrub();
-                }
-
-                let ScrubReport {
-                    running,
-                    finished,
-                    looked,
-                    blocks,
-                    checked,
-                    repaired,
-                    unrepaired,
-                    ..
-                } = self.mirror.status().scrub;
-                ScrubReply {
-                    scrub: ScrubFacts {
-                        running,
-                        finished,
-                        looked,
-                        blocks,
-                        checked,
-                        repaired,
-                        unrepaired,
-                    },
-                }
-                .seal()
-            }
+            Question::Scrub(action) => self.answer_scrub(action).seal(),
             Question::Gc(action) => {
                 if action == TaskAction::Stop {
                     self.collector.stop();
@@ -94,13 +67,13 @@ impl Node {
             }
             Question::Promise(promise) => {
                 let exists = self.config().filesystems.contains_key(&promise.fs);
-                // This opens the disk, so the promise also binds a later mount.
-                PromiseReply {
-                    idle: exists
-                        .then(|| self.sld.disk(promise.fs).promise(&promise))
-                        .flatten(),
-                }
-                .seal()
+                let idle = if exists {
+                    // This opens the disk, so the promise also binds a later mount.
+                    self.sld.disk(promise.fs).promise(&promise)
+                } else {
+                    None
+                };
+                PromiseReply { idle }.seal()
             }
             Question::GrantsAfter(epoch) => GrantsReply {
                 grants: self.locks.grants_after(epoch),
@@ -124,6 +97,34 @@ impl Node {
                 dead.truncate(DEAD_MAX);
                 DeadReply { dead }.seal()
             }
+        }
+    }
+
+    fn answer_scrub(&self, action: TaskAction) -> ScrubReply {
+        if action == TaskAction::Start {
+            self.mirror.scrub();
+        }
+
+        let ScrubReport {
+            running,
+            finished,
+            looked,
+            blocks,
+            checked,
+            repaired,
+            unrepaired,
+            ..
+        } = self.mirror.status().scrub;
+        ScrubReply {
+            scrub: ScrubFacts {
+                running,
+                finished,
+                looked,
+                blocks,
+                checked,
+                repaired,
+                unrepaired,
+            },
         }
     }
 
@@ -249,18 +250,11 @@ impl Node {
 
         let me = self.cluster.local();
         let others: Vec<NodeId> = config.up().into_iter().filter(|n| *n != me).collect();
-        let peers = async {
-            let asked = if view.member && lease_valid {
-                &others[..]
-            } else {
-                &[]
-            };
-            self.ask_within::<NodeFacts>(asked, (), PEERS_TIME_MAX)
-                .await
-        };
-
+        let is_current = view.member && lease_valid;
+        let asked = if is_current { &others[..] } else { &[] };
+        let peers = self.ask_within::<NodeFacts>(asked, (), PEERS_TIME_MAX);
         let space = async {
-            if view.member && lease_valid {
+            if is_current {
                 self.space(config).await
             } else {
                 BTreeMap::new()
@@ -274,42 +268,20 @@ impl Node {
         facts.space = space;
         facts.unhealable = unhealable;
 
-        let unheard = others.iter().filter(|node| !peers.contains_key(node));
-        facts.stalls.extend(
-            unheard
-                .filter_map(|node| self.stalls.heard(*node, self.cluster.now()))
-                .flat_map(|last| last.stalls),
-        );
-
-        for (node, known) in peers.into_iter().chain([(me, self.facts())]) {
-            facts.resync.extend(known.resync);
-            facts.stalls.extend(known.progress.stalls);
-            if node == me {
-                facts.stalled_s = known.progress.stalled_s;
+        // A node that gives no answer now may have told of its stalls before.
+        for node in others.iter().filter(|node| !peers.contains_key(node)) {
+            if let Some(last) = self.stalls.heard(*node, self.cluster.now()) {
+                facts.stalls.extend(last.stalls);
             }
+        }
 
-            facts.disk_errors.extend(
-                known
-                    .disk_errors
-                    .into_iter()
-                    .map(|(name, why)| (node, name, why)),
-            );
-            facts.lost_block = facts.lost_block.or(known.lost_block);
-            for marks in &known.loss_marks {
+        let own = self.facts();
+        facts.stalled_s = own.progress.stalled_s;
+        for (node, known) in peers.into_iter().chain([(me, own)]) {
+            if let Some(marks) = &known.loss_marks {
                 self.hear_of_losses(marks);
             }
-
-            facts.blocked.extend(known.blocked);
-            facts.disks.extend(known.disks);
-            facts.silent.extend(known.silent);
-            facts.builds.insert(node, known.build);
-            facts.findings.insert(node, known.findings);
-            facts.no_space.extend(
-                known
-                    .no_space
-                    .into_iter()
-                    .map(|(what, why)| (node, what, why)),
-            );
+            add_node(&mut facts, node, known);
         }
 
         facts.name = self.name.get().cloned();
@@ -394,5 +366,24 @@ impl Node {
             waits: waits.collect(),
             asked: asked.into_iter().map(name).collect(),
         }
+    }
+}
+
+/// Adds the facts of one node to those of the cluster.
+fn add_node(facts: &mut Facts, node: NodeId, known: NodeFacts) {
+    facts.resync.extend(known.resync);
+    facts.stalls.extend(known.progress.stalls);
+    facts.lost_block = facts.lost_block.or(known.lost_block);
+    facts.blocked.extend(known.blocked);
+    facts.disks.extend(known.disks);
+    facts.silent.extend(known.silent);
+    facts.builds.insert(node, known.build);
+    facts.findings.insert(node, known.findings);
+
+    for (name, why) in known.disk_errors {
+        facts.disk_errors.push((node, name, why));
+    }
+    for (what, why) in known.no_space {
+        facts.no_space.push((node, what, why));
     }
 }

@@ -310,13 +310,11 @@ impl Node {
 
     /// The programs that this node's mounts refuse, for the status.
     pub(crate) fn local_blocked(&self) -> Vec<BlockedStatus> {
-        let (Some(blocklist), config) = (
-            self.losses.blocklist.get().and_then(Weak::upgrade),
-            self.config(),
-        ) else {
+        let Some(blocklist) = self.losses.blocklist.get().and_then(Weak::upgrade) else {
             return Vec::new();
         };
 
+        let config = self.config();
         let name = node_name(&config, self.cluster().local());
         BlockedStatus::sum_up(
             &name,
@@ -356,9 +354,9 @@ impl Node {
             } else {
                 answers.remove(&node).map(|facts| facts.losses)
             };
-            report
-                .silent
-                .extend(listed.is_none().then(|| last.node.clone()));
+            if listed.is_none() {
+                report.silent.push(last.node.clone());
+            }
 
             // A node that has lost its record knows only its mark, from the others.
             report.items.extend(

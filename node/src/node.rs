@@ -165,8 +165,7 @@ impl Node {
         self.notices.clone()
     }
 
-    /// How long a node that stops searches for the paths of lost files. It can read only cached
-    /// data then.
+    /// The file locks of the cluster, and the id under which this node takes them.
     pub fn locks(&self) -> (Arc<sld::Locks>, NodeId) {
         (self.locks.clone(), self.cluster.local())
     }
@@ -203,9 +202,11 @@ impl Node {
         about: R::About,
         limit: Duration,
     ) -> VecMap<NodeId, R> {
-        let (Some(peers), question) = (self.peers.get(), R::question(about)) else {
+        let Some(peers) = self.peers.get() else {
             return VecMap::new();
         };
+
+        let question = R::question(about);
         let envelopes = peers.ask(nodes, &question, limit).await.into_iter();
         envelopes
             .filter_map(|(node, fields)| Some((node, serde_json::from_value(fields.into()).ok()?)))
@@ -224,10 +225,10 @@ impl Node {
             .services
     }
 
-    /// Sets the function that answers such questions.
+    /// Sets the function that answers [`Node::ask_services`] on this node.
     pub fn answer_for_services(&self, answer: ServicesAnswerer) {
         if let Some(peers) = self.peers.get() {
-            peers.answer_for_services(answer.clone());
+            peers.answer_for_services(answer);
         }
     }
 
@@ -248,10 +249,10 @@ impl Node {
             .collect()
     }
 
-    /// Sets the function that answers such questions.
+    /// Sets the function that answers [`Node::ask_for_target`] on this node.
     pub fn answer_for_targets(&self, answer: ServicesAnswerer) {
         if let Some(peers) = self.peers.get() {
-            peers.answer_for_targets(answer.clone());
+            peers.answer_for_targets(answer);
         }
     }
 
@@ -307,11 +308,11 @@ pub async fn in_full<T: Send + 'static>(
 /// Reports progress to a client. A slow client may miss steps, but not the end.
 pub(crate) fn tell(answers: &Answers) -> impl FnMut(&str, u64, u64) + Send {
     |text, done, total| {
-        drop(answers.try_send(Answer::Progress {
+        let _ = answers.try_send(Answer::Progress {
             text: text.into(),
             done,
             total,
-        }))
+        });
     }
 }
 

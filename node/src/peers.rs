@@ -17,7 +17,7 @@ use serde_json::Value;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 /// The maximum number of questions in flight.
@@ -44,6 +44,31 @@ pub type ServicesAnswerer = Arc<dyn Fn(Value) -> BoxFuture<'static, Option<Value
 pub(crate) type Stepper =
     Arc<dyn Fn(SnapshotStep) -> Option<BoxFuture<'static, SnapshotReply>> + Send + Sync>;
 
+/// A function that answers questions, with a limit on its concurrent answers.
+struct Limited<F> {
+    answer: F,
+    permits: Arc<Semaphore>,
+}
+
+impl<F> Limited<F> {
+    fn new(answer: F, answers_max: usize) -> Limited<F> {
+        Limited {
+            answer,
+            permits: Arc::new(Semaphore::new(answers_max)),
+        }
+    }
+
+    fn permit(&self) -> Option<OwnedSemaphorePermit> {
+        self.permits.clone().try_acquire_owned().ok()
+    }
+}
+
+/// An answer that takes time.
+struct SlowAnswer {
+    permit: OwnedSemaphorePermit,
+    facts: BoxFuture<'static, Envelope>,
+}
+
 /// The other daemons.
 pub(crate) struct Peers {
     transport: Arc<dyn Transport>,
@@ -51,9 +76,9 @@ pub(crate) struct Peers {
     answer: Answerer,
     /// Runs the answers that take time. Each kind has permits of its own.
     runtime: Handle,
-    steps: (Stepper, Arc<Semaphore>),
-    services: OnceLock<(ServicesAnswerer, Arc<Semaphore>)>,
-    targets: OnceLock<(ServicesAnswerer, Arc<Semaphore>)>,
+    steps: Limited<Stepper>,
+    services: OnceLock<Limited<ServicesAnswerer>>,
+    targets: OnceLock<Limited<ServicesAnswerer>>,
 }
 
 fn encode(wire: &Wire) -> Message {
@@ -69,7 +94,7 @@ impl Peers {
             calls: Calls::default(),
             answer,
             runtime: Handle::current(),
-            steps: (step, Arc::new(Semaphore::new(STEPS_MAX))),
+            steps: Limited::new(step, STEPS_MAX),
             services: OnceLock::new(),
             targets: OnceLock::new(),
         });
@@ -81,79 +106,67 @@ impl Peers {
     }
 
     pub(crate) fn answer_for_services(&self, answer: ServicesAnswerer) {
-        let _ = self
-            .services
-            .set((answer, Arc::new(Semaphore::new(ANSWERING_MAX))));
+        let _ = self.services.set(Limited::new(answer, ANSWERING_MAX));
     }
 
     pub(crate) fn answer_for_targets(&self, answer: ServicesAnswerer) {
-        let _ = self
-            .targets
-            .set((answer, Arc::new(Semaphore::new(ANSWERING_MAX))));
+        let _ = self.targets.set(Limited::new(answer, ANSWERING_MAX));
     }
 
-    /// Answers a question in a task, if it needs one and gets a permit.
-    fn pass_on(&self, to: NodeId, id: u64, question: &Question) -> Option<()> {
-        let (permit, facts): (_, BoxFuture<'static, Envelope>) = match question {
-            Question::Services(question) => {
-                let (answer, permits) = self.services.get()?;
-                let permit = permits.clone().try_acquire_owned().ok()?;
-                let answer = answer(question.clone());
-                (
-                    permit,
-                    Box::pin(async {
-                        ServicesReply {
-                            services: answer.await,
-                        }
-                        .seal()
-                    }),
-                )
-            }
-            Question::Target(question) => {
-                let (answer, permits) = self.targets.get()?;
-                let permit = permits.clone().try_acquire_owned().ok()?;
-                let answer = answer(question.clone());
-                (
-                    permit,
-                    Box::pin(async {
-                        TargetReply {
-                            target: answer.await,
-                        }
-                        .seal()
-                    }),
-                )
-            }
-            Question::SnapshotPoint(step) => {
-                let (take, permits) = self.steps.clone();
-                let step = *step;
-                let reply = async move {
-                    if let Some(reply) = take(step) {
-                        reply.await
-                    } else {
-                        SnapshotReply::default()
-                    }
-                };
-                (
-                    permits.try_acquire_owned().ok()?,
-                    Box::pin(async { reply.await.seal() }),
-                )
-            }
-            _ => return None,
+    /// Answers a question of another node.
+    fn reply(&self, to: NodeId, id: u64, question: Question) {
+        // A slow question without a permit gets an empty reply from `answer`.
+        let Some(slow) = self.begin_slow_answer(&question) else {
+            let facts = (self.answer)(question);
+            self.transport
+                .send(to, Channel::Admin, encode(&Wire::Facts { id, facts }));
+            return;
         };
 
         let transport = self.transport.clone();
         self.runtime.spawn(async move {
-            transport.send(
-                to,
-                Channel::Admin,
-                encode(&Wire::Facts {
-                    id,
-                    facts: facts.await,
-                }),
-            );
-            drop(permit);
+            let facts = slow.facts.await;
+            transport.send(to, Channel::Admin, encode(&Wire::Facts { id, facts }));
+            drop(slow.permit);
         });
-        Some(())
+    }
+
+    /// Returns `None` unless the question needs a task, and gets a permit.
+    fn begin_slow_answer(&self, question: &Question) -> Option<SlowAnswer> {
+        match question {
+            Question::Services(question) => {
+                let services = self.services.get()?;
+                let permit = services.permit()?;
+                let answer = (services.answer)(question.clone());
+                let facts = Box::pin(async {
+                    let services = answer.await;
+                    ServicesReply { services }.seal()
+                });
+                Some(SlowAnswer { permit, facts })
+            }
+            Question::Target(question) => {
+                let targets = self.targets.get()?;
+                let permit = targets.permit()?;
+                let answer = (targets.answer)(question.clone());
+                let facts = Box::pin(async {
+                    let target = answer.await;
+                    TargetReply { target }.seal()
+                });
+                Some(SlowAnswer { permit, facts })
+            }
+            &Question::SnapshotPoint(step) => {
+                let permit = self.steps.permit()?;
+                let take_step = self.steps.answer.clone();
+                let facts = Box::pin(async move {
+                    match take_step(step) {
+                        Some(reply) => reply.await.seal(),
+                        None => SnapshotReply::default().seal(),
+                    }
+                });
+                Some(SlowAnswer { permit, facts })
+            }
+            _ => None,
+        }
     }
 
     /// Queries several nodes concurrently. Omits nodes that time out.
@@ -166,8 +179,8 @@ impl Peers {
         let end = Instant::now() + limit;
         let mut answers = self.ask_once(nodes, question, end).await;
         if Instant::now() < end {
-            // Their sessions have ended, which also happens when a restarted node sends its first
-            // answer.
+            // Time is left, so the sessions of the silent nodes have ended. That also happens when
+            // a restarted node sends its first answer.
             let rest: Vec<NodeId> = nodes
                 .iter()
                 .copied()
@@ -186,19 +199,14 @@ impl Peers {
         end: Instant,
     ) -> VecMap<NodeId, Envelope> {
         let mut asked = Vec::new();
-        for node in nodes
-            .iter()
-            .take(WAITING_MAX.saturating_sub(self.calls.waiting()))
-        {
+        let room = WAITING_MAX.saturating_sub(self.calls.waiting());
+        for node in nodes.iter().take(room) {
             let call = self.calls.begin(*node);
-            self.transport.send(
-                *node,
-                Channel::Admin,
-                encode(&Wire::Question {
-                    id: call.number,
-                    question: question.clone(),
-                }),
-            );
+            let wire = Wire::Question {
+                id: call.number,
+                question: question.clone(),
+            };
+            self.transport.send(*node, Channel::Admin, encode(&wire));
             asked.push((*node, call));
         }
 
@@ -222,16 +230,7 @@ impl Receiver for MessageHandler {
             return;
         };
         match serde_json::from_slice(&message.head) {
-            Ok(Wire::Question { id, question })
-                if peers.pass_on(from.node, id, &question).is_some() => {}
-            Ok(Wire::Question { id, question }) => {
-                let facts = (peers.answer)(question);
-                peers.transport.send(
-                    from.node,
-                    Channel::Admin,
-                    encode(&Wire::Facts { id, facts }),
-                );
-            }
+            Ok(Wire::Question { id, question }) => peers.reply(from.node, id, question),
             Ok(Wire::Facts { id, facts }) => peers.calls.replied(id, from.node, facts),
             Err(e) => tracing::warn!("cannot decode a message from {}: {e}", from.node),
         }

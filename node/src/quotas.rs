@@ -164,6 +164,20 @@ async fn make_project(
         .map(|()| Who::Project(project))
 }
 
+fn cannot_change() -> String {
+    "cannot change the quota".into()
+}
+
+async fn set_limit(fs: &FileSystem, who: Who, bytes: NewLimit, files: NewLimit) -> Outcome<()> {
+    let change = |old: Limit| {
+        Some(Limit {
+            blocks: bytes.after(old.blocks, BLOCK),
+            files: files.after(old.files, 1),
+        })
+    };
+    fs.change_limit(who, &change).await.context(cannot_change)
+}
+
 impl Node {
     /// Carries out an order for the quotas of a file system.
     pub async fn order_quotas(
@@ -270,48 +284,18 @@ impl Node {
         order: QuotaOrder,
         progress: Progress<'_>,
     ) -> Outcome<()> {
-        let what = || "cannot change the quota".to_owned();
         self.require(Level::SNAPSHOTS).await?;
-        let set = async |who, bytes: NewLimit, files: NewLimit| {
-            let change = |old: Limit| {
-                Some(Limit {
-                    blocks: bytes.after(old.blocks, BLOCK),
-                    files: files.after(old.files, 1),
-                })
-            };
-            fs.change_limit(who, &change).await.context(what)
-        };
-
-        // After a crash, refusals come early until the count ends. So a higher limit must not wait
-        // for that count.
         if let QuotaOrder::Set {
             subject,
             bytes,
             files,
         } = order
-            && let Some(who) = limited_account(fs, subject).await?
+            && let Some(who) = self
+                .account_without_count(id, fs, subject, progress)
+                .await?
         {
-            set(who, bytes, files).await?;
-            return fs.recall_shares().await.context(what);
-        }
-
-        // An older daemon would change projects under the token of the count.
-        if let QuotaOrder::Set {
-            subject: Subject::Directory(dir),
-            bytes,
-            files,
-        } = order
-            && fs.has_quotas()
-            && self.config().level >= Level::TENANCIES
-            && fs.has_no_names(Ino(dir)).await == Ok(true)
-        {
-            set(
-                make_project(self, id, fs, Ino(dir), Purpose::Ordinary, progress).await?,
-                bytes,
-                files,
-            )
-            .await?;
-            return fs.recall_shares().await.context(what);
+            set_limit(fs, who, bytes, files).await?;
+            return fs.recall_shares().await.context(cannot_change);
         }
 
         let _lock = Task::Quotas.task_lock(id, fs, progress).await?;
@@ -321,50 +305,104 @@ impl Node {
                 bytes,
                 files,
             } => {
-                if self.config().snapshots_of(id).quota_file.is_none() {
-                    require_space_to_count(fs).await?;
-                    self.snapshot_for_count(id, Some(fs.make_quota_file().await.context(what)?))
-                        .await?;
-                }
-
-                // A new project may lie in one whose marking a crash has interrupted. And a count
-                // that fails now leaves no border.
-                self.complete_accounts(id, fs, progress).await?;
-                let who = match (who_is(fs, subject).await?, subject) {
-                    (None, Subject::Directory(dir)) => {
-                        make_project(self, id, fs, Ino(dir), Purpose::Upkeep, progress).await?
-                    }
-                    (who, _) => who.unwrap_or(Who::Project(0)),
-                };
-                self.complete_accounts(id, fs, progress).await?;
-                set(who, bytes, files).await?;
+                let who = self.counted_account(id, fs, subject, progress).await?;
+                set_limit(fs, who, bytes, files).await?;
             }
-            QuotaOrder::Remove(subject) => match who_is(fs, subject).await? {
-                None => bail!("the directory has no quota of its own; see 'pulsar quota list'"),
-                Some(Who::Project(project @ 1..)) => {
-                    self.delete_counts(id).await?;
-                    let task_lock = begin_projects(id, fs, progress).await?;
-                    let tenants = CurrentTenants { node: self, fs: id };
-                    fs.dissolve_project(project, &tenants).await.context(what)?;
-                    fs.recall_shares().await.context(what)?;
-                    mark(fs, Purpose::Upkeep, progress).await?;
-                    drop(task_lock);
-                    // A full file system must get rid of a quota too. The upkeep counts when there
-                    // is space.
-                    if require_space_to_count(fs).await.is_ok() {
-                        self.complete_accounts(id, fs, progress).await?;
-                    }
-                }
-                Some(who) => fs.change_limit(who, &|_| None).await.context(what)?,
-            },
+            QuotaOrder::Remove(subject) => self.remove_quota(id, fs, subject, progress).await?,
             QuotaOrder::Recount => {
-                fs.call_for_count().await.context(what)?;
+                fs.call_for_count().await.context(cannot_change)?;
                 self.complete_accounts(id, fs, progress).await?;
             }
             QuotaOrder::List(_) => {}
         }
 
-        fs.recall_shares().await.context(what)
+        fs.recall_shares().await.context(cannot_change)
+    }
+
+    /// Finds or makes the account of a subject, if its new limit need not wait for a count.
+    async fn account_without_count(
+        &self,
+        id: FsId,
+        fs: &FileSystem,
+        subject: Subject,
+        progress: Progress<'_>,
+    ) -> Outcome<Option<Who>> {
+        // After a crash, refusals come early until the count ends. So a higher limit must not wait
+        // for that count.
+        if let Some(who) = limited_account(fs, subject).await? {
+            return Ok(Some(who));
+        }
+
+        // An older daemon would change projects under the token of the count.
+        if let Subject::Directory(dir) = subject
+            && fs.has_quotas()
+            && self.config().level >= Level::TENANCIES
+            && fs.has_no_names(Ino(dir)).await == Ok(true)
+        {
+            let project = make_project(self, id, fs, Ino(dir), Purpose::Ordinary, progress).await?;
+            return Ok(Some(project));
+        }
+        Ok(None)
+    }
+
+    /// Finds or makes the account of a subject, and completes its count. The caller holds the token
+    /// of the count.
+    async fn counted_account(
+        self: &Arc<Self>,
+        id: FsId,
+        fs: &FileSystem,
+        subject: Subject,
+        progress: Progress<'_>,
+    ) -> Outcome<Who> {
+        if self.config().snapshots_of(id).quota_file.is_none() {
+            require_space_to_count(fs).await?;
+            let file = fs.make_quota_file().await.context(cannot_change)?;
+            self.snapshot_for_count(id, Some(file)).await?;
+        }
+
+        // A new project may lie in one whose marking a crash has interrupted. And a count that
+        // fails now leaves no border.
+        self.complete_accounts(id, fs, progress).await?;
+        let who = match (who_is(fs, subject).await?, subject) {
+            (None, Subject::Directory(dir)) => {
+                make_project(self, id, fs, Ino(dir), Purpose::Upkeep, progress).await?
+            }
+            (who, _) => who.unwrap_or(Who::Project(0)),
+        };
+        self.complete_accounts(id, fs, progress).await?;
+        Ok(who)
+    }
+
+    /// The caller holds the token of the count.
+    async fn remove_quota(
+        self: &Arc<Self>,
+        id: FsId,
+        fs: &FileSystem,
+        subject: Subject,
+        progress: Progress<'_>,
+    ) -> Outcome<()> {
+        let Some(who) = who_is(fs, subject).await? else {
+            bail!("the directory has no quota of its own; see 'pulsar quota list'");
+        };
+        let Who::Project(project @ 1..) = who else {
+            return fs.change_limit(who, &|_| None).await.context(cannot_change);
+        };
+
+        self.delete_counts(id).await?;
+        let task_lock = begin_projects(id, fs, progress).await?;
+        let tenants = CurrentTenants { node: self, fs: id };
+        fs.dissolve_project(project, &tenants)
+            .await
+            .context(cannot_change)?;
+        fs.recall_shares().await.context(cannot_change)?;
+        mark(fs, Purpose::Upkeep, progress).await?;
+        drop(task_lock);
+
+        // A full file system must get rid of a quota too. The upkeep counts when there is space.
+        if require_space_to_count(fs).await.is_ok() {
+            self.complete_accounts(id, fs, progress).await?;
+        }
+        Ok(())
     }
 
     /// Whether a daemon has died with changes that the accounts lack, or a marking has not ended.
@@ -449,7 +487,10 @@ impl Node {
     pub async fn close_accounts(&self) {
         for fs in self.opened() {
             if let Err(error) = fs.tend_shares(true).await {
-                tracing::warn!(%error, "cannot settle the quotas, so the cluster will count them again");
+                tracing::warn!(
+                    %error,
+                    "cannot settle the quotas, so the cluster will count them again"
+                );
             }
         }
     }

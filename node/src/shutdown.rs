@@ -1,7 +1,7 @@
 //! The steps of a clean stop: all nodes flush, this one releases its tokens, and closes its disks.
 
 use crate::losses::{loss_now, name_files};
-use crate::node::{Node, RETRY};
+use crate::node::Node;
 use crate::report::losses::Cause;
 use cluster::{Cluster, FsId, View};
 use fs::{FileSystem, Ino};
@@ -9,7 +9,7 @@ use sld::{ObjectId, PulsarDisk};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A node that has had no lease for this many checks, 100 ms apart, counts as cut off.
+/// A node that has had no lease for this many checks in a row counts as cut off.
 const LONELY_POLLS: u32 = 10;
 /// How long a stopping node waits for all nodes to flush.
 const LEAVING_MAX: Duration = Duration::from_secs(8);
@@ -19,7 +19,8 @@ const LEAVING_MAX: Duration = Duration::from_secs(8);
 const LAST_WORDS: Duration = Duration::from_millis(200);
 /// If the daemon has been unable to flush for this long, it exits without flushing.
 const STUCK: Duration = Duration::from_secs(2);
-/// The same timeout if exiting would lose changes. They must survive a short network failure.
+/// The daemon waits this long instead if exiting would lose changes. They must survive a short
+/// network failure.
 const STUCK_WITH_CHANGES: Duration = Duration::from_secs(5);
 /// How often the daemon checks whether it can flush.
 const LOOK: Duration = Duration::from_millis(100);
@@ -106,7 +107,7 @@ impl Node {
             // others.
             let mut polls = 0;
             while polls < LONELY_POLLS {
-                tokio::time::sleep(RETRY / 10).await;
+                tokio::time::sleep(LOOK).await;
                 polls = if self.cluster.lease_valid() {
                     0
                 } else {
@@ -192,11 +193,10 @@ impl Written {
                 }
             };
             let files: Vec<Ino> = disk.dirty_objects().into_iter().filter_map(inode).collect();
-            if !files.is_empty() {
-                losses.extend(
-                    node.add_loss(loss_now(node, Cause::Stop, name, &files))
-                        .map(|loss| (fs, loss)),
-                );
+            if !files.is_empty()
+                && let Some(loss) = node.add_loss(loss_now(node, Cause::Stop, name, &files))
+            {
+                losses.push((fs, loss));
             }
         }
 

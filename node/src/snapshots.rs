@@ -21,10 +21,10 @@ use crate::questions::{SnapshotReply, SnapshotStep};
 use crate::report::answer::Answer;
 use crate::report::status::node_name;
 use cluster::config::{
-    Attempt, Command, Config, Expiry, Level, MemberState, Origin, PoolCommand, RetentionCommand,
-    Snapshot, SnapshotCommand, SnapshotPoint, Title,
+    Attempt, Command, Config, Expiry, Level, MemberState, MirrorInfo, Origin, PoolCommand,
+    RetentionCommand, Snapshot, SnapshotCommand, SnapshotPoint, Title,
 };
-use cluster::{BoxFuture, FsId, Layer, NodeId, VecSet, View};
+use cluster::{BoxFuture, FsId, Layer, VecSet, View};
 use fs::upkeep::check::Progress;
 use fs::{FileSystem, Ino};
 use sld::{Mode, ObjectId, Purpose, TokenSet};
@@ -89,15 +89,17 @@ struct Wanted {
 /// Says why the cluster cannot take a snapshot now.
 fn obstacle(view: &View, fs: FsId) -> Option<&'static str> {
     let config = &view.config;
-    let mut own = config.mirrors.values().filter(|mirror| mirror.fs == fs);
-    if !view.member || view.recovered != Layer::Fs {
-        Some("the cluster is recovering, or this node has no majority")
-    } else if !own.all(|mirror| {
+    let mut mirrors = config.mirrors.values().filter(|mirror| mirror.fs == fs);
+    let is_usable = |mirror: &MirrorInfo| {
         mirror
             .members
             .iter()
             .any(|copy| copy.state == MemberState::InSync && config.serves(copy.disk))
-    }) {
+    };
+
+    if !view.member || view.recovered != Layer::Fs {
+        Some("the cluster is recovering, or this node has no majority")
+    } else if !mirrors.all(is_usable) {
         Some("a part of the file system has no current copy within reach")
     } else {
         None
@@ -124,11 +126,9 @@ impl Node {
         let outage = async {
             loop {
                 sleep(LOCK_LOOK).await;
-                tell(answers)(
-                    &self.wait().map(|wait| wait.to_string()).unwrap_or_default(),
-                    0,
-                    0,
-                );
+                let text = self.wait().map(|wait| wait.to_string()).unwrap_or_default();
+                tell(answers)(&text, 0, 0);
+
                 let alone = (!self.is_in_majority()).then_some("this node has no majority");
                 match alone.or_else(|| obstacle(&self.cluster.view().borrow(), id)) {
                     None => served = Instant::now(),
@@ -141,7 +141,9 @@ impl Node {
         tokio::select! {
             biased;
             answer = command => answer,
-            why = outage => Err(Failure::new(format!("{why}; see 'pulsar status'. A change may still take effect later"))),
+            why = outage => Err(Failure::new(format!(
+                "{why}; see 'pulsar status'. A change may still take effect later"
+            ))),
         }
     }
 
@@ -219,7 +221,7 @@ impl Node {
             let made = node
                 .try_snapshots(fs, &wanted, &|| !sender.is_closed())
                 .await;
-            _ = sender.send(made);
+            let _ = sender.send(made);
         });
         receiver.await.context(|| "the daemon is stopping".into())?
     }
@@ -301,64 +303,58 @@ impl Node {
         }
 
         let attempt = config.attempt(fs);
-        let taken = async {
-            let counter = self
-                .step(&config, SnapshotStep::Hold(fs, attempt), HOLD_MAX)
-                .await?;
-            let title = Title {
-                taken: self.wall_seconds(),
-                ..wanted.title.clone()
-            };
-            let quota_file = wanted.quota_file.map(|ino| ino.0);
-            if config.level < Level::HOLDS {
-                return self
-                    .change_snapshots(
-                        fs,
-                        SnapshotCommand::Take {
-                            attempt,
-                            counter,
-                            title,
-                            quota_file,
-                        },
-                    )
-                    .await;
-            }
-
-            self.change_retention(
-                fs,
-                RetentionCommand::Take {
-                    attempt,
-                    counter,
-                    title,
-                    quota_file,
-                    expiry: wanted.expiry,
-                },
-            )
-            .await
-        };
-
-        let taken = taken.await;
+        let taken = self.hold_and_take(&config, fs, attempt, wanted).await;
         if taken.is_err() {
-            self.commit(Command::Pool(PoolCommand::Snapshots(
-                fs,
-                SnapshotCommand::Abandon(attempt),
-            )))
-            .await?;
+            // The writers wait until the attempt has ended.
+            let abandon = PoolCommand::Snapshots(fs, SnapshotCommand::Abandon(attempt));
+            self.commit(Command::Pool(abandon)).await?;
         }
 
         self.until_ended(fs, attempt).await;
         taken
     }
 
+    /// Stops the writers of all nodes, and proposes the snapshot.
+    async fn hold_and_take(
+        &self,
+        config: &Config,
+        fs: FsId,
+        attempt: Attempt,
+        wanted: &Wanted,
+    ) -> Outcome<()> {
+        let counter = self
+            .step(config, SnapshotStep::Hold(fs, attempt), HOLD_MAX)
+            .await?;
+        let title = Title {
+            taken: self.wall_seconds(),
+            ..wanted.title.clone()
+        };
+        let quota_file = wanted.quota_file.map(|ino| ino.0);
+
+        if config.level < Level::HOLDS {
+            let take = SnapshotCommand::Take {
+                attempt,
+                counter,
+                title,
+                quota_file,
+            };
+            return self.change_snapshots(fs, take).await;
+        }
+
+        let take = RetentionCommand::Take {
+            attempt,
+            counter,
+            title,
+            quota_file,
+            expiry: wanted.expiry,
+        };
+        self.change_retention(fs, take).await
+    }
+
     /// Waits until the nodes know the snapshots of a configuration, but not long for a silent one.
     pub(crate) async fn spread_revision(&self, config: &Config, fs: FsId) {
-        let _ = self
-            .step(
-                config,
-                SnapshotStep::CatchUp(fs, config.snapshots_of(fs).revision),
-                NEWS_TIME_MAX,
-            )
-            .await;
+        let step = SnapshotStep::CatchUp(fs, config.snapshots_of(fs).revision);
+        let _ = self.step(config, step, NEWS_TIME_MAX).await;
     }
 
     async fn until_ended(&self, fs: FsId, attempt: Attempt) {
@@ -373,18 +369,15 @@ impl Node {
     async fn step(&self, config: &Config, step: SnapshotStep, limit: Duration) -> Outcome<u64> {
         let nodes = Vec::from_iter(config.up());
         let replies = self.ask_within::<SnapshotReply>(&nodes, step, limit).await;
-        let clock_of = |node: &NodeId| {
-            let clock = replies.get(node).and_then(|reply| reply.clock);
-            clock.ok_or_else(|| {
-                Failure::new(format!(
-                    "node {} has not flushed in time",
-                    node_name(config, *node)
-                ))
-            })
-        };
-        nodes
-            .iter()
-            .try_fold(0, |highest, node| Ok(clock_of(node)?.max(highest)))
+
+        let mut highest = 0;
+        for node in nodes {
+            let Some(clock) = replies.get(&node).and_then(|reply| reply.clock) else {
+                bail!("node {} has not flushed in time", node_name(config, node));
+            };
+            highest = highest.max(clock);
+        }
+        Ok(highest)
     }
 
     /// Takes a step for a coordinator. This opens the disk, so the commit barrier also binds a

@@ -296,63 +296,7 @@ impl Node {
         // Outside the majority, the other work waits for the majority alone, and the status says
         // so.
         if view.member && self.cluster().lease_valid() {
-            for &disk in &backlog.awaited {
-                add(
-                    Waiter::DiskWrites(disk),
-                    Awaited::Itself,
-                    backlog.written.get(&disk).copied().unwrap_or(0),
-                );
-            }
-
-            for &mirror in &backlog.unreachable {
-                add(Waiter::MirrorWrites(mirror), Awaited::Itself, 0);
-            }
-            if let Some(on) = self.recovery_awaits(&view) {
-                add(Waiter::Recovery, on, backlog.compared);
-            }
-
-            let disks = self.mirror().status().disks;
-            let resyncs = || {
-                disks
-                    .iter()
-                    .flat_map(|disk| &disk.copies)
-                    .filter_map(|copy| Some((copy.mirror, copy.resync?)))
-            };
-            if let Some((mirror, _)) = resyncs().max_by_key(|(_, resync)| resync.scanned) {
-                add(
-                    Waiter::Resync,
-                    Awaited::Copies(mirror),
-                    resyncs()
-                        .map(|(_, resync)| resync.scanned + resync.copied)
-                        .sum(),
-                );
-            }
-
-            let has_waste = |disk| {
-                view.config.serves(disk)
-                    && view
-                        .config
-                        .disks
-                        .get(&disk)
-                        .is_some_and(|d| !d.waste.is_empty())
-            };
-            if disks.iter().any(|disk| has_waste(disk.disk)) {
-                add(Waiter::Zeroing, Awaited::Itself, backlog.cleared);
-            }
-
-            let known = self.stalls.0.lock();
-            for other in view
-                .config
-                .up()
-                .into_iter()
-                .filter(|other| *other != view.me)
-            {
-                add(
-                    Waiter::Question(other),
-                    Awaited::Itself,
-                    known.others.get(&other).map_or(0, |(at, _)| at.0),
-                );
-            }
+            self.add_background_waits(&view, backlog, &mut waits);
         }
 
         let cleared = self
@@ -369,6 +313,73 @@ impl Node {
             oldest_done: calls.oldest_done,
             disks: self.motions(&view, backlog, strides),
             cleared,
+        }
+    }
+
+    /// Adds the waits of the work that belongs to no call.
+    fn add_background_waits(
+        &self,
+        view: &View,
+        backlog: &Backlog,
+        waits: &mut BTreeMap<Waiter, Wait>,
+    ) {
+        let mut add = |waiter, on, steps| waits.insert(waiter, Wait { on, steps });
+        for &disk in &backlog.awaited {
+            add(
+                Waiter::DiskWrites(disk),
+                Awaited::Itself,
+                backlog.written.get(&disk).copied().unwrap_or(0),
+            );
+        }
+
+        for &mirror in &backlog.unreachable {
+            add(Waiter::MirrorWrites(mirror), Awaited::Itself, 0);
+        }
+        if let Some(on) = self.recovery_awaits(view) {
+            add(Waiter::Recovery, on, backlog.compared);
+        }
+
+        let disks = self.mirror().status().disks;
+        let resyncs = || {
+            disks
+                .iter()
+                .flat_map(|disk| &disk.copies)
+                .filter_map(|copy| Some((copy.mirror, copy.resync?)))
+        };
+        if let Some((mirror, _)) = resyncs().max_by_key(|(_, resync)| resync.scanned) {
+            add(
+                Waiter::Resync,
+                Awaited::Copies(mirror),
+                resyncs()
+                    .map(|(_, resync)| resync.scanned + resync.copied)
+                    .sum(),
+            );
+        }
+
+        let has_waste = |disk| {
+            view.config.serves(disk)
+                && view
+                    .config
+                    .disks
+                    .get(&disk)
+                    .is_some_and(|d| !d.waste.is_empty())
+        };
+        if disks.iter().any(|disk| has_waste(disk.disk)) {
+            add(Waiter::Zeroing, Awaited::Itself, backlog.cleared);
+        }
+
+        let known = self.stalls.0.lock();
+        for other in view
+            .config
+            .up()
+            .into_iter()
+            .filter(|other| *other != view.me)
+        {
+            add(
+                Waiter::Question(other),
+                Awaited::Itself,
+                known.others.get(&other).map_or(0, |(at, _)| at.0),
+            );
         }
     }
 

@@ -108,9 +108,9 @@ impl Node {
             .iter()
             .map(|device| (device.uuid, device.name.clone()))
             .collect();
+
         let mut known = Vec::new();
         let mut new = Vec::new();
-
         for device in devices {
             match disk_id(&config, cluster.local(), &device.uuid) {
                 Some(id) => known.push((id, device.disk)),
@@ -120,11 +120,8 @@ impl Node {
 
         let mirror = Mirror::start_open(cluster.clone(), known, mirror_options)
             .context(|| "cannot start".into())?;
-        let sld = Sld::start(
-            cluster.clone(),
-            between.mirrors(mirror.mirrors()),
-            sld_options,
-        );
+        let mirrors = between.mirrors(mirror.mirrors());
+        let sld = Sld::start(cluster.clone(), mirrors, sld_options);
         sld.keep_open(&open);
 
         let locks = sld::Locks::resume(cluster.clone(), locks);
@@ -162,20 +159,24 @@ impl Node {
 
         node.listen(&*between);
         for device in new {
-            let weak = Arc::downgrade(&node);
-            node.spawn(async move {
-                let Some(node) = weak.upgrade() else { return };
-                let name = device.name.clone();
-                match node.add_device(device).await {
-                    // The disk may have joined and failed after the configuration that this daemon
-                    // started with.
-                    Ok(_) => node.take_back(true).await,
-                    Err(e) => node.disk_failed(name, e.message),
-                }
-            });
+            node.add_in_background(device);
         }
-
         Ok(node)
+    }
+
+    /// Adds a disk that the first configuration lacks.
+    fn add_in_background(self: &Arc<Self>, device: Device) {
+        let weak = Arc::downgrade(self);
+        self.spawn(async move {
+            let Some(node) = weak.upgrade() else { return };
+            let name = device.name.clone();
+            match node.add_device(device).await {
+                // The disk may have joined and failed after the configuration that this daemon
+                // started with.
+                Ok(_) => node.take_back(true).await,
+                Err(e) => node.disk_failed(name, e.message),
+            }
+        });
     }
 
     /// Begins to answer the other nodes, and to watch the layers.

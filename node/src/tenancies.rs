@@ -85,7 +85,7 @@ impl Node {
             .snapshots_of(fs)
             .tenancies
             .all()
-            .map(|own| self.describe_tenancy(&config, own))
+            .map(|tenancy| self.describe_tenancy(&config, tenancy))
             .collect()
     }
 
@@ -112,7 +112,7 @@ impl Node {
             .snapshots_of(fs)
             .tenancies
             .all()
-            .filter(move |own| own.node == me)
+            .filter(move |tenancy| tenancy.node == me)
     }
 
     fn describe_tenancy(&self, config: &Config, tenancy: &Tenancy) -> TenancyStatus {
@@ -200,7 +200,7 @@ impl Node {
         Ok(answer(
             self.tenancies(id)
                 .into_iter()
-                .filter(|own| Some(own.dir) == shown)
+                .filter(|tenancy| Some(tenancy.dir) == shown)
                 .collect(),
             in_the_way,
         ))
@@ -299,10 +299,15 @@ impl Node {
     /// Waits until this node's commits follow the newest tenancies, and flushes the earlier ones.
     async fn follow_revision(&self, id: FsId) {
         let mut views = self.cluster.view();
+        let catch_up = async {
+            let disk = self.sld.disk(id);
+            let revision = self.config().snapshots_of(id).revision;
+            disk.catch_up(revision).await
+        };
         tokio::select! {
             biased;
             _ = views.wait_for(|view| !view.config.filesystems.contains_key(&id)) => {}
-            _ = async { self.sld.disk(id).catch_up(self.config().snapshots_of(id).revision).await } => {}
+            _ = catch_up => {}
         }
     }
 
@@ -374,7 +379,7 @@ impl Node {
 fn answer(tenancies: Vec<TenancyStatus>, in_the_way: Vec<TenancyStatus>) -> Answer {
     let is_fenced = tenancies
         .iter()
-        .any(|own| own.is_here && own.standing != Standing::Held);
+        .any(|tenancy| tenancy.is_here && tenancy.standing != Standing::Held);
     Answer::Tenancies(TenancyList {
         schema_version: SCHEMA_VERSION,
         tenancies,

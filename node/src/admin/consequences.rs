@@ -7,10 +7,14 @@ use cluster::{BLOCK_SIZE, DiskId, MirrorId, NodeId, VecMap, VecSet};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// The bytes per second that estimates assume: for idle disks, and for busy ones.
-const RATES: [u64; 2] = [200 << 20, 20 << 20];
+/// The rate of copying that an estimate assumes for idle disks.
+const IDLE_BYTES_PER_S: u64 = 200 << 20;
+/// The rate of copying that an estimate assumes for busy disks.
+const BUSY_BYTES_PER_S: u64 = 20 << 20;
+
 /// A copy of a mirror.
 pub(crate) type Copy = (MirrorId, DiskId);
+
 pub(crate) fn size(mirror: &MirrorInfo) -> u64 {
     u64::from(mirror.blocks) * BLOCK_SIZE as u64
 }
@@ -49,84 +53,117 @@ pub(crate) fn reverted(before: &Config, after: &Config) -> BTreeMap<String, u64>
     older
 }
 
+/// The bytes of the mirrors that a change affects.
+#[derive(Default)]
+struct Affected<'a> {
+    /// The new copies, by the node that gets them.
+    made: VecMap<NodeId, u64>,
+    /// The mirrors that lack a copy, by their file system.
+    lacking: BTreeMap<&'a str, u64>,
+    /// The mirrors whose only current copy lies on one node, by that node.
+    single: VecMap<NodeId, u64>,
+}
+
+impl<'a> Affected<'a> {
+    fn count(before: &Config, after: &'a Config) -> Affected<'a> {
+        let had = copies(before);
+        let mut affected = Affected::default();
+        for (id, mirror) in &after.mirrors {
+            let Some(fs) = after.filesystems.get(&mirror.fs) else {
+                continue;
+            };
+
+            for copy in &mirror.members {
+                if !had.contains(&(*id, copy.disk))
+                    && let Some(node) = after.node_of(copy.disk)
+                {
+                    *affected.made.entry(node).or_default() += size(mirror);
+                }
+            }
+
+            if after.count_copies(mirror, |copy| after.stays(copy.disk)) < usize::from(fs.copies) {
+                *affected.lacking.entry(&fs.name).or_default() += size(mirror);
+            }
+
+            let holders: VecSet<NodeId> = mirror
+                .members
+                .iter()
+                .filter(|copy| copy.state == MemberState::InSync)
+                .filter_map(|copy| after.node_of(copy.disk))
+                .collect();
+            if holders.len() == 1 && fs.copies > 1 {
+                for node in holders {
+                    *affected.single.entry(node).or_default() += size(mirror);
+                }
+            }
+        }
+
+        affected
+    }
+}
+
 /// Describes what a change of the configuration means for the data.
 pub(crate) fn consequences(before: &Config, after: &Config) -> Vec<String> {
+    let mut lines = dangers(before, after);
+    let affected = Affected::count(before, after);
+
+    if !affected.made.is_empty() {
+        let nodes = list_nodes(after, &affected.made);
+        let time = time_to_copy(affected.made.values().sum());
+        lines.push(format!(
+            "the cluster makes new copies on {nodes}; this takes {time}, and less where that \
+             space is unused"
+        ));
+    }
+
+    for (fs, size) in affected.lacking {
+        lines.push(format!(
+            "file system {fs}: {} of its space lacks a copy until the cluster has room; add a \
+             node or a disk",
+            human(size)
+        ));
+    }
+
+    if !affected.single.is_empty() {
+        let nodes = list_nodes(after, &affected.single);
+        lines.push(format!(
+            "until then, these nodes have the only current copy of some data; keep them running: \
+             {nodes}"
+        ));
+    }
+    lines
+}
+
+/// Describes the data and the protection that the file systems lose.
+fn dangers(before: &Config, after: &Config) -> Vec<String> {
     let mut lines = Vec::new();
-    let had = copies(before);
-    let mut made: VecMap<NodeId, u64> = VecMap::new();
-    let mut lacking = BTreeMap::<&str, u64>::new();
-    let mut single: VecMap<NodeId, u64> = VecMap::new();
-    for (id, mirror) in &after.mirrors {
-        let Some(fs) = after.filesystems.get(&mirror.fs) else {
-            continue;
-        };
-
-        for copy in mirror
-            .members
-            .iter()
-            .filter(|copy| !had.contains(&(*id, copy.disk)))
-        {
-            if let Some(node) = after.node_of(copy.disk) {
-                *made.entry(node).or_default() += size(mirror);
-            }
-        }
-
-        if after.count_copies(mirror, |copy| after.stays(copy.disk)) < usize::from(fs.copies) {
-            *lacking.entry(&fs.name).or_default() += size(mirror);
-        }
-
-        let current: Vec<DiskId> = mirror
-            .members
-            .iter()
-            .filter(|copy| copy.state == MemberState::InSync)
-            .map(|copy| copy.disk)
-            .collect();
-        let holders: VecSet<NodeId> = current
-            .iter()
-            .filter_map(|disk| after.node_of(*disk))
-            .collect();
-
-        if holders.len() == 1 && fs.copies > 1 {
-            for node in holders {
-                *single.entry(node).or_default() += size(mirror);
-            }
+    for (id, fs) in &before.filesystems {
+        if !after.filesystems.contains_key(id) {
+            lines.push(format!("all data in file system {} is lost", fs.name));
         }
     }
 
-    let each = |sizes: &VecMap<NodeId, u64>| {
-        let one = |(node, size): (&NodeId, &u64)| {
-            format!("{} ({} of space)", node_name(after, *node), human(*size))
-        };
-        Vec::from_iter(sizes.iter().map(one)).join(", ")
-    };
-    let gone = before
-        .filesystems
-        .iter()
-        .filter(|(id, _)| !after.filesystems.contains_key(id));
-    lines.extend(gone.map(|(_, fs)| format!("all data in file system {} is lost", fs.name)));
+    for (id, fs) in &after.filesystems {
+        let was_mirrored = before.filesystems.get(id).is_some_and(|old| old.copies > 1);
+        if fs.copies == 1 && was_mirrored {
+            lines.push(format!(
+                "with one copy, file system {} loses data when any of its disks fails",
+                fs.name
+            ));
+        }
+    }
 
-    let was_mirrored = |id| before.filesystems.get(id).is_some_and(|fs| fs.copies > 1);
-    let unsafe_now = after
-        .filesystems
-        .iter()
-        .filter(|(id, fs)| fs.copies == 1 && was_mirrored(*id));
-    lines.extend(unsafe_now.map(|(_, fs)| {
-        format!(
-            "with one copy, file system {} loses data when any of its disks fails",
-            fs.name
-        )
-    }));
-    lines.extend(reverted(before, after).iter().map(|(fs, size)| {
+    for (fs, size) in reverted(before, after) {
         let repair = if after.has_safeguards() {
             "the cluster repairs it".into()
         } else {
             format!("run 'pulsar fsck {fs} --repair'")
         };
-        format!(
+        lines.push(format!(
             "file system {fs}: {} of its space reverts to an older state; {repair}",
-            human(*size)
-        )
-    }));
+            human(size)
+        ));
+    }
 
     let is_spread = |config: &Config, fs| {
         config
@@ -134,52 +171,39 @@ pub(crate) fn consequences(before: &Config, after: &Config) -> Vec<String> {
             .values()
             .all(|mirror| mirror.fs != fs || config.is_spread(mirror))
     };
-    for (fs, key) in after
-        .placement
-        .spreads
-        .iter()
-        .filter(|(fs, _)| is_spread(before, **fs) && !is_spread(after, **fs))
-    {
-        let name = &after.filesystems[fs].name;
-        lines.push(format!(
-            "file system {name}: some copies share a {key}, or have none, until nodes of another \
-             {key} have room"
-        ));
-    }
-
-    if !made.is_empty() {
-        let minutes =
-            |rate: u64| Duration::from_secs(made.values().sum::<u64>().div_ceil(60 * rate) * 60);
-        let [fast, slow] = RATES.map(|rate| humantime::format_duration(minutes(rate)).to_string());
-        let time = if fast == slow {
-            format!("up to {slow}")
-        } else {
-            format!("{fast} to {slow}")
-        };
-        let nodes = each(&made);
-
-        lines.push(format!(
-            "the cluster makes new copies on {nodes}; this takes {time}, and less where that \
-             space is unused"
-        ));
-    }
-
-    lines.extend(lacking.iter().map(|(fs, size)| {
-        format!(
-            "file system {fs}: {} of its space lacks a copy until the cluster has room; add a \
-             node or a disk",
-            human(*size)
-        )
-    }));
-
-    if !single.is_empty() {
-        let nodes = each(&single);
-        lines.push(format!(
-            "until then, these nodes have the only current copy of some data; keep them running: \
-             {nodes}"
-        ));
+    for (fs, key) in &after.placement.spreads {
+        if is_spread(before, *fs) && !is_spread(after, *fs) {
+            let name = &after.filesystems[fs].name;
+            lines.push(format!(
+                "file system {name}: some copies share a {key}, or have none, until nodes of \
+                 another {key} have room"
+            ));
+        }
     }
     lines
+}
+
+fn list_nodes(config: &Config, sizes: &VecMap<NodeId, u64>) -> String {
+    let nodes = sizes
+        .iter()
+        .map(|(node, size)| format!("{} ({} of space)", node_name(config, *node), human(*size)));
+    Vec::from_iter(nodes).join(", ")
+}
+
+/// Estimates the time for new copies, in whole minutes.
+fn time_to_copy(bytes: u64) -> String {
+    let at = |bytes_per_s: u64| {
+        let minutes = bytes.div_ceil(60 * bytes_per_s);
+        humantime::format_duration(Duration::from_secs(minutes * 60)).to_string()
+    };
+    let fast = at(IDLE_BYTES_PER_S);
+    let slow = at(BUSY_BYTES_PER_S);
+
+    if fast == slow {
+        format!("up to {slow}")
+    } else {
+        format!("{fast} to {slow}")
+    }
 }
 
 #[cfg(test)]

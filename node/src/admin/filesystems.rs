@@ -297,13 +297,14 @@ pub fn describe_balance(mut config: Config) -> String {
             .retain(|copy| !matches!(copy.state, MemberState::Syncing { .. }));
     }
 
-    let state = match config.pool.is_stopped {
-        true => "balancing is stopped; 'pulsar balance start' continues it",
-        _ if !balanced.is_at_rest() => {
-            return "balancing waits for other nodes or moves; see 'pulsar status'".into();
-        }
-        _ if balanced.mirrors == config.mirrors => "the nodes and their disks are in balance",
-        _ => "balancing runs, and every block keeps all its copies meanwhile",
+    let state = if config.pool.is_stopped {
+        "balancing is stopped; 'pulsar balance start' continues it"
+    } else if !balanced.is_at_rest() {
+        return "balancing waits for other nodes or moves; see 'pulsar status'".into();
+    } else if balanced.mirrors == config.mirrors {
+        "the nodes and their disks are in balance"
+    } else {
+        "balancing runs, and every block keeps all its copies meanwhile"
     };
     [
         vec![state.into()],

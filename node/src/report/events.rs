@@ -3,7 +3,7 @@
 //! newest [`EventLog::KEPT`] are kept.
 
 use super::status::{layer_name, node_name};
-use cluster::config::{DiskHealth, MemberState};
+use cluster::config::{Config, DiskHealth, MemberState};
 use cluster::{DiskId, MirrorId, View, watch};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -101,140 +101,160 @@ pub type News = (Kind, bool, String);
 
 /// Computes the events between two successive views.
 pub fn changes(old: Option<&View>, new: &View) -> Vec<News> {
-    let mut out = Vec::new();
-    let mut say = |kind, bad, text: String| out.push((kind, bad, text));
     let config = &*new.config;
     let Some(before) = old else {
         let text = match config.epoch.0 {
             0 => "this node has no cluster configuration yet".into(),
             epoch => format!("pulsard started in epoch {epoch}: {}", who(new)),
         };
-        say(Kind::Epoch, false, text);
-        return out;
+        return vec![(Kind::Epoch, false, text)];
     };
 
-    let was = &*before.config;
-    if before.member != new.member {
-        if new.member {
-            say(
-                Kind::LetIn,
-                false,
-                "this node is now a member of the cluster".into(),
-            );
-        } else {
-            say(
-                Kind::CutOff,
-                true,
-                "the cluster declared this node dead; its programs wait until it rejoins".into(),
-            );
-        }
+    let mut news = Vec::new();
+    if new.member && !before.member {
+        let text = "this node is now a member of the cluster";
+        news.push((Kind::LetIn, false, text.into()));
+    } else if before.member && !new.member {
+        let text = "the cluster declared this node dead; its programs wait until it rejoins";
+        news.push((Kind::CutOff, true, text.into()));
     }
 
+    let was = &*before.config;
+    add_node_changes(was, config, &mut news);
+    add_disk_changes(was, config, &mut news);
+    add_new_filesystems(was, config, &mut news);
+    for change in copy_changes(was, config) {
+        news.push(change.news(config));
+    }
+
+    let epoch = config.epoch.0;
+    if config.epoch != was.epoch {
+        news.push((Kind::Epoch, false, format!("epoch {epoch}: {}", who(new))));
+    }
+
+    if new.recovered != before.recovered && new.recovered > cluster::Layer::None {
+        let name = layer_name(new.recovered);
+        let all = if new.recovered == cluster::Layer::Fs {
+            "; recovery is complete"
+        } else {
+            ""
+        };
+        let text = format!("epoch {epoch}: layer {name} has recovered{all}");
+        news.push((Kind::Recovered, false, text));
+    }
+
+    news
+}
+
+fn add_node_changes(was: &Config, config: &Config, news: &mut Vec<News>) {
     for (id, node) in &config.nodes {
+        let name = &node.name;
         let old = was.nodes.get(id);
         match old {
-            None => say(
-                Kind::NodeJoined,
-                false,
-                format!("node {} ({}) joined", node.name, node.addr),
-            ),
+            None => {
+                let text = format!("node {name} ({}) joined", node.addr);
+                news.push((Kind::NodeJoined, false, text));
+            }
             Some(old) if old.up && !node.up => {
-                say(Kind::NodeDown, true, format!("node {} is down", node.name))
+                news.push((Kind::NodeDown, true, format!("node {name} is down")));
             }
             Some(_) => {}
         }
 
         if node.up && old.is_none_or(|old| !old.up || old.incarnation != node.incarnation) {
-            say(
-                Kind::NodeUp,
-                false,
-                format!(
-                    "node {} is up (incarnation {})",
-                    node.name, node.incarnation.0
-                ),
-            );
+            let text = format!("node {name} is up (incarnation {})", node.incarnation.0);
+            news.push((Kind::NodeUp, false, text));
         }
     }
+}
 
+fn add_disk_changes(was: &Config, config: &Config, news: &mut Vec<News>) {
     for (id, disk) in &config.disks {
         let place = format!("disk {id} on node {}", node_name(config, disk.node));
-        let size = super::size::human(disk.blocks * cluster::BLOCK_SIZE as u64);
-        match was.disks.get(id) {
-            None => say(Kind::DiskAdded, false, format!("{place} was added, {size}")),
-            Some(old) if old.health == disk.health => {}
-            Some(_) => match disk.health {
-                DiskHealth::Failed => say(Kind::DiskFault, true, format!("{place} failed")),
-                DiskHealth::Missing => say(
-                    Kind::DiskFault,
-                    true,
-                    format!("{place} is missing: pulsard there runs without it"),
-                ),
-                DiskHealth::Good => say(Kind::DiskAdded, false, format!("{place} is in use again")),
-            },
+        let Some(old) = was.disks.get(id) else {
+            let size = super::size::human(disk.blocks * cluster::BLOCK_SIZE as u64);
+            news.push((Kind::DiskAdded, false, format!("{place} was added, {size}")));
+            continue;
+        };
+
+        if old.health != disk.health {
+            let (kind, what) = match disk.health {
+                DiskHealth::Failed => (Kind::DiskFault, "failed"),
+                DiskHealth::Missing => {
+                    (Kind::DiskFault, "is missing: pulsard there runs without it")
+                }
+                DiskHealth::Good => (Kind::DiskAdded, "is in use again"),
+            };
+            news.push((kind, kind == Kind::DiskFault, format!("{place} {what}")));
         }
     }
+}
 
+fn add_new_filesystems(was: &Config, config: &Config, news: &mut Vec<News>) {
     for (id, fs) in &config.filesystems {
-        if fs.formatted && !was.filesystems.get(id).is_some_and(|f| f.formatted) {
-            say(
-                Kind::FsMade,
-                false,
-                format!(
-                    "file system {} was created (copies: {})",
-                    fs.name, fs.copies
-                ),
+        let was_formatted = was.filesystems.get(id).is_some_and(|old| old.formatted);
+        if fs.formatted && !was_formatted {
+            let text = format!(
+                "file system {} was created (copies: {})",
+                fs.name, fs.copies
             );
+            news.push((Kind::FsMade, false, text));
         }
     }
+}
 
-    // A disk holds many copies, and they change together.
-    let mut copies: Vec<(DiskId, MemberState, Vec<MirrorId>)> = Vec::new();
+/// The copies of one disk that have entered one state. A disk holds many copies, and they change
+/// together, so they share an event.
+struct CopyChange {
+    disk: DiskId,
+    state: MemberState,
+    mirrors: Vec<MirrorId>,
+}
+
+fn copy_changes(was: &Config, config: &Config) -> Vec<CopyChange> {
+    let mut changes: Vec<CopyChange> = Vec::new();
     for (id, mirror) in &config.mirrors {
         let Some(old) = was.mirrors.get(id) else {
             continue;
         };
-        for member in &mirror.members {
-            let Some(then) = old
-                .members
-                .iter()
-                .find(|m| m.disk == member.disk)
-                .map(|m| m.state)
-            else {
-                continue;
-            };
 
-            if then == member.state {
+        for member in &mirror.members {
+            let disk = member.disk;
+            let state = member.state;
+            let then = old.members.iter().find(|copy| copy.disk == disk);
+            if then.is_none_or(|then| then.state == state) {
                 continue;
             }
 
-            match copies
+            let alike = changes
                 .iter_mut()
-                .find(|(disk, state, _)| (*disk, *state) == (member.disk, member.state))
-            {
-                Some((.., mirrors)) => mirrors.push(*id),
-                None => copies.push((member.disk, member.state, vec![*id])),
+                .find(|change| change.disk == disk && change.state == state);
+            match alike {
+                Some(change) => change.mirrors.push(*id),
+                None => changes.push(CopyChange {
+                    disk,
+                    state,
+                    mirrors: vec![*id],
+                }),
             }
         }
     }
 
-    for (disk, state, mirrors) in copies {
+    changes
+}
+
+impl CopyChange {
+    fn news(&self, config: &Config) -> News {
+        let disk = self.disk;
         let node = config
             .node_of(disk)
-            .map_or_else(|| "?".into(), |n| node_name(config, n));
-        let (copy, is, has) = match mirrors[..] {
-            [id] => (
-                format!("copy of mirror {id} on disk {disk} ({node})"),
-                "is",
-                "has",
-            ),
-            _ => (
-                format!("{} copies on disk {disk} ({node})", mirrors.len()),
-                "are",
-                "have",
-            ),
+            .map_or_else(|| "?".into(), |node| node_name(config, node));
+        let (copy, is, has) = match self.mirrors[..] {
+            [id] => (format!("copy of mirror {id}"), "is", "has"),
+            _ => (format!("{} copies", self.mirrors.len()), "are", "have"),
         };
 
-        let (kind, text) = match state {
+        let (kind, state) = match self.state {
             MemberState::InSync => (Kind::CopyInSync, format!("{is} in sync")),
             MemberState::Stale { since } => (
                 Kind::CopyStale,
@@ -248,32 +268,9 @@ pub fn changes(old: Option<&View>, new: &View) -> Vec<News> {
                 ),
             ),
         };
-        say(kind, kind == Kind::CopyStale, format!("{copy} {text}"));
+        let text = format!("{copy} on disk {disk} ({node}) {state}");
+        (kind, kind == Kind::CopyStale, text)
     }
-
-    if config.epoch != was.epoch {
-        say(
-            Kind::Epoch,
-            false,
-            format!("epoch {}: {}", config.epoch.0, who(new)),
-        );
-    }
-
-    if new.recovered != before.recovered && new.recovered > cluster::Layer::None {
-        let name = layer_name(new.recovered);
-        let all = if new.recovered == cluster::Layer::Fs {
-            "; recovery is complete"
-        } else {
-            ""
-        };
-        say(
-            Kind::Recovered,
-            false,
-            format!("epoch {}: layer {name} has recovered{all}", config.epoch.0),
-        );
-    }
-
-    out
 }
 
 fn who(view: &View) -> String {

@@ -260,7 +260,8 @@ mod tests {
     fn losses_of_older_daemons_stay_readable() {
         let old = json!({
             "time_ms": 1, "node": "n1", "cause": "crash", "fs": "data", "file_count": 1,
-            "files": [{ "inode": 7, "generation": null, "path": "/a" }], "barred": [{ "pid": 2, "session": 3, "command": "sh" }],
+            "files": [{ "inode": 7, "generation": null, "path": "/a" }],
+            "barred": [{ "pid": 2, "session": 3, "command": "sh" }],
         });
         let loss: Loss = serde_json::from_value(old).unwrap();
         assert_eq!(

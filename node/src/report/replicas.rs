@@ -123,12 +123,11 @@ impl Health {
             format!("{what}{count} file{}", if *count == 1 { "" } else { "s" })
         }));
 
-        match parts.is_empty() {
-            true => self
-                .lacks_uncounted
-                .then(|| "it lacks files that the target has refused".into()),
-            false => Some(format!("it lacks {}", parts.join(", "))),
+        if !parts.is_empty() {
+            return Some(format!("it lacks {}", parts.join(", ")));
         }
+        self.lacks_uncounted
+            .then(|| "it lacks files that the target has refused".into())
     }
 }
 

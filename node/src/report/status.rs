@@ -24,7 +24,7 @@ pub use snapshots::{ReplicaLag, SnapshotSummary};
 
 use answers::{can_heal_node, can_lose_domain, can_lose_node, data_safe, writes_accepted};
 use cluster::config::{Config, MemberState, MirrorInfo};
-use cluster::{Layer, NodeId, VecMap, VecSet, View};
+use cluster::{Layer, MirrorId, NodeId, VecMap, VecSet, View};
 use consensus::raft::Quorum;
 use lists::{disks, filesystems, mirrors, nodes};
 use mirror::DiskErrors;
@@ -492,29 +492,24 @@ fn list<T: std::fmt::Display>(items: impl IntoIterator<Item = T>) -> String {
         .join(", ")
 }
 
+fn voters(config: &Config) -> VecSet<NodeId> {
+    let voting = config.nodes.iter().filter(|(_, node)| node.voter);
+    voting.map(|(id, _)| *id).collect()
+}
+
+fn mirrors_that(config: &Config, is_meant: impl Fn(&MirrorInfo) -> bool) -> Vec<MirrorId> {
+    let meant = config.mirrors.iter().filter(|(_, mirror)| is_meant(mirror));
+    meant.map(|(id, _)| *id).collect()
+}
+
 /// Builds the report from the view and the daemon's facts.
 pub fn assess(view: &View, facts: &Facts) -> Status {
     let config = &*view.config;
     let current = view.member && facts.lease_valid;
     let up = config.up();
-    let voters: VecSet<NodeId> = config
-        .nodes
-        .iter()
-        .filter(|(_, n)| n.voter)
-        .map(|(id, _)| *id)
-        .collect();
-    let mirrors_that = |is: &dyn Fn(&MirrorInfo) -> bool| {
-        Vec::from_iter(
-            config
-                .mirrors
-                .iter()
-                .filter(|(_, m)| is(m))
-                .map(|(id, _)| *id),
-        )
-    };
-
-    let lost = mirrors_that(&|mirror| good_nodes(config, mirror).is_empty());
-    let thin = mirrors_that(&|mirror| {
+    let voters = voters(config);
+    let lost = mirrors_that(config, |mirror| good_nodes(config, mirror).is_empty());
+    let thin = mirrors_that(config, |mirror| {
         (1..wanted_copies(config, mirror)).contains(&good_nodes(config, mirror).len())
     });
     let unhealable = facts
@@ -561,58 +556,62 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
         page: None,
     };
 
-    status.raw_bytes = status.disks.iter().map(|d| d.size_bytes).sum();
-    status.raw_free_bytes = status
-        .disks
-        .iter()
-        .map(|d| d.size_bytes.saturating_sub(d.used_bytes))
-        .sum();
+    for disk in &status.disks {
+        status.raw_bytes += disk.size_bytes;
+        status.raw_free_bytes += disk.size_bytes.saturating_sub(disk.used_bytes);
+    }
+    add_problems(&mut status, view, facts, &lost);
+    status
+}
 
-    if let Some(fs) = facts.lost_block.and_then(|block| {
-        config
-            .filesystems
-            .get(&config.mirrors.get(&block.mirror)?.fs)
-    }) {
-        let what = format!(
-            "{} has blocks that are damaged on every copy within reach",
-            fs.name
-        );
-        let action = format!(
-            "'pulsar events' names the files; restore or remove them, and run 'pulsar fsck {}'",
-            fs.name
-        );
+/// Adds all problems, the worst first. The order of the steps matters, because some of them reword
+/// or remove the problems of earlier ones.
+fn add_problems(status: &mut Status, view: &View, facts: &Facts, lost: &[MirrorId]) {
+    let config = &*view.config;
+    if let Some(block) = facts.lost_block
+        && let Some(mirror) = config.mirrors.get(&block.mirror)
+        && let Some(fs) = config.filesystems.get(&mirror.fs)
+    {
+        let problem = blocks_lost(&fs.name);
         if lost.is_empty() {
-            status.data_safe = answer(Level::Bad, format!("not all of it: {what}"));
+            status.data_safe = answer(Level::Bad, format!("not all of it: {}", problem.what));
         }
-
-        status.problems.push(Problem {
-            code: "blocks_lost".into(),
-            level: Level::Bad,
-            what,
-            action,
-        });
+        status.problems.push(problem);
     }
 
-    if !current {
+    if !status.current {
         let lost_state = facts
             .findings
             .get(&view.me)
             .and_then(|own| own.lost_state.as_ref());
-        outside::describe(&mut status, facts.is_starting, lost_state);
+        outside::describe(status, facts.is_starting, lost_state);
     }
 
-    problems(view, facts, &lost, &mut status.problems);
-    agreement::describe(&mut status, view, facts);
+    problems(view, facts, lost, &mut status.problems);
+    agreement::describe(status, view, facts);
     status
         .problems
         .extend(facts.losses.iter().map(lost::problem));
-    blocked::report(&mut status, &facts.blocked);
-    stalls::report(&mut status, &facts.stalls);
+    blocked::report(status, &facts.blocked);
+    stalls::report(status, &facts.stalls);
     snapshots::add_problems(config, facts, &mut status.problems);
     reverted::add_problems(config, &mut status.problems);
+
     outside::drop_outdated(&mut status.problems);
-    status.problems.sort_by_key(|p| std::cmp::Reverse(p.level));
     status
+        .problems
+        .sort_by_key(|problem| std::cmp::Reverse(problem.level));
+}
+
+fn blocks_lost(fs: &str) -> Problem {
+    Problem {
+        code: "blocks_lost".into(),
+        level: Level::Bad,
+        what: format!("{fs} has blocks that are damaged on every copy within reach"),
+        action: format!(
+            "'pulsar events' names the files; restore or remove them, and run 'pulsar fsck {fs}'"
+        ),
+    }
 }
 
 fn wanted_copies(config: &Config, mirror: &MirrorInfo) -> usize {

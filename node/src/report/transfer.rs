@@ -82,7 +82,10 @@ impl std::fmt::Display for DifferenceLine {
             Change::Renamed => 'R',
         };
         write!(f, "{sign} {}", self.path)?;
-        self.to.iter().try_for_each(|to| write!(f, " -> {to}"))
+        if let Some(to) = &self.to {
+            write!(f, " -> {to}")?;
+        }
+        Ok(())
     }
 }
 

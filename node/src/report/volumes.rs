@@ -21,7 +21,7 @@ pub(crate) fn is_name(name: &str) -> bool {
     name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && name
             .bytes()
-            .all(|own| own.is_ascii_alphanumeric() || b"._-".contains(&own))
+            .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
 }
 
 /// The volume whose files have this path.
@@ -134,11 +134,11 @@ pub struct VolumeStatus {
 /// Names the first volumes that have a problem. Returns `None` if there is none.
 fn named(volumes: &[VolumeStatus], has_problem: fn(&VolumeStatus) -> bool) -> Option<String> {
     let mut all = volumes.iter().filter(|volume| has_problem(volume));
-    let name = |own: &VolumeStatus| {
-        if own.fs == FS_NAME {
-            own.name.clone()
+    let name = |volume: &VolumeStatus| {
+        if volume.fs == FS_NAME {
+            volume.name.clone()
         } else {
-            format!("{}:{}", own.fs, own.name)
+            format!("{}:{}", volume.fs, volume.name)
         }
     };
     let first = Vec::from_iter(all.by_ref().take(NAMED_MAX).map(name)).join(", ");
@@ -150,106 +150,83 @@ fn named(volumes: &[VolumeStatus], has_problem: fn(&VolumeStatus) -> bool) -> Op
 
 /// Adds the volumes and the drivers to a report, with their problems.
 pub fn add_to(status: &mut Status, volumes: Vec<VolumeStatus>, drivers: Vec<DriverStatus>) {
-    let mut problems = Vec::new();
     // A node that is down has a problem of its own.
-    for DriverStatus { node, report, .. } in drivers.iter().filter(|driver| driver.is_up) {
-        let log = format!(
-            "on {node}, see 'journalctl -u pulsar-volumes', or volumes.log in the state directory"
-        );
-        let absent = report
-            .absence
-            .iter()
-            .map(|why| format!("the driver of the volumes does not run on {node}: {why}"));
-        let troubles = report
-            .parts
-            .iter()
-            .filter_map(|(name, part)| Some((name, part.trouble.as_ref()?)));
+    for driver in drivers.iter().filter(|driver| driver.is_up) {
+        add_driver_problems(driver, &mut status.problems);
+    }
+    add_size_problems(status, &volumes);
+    status
+        .problems
+        .sort_by_key(|problem| std::cmp::Reverse(problem.level));
 
-        for what in absent.chain(
-            troubles.map(|(name, why)| format!("the driver for {name} fails on {node}: {why}")),
-        ) {
-            problems.push(Problem {
-                code: "driver_down".into(),
-                level: Level::Warning,
-                what,
-                action: log.clone(),
-            });
-        }
+    status.volumes = volumes;
+    status.drivers = drivers;
+}
 
-        for what in report
-            .broken
-            .iter()
-            .map(|what| format!("on {node}, {what}"))
-        {
-            let action = format!("stop or restart these containers on {node}");
-            problems.push(Problem {
-                code: "volume_broken".into(),
-                level: Level::Warning,
-                what,
-                action,
-            });
+fn warning(code: &str, what: String, action: &str) -> Problem {
+    Problem {
+        code: code.into(),
+        level: Level::Warning,
+        what,
+        action: action.into(),
+    }
+}
+
+fn add_driver_problems(driver: &DriverStatus, problems: &mut Vec<Problem>) {
+    let DriverStatus { node, report, .. } = driver;
+    let see_log = format!(
+        "on {node}, see 'journalctl -u pulsar-volumes', or volumes.log in the state directory"
+    );
+    if let Some(why) = &report.absence {
+        let what = format!("the driver of the volumes does not run on {node}: {why}");
+        problems.push(warning("driver_down", what, &see_log));
+    }
+
+    for (name, part) in &report.parts {
+        if let Some(why) = &part.trouble {
+            let what = format!("the driver for {name} fails on {node}: {why}");
+            problems.push(warning("driver_down", what, &see_log));
         }
     }
 
-    for fs in status
-        .filesystems
-        .iter()
-        .filter(|fs| fs.used_bytes.is_some())
-    {
-        let sizes = volumes
+    for what in &report.broken {
+        let what = format!("on {node}, {what}");
+        let action = format!("stop or restart these containers on {node}");
+        problems.push(warning("volume_broken", what, &action));
+    }
+}
+
+fn add_size_problems(status: &mut Status, volumes: &[VolumeStatus]) {
+    let problems = &mut status.problems;
+    for fs in &status.filesystems {
+        let sum = volumes
             .iter()
             .filter(|volume| volume.fs == fs.name)
-            .filter_map(|volume| volume.size_bytes);
-        if let Some(sum) = sizes
-            .reduce(u64::saturating_add)
-            .filter(|sum| *sum > fs.size_bytes)
-        {
+            .filter_map(|volume| volume.size_bytes)
+            .fold(0, u64::saturating_add);
+        if fs.used_bytes.is_some() && sum > fs.size_bytes {
             let name = &fs.name;
             let sum = human(sum);
             let size = human(fs.size_bytes);
             let what =
                 format!("the volumes of {name} may grow to {sum}, but it can hold only {size}");
-            let action =
-                "add a disk before they fill, or lower a size with 'pulsar volume resize'".into();
-            problems.push(Problem {
-                code: "volumes_too_large".into(),
-                level: Level::Warning,
-                what,
-                action,
-            });
+            let action = "add a disk before they fill, or lower a size with 'pulsar volume resize'";
+            problems.push(warning("volumes_too_large", what, action));
         }
     }
 
-    if let Some(names) = named(&volumes, |volume| volume.is_over_size) {
+    if let Some(names) = named(volumes, |volume| volume.is_over_size) {
         let what = format!("these volumes are over their size, so no file there can grow: {names}");
-        let action = "raise the size with 'pulsar volume resize', or remove files".into();
-        problems.push(Problem {
-            code: "volume_over_size".into(),
-            level: Level::Warning,
-            what,
-            action,
-        });
+        let action = "raise the size with 'pulsar volume resize', or remove files";
+        problems.push(warning("volume_over_size", what, action));
     }
 
-    if let Some(names) = named(&volumes, |volume| volume.lacks_limit) {
+    if let Some(names) = named(volumes, |volume| volume.lacks_limit) {
         let what = format!("these volumes have a size, but no quota that enforces it: {names}");
         let action = "start their containers, which sets it, or run the commands that 'pulsar \
-                      volume list' prints"
-            .into();
-        problems.push(Problem {
-            code: "volume_without_quota".into(),
-            level: Level::Warning,
-            what,
-            action,
-        });
+                      volume list' prints";
+        problems.push(warning("volume_without_quota", what, action));
     }
-
-    status.problems.extend(problems);
-    status
-        .problems
-        .sort_by_key(|problem| std::cmp::Reverse(problem.level));
-    status.volumes = volumes;
-    status.drivers = drivers;
 }
 
 #[cfg(test)]

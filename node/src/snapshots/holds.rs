@@ -59,7 +59,7 @@ fn superseded(all: &Snapshots, from: Option<&Snapshot>, to: &Snapshot) -> VecSet
         };
     all.shown()
         .filter(is_superseded)
-        .map(|own| own.number)
+        .map(|snapshot| snapshot.number)
         .collect()
 }
 

@@ -85,7 +85,7 @@ pub(crate) fn own(snapshots: &Snapshots) -> impl DoubleEndedIterator<Item = &Sna
 /// The numbers of those snapshots, each with its time.
 pub(crate) fn taken(snapshots: &Snapshots) -> Vec<(SnapshotPoint, u64)> {
     own(snapshots)
-        .map(|own| (own.number, own.title.taken))
+        .map(|snapshot| (snapshot.number, snapshot.title.taken))
         .collect()
 }
 
@@ -126,9 +126,9 @@ impl Periods {
         for (period, kept) in Period::of(self.schedule) {
             let mut firsts = VecMap::new();
             for (number, time) in taken {
-                _ = firsts
+                firsts
                     .entry(period.number(*time, &self.at))
-                    .or_insert(*number)
+                    .or_insert(*number);
             }
 
             // The order of the snapshot points counts, because a clock may have been far ahead.

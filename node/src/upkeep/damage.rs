@@ -20,6 +20,8 @@ use tokio::sync::broadcast::error::RecvError;
 const BURST: Duration = Duration::from_secs(1);
 /// The maximum number of files that one burst lists. It only counts the rest.
 const NAMED_MAX: usize = 100;
+/// The maximum number of blocks that the event of one file lists.
+const BLOCKS_NAMED_MAX: usize = 8;
 /// The timeout for resolving a file's path. A directory may be damaged or unreachable.
 const PATHS_TIME_MAX: Duration = Duration::from_secs(30);
 
@@ -176,26 +178,19 @@ async fn tell_lost(node: Weak<Node>, lost: BTreeMap<Ino, Vec<BlockNo>>) {
         );
     }
 
-    if let (Some(node), Some(more)) = (
-        node.upgrade(),
-        files.checked_sub(NAMED_MAX).filter(|more| *more > 0),
-    ) {
-        node.events().add(
-            Kind::Lost,
-            true,
-            format!("{more} more files have blocks that are damaged on every copy"),
-        );
+    if files > NAMED_MAX
+        && let Some(node) = node.upgrade()
+    {
+        let more = files - NAMED_MAX;
+        let text = format!("{more} more files have blocks that are damaged on every copy");
+        node.events().add(Kind::Lost, true, text);
     }
 }
 
 fn fs_of(config: &Config, block: BlockNo) -> Option<String> {
-    Some(
-        config
-            .filesystems
-            .get(&config.mirrors.get(&block.mirror)?.fs)?
-            .name
-            .clone(),
-    )
+    let mirror = config.mirrors.get(&block.mirror)?;
+    let fs = config.filesystems.get(&mirror.fs)?;
+    Some(fs.name.clone())
 }
 
 fn say_lost(events: &EventLog, fs: &str, ino: Ino, blocks: &[BlockNo], path: Option<&[u8]>) {
@@ -204,7 +199,11 @@ fn say_lost(events: &EventLog, fs: &str, ino: Ino, blocks: &[BlockNo], path: Opt
         (None, Ino(0)) => "an unknown file".into(),
         (None, _) => format!("inode {} (path unknown)", ino.0),
     };
-    let some: Vec<String> = blocks.iter().take(8).map(BlockNo::to_string).collect();
+    let some: Vec<String> = blocks
+        .iter()
+        .take(BLOCKS_NAMED_MAX)
+        .map(BlockNo::to_string)
+        .collect();
     let more = if blocks.len() > some.len() {
         ", …"
     } else {
@@ -221,94 +220,68 @@ fn say_lost(events: &EventLog, fs: &str, ino: Ino, blocks: &[BlockNo], path: Opt
 
 /// Makes an event from any report that is not about damage or a resync.
 fn tell(report: &MirrorEvent) -> Option<News> {
-    Some(match report {
-        MirrorEvent::Repaired { .. } | MirrorEvent::Corrupt { .. } => return None,
-        MirrorEvent::ResyncStarted { .. }
+    match report {
+        MirrorEvent::Repaired { .. }
+        | MirrorEvent::Corrupt { .. }
+        | MirrorEvent::ResyncStarted { .. }
         | MirrorEvent::ResyncProgress { .. }
-        | MirrorEvent::ResyncFinished { .. } => {
-            return None;
-        }
+        | MirrorEvent::ResyncFinished { .. } => None,
         MirrorEvent::TagsLost { disk, blocks, why } => {
-            let what = format!("disk {disk}: the tags of {blocks} blocks cannot be read ({why})");
-            (
-                Kind::Repair,
-                true,
-                format!("{what}; they are repaired from other copies"),
-            )
+            let text = format!(
+                "disk {disk}: the tags of {blocks} blocks cannot be read ({why}); they are \
+                 repaired from other copies"
+            );
+            Some((Kind::Repair, true, text))
         }
         MirrorEvent::DiskBehind { disk, epoch } => {
-            let what = format!(
+            let text = format!(
                 "disk {disk} holds old data, from epoch {epoch} (restored from a backup or a \
-                 snapshot, or damaged)"
+                 snapshot, or damaged); the cluster updates its copies, and does not use them \
+                 until that is done"
             );
-            (
-                Kind::Repair,
-                true,
-                format!(
-                    "{what}; the cluster updates its copies, and does not use them until that is \
-                     done"
-                ),
-            )
+            Some((Kind::Repair, true, text))
         }
         MirrorEvent::WrongPointer {
             block,
             owner,
             blocks,
         } => {
-            let why = format!(
-                "inode {owner} points to {block}, which it does not own; run 'pulsar fsck NAME \
-                 --repair'"
+            let text = format!(
+                "the disks have refused to change {blocks} block(s): inode {owner} points to \
+                 {block}, which it does not own; run 'pulsar fsck NAME --repair'"
             );
-            (
-                Kind::Lost,
-                true,
-                format!("the disks have refused to change {blocks} block(s): {why}"),
-            )
+            Some((Kind::Lost, true, text))
         }
         MirrorEvent::DiskFaulted { disk, why } => {
-            (Kind::DiskFault, true, format!("disk {disk} failed: {why}"))
+            Some((Kind::DiskFault, true, format!("disk {disk} failed: {why}")))
         }
-        MirrorEvent::DiskSpace { disk, lacks } => (
-            Kind::Space,
-            lacks.is_some(),
-            space_text(&format!("disk {disk}"), lacks.as_deref()),
-        ),
+        MirrorEvent::DiskSpace { disk, lacks } => {
+            let text = space_text(&format!("disk {disk}"), lacks.as_deref());
+            Some((Kind::Space, lacks.is_some(), text))
+        }
         MirrorEvent::DiskSilent { disk, silent: true } => {
-            let effect = "the cluster continues without it, and uses it again once it responds";
-            (
-                Kind::DiskFault,
-                true,
-                format!("disk {disk} does not respond; {effect}"),
-            )
+            let text = format!(
+                "disk {disk} does not respond; the cluster continues without it, and uses it \
+                 again once it responds"
+            );
+            Some((Kind::DiskFault, true, text))
         }
         MirrorEvent::DiskSilent {
             disk,
             silent: false,
-        } => (
-            Kind::DiskAdded,
-            false,
-            format!("disk {disk} responds again"),
-        ),
-        MirrorEvent::ScrubFinished {
-            report:
-                mirror::ScrubReport {
-                    checked,
-                    repaired,
-                    unrepaired,
-                    ..
-                },
         } => {
-            let counts = format!(
-                "{checked} blocks read, {repaired} copies repaired, {unrepaired} damaged beyond \
-                 repair"
-            );
-            (
-                Kind::Task,
-                *unrepaired > 0,
-                format!("scrub of this node's disks: {counts}"),
-            )
+            let text = format!("disk {disk} responds again");
+            Some((Kind::DiskAdded, false, text))
         }
-    })
+        MirrorEvent::ScrubFinished { report } => {
+            let text = format!(
+                "scrub of this node's disks: {} blocks read, {} copies repaired, {} damaged \
+                 beyond repair",
+                report.checked, report.repaired, report.unrepaired
+            );
+            Some((Kind::Task, report.unrepaired > 0, text))
+        }
+    }
 }
 
 #[cfg(test)]

@@ -29,8 +29,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// The interval between two looks at the configuration.
 const LOOK: Duration = Duration::from_millis(250);
-/// The first and the longest pause after a repair has failed.
-const PAUSES: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(3600));
+/// The first pause after a repair has failed. Each further failure doubles it.
+const PAUSE_MIN: Duration = Duration::from_secs(2);
+/// The longest pause after a repair has failed.
+const PAUSE_MAX: Duration = Duration::from_secs(3600);
 /// How long the nodes may take to flush before a repair.
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(60);
 /// The maximum number of changed files that get an event.
@@ -82,7 +84,7 @@ impl Node {
                 {
                     let pause = pauses
                         .get(id)
-                        .map_or(PAUSES.0, |(last, _)| PAUSES.1.min(*last * 2));
+                        .map_or(PAUSE_MIN, |(last, _)| PAUSE_MAX.min(*last * 2));
                     pauses.insert(*id, (pause, Instant::now() + pause));
                     let text = format!(
                         "{failure}; the next attempt follows in {}",

@@ -168,7 +168,7 @@ impl Job {
                 for own in config
                     .snapshots_of(id)
                     .shown()
-                    .filter(|own| due.contains(&own.number))
+                    .filter(|snapshot| due.contains(&snapshot.number))
                 {
                     if has_schedule && own.has_arrived_whole() {
                         node.retire_received(id, own).await?;
@@ -251,25 +251,13 @@ impl Node {
 
         // The free space must be newer than the news of a sweep's end.
         let config = self.config();
-        let usage = fs
-            .disk()
-            .usage()
-            .await
-            .context(|| "the free space is unknown".into())?;
+        let unknown = || "the free space is unknown".to_owned();
+        let usage = fs.disk().usage().await.context(unknown)?;
         let snapshots = config.snapshots_of(id);
         let lack = SpaceUse::of(usage).lack();
         if lack == 0 {
-            if is_due
-                && let Err(why) = self
-                    .take_snapshot(name, schedule::name_at(now), Origin::Schedule, None, None)
-                    .await
-            {
-                // The command that sets a schedule follows it too, and may have come first.
-                return if periods.is_due(&schedule::taken(self.config().snapshots_of(id)), now) {
-                    Err(why)
-                } else {
-                    Ok(())
-                };
+            if is_due {
+                self.take_due_snapshot(id, name, &periods, now).await?;
             }
             return Ok(());
         }
@@ -280,7 +268,10 @@ impl Node {
         }
 
         // The newest snapshot always stays.
-        let older = schedule::own(snapshots).rev().skip(1).map(|own| own.number);
+        let older = schedule::own(snapshots)
+            .rev()
+            .skip(1)
+            .map(|snapshot| snapshot.number);
         let candidates =
             VecSet::from_iter(older.filter(|number| !config.retention_of(id).holds(*number)));
         if !may_delete || usage.is_partial || candidates.is_empty() {
@@ -293,15 +284,8 @@ impl Node {
             .context(|| "cannot count the blocks of the snapshots".into())?;
 
         // The count can take long, and users may have made space meanwhile.
-        let lack = lack.min(
-            SpaceUse::of(
-                fs.disk()
-                    .usage()
-                    .await
-                    .context(|| "the free space is unknown".into())?,
-            )
-            .lack(),
-        );
+        let usage = fs.disk().usage().await.context(unknown)?;
+        let lack = lack.min(SpaceUse::of(usage).lack());
         let Some(chosen) = schedule::sacrifice(&candidates, |numbers| {
             held.freed_by(numbers, snapshots) * BLOCK >= lack
         }) else {
@@ -315,6 +299,30 @@ impl Node {
             format!("{name} lacks space, so its schedule deletes snapshot {list}")
         })
         .await
+    }
+
+    async fn take_due_snapshot(
+        self: &Arc<Self>,
+        id: FsId,
+        name: &str,
+        periods: &Periods,
+        now: u64,
+    ) -> Outcome<()> {
+        let title = schedule::name_at(now);
+        let Err(why) = self
+            .take_snapshot(name, title, Origin::Schedule, None, None)
+            .await
+        else {
+            return Ok(());
+        };
+
+        // The command that sets a schedule follows it too, and may have come first.
+        let taken = schedule::taken(self.config().snapshots_of(id));
+        if periods.is_due(&taken, now) {
+            Err(why)
+        } else {
+            Ok(())
+        }
     }
 
     /// Runs the jobs until the node stops.

@@ -209,7 +209,8 @@ pub(crate) async fn run(node: Arc<Node>, quiet: Duration) {
     loop {
         let config = node.config();
         if lives != lives_of(&config) {
-            (lives, changed) = (lives_of(&config), Instant::now());
+            lives = lives_of(&config);
+            changed = Instant::now();
         }
 
         let mut is_idle = true;

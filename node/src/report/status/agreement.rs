@@ -21,98 +21,85 @@ pub(super) fn describe(status: &mut Status, view: &View, facts: &Facts) {
     }
 
     let lossy = lossy_groups(config, losses, &facts.findings);
-    let with_lossy_path = || lossy.iter().flatten().flat_map(|((a, b), _)| [*a, *b]);
-    if facts.leader.is_some() && with_lossy_path().any(|node| node == view.me) && !view.member {
-        for problem in status
-            .problems
-            .iter_mut()
-            .filter(|problem| problem.code == "cut_off")
-        {
-            problem.what = format!(
-                "node {} stays outside the cluster, because its paths lose packets",
-                status.node
-            );
-            problem.action = "repair its link; this node then rejoins by itself".into();
+    let on_lossy_path = Vec::from_iter(lossy.iter().flatten().flat_map(|((a, b), _)| [*a, *b]));
+    let on_broken_path = Vec::from_iter(broken.iter().flat_map(|(a, b)| [*a, *b]));
+    if facts.leader.is_some() {
+        if on_broken_path.contains(&view.me) {
+            explain_cut_off(status, "it cannot reach all other nodes", "the broken path");
+        } else if on_lossy_path.contains(&view.me) && !view.member {
+            explain_cut_off(status, "its paths lose packets", "its link");
         }
     }
-
-    if facts.leader.is_some() && broken.iter().any(|(a, b)| view.me == *a || view.me == *b) {
-        for problem in status
-            .problems
-            .iter_mut()
-            .filter(|problem| problem.code == "cut_off")
-        {
-            problem.what = format!(
-                "node {} stays outside the cluster, because it cannot reach all other nodes",
-                status.node
-            );
-            problem.action = "repair the broken path; this node then rejoins by itself".into();
-        }
+    for node in on_broken_path.into_iter().chain(on_lossy_path) {
+        explain_down(&mut status.problems, config, node);
     }
 
-    for node in broken
+    let problems = &mut status.problems;
+    problems.extend(broken.iter().map(|pair| path_broken(config, *pair)));
+    problems.extend(lossy.iter().map(|paths| path_lossy(config, paths)));
+    problems.extend(tcp_blocked(config, facts));
+    problems.extend(config_differs(config, &facts.findings));
+
+    let rivalry = facts
+        .findings
         .iter()
-        .flat_map(|(a, b)| [*a, *b])
-        .chain(with_lossy_path())
-    {
-        let down = format!("node {} is down", place(config, node));
-        for problem in status
-            .problems
-            .iter_mut()
-            .filter(|problem| problem.what == down)
-        {
+        .find_map(|(node, found)| Some((*node, found.rival?)));
+    if let Some((own, rival)) = rivalry {
+        let down = format!("node {} is down", place(config, rival));
+        problems.retain(|problem| problem.what != down);
+        let split = cluster_split(&node_name(config, own), &node_name(config, rival));
+        problems.insert(0, split);
+    }
+}
+
+/// Names the fault of the network that keeps this node outside the cluster.
+fn explain_cut_off(status: &mut Status, why: &str, faulty: &str) {
+    for problem in &mut status.problems {
+        if problem.code == "cut_off" {
             problem.what = format!(
-                "node {} runs, but stays outside the cluster",
-                place(config, node)
+                "node {} stays outside the cluster, because {why}",
+                status.node
             );
+            problem.action = format!("repair {faulty}; this node then rejoins by itself");
+        }
+    }
+}
+
+/// Corrects the report that a node is down, when only its paths are at fault.
+fn explain_down(problems: &mut [Problem], config: &Config, node: NodeId) {
+    let place = place(config, node);
+    let down = format!("node {place} is down");
+    for problem in problems {
+        if problem.what == down {
+            problem.what = format!("node {place} runs, but stays outside the cluster");
             problem.action = "repair its paths; the node then rejoins by itself".into();
         }
     }
+}
 
-    status
-        .problems
-        .extend(broken.iter().map(|pair| path_broken(config, *pair)));
-    status
-        .problems
-        .extend(lossy.iter().map(|paths| path_lossy(config, paths)));
-
-    let without_tcp = facts
-        .findings
-        .iter()
-        .flat_map(|(from, found)| found.reach.without_tcp.iter().map(move |to| (*to, *from)));
+/// Returns a problem for each node that some others reach only over UDP.
+fn tcp_blocked(config: &Config, facts: &Facts) -> Vec<Problem> {
     let mut callers: VecMap<NodeId, Vec<String>> = VecMap::new();
-    for (to, from) in without_tcp {
-        callers.entry(to).or_default().push(node_name(config, from));
+    for (from, found) in &facts.findings {
+        for to in &found.reach.without_tcp {
+            callers
+                .entry(*to)
+                .or_default()
+                .push(node_name(config, *from));
+        }
     }
 
-    status
-        .problems
-        .extend(callers.into_iter().map(|(to, from)| Problem {
-            code: "tcp_blocked".into(),
-            level: Level::Warning,
-            what: format!(
-                "{} can reach {} over UDP, but not over TCP, so data moves more slowly",
-                list(from),
-                place(config, to)
-            ),
-            action: "let the firewalls between these nodes pass TCP to that port".into(),
-        }));
-
-    status
-        .problems
-        .extend(config_differs(config, &facts.findings));
-    if let Some((own, rival)) = facts
-        .findings
-        .iter()
-        .find_map(|(node, found)| Some((*node, found.rival?)))
-    {
-        let down = format!("node {} is down", place(config, rival));
-        status.problems.retain(|problem| problem.what != down);
-        status.problems.insert(
-            0,
-            cluster_split(&node_name(config, own), &node_name(config, rival)),
-        );
-    }
+    let problems = callers.into_iter().map(|(to, from)| Problem {
+        code: "tcp_blocked".into(),
+        level: Level::Warning,
+        what: format!(
+            "{} can reach {} over UDP, but not over TCP, so data moves more slowly",
+            list(from),
+            place(config, to)
+        ),
+        action: "let the firewalls between these nodes pass TCP to that port".into(),
+    });
+    problems.collect()
 }
 
 fn cluster_split(own: &str, rival: &str) -> Problem {
@@ -157,7 +144,7 @@ fn broken_pairs(
     let trusts = !current
         && findings
             .get(&me)
-            .is_some_and(|own| !own.reach.reached.is_empty());
+            .is_some_and(|found| !found.reach.reached.is_empty());
     let runs = |node: &&NodeId| {
         findings
             .values()

@@ -219,18 +219,23 @@ pub(super) fn can_heal_node(config: &Config, unhealable: &[NodeId]) -> Answer {
     )
 }
 
+/// The running nodes that lack a label, although they have a vote or copies.
+fn unlabelled_nodes(config: &Config, key: &str) -> Vec<NodeId> {
+    config
+        .up()
+        .into_iter()
+        .filter(|node| config.label_of(*node, key).is_none())
+        .filter(|node| config.nodes[node].voter || config.has_copies(*node))
+        .collect()
+}
+
 /// Whether all nodes with one value of a label can be lost. This concerns the file systems that
 /// spread by its key.
 pub(super) fn can_lose_domain(config: &Config, key: &str, quorums: &[Quorum]) -> Answer {
     let up = config.up();
-    let counts = |node: &&NodeId| config.nodes[*node].voter || config.has_copies(**node);
-    let unlabelled: Vec<_> = up
-        .iter()
-        .filter(|node| config.label_of(**node, key).is_none())
-        .filter(counts)
-        .collect();
+    let unlabelled = unlabelled_nodes(config, key);
     if !unlabelled.is_empty() {
-        let names = list(unlabelled.iter().map(|node| node_name(config, **node)));
+        let names = list(unlabelled.iter().map(|node| node_name(config, *node)));
         return answer(
             Level::Warning,
             format!(
@@ -244,7 +249,7 @@ pub(super) fn can_lose_domain(config: &Config, key: &str, quorums: &[Quorum]) ->
             .placement
             .spreads
             .get(fs)
-            .is_some_and(|own| own == key)
+            .is_some_and(|spread| spread == key)
     };
     let planned: Quorum = config
         .nodes
@@ -262,9 +267,9 @@ pub(super) fn can_lose_domain(config: &Config, key: &str, quorums: &[Quorum]) ->
     } else {
         String::new()
     };
+
     let mut must_stay = BTreeSet::new();
     let mut reasons = BTreeSet::new();
-
     for value in values {
         let remains =
             |node: NodeId| up.contains(&node) && config.label_of(node, key) != Some(value);
@@ -274,31 +279,28 @@ pub(super) fn can_lose_domain(config: &Config, key: &str, quorums: &[Quorum]) ->
             .chain([&planned])
             .all(|quorum| quorum.decides(remains));
         let has_data = mirrors.all(|mirror| good_nodes(config, mirror).into_iter().any(remains));
-        reasons.extend((!has_votes).then_some("its majority of voters"));
-        reasons.extend((!has_data).then_some("the only current copy of some data"));
-        must_stay.extend((!has_votes || !has_data).then_some(value));
+        if !has_votes {
+            reasons.insert("its majority of voters");
+            must_stay.insert(value);
+        }
+        if !has_data {
+            reasons.insert("the only current copy of some data");
+            must_stay.insert(value);
+        }
     }
 
-    let others = list(
-        config
-            .filesystems
-            .iter()
-            .filter(|(id, _)| !spreads(id))
-            .map(|(_, fs)| &fs.name),
-    );
-    match (must_stay.is_empty(), others.is_empty()) {
-        (true, true) => answer(Level::Ok, "yes, any one"),
-        (true, false) => answer(
-            Level::Ok,
-            format!("yes, any one, but not for file systems without spread={key}: {others}"),
-        ),
-        _ => answer(
-            Level::Warning,
-            format!(
-                "not {}: the cluster would lose {}{remedy}",
-                list(must_stay),
-                Vec::from_iter(reasons).join(" and ")
-            ),
-        ),
+    if !must_stay.is_empty() {
+        let values = list(must_stay);
+        let reasons = Vec::from_iter(reasons).join(" and ");
+        let text = format!("not {values}: the cluster would lose {reasons}{remedy}");
+        return answer(Level::Warning, text);
     }
+
+    let others = config.filesystems.iter().filter(|(id, _)| !spreads(id));
+    let others = list(others.map(|(_, fs)| &fs.name));
+    if others.is_empty() {
+        return answer(Level::Ok, "yes, any one");
+    }
+    let text = format!("yes, any one, but not for file systems without spread={key}: {others}");
+    answer(Level::Ok, text)
 }

@@ -63,7 +63,7 @@ impl BlockedStatus {
                 };
 
                 let group = groups.entry(key).or_insert_with(first);
-                group.processes = group.processes + 1;
+                group.processes += 1;
                 group.reason = group.reason.min(reason);
             }
         }

@@ -20,6 +20,7 @@ pub(super) fn problems(view: &View, facts: &Facts, lost: &[MirrorId], out: &mut 
     };
     of_nodes(view, facts, add);
     of_disks(config, facts, add);
+    of_full_places(config, facts, add);
     of_copies(config, facts, add);
     of_lost_mirrors(config, facts, lost, add);
     of_filesystems(config, facts, add);
@@ -121,19 +122,22 @@ fn of_disks(config: &Config, facts: &Facts, add: Add<'_>) {
             "check the device and its path in the configuration file, then restart pulsard there";
         add("disk_not_opened", Level::Warning, what, action.into());
     }
+}
 
+fn of_full_places(config: &Config, facts: &Facts, add: Add<'_>) {
     for (node, what, why) in &facts.no_space {
-        let (level, effect, then) = match is_left_out(config, what) {
-            true => (
+        let (level, effect, then) = if is_left_out(config, what) {
+            (
                 Level::Warning,
                 "the cluster continues without it",
                 "the disk then catches up by itself",
-            ),
-            false => (
+            )
+        } else {
+            (
                 Level::Bad,
                 "writes to it wait",
                 "the writes then continue by themselves",
-            ),
+            )
         };
 
         let what = format!(

@@ -5,7 +5,7 @@ use crate::report::replicas::{Health, PROMOTED, ReplicaState, lag};
 use crate::report::size::duration;
 use crate::snapshots::schedule;
 use cluster::FsId;
-use cluster::config::{Config, Role, SNAPSHOTS_MAX, Schedule};
+use cluster::config::{Config, Role, SNAPSHOTS_MAX, Schedule, Snapshots};
 use serde::{Deserialize, Serialize};
 
 const FAILING: &str = "is failing, and";
@@ -70,88 +70,90 @@ pub(super) fn summary(config: &Config, fs: FsId, now: u64) -> SnapshotSummary {
 }
 
 pub(super) fn add_problems(config: &Config, facts: &Facts, out: &mut Vec<Problem>) {
-    let mut add = |code: &str, what, action| {
-        out.push(Problem {
-            code: code.into(),
-            level: Level::Warning,
-            what,
-            action,
-        })
-    };
     for (id, info) in &config.filesystems {
-        let name = &info.name;
         let snapshots = config.snapshots_of(*id);
-        let delete =
-            format!("delete snapshots ('pulsar snapshot list {name}' shows what each frees)");
-        let behind = match schedule::lateness(snapshots, facts.now_s) {
-            _ if snapshots.schedule.is_none() || snapshots.sites.is_read_only() => None,
-            _ if facts.space.get(name).is_some_and(super::SpaceUse::is_short) => Some((
-                "less than 5 % of its space is free".into(),
-                format!("{delete}, or add space"),
-            )),
-            _ if snapshots.shown().count() >= SNAPSHOTS_MAX => {
-                Some((format!("it has {SNAPSHOTS_MAX} already"), delete))
+        if let Some(problem) = schedule_problem(&info.name, snapshots, facts) {
+            out.push(problem);
+        }
+        add_replica_problems(&info.name, snapshots, facts.now_s, out);
+    }
+}
+
+/// Says why a file system gets no scheduled snapshots, although it should.
+fn schedule_problem(name: &str, snapshots: &Snapshots, facts: &Facts) -> Option<Problem> {
+    if snapshots.schedule.is_none() || snapshots.sites.is_read_only() {
+        return None;
+    }
+
+    let delete = format!("delete snapshots ('pulsar snapshot list {name}' shows what each frees)");
+    let (why, action) = if facts.space.get(name).is_some_and(super::SpaceUse::is_short) {
+        (
+            "less than 5 % of its space is free".into(),
+            format!("{delete}, or add space"),
+        )
+    } else if snapshots.shown().count() >= SNAPSHOTS_MAX {
+        (format!("it has {SNAPSHOTS_MAX} already"), delete)
+    } else {
+        let age = schedule::lateness(snapshots, facts.now_s)?;
+        (
+            format!("the last one is {} old", duration(age)),
+            "'pulsar events' on the first node says why".into(),
+        )
+    };
+
+    Some(Problem {
+        code: "snapshots_paused".into(),
+        level: Level::Warning,
+        what: format!("file system {name} gets no scheduled snapshots: {why}"),
+        action,
+    })
+}
+
+fn add_replica_problems(name: &str, snapshots: &Snapshots, now_s: u64, out: &mut Vec<Problem>) {
+    for (target, replica) in &snapshots.replicas {
+        let health = Health::of(snapshots, target, replica, now_s);
+        let lag = duration(lag(replica, now_s));
+        let age = if replica.last.is_some() {
+            "is behind by"
+        } else {
+            "has not been complete for"
+        };
+        let (what, action) = match health.state {
+            ReplicaState::New | ReplicaState::Whole => continue,
+            ReplicaState::Degraded => (
+                format!("is degraded: {}", health.lacking().unwrap_or_default()),
+                format!(
+                    "'pulsar replicate verify {name}' names the files, and --repair sends \
+                         them; --exclude leaves out what the target refuses"
+                ),
+            ),
+            ReplicaState::Late => (
+                format!("is late, and {age} {lag}"),
+                "check the way to the other site, or choose a longer interval".into(),
+            ),
+            ReplicaState::Failing => {
+                let why = replica.failure.stopped_by.as_deref().unwrap_or_default();
+                let action = if why.contains(PROMOTED) {
+                    format!(
+                        "the other site has taken over; stop the programs here, and run \
+                             'pulsar replicate demote {name}'"
+                    )
+                } else {
+                    format!(
+                        "check the other site, and the way to it; 'pulsar replicate run \
+                             {name}' tries again"
+                    )
+                };
+                (format!("{FAILING} {age} {lag}: {why}"), action)
             }
-            late => late.map(|age| {
-                (
-                    format!("the last one is {} old", duration(age)),
-                    "'pulsar events' on the first node says why".into(),
-                )
-            }),
         };
 
-        if let Some((why, action)) = behind {
-            add(
-                "snapshots_paused",
-                format!("file system {name} gets no scheduled snapshots: {why}"),
-                action,
-            );
-        }
-
-        for (target, replica) in &snapshots.replicas {
-            let health = Health::of(snapshots, target, replica, facts.now_s);
-            let lag = duration(lag(replica, facts.now_s));
-            let age = if replica.last.is_some() {
-                "is behind by"
-            } else {
-                "has not been complete for"
-            };
-            let (what, action) = match health.state {
-                ReplicaState::New | ReplicaState::Whole => continue,
-                ReplicaState::Degraded => (
-                    format!("is degraded: {}", health.lacking().unwrap_or_default()),
-                    format!(
-                        "'pulsar replicate verify {name}' names the files, and --repair sends \
-                         them; --exclude leaves out what the target refuses"
-                    ),
-                ),
-                ReplicaState::Late => (
-                    format!("is late, and {age} {lag}"),
-                    "check the way to the other site, or choose a longer interval".into(),
-                ),
-                ReplicaState::Failing => {
-                    let why = replica.failure.stopped_by.as_deref().unwrap_or_default();
-                    let action = if why.contains(PROMOTED) {
-                        format!(
-                            "the other site has taken over; stop the programs here, and run \
-                             'pulsar replicate demote {name}'"
-                        )
-                    } else {
-                        format!(
-                            "check the other site, and the way to it; 'pulsar replicate run \
-                             {name}' tries again"
-                        )
-                    };
-                    (format!("{FAILING} {age} {lag}: {why}"), action)
-                }
-            };
-
-            add(
-                "replica_lags",
-                format!("the copy of {name} at {target} {what}"),
-                action,
-            );
-        }
+        out.push(Problem {
+            code: "replica_lags".into(),
+            level: Level::Warning,
+            what: format!("the copy of {name} at {target} {what}"),
+            action,
+        });
     }
 }
 
@@ -253,7 +255,10 @@ mod tests {
         )
         .problems;
         assert!(
-            matches!(&problems[..], [only] if only.what.contains("failing") && only.what.contains("no route")),
+            matches!(
+                &problems[..],
+                [only] if only.what.contains("failing") && only.what.contains("no route")
+            ),
             "{problems:?}"
         );
 

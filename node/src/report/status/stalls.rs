@@ -116,7 +116,7 @@ struct Record {
     stepped: Instant,
     /// The last step, or the last end of work that was ahead.
     achieved: Instant,
-    /// The same, or the last creep.
+    /// The later of `achieved` and the last creep.
     advanced: Instant,
 }
 
@@ -156,9 +156,10 @@ impl Watch {
         let before = std::mem::take(&mut self.records);
         let creeping = self.creeping(now, sample.disks);
         self.places = sample.places;
-        if std::mem::replace(&mut self.cleared, sample.cleared) < sample.cleared {
+        if self.cleared < sample.cleared {
             self.cleared_at = Some(now);
         }
+        self.cleared = sample.cleared;
 
         for (waiter, wait) in sample
             .waits
@@ -202,6 +203,11 @@ impl Watch {
             self.records.insert(waiter, Record { wait, ..record });
         }
 
+        self.note_slow_work(now);
+    }
+
+    /// Remembers the work that takes long, although it advances.
+    fn note_slow_work(&mut self, now: Instant) {
         // A call can wait for these. The other waiters never end on a busy node, although nothing
         // is slow.
         let may_hold_up = |waiter: &Waiter| matches!(waiter, Waiter::Call(..) | Waiter::Recovery);
@@ -213,11 +219,9 @@ impl Watch {
             .records
             .iter()
             .filter(|(waiter, record)| may_hold_up(waiter) && is_slow(record));
-        self.slow.extend(
-            slow.map(|(_, record)| record.began)
-                .min()
-                .map(|began| (now, began)),
-        );
+        if let Some(began) = slow.map(|(_, record)| record.began).min() {
+            self.slow.push((now, began));
+        }
         self.slow
             .retain(|(sampled, _)| now.since(*sampled) < LINGER);
 
@@ -246,9 +250,9 @@ impl Watch {
                 .copied()
                 .filter(|(last, _)| last.replies == motion.replies)
                 .unwrap_or((motion, now));
-            creeping.extend(
-                (motion.strides > last.strides && now.since(replied) >= QUIET).then_some(disk),
-            );
+            if motion.strides > last.strides && now.since(replied) >= QUIET {
+                creeping.insert(disk);
+            }
             self.disks.insert(disk, (motion, replied));
         }
 
@@ -279,7 +283,7 @@ impl Watch {
             }
             Waiter::Call(number, _) => {
                 on != Awaited::Cause(Cause::Unnamed)
-                    && self.places.get(number).is_none_or(|own| *own == fs)
+                    && self.places.get(number).is_none_or(|place| *place == fs)
             }
             _ => false,
         };
