@@ -11,7 +11,10 @@ macro_rules! say {
         say!("")
     };
     ($($line:tt)+) => {{
-        let _ = std::io::Write::write_fmt(&mut std::io::stdout(), format_args!("{}\n", format_args!($($line)+)));
+        let _ = std::io::Write::write_fmt(
+            &mut std::io::stdout(),
+            format_args!("{}\n", format_args!($($line)+)),
+        );
     }};
 }
 

@@ -6,7 +6,7 @@ use super::ha::{all_items, user};
 use super::leave::confirm;
 use clap::Args;
 use daemon::control::Request;
-use daemon::control::client::NoAnswer;
+use daemon::control::client::{Client, NoAnswer};
 use daemon::settings::{Settings, set_allowed};
 use node::failure::{Cause, EXIT_USAGE, Failure, Outcome, bail};
 use node::report::answer::Answer;
@@ -18,7 +18,12 @@ use std::io::IsTerminal;
 pub(super) struct AllowArgs {
     /// Replace the list of the users as whom this node runs services. root includes all others, and
     /// addresses and units [default: only show them]
-    #[arg(value_name = "USER", value_parser = user, value_delimiter = ',', conflicts_with_all = ["add", "remove"])]
+    #[arg(
+        value_name = "USER",
+        value_parser = user,
+        value_delimiter = ',',
+        conflicts_with_all = ["add", "remove"]
+    )]
     users: Vec<String>,
     /// Add these users to the list
     #[arg(long, value_name = "USER", value_parser = user, value_delimiter = ',', num_args = 1..)]
@@ -78,89 +83,106 @@ fn ending(place: &Place, node: &str, list: &[String]) -> Outcome<Vec<String>> {
     }
 }
 
-pub(super) fn run(place: &Place, args: &AllowArgs) -> Outcome<u8> {
-    let client = place.client()?;
+/// Names all that the new list would stop on this node, and asks the user for consent.
+fn confirm_ending(place: &Place, args: &AllowArgs, name: &str, list: &[String]) -> Outcome<()> {
+    let ending = match ending(place, name, list) {
+        Ok(ending) => ending.join(", "),
+        Err(_) if args.yes => return Ok(()),
+        Err(error) => bail!(
+            "cannot find out which services this would stop: {error}; add --yes to accept that"
+        ),
+    };
+
+    if ending.is_empty() {
+        return Ok(());
+    }
+    if args.yes {
+        say!("this stops on {name}: {ending}");
+        return Ok(());
+    }
+    if std::io::stdin().is_terminal() {
+        return confirm(&format!("This stops on {name}: {ending}."));
+    }
+
+    let other = if args.users.is_empty() {
+        ""
+    } else {
+        ", or use --add to keep the other users"
+    };
+    let text = format!(
+        "this would stop on {name}: {ending}; nothing was changed. Add --yes to confirm{other}"
+    );
+    Err(Failure::new(text).code(EXIT_USAGE))
+}
+
+/// Writes the new list into the settings, and lets the daemon apply it.
+fn change(
+    place: &Place,
+    client: &Client,
+    args: &AllowArgs,
+    settings: &Settings,
+    list: &[String],
+) -> Outcome<()> {
+    // An older daemon could not read its settings afterwards, and so could not restart.
+    if let Err(failure) = client.call(Request::RenewConsent, CHANGE)
+        && matches!(failure.cause, Some(Cause::UnknownRequest))
+    {
+        return Err(failure);
+    }
+
+    let name = &settings.name;
+    let before = &settings.allow;
+    let has_root = list.iter().any(|user| user == ROOT);
+    let leaving = Vec::from_iter(
+        before
+            .iter()
+            .filter(|user| !has_root && !list.contains(user)),
+    );
+    if !leaving.is_empty() {
+        confirm_ending(place, args, name, list)?;
+    }
+
     let file = place.config_file();
-    let Settings {
-        name,
-        allow: before,
-        ..
-    } = Settings::load(&file)?;
-    if let Some(list) = args.list(&before) {
-        // An older daemon could not read its settings afterwards, and so could not restart.
-        if let Err(
-            failure @ Failure {
-                cause: Some(Cause::UnknownRequest),
-                ..
-            },
-        ) = client.call(Request::RenewConsent, CHANGE)
-        {
-            return Err(failure);
-        }
-
-        let leaving = Vec::from_iter(before.iter().filter(|user| !list.contains(user)));
-        let has_root = list.iter().any(|user| user == ROOT);
-        let ending = match (!leaving.is_empty() && !has_root).then(|| ending(place, &name, &list)) {
-            Some(Err(error)) if !args.yes => {
-                bail!(
-                    "cannot find out which services this would stop: {error}; add --yes to accept \
-                     that"
-                )
-            }
-            ending => ending.and_then(Result::ok).unwrap_or_default().join(", "),
-        };
-
-        match ending.is_empty() {
-            true => {}
-            false if args.yes => say!("this stops on {name}: {ending}"),
-            false if std::io::stdin().is_terminal() => {
-                confirm(&format!("This stops on {name}: {ending}."))?
-            }
-            false => {
-                let other = if args.users.is_empty() {
-                    ""
-                } else {
-                    ", or use --add to keep the other users"
-                };
-                let text = format!(
-                    "this would stop on {name}: {ending}; nothing was changed. Add --yes to \
-                     confirm{other}"
-                );
-                return Err(Failure::new(text).code(EXIT_USAGE));
-            }
-        }
-
-        set_allowed(&file, &list)?;
-        for user in leaving.iter().filter(|_| !has_root) {
-            say!(
-                "{user} has left the list; services that need it leave this node, and 'pulsar ha \
+    set_allowed(&file, list)?;
+    for user in leaving {
+        say!(
+            "{user} has left the list; services that need it leave this node, and 'pulsar ha \
                  status' shows where they run"
-            );
-        }
+        );
+    }
 
-        for user in &args.remove {
-            if has_root {
-                eprintln!(
-                    "warning: {name} still runs services as {user:?}, because root includes all \
+    for user in &args.remove {
+        if has_root {
+            eprintln!(
+                "warning: {name} still runs services as {user:?}, because root includes all \
                      users"
-                );
-            } else if before.iter().all(|known| known != user.trim()) {
-                eprintln!("warning: {user:?} was not on the list");
-            }
-        }
-
-        match client.try_call(Request::RenewConsent, CHANGE) {
-            Ok(Answer::Error { message }) => {
-                bail!("{message}; 'pulsar restart' applies the setting")
-            }
-            Ok(_) | Err(NoAnswer::NotRunning(..)) => {}
-            Err(error) => bail!("{} has the setting, but {error}", file.display()),
+            );
+        } else if before.iter().all(|known| known != user.trim()) {
+            eprintln!("warning: {user:?} was not on the list");
         }
     }
 
-    match Settings::load(&file)?.allow {
-        allow if allow.is_empty() => say!("{name} runs no services"),
-        allow => say!("{name} runs services as: {}", allow.join(", ")),
+    match client.try_call(Request::RenewConsent, CHANGE) {
+        Ok(Answer::Error { message }) => bail!("{message}; 'pulsar restart' applies the setting"),
+        Ok(_) | Err(NoAnswer::NotRunning(..)) => Ok(()),
+        Err(error) => bail!("{} has the setting, but {error}", file.display()),
+    }
+}
+
+pub(super) fn run(place: &Place, args: &AllowArgs) -> Outcome<u8> {
+    let client = place.client()?;
+    let file = place.config_file();
+    let settings = Settings::load(&file)?;
+    if let Some(list) = args.list(&settings.allow) {
+        change(place, &client, args, &settings, &list)?;
+    }
+
+    let name = settings.name;
+    let allowed = Settings::load(&file)?.allow;
+    if allowed.is_empty() {
+        say!("{name} runs no services");
+    } else {
+        say!("{name} runs services as: {}", allowed.join(", "));
     }
     Ok(0)
 }

@@ -22,7 +22,9 @@ fn absolute(path: &Path) -> Outcome<PathBuf> {
         .components()
     {
         match step {
-            Component::ParentDir => _ = plain.pop(),
+            Component::ParentDir => {
+                plain.pop();
+            }
             step => plain.push(step),
         }
     }
@@ -52,7 +54,7 @@ pub(super) fn within(mounts: &[&Path], path: &Path) -> Outcome<Inner> {
     }
 }
 
-/// The same for a path that reaches a mount through a link outside it.
+/// Like [`within`], for a path that reaches a mount through a link outside it.
 pub(super) fn through_link(mounts: &[&Path], path: &Path) -> Option<Inner> {
     let full = absolute(path).ok()?;
     Vec::from_iter(full.ancestors())

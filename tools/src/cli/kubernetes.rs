@@ -103,7 +103,10 @@ impl Kubectl {
 
     /// Returns the token, and the certificates of the authorities.
     fn secret(&self) -> Outcome<(String, String)> {
-        let template = r#"go-template={{with .data}}{{base64decode .token}} {{index . "ca.crt" | base64decode}}{{end}}"#;
+        let template = concat!(
+            "go-template={{with .data}}{{base64decode .token}} ",
+            r#"{{index . "ca.crt" | base64decode}}{{end}}"#
+        );
         for _ in 0..TOKEN_LOOKS {
             if let Some((token, authority)) = self
                 .run(
@@ -228,6 +231,50 @@ fn enable(place: &Place, kubectl: &Kubectl, is_default_class: bool) -> Outcome<(
     let mut objects = setup::objects(false, has_snapshots);
     objects.retain(|object| class.is_none() || object["kind"] != "StorageClass");
     kubectl.run(&["apply", "-f", "-"], &objects)?;
+
+    let setting = find_setting(kubectl, has_snapshots)?;
+    if old.is_some_and(|old| {
+        old.authority != setting.authority && old.check().is_ok() && !shares_server(&old, &setting)
+    }) {
+        bail!(
+            "the driver serves another Kubernetes; run 'pulsar kubernetes disable' with the \
+             kubectl of that one first"
+        );
+    }
+
+    if is_default_class {
+        kubectl.run(
+            &[
+                "annotate",
+                "--overwrite",
+                "storageclass",
+                NAME,
+                &format!("{DEFAULT_CLASS}=true"),
+            ],
+            &[],
+        )?;
+    }
+
+    say!(
+        "Kubernetes has the storage class {NAME}{}",
+        if has_snapshots {
+            ", and a class of that name for VolumeSnapshots"
+        } else {
+            ""
+        }
+    );
+
+    let text = serde_json::to_string(&setting).context(|| "cannot encode the setting".into())?;
+    let members = volume::enable(place, PART, &text)?;
+    if let Err(error) = setting.check() {
+        bail!("{error}. Each node keeps trying; see 'pulsar status'");
+    }
+
+    wait_for_kubelets(kubectl, &members)
+}
+
+/// Asks Kubernetes for the addresses of its servers, and for the credentials of the driver.
+fn find_setting(kubectl: &Kubectl, has_snapshots: bool) -> Outcome<Setting> {
     let (token, authority) = kubectl.secret()?;
     let slices = kubectl.items(&[
         "endpointslices",
@@ -261,53 +308,18 @@ fn enable(place: &Place, kubectl: &Kubectl, is_default_class: bool) -> Outcome<(
              API server"
         );
     }
+    Ok(setting)
+}
 
-    if old.is_some_and(|old| {
-        old.authority != setting.authority && old.check().is_ok() && !shares_server(&old, &setting)
-    }) {
-        bail!(
-            "the driver serves another Kubernetes; run 'pulsar kubernetes disable' with the \
-             kubectl of that one first"
-        );
-    }
-
-    if is_default_class {
-        kubectl.run(
-            &[
-                "annotate",
-                "--overwrite",
-                "storageclass",
-                NAME,
-                &format!("{DEFAULT_CLASS}=true"),
-            ],
-            &[],
-        )?;
-    }
-
-    say!(
-        "Kubernetes has the storage class {NAME}{}",
-        if has_snapshots {
-            ", and a class of that name for VolumeSnapshots"
-        } else {
-            ""
-        }
-    );
-
-    let members = volume::enable(
-        place,
-        PART,
-        &serde_json::to_string(&setting).context(|| "cannot encode the setting".into())?,
-    )?;
-    if let Err(error) = setting.check() {
-        bail!("{error}. Each node keeps trying; see 'pulsar status'");
-    }
-
+/// Gives the kubelets some time to register the driver, and names those that have not.
+fn wait_for_kubelets(kubectl: &Kubectl, members: &[String]) -> Outcome<()> {
     let mut missing = kubectl.nodes_without_driver()?;
     for _ in 1..NODE_LOOKS {
-        if !missing.is_empty() {
-            std::thread::sleep(PAUSE);
-            missing = kubectl.nodes_without_driver()?;
+        if missing.is_empty() {
+            break;
         }
+        std::thread::sleep(PAUSE);
+        missing = kubectl.nodes_without_driver()?;
     }
 
     for node in missing {
@@ -341,10 +353,11 @@ fn disable(place: &Place, kubectl: &Kubectl) -> Outcome<()> {
         let mut own = kubectl.items(&["persistentvolumes"])?;
         own.retain(|volume| {
             volume["spec"]["csi"]["driver"] == DRIVER
-                && each(&volume["metadata"]["finalizers"]).any(|own| own == FINALIZER)
+                && each(&volume["metadata"]["finalizers"]).any(|finalizer| finalizer == FINALIZER)
         });
         if !own.is_empty() {
-            let patch = serde_json::json!({"metadata": {"$deleteFromPrimitiveList/finalizers": [FINALIZER]}}).to_string();
+            let metadata = serde_json::json!({"$deleteFromPrimitiveList/finalizers": [FINALIZER]});
+            let patch = serde_json::json!({"metadata": metadata}).to_string();
             kubectl.run(&["patch", "-f", "-", "-p", &patch], &own)?;
         }
 
@@ -383,9 +396,10 @@ mod tests {
 
     #[test]
     fn only_shared_addresses_are_servers() {
-        let slices = [
-            json!({"ports": [{"port": 6443}], "endpoints": [{"addresses": ["10.0.0.1"]}, {"addresses": ["fd00::2", "x"]}]}),
-        ];
+        let slices = [json!({
+            "ports": [{"port": 6443}],
+            "endpoints": [{"addresses": ["10.0.0.1"]}, {"addresses": ["fd00::2", "x"]}],
+        })];
         let last = |url| servers(&slices, url).pop().unwrap();
         for url in [
             "https://127.0.0.1:6443",

@@ -123,7 +123,8 @@ pub(super) fn set(
 }
 
 fn has_spare_copies(place: &Place, name: &str) -> Outcome<bool> {
-    let status = expect_answer!(place.client()?.call(Request::Status, CHANGE)?, Answer::Status(status) => status);
+    let answer = place.client()?.call(Request::Status, CHANGE)?;
+    let status = expect_answer!(answer, Answer::Status(status) => status);
     Ok(status
         .filesystems
         .iter()

@@ -13,7 +13,8 @@ use std::time::Duration;
 const TIME_MAX: Duration = Duration::from_secs(10);
 
 pub(super) fn run(place: &Place, as_json: bool) -> Outcome<u8> {
-    let report = expect_answer!(place.client()?.call(Request::Locks, TIME_MAX)?, Answer::Locks(report) => report);
+    let answer = place.client()?.call(Request::Locks, TIME_MAX)?;
+    let report = expect_answer!(answer, Answer::Locks(report) => report);
     if as_json {
         json(&report)?;
     } else if report.locks.is_empty() {

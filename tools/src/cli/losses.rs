@@ -82,11 +82,12 @@ pub(super) fn describe(loss: &Loss) -> String {
         .file_count
         .unwrap_or(0)
         .saturating_sub(loss.files.len());
-    lines.extend((more > 0).then(|| format!("  {more} file(s) are not listed")));
-    lines.extend(
-        (loss.cause == Cause::Accepted)
-            .then(|| "  files that have only returned to older contents are not listed".into()),
-    );
+    if more > 0 {
+        lines.push(format!("  {more} file(s) are not listed"));
+    }
+    if loss.cause == Cause::Accepted {
+        lines.push("  files that have only returned to older contents are not listed".into());
+    }
 
     for BlockedProgram {
         pid,

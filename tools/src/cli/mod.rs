@@ -504,7 +504,7 @@ pub fn main_by_name() -> ExitCode {
         return code;
     }
 
-    match args.first().and_then(|own| own.to_str()) {
+    match args.first().and_then(|program| program.to_str()) {
         Some(fd_keeper::NAME) => return exit_of(fd_keeper::NAME, fd_keeper::main()),
         Some(attacher::NAME) => return exit_of(attacher::NAME, attacher::main()),
         Some(rebind::NAME) => return exit_of(rebind::NAME, rebind::main()),
@@ -605,80 +605,11 @@ fn pulsar(mut cli: Cli) -> Outcome<u8> {
         Command::Locks(Format { json }) => locks::run(place, json),
         Command::Losses(args) => losses::run(place, &args),
         Command::Events(args) => events::run(place, &args),
-        Command::Node(NodeCommand::List(Format { json })) => status::nodes(place, json),
-        Command::Node(NodeCommand::Label { name, labels }) => {
-            leave::watch(place, Request::NodeLabel { node: name, labels })
-        }
-        Command::Node(NodeCommand::Standby { name, cancel }) => {
-            ha::carry_out(place, Order::Standby { node: name, cancel })
-        }
-        Command::Node(NodeCommand::Remove {
-            name: node,
-            accept_loss,
-            how: How { dry_run, cancel },
-        }) => leave::watch(
-            place,
-            Request::NodeRemove {
-                node,
-                accept_loss,
-                dry_run,
-                cancel,
-            },
-        ),
-        Command::Node(NodeCommand::Drain { name, how }) => {
-            leave::drain(place, DrainTarget::Node(name), how)
-        }
-        Command::Disk(DiskCommand::Drain { disk, how }) => {
-            leave::drain(place, DrainTarget::Disk(disk), how)
-        }
-        Command::Disk(DiskCommand::Remove {
-            disk,
-            how: How { dry_run, cancel },
-        }) => leave::watch(
-            place,
-            Request::DiskRemove {
-                disk,
-                dry_run,
-                cancel,
-            },
-        ),
-        Command::Disk(DiskCommand::Adopt { path, dry_run }) => leave::adopt(place, &path, dry_run),
-        Command::Disk(DiskCommand::Add(new)) => cluster::disk_add(place, None, new),
-        Command::Disk(DiskCommand::Replace { old, new }) => {
-            cluster::disk_add(place, Some(old), new)
-        }
-        Command::Disk(DiskCommand::List(Format { json })) => status::disks(place, json),
-        Command::Fs(FsCommand::List(Format { json })) => status::filesystems(place, json),
-        Command::Fs(FsCommand::Grow { name, by, dry_run }) => leave::watch(
-            place,
-            Request::FsGrow {
-                fs: name,
-                size_bytes: by.map(|size| size.0),
-                dry_run,
-            },
-        ),
-        Command::Fs(FsCommand::Delete { name, yes, dry_run }) => {
-            leave::filesystem(place, name, yes, dry_run)
-        }
-        Command::Fs(FsCommand::Set {
-            name,
-            setting,
-            yes,
-            dry_run,
-        }) => leave::set(place, name, setting, yes, dry_run),
-        Command::Fs(FsCommand::Trim { name, dry_run }) => {
-            leave::watch(place, Request::FsTrim { fs: name, dry_run })
-        }
-        Command::Fs(FsCommand::Rename { name, new }) => leave::watch(
-            place,
-            Request::FsSet {
-                fs: name,
-                setting: FsSetting::Name(new),
-                dry_run: false,
-            },
-        ),
+        Command::Node(command) => run_node(place, command),
+        Command::Disk(command) => run_disk(place, command),
+        Command::Fs(command) => run_fs(place, command),
         Command::Balance { verb } => leave::watch(place, Request::Balance(verb.into())),
-        Command::Mkfs(args) | Command::Fs(FsCommand::Create(args)) => mkfs::run(place, &args),
+        Command::Mkfs(args) => mkfs::run(place, &args),
         Command::Snapshot(command) => snapshot::run(place, command),
         Command::Quota(command) => quota::run(place, command),
         Command::Du(args) => quota::du(place, &args),
@@ -703,6 +634,86 @@ fn pulsar(mut cli: Cli) -> Outcome<u8> {
         Command::Install(args) => install::run(&args),
         Command::Uninstall(args) => install::uninstall(&args),
         Command::Daemon(args) => daemon(place, &args),
+    }
+}
+
+fn run_node(place: &Place, command: NodeCommand) -> Outcome<u8> {
+    match command {
+        NodeCommand::List(Format { json }) => status::nodes(place, json),
+        NodeCommand::Label { name, labels } => {
+            leave::watch(place, Request::NodeLabel { node: name, labels })
+        }
+        NodeCommand::Standby { name, cancel } => {
+            ha::carry_out(place, Order::Standby { node: name, cancel })
+        }
+        NodeCommand::Remove {
+            name: node,
+            accept_loss,
+            how: How { dry_run, cancel },
+        } => leave::watch(
+            place,
+            Request::NodeRemove {
+                node,
+                accept_loss,
+                dry_run,
+                cancel,
+            },
+        ),
+        NodeCommand::Drain { name, how } => leave::drain(place, DrainTarget::Node(name), how),
+    }
+}
+
+fn run_disk(place: &Place, command: DiskCommand) -> Outcome<u8> {
+    match command {
+        DiskCommand::Drain { disk, how } => leave::drain(place, DrainTarget::Disk(disk), how),
+        DiskCommand::Remove {
+            disk,
+            how: How { dry_run, cancel },
+        } => leave::watch(
+            place,
+            Request::DiskRemove {
+                disk,
+                dry_run,
+                cancel,
+            },
+        ),
+        DiskCommand::Adopt { path, dry_run } => leave::adopt(place, &path, dry_run),
+        DiskCommand::Add(new) => cluster::disk_add(place, None, new),
+        DiskCommand::Replace { old, new } => cluster::disk_add(place, Some(old), new),
+        DiskCommand::List(Format { json }) => status::disks(place, json),
+    }
+}
+
+fn run_fs(place: &Place, command: FsCommand) -> Outcome<u8> {
+    match command {
+        FsCommand::Create(args) => mkfs::run(place, &args),
+        FsCommand::List(Format { json }) => status::filesystems(place, json),
+        FsCommand::Grow { name, by, dry_run } => leave::watch(
+            place,
+            Request::FsGrow {
+                fs: name,
+                size_bytes: by.map(|size| size.0),
+                dry_run,
+            },
+        ),
+        FsCommand::Delete { name, yes, dry_run } => leave::filesystem(place, name, yes, dry_run),
+        FsCommand::Set {
+            name,
+            setting,
+            yes,
+            dry_run,
+        } => leave::set(place, name, setting, yes, dry_run),
+        FsCommand::Trim { name, dry_run } => {
+            leave::watch(place, Request::FsTrim { fs: name, dry_run })
+        }
+        FsCommand::Rename { name, new } => leave::watch(
+            place,
+            Request::FsSet {
+                fs: name,
+                setting: FsSetting::Name(new),
+                dry_run: false,
+            },
+        ),
     }
 }
 
@@ -745,9 +756,9 @@ mod tests {
     #[test]
     fn arguments_are_consistent() {
         help::command().debug_assert();
-        other_programs()
-            .into_iter()
-            .for_each(clap::Command::debug_assert);
+        for program in other_programs() {
+            program.debug_assert();
+        }
     }
 
     #[test]

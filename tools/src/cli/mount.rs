@@ -55,6 +55,15 @@ pub struct MountArgs {
     pub fs_type: Option<String>,
 }
 
+impl MountArgs {
+    /// Prints a step, if the user has asked for that.
+    fn trace(&self, step: &str) {
+        if self.verbose {
+            say!("mount.pulsarfs: {step}");
+        }
+    }
+}
+
 /// How long to wait for the daemon to serve the root. The cluster may be in the middle of a change.
 const SERVED: Duration = Duration::from_secs(60);
 /// How long to wait for a daemon that is starting. It may wait for its disks, and replay their
@@ -127,12 +136,8 @@ pub(super) fn run(place: &Place, args: &MountArgs) -> Outcome<u8> {
     Ok(0)
 }
 
+/// Remounts, mounts one directory, or mounts a whole file system, as the arguments say.
 fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()> {
-    let say = |text: String| {
-        if args.verbose {
-            say!("mount.pulsarfs: {text}");
-        }
-    };
     let namespace = args.namespace.as_deref();
     if options.parsed.is_remount() && !args.fake {
         return remount(place, &args.dir, options, namespace);
@@ -163,6 +168,18 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
         );
     }
 
+    mount_filesystem(place, args, options, prefix)
+}
+
+/// Mounts a whole file system, unless it is there already. `prefix` is the part of the source that
+/// the user has written before the name.
+fn mount_filesystem(
+    place: &Place,
+    args: &MountArgs,
+    options: &MountOptions,
+    prefix: &str,
+) -> Outcome<()> {
+    let namespace = args.namespace.as_deref();
     let is_there = || in_namespace(namespace, || mounted_at(&mount_point(&args.dir)?));
     if is_for_all() && is_there()?.is_some_and(|there| there.name() == args.name) {
         return Ok(());
@@ -182,10 +199,12 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
     };
 
     let (dir, there) = in_namespace(namespace, || {
-        mount_point(&args.dir).and_then(|dir| Ok((dir.clone(), mounted_at(&dir)?)))
+        let dir = mount_point(&args.dir)?;
+        let there = mounted_at(&dir)?;
+        Ok((dir, there))
     })?;
     if args.fake {
-        say(format!("would mount {} on {}", args.name, dir.display()));
+        args.trace(&format!("would mount {} on {}", args.name, dir.display()));
         return Ok(());
     }
 
@@ -218,13 +237,34 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
     } else {
         format!("{prefix}{}", args.name)
     };
+    mount_and_wait(&client, args, &source, &dir, &options)?;
+
+    let note =
+        || utab::note(&dir, &options.kept).context(|| "cannot note the option _netdev".into());
+    if let Err(e) = in_namespace(namespace, note) {
+        eprintln!("mount.pulsarfs: {e}");
+    }
+
+    args.trace("pulsard serves it");
+    tell_limits(namespace, &dir)
+}
+
+/// Makes the mount, and waits until the daemon serves it. After a failure, no mount is left.
+fn mount_and_wait(
+    client: &Client,
+    args: &MountArgs,
+    source: &str,
+    dir: &Path,
+    options: &MountOptions,
+) -> Outcome<()> {
+    // The threads below inherit this mask, so only `give_up_at` gets these signals.
     let signals = Signal::SIGINT | Signal::SIGTERM | Signal::SIGHUP;
     signals
         .thread_block()
         .context(|| "cannot set up signal handling".into())?;
 
-    let Begun { fuse, detached } =
-        in_namespace(namespace, || mount_kernel(&source, &dir, &options))?;
+    let namespace = args.namespace.as_deref();
+    let Begun { fuse, detached } = in_namespace(namespace, || mount_kernel(source, dir, options))?;
     let hidden_root = detached.is_some();
     let stage = Mutex::new(if hidden_root {
         Stage::Detached
@@ -233,25 +273,27 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
     });
     let attempt = Arc::new(Attempt {
         name: args.name.clone(),
-        dir: dir.clone(),
+        dir: dir.into(),
         namespace: args.namespace.clone(),
         stage,
     });
 
     attempt.clone().give_up_at(signals);
     let attaching = detached.map(|detached| attempt.clone().attach(detached));
-    say(format!("waiting for pulsard to serve {}", dir.display()));
+    args.trace(&format!("waiting for pulsard to serve {}", dir.display()));
+
     let request = Request::Mount {
         fs: args.name.clone(),
-        dir: dir.clone(),
+        dir: dir.into(),
         options: options.kept.clone(),
         hidden_root,
     };
     let mut told = false;
     let wait = |answer| {
         if let Answer::Progress { text, .. } = answer
-            && !std::mem::replace(&mut told, true)
+            && !told
         {
+            told = true;
             say!(
                 "mount.pulsarfs: {text}, which needs a majority of its nodes (see 'pulsar status')"
             );
@@ -265,27 +307,27 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
             // The daemon answers once it has the root. This checks that the kernel can read it as
             // well.
             let what = || format!("cannot read the root directory of {}", args.name);
-            in_namespace(namespace, || std::fs::metadata(&dir).context(what))
+            in_namespace(namespace, || std::fs::metadata(dir).context(what))
         });
     if let Err(e) = served {
         return Err(attempt.give_up().unwrap_or(e));
     }
 
     // The thread keeps the mount busy.
-    let _ = attaching.map(std::thread::JoinHandle::join);
-    if let Err(e) = in_namespace(namespace, || {
-        utab::note(&dir, &options.kept).context(|| "cannot note the option _netdev".into())
-    }) {
-        eprintln!("mount.pulsarfs: {e}");
+    if let Some(thread) = attaching {
+        let _ = thread.join();
     }
+    Ok(())
+}
 
-    say("pulsard serves it".into());
+/// Tells the user what the new mount cannot do on this machine.
+fn tell_limits(namespace: Option<&Path>, dir: &Path) -> Outcome<()> {
     for lack in &kernel_lacks() {
         say!("mount.pulsarfs: on this kernel, {lack}");
     }
 
     // The kernel passes these calls on only for a mount of a block device.
-    let mount = in_namespace(namespace, || mounted_at(&dir))?;
+    let mount = in_namespace(namespace, || mounted_at(dir))?;
     if kernel_lacks().is_empty() && mount.is_some_and(|mount| !mount.fs_type.starts_with("fuseblk"))
     {
         say!(
@@ -343,7 +385,10 @@ fn mount_directory(place: &Place, args: &MountArgs, options: &MountOptions) -> O
 /// Remounts a mount of `FS:/PATH`, or returns false. A remount of its file system would change all
 /// other directories too.
 fn remount_directory(place: &Place, dir: &Path, options: Vec<String>) -> Outcome<bool> {
-    let (Ok(volumes), Ok(dir)) = (volume::open(place), mount_point(dir)) else {
+    let Ok(volumes) = volume::open(place) else {
+        return Ok(false);
+    };
+    let Ok(dir) = mount_point(dir) else {
         return Ok(false);
     };
     volumes
@@ -549,7 +594,8 @@ fn remount(
     options: &MountOptions,
     namespace: Option<&Path>,
 ) -> Outcome<()> {
-    if let (None, Ok(options)) = (namespace, bind_options(options))
+    if namespace.is_none()
+        && let Ok(options) = bind_options(options)
         && remount_directory(place, dir, options)?
     {
         return Ok(());

@@ -274,12 +274,16 @@ struct AllQuotas {
 
 /// A file system that fails hides no other.
 fn list_all(place: &Place, as_json: bool) -> Outcome<u8> {
-    let status = expect_answer!(place.client()?.call(Request::Status, CHANGE)?, Answer::Status(status) => status);
+    let answer = place.client()?.call(Request::Status, CHANGE)?;
+    let status = expect_answer!(answer, Answer::Status(status) => status);
     let mut filesystems = BTreeMap::new();
     let mut code = 0;
     for fs in status.filesystems.into_iter().filter(|fs| fs.formatted) {
         match list(place, fs.name.clone(), None) {
-            Ok(list) => filesystems.extend((!list.accounts.is_empty()).then_some((fs.name, list))),
+            Ok(list) if list.accounts.is_empty() => {}
+            Ok(list) => {
+                filesystems.insert(fs.name, list);
+            }
             Err(failure) => {
                 eprintln!("cannot list the quotas of {}: {}", fs.name, failure.message);
                 code = failure.code;
@@ -299,11 +303,9 @@ fn list_all(place: &Place, as_json: bool) -> Outcome<u8> {
                 .map(move |account| [vec![fs.clone()], row(account)].concat())
         });
         table(&[&["FS"][..], &HEADS].concat(), rows);
-        filesystems
-            .values()
-            .find(|list| list.is_counting)
-            .into_iter()
-            .for_each(warn_of_count);
+        if let Some(list) = filesystems.values().find(|list| list.is_counting) {
+            warn_of_count(list);
+        }
     } else if code == 0 {
         say!("no quotas");
     }

@@ -231,12 +231,11 @@ fn explain(error: ReceiveError) -> Failure {
             free,
             may_fit_in_place,
         } => {
-            let remedy = match may_fit_in_place {
-                true => {
-                    "Free some space, or use --in-place, which changes the copy while the stream \
+            let remedy = if may_fit_in_place {
+                "Free some space, or use --in-place, which changes the copy while the stream \
                      arrives"
-                }
-                false => "Delete snapshots there, or add space; --in-place would not fit either",
+            } else {
+                "Delete snapshots there, or add space; --in-place would not fit either"
             };
             let needed = human(needed);
             let free = human(free);
@@ -283,8 +282,8 @@ fn refuse_own_source(site: &Site, target: &Target<'_>, subject: &Subject) -> Out
             .state
             .current
             .as_ref()
-            .is_some_and(|own| own.uuid == subject.to.uuid);
-    if is_first && !has_come && site.bases()?.iter().any(|own| own.uuid == sent.uuid) {
+            .is_some_and(|snapshot| snapshot.uuid == subject.to.uuid);
+    if is_first && !has_come && site.bases()?.iter().any(|base| base.uuid == sent.uuid) {
         bail!("it lies in the file system that the replication copies; choose a directory outside");
     }
     Ok(())
@@ -303,7 +302,10 @@ fn prepare(site: &Site, target: &mut Target<'_>, subject: &Subject, force: bool)
     };
 
     let wanted = SnapshotId::from(from);
-    let is_base = target.state.base().is_some_and(|own| own.uuid == from.uuid);
+    let is_base = target
+        .state
+        .base()
+        .is_some_and(|base| base.uuid == from.uuid);
     let Some(SnapshotId { name, .. }) = site
         .bases()?
         .into_iter()
@@ -415,7 +417,7 @@ fn take(
             .state
             .current
             .as_ref()
-            .is_some_and(|own| own.uuid == subject.to.uuid);
+            .is_some_and(|current| current.uuid == subject.to.uuid);
 
     if has_it && !compares && (completed.is_some() || beginning.skipped > 0) {
         return drain(stream, beginning.version)
@@ -423,10 +425,12 @@ fn take(
             .map_err(explain);
     }
 
-    site.iter()
-        .try_for_each(|site| prepare(site, target, subject, force))?;
+    if let Some(site) = site {
+        prepare(site, target, subject, force)?;
+    }
+
     let checked = Instant::now();
-    warn_of(
+    let omissions =
         target
             .take(stream, beginning)
             .map_err(|error| match target.state.partial() {
@@ -438,16 +442,18 @@ fn take(
                     "{error}; free some space there, or let --force begin anew"
                 )),
                 _ => explain(error),
-            })?,
-    );
+            })?;
+    warn_of(omissions);
     if compares {
         return Ok(name);
     }
 
     // After a fail-over, programs may have begun to write meanwhile.
-    if checked.elapsed() > CHECK_AGAIN_AFTER && !force {
-        site.iter()
-            .try_for_each(|site| prepare(site, target, subject, false))?;
+    if checked.elapsed() > CHECK_AGAIN_AFTER
+        && !force
+        && let Some(site) = site
+    {
+        prepare(site, target, subject, false)?;
     }
     target.commit().map_err(explain)?;
     Ok(complete(site, target)?.unwrap_or(name))
@@ -535,7 +541,7 @@ pub(super) fn forget_partial(place: &Place, dir: &Path) -> Outcome<()> {
     let is_own = dir
         .join(OWN_DIRECTORY)
         .symlink_metadata()
-        .is_ok_and(|own| own.uid() == rustix::process::geteuid().as_raw());
+        .is_ok_and(|about| about.uid() == rustix::process::geteuid().as_raw());
     if !is_own
         || !TargetState::of(dir).is_ok_and(|state| state.partial().is_some() || state.is_torn)
     {
@@ -563,81 +569,95 @@ pub(super) fn settle(place: &Place, dir: &Path, only_streams_wrote: bool) -> Out
     report(place, dir)
 }
 
+/// `--empty-aside`.
+fn empty_aside(place: &Place, args: &ReceiveArgs) -> Outcome<()> {
+    let dir = &args.dir;
+    if std::io::stdin().is_terminal() {
+        super::leave::confirm(&format!(
+            "This deletes all files in {}/{OWN_DIRECTORY}/aside.",
+            dir.display()
+        ))?;
+    }
+
+    let what = || dir.display().to_string();
+    super::role::admit(place, args, None).context(what)?;
+    with_target(place, dir, |_, target| {
+        target.empty_aside().map_err(explain)
+    })
+    .context(what)
+}
+
+/// `--lacks`.
+fn print_lacks(dir: &Path) -> Outcome<()> {
+    let state = state_of(dir)?;
+    let wants = Wants {
+        source: state.numbered_by,
+        lacks: state.tally.lacks,
+    };
+    let text = serde_json::to_string(&wants).context(|| "cannot print the list".into())?;
+    say!("{text}");
+    Ok(())
+}
+
+/// Applies the stream on the standard input.
+fn take_stream(place: &Place, args: &ReceiveArgs) -> Outcome<()> {
+    if std::io::stdin().is_terminal() {
+        let text = "the input must be a stream of 'pulsar send'; --state needs none";
+        return Err(Failure::new(text).code(EXIT_USAGE));
+    }
+
+    let dir = args.dir.display();
+    let (name, bytes) = receive(place, args).context(|| format!("cannot receive into {dir}"))?;
+    if !args.json {
+        say!("{dir} has {name}, after a stream of {}", human(bytes));
+    }
+    Ok(())
+}
+
+/// `--drop`.
+fn drop_stream(place: &Place, args: &ReceiveArgs) -> Outcome<()> {
+    super::role::admit(place, args, None)?;
+    with_target(place, &args.dir, |site, target| {
+        let only_streams_wrote = match site {
+            Some(site) => super::role::only_streams_wrote(&site.client, &site.fs)?,
+            None => false,
+        };
+        drop_partial(site, target, only_streams_wrote)
+    })?;
+    Ok(())
+}
+
 pub(super) fn run(place: &Place, args: &ReceiveArgs) -> Outcome<u8> {
     let dir = &args.dir;
-    let before = TargetState::of(&args.dir).unwrap_or_default();
-    let admit = || super::role::admit(place, args, None);
-    let takes_stream = !args.state && !args.drop;
     if args.empty_aside {
-        if std::io::stdin().is_terminal() {
-            super::leave::confirm(&format!(
-                "This deletes all files in {}/{OWN_DIRECTORY}/aside.",
-                dir.display()
-            ))?;
-        }
-
-        let empty = || {
-            with_target(place, dir, |_, target| {
-                target.empty_aside().map_err(explain)
-            })
-        };
-        return admit()
-            .and_then(|()| empty())
-            .context(|| dir.display().to_string())
-            .map(|()| 0);
-    } else if args.lacks {
-        let TargetState {
-            numbered_by: source,
-            tally,
-            ..
-        } = state_of(dir)?;
-        say!(
-            "{}",
-            serde_json::to_string(&Wants {
-                source,
-                lacks: tally.lacks
-            })
-            .context(|| "cannot print the list".into())?
-        );
+        empty_aside(place, args)?;
         return Ok(0);
-    } else if takes_stream {
-        if std::io::stdin().is_terminal() {
-            return Err(Failure::new(
-                "the input must be a stream of 'pulsar send'; --state needs none",
-            )
-            .code(EXIT_USAGE));
-        }
+    }
+    if args.lacks {
+        print_lacks(dir)?;
+        return Ok(0);
+    }
 
-        let (name, bytes) =
-            receive(place, args).context(|| format!("cannot receive into {}", dir.display()))?;
-        if !args.json {
-            say!(
-                "{} has {name}, after a stream of {}",
-                dir.display(),
-                human(bytes)
-            );
-        }
+    let before = TargetState::of(dir).unwrap_or_default();
+    let takes_stream = !args.state && !args.drop;
+    if takes_stream {
+        take_stream(place, args)?;
     } else if args.drop && (before.partial().is_some() || before.is_torn) {
-        let work = |site: Option<&Site>, target: &mut Target<'_>| {
-            let only_streams_wrote = site
-                .map(|site| super::role::only_streams_wrote(&site.client, &site.fs))
-                .transpose()?;
-            drop_partial(site, target, only_streams_wrote.unwrap_or_default())
-        };
-        let dropped = admit().and_then(|()| with_target(place, dir, work));
-        dropped.context(|| format!("cannot drop the stream in {}", dir.display()))?;
-    } else if before.has_arrived()
-        && let Err(why) = admit().and_then(|()| with_target(place, dir, complete))
-    {
-        eprintln!("warning: the last step of the stream has not ended: {why}");
+        drop_stream(place, args)
+            .context(|| format!("cannot drop the stream in {}", dir.display()))?;
+    } else if before.has_arrived() {
+        let admitted = super::role::admit(place, args, None);
+        if let Err(why) = admitted.and_then(|()| with_target(place, dir, complete)) {
+            eprintln!("warning: the last step of the stream has not ended: {why}");
+        }
     }
 
     if args.json {
-        return json(&TargetReport {
+        json(&TargetReport {
             place: Some(super::role::describe(place, args)?),
             ..report(place, dir)?
-        })
-        .map(|()| 0);
+        })?;
+        return Ok(0);
     }
 
     let state = state_of(dir)?;
@@ -658,11 +678,9 @@ pub(super) fn run(place: &Place, args: &ReceiveArgs) -> Outcome<u8> {
     }
 
     // A script must learn of the first gap, unless it has allowed gaps.
-    Ok((takes_stream
-        && !args.force
-        && !has_gaps(&before)
-        && (has_gaps(&state) || state.pending() > before.pending()))
-    .into())
+    let has_first_gap =
+        !has_gaps(&before) && (has_gaps(&state) || state.pending() > before.pending());
+    Ok(u8::from(takes_stream && !args.force && has_first_gap))
 }
 
 #[cfg(test)]

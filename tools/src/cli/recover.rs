@@ -17,6 +17,7 @@ use node::report::size::human;
 use node::report::status::node_name;
 use std::collections::BTreeMap;
 use std::net::{TcpStream, ToSocketAddrs};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The timeout for connecting to another node's daemon.
@@ -123,13 +124,103 @@ fn kept(settings: &Settings) -> Outcome<Option<Config>> {
     })
 }
 
+fn names(config: &Config, nodes: &[NodeId]) -> String {
+    Vec::from_iter(nodes.iter().map(|id| node_name(config, *id))).join(", ")
+}
+
+/// Fails if the cluster needs no recovery, or if another node must do it.
+fn require_need(node: &Survivor, alive: &[NodeId], reports: &Reports) -> Outcome<()> {
+    let me = node.node();
+    let config = &node.config;
+    let mut voting = voting(alive, reports, node);
+    voting.retain(|id| config.nodes[id].voter);
+
+    let voters = config.nodes.values().filter(|node| node.voter).count();
+    let votes_here =
+        usize::from(!node.has_forgotten && config.nodes.get(&me).is_some_and(|node| node.voter));
+    if voters == 1 && votes_here == 1 {
+        bail!("this node is already the only voter and needs no recovery: run 'pulsar start'");
+    }
+
+    if voting.len() + votes_here > voters / 2 {
+        bail!(
+            "with {} and this node, the cluster has its majority: run 'pulsar start' here",
+            names(config, &voting)
+        );
+    }
+
+    let newest = reports.iter().max_by_key(|(_, report)| report.rank());
+    if let Some((id, _)) = newest.filter(|(_, report)| report.rank() > Some(config.rank())) {
+        let name = node_name(config, *id);
+        bail!("{name} knows a later state: run 'pulsar stop' and 'pulsar recover' there");
+    }
+    Ok(())
+}
+
+fn describe_loss(all_follow: bool, missing: &[String]) {
+    if all_follow {
+        say!("No node is absent, and none knows a later state. All nodes keep their copies.");
+    } else if missing.is_empty() {
+        say!(
+            "It has a copy of everything. Only writes that the other nodes accepted while it was \
+             away are lost."
+        );
+    } else {
+        say!(
+            "If the other nodes do not come back, this data is lost or reverts to an older state:"
+        );
+        for line in missing {
+            say!("{line}");
+        }
+    }
+}
+
+/// Makes this node the only voter. Returns the place of its previous state.
+fn go_on_alone(node: Survivor, dir: &Path) -> Outcome<PathBuf> {
+    // The note comes first, so that no crash hides the loss.
+    let note = Note::unbounded(Cause::Accepted);
+    let noted = note
+        .leave(dir)
+        .context(|| format!("cannot write to {}; nothing was changed", dir.display()));
+    let kept = noted.and_then(|()| {
+        node.go_on_alone()
+            .context(|| "cannot continue with this node alone; nothing was changed".into())
+    });
+
+    if kept.is_err() {
+        let _ = note.withdraw(dir);
+    }
+    kept
+}
+
+/// Names the steps that follow a recovery.
+fn advise(all_follow: bool, missing: &[String]) {
+    say!(
+        "Next: 'pulsar start', and 'mount -a' if a mount was still waiting. Running nodes then \
+         rejoin."
+    );
+
+    if !all_follow {
+        say!(
+            "Run 'pulsar node remove NAME --accept-loss' for each lost node, then 'pulsar token' \
+             for new ones."
+        );
+    }
+
+    if !missing.is_empty() {
+        say!(
+            "Before you remove the last lost node, copy all data that is still readable: a file \
+             system that lacks parts must then be deleted."
+        );
+    }
+}
+
 pub(super) fn run(place: &Place, args: &RecoverArgs) -> Outcome<u8> {
     let settings = Settings::load(&place.config_file())?;
     let node = Survivor::find(&settings.state_dir, kept(&settings)?)
         .context(|| "cannot use this node's state".into())?;
     let me = node.node();
     let config = node.config.clone();
-    let voters = config.nodes.values().filter(|node| node.voter).count();
     let alive = alive(&config, me);
     say!(
         "{} knows the state of cluster {} up to epoch {}.",
@@ -150,30 +241,7 @@ pub(super) fn run(place: &Place, args: &RecoverArgs) -> Outcome<u8> {
             .unwrap_or_default()
     };
 
-    let names = |nodes: &[NodeId]| {
-        Vec::from_iter(nodes.iter().map(|id| node_name(&config, *id))).join(", ")
-    };
-    let mut voting = voting(&alive, &reports, &node);
-    voting.retain(|id| config.nodes[id].voter);
-
-    let votes_here =
-        usize::from(!node.has_forgotten && config.nodes.get(&me).is_some_and(|node| node.voter));
-    if voters == 1 && votes_here == 1 {
-        bail!("this node is already the only voter and needs no recovery: run 'pulsar start'");
-    }
-
-    if voting.len() + votes_here > voters / 2 {
-        bail!(
-            "with {} and this node, the cluster has its majority: run 'pulsar start' here",
-            names(&voting)
-        );
-    }
-
-    let newest = reports.iter().max_by_key(|(_, report)| report.rank());
-    if let Some((id, _)) = newest.filter(|(_, report)| report.rank() > Some(config.rank())) {
-        let name = node_name(&config, *id);
-        bail!("{name} knows a later state: run 'pulsar stop' and 'pulsar recover' there");
-    }
+    require_need(&node, &alive, &reports)?;
 
     // A node that has reported knows nothing later, and follows this one with its copies.
     let all_follow = config
@@ -190,26 +258,11 @@ pub(super) fn run(place: &Place, args: &RecoverArgs) -> Outcome<u8> {
         say!(
             "Also running: {}. Recover on the node that knows the newest epoch; the others then \
              follow it.",
-            names(&alive)
+            names(&config, &alive)
         );
     }
 
-    if all_follow {
-        say!("No node is absent, and none knows a later state. All nodes keep their copies.");
-    } else if missing.is_empty() {
-        say!(
-            "It has a copy of everything. Only writes that the other nodes accepted while it was \
-             away are lost."
-        );
-    } else {
-        say!(
-            "If the other nodes do not come back, this data is lost or reverts to an older state:"
-        );
-        for line in &missing {
-            say!("{line}");
-        }
-    }
-
+    describe_loss(all_follow, &missing);
     if !args.accept_loss {
         say!(
             "Nothing was changed. To continue with this node alone, run 'pulsar recover \
@@ -222,40 +275,12 @@ pub(super) fn run(place: &Place, args: &RecoverArgs) -> Outcome<u8> {
         return Ok(0);
     }
 
-    // The note comes first, so that no crash hides the loss.
-    let note = Note::unbounded(Cause::Accepted);
-    let dir = &settings.state_dir;
-    let noted = note
-        .leave(dir)
-        .context(|| format!("cannot write to {}; nothing was changed", dir.display()));
-    let kept = noted.and_then(|()| {
-        node.go_on_alone()
-            .context(|| "cannot continue with this node alone; nothing was changed".into())
-    });
-    let kept = kept.inspect_err(|_| drop(note.withdraw(dir)))?;
-
+    let kept = go_on_alone(node, &settings.state_dir)?;
     say!(
         "This node is now the only voter. Its previous state is in {}.",
         kept.display()
     );
-    say!(
-        "Next: 'pulsar start', and 'mount -a' if a mount was still waiting. Running nodes then \
-         rejoin."
-    );
-
-    if !all_follow {
-        say!(
-            "Run 'pulsar node remove NAME --accept-loss' for each lost node, then 'pulsar token' \
-             for new ones."
-        );
-    }
-
-    if !missing.is_empty() {
-        say!(
-            "Before you remove the last lost node, copy all data that is still readable: a file \
-             system that lacks parts must then be deleted."
-        );
-    }
+    advise(all_follow, &missing);
     Ok(0)
 }
 

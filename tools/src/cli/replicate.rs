@@ -215,7 +215,8 @@ impl Orders {
 
 /// The replications of one file system, or of all.
 fn replicas(client: &Client, fs: Option<&str>) -> Outcome<Vec<ReplicaStatus>> {
-    let all = expect_answer!(ask(client, Order::Status)?, Answer::Transfer(TransferReport::Replicas(replicas)) => replicas);
+    let answer = ask(client, Order::Status)?;
+    let all = expect_answer!(answer, Answer::Transfer(TransferReport::Replicas(all)) => all);
     Ok(all
         .into_iter()
         .filter(|replica| fs.is_none_or(|fs| replica.fs == fs))
@@ -318,9 +319,11 @@ fn status(client: &Client, fs: Option<&str>, as_json: bool) -> Outcome<u8> {
     }
 
     if as_json {
-        json(
-            &serde_json::json!({ "schema_version": SCHEMA_VERSION, "replicas": replicas, "roles": roles }),
-        )?;
+        json(&serde_json::json!({
+            "schema_version": SCHEMA_VERSION,
+            "replicas": replicas,
+            "roles": roles,
+        }))?;
     } else if replicas.is_empty() && roles.is_empty() {
         say!("no file system has a copy at another site; 'pulsar replicate add' orders one");
     } else {
@@ -344,24 +347,25 @@ fn status(client: &Client, fs: Option<&str>, as_json: bool) -> Outcome<u8> {
         .into())
 }
 
-/// A target that fails does not keep the others from their runs.
-fn for_each(
+/// Runs `work` for each replication of one file system, or of all. A target that fails does not
+/// keep the others from their runs.
+fn run_on_targets(
     client: &Client,
     fs: Option<&str>,
     work: impl Fn(String, String) -> Outcome<u8>,
 ) -> Outcome<u8> {
-    let own = replicas(client, fs)?;
-    let mut code = 0;
-    if own.is_empty() {
+    let replicas = replicas(client, fs)?;
+    if replicas.is_empty() {
         bail!(
             "{} has no replication; 'pulsar replicate status' lists them",
             fs.unwrap_or("the cluster")
         );
     }
 
-    for ReplicaStatus { fs, target, .. } in own {
+    let mut code = 0;
+    for ReplicaStatus { fs, target, .. } in replicas {
         match work(fs, target) {
-            Ok(own) => code = code.max(own),
+            Ok(result) => code = code.max(result),
             Err(failure) => {
                 eprintln!("pulsar: {failure}");
                 code = failure.code;
@@ -410,7 +414,7 @@ pub(super) fn run(place: &Place, command: ReplicateCommand) -> Outcome<u8> {
             force,
         },
         ReplicateCommand::Run { fs, .. } => {
-            return for_each(&client, fs.as_deref(), |fs, target| {
+            return run_on_targets(&client, fs.as_deref(), |fs, target| {
                 tell(
                     &client,
                     Order::Run {
@@ -430,7 +434,7 @@ pub(super) fn run(place: &Place, command: ReplicateCommand) -> Outcome<u8> {
                 }
             };
             return target.map_or_else(
-                || for_each(&client, Some(&fs), work),
+                || run_on_targets(&client, Some(&fs), work),
                 |target| work(fs.clone(), target.to_string()),
             );
         }

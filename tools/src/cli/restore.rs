@@ -15,7 +15,7 @@ use daemon::mounts::table::{mounted, mounted_at};
 use daemon::transfer::{Order, RestoreOrder};
 use fs::transfer::Scope;
 use fs::transfer::receive::Omissions;
-use fs::transfer::record::Subject;
+use fs::transfer::record::{Path as Inner, Subject};
 use linux::Device;
 use linux::mounts::Mounted;
 use node::failure::{Context, Outcome, bail};
@@ -247,7 +247,8 @@ impl Site {
 
     /// Fails unless the administrator means the whole file system.
     fn confirm_whole(&self, snapshot: &str, saves: bool) -> Outcome<()> {
-        let status = expect_answer!(self.client.call(Request::Status, CHANGE)?, Answer::Status(status) => status);
+        let answer = self.client.call(Request::Status, CHANGE)?;
+        let status = expect_answer!(answer, Answer::Status(status) => status);
         let runs_here = |service: &&ServiceStatus| {
             service
                 .fs
@@ -405,7 +406,7 @@ fn finish_removals(place: &Place, fs: &str) {
     if let Ok(volumes) = super::volume::open(place)
         && volumes
             .filesystems()
-            .is_ok_and(|all| all.iter().any(|own| own == fs))
+            .is_ok_and(|all| all.iter().any(|name| name == fs))
         && let Err(error) = volumes.tidy(fs)
     {
         eprintln!("warning: {error}");
@@ -438,6 +439,47 @@ pub(super) fn directory(
     )
 }
 
+/// Finds the path that the user means inside the file system, and its scope. `dirs` has the mounts
+/// of that file system.
+fn locate(
+    client: &Client,
+    fs: &str,
+    snapshot: &str,
+    dirs: &[&Path],
+    path: &Path,
+) -> Outcome<(Inner, Scope)> {
+    let ask_daemon = |path| {
+        let path = inner_paths::live(path, snapshot);
+        let located = ask(
+            client,
+            Order::Locate {
+                fs: fs.into(),
+                snapshot: snapshot.into(),
+                path: path.clone(),
+            },
+        )?;
+        let scope =
+            expect_answer!(located, Answer::Transfer(TransferReport::Scope(scope)) => scope);
+        Ok((path, scope))
+    };
+
+    let linked = || inner_paths::through_link(dirs, path);
+    ask_daemon(inner_paths::within(dirs, path)?)
+        .or_else(|why| linked().map_or(Err(why), ask_daemon))
+}
+
+fn print_result_as_json(path: &str, snapshot: &str, report: &RestoreReport) -> Outcome<()> {
+    json(&serde_json::json!({
+        "schema_version": SCHEMA_VERSION,
+        "path": path,
+        "snapshot": snapshot,
+        "saved": report.saved,
+        "failed": report.failed,
+        "failures": report.failures,
+        "above_limits": report.above_limits,
+    }))
+}
+
 pub(super) fn restore(place: &Place, args: RestoreArgs) -> Outcome<u8> {
     let RestoreArgs {
         fs,
@@ -452,28 +494,10 @@ pub(super) fn restore(place: &Place, args: RestoreArgs) -> Outcome<u8> {
     let (fs, snapshot, path) = snapshot_names::with_path(&fs, snapshot, path)?;
     let client = place.client()?;
     let path = path.unwrap_or_else(|| "/".into());
-    let mounts = Vec::from_iter(
-        mounts_of(&client)?
-            .into_iter()
-            .filter(|mount| mount.name() == fs),
-    );
+    let mut mounts = mounts_of(&client)?;
+    mounts.retain(|mount| mount.name() == fs);
     let dirs = Vec::from_iter(mounts.iter().map(|mount| mount.dir.as_path()));
-    let locate = |path| {
-        let path = inner_paths::live(path, &snapshot);
-        let located = ask(
-            &client,
-            Order::Locate {
-                fs: fs.clone(),
-                snapshot: snapshot.clone(),
-                path: path.clone(),
-            },
-        )?;
-        expect_answer!(located, Answer::Transfer(TransferReport::Scope(scope)) => Outcome::Ok((path, scope)))
-    };
-
-    let linked = || inner_paths::through_link(&dirs, &path);
-    let (path, scope) = locate(inner_paths::within(&dirs, &path)?)
-        .or_else(|why| linked().map_or(Err(why), locate))?;
+    let (path, scope) = locate(&client, &fs, &snapshot, &dirs, &path)?;
     let site = Site { client, fs, scope };
     if dry_run {
         return print(&site.diff((None, Some(snapshot)))?, as_json);
@@ -511,30 +535,23 @@ pub(super) fn restore(place: &Place, args: RestoreArgs) -> Outcome<u8> {
         if let Some(text) = super::role::promote_as_it_is(&site.client, &site.fs)? {
             eprintln!("{text}");
         }
-        dir.iter()
-            .try_for_each(|dir| super::role::until_unlocked(dir))?;
+        if let Some(dir) = &dir {
+            super::role::until_unlocked(dir)?;
+        }
     }
 
-    dir.iter()
-        .filter(|_| site.scope.only.is_none())
-        .try_for_each(|dir| super::receive::forget_partial(place, dir))?;
+    if site.scope.only.is_none()
+        && let Some(dir) = &dir
+    {
+        super::receive::forget_partial(place, dir)?;
+    }
     if site.is_root() || path == "/volumes" {
         finish_removals(place, &site.fs);
     }
 
     let report = site.order_restore(&snapshot, !no_save, false)?;
     if as_json {
-        let RestoreReport {
-            saved,
-            failed,
-            failures,
-            above_limits,
-            ..
-        } = &report;
-        json(&serde_json::json!({
-            "schema_version": SCHEMA_VERSION, "path": path, "snapshot": snapshot, "saved": saved,
-            "failed": failed, "failures": failures, "above_limits": above_limits,
-        }))?;
+        print_result_as_json(&path, &snapshot, &report)?;
     } else {
         print_result(&format!("{path} of {}", site.fs), &snapshot, &report);
     }

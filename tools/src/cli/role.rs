@@ -203,10 +203,11 @@ pub(super) fn only_streams_wrote(client: &Client, fs: &str) -> Outcome<bool> {
 
 /// Waits until no receiver works in a directory.
 pub(super) fn until_unlocked(dir: &Path) -> Outcome<()> {
-    let (Ok(own), began) = (std::fs::File::open(dir.join(OWN_DIRECTORY)), Instant::now()) else {
+    let Ok(own) = std::fs::File::open(dir.join(OWN_DIRECTORY)) else {
         return Ok(());
     };
 
+    let began = Instant::now();
     while rustix::fs::flock(&own, FlockOperation::NonBlockingLockExclusive).is_err() {
         if began.elapsed() > RECEIVER_TIME_MAX {
             bail!(

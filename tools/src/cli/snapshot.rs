@@ -154,7 +154,11 @@ fn carry_out(place: &Place, fs: String, order: SnapshotOrder) -> Outcome<()> {
 }
 
 fn list(place: &Place, fs: String, with_space: bool) -> Outcome<SnapshotList> {
-    expect_answer!(ask(place, Request::Snapshots(fs, SnapshotOrder::List { with_space }))?, Answer::Snapshots(list) => Ok(list))
+    let answer = ask(
+        place,
+        Request::Snapshots(fs, SnapshotOrder::List { with_space }),
+    )?;
+    expect_answer!(answer, Answer::Snapshots(list) => Ok(list))
 }
 
 fn list_one(place: &Place, which: &str, with_space: bool, as_json: bool) -> Outcome<()> {
@@ -185,7 +189,8 @@ fn list_one(place: &Place, which: &str, with_space: bool, as_json: bool) -> Outc
 
 /// A file system that cannot answer does not hide the others.
 fn list_all(place: &Place, with_space: bool, as_json: bool) -> Outcome<()> {
-    let status = expect_answer!(place.client()?.call(Request::Status, CHANGE)?, Answer::Status(status) => status);
+    let answer = place.client()?.call(Request::Status, CHANGE)?;
+    let status = expect_answer!(answer, Answer::Status(status) => status);
     let mut lists = Vec::new();
     let mut failures = Vec::new();
     for fs in status.filesystems {
@@ -201,14 +206,15 @@ fn list_all(place: &Place, with_space: bool, as_json: bool) -> Outcome<()> {
             fields["fs"] = fs.as_str().into();
             fields
         });
-        json(
-            &serde_json::json!({ "schema_version": SCHEMA_VERSION, "filesystems": Vec::from_iter(named) }),
-        )?;
+        json(&serde_json::json!({
+            "schema_version": SCHEMA_VERSION,
+            "filesystems": Vec::from_iter(named),
+        }))?;
     } else if failures.is_empty() || !lists.is_empty() {
         let rows = lists.iter().flat_map(|(fs, list)| {
             list.snapshots
                 .iter()
-                .map(move |own| row(format!("{fs}@{}", own.name), own))
+                .map(move |snapshot| row(format!("{fs}@{}", snapshot.name), snapshot))
         });
         show_rows(rows.collect());
         for (fs, list) in &lists {

@@ -41,7 +41,7 @@ pub(super) fn all(
     Ok((fs, names))
 }
 
-/// The same for a command that takes lists and ranges. ZFS writes them as `A,B` and `A%B`.
+/// Like [`all`], for a command that takes lists and ranges. ZFS writes them as `A,B` and `A%B`.
 pub(super) fn some(first: &str, rest: Vec<String>) -> Outcome<(String, Vec<String>)> {
     let (fs, names) = all(first, rest)?;
     if names.is_empty() {

@@ -89,7 +89,9 @@ fn render(report: &Report) -> String {
         ));
     }
 
-    lines.extend((!report.waits.is_empty()).then(String::new));
+    if !report.waits.is_empty() {
+        lines.push(String::new());
+    }
     for Waited {
         node,
         held_by,

@@ -49,10 +49,9 @@ impl Dev {
             }
             DevVerb::Cut { nodes, .. } | DevVerb::Slow { nodes, .. } | DevVerb::Heal(nodes) => {
                 self.known(&nodes.nodes)?;
-                nodes
-                    .nodes
-                    .iter()
-                    .try_for_each(|node| self.rewire(*node, verb))?;
+                for node in &nodes.nodes {
+                    self.rewire(*node, verb)?;
+                }
             }
             _ => {}
         }
@@ -62,10 +61,9 @@ impl Dev {
     /// Kills daemons. With `is_machine`, their descriptor keepers and services end as well.
     fn kill(&self, nodes: &[usize], is_machine: bool) -> Outcome<()> {
         if is_machine {
-            nodes.iter().try_for_each(|node| {
-                self.settings(*node)
-                    .map(|settings| FdKeepers::of(&settings).dismiss())
-            })?;
+            for node in nodes {
+                FdKeepers::of(&self.settings(*node)?).dismiss();
+            }
         }
 
         self.signal(nodes, Signal::SIGKILL)?;
@@ -138,12 +136,13 @@ impl Dev {
             self.process(*node)
                 .ok_or_else(|| Failure::new(format!("n{node} is not running")))
         };
-        nodes
-            .iter()
-            .map(process)
-            .collect::<Outcome<Vec<_>>>()?
-            .into_iter()
-            .try_for_each(|process| process.signal(signal))
+
+        // No node gets the signal unless all are running.
+        let processes = nodes.iter().map(process).collect::<Outcome<Vec<_>>>()?;
+        for process in processes {
+            process.signal(signal)?;
+        }
+        Ok(())
     }
 
     /// Kills the supervisors of a node and their programs, and removes their addresses from its
@@ -152,10 +151,11 @@ impl Dev {
         let supervisors = Supervisors::beside(&self.settings(node)?.control);
         let netns = self.netns(node);
         let inside = std::thread::spawn(move || {
-            netns
-                .as_deref()
-                .map_or(Ok(()), netns::enter)
-                .map(|()| _ = supervisors.clear_all())
+            if let Some(netns) = &netns {
+                netns::enter(netns)?;
+            }
+            let _ = supervisors.clear_all();
+            Ok(())
         });
         inside.join().unwrap_or(Ok(()))
     }

@@ -425,8 +425,8 @@ impl Dev {
         let client = Client::of(&self.settings(node)?);
         let request = || Request::Broken { follow: false };
         for _ in 0..200 {
-            if !matches!(client.try_call(request(), QUICK), Ok(Answer::Broken(state)) if state.is_restoring)
-            {
+            let answer = client.try_call(request(), QUICK);
+            if !matches!(answer, Ok(Answer::Broken(state)) if state.is_restoring) {
                 break;
             }
             std::thread::sleep(Duration::from_millis(50));

@@ -153,17 +153,11 @@ impl Network {
             "latency",
             "50ms",
         ];
-        self.ends(node).iter().try_for_each(|(netns, device)| {
-            run(
-                "tc",
-                &[
-                    &["-n", netns, "qdisc", "replace", "dev", device],
-                    &bucket[..],
-                ]
-                .concat(),
-            )
-            .map(drop)
-        })
+        for (netns, device) in &self.ends(node) {
+            let replace = ["-n", netns, "qdisc", "replace", "dev", device];
+            run("tc", &[&replace[..], &bucket[..]].concat())?;
+        }
+        Ok(())
     }
 
     /// Ends all faults of a node's network. `nodes` is the size of the cluster.

@@ -23,6 +23,8 @@ const PORT_TRIES_MAX: u32 = 100;
 /// a port while its daemon is down.
 const PORTS: std::ops::Range<u16> = 10_000..32_000;
 const RESERVED_PORTS: &str = "/run/pulsar-dev-ports";
+/// How long a process that is ending may take to vanish.
+const EXIT_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// An id of the user who has called `sudo`.
 fn sudo_id(variable: &str) -> Option<u32> {
@@ -110,59 +112,7 @@ impl Dev {
             network.up(self.record.nodes)?;
         }
 
-        let addresses = self.addresses()?;
-        // Other users could read a token on the command line.
-        let token_file = self.state(1).join("token");
-        let token = token_file.display().to_string();
-        for (node, address) in self.all().zip(&addresses) {
-            let state = self.state(node);
-            std::fs::create_dir_all(&state)
-                .context(|| format!("cannot create {}", state.display()))?;
-            let name = format!("n{node}");
-            let disk = format!(
-                "{}:{}",
-                self.disk(node).display(),
-                args.disk_size.unwrap_or(DISK_SIZE).0
-            );
-            let data = state.join("data").display().to_string();
-            let control = state.join("control.sock").display().to_string();
-            let cache = args.cache_mib.to_string();
-            let mut words = match node {
-                1 => vec!["init", "--cluster", "dev", "--timings", &args.timings],
-                _ => vec!["join", "--token-file", &token],
-            };
-
-            words.extend([
-                "--name",
-                &name,
-                "--listen",
-                address,
-                "--state-dir",
-                &data,
-                "--control",
-                &control,
-            ]);
-
-            words.extend([
-                "--disk",
-                &disk,
-                "--sparse",
-                "--cache-mib",
-                &cache,
-                "--allow",
-                "root",
-                "--start",
-            ]);
-
-            self.command(node, &words)?;
-            if node == 1 {
-                linux::files::replace(&token_file, self.command(1, &["token"])?.as_bytes(), 0o600)
-                    .context(|| format!("cannot write {token}"))?;
-            }
-            say!("n{node} is running at {address}");
-        }
-
-        std::fs::remove_file(&token_file).context(|| format!("cannot remove {token}"))?;
+        self.create_nodes(args)?;
         self.wait_for(
             "all nodes and disks to come up",
             Duration::from_secs(60),
@@ -174,11 +124,13 @@ impl Dev {
                     && s.current
             },
         )?;
-
         self.wait_for_votes()?;
+
         let copies = self.record.copies.to_string();
         let mut mkfs = vec!["mkfs", FS_NAME, "--copies", &copies];
-        mkfs.extend(args.reserve.then_some("--reserve"));
+        if args.reserve {
+            mkfs.push("--reserve");
+        }
         self.command(1, &mkfs)?;
         say!("created file system '{FS_NAME}', {copies} copies of every block");
         for node in self.all() {
@@ -198,6 +150,62 @@ impl Dev {
         self.save()?;
         self.hints();
         Ok(())
+    }
+
+    /// Starts the first node, and lets the others join it.
+    fn create_nodes(&self, args: &UpArgs) -> Outcome<()> {
+        let addresses = self.addresses()?;
+        // Other users could read a token on the command line.
+        let token_file = self.state(1).join("token");
+        let token = token_file.display().to_string();
+        for (node, address) in self.all().zip(&addresses) {
+            let state = self.state(node);
+            std::fs::create_dir_all(&state)
+                .context(|| format!("cannot create {}", state.display()))?;
+            let name = format!("n{node}");
+            let disk = format!(
+                "{}:{}",
+                self.disk(node).display(),
+                args.disk_size.unwrap_or(DISK_SIZE).0
+            );
+            let data = state.join("data").display().to_string();
+            let control = state.join("control.sock").display().to_string();
+            let cache = args.cache_mib.to_string();
+
+            let mut words = match node {
+                1 => vec!["init", "--cluster", "dev", "--timings", &args.timings],
+                _ => vec!["join", "--token-file", &token],
+            };
+            words.extend([
+                "--name",
+                &name,
+                "--listen",
+                address,
+                "--state-dir",
+                &data,
+                "--control",
+                &control,
+            ]);
+            words.extend([
+                "--disk",
+                &disk,
+                "--sparse",
+                "--cache-mib",
+                &cache,
+                "--allow",
+                "root",
+                "--start",
+            ]);
+
+            self.command(node, &words)?;
+            if node == 1 {
+                linux::files::replace(&token_file, self.command(1, &["token"])?.as_bytes(), 0o600)
+                    .context(|| format!("cannot write {token}"))?;
+            }
+            say!("n{node} is running at {address}");
+        }
+
+        std::fs::remove_file(&token_file).context(|| format!("cannot remove {token}"))
     }
 
     /// Waits until the cluster can lose any node. At first only the first node votes, and each node
@@ -339,64 +347,7 @@ impl Dev {
         }
 
         let dev = Dev::open(dir)?;
-        let mut failures = Vec::new();
-
-        // All daemons get the signal at the same time. Otherwise the last ones would wait for a
-        // majority that no longer exists.
-        let processes: Vec<Process> = dev.all().filter_map(|n| dev.process(n)).collect();
-        for process in &processes {
-            let signal = if keep {
-                Signal::SIGTERM
-            } else {
-                Signal::SIGKILL
-            };
-            let _ = process.signal(signal);
-            let _ = process.signal(Signal::SIGCONT);
-        }
-
-        let limit = if keep {
-            daemon::STOP_TIME_MAX
-        } else {
-            Duration::from_secs(5)
-        };
-        for settings in dev.all().filter_map(|node| dev.settings(node).ok()) {
-            failures.extend(
-                daemons::stop_daemon(&settings, limit)
-                    .err()
-                    .map(|e| e.message),
-            );
-        }
-
-        // A daemon removes its PID file a moment before it unlocks its state.
-        for process in &processes {
-            let _ = process.wait_gone(Duration::from_secs(5));
-        }
-        for settings in dev.all().filter_map(|node| dev.settings(node).ok()) {
-            failures.extend(
-                daemon::volumes::Driver::of(&settings)
-                    .end()
-                    .err()
-                    .map(|e| e.message),
-            );
-        }
-
-        for mounted in table::mounted()?
-            .iter()
-            .rev()
-            .filter(|m| m.dir.starts_with(&dev.dir))
-        {
-            failures.extend(table::take_away(&mounted.dir).err().map(|e| e.message));
-        }
-
-        failures.extend(
-            dev.network()
-                .and_then(|network| network.down().err())
-                .map(|e| e.message),
-        );
-        if !failures.is_empty() {
-            return Err(Failure::new(failures.join("\n")));
-        }
-
+        dev.stop_all(keep)?;
         if keep {
             say!(
                 "stopped; 'pulsar dev up --dir {}' brings it back",
@@ -405,31 +356,94 @@ impl Dev {
             return Ok(());
         }
 
-        let remove = |path: PathBuf, how: fn(PathBuf) -> std::io::Result<()>| match how(path.clone())
-        {
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(()),
-            removed => removed.context(|| format!("cannot remove {}", path.display())),
-        };
-        let nodes = dev.all().filter_map(|node| dev.settings(node).ok());
-        for guard in nodes
-            .flat_map(|settings| services::shell::guards(Path::new("/"), Some(&settings.state_dir)))
-        {
-            remove(guard, |path| services::shell::remove_guard(&path))?;
-            let _ = services::shell::systemctl(&["daemon-reload"]);
-        }
-
-        dev.all()
-            .try_for_each(|node| remove(dev.mount_dir(node), std::fs::remove_dir))?;
-        remove(dev.dir.join("state"), std::fs::remove_dir_all)?;
-        remove(dev.dir.join(RECORD), std::fs::remove_file)?;
-
-        // This fails if the user has put something there, and the directory stays.
-        let _ = std::fs::remove_dir(&dev.dir);
+        dev.remove_files()?;
         say!(
             "removed {}, with all its processes, mounts and disks",
             dev.dir.display()
         );
         Ok(())
+    }
+
+    /// Ends the processes, the mounts and the network. One failure does not prevent the other
+    /// steps. With `keep`, the daemons get time to shut down.
+    fn stop_all(&self, keep: bool) -> Outcome<()> {
+        let mut failures = Vec::new();
+        let (signal, limit) = if keep {
+            (Signal::SIGTERM, daemon::STOP_TIME_MAX)
+        } else {
+            (Signal::SIGKILL, EXIT_TIME_MAX)
+        };
+
+        // All daemons get the signal at the same time. Otherwise the last ones would wait for a
+        // majority that no longer exists.
+        let processes: Vec<Process> = self.all().filter_map(|node| self.process(node)).collect();
+        for process in &processes {
+            let _ = process.signal(signal);
+            let _ = process.signal(Signal::SIGCONT);
+        }
+        for settings in self.all().filter_map(|node| self.settings(node).ok()) {
+            if let Err(failure) = daemons::stop_daemon(&settings, limit) {
+                failures.push(failure.message);
+            }
+        }
+
+        // A daemon removes its PID file a moment before it unlocks its state.
+        for process in &processes {
+            let _ = process.wait_gone(EXIT_TIME_MAX);
+        }
+        for settings in self.all().filter_map(|node| self.settings(node).ok()) {
+            if let Err(failure) = daemon::volumes::Driver::of(&settings).end() {
+                failures.push(failure.message);
+            }
+        }
+
+        for mounted in table::mounted()?.iter().rev() {
+            if mounted.dir.starts_with(&self.dir)
+                && let Err(failure) = table::take_away(&mounted.dir)
+            {
+                failures.push(failure.message);
+            }
+        }
+        if let Some(network) = self.network()
+            && let Err(failure) = network.down()
+        {
+            failures.push(failure.message);
+        }
+
+        if failures.is_empty() {
+            Ok(())
+        } else {
+            Err(Failure::new(failures.join("\n")))
+        }
+    }
+
+    /// Removes the files of a stopped cluster. The record goes last, so that `down` can be
+    /// repeated.
+    fn remove_files(&self) -> Outcome<()> {
+        for settings in self.all().filter_map(|node| self.settings(node).ok()) {
+            for guard in services::shell::guards(Path::new("/"), Some(&settings.state_dir)) {
+                remove(guard, |path| services::shell::remove_guard(&path))?;
+                let _ = services::shell::systemctl(&["daemon-reload"]);
+            }
+        }
+
+        for node in self.all() {
+            remove(self.mount_dir(node), std::fs::remove_dir)?;
+        }
+        remove(self.dir.join("state"), std::fs::remove_dir_all)?;
+        remove(self.dir.join(RECORD), std::fs::remove_file)?;
+
+        // This fails if the user has put something there, and the directory stays.
+        let _ = std::fs::remove_dir(&self.dir);
+        Ok(())
+    }
+}
+
+/// Removes a path, unless it is gone already.
+fn remove(path: PathBuf, how: fn(PathBuf) -> std::io::Result<()>) -> Outcome<()> {
+    match how(path.clone()) {
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        removed => removed.context(|| format!("cannot remove {}", path.display())),
     }
 }
 

@@ -12,6 +12,7 @@ use cluster::config::FsInfo;
 use fs::FileSystem;
 use fs::upkeep::frozen::Frozen;
 use node::failure::{Context, Outcome};
+use node::report::answer::TaskReport;
 use node::report::check::report_of;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -39,6 +40,17 @@ pub struct FsckArgs {
     /// Print JSON
     #[arg(long)]
     pub json: bool,
+}
+
+impl FsckArgs {
+    /// The repair that the user has asked for.
+    fn depth(&self) -> Option<Depth> {
+        if self.yes {
+            Some(Depth::Structures)
+        } else {
+            self.preen.then_some(Depth::Copies)
+        }
+    }
 }
 
 /// Checks the disks and returns the exit code.
@@ -104,16 +116,7 @@ async fn check_one(disks: &Arc<Disks>, id: FsId, info: &FsInfo, args: &FsckArgs)
         return Ok(exit::CLEAN);
     }
 
-    let missing = disks.missing(info);
-    if !missing.is_empty() {
-        let nodes = missing.into_iter().collect::<Vec<_>>().join(", ");
-        let lack = format!(
-            "{name}: the given disks have no current copy of some mirrors; add the disks of \
-             {nodes}"
-        );
-        return Err(disks.lack(lack));
-    }
-
+    require_all_mirrors(disks, info)?;
     let source = Arc::new(Source::new(disks, info));
     let fs = FileSystem::open_damaged(
         Arc::new(Frozen::new(source.clone())),
@@ -128,11 +131,10 @@ async fn check_one(disks: &Arc<Disks>, id: FsId, info: &FsInfo, args: &FsckArgs)
         .context(|| name.clone())
         .map_err(|e| e.code(exit::OPERATIONAL))?;
     let bad = source.repairable.lock().clone();
-    let mut report = report_of(name, &fs, &found).await;
 
-    report
-        .lines
-        .splice(..0, node::upkeep::repair::plan(name, &fs, &found).await);
+    let mut report = report_of(name, &fs, &found).await;
+    let plan = node::upkeep::repair::plan(name, &fs, &found).await;
+    report.lines.splice(..0, plan);
     if let good @ 1.. = bad.values().filter(|is_good| **is_good).count() {
         report.lines.push(format!(
             "{name}: {good} damaged copies of blocks that are good on another disk; -p repairs \
@@ -140,11 +142,7 @@ async fn check_one(disks: &Arc<Disks>, id: FsId, info: &FsInfo, args: &FsckArgs)
         ));
     }
 
-    let depth = if args.yes {
-        Some(Depth::Structures)
-    } else {
-        args.preen.then_some(Depth::Copies)
-    };
+    let depth = args.depth();
     let mut advice = (!found.is_sound() && !args.yes)
         .then(|| "-y repairs the damage, if you name all disks of the cluster".to_owned());
     let is_needed = !found.is_sound() || !bad.is_empty();
@@ -169,31 +167,53 @@ async fn check_one(disks: &Arc<Disks>, id: FsId, info: &FsInfo, args: &FsckArgs)
     }
 
     bar.clear();
-    let doubts = disks.doubts(info);
-    if !doubts.is_empty() {
-        // The exit code of a repair says only what it has repaired.
-        if depth.is_none() {
-            report.found += doubts.len() as u64;
-        }
-        report
-            .lines
-            .retain(|line| *line != format!("{name}: clean"));
-        report.lines.extend(doubts);
-        report
-            .lines
-            .push(format!("{name}: this state may be OLD or INCOMPLETE"));
-    }
-
-    if args.json {
-        crate::show::json(&report)?;
-    } else {
-        for line in &report.lines {
-            say!("{line}");
-        }
-    }
-
+    add_doubts(&mut report, name, disks.doubts(info), depth.is_some());
+    print(&report, args.json)?;
     if let Some(advice) = advice.filter(|_| exit::of(&report) != exit::CORRECTED) {
         eprintln!("fsck.pulsarfs: {name}: {advice}");
     }
     Ok(exit::of(&report))
+}
+
+fn require_all_mirrors(disks: &Disks, info: &FsInfo) -> Outcome<()> {
+    let missing = disks.missing(info);
+    if missing.is_empty() {
+        return Ok(());
+    }
+
+    let name = &info.name;
+    let nodes = Vec::from_iter(missing).join(", ");
+    Err(disks.lack(format!(
+        "{name}: the given disks have no current copy of some mirrors; add the disks of {nodes}"
+    )))
+}
+
+/// Adds the reasons for which the disks may lack the newest state. The report then no longer calls
+/// the file system clean.
+fn add_doubts(report: &mut TaskReport, name: &str, doubts: Vec<String>, is_repair: bool) {
+    if doubts.is_empty() {
+        return;
+    }
+
+    // The exit code of a repair says only what it has repaired.
+    if !is_repair {
+        report.found += doubts.len() as u64;
+    }
+    report
+        .lines
+        .retain(|line| *line != format!("{name}: clean"));
+    report.lines.extend(doubts);
+    report
+        .lines
+        .push(format!("{name}: this state may be OLD or INCOMPLETE"));
+}
+
+fn print(report: &TaskReport, as_json: bool) -> Outcome<()> {
+    if as_json {
+        return crate::show::json(report);
+    }
+    for line in &report.lines {
+        say!("{line}");
+    }
+    Ok(())
 }

@@ -162,10 +162,12 @@ impl WritableDisks {
         bad: BTreeSet<BlockNo>,
         progress: Progress<'_>,
     ) -> Outcome<TaskReport> {
+        let what = || format!("cannot repair {}", self.name);
+        let disk_failed = || Failure::new(format!("{}: a disk has failed; see 'dmesg'", what()));
         let done = tokio::select! {
             biased;
-            () = self.cluster.failure() => Err(Failure::new(format!("cannot repair {}: a disk has failed; see 'dmesg'", self.name))),
-            done = self.work(depth, bad, progress) => done.context(|| format!("cannot repair {}", self.name)),
+            () = self.cluster.failure() => Err(disk_failed()),
+            done = self.work(depth, bad, progress) => done.context(what),
         };
         self.mirror.shutdown().await;
         done

@@ -6,9 +6,10 @@ use mirror::DiskErrors;
 use node::report::replicas::describe_role;
 use node::report::size::{duration, human};
 use node::report::status::{
-    Answer, CopyState, DiskState, Level, MirrorStatus, NodeStatus, Problem, ReplicaLag, Resync,
-    ServiceState, SnapshotSummary, Standing, Status, layer_name,
+    Answer, CopyState, DiskState, DiskStatus, FsStatus, Level, MirrorStatus, NodeStatus, Problem,
+    ReplicaLag, Resync, ServiceState, ServiceStatus, SnapshotSummary, Standing, Status, layer_name,
 };
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal;
 
 pub(crate) fn colour(level: Level, text: &str) -> String {
@@ -76,21 +77,52 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
         &status.can_lose_node,
         &status.writes_accepted,
     );
-    lines.extend(
-        status
-            .can_lose_domain
-            .iter()
-            .map(|(key, answer)| answer_line(&format!("can a {key} be lost now?"), answer)),
-    );
+    for (key, answer) in &status.can_lose_domain {
+        lines.push(answer_line(&format!("can a {key} be lost now?"), answer));
+    }
     lines.extend(problem_lines(&status.problems));
     if problems_only {
         return lines.join("\n");
     }
 
-    let leader = status
-        .leader
-        .as_ref()
-        .map_or_else(|| "leader unknown".into(), |l| format!("led by {l}"));
+    lines.push(cluster_line(status));
+    lines.push("\nnodes".into());
+    lines.extend(status.nodes.iter().map(node_line));
+
+    let services = status.services.iter().map(service_line);
+    lines.extend(section("services", services));
+    let disks = status.disks.iter().flat_map(disk_lines);
+    lines.extend(section("disks", disks));
+    let filesystems = status
+        .filesystems
+        .iter()
+        .flat_map(|fs| filesystem_lines(fs, &status.mirrors));
+    lines.extend(section("file systems", filesystems));
+    lines.extend(volume_lines(status));
+    lines.extend(section("resync", status.resync.iter().map(resync_line)));
+
+    lines.extend(space_lines(status));
+    if let Some(page) = &status.page {
+        lines.push(format!("status page: {page}"));
+    }
+    lines.extend(mount_lines(status));
+    lines.join("\n")
+}
+
+/// Puts a title above some lines. A section without lines has no title either.
+fn section(title: &str, body: impl Iterator<Item = String>) -> Vec<String> {
+    let mut lines = Vec::from_iter(body);
+    if !lines.is_empty() {
+        lines.insert(0, format!("\n{title}"));
+    }
+    lines
+}
+
+fn cluster_line(status: &Status) -> String {
+    let leader = match &status.leader {
+        Some(leader) => format!("led by {leader}"),
+        None => "leader unknown".into(),
+    };
     let recovered = if status.recovered == Layer::Fs {
         "all layers recovered".into()
     } else {
@@ -104,217 +136,192 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
     } = status;
     let uptime = duration(status.uptime_s);
 
-    lines.push(format!(
+    format!(
         "\ncluster {cluster}, epoch {epoch}, {leader}, {recovered}; reported by {node}, up for \
          {uptime}"
-    ));
+    )
+}
 
-    let heading = |title: &str, count: usize| (count > 0).then(|| format!("\n{title}"));
-    let plans = |leaving: bool, drain: Option<&str>| match drain {
-        _ if leaving => colour(Level::Warning, ", leaves once its copies have moved"),
+/// Says whether a node or a disk is leaving or draining.
+fn plans_text(is_leaving: bool, drain: Option<&str>) -> String {
+    match drain {
+        _ if is_leaving => colour(Level::Warning, ", leaves once its copies have moved"),
         Some(drain) => colour(Level::Warning, &format!(", {drain}")),
         None => String::new(),
+    }
+}
+
+fn node_line(node: &NodeStatus) -> String {
+    let state = if node.up {
+        colour(Level::Ok, "up")
+    } else {
+        colour(Level::Bad, "down")
     };
-    lines.push("\nnodes".into());
+    let role = role_of(node).map_or_else(String::new, |role| format!(", {role}"));
+    let plans = plans_text(node.leaving, node.drain.as_deref());
+    let standby = if node.standby { ", on standby" } else { "" };
+    let labels = labels_text(node).map_or_else(String::new, |labels| format!(", {labels}"));
+    let build = match (&node.build.version, &node.build.commit) {
+        (Some(version), Some(commit)) => format!(", version {version} (commit {commit})"),
+        _ => String::new(),
+    };
 
-    for n in &status.nodes {
-        let state = if n.up {
-            colour(Level::Ok, "up")
-        } else {
-            colour(Level::Bad, "down")
-        };
-        let role = role_of(n).map_or_else(String::new, |role| format!(", {role}"));
-        let leaving =
-            plans(n.leaving, n.drain.as_deref()) + if n.standby { ", on standby" } else { "" };
-        let labels = labels_text(n).map_or_else(String::new, |labels| format!(", {labels}"));
-        let build = n.build.version.as_ref().zip(n.build.commit.as_ref());
-        let build = build.map_or_else(String::new, |(version, commit)| {
-            format!(", version {version} (commit {commit})")
-        });
+    format!(
+        "  {:<12} {:<22} {state}{role}{plans}{standby}{labels}{build}",
+        node.name, node.addr
+    )
+}
 
-        lines.push(format!(
-            "  {:<12} {:<22} {state}{role}{leaving}{labels}{build}",
-            n.name, n.addr
-        ));
+fn service_line(service: &ServiceStatus) -> String {
+    let are_all_current = service
+        .members
+        .iter()
+        .all(|member| member.state == Standing::Current);
+    let level = match service.state {
+        ServiceState::Running if !service.reason.is_empty() || !are_all_current => Level::Warning,
+        ServiceState::Running | ServiceState::Done => Level::Ok,
+        ServiceState::Starting | ServiceState::Stopped => Level::Warning,
+        ServiceState::Waiting | ServiceState::Failing | ServiceState::Stuck => Level::Bad,
+    };
+
+    let mut facts = vec![colour(level, &service.state.to_string())];
+    facts.extend_from_slice(&service.addresses);
+    if let Some(address) = &service.listen {
+        facts.push(format!("a {} at {address}", service.kind));
     }
 
-    lines.extend(heading("services", status.services.len()));
-    for s in &status.services {
-        let level = match s.state {
-            ServiceState::Running
-                if !s.reason.is_empty()
-                    || s.members
-                        .iter()
-                        .any(|member| member.state != Standing::Current) =>
-            {
-                Level::Warning
-            }
-            ServiceState::Running | ServiceState::Done => Level::Ok,
-            ServiceState::Starting | ServiceState::Stopped => Level::Warning,
-            ServiceState::Waiting | ServiceState::Failing | ServiceState::Stuck => Level::Bad,
-        };
+    let node = service.node.as_deref().unwrap_or("-");
+    format!("  {:<12} {node:<22} {}", service.name, facts.join(", "))
+}
 
-        let state = [colour(level, &s.state.to_string())]
-            .into_iter()
-            .chain(s.addresses.iter().cloned());
-        let state = state.chain(
-            s.listen
-                .iter()
-                .map(|address| format!("a {} at {address}", s.kind)),
-        );
-        lines.push(format!(
-            "  {:<12} {:<22} {}",
-            s.name,
-            s.node.as_deref().unwrap_or("-"),
-            Vec::from_iter(state).join(", ")
-        ));
+fn disk_lines(disk: &DiskStatus) -> Vec<String> {
+    let level = if disk.state == DiskState::Ok {
+        Level::Ok
+    } else {
+        Level::Bad
+    };
+    let state = colour(level, &disk.state.to_string());
+    let plans = plans_text(disk.leaving, disk.drain.as_deref());
+    let used = human(disk.used_bytes);
+    let size = human(disk.size_bytes);
+    let mut lines = vec![format!(
+        "  d{:<11} {:<22} {state}, {used} of {size} allocated to file systems{plans}",
+        disk.id, disk.node
+    )];
+
+    if disk.facts.buffered {
+        lines.push("    buffered: its storage refuses direct I/O".into());
+    }
+    if let Some(errors) = disk.facts.errors
+        && errors != DiskErrors::default()
+    {
+        let errors = colour(Level::Warning, &errors_text(errors));
+        lines.push(format!("    errors: {errors}"));
+    }
+    lines
+}
+
+fn filesystem_lines(fs: &FsStatus, mirrors: &[MirrorStatus]) -> Vec<String> {
+    let used = fs
+        .used_bytes
+        .map_or_else(String::new, |used| format!("{} used of ", human(used)));
+    let size = human(fs.size_bytes);
+    let state = if fs.formatted { "" } else { ", not formatted" };
+    let copies = if fs.copies == 1 { "copy" } else { "copies" };
+    let spread = fs
+        .spread
+        .as_ref()
+        .map_or_else(String::new, |key| format!(", spread={key}"));
+    let mut lines = vec![format!(
+        "  {:<12} {} {copies}, {used}{size}{spread}{state}",
+        fs.name, fs.copies
+    )];
+    if let Some(line) = snapshots_line(&fs.snapshots) {
+        lines.push(line);
     }
 
-    lines.extend(heading("disks", status.disks.len()));
-    for d in &status.disks {
-        let level = if d.state == DiskState::Ok {
-            Level::Ok
-        } else {
-            Level::Bad
-        };
-        let state = colour(level, &d.state.to_string());
-        let plans = plans(d.leaving, d.drain.as_deref());
-        let used = human(d.used_bytes);
-        let size = human(d.size_bytes);
-
-        lines.push(format!(
-            "  d{:<11} {:<22} {state}, {used} of {size} allocated to file systems{plans}",
-            d.id, d.node
-        ));
-        if d.facts.buffered {
-            lines.push("    buffered: its storage refuses direct I/O".into());
-        }
-
-        if let Some(errors) = d
-            .facts
-            .errors
-            .filter(|errors| *errors != DiskErrors::default())
-        {
-            lines.push(format!(
-                "    errors: {}",
-                colour(Level::Warning, &errors_text(errors))
-            ));
-        }
-    }
-
-    lines.extend(heading("file systems", status.filesystems.len()));
-    for f in &status.filesystems {
-        let used = f
-            .used_bytes
-            .map_or_else(String::new, |u| format!("{} used of ", human(u)));
-        let state = if f.formatted { "" } else { ", not formatted" };
-        let copies = if f.copies == 1 { "copy" } else { "copies" };
-        let spread = f
-            .spread
-            .as_ref()
-            .map_or_else(String::new, |key| format!(", spread={key}"));
-
-        lines.push(format!(
-            "  {:<12} {} {copies}, {used}{}{spread}{state}",
-            f.name,
-            f.copies,
-            human(f.size_bytes)
-        ));
-        lines.extend(snapshots_line(&f.snapshots));
-
-        let mirrors: Vec<_> = status.mirrors.iter().filter(|m| m.fs == f.name).collect();
-        let well = |m: &&&MirrorStatus| {
-            let nodes: std::collections::BTreeSet<_> = m.copies.iter().map(|c| &c.node).collect();
-            nodes.len() >= usize::from(f.copies)
-                && m.copies
-                    .iter()
-                    .all(|c| c.state == CopyState::InSync && c.reachable)
-        };
-        let good = mirrors.iter().filter(well).count();
-        let others = if good == mirrors.len() {
-            ""
-        } else {
-            "; the others:"
-        };
-
-        lines.push(format!(
-            "    {good} of {} mirrors have all copies in sync{others}",
-            mirrors.len()
-        ));
-
-        // Most mirrors are healthy, and listing them would only add noise. `--json` has them.
-        for m in mirrors.iter().filter(|m| !well(m)) {
-            let copies = Vec::from_iter(m.copies.iter().map(copy_text)).join("; ");
-            lines.push(format!(
-                "    m{:<9} {:<9} {copies}",
-                m.id,
-                human(m.size_bytes)
-            ));
-        }
-    }
-
-    lines.extend(volume_lines(status));
-    lines.extend(heading("resync", status.resync.len()));
-    lines.extend(status.resync.iter().map(resync_line));
-    let [raw, free, dirty, cached] = [
-        status.raw_bytes,
-        status.raw_free_bytes,
-        status.dirty_bytes,
-        status.cached_bytes,
-    ]
-    .map(human);
-    let here = format!("this node: {dirty} not yet on disk, {cached} cached");
-
+    let (well, unwell): (Vec<_>, Vec<_>) = mirrors
+        .iter()
+        .filter(|mirror| mirror.fs == fs.name)
+        .partition(|mirror| has_all_copies(mirror, fs));
+    let others = if unwell.is_empty() {
+        ""
+    } else {
+        "; the others:"
+    };
     lines.push(format!(
-        "\nspace: {raw} raw, {free} of it not allocated to a file system; {here}"
+        "    {} of {} mirrors have all copies in sync{others}",
+        well.len(),
+        well.len() + unwell.len()
     ));
 
-    // This is advice about space, so it stays away from the answers that decide the exit code.
-    lines.extend(
-        status
-            .can_heal_node
-            .iter()
-            .map(|answer| answer_line("could it heal a lost node?", answer)),
-    );
-    lines.extend(
-        status
-            .page
-            .iter()
-            .map(|page| format!("status page: {page}")),
-    );
+    // Most mirrors are healthy, and listing them would only add noise. `--json` has them.
+    for mirror in unwell {
+        let size = human(mirror.size_bytes);
+        let copies = Vec::from_iter(mirror.copies.iter().map(copy_text)).join("; ");
+        lines.push(format!("    m{:<9} {size:<9} {copies}", mirror.id));
+    }
+    lines
+}
 
-    for m in &status.mounts {
-        lines.push(format!("mounted here: {} on {}", m.fs, m.dir));
-        if m.is_outdated {
-            lines.push(
-                "  an older version has made this mount: unmount it and mount it again to get all \
-                 features"
-                    .into(),
-            );
+/// Whether a mirror has copies on enough nodes, and all of them are in sync and within reach.
+fn has_all_copies(mirror: &MirrorStatus, fs: &FsStatus) -> bool {
+    let nodes = BTreeSet::from_iter(mirror.copies.iter().map(|copy| &copy.node));
+    nodes.len() >= usize::from(fs.copies)
+        && mirror
+            .copies
+            .iter()
+            .all(|copy| copy.state == CopyState::InSync && copy.reachable)
+}
+
+fn space_lines(status: &Status) -> Vec<String> {
+    let raw = human(status.raw_bytes);
+    let free = human(status.raw_free_bytes);
+    let dirty = human(status.dirty_bytes);
+    let cached = human(status.cached_bytes);
+    let here = format!("this node: {dirty} not yet on disk, {cached} cached");
+    let mut lines = vec![format!(
+        "\nspace: {raw} raw, {free} of it not allocated to a file system; {here}"
+    )];
+
+    // This is advice about space, so it stays away from the answers that decide the exit code.
+    if let Some(answer) = &status.can_heal_node {
+        lines.push(answer_line("could it heal a lost node?", answer));
+    }
+    lines
+}
+
+fn mount_lines(status: &Status) -> Vec<String> {
+    let mut lines = Vec::new();
+    for mount in &status.mounts {
+        lines.push(format!("mounted here: {} on {}", mount.fs, mount.dir));
+        if mount.is_outdated {
+            let advice = "unmount it and mount it again to get all features";
+            lines.push(format!("  an older version has made this mount: {advice}"));
         }
     }
 
     if !status.mounts.is_empty() {
-        lines.extend(
-            fuse::kernel_lacks()
-                .iter()
-                .map(|lack| format!("  on this kernel, {lack}")),
-        );
+        for lack in &fuse::kernel_lacks() {
+            lines.push(format!("  on this kernel, {lack}"));
+        }
     }
-    lines.join("\n")
+    lines
 }
 
 /// A cluster can have thousands of volumes, so these lines only sum them up.
-fn volume_lines(
-    Status {
+fn volume_lines(status: &Status) -> Vec<String> {
+    let Status {
         volumes, drivers, ..
-    }: &Status,
-) -> Vec<String> {
-    let mut lines =
-        Vec::from_iter((volumes.len() + drivers.len() > 0).then(|| "\nvolumes".to_owned()));
+    } = status;
+    if volumes.is_empty() && drivers.is_empty() {
+        return Vec::new();
+    }
+
+    let mut lines = vec!["\nvolumes".to_owned()];
     if !volumes.is_empty() {
-        let used = volumes.iter().filter_map(|own| own.used_bytes).sum();
-        let busy = volumes.iter().filter(|own| !own.nodes.is_empty());
+        let used = volumes.iter().filter_map(|volume| volume.used_bytes).sum();
+        let busy = volumes.iter().filter(|volume| !volume.nodes.is_empty());
         lines.push(format!(
             "  {} in all, {} in use, {} used; see 'pulsar volume list'",
             volumes.len(),
@@ -323,7 +330,7 @@ fn volume_lines(
         ));
     }
 
-    let mut nodes = std::collections::BTreeMap::<_, Vec<_>>::new();
+    let mut nodes = BTreeMap::<_, Vec<_>>::new();
     for driver in drivers
         .iter()
         .filter(|driver| driver.is_up && driver.report.absence.is_none())

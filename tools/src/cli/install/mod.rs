@@ -167,11 +167,15 @@ pub(super) fn uninstall(args: &InstallArgs) -> Outcome<u8> {
         for path in &paths {
             std::fs::remove_file(path).context(|| format!("cannot remove {}", path.display()))?;
             // The installation may have created these directories. Only empty ones go.
-            let mut dirs = path
+            let dirs = path
                 .ancestors()
                 .skip(1)
                 .take_while(|dir| dir.starts_with(args.root.join("usr/share")));
-            let _ = dirs.try_for_each(std::fs::remove_dir);
+            for dir in dirs {
+                if std::fs::remove_dir(dir).is_err() {
+                    break;
+                }
+            }
         }
         args.systemctl("daemon-reload");
         say!("removed the {} files of Pulsar", paths.len());
@@ -182,7 +186,9 @@ pub(super) fn uninstall(args: &InstallArgs) -> Outcome<u8> {
 
 fn stop_node(args: &InstallArgs) -> Outcome<()> {
     let driver = Settings::load(Path::new(CONFIG_FILE)).map(|settings| Driver::of(&settings));
-    driver.iter().for_each(super::volume::unmount_unused);
+    if let Ok(driver) = &driver {
+        super::volume::unmount_unused(driver);
+    }
 
     // After a forced unmount, programs would write into the directory below.
     if let Some(mount) = daemon::mounts::table::mounted().unwrap_or_default().first() {

@@ -80,7 +80,8 @@ fn changed(file: &Path, is_listed: bool) -> io::Result<Option<String>> {
 }
 
 fn write(file: &Path, text: &str) -> io::Result<()> {
-    let (file, permissions) = (file.canonicalize()?, file.metadata()?.permissions());
+    let file = file.canonicalize()?;
+    let permissions = file.metadata()?.permissions();
     linux::files::replace(&file, text.as_bytes(), permissions.mode())?;
     std::fs::set_permissions(&file, permissions)
 }

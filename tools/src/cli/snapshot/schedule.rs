@@ -43,7 +43,13 @@ pub(in crate::cli) struct ScheduleArgs {
     )]
     keep_when_full: bool,
     /// Pause the schedule. Its numbers and its snapshots stay
-    #[arg(long, conflicts_with_all = ["hourly", "daily", "weekly", "monthly", "at", "delete_when_full", "keep_when_full", "on", "dry_run"])]
+    #[arg(
+        long,
+        conflicts_with_all = [
+            "hourly", "daily", "weekly", "monthly", "at", "delete_when_full", "keep_when_full",
+            "on", "dry_run",
+        ]
+    )]
     off: bool,
     /// End the pause. Any other change does that too
     #[arg(long)]

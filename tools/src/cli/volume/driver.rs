@@ -18,8 +18,10 @@ use std::process::Command;
 use std::time::Duration;
 use volumes::Kind;
 
-/// How often a command looks at the drivers, and its pause between two looks.
-const PATIENCE: (u32, Duration) = (80, Duration::from_millis(250));
+/// How often a command looks at the drivers before it gives up.
+const LOOKS_MAX: u32 = 80;
+/// The pause between two such looks.
+const LOOK_PAUSE: Duration = Duration::from_millis(250);
 /// After this many looks, a command believes a driver's trouble. Until then it may be that of the
 /// earlier setting.
 const TROUBLE_AFTER: u32 = 32;
@@ -117,7 +119,7 @@ pub(in crate::cli) fn enable(place: &Place, part: &str, setting: &str) -> Outcom
         None => Some("it has not started yet".into()),
     };
     let mut all = drivers(place)?;
-    for look in 0..PATIENCE.0 {
+    for look in 0..LOOKS_MAX {
         let is_final =
             |driver: &DriverStatus| look >= TROUBLE_AFTER && driver.report.parts.contains_key(part);
         if all
@@ -126,7 +128,7 @@ pub(in crate::cli) fn enable(place: &Place, part: &str, setting: &str) -> Outcom
         {
             break;
         }
-        std::thread::sleep(PATIENCE.1);
+        std::thread::sleep(LOOK_PAUSE);
         all = drivers(place)?;
     }
 
@@ -171,8 +173,8 @@ pub(in crate::cli) fn require_unused(place: &Place, part: &str) -> Outcome<()> {
         });
         nodes.extend(
             all?.into_iter()
-                .filter(|own| own.user.starts_with(part))
-                .map(|own| own.node),
+                .filter(|tenancy| tenancy.user.starts_with(part))
+                .map(|tenancy| tenancy.node),
         );
     }
 
@@ -195,7 +197,7 @@ pub(in crate::cli) fn require_unused(place: &Place, part: &str) -> Outcome<()> {
             if nodes.is_empty() {
                 break;
             }
-            std::thread::sleep(PATIENCE.1);
+            std::thread::sleep(LOOK_PAUSE);
         }
     }
 

@@ -24,8 +24,10 @@ use volumes::{
     Snapshot, Tenancy, Usage,
 };
 
-/// How often a request waits for a daemon that is starting, and for how long each time.
-const PATIENCE: (u32, Duration) = (240, Duration::from_millis(250));
+/// How often a request waits for a daemon that is starting.
+const WAITS_MAX: u32 = 240;
+/// The length of one such wait.
+const WAIT_TIME: Duration = Duration::from_millis(250);
 /// A volume may have one file for each such part of its size. Without a limit, `statfs` shows the
 /// inodes of the whole file system.
 const BYTES_PER_FILE: u64 = 4096;
@@ -73,7 +75,7 @@ fn tenancy(
 impl Link {
     /// Sends a request. A restart of the daemon only delays it.
     fn ask(&self, request: &Request) -> Result<Answer> {
-        let mut patience = PATIENCE.0;
+        let mut patience = WAITS_MAX;
         let mut has_told = false;
         // The snapshot of a clone waits up to a minute for an absent node.
         let mut tell = |answer: Answer| {
@@ -99,7 +101,7 @@ impl Link {
                 Err(_) => return Err(Error::new(Kind::Unavailable, failure.message)),
             }
 
-            std::thread::sleep(PATIENCE.1);
+            std::thread::sleep(WAIT_TIME);
         }
     }
 
@@ -134,11 +136,9 @@ impl Link {
     /// A mount that this process can use. It waits for those that a new daemon still brings back,
     /// because a second mount on one node would lose the commits of SQLite.
     fn served(&self, fs: &str) -> Result<Option<Mounted>> {
-        for _ in 0..PATIENCE.0 {
-            let (state, table) = (
-                self.state()?,
-                mounts::all().context(|| "cannot read the table of mounts".into())?,
-            );
+        for _ in 0..WAITS_MAX {
+            let state = self.state()?;
+            let table = mounts::all().context(|| "cannot read the table of mounts".into())?;
             let find = |live: &tenancies::LiveMount| {
                 let there = mounts::visible(
                     table
@@ -163,7 +163,7 @@ impl Link {
             if best.is_some() || !state.is_restoring {
                 return Ok(best);
             }
-            std::thread::sleep(PATIENCE.1);
+            std::thread::sleep(WAIT_TIME);
         }
         Err(Error::new(
             Kind::Unavailable,

@@ -470,7 +470,9 @@ fn describe(
 ) -> Vec<Listed> {
     let describe = |(name, spec): (Name, Spec)| {
         let usage = usage.get(&format!("/{}", name.data().display()));
-        if let (None, Some(size)) = (usage, spec.size_bytes.map(human)) {
+        if usage.is_none()
+            && let Some(size) = spec.size_bytes.map(human)
+        {
             eprintln!(
                 "warning: the volume {name} has no quota now; its next container, or 'pulsar \
                  volume resize {name} \"{size}\"', sets one"
@@ -537,8 +539,8 @@ fn tenants(path: &str, usage: &[Usage], tenancies: &[Tenancy]) -> Vec<String> {
         let nodes = BTreeSet::from_iter(
             tenancies
                 .iter()
-                .filter(|own| own.is_held && own.dir == usage.dir)
-                .map(|own| &*own.node),
+                .filter(|tenancy| tenancy.is_held && tenancy.dir == usage.dir)
+                .map(|tenancy| &*tenancy.node),
         );
         let name = usage
             .path
@@ -571,12 +573,12 @@ pub(super) fn require_no_tenant(
     // A daemon of an older version has no tenancies.
     let Some((daemon, mut tenancies)) = open(place)
         .ok()
-        .and_then(|own| Some((own.daemon.clone(), own.daemon.tenancies(fs).ok()?)))
+        .and_then(|volumes| Some((volumes.daemon.clone(), volumes.daemon.tenancies(fs).ok()?)))
     else {
         return Ok(());
     };
 
-    tenancies.retain(|own| own.dir != 0 && (!is_forced || own.is_of_other_command()));
+    tenancies.retain(|tenancy| tenancy.dir != 0 && (!is_forced || tenancy.is_of_other_command()));
     if tenancies.is_empty() {
         return Ok(());
     }
