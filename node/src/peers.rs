@@ -82,7 +82,9 @@ pub(crate) struct Peers {
 }
 
 fn encode(wire: &Wire) -> Message {
-    Message::new(Bytes::from(serde_json::to_vec(wire).unwrap_or_default()))
+    // No input can make this fail, because `Wire` has no paths, and only texts and numbers as keys.
+    let json = serde_json::to_vec(wire).expect("JSON encodes every question and every reply");
+    Message::new(Bytes::from(json))
 }
 
 impl Peers {

@@ -187,11 +187,8 @@ async fn advance(node: &Node, name: &str, sweep: &mut Sweep, from: Option<BlockN
 }
 
 async fn save(node: &Node, sweeps: &VecMap<FsId, Sweep>) {
-    if let Err(error) = node
-        .host
-        .write(FILE, serde_json::to_vec(sweeps).unwrap_or_default())
-        .await
-    {
+    let json = serde_json::to_vec(sweeps).expect("JSON encodes the numbers of a sweep");
+    if let Err(error) = node.host.write(FILE, json).await {
         tracing::warn!(
             "cannot write {FILE} in the state directory, so the collector may repeat some work: \
              {error}"
