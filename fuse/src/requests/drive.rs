@@ -10,8 +10,7 @@
 use super::fuse::Fuse;
 use crate::caller::Thread;
 use fuser::Request;
-use std::panic::AssertUnwindSafe;
-use std::task::{Poll, Waker};
+use std::task::Waker;
 use std::time::Duration;
 
 /// The fate of an operation that waits while its caller is killed. One that stops does so between
@@ -38,50 +37,39 @@ impl Fuse {
         let runtime = &self.0.runtime;
         let polled = {
             let _entered = runtime.enter();
-            std::panic::catch_unwind(AssertUnwindSafe(|| {
-                operation
-                    .as_mut()
-                    .poll(&mut std::task::Context::from_waker(Waker::noop()))
-            }))
+            let mut context = std::task::Context::from_waker(Waker::noop());
+            operation.as_mut().poll(&mut context)
         };
-        let is_answered = matches!(polled, Ok(Poll::Ready(())));
+        let is_answered = polled.is_ready();
+        if !is_answered {
+            let id = request.request_id();
+            let thread = Thread(request.pid());
+            let waits = self.0.waits.clone();
+            let waiting = waits.add(id);
+            let is_told = self.0.is_recent();
+            let killed = async move {
+                match on_kill {
+                    OnKill::Continue => std::future::pending().await,
+                    OnKill::Stop if is_told => waits.interrupted(id).await,
+                    OnKill::Stop | OnKill::StopUnasked => {}
+                }
+                thread.killed().await;
+            };
 
-        match polled {
-            Ok(Poll::Ready(())) => {}
-            Ok(Poll::Pending) => {
-                let id = request.request_id();
-                let thread = Thread(request.pid());
-                let waits = self.0.waits.clone();
-                let waiting = waits.add(id);
-                let is_told = self.0.is_recent();
-                let killed = async move {
-                    match on_kill {
-                        OnKill::Continue => std::future::pending().await,
-                        OnKill::Stop if is_told => waits.interrupted(id).await,
-                        OnKill::Stop | OnKill::StopUnasked => {}
-                    }
-                    thread.killed().await;
-                };
-
-                let operation: cluster::BoxFuture<'static, ()> = match self.0.fs.disk().calls() {
-                    Some((calls, fs)) => Box::pin(calls.watch(name, Some(fs), operation)),
-                    None => operation,
-                };
-                let mut stop = self.0.stop.clone();
-                runtime.spawn(async move {
-                    let _waiting = waiting;
-                    tokio::select! {
-                        biased;
-                        () = operation => {}
-                        () = killed => {}
-                        _ = stop.wait_for(|stopped| *stopped) => {}
-                    }
-                });
-            }
-            // Dropping the request has already sent EIO.
-            Err(_) => tracing::error!(
-                "a file operation failed with an internal error; its caller got EIO"
-            ),
+            let operation: cluster::BoxFuture<'static, ()> = match self.0.fs.disk().calls() {
+                Some((calls, fs)) => Box::pin(calls.watch(name, Some(fs), operation)),
+                None => operation,
+            };
+            let mut stop = self.0.stop.clone();
+            runtime.spawn(async move {
+                let _waiting = waiting;
+                tokio::select! {
+                    biased;
+                    () = operation => {}
+                    () = killed => {}
+                    _ = stop.wait_for(|stopped| *stopped) => {}
+                }
+            });
         }
 
         self.0.quiescer.readers.rest_if_asked();
