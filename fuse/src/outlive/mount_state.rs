@@ -97,7 +97,7 @@ pub(crate) enum Fact {
     Lock(Claim),
     /// A call has changed an inode, and is not durable.
     Unsaved { ino: u64 },
-    /// The same for a call of the driver of the volumes. See [`crate::DRIVER_NAME`].
+    /// Like `Unsaved`, for a call of the driver of the volumes. See [`crate::DRIVER_NAME`].
     UnsavedByDriver { ino: u64 },
     /// An inode has lost changes, and no `fsync` has reported that.
     Unreported { ino: u64, report: Report },
@@ -158,6 +158,79 @@ pub(crate) struct Known {
 /// The first word of a slot with a `Known`.
 const KNOWN: u64 = 9;
 
+/// The bits of a slot's first word that have the kind of its fact.
+const KIND_MASK: u64 = 0xff;
+
+/// The kinds of facts. Other versions of the daemon read these numbers, so none may change. `KNOWN`
+/// and the slots of `names` have numbers in the gaps.
+mod kind {
+    pub(super) const GREETED: u64 = 1;
+    pub(super) const OPEN: u64 = 2;
+    pub(super) const OWNER: u64 = 3;
+    pub(super) const OWES: u64 = 4;
+    pub(super) const FAILED: u64 = 5;
+    pub(super) const SPOILED: u64 = 6;
+    pub(super) const LOCK: u64 = 7;
+    pub(super) const UNSAVED: u64 = 8;
+    pub(super) const UNREPORTED: u64 = 10;
+    pub(super) const AUTHOR: u64 = 11;
+    pub(super) const BLOCKED: u64 = 12;
+    pub(super) const MAPPER: u64 = 13;
+    pub(super) const GREETED_RECENT: u64 = 14;
+    pub(super) const HIDDEN_ROOT: u64 = 20;
+    pub(super) const PINNED: u64 = 21;
+    pub(super) const HOLDER: u64 = 22;
+    pub(super) const LOST_LOCK: u64 = 23;
+    pub(super) const SEEN: u64 = 24;
+    pub(super) const WITNESS: u64 = 25;
+    pub(super) const UNTOLD: u64 = 26;
+    pub(super) const STAMP: u64 = 27;
+}
+
+/// The first word of a lock has this bit if `flock` has taken it.
+const LOCK_IS_FLOCK: u64 = 1 << 8;
+/// The first word of a lock has this bit if the lock is exclusive.
+const LOCK_IS_WRITE: u64 = 1 << 9;
+/// The position of the process id in that word.
+const LOCK_PID_SHIFT: u32 = 32;
+
+fn encode_lock(claim: Claim) -> Words {
+    let ObjectId::Inode(ino) = claim.target.object else {
+        unreachable!("programs lock only files")
+    };
+    let mut head = kind::LOCK | u64::from(claim.pid) << LOCK_PID_SHIFT;
+    if claim.target.space == LockSpace::Flock {
+        head |= LOCK_IS_FLOCK;
+    }
+    if claim.kind == LockKind::Write {
+        head |= LOCK_IS_WRITE;
+    }
+    [head, ino, claim.owner, claim.range.start, claim.range.end]
+}
+
+fn decode_lock([head, ino, owner, start, end]: Words) -> Claim {
+    let space = if head & LOCK_IS_FLOCK != 0 {
+        LockSpace::Flock
+    } else {
+        LockSpace::Record
+    };
+    let kind = if head & LOCK_IS_WRITE != 0 {
+        LockKind::Write
+    } else {
+        LockKind::Read
+    };
+    Claim {
+        target: LockTarget {
+            object: ObjectId::Inode(ino),
+            space,
+        },
+        owner,
+        range: LockRange { start, end },
+        kind,
+        pid: (head >> LOCK_PID_SHIFT) as u32,
+    }
+}
+
 impl Fact {
     pub(crate) fn encode(self) -> Words {
         match self {
@@ -168,52 +241,37 @@ impl Fact {
                 flags,
                 is_recent,
             }) => [
-                if is_recent { 14 } else { 1 },
+                if is_recent {
+                    kind::GREETED_RECENT
+                } else {
+                    kind::GREETED
+                },
                 major.into(),
                 minor.into(),
                 flags,
                 0,
             ],
-            Fact::Open { handle, node } => [2, handle, node, 0, 0],
-            Fact::Owner { handle, owner } => [3, handle, owner, 0, 0],
-            Fact::Owes { handle } => [4, handle, 0, 0, 0],
-            Fact::Failed { handle } => [5, handle, 0, 0, 0],
-            Fact::LostLocks { node, last } => [6, node, last, 0, 0],
+            Fact::Open { handle, node } => [kind::OPEN, handle, node, 0, 0],
+            Fact::Owner { handle, owner } => [kind::OWNER, handle, owner, 0, 0],
+            Fact::Owes { handle } => [kind::OWES, handle, 0, 0, 0],
+            Fact::Failed { handle } => [kind::FAILED, handle, 0, 0, 0],
+            Fact::LostLocks { node, last } => [kind::SPOILED, node, last, 0, 0],
             // An older daemon reads this as `LostLocks`.
             Fact::Spoiled {
                 node,
                 handle,
                 is_shared,
             } => [
-                6,
+                kind::SPOILED,
                 node,
                 handles::number(FileHandle(handle)),
                 handle,
                 is_shared.into(),
             ],
-            Fact::Lock(Claim {
-                target,
-                owner,
-                range,
-                kind,
-                pid,
-            }) => {
-                let ObjectId::Inode(ino) = target.object else {
-                    unreachable!("programs lock only files")
-                };
-                let is_flock = u64::from(target.space == LockSpace::Flock);
-                let is_write = u64::from(kind == LockKind::Write);
-                [
-                    7 | is_flock << 8 | is_write << 9 | u64::from(pid) << 32,
-                    ino,
-                    owner,
-                    range.start,
-                    range.end,
-                ]
-            }
-            Fact::Unsaved { ino } => [8, ino, 0, 0, 0],
+            Fact::Lock(claim) => encode_lock(claim),
+            Fact::Unsaved { ino } => [kind::UNSAVED, ino, 0, 0, 0],
             // An older daemon reads this as `Unsaved`.
-            Fact::UnsavedByDriver { ino } => [8, ino, 1, 0, 0],
+            Fact::UnsavedByDriver { ino } => [kind::UNSAVED, ino, 1, 0, 0],
             Fact::Unreported {
                 ino,
                 report:
@@ -226,91 +284,68 @@ impl Fact {
                 let flags = u64::from(generation.is_some())
                     | u64::from(at_close) << 1
                     | u64::from(at_rename) << 2;
-                [10, ino, flags, generation.unwrap_or(0), 0]
+                [kind::UNREPORTED, ino, flags, generation.unwrap_or(0), 0]
             }
-            Fact::Author { ino, session, at } => [11, ino, session.into(), at, 0],
-            Fact::Blocked { session, at, ino } => [12, session.into(), at, ino.0, 0],
+            Fact::Author { ino, session, at } => [kind::AUTHOR, ino, session.into(), at, 0],
+            Fact::Blocked { session, at, ino } => [kind::BLOCKED, session.into(), at, ino.0, 0],
             Fact::Mapper {
                 node,
                 handle,
                 process,
-            } => [13, node, handle, process.into(), 0],
-            Fact::HiddenRoot => [20, 0, 0, 0, 0],
-            Fact::Pinned(number) => [21, number.0.into(), 0, 0, 0],
-            Fact::Holder { handle, program } => [22, handle, program.0, 0, 0],
+            } => [kind::MAPPER, node, handle, process.into(), 0],
+            Fact::HiddenRoot => [kind::HIDDEN_ROOT, 0, 0, 0, 0],
+            Fact::Pinned(number) => [kind::PINNED, number.0.into(), 0, 0, 0],
+            Fact::Holder { handle, program } => [kind::HOLDER, handle, program.0, 0, 0],
             Fact::LostLock {
                 ino,
                 handle,
                 program,
-            } => [23, ino.0, handle, program.0, 0],
+            } => [kind::LOST_LOCK, ino.0, handle, program.0, 0],
             Fact::Seen(Seen {
                 ino,
                 generation,
                 program,
                 is_replaced,
-            }) => [24, ino.0, generation, program.0, is_replaced.into()],
+            }) => [kind::SEEN, ino.0, generation, program.0, is_replaced.into()],
             Fact::Witness {
                 ino,
                 generation,
                 program,
                 at,
-            } => [25, ino.0, generation, program.0, at.0],
-            Fact::Untold { process, at, ino } => [26, process.into(), at.0, ino.0, 0],
+            } => [kind::WITNESS, ino.0, generation, program.0, at.0],
+            Fact::Untold { process, at, ino } => [kind::UNTOLD, process.into(), at.0, ino.0, 0],
             Fact::Stamp {
                 node,
                 changed: (seconds, nanos),
-            } => [27, node, seconds.cast_unsigned(), nanos.into(), 0],
+            } => [kind::STAMP, node, seconds.cast_unsigned(), nanos.into(), 0],
         }
     }
 
     pub(crate) fn decode([head, a, b, c, d]: Words) -> Option<Fact> {
-        Some(match head as u8 {
-            kind @ (1 | 14) => Fact::Greeted(Greeting {
+        let kind = head & KIND_MASK;
+        Some(match kind {
+            kind::GREETED | kind::GREETED_RECENT => Fact::Greeted(Greeting {
                 version: (a as u32, b as u32),
                 flags: c,
-                is_recent: kind == 14,
+                is_recent: kind == kind::GREETED_RECENT,
             }),
-            2 => Fact::Open { handle: a, node: b },
-            3 => Fact::Owner {
+            kind::OPEN => Fact::Open { handle: a, node: b },
+            kind::OWNER => Fact::Owner {
                 handle: a,
                 owner: b,
             },
-            4 => Fact::Owes { handle: a },
-            5 => Fact::Failed { handle: a },
-            6 if c == 0 => Fact::LostLocks { node: a, last: b },
-            6 => Fact::Spoiled {
+            kind::OWES => Fact::Owes { handle: a },
+            kind::FAILED => Fact::Failed { handle: a },
+            kind::SPOILED if c == 0 => Fact::LostLocks { node: a, last: b },
+            kind::SPOILED => Fact::Spoiled {
                 node: a,
                 handle: c,
                 is_shared: d != 0,
             },
-            7 => {
-                let space = if head & 1 << 8 != 0 {
-                    LockSpace::Flock
-                } else {
-                    LockSpace::Record
-                };
-                let kind = if head & 1 << 9 != 0 {
-                    LockKind::Write
-                } else {
-                    LockKind::Read
-                };
-                let target = LockTarget {
-                    object: ObjectId::Inode(a),
-                    space,
-                };
-                let range = LockRange { start: c, end: d };
-
-                Fact::Lock(Claim {
-                    target,
-                    owner: b,
-                    range,
-                    kind,
-                    pid: (head >> 32) as u32,
-                })
-            }
-            8 if b == 0 => Fact::Unsaved { ino: a },
-            8 => Fact::UnsavedByDriver { ino: a },
-            10 => {
+            kind::LOCK => Fact::Lock(decode_lock([head, a, b, c, d])),
+            kind::UNSAVED if b == 0 => Fact::Unsaved { ino: a },
+            kind::UNSAVED => Fact::UnsavedByDriver { ino: a },
+            kind::UNREPORTED => {
                 let report = Report {
                     generation: (b & 1 != 0).then_some(c),
                     at_close: b & 2 != 0,
@@ -318,50 +353,50 @@ impl Fact {
                 };
                 Fact::Unreported { ino: a, report }
             }
-            11 => Fact::Author {
+            kind::AUTHOR => Fact::Author {
                 ino: a,
                 session: b as u32,
                 at: c,
             },
-            12 => Fact::Blocked {
+            kind::BLOCKED => Fact::Blocked {
                 session: a as u32,
                 at: b,
                 ino: Ino(c),
             },
-            13 => Fact::Mapper {
+            kind::MAPPER => Fact::Mapper {
                 node: a,
                 handle: b,
                 process: c as u32,
             },
-            20 => Fact::HiddenRoot,
-            21 => Fact::Pinned(SnapshotPoint(a as u32)),
-            22 => Fact::Holder {
+            kind::HIDDEN_ROOT => Fact::HiddenRoot,
+            kind::PINNED => Fact::Pinned(SnapshotPoint(a as u32)),
+            kind::HOLDER => Fact::Holder {
                 handle: a,
                 program: Program(b),
             },
-            23 => Fact::LostLock {
+            kind::LOST_LOCK => Fact::LostLock {
                 ino: Ino(a),
                 handle: b,
                 program: Program(c),
             },
-            24 => Fact::Seen(Seen {
+            kind::SEEN => Fact::Seen(Seen {
                 ino: Ino(a),
                 generation: b,
                 program: Program(c),
                 is_replaced: d != 0,
             }),
-            25 => Fact::Witness {
+            kind::WITNESS => Fact::Witness {
                 ino: Ino(a),
                 generation: b,
                 program: Program(c),
                 at: Ticks(d),
             },
-            26 => Fact::Untold {
+            kind::UNTOLD => Fact::Untold {
                 process: a as u32,
                 at: Ticks(b),
                 ino: Ino(c),
             },
-            27 => Fact::Stamp {
+            kind::STAMP => Fact::Stamp {
                 node: a,
                 changed: (b.cast_signed(), c as u32),
             },
