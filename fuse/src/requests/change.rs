@@ -2,13 +2,16 @@
 //! around every such change are here.
 
 use super::context::{Context, LOOK};
-use crate::caller::{Rights, permissions};
+use crate::caller::{Rights, Thread, permissions};
 use crate::kernel::cached::Reach;
 use crate::loss_guard::Source;
 use fs::ops::data::Terms;
 use fs::{Attributes, FsError, Ino, SetAttributes};
 use fuser::{FileHandle, INodeNo};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+/// The set-user-id, set-group-id and sticky bits.
+const SPECIAL_BITS: u32 = 0o7000;
 
 /// The effect of a change of the data on a file's set-id bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,6 +20,17 @@ pub(crate) enum SetIds {
     Clear,
     /// The kernel does not say, so the caller's rights decide.
     Depend,
+}
+
+/// What must be durable before the reply to a change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Durability {
+    /// Nothing.
+    Later,
+    /// The data, and the metadata that a read of it needs.
+    Data,
+    /// The data and all metadata.
+    All,
 }
 
 /// A change of attributes by a program.
@@ -43,9 +57,7 @@ pub(crate) struct Change<'a> {
     pub(crate) append: Option<u64>,
     /// Whether the kernel writes back pages of a mapping.
     pub(crate) stored: bool,
-    /// With `Some`, the change is durable before the reply. `true` limits this to the data and the
-    /// metadata needed to read it.
-    pub(crate) sync: Option<bool>,
+    pub(crate) durability: Durability,
 }
 
 impl<'a> Change<'a> {
@@ -56,7 +68,12 @@ impl<'a> Change<'a> {
         target: (INodeNo, FileHandle),
         source: Option<(INodeNo, FileHandle)>,
     ) -> Self {
-        let sync = super::handles::is_synchronous(target.1).then_some(false);
+        let (_, handle) = target;
+        let durability = if super::handles::is_synchronous(handle) {
+            Durability::All
+        } else {
+            Durability::Later
+        };
         Change {
             caller,
             target,
@@ -64,9 +81,21 @@ impl<'a> Change<'a> {
             set_ids: SetIds::Depend,
             append: None,
             stored: false,
-            sync,
+            durability,
         }
     }
+}
+
+/// Whether a change affects the checks that kernels make with cached attributes.
+///
+/// Before most permission checks the kernel asks for the mode again. It uses its cached mode to
+/// decide who may link to a program, or set attributes of a sticky directory.
+fn changes_cached_rights(found: &Attributes, set: &SetAttributes) -> bool {
+    set.uid.is_some_and(|uid| uid != found.uid)
+        || set.gid.is_some_and(|gid| gid != found.gid)
+        || set
+            .mode
+            .is_some_and(|mode| (mode ^ found.mode) & SPECIAL_BITS != 0)
 }
 
 impl Context {
@@ -85,20 +114,17 @@ impl Context {
             ino,
             handle,
             change,
-            exact_times,
-            checked,
+            ..
         } = asked;
         let thread = caller.thread;
         let node = self.ino(ino);
+        let sets_size = change.size.is_some();
 
-        if let Err(error) = self
-            .admit_to(Source::Thread(thread), node, change.size.is_some())
-            .await
-        {
+        if let Err(error) = self.admit_to(Source::Thread(thread), node, sets_size).await {
             return Some(Err(error));
         }
 
-        if change.size.is_some()
+        if sets_size
             && handle.is_some_and(|handle| self.handles.has_failed(handle))
             && !thread.sets_size().await
         {
@@ -109,41 +135,32 @@ impl Context {
 
         // A new size comes with a new time, and the kernel writes nothing back while it sets a
         // size.
-        if change.mtime.is_some() && change.size.is_none() {
+        if change.mtime.is_some() && !sets_size {
             self.write_back(ino, thread.0).await;
         }
 
-        let changing = change.size.and_then(|_| self.change(ino.0, thread.0, None));
+        let changing = if sets_size {
+            self.change(ino.0, thread.0, None)
+        } else {
+            None
+        };
         let allowed = || !handle.is_some_and(|handle| self.loss_guard.is_spoiled(ino.0, handle));
         let is_privileged = || permissions::keeps_set_ids(caller);
         let is_in_group = |gid| permissions::acts_as_group(caller, gid);
         let terms = Terms {
-            kill: change.size.is_some(),
+            kill: sets_size,
             is_privileged: &is_privileged,
             is_in_group: &is_in_group,
             allowed: &allowed,
         };
-        let is_empty = change == SetAttributes::default();
-        let matters = AtomicBool::new(false);
-        let permit = |found: &Attributes, set: SetAttributes| {
-            let is_other = |to: Option<u32>, from| to.is_some_and(|to| to != from);
-            // Before most permission checks the kernel asks for the mode again. It uses its cached
-            // mode to decide who may link to a program, or set attributes of a sticky directory.
-            let special = set
-                .mode
-                .is_some_and(|mode| (mode ^ found.mode) & 0o7000 != 0);
-            matters.store(
-                is_other(set.uid, found.uid) || is_other(set.gid, found.gid) || special,
-                Relaxed,
-            );
 
-            match (is_empty, self.is_checked(checked, found)) {
-                (true, _) => permissions::empty_change(caller, found).map(|()| set),
-                (false, true) => Ok(set),
-                (false, false) => permissions::change(caller, exact_times, found, set),
-            }
+        let must_announce = AtomicBool::new(false);
+        let permit = |found: &Attributes, set: SetAttributes| {
+            must_announce.store(changes_cached_rights(found, &set), Relaxed);
+            self.check_permission(&asked, found, set)
         };
 
+        let is_empty = change == SetAttributes::default();
         let mut result = self
             .fs
             .set_attributes_with(node, change, terms, &permit)
@@ -153,17 +170,37 @@ impl Context {
             result = self.fs.attributes(node).await;
         }
 
-        if let Some(mut changing) = changing.filter(|_| result.is_ok()) {
-            changing.reach(Reach::default());
-        }
-        if change.size == Some(0) && result.is_ok() {
-            self.loss_guard.losses().emptied(node);
+        if result.is_err() {
+            return Some(result);
         }
 
-        if matters.into_inner() && result.is_ok() {
+        if let Some(mut changing) = changing {
+            changing.reach(Reach::default());
+        }
+        if change.size == Some(0) {
+            self.loss_guard.losses().emptied(node);
+        }
+        if must_announce.into_inner() {
             self.announce(ino).await;
         }
         Some(result)
+    }
+
+    /// Checks a change against the attributes that the inode has now. The kernel has checked it
+    /// only against those in its cache.
+    fn check_permission(
+        &self,
+        asked: &AttributeChange<'_>,
+        found: &Attributes,
+        set: SetAttributes,
+    ) -> Result<SetAttributes, FsError> {
+        if asked.change == SetAttributes::default() {
+            permissions::empty_change(asked.caller, found).map(|()| set)
+        } else if self.is_checked(asked.checked, found) {
+            Ok(set)
+        } else {
+            permissions::change(asked.caller, asked.exact_times, found, set)
+        }
     }
 
     /// Gives the loss guard the time of a file's last change, if programs have mapped the file.
@@ -193,9 +230,10 @@ impl Context {
             set_ids,
             append,
             stored,
-            sync,
+            durability,
         } = change;
         let (ino, handle) = target;
+
         let is_spoiled =
             |(ino, handle): (INodeNo, FileHandle)| self.loss_guard.is_spoiled(ino.0, handle);
         let allowed = || !is_spoiled(target) && !source.is_some_and(is_spoiled);
@@ -207,11 +245,14 @@ impl Context {
             is_in_group: &is_in_group,
             allowed: &allowed,
         };
-        let author = match sync {
-            _ if stored => Source::Mappings,
-            Some(_) => Source::Synchronous(caller.thread),
-            None => Source::Thread(caller.thread),
+        let author = if stored {
+            Source::Mappings
+        } else if durability == Durability::Later {
+            Source::Thread(caller.thread)
+        } else {
+            Source::Synchronous(caller.thread)
         };
+
         let mut changing = self.change(ino.0, caller.thread.0, append);
         let result = async {
             self.stamp(ino).await;
@@ -221,49 +262,56 @@ impl Context {
                 changing.reach(reach);
             }
             self.stamp(ino).await;
-            if let Some(data_only) = sync {
+            if durability != Durability::Later {
+                let data_only = durability == Durability::Data;
                 self.sync(self.ino(ino), Some(handle), data_only).await?;
             }
             Ok(value)
         };
 
-        // A killed program must be able to exit while the cluster is out of reach, unless a living
-        // one shares its pages.
-        let is_given_up = async {
-            caller.thread.killed().await;
-            self.is_stuck().await;
-            while self.loss_guard.has_living_mapper(self.ino(ino)) {
-                tokio::time::sleep(LOOK).await;
-            }
-        };
-        let is_stopping = async {
-            drop(
-                self.refuses_stores
-                    .subscribe()
-                    .wait_for(|refuses| *refuses)
-                    .await,
-            )
-        };
-
         let result = tokio::select! {
             biased;
             result = result => result,
-            () = is_given_up, if stored => Err(FsError::Refused),
-            () = is_stopping, if stored => Err(FsError::Refused),
-        };
-        match result {
-            Err(FsError::Refused) if stored => self.drop_stores(self.ino(ino)),
-            Err(_) if stored && is_spoiled(target) => self.drop_stores(self.ino(ino)),
-            // A flag of `chattr` or the role forbids these stores. No acknowledged data is lost.
-            Err(FsError::NotPermitted | FsError::ReadOnly) if stored => {
-                self.hide_stores(self.ino(ino))
+            () = self.until_pages_are_given_up(caller.thread, ino), if stored => {
+                Err(FsError::Refused)
             }
-            _ => {}
+        };
+        if stored && let Err(error) = &result {
+            self.note_failed_stores(ino, handle, error);
         }
 
         if let Some(changing) = changing {
             changing.finish().await;
         }
         result
+    }
+
+    /// Returns when the write-back of mapped pages must not wait any longer.
+    async fn until_pages_are_given_up(&self, thread: Thread, ino: INodeNo) {
+        // A killed program must be able to exit while the cluster is out of reach, unless a living
+        // one shares its pages.
+        let is_abandoned = async {
+            thread.killed().await;
+            self.is_stuck().await;
+            while self.loss_guard.has_living_mapper(self.ino(ino)) {
+                tokio::time::sleep(LOOK).await;
+            }
+        };
+        let mut refuses_stores = self.refuses_stores.subscribe();
+        tokio::select! {
+            biased;
+            () = is_abandoned => {}
+            _ = refuses_stores.wait_for(|refuses| *refuses) => {}
+        }
+    }
+
+    /// Handles the failed write-back of mapped pages, whose error no program gets.
+    fn note_failed_stores(&self, ino: INodeNo, handle: FileHandle, error: &FsError) {
+        if *error == FsError::Refused || self.loss_guard.is_spoiled(ino.0, handle) {
+            self.drop_stores(self.ino(ino));
+        } else if matches!(error, FsError::NotPermitted | FsError::ReadOnly) {
+            // A flag of `chattr` or the role forbids these stores. No acknowledged data is lost.
+            self.hide_stores(self.ino(ino));
+        }
     }
 }

@@ -113,6 +113,7 @@ pub(crate) struct Mount {
 }
 
 impl Context {
+    /// Makes the context of one request, which has its own [`fs::Call`].
     pub(crate) fn for_request(&self) -> Arc<Context> {
         Arc::new(Context {
             fs: self.fs.for_call(Some(self.id)),
@@ -126,10 +127,8 @@ impl Context {
         if self.identity.is_root(node) {
             return self.fs.root();
         }
-        if let Some((call, generation)) = self
-            .fs
-            .call()
-            .and_then(|call| Some((call, self.cache.generation(node.0)?)))
+        if let Some(call) = self.fs.call()
+            && let Some(generation) = self.cache.generation(node.0)
         {
             call.expect(Ino(node.0), generation);
         }
@@ -158,14 +157,8 @@ impl Context {
         }
 
         self.loss_guard.make_space(self.fs.disk()).await;
-        let author = self
-            .loss_guard
-            .admit(
-                source,
-                ino,
-                contents.then(|| self.cache.generation(ino.0).unwrap_or(0)),
-            )
-            .await?;
+        let generation = contents.then(|| self.cache.generation(ino.0).unwrap_or(0));
+        let author = self.loss_guard.admit(source, ino, generation).await?;
         let process = author.process();
         self.fs.act_for(author, process)
     }
@@ -189,7 +182,7 @@ impl Context {
                 notices.tell(self.fs.whole()).await;
             }
         };
-        let flushed = tokio::join!(self.fs.sync(), others).0;
+        let (flushed, ()) = tokio::join!(self.fs.sync(), others);
         self.loss_guard.confirm(self.fs.disk());
         flushed
     }
@@ -250,7 +243,11 @@ impl Context {
                     unlocked.await;
                 }
                 if let Err(error) = fs.close(ino).await {
-                    tracing::debug!(%ino, %error, "the collector must free this file if it was removed");
+                    tracing::debug!(
+                        %ino,
+                        %error,
+                        "the collector must free this file if it was removed"
+                    );
                 }
                 // The mount's own task for this has ended.
                 fs.free_gently().await;
@@ -282,13 +279,12 @@ impl Context {
         if offset == 0 {
             self.fs.check_complete(ino).await?;
         }
-        match unnoticed {
-            true => {
-                self.fs
-                    .read_directory_unnoticed(ino, offset, sink, detail)
-                    .await
-            }
-            false => self.fs.read_directory(ino, offset, sink, detail).await,
+        if unnoticed {
+            self.fs
+                .read_directory_unnoticed(ino, offset, sink, detail)
+                .await
+        } else {
+            self.fs.read_directory(ino, offset, sink, detail).await
         }
     }
 
@@ -377,11 +373,14 @@ impl Context {
         ino: INodeNo,
         thread: u32,
     ) -> Option<Changing<'_>> {
-        is_list(name)
-            .then(|| self.change(ino.0, thread, None))
-            .flatten()
+        if is_list(name) {
+            self.change(ino.0, thread, None)
+        } else {
+            None
+        }
     }
 
+    /// Ends a change that `change_list` has begun.
     pub(crate) fn listed(&self, ino: INodeNo, changing: Option<Changing<'_>>) {
         if changing.is_some() {
             let forgotten = self.cache.unsettle(ino.0);

@@ -17,11 +17,12 @@ use std::time::Duration;
 /// two steps: committed steps stay, and the rest never runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OnKill {
+    /// The operation stops.
     Stop,
-    /// The same for a request that may run in the background. The kernel interrupts no such
-    /// request.
+    /// Like `Stop`, for a request that may run in the background. The kernel interrupts no such
+    /// request, so the daemon watches the caller from the start.
     StopUnasked,
-    /// For a close, whose caller may be dying.
+    /// The operation runs to its end. A close needs this, because its caller may be dying.
     Continue,
 }
 
@@ -34,57 +35,75 @@ impl Fuse {
         on_kill: OnKill,
         mut operation: cluster::BoxFuture<'static, ()>,
     ) {
-        let runtime = &self.0.runtime;
+        let cx = &self.context;
         let polled = {
-            let _entered = runtime.enter();
+            let _entered = cx.runtime.enter();
+            // No wake-up is lost: the runtime polls a pending operation again, with its own waker.
             let mut context = std::task::Context::from_waker(Waker::noop());
             operation.as_mut().poll(&mut context)
         };
-        let is_answered = polled.is_ready();
-        if !is_answered {
-            let id = request.request_id();
-            let thread = Thread(request.pid());
-            let waits = self.0.waits.clone();
-            let waiting = waits.add(id);
-            let is_told = self.0.is_recent();
-            let killed = async move {
-                match on_kill {
-                    OnKill::Continue => std::future::pending().await,
-                    OnKill::Stop if is_told => waits.interrupted(id).await,
-                    OnKill::Stop | OnKill::StopUnasked => {}
-                }
-                thread.killed().await;
-            };
-
-            let operation: cluster::BoxFuture<'static, ()> = match self.0.fs.disk().calls() {
-                Some((calls, fs)) => Box::pin(calls.watch(name, Some(fs), operation)),
-                None => operation,
-            };
-            let mut stop = self.0.stop.clone();
-            runtime.spawn(async move {
-                let _waiting = waiting;
-                tokio::select! {
-                    biased;
-                    () = operation => {}
-                    () = killed => {}
-                    _ = stop.wait_for(|stopped| *stopped) => {}
-                }
-            });
+        if polled.is_pending() {
+            self.move_to_runtime(name, request, on_kill, operation);
         }
 
-        self.0.quiescer.readers.rest_if_asked();
-        if is_answered {
-            let device = self.0.invalidator.device();
-            self.0
-                .linger
+        cx.quiescer.readers.rest_if_asked();
+        if polled.is_ready() {
+            let device = cx.invalidator.device();
+            cx.linger
                 .until(|| device.has_requests_within(Duration::ZERO));
         }
+    }
+
+    /// Lets an operation continue in a task, until it ends, its caller is killed, or the mount
+    /// stops. The library answers a dropped request with `EIO`.
+    fn move_to_runtime(
+        &self,
+        name: &'static str,
+        request: &Request,
+        on_kill: OnKill,
+        operation: cluster::BoxFuture<'static, ()>,
+    ) {
+        let cx = &self.context;
+        let id = request.request_id();
+        let thread = Thread(request.pid());
+        let waits = cx.waits.clone();
+        let waiting = waits.add(id);
+
+        let gets_interrupts = cx.is_recent();
+        let killed = async move {
+            match on_kill {
+                OnKill::Continue => std::future::pending().await,
+                // The kernel interrupts the request of a killed thread, so polling can wait until
+                // then.
+                OnKill::Stop if gets_interrupts => waits.interrupted(id).await,
+                OnKill::Stop | OnKill::StopUnasked => {}
+            }
+            thread.killed().await;
+        };
+
+        let operation: cluster::BoxFuture<'static, ()> = match cx.fs.disk().calls() {
+            Some((calls, fs)) => Box::pin(calls.watch(name, Some(fs), operation)),
+            None => operation,
+        };
+        let mut stop = cx.stop.clone();
+        cx.runtime.spawn(async move {
+            let _waiting = waiting;
+            tokio::select! {
+                biased;
+                () = operation => {}
+                () = killed => {}
+                _ = stop.wait_for(|stopped| *stopped) => {}
+            }
+        });
     }
 }
 
 /// Gives each request the shared state, the moment at which it began, and its thread. Measures it.
 macro_rules! operation {
-    ($self:ident, $request:ident, $meter:ident, |$cx:ident, $start:ident, $thread:ident| $body:block) => {
+    (
+        $self:ident, $request:ident, $meter:ident,
+        |$cx:ident, $start:ident, $thread:ident| $body:block
+    ) => {
         operation!(
             $self,
             $request,
@@ -95,7 +114,10 @@ macro_rules! operation {
     };
     // A change passes the loss guard first. `$ino` is the file, or the directory that gets or loses
     // the name.
-    ($self:ident, $request:ident, $meter:ident, changes($ino:ident, $reply:ident), |$cx:ident, $start:ident, $thread:ident| $body:block) => {
+    (
+        $self:ident, $request:ident, $meter:ident, changes($ino:ident, $reply:ident),
+        |$cx:ident, $start:ident, $thread:ident| $body:block
+    ) => {
         operation!($self, $request, $meter, |$cx, $start, $thread| {
             if let Err(error) = $cx
                 .admit(Source::Thread(Thread($thread)), $cx.ino($ino))
@@ -106,7 +128,10 @@ macro_rules! operation {
             $body
         })
     };
-    ($self:ident, $request:ident, $meter:ident, $on_kill:expr, |$cx:ident, $start:ident, $thread:ident| $body:block) => {
+    (
+        $self:ident, $request:ident, $meter:ident, $on_kill:expr,
+        |$cx:ident, $start:ident, $thread:ident| $body:block
+    ) => {
         operation!(
             $self,
             $request,
@@ -117,14 +142,15 @@ macro_rules! operation {
         )
     };
     // `$copy` lets the next daemon take the request over.
-    ($self:ident, $request:ident, $meter:ident, $on_kill:expr, $copy:expr, |$cx:ident, $start:ident, $thread:ident| $body:block) => {{
-        let _on_thread = $self
-            .0
-            .fs
-            .disk()
-            .calls()
-            .map(|(calls, _)| calls.on_thread());
-        let ($cx, $thread) = ($self.0.for_request(), $request.pid());
+    (
+        $self:ident, $request:ident, $meter:ident, $on_kill:expr, $copy:expr,
+        |$cx:ident, $start:ident, $thread:ident| $body:block
+    ) => {{
+        let disk = $self.context.fs.disk();
+        let _on_thread = disk.calls().map(|(calls, _)| calls.on_thread());
+        let $cx = $self.context.for_request();
+        let $thread = $request.pid();
+        // This precedes the request for any token, so the reply can notice each later revocation.
         let $start = $cx.cache.begin();
         let running = meters::$meter.begin();
         let operation = async move {

@@ -35,7 +35,9 @@ impl EntryReply {
 
 impl Drop for EntryReply {
     fn drop(&mut self) {
-        if let Some(reply) = self.reply.take().filter(|_| self.thread.is_killed()) {
+        if let Some(reply) = self.reply.take()
+            && self.thread.is_killed()
+        {
             reply.error(Errno::EINTR);
         }
     }

@@ -1,5 +1,5 @@
-//! The FUSE interface of a file system: takes requests and sends replies. Thin: `ops` decides what
-//! an operation does.
+//! The FUSE interface of a file system: takes requests and sends replies. `fs::ops` decides what an
+//! operation does. The handlers add the steps that the kernel's cache and the loss guard need.
 //!
 //! Invariants:
 //! - Handles opened for writing bypass the page cache, except for some on older kernels
@@ -11,7 +11,7 @@
 //! Excludes: where an operation runs (`drive`), error numbers (`translate`), what the kernel has
 //! cached (`kernel`), and what differs in snapshots (`past`).
 
-use super::change::{AttributeChange, Change, SetIds};
+use super::change::{AttributeChange, Change};
 use super::context::{Context, is_list};
 use super::drive::{OnKill, operation};
 use super::entry_reply::EntryReply;
@@ -21,6 +21,7 @@ use super::past::SNAPSHOT_DIR;
 use super::peer::Peer;
 use super::publish::Occasion;
 use super::translate::errno;
+use super::write::Write;
 use super::{handles, translate};
 use crate::caller::{Rights, Thread, permissions};
 use crate::kernel::background::BACKGROUND_MAX;
@@ -30,7 +31,7 @@ use crate::kernel::unanswered::Unanswered;
 use crate::loss_guard::Source;
 use crate::mount::TRANSFER_MAX;
 use crate::outlive::mount_state::Fact;
-use fs::ops::data::{Allocate, At, Payload};
+use fs::ops::data::Allocate;
 use fs::ops::xattr::SetMode;
 use fs::ops::{Detail, Flags};
 use fs::{Attributes, Caller, DirEntry, FsError, NewNode, SetAttributes, meters};
@@ -47,7 +48,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 /// Maximum number of bytes that one `copy_file_range` copies before it replies.
 const COPY_MAX: u64 = 16 * 1024 * 1024;
@@ -59,11 +60,19 @@ const ASIDE: FileHandle = FileHandle(1);
 const UNNOTICED: u64 = 2;
 /// The higher bits count the mount's crashes. The mount state omits directories, so a crash closes
 /// them for the file system.
-const CRASHES: u32 = 2;
+const CRASHES_SHIFT: u32 = 2;
 
-/// A mount, with the greeting of a session that another daemon has begun.
-pub(crate) struct Fuse(pub(crate) Arc<Context>, pub(crate) Option<Greeting>);
+/// The bits of a mode that are not the file's type.
+const PERMISSION_BITS: u32 = 0o7777;
 
+/// The handler of a mount's requests.
+pub(crate) struct Fuse {
+    pub(crate) context: Arc<Context>,
+    /// The kernel's greeting, if another daemon has begun the session.
+    pub(crate) inherited_greeting: Option<Greeting>,
+}
+
+/// The caller that creates an inode.
 fn maker(owner: Owner, pid: u32, umask: u32) -> Caller {
     Caller {
         uid: owner.uid,
@@ -73,6 +82,7 @@ fn maker(owner: Owner, pid: u32, umask: u32) -> Caller {
     }
 }
 
+/// Answers a request whose reply has no data.
 fn empty(result: Result<(), FsError>, reply: ReplyEmpty) {
     match result {
         Ok(()) => reply.ok(),
@@ -80,6 +90,7 @@ fn empty(result: Result<(), FsError>, reply: ReplyEmpty) {
     }
 }
 
+/// Answers a write or a copy with its number of bytes.
 fn written(result: Result<u64, FsError>, reply: ReplyWrite) {
     match result {
         Ok(count) => reply.written(u32::try_from(count).unwrap_or(u32::MAX)),
@@ -104,7 +115,7 @@ impl Fuse {
         Rights::new(
             Thread(request.pid()),
             request.uid().zip(request.gid()),
-            self.0.invalidator.device_number(),
+            self.context.invalidator.device_number(),
         )
     }
 
@@ -145,11 +156,13 @@ impl Fuse {
 
 impl fuser::Filesystem for Fuse {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        let greeting = *self
-            .0
-            .greeting
-            .get_or_init(|| self.1.unwrap_or_else(|| Greeting::of(config)));
-        self.0.mount_state.note(Fact::Greeted(greeting));
+        let cx = &self.context;
+        let first = || {
+            self.inherited_greeting
+                .unwrap_or_else(|| Greeting::of(config))
+        };
+        let greeting = *cx.greeting.get_or_init(first);
+        cx.mount_state.note(Fact::Greeted(greeting));
 
         // Not `FUSE_ATOMIC_O_TRUNC`: some time after the reply the kernel would set the size to 0
         // once more.
@@ -168,7 +181,7 @@ impl fuser::Filesystem for Fuse {
         let maps_direct = config
             .add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP)
             .is_ok();
-        self.0.maps_direct.store(maps_direct, Ordering::Relaxed);
+        cx.maps_direct.store(maps_direct, Ordering::Relaxed);
         for wished in [
             InitFlags::FUSE_ASYNC_DIO,
             InitFlags::FUSE_PARALLEL_DIROPS,
@@ -192,7 +205,7 @@ impl fuser::Filesystem for Fuse {
         if greeting.is_recent && Thread::are_all_seen() {
             let _ = config.add_capabilities(InitFlags::FUSE_ALLOW_IDMAP);
         }
-        if self.0.locks.is_some() {
+        if cx.locks.is_some() {
             let locks = InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS;
             config.add_capabilities(locks).map_err(|_| {
                 io::Error::new(
@@ -214,7 +227,7 @@ impl fuser::Filesystem for Fuse {
 
     fn interrupt(&self, _request: &Request, id: RequestId) -> Result<(), Errno> {
         // The library repeats the call for a request that is still on its FUSE thread.
-        if self.0.waits.interrupt(id) {
+        if self.context.waits.interrupt(id) {
             Ok(())
         } else {
             Err(Errno::EAGAIN)
@@ -222,8 +235,8 @@ impl fuser::Filesystem for Fuse {
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        if let Some(hidden) = self.0.identity.hidden(parent) {
-            return hidden.lookup(&self.0.identity, name.as_bytes(), reply);
+        if let Some(hidden) = self.context.identity.hidden(parent) {
+            return hidden.lookup(&self.context.identity, name.as_bytes(), reply);
         }
 
         let name = name.as_bytes().to_vec();
@@ -232,14 +245,16 @@ impl fuser::Filesystem for Fuse {
             let _asking = cx.cache.ask();
             let dir = cx.ino(parent);
             let nameless = Occasion::entry(start, thread, ReplyKind::Ordinary, None);
+
+            // The boxes of the rare cases keep the future of an ordinary look-up small.
             if name == b"." || name == b".." {
                 // `.` and `..` arrive only for file handles: the caller wants the inode itself, or
                 // its parent. The kernel caches no name for these.
-                return Box::pin(async {
-                    cx.entry(nameless, cx.fs.lookup(dir, &name).await, reply)
-                        .await
-                })
-                .await;
+                let answer = Box::pin(async {
+                    let found = cx.fs.lookup(dir, &name).await;
+                    cx.entry(nameless, found, reply).await;
+                });
+                return answer.await;
             }
 
             let _looking = cx.cache.look_in(parent.0);
@@ -247,15 +262,11 @@ impl fuser::Filesystem for Fuse {
             match cx.beside_renames(thread, parent, &name, result).await {
                 Ok(found) => {
                     cx.make_way(&found, parent, &name).await;
-                    cx.entry(
-                        Occasion {
-                            place: Some((parent, &name)),
-                            ..nameless
-                        },
-                        Ok(found),
-                        reply,
-                    )
-                    .await;
+                    let named = Occasion {
+                        place: Some((parent, &name)),
+                        ..nameless
+                    };
+                    cx.entry(named, Ok(found), reply).await;
                 }
                 Err(FsError::NotFound) if cx.is_place_of_snapshot_dir(parent, &name) => {
                     Box::pin(cx.find_snapshot_dir(start, reply)).await
@@ -264,19 +275,10 @@ impl fuser::Filesystem for Fuse {
                 // A damaged inode can be removed or replaced only if the look-up succeeds. The
                 // kernel caches nothing of this reply, so that reading attributes and opening fail.
                 Err(error) if error.is_damage() => {
-                    let stand_in = cx
-                        .fs
-                        .lookup_damaged(dir, &name)
-                        .await
-                        .ok()
-                        .flatten()
-                        .ok_or(error);
-                    Box::pin(cx.entry(
-                        Occasion::entry(start, 0, ReplyKind::Forced, None),
-                        stand_in,
-                        reply,
-                    ))
-                    .await;
+                    let stand_in = cx.fs.lookup_damaged(dir, &name).await;
+                    let stand_in = stand_in.ok().flatten().ok_or(error);
+                    let uncached = Occasion::entry(start, 0, ReplyKind::Forced, None);
+                    Box::pin(cx.entry(uncached, stand_in, reply)).await;
                 }
                 Err(error) => reply.error(errno(&error)),
             }
@@ -284,9 +286,10 @@ impl fuser::Filesystem for Fuse {
     }
 
     fn forget(&self, _request: &Request, ino: INodeNo, lookups: u64) {
-        let _on_thread = self.0.fs.disk().calls().map(|(calls, _)| calls.on_thread());
-        if !self.0.identity.is_root(ino) {
-            self.0.cache.forget(ino.0, lookups);
+        let disk = self.context.fs.disk();
+        let _on_thread = disk.calls().map(|(calls, _)| calls.on_thread());
+        if !self.context.identity.is_root(ino) {
+            self.context.cache.forget(ino.0, lookups);
         }
     }
 
@@ -297,11 +300,12 @@ impl fuser::Filesystem for Fuse {
         handle: Option<FileHandle>,
         reply: ReplyAttr,
     ) {
-        if let Some(hidden) = self.0.identity.hidden(ino) {
-            return hidden.getattr(&self.0.identity, reply);
+        if let Some(hidden) = self.context.identity.hidden(ino) {
+            return hidden.getattr(&self.context.identity, reply);
         }
-        if self.0.invalidator.is_retiring(request.pid(), ino.0) {
-            return reply.attr(&std::time::Duration::ZERO, &self.0.identity.impossible(ino));
+        if self.context.invalidator.is_retiring(request.pid(), ino.0) {
+            let impossible = self.context.identity.impossible(ino);
+            return reply.attr(&Duration::ZERO, &impossible);
         }
 
         let copy = Unanswered::getattr(request, ino, handle);
@@ -338,13 +342,13 @@ impl fuser::Filesystem for Fuse {
             Some(&copy),
             |cx, start, thread| {
                 match cx.current_attributes(start, thread, ino, handle).await {
-                    Ok((ttl, attributes)) => reply.statx(
-                        &ttl,
-                        &StatxAttr {
+                    Ok((ttl, attributes)) => {
+                        let with_birth = StatxAttr {
                             btime: Some(attributes.crtime),
                             ..attributes.into()
-                        },
-                    ),
+                        };
+                        reply.statx(&ttl, &with_birth);
+                    }
                     Err(error) => reply.error(error),
                 }
             }
@@ -388,7 +392,7 @@ impl fuser::Filesystem for Fuse {
         };
 
         let caller = self.rights(request);
-        let checked = self.0.cache.checked_owner(ino.0);
+        let checked = self.context.cache.checked_owner(ino.0);
         operation!(self, request, SETATTR, |cx, start, thread| {
             let asked = AttributeChange {
                 caller: &caller,
@@ -398,15 +402,11 @@ impl fuser::Filesystem for Fuse {
                 exact_times,
                 checked,
             };
-            match cx.set_attributes(asked).await {
-                Some(result) => cx.attributes_set(
-                    start,
-                    thread,
-                    result.map_err(|error| cx.vanished.note(thread, error)),
-                    reply,
-                ),
-                None => reply.error(Errno::EIO),
-            }
+            let Some(result) = cx.set_attributes(asked).await else {
+                return reply.error(Errno::EIO);
+            };
+            let result = result.map_err(|error| cx.vanished.note(thread, error));
+            cx.attributes_set(start, thread, result, reply);
         });
     }
 
@@ -415,15 +415,10 @@ impl fuser::Filesystem for Fuse {
             let target = cx
                 .reading(ino, None, async |fs, ino| fs.read_link(ino).await)
                 .await;
-            match target.map_err(|error| {
-                if cx.is_past(ino) {
-                    error
-                } else {
-                    cx.vanished.error(thread, error)
-                }
-            }) {
+            match target {
                 Ok(target) => reply.data(&target),
-                Err(error) => reply.error(errno(&error)),
+                Err(error) if cx.is_past(ino) => reply.error(errno(&error)),
+                Err(error) => reply.error(errno(&cx.vanished.error(thread, error))),
             }
         });
     }
@@ -450,15 +445,10 @@ impl fuser::Filesystem for Fuse {
             MKNOD,
             changes(parent, reply),
             |cx, start, thread| {
-                cx.make(
-                    start,
-                    maker(owner, thread, umask),
-                    (parent, &name),
-                    node,
-                    mode & 0o7777,
-                    reply,
-                )
-                .await;
+                let caller = maker(owner, thread, umask);
+                let mode = mode & PERMISSION_BITS;
+                cx.make(start, caller, (parent, &name), node, mode, reply)
+                    .await;
             }
         );
     }
@@ -480,15 +470,11 @@ impl fuser::Filesystem for Fuse {
             MKDIR,
             changes(parent, reply),
             |cx, start, thread| {
-                cx.make(
-                    start,
-                    maker(owner, thread, umask),
-                    (parent, &name),
-                    NewNode::Directory,
-                    mode & 0o7777,
-                    reply,
-                )
-                .await;
+                let caller = maker(owner, thread, umask);
+                let node = NewNode::Directory;
+                let mode = mode & PERMISSION_BITS;
+                cx.make(start, caller, (parent, &name), node, mode, reply)
+                    .await;
             }
         );
     }
@@ -510,15 +496,10 @@ impl fuser::Filesystem for Fuse {
             SYMLINK,
             changes(parent, reply),
             |cx, start, thread| {
-                cx.make(
-                    start,
-                    maker(owner, thread, 0),
-                    (parent, &name),
-                    NewNode::Symlink(&target),
-                    0o777,
-                    reply,
-                )
-                .await;
+                let caller = maker(owner, thread, 0);
+                let node = NewNode::Symlink(&target);
+                cx.make(start, caller, (parent, &name), node, 0o777, reply)
+                    .await;
             }
         );
     }
@@ -532,12 +513,9 @@ impl fuser::Filesystem for Fuse {
             changes(parent, reply),
             |cx, start, thread| {
                 let _changing = cx.change_name(parent, &name);
-                let result = cx
-                    .by_name(
-                        thread,
-                        cx.fs.unlink(&Caller::default(), cx.ino(parent), &name),
-                    )
-                    .await;
+                let caller = Caller::default();
+                let removal = cx.fs.unlink(&caller, cx.ino(parent), &name);
+                let result = cx.by_name(thread, removal).await;
                 cx.removed_name(thread, parent, &name, &result);
                 empty(result, reply);
             }
@@ -556,12 +534,9 @@ impl fuser::Filesystem for Fuse {
                     return reply.error(errno(&error));
                 }
                 let _changing = cx.change_name(parent, &name);
-                let result = cx
-                    .by_name(
-                        thread,
-                        cx.fs.rmdir(&Caller::default(), cx.ino(parent), &name),
-                    )
-                    .await;
+                let caller = Caller::default();
+                let removal = cx.fs.rmdir(&caller, cx.ino(parent), &name);
+                let result = cx.by_name(thread, removal).await;
                 cx.removed_name(thread, parent, &name, &result);
                 empty(result, reply);
             }
@@ -579,7 +554,7 @@ impl fuser::Filesystem for Fuse {
         owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        self.0.renames.end(request.pid());
+        self.context.renames.end(request.pid());
         let Some(flags) = translate::rename_flags(flags) else {
             return reply.error(Errno::EINVAL);
         };
@@ -589,16 +564,9 @@ impl fuser::Filesystem for Fuse {
         operation!(self, request, RENAME, |cx, start, thread| {
             // Only a whiteout needs an owner.
             let caller = maker(owner.unwrap_or(Owner { uid: 0, gid: 0 }), thread, 0);
-            empty(
-                cx.rename(
-                    start,
-                    caller,
-                    [(parent, &name), (new_parent, &new_name)],
-                    flags,
-                )
-                .await,
-                reply,
-            );
+            let places = [(parent, &name[..]), (new_parent, &new_name[..])];
+            let result = cx.rename(start, caller, places, flags).await;
+            empty(result, reply);
         });
     }
 
@@ -621,12 +589,10 @@ impl fuser::Filesystem for Fuse {
                 let result = cx
                     .by_name(thread, cx.fs.link(cx.ino(ino), cx.ino(parent), &name))
                     .await;
-                cx.entry(
-                    Occasion::entry(start, thread, ReplyKind::Forced, Some((parent, &name))),
-                    result,
-                    EntryReply::new(reply, thread),
-                )
-                .await;
+                let place = Some((parent, &name[..]));
+                let occasion = Occasion::entry(start, thread, ReplyKind::Forced, place);
+                cx.entry(occasion, result, EntryReply::new(reply, thread))
+                    .await;
             }
         );
     }
@@ -652,8 +618,11 @@ impl fuser::Filesystem for Fuse {
             let result = cx
                 .open_found(thread, &actor, cx.ino(ino), translate::open_flags(flags))
                 .await;
-            match result.map(|attributes| cx.opened(thread, &actor, &attributes, flags)) {
-                Ok((handle, flags)) => reply.opened(handle, flags),
+            match result {
+                Ok(attributes) => {
+                    let (handle, flags) = cx.opened(thread, &actor, &attributes, flags);
+                    reply.opened(handle, flags);
+                }
                 Err(error) => reply.error(errno(&error)),
             }
         });
@@ -683,35 +652,23 @@ impl fuser::Filesystem for Fuse {
                 let _changing = cx.change_name(parent, &name);
                 let actor = cx.loss_guard.actor(Thread(thread)).await;
                 let result = async {
-                    let (made, how) = cx
-                        .make_file(
-                            &maker(owner, thread, umask),
-                            cx.ino(parent),
-                            &name,
-                            mode & 0o7777,
-                            flags,
-                        )
-                        .await?;
+                    let maker = maker(owner, thread, umask);
+                    let mode = mode & PERMISSION_BITS;
+                    let dir = cx.ino(parent);
+                    let (made, how) = cx.make_file(&maker, dir, &name, mode, flags).await?;
 
                     // Another node may have made the file.
                     cx.refuse_mappable(&caller, made.ino, flags).await?;
                     let made = cx.introduce(thread, Ok(made)).await?;
-                    Ok((
-                        cx.open_found(thread, &actor, made.ino, translate::open_flags(flags))
-                            .await?,
-                        how,
-                    ))
+                    let open_flags = translate::open_flags(flags);
+                    let opened = cx.open_found(thread, &actor, made.ino, open_flags).await?;
+                    Ok((opened, how))
                 };
 
                 match result.await {
                     Ok((made, how)) => {
-                        cx.created(
-                            Occasion::entry(start, thread, how, Some((parent, &name))),
-                            &actor,
-                            &made,
-                            flags,
-                            reply,
-                        );
+                        let occasion = Occasion::entry(start, thread, how, Some((parent, &name)));
+                        cx.created(occasion, &actor, &made, flags, reply);
                     }
                     Err(error) => reply.error(errno(&error)),
                 }
@@ -738,18 +695,14 @@ impl fuser::Filesystem for Fuse {
             |cx, start, thread| {
                 let actor = cx.loss_guard.actor(Thread(thread)).await;
                 let flags = OpenFlags(flags);
-                let made = cx
-                    .fs
-                    .make_nameless(&maker(owner, thread, umask), cx.ino(parent), mode & 0o7777)
-                    .await;
+                let maker = maker(owner, thread, umask);
+                let mode = mode & PERMISSION_BITS;
+                let made = cx.fs.make_nameless(&maker, cx.ino(parent), mode).await;
                 match cx.introduce(thread, made).await {
-                    Ok(made) => cx.created(
-                        Occasion::entry(start, thread, ReplyKind::Forced, None),
-                        &actor,
-                        &made,
-                        flags,
-                        reply,
-                    ),
+                    Ok(made) => {
+                        let occasion = Occasion::entry(start, thread, ReplyKind::Forced, None);
+                        cx.created(occasion, &actor, &made, flags, reply);
+                    }
                     Err(error) => reply.error(errno(&error)),
                 }
             }
@@ -786,15 +739,14 @@ impl fuser::Filesystem for Fuse {
                     cx.stamp(ino).await;
                 }
 
-                let read = match handles::is_unnoticed(handle) {
-                    true => cx.fs.read_unnoticed(node, offset, size),
-                    false => cx.fs.read(node, offset, size),
+                let read = if handles::is_unnoticed(handle) {
+                    cx.fs.read_unnoticed(node, offset, size)
+                } else {
+                    cx.fs.read(node, offset, size)
                 };
-                match cx
-                    .background
-                    .read(if fills_pages { size } else { 0 }, read)
-                    .await
-                {
+                let cached_bytes = if fills_pages { size } else { 0 };
+                match cx.background.read(cached_bytes, read).await {
+                    // A loss can spoil the handle while the read waits, so this check comes last.
                     Ok(_) if cx.loss_guard.is_spoiled(ino.0, handle) => reply.error(Errno::EIO),
                     Ok(data) => {
                         if fills_pages {
@@ -826,89 +778,19 @@ impl fuser::Filesystem for Fuse {
         _owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let stored = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
-        let at = if stored {
-            // Pages of a shared mapping. They never extend a file, so they cannot undo another
-            // node's truncation.
-            At::Within(offset)
-        } else if flags.0 & nix::libc::O_APPEND != 0 {
-            // The kernel's idea of the end is outdated if another node has appended.
-            At::End
-        } else {
-            At::Offset(offset)
-        };
-
-        let kill = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
-        let synchronous =
-            matches!(at, At::Offset(_) | At::End) && flags.0 & nix::libc::O_DSYNC != 0;
-        let data_only = flags.0 & nix::libc::O_SYNC != nix::libc::O_SYNC;
-        let length = data.len() as u64;
-        let payload = Payload::new(offset, data);
+        let write = Write::new(ino, handle, offset, data, write_flags, flags);
         meters::WRITE.moved(data.len());
 
         // No program gets the error of a mapped page. So `modify` decides when to give one up, and
         // records that.
-        let on_kill = if stored {
+        let on_kill = if write.is_stored() {
             OnKill::Continue
         } else {
             OnKill::StopUnasked
         };
         let caller = self.rights(request);
         operation!(self, request, WRITE, on_kill, |cx, start, thread| {
-            let node = cx.ino(ino);
-            let pages = stored.then(|| (cx.twins.begin(), payload.clone()));
-            let payload = if stored {
-                payload.with_twins(cx.twins.of(ino.0, offset, length))
-            } else {
-                payload
-            };
-            let append = matches!(at, At::End).then(|| offset.saturating_add(length));
-            let writing = cx.handles.write(handle);
-            let change = Change {
-                caller: &caller,
-                target: (ino, handle),
-                source: None,
-                set_ids: if kill { SetIds::Clear } else { SetIds::Keep },
-                append,
-                stored,
-                sync: synchronous.then_some(data_only),
-            };
-
-            let result = cx.modify(change, async |terms| {
-                let result = cx.fs.write_with(node, at, payload, terms).await;
-                if !stored && cx.writes_pages(flags) {
-                    // The kernel has put the data into its pages, perhaps beside data that other
-                    // nodes have changed. So these pages count as old.
-                    cx.cache.record_pages(ino.0, thread, 0);
-                }
-
-                let (_, written) = result?;
-                if let Some((began, pages)) = pages.filter(|_| cx.handles.may_be_mapped(ino.0)) {
-                    cx.twins.written(began, ino.0, offset, written, &pages);
-                }
-
-                let end = if let At::Within(_) = at {
-                    0
-                } else {
-                    offset.saturating_add(written)
-                };
-                Ok((written, Reach { end, zeros: false }))
-            });
-
-            let result = match result.await {
-                // A short count would lose the rest. The kernel never retries a mapped page, and
-                // after an asynchronous write the kernel returns EIO and truncates the file.
-                Ok(written) if written < length && (stored || !Thread(thread).writes().await) => {
-                    Err(FsError::NoSpace)
-                }
-                result => result,
-            };
-
-            // Record this before the reply, because the kernel acts on the reply.
-            match result {
-                Ok(_) => writing.done(),
-                Err(_) => drop(writing),
-            }
+            let result = cx.write_data(&caller, write).await;
             written(result, reply);
         });
     }
@@ -929,7 +811,7 @@ impl fuser::Filesystem for Fuse {
             |cx, start, thread| {
                 cx.cache.processed(ino.0, thread);
                 cx.handles.flushed(handle, owner);
-                if super::handles::is_direct(handle) {
+                if handles::is_direct(handle) {
                     cx.fs.disk().hasten();
                 }
                 if let Some(unlocking) = cx.close_locks(ino, [owner]) {
@@ -959,9 +841,8 @@ impl fuser::Filesystem for Fuse {
                 cx.loss_guard.released(ino.0, handle);
                 let closing = cx.clone();
                 let closed = cx.close_with(async move {
-                    if let Some(unlocking) = closing
-                        .close_locks(ino, closing.handles.released(ino.0, handle).chain(owner))
-                    {
+                    let owners = closing.handles.released(ino.0, handle).chain(owner);
+                    if let Some(unlocking) = closing.close_locks(ino, owners) {
                         unlocking.await;
                     }
 
@@ -988,17 +869,13 @@ impl fuser::Filesystem for Fuse {
         reply: ReplyEmpty,
     ) {
         operation!(self, request, FSYNC, |cx, start, thread| {
-            // The error of a spoiled handle is a report too. Otherwise the next program's first
-            // `fsync` would fail.
+            // A spoiled handle fails in any case, but it still syncs: its error then counts as the
+            // report of the loss. Otherwise the next program's first `fsync` would fail.
             let synced = cx.sync(cx.ino(ino), Some(handle), data_only).await;
-            empty(
-                if cx.loss_guard.is_spoiled(ino.0, handle) {
-                    Err(FsError::Refused)
-                } else {
-                    synced
-                },
-                reply,
-            );
+            if cx.loss_guard.is_spoiled(ino.0, handle) {
+                return reply.error(errno(&FsError::Refused));
+            }
+            empty(synced, reply);
         });
     }
 
@@ -1014,7 +891,7 @@ impl fuser::Filesystem for Fuse {
         _pid: u32,
         reply: ReplyLock,
     ) {
-        if self.0.loss_guard.is_spoiled(ino.0, handle) {
+        if self.context.loss_guard.is_spoiled(ino.0, handle) {
             return reply.error(Errno::EIO);
         }
         let first = start;
@@ -1085,10 +962,8 @@ impl fuser::Filesystem for Fuse {
                     } else {
                         0
                     };
-                    reply.opened(
-                        FileHandle(cx.handles.crashes() << CRASHES | unnoticed),
-                        FopenFlags::empty(),
-                    );
+                    let handle = FileHandle(cx.handles.crashes() << CRASHES_SHIFT | unnoticed);
+                    reply.opened(handle, FopenFlags::empty());
                 }
                 // A working directory that was removed can be opened, but the kernel lets no
                 // program list it.
@@ -1108,7 +983,7 @@ impl fuser::Filesystem for Fuse {
         _flags: OpenFlags,
         reply: ReplyEmpty,
     ) {
-        if handle == ASIDE || handle.0 >> CRASHES != self.0.handles.crashes() {
+        if handle == ASIDE || handle.0 >> CRASHES_SHIFT != self.context.handles.crashes() {
             return reply.ok();
         }
         operation!(
@@ -1148,14 +1023,9 @@ impl fuser::Filesystem for Fuse {
                 .await
             } else {
                 let mut add = |entry: DirEntry| add(cx.identity.shown(entry.ino), &entry);
-                cx.list(
-                    ino,
-                    handle.0 & UNNOTICED != 0,
-                    offset,
-                    &mut add,
-                    Detail::Names,
-                )
-                .await
+                let unnoticed = handle.0 & UNNOTICED != 0;
+                cx.list(ino, unnoticed, offset, &mut add, Detail::Names)
+                    .await
             };
             match listed {
                 Ok(()) => reply.ok(),
@@ -1201,15 +1071,15 @@ impl fuser::Filesystem for Fuse {
         operation!(self, request, STATFS, |cx, start, thread| {
             cx.serve_umount_command(thread).await;
             match cx.fs.stat_fs_at(cx.ino(ino)).await {
-                Ok(s) => reply.statfs(
-                    s.blocks,
-                    s.free,
-                    s.available,
-                    s.files,
-                    s.files_free,
-                    s.block_size,
-                    s.name_max,
-                    s.block_size,
+                Ok(usage) => reply.statfs(
+                    usage.blocks,
+                    usage.free,
+                    usage.available,
+                    usage.files,
+                    usage.files_free,
+                    usage.block_size,
+                    usage.name_max,
+                    usage.block_size,
                 ),
                 Err(error) => reply.error(errno(&error)),
             }
@@ -1237,7 +1107,7 @@ impl fuser::Filesystem for Fuse {
             _ => return reply.error(Errno::EINVAL),
         };
         let caller = self.rights(request);
-        let checked = self.0.cache.checked_owner(ino.0);
+        let checked = self.context.cache.checked_owner(ino.0);
 
         operation!(
             self,
@@ -1278,7 +1148,7 @@ impl fuser::Filesystem for Fuse {
         }
 
         let name = name.as_bytes().to_vec();
-        let is_live = !self.0.is_past(ino);
+        let is_live = !self.context.is_past(ino);
         let is_list = is_live && is_list(&name);
         operation!(self, request, GETXATTR, |cx, start, thread| {
             let mut began = start;
@@ -1292,17 +1162,11 @@ impl fuser::Filesystem for Fuse {
                 }
                 began = cx.cache.begin();
             };
-            sized(
-                value.map_err(|error| {
-                    if is_live {
-                        cx.vanished.note(thread, error)
-                    } else {
-                        error
-                    }
-                }),
-                size,
-                reply,
-            );
+            let value = match value {
+                Err(error) if is_live => Err(cx.vanished.note(thread, error)),
+                value => value,
+            };
+            sized(value, size, reply);
         });
     }
 
@@ -1313,21 +1177,17 @@ impl fuser::Filesystem for Fuse {
 
         let caller = self.rights(request);
         operation!(self, request, GETXATTR, |cx, start, thread| {
-            sized(
-                cx.reading(ino, None, async |fs, ino| {
-                    permissions::list_xattr(&caller, fs, ino).await
-                })
-                .await,
-                size,
-                reply,
-            );
+            let names = cx.reading(ino, None, async |fs, ino| {
+                permissions::list_xattr(&caller, fs, ino).await
+            });
+            sized(names.await, size, reply);
         });
     }
 
     fn removexattr(&self, request: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = name.as_bytes().to_vec();
         let caller = self.rights(request);
-        let checked = self.0.cache.checked_owner(ino.0);
+        let checked = self.context.cache.checked_owner(ino.0);
         operation!(
             self,
             request,
@@ -1369,14 +1229,14 @@ impl fuser::Filesystem for Fuse {
         _size: u32,
         reply: ReplyIoctl,
     ) {
-        if self.0.loss_guard.is_spoiled(ino.0, handle) {
+        if self.context.loss_guard.is_spoiled(ino.0, handle) {
             return reply.error(Errno::EIO);
         }
         match Command::parse(command, data) {
-            Ok(Command::Generation) if self.0.is_past(ino) => {
+            Ok(Command::Generation) if self.context.is_past(ino) => {
                 reply.ioctl(0, &(handle.0 as u32).to_ne_bytes())
             }
-            Ok(Command::Set(_)) if self.0.is_past(ino) => reply.error(Errno::EROFS),
+            Ok(Command::Set(_)) if self.context.is_past(ino) => reply.error(Errno::EROFS),
             Ok(Command::Get(form)) if ino == SNAPSHOT_DIR => {
                 reply.ioctl(0, &form.encode(Flags::default()))
             }
@@ -1395,7 +1255,7 @@ impl fuser::Filesystem for Fuse {
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        if self.0.loss_guard.is_spoiled(ino.0, handle) {
+        if self.context.loss_guard.is_spoiled(ino.0, handle) {
             return reply.error(Errno::EIO);
         }
 
@@ -1416,13 +1276,8 @@ impl fuser::Filesystem for Fuse {
                     cx.twins.zero(ino.0, offset, end);
                 }
 
-                Ok((
-                    (),
-                    Reach {
-                        end: if keep_size { 0 } else { end },
-                        zeros,
-                    },
-                ))
+                let end = if keep_size { 0 } else { end };
+                Ok(((), Reach { end, zeros }))
             });
             empty(result.await, reply);
         });
@@ -1470,8 +1325,8 @@ impl fuser::Filesystem for Fuse {
         _flags: fuser::CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
-        if self.0.loss_guard.is_spoiled(from.0, from_handle)
-            || self.0.loss_guard.is_spoiled(to.0, to_handle)
+        if self.context.loss_guard.is_spoiled(from.0, from_handle)
+            || self.context.loss_guard.is_spoiled(to.0, to_handle)
         {
             return reply.error(Errno::EIO);
         }
@@ -1496,13 +1351,8 @@ impl fuser::Filesystem for Fuse {
                     .fs
                     .copy_range_with(source, target, length.min(COPY_MAX), terms)
                     .await?;
-                Ok((
-                    copied,
-                    Reach {
-                        end: to_offset.saturating_add(copied),
-                        zeros: false,
-                    },
-                ))
+                let end = to_offset.saturating_add(copied);
+                Ok((copied, Reach { end, zeros: false }))
             });
             written(result.await, reply);
         });

@@ -7,7 +7,7 @@ use super::context::Context;
 use super::publish::Occasion;
 use super::translate::{self, errno};
 use crate::caller::Thread;
-use crate::kernel::cached::{Moment, ReplyKind};
+use crate::kernel::cached::{Data, Moment, ReplyKind};
 use fs::{FileKind, FsError};
 use fuser::{Errno, FileAttr, FileHandle, INodeNo};
 use std::sync::Arc;
@@ -26,6 +26,19 @@ async fn does_without(thread: u32, is_root: bool) {
     tokio::time::sleep(UMOUNT_MAX).await;
 }
 
+/// Waits for `work`, unless the thread should do without it. That gives `EAGAIN`.
+async fn unless_unmounting<T>(
+    thread: u32,
+    is_root: bool,
+    work: impl Future<Output = T>,
+) -> Result<T, Errno> {
+    tokio::select! {
+        biased;
+        done = work => Ok(done),
+        () = does_without(thread, is_root) => Err(Errno::EAGAIN),
+    }
+}
+
 impl Context {
     /// Returns an inode's attributes for a thread whose request began at `start`, and how long the
     /// kernel may cache them. Requests on behalf of a `read()` carry a handle.
@@ -36,35 +49,18 @@ impl Context {
         ino: INodeNo,
         handle: Option<FileHandle>,
     ) -> Result<(Duration, FileAttr), Errno> {
+        let is_root = self.identity.is_root(ino);
         if self.is_past(ino) {
-            return tokio::select! {
-                biased;
-                found = Box::pin(self.stat_past(ino, handle)) => found.map_err(|error| self.past_errno(ino, handle, &error)),
-                () = does_without(thread, self.identity.is_root(ino)) => Err(Errno::EAGAIN),
-            };
+            let found = Box::pin(self.stat_past(ino, handle));
+            let found = unless_unmounting(thread, is_root, found).await?;
+            return found.map_err(|error| self.past_errno(ino, handle, &error));
         }
 
         let _asking = self.cache.ask();
-        let found = tokio::select! {
-            biased;
-            found = self.fs.attributes(self.ino(ino)) => found,
-            () = does_without(thread, self.identity.is_root(ino)) => return Err(Errno::EAGAIN),
-        };
-        let mut attributes = match found {
+        let found = self.fs.attributes(self.ino(ino));
+        let mut attributes = match unless_unmounting(thread, is_root, found).await? {
             Ok(attributes) => attributes,
-            Err(error) => {
-                let last_attributes = self
-                    .cache
-                    .last_attributes(ino.0)
-                    .filter(|_| error == FsError::Stale);
-                let last_attributes =
-                    last_attributes.ok_or_else(|| errno(&self.vanished.note(thread, error)))?;
-                // If another mount has removed a directory, this kernel still has the names in it.
-                if !self.invalidator.recognise(thread) {
-                    Box::pin(self.pass_name_barrier(thread, ino)).await;
-                }
-                return Ok((Duration::ZERO, self.identity.attributes(&last_attributes)));
-            }
+            Err(error) => return self.attributes_of_removed(thread, ino, error).await,
         };
         if handle.is_some_and(|handle| self.loss_guard.is_spoiled(ino.0, handle)) {
             return Err(Errno::EIO);
@@ -85,18 +81,9 @@ impl Context {
         match Self::data(&attributes) {
             Some(_) if is_ours => occasion.may_cache = false,
             Some(sent) => {
-                // Waiting is safe here: the caller holds no page lock, this operation has released
-                // its tokens, and the probe needs no other lock.
-                let renew = || {
-                    Box::pin(
-                        self.invalidator
-                            .renew(ino.0, sent, false, handle.is_some(), thread),
-                    )
-                };
-                if self.cache.doubt(ino.0, thread, sent)
-                    && renew().await.is_err()
-                    && handle.is_some()
-                {
+                let for_read = handle.is_some();
+                let is_renewed = self.renew_if_doubtful(thread, ino, sent, for_read).await;
+                if !is_renewed && for_read {
                     // The last resort is an mtime that the kernel cannot have: it purges the pages,
                     // unless it drops this reply. No program sees the attributes that a `read()`
                     // asked for, and with a lifetime of zero the kernel does not rely on them.
@@ -108,11 +95,8 @@ impl Context {
             None if attributes.kind == FileKind::Directory && !is_ours => {
                 self.renames.walked(thread);
                 if self.cache.names().is_shut(ino.0) {
-                    tokio::select! {
-                        biased;
-                        () = Box::pin(self.pass_name_barrier(thread, ino)) => {}
-                        () = does_without(thread, self.identity.is_root(ino)) => return Err(Errno::EAGAIN),
-                    }
+                    let passed = Box::pin(self.pass_name_barrier(thread, ino));
+                    unless_unmounting(thread, is_root, passed).await?;
                 }
             }
             None => {}
@@ -120,5 +104,44 @@ impl Context {
 
         let published = self.publish(occasion, &attributes);
         Ok((published.lifetime, published.attributes))
+    }
+
+    /// Answers for an inode whose attributes gave `error`. A process may still hold a removed
+    /// inode, and gets its last attributes.
+    async fn attributes_of_removed(
+        self: &Arc<Self>,
+        thread: u32,
+        ino: INodeNo,
+        error: FsError,
+    ) -> Result<(Duration, FileAttr), Errno> {
+        let last = match self.cache.last_attributes(ino.0) {
+            Some(last) if error == FsError::Stale => last,
+            _ => return Err(errno(&self.vanished.note(thread, error))),
+        };
+
+        // If another mount has removed a directory, this kernel still has the names in it.
+        if !self.invalidator.recognise(thread) {
+            Box::pin(self.pass_name_barrier(thread, ino)).await;
+        }
+        Ok((Duration::ZERO, self.identity.attributes(&last)))
+    }
+
+    /// Waits until the kernel has this size and version of a file, and no older pages. Returns
+    /// false if the daemon cannot make sure of that.
+    async fn renew_if_doubtful(
+        &self,
+        thread: u32,
+        ino: INodeNo,
+        sent: Data,
+        for_read: bool,
+    ) -> bool {
+        if !self.cache.doubt(ino.0, thread, sent) {
+            return true;
+        }
+
+        // Waiting is safe here: the caller holds no page lock, this operation has released its
+        // tokens, and the probe needs no other lock.
+        let renewal = Box::pin(self.invalidator.renew(ino.0, sent, false, for_read, thread));
+        renewal.await.is_ok()
     }
 }

@@ -26,14 +26,15 @@ use std::collections::hash_map::Entry;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Bits of a handle. `DIRECT`: it was opened for writing. `SYNCHRONOUS`: changes through it are
-/// durable before they are acknowledged (O_SYNC, O_DSYNC). `UNNOTICED`: reads through it do not
-/// count as accesses (O_NOATIME). `MAPPABLE`: a mapping through it may be written to. The other
-/// bits number the handles of a mount.
+/// The bit of a handle that was opened for writing.
 const DIRECT: u64 = 1;
+/// The bit of a handle whose changes are durable before they are acknowledged (O_SYNC, O_DSYNC).
 const SYNCHRONOUS: u64 = 2;
+/// The bit of a handle whose reads do not count as accesses (O_NOATIME).
 const UNNOTICED: u64 = 4;
+/// The bit of a handle through which a program can map the file, and store into it.
 const MAPPABLE: u64 = 8;
+/// How many such bits there are. The higher ones number the handles of a mount.
 const BITS: u32 = 4;
 /// The numbers of handles begin at a new multiple of this after each crash.
 const PER_CRASH: u64 = 1 << 40;
@@ -126,16 +127,16 @@ impl Handles {
     /// Takes over the tables from the mount state's facts. Only a planned restart knows the number
     /// of the last handle.
     pub(crate) fn restore(&self, last: Option<u64>, facts: &[Fact]) {
-        self.opened.store(
-            last.unwrap_or_else(|| (self.mount_state.crashes() + 1) * PER_CRASH),
-            Ordering::SeqCst,
-        );
+        let last = last.unwrap_or_else(|| (self.mount_state.crashes() + 1) * PER_CRASH);
+        self.opened.store(last, Ordering::SeqCst);
         self.mount_state.note_crashes(self.crashes());
         for fact in facts {
             match *fact {
                 Fact::Open { handle, node } => self.add(FileHandle(handle), node),
                 Fact::Owner { handle, owner } => self.locked(FileHandle(handle), LockOwner(owner)),
-                Fact::Failed { handle } => _ = self.failed.lock().insert(handle),
+                Fact::Failed { handle } => {
+                    self.failed.lock().insert(handle);
+                }
                 _ => {}
             }
         }
@@ -144,24 +145,21 @@ impl Handles {
     /// Creates a handle for a file that is opened now, with these flags. `direct`: for writing.
     pub(crate) fn open(&self, ino: u64, direct: bool, flags: i32) -> FileHandle {
         let number = self.opened.fetch_add(1, Ordering::SeqCst) + 1;
-        let synchronous = if flags & nix::libc::O_DSYNC != 0 {
-            SYNCHRONOUS
-        } else {
-            0
-        };
-        let unnoticed = if flags & nix::libc::O_NOATIME != 0 {
-            UNNOTICED
-        } else {
-            0
-        };
-        let mappable = if flags & nix::libc::O_ACCMODE == nix::libc::O_RDWR {
-            MAPPABLE
-        } else {
-            0
-        };
-        let handle = FileHandle(
-            number << BITS | synchronous | unnoticed | mappable | if direct { DIRECT } else { 0 },
-        );
+        let mut bits = number << BITS;
+        if direct {
+            bits |= DIRECT;
+        }
+        if flags & nix::libc::O_DSYNC != 0 {
+            bits |= SYNCHRONOUS;
+        }
+        if flags & nix::libc::O_NOATIME != 0 {
+            bits |= UNNOTICED;
+        }
+        if flags & nix::libc::O_ACCMODE == nix::libc::O_RDWR {
+            bits |= MAPPABLE;
+        }
+
+        let handle = FileHandle(bits);
         self.add(handle, ino);
         handle
     }
@@ -235,16 +233,16 @@ impl Handles {
     pub(crate) fn lock_owners(&self) -> Vec<(u64, LockOwner, FileHandle)> {
         let files = self.files.lock();
         let owners = self.owners.lock();
-        let by_file = owners.iter().filter_map(|(handle, owners)| {
-            Some((*files.get(handle)?, owners, FileHandle(*handle)))
-        });
-        by_file
-            .flat_map(|(ino, owners, handle)| {
-                owners
-                    .iter()
-                    .map(move |owner| (ino, LockOwner(*owner), handle))
-            })
-            .collect()
+        let mut all = Vec::new();
+        for (handle, owners) in owners.iter() {
+            let Some(&ino) = files.get(handle) else {
+                continue;
+            };
+            for &owner in owners {
+                all.push((ino, LockOwner(owner), FileHandle(*handle)));
+            }
+        }
+        all
     }
 
     /// Records that an owner took a lock through a handle.
@@ -274,14 +272,14 @@ impl Handles {
     /// Claims the duty to close a handle's file. Returns false if the end of the mount has claimed
     /// it.
     pub(crate) fn claim(&self, handle: FileHandle) -> bool {
-        let node = self.files.lock().remove(&handle.0);
-        node.inspect(|&node| {
-            self.mount_state.erase(Fact::Open {
-                handle: handle.0,
-                node,
-            })
-        })
-        .is_some()
+        let Some(node) = self.files.lock().remove(&handle.0) else {
+            return false;
+        };
+        self.mount_state.erase(Fact::Open {
+            handle: handle.0,
+            node,
+        });
+        true
     }
 
     /// Claims all files that are still open, with the kernel's inode numbers.

@@ -89,8 +89,12 @@ impl LockLimit {
             return;
         };
         let total = users.remove(&user).unwrap_or(0) + count - before;
-        owners.extend((count > 0).then_some((key, (user, count))));
-        users.extend((total > 0).then_some((user, total)));
+        if count > 0 {
+            owners.insert(key, (user, count));
+        }
+        if total > 0 {
+            users.insert(user, total);
+        }
     }
 }
 

@@ -83,15 +83,8 @@ impl Context {
             return reply.error(Errno::EINVAL);
         };
 
-        match locks
-            .query(
-                self.target(node, LockSpace::Record),
-                owner.0,
-                range(start, end),
-                kind,
-            )
-            .await
-        {
+        let target = self.target(node, LockSpace::Record);
+        match locks.query(target, owner.0, range(start, end), kind).await {
             Ok(LockAnswer::Conflict(held)) => {
                 let typ = if held.kind == LockKind::Read {
                     F_RDLCK
@@ -121,11 +114,7 @@ impl Context {
         call: LockCall,
     ) -> Result<(), Errno> {
         let LockCall {
-            space,
-            range,
-            typ,
-            pid,
-            waits,
+            space, range, typ, ..
         } = call;
         if typ != F_UNLCK && self.loss_guard.is_spoiled(node.0, handle) {
             return Err(Errno::EIO);
@@ -143,12 +132,11 @@ impl Context {
                 .collect()
         };
 
-        if !self.lock_limit.admits(
-            (node.0, owner.0),
-            || caller.user().unwrap_or(NO_USER),
-            (range, kind),
-            held,
-        ) {
+        let user = || caller.user().unwrap_or(NO_USER);
+        if !self
+            .lock_limit
+            .admits((node.0, owner.0), user, (range, kind), held)
+        {
             return Err(Errno::ENOLCK);
         }
 
@@ -167,47 +155,8 @@ impl Context {
 
         let Some(kind) = kind else { return Ok(()) };
         let program = self.loss_guard.actor(thread).await.program;
-        let wait = match waits {
-            false => Wait::No,
-            // No deadlock check, as on other file systems: any process can release such a lock, so
-            // a cycle of waits may still resolve.
-            true if space == LockSpace::Flock || thread.locks_open_file().await => Wait::Forever,
-            true => Wait::UnlessDeadlock,
-        };
-        let interrupted = async {
-            if !self.is_recent() {
-                return thread.interrupted().await;
-            }
-            self.waits.interrupted(request.id()).await;
-            // On a local file system, no signal makes a call fail that gets its lock at once.
-            tokio::time::sleep(PATIENCE).await;
-        };
-
-        let asking = locks.lock(
-            target,
-            owner.0,
-            range,
-            kind,
-            pid,
-            wait,
-            Box::pin(interrupted),
-        );
-        let answer = match wait {
-            Wait::No => asking.await,
-            _ => {
-                self.quiescer
-                    .wait_outside(request, waiting_for(Cause::Lock, std::pin::pin!(asking)))
-                    .await
-            }
-        };
-
-        match answer {
-            Ok(LockAnswer::Done) => {}
-            Ok(LockAnswer::Cancelled) => return Err(Errno::EINTR),
-            Ok(LockAnswer::Deadlock) => return Err(Errno::EDEADLK),
-            Ok(_) => return Err(Errno::EAGAIN),
-            Err(_) => return Err(Errno::EIO),
-        }
+        self.take_lock(thread, request, target, owner, kind, call)
+            .await?;
 
         self.loss_guard.losses().hold(handle.0, program);
         self.handles.locked(handle, owner);
@@ -222,6 +171,63 @@ impl Context {
 
         self.refresh_mappings(thread.0, node).await;
         Ok(())
+    }
+
+    /// Asks the master for a lock, and waits for it if the call does. A signal ends the wait.
+    async fn take_lock(
+        &self,
+        thread: Thread,
+        request: &Unanswered,
+        target: LockTarget,
+        owner: LockOwner,
+        kind: LockKind,
+        call: LockCall,
+    ) -> Result<(), Errno> {
+        let locks = self.locks.as_ref().ok_or(Errno::ENOSYS)?;
+        let wait = if !call.waits {
+            Wait::No
+        } else if call.space == LockSpace::Flock || thread.locks_open_file().await {
+            // No deadlock check, as on other file systems: any process can release such a lock, so
+            // a cycle of waits may still resolve.
+            Wait::Forever
+        } else {
+            Wait::UnlessDeadlock
+        };
+
+        let interrupted = async {
+            if !self.is_recent() {
+                return thread.interrupted().await;
+            }
+            self.waits.interrupted(request.id()).await;
+            // On a local file system, no signal makes a call fail that gets its lock at once.
+            tokio::time::sleep(PATIENCE).await;
+        };
+
+        let asking = locks.lock(
+            target,
+            owner.0,
+            call.range,
+            kind,
+            call.pid,
+            wait,
+            Box::pin(interrupted),
+        );
+        let answer = match wait {
+            Wait::No => asking.await,
+            _ => {
+                self.quiescer
+                    .wait_outside(request, waiting_for(Cause::Lock, std::pin::pin!(asking)))
+                    .await
+            }
+        };
+
+        match answer {
+            Ok(LockAnswer::Done) => Ok(()),
+            Ok(LockAnswer::Cancelled) => Err(Errno::EINTR),
+            Ok(LockAnswer::Deadlock) => Err(Errno::EDEADLK),
+            Ok(_) => Err(Errno::EAGAIN),
+            Err(_) => Err(Errno::EIO),
+        }
     }
 
     /// Notes an owner's locks on a file in the mount state, and counts them. Without a caller, it

@@ -3,11 +3,12 @@
 //! Only `fsync` clears a report. Programs often ignore the result of `close`, and the kernel drops
 //! it in `exec` and `exit`.
 //!
-//! | call | fails |
-//! |---|---|
-//! | `fsync` | once for each handle that could write at the time of the loss, and for the first caller, unless its service has started afresh |
-//! | `close` | for such a handle until its `fsync` or an acknowledgement, and for the first writer in any case |
-//! | `rename` | once, because a program that saves by rename would publish the file without its changes |
+//! - `fsync` fails once for each handle that could write at the time of the loss. It also fails for
+//!   the first caller, unless its service has started afresh.
+//! - `close` fails for such a handle until its `fsync` or an acknowledgement. It fails for the
+//!   first writer in any case.
+//! - `rename` fails once, because a program that saves by rename would publish the file without its
+//!   changes.
 //!
 //! Invariant: the disk knows which losses no `fsync` has reported, and limits their number. The
 //! mount's table follows it.
@@ -36,23 +37,19 @@ impl Context {
                 .cache
                 .generation(ino.0)
                 .filter(|_| ino != self.fs.root() && !self.siblings.has_others());
-            self.loss_guard.losses().reports.insert(
-                ino,
-                Report {
-                    generation,
-                    ..Report::default()
-                },
-            );
+            let report = Report {
+                generation,
+                ..Report::default()
+            };
+            self.loss_guard.losses().reports.insert(ino, report);
         }
     }
 
     /// Records that the mount has refused mapped pages of a file. No program waits for the error,
     /// so the file's handles fail.
     pub(crate) fn drop_stores(&self, ino: Ino) {
-        if self
-            .loss_guard
-            .drop_pages(ino, self.cache.generation(ino.0).unwrap_or(0))
-        {
+        let generation = self.cache.generation(ino.0).unwrap_or(0);
+        if self.loss_guard.drop_pages(ino, generation) {
             self.fs.disk().inherit_losses(&[ino.object()]);
         }
         self.hide_stores(ino);
@@ -86,14 +83,14 @@ impl Context {
         }
 
         let report = self.loss_guard.losses().reports.remove(&ino);
-        if let Some(report) = report.filter(|_| has_loss()) {
-            self.loss_guard.losses().reports.insert(
-                ino,
-                Report {
-                    generation: report.generation,
-                    ..Report::default()
-                },
-            );
+        if let Some(Report { generation, .. }) = report
+            && has_loss()
+        {
+            let report = Report {
+                generation,
+                ..Report::default()
+            };
+            self.loss_guard.losses().reports.insert(ino, report);
         }
     }
 
@@ -198,6 +195,7 @@ impl Context {
         handle: Option<FileHandle>,
         data_only: bool,
     ) -> Result<(), FsError> {
+        // Both marks precede the flush, which need not cover the changes that come during it.
         let began = self.twins.begin();
         let mark = self.fs.disk().last_commit();
         let synced = self.fs.fsync(ino, data_only).await;
@@ -207,11 +205,16 @@ impl Context {
         }
 
         self.settle_loss(ino);
-        if matches!(synced, Ok(()) | Err(LOST))
-            && handle
-                .is_some_and(|handle| self.loss_guard.losses().owed.remove(&handle.0).is_some())
+
+        // The disk reports a loss only once, but each handle that could write must learn of it.
+        // After another kind of error, the handle still owes its report.
+        if let Some(handle) = handle
+            && matches!(synced, Ok(()) | Err(LOST))
         {
-            return Err(LOST);
+            let was_owed = self.loss_guard.losses().owed.remove(&handle.0).is_some();
+            if was_owed {
+                return Err(LOST);
+            }
         }
         synced
     }

@@ -29,3 +29,4 @@ pub(super) mod translate;
 mod umount_command;
 pub(super) mod vanished;
 pub(super) mod waits;
+mod write;

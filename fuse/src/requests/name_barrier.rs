@@ -71,6 +71,13 @@ impl Verdict {
     }
 }
 
+/// When the last of these names expires in the kernel, or now if all have.
+fn last_expiry<'a>(names: impl Iterator<Item = &'a Wrong>) -> Instant {
+    names
+        .map(|wrong| wrong.record.until)
+        .fold(Instant::now(), Instant::max)
+}
+
 /// Waits for a check. Returns false if the thread uses no further name, and so needs no check.
 async fn wait_for(thread: u32, mut check: Check) -> bool {
     if timeout_at(check.since + BLOCKED, check.over.changed())
@@ -111,13 +118,11 @@ impl Context {
         }
 
         let (running, over) = watch::channel(());
-        if !self.cache.names().begin_check(
-            directory.0,
-            Check {
-                since: Instant::now(),
-                over,
-            },
-        ) {
+        let check = Check {
+            since: Instant::now(),
+            over,
+        };
+        if !self.cache.names().begin_check(directory.0, check) {
             return;
         }
 
@@ -152,10 +157,11 @@ impl Context {
         }
 
         let mut wrong = Vec::new();
-        for Wrong { name, record, .. } in suspects
-            .into_iter()
-            .filter(|suspect| Instant::now() < suspect.record.until)
-        {
+        for Wrong { name, record, .. } in suspects {
+            if Instant::now() >= record.until {
+                continue;
+            }
+
             let Target {
                 node,
                 generation,
@@ -166,7 +172,8 @@ impl Context {
                 .leads_to(dir, &name)
                 .await
                 .map(|found| found.map(|(ino, of)| (self.identity.node(ino), of)));
-            if found == Ok((record.target != Target::MISSING).then_some((node, generation))) {
+            let cached = (record.target != Target::MISSING).then_some((node, generation));
+            if found == Ok(cached) {
                 continue;
             }
 
@@ -174,10 +181,11 @@ impl Context {
                 Ok(now) => now.generation != generation || now.nlink == 0,
                 Err(error) => error == FsError::Stale,
             };
+            let must_keep_path = is_directory && !is_gone().await;
             wrong.push(Wrong {
                 name,
                 record,
-                must_keep_path: is_directory && !is_gone().await,
+                must_keep_path,
             });
         }
 
@@ -209,11 +217,10 @@ impl Context {
         let notified = async {
             // A late reply gives an expired name a new lifetime. It cannot revive a dropped one.
             let moved = verdict.wrong.iter().filter(|wrong| wrong.must_keep_path);
-            let mut ready = match self.abilities().expires {
-                true => verdict.settled(|wrong| wrong.must_keep_path),
-                false => moved
-                    .map(|wrong| wrong.record.until)
-                    .fold(Instant::now(), Instant::max),
+            let mut ready = if self.abilities().expires {
+                verdict.settled(|wrong| wrong.must_keep_path)
+            } else {
+                last_expiry(moved)
             };
             loop {
                 if ready > Instant::now() {
@@ -223,7 +230,10 @@ impl Context {
                     Ok(true) => return,
                     Ok(false) => ready = verdict.settled(|_| true),
                     Err(error) => {
-                        tracing::warn!(%error, "cannot start a thread that corrects the kernel's names");
+                        tracing::warn!(
+                            %error,
+                            "cannot start a thread that corrects the kernel's names"
+                        );
                         ready = Instant::now() + LIFETIME_MAX;
                     }
                 }
@@ -234,12 +244,7 @@ impl Context {
             sleep_until(verdict.settled(|_| true)).await;
             let mut left = verdict.wrong.clone();
             self.prune(directory, &mut left);
-            sleep_until(
-                left.iter()
-                    .map(|wrong| wrong.record.until)
-                    .fold(Instant::now(), Instant::max),
-            )
-            .await;
+            sleep_until(last_expiry(left.iter())).await;
 
             let is_pending = |change| {
                 self.cache
@@ -269,19 +274,13 @@ impl Context {
         let work = move |device: &Device| {
             // The holders of the lock go first. They may replace a wrong name with a right one,
             // which should stay.
-            let first = verdict
-                .own_change
-                .iter()
-                .map(|change| &change.name)
-                .chain(verdict.wrong.iter().map(|wrong| &wrong.name));
-            let _ = device.forget_name(
-                directory.0,
-                first
-                    .map(|name| &**name)
-                    .find(|_| expires)
-                    .unwrap_or(NO_NAME),
-                true,
-            );
+            let own_name = verdict.own_change.as_ref().map(|change| &change.name);
+            let first = own_name.or(verdict.wrong.first().map(|wrong| &wrong.name));
+            let name = match first {
+                Some(name) if expires => &**name,
+                _ => NO_NAME,
+            };
+            let _ = device.forget_name(directory.0, name, true);
 
             let mut is_done = true;
             for Wrong {
@@ -298,14 +297,13 @@ impl Context {
 
                 let is_old = record.sent.elapsed() >= LATE;
                 // Some kernels look for the name before they take the lock.
-                match device
+                let was_found = device
                     .forget_name(directory.0, &name, expires && is_old)
-                    .unwrap_or(true)
-                    || is_old
-                    || !expires
-                {
-                    true => cache.names().lost(directory.0, &name, &record),
-                    false => is_done = false,
+                    .unwrap_or(true);
+                if was_found || is_old || !expires {
+                    cache.names().lost(directory.0, &name, &record);
+                } else {
+                    is_done = false;
                 }
             }
 

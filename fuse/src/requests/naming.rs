@@ -8,8 +8,11 @@ use crate::kernel::cached::naming::Renaming;
 use crate::kernel::cached::{Moment, ReplyKind};
 use crate::kernel::found::Found;
 use crate::loss_guard::Source;
-use fs::{Caller, FsError, NewNode, RenameFlags};
+use fs::{Caller, FsError, Ino, NewNode, RenameFlags};
 use fuser::{INodeNo, ReplyEntry};
+
+/// A number that no inode has.
+const NO_NODE: u64 = 0;
 
 /// A directory, and a name in it.
 type Place<'a> = (INodeNo, &'a [u8]);
@@ -31,20 +34,15 @@ impl Context {
         mode: u32,
         reply: ReplyEntry,
     ) {
-        let _changing = self.change_name(place.0, place.1);
-        let result = self
-            .by_name(
-                caller.pid,
-                self.fs
-                    .make(&caller, self.ino(place.0), place.1, node, mode),
-            )
-            .await;
-        self.entry(
-            Occasion::entry(start, caller.pid, ReplyKind::New, Some(place)),
-            result,
-            EntryReply::new(reply, caller.pid),
-        )
-        .await;
+        let (parent, name) = place;
+        let thread = caller.pid;
+        let _changing = self.change_name(parent, name);
+        let making = self.fs.make(&caller, self.ino(parent), name, node, mode);
+        let result = self.by_name(thread, making).await;
+
+        let occasion = Occasion::entry(start, thread, ReplyKind::New, Some(place));
+        let reply = EntryReply::new(reply, thread);
+        self.entry(occasion, result, reply).await;
     }
 
     pub(crate) async fn rename(
@@ -64,29 +62,23 @@ impl Context {
         self.warn_at_rename(from, name).await?;
 
         let places = places.map(|(directory, name)| (directory.0, name));
-        let _changing = self.cache.change_names(places[0], places[1]);
-        let renamed = self
-            .by_name(
-                caller.pid,
-                self.fs
-                    .rename_returning(&caller, from, name, to, new_name, flags),
-            )
-            .await?;
+        let [old_place, new_place] = places;
+        let _changing = self.cache.change_names(old_place, new_place);
+        let renaming = self
+            .fs
+            .rename_returning(&caller, from, name, to, new_name, flags);
+        let renamed = self.by_name(caller.pid, renaming).await?;
 
-        // The kernel moves its name even if both names have come to lead to one inode. No inode has
-        // the number 0.
-        let (there, back) = renamed.map_or((0, None), |(there, back)| {
-            (
-                self.identity.node(there),
-                back.map(|ino| self.identity.node(ino)),
-            )
-        });
-        let back = (flags == RenameFlags::Exchange).then(|| back.unwrap_or(0));
-        for (node, (directory, name)) in [(there, places[1])]
-            .into_iter()
-            .chain(back.map(|node| (node, places[0])))
-        {
-            self.cache.moved(node, Found::new(directory, name));
+        // The kernel moves its name even if both names have come to lead to one inode.
+        let node = |ino: Option<Ino>| ino.map_or(NO_NODE, |ino| self.identity.node(ino));
+        let (there, back) = renamed.unzip();
+        let there = node(there);
+        let back = (flags == RenameFlags::Exchange).then(|| node(back.flatten()));
+        let note_move =
+            |node, (directory, name)| self.cache.moved(node, Found::new(directory, name));
+        note_move(there, new_place);
+        if let Some(back) = back {
+            note_move(back, old_place);
         }
 
         let invalid = self

@@ -60,6 +60,9 @@ impl Peer for Context {
 
         self.twins.share(Some(node));
         let forgotten = self.cache.revoke(node);
+
+        // Attributes go at once, before the node gives the token up. A purge of pages can wait for
+        // a request that needs this token, so another thread does that later.
         let wait = if forgotten.attributes {
             self.forget_attributes(node)
         } else {
@@ -96,15 +99,12 @@ impl Peer for Context {
     }
 
     fn fetch_stores(&self) -> BoxFuture<'_, ()> {
-        Box::pin(
-            self.invalidator.launder(
-                self.fs
-                    .open_inodes()
-                    .into_iter()
-                    .map(|ino| self.identity.node(ino))
-                    .collect(),
-            ),
-        )
+        let open = self.fs.open_inodes();
+        let nodes = open
+            .into_iter()
+            .map(|ino| self.identity.node(ino))
+            .collect();
+        Box::pin(self.invalidator.launder(nodes))
     }
 
     fn refuse_stores(&self) {
@@ -163,10 +163,8 @@ impl Peer for Context {
 
     fn note_epoch(&self) {
         // Until the session starts, the mount state may have locks that are lost.
-        if let Some(locks) = self
-            .locks
-            .as_ref()
-            .filter(|_| self.greeting.get().is_some())
+        if let Some(locks) = &self.locks
+            && self.greeting.get().is_some()
         {
             self.mount_state.note_epoch(locks.epoch());
         }
@@ -183,7 +181,9 @@ impl Context {
             if invalidates && forgotten.attributes {
                 wait = wait.max(self.forget_attributes(ino));
             }
-            pages.extend(forgotten.pages.then_some((ino, forgotten.revocation)));
+            if forgotten.pages {
+                pages.push((ino, forgotten.revocation));
+            }
         });
         self.invalidator.refresh_all(pages);
         wait

@@ -127,12 +127,8 @@ impl Context {
             how,
         };
 
-        let lifetime = self.cache.record(
-            start,
-            node,
-            answer,
-            if must_ask { Duration::ZERO } else { lease },
-        );
+        let for_attributes = if must_ask { Duration::ZERO } else { lease };
+        let lifetime = self.cache.record(start, node, answer, for_attributes);
 
         let for_name = if is_directory && !self.abilities().expires {
             lease.min(BRIEF)
@@ -144,14 +140,18 @@ impl Context {
             generation,
             is_directory,
         };
-        let name_lifetime = place.map(|(parent, name)| {
-            self.cache
-                .record_name(start, (parent.0, name), target, for_name)
-        });
+        let name_lifetime = match place {
+            Some((parent, name)) => {
+                self.cache
+                    .record_name(start, (parent.0, name), target, for_name)
+            }
+            None => Duration::ZERO,
+        };
+
         Published {
             attributes: shown,
             lifetime,
-            name_lifetime: name_lifetime.unwrap_or_default(),
+            name_lifetime,
         }
     }
 
@@ -184,11 +184,8 @@ impl Context {
         };
 
         // The kernel has the root with generation 0.
-        let generation = Generation(if attributes.ino == self.fs.root() {
-            0
-        } else {
-            attributes.generation
-        });
+        let is_root = attributes.ino == self.fs.root();
+        let generation = Generation(if is_root { 0 } else { attributes.generation });
         let (shown, lifetime) =
             self.identity
                 .entry(published.attributes, attributes.ino, published.lifetime);
@@ -210,11 +207,9 @@ impl Context {
         } else {
             Duration::ZERO
         };
-        self.reply_missing(
-            self.cache
-                .record_name(start, (parent.0, name), Target::MISSING, lease),
-            reply,
-        );
+        let place = (parent.0, name);
+        let lifetime = self.cache.record_name(start, place, Target::MISSING, lease);
+        self.reply_missing(lifetime, reply);
     }
 
     /// Tells the kernel that a name is missing, and for how long it may assume that.
@@ -241,13 +236,12 @@ impl Context {
         result: Result<Attributes, FsError>,
         reply: ReplyAttr,
     ) {
-        match result.map(|attributes| {
-            self.publish(
-                Occasion::attributes(start, thread, ReplyKind::Forced),
-                &attributes,
-            )
-        }) {
-            Ok(published) => reply.attr(&published.lifetime, &published.attributes),
+        match result {
+            Ok(attributes) => {
+                let occasion = Occasion::attributes(start, thread, ReplyKind::Forced);
+                let published = self.publish(occasion, &attributes);
+                reply.attr(&published.lifetime, &published.attributes);
+            }
             Err(error) => reply.error(errno(&error)),
         }
     }

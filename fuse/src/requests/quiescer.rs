@@ -25,8 +25,12 @@ const REPLAYING: u64 = 1 << 60;
 const SIFTING: u64 = 1 << 61;
 /// Only the daemon's own threads pass, because running requests wait for them.
 const CLOSING: u64 = 1 << 62;
+/// Nothing passes.
 const SHUT: u64 = 1 << 63;
+/// The pause between two looks at the state.
 const POLL: Duration = Duration::from_millis(2);
+/// How many looks each phase of `shut_unread` gets, in one attempt after the other.
+const POLLS_PER_ATTEMPT: [usize; 7] = [20, 40, 80, 160, 320, 640, 1280];
 
 #[derive(Debug, Default)]
 pub(crate) struct Quiescer {
@@ -67,8 +71,12 @@ struct Listed<'a>(&'a Quiescer, Option<RequestId>);
 impl Drop for Listed<'_> {
     fn drop(&mut self) {
         match self.1 {
-            Some(id) => _ = self.0.unanswered.lock().remove(&id),
-            None => _ = self.0.others.fetch_sub(1, SeqCst),
+            Some(id) => {
+                self.0.unanswered.lock().remove(&id);
+            }
+            None => {
+                self.0.others.fetch_sub(1, SeqCst);
+            }
         }
     }
 }
@@ -76,8 +84,12 @@ impl Drop for Listed<'_> {
 impl Quiescer {
     fn list(&self, request: Option<&Unanswered>) -> Listed<'_> {
         match request {
-            Some(request) => _ = self.unanswered.lock().insert(request.id(), *request),
-            None => _ = self.others.fetch_add(1, SeqCst),
+            Some(request) => {
+                self.unanswered.lock().insert(request.id(), *request);
+            }
+            None => {
+                self.others.fetch_add(1, SeqCst);
+            }
         }
         Listed(self, request.map(Unanswered::id))
     }
@@ -85,11 +97,13 @@ impl Quiescer {
     /// All requests that this process has read and not answered, oldest first. `None` if only the
     /// kernel could repeat them. The quiescer must be shut.
     pub(crate) fn unanswered(&self) -> Option<Vec<Unanswered>> {
-        (self.readers.all_rest() && self.others.load(SeqCst) == 0).then(|| {
-            let mut all = Vec::from_iter(self.unanswered.lock().values().copied());
-            all.sort_by_key(|request| request.id().0);
-            all
-        })
+        if !self.readers.all_rest() || self.others.load(SeqCst) > 0 {
+            return None;
+        }
+
+        let mut all = Vec::from_iter(self.unanswered.lock().values().copied());
+        all.sort_by_key(|request| request.id().0);
+        Some(all)
     }
 
     /// `barriers` are the flags that stop all but the daemon's own threads.
@@ -111,11 +125,14 @@ impl Quiescer {
         let barriers = REPLAYING | CLOSING | request.map_or(0, |_| SIFTING);
         let mut listed = None;
         loop {
+            // This precedes the attempt, so that an `open` between the two still ends the wait.
             let opened = self.opened.notified();
             if let Some(pass) = self.try_enter(barriers, &is_ours) {
                 return pass;
             }
-            listed.get_or_insert_with(|| self.list(request));
+            if listed.is_none() {
+                listed = Some(self.list(request));
+            }
             opened.await;
         }
     }
@@ -153,15 +170,14 @@ impl Quiescer {
         attempts: usize,
         wake: impl Fn() -> io::Result<JoinHandle<io::Result<()>>>,
     ) -> bool {
-        for polls in [20, 40, 80, 160, 320, 640, 1280]
-            .into_iter()
-            .cycle()
-            .take(attempts)
-        {
+        for polls in POLLS_PER_ATTEMPT.into_iter().cycle().take(attempts) {
             // A request for attributes needs probes if another node has changed its file. Beside a
             // busy writer, one of them would always be running.
             self.state.fetch_or(SIFTING, SeqCst);
-            for _ in (0..polls).take_while(|_| self.state.load(SeqCst) != SIFTING) {
+            for _ in 0..polls {
+                if self.state.load(SeqCst) == SIFTING {
+                    break;
+                }
                 tokio::time::sleep(POLL).await;
             }
 

@@ -12,8 +12,8 @@ use super::publish::{Occasion, Published};
 use super::translate::errno;
 use crate::kernel::cached::{Answer, Moment, ReplyKind};
 use crate::kernel::found::Found;
-use fs::DirEntry;
 use fs::ops::Detail;
+use fs::{DirEntry, Ino};
 use fuser::{Generation, INodeNo, ReplyDirectoryPlus};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -21,13 +21,30 @@ use std::time::Duration;
 
 /// Maximum number of entries in one reply, which waits for the attributes of all of them before it
 /// is built.
-const LISTED: usize = 64;
+const ENTRIES_MAX: usize = 64;
 
 fn generation_of(entry: &DirEntry) -> u64 {
     entry
         .attributes
         .as_ref()
         .map_or(entry.generation, |attributes| attributes.generation)
+}
+
+fn is_dot_or_dot_dot(entry: &DirEntry) -> bool {
+    entry.name == "." || entry.name == ".."
+}
+
+/// Adds an entry to a reply. Returns true instead if the reply is full.
+fn add(reply: &mut ReplyDirectoryPlus, node: INodeNo, entry: &DirEntry, shown: &Published) -> bool {
+    reply.add_with_ttls(
+        node,
+        entry.next_cookie,
+        OsStr::from_bytes(&entry.name),
+        &shown.lifetime,
+        &shown.name_lifetime,
+        &shown.attributes,
+        Generation(generation_of(entry)),
+    )
 }
 
 impl Context {
@@ -44,10 +61,10 @@ impl Context {
     ) {
         let _asking = self.cache.ask();
         let identity = &self.identity;
-        let mut listed: Vec<DirEntry> = Vec::with_capacity(LISTED);
+        let mut listed: Vec<DirEntry> = Vec::with_capacity(ENTRIES_MAX);
         let mut list = |entry| {
             listed.push(entry);
-            listed.len() < LISTED
+            listed.len() < ENTRIES_MAX
         };
 
         // The kernel always begins with this request. It continues with it only if a program uses
@@ -61,40 +78,24 @@ impl Context {
             return reply.error(errno(&error));
         }
 
-        let mut retired = Vec::new();
-        for entry in listed
-            .iter()
-            .filter(|entry| entry.name != "." && entry.name != "..")
-        {
-            if let Ok(Some(other)) = self
-                .retire_other(thread, entry.ino, generation_of(entry))
-                .await
-            {
-                retired.push((entry.ino, other));
-            }
-            if let Some(attributes) = &entry.attributes {
-                self.make_way(attributes, ino, &entry.name).await;
-            }
-        }
+        let retired = self.make_way_for_entries(thread, ino, &listed).await;
 
         // Nothing below waits: the lifetime of the names begins now.
         let may_cache = !self.cache.is_looked_in(ino.0);
         for entry in listed {
             let node = INodeNo(identity.node(entry.ino));
             let generation = generation_of(&entry);
-            let attributes = identity.unknown(entry.ino, entry.kind);
             let mut shown = Published {
-                attributes,
+                attributes: identity.unknown(entry.ino, entry.kind),
                 lifetime: Duration::ZERO,
                 name_lifetime: Duration::ZERO,
             };
 
-            // The kernel takes only the names of `.` and `..`.
-            let mut counts = entry.name != ".".as_bytes() && entry.name != "..".as_bytes();
+            // The kernel takes only the names of `.` and `..`, and counts no look-up for them.
+            let mut counts = !is_dot_or_dot_dot(&entry);
             if counts
-                && self
-                    .other_generation(entry.ino, generation)
-                    .is_some_and(|other| !retired.contains(&(entry.ino, other)))
+                && let Some(other) = self.other_generation(entry.ino, generation)
+                && !retired.contains(&(entry.ino, other))
             {
                 // The inode was removed meanwhile, and the kernel has its successor. With the
                 // number 0 it takes only the name.
@@ -102,47 +103,22 @@ impl Context {
                 counts = false;
             }
 
-            let place = Some((ino, &*entry.name));
             match &entry.attributes {
                 _ if !counts => {}
                 Some(attributes) => {
+                    let place = Some((ino, &*entry.name));
                     let occasion = Occasion {
                         may_cache,
                         ..Occasion::entry(start, thread, ReplyKind::Ordinary, place)
                     };
                     shown = self.publish(occasion, attributes);
                 }
-                // The kernel gets only the type of a damaged inode, with a lifetime of zero. Any
-                // use of the inode fails with EIO.
-                None => {
-                    let found = Some(Found::new(ino.0, &entry.name));
-                    let answer = Answer {
-                        thread,
-                        generation,
-                        looked_up: true,
-                        found,
-                        ..Answer::default()
-                    };
-                    self.cache.record(start, node.0, answer, Duration::ZERO);
-                }
+                None => self.record_bare_entry(start, thread, ino, &entry),
             }
 
-            let name = OsStr::from_bytes(&entry.name);
-            let Published {
-                attributes,
-                lifetime,
-                name_lifetime,
-            } = shown;
-            if reply.add_with_ttls(
-                node,
-                entry.next_cookie,
-                name,
-                &lifetime,
-                &name_lifetime,
-                &attributes,
-                Generation(generation),
-            ) {
-                // The reply is full, and this entry is not in it.
+            let is_full = add(&mut reply, node, &entry, &shown);
+            if is_full {
+                // This entry is not in the reply, so the kernel will never forget its look-up.
                 if counts {
                     self.cache.take_back(node.0, 1);
                 }
@@ -151,5 +127,44 @@ impl Context {
         }
 
         reply.ok();
+    }
+
+    /// Makes the kernel give up what contradicts these entries: other generations of their inodes,
+    /// and the old places of moved directories. Returns the generations that it has retired.
+    async fn make_way_for_entries(
+        &self,
+        thread: u32,
+        directory: INodeNo,
+        entries: &[DirEntry],
+    ) -> Vec<(Ino, u64)> {
+        let mut retired = Vec::new();
+        for entry in entries {
+            if is_dot_or_dot_dot(entry) {
+                continue;
+            }
+
+            let generation = generation_of(entry);
+            if let Ok(Some(other)) = self.retire_other(thread, entry.ino, generation).await {
+                retired.push((entry.ino, other));
+            }
+            if let Some(attributes) = &entry.attributes {
+                self.make_way(attributes, directory, &entry.name).await;
+            }
+        }
+        retired
+    }
+
+    /// Records the look-up of an entry without attributes, such as a damaged inode. The kernel gets
+    /// only its type, with a lifetime of zero, so it asks again before any use.
+    fn record_bare_entry(&self, start: Moment, thread: u32, directory: INodeNo, entry: &DirEntry) {
+        let answer = Answer {
+            thread,
+            generation: generation_of(entry),
+            looked_up: true,
+            found: Some(Found::new(directory.0, &entry.name)),
+            ..Answer::default()
+        };
+        let node = self.identity.node(entry.ino);
+        self.cache.record(start, node, answer, Duration::ZERO);
     }
 }

@@ -138,7 +138,8 @@ impl Renames {
         self.with(|marks| {
             marks.retain(|mark| mark.thread != thread || mark.stage != Stage::Last);
             for mark in marks.iter_mut().filter(|mark| mark.thread == thread) {
-                (mark.stage, mark.previous) = (Stage::Retry, [None; 2]);
+                mark.stage = Stage::Retry;
+                mark.previous = [None; 2];
             }
         });
     }

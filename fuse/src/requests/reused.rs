@@ -26,8 +26,10 @@ const RETIRE_MAX: Duration = Duration::from_secs(3);
 impl Context {
     /// The generation that the kernel has for an inode's number, if it is another one.
     pub(crate) fn other_generation(&self, ino: Ino, generation: u64) -> Option<u64> {
-        let node =
-            Some(self.identity.node(ino)).filter(|node| !self.identity.is_root(INodeNo(*node)))?;
+        let node = self.identity.node(ino);
+        if self.identity.is_root(INodeNo(node)) {
+            return None;
+        }
         self.cache
             .generation(node)
             .filter(|known| *known != generation)
@@ -62,12 +64,8 @@ impl Context {
 
         // The box keeps the futures of all other look-ups small.
         Box::pin(async {
-            if self
-                .fs
-                .attributes(ino)
-                .await
-                .is_ok_and(|now| now.generation == other)
-            {
+            let current = self.fs.attributes(ino).await;
+            if current.is_ok_and(|now| now.generation == other) {
                 return Err(FsError::Stale);
             }
 
@@ -75,8 +73,8 @@ impl Context {
                 self.loss_guard.retire(ino, opened);
             }
             if !self.invalidator.recognise(thread) {
-                let _ =
-                    tokio::time::timeout(RETIRE_MAX, self.invalidator.retire(ino.0, other)).await;
+                let retiring = self.invalidator.retire(ino.0, other);
+                let _ = tokio::time::timeout(RETIRE_MAX, retiring).await;
             }
             Ok(Some(other))
         })

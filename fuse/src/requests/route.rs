@@ -23,10 +23,13 @@ pub(crate) struct Router(pub(crate) Fuse);
 /// Each row has a request. It may add its inodes, and the answer if one of them belongs to a
 /// snapshot.
 macro_rules! route {
-    ($fuse:ident, $request:ident: $($name:ident($($arg:ident: $type:ty),*) $(for $($node:ident),+ => $past:expr)?;)*) => {$(
+    (
+        $fuse:ident, $request:ident:
+        $($name:ident($($arg:ident: $type:ty),*) $(for $($node:ident),+ => $past:expr)?;)*
+    ) => {$(
         fn $name(&self, $request: &Request, $($arg: $type),*) {
             let $fuse = &self.0;
-            $(if $($fuse.0.is_past($node))||+ { return $past; })?
+            $(if $($fuse.context.is_past($node))||+ { return $past; })?
             $fuse.$name($request, $($arg),*)
         }
     )*};
@@ -44,83 +47,118 @@ impl Filesystem for Router {
     // One handler reads both kinds of inodes.
     route! { fuse, request:
         getattr(ino: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr);
-        statx(ino: INodeNo, handle: Option<FileHandle>, flags: u32, mask: StatxMask, reply: ReplyStatx);
+        statx(
+            ino: INodeNo, handle: Option<FileHandle>, flags: u32, mask: StatxMask, reply: ReplyStatx
+        );
         readlink(ino: INodeNo, reply: ReplyData);
         lseek(ino: INodeNo, handle: FileHandle, at: i64, whence: i32, reply: ReplyLseek);
         readdir(ino: INodeNo, handle: FileHandle, at: u64, reply: ReplyDirectory);
         getxattr(ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr);
         listxattr(ino: INodeNo, size: u32, reply: ReplyXattr);
-        ioctl(ino: INodeNo, handle: FileHandle, flags: IoctlFlags, command: u32, data: &[u8], size: u32, reply: ReplyIoctl);
+        ioctl(
+            ino: INodeNo, handle: FileHandle, flags: IoctlFlags, command: u32, data: &[u8],
+            size: u32, reply: ReplyIoctl
+        );
         // One record counts the look-ups of both.
         forget(ino: INodeNo, lookups: u64);
     }
 
     // These requests read too, but a snapshot needs no record of the kernel's cache.
     route! { fuse, request:
-        lookup(dir: INodeNo, name: &OsStr, reply: ReplyEntry) for dir => fuse.lookup_past(request, dir, name, reply);
-        open(ino: INodeNo, flags: OpenFlags, kill: bool, reply: ReplyOpen) for ino => fuse.open_past(request, ino, flags, reply);
-        opendir(ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) for ino => fuse.open_past(request, ino, flags, reply);
-        read(ino: INodeNo, handle: FileHandle, at: u64, size: u32, flags: OpenFlags, owner: Option<LockOwner>, reply: ReplyData)
-            for ino => fuse.read_past(request, (ino, handle), at, size, reply);
+        lookup(dir: INodeNo, name: &OsStr, reply: ReplyEntry)
+            for dir => fuse.lookup_past(request, dir, name, reply);
+        open(ino: INodeNo, flags: OpenFlags, kill: bool, reply: ReplyOpen)
+            for ino => fuse.open_past(request, ino, flags, reply);
+        opendir(ino: INodeNo, flags: OpenFlags, reply: ReplyOpen)
+            for ino => fuse.open_past(request, ino, flags, reply);
+        read(
+            ino: INodeNo, handle: FileHandle, at: u64, size: u32, flags: OpenFlags,
+            owner: Option<LockOwner>, reply: ReplyData
+        ) for ino => fuse.read_past(request, (ino, handle), at, size, reply);
         readdirplus(ino: INodeNo, handle: FileHandle, at: u64, reply: ReplyDirectoryPlus)
             for ino => fuse.readdirplus_past(request, (ino, handle), at, reply);
-        statfs(ino: INodeNo, reply: ReplyStatfs) for ino => fuse.statfs(request, fuse.0.identity.root_node(), reply);
+        statfs(ino: INodeNo, reply: ReplyStatfs)
+            for ino => fuse.statfs(request, fuse.context.identity.root_node(), reply);
     }
 
     // A snapshot has no open files, no unwritten data and no writers to lock out.
     route! { fuse, request:
         access(ino: INodeNo, mask: AccessFlags, reply: ReplyEmpty) for ino => reply.ok();
-        flush(ino: INodeNo, handle: FileHandle, owner: LockOwner, reply: ReplyEmpty) for ino => reply.ok();
-        release(ino: INodeNo, handle: FileHandle, flags: OpenFlags, owner: Option<LockOwner>, flush: bool, reply: ReplyEmpty)
+        flush(ino: INodeNo, handle: FileHandle, owner: LockOwner, reply: ReplyEmpty)
             for ino => reply.ok();
-        releasedir(ino: INodeNo, handle: FileHandle, flags: OpenFlags, reply: ReplyEmpty) for ino => reply.ok();
-        fsync(ino: INodeNo, handle: FileHandle, data_only: bool, reply: ReplyEmpty) for ino => reply.ok();
-        fsyncdir(ino: INodeNo, handle: FileHandle, data_only: bool, reply: ReplyEmpty) for ino => reply.ok();
+        release(
+            ino: INodeNo, handle: FileHandle, flags: OpenFlags, owner: Option<LockOwner>,
+            flush: bool, reply: ReplyEmpty
+        ) for ino => reply.ok();
+        releasedir(ino: INodeNo, handle: FileHandle, flags: OpenFlags, reply: ReplyEmpty)
+            for ino => reply.ok();
+        fsync(ino: INodeNo, handle: FileHandle, data_only: bool, reply: ReplyEmpty)
+            for ino => reply.ok();
+        fsyncdir(ino: INodeNo, handle: FileHandle, data_only: bool, reply: ReplyEmpty)
+            for ino => reply.ok();
         syncfs(ino: INodeNo, reply: ReplyEmpty) for ino => reply.ok();
-        getlk(ino: INodeNo, handle: FileHandle, owner: LockOwner, start: u64, end: u64, typ: i32, pid: u32, reply: ReplyLock)
-            for ino => reply.locked(0, 0, nix::libc::F_UNLCK, 0);
+        getlk(
+            ino: INodeNo, handle: FileHandle, owner: LockOwner, start: u64, end: u64, typ: i32,
+            pid: u32, reply: ReplyLock
+        ) for ino => reply.locked(0, 0, nix::libc::F_UNLCK, 0);
         setlk(
-            ino: INodeNo, handle: FileHandle, owner: LockOwner, start: u64, end: u64, typ: i32, pid: u32, sleep: bool,
+            ino: INodeNo, handle: FileHandle, owner: LockOwner, start: u64, end: u64, typ: i32,
+            pid: u32, sleep: bool, reply: ReplyEmpty
+        ) for ino => reply.ok();
+        flock(
+            ino: INodeNo, handle: FileHandle, owner: LockOwner, typ: i32, pid: u32, sleep: bool,
             reply: ReplyEmpty
         ) for ino => reply.ok();
-        flock(ino: INodeNo, handle: FileHandle, owner: LockOwner, typ: i32, pid: u32, sleep: bool, reply: ReplyEmpty)
-            for ino => reply.ok();
     }
 
     // These requests change something.
     route! { fuse, request:
         setattr(
-            ino: INodeNo, mode: Option<u32>, uid: Option<u32>, gid: Option<u32>, size: Option<u64>, atime: Option<TimeOrNow>,
-            mtime: Option<TimeOrNow>, ctime: Option<SystemTime>, handle: Option<FileHandle>, crtime: Option<SystemTime>,
-            chgtime: Option<SystemTime>, bkuptime: Option<SystemTime>, flags: Option<BsdFileFlags>, kill: bool, reply: ReplyAttr
+            ino: INodeNo, mode: Option<u32>, uid: Option<u32>, gid: Option<u32>, size: Option<u64>,
+            atime: Option<TimeOrNow>, mtime: Option<TimeOrNow>, ctime: Option<SystemTime>,
+            handle: Option<FileHandle>, crtime: Option<SystemTime>, chgtime: Option<SystemTime>,
+            bkuptime: Option<SystemTime>, flags: Option<BsdFileFlags>, kill: bool, reply: ReplyAttr
         ) for ino => reply.error(Errno::EROFS);
-        mknod(dir: INodeNo, name: &OsStr, mode: u32, umask: u32, rdev: u32, owner: Owner, reply: ReplyEntry)
-            for dir => reply.error(Errno::EROFS);
+        mknod(
+            dir: INodeNo, name: &OsStr, mode: u32, umask: u32, rdev: u32, owner: Owner,
+            reply: ReplyEntry
+        ) for dir => reply.error(Errno::EROFS);
         mkdir(dir: INodeNo, name: &OsStr, mode: u32, umask: u32, owner: Owner, reply: ReplyEntry)
             for dir => reply.error(Errno::EROFS);
-        symlink(dir: INodeNo, name: &OsStr, target: &Path, owner: Owner, reply: ReplyEntry) for dir => reply.error(Errno::EROFS);
-        create(dir: INodeNo, name: &OsStr, mode: u32, umask: u32, flags: i32, kill: bool, owner: Owner, reply: ReplyCreate)
+        symlink(dir: INodeNo, name: &OsStr, target: &Path, owner: Owner, reply: ReplyEntry)
             for dir => reply.error(Errno::EROFS);
-        tmpfile(dir: INodeNo, mode: u32, umask: u32, flags: i32, kill: bool, owner: Owner, reply: ReplyCreate)
-            for dir => reply.error(Errno::EROFS);
-        link(ino: INodeNo, dir: INodeNo, name: &OsStr, reply: ReplyEntry) for ino, dir => reply.error(Errno::EROFS);
+        create(
+            dir: INodeNo, name: &OsStr, mode: u32, umask: u32, flags: i32, kill: bool, owner: Owner,
+            reply: ReplyCreate
+        ) for dir => reply.error(Errno::EROFS);
+        tmpfile(
+            dir: INodeNo, mode: u32, umask: u32, flags: i32, kill: bool, owner: Owner,
+            reply: ReplyCreate
+        ) for dir => reply.error(Errno::EROFS);
+        link(ino: INodeNo, dir: INodeNo, name: &OsStr, reply: ReplyEntry)
+            for ino, dir => reply.error(Errno::EROFS);
         unlink(dir: INodeNo, name: &OsStr, reply: ReplyEmpty) for dir => reply.error(Errno::EROFS);
         rmdir(dir: INodeNo, name: &OsStr, reply: ReplyEmpty) for dir => reply.error(Errno::EROFS);
-        rename(from: INodeNo, old: &OsStr, to: INodeNo, new: &OsStr, flags: RenameFlags, owner: Option<Owner>, reply: ReplyEmpty)
-            for from, to => reply.error(Errno::EROFS);
-        setxattr(ino: INodeNo, name: &OsStr, value: &[u8], flags: i32, position: u32, reply: ReplyEmpty)
-            for ino => reply.error(Errno::EROFS);
-        removexattr(ino: INodeNo, name: &OsStr, reply: ReplyEmpty) for ino => reply.error(Errno::EROFS);
-        write(
-            ino: INodeNo, handle: FileHandle, at: u64, data: &[u8], how: WriteFlags, flags: OpenFlags, owner: Option<LockOwner>,
-            reply: ReplyWrite
+        rename(
+            from: INodeNo, old: &OsStr, to: INodeNo, new: &OsStr, flags: RenameFlags,
+            owner: Option<Owner>, reply: ReplyEmpty
+        ) for from, to => reply.error(Errno::EROFS);
+        setxattr(
+            ino: INodeNo, name: &OsStr, value: &[u8], flags: i32, position: u32, reply: ReplyEmpty
         ) for ino => reply.error(Errno::EROFS);
-        fallocate(ino: INodeNo, handle: FileHandle, at: u64, length: u64, mode: i32, reply: ReplyEmpty)
+        removexattr(ino: INodeNo, name: &OsStr, reply: ReplyEmpty)
             for ino => reply.error(Errno::EROFS);
+        write(
+            ino: INodeNo, handle: FileHandle, at: u64, data: &[u8], how: WriteFlags,
+            flags: OpenFlags, owner: Option<LockOwner>, reply: ReplyWrite
+        ) for ino => reply.error(Errno::EROFS);
+        fallocate(
+            ino: INodeNo, handle: FileHandle, at: u64, length: u64, mode: i32, reply: ReplyEmpty
+        ) for ino => reply.error(Errno::EROFS);
         // After this error, the kernel copies by itself.
         copy_file_range(
-            from: INodeNo, source: FileHandle, from_at: u64, to: INodeNo, target: FileHandle, to_at: u64, length: u64,
-            flags: CopyFileRangeFlags, reply: ReplyWrite
+            from: INodeNo, source: FileHandle, from_at: u64, to: INodeNo, target: FileHandle,
+            to_at: u64, length: u64, flags: CopyFileRangeFlags, reply: ReplyWrite
         ) for from, to => reply.error(Errno::EXDEV);
     }
 }

@@ -24,9 +24,12 @@ use tokio::time::Instant;
 /// call survives a second `ESTALE`.
 const RETRY_LASTS: Duration = Duration::from_secs(5);
 /// Maximum attempts of a restarted call to create a file that other nodes keep creating and
-/// removing, and the pause between them.
+/// removing.
 const TRIES_MAX: u32 = 50;
+/// The pause between those attempts.
 const PAUSE: Duration = Duration::from_millis(1);
+/// The bits of a mode that let the owner open a file in any way.
+const OWNER_READS_AND_WRITES: u32 = 0o600;
 
 /// Threads that must restart their calls.
 #[derive(Debug, Default)]
@@ -95,13 +98,13 @@ impl Context {
         thread: u32,
         operation: impl Future<Output = Result<T, FsError>>,
     ) -> Result<T, FsError> {
-        let result = operation
-            .await
-            .map_err(|error| self.vanished.error(thread, error));
-        if result.is_ok() {
-            self.vanished.forget(thread);
+        match operation.await {
+            Ok(value) => {
+                self.vanished.forget(thread);
+                Ok(value)
+            }
+            Err(error) => Err(self.vanished.error(thread, error)),
         }
-        result
     }
 
     /// Looks up a name. In a restarted call, the inode that is found exists until the call has used
@@ -177,13 +180,8 @@ impl Context {
         flags: fuser::OpenFlags,
     ) -> Result<(Attributes, ReplyKind), FsError> {
         for attempt in 0..=TRIES_MAX {
-            match self
-                .by_name(
-                    caller.pid,
-                    self.fs.make(caller, dir, name, NewNode::File, mode),
-                )
-                .await
-            {
+            let making = self.fs.make(caller, dir, name, NewNode::File, mode);
+            match self.by_name(caller.pid, making).await {
                 Err(FsError::Exists) if flags.0 & libc::O_EXCL == 0 => {}
                 made => return made.map(|made| (made, ReplyKind::New)),
             }
@@ -195,8 +193,9 @@ impl Context {
             // The kernel has restarted the call already. It checks and truncates nothing of a file
             // that it believes to be new.
             if let Ok(found) = self.fs.lookup(dir, name).await
-                && (found.kind, found.uid, found.mode & 0o600)
-                    == (FileKind::File, caller.uid, 0o600)
+                && found.kind == FileKind::File
+                && found.uid == caller.uid
+                && found.mode & OWNER_READS_AND_WRITES == OWNER_READS_AND_WRITES
                 && (flags.0 & libc::O_TRUNC == 0 || found.size == 0)
             {
                 return Ok((found, ReplyKind::Forced));

@@ -48,37 +48,28 @@ pub(super) fn start(
 
     let (state, states) = watch::channel(State::Starting);
     let (delay, delayed) = std::sync::mpsc::channel();
-    let thread = std::thread::Builder::new().name("pulsar-fuse".to_owned()).spawn(move || {
-        let (greeting, unanswered) = begun.unzip();
-        let router = Router(Fuse(cx.clone(), greeting));
-let device = Arc::new(OnceLock::new());
-        let session = match greeting {
-            Some(greeting) => greeting
-                .resume(router, fuse, config)
-                .and_then(|(session, replay)| start_replay(&cx, replay, unanswered.unwrap_or_default()).map(|()| session)),
-            None => Session::from_fd(router, fuse, SessionACL::All, config),
-        };
-        let result = session.and_then(|session| {
-            cx.greeting.get().map(|greeting| cx.abilities.set(greeting.abilities(&cx.invalidator.device())));
-            state.send_replace(State::Ready);
-            if let Some(directory) = mounted_on.clone() {
-                let device = device.clone();
-let cx = cx.clone();
-                // This runs in a separate thread, because it accesses the mount.
-                std::thread::Builder::new()
-                    .name("pulsar-tune".to_owned())
-                    .spawn(move || tune(&cx, &directory).map(|found| device.set(found)))?;
+    let run = move || {
+        let device = Arc::new(OnceLock::new());
+        let result = open(&cx, fuse, begun, config).and_then(|session| {
+            if let Some(greeting) = cx.greeting.get() {
+                let _ = cx
+                    .abilities
+                    .set(greeting.abilities(&cx.invalidator.device()));
             }
+            state.send_replace(State::Ready);
+            if let Some(directory) = &mounted_on {
+                start_tuning(cx.clone(), directory.clone(), device.clone())?;
+            }
+
+            // This returns when the caller drops its `Delay`.
             let _ = delayed.recv();
             session.run()
         });
 
         if let Err(error) = &result {
             tracing::warn!(%error, "the mount's session failed");
-            // The daemon will send no more replies, but the kernel does not know: threads that wait
-            // in it still have the mount's device open (`own_fds`).
-            if let Some(Err(error)) = mounted_on.map(|directory| mount::unmount(&directory, Unmount::Keep)) {
-                tracing::warn!(%error, "cannot abort the requests to a mount that pulsard no longer serves");
+            if let Some(directory) = &mounted_on {
+                abort_requests(directory);
             }
         }
 
@@ -90,17 +81,66 @@ let cx = cx.clone();
             device_number::remove_after_use(*device);
         }
         result
-    })?;
+    };
+    let thread = std::thread::Builder::new()
+        .name("pulsar-fuse".to_owned())
+        .spawn(run)?;
 
-    Ok((
-        MountHandle {
-            mount,
-            directory,
-            states,
-            thread: Some(thread),
-        },
-        Delay { _end: delay },
-    ))
+    let handle = MountHandle {
+        mount,
+        directory,
+        states,
+        thread: Some(thread),
+    };
+    Ok((handle, Delay { _end: delay }))
+}
+
+/// Waits for the kernel's greeting, or takes over the session that has `begun`.
+fn open(
+    cx: &Arc<Context>,
+    fuse: OwnedFd,
+    begun: Option<(Greeting, Vec<Unanswered>)>,
+    config: Config,
+) -> io::Result<Session<Router>> {
+    let router = Router(Fuse {
+        context: cx.clone(),
+        inherited_greeting: begun.as_ref().map(|(greeting, _)| *greeting),
+    });
+    let Some((greeting, unanswered)) = begun else {
+        return Session::from_fd(router, fuse, SessionACL::All, config);
+    };
+
+    let (session, replay) = greeting.resume(router, fuse, config)?;
+    start_replay(cx, replay, unanswered)?;
+    Ok(session)
+}
+
+/// Runs `tune` in a separate thread, because it accesses the mount. That thread sets `device`.
+fn start_tuning(
+    cx: Arc<Context>,
+    directory: PathBuf,
+    device: Arc<OnceLock<Device>>,
+) -> io::Result<()> {
+    let run = move || {
+        if let Some(found) = tune(&cx, &directory) {
+            let _ = device.set(found);
+        }
+    };
+    std::thread::Builder::new()
+        .name("pulsar-tune".to_owned())
+        .spawn(run)?;
+    Ok(())
+}
+
+/// After a failed session the daemon sends no more replies. The kernel does not know that, because
+/// threads that wait in it still have the mount's device open (`own_fds`).
+fn abort_requests(directory: &Path) {
+    if let Err(error) = mount::unmount(directory, Unmount::Keep) {
+        tracing::warn!(
+            %error,
+            "cannot abort the requests to a mount that pulsard no longer serves"
+        );
+    }
 }
 
 /// Connects a resumed session to the kernel: at once, or when it has read the requests of the
