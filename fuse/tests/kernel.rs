@@ -315,8 +315,13 @@ fn dead_mounts_are_replaced_and_never_uncovered() {
             // `a_start_never_uncovers_the_directory` has one.
             let mut options = MountOptions::default();
             options.is_for_old_daemon = true;
-            let replaced =
-                (0..20).try_for_each(|_| replace("replaced", &path, &options, beneath).map(drop));
+            let replace_often = || {
+                for _ in 0..20 {
+                    replace("replaced", &path, &options, beneath)?;
+                }
+                std::io::Result::Ok(())
+            };
+            let replaced = replace_often();
             done.store(true, Ordering::Relaxed);
             assert_eq!(
                 looking.join().expect("it ends"),

@@ -1,12 +1,13 @@
 //! Polls `/proc` for the signals of a thread that waits for a reply, where the kernel's INTERRUPT
 //! does not tell.
 //!
-//! | case | reason |
-//! |---|---|
-//! | a mount that a daemon up to 0.2.0 has served | That daemon has switched INTERRUPT off for the whole connection. |
-//! | a request that was interrupted before | The kernel sends one INTERRUPT, and none for a later kill. |
-//! | reads and writes | The kernel may send them in the background, and interrupts no such request. |
-//! | a mount without a daemon | Its descriptor keeper serves mounts of all ages. |
+//! That happens in four cases:
+//! - A daemon up to 0.2.0 has served the mount. It has switched INTERRUPT off for the whole
+//!   connection.
+//! - The request was interrupted before. The kernel sends one INTERRUPT, and none for a later kill.
+//! - The request is a read or a write. The kernel may send those in the background, and interrupts
+//!   no such request.
+//! - The mount has no daemon. Its descriptor keeper serves mounts of all ages.
 //!
 //! Excludes: threads that cannot be seen from here (another process namespace). They wait for the
 //! reply.

@@ -1,11 +1,10 @@
 //! Groups processes into programs. The processes of a program share memory, pipes and descriptors,
 //! so each may know what another one has read or written.
 //!
-//! | a process | belongs to |
-//! |---|---|
-//! | in a service or a container | its control group |
-//! | that has only forked, and then made a session, as those of PostgreSQL do | the session of its parent |
-//! | anywhere else, also in a login | its session |
+//! - A process in a service or a container belongs to its control group.
+//! - A process that has only forked, and then made a session, belongs to the session of its parent.
+//!   Those of PostgreSQL do that.
+//! - Any other process belongs to its session, also in a login.
 //!
 //! Invariant: a thread that [`Actors`] has seen recently costs one system call.
 

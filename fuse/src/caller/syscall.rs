@@ -75,8 +75,10 @@ const STAT: [i64; 0] = [];
 /// How the names of the kernel's functions begin that check permissions after a call has followed
 /// its paths. Some compilers put `lookup_open` into `path_openat`. The walk along a path is never
 /// part of these: it has `link_path_walk`.
-const LAST_CHECKS: &str = "lookup_open path_openat may_o_create may_create may_delete may_setattr notify_change xattr_permission
-    __vfs_setxattr __vfs_removexattr vfs_create vfs_link vfs_mkdir vfs_mknod vfs_rename vfs_rmdir vfs_symlink vfs_unlink";
+const LAST_CHECKS: &str = "lookup_open path_openat may_o_create may_create may_delete \
+    may_setattr notify_change xattr_permission
+    __vfs_setxattr __vfs_removexattr vfs_create vfs_link \
+    vfs_mkdir vfs_mknod vfs_rename vfs_rmdir vfs_symlink vfs_unlink";
 /// The numbers of `syncfs` for 32-bit processes.
 const SYNCFS_32: [i64; 2] = [344, 373];
 /// The numbers of `truncate`, `ftruncate` and their 64-bit forms for 32-bit processes.
@@ -139,13 +141,21 @@ impl Place {
 
     /// Whether this is one of these calls. `narrow` has their numbers in 32-bit processes.
     fn is_in(self, native: &[i64], narrow: &[i64]) -> bool {
-        matches!(self, Place::Call { number, is_low, .. } if native.contains(&number) || is_low && narrow.contains(&number))
+        let Place::Call { number, is_low, .. } = self else {
+            return false;
+        };
+        native.contains(&number) || is_low && narrow.contains(&number)
     }
 
     /// Whether this call waits for a lock of an open file.
     fn locks_open_file(self) -> bool {
-        self.is_in(&[libc::SYS_fcntl], &FCNTL_32)
-            && matches!(self, Place::Call { second_argument, .. } if second_argument as i32 == libc::F_OFD_SETLKW)
+        let Place::Call {
+            second_argument, ..
+        } = self
+        else {
+            return false;
+        };
+        self.is_in(&[libc::SYS_fcntl], &FCNTL_32) && second_argument as i32 == libc::F_OFD_SETLKW
     }
 
     /// Whether this call changes a file's owner.

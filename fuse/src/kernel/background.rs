@@ -57,9 +57,10 @@ impl Places {
     fn tell_kernel(&self) -> io::Result<()> {
         let limit = (BACKGROUND_MAX + self.lent).to_string();
         // These files have no position, so each write replaces the value.
-        self.settings
-            .iter()
-            .try_for_each(|mut setting| setting.write_all(limit.as_bytes()))
+        for mut setting in &self.settings {
+            setting.write_all(limit.as_bytes())?;
+        }
+        Ok(())
     }
 }
 
@@ -101,7 +102,10 @@ impl Background {
             places.tell_kernel()
         });
         if let Err(error) = told {
-            tracing::warn!(%error, "cannot use fusectl; reads that wait for absent blocks can hold up other reads");
+            tracing::warn!(
+                %error,
+                "cannot use fusectl; reads that wait for absent blocks can hold up other reads"
+            );
         }
     }
 

@@ -219,14 +219,9 @@ impl Changing<'_> {
     /// Records that the change is applied. From now on its reply may undo what another node does.
     pub(crate) fn reach(&mut self, reach: Reach) {
         self.reach = Some(reach);
-        if let Some(rest) = self
-            .cache
-            .shard(self.ino)
-            .lock()
-            .get_mut(&self.ino)
-            .and_then(|inode| inode.rest.as_mut())
-        {
-            rest.replies.reach(self.thread, reach);
+        let mut shard = self.cache.shard(self.ino).lock();
+        if let Some(replies) = shard.get_mut(&self.ino).and_then(Inode::replies_mut) {
+            replies.reach(self.thread, reach);
         }
     }
 
@@ -364,6 +359,35 @@ impl Inode {
         if answer.thread != 0 {
             self.rest().replies.send(answer.thread, kind, current);
         }
+    }
+
+    /// The kernel creates a new inode from this reply, without pages. It still has to forget the
+    /// look-ups of the old one, so their count stays.
+    fn begin_generation(&mut self, answer: Answer) {
+        self.generation = answer.generation;
+        if let Some(rest) = &mut self.rest {
+            rest.last_attributes = None;
+        }
+        self.set_pages(None);
+        self.set_confirmed(answer.version);
+    }
+
+    /// Whether the kernel may cache attributes with this version of the data.
+    fn may_cache(&self, version: Option<u64>) -> bool {
+        let has_other_pages = version.is_some_and(|version| self.has_other_pages(version));
+        let is_under_change = self.replies().is_some_and(RepliesInFlight::is_under_change);
+        self.settled && !has_other_pages && !is_under_change
+    }
+
+    /// Records that a thread gets attributes that the kernel may cache. Call `processed` first.
+    fn let_cache(&mut self, thread: u32) {
+        // If `sent` is set, it is another thread: `processed` has just cleared this one.
+        self.sent = if self.sent == 0 && thread != 0 {
+            thread
+        } else {
+            SEVERAL
+        };
+        self.attributes = true;
     }
 
     /// Marks the kernel's attributes as possibly outdated.
@@ -523,7 +547,9 @@ impl KernelCache {
     /// Decrements a counter of an inode. Does nothing if the kernel has forgotten the inode since.
     fn lower(&self, ino: u64, count: impl FnOnce(&mut Rest)) {
         if let Some(inode) = self.shard(ino).lock().get_mut(&ino) {
-            inode.rest.as_deref_mut().map(count);
+            if let Some(rest) = &mut inode.rest {
+                count(rest);
+            }
             inode.tidy();
         }
     }
@@ -559,6 +585,7 @@ impl KernelCache {
         answer: Answer,
         ttl: Duration,
     ) -> Duration {
+        // The lock of the names comes before that of a shard.
         let is_shut = answer.is_directory && self.names().is_shut(ino);
         let mut shard = self.shard(ino).lock();
         let was_known = shard.inodes.contains_key(&ino);
@@ -583,23 +610,16 @@ impl KernelCache {
                 // Only look-ups give the kernel a generation.
                 return Duration::ZERO;
             }
-            // The kernel creates a new inode, without pages. It still has to forget the look-ups of
-            // the old one.
-            inode.generation = answer.generation;
-            if let Some(rest) = &mut inode.rest {
-                rest.last_attributes = None;
-            }
-            inode.set_pages(None);
-            inode.set_confirmed(answer.version);
+            inode.begin_generation(answer);
         }
 
         inode.lookups = inode.lookups.saturating_add(u32::from(answer.looked_up));
         inode.is_file = answer.version.is_some();
-        *if answer.looked_up {
-            &mut inode.found_at
+        if answer.looked_up {
+            inode.found_at = self.stamp();
         } else {
-            &mut inode.asked_at
-        } = self.stamp();
+            inode.asked_at = self.stamp();
+        }
         inode.found = answer.found.unwrap_or(inode.found);
 
         let current = inode.revoked <= start.0;
@@ -607,14 +627,7 @@ impl KernelCache {
         self.record_owner(inode, answer);
         inode.send(answer, current);
 
-        let has_other_pages = answer
-            .version
-            .is_some_and(|version| inode.has_other_pages(version));
-        let may_cache = inode.settled
-            && !has_other_pages
-            && !inode
-                .replies()
-                .is_some_and(RepliesInFlight::is_under_change);
+        let may_cache = inode.may_cache(answer.version);
         let is_forced =
             answer.how == ReplyKind::Forced || answer.how == ReplyKind::New && was_known;
         let lifetime = if current && may_cache && !is_shut && !is_forced {
@@ -624,13 +637,7 @@ impl KernelCache {
         };
 
         if !lifetime.is_zero() {
-            // If `sent` is set, it is another thread: `processed` has just cleared this one.
-            inode.sent = if inode.sent == 0 && answer.thread != 0 {
-                answer.thread
-            } else {
-                SEVERAL
-            };
-            inode.attributes = true;
+            inode.let_cache(answer.thread);
         }
 
         if inode.lookups == 0 && !was_known {
@@ -824,15 +831,13 @@ impl KernelCache {
         }
 
         let cached = take(&mut inode.attributes);
-        (
-            Some(Changing {
-                cache: self,
-                ino,
-                thread,
-                reach: None,
-            }),
-            cached,
-        )
+        let changing = Changing {
+            cache: self,
+            ino,
+            thread,
+            reach: None,
+        };
+        (Some(changing), cached)
     }
 
     /// Records that a local thread has changed attributes that its reply does not carry. Returns
@@ -896,7 +901,8 @@ impl KernelCache {
     pub(crate) fn record_pages(&self, ino: u64, thread: u32, version: u64) {
         if let Some(inode) = self.shard(ino).lock().get_mut(&ino) {
             inode.processed(thread);
-            inode.set_pages(Some(inode.pages().map_or(version, |old| old.min(version))));
+            let oldest = inode.pages().map_or(version, |old| old.min(version));
+            inode.set_pages(Some(oldest));
             self.note(ino, inode);
         }
     }
@@ -1006,14 +1012,11 @@ impl KernelCache {
         };
         let mut found = Vec::new();
         for shard in &self.shards {
-            found.extend(
-                shard
-                    .lock()
-                    .inodes
-                    .iter()
-                    .filter(|(_, inode)| is_in(inode))
-                    .map(|(node, _)| *node),
-            );
+            for (node, inode) in &shard.lock().inodes {
+                if is_in(inode) {
+                    found.push(*node);
+                }
+            }
         }
 
         found
@@ -1053,11 +1056,12 @@ impl KernelCache {
         let mut names = self.names();
         let number = self.next_moment();
         names.revoke(Instant::now(), ino);
-        self.shard(ino)
-            .lock()
-            .revoking(ino, number)
-            .map(|inode| inode.revoke(number))
-            .unwrap_or_default()
+
+        // The lock of the names lasts to the end, so that no reply records a name in between.
+        match self.shard(ino).lock().revoking(ino, number) {
+            Some(inode) => inode.revoke(number),
+            None => Forgotten::default(),
+        }
     }
 
     /// Records that another node may read an inode. Returns whether its attributes must be
@@ -1131,24 +1135,23 @@ impl KernelCache {
         is_quiet: impl FnOnce() -> bool,
     ) -> Refresh {
         let mut shard = self.shard(ino).lock();
-        let wanted = |i: &&mut Inode| i.revoked == revocation.0 && i.has_pages && !i.settled;
+        let wanted =
+            |inode: &&mut Inode| inode.revoked == revocation.0 && inode.has_pages && !inode.settled;
         let Some(inode) = shard.get_mut(&ino).filter(wanted) else {
             return Refresh::Needless;
         };
 
-        let asked = self
-            .elapsed(inode.asked_at)
-            .map_or(Duration::ZERO, |time| ASKS_AGAIN.saturating_sub(time));
-        match asked {
-            Duration::ZERO if self.asking.load(Ordering::SeqCst) > 0 || !is_quiet() => {
-                Refresh::Later(BUSY)
-            }
-            Duration::ZERO => {
-                Self::begin_purge(inode);
-                Refresh::Now
-            }
-            wait => Refresh::Later(wait),
+        if let Some(since_asked) = self.elapsed(inode.asked_at)
+            && since_asked < ASKS_AGAIN
+        {
+            return Refresh::Later(ASKS_AGAIN - since_asked);
         }
+        if self.asking.load(Ordering::SeqCst) > 0 || !is_quiet() {
+            return Refresh::Later(BUSY);
+        }
+
+        Self::begin_purge(inode);
+        Refresh::Now
     }
 
     /// Records the loss of all tokens. Calls `act` for every inode of which the kernel may have
@@ -1159,7 +1162,7 @@ impl KernelCache {
         names.revoke_all();
         for shard in &self.shards {
             let mut shard = shard.lock();
-            let mut some = Vec::new();
+            let mut cached = Vec::new();
             shard.revoked = number;
             for (ino, inode) in &mut shard.inodes {
                 let forgotten = inode.revoke(number);
@@ -1167,11 +1170,14 @@ impl KernelCache {
                 // versions to other data.
                 inode.set_confirmed(None);
                 inode.pages = 0;
-                some.extend((forgotten.attributes || forgotten.pages).then_some((*ino, forgotten)));
+                if forgotten.attributes || forgotten.pages {
+                    cached.push((*ino, forgotten));
+                }
             }
 
+            // `act` may use this table, so it runs without the lock of the shard.
             drop(shard);
-            for (ino, forgotten) in some {
+            for (ino, forgotten) in cached {
                 act(ino, forgotten);
             }
         }

@@ -36,6 +36,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{OnceCell, Semaphore, mpsc, oneshot};
@@ -48,16 +49,16 @@ const LANES: usize = 16;
 /// Maximum number of consecutive probes for the current attributes. The kernel drops all replies
 /// while a thread sets the file's size. If other nodes change the file as well, each attempt costs
 /// its token.
-const ASKED_MAX: usize = 3;
+const PROBES_MAX: usize = 3;
 /// The pause between two such rounds, in which other inodes have their turn. Nothing signals that
 /// the kernel has set a size.
 const ASK_AGAIN: Duration = Duration::from_millis(1);
 /// After this many rounds the size alone is enough, and we accept that a thread that has not run
 /// yet may still undo it.
-const PATIENT_MAX: usize = 3;
+const PATIENT_ROUNDS: usize = 3;
 /// After this many rounds a larger size is enough while the file is being changed: it may come from
 /// a write that has just ended. Earlier, it is more likely a size that another node has reduced.
-const EQUAL_MAX: usize = 100;
+const EQUAL_ROUNDS: usize = 100;
 /// After this many rounds `stat` gets its reply in any case. While a call allocates or truncates a
 /// large file, the kernel drops all replies, but `stat` shows the reply itself. (`open` keeps
 /// waiting, because the kernel checks the mode that it has cached.) On Linux 7.3, `stat` may show
@@ -65,7 +66,7 @@ const EQUAL_MAX: usize = 100;
 const SHOWN_AFTER: usize = 150;
 /// After this many rounds we give up, unless the file's data is being changed, which can take as
 /// long as getting a token.
-const ROWS_MAX: usize = 1000;
+const ROUNDS_MAX: usize = 1000;
 
 /// The kernel may still be about to process a reply that was sent just before a revocation. So the
 /// invalidation is repeated after these delays, in milliseconds. They exceed any scheduling delay
@@ -84,6 +85,8 @@ const FUSE_NOTIFY_INVAL_INODE: i32 = 2;
 const FUSE_NOTIFY_INVAL_ENTRY: i32 = 3;
 const FUSE_NOTIFY_RESEND: i32 = 7;
 const FUSE_NOTIFY_PRUNE: i32 = 9;
+/// The size of `struct fuse_out_header`.
+const REPLY_HEADER_BYTES: usize = 16;
 /// Maximum number of inodes in one notification.
 const PRUNED_MAX: usize = 256;
 
@@ -117,7 +120,7 @@ impl Device {
     }
 
     fn reply(&self, request: u64, code: i32, body: &[u64], tail: &[u8]) -> io::Result<()> {
-        let length = 16 + body.len() * 8 + tail.len();
+        let length = REPLY_HEADER_BYTES + body.len() * 8 + tail.len();
         let mut message = Vec::with_capacity(length);
         message.extend_from_slice(&u32::try_from(length).unwrap_or(u32::MAX).to_ne_bytes());
         message.extend_from_slice(&code.to_ne_bytes());
@@ -140,12 +143,8 @@ impl Device {
         // `struct fuse_notify_inval_entry_out`: the directory, the name's length and the flags;
         // then the name.
         let head = [name.len() as u32, u32::from(expire_only)].map(u32::to_ne_bytes);
-        has_inode(self.reply(
-            0,
-            FUSE_NOTIFY_INVAL_ENTRY,
-            &[directory],
-            &[head.as_flattened(), name, &[0]].concat(),
-        ))
+        let tail = [head.as_flattened(), name, &[0]].concat();
+        has_inode(self.reply(0, FUSE_NOTIFY_INVAL_ENTRY, &[directory], &tail))
     }
 
     /// Whether the kernel knows the notification of `forget_unused`, as Linux does from 6.18 on.
@@ -183,14 +182,12 @@ impl Device {
             // `struct fuse_notify_prune_out`: the number of inodes, and unused space; then the
             // inodes.
             let count = some.len() as u64;
-            let head = [
-                if cfg!(target_endian = "big") {
-                    count << 32
-                } else {
-                    count
-                },
-                0,
-            ];
+            let first_word = if cfg!(target_endian = "big") {
+                count << 32
+            } else {
+                count
+            };
+            let head = [first_word, 0];
             if let Err(error) = self.send(FUSE_NOTIFY_PRUNE, &[&head, some].concat()) {
                 tracing::debug!(%error, "cannot evict inodes from the kernel's cache");
                 return false;
@@ -272,6 +269,24 @@ pub(crate) struct Invalidator {
 /// While a clone of this exists, a thread with the process's descriptors owns the cache as well.
 pub(super) type CacheUser = std::sync::mpsc::Sender<std::convert::Infallible>;
 
+/// Keeps the cache alive until the lanes have ended, and all clones of the result are gone.
+///
+/// The cache owns the descriptor of the mount state, which no lane can close. So its last owner
+/// must use the process's table of descriptors.
+fn outlive_lanes(cache: Arc<KernelCache>, lanes: Vec<JoinHandle<()>>) -> io::Result<CacheUser> {
+    let (cache_user, users_gone) = std::sync::mpsc::channel();
+    std::thread::Builder::new()
+        .name("pulsar-lanes".to_owned())
+        .spawn(move || {
+            for lane in lanes {
+                let _ = lane.join();
+            }
+            let _ = users_gone.recv();
+            drop(cache);
+        })?;
+    Ok(cache_user)
+}
+
 impl Invalidator {
     pub(crate) fn new(
         fd: OwnedFd,
@@ -288,37 +303,37 @@ impl Invalidator {
         let mut lane = |name: &str, number: Option<usize>| {
             let (sender, jobs) = mpsc::channel(QUEUE_MAX);
             let (ready, started) = std::sync::mpsc::channel();
-            let fd = device.0.as_raw_fd();
+            let fd = device.number();
             let cache = cache.clone();
             let probe = probe.clone();
             let threads = threads.clone();
             let quiescer = quiescer.clone();
-            lanes.push(
-                std::thread::Builder::new()
-                    .name(name.to_owned())
-                    .spawn(move || {
-                        let thread = gettid().as_raw() as u32;
-                        if let Some(number) = number {
-                            threads[number].store(thread, Ordering::SeqCst);
-                        }
-                        match use_own_fds(fd) {
-                            Ok(own) => {
-                                let _ = ready.send(Ok(()));
-                                Lane {
-                                    device: Device::new(own),
-                                    cache,
-                                    probe,
-                                    thread,
-                                    root,
-                                }
-                                .run(jobs, &quiescer);
-                            }
-                            Err(error) => _ = ready.send(Err(error)),
-                        }
-                    })?,
-            );
+            let run = move || {
+                let thread = gettid().as_raw() as u32;
+                if let Some(number) = number {
+                    threads[number].store(thread, Ordering::SeqCst);
+                }
+                match use_own_fds(fd) {
+                    Ok(own_fd) => {
+                        let _ = ready.send(Ok(()));
+                        let lane = Lane {
+                            device: Device::new(own_fd),
+                            cache,
+                            probe,
+                            thread,
+                            root,
+                        };
+                        lane.run(jobs, &quiescer);
+                    }
+                    Err(error) => {
+                        let _ = ready.send(Err(error));
+                    }
+                }
+            };
+            let builder = std::thread::Builder::new().name(name.to_owned());
+            lanes.push(builder.spawn(run)?);
 
-            // The thread needs the descriptor until then.
+            // The thread needs `fd` until it has a descriptor of its own.
             started.recv().map_err(io::Error::other)?.map_err(|error| {
                 let what = "no thread can ask the kernel (the daemon itself must be able to open \
                             /dev/fuse)";
@@ -332,31 +347,16 @@ impl Invalidator {
             .collect::<io::Result<_>>()?;
         let casual = lane("pulsar-refresh", None)?;
 
-        // The cache owns the descriptor of the mount state, which no lane can close. So its last
-        // owner must use the process's table.
-        let kept = cache.clone();
-        let (cache_user, users_gone) = std::sync::mpsc::channel();
-        std::thread::Builder::new()
-            .name("pulsar-lanes".to_owned())
-            .spawn(move || {
-                for lane in lanes {
-                    let _ = lane.join();
-                }
-                let _ = users_gone.recv();
-                drop(kept);
-            })?;
+        let cache_user = outlive_lanes(cache.clone(), lanes)?;
 
-        let refreshes = Arc::new(Semaphore::new(QUEUE_MAX));
-        let recognises = AtomicBool::new(false);
-        let greeted = OnceCell::new();
         Ok(Invalidator {
             device,
             urgent,
             threads,
-            recognises,
-            greeted,
+            recognises: AtomicBool::new(false),
+            greeted: OnceCell::new(),
             casual,
-            refreshes,
+            refreshes: Arc::new(Semaphore::new(QUEUE_MAX)),
             probe,
             cache: cache.clone(),
             cache_user,
@@ -401,10 +401,11 @@ impl Invalidator {
             if self.urgent[0].send(Job::Greet(done)).await.is_ok() {
                 wait.await.unwrap_or(Err(ProbeError::Now))?;
             }
-            self.recognises
-                .load(Ordering::SeqCst)
-                .then_some(())
-                .ok_or(ProbeError::Ever)
+            if self.recognises.load(Ordering::SeqCst) {
+                Ok(())
+            } else {
+                Err(ProbeError::Ever)
+            }
         };
         self.greeted.get_or_try_init(greet).await.copied()
     }
@@ -470,14 +471,11 @@ impl Invalidator {
     pub(crate) async fn look(&self, ino: u64) {
         let looked = async {
             self.can_recognise().await?;
-            for row in 0..ROWS_MAX {
+            for round in 0..ROUNDS_MAX {
                 let (done, wait) = oneshot::channel();
-                let patient = row < PATIENT_MAX;
-                if self.urgent[spread(ino, LANES)]
-                    .send(Job::Look(ino, patient, done))
-                    .await
-                    .is_err()
-                {
+                let patient = round < PATIENT_ROUNDS;
+                let job = Job::Look(ino, patient, done);
+                if self.lane(ino).send(job).await.is_err() {
                     break;
                 }
 
@@ -509,11 +507,8 @@ impl Invalidator {
         }
 
         let (done, wait) = oneshot::channel();
-        if self.urgent[spread(ino, LANES)]
-            .send(Job::Retire(ino, generation, done))
-            .await
-            .is_ok()
-        {
+        let job = Job::Retire(ino, generation, done);
+        if self.lane(ino).send(job).await.is_ok() {
             let _ = wait.await;
         }
     }
@@ -524,13 +519,9 @@ impl Invalidator {
         let mut waits = Vec::new();
         for ino in inodes {
             let (done, wait) = oneshot::channel();
-            waits.extend(
-                self.urgent[spread(ino, LANES)]
-                    .send(Job::Launder(ino, done))
-                    .await
-                    .is_ok()
-                    .then_some(wait),
-            );
+            if self.lane(ino).send(Job::Launder(ino, done)).await.is_ok() {
+                waits.push(wait);
+            }
         }
 
         for wait in waits {
@@ -548,6 +539,13 @@ impl Invalidator {
         self.device.clone()
     }
 
+    /// The queue of the one thread that does all urgent work for an inode.
+    fn lane(&self, ino: u64) -> &mpsc::Sender<Job> {
+        &self.urgent[spread(ino, LANES)]
+    }
+
+    /// Probes in rounds, and asks for less in the later ones. See `PATIENT_ROUNDS` and the limits
+    /// after it.
     async fn ask_until_confirmed(
         &self,
         ino: u64,
@@ -556,18 +554,17 @@ impl Invalidator {
         for_read: bool,
         thread: u32,
     ) -> Result<(), ProbeError> {
-        // One thread does all the work for an inode.
-        let lane = &self.urgent[spread(ino, LANES)];
-        for row in 0.. {
+        let lane = self.lane(ino);
+        for round in 0.. {
             let (done, wait) = oneshot::channel();
-            let patient = row < PATIENT_MAX;
+            let patient = round < PATIENT_ROUNDS;
             let renewal = Renewal {
                 ino,
                 sent,
                 again,
                 whole: patient && !for_read,
                 patient,
-                equal: row < EQUAL_MAX,
+                equal: round < EQUAL_ROUNDS,
             };
             if lane.send(Job::Renew(renewal, done)).await.is_err() {
                 break;
@@ -577,9 +574,9 @@ impl Invalidator {
                 break;
             }
 
-            if row >= SHOWN_AFTER
+            if round >= SHOWN_AFTER
                 && !for_read
-                && row % SHOWN_AFTER == 0
+                && round % SHOWN_AFTER == 0
                 && Thread(thread).stats().await
             {
                 tracing::debug!(
@@ -589,7 +586,7 @@ impl Invalidator {
                 return Err(ProbeError::Now);
             }
 
-            if row >= ROWS_MAX && !self.cache.is_changing(ino) {
+            if round >= ROUNDS_MAX && !self.cache.is_changing(ino) {
                 tracing::debug!(
                     ino,
                     "the kernel did not cache the attributes that it requested"
@@ -631,17 +628,16 @@ impl Invalidator {
             while let Some((ino, revocation)) = inodes.last() {
                 let (answer, wait) = oneshot::channel();
                 // The thread that purges decides this, just before it does so.
-                if casual
-                    .send(Job::Refresh(*ino, *revocation, answer))
-                    .await
-                    .is_err()
-                {
+                let job = Job::Refresh(*ino, *revocation, answer);
+                if casual.send(job).await.is_err() {
                     return;
                 }
 
                 match wait.await {
                     Ok(Refresh::Later(wait)) => tokio::time::sleep(wait).await,
-                    Ok(Refresh::Now | Refresh::Needless) => drop(inodes.pop()),
+                    Ok(Refresh::Now | Refresh::Needless) => {
+                        inodes.pop();
+                    }
                     Err(_) => return,
                 }
             }
@@ -689,11 +685,7 @@ impl Lane {
                 }
                 // A purge could wait for the page of a request at the quiescer, in each attempt to
                 // shut it.
-                Job::Refresh(.., answer)
-                    if quiescer
-                        .is_wanted_shut
-                        .load(std::sync::atomic::Ordering::SeqCst) =>
-                {
+                Job::Refresh(.., answer) if quiescer.is_wanted_shut.load(Ordering::SeqCst) => {
                     let _ = answer.send(Refresh::Later(REFRESH_AFTER));
                 }
                 Job::Refresh(ino, revocation, answer) => {
@@ -717,16 +709,13 @@ impl Lane {
 
     fn look(&self, ino: u64, patient: bool) -> Result<bool, ProbeError> {
         let is_root = ino == self.root.0;
-        let Some(generation) = self
-            .cache
-            .generation(ino)
-            .map(|generation| if is_root { 0 } else { generation })
-        else {
+        let Some(generation) = self.cache.generation(ino) else {
             return Ok(true);
         };
+        let generation = if is_root { 0 } else { generation };
 
         let _held = self.cache.hold(ino);
-        for _ in 0..ASKED_MAX {
+        for _ in 0..PROBES_MAX {
             let seen = self.probe.ask(ino, generation)?;
             if seen.has == seen.sent {
                 if !patient || !self.cache.may_be_forced(ino) {
@@ -751,7 +740,7 @@ impl Lane {
             equal,
         } = renewal;
         let held = self.cache.hold(ino);
-        for _ in 0..ASKED_MAX {
+        for _ in 0..PROBES_MAX {
             // Another request may have triggered this in the meantime.
             let is_behind = self.cache.is_behind(ino, sent);
             let Some(generation) = self.cache.generation(ino).filter(|_| is_behind || again) else {
@@ -766,10 +755,8 @@ impl Lane {
                 if !is_behind {
                     return Ok(true);
                 }
-                match self
-                    .cache
-                    .probed(ino, self.thread, seen.sent.size, has_all, !patient)
-                {
+                let size = seen.sent.size;
+                match self.cache.probed(ino, self.thread, size, has_all, !patient) {
                     NextStep::Done => return Ok(true),
                     NextStep::Purge => {
                         // The purge may wait for a change whose reply `held` delays.
@@ -834,9 +821,10 @@ mod tests {
         let notifier = Notifier::new(&invalidator, Arc::default());
         let (end, ended) = std::sync::mpsc::channel::<()>();
         let (begin, begun) = oneshot::channel();
+        let job = move |_: &_| drop((begin.send(()), ended.recv(), cache));
         tokio::select! {
             biased;
-            _ = notifier.run(move |_| drop((begin.send(()), ended.recv(), cache))) => unreachable!("the job waits"),
+            _ = notifier.run(job) => unreachable!("the job waits"),
             _ = begun => {}
         }
         drop((invalidator, notifier));

@@ -272,9 +272,9 @@ impl Names {
 
     /// Makes a name a suspect.
     pub(crate) fn suspect(&mut self, (directory, name): (u64, &[u8])) {
-        self.directories
-            .get_mut(&directory)
-            .map(|within| within.suspects.insert(name.into()));
+        if let Some(within) = self.directories.get_mut(&directory) {
+            within.suspects.insert(name.into());
+        }
     }
 
     /// This mount begins to change some names in a directory. The kernel has processed all earlier
@@ -306,9 +306,9 @@ impl Names {
     /// Another node may change an inode.
     pub(crate) fn revoke(&mut self, now: Instant, node: u64) {
         for (directory, name) in self.places.get(&node).into_iter().flatten() {
-            self.directories
-                .get_mut(directory)
-                .map(|within| within.suspects.insert(name.clone()));
+            if let Some(within) = self.directories.get_mut(directory) {
+                within.suspects.insert(name.clone());
+            }
         }
         let event = self.next_event();
         if let Some(within) = self.directories.get_mut(&node) {

@@ -69,7 +69,9 @@ impl Notifier {
         };
         let (done, wait) = oneshot::channel();
         let _ = thread.clone().send(Job {
-            work: Box::new(move |device| _ = done.send(work(device))),
+            work: Box::new(move |device| {
+                let _ = done.send(work(device));
+            }),
             thread,
             _permit,
         });
@@ -91,7 +93,9 @@ impl Notifier {
                     serve(&Device::new(own), &jobs, &quiescer, &idle);
                     drop(cache_user);
                 }
-                Err(error) => _ = ready.send(Err(error)),
+                Err(error) => {
+                    let _ = ready.send(Err(error));
+                }
             })?;
         started.await.map_err(io::Error::other)?.map(|()| thread)
     }
@@ -110,7 +114,9 @@ fn serve(device: &Device, jobs: &mpsc::Receiver<Job>, quiescer: &Quiescer, idle:
         if let Some(idle) = idle.upgrade() {
             let mut idle = idle.lock();
             let has_space = idle.len() < IDLE_MAX;
-            idle.extend(has_space.then_some(thread));
+            if has_space {
+                idle.push(thread);
+            }
         }
     }
 }

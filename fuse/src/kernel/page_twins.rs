@@ -84,6 +84,25 @@ struct Pages {
     max: usize,
 }
 
+impl Pages {
+    /// Drops the pages that were used least recently, until at most `max` are left.
+    fn evict(&mut self) {
+        let Pages { pages, of, max } = self;
+        while pages.len() > *max {
+            let Some(((ino, page), _)) = pages.pop_lru() else {
+                break;
+            };
+            if let Some(file) = of.get_mut(&ino) {
+                file.pages.remove(&page);
+                file.unsure.remove(&page);
+                if file.pages.is_empty() {
+                    of.remove(&ino);
+                }
+            }
+        }
+    }
+}
+
 impl Twins {
     pub(crate) fn new() -> Self {
         Self::with_space(PAGES_MAX)
@@ -118,16 +137,14 @@ impl Twins {
         self.used.store(!saved.is_empty(), Ordering::SeqCst);
         let Pages { pages, of, .. } = &mut *self.pages.lock();
         for ((ino, page), twin) in saved {
-            pages.put(
-                (ino, page),
-                Page {
-                    twin,
-                    before: None,
-                    began: Began(0),
-                    written_by: 0,
-                    truncated_by: 0,
-                },
-            );
+            let restored = Page {
+                twin,
+                before: None,
+                began: Began(0),
+                written_by: 0,
+                truncated_by: 0,
+            };
+            pages.put((ino, page), restored);
             of.entry(ino).or_default().pages.insert(page);
         }
     }
@@ -168,7 +185,8 @@ impl Twins {
         }
 
         self.used.store(true, Ordering::SeqCst);
-        let Pages { pages, of, max } = &mut *self.pages.lock();
+        let mut table = self.pages.lock();
+        let Pages { pages, of, .. } = &mut *table;
         let file = of.entry(ino).or_default();
         file.version = file.version.max(read.unwrap_or(0));
         for at in (0..len).step_by(BLOCK_SIZE) {
@@ -193,24 +211,20 @@ impl Twins {
             let lost = before.clone().filter(|_| file.lost_by > began.0);
             // If the kernel got a new size after this request began, it may still be about to
             // truncate the page.
-            let truncated_at = old.as_ref().filter(|old| old.truncated_by > began.0);
-            let (truncated_at, truncated_by) = truncated_at.map_or((BLOCK_SIZE, 0), |old| {
-                (old.twin.truncated_at, old.truncated_by)
-            });
-            pages.put(
-                (ino, page),
-                Page {
-                    twin: Twin {
-                        bytes: now,
-                        truncated_at,
-                        lost,
-                    },
-                    before,
-                    began,
-                    written_by,
-                    truncated_by,
-                },
-            );
+            let truncated = old.as_ref().filter(|old| old.truncated_by > began.0);
+            let twin = Twin {
+                bytes: now,
+                truncated_at: truncated.map_or(BLOCK_SIZE, |old| old.twin.truncated_at),
+                lost,
+            };
+            let kept = Page {
+                twin,
+                before,
+                began,
+                written_by,
+                truncated_by: truncated.map_or(0, |old| old.truncated_by),
+            };
+            pages.put((ino, page), kept);
 
             file.pages.insert(page);
             if read.is_none() {
@@ -218,18 +232,7 @@ impl Twins {
             }
         }
 
-        while pages.len() > *max {
-            let Some(((ino, page), _)) = pages.pop_lru() else {
-                break;
-            };
-            if let Some(file) = of.get_mut(&ino) {
-                file.pages.remove(&page);
-                file.unsure.remove(&page);
-                if file.pages.is_empty() {
-                    of.remove(&ino);
-                }
-            }
-        }
+        table.evict();
     }
 
     /// The twins of the pages that contain `len` bytes from `offset` on.
@@ -258,16 +261,18 @@ impl Twins {
     /// This node has zeroed a range of a file, and the kernel does the same in its pages.
     pub(crate) fn zero(&self, ino: u64, from: u64, to: u64) {
         let Pages { pages, of, .. } = &mut *self.pages.lock();
-        let Some(file) = of.get(&ino).filter(|_| from < to) else {
+        let Some(file) = of.get(&ino) else { return };
+        if from >= to {
             return;
-        };
+        }
 
         for page in file.pages.range(from / PAGE..to.div_ceil(PAGE)) {
             if let Some(Page { twin, .. }) = pages.peek_mut(&(ino, *page)) {
                 let begin = page * PAGE;
+                let first = (from.max(begin) - begin) as usize;
+                let end = (to.min(begin + PAGE) - begin) as usize;
                 let mut bytes = twin.bytes.to_vec();
-                bytes[(from.max(begin) - begin) as usize..(to.min(begin + PAGE) - begin) as usize]
-                    .fill(0);
+                bytes[first..end].fill(0);
                 twin.bytes = Bytes::from(bytes);
             }
         }

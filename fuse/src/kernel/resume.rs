@@ -145,9 +145,9 @@ impl Replay {
             _owner,
         } = self;
         for batch in requests.chunks(BATCH) {
-            batch
-                .iter()
-                .try_for_each(|request| kernel.write_all(&request.encode()))?;
+            for request in batch {
+                kernel.write_all(&request.encode())?;
+            }
             while unread.has_requests_within(Duration::ZERO) {
                 if has_ended() {
                     return Ok(());
@@ -160,7 +160,9 @@ impl Replay {
         // its threads reaches either the socket or the kernel.
         Errno::result(unsafe { libc::dup3(fuse.as_raw_fd(), number, libc::O_CLOEXEC) })?;
         // A thread that waits for the socket notices the change only after another request.
-        (0..readers).try_for_each(|_| kernel.write_all(&Unanswered::nothing().encode()))?;
+        for _ in 0..readers {
+            kernel.write_all(&Unanswered::nothing().encode())?;
+        }
         drop(unread);
 
         // The socket ends with the last call that uses it, so no reply stays behind.
@@ -169,7 +171,9 @@ impl Replay {
             match kernel.read(&mut reply) {
                 Ok(0) => return Ok(()),
                 // This fails only if the caller or the mount is gone.
-                Ok(length) => _ = fuse.write(&reply[..length]),
+                Ok(length) => {
+                    let _ = fuse.write(&reply[..length]);
+                }
                 // The socket has ended with unread requests. That error comes before the replies.
                 Err(error)
                     if matches!(

@@ -15,7 +15,7 @@ use std::sync::Arc;
 pub(crate) enum Source {
     /// A thread, in a system call.
     Thread(Thread),
-    /// The same, in a call that returns only when its change is durable. No loss can undo such a
+    /// A thread, in a call that returns only when its change is durable. No loss can undo such a
     /// call.
     Synchronous(Thread),
     /// The programs that have stored into the file's pages.
@@ -99,7 +99,8 @@ impl Author for Call {
         others.sort_unstable();
         others.dedup();
 
-        let (outdates, mut pending) = (*self.outdates.lock(), self.loss_guard.pending.lock());
+        let outdates = *self.outdates.lock();
+        let mut pending = self.loss_guard.pending.lock();
         for actor in &self.actors {
             let seen = outdates.map(|(ino, generation)| Seen {
                 ino,

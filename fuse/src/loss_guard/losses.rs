@@ -1,15 +1,21 @@
 //! The losses of one mount, and the calls that they refuse. A crash, a cut-off and a refused page
 //! all end here.
 //!
-//! | what is lost | who gets `EIO` | until |
-//! |---|---|---|
-//! | contents of a file | the handles that could read it | they are closed |
-//! | | its *witnesses*, when they open it for reading: the programs that have written or could have read the lost data | they end, or the file is emptied |
-//! | | all others that open it for reading, because they could share memory with a witness | the handles that could also write are closed |
-//! | a lock | all handles of the file, and each change by the lock's program | the handle is closed |
-//! | any finished call | each change by its session | `BLOCKED_TIME` after the first refusal |
-//! | | each process of that session that lived at the loss | its first error |
-//! | any change of an inode | the next `fsync`, and that of each handle that could write | it has got the error, or the service that lost the contents has started afresh |
+//! These calls get `EIO` after each kind of loss:
+//! - The contents of a file:
+//!   - The handles that could read it fail until they are closed.
+//!   - Its *witnesses* are the programs that have written or could have read the lost data. They
+//!     cannot open it for reading until they end, or the file is emptied.
+//!   - Other programs could share memory with a witness. They cannot open it for reading until the
+//!     handles that could also write are closed.
+//! - A lock: all handles of the file fail, and so does each change by the lock's program, until the
+//!   handle is closed.
+//! - Any finished call:
+//!   - Each change by its session fails, until `BLOCKED_TIME` after the first refusal.
+//!   - Each process of that session that lived at the loss gets at least one error.
+//! - Any change of an inode: the next `fsync` fails, and so does that of each handle that could
+//!   write. That ends when it has got the error, or the service that lost the contents has started
+//!   afresh.
 //!
 //! Invariants:
 //! - Only an acknowledgement ends a refusal earlier. It leaves the handles spoiled, and the reports
@@ -228,7 +234,7 @@ impl Losses {
         for &fact in facts {
             match fact {
                 Fact::Unsaved { ino } | Fact::UnsavedByDriver { ino } => {
-                    _ = unsaved.insert(Ino(ino))
+                    unsaved.insert(Ino(ino));
                 }
                 Fact::Author {
                     ino,
@@ -247,7 +253,9 @@ impl Losses {
                     is_replaced,
                 }) => {
                     self.add_witness(ino, generation, program, at);
-                    files.extend((!is_replaced).then_some((ino, generation)));
+                    if !is_replaced {
+                        files.insert(ino, generation);
+                    }
                 }
                 _ => {}
             }
@@ -434,7 +442,12 @@ impl Losses {
         {
             let process = actor.process;
             let control_group = actor.control_group.as_deref();
-            tracing::warn!(process, control_group, %ino, "a process cannot read a file that has lost data; see 'pulsar losses'");
+            tracing::warn!(
+                process,
+                control_group,
+                %ino,
+                "a process cannot read a file that has lost data; see 'pulsar losses'"
+            );
         }
 
         if !programs.is_empty() {

@@ -124,14 +124,14 @@ impl LossGuard {
                     node,
                     handle,
                     process,
-                } => self.mappers.lock().add(
-                    Mapper {
+                } => {
+                    let mapper = Mapper {
                         node,
                         handle,
                         process,
-                    },
-                    0,
-                ),
+                    };
+                    self.mappers.lock().add(mapper, 0);
+                }
                 Fact::Stamp { node, changed } => self.mappers.lock().stamps.insert(node, changed),
                 _ => {}
             }
@@ -164,12 +164,9 @@ impl LossGuard {
         self.spoiling(|losses| {
             losses.spoil_handles(|ino, _| files.contains(&ino));
             for (handle, lock) in held {
-                losses.lose_lock(
-                    handle.0,
-                    Thread(lock.pid)
-                        .session()
-                        .map_or(Program::UNKNOWN, Program::from),
-                );
+                let session = Thread(lock.pid).session();
+                let program = session.map_or(Program::UNKNOWN, Program::from);
+                losses.lose_lock(handle.0, program);
             }
         });
     }
@@ -253,14 +250,12 @@ impl LossGuard {
     pub(super) fn mapped(&self, node: u64, handle: u64, thread: Thread) -> bool {
         let is_new = self.mappers.lock().is_new(handle, thread);
         if is_new && let Some(Thread(process)) = thread.process() {
-            self.mappers.lock().add(
-                Mapper {
-                    node,
-                    handle,
-                    process,
-                },
-                self.deaths.load(SeqCst),
-            );
+            let mapper = Mapper {
+                node,
+                handle,
+                process,
+            };
+            self.mappers.lock().add(mapper, self.deaths.load(SeqCst));
         }
         is_new
     }
@@ -296,10 +291,8 @@ impl LossGuard {
         }
 
         // If the daemon crashes while it drops pages, the next one must drop the rest.
-        if mappers.verdicts[&ino.0].1
-            || self.calm_since().is_some()
-            || !mappers.stamps.contains_key(&ino.0)
-        {
+        let (_, is_unchanged) = mappers.verdicts[&ino.0];
+        if is_unchanged || self.calm_since().is_some() || !mappers.stamps.contains_key(&ino.0) {
             // Two requests can overtake each other.
             let newest = mappers
                 .stamps
@@ -320,10 +313,11 @@ impl LossGuard {
     /// Whether pages of a file may hold stores that a dead program made before this node was
     /// declared dead.
     fn has_dead_mapper(&self, ino: Ino) -> bool {
-        let (mappers, deaths): (Vec<_>, _) = (
-            self.mappers.lock().of(ino.0).collect(),
-            self.deaths.load(SeqCst),
-        );
+        let table = self.mappers.lock();
+        let mappers: Vec<_> = table.of(ino.0).collect();
+        let deaths = self.deaths.load(SeqCst);
+        drop(table);
+
         let fates: Vec<(Fate, bool)> = mappers
             .iter()
             .map(|(mapper, came)| (Thread(mapper.process).fate(), *came < deaths))

@@ -38,7 +38,8 @@ impl LossGuard {
         };
 
         // One census can miss a process that forks and exits.
-        let [mut census, mut second] = [Census::default(), Census::default()];
+        let mut census = Census::default();
+        let mut second = Census::default();
         let known = std::mem::take(elders);
         let mut since = BTreeMap::new();
         for (subject, _) in subjects.into_keys() {
@@ -52,7 +53,9 @@ impl LossGuard {
                     let oldest_process = oldest_process
                         .or_else(|| census.oldest_process(program))
                         .or_else(|| second.oldest_process(program));
-                    elders.extend(oldest_process.map(|oldest_process| (program, oldest_process)));
+                    if let Some(oldest_process) = oldest_process {
+                        elders.insert(program, oldest_process);
+                    }
                     oldest_process.map(|oldest_process| oldest_process.since)
                 }
             };

@@ -25,8 +25,10 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
-/// Older kernels cache the access list of node 1, so they need no hidden root.
-const KERNEL_MIN: (u32, u32) = (6, 2);
+/// Kernels before Linux 6.2 cache the access list of node 1, so they need no hidden root.
+fn kernel_needs_hidden_root() -> bool {
+    linux::kernel_version() >= Some((6, 2))
+}
 
 /// A mount that is on no directory yet, as the descriptor of its hidden root.
 #[derive(Debug)]
@@ -42,7 +44,7 @@ pub(super) fn create(source: &str, options: &MountOptions) -> io::Result<(OwnedF
         .labels
         .iter()
         .any(|label| label.starts_with("rootcontext="));
-    if options.is_for_old_daemon || labels_root || linux::kernel_version() < Some(KERNEL_MIN) {
+    if options.is_for_old_daemon || labels_root || !kernel_needs_hidden_root() {
         return Err(io::ErrorKind::Unsupported.into());
     }
 

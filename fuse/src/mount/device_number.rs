@@ -37,10 +37,6 @@ const FIRST: u64 = 1 << 10;
 const COUNT: u64 = (1 << 16) - FIRST;
 /// Maximum number of mounts of one file system that can have such a number on one machine.
 const MOUNTS_MAX: u64 = 32;
-/// On older kernels a mount of a block device could make threads of the server wait for their own
-/// reply. That happened when a file was closed during an asynchronous write. They also did not pass
-/// on `sync(2)`.
-const KERNEL_MIN: (u32, u32) = (6, 18);
 /// The number of the machine's initial mount namespace (include/uapi/linux/nsfs.h,
 /// `MNT_NS_INIT_INO`). Other namespaces end with their last process. If that is the killed daemon,
 /// the kernel still sends it a request for a mount that has a device, and waits forever.
@@ -90,13 +86,20 @@ pub(crate) struct Numbered {
     _device: File,
 }
 
+/// Before Linux 6.18 a mount of a block device could make threads of the server wait for their own
+/// reply. That happened when a file was closed during an asynchronous write. Those kernels also did
+/// not pass on `sync(2)`.
+fn kernel_can_serve_devices() -> bool {
+    linux::kernel_version() >= Some((6, 18))
+}
+
 /// Takes the device of a file system, or one of the next if that is in use.
 ///
 /// # Errors
 /// There are no loop devices here, this process must not use them, a mount of one could hang, or
 /// all numbers are in use.
 pub(crate) fn claim(name: &str) -> io::Result<Numbered> {
-    if linux::kernel_version() < Some(KERNEL_MIN) {
+    if !kernel_can_serve_devices() {
         return Err(io::Error::new(
             io::ErrorKind::Unsupported,
             "the kernel is too old to serve a mount of a block device",

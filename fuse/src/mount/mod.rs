@@ -263,7 +263,9 @@ pub fn unmount(directory: &Path, how: Unmount) -> io::Result<()> {
     } | MntFlags::UMOUNT_NOFOLLOW;
     let device = device(directory);
     nix::mount::umount2(directory, flags)?;
-    device.map(device_number::remove);
+    if let Some(device) = device {
+        device_number::remove(device);
+    }
     Ok(())
 }
 

@@ -20,7 +20,11 @@ pub struct MountOptions {
 
 /// An unknown mount option.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("pulsarfs does not know the mount option \"{option}\"; remove it from -o or from /etc/fstab{}", self.advice())]
+#[error(
+    "pulsarfs does not know the mount option \"{option}\"; remove it from -o or from \
+     /etc/fstab{}",
+    self.advice()
+)]
 pub struct UnknownOption {
     /// The option as it was given.
     pub option: String,

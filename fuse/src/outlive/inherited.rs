@@ -172,12 +172,9 @@ impl Context {
                 self.handles.restore(Some(opened), &inherited.facts);
                 self.cache.revive(false, &removed);
                 self.twins.restore(twins);
-                locked_files.extend(
-                    locked
-                        .into_iter()
-                        .map(ObjectId::Inode)
-                        .filter(|_| !self.has_inherited_locks()),
-                );
+                if !self.has_inherited_locks() {
+                    locked_files.extend(locked.into_iter().map(ObjectId::Inode));
+                }
             }
             None => {
                 self.fs.restore_opens(inherited.opens());
@@ -190,19 +187,39 @@ impl Context {
         self.restore_losses();
 
         // A program that is younger than this daemon has started afresh.
-        self.loss_guard.undo(
-            &inherited.facts,
-            Thread(std::process::id())
-                .started()
-                .filter(|at| at.0 > 0)
-                .unwrap_or_else(Ticks::now),
-        );
+        let daemon_started = Thread(std::process::id())
+            .started()
+            .filter(|at| at.0 > 0)
+            .unwrap_or_else(Ticks::now);
+        self.loss_guard.undo(&inherited.facts, daemon_started);
 
         let was_dead = has_crashed || !self.has_inherited_locks();
         if was_dead {
             self.loss_guard.declared_dead();
         }
 
+        self.revive_locks(&inherited, locked_files, was_dead);
+        self.lose_unsaved_calls(&inherited);
+
+        if has_crashed {
+            // The kernel keeps access lists until it gets an invalidation, and the crashed daemon
+            // has sent none.
+            self.distrust();
+        }
+
+        // Other nodes may have changed anything meanwhile.
+        self.reset();
+        (inherited.greeting, inherited.unanswered)
+    }
+
+    /// Records the locks that this node has kept, and those that it has lost. The locks of
+    /// `locked_files` are lost in any case.
+    fn revive_locks(
+        &self,
+        inherited: &InheritedMount,
+        mut locked_files: Vec<ObjectId>,
+        was_dead: bool,
+    ) {
         let is_lost = |claim: &Claim| {
             self.locks
                 .as_ref()
@@ -227,29 +244,16 @@ impl Context {
         for claim in inherited.locks().filter(|claim| !held.contains(claim)) {
             self.mount_state.erase(Fact::Lock(claim));
         }
+    }
 
+    /// Turns the calls that the previous daemon had not made durable into losses.
+    fn lose_unsaved_calls(&self, inherited: &InheritedMount) {
         self.loss_guard.inherit_loss(&inherited.facts);
-        self.fs.disk().inherit_losses(
-            &inherited
-                .unsaved
-                .iter()
-                .copied()
-                .map(ObjectId::Inode)
-                .collect::<Vec<_>>(),
-        );
+        let unsaved = inherited.unsaved.iter().copied().map(ObjectId::Inode);
+        self.fs.disk().inherit_losses(&Vec::from_iter(unsaved));
         for fact in inherited.facts.iter().filter(|fact| fact.is_pending()) {
             self.mount_state.erase(*fact);
         }
-
-        if has_crashed {
-            // The kernel keeps access lists until it gets an invalidation, and the crashed daemon
-            // has sent none.
-            self.distrust();
-        }
-
-        // Other nodes may have changed anything meanwhile.
-        self.reset();
-        (inherited.greeting, inherited.unanswered)
     }
 
     /// Whether the cluster has waited for this node's restart.

@@ -2,13 +2,14 @@
 //!
 //! The descriptor keeper answers only the requests that must not wait:
 //!
-//! | request | reason |
-//! |---|---|
-//! | a change that the crashed daemon had received | It may have taken effect. A repeated append would write twice. |
-//! | a request that was in flight in two crashes | It may be their cause. |
-//! | a request of a thread that is being killed | The thread could not end otherwise. It may belong to the crashed daemon. A page that a living program shares still waits. |
-//! | FLUSH | Each `exec` and `exit` closes descriptors, also in the shell that starts the next daemon. |
-//! | a request of `umount` | Users must be able to remove the mount. |
+//! - A change that the crashed daemon had received. It may have taken effect, and a repeated append
+//!   would write twice.
+//! - A request that was in flight in two crashes. It may be their cause.
+//! - A request of a thread that is being killed. The thread could not end otherwise, and it may
+//!   belong to the crashed daemon. A page that a living program shares still waits.
+//! - FLUSH. Each `exec` and `exit` closes descriptors, also in the shell that starts the next
+//!   daemon.
+//! - A request of `umount`. Users must be able to remove the mount.
 //!
 //! All others return to the kernel's queue for the next daemon. The descriptor keeper drops FORGET,
 //! which costs that daemon one idle record.

@@ -118,7 +118,7 @@ impl Mounts {
             mount,
         });
         self.peers.add(Arc::<Context>::downgrade(&cx));
-        for locks in &cx.locks {
+        if let Some(locks) = &cx.locks {
             Self::follow_locks(locks, Arc::downgrade(&cx));
         }
         Ok(cx)

@@ -29,18 +29,26 @@ impl Upcalls for Mounts {
     }
 
     fn reverted(&self) {
-        self.each(|peer| _ = peer.distrust());
+        self.each(|peer| {
+            peer.distrust();
+        });
     }
 
     fn unsaved(&self, object: ObjectId, is_unsaved: bool) {
-        if let (ObjectId::Inode(ino), false) = (object, is_unsaved) {
+        if let ObjectId::Inode(ino) = object
+            && !is_unsaved
+        {
             self.pending.lock().saved(Ino(ino), CommitMark::ALL);
         }
     }
 
     fn committed(&self, objects: &[ObjectId], mark: CommitMark, call: Option<&dyn Any>) {
         let call = call.and_then(<dyn Any>::downcast_ref::<Call>);
-        call.inspect(|call| call.committed(objects, mark));
+        if let Some(call) = call {
+            call.committed(objects, mark);
+        }
+
+        // The mount that has made the change tells its own kernel in the reply.
         for peer in self.peers.except(call.and_then(|call| call.mount)) {
             for ino in inodes(objects) {
                 peer.revoked(ino.0, None);
