@@ -56,8 +56,10 @@ struct State {
     report: DriverReport,
     /// When the driver has reported, or has become wanted.
     heard: Instant,
-    /// Why the daemon cannot start the driver, and why it cannot give it the settings.
-    failures: [Option<String>; 2],
+    /// Why the daemon cannot start the driver.
+    start_failure: Option<String>,
+    /// Why the daemon cannot give the driver its settings.
+    save_failure: Option<String>,
     /// The last reports that this node has read.
     others: BTreeMap<NodeId, DriverReport>,
 }
@@ -90,7 +92,8 @@ impl Volumes {
                 settings,
                 report,
                 heard,
-                failures: [None, None],
+                start_failure: None,
+                save_failure: None,
                 others: BTreeMap::new(),
             }),
         }
@@ -107,22 +110,23 @@ impl Volumes {
     fn own_report(&self) -> DriverReport {
         let is_enabled = self.is_enabled();
         let state = self.state.lock();
-        match (&state.failures, state.heard.elapsed() < SILENCE_MAX) {
-            ([_, Some(why)], _) => DriverReport {
+        if let Some(why) = &state.save_failure {
+            return DriverReport {
                 absence: Some(why.clone()),
                 ..state.report.clone()
-            },
-            (_, true) => state.report.clone(),
-            ([why, _], false) => {
-                let absence = is_enabled.then(|| {
-                    why.clone()
-                        .unwrap_or_else(|| "it has ended, or does not answer".into())
-                });
-                DriverReport {
-                    absence,
-                    ..DriverReport::default()
-                }
-            }
+            };
+        }
+        if state.heard.elapsed() < SILENCE_MAX {
+            return state.report.clone();
+        }
+
+        let why = state
+            .start_failure
+            .as_deref()
+            .unwrap_or("it has ended, or does not answer");
+        DriverReport {
+            absence: is_enabled.then(|| why.to_owned()),
+            ..DriverReport::default()
         }
     }
 
@@ -170,9 +174,8 @@ impl Commands {
         let answers = answers.clone();
         match order {
             VolumeOrder::Settings => {
-                return Ok(Answer::Volumes(VolumeAnswer::Settings(Secret(
-                    self.volume_settings().await?,
-                ))));
+                let settings = Secret(self.volume_settings().await?);
+                return Ok(Answer::Volumes(VolumeAnswer::Settings(settings)));
             }
             VolumeOrder::Exists(name) => {
                 return Ok(Answer::Volumes(VolumeAnswer::Exists(exists(&name))));
@@ -188,11 +191,11 @@ impl Commands {
             VolumeOrder::Set(key, Secret(value)) => {
                 self.node.require(Level::TENANCIES).await?;
                 let change = move |all: &mut Shared| {
-                    drop(if let Some(value) = value {
-                        all.insert(key, value)
+                    if let Some(value) = value {
+                        all.insert(key, value);
                     } else {
-                        all.remove(&key)
-                    })
+                        all.remove(&key);
+                    }
                 };
                 in_full(async move {
                     this.services
@@ -211,7 +214,8 @@ impl Commands {
                     *text = show_name(text.as_bytes());
                 }
                 let mut state = self.volumes.state.lock();
-                (state.report, state.heard) = (report, Instant::now());
+                state.report = report;
+                state.heard = Instant::now();
             }
             VolumeOrder::Event(is_bad, text) => {
                 self.node
@@ -225,16 +229,15 @@ impl Commands {
 
     async fn make_for_volumes(&self) -> Outcome<String> {
         self.node.require(Level::TENANCIES).await?;
-        Ok(
-            match Box::pin(self.services.create_as_safe(FS_NAME)).await? {
-                None => String::new(),
-                Some(1) => format!(
-                    "created the file system {FS_NAME}, with one copy; 'pulsar fs set {FS_NAME} \
+        let copies = Box::pin(self.services.create_as_safe(FS_NAME)).await?;
+        Ok(match copies {
+            None => String::new(),
+            Some(1) => format!(
+                "created the file system {FS_NAME}, with one copy; 'pulsar fs set {FS_NAME} \
                      copies=2' adds one"
-                ),
-                Some(copies) => format!("created the file system {FS_NAME}, with {copies} copies"),
-            },
-        )
+            ),
+            Some(copies) => format!("created the file system {FS_NAME}, with {copies} copies"),
+        })
     }
 
     /// Refuses to take the settings away while they enable something.
@@ -278,14 +281,13 @@ impl Commands {
                 let saved = tokio::task::block_in_place(|| volumes.save(&parts(&settings)));
                 let was_enabled = volumes.is_enabled();
                 let mut state = volumes.state.lock();
-                state.heard = if was_enabled || parts(&settings).is_empty() {
-                    state.heard
-                } else {
-                    Instant::now()
-                };
+                if !was_enabled && !parts(&settings).is_empty() {
+                    // The silence of a driver counts from the moment at which it becomes wanted.
+                    state.heard = Instant::now();
+                }
                 is_saved = saved.is_ok();
-                (state.settings, state.failures[1]) =
-                    (settings, saved.err().map(|error| error.message));
+                state.settings = settings;
+                state.save_failure = saved.err().map(|error| error.message);
             }
 
             // The last report of a disabled driver is empty, or the next `enable` would believe it.
@@ -293,11 +295,8 @@ impl Commands {
             if published != report {
                 let key = report_key(cluster.local());
                 let value = report.clone().unwrap_or_default();
-                if Box::pin(self.services.share_own(&key, &value))
-                    .await
-                    .is_ok()
-                    || report.is_none()
-                {
+                let shared = Box::pin(self.services.share_own(&key, &value)).await;
+                if shared.is_ok() || report.is_none() {
                     published = report;
                 }
             }
@@ -335,9 +334,10 @@ impl Commands {
                     }
                 });
                 must_start &= result.is_err();
-                volumes.state.lock().failures[0] = result.err().map(|error| error.message);
+                volumes.state.lock().start_failure = result.err().map(|error| error.message);
                 pause = (pause * 2).min(PAUSE_MAX);
-                (was_enabled, next) = (is_enabled, Instant::now() + pause);
+                was_enabled = is_enabled;
+                next = Instant::now() + pause;
             }
 
             sleep(if must_start { pause } else { LOOK }).await;
