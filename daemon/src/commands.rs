@@ -67,12 +67,34 @@ impl Handler for Commands {
 fn tell(answers: &Answers) -> Tell {
     let answers = answers.clone();
     Arc::new(move |text, done, total| {
-        drop(answers.try_send(Answer::Progress {
+        let _ = answers.try_send(Answer::Progress {
             text: text.into(),
             done,
             total,
-        }))
+        });
     })
+}
+
+/// Waits for a mount, and sends keepalives to its client meanwhile. The cluster may have no
+/// majority yet. That can take a while if machines start one after the other.
+async fn keep_alive(served: impl Future<Output = Outcome<()>>, answers: &Answers) -> Outcome<()> {
+    tokio::pin!(served);
+    loop {
+        tokio::select! {
+            biased;
+            served = &mut served => return served,
+            () = tokio::time::sleep(PATIENCE) => {}
+        }
+
+        let keepalive = Answer::Progress {
+            text: "waiting for the cluster".into(),
+            done: 0,
+            total: 0,
+        };
+        if answers.send(keepalive).await.is_err() {
+            bail!("the client has disconnected");
+        }
+    }
 }
 
 impl Commands {
@@ -145,19 +167,17 @@ impl Commands {
                 accept_loss,
                 dry_run,
                 cancel,
-            } => self
-                .node
-                .node_remove(
-                    &node,
-                    How {
-                        dry_run,
-                        cancel,
-                        accept_loss,
-                    },
-                    answers,
-                )
-                .await
-                .map(Answer::done),
+            } => {
+                let how = How {
+                    dry_run,
+                    cancel,
+                    accept_loss,
+                };
+                self.node
+                    .node_remove(&node, how, answers)
+                    .await
+                    .map(Answer::done)
+            }
             Request::DiskRemove {
                 disk,
                 dry_run,
@@ -177,19 +197,17 @@ impl Commands {
                 target,
                 dry_run,
                 cancel,
-            } => self
-                .node
-                .drain(
-                    &target,
-                    How {
-                        dry_run,
-                        cancel,
-                        ..How::default()
-                    },
-                    answers,
-                )
-                .await
-                .map(Answer::done),
+            } => {
+                let how = How {
+                    dry_run,
+                    cancel,
+                    ..How::default()
+                };
+                self.node
+                    .drain(&target, how, answers)
+                    .await
+                    .map(Answer::done)
+            }
             Request::DiskAdoptDryRun { path } => self
                 .disk_adopt(&path, true, answers)
                 .await
@@ -201,18 +219,16 @@ impl Commands {
                     .await
                     .map(Answer::done)
             }
-            Request::FsDelete { fs, dry_run } => self
-                .node
-                .fs_delete(
-                    &fs,
-                    How {
-                        dry_run,
-                        ..How::default()
-                    },
-                    answers,
-                )
-                .await
-                .map(Answer::done),
+            Request::FsDelete { fs, dry_run } => {
+                let how = How {
+                    dry_run,
+                    ..How::default()
+                };
+                self.node
+                    .fs_delete(&fs, how, answers)
+                    .await
+                    .map(Answer::done)
+            }
             Request::FsGrow {
                 fs,
                 size_bytes: by,
@@ -236,9 +252,8 @@ impl Commands {
             }
             Request::Balance(action) => {
                 self.node.balance(action).await?;
-                Ok(Answer::done(tokio::task::block_in_place(|| {
-                    node::admin::describe_balance((*self.node.config()).clone())
-                })))
+                let describe = || node::admin::describe_balance((*self.node.config()).clone());
+                Ok(Answer::done(tokio::task::block_in_place(describe)))
             }
             Request::Mkfs(order) => self.mkfs(order, None).await.map(Answer::done),
             Request::MkfsWithSpread(order, key) => {
@@ -261,22 +276,8 @@ impl Commands {
                 let mounts = self.mounts.clone();
                 let served =
                     in_full(async move { mounts.mount(&fs, &dir, options, fd, hidden_root).await });
-                tokio::pin!(served);
-
-                loop {
-                    tokio::select! {
-                        biased;
-                        served = &mut served => return served.map(|()| Answer::done("")),
-                        // The cluster may have no majority yet. That can take a while if machines
-                        // start one after the other.
-                        () = tokio::time::sleep(PATIENCE) => {
-                            let text = "waiting for the cluster".into();
-                            if answers.send(Answer::Progress { text, done: 0, total: 0 }).await.is_err() {
-                                bail!("the client has disconnected");
-                            }
-                        }
-                    }
-                }
+                keep_alive(served, answers).await?;
+                Ok(Answer::done(""))
             }
             Request::Remount { dir, options } => self
                 .mounts
@@ -324,35 +325,42 @@ impl Commands {
             Request::Broken { follow } => Ok(self.mounts.report_broken(follow, answers).await),
             Request::RenewConsent => self.renew_consent().map(|()| Answer::done("")),
             Request::Sync => self.node.sync().await.map(|()| Answer::done("")),
-            Request::FlushIfPossible => {
-                let written = self.node.written();
-                tokio::select! {
-                    biased;
-                    () = self.node.write_back() => Ok(Answer::done("")),
-                    () = written.is_stuck() => Err(Failure::new("the cluster cannot write now; pulsard keeps the data")),
-                }
-            }
+            Request::FlushIfPossible => self.flush_if_possible().await.map(|()| Answer::done("")),
             Request::Restart => {
                 static ONE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
                 let _one = ONE.lock().await;
                 match self.restart().await? {}
             }
-            Request::Resumed => {
-                self.node.until_member().await?;
-                let failures = self.mounts.resumed().await;
-                if !failures.is_empty() {
-                    bail!("pulsard has restarted, but {}", failures.join("; "));
-                }
-                Ok(Answer::done(format!(
-                    "pulsard has restarted, and is version {}",
-                    env!("CARGO_PKG_VERSION")
-                )))
-            }
+            Request::Resumed => self.report_restart().await,
             Request::Stop => {
                 self.stop.send_replace(true);
                 Ok(Answer::done("the daemon is stopping"))
             }
         }
+    }
+
+    async fn flush_if_possible(&self) -> Outcome<()> {
+        let written = self.node.written();
+        tokio::select! {
+            biased;
+            () = self.node.write_back() => Ok(()),
+            () = written.is_stuck() => {
+                Err(Failure::new("the cluster cannot write now; pulsard keeps the data"))
+            }
+        }
+    }
+
+    /// Waits until this daemon has taken over from the previous one, and says how that went.
+    async fn report_restart(&self) -> Outcome<Answer> {
+        self.node.until_member().await?;
+        let failures = self.mounts.resumed().await;
+        if !failures.is_empty() {
+            bail!("pulsard has restarted, but {}", failures.join("; "));
+        }
+        Ok(Answer::done(format!(
+            "pulsard has restarted, and is version {}",
+            env!("CARGO_PKG_VERSION")
+        )))
     }
 
     /// The report of all layers.

@@ -74,12 +74,14 @@ impl Commands {
 
         match request {
             Request::Mount { fs, options, .. } if is_writable(options) => read_only(fs),
-            Request::Remount { dir, options } if is_writable(options) => self
-                .mounts
-                .list()
-                .iter()
-                .filter(|mount| dir.as_path() == &*mount.dir)
-                .try_for_each(|mount| read_only(&mount.fs)),
+            Request::Remount { dir, options } if is_writable(options) => {
+                for mount in self.mounts.list() {
+                    if dir.as_path() == &*mount.dir {
+                        read_only(&mount.fs)?;
+                    }
+                }
+                Ok(())
+            }
             Request::Mkfs(order) | Request::MkfsWithSpread(order, _)
                 if is_reserved(&order.name) =>
             {

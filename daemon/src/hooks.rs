@@ -268,9 +268,14 @@ mod tests {
                 .count()
         };
 
+        let all_written = async {
+            while lines() < 4 {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
         tokio::select! {
             () = follow(&log, dir.path(), "c", "n1", |_| {}) => {}
-            () = async { while lines() < 4 { tokio::time::sleep(Duration::from_millis(5)).await } } => {}
+            () = all_written => {}
         }
 
         let place = dir.path().display();

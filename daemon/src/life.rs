@@ -201,27 +201,34 @@ impl Daemon {
         tokio::select! {
             biased;
             _ = signals.terminate.recv() => Cause::Asked,
-            _ = signals.interrupt.recv() => {
-                // The unit uses this signal for restarts only.
-                if is_started_by_systemd() {
-                    let asked = self.running.cluster.now();
-                    let Err(e) = self.commands.leave_to_systemd().await;
-                    tracing::warn!("programs lose their open files in this restart: {e}");
-                    return Cause::FailedRestart(asked);
-                }
-                Cause::Asked
-            }
+            _ = signals.interrupt.recv() => self.restart_under_systemd().await,
             _ = stopped.wait_for(|s| *s) => Cause::Asked,
             () = has_left(&self.commands.node, &self.running.cluster) => Cause::Left,
             _ = removed.wait_for(|removed| *removed) => {
-                tracing::warn!("this node was removed from its cluster while it was offline ('pulsar node remove')");
+                tracing::warn!(
+                    "this node was removed from its cluster while it was offline \
+                     ('pulsar node remove')"
+                );
                 Cause::Left
             }
             _ = failure.wait_for(Option::is_some) => {
                 let why = failure.borrow().clone().unwrap_or_default();
-                Cause::Failed(Failure::new(format!("cannot use the cluster's state on this machine: {why}")))
+                let text = format!("cannot use the cluster's state on this machine: {why}");
+                Cause::Failed(Failure::new(text))
             }
             () = serving => Cause::Failed(Failure::new("the control socket failed")),
         }
+    }
+
+    /// Handles SIGINT, which the unit uses for restarts only. Returns only if the daemon must stop.
+    async fn restart_under_systemd(&self) -> Cause {
+        if !is_started_by_systemd() {
+            return Cause::Asked;
+        }
+
+        let asked = self.running.cluster.now();
+        let Err(e) = self.commands.leave_to_systemd().await;
+        tracing::warn!("programs lose their open files in this restart: {e}");
+        Cause::FailedRestart(asked)
     }
 }

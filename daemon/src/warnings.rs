@@ -22,16 +22,14 @@ pub fn find(config: &Path, settings: &Settings) -> Vec<String> {
         ));
     }
 
-    found.extend(
-        crate::units::obstacle()
-            .filter(|_| !settings.restart_units.is_empty())
-            .map(|why| {
-                format!(
-                    "restart_units has no effect, because {why}; restart barred programs \
+    if let Some(why) = crate::units::obstacle()
+        && !settings.restart_units.is_empty()
+    {
+        found.push(format!(
+            "restart_units has no effect, because {why}; restart barred programs \
                      yourself, and delete the setting"
-                )
-            }),
-    );
+        ));
+    }
 
     let memory = nix::sys::sysinfo::sysinfo().map_or(u64::MAX, |machine| machine.ram_total());
     if u64::from(settings.cache_mib) << 20 > memory {
@@ -52,18 +50,32 @@ pub fn find(config: &Path, settings: &Settings) -> Vec<String> {
         ));
     }
 
+    found.extend(unsafe_permissions(config, settings));
+
+    if !settings.allow.is_empty() && crate::volumes::Driver::of(settings).owns_machine {
+        let fstab = std::fs::read("/etc/fstab").unwrap_or_default();
+        found.extend(automounts(&String::from_utf8_lossy(&fstab)));
+    }
+
+    found.extend(hooks::programs(&hooks::directory(config)).refusals);
+    found
+}
+
+/// Finds the files of the daemon that other users own, or can read or change.
+fn unsafe_permissions(config: &Path, settings: &Settings) -> Vec<String> {
     let key = settings.state_dir.join("identity");
     let disks = settings
         .disks
         .iter()
         .map(|disk| (disk.path.as_path(), 0o006, "o-rw"));
-    let own = [
+    let files = [
         (config, 0o022, "go-w"),
         (&settings.state_dir, 0o022, "go-w"),
         (&key, 0o066, "go-rw"),
     ];
 
-    for (path, forbidden, change) in own.into_iter().chain(disks) {
+    let mut found = Vec::new();
+    for (path, forbidden, change) in files.into_iter().chain(disks) {
         let Ok(file) = path.metadata() else { continue };
         if file.uid() != 0 && file.uid() != nix::unistd::geteuid().as_raw() {
             found.push(format!(
@@ -81,13 +93,6 @@ pub fn find(config: &Path, settings: &Settings) -> Vec<String> {
         }
     }
 
-    if !settings.allow.is_empty() && crate::volumes::Driver::of(settings).owns_machine {
-        found.extend(automounts(&String::from_utf8_lossy(
-            &std::fs::read("/etc/fstab").unwrap_or_default(),
-        )));
-    }
-
-    found.extend(hooks::programs(&hooks::directory(config)).refusals);
     found
 }
 
@@ -112,7 +117,8 @@ fn automounts(fstab: &str) -> impl Iterator<Item = String> {
 mod tests {
     #[test]
     fn an_automount_gets_a_warning() {
-        let fstab = "data /a pulsarfs _netdev,x-systemd.automount 0 0\n#data /b pulsarfs x-systemd.automount\n\n\
+        let fstab = "data /a pulsarfs _netdev,x-systemd.automount 0 0\n\
+                     #data /b pulsarfs x-systemd.automount\n\n\
                      data /c pulsarfs _netdev\nhost:/ /d nfs x-systemd.automount";
         assert!(
             matches!(&Vec::from_iter(super::automounts(fstab))[..], [one] if one.contains("/a"))

@@ -68,7 +68,7 @@ mod tests {
 
         runtime.spawn(async move { (freeze.send(()), thawed.recv()) });
         frozen.recv().unwrap();
-        pings.try_iter().for_each(drop);
+        while pings.try_recv().is_ok() {}
         std::thread::sleep(Duration::from_millis(100));
         assert!(
             pings.try_iter().count() <= 2,

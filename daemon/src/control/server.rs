@@ -153,7 +153,11 @@ async fn serve(
                 let last = answer.is_last();
                 // Root may read slowly, for example through a pager.
                 let writing = write(&mut stream, answer);
-                let written = if public { ticket.wait_for_client(writing).await.unwrap_or_else(Err) } else { writing.await };
+                let written = if public {
+                    ticket.wait_for_client(writing).await.unwrap_or_else(Err)
+                } else {
+                    writing.await
+                };
                 if written.is_err() || last {
                     return;
                 }

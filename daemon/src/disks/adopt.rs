@@ -25,9 +25,9 @@ impl Commands {
         self.node.until_member().await?;
         let config = self.node.config();
         let me = self.node.cluster().local();
-        let label = labels::read(path).await.ok_or_else(|| {
-            Failure::new(format!("{}: it is not a disk of a Pulsar cluster", what()))
-        })?;
+        let Some(label) = labels::read(path).await else {
+            bail!("{}: it is not a disk of a Pulsar cluster", what());
+        };
         if label.cluster != config.cluster {
             bail!("{}: it is a disk of another cluster", what());
         }
@@ -52,16 +52,11 @@ impl Commands {
         };
         if dry_run {
             // A dry run must not open the disk for writing, because that replays its log.
-            self.node
-                .change(
-                    command,
-                    How {
-                        dry_run,
-                        ..How::default()
-                    },
-                    answers,
-                )
-                .await?;
+            let how = How {
+                dry_run,
+                ..How::default()
+            };
+            self.node.change(command, how, answers).await?;
             return Ok(format!(
                 "{id} would become a disk of this node; nothing was changed"
             ));
@@ -89,14 +84,13 @@ impl Commands {
         let made = made?;
         let name = path.display().to_string();
         self.node.disk_forgotten(&name);
-        self.node
-            .add_device(Device {
-                name,
-                uuid: label.uuid,
-                blocks: info.blocks,
-                disk,
-            })
-            .await?;
+        let device = Device {
+            name,
+            uuid: label.uuid,
+            blocks: info.blocks,
+            disk,
+        };
+        self.node.add_device(device).await?;
 
         self.node.follow(&made, answers, |_| true).await;
         Ok(format!(

@@ -16,11 +16,11 @@ use std::time::Duration;
 /// How long devices may take to appear if systemd starts the daemon, because then no user waits for
 /// it.
 const AT_BOOT: Duration = Duration::from_secs(90);
-/// The same timeout if a command starts the daemon. The user is waiting, and sees which disk is
-/// missing.
+/// How long devices may take if a command starts the daemon. The user is waiting, and sees which
+/// disk is missing.
 const FOR_COMMANDS: Duration = Duration::from_secs(5);
-/// The same timeout in a restart, while programs and other nodes wait. udev opens a device for a
-/// moment after it was closed.
+/// How long devices may take in a restart, while programs and other nodes wait. udev opens a device
+/// for a moment after it was closed.
 const AT_RESTART: Duration = Duration::from_secs(1);
 /// How often the daemon polls for devices.
 const POLL: Duration = Duration::from_millis(250);

@@ -70,18 +70,12 @@ pub(super) async fn start(
     write_pid(&settings);
     let fd_keepers = FdKeepers::of(&settings);
     let listen = settings.address()?;
+    let found = find_mounts_and_disks(&settings, &state, listen, &fd_keepers, &handed);
     let (held, opened) = tokio::select! {
         biased;
         _ = signals.terminate.recv() => return Ok(None),
         _ = signals.interrupt.recv() => return Ok(None),
-        opened = async {
-            // This wait can be endless, and `hold_s` counts only until the daemon has found the
-            // descriptor keepers.
-            wait_for_address(listen, fd_keepers.exist()).await?;
-            let held = tokio::task::block_in_place(|| Held::find(&fd_keepers, &handed));
-            let opened = open_all(&settings, state.identity.cluster, !handed.is_empty() || !held.is_empty()).await;
-            Outcome::Ok((held, opened))
-        } => opened?,
+        found = found => found?,
     };
 
     let open_files = opens
@@ -124,6 +118,50 @@ pub(super) async fn start(
     let server = Server::bind(&settings.control)?;
     let stopped = commands.stop.subscribe();
     monitor::start(&commands, &settings);
+    announce_start(&node, commit);
+    if let Some(text) = failed_handover {
+        commands.mounts.note_failed_handover(text);
+    }
+
+    let restore = restore(&commands, &settings, left);
+    start_followers(&commands);
+    Ok(Some(Daemon {
+        server,
+        commands,
+        running,
+        settings,
+        stopped,
+        restore,
+    }))
+}
+
+/// Waits for the address, finds the mounts in the descriptor keepers, and opens the disks.
+async fn find_mounts_and_disks(
+    settings: &Settings,
+    state: &StateDir,
+    listen: SocketAddr,
+    fd_keepers: &FdKeepers,
+    handed: &[Handed],
+) -> Outcome<(Vec<Held>, Opened)> {
+    // This wait can be endless, and `hold_s` counts only until the daemon has found the descriptor
+    // keepers.
+    wait_for_address(listen, fd_keepers.exist()).await?;
+    let held = tokio::task::block_in_place(|| Held::find(fd_keepers, handed));
+    let has_mounts = !handed.is_empty() || !held.is_empty();
+    let opened = open_all(settings, state.identity.cluster, has_mounts).await;
+    Ok((held, opened))
+}
+
+/// Starts the tasks that follow the cluster's configuration.
+fn start_followers(commands: &Arc<Commands>) {
+    let node = &commands.node;
+    node.spawn(commands.clone().follow_leavers());
+    node.spawn(commands.clone().follow_replicas());
+    node.spawn(commands.clone().follow_volumes());
+    node.spawn(commands.clone().keep_driver());
+}
+
+fn announce_start(node: &Node, commit: &str) {
     node.events().add(
         Kind::Daemon,
         false,
@@ -138,23 +176,6 @@ pub(super) async fn start(
     if let Err(e) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
         tracing::warn!("cannot tell systemd that pulsard is ready: {e}");
     }
-    if let Some(text) = failed_handover {
-        commands.mounts.note_failed_handover(text);
-    }
-
-    let restore = restore(&commands, &settings, left);
-    node.spawn(commands.clone().follow_leavers());
-    node.spawn(commands.clone().follow_replicas());
-    node.spawn(commands.clone().follow_volumes());
-    node.spawn(commands.clone().keep_driver());
-    Ok(Some(Daemon {
-        server,
-        commands,
-        running,
-        settings,
-        stopped,
-        restore,
-    }))
 }
 
 fn write_pid(settings: &Settings) {
@@ -210,11 +231,10 @@ async fn join_cluster(
     let state = state
         .check_memory(&settings.state_dir, opened.on_disks.clone())
         .context(|| "cannot use the state directory".into())?;
-    Ok(Arc::new(
-        launch::launch(state, listen, Some(listen.to_string()))
-            .await
-            .context(|| "cannot start".into())?,
-    ))
+    let running = launch::launch(state, listen, Some(listen.to_string()))
+        .await
+        .context(|| "cannot start".into())?;
+    Ok(Arc::new(running))
 }
 
 /// Starts the node, and tells it what the start has found.
@@ -250,13 +270,8 @@ async fn start_node(
     .await?;
 
     let _ = node.name.set(running.identity.name.clone());
-    loss_notes::hand_to(
-        &node,
-        settings,
-        &running.identity.name,
-        held.iter().filter_map(Held::loss).collect(),
-    )
-    .await;
+    let losses = held.iter().filter_map(Held::loss).collect();
+    loss_notes::hand_to(&node, settings, &running.identity.name, losses).await;
     for (path, why) in opened.unusable {
         node.disk_failed(path, why);
     }
@@ -293,8 +308,9 @@ fn run_hooks(commands: &Commands, running: &Running) {
     let services = Arc::downgrade(&commands.services);
     commands.node.spawn(async move {
         hooks::follow(&log, &directory, &cluster, &name, |event| {
-            if let (Kind::ServiceStarted, Some(service), Some(services)) =
-                (event.kind, &event.service, services.upgrade())
+            if let Kind::ServiceStarted = event.kind
+                && let Some(service) = &event.service
+                && let Some(services) = services.upgrade()
             {
                 services.hooks_ended(service);
             }

@@ -44,7 +44,10 @@ impl Daemon {
             biased;
             () = self.flush_and_close(&written) => {}
             _ = tokio::time::timeout(time_left, node.writes_stand_still(END_IDLE_MAX)) => {
-                tracing::warn!("the clean shutdown took too long, and pulsard stops without finishing it; acknowledged data is safe");
+                tracing::warn!(
+                    "the clean shutdown took too long, and pulsard stops without finishing it; \
+                     acknowledged data is safe"
+                );
             }
         }
 

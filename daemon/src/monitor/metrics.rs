@@ -5,7 +5,9 @@ use super::quotas::Fullest;
 use node::report::answer::Work;
 use node::report::quotas::Subject;
 use node::report::replicas::ReplicaState;
-use node::report::status::{CopyState, DiskState, Level, ServiceState, Standing, Status};
+use node::report::status::{
+    CopyState, DiskState, Level, ServiceState, ServiceStatus, Standing, Status,
+};
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
 
@@ -23,7 +25,9 @@ const BUCKETS: [u32; 10] = [
     1 << 24,
 ];
 
-type Labels<'a> = &'a [(&'a str, &'a str)];
+/// A name and its value.
+type Label<'a> = (&'a str, &'a str);
+type Labels<'a> = &'a [Label<'a>];
 
 /// The text of each metric, by name. The format wants the samples of a metric together.
 #[derive(Default)]
@@ -85,11 +89,25 @@ pub(super) fn render(status: &Status, work: &Work) -> String {
 
 fn of_cluster(out: &mut Metrics, status: &Status) {
     let cluster = ("cluster", &*status.cluster);
-    let number = |level| match level {
-        Level::Ok => 0u8,
+    of_health(out, cluster, status);
+    of_copies(out, cluster, status);
+    of_nodes_and_disks(out, cluster, status);
+    for service in &status.services {
+        of_service(out, cluster, service);
+    }
+    of_volumes(out, cluster, status);
+    of_filesystems(out, cluster, status);
+}
+
+fn severity(level: Level) -> u8 {
+    match level {
+        Level::Ok => 0,
         Level::Warning => 1,
         Level::Bad | Level::Unknown => 2,
-    };
+    }
+}
+
+fn of_health(out: &mut Metrics, cluster: Label<'_>, status: &Status) {
     let Status {
         data_safe,
         can_lose_node,
@@ -106,7 +124,7 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
             "health",
             "0 is ok, 1 a warning, 2 bad.",
             &[cluster, ("question", question)],
-            number(answer.level),
+            severity(answer.level),
         );
     }
 
@@ -137,10 +155,12 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
             "problem",
             "1 is a warning, 2 bad.",
             &[cluster, ("code", code)],
-            number(level),
+            severity(level),
         );
     }
+}
 
+fn of_copies(out: &mut Metrics, cluster: Label<'_>, status: &Status) {
     out.gauge("epoch", "The current epoch.", &[cluster], status.epoch);
     let left: u64 = status.resync.iter().map(|copy| copy.left_bytes).sum();
     out.gauge(
@@ -162,7 +182,9 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
         &[cluster],
         behind as u64,
     );
+}
 
+fn of_nodes_and_disks(out: &mut Metrics, cluster: Label<'_>, status: &Status) {
     for node in &status.nodes {
         out.gauge(
             "node_up",
@@ -197,95 +219,89 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
             disk.used_bytes,
         );
     }
+}
 
-    for service in &status.services {
-        let labels @ [_, name, _] = [cluster, ("name", &service.name), ("seat", &service.group)];
-        let own =
-            service
-                .partitions
-                .is_empty()
-                .then_some((&service.group, &service.node, service.state));
-        for (group, node, state) in own.into_iter().chain(
-            service
-                .partitions
-                .iter()
-                .map(|part| (&part.group, &part.node, part.state)),
-        ) {
-            let labels = [
-                cluster,
-                name,
-                ("seat", group),
-                ("node", node.as_deref().unwrap_or_default()),
-            ];
-            out.gauge(
-                "seat_up",
-                "Whether the service is ready.",
-                &labels,
-                state == ServiceState::Running,
-            );
-        }
+fn of_service(out: &mut Metrics, cluster: Label<'_>, service: &ServiceStatus) {
+    let labels @ [_, name, _] = [cluster, ("name", &service.name), ("seat", &service.group)];
+    let mut seat_up = |group: &str, node: Option<&str>, state: ServiceState| {
+        let labels = [
+            cluster,
+            name,
+            ("seat", group),
+            ("node", node.unwrap_or_default()),
+        ];
+        let is_up = state == ServiceState::Running;
+        out.gauge("seat_up", "Whether the service is ready.", &labels, is_up);
+    };
+    if service.partitions.is_empty() {
+        seat_up(&service.group, service.node.as_deref(), service.state);
+    }
+    for part in &service.partitions {
+        seat_up(&part.group, part.node.as_deref(), part.state);
+    }
 
-        if let Some(count) = service.disagreements {
-            let current = service
-                .members
-                .iter()
-                .filter(|member| member.state == Standing::Current)
-                .count() as u64;
-            out.gauge(
-                "troupe_members_current",
-                "The members that have the troupe's state.",
-                &labels,
-                current,
-            );
-            out.counter(
-                "troupe_disagreements_total",
-                "The calls on which members have disagreed.",
-                &labels,
-                count,
-            );
-        }
-
-        for part in &service.partitions {
-            let labels = [cluster, name, ("seat", &part.group)];
-            out.gauge("kv_keys", "The keys of the partition.", &labels, part.keys);
-            out.gauge("kv_bytes", "The memory of these keys.", &labels, part.bytes);
-            out.gauge(
-                "kv_max_bytes",
-                "The memory at which the partition refuses to grow.",
-                &labels,
-                part.max_bytes,
-            );
-        }
-
-        let is_wanted = !matches!(service.state, ServiceState::Stopped | ServiceState::Done);
+    if let Some(count) = service.disagreements {
+        let current = service
+            .members
+            .iter()
+            .filter(|member| member.state == Standing::Current)
+            .count() as u64;
         out.gauge(
-            "seat_wanted",
-            "Whether the service should run.",
+            "troupe_members_current",
+            "The members that have the troupe's state.",
             &labels,
-            is_wanted,
+            current,
         );
-
-        if let Some(at) = service
-            .checkpoint_at
-            .filter(|_| service.state != ServiceState::Done)
-        {
-            let age = cluster::shell::clock::unix_seconds().saturating_sub(at);
-            out.gauge(
-                "checkpoint_age_seconds",
-                "The age of the service's last durable checkpoint.",
-                &labels,
-                age,
-            );
-        }
-
         out.counter(
-            "seat_starts_total",
-            "The starts of the service on all nodes.",
+            "troupe_disagreements_total",
+            "The calls on which members have disagreed.",
             &labels,
-            service.starts,
+            count,
         );
     }
 
+    for part in &service.partitions {
+        let labels = [cluster, name, ("seat", &part.group)];
+        out.gauge("kv_keys", "The keys of the partition.", &labels, part.keys);
+        out.gauge("kv_bytes", "The memory of these keys.", &labels, part.bytes);
+        out.gauge(
+            "kv_max_bytes",
+            "The memory at which the partition refuses to grow.",
+            &labels,
+            part.max_bytes,
+        );
+    }
+
+    let is_wanted = !matches!(service.state, ServiceState::Stopped | ServiceState::Done);
+    out.gauge(
+        "seat_wanted",
+        "Whether the service should run.",
+        &labels,
+        is_wanted,
+    );
+
+    if let Some(at) = service
+        .checkpoint_at
+        .filter(|_| service.state != ServiceState::Done)
+    {
+        let age = cluster::shell::clock::unix_seconds().saturating_sub(at);
+        out.gauge(
+            "checkpoint_age_seconds",
+            "The age of the service's last durable checkpoint.",
+            &labels,
+            age,
+        );
+    }
+
+    out.counter(
+        "seat_starts_total",
+        "The starts of the service on all nodes.",
+        &labels,
+        service.starts,
+    );
+}
+
+fn of_volumes(out: &mut Metrics, cluster: Label<'_>, status: &Status) {
     for volume in &status.volumes {
         let labels = [cluster, ("fs", &volume.fs), ("volume", &volume.name)];
         if let Some(used) = volume.used_bytes {
@@ -313,7 +329,9 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
             volume.nodes.len() as u64,
         );
     }
+}
 
+fn of_filesystems(out: &mut Metrics, cluster: Label<'_>, status: &Status) {
     for fs in &status.filesystems {
         let labels = [cluster, ("fs", &fs.name)];
         out.gauge("fs_size_bytes", "The usable size.", &labels, fs.size_bytes);
@@ -495,6 +513,12 @@ fn of_node(out: &mut Metrics, status: &Status, work: &Work) {
         status.cached_bytes,
     );
 
+    of_faults(out, me, status);
+    of_operations(out, me, work);
+}
+
+/// The packets that this node's peers miss, and the errors of its disks.
+fn of_faults(out: &mut Metrics, [cluster, node]: [Label<'_>; 2], status: &Status) {
     for (peer, percent) in status
         .nodes
         .iter()
@@ -535,7 +559,9 @@ fn of_node(out: &mut Metrics, status: &Status, work: &Work) {
             );
         }
     }
+}
 
+fn of_operations(out: &mut Metrics, [cluster, node]: [Label<'_>; 2], work: &Work) {
     for meter in &work.meters {
         let labels @ [.., layer, op] = [
             cluster,

@@ -160,10 +160,9 @@ impl Monitor {
 
         let scrub = timeout(SCRUB_TIME_MAX, node.scrub(TaskAction::Status));
         let (mut status, work, scrub) = tokio::join!(self.commands.status(), node.work(), scrub);
-        status
-            .problems
-            .iter_mut()
-            .for_each(node::report::status::Problem::hide_names);
+        for problem in &mut status.problems {
+            problem.hide_names();
+        }
 
         let tasks = scrub
             .into_iter()

@@ -105,8 +105,9 @@ impl Quotas {
                     .as_ref()
                     .map(|accounts| accounts.fullest(FULLEST_MAX))
                     .unwrap_or_default();
-                let (has_volumes, mut without_quota) = (state.borrow().has_volumes, Vec::new());
-                if let (Ok(accounts), true) = (&accounts, has_volumes) {
+                let has_volumes = state.borrow().has_volumes;
+                let mut without_quota = Vec::new();
+                if has_volumes && let Ok(accounts) = &accounts {
                     without_quota = Box::pin(reader.volumes_without_quota(&name, accounts))
                         .await
                         .unwrap_or_default();

@@ -183,7 +183,9 @@ fn report<T>(verb: &str, dir: &Path, result: rustix::io::Result<T>) -> Option<T>
 /// The program `pulsar-anchor DIRECTORY SOCKET`.
 pub fn main() -> Outcome<()> {
     let mut args = std::env::args_os().skip(1).map(PathBuf::from);
-    let (Some(dir), Some(socket)) = (args.next(), args.next()) else {
+    let dir = args.next();
+    let socket = args.next();
+    let Some((dir, socket)) = dir.zip(socket) else {
         bail!("only pulsard starts this program");
     };
     Anchor { socket, dir }.run()

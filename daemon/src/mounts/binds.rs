@@ -49,8 +49,8 @@ impl Bind {
 
     /// Its place and its user. The quotes keep control characters in a name from the terminal.
     pub(super) fn describe(&self) -> String {
-        let is_here =
-            procfs::link(std::process::id(), "ns/mnt").is_some_and(|own| own == self.namespace);
+        let is_here = procfs::link(std::process::id(), "ns/mnt")
+            .is_some_and(|namespace| namespace == self.namespace);
         format!(
             "{:?} {}",
             Path::new(&self.dir),
@@ -158,7 +158,7 @@ pub fn doomed(settings: &Settings, unmounts: bool) -> Vec<String> {
 
     let binds = own
         .iter()
-        .flat_map(|own| of(own, &nested, &Driver::of(settings)))
+        .flat_map(|mount| of(mount, &nested, &Driver::of(settings)))
         .filter(|bind| !bind.follows);
     let describe = |bind: Bind| match &bind.obstacle {
         _ if unmounts => Some(bind.describe()),

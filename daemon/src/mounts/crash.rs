@@ -88,7 +88,9 @@ pub(super) async fn release_when_saved(
         // The daemon records the loss itself, and then ends all descriptor keepers.
         std::future::pending::<()>().await;
     }
-    fd_keeper.into_iter().for_each(FdKeeper::release);
+    if let Some(fd_keeper) = fd_keeper {
+        fd_keeper.release();
+    }
 }
 
 impl Mounts {

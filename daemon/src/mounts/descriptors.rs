@@ -65,13 +65,13 @@ pub(crate) fn exec(program: &Path, fds: &Named) -> io::Error {
         serde_json::json!([std::process::id(), numbers]).to_string(),
     );
 
-    match fds
-        .iter()
-        .try_for_each(|(_, fd)| fcntl(fd, FcntlArg::F_SETFD(FdFlag::empty())).map(drop))
-    {
-        Ok(()) => command.exec(),
-        Err(error) => error.into(),
+    // Without `FD_CLOEXEC`, the descriptors stay open in the next program.
+    for (_, fd) in fds {
+        if let Err(error) = fcntl(fd, FcntlArg::F_SETFD(FdFlag::empty())) {
+            return error.into();
+        }
     }
+    command.exec()
 }
 
 /// Gives descriptors to systemd.
@@ -83,8 +83,10 @@ pub(crate) fn store(fds: &Named) -> io::Result<()> {
             NotifyState::Custom("FDPOLL=0"),
         ]
     };
-    fds.iter()
-        .try_for_each(|(name, fd)| sd_notify::notify_with_fds(&state(name), &[fd.as_fd()]))
+    for (name, fd) in fds {
+        sd_notify::notify_with_fds(&state(name), &[fd.as_fd()])?;
+    }
+    Ok(())
 }
 
 /// Takes the descriptors that this process has inherited. Call this only once.

@@ -239,13 +239,18 @@ impl FdKeepers {
     /// # Errors
     /// If a note cannot be written. The descriptor keepers end nevertheless.
     pub fn give_up(&self) -> io::Result<()> {
-        let noted = self
-            .find(&[])
-            .iter()
-            .filter_map(|(_, mount_fds)| Note::of(mount_fds))
-            .try_for_each(|note| note.leave(&self.state_dir));
+        let noted = self.leave_notes();
         self.dismiss();
         noted
+    }
+
+    fn leave_notes(&self) -> io::Result<()> {
+        for (_, mount_fds) in &self.find(&[]) {
+            if let Some(note) = Note::of(mount_fds) {
+                note.leave(&self.state_dir)?;
+            }
+        }
+        Ok(())
     }
 
     /// Ends all descriptor keepers. Mounts without a daemon then return errors.
@@ -314,10 +319,9 @@ impl FdKeeper {
 /// daemon.
 pub fn main() -> io::Result<()> {
     let mut args = std::env::args_os().skip(1);
-    let (Some(directory), Some(seconds)) = (
-        args.next(),
-        args.next().and_then(|text| text.to_str()?.parse().ok()),
-    ) else {
+    let directory = args.next();
+    let seconds = args.next().and_then(|text| text.to_str()?.parse().ok());
+    let Some((directory, seconds)) = directory.zip(seconds) else {
         return Err(io::Error::other("only pulsard starts this program"));
     };
 

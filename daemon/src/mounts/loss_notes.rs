@@ -58,10 +58,10 @@ impl Note {
 
     /// The loss that the mount state of a crashed daemon shows, if any.
     pub(crate) fn of(mount_fds: &MountFds) -> Option<Note> {
-        let mounted = serde_json::from_slice::<Remembered>(&mount_fds.label);
-        let (Ok(mounted), Ok(mount_state)) =
-            (mounted, MountState::open(mount_fds.mount_state.as_fd()))
-        else {
+        let Ok(mounted) = serde_json::from_slice::<Remembered>(&mount_fds.label) else {
+            return Some(Note::unbounded(Cause::Crash));
+        };
+        let Ok(mount_state) = MountState::open(mount_fds.mount_state.as_fd()) else {
             return Some(Note::unbounded(Cause::Crash));
         };
 
@@ -157,11 +157,12 @@ fn spare_dir(settings: &Settings) -> PathBuf {
 /// Leaves notes of those losses that the stored record lacks.
 fn leave_spare_notes(settings: &Settings, losses: Vec<Loss>) -> io::Result<()> {
     let newest = stored(settings).iter().map(|loss| loss.time_ms).max();
-    let mut missing = losses
-        .into_iter()
-        .filter(|loss| Some(loss.time_ms) > newest);
-    missing
-        .try_for_each(|loss| Note::new(&loss.time_ms.to_string(), loss).leave(&spare_dir(settings)))
+    for loss in losses {
+        if Some(loss.time_ms) > newest {
+            Note::new(&loss.time_ms.to_string(), loss).leave(&spare_dir(settings))?;
+        }
+    }
+    Ok(())
 }
 
 /// Gives a node the losses of earlier daemons. `held` come from the mount states in the descriptor

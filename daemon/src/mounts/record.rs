@@ -26,7 +26,7 @@ pub(crate) struct Remembered {
     /// `major:minor`, which identifies a dead mount as ours. Empty while the daemon is about to
     /// replace it: then any mount of this file system matches.
     pub device: String,
-    /// The same for the dead mount that an older kernel keeps below it.
+    /// The device number of the dead mount that an older kernel keeps below it.
     #[serde(default)]
     pub below: Option<String>,
 }

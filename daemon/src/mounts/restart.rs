@@ -19,7 +19,7 @@ use crate::disks::labels::Labels;
 use crate::settings::Settings;
 use cluster::Layer;
 use fs::ops::Opens;
-use fuse::{InheritedMount, MountState, OldTables, Passed, Paused, SavedMount, Unanswered};
+use fuse::{InheritedMount, MountState, OldTables, Paused, SavedMount, Unanswered};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use node::Notice;
 use node::failure::{Context, Failure, Outcome, bail};
@@ -41,6 +41,8 @@ use std::time::Duration;
 const VERSION: u8 = 5;
 /// The version that the release before this one inherits.
 const PREVIOUS: u8 = 4;
+/// The first version that passes mount states.
+const FIRST_WITH_MOUNT_STATES: u8 = 3;
 /// How long a step may take after its last write.
 const IDLE_MAX: Duration = Duration::from_secs(10);
 /// How long programs may run during the first flush. Those that keep writing would otherwise double
@@ -112,112 +114,141 @@ pub(crate) fn inherit() -> io::Result<Inherited> {
         let _ = fuse::requeue(fuse);
     }
 
-    let mut take = |is_wanted: &dyn Fn(&str) -> bool| {
-        fds.iter()
-            .position(|(name, _)| is_wanted(name))
-            .map(|at| fds.remove(at))
-    };
-    let Some(mut file) = take(&|name| name == "state").map(|(_, fd)| File::from(fd)) else {
+    let Some((_, state)) = take(&mut fds, |name| name == "state") else {
         return Ok(Inherited::default());
     };
-
+    let mut file = File::from(state);
     let mut bytes = Vec::new();
-    file.rewind().and_then(|()| file.read_to_end(&mut bytes))?;
-    let known = bytes
-        .split_first()
-        .filter(|(version, _)| can_inherit(**version));
-    let (version, body) = known.ok_or_else(|| io::Error::other("its version is too different"))?;
-    let missing = || io::Error::other("a descriptor is missing");
-    let mut unanswered = Vec::<Vec<Unanswered>>::new();
-    let (locks, opens, saved) = if *version >= 3 {
-        let (
-            Saved::<SavedMount> {
-                locks,
-                opens,
-                mounts,
-            },
-            rest,
-        ) = postcard::take_from_bytes(body).map_err(io::Error::other)?;
-        if *version > PREVIOUS {
-            unanswered = postcard::from_bytes(rest).map_err(io::Error::other)?;
-        }
+    file.rewind()?;
+    file.read_to_end(&mut bytes)?;
 
-        let with_mount_state = |(number, (mounted, saved_mount))| {
-            let (_, mount_state) =
-                take(&|name| name == format!("ledger-{number}")).ok_or_else(missing)?;
-            Ok((
-                mounted,
-                (MountState::open(mount_state.as_fd())?, saved_mount),
-            ))
-        };
-        (
-            locks,
-            opens,
-            mounts
-                .into_iter()
-                .enumerate()
-                .map(with_mount_state)
-                .collect::<io::Result<Vec<_>>>()?,
-        )
-    } else {
-        let (
-            Saved::<OldTables> {
-                locks,
-                opens,
-                mounts,
-            },
-            rest,
-        ) = postcard::take_from_bytes(body).map_err(io::Error::other)?;
-
-        // Version 1 has no appendices.
-        let mut appendices = postcard::from_bytes::<Vec<_>>(rest)
-            .unwrap_or_default()
-            .into_iter();
-        let convert = |(mounted, tables): (_, OldTables)| {
-            Ok((
-                mounted,
-                tables.convert(appendices.next().unwrap_or_default())?,
-            ))
-        };
-        (
-            locks,
-            opens,
-            mounts.into_iter().map(convert).collect::<io::Result<_>>()?,
-        )
+    let (saved, unanswered) = match bytes.split_first() {
+        Some((&version, body)) if can_inherit(version) => decode(version, body, &mut fds)?,
+        _ => return Err(io::Error::other("its version is too different")),
     };
 
     let mut mounts = Vec::new();
     let mut unanswered = unanswered.into_iter();
-    for (number, (mounted, (mount_state, saved_mount))) in saved.into_iter().enumerate() {
-        let mount = [format!("mount-{number}"), format!("listed-{number}")];
-        let fd_keeper = format!("holder-{number}-");
-        let (_, fuse) =
-            take(&|name| mount.iter().any(|mount| name == mount)).ok_or_else(missing)?;
-        let fd_keeper = take(&|name| name.starts_with(&fd_keeper))
-            .and_then(|(name, fd)| FdKeeper::inherit(&name[fd_keeper.len()..], fd));
-        let predecessor = Some(InheritedMount::after_restart(
-            &mount_state,
-            saved_mount,
-            unanswered.next().unwrap_or_default(),
-        )?);
-
-        mounts.push(Handed {
-            mounted,
-            session: Session {
-                fuse,
-                predecessor,
-                mount_state: mount_state.into(),
-                fd_keeper,
-                hidden_root: None,
-            },
-        });
+    for (number, (mounted, tables)) in saved.mounts.into_iter().enumerate() {
+        let requests = unanswered.next().unwrap_or_default();
+        let session = inherit_session(number, tables, requests, &mut fds)?;
+        mounts.push(Handed { mounted, session });
     }
 
     Ok(Inherited {
-        locks,
-        opens,
+        locks: saved.locks,
+        opens: saved.opens,
         mounts,
         sockets: fds,
+    })
+}
+
+/// The previous daemon's knowledge of one mount.
+struct Tables {
+    mount_state: MountState,
+    saved_mount: SavedMount,
+}
+
+/// Removes the first descriptor with a wanted name.
+fn take(fds: &mut Named, is_wanted: impl Fn(&str) -> bool) -> Option<(String, OwnedFd)> {
+    let at = fds.iter().position(|(name, _)| is_wanted(name))?;
+    Some(fds.remove(at))
+}
+
+/// Like `take`, for a descriptor that the previous daemon must have left.
+fn require(fds: &mut Named, is_wanted: impl Fn(&str) -> bool) -> io::Result<OwnedFd> {
+    let (_, fd) =
+        take(fds, is_wanted).ok_or_else(|| io::Error::other("a descriptor is missing"))?;
+    Ok(fd)
+}
+
+/// Reads the saved state, and the unanswered requests of each mount if this version has them.
+fn decode(
+    version: u8,
+    body: &[u8],
+    fds: &mut Named,
+) -> io::Result<(Saved<Tables>, Vec<Vec<Unanswered>>)> {
+    if version < FIRST_WITH_MOUNT_STATES {
+        return Ok((decode_old(body)?, Vec::new()));
+    }
+
+    let (saved, rest) =
+        postcard::take_from_bytes::<Saved<SavedMount>>(body).map_err(io::Error::other)?;
+    let unanswered = if version > PREVIOUS {
+        postcard::from_bytes(rest).map_err(io::Error::other)?
+    } else {
+        Vec::new()
+    };
+
+    let mut mounts = Vec::new();
+    for (number, (mounted, saved_mount)) in saved.mounts.into_iter().enumerate() {
+        let fd = require(fds, |name| name == format!("ledger-{number}"))?;
+        let tables = Tables {
+            mount_state: MountState::open(fd.as_fd())?,
+            saved_mount,
+        };
+        mounts.push((mounted, tables));
+    }
+
+    let saved = Saved {
+        locks: saved.locks,
+        opens: saved.opens,
+        mounts,
+    };
+    Ok((saved, unanswered))
+}
+
+/// Reads the saved state of a daemon that had no mount states, and makes those from its tables.
+fn decode_old(body: &[u8]) -> io::Result<Saved<Tables>> {
+    let (saved, rest) =
+        postcard::take_from_bytes::<Saved<OldTables>>(body).map_err(io::Error::other)?;
+    // Version 1 has no appendices.
+    let mut appendices = postcard::from_bytes::<Vec<_>>(rest)
+        .unwrap_or_default()
+        .into_iter();
+
+    let mut mounts = Vec::new();
+    for (mounted, old) in saved.mounts {
+        let (mount_state, saved_mount) = old.convert(appendices.next().unwrap_or_default())?;
+        let tables = Tables {
+            mount_state,
+            saved_mount,
+        };
+        mounts.push((mounted, tables));
+    }
+
+    Ok(Saved {
+        locks: saved.locks,
+        opens: saved.opens,
+        mounts,
+    })
+}
+
+/// Joins the tables of the mount with this number to its descriptors.
+fn inherit_session(
+    number: usize,
+    tables: Tables,
+    unanswered: Vec<Unanswered>,
+    fds: &mut Named,
+) -> io::Result<Session> {
+    let names = [format!("mount-{number}"), format!("listed-{number}")];
+    let fuse = require(fds, |name| names.iter().any(|wanted| name == wanted))?;
+
+    let prefix = format!("holder-{number}-");
+    let fd_keeper = take(fds, |name| name.starts_with(&prefix))
+        .and_then(|(name, fd)| FdKeeper::inherit(&name[prefix.len()..], fd));
+
+    let Tables {
+        mount_state,
+        saved_mount,
+    } = tables;
+    let predecessor = InheritedMount::after_restart(&mount_state, saved_mount, unanswered)?;
+    Ok(Session {
+        fuse,
+        predecessor: Some(predecessor),
+        mount_state: mount_state.into(),
+        fd_keeper,
+        hidden_root: None,
     })
 }
 
@@ -331,12 +362,8 @@ impl Commands {
     /// cannot take them.
     pub(crate) async fn leave_to_systemd(&self) -> Outcome<std::convert::Infallible> {
         let successor = successor().await;
-        let handover = self
-            .hand_over(
-                true,
-                successor.as_ref().map_or(VERSION, |(_, version)| *version),
-            )
-            .await?;
+        let version = successor.as_ref().map_or(VERSION, |(_, version)| *version);
+        let handover = self.hand_over(true, version).await?;
         match successor {
             Ok(_) => descriptors::store(&handover.fds)
                 .context(|| "cannot pass the mounts to systemd".into())?,
@@ -391,23 +418,32 @@ impl Commands {
         }
     }
 
+    /// This node's incarnation, while the cluster counts it as up.
+    fn incarnation(&self) -> Option<cluster::Incarnation> {
+        let config = self.node.config();
+        let node = config.nodes.get(&self.node.cluster().local())?;
+        node.up.then_some(node.incarnation)
+    }
+
+    /// The open files of the mounted file systems, by the name of each.
+    async fn save_opens(&self, passing: &[Passing]) -> Outcome<BTreeMap<String, Opens>> {
+        let mut opens = BTreeMap::new();
+        for mount in passing {
+            let name = mount.mounted.source().fs;
+            let (_, fs) = self.node.filesystem(name).await?;
+            opens.insert(name.to_owned(), fs.save_opens().await);
+        }
+        Ok(opens)
+    }
+
     async fn pause_and_save(&self, must: bool, version: u8) -> Outcome<Handover> {
         let cluster = self.node.cluster();
         let what = || "cannot save the mounts".to_owned();
-        let life = || {
-            self.node
-                .config()
-                .nodes
-                .get(&cluster.local())
-                .filter(|node| node.up)
-                .map(|node| node.incarnation)
-        };
 
         self.mounts.resumed().await;
         // A new daemon knows only the incarnation of its predecessor at first.
         self.node.until_member().await?;
-        let before = life();
-        let mut opens = BTreeMap::new();
+        let before = self.incarnation();
         let (clients, sockets) = self
             .machine
             .listeners
@@ -417,13 +453,9 @@ impl Commands {
         let services = (self.services.expect_restart(must).await?, clients);
         let (passing, holds) = self.mounts.pause().await?;
 
-        for fs in passing.iter().map(|passing| passing.mounted.source().fs) {
-            opens.insert(
-                fs.to_owned(),
-                self.node.filesystem(fs).await?.1.save_opens().await,
-            );
-        }
+        let opens = self.save_opens(&passing).await?;
 
+        // The mounts are paused, so this flush covers everything that programs have written.
         self.node.close_accounts().await;
         self.node.write_back().await;
         self.node
@@ -444,44 +476,32 @@ impl Commands {
         let has_fd_keepers = passing.iter().all(|mount| mount.fd_keeper.is_some());
         let mut all_paused = Vec::new();
         let mut requests = Vec::new();
-        for (
-            number,
-            Passing {
-                mounted,
-                paused,
-                fd_keeper,
-            },
-        ) in passing.into_iter().enumerate()
-        {
-            let Passed {
-                fuse,
-                mount_state,
-                saved_mount,
-                unanswered,
-            } = paused.save(version > PREVIOUS).context(what)?;
-            let name = if unanswered.is_some() {
+        for (number, mount) in passing.into_iter().enumerate() {
+            let passed = mount.paused.save(version > PREVIOUS).context(what)?;
+            let name = if passed.unanswered.is_some() {
                 "listed"
             } else {
                 "mount"
             };
-            requests.push(unanswered.unwrap_or_default());
-            fds.extend([
-                (format!("{name}-{number}"), fuse),
-                (format!("ledger-{number}"), mount_state),
-            ]);
-            fds.extend(fd_keeper.map(|(name, socket)| (format!("holder-{number}-{name}"), socket)));
-            saved.mounts.push((mounted, saved_mount));
-            all_paused.push(paused);
+            fds.push((format!("{name}-{number}"), passed.fuse));
+            fds.push((format!("ledger-{number}"), passed.mount_state));
+            if let Some((name, socket)) = mount.fd_keeper {
+                fds.push((format!("holder-{number}-{name}"), socket));
+            }
+
+            requests.push(passed.unanswered.unwrap_or_default());
+            saved.mounts.push((mount.mounted, passed.saved_mount));
+            all_paused.push(mount.paused);
         }
 
-        if before.is_none() || before != life() {
+        if before.is_none() || before != self.incarnation() {
             bail!("this node was cut off from its cluster; try again");
         }
 
         let mut file =
             File::from(memfd_create("pulsar-handover", MFdFlags::MFD_CLOEXEC).context(what)?);
-        file.write_all(&postcard::to_extend(&(saved, requests), vec![version]).context(what)?)
-            .context(what)?;
+        let bytes = postcard::to_extend(&(saved, requests), vec![version]).context(what)?;
+        file.write_all(&bytes).context(what)?;
         fds.push(("state".into(), file.into()));
         fds.extend(sockets);
         tracing::info!("pulsard is restarting, and keeps its mounts");

@@ -181,6 +181,23 @@ impl Mounts {
         self.mount_again(mounted, dead).await
     }
 
+    /// The options with which a mount begins. It is read-only at first if its directory has an
+    /// anchor.
+    fn options_at_first(
+        &self,
+        mounted: &Remembered,
+        options: &table::MountOptions,
+    ) -> Outcome<table::MountOptions> {
+        let mut kept = options.kept.clone();
+        if self.anchor(&mounted.dir).was_started() {
+            kept.push("ro".to_owned());
+        }
+
+        let mut at_first = table::MountOptions::parse(&kept, true)?;
+        at_first.parsed.is_read_only_at_first = !options.parsed.is_read_only();
+        Ok(at_first)
+    }
+
     /// Mounts in the place of a dead mount, or on the bare directory.
     async fn mount_again(
         self: &Arc<Self>,
@@ -219,16 +236,7 @@ impl Mounts {
                 tokio::task::block_in_place(|| binds::of(dead, &nested, &self.driver)),
             )
         });
-        let read_only = self
-            .anchor(&mounted.dir)
-            .was_started()
-            .then(|| "ro".to_owned());
-        let mut at_first = table::MountOptions::parse(
-            &Vec::from_iter(options.kept.iter().cloned().chain(read_only)),
-            true,
-        )?;
-
-        at_first.parsed.is_read_only_at_first = !options.parsed.is_read_only();
+        let at_first = self.options_at_first(&mounted, &options)?;
         let fs = mounted.fs.clone();
         let dir = mounted.dir.clone();
         let mounting = tokio::task::spawn_blocking(move || match dead {
@@ -243,13 +251,9 @@ impl Mounts {
             .map(|mount| attacher::start(mount, &mounted.dir, cover))
             .transpose()?;
 
-        self.serve(
-            &mounted.fs,
-            &mounted.dir,
-            options.kept.clone(),
-            Session::new(fuse, attacher.is_some()),
-        )
-        .await?;
+        let session = Session::new(fuse, attacher.is_some());
+        self.serve(&mounted.fs, &mounted.dir, options.kept.clone(), session)
+            .await?;
         if let Some(mut attacher) = attacher {
             // It keeps the mount busy.
             let _ = attacher.wait().await;

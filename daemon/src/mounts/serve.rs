@@ -144,22 +144,13 @@ impl Mounts {
         }
 
         let (fs_id, opened) = self.node.filesystem(source.fs).await?;
-        let snapshot_hold = match pinned {
-            // Programs wait for a mount that continues, and the hold of the last daemon still
-            // protects it.
-            Some(number) if session.predecessor.is_some() => {
-                Some(self.node.hold_snapshot_soon(fs_id, number, Work::Mount))
-            }
-            Some(number) => Some(self.node.hold_snapshot(fs_id, number, Work::Mount).await),
-            None => None,
-        };
+        let continues = session.predecessor.is_some();
+        let snapshot_hold = self.hold_pinned(fs_id, pinned, continues).await;
 
-        let serve =
-            self.serve_options(self.node.sld().disk(fs_id), dir, &options, &session, pinned)?;
-        let serve = ServeOptions {
-            is_read_only: services::is_reserved(source.fs),
-            ..serve
-        };
+        let disk = self.node.sld().disk(fs_id);
+        let mut serve = self.serve_options(disk, dir, &options, &session, pinned)?;
+        serve.is_read_only = services::is_reserved(source.fs);
+
         let Session {
             fuse,
             predecessor,
@@ -171,7 +162,6 @@ impl Mounts {
         let has_crashed = predecessor
             .as_ref()
             .is_some_and(InheritedMount::is_of_crash);
-        let continues = predecessor.is_some();
         let opens_devices = serve.opens_devices.clone();
         let (handle, delay) = server.resume(fuse, serve, predecessor).context(what)?;
         let handle = Arc::new(Served {
@@ -190,10 +180,7 @@ impl Mounts {
         }
 
         if continues {
-            self.blocklist.lost();
-            // The mount does not know the units of inherited handles. So the search must see a
-            // program before its first error.
-            let _ = tokio::time::timeout(SEARCH_TIME_MAX, self.blocklist.clone().search()).await;
+            self.find_blocked_programs().await;
         }
 
         let mut holds = self.holds().await;
@@ -214,22 +201,39 @@ impl Mounts {
         );
         let id = self.add(mounted, handle.clone());
         holds.insert(id, hold);
-        drop((delay, holds));
+        drop(delay);
+        drop(holds);
+
         self.remember();
-        self.events().add(
-            Kind::Mount,
-            false,
-            format!("{fs} is mounted on {}", dir.display()),
-        );
-        tokio::spawn(Mounts::follow(
-            Arc::downgrade(self),
-            id,
-            handle,
-            opened,
-            mount_state,
-            snapshot_hold,
-        ));
+        let text = format!("{fs} is mounted on {}", dir.display());
+        self.events().add(Kind::Mount, false, text);
+        let this = Arc::downgrade(self);
+        let following = Mounts::follow(this, id, handle, opened, mount_state, snapshot_hold);
+        tokio::spawn(following);
         Ok(())
+    }
+
+    /// Protects the snapshot that a mount shows, if it shows one.
+    async fn hold_pinned(
+        &self,
+        fs: cluster::FsId,
+        pinned: Option<SnapshotPoint>,
+        continues: bool,
+    ) -> Option<SnapshotHold> {
+        let number = pinned?;
+        if continues {
+            // Programs wait for a mount that continues, and the hold of the last daemon still
+            // protects it.
+            return Some(self.node.hold_snapshot_soon(fs, number, Work::Mount));
+        }
+        Some(self.node.hold_snapshot(fs, number, Work::Mount).await)
+    }
+
+    /// A mount that continues does not know the units of inherited handles. So this search must see
+    /// a program before its first error.
+    async fn find_blocked_programs(&self) {
+        self.blocklist.lost();
+        let _ = tokio::time::timeout(SEARCH_TIME_MAX, self.blocklist.clone().search()).await;
     }
 
     fn serve_options(

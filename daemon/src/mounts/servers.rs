@@ -38,10 +38,10 @@ impl Mounts {
         server.on_loss(Box::new(move |lost| {
             // Any thread may report a loss.
             let _runtime = runtime.enter();
-            for blocklist in &blocklist.upgrade() {
+            if let Some(blocklist) = &blocklist.upgrade() {
                 blocklist.lost();
             }
-            for node in &node.upgrade() {
+            if let Some(node) = &node.upgrade() {
                 tell(node, &name, &lost);
             }
         }));

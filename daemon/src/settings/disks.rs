@@ -8,7 +8,8 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use toml::Spanned;
 
-/// Where the text lists its disks: in sections `[[disk]]`, or in an array `disk = [{ path = … }]`.
+/// Where the text lists its disks: in sections `[[disk]]`, or in an array
+/// `disk = [{ path = … }]`.
 #[derive(Deserialize)]
 struct Places {
     disk: Option<Spanned<Vec<Spanned<Entry>>>>,

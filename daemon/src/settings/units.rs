@@ -13,7 +13,8 @@ impl TryFrom<String> for UnitPattern {
     fn try_from(text: String) -> Result<UnitPattern, String> {
         if !crate::units::is_name(&text.replace('*', "x")) {
             return Err(format!(
-                r#"{text:?} is no name of a unit; write names such as "nginx" or "postgresql@*", or "*" for all"#
+                "{text:?} is no name of a unit; write names such as \"nginx\" or \
+                 \"postgresql@*\", or \"*\" for all"
             ));
         }
 

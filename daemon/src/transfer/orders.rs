@@ -104,10 +104,13 @@ impl Route {
         let file = self.consent(settings);
         let record = || {
             let dir = file.parent().unwrap_or(&file);
-            std::fs::create_dir_all(dir).and_then(|()| std::fs::File::create(&file)?.sync_all())?;
-            dir.ancestors()
-                .take(2)
-                .try_for_each(|dir| std::fs::File::open(dir)?.sync_all())
+            std::fs::create_dir_all(dir)?;
+            std::fs::File::create(&file)?.sync_all()?;
+            // The directory may be new too, so its parent needs a sync as well.
+            for dir in dir.ancestors().take(2) {
+                std::fs::File::open(dir)?.sync_all()?;
+            }
+            std::io::Result::Ok(())
         };
         tokio::task::block_in_place(record).context(|| format!("cannot write {}", file.display()))
     }
@@ -115,6 +118,62 @@ impl Route {
     pub(super) fn has_consent(&self, settings: &Settings) -> bool {
         self.consent(settings).exists() || settings.allow.iter().any(|user| user == "root")
     }
+}
+
+/// Refuses a route with a command that the wish does not repeat. This node would run the command
+/// of another node's administrator as root.
+fn require_repeated_commands(wish: &Wish, route: &Route) -> Outcome<()> {
+    for (option, given, used) in [
+        ("ssh", &wish.ssh, &route.ssh),
+        ("remote-program", &wish.options.program, &route.program),
+    ] {
+        if let Some(used) = used
+            && given.is_none()
+        {
+            return Err(usage(format!(
+                "the replication has --{option} {used:?}; repeat that option on this node"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Lets a reversed replication keep its exclusions, and warns of a new directory. Returns the notes
+/// for the administrator.
+async fn adjust_to_copy(
+    fs: &Opened,
+    wish: &Wish,
+    old: Option<&(Replica, ReplicaOptions)>,
+    options: &mut ReplicaOptions,
+) -> Outcome<Vec<String>> {
+    let name = &fs.name;
+    let mut notes = Vec::new();
+    if wish.start == Start::Reverse && options.exclude.is_empty() && !wish.reset {
+        let received = Box::pin(fs.last_received()).await?;
+        options.exclude = received.newest_exclusions().patterns().into();
+        if !options.exclude.is_empty() {
+            notes.push(format!("the runs still leave out {:?}", options.exclude));
+        }
+    }
+
+    if wish.start == Start::Plain
+        && old.is_some_and(|(old, kept)| old.last.is_some() && kept.dir != options.dir)
+    {
+        notes.push(format!(
+            "warning: the copy has another directory, so it needs 'pulsar replicate verify \
+                 {name} --repair'"
+        ));
+    }
+    Ok(notes)
+}
+
+async fn require_directory(fs: &Opened, dir: &str) -> Outcome<()> {
+    let found = fs.fs.lookup_path(dir.trim_matches('/').as_bytes()).await;
+    if !found.is_ok_and(|found| found.kind == fs::FileKind::Directory) {
+        let name = &fs.name;
+        bail!("{name} has no directory {dir}; --dir takes a path from its root");
+    }
+    Ok(())
 }
 
 /// The directory that a replication copies.
@@ -391,55 +450,20 @@ impl Commands {
         let node = self.node.cluster().local();
         let old = fs.replica(&target).ok();
         let mut orders = wish.applied_to(old.clone(), address.is_remote())?;
-        let mut notes = Vec::new();
-        if wish.start == Start::Reverse && orders.1.exclude.is_empty() && !wish.reset {
-            orders.1.exclude = Box::pin(fs.last_received())
-                .await?
-                .newest_exclusions()
-                .patterns()
-                .into();
-            notes.extend(
-                (!orders.1.exclude.is_empty())
-                    .then(|| format!("the runs still leave out {:?}", orders.1.exclude)),
-            );
-        }
-
-        if wish.start == Start::Plain
-            && old
-                .as_ref()
-                .is_some_and(|(old, kept)| old.last.is_some() && kept.dir != orders.1.dir)
-        {
-            notes.push(format!(
-                "warning: the copy has another directory, so it needs 'pulsar replicate verify \
-                 {name} --repair'"
-            ));
-        }
+        let (_, options) = &mut orders;
+        let mut notes = adjust_to_copy(fs, wish, old.as_ref(), options).await?;
 
         let route = fs.route(&target, &orders);
         let is_known = old.is_some_and(|old| fs.route(&target, &old).consent(&settings).exists());
-        for (option, given, used) in [
-            ("ssh", &wish.ssh, &route.ssh),
-            ("remote-program", &wish.options.program, &route.program),
-        ] {
-            // This node would run the command of another node's administrator as root.
-            if let Some(used) = used.as_ref().filter(|_| given.is_none() && !is_known) {
-                return Err(usage(format!(
-                    "the replication has --{option} {used:?}; repeat that option on this node"
-                )));
-            }
+        if !is_known {
+            require_repeated_commands(wish, &route)?;
         }
 
-        let replica = Replica {
-            node,
-            added: now(&self.node),
-            ..orders.0
-        };
-        let options = orders.1;
+        let (mut replica, options) = orders;
+        replica.node = node;
+        replica.added = now(&self.node);
         if let Some(dir) = &options.dir {
-            let found = fs.fs.lookup_path(dir.trim_matches('/').as_bytes()).await;
-            if !found.is_ok_and(|found| found.kind == fs::FileKind::Directory) {
-                bail!("{name} has no directory {dir}; --dir takes a path from its root");
-            }
+            require_directory(fs, dir).await?;
         }
 
         let is_plain = options == ReplicaOptions::default() && wish.start != Start::Reverse;
@@ -470,17 +494,7 @@ impl Commands {
         route.record_consent(&settings)?;
 
         let every = duration(replica.every);
-        if self.node.config().level >= Level::HOLDS {
-            self.node
-                .change_sites(
-                    fs.id,
-                    SiteCommand::Replicate(target.clone(), Box::new((replica, options))),
-                )
-                .await?;
-        } else {
-            fs.change(SnapshotCommand::Replicate(target.clone(), Some(replica)))
-                .await?;
-        }
+        self.store_replica(fs, &target, replica, options).await?;
 
         if task_lock.is_some() {
             let trigger = if wish.start == Start::Adopt {
@@ -501,7 +515,26 @@ impl Commands {
             "{node} copies {name} to {target} every {every}; 'pulsar replicate status' shows the \
              runs"
         );
-        Ok(Vec::from_iter([done].into_iter().chain(notes)).join("\n"))
+        notes.insert(0, done);
+        Ok(notes.join("\n"))
+    }
+
+    /// Puts a replication into the configuration, with the command that all nodes know.
+    async fn store_replica(
+        &self,
+        fs: &Opened,
+        target: &str,
+        replica: Replica,
+        options: ReplicaOptions,
+    ) -> Outcome<()> {
+        if self.node.config().level >= Level::HOLDS {
+            let command = SiteCommand::Replicate(target.to_owned(), Box::new((replica, options)));
+            self.node.change_sites(fs.id, command).await?;
+        } else {
+            let command = SnapshotCommand::Replicate(target.to_owned(), Some(replica));
+            fs.change(command).await?;
+        }
+        Ok(())
     }
 
     pub(super) async fn remove_replica(&self, fs: &Opened, target: &str) -> Outcome<String> {

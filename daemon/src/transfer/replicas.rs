@@ -252,9 +252,13 @@ impl Commands {
         let runner = self.runner(fs, target, trigger, meter)?;
         let mut views = self.node.cluster().view();
         let before = Health::of(&fs.snapshots(), target, &runner.replica, now(&self.node));
+        let removed = views.wait_for(|view| {
+            let snapshots = view.config.snapshots_of(fs.id);
+            !snapshots.replicas.contains_key(target)
+        });
         let result = tokio::select! {
             biased;
-            _ = views.wait_for(|view| !view.config.snapshots_of(fs.id).replicas.contains_key(target)) => bail!("somebody has removed the replication meanwhile"),
+            _ = removed => bail!("somebody has removed the replication meanwhile"),
             result = Box::pin(runner.run()) => result,
         };
         let (

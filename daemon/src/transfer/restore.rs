@@ -138,16 +138,12 @@ impl Opened {
         } else {
             self.side(None).await?
         };
-        let plan = self
+        let mut plan = self
             .plan_restore(order, (&snapshot, &present.1), meter)
             .await;
-        let plan = plan.and_then(|plan| {
-            if goes_on() {
-                Ok(plan)
-            } else {
-                Err(Failure::new("the client has gone"))
-            }
-        });
+        if plan.is_ok() && !goes_on() {
+            plan = Err(Failure::new("the client has gone"));
+        }
         if plan.is_err() || !saves {
             self.delete([&present.1].into_iter()).await?;
         }
@@ -183,21 +179,8 @@ impl Opened {
                 meter.set(text, done, total)
             })
             .await;
-        let restored = restored.map_err(|error| {
-            let why = if error == FsError::Stale {
-                "somebody has deleted its snapshot".into()
-            } else {
-                error.to_string()
-            };
-            let kept = report
-                .saved
-                .as_ref()
-                .map(|saved| format!("; {saved} keeps the state before it"))
-                .unwrap_or_default();
-            Failure::new(format!(
-                "the restore has stopped halfway: {why}. Run it again{kept}"
-            ))
-        })?;
+        let restored =
+            restored.map_err(|error| stopped_halfway(&error, report.saved.as_deref()))?;
 
         let notices = self.node.notices();
         for (done, ino) in (0..).zip(&restored.reowned) {
@@ -218,6 +201,22 @@ impl Opened {
             ..report
         })
     }
+}
+
+/// The failure of a restore that has begun. `saved` is the snapshot of the state before it.
+fn stopped_halfway(error: &FsError, saved: Option<&str>) -> Failure {
+    let why = if *error == FsError::Stale {
+        "somebody has deleted its snapshot".into()
+    } else {
+        error.to_string()
+    };
+    let kept = match saved {
+        Some(saved) => format!("; {saved} keeps the state before it"),
+        None => String::new(),
+    };
+    Failure::new(format!(
+        "the restore has stopped halfway: {why}. Run it again{kept}"
+    ))
 }
 
 fn reason(error: &FsError) -> String {

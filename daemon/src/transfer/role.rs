@@ -62,14 +62,15 @@ enum Terms {
 }
 
 fn judge(all: &Snapshots, applicant: &Applicant) -> Result<Terms, &'static str> {
-    let is_source = !all.replicas.is_empty() && !all.shown().any(|own| own.has_arrived_whole());
+    let is_source =
+        !all.replicas.is_empty() && !all.shown().any(|snapshot| snapshot.has_arrived_whole());
     match all.sites.role {
         Some(Role::Replica) => Ok(Terms::AsItIs),
         Some(Role::Promoting) => Err(PROMOTED),
         Some(Role::Promoted) => {
-            let base = all
-                .ways_back()
-                .find(|own| Some(own.title.uuid) == applicant.base && !applicant.is_restricted);
+            let base = all.ways_back().find(|snapshot| {
+                Some(snapshot.title.uuid) == applicant.base && !applicant.is_restricted
+            });
             base.map(|base| Terms::WayBack(base.title.name.clone()))
                 .ok_or(PROMOTED)
         }
@@ -79,7 +80,7 @@ fn judge(all: &Snapshots, applicant: &Applicant) -> Result<Terms, &'static str> 
         // A replication into its own source must not make that read-only.
         None if applicant
             .first
-            .is_some_and(|first| all.shown().all(|own| own.title.uuid != first)) =>
+            .is_some_and(|first| all.shown().all(|snapshot| snapshot.title.uuid != first)) =>
         {
             Ok(Terms::NewReplica)
         }

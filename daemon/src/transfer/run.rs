@@ -24,9 +24,10 @@ const END_TIME_MAX: Duration = Duration::from_secs(2 * 3600);
 /// missing in the one before.
 const ROUNDS_MAX: usize = 4;
 
-/// The timetable pauses below this number of free blocks, unless that exceeds this part of the file
-/// system.
-const FREE_MIN: (u64, u64) = (1 << 16, 200);
+/// The timetable pauses below this number of free blocks.
+const FREE_BLOCKS_MIN: u64 = 1 << 16;
+/// A small file system needs only one free block in this many.
+const BLOCKS_PER_FREE_BLOCK: u64 = 200;
 
 /// The remedy for a copy on which no stream of changes fits.
 const MENDS: &str = "'pulsar replicate verify --repair' compares it, and sends what differs";
@@ -87,10 +88,12 @@ fn plan(own: &Snapshots, target: &TargetReport, has_run: bool, force: bool) -> O
     if let Some(partial) = &target.partial {
         // With `force`, a target on Pulsar returns to the stream's base. So it gets rid of a stream
         // that can never end.
-        let can_return = partial
-            .from
-            .as_ref()
-            .is_some_and(|from| target.snapshots.iter().any(|own| own.uuid == from.uuid));
+        let can_return = partial.from.as_ref().is_some_and(|from| {
+            target
+                .snapshots
+                .iter()
+                .any(|snapshot| snapshot.uuid == from.uuid)
+        });
         if !(force && can_return) {
             return Ok(Plan::Resume(
                 partial.from.as_ref().map(find).transpose()?,
@@ -281,16 +284,13 @@ impl Runner<'_> {
         };
 
         let (bytes, printed) = Box::pin(converse(receiver, END_TIME_MAX, feed)).await?;
-        (course.run.bytes, course.run.seconds) = (
-            course.run.bytes + bytes,
-            course.run.seconds + began.elapsed().as_secs(),
-        );
-        course
-            .warnings
-            .extend(Some(printed.warnings).filter(|text| !text.is_empty()));
-        self.accept(read_report(&printed.output)?)
-            .await
-            .map(|report| course.report = report)
+        course.run.bytes += bytes;
+        course.run.seconds += began.elapsed().as_secs();
+        if !printed.warnings.is_empty() {
+            course.warnings.push(printed.warnings);
+        }
+        course.report = self.accept(read_report(&printed.output)?).await?;
+        Ok(())
     }
 
     /// Sends changes, and records them as a further part of a run.
@@ -350,7 +350,7 @@ impl Runner<'_> {
             .context(|| "the free space is unknown".into())?;
         if !usage.is_partial
             && usage.for_removals == 0
-            && usage.free < FREE_MIN.0.min(usage.blocks / FREE_MIN.1)
+            && usage.free < FREE_BLOCKS_MIN.min(usage.blocks / BLOCKS_PER_FREE_BLOCK)
         {
             bail!("the source is full; remove some files");
         }

@@ -36,8 +36,8 @@ impl Opened {
         let all = self.snapshots();
         all.shown()
             .rev()
-            .filter(|own| has_arrived_in(own, dir) != Some(false))
-            .map(|own| (&version(own)).into())
+            .filter(|snapshot| has_arrived_in(snapshot, dir) != Some(false))
+            .map(|snapshot| (&version(snapshot)).into())
             .collect()
     }
 
@@ -146,7 +146,7 @@ impl Opened {
         let all = self.snapshots();
         let whole = all
             .in_this_role()
-            .filter(|own| own.has_arrived_whole() && own.number < taken.number)
+            .filter(|snapshot| snapshot.has_arrived_whole() && snapshot.number < taken.number)
             .last();
         let Some(whole) = whole.filter(|_| all.sites.is_read_only()) else {
             return Ok(true);
@@ -181,7 +181,7 @@ impl Opened {
                 self.snapshots()
                     .all
                     .into_iter()
-                    .filter(|own| has_arrived_in(own, dir) == Some(true)),
+                    .filter(|snapshot| has_arrived_in(snapshot, dir) == Some(true)),
             )
         };
 
@@ -205,8 +205,11 @@ impl Opened {
         // source's identity.
         if taken.has_arrived_whole() && self.snapshots().sites.role == Some(Role::Promoted) {
             let all = self.snapshots();
-            self.delete(all.in_this_role().filter(|own| own.number == taken.number))
-                .await?;
+            self.delete(
+                all.in_this_role()
+                    .filter(|snapshot| snapshot.number == taken.number),
+            )
+            .await?;
             bail!("{}", node::report::replicas::PROMOTED);
         }
 
@@ -225,14 +228,17 @@ impl Opened {
         }
 
         let all = self.snapshots();
-        let from = subject
-            .from
-            .as_ref()
-            .and_then(|from| all.shown().find(|own| own.title.uuid == from.uuid));
+        let from = subject.from.as_ref().and_then(|from| {
+            all.shown()
+                .find(|snapshot| snapshot.title.uuid == from.uuid)
+        });
 
         // The first stream of this replica builds on what it has sent, so the direction has turned.
         let is_first = all.sites.is_read_only()
-            && all.in_this_role().find(|own| own.has_arrived_whole()) == Some(&taken);
+            && all
+                .in_this_role()
+                .find(|snapshot| snapshot.has_arrived_whole())
+                == Some(&taken);
         if let Some(target) = from
             .and_then(|from| all.holder(from))
             .filter(|_| is_first && subject.is_replica)

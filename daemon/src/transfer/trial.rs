@@ -17,7 +17,9 @@ pub(super) struct Pair<'a> {
 
 impl Pair<'_> {
     fn has(&self, uuid: &str) -> bool {
-        self.own.shown().any(|own| hex(&own.title.uuid) == uuid)
+        self.own
+            .shown()
+            .any(|snapshot| hex(&snapshot.title.uuid) == uuid)
     }
 
     /// The target, if it is a whole file system of Pulsar.

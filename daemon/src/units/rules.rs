@@ -4,7 +4,8 @@ use crate::settings::matches_unit;
 use services::shell::Properties;
 
 /// The properties of a unit that these rules and the restarts need.
-pub(super) const PROPERTIES: &str = "Names,ActiveState,Job,InvocationID,InactiveExitTimestampMonotonic,ControlGroup,BoundBy,\
+pub(super) const PROPERTIES: &str = "Names,ActiveState,Job,InvocationID,\
+     InactiveExitTimestampMonotonic,ControlGroup,BoundBy,\
      DropInPaths,Transient,Type,TriggeredBy,KillMode,Delegate,StandardInput,CanStart,FailureAction";
 
 /// These run the logins and the jobs of users, or the machine itself.
