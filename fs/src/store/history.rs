@@ -505,3 +505,6 @@ impl History {
         Ok(nodes)
     }
 }
+
+#[cfg(test)]
+mod tests;

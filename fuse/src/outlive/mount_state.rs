@@ -676,6 +676,8 @@ impl MountState {
 
 #[cfg(test)]
 mod tests {
+    mod layout;
+
     use super::*;
     use std::collections::HashSet;
 
