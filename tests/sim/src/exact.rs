@@ -120,7 +120,7 @@ pub async fn run(
         None
     };
     let top = side.as_ref().map(|_| TOPS[0]);
-    for album in &mut album {
+    if let Some(album) = &mut album {
         album.top = top;
     }
 

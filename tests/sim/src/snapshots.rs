@@ -488,7 +488,7 @@ async fn check_space(world: &mut World, faults: bool) -> Result<(), String> {
         for who in [Who::Project(0), Who::User(found.uid), Who::Group(found.gid)] {
             let (blocks, files) = sums.entry(who).or_default();
             *blocks = *blocks + 1 + found.blocks as i64;
-            *files = *files + 1;
+            *files += 1;
         }
     }
 

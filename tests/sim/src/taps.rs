@@ -145,7 +145,7 @@ impl Witnesses for Tapped<Box<dyn Witnesses>> {
                 return answers;
             }
 
-            for held in &mut self.tap.taps.lock().held {
+            if let Some(held) = &mut self.tap.taps.lock().held {
                 *held += 1;
             }
             while self.tap.taps.lock().held.is_some() {

@@ -194,7 +194,7 @@ impl State {
         if self.pool == Pool::Ready {
             self.pool = Pool::Empty;
             self.block = Block::Unleased;
-            self.revision = self.revision + 1;
+            self.revision += 1;
         }
         Found::Something
     }
@@ -248,7 +248,7 @@ impl State {
             (Action::Return, Block::Suspect, _) => self.block = Block::Unleased,
             (Action::Return, Block::Away, _) => {
                 self.block = Block::Unleased;
-                self.revision = self.revision + 1;
+                self.revision += 1;
             }
             (Action::OtherGrows, Block::Nowhere, Pool::Ready) => drop(self.grow()),
             (Action::OtherLeases, Block::Mine | Block::OtherUse | Block::Unleased, _) => {
@@ -265,7 +265,7 @@ impl State {
             ) if is_entered && self.is_withholding => {
                 self.block = Block::Nowhere;
                 self.pool = Pool::Zeroing;
-                self.revision = self.revision + 1;
+                self.revision += 1;
             }
             (Action::HangOrThaw, ..) => self.is_hung ^= true,
             (Action::LoseOrRegainLease, ..) => self.is_cut_off ^= true,

@@ -256,7 +256,7 @@ impl TokenModel {
             .iter_mut()
             .filter(|(other, _)| has_written && **other != id)
         {
-            for cached in &mut other.cached {
+            if let Some(cached) = &mut other.cached {
                 cached.is_current = false;
             }
         }
@@ -461,7 +461,7 @@ impl Model for TokenModel {
                     h.flushed_with(generation, object, Vec::new(), out)
                 }) {
                     Some(grant) => {
-                        for cached in &mut node.cached {
+                        if let Some(cached) = &mut node.cached {
                             cached.asleep = Some(grant);
                         }
                     }

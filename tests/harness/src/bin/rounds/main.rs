@@ -668,7 +668,7 @@ fn run(args: &Args) -> Result<u64, String> {
     match result {
         Err(why) if found == 0 => Err(why),
         result => {
-            for why in &result.err() {
+            if let Some(why) = &result.err() {
                 eprintln!("rounds: {why}");
             }
             Ok(found)
