@@ -1,0 +1,153 @@
+#!/bin/bash
+# Stores a small cluster with all features of a release: `write.sh PULSAR`. It creates cluster.tar.xz and cluster.listing.gz in the
+# folder of that release. It needs root. The cluster has its own keys, which protect nothing.
+set -euo pipefail
+pulsar=$(realpath "$1")
+here=$(dirname "$(realpath "$0")")
+read -r _ version _ < <("$pulsar" --version)
+release=$here/../$version
+if [ -e "$release/cluster.tar.xz" ]; then
+    echo "$version has a stored cluster, and that never changes" >&2
+    exit 1
+fi
+
+# The nodes record the id of the boot. With an id of its own, the cluster has come through a reboot wherever a test opens it.
+if [ "${2:-}" != --unshared ]; then
+    exec unshare --mount "$0" "$pulsar" --unshared
+fi
+id=$(mktemp)
+cat /proc/sys/kernel/random/uuid >"$id"
+mount --bind "$id" /proc/sys/kernel/random/boot_id
+rm "$id"
+
+dir=$(mktemp -d /var/tmp/pulsar-stored.XXXXXX)
+trap 'umount -l "$dir/copy" 2>/dev/null || true; "$pulsar" dev down --dir "$dir" >/dev/null; rm -rf --one-file-system "$dir"' EXIT
+cd "$dir"
+export PATH=$dir/bin:$PATH PULSAR_CONFIG=$dir/state/n1/pulsar.toml
+
+has() { pulsar "$@" --help >/dev/null 2>&1; }
+
+tell_store() { pulsar dev --dir . exec 1 -- "$here/store.sh"; }
+
+write_files() {
+    mkdir n1/files
+    "$here/../../formats/fill.sh" n{1,2,3}/files
+    echo fixed >n1/immutable
+    echo growing >n1/append-only
+    chattr +i n1/immutable
+    chattr +a n1/append-only
+}
+
+# The two snapshots and the present differ in data, in names and in attributes.
+take_snapshots() {
+    pulsar snapshot create dev first
+    echo changed | dd of=n2/files/large bs=1 seek=500000 conv=notrunc status=none
+    mv n2/files/directory/below n2/files/above
+    rm n3/files/grows n3/files/directory/5-*
+    chmod 600 n1/files/small
+    setfattr -n user.color -v red n1/files/small
+
+    pulsar snapshot create dev deleted
+    truncate -s 70000 n3/files/grows-too
+    pulsar snapshot create dev second
+    pulsar snapshot delete dev deleted </dev/null
+    if has snapshot hold; then
+        pulsar snapshot hold dev first --tag audit
+    fi
+}
+
+set_quotas() {
+    mkdir n1/limited
+    pulsar quota set "$dir/n1/limited" --size 1M --files 20
+    pulsar quota set dev --user 12 --size 30M
+    pulsar quota set dev --group 34 --files 400
+    seq 20000 >n2/limited/counted
+}
+
+add_services() {
+    pulsar ha add greeter --on n2,n3 --env GREETING=hello -- sh -c 'echo "$GREETING from $PULSAR_SERVICE"; exec sleep infinity'
+    pulsar ha add resting -- sleep infinity
+    pulsar ha stop resting
+
+    pulsar kv add store --listen 6379
+    tell_store <<END
+set text plain
+set gone soon
+set lasting long
+expireat lasting 4102444800
+incrby counter 41
+rpush list a b c
+hset hash field value
+sadd set member
+END
+
+    pulsar troupe add sum -- sh -c 'sum=0; while read -r more; do sum=$((sum + more)); echo $sum; done'
+    pulsar troupe call sum --id first 40
+}
+
+create_volumes() {
+    pulsar volume create db --size 20M --exclusive
+    seq 5000 >"$(pulsar volume path db)/rows"
+    pulsar volume clone db twin
+    pulsar volume resize twin 30M
+    echo more >>"$(pulsar volume path twin)/rows"
+}
+
+# The file system `copy` stands for the second site. The interval is short, so a run is due whenever a test opens the cluster.
+replicate() {
+    pulsar mkfs copy
+    mkdir copy n1/sent
+    pulsar mount copy copy
+    seq 5000 >n1/sent/kept
+    echo old >n1/sent/changed
+    echo doomed >n1/sent/removed
+
+    ln -s "$here/second-site.sh" bin/second-site
+    pulsar replicate add dev b:/copy --dir /sent --every 1m --ssh second-site
+    pulsar replicate run dev
+    rm bin/second-site
+
+    # The next run has to send these changes.
+    echo new >n1/sent/changed
+    rm n1/sent/removed
+}
+
+# Only the logs will have these changes.
+change_last() {
+    echo last >n3/files/last
+    rm -r n2/files/above
+    echo again | dd of=n1/files/large bs=1 seek=600000 conv=notrunc status=none
+    tell_store <<END
+del gone
+incr counter
+END
+    pulsar troupe call sum 2
+}
+
+# The cluster has its own network, so its addresses are free on any machine.
+"$pulsar" dev up --dir . --netns --disk-size 2G
+mkdir bin
+ln -s "$pulsar" bin/pulsar
+write_files
+set_quotas
+take_snapshots
+add_services
+if has volume; then
+    create_volumes
+    replicate
+fi
+change_last
+
+"$here/list.sh" "$dir" >listing
+for mount in n1 n2 n3; do
+    sync -f "$mount"
+done
+pulsar dev kill 1 2 3 --dir .
+pulsar dev down --keep --dir .
+
+# The test that unpacks the cluster fills in its path.
+mkdir -p "$release" packed
+tar -cS --exclude='*.log' --exclude='*.pid' --exclude='*.sock' dev.json state | tar -x -C packed
+grep -rlIZ "$dir" packed --exclude=disk.img | xargs -0 sed -i "s|$dir|@DIR@|g"
+tar -cS --numeric-owner -C packed dev.json state | xz -9 >"$release/cluster.tar.xz"
+gzip -9n <listing >"$release/cluster.listing.gz"
