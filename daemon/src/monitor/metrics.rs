@@ -603,6 +603,8 @@ fn of_operations(out: &mut Metrics, [cluster, node]: [Label<'_>; 2], work: &Work
 
 #[cfg(test)]
 mod tests {
+    mod promises;
+
     use super::*;
     use node::report::status::assess;
     use node::testing::{facts, three, view};

@@ -5,6 +5,8 @@
 //!
 //! Invariant: nothing here removes a line, or writes into the folder of a release.
 
+pub mod source;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{ErrorKind, Write};

@@ -751,6 +751,8 @@ impl From<Verb> for TaskAction {
 
 #[cfg(test)]
 mod tests {
+    mod promises;
+
     use super::*;
 
     #[test]

@@ -39,6 +39,7 @@ mod pointers;
 mod pool;
 mod posix;
 mod programs;
+mod promises;
 mod quotas;
 mod reach;
 mod replicas;
