@@ -16,7 +16,7 @@ use crate::ops::{FileSystem, load_even_removed};
 use crate::store::history::{Found, History};
 use crate::store::inode::{Age, Ino};
 use crate::store::transaction::{Source, read_each};
-use crate::upkeep::frozen::Frozen;
+use crate::upkeep::frozen::{Frozen, SnapshotBlocks};
 use cluster::config::{Snapshot, SnapshotPoint};
 use cluster::{BlockNo, BoxFuture};
 use sld::{Block, BlockRead, Disk, DiskError, FlushTarget, Kind, Mode, ObjectId, Tag};
@@ -84,6 +84,23 @@ pub(crate) struct AsOf {
 
 /// The places in a request of the blocks that have changed since the snapshot, by owner and block.
 type Misses = BTreeMap<Ino, BTreeMap<BlockNo, Vec<usize>>>;
+
+impl Frozen {
+    /// A disk with the contents of a snapshot.
+    pub fn as_of(disk: Arc<dyn Disk>, snapshot: &Snapshot) -> Self {
+        let blocks = AsOf::new(disk.clone(), snapshot);
+        Frozen::showing(disk, Box::new(blocks))
+    }
+}
+
+impl SnapshotBlocks for AsOf {
+    fn read_owned<'a>(
+        &'a self,
+        blocks: &'a [(ObjectId, BlockNo)],
+    ) -> BoxFuture<'a, Read<Vec<Read<Block>>>> {
+        self.owned(blocks)
+    }
+}
 
 impl AsOf {
     /// The blocks of a snapshot of this disk.

@@ -4,8 +4,7 @@
 //!
 //! Tokens are always granted, and every change is refused as if no space was left.
 
-use crate::snapshot::AsOf;
-use cluster::config::{Life, Snapshot, Snapshots};
+use cluster::config::{Life, Snapshots};
 use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, MirrorId};
 use lru::LruCache;
 use parking_lot::Mutex;
@@ -21,11 +20,20 @@ use std::sync::Arc;
 /// Blocks kept in memory: 16 MiB. They are mostly inodes and directories.
 const CACHE_BLOCKS: NonZeroUsize = NonZeroUsize::new((16 << 20) / BLOCK_SIZE).unwrap();
 
+/// The blocks of one snapshot. The module `snapshot` knows where they are, and builds on this one.
+pub(crate) trait SnapshotBlocks: Send + Sync {
+    /// Reads blocks for their owners. A block that the snapshot lacks fails by itself.
+    fn read_owned<'a>(
+        &'a self,
+        blocks: &'a [(ObjectId, BlockNo)],
+    ) -> BoxFuture<'a, Result<Vec<Result<Block, DiskError>>, DiskError>>;
+}
+
 /// A read-only disk.
 pub struct Frozen {
     source: Arc<dyn StoredBlocks>,
     /// If this is set, reads for an owner return the blocks of that snapshot.
-    snapshot: Option<AsOf>,
+    snapshot: Option<Box<dyn SnapshotBlocks>>,
     cache: Mutex<LruCache<(ObjectId, BlockNo), Block>>,
     /// The inodes that a listing will read next. They come along with the first of them.
     ahead: Mutex<Vec<(ObjectId, BlockNo)>>,
@@ -43,11 +51,14 @@ impl Frozen {
         }
     }
 
-    /// A disk with the contents of a snapshot.
-    pub fn as_of(disk: Arc<dyn Disk>, snapshot: &Snapshot) -> Self {
+    /// A disk whose reads for an owner return the blocks of a snapshot.
+    pub(crate) fn showing(
+        source: Arc<dyn StoredBlocks>,
+        snapshot: Box<dyn SnapshotBlocks>,
+    ) -> Self {
         Frozen {
-            snapshot: Some(AsOf::new(disk.clone(), snapshot)),
-            ..Frozen::new(disk)
+            snapshot: Some(snapshot),
+            ..Frozen::new(source)
         }
     }
 
@@ -57,7 +68,7 @@ impl Frozen {
         blocks: &[(ObjectId, BlockNo)],
     ) -> Result<Vec<Result<Block, DiskError>>, DiskError> {
         if let Some(snapshot) = &self.snapshot {
-            return snapshot.owned(blocks).await;
+            return snapshot.read_owned(blocks).await;
         }
 
         let numbers = Vec::from_iter(blocks.iter().map(|(_, block)| *block));
