@@ -201,8 +201,8 @@ impl Peers {
         end: Instant,
     ) -> VecMap<NodeId, Envelope> {
         let mut asked = Vec::new();
-        let room = WAITING_MAX.saturating_sub(self.calls.waiting());
-        for node in nodes.iter().take(room) {
+        let allowed = WAITING_MAX.saturating_sub(self.calls.waiting());
+        for node in nodes.iter().take(allowed) {
             let call = self.calls.begin(*node);
             let wire = Wire::Question {
                 id: call.number,

@@ -223,7 +223,7 @@ fn of_nodes_and_disks(out: &mut Metrics, cluster: Label<'_>, status: &Status) {
 
 fn of_service(out: &mut Metrics, cluster: Label<'_>, service: &ServiceStatus) {
     let labels @ [_, name, _] = [cluster, ("name", &service.name), ("seat", &service.group)];
-    let mut seat_up = |group: &str, node: Option<&str>, state: ServiceState| {
+    let mut group_up = |group: &str, node: Option<&str>, state: ServiceState| {
         let labels = [
             cluster,
             name,
@@ -234,10 +234,10 @@ fn of_service(out: &mut Metrics, cluster: Label<'_>, service: &ServiceStatus) {
         out.gauge("seat_up", "Whether the service is ready.", &labels, is_up);
     };
     if service.partitions.is_empty() {
-        seat_up(&service.group, service.node.as_deref(), service.state);
+        group_up(&service.group, service.node.as_deref(), service.state);
     }
     for part in &service.partitions {
-        seat_up(&part.group, part.node.as_deref(), part.state);
+        group_up(&part.group, part.node.as_deref(), part.state);
     }
 
     if let Some(count) = service.disagreements {

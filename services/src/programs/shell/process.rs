@@ -194,7 +194,9 @@ impl Process {
                     directive.map_or(Input::DaemonGone, |directive| self.translate(directive))
                 }
                 accepted = listener.accept(), if !is_connected => {
-                    (daemon, told) = (Some(wire::open(accepted?.0, |_| {})), None);
+                    let (stream, _) = accepted?;
+                    daemon = Some(wire::open(stream, |_| {}));
+                    told = None;
                     Input::Tick
                 }
                 Some(input) = inbox.recv() => input,

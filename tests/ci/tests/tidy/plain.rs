@@ -11,7 +11,10 @@ const LINES_BESIDE_MATCH_MAX: usize = 20;
 
 /// The product's sources without their tests.
 fn product() -> impl Iterator<Item = (String, String)> {
-    let is_test = |name: &str| name.split(['/', '.']).any(|part| part == "tests");
+    // Only a test compiles the generator of the manual's references.
+    let is_test = |name: &str| {
+        name.split(['/', '.']).any(|part| part == "tests") || name == "tools/src/cli/reference.rs"
+    };
     let files = sources().filter(move |(name, _)| !is_test(name));
     files.map(|(name, mut text)| {
         if let Some(end) = text.find("mod tests {") {
