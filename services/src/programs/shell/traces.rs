@@ -211,9 +211,13 @@ impl Supervisors {
         })
     }
 
+    /// Replaces the file in one step, but never syncs it. The supervisor cannot freeze its programs
+    /// during this call, so it must not wait for a disk. No trace counts after a boot anyway.
     pub(super) fn save(&self, group: &Name, traces: &Traces) -> io::Result<()> {
         let text = serde_json::to_vec(traces)?;
-        linux::files::replace(&self.file(group, "json"), &text, 0o644)
+        let draft = self.file(group, "new");
+        std::fs::write(&draft, text)
+            .and_then(|()| std::fs::rename(&draft, self.file(group, "json")))
             .map_err(failed(format!("cannot write to {}", self.0.display())))
     }
 
