@@ -238,7 +238,7 @@ impl Plugin {
             .ok()
             .filter(|listed| known.as_ref() != Some(listed))
         {
-            let _ = linux::files::replace(&file, listed.as_bytes(), 0o644);
+            let _ = linux::files::replace(&file, listed.as_bytes(), 0o600);
         }
 
         Ok(listed
