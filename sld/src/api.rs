@@ -311,6 +311,10 @@ pub trait Upcalls: Send + Sync + 'static {
     /// becomes of the unwritten changes.
     fn reset(&self);
 
+    /// A node has died. Under the tokens that are not here, it may have written any part of its
+    /// changes. The disk calls this before it gets one of these tokens.
+    fn node_died(&self);
+
     /// An accepted loss has put older contents into some blocks, although no token has moved.
     fn reverted(&self);
 

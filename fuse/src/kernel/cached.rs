@@ -14,6 +14,8 @@
 //!   later reply (`settled`).
 //! - The kernel may cache a file's attributes only while its pages are as new, and while no thread
 //!   on this node changes the data.
+//! - A version identifies the data only until a node dies. After that, the pages of each file
+//!   whose token was away count as older than any version.
 //! - A `read()` through the page cache continues only if the kernel definitely has the current
 //!   size, and no older pages. Otherwise the read is *doubtful*, and waits until the kernel is up
 //!   to date (`invalidate`). `open()` waits in the same way, because the kernel checks the mode
@@ -485,6 +487,8 @@ struct Shard {
     inodes: HashMap<u64, Box<Inode>>,
     /// The last revocation of any inode that is not in the table.
     revoked: u64,
+    /// When a death last made versions unreliable. A read that began earlier may bring old pages.
+    outdated: u64,
 }
 
 impl Shard {
@@ -897,9 +901,12 @@ impl KernelCache {
         current
     }
 
-    /// Call this before data of this version is sent to a thread for the page cache.
-    pub(crate) fn record_pages(&self, ino: u64, thread: u32, version: u64) {
-        if let Some(inode) = self.shard(ino).lock().get_mut(&ino) {
+    /// Call this before data of this version is sent to a thread for the page cache, in reply to a
+    /// request that began at `start`.
+    pub(crate) fn record_pages(&self, start: Moment, ino: u64, thread: u32, version: u64) {
+        let mut shard = self.shard(ino).lock();
+        let version = if start.0 < shard.outdated { 0 } else { version };
+        if let Some(inode) = shard.get_mut(&ino) {
             inode.processed(thread);
             let oldest = inode.pages().map_or(version, |old| old.min(version));
             inode.set_pages(Some(oldest));
@@ -911,6 +918,20 @@ impl KernelCache {
     pub(crate) fn outdate_pages(&self, ino: u64) {
         if let Some(inode) = self.shard(ino).lock().get_mut(&ino) {
             inode.spoil(true);
+        }
+    }
+
+    /// Like `outdate_pages`, for each file that has not settled since its token left. An overwrite
+    /// can reach the disks without its inode, so a dead node may have changed the data of such a
+    /// file without its version.
+    pub(crate) fn outdate_revoked_pages(&self) {
+        let number = self.next_moment();
+        for shard in &self.shards {
+            let mut shard = shard.lock();
+            shard.outdated = number;
+            for inode in shard.inodes.values_mut() {
+                inode.spoil(!inode.settled);
+            }
         }
     }
 
@@ -1164,6 +1185,7 @@ impl KernelCache {
             let mut shard = shard.lock();
             let mut cached = Vec::new();
             shard.revoked = number;
+            shard.outdated = number;
             for (ino, inode) in &mut shard.inodes {
                 let forgotten = inode.revoke(number);
                 // This node may have lost changes of its own, and other nodes now give the same

@@ -750,7 +750,7 @@ impl fuser::Filesystem for Fuse {
                     Ok(_) if cx.loss_guard.is_spoiled(ino.0, handle) => reply.error(Errno::EIO),
                     Ok(data) => {
                         if fills_pages {
-                            cx.cache.record_pages(ino.0, thread, data.version());
+                            cx.cache.record_pages(start, ino.0, thread, data.version());
                             if cx.handles.may_be_mapped(ino.0) {
                                 cx.twins
                                     .got(began, ino.0, offset, size.into(), data.clone());

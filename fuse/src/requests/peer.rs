@@ -38,6 +38,8 @@ pub(crate) trait Peer: Send + Sync {
     fn given(&self, ino: u64) -> BoxFuture<'_, ()>;
     /// All tokens are lost, and the node's lease has already expired.
     fn reset(&self);
+    /// A node has died, and may have changed the files whose tokens are not here.
+    fn node_died(&self);
     /// A restart or an accepted loss may change things without moving a token. Returns how long the
     /// kernel may still use what it has cached.
     fn distrust(&self) -> Duration;
@@ -151,6 +153,10 @@ impl Peer for Context {
                 }
             });
         }
+    }
+
+    fn node_died(&self) {
+        self.cache.outdate_revoked_pages();
     }
 
     fn distrust(&self) -> Duration {

@@ -121,7 +121,8 @@ impl Context {
             if !stored && self.writes_pages(open_flags) {
                 // The kernel has put the data into its pages, perhaps beside data that other
                 // nodes have changed. So these pages count as old.
-                self.cache.record_pages(ino.0, caller.thread.0, 0);
+                let now = self.cache.begin();
+                self.cache.record_pages(now, ino.0, caller.thread.0, 0);
             }
 
             let (_, written) = result?;

@@ -28,6 +28,10 @@ impl Upcalls for Mounts {
         self.each(|peer| peer.reset());
     }
 
+    fn node_died(&self) {
+        self.each(|peer| peer.node_died());
+    }
+
     fn reverted(&self) {
         self.each(|peer| {
             peer.distrust();

@@ -550,11 +550,20 @@ impl Node {
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut changed = true;
+        let mut before = view.borrow().config.clone();
         loop {
             if changed {
                 let v = view.borrow_and_update().clone();
+                let has_died = |node| v.config.has_ended(before.life_of(node));
+                let has_death = before.up().into_iter().any(has_died);
+                before = v.config.clone();
+
+                // This precedes the recovery of the tokens, which frees those of a dead node.
                 for disk in &self.disks() {
                     disk.look_around(&v.config);
+                    if has_death && let Some(upcalls) = disk.upcalls.get() {
+                        upcalls.node_died();
+                    }
                 }
                 self.step_state(|s, now, step| {
                     if v.member {

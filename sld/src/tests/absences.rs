@@ -753,3 +753,19 @@ async fn an_absent_node_wakes_no_block() {
     scene.come_back().await;
     assert_eq!(file.read(&scene.world.disk(1)).await, (11, 7));
 }
+
+#[tokio::test(start_paused = true)]
+async fn deaths_are_told_before_tokens_move() {
+    let scene = Scene::new(1).await;
+    let [file] = scene.files().await;
+    let deaths = || *scene.world.n(2).told.deaths.lock();
+    let reader = async {
+        read(&scene.world.disk(2), file).await;
+        deaths()
+    };
+    let ((), told) = tokio::join!(biased; scene.depart(), reader);
+    assert_eq!(told, 1);
+
+    scene.come_back().await;
+    assert_eq!(deaths(), 1, "a return is no death");
+}

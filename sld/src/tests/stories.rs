@@ -314,6 +314,7 @@ impl Upcalls for Asks {
         self.ask();
     }
 
+    fn node_died(&self) {}
     fn reverted(&self) {}
     fn unsaved(&self, _: ObjectId, _: bool) {}
     fn committed(&self, _: &[ObjectId], _: crate::CommitMark, _: Option<&dyn std::any::Any>) {}

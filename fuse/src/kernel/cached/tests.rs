@@ -217,7 +217,7 @@ async fn revoked_pages_are_purged_when_idle() {
     let cache = KernelCache::new(Arc::default());
     let now = |forgotten: Forgotten| cache.refresh(7, forgotten.revocation, || true);
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
-    cache.record_pages(7, 1, 1);
+    cache.record_pages(cache.begin(), 7, 1, 1);
 
     let first = cache.revoke(7);
     assert!(first.pages);
@@ -262,7 +262,7 @@ async fn old_mounts_still_purge_pages() {
     tokio::time::advance(STAMP * (u32::MAX - 2)).await;
     for _ in 0..3 {
         cache.record(cache.begin(), 7, answer(1, 1), TTL);
-        cache.record_pages(7, 1, 1);
+        cache.record_pages(cache.begin(), 7, 1, 1);
         let revocation = cache.revoke(7).revocation;
         assert_eq!(
             cache.refresh(7, revocation, || true),
@@ -295,7 +295,7 @@ fn a_read_waits_for_the_current_pages() {
     let cache = KernelCache::new(Arc::default());
     let doubtful = |thread, version| cache.doubt(7, thread, data(version));
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
-    cache.record_pages(7, 1, 1);
+    cache.record_pages(cache.begin(), 7, 1, 1);
     assert!(
         !doubtful(2, 1),
         "the kernel created the inode with that version"
@@ -310,7 +310,7 @@ fn a_read_waits_for_the_current_pages() {
     assert!(doubtful(2, 4));
     assert!(cache.is_behind(7, data(4)));
 
-    cache.record_pages(7, 2, 4);
+    cache.record_pages(cache.begin(), 7, 2, 4);
     cache.purged(7);
     assert!(!doubtful(2, 4) && !cache.is_behind(7, data(4)));
     assert!(
@@ -329,7 +329,7 @@ fn only_a_probe_ends_doubt() {
         "the requested reply carries the new time"
     );
 
-    cache.record_pages(7, 1, 1);
+    cache.record_pages(cache.begin(), 7, 1, 1);
     assert!(cache.unsettle(7).pages);
     let sent = || cache.record(cache.begin(), 7, answer(1, 1), TTL);
     assert_eq!(
@@ -426,13 +426,13 @@ fn kernel_zeroing_can_hide_remote_writes() {
 
     // Another node writes, and this node reads what it wrote.
     assert_eq!(ask(&cache, 3, true), NextStep::Retry);
-    cache.record_pages(7, 1, 3);
+    cache.record_pages(cache.begin(), 7, 1, 3);
     cache.processed(7, 2);
     assert!(cache.doubt(7, 1, data(3)));
     assert_eq!(ask(&cache, 3, true), NextStep::Purge);
 
     cache.purged(7);
-    cache.record_pages(7, 1, 3);
+    cache.record_pages(cache.begin(), 7, 1, 3);
     assert!(!cache.doubt(7, 1, data(3)));
 }
 
@@ -460,7 +460,7 @@ fn old_pages_prevent_attribute_caching() {
     let cache = KernelCache::new(Arc::default());
     let sent = |version| cache.record(cache.begin(), 7, answer(1, version), TTL);
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
-    cache.record_pages(7, 1, 1);
+    cache.record_pages(cache.begin(), 7, 1, 1);
     assert_eq!((sent(1), sent(2)), (TTL, Duration::ZERO));
     assert_eq!(ask(&cache, 2, true), NextStep::Purge);
     assert_eq!(sent(2), Duration::ZERO, "a purge is running");
@@ -472,7 +472,7 @@ fn old_pages_prevent_attribute_caching() {
 fn without_probes_one_reply_is_enough() {
     let cache = KernelCache::new(Arc::default());
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
-    cache.record_pages(7, 1, 1);
+    cache.record_pages(cache.begin(), 7, 1, 1);
     cache.revoke(7);
     assert!(cache.doubt(7, 1, data(2)));
 
@@ -490,10 +490,34 @@ fn without_probes_one_reply_is_enough() {
 fn lost_tokens_invalidate_all_versions() {
     let cache = KernelCache::new(Arc::default());
     cache.record(cache.begin(), 7, look_up(1, 3), TTL);
-    cache.record_pages(7, 1, 3);
+    cache.record_pages(cache.begin(), 7, 1, 3);
     assert!(!cache.is_behind(7, data(3)));
     cache.revoke_all(|_, _| ());
     assert!(cache.is_behind(7, data(3)) && !cache.keeps_pages(7, 2, 3));
+}
+
+#[test]
+fn a_death_outdates_only_revoked_pages() {
+    let cache = KernelCache::new(Arc::default());
+    for ino in [7, 8, 9] {
+        cache.record(cache.begin(), ino, look_up(1, 3), TTL);
+    }
+    let before = cache.begin();
+    cache.record_pages(before, 7, 1, 3);
+    cache.record_pages(before, 8, 1, 3);
+    cache.revoke(7);
+    cache.revoke(9);
+
+    cache.outdate_revoked_pages();
+    // The reply to this read is late.
+    cache.record_pages(before, 9, 1, 3);
+    let kept = [7, 8, 9].map(|ino| cache.keeps_pages(ino, 2, 3));
+    assert_eq!(kept, [false, true, false]);
+
+    assert_eq!(ask(&cache, 3, true), NextStep::Purge);
+    cache.purged(7);
+    cache.record_pages(cache.begin(), 7, 1, 3);
+    assert!(cache.keeps_pages(7, 2, 3), "one purge is enough");
 }
 
 #[test]
@@ -571,7 +595,7 @@ fn only_current_pages_are_kept() {
     let cache = KernelCache::new(Arc::default());
     cache.record(cache.begin(), 7, look_up(0, 1), TTL);
     assert!(cache.keeps_pages(7, 1, 1));
-    cache.record_pages(7, 0, 1);
+    cache.record_pages(cache.begin(), 7, 0, 1);
     assert!(cache.keeps_pages(7, 1, 1));
     assert!(
         !cache.keeps_pages(7, 1, 2) && !cache.keeps_pages(7, 1, 2),
@@ -583,7 +607,7 @@ fn only_current_pages_are_kept() {
 fn a_new_generation_starts_fresh() {
     let cache = KernelCache::new(Arc::default());
     cache.record(cache.begin(), 7, look_up(0, 1), TTL);
-    cache.record_pages(7, 0, 1);
+    cache.record_pages(cache.begin(), 7, 0, 1);
     cache.record(
         cache.begin(),
         7,

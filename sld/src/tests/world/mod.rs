@@ -24,6 +24,7 @@ pub(crate) const REGION: u32 = mirror::REGION_BLOCKS;
 pub(crate) struct Told {
     pub(crate) revoked: Mutex<Vec<(ObjectId, Option<Mode>)>>,
     pub(crate) resets: Mutex<u32>,
+    pub(crate) deaths: Mutex<u32>,
     pub(crate) lost: Mutex<Vec<ObjectId>>,
     /// No program would miss the changes of these objects.
     pub(crate) unmissed: Mutex<Vec<ObjectId>>,
@@ -36,6 +37,9 @@ impl Upcalls for Told {
     }
     fn reset(&self) {
         *self.resets.lock() += 1;
+    }
+    fn node_died(&self) {
+        *self.deaths.lock() += 1;
     }
     fn lost(&self, objects: &[ObjectId]) {
         self.lost.lock().extend_from_slice(objects);

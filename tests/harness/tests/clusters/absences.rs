@@ -1,7 +1,7 @@
 //! Nodes freeze or are cut off, and come back.
 
-use crate::blocking::pause_at_once;
-use crate::common::{LONG, write_synced};
+use crate::blocking::{daemon, pause_at_once};
+use crate::common::{LONG, soon, write_synced};
 use harness::cluster::{Options, RealCluster, clock, sh, within};
 use harness::locker::{Worker, ok};
 use harness::sys::{self};
@@ -157,6 +157,60 @@ fn a_frozen_node_serves_nothing_stale() {
         file.write_all_at(b"back", 0).expect("the write succeeds");
     });
     assert_eq!(sh(&cluster.mount(3), "cat file"), "backcontents");
+}
+
+/// Reads a file on n1, and overwrites it on n2, which loses a path and crashes during its flush.
+/// The reader keeps asking about the file, so that n1 does not drop the pages for lack of use.
+const DYING_WRITER: &str = "
+import os, signal, subprocess, sys, threading, time
+name, daemon, *cut = sys.argv[1:]
+reader, writer = os.open('n1/' + name, os.O_RDONLY), os.open('n2/' + name, os.O_WRONLY)
+while os.read(reader, 1 << 20): pass
+os.fchmod(writer, 0o644); os.fstat(reader); os.fchmod(writer, 0o644); os.fsync(writer)
+subprocess.run(cut, check=True)
+def overwrite():
+    for at in range(0, 24 << 20, 1 << 20): os.pwrite(writer, b'n' * 4096, at)
+    os.fsync(writer)
+flush = threading.Thread(target=overwrite, daemon=True); flush.start(); flush.join(.5)
+os.kill(int(daemon), signal.SIGKILL); os.fstat(reader); open(name + '.done', 'w').close()
+for _ in range(2000): os.fstat(reader); time.sleep(.05)
+";
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn no_pages_outlive_a_dead_writer() {
+    let cluster = RealCluster::up(&Options {
+        netns: true,
+        ..Options::default()
+    });
+    fs::write(cluster.dir().join("writer.py"), DYING_WRITER).expect("the write succeeds");
+
+    // The data must reach its mirror, and the inode must not. One of the two paths does that.
+    for other in [1, 3] {
+        let name = format!("file{other}");
+        write_synced(&cluster.mount(2).join(&name), &vec![b'.'; 24 << 20]);
+        let mut writer = Command::new("setsid")
+            .args(["python3", "writer.py", &name])
+            .arg(daemon(&cluster, 2).to_string())
+            .arg(cluster.program())
+            .args(["dev", "--dir"])
+            .arg(cluster.dir())
+            .args(["cut", "2", "--from", &other.to_string(), "--one-way"])
+            .current_dir(cluster.dir())
+            .spawn()
+            .expect("python3 runs");
+        soon("the reader continues", || {
+            cluster.dir().join(format!("{name}.done")).exists()
+        });
+
+        let sums = [1, 3].map(|node| sh(&cluster.mount(node), &format!("cksum {name}")));
+        writer.kill().expect("it can be killed");
+        cluster.verb("heal", &[2]);
+        cluster.start(&[2]);
+        writer.wait().expect("it ends");
+        assert_eq!(sums[0], sums[1]);
+        cluster.wait_healthy();
+    }
 }
 
 #[test]
