@@ -75,11 +75,7 @@ impl Node {
                 };
                 PromiseReply { idle }.seal()
             }
-            Question::GrantsAfter(epoch) => GrantsReply {
-                grants: self.locks.grants_after(epoch),
-                knows_uses: true,
-            }
-            .seal(),
+            Question::GrantsAfter(epoch) => GrantsReply::new(self.locks.grants_after(epoch)).seal(),
             Question::UsedAfter(question) => UsedReply {
                 used: self.sld.used_after(&question),
             }

@@ -13,7 +13,9 @@ use cluster::{FsId, MirrorId, NodeId, VecSet};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use sld::absence::{Used, UsedAfter};
+use sld::absence::{Grant, Used, UsedAfter};
+use sld::locks::{LockKind, LockRange, LockSpace, LockTarget};
+use std::collections::BTreeSet;
 
 /// A reply on its way: the fields of its type.
 pub(crate) type Envelope = Map<String, Value>;
@@ -85,7 +87,7 @@ pub(crate) enum Question {
     HearOfLosses(Marks),
     /// Give this promise, so that empty mirrors can go back to the pool.
     Promise(sld::Promise),
-    /// List the file locks that this node has got after an epoch.
+    /// List the file locks that this node has got or called free after an epoch.
     GrantsAfter(cluster::Epoch),
     /// List those among some objects that this node has used after an epoch.
     UsedAfter(UsedAfter),
@@ -257,13 +259,51 @@ pub(crate) struct PromiseReply {
     pub idle: Option<VecSet<MirrorId>>,
 }
 
-/// The locks that a node has got after an epoch; `None` if it has forgotten some.
+/// The locks that a node has got or called free after an epoch.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct GrantsReply {
-    pub grants: Option<Vec<sld::Grant>>,
+    /// The list without its ranges, which is all that 1.0.0-rc.1 sends and reads. `None` if the
+    /// node has forgotten some grants.
+    grants: Option<Vec<(LockTarget, LockKind)>>,
+    /// The same list with its ranges.
+    #[serde(default)]
+    ranges: Option<Vec<Grant>>,
     /// Whether its version answers [`Question::UsedAfter`].
     #[serde(default)]
     pub knows_uses: bool,
+}
+
+impl GrantsReply {
+    pub(crate) fn new(ranges: Option<Vec<Grant>>) -> GrantsReply {
+        let grants = ranges.as_ref().map(|all| {
+            let kinds = BTreeSet::from_iter(all.iter().map(|grant| (grant.target, grant.kind)));
+            Vec::from_iter(kinds)
+        });
+        GrantsReply {
+            grants,
+            ranges,
+            knows_uses: true,
+        }
+    }
+
+    /// All that the node may have granted. `None` if it cannot tell.
+    pub(crate) fn into_grants(self) -> Option<Vec<Grant>> {
+        if self.ranges.is_some() {
+            return self.ranges;
+        }
+
+        // An older version does not remember its answers to `F_GETLK`. But QEMU takes a shared
+        // record lock before it asks, so such a lock stands for any answer.
+        let assume_the_worst = |(target, kind): (LockTarget, LockKind)| Grant {
+            target,
+            kind: match target.space {
+                LockSpace::Record => LockKind::Write,
+                LockSpace::Flock => kind,
+            },
+            range: LockRange::ALL,
+        };
+        Some(self.grants?.into_iter().map(assume_the_worst).collect())
+    }
 }
 
 /// The objects that a node has used after an epoch; `None` if it has forgotten some.
@@ -293,6 +333,40 @@ pub(crate) struct TargetReply {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn grant(space: LockSpace, kind: LockKind, range: LockRange) -> Grant {
+        let object = sld::ObjectId::Inode(7);
+        Grant {
+            target: LockTarget { object, space },
+            kind,
+            range,
+        }
+    }
+
+    #[test]
+    fn grants_pass_between_versions() {
+        let byte = |start| LockRange { start, end: start };
+        let grants = vec![
+            grant(LockSpace::Record, LockKind::Read, byte(100)),
+            grant(LockSpace::Record, LockKind::Read, byte(201)),
+            grant(LockSpace::Flock, LockKind::Read, LockRange::ALL),
+        ];
+        let read = |envelope: Envelope| {
+            let reply: GrantsReply = serde_json::from_value(envelope.into()).unwrap();
+            reply.into_grants()
+        };
+        let mut envelope = GrantsReply::new(Some(grants.clone())).seal();
+        assert_eq!(read(envelope.clone()), Some(grants));
+        assert_eq!(read(GrantsReply::new(None).seal()), None);
+
+        // This leaves what 1.0.0-rc.1 sends.
+        envelope.remove("ranges");
+        let assumed = vec![
+            grant(LockSpace::Record, LockKind::Write, LockRange::ALL),
+            grant(LockSpace::Flock, LockKind::Read, LockRange::ALL),
+        ];
+        assert_eq!(read(envelope), Some(assumed));
+    }
 
     #[test]
     fn promises_keep_their_released_form() {

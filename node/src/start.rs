@@ -121,10 +121,11 @@ impl Node {
         let mirror = Mirror::start_open(cluster.clone(), known, mirror_options)
             .context(|| "cannot start".into())?;
         let mirrors = between.mirrors(mirror.mirrors());
+        let planted = sld_options.planted;
         let sld = Sld::start(cluster.clone(), mirrors, sld_options);
         sld.keep_open(&open);
 
-        let locks = sld::Locks::resume(cluster.clone(), locks);
+        let locks = sld::Locks::resume(cluster.clone(), locks, planted);
         let notices = sld::Notices::start(cluster.clone());
         let clock = host.clone();
         let node = Arc::new(Node {

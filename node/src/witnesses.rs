@@ -52,13 +52,13 @@ impl Node {
         let answers = self.ask_witnesses::<GrantsReply>(epoch, epoch).await?;
         answers
             .into_iter()
-            .map(|answer| answer.grants)
+            .map(GrantsReply::into_grants)
             .collect::<Option<Vec<_>>>()
             .map(|all| all.concat())
     }
 
-    /// The locks that other nodes have got after an epoch. `None` if a node cannot tell, or takes
-    /// long.
+    /// The locks that other nodes have got or called free after an epoch. `None` if a node cannot
+    /// tell, or takes long.
     pub async fn grants_after(&self, epoch: Epoch) -> Option<Vec<Grant>> {
         tokio::time::timeout(NEWS_TIME_MAX, self.ask_grants(epoch))
             .await

@@ -1,14 +1,17 @@
 //! Helps an absent node to keep its changes and locks when it returns. Pure.
 //!
-//! It remembers what it has used (`history`), and for a minute it stays out of the absent node's
-//! way (`courtesy`).
+//! It remembers what it has used (`history`) and locked (`grants`). For a minute it stays out of
+//! the absent node's way (`courtesy`).
 //!
 //! Excludes: the absent node's own part (`shell::parking` and `shell::returning`).
 
 mod courtesy;
+mod grants;
 mod history;
 
 pub use courtesy::Courtesy;
+pub use grants::Grant;
+pub(crate) use grants::{Grants, broken};
 pub use history::History;
 
 use crate::api::ObjectId;

@@ -15,6 +15,7 @@ pub mod shell;
 pub mod testing;
 pub mod tokens;
 
+pub use absence::Grant;
 pub use api::{
     After, Block, CommitMark, Content, Disk, DiskError, EarlyData, EarlyLockout, Extent,
     FlushTarget, InWindow, LossReports, Mode, ObjectId, Operation, Purpose, RUN_MAX, RUN_MIN,
@@ -23,8 +24,8 @@ pub use api::{
 pub use mirror::{BlockRead, Kind, Newer, Tag, Version};
 pub use shell::meters;
 pub use shell::{
-    Claim, Forfeit, Grant, Heed, LockUse, Locks, LostLocks, Notices, Options, Promise, PulsarDisk,
-    Recall, ReleaseError, Return, SavedLocks, Sld, Status, Witnesses,
+    Claim, Forfeit, Heed, LockUse, Locks, LostLocks, Notices, Options, Promise, PulsarDisk, Recall,
+    ReleaseError, Return, SavedLocks, Sld, Status, Witnesses,
 };
 
 #[cfg(test)]

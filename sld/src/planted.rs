@@ -12,6 +12,8 @@ pub enum Bug {
     IgnoresTies,
     /// Only a change counts as a use.
     FreeReads,
+    /// A node forgets that it has called a lock free.
+    ForgetsAnswers,
     /// A snapshot costs an absent node nothing.
     IgnoresSnapshots,
     /// A holder does not report the data that it has overwritten, so other nodes wake old blocks.

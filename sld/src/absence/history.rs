@@ -8,17 +8,17 @@
 use cluster::Epoch;
 use std::collections::BTreeMap;
 
-/// The recent past of one node.
+/// The recent past of one node. Each key can have details of the type `V`.
 #[derive(Clone, Debug)]
-pub struct History<K> {
+pub struct History<K, V = ()> {
     epoch: Epoch,
     /// `None` before this daemon's first epoch.
     known_after: Option<Epoch>,
-    last: BTreeMap<K, Epoch>,
+    last: BTreeMap<K, (Epoch, V)>,
     max: usize,
 }
 
-impl<K: Copy + Ord> History<K> {
+impl<K: Copy + Ord, V: Default> History<K, V> {
     /// Creates a history of at most `max` keys.
     pub fn new(max: usize) -> Self {
         History {
@@ -39,24 +39,36 @@ impl<K: Copy + Ord> History<K> {
 
     /// Notes a key in the current epoch.
     pub fn note(&mut self, key: K) {
-        self.last.insert(key, self.epoch);
+        self.update(key, |_, _| ());
+    }
+
+    /// Like `note`, and lets `change` update the key's details for the current epoch.
+    pub fn update(&mut self, key: K, change: impl FnOnce(&mut V, Epoch)) {
+        let (noted, details) = self.last.entry(key).or_default();
+        *noted = self.epoch;
+        change(details, self.epoch);
+
         if self.last.len() > self.max {
-            let oldest = self.last.values().copied().min().unwrap_or(self.epoch);
-            self.last.retain(|_, noted| *noted > oldest);
+            let epochs = self.last.values().map(|(noted, _)| *noted);
+            let oldest = epochs.min().unwrap_or(self.epoch);
+            self.last.retain(|_, (noted, _)| *noted > oldest);
             self.known_after = self.known_after.max(Some(oldest));
         }
     }
 
-    /// The keys of the epochs after this one. `None` if some of them may be forgotten.
-    pub fn after(&self, epoch: Epoch) -> Option<Vec<K>> {
-        self.among(self.last.keys(), epoch)
+    /// The keys of the epochs after this one, with their details. `None` if some of them may be
+    /// forgotten.
+    pub fn after(&self, epoch: Epoch) -> Option<Vec<(K, &V)>> {
+        let later = self.last.iter().filter(|(_, (noted, _))| *noted > epoch);
+        let entries = later.map(|(key, (_, details))| (*key, details));
+        (self.known_after? <= epoch).then(|| entries.collect())
     }
 
-    /// Like `after`, but only among some keys.
+    /// Like `after`, but only among some keys, and without their details.
     pub fn among<'a>(&'a self, keys: impl Iterator<Item = &'a K>, epoch: Epoch) -> Option<Vec<K>> {
         let later = keys
             .copied()
-            .filter(|key| self.last.get(key).is_some_and(|noted| *noted > epoch));
+            .filter(|key| self.last.get(key).is_some_and(|(noted, _)| *noted > epoch));
         (self.known_after? <= epoch).then(|| later.collect())
     }
 }
@@ -67,7 +79,7 @@ mod tests {
 
     #[test]
     fn incomplete_histories_give_no_answer() {
-        let mut history = History::new(100);
+        let mut history: History<u32> = History::new(100);
         assert_eq!(history.after(Epoch(9)), None);
         history.begin_epoch(Epoch(5));
         history.note(0);
@@ -76,7 +88,7 @@ mod tests {
             None,
             "an earlier daemon ran in epoch 4"
         );
-        assert_eq!(history.after(Epoch(4)), Some(vec![0]));
+        assert_eq!(history.after(Epoch(4)), Some(vec![(0, &())]));
         assert_eq!(history.after(Epoch(5)), Some(vec![]));
 
         history.begin_epoch(Epoch(6));

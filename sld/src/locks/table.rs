@@ -44,6 +44,20 @@ impl LockRange {
         self.start <= other.end && other.start <= self.end
     }
 
+    /// Whether this range has every byte of the other.
+    pub fn contains(self, other: LockRange) -> bool {
+        self.start <= other.start && other.end <= self.end
+    }
+
+    /// The smallest range that contains both.
+    #[must_use]
+    pub fn hull(self, other: LockRange) -> LockRange {
+        LockRange {
+            start: self.start.min(other.start),
+            end: self.end.max(other.end),
+        }
+    }
+
     /// Whether the ranges overlap, or one begins directly after the other.
     fn touches(self, other: LockRange) -> bool {
         self.overlaps(other)

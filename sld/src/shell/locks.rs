@@ -6,8 +6,10 @@
 //! - If the future of a wait is dropped, the wait is cancelled, and the range is unlocked. That
 //!   includes the owner's earlier locks on the range. So only futures of owners that no longer
 //!   exist may be dropped.
+//! - A node that returns first takes its locks again, and then asks for `grants_after`. Each
+//!   answer "free" is in that list, or the master has given it after the question.
 
-use crate::absence::History;
+use crate::absence::{Grant, Grants, broken};
 use crate::api::{DiskError, ObjectId};
 use crate::locks::client::MasterOf;
 use crate::locks::master::Early;
@@ -15,6 +17,7 @@ use crate::locks::{
     Deferred, HeldLock, LockAnswer, LockClient, LockKind, LockMaster, LockMessage, LockOutput,
     LockOwner, LockRange, LockRequest, LockSpace, LockTarget, Wait,
 };
+use crate::planted::{Bug, Planted};
 use crate::tokens::message::Membership;
 use cluster::config::Level;
 use cluster::{
@@ -33,12 +36,6 @@ use tokio::task::JoinHandle;
 /// Maximum number of requests that may wait until this node has adopted their epoch, or until all
 /// members have re-asserted.
 const EARLY_MAX: usize = 262_144;
-
-/// The maximum number of targets and kinds whose last grant a node remembers.
-const GRANTS_MAX: usize = 16_384;
-
-/// A kind of lock on a target, without its owner and its range.
-pub type Grant = (LockTarget, LockKind);
 
 /// Called with the objects on which this node has lost its locks after an absence. Returns whether
 /// it wants further calls.
@@ -114,26 +111,6 @@ pub(super) struct ParkedLocks {
     pub(super) claims: Vec<Claim>,
 }
 
-/// The objects of those among `held` that conflict with another node's grants. Without a list of
-/// these, that is all.
-pub(super) fn broken(
-    held: impl Iterator<Item = Grant>,
-    granted: Option<Vec<Grant>>,
-) -> BTreeSet<ObjectId> {
-    let granted = granted.map(BTreeSet::from_iter);
-    let has = |target, kind| {
-        granted
-            .as_ref()
-            .is_none_or(|granted| granted.contains(&(target, kind)))
-    };
-    let is_broken = |&(target, kind): &Grant| {
-        has(target, LockKind::Write) || kind == LockKind::Write && has(target, LockKind::Read)
-    };
-    held.filter(is_broken)
-        .map(|(target, _)| target.object)
-        .collect()
-}
-
 /// A request without an answer.
 struct Waiter {
     answer: oneshot::Sender<LockAnswer>,
@@ -154,7 +131,9 @@ struct State {
     /// The epoch that the cores are in.
     epoch: Epoch,
     deferred: Deferred,
-    grants: History<Grant>,
+    grants: Grants,
+    /// How often other nodes have asked for the grants.
+    questions: u64,
     waiters: BTreeMap<u64, Waiter>,
     /// When each owner got the first of its locks on a target.
     held_since: BTreeMap<(LockTarget, u64), Instant>,
@@ -175,6 +154,7 @@ struct Node {
     lost: Mutex<Vec<LostLocks>>,
     /// Held by the steps that can lose locks, until their callbacks have run.
     losing: Mutex<()>,
+    planted: Planted,
 }
 
 /// The lock service of a daemon, for all its file systems. Dropping it stops it.
@@ -189,13 +169,17 @@ impl Locks {
     /// have done so.
     #[must_use]
     pub fn start(cluster: Arc<dyn Cluster>) -> Arc<Locks> {
-        Locks::resume(cluster, SavedLocks::default())
+        Locks::resume(cluster, SavedLocks::default(), Planted::default())
     }
 
     /// Like `start`, with the locks of the previous daemon. They stay valid only if no epoch has
     /// excluded this node.
     #[must_use]
-    pub fn resume(cluster: Arc<dyn Cluster>, inherited: SavedLocks) -> Arc<Locks> {
+    pub fn resume(
+        cluster: Arc<dyn Cluster>,
+        inherited: SavedLocks,
+        planted: Planted,
+    ) -> Arc<Locks> {
         let node = Arc::new(Node {
             transport: cluster.transport(),
             state: Mutex::new(State {
@@ -206,12 +190,14 @@ impl Locks {
                 membership: Membership::default(),
                 epoch: Epoch::default(),
                 deferred: Deferred::new(EARLY_MAX),
-                grants: History::new(GRANTS_MAX),
+                grants: Grants::default(),
+                questions: 0,
                 waiters: BTreeMap::new(),
                 held_since: BTreeMap::new(),
             }),
             lost: Mutex::default(),
             losing: Mutex::default(),
+            planted,
             cluster,
         });
 
@@ -289,7 +275,8 @@ impl Locks {
         })
     }
 
-    /// Returns the lock that would keep this one from being taken, if there is one.
+    /// Returns the lock that would keep this one from being taken, if there is one. The answer
+    /// `Free` binds like a lock: an absent node loses the locks that contradict it.
     ///
     /// # Errors
     /// `Shutdown` when the service stops.
@@ -301,15 +288,28 @@ impl Locks {
         kind: LockKind,
     ) -> BoxFuture<'_, Result<LockAnswer, DiskError>> {
         Box::pin(async move {
-            self.ask(
-                LockClient::ask,
-                target,
-                owner,
-                range,
-                LockRequest::Query { kind },
-                pending(),
-            )
-            .await
+            let request = LockRequest::Query { kind };
+            loop {
+                let questions = self.node.state.lock().questions;
+                let answer = self
+                    .ask(LockClient::ask, target, owner, range, request, pending())
+                    .await?;
+                if answer != LockAnswer::Free || self.node.planted.is(Bug::ForgetsAnswers) {
+                    return Ok(answer);
+                }
+
+                // Unlike a lock, this answer holds nothing at the master. If a node has asked for
+                // the grants meanwhile, it may have its lock back, and has not heard of the answer.
+                let mut state = self.node.state.lock();
+                if state.questions == questions {
+                    state.grants.note(Grant {
+                        target,
+                        kind,
+                        range,
+                    });
+                    return Ok(answer);
+                }
+            }
         })
     }
 
@@ -441,13 +441,16 @@ impl Locks {
         claims
     }
 
-    /// The locks that this node has got after an epoch. `None` if it does not remember all of them.
+    /// The locks that this node has got after an epoch, and those that it has called free. `None`
+    /// if it does not remember all of them.
     pub fn grants_after(&self, epoch: Epoch) -> Option<Vec<Grant>> {
-        self.node.state.lock().grants.after(epoch)
+        let mut state = self.node.state.lock();
+        state.questions += 1;
+        state.grants.after(epoch)
     }
 
     /// Takes the locks of a crashed daemon again. Returns the objects on which another node may
-    /// have held a conflicting lock meanwhile, and leaves these unlocked. `others` returns the
+    /// have had a conflicting grant meanwhile, and leaves these unlocked. `others` returns the
     /// other nodes' `grants_after` an epoch before the crash.
     pub fn reclaim<'a>(
         &'a self,
@@ -467,10 +470,12 @@ impl Locks {
             }
 
             // The question follows the locks, so that no grant can fall between the two.
-            lost.extend(broken(
-                claims.iter().map(|claim| (claim.target, claim.kind)),
-                others.await,
-            ));
+            let held = claims.iter().map(|claim| Grant {
+                target: claim.target,
+                kind: claim.kind,
+                range: claim.range,
+            });
+            lost.extend(broken(held, others.await));
             for claim in claims
                 .iter()
                 .filter(|claim| lost.contains(&claim.target.object))
@@ -695,7 +700,11 @@ impl Node {
                             if let LockRequest::Lock { kind, .. } = w.request
                                 && matches!(answer, LockAnswer::Done)
                             {
-                                state.grants.note((w.target, kind));
+                                state.grants.note(Grant {
+                                    target: w.target,
+                                    kind,
+                                    range: w.range,
+                                });
                             }
 
                             if state.client.holds(w.target, w.owner).is_some() {

@@ -2,8 +2,8 @@
 //! `docs/protocol.md` explains the rule.
 //!
 //! The node keeps an unwritten change unless another node has used its object, or one that is tied
-//! to it. It keeps a lock unless another node has had a conflicting one. Without proof it loses
-//! both.
+//! to it. It keeps a lock unless another node has had a conflicting one, or has called the bytes
+//! free. Without proof it loses both.
 //!
 //! Invariants:
 //! - The node first takes its locks, tokens and regions again, and then asks. So no use falls
@@ -14,10 +14,10 @@
 
 use super::acquire::{Held, Wants};
 use super::disk::DiskShared;
-use super::locks::{Grant, Locks, ParkedLocks, broken};
+use super::locks::{Locks, ParkedLocks};
 use super::node::{Absence, LEASE_POLL, Node, Sld};
 use super::parking::Kept;
-use crate::absence::{Used, UsedAfter};
+use crate::absence::{Grant, Used, UsedAfter, broken};
 use crate::api::{Mode, ObjectId};
 use crate::blocks::writeback::TiedSet;
 use crate::planted::Bug;
@@ -42,7 +42,7 @@ const QUESTION_MAX: usize = 65_536;
 /// The other nodes, as a node that returns sees them. Each call asks all that have been members
 /// after the epoch, for as long as that takes. It returns `None` if one of them cannot tell.
 pub trait Witnesses: Send + Sync + 'static {
-    /// The locks that they have got after an epoch.
+    /// Their answers from [`Locks::grants_after`].
     fn grants_after(&self, epoch: Epoch) -> BoxFuture<'_, Option<Vec<Grant>>>;
 
     /// Their answers from [`Sld::used_after`].
@@ -59,7 +59,7 @@ pub enum Forfeit {
     #[error("another node has used the same files, or their space")]
     Used,
     /// The lock may have guarded any change of its file system.
-    #[error("another node has had one of its locks")]
+    #[error("another node has had one of its locks, or has found it free")]
     Lock,
     /// See [`crate::Operation::is_of_service`].
     #[error("a service made the changes, and may run elsewhere by now")]

@@ -1,10 +1,11 @@
 //! Tests of cluster-wide byte-range locks on the simulated network.
 
 use crate::locks::{LockAnswer, LockKind, LockRange, LockSpace, LockTarget, Wait};
-use crate::{Locks, ObjectId};
+use crate::{Claim, Locks, ObjectId};
 use cluster::testing::{FixedGroup, SimNet, test_config};
-use cluster::{Layer, NodeId};
+use cluster::{Epoch, Layer, NodeId};
 use std::future::{Future, pending};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -418,4 +419,53 @@ fn deadlocks_are_reported_on_request() {
             }
         });
     }
+}
+
+/// Lets the first node reclaim a shared lock on byte 201, as after a crash of its daemon. Returns
+/// whether it keeps the lock.
+async fn reclaims(nodes: &[Arc<Locks>]) -> bool {
+    let claim = Claim {
+        target: FILE,
+        owner: 1,
+        range: bytes(201, 201),
+        kind: LockKind::Read,
+        pid: 1,
+    };
+    let before = Epoch(nodes[1].epoch().0 - 1);
+    let others = async move { nodes[1].grants_after(before) };
+    let lost = nodes[0].reclaim(vec![claim], Box::pin(others)).await;
+    lost.is_empty()
+}
+
+#[test]
+fn only_a_contradicting_answer_costs_a_lock() {
+    let cases = [
+        (bytes(201, 201), LockKind::Write, false),
+        (bytes(201, 201), LockKind::Read, true),
+        (bytes(0, 200), LockKind::Write, true),
+    ];
+    for (range, kind, is_kept) in cases {
+        run(1, |_, nodes| async move {
+            let answer = nodes[1].query(FILE, 2, range, kind).await;
+            assert_eq!(answer, Ok(LockAnswer::Free));
+            assert_eq!(reclaims(&nodes).await, is_kept, "{range:?} {kind:?}");
+        });
+    }
+}
+
+#[test]
+fn a_late_answer_yields_to_reclaimed_locks() {
+    run(1, |_, nodes| async move {
+        // The master says "free", but the asking task does not run until the lock is back.
+        let mut query = pin!(nodes[1].query(FILE, 2, bytes(201, 201), LockKind::Write));
+        tokio::select! {
+            biased;
+            _ = &mut query => panic!("no master can answer before the first epoch"),
+            () = std::future::ready(()) => {}
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+
+        assert!(reclaims(&nodes).await);
+        assert!(matches!(query.await, Ok(LockAnswer::Conflict(_))));
+    });
 }

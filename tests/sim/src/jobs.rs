@@ -412,11 +412,14 @@ pub(super) struct Holder {
     node: usize,
     target: LockTarget,
     kind: LockKind,
-    /// Whether another node has had a conflicting lock.
+    range: LockRange,
+    /// Whether another node has had a conflicting lock, or has heard that it could take one.
     pub is_broken: bool,
     /// Whether the program has released the lock during the return.
     has_ended: bool,
     is_told: Arc<Mutex<bool>>,
+    /// Chooses ranges and queries, so that these do not change the faults of a recorded seed.
+    rng: Rng,
 }
 
 fn any_kind(rng: &mut Rng) -> LockKind {
@@ -425,6 +428,21 @@ fn any_kind(rng: &mut Rng) -> LockKind {
     } else {
         LockKind::Write
     }
+}
+
+/// Some bytes for a record lock. Two such ranges often overlap, touch, or enclose a third one.
+fn any_range(rng: &mut Rng, space: LockSpace) -> LockRange {
+    if space == LockSpace::Flock {
+        return LockRange::ALL;
+    }
+
+    let start = rng.below(6);
+    let end = if rng.percent(15) {
+        u64::MAX
+    } else {
+        start + rng.below(3)
+    };
+    LockRange { start, end }
 }
 
 impl Holder {
@@ -446,18 +464,24 @@ impl Holder {
             .await?;
 
         let object = ObjectId::Inode(shell.look_up().await?.ok_or("the file is gone")?.0);
-        let target = LockTarget {
-            object,
-            space: LockSpace::Flock,
-        };
         let kind = any_kind(&mut world.rng);
+        let mut rng = world.rng.clone().fork();
+        let space = if rng.percent(25) {
+            LockSpace::Flock
+        } else {
+            LockSpace::Record
+        };
+        let target = LockTarget { object, space };
+        let range = any_range(&mut rng, space);
         let holder = Holder {
             node,
             target,
             kind,
+            range,
             is_broken: false,
             has_ended: false,
             is_told: Arc::default(),
+            rng,
         };
 
         let is_told = Arc::downgrade(&holder.is_told);
@@ -474,21 +498,27 @@ impl Holder {
             .0
             .on_lost(Box::new(tell));
 
-        if holder.lock(world, node, kind).await? {
+        if holder.lock(world, node, kind, range).await? {
             Ok(holder)
         } else {
             Err("a new file is locked".into())
         }
     }
 
-    async fn lock(&self, world: &World, node: usize, kind: LockKind) -> Result<bool, String> {
+    async fn lock(
+        &self,
+        world: &World,
+        node: usize,
+        kind: LockKind,
+        range: LockRange,
+    ) -> Result<bool, String> {
         let (locks, _) = world.node(node).ok_or("the node is down")?.locks();
         let answer = within(
             "a lock",
             locks.lock(
                 self.target,
                 1,
-                LockRange::ALL,
+                range,
                 kind,
                 1,
                 Wait::No,
@@ -506,10 +536,44 @@ impl Holder {
             .map_err(|e| e.to_string())
     }
 
-    /// Another node takes a lock on the file, and releases it.
+    async fn is_free(
+        &self,
+        world: &World,
+        node: usize,
+        kind: LockKind,
+        range: LockRange,
+    ) -> Result<bool, String> {
+        let (locks, _) = world.node(node).ok_or("the node is down")?.locks();
+        let answer = within("a query", locks.query(self.target, 1, range, kind)).await?;
+        Ok(answer.map_err(|e| e.to_string())? == LockAnswer::Free)
+    }
+
+    /// Another node takes some locks on the file and releases them, or only asks about them.
     pub(super) async fn visit(&mut self, world: &mut World, other: usize) -> Result<(), String> {
         let kind = any_kind(&mut world.rng);
-        if !self.lock(world, other, kind).await? {
+        for _ in 0..=self.rng.below(2) {
+            self.visit_once(world, other, kind).await?;
+        }
+        Ok(())
+    }
+
+    async fn visit_once(
+        &mut self,
+        world: &mut World,
+        other: usize,
+        kind: LockKind,
+    ) -> Result<(), String> {
+        let range = any_range(&mut self.rng, self.target.space);
+        let only_asks = self.target.space == LockSpace::Record && self.rng.percent(50);
+        let succeeds = async |world: &World| {
+            if only_asks {
+                self.is_free(world, other, kind, range).await
+            } else {
+                self.lock(world, other, kind, range).await
+            }
+        };
+
+        if !succeeds(world).await? {
             // The locks of a dead node last until the recovery reaches their layer.
             let is_over = |view: Arc<View>| {
                 view.recovered == Layer::Fs && !view.config.up().contains(&world.id(self.node))
@@ -520,7 +584,7 @@ impl Holder {
                 })
                 .await?;
 
-            if !self.lock(world, other, kind).await? {
+            if !succeeds(world).await? {
                 return Err(format!(
                     "n{} is dead, but its lock is not free",
                     self.node + 1
@@ -528,7 +592,8 @@ impl Holder {
             }
         }
 
-        self.is_broken |= kind == LockKind::Write || self.kind == LockKind::Write;
+        let is_exclusive = kind == LockKind::Write || self.kind == LockKind::Write;
+        self.is_broken |= is_exclusive && range.overlaps(self.range);
         self.unlock(world, other).await
     }
 
@@ -542,14 +607,14 @@ impl Holder {
     pub(super) async fn judge(&self, world: &World, has_proof: bool) -> Result<(), String> {
         let other = (self.node + 1) % world.len();
         let is_told = *self.is_told.lock();
-        let is_free = self.lock(world, other, LockKind::Write).await?;
+        let is_free = self.lock(world, other, LockKind::Write, self.range).await?;
         self.unlock(world, other).await?;
         self.unlock(world, self.node).await?;
 
         let wrong = match (self.has_ended, is_told) {
             (true, _) | (_, true) if !is_free => "no program has the lock, but it is not free",
             (false, false) if self.is_broken => {
-                "another node has had the lock, but its holder hears nothing"
+                "another node has had the lock or found it free, but its holder hears nothing"
             }
             (false, false) if is_free => "two nodes have the lock",
             (_, true) if has_proof && !self.is_broken => {
@@ -557,6 +622,11 @@ impl Holder {
             }
             _ => return Ok(()),
         };
-        Err(format!("{wrong}: {:?} on n{}", self.kind, self.node + 1))
+        Err(format!(
+            "{wrong}: {:?} of {:?} on n{}",
+            self.kind,
+            self.range,
+            self.node + 1
+        ))
     }
 }

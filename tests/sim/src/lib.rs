@@ -167,6 +167,10 @@ pub enum Planted {
     OldMemory,
     /// It keeps a lock that another node has had.
     ForgottenGrants,
+    /// It keeps a lock that another node has called free.
+    ForgottenAnswers,
+    /// It loses a lock because another node has locked other bytes.
+    IgnoredRanges,
     /// A holder does not report the data that it has overwritten, so other nodes wake old blocks.
     StaleSleepers,
     /// The collector takes early data for a leak.
@@ -220,6 +224,7 @@ impl Planted {
             Planted::UnnotedRegions | Planted::OldMemory | Planted::ForgottenGrants => {
                 Mode::Absences
             }
+            Planted::ForgottenAnswers | Planted::IgnoredRanges => Mode::Absences,
             Planted::MissingFences | Planted::IgnoredEvictions => Mode::Tenancies,
             _ => mode,
         };

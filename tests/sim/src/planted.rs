@@ -115,6 +115,7 @@ fn bug_of_disk(bug: Planted) -> Option<sld::planted::Bug> {
         Planted::EarlyQuestions => Some(sld::planted::Bug::AsksFirst),
         Planted::IgnoredTies => Some(sld::planted::Bug::IgnoresTies),
         Planted::FreeReads => Some(sld::planted::Bug::FreeReads),
+        Planted::ForgottenAnswers => Some(sld::planted::Bug::ForgetsAnswers),
         Planted::IgnoredSnapshots => Some(sld::planted::Bug::IgnoresSnapshots),
         Planted::StaleSleepers => Some(sld::planted::Bug::HidesOverwrites),
         Planted::CollectedEarlyData => Some(sld::planted::Bug::SearchesWithoutLockout),

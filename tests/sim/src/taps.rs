@@ -9,6 +9,7 @@ use mirror::{
 };
 use parking_lot::Mutex;
 use sld::absence::{Used, UsedAfter};
+use sld::locks::LockRange;
 use sld::{Grant, ObjectId, Return, Witnesses};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -108,7 +109,15 @@ impl Witnesses for Tapped<Box<dyn Witnesses>> {
         if self.tap.planted == Some(Planted::ForgottenGrants) {
             return Box::pin(std::future::ready(Some(Vec::new())));
         }
-        self.inner.grants_after(epoch)
+        Box::pin(async move {
+            let mut grants = self.inner.grants_after(epoch).await?;
+            if self.tap.planted == Some(Planted::IgnoredRanges) {
+                for grant in &mut grants {
+                    grant.range = LockRange::ALL;
+                }
+            }
+            Some(grants)
+        })
     }
 
     fn used_after(&self, question: UsedAfter) -> BoxFuture<'_, Option<Vec<Used>>> {

@@ -8,9 +8,10 @@
 //! - Locks on anything but a file are never parked, so a service loses its resource group at once.
 
 use super::{LockClient, LockOutput, MasterOf, Pending};
+use crate::absence::Grant;
 use crate::api::ObjectId;
 use crate::locks::message::{LockAnswer, LockOwner, LockRequest, LockTarget};
-use crate::locks::table::{LockKind, LockRange, LockTable};
+use crate::locks::table::{LockRange, LockTable};
 use cluster::{Epoch, Incarnation};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +22,7 @@ pub(super) struct Parked {
     pub(super) locks: BTreeMap<LockTarget, LockTable<LockOwner>>,
     /// All locks at the departure. They may have guarded unwritten changes, even if their processes
     /// have ended since.
-    departed: BTreeSet<(LockTarget, LockKind)>,
+    departed: BTreeSet<Grant>,
     /// The ranges that have left `locks`. The return may have taken them again before that.
     released: Vec<(LockTarget, u64, LockRange)>,
     pub(super) waiting: BTreeMap<u64, Pending>,
@@ -70,10 +71,15 @@ impl LockClient {
         if self.parked.is_none() {
             let mut locks = self.relied_on();
             locks.retain(|target, _| is_file(target));
-            let departed = locks
-                .iter()
-                .flat_map(|(target, table)| table.held().iter().map(|lock| (*target, lock.kind)))
-                .collect();
+            let mut departed = BTreeSet::new();
+            for (target, table) in &locks {
+                departed.extend(table.held().iter().map(|lock| Grant {
+                    target: *target,
+                    kind: lock.kind,
+                    range: lock.range,
+                }));
+            }
+
             self.parked = Some(Parked {
                 epoch: self.epoch,
                 locks,
@@ -91,7 +97,7 @@ impl LockClient {
     }
 
     /// The last epoch in which the node has held its parked locks, with all that it had then.
-    pub fn departure(&self) -> Option<(Epoch, &BTreeSet<(LockTarget, LockKind)>)> {
+    pub fn departure(&self) -> Option<(Epoch, &BTreeSet<Grant>)> {
         self.parked
             .as_ref()
             .map(|parked| (parked.epoch, &parked.departed))

@@ -1,8 +1,8 @@
 //! A node is declared dead for a moment. Its programs only pause, unless another node has used
 //! their files.
 
-use crate::blocking::daemon;
-use crate::common::{pulsar, refused, wait_events};
+use crate::blocking::{daemon, worker};
+use crate::common::{pulsar, refused, soon, wait_events};
 use crate::services::{add, on, owner_after};
 use harness::cluster::{Options, RealCluster, sh};
 use harness::locker::{Worker, ok};
@@ -101,6 +101,49 @@ fn look_ups_and_snapshots_cost_nothing() {
         told.contains("the locks on 1 file") && !told.contains("lost"),
         "{told}"
     );
+}
+
+/// semantics.md: "An `F_GETLK` that has found no lock counts as the lock that it asked about."
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn answers_and_locks_bind_only_their_bytes() {
+    let Some(cluster) = crate::handover::cluster() else {
+        return;
+    };
+
+    for (fault, recovery) in [("pause", "resume"), ("crash", "start")] {
+        let names = ["image", "table"].map(|name| format!("{name}-{fault}"));
+        sh(
+            &cluster.mount(2),
+            &format!("touch {}; sync -f .", names.join(" ")),
+        );
+        let workers = |node| {
+            names
+                .each_ref()
+                .map(|name| worker(&cluster.mount(node).join(name)))
+        };
+        let [mut guest, mut clerk] = workers(2);
+        let [mut successor, mut colleague] = workers(1);
+
+        // QEMU takes only shared locks, and asks whether a rival has one.
+        assert_eq!(guest.ask("ofd 0 sh 201 1"), ok());
+        assert_eq!(clerk.ask("fcntl 0 ex 10 10"), ok());
+        cluster.verb(fault, &[2]);
+        let free = Ok("free".to_owned());
+        soon("the successor finds no rival", || {
+            successor.ask("query 0 ex 201 1") == free
+        });
+        assert_eq!(successor.ask("ofd 0 sh 201 1"), ok());
+        assert_eq!(colleague.ask("fcntl 0 ex 0 10"), ok());
+        assert_eq!(colleague.ask("query 0 ex 20 10"), free);
+
+        cluster.verb(recovery, &[2]);
+        assert_eq!(guest.ask("write 0 late"), Err(libc::EIO), "{fault}");
+        assert_eq!(clerk.ask("write 0 mine"), ok(), "{fault}");
+        assert_eq!(colleague.ask("fcntl 0 ex 19 1"), Err(libc::EAGAIN));
+        assert_eq!(clerk.ask("sync 0"), ok(), "{fault}");
+        cluster.wait_healthy();
+    }
 }
 
 /// Leaves only the clean-up of durable calls unwritten, and freezes the daemon whose id it gets.

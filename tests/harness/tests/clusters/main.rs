@@ -18,6 +18,7 @@ mod fd_keepers;
 mod flow;
 mod formats;
 mod guards;
+mod guests;
 mod handover;
 mod hiccups;
 mod identity;

@@ -1,0 +1,237 @@
+//! Remembers which bytes this node has locked or called free, and in which epoch. Pure.
+//!
+//! A node that was away may keep a lock only if no program of another node has relied on the
+//! opposite. Taking a lock is one way to rely on it. The answer "free" is another: QEMU takes only
+//! shared locks, and asks whether a rival has one.
+//!
+//! Invariant: where a limit forces the record to round, it adds bytes and dates them later. So it
+//! can cost an absent node a lock, but it never hides a conflict.
+
+use super::History;
+use crate::api::ObjectId;
+use crate::locks::{LockKind, LockRange, LockTarget};
+use cluster::Epoch;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The maximum number of targets and kinds that a node remembers.
+const TARGETS_MAX: usize = 16_384;
+/// The maximum number of separate ranges for each of them.
+const RANGES_MAX: usize = 16;
+/// The maximum number of grants in one list, which must fit into a message.
+const LIST_MAX: usize = 2 * TARGETS_MAX;
+
+/// A lock without its owner, or the answer that no other lock conflicts with it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Grant {
+    /// The file.
+    pub target: LockTarget,
+    /// The kind of lock that the program has taken, or has asked about.
+    pub kind: LockKind,
+    /// The bytes.
+    pub range: LockRange,
+}
+
+impl Grant {
+    fn conflicts_with(self, other: Grant) -> bool {
+        let is_exclusive = self.kind == LockKind::Write || other.kind == LockKind::Write;
+        self.target == other.target && is_exclusive && self.range.overlaps(other.range)
+    }
+}
+
+/// The objects of those among `held` that conflict with another node's grants. Without a list of
+/// these, that is all.
+pub(crate) fn broken(
+    held: impl Iterator<Item = Grant>,
+    granted: Option<Vec<Grant>>,
+) -> BTreeSet<ObjectId> {
+    let Some(granted) = granted else {
+        return held.map(|lock| lock.target.object).collect();
+    };
+
+    let mut by_target: BTreeMap<LockTarget, Vec<Grant>> = BTreeMap::new();
+    for grant in granted {
+        by_target.entry(grant.target).or_default().push(grant);
+    }
+
+    let mut objects = BTreeSet::new();
+    for lock in held {
+        let mut rivals = by_target.get(&lock.target).into_iter().flatten();
+        if rivals.any(|rival| rival.conflicts_with(lock)) {
+            objects.insert(lock.target.object);
+        }
+    }
+    objects
+}
+
+/// The grants of one node.
+#[derive(Clone, Debug)]
+pub(crate) struct Grants(History<(LockTarget, LockKind), Ranges>);
+
+impl Default for Grants {
+    fn default() -> Self {
+        Grants(History::new(TARGETS_MAX))
+    }
+}
+
+impl Grants {
+    /// Begins an epoch in which the node is a member.
+    pub(crate) fn begin_epoch(&mut self, epoch: Epoch) {
+        self.0.begin_epoch(epoch);
+    }
+
+    /// Notes a grant in the current epoch.
+    pub(crate) fn note(&mut self, grant: Grant) {
+        let key = (grant.target, grant.kind);
+        self.0
+            .update(key, |ranges, epoch| ranges.add(epoch, grant.range));
+    }
+
+    /// The grants of the epochs after this one. `None` if some of them may be forgotten.
+    pub(crate) fn after(&self, epoch: Epoch) -> Option<Vec<Grant>> {
+        let targets = self.0.after(epoch)?;
+        let count: usize = targets
+            .iter()
+            .map(|(_, ranges)| ranges.after(epoch).count())
+            .sum();
+
+        let mut grants = Vec::new();
+        for ((target, kind), ranges) in targets {
+            let grant = |range| Grant {
+                target,
+                kind,
+                range,
+            };
+            if count <= LIST_MAX {
+                grants.extend(ranges.after(epoch).map(grant));
+            } else {
+                let hull = ranges.after(epoch).reduce(LockRange::hull);
+                grants.extend(hull.map(grant));
+            }
+        }
+        Some(grants)
+    }
+}
+
+/// The ranges of one target and kind, each with the last epoch of its grant. The oldest come first.
+#[derive(Clone, Debug, Default)]
+struct Ranges(Vec<(Epoch, LockRange)>);
+
+impl Ranges {
+    fn add(&mut self, epoch: Epoch, range: LockRange) {
+        // A database takes the same few locks again and again.
+        let has_it = |&(noted, old): &(Epoch, LockRange)| noted == epoch && old.contains(range);
+        if self.0.iter().any(has_it) {
+            return;
+        }
+
+        self.0.retain(|(_, old)| !range.contains(*old));
+        self.0.push((epoch, range));
+        self.0.sort_unstable();
+        if self.0.len() > RANGES_MAX {
+            self.join_two();
+        }
+    }
+
+    /// Replaces two neighbours by their hull. Nodes ask about recent epochs, so the oldest ranges
+    /// go first. Within an epoch, the nearest ones do.
+    fn join_two(&mut self) {
+        let harm = |at: &usize| {
+            let (first_epoch, first) = self.0[at - 1];
+            let (second_epoch, second) = self.0[*at];
+            let gap = second.start.saturating_sub(first.end);
+            (second_epoch, first_epoch != second_epoch, gap)
+        };
+        let Some(at) = (1..self.0.len()).min_by_key(harm) else {
+            return;
+        };
+
+        let (epoch, second) = self.0.remove(at);
+        let (_, first) = self.0[at - 1];
+        self.0[at - 1] = (epoch, first.hull(second));
+    }
+
+    fn after(&self, epoch: Epoch) -> impl Iterator<Item = LockRange> {
+        let later = self.0.iter().filter(move |(noted, _)| *noted > epoch);
+        later.map(|(_, range)| *range)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::locks::LockSpace;
+    use cluster::testing::Rng;
+
+    fn exclusive(file: u64, start: u64, end: u64) -> Grant {
+        Grant {
+            target: LockTarget {
+                object: ObjectId::Inode(file),
+                space: LockSpace::Record,
+            },
+            kind: LockKind::Write,
+            range: LockRange { start, end },
+        }
+    }
+
+    /// Whether a node that has left after this epoch loses a lock.
+    fn costs(grants: &Grants, epoch: u64, lock: Grant) -> bool {
+        !broken([lock].into_iter(), grants.after(Epoch(epoch))).is_empty()
+    }
+
+    #[test]
+    fn only_later_grants_of_these_bytes_count() {
+        let mut grants = Grants::default();
+        grants.begin_epoch(Epoch(1));
+        grants.note(exclusive(1, 500, 509));
+
+        // Many more ranges than the record can keep, on both sides of the old one.
+        grants.begin_epoch(Epoch(2));
+        for byte in 0..100 {
+            grants.note(exclusive(1, 2 * byte, 2 * byte));
+            grants.note(exclusive(1, 1000 + 2 * byte, 1000 + 2 * byte));
+        }
+
+        assert!(costs(&grants, 0, exclusive(1, 509, 600)));
+        assert!(!costs(&grants, 1, exclusive(1, 199, 999)));
+        assert!(costs(&grants, 1, exclusive(1, 199, 1000)));
+        assert!(!costs(&grants, 1, exclusive(2, 0, u64::MAX)));
+    }
+
+    #[test]
+    fn rounding_never_hides_a_grant() {
+        let mut rng = Rng::new(1);
+        let mut grants = Grants::default();
+        let mut noted = Vec::new();
+        for epoch in 1..=40 {
+            grants.begin_epoch(Epoch(epoch));
+            for _ in 0..rng.below(30) {
+                let start = rng.below(2000);
+                let grant = exclusive(1, start, start + rng.below(20));
+                grants.note(grant);
+                noted.push((epoch, grant.range));
+            }
+
+            assert!(grants.after(Epoch(0)).unwrap().len() <= RANGES_MAX);
+            for (epoch, range) in &noted {
+                let listed = grants.after(Epoch(epoch - 1)).unwrap();
+                assert!(listed.iter().any(|grant| grant.range.contains(*range)));
+            }
+        }
+    }
+
+    #[test]
+    fn long_lists_shrink_to_hulls() {
+        let files = LIST_MAX as u64 / 3 + 1;
+        let mut grants = Grants::default();
+        grants.begin_epoch(Epoch(1));
+        for file in 0..files {
+            for byte in [10, 20, 30] {
+                grants.note(exclusive(file, byte, byte));
+            }
+        }
+
+        let hulls = Vec::from_iter((0..files).map(|file| exclusive(file, 10, 30)));
+        assert_eq!(grants.after(Epoch(0)), Some(hulls));
+    }
+}
