@@ -1,6 +1,6 @@
 //! Copies a range from one file to another.
 
-use super::{At, BS, CHUNK, Parts, Terms};
+use super::{At, BS, CHUNK, Parts, Terms, Written};
 use crate::{FileSystem, FsError, Ino, Result};
 use cluster::BoxFuture;
 
@@ -25,7 +25,8 @@ impl FileSystem {
     /// Copies data between files, under the given terms for the target.
     ///
     /// # Errors
-    /// `Disk(Lost)` if the terms do not allow it, or no longer; and those of `copy_range`.
+    /// `Disk(Lost)` if the terms do not allow it, or no longer. Like `Refused`, this holds even
+    /// after a partial copy. Those of `copy_range` if nothing was copied.
     pub fn copy_range_with<'a>(
         &'a self,
         source: (Ino, u64),
@@ -74,14 +75,66 @@ impl FileSystem {
                 match step.await {
                     Ok(0) => break,
                     Ok(written) => copied += written,
-                    Err(error) if copied == 0 || error == FsError::Disk(sld::DiskError::Lost) => {
-                        return Err(error);
+                    Err(error) => {
+                        let partial = Written {
+                            offset: to_offset,
+                            count: copied,
+                            rest: Some(error),
+                        };
+                        return partial.some().map(|(_, count)| count);
                     }
-                    Err(_) => break,
                 }
             }
 
             Ok(copied)
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ops::data::Payload;
+    use crate::store::call::Author;
+    use crate::testing::fixture::fixture;
+    use sld::{CommitMark, ObjectId};
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    /// A program that is blocked after its first commit.
+    struct CommitsOnce {
+        target: Ino,
+        has_committed: AtomicBool,
+    }
+
+    impl Author for CommitsOnce {
+        fn object(&self) -> ObjectId {
+            self.target.object()
+        }
+
+        fn may_commit(&self) -> bool {
+            !self.has_committed.swap(true, Ordering::Relaxed)
+        }
+
+        fn replaces(&self, _ino: Ino, _generation: u64) {}
+
+        fn committed(&self, _objects: &[ObjectId], _mark: CommitMark) {}
+    }
+
+    #[tokio::test]
+    async fn a_refusal_fails_a_partial_copy() {
+        let f = fixture(&[2048]).await;
+        let source = f.file(b"source").await;
+        let target = f.file(b"target").await;
+        let payload = Payload::new(0, &vec![1; 2 * CHUNK as usize]);
+        f.fs.write(source, At::End, payload, false).await.unwrap();
+
+        let fs = f.fs.for_call(None);
+        fs.call().unwrap().set_author(CommitsOnce {
+            target,
+            has_committed: AtomicBool::new(false),
+        });
+        let copied = fs.copy_range(source, 0, target, 0, 2 * CHUNK).await;
+        assert_eq!(copied, Err(FsError::Refused));
+        assert_eq!(f.fs.attributes(target).await.unwrap().size, CHUNK);
     }
 }
