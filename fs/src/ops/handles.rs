@@ -84,31 +84,38 @@ impl Default for Names {
 }
 
 impl Names {
-    /// Returns the oldest inodes if there are too many. More are then allowed until the caller
-    /// calls `forget`.
-    fn oldest(&mut self) -> Vec<(u64, Vec<BlockNo>)> {
-        if self.order.len() <= self.max {
-            return Vec::new();
-        }
-        let some = self.order.iter().take(self.max / 8 + 1);
-        let oldest: Vec<_> = some
-            .filter_map(|ino| Some((*ino, self.blocks.get(ino)?.clone())))
-            .collect();
-        self.max += oldest.len();
-        oldest
+    /// The number of inodes beyond the limit.
+    fn excess(&self) -> usize {
+        self.order.len().saturating_sub(self.max)
     }
 
-    /// Forgets the oldest inodes, whose entry blocks are now durable. Keeps those that were changed
-    /// meanwhile.
+    /// The number of inodes that one flush takes.
+    fn batch_len(&self) -> usize {
+        self.max / 8 + 1
+    }
+
+    /// The oldest inodes with their entry blocks.
+    fn oldest(&self) -> Vec<(u64, Vec<BlockNo>)> {
+        let some = self.order.iter().take(self.batch_len());
+        some.filter_map(|ino| Some((*ino, self.blocks.get(ino)?.clone())))
+            .collect()
+    }
+
+    /// Forgets the oldest inodes, whose entry blocks are now durable or lost. Keeps those that were
+    /// changed meanwhile.
     fn forget(&mut self, oldest: &[(u64, Vec<BlockNo>)]) {
         for (ino, blocks) in oldest {
             if self.blocks.get(ino) == Some(blocks) {
                 self.blocks.remove(ino);
-                self.doubtful.remove(ino);
             }
         }
         self.order.retain(|ino| self.blocks.contains_key(ino));
-        self.max -= oldest.len();
+
+        // A doubt outlives its blocks, so that the next fsync still looks for the names. Only
+        // further losses push it out.
+        if self.doubtful.len() > 2 * self.max {
+            self.doubtful.retain(|ino| self.blocks.contains_key(ino));
+        }
     }
 
     /// Forgets flushed blocks, unless the inode's names were changed again meanwhile.
@@ -180,10 +187,19 @@ impl FileSystem {
 
     /// Makes space for more names. Never call this while holding tokens.
     pub(crate) async fn make_space_for_names(&self) -> Result<()> {
-        let oldest = self.names.lock().oldest();
-        if oldest.is_empty() {
-            return Ok(());
-        }
+        let (_turn, oldest) = {
+            let names = self.names.lock();
+            if names.excess() == 0 {
+                return Ok(());
+            }
+
+            // While one caller flushes a batch, the others may add as many names.
+            let turn = self.flushing_names.try_lock();
+            if turn.is_err() && names.excess() <= names.batch_len() {
+                return Ok(());
+            }
+            (turn, names.oldest())
+        };
 
         let blocks: BTreeSet<BlockNo> = oldest
             .iter()
@@ -192,9 +208,8 @@ impl FileSystem {
             .collect();
         let targets: Vec<FlushTarget> = blocks.into_iter().map(FlushTarget::Block).collect();
         match self.disk.flush_quietly(&targets).await {
-            Ok(()) => self.names.lock().forget(&oldest),
-            // The loss may concern names, so the next fsync of their inodes must look for them.
-            Err(DiskError::Lost) => {}
+            // The disk repeats a loss until an fsync takes its report, which may never come.
+            Ok(()) | Err(DiskError::Lost) => self.names_now().forget(&oldest),
             Err(error) => return Err(error.into()),
         }
 
@@ -488,6 +503,79 @@ mod tests {
     use crate::{Caller, NewNode, Time};
     use sld::Disk;
     use std::sync::Arc;
+    use std::sync::atomic::Ordering;
+    use std::time::Duration;
+
+    async fn make_file(fs: &FileSystem, number: u32) -> Ino {
+        let name = number.to_string();
+        let caller = Caller::default();
+        let made = fs.make(&caller, fs.root(), name.as_bytes(), NewNode::File, 0o644);
+        made.await.unwrap().ino
+    }
+
+    #[tokio::test]
+    async fn names_stay_bounded_after_a_loss() {
+        let f = fixture(&[4096]).await;
+        f.fs.names.lock().max = 10;
+        let before = f.disk.image().remove(&f.fs.root().block()).unwrap();
+        let first = make_file(&f.fs, 0).await;
+
+        // The name is lost, and no fsync takes the disk's report.
+        f.disk.overwrite(f.fs.root().block(), before.0, before.1);
+        f.disk.lose(FlushTarget::Block(f.fs.root().block()));
+        for number in 1..50 {
+            make_file(&f.fs, number).await;
+            assert!(f.fs.names.lock().order.len() <= 13);
+        }
+
+        assert_eq!(f.fs.name_blocks(first), []);
+        assert_eq!(f.fs.fsync(first, false).await, Err(DiskError::Lost.into()));
+        assert_eq!(f.fs.fsync(first, false).await, Ok(()));
+    }
+
+    #[tokio::test]
+    async fn doubts_stay_bounded_over_many_losses() {
+        let f = fixture(&[4096]).await;
+        f.fs.names.lock().max = 10;
+        for number in 0..100 {
+            f.disk.lose(FlushTarget::Block(f.fs.root().block()));
+            make_file(&f.fs, number).await;
+            assert!(f.fs.names.lock().doubtful.len() <= 30);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn names_stay_bounded_after_cancelled_calls() {
+        let f = fixture(&[4096]).await;
+        let disk = CutOff::new(f.disk.clone());
+        let fs = f.fs.on(disk.clone());
+        fs.names.lock().max = 10;
+
+        disk.is_stalled.store(true, Ordering::Relaxed);
+        for number in 0..50 {
+            let _ = tokio::time::timeout(Duration::from_secs(1), make_file(&fs, number)).await;
+            assert!(fs.names.lock().order.len() <= 13);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_flush_of_names_stops_no_other() {
+        let f = fixture(&[4096]).await;
+        let disk = CutOff::new(f.disk.clone());
+        let fs = f.fs.on(disk.clone());
+        fs.names.lock().max = 10;
+        for number in 0..11 {
+            make_file(&fs, number).await;
+        }
+
+        disk.is_stalled.store(true, Ordering::Relaxed);
+        tokio::select! {
+            biased;
+            _ = make_file(&fs, 11) => panic!("the first call must wait for its flush"),
+            _ = make_file(&fs, 12) => {}
+            () = tokio::time::sleep(Duration::from_secs(1)) => panic!("the second call waits too"),
+        }
+    }
 
     #[tokio::test]
     async fn names_are_durable_before_they_are_forgotten() {

@@ -150,6 +150,8 @@ pub struct State {
     generation: AtomicU64,
     opens: Mutex<Opens>,
     names: Mutex<Names>,
+    /// Held by the call that flushes the oldest of these names.
+    flushing_names: tokio::sync::Mutex<()>,
     /// Sequential readers, for read-ahead.
     streams: stream::Streams,
     shared_files: data::SharedFiles,
@@ -336,6 +338,7 @@ impl FileSystem {
             generation: AtomicU64::new(0),
             opens: Mutex::default(),
             names: Mutex::default(),
+            flushing_names: Default::default(),
             streams: stream::Streams::default(),
             shared_files: data::SharedFiles::default(),
             trees: trees::Trees::default(),

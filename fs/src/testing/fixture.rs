@@ -12,7 +12,7 @@ use sld::{
 };
 use std::any::Any;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 /// A file system in memory.
 pub(crate) struct Fixture {
@@ -109,6 +109,8 @@ pub(crate) struct CutOff {
     pub(crate) times: Arc<AtomicU32>,
     /// Everything that `flush_quietly` was asked to make durable.
     pub(crate) flushed: Arc<Mutex<Vec<FlushTarget>>>,
+    /// While this is set, `flush_quietly` never ends.
+    pub(crate) is_stalled: Arc<AtomicBool>,
     /// Number of reads since tokens were last taken, and the highest such number so far.
     pub(crate) reads: Arc<(AtomicU32, AtomicU32)>,
 }
@@ -119,6 +121,7 @@ impl CutOff {
             disk,
             times: Arc::default(),
             flushed: Arc::default(),
+            is_stalled: Arc::default(),
             reads: Arc::default(),
         }
     }
@@ -220,6 +223,9 @@ impl Disk for CutOff {
         targets: &'a [FlushTarget],
     ) -> BoxFuture<'a, Result<(), DiskError>> {
         Box::pin(async move {
+            if self.is_stalled.load(Ordering::Relaxed) {
+                std::future::pending::<()>().await;
+            }
             self.flushed.lock().extend(targets);
             self.disk.flush_quietly(targets).await
         })
