@@ -13,8 +13,8 @@
 //! - An operation holds no token while it waits for space for dirty data.
 //!
 //! Excludes: where blocks are (`extent`), blocks beyond the end (`beyond`), data that goes before
-//! its operation (`early`), attributes other than size and times, access checks (the kernel makes
-//! them).
+//! its operation (`early`), reserved blocks on a full disk (`reserved`), attributes other than size
+//! and times, access checks (the kernel makes them).
 
 mod beyond;
 mod copy;
@@ -24,6 +24,7 @@ mod parts;
 mod point_back;
 mod put;
 mod read;
+mod reserved;
 mod resize;
 mod window;
 mod write;
@@ -112,7 +113,7 @@ pub enum At {
 /// Effect of `allocate` on a range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Allocate {
-    /// Allocates blocks for holes. They read as zeros, and later writes need no new data blocks.
+    /// Allocates blocks for holes. They read as zeros, and later writes there need no free block.
     Reserve,
     /// Zeroes the range. All of it has blocks afterwards.
     Zero,

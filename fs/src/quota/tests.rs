@@ -1,6 +1,6 @@
 use super::*;
 use crate::charges::Payer;
-use crate::ops::data::{At, Payload};
+use crate::ops::data::{Allocate, At, Payload};
 use crate::ops::tests::{ROOT, fresh};
 use crate::planted::{self, Bug};
 use crate::testing::workload::{Workload, seeds};
@@ -725,6 +725,27 @@ async fn a_rescued_file_leaves_its_quota() {
     assert_eq!(fs.patiently(|| fs.rescue(lost, &records)).await, Ok(true));
     nodes.require_exact("after the rescue").await;
     assert_eq!(nodes.truth().await[&project].files, 1);
+}
+
+#[tokio::test]
+async fn a_full_quota_leaves_reserved_space_writable() {
+    let nodes = Nodes::new(1, 1024).await;
+    let fs = nodes.get(0);
+    let ino = file(&fs, 1, fs.root(), "image").await.unwrap();
+    nodes.limit(Who::User(1), Some(201), None).await;
+    let size = 200 * BLOCK_SIZE as u64;
+    fs.allocate(ino, Allocate::Reserve, 0, size, false)
+        .await
+        .unwrap();
+
+    for offset in (0..size).step_by(2 * BLOCK_SIZE) {
+        let payload = Payload::new(0, &[1; BLOCK_SIZE]);
+        let written = fs.write(ino, At::Offset(offset), payload, false).await;
+        assert_eq!(written, Ok(offset));
+    }
+    assert_eq!(append(&fs, ino, 1).await, Err(FsError::OverQuota));
+    assert_eq!(nodes.truth().await[&Who::User(1)].blocks, 201);
+    nodes.require_exact("at the limit").await;
 }
 
 #[tokio::test]

@@ -125,7 +125,8 @@ pub(crate) enum Duty {
     Program,
     /// It keeps old blocks and charges the quotas, but passes their limits.
     Upkeep,
-    /// Like `Upkeep`, for a removal, a truncation or a restore. It may take the last free blocks.
+    /// Like `Upkeep`, for a removal, a truncation, a restore, or the promise of a reservation. It
+    /// may take the last free blocks.
     Removal,
     /// It only keeps old blocks, because the quota file may be damaged too. A count follows.
     Repair,

@@ -102,7 +102,7 @@ pub(super) async fn put(
     for place in places.iter().filter(|place| !early.contains(&place.run)) {
         if patch.leaves_empty(place) {
             if place.fresh {
-                write_reserved(tx, inode, place.run);
+                write_zeros(tx, inode, place.run);
             }
             continue;
         }
@@ -158,8 +158,9 @@ fn patch_inline(old: &[u8], from: u64, to: u64, fill: Fill<'_>) -> Bytes {
     Bytes::from(body)
 }
 
-/// Marks newly allocated blocks as the file's own, without giving them contents.
-fn write_reserved(tx: &mut Transaction<'_>, inode: &Inode, run: Run) {
+/// Marks blocks as the file's own, and leaves them without contents. The disks write only their
+/// tags.
+pub(super) fn write_zeros(tx: &mut Transaction<'_>, inode: &Inode, run: Run) {
     tx.push(Write {
         block: run.start,
         len: run.len,

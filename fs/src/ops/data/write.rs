@@ -3,6 +3,7 @@
 use super::beyond::in_the_way_of_write;
 use super::early::Early;
 use super::put::{Put, put};
+use super::reserved::has_blocks_for;
 use super::{At, BS, CHUNK, Fill, Parts, Payload, Step, Terms, Written, blocks_of, check_file};
 use crate::ops::xattr::drop_capability;
 use crate::store::extent::Removed;
@@ -11,7 +12,7 @@ use crate::store::inode::{APPEND_ONLY, IMMUTABLE, Inode};
 use crate::store::transaction::Source;
 use crate::{FileSystem, FsError, Ino, Result};
 use cluster::BoxFuture;
-use sld::{Mode, WriteClass};
+use sld::{Mode, TokenSet, WriteClass};
 use std::ops::Range;
 
 /// The bytes that one operation writes.
@@ -130,9 +131,7 @@ impl FileSystem {
                 len,
                 early: early.as_ref(),
             };
-            let written = self
-                .again_if(terms.allowed, || self.write_chunk(ino, part, terms))
-                .await;
+            let written = self.write_part(ino, part, terms).await;
             if written.is_err() {
                 self.forget_shared(ino);
             }
@@ -178,7 +177,19 @@ impl FileSystem {
         }
     }
 
-    /// Writes one part, and returns its offset. First hides any old data that it would uncover.
+    /// Writes one part, and returns its offset.
+    async fn write_part(&self, ino: Ino, part: Part<'_>, terms: Terms<'_>) -> Result<u64> {
+        let usual = || self.write_chunk(ino, part, terms);
+        match self.again_if(terms.allowed, usual).await {
+            Err(lack @ (FsError::NoSpace | FsError::OverQuota)) if part.early.is_none() => {
+                let in_place = || Box::pin(self.write_in_place(ino, part, terms));
+                self.again_if(terms.allowed, in_place).await?.ok_or(lack)
+            }
+            written => written,
+        }
+    }
+
+    /// Writes one part in the usual way. First hides any old data that it would uncover.
     async fn write_chunk(&self, ino: Ino, part: Part<'_>, terms: Terms<'_>) -> Result<u64> {
         loop {
             match self.try_write(ino, part, terms).await? {
@@ -190,30 +201,78 @@ impl FileSystem {
 
     /// Writes one part in one operation.
     async fn try_write(&self, ino: Ino, part: Part<'_>, terms: Terms<'_>) -> Result<Step<u64>> {
+        let (_tokens, inode, bytes) = self.begin_write(ino, part, terms).await?;
+        if bytes.is_empty() {
+            return Ok(Step::Done(bytes.start));
+        }
+
+        let source = Source::disk(self.disk());
+        if bytes.end > inode.size
+            && let Some(upto) = in_the_way_of_write(source, &inode, bytes.start, bytes.end).await?
+        {
+            return Ok(Step::InTheWay(upto));
+        }
+        let offset = self.commit_write(inode, bytes, part, terms).await?;
+        Ok(Step::Done(offset))
+    }
+
+    /// Writes one part without a new block for the data or the tree. Returns `None` if the file
+    /// lacks blocks for it.
+    async fn write_in_place(
+        &self,
+        ino: Ino,
+        part: Part<'_>,
+        terms: Terms<'_>,
+    ) -> Result<Option<u64>> {
+        let (_tokens, mut inode, bytes) = self.begin_write(ino, part, terms).await?;
+        if bytes.is_empty() {
+            return Ok(Some(bytes.start));
+        }
+        if !has_blocks_for(Source::disk(self.disk()), &inode, &bytes).await? {
+            return Ok(None);
+        }
+
+        self.prepare_overwrite(&mut inode, &bytes).await?;
+        // That has waited for the disks, so the terms can have changed.
+        if !(terms.allowed)() {
+            return Err(FsError::Disk(sld::DiskError::Lost));
+        }
+        self.commit_write(inode, bytes, part, terms).await.map(Some)
+    }
+
+    /// Takes a file's token, and checks that it may get a part. Also returns the bytes that the
+    /// part changes.
+    async fn begin_write(
+        &self,
+        ino: Ino,
+        part: Part<'_>,
+        terms: Terms<'_>,
+    ) -> Result<(TokenSet, Inode, Range<u64>)> {
         // Wait for space before taking the token, so that other nodes need not wait too. Ask the
         // terms last, because they can change during both waits.
         self.disk().admit_to(ino.object()).await?;
-        let _tokens = self.tokens(&[(ino.object(), Mode::Exclusive)]).await?;
+        let tokens = self.tokens(&[(ino.object(), Mode::Exclusive)]).await?;
         if !(terms.allowed)() {
             return Err(FsError::Disk(sld::DiskError::Lost));
         }
 
-        let source = Source::disk(self.disk());
-        let mut inode = self.load(source, ino).await?;
-        let Range { start: offset, end } = part.at.range(part.len, inode.size);
-        check_write(&inode, offset)?;
-        if offset >= end {
-            return Ok(Step::Done(offset));
-        }
-        if end > FILE_SIZE_MAX {
+        let inode = self.load(Source::disk(self.disk()), ino).await?;
+        let bytes = part.at.range(part.len, inode.size);
+        check_write(&inode, bytes.start)?;
+        if !bytes.is_empty() && bytes.end > FILE_SIZE_MAX {
             return Err(FsError::TooLarge);
         }
-        if end > inode.size
-            && let Some(upto) = in_the_way_of_write(source, &inode, offset, end).await?
-        {
-            return Ok(Step::InTheWay(upto));
-        }
+        Ok((tokens, inode, bytes))
+    }
 
+    /// Commits one part, and returns its offset. The caller must hold the file's token.
+    async fn commit_write(
+        &self,
+        mut inode: Inode,
+        Range { start: offset, end }: Range<u64>,
+        part: Part<'_>,
+        terms: Terms<'_>,
+    ) -> Result<u64> {
         let merged = self.merge_twins(&inode, part.fill, offset, end).await?;
         let fill = match &merged {
             Some(merged) => Fill::Payload(merged, 0),
@@ -263,11 +322,11 @@ impl FileSystem {
         tx.commit().await?;
 
         if must_stay {
-            self.forget_shared(ino);
+            self.forget_shared(inode.ino);
         } else {
             self.note_write(&inode, found_version, part.len);
         }
-        Ok(Step::Done(offset))
+        Ok(offset)
     }
 
     /// Merges a payload that has twins with the bytes that the file has in `offset..end` now.

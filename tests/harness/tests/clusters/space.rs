@@ -2,6 +2,9 @@
 
 use crate::common::*;
 use harness::cluster::{Options, RealCluster, sh};
+use std::fs::File;
+use std::io::{ErrorKind, Write};
+use std::os::unix::fs::FileExt;
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
@@ -145,4 +148,40 @@ fn freed_space_serves_other_nodes_at_once() {
     );
     pass_on("limited", "5M", "head -c 5M /dev/zero > new");
     sh(cluster.dir(), "umount s1 s2");
+}
+
+/// semantics.md: "A write into reserved space succeeds on a full file system, and at the limit of a
+/// quota."
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn reserved_space_outlasts_a_full_file_system() {
+    const BLOCK: usize = 4096;
+    const SIZE: usize = 4 << 20;
+
+    let cluster = RealCluster::up(&Options {
+        nodes: 2,
+        disk_size: "256M",
+        ..Options::default()
+    });
+    let here = cluster.mount(1);
+    sh(&here, &format!("fallocate -l {SIZE} image"));
+    let image = File::options().write(true).open(here.join("image"));
+    let image = image.expect("it opens");
+    let mut filler = File::create(here.join("filler")).expect("a file");
+    for part in [1 << 20, BLOCK] {
+        let bytes = vec![1; part];
+        let end = std::iter::repeat_with(|| filler.write_all(&bytes)).find_map(Result::err);
+        assert_eq!(end.expect("it ends").kind(), ErrorKind::StorageFull);
+    }
+
+    let mut expected = vec![0; SIZE];
+    for offset in (0..SIZE).step_by(2 * BLOCK) {
+        let block = &mut expected[offset..offset + BLOCK];
+        block.fill(7);
+        let written = image.write_all_at(block, offset as u64);
+        written.unwrap_or_else(|error| panic!("the write at {offset}: {error}"));
+    }
+    image.sync_all().expect("nothing is lost");
+    let found = std::fs::read(cluster.mount(2).join("image")).expect("the other node reads");
+    assert!(found == expected);
 }

@@ -1,0 +1,146 @@
+//! Writes into reserved space while no block is free.
+
+use crate::ops::data::{Allocate, At, BS, Payload};
+use crate::snapshot::tests::Scene;
+use crate::testing::crash::Graph;
+use crate::{FileSystem, FsError, Ino, Result};
+use cluster::BLOCK_SIZE;
+use cluster::prng::Prng;
+
+/// The size of a reservation. Writes to every second block need more records than an inode holds.
+const BLOCKS: u64 = 200;
+
+/// A file with reserved blocks.
+async fn reserve(scene: &Scene, keep_size: bool) -> Ino {
+    let ino = scene.file("reserved", 0).await;
+    let reserved = scene
+        .fs
+        .allocate(ino, Allocate::Reserve, 0, BLOCKS * BS, keep_size);
+    reserved.await.unwrap();
+    ino
+}
+
+/// Gives a file all blocks that are left.
+async fn fill(scene: &Scene, filler: Ino) {
+    assert_eq!(scene.write(filler, 0..1024, 1).await, Err(FsError::NoSpace));
+    assert_eq!(scene.fs.stat_fs().await.unwrap().available, 0);
+}
+
+async fn write(fs: &FileSystem, ino: Ino, offset: u64, bytes: &[u8]) -> Result<()> {
+    let payload = Payload::new(offset, bytes);
+    fs.write(ino, At::Offset(offset), payload, false).await?;
+    Ok(())
+}
+
+async fn contents(fs: &FileSystem, ino: Ino) -> Vec<u8> {
+    let data = fs.read_unnoticed(ino, 0, u32::MAX).await.unwrap();
+    data.contiguous().to_vec()
+}
+
+/// Writes to every second block, and then anywhere. The file must have these bytes, and zeros
+/// between them.
+async fn scatter(scene: &Scene, ino: Ino) {
+    let mut random = Prng::new(1);
+    let mut ranges = Vec::from_iter((0..BLOCKS).step_by(2).map(|block| (block * BS + 7, 100)));
+    for _ in 0..50 {
+        ranges.push((random.below((BLOCKS - 3) * BS), 1 + random.below(3 * BS)));
+    }
+
+    let mut expected = contents(&scene.fs, ino).await;
+    for ((offset, len), byte) in ranges.into_iter().zip(1..) {
+        let bytes = vec![byte; len as usize];
+        let written = write(&scene.fs, ino, offset, &bytes).await;
+        assert_eq!(written, Ok(()), "write {byte}");
+
+        let end = (offset + len) as usize;
+        expected.resize(expected.len().max(end), 0);
+        expected[offset as usize..end].copy_from_slice(&bytes);
+    }
+    assert!(contents(&scene.fs, ino).await == expected);
+}
+
+/// Gives the blocks of a file contents that it does not show, as a crash before the write of their
+/// record does.
+fn soil(scene: &Scene, ino: Ino, from: u64) {
+    let disk = scene.fs.memory();
+    for (block, (tag, _)) in disk.image() {
+        if (tag.owner, tag.kind) == (ino.0, sld::Kind::Data) && tag.offset >= from {
+            disk.overwrite(block, tag, vec![0xff; BLOCK_SIZE].into());
+        }
+    }
+}
+
+#[tokio::test]
+async fn reserved_space_takes_each_write() {
+    for keep_size in [false, true] {
+        let scene = Scene::new(&[512]).await;
+        let ino = reserve(&scene, keep_size).await;
+        soil(&scene, ino, 0);
+        fill(&scene, scene.file("filler", 0).await).await;
+
+        scatter(&scene, ino).await;
+        let beyond = scene.write(ino, BLOCKS..BLOCKS + 1, 1).await;
+        assert_eq!(beyond, Err(FsError::NoSpace));
+        scene.require_tidy("full").await;
+    }
+}
+
+/// semantics.md: "While a snapshot exists, the first write there takes a few blocks from the
+/// reserve for removals."
+#[tokio::test]
+async fn a_snapshot_leaves_reserved_space_writable() {
+    for keep_size in [false, true] {
+        let mut scene = Scene::new(&[512]).await;
+        let ino = reserve(&scene, keep_size).await;
+        let old = scene.file("old", 1).await;
+        let filler = scene.file("filler", 0).await;
+        scene.take_snapshot().await;
+        fill(&scene, filler).await;
+
+        scatter(&scene, ino).await;
+        let overwritten = scene.write(old, 0..1, 2).await;
+        assert_eq!(overwritten, Err(FsError::NoSpace), "it spares the reserve");
+        scene.verify("full").await;
+        scene.require_tidy("full").await;
+        scene.end("full").await;
+    }
+}
+
+/// Before each write, the blocks beyond the end get the bytes of an append that a crash has undone.
+#[tokio::test]
+async fn writes_without_space_show_no_old_bytes() {
+    let scene = Scene::new(&[512]).await;
+    let ino = reserve(&scene, true).await;
+    fill(&scene, scene.file("filler", 0).await).await;
+
+    for block in (0..BLOCKS).step_by(2) {
+        let mut expected = contents(&scene.fs, ino).await;
+        soil(&scene, ino, block.saturating_sub(1));
+        let before = scene.record();
+        scene.write(ino, block..block + 1, 1).await.unwrap();
+        expected.resize((block * BS) as usize, 0);
+        expected.extend([1; BLOCK_SIZE]);
+
+        // The states that end with a version of the inode show the most.
+        let graph = Graph::new(&scene.fs.memory().recorded());
+        for (number, version) in graph.versions.iter().enumerate() {
+            if version.block == ino.block() {
+                let crashed = scene.crashed(&before, &graph, &graph.closure([number]));
+                let found = contents(&crashed.fs, ino).await;
+                assert!(expected.starts_with(&found), "block {block}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_small_reservation_outlives_a_growth() {
+    let scene = Scene::new(&[512]).await;
+    let ino = scene.file("small", 0).await;
+    let reserved = scene.fs.allocate(ino, Allocate::Reserve, 0, 1000, false);
+    reserved.await.unwrap();
+    scene.fs.truncate(ino, 10 * BS).await.unwrap();
+    fill(&scene, scene.file("filler", 0).await).await;
+
+    assert_eq!(write(&scene.fs, ino, 0, &[1; 1000]).await, Ok(()));
+}
