@@ -21,6 +21,8 @@ pub(crate) enum Bug {
     DeadShareIsFree,
     CountDropsRecent,
     ClosesLaterSlots,
+    MoveIgnoresAncestors,
+    RemovalIgnoresLeaves,
 }
 
 #[cfg(test)]

@@ -105,7 +105,7 @@ impl Work<'_> {
 
         // Rule 4: write a flagged entry. The same write drops losing candidates (rule 7).
         let mut before = self.before_entry(parent, now, flagged.kind == FileKind::Directory)?;
-        before.extend(resolved.judged().chain(self.name_of_dir(parent)));
+        before.extend(self.name_of_dir(parent));
         let mut bucket = resolved.bucket.clone();
         resolved.settle(&mut bucket);
         bucket.add(flagged)?;

@@ -142,7 +142,6 @@ impl FileSystem {
             let write = inode.write(&mut work.tx, &inherited.after);
             let mut after = work.before_entry(parent, now, is_directory)?;
             after.push(After::Write(write));
-            after.extend(resolved.judged());
             after.extend(work.name_of_dir(parent));
 
             let mut bucket = resolved.bucket.clone();

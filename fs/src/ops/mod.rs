@@ -5,8 +5,8 @@
 //! commits it. If that wait lasts too long, it drops all tokens and takes the larger set in order.
 //! So operations neither starve nor deadlock.
 //!
-//! Names follow sixteen rules, which `tests::crash` checks. Comments cite a rule's number where the
-//! code follows the rule:
+//! Names follow seventeen rules, which `tests::crash` and `tests::deep` check. Comments cite a
+//! rule's number where the code follows the rule:
 //!
 //! 1. The counter of sequence numbers lives in the entry block and is written with the entry.
 //! 2. LOOKUP judges all candidates of a name. A listing does so only for a name that has a flagged
@@ -30,6 +30,10 @@
 //! 15. Versions of a block are coalesced only where the order allows it (the disk ensures this).
 //! 16. The collector settles names. It gives a name to an inode that has records but no entry, and
 //!     drops records without an entry. It frees an inode that has no record and is not open.
+//! 17. An entry changes after each block by which the operation has judged that change safe
+//!     (`Work::rely_on`). These are the inodes of the candidates, the directories above a moved
+//!     directory's target, the blocks of a directory that must be empty, and the leaves that lack
+//!     the entries of a lost inode.
 //!
 //! Excludes: file data and extended attributes (`data`, `xattr`), the kernel (`fuse`).
 

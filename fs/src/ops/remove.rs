@@ -114,9 +114,8 @@ impl FileSystem {
             let mut bucket = resolved.bucket.clone();
             let all: Vec<u64> = bucket.of(name).map(|entry| entry.seq).collect();
             bucket.remove(name, &all);
-            let after: Vec<After> = resolved.judged().collect();
             let gone = work
-                .put(parent, resolved.hash, &bucket, resolved.counter, &after)
+                .put(parent, resolved.hash, &bucket, resolved.counter, &[])
                 .await?;
             work.after_entry(parent, now, u32::from(directory), gone)?;
 

@@ -144,7 +144,7 @@ impl FileSystem {
             }
 
             let exchange = flags == RenameFlags::Exchange;
-            work.permit_rename((parent, moved), (new_parent, displaced), exchange)?;
+            let project = work.permit_rename((parent, moved), (new_parent, displaced), exchange)?;
             if !self
                 .check_directories(&mut work, &old, &new, exchange)
                 .await?
@@ -172,7 +172,7 @@ impl FileSystem {
 
             // Remember the names before the tokens go. The next operation on these inodes must find
             // their entry blocks (rules 9 and 13).
-            let done = work.rename(&old, &new, stand_in).await?;
+            let done = work.rename(&old, &new, stand_in, project).await?;
             let held = work.commit().await?;
             for (ino, block) in done.names {
                 self.remember_name(ino, block);
@@ -264,7 +264,8 @@ impl FileSystem {
     /// false if tokens are missing.
     ///
     /// The operation then holds the right to move directories, so the directories above `into` stay
-    /// where they are.
+    /// where they are. It also relies on them: if a crash undid an earlier move among them and kept
+    /// this one, the two could form a cycle.
     async fn may_move(&self, work: &mut Work<'_>, moved: Ino, into: Ino) -> Result<bool> {
         let mut complete = work.want(MOVING, Mode::Exclusive);
         let mut at = into;
@@ -336,6 +337,8 @@ struct Move<'a> {
     /// The entry of the moved inode under the old name.
     moved: &'a Entry,
     now: Time,
+    /// The project that the moved inode joins, if it crosses a border.
+    project: Option<u32>,
     is_exchange: bool,
     moves_directory: bool,
     displaces_directory: bool,
@@ -417,16 +420,16 @@ impl Buckets {
 
 impl Work<'_> {
     /// Checks the flags of `chattr` and the borders of projects. A file with one name joins the
-    /// project of its new directory.
+    /// project of its new directory. Returns that project if the file crosses a border.
     fn permit_rename(
         &mut self,
         (from, moved): (Ino, Ino),
         (to, displaced): (Ino, Option<Ino>),
         exchange: bool,
-    ) -> Result<()> {
+    ) -> Result<Option<u32>> {
         if self.fs.is_restore() {
             // A restore moves only directories across a border, and marks them afterwards.
-            return Ok(());
+            return Ok(None);
         }
 
         self.inode(to)?.refuse_if(IMMUTABLE)?;
@@ -439,14 +442,15 @@ impl Work<'_> {
 
         let project = self.inode(to)?.project;
         let keeps_links = self.fs.is_receiver();
-        if self.inode(from)?.project != project {
-            let inode = self.inode(moved)?;
-            if exchange || inode.is_directory() || inode.links > 1 && !keeps_links {
-                return Err(FsError::CrossesBorder);
-            }
-            inode.project = project;
+        if self.inode(from)?.project == project {
+            return Ok(None);
         }
-        Ok(())
+
+        let inode = self.inode(moved)?;
+        if exchange || inode.is_directory() || inode.links > 1 && !keeps_links {
+            return Err(FsError::CrossesBorder);
+        }
+        Ok(Some(project))
     }
 
     /// Writes the buckets of both names.
@@ -515,6 +519,7 @@ impl Work<'_> {
         old: &Resolved,
         new: &Resolved,
         stand_in: StandIn,
+        project: Option<u32>,
     ) -> Result<Renamed> {
         let last_seq = old.counter.max(new.counter);
         let rename = Move {
@@ -522,6 +527,7 @@ impl Work<'_> {
             new,
             moved: old.winner().ok_or(FsError::NotFound)?,
             now: self.fs.now(),
+            project,
             is_exchange: matches!(stand_in, StandIn::Other(_)),
             moves_directory: self.leads_to_directory(old)?,
             displaces_directory: self.leads_to_directory(new)?,
@@ -568,10 +574,6 @@ impl Work<'_> {
             rename.is_across() && rename.is_exchange && rename.displaces_directory;
         let mut after = self.before_entry(new.dir, now, new_gains_subdir)?;
         after.extend(self.before_entry(old.dir, now, old_gains_subdir)?);
-
-        // Rules 8a and 10: the entries go after the inodes by which the candidates were judged.
-        after.extend(old.judged());
-        after.extend(new.judged());
         after.extend(self.name_of_dir(new.dir));
 
         buckets.old.flag(&old.name, moved.seq, true);
@@ -611,7 +613,7 @@ impl Work<'_> {
         // the displaced inodes.
         let mut after = vec![After::Write(flagged.old), After::Write(flagged.new)];
         after.extend(self.fs.name_blocks(moved.ino).into_iter().map(After::Block));
-        after.extend(new.judged());
+        after.extend(self.after_relied_on());
 
         // Give the stand-in its record for the old name. It must lose against the moved inode's
         // second record, so that one is written first.
@@ -634,6 +636,10 @@ impl Work<'_> {
             after.push(After::Write(write));
         }
 
+        // The project changes in the same write as the name.
+        if let Some(project) = rename.project {
+            self.inode(moved.ino)?.project = project;
+        }
         let to = (rename.new_record(), &new.name[..]);
         self.swap_record(moved.ino, from, to, now, &after).await
     }

@@ -130,8 +130,11 @@ impl FileSystem {
             return Ok(false);
         }
         for record in records {
-            if self.find_readable_entry(ino, *record).await?.is_ok() {
-                return Ok(false);
+            match self.find_readable_entry(ino, *record).await? {
+                Ok(_) => return Ok(false),
+                // A repair may have just removed the entry.
+                Err(Some(leaf)) => work.rely_on(leaf),
+                Err(None) => {}
             }
         }
 

@@ -256,7 +256,7 @@ impl FileSystem {
         resolved.settle(&mut bucket);
         bucket.add(Entry::new(inode, seq, true, name))?;
         let mut before = work.before_entry(dir, now, is_directory)?;
-        before.extend(resolved.judged().chain(work.name_of_dir(dir)));
+        before.extend(work.name_of_dir(dir));
         let tentative = work
             .put(dir, resolved.hash, &bucket, counter, &before)
             .await?;

@@ -1,4 +1,5 @@
 mod crash;
+mod deep;
 pub(crate) mod exhaustive;
 mod removal;
 

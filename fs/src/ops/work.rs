@@ -3,12 +3,13 @@
 use super::FileSystem;
 use super::time::next_timestamp;
 use crate::error::{FsError, Result, present};
+use crate::planted::{self, Bug};
 use crate::store::directory::{Bucket, Entry};
 use crate::store::format::Time;
 use crate::store::inode::{FileKind, Ino, Inode, MENDED, Parent};
 use crate::store::transaction::{Duty, Transaction};
-use crate::store::{directory, parents};
-use cluster::VecMap;
+use crate::store::{btree, directory, parents};
+use cluster::{BlockNo, VecMap};
 use sld::{After, Mode, ObjectId, TokenSet, Want, WriteClass, WriteId};
 use smallvec::SmallVec;
 
@@ -164,15 +165,6 @@ impl Resolved {
         self.valid.first()
     }
 
-    /// Edges to the inodes by which the candidates were judged. A write that acts on the result
-    /// goes after them (rules 8a and 10).
-    pub(crate) fn judged(&self) -> impl Iterator<Item = After> {
-        self.valid
-            .iter()
-            .chain(&self.invalid)
-            .map(|entry| After::Block(entry.ino.block()))
-    }
-
     /// The sequence numbers of the entries that must go when another inode takes the name.
     pub(crate) fn displaced(&self) -> Vec<u64> {
         let entries = self.valid.iter().chain(&self.damaged);
@@ -208,6 +200,8 @@ pub(crate) struct Work<'a> {
     wanted: SmallVec<[Want; 2]>,
     /// The tokens that `want_ancestor` has lacked.
     ancestors: Vec<Want>,
+    /// The blocks of all calls of `rely_on`.
+    relied_on: SmallVec<[BlockNo; 4]>,
     /// Whether the transaction changes an entry of a directory.
     changes_names: bool,
 }
@@ -251,6 +245,7 @@ impl FileSystem {
             inodes: VecMap::new(),
             wanted: SmallVec::new(),
             ancestors: Vec::new(),
+            relied_on: SmallVec::new(),
             changes_names: false,
         })
     }
@@ -284,6 +279,17 @@ impl<'a> Work<'a> {
             return true;
         }
         false
+    }
+
+    /// Notes a block by which the operation has judged its change safe. A crash could undo the
+    /// block's newest version, so all entries that the operation writes come after it (rule 17).
+    pub(crate) fn rely_on(&mut self, block: BlockNo) {
+        self.relied_on.push(block);
+    }
+
+    /// The edges to the blocks that the operation relies on.
+    pub(crate) fn after_relied_on(&self) -> impl Iterator<Item = After> {
+        self.relied_on.iter().copied().map(After::Block)
     }
 
     /// Reads an inode into the work. The caller must hold its token.
@@ -369,6 +375,9 @@ impl<'a> Work<'a> {
             }
         }
 
+        for entry in judged.valid.iter().chain(&judged.invalid) {
+            self.rely_on(entry.ino.block());
+        }
         judged
             .valid
             .sort_by_key(|entry| std::cmp::Reverse(entry.seq));
@@ -451,6 +460,9 @@ impl<'a> Work<'a> {
     pub(crate) async fn above(&mut self, ino: Ino) -> Result<Option<Parent>> {
         let records = self.inodes.get(&ino).ok_or(FsError::Stale)?.parents.clone();
         let first = *records.first().ok_or(FsError::NotFound)?;
+        if !planted::is(Bug::MoveIgnoresAncestors) {
+            self.rely_on(ino.block());
+        }
         if records.len() == 1 {
             return Ok(Some(first));
         }
@@ -465,7 +477,8 @@ impl<'a> Work<'a> {
             }
 
             let inode = self.inodes.get(&dir).ok_or(FsError::Stale)?;
-            let (bucket, _) = directory::bucket(self.tx.source(), inode, record.hash).await?;
+            let (bucket, leaf) = directory::bucket(self.tx.source(), inode, record.hash).await?;
+            self.rely_on(leaf.block);
             let Some(entry) = bucket
                 .entries
                 .iter()
@@ -499,6 +512,7 @@ impl<'a> Work<'a> {
 
             let listed = directory::list(self.tx.source(), inode, position, NAMES_AT_ONCE).await?;
             let Some(last) = listed.last() else {
+                self.rely_on_tree(dir).await?;
                 return Ok(Some(true));
             };
 
@@ -523,7 +537,20 @@ impl<'a> Work<'a> {
         }
     }
 
-    /// Writes a bucket of a loaded directory. Returns the write that makes it durable.
+    /// Relies on all blocks of a loaded directory. An empty one keeps the leaves that have invalid
+    /// entries, and its inode does not come after those.
+    async fn rely_on_tree(&mut self, dir: Ino) -> Result<()> {
+        let inode = self.inodes.get(&dir).ok_or(FsError::Stale)?;
+        let nodes = btree::blocks(self.tx.source(), inode, usize::MAX).await?;
+        self.rely_on(dir.block());
+        if !planted::is(Bug::RemovalIgnoresLeaves) {
+            self.relied_on.extend(nodes);
+        }
+        Ok(())
+    }
+
+    /// Writes a bucket of a loaded directory, after `after` and the blocks that the operation
+    /// relies on. Returns the write that makes it durable.
     pub(crate) async fn put(
         &mut self,
         dir: Ino,
@@ -532,9 +559,12 @@ impl<'a> Work<'a> {
         counter: u64,
         after: &[After],
     ) -> Result<WriteId> {
+        let mut edges = SmallVec::<[After; 8]>::from_slice(after);
+        edges.extend(self.after_relied_on());
+
         let inode = self.inodes.get_mut(&dir).ok_or(FsError::Stale)?;
         self.changes_names = true;
-        directory::put(&mut self.tx, inode, hash, bucket, counter, after).await
+        directory::put(&mut self.tx, inode, hash, bucket, counter, &edges).await
     }
 
     /// Edges for a new entry in a directory: it comes after the entry blocks of the directory's own

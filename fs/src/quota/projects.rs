@@ -386,6 +386,13 @@ impl FileSystem {
             return Ok(inode.project == marking.to);
         }
 
+        if inode.is_directory() {
+            // The marks below a directory rely on the move that has brought it here, and a crash
+            // must not undo only that. The caller notices a loss by the node's incarnation.
+            let moved = [sld::FlushTarget::Block(ino.block())];
+            let _ = self.disk().flush_quietly(&moved).await;
+        }
+
         let from = marking.from;
         let to = marking.to;
         let is_marked =

@@ -3,6 +3,8 @@ use crate::charges::Payer;
 use crate::ops::data::{Allocate, At, Payload};
 use crate::ops::tests::{ROOT, fresh};
 use crate::planted::{self, Bug};
+use crate::testing::crash::Graph;
+use crate::testing::fixture::CutOff;
 use crate::testing::workload::{Workload, seeds};
 use crate::{Caller, FsError, NewNode, RenameFlags, SetAttributes};
 use cluster::config::{Access, Life, Origin, SnapshotPoint, Standing, Tenancy, Term, Title};
@@ -725,6 +727,62 @@ async fn a_rescued_file_leaves_its_quota() {
     assert_eq!(fs.patiently(|| fs.rescue(lost, &records)).await, Ok(true));
     nodes.require_exact("after the rescue").await;
     assert_eq!(nodes.truth().await[&project].files, 1);
+}
+
+#[tokio::test]
+async fn name_and_project_move_together() {
+    let nodes = Nodes::new(1, 1024).await;
+    let fs = nodes.get(0);
+    let from = nodes.dir(fs.root(), "from").await;
+    let to = nodes.dir(fs.root(), "to").await;
+    let project = nodes.project(to).await;
+    let ino = file(&fs, 0, from, "file").await.unwrap();
+
+    let before = fs.memory().image();
+    fs.memory().record();
+    fs.rename(&ROOT, from, b"file", to, b"file", RenameFlags::Whiteout)
+        .await
+        .unwrap();
+    let graph = Graph::new(&fs.memory().recorded());
+    for version in 0..graph.versions.len() {
+        let image = graph.image(&before, &graph.closure([version]));
+        let crashed = fs.on(sld::testing::MemoryDisk::from_image(&[1024], image));
+        let has_moved = crashed.lookup(to, b"file").await.is_ok();
+        let has_joined = crashed.inode(ino).await.unwrap().project == project;
+        assert_eq!(has_joined, has_moved, "version {version}");
+    }
+}
+
+/// A crash could otherwise undo the move, and keep the marks below the directory.
+#[tokio::test]
+async fn a_marking_follows_only_durable_moves() {
+    let nodes = Nodes::new(1, 1024).await;
+    let fs = nodes.get(0);
+    let top = nodes.dir(fs.root(), "top").await;
+    let moved = nodes.dir(fs.root(), "moved").await;
+    file(&fs, 0, moved, "file").await.unwrap();
+    fs.rename(
+        &ROOT,
+        fs.root(),
+        b"moved",
+        top,
+        b"moved",
+        RenameFlags::Replace,
+    )
+    .await
+    .unwrap();
+    fs.add_project(top, fs.memory()).await.unwrap();
+
+    let disk = CutOff::new(fs.memory().clone());
+    let mut is_durable = false;
+    let mut note = |_: &str, seen, _| {
+        if seen == 1 {
+            let target = sld::FlushTarget::Block(moved.block());
+            is_durable |= disk.flushed.lock().contains(&target);
+        }
+    };
+    fs.on(disk.clone()).mark_projects(&mut note).await.unwrap();
+    assert!(is_durable);
 }
 
 #[tokio::test]

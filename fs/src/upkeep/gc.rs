@@ -418,10 +418,8 @@ impl FileSystem {
                 return Ok(());
             }
 
-            // Write after the inodes by which the entries were judged (rules 8a, 10).
-            let judged: Vec<After> = resolved.judged().collect();
             let write = work
-                .put(dir, resolved.hash, &bucket, resolved.counter, &judged)
+                .put(dir, resolved.hash, &bucket, resolved.counter, &[])
                 .await?;
             let now = self.now();
             let mut orphans = Vec::new();

@@ -3,12 +3,14 @@
 use super::Change;
 use crate::ops::tests::{ROOT, fresh};
 use crate::ops::{FileSystem, NewNode};
-use crate::store::btree;
 use crate::store::transaction::Source;
-use crate::upkeep::check::Report;
+use crate::store::{btree, directory};
+use crate::testing::crash::Graph;
+use crate::upkeep::check::{Name, Report};
 use crate::upkeep::gc::GcOptions;
 use crate::{FileKind, FsError, Ino};
 use cluster::BlockNo;
+use sld::testing::MemoryDisk;
 use std::collections::{BTreeMap, BTreeSet};
 
 const NAMES: usize = 1500;
@@ -228,4 +230,37 @@ async fn names_survive_a_lost_superblock() {
     assert_eq!(again.lookup(again.root(), b"file").await.unwrap().ino, file);
     let report = again.report().await;
     assert!(!report.is_sound() && report.files == 1, "{report:?}");
+}
+
+/// A crash must not bring the removed entry back beside the new one.
+#[tokio::test]
+async fn a_rescue_follows_the_entrys_removal() {
+    let fs = fresh(&[96]).await;
+    let make = async |dir, name: &[u8]| {
+        let made = fs.make(&ROOT, dir, name, NewNode::Directory, 0o755).await;
+        made.unwrap().ino
+    };
+    let dir = make(fs.root(), b"dir").await;
+    make(dir, b"inner").await;
+    let inode = fs.inode(dir).await.unwrap();
+    let listed = directory::list(Source::disk(fs.disk()), &inode, 0, 1).await;
+    let mut listed = listed.unwrap().remove(0);
+    let name = Name {
+        hash: listed.hash,
+        entry: listed.candidates.remove(0),
+    };
+
+    let before = fs.memory().image();
+    let fs = fs.on(MemoryDisk::from_image(&[96], before.clone()));
+    fs.memory().record();
+    fs.remove_entry(dir, &name, &|| true).await.unwrap();
+    let collected = fs.collect(GcOptions::default(), &mut |_| true).await;
+    assert_eq!(collected.unwrap().rescued, 1);
+
+    let graph = Graph::new(&fs.memory().recorded());
+    for version in 0..graph.versions.len() {
+        let image = graph.image(&before, &graph.closure([version]));
+        let report = fs.on(MemoryDisk::from_image(&[96], image)).report().await;
+        assert!(report.is_sound(), "version {version}: {:?}", report.issues);
+    }
 }
