@@ -10,6 +10,7 @@
 //! - The file gains no block, so no quota refuses the change.
 //! - Only the copies of the inode and of its tree take the blocks that the disk keeps for removals.
 //!   The copies of overwritten data could use them all up.
+//! - No write begins to take these blocks once half of them are gone, so removals keep working.
 //!
 //! Excludes: the write itself (`write`), and the reservation (`resize`).
 
@@ -56,32 +57,47 @@ impl FileSystem {
         let first = bytes.start / BS;
         let end = blocks_of(bytes.end);
         let beyond = blocks_of(inode.size);
+        let duty = self.duty_of_reservation().await?;
 
         let mut at = first.min(beyond);
         while let Some(run) = extent::next(source, inode, at).await?
             && run.at < end
         {
             if run.unwritten && run.end() > first {
-                self.zero(inode, run).await?;
-                self.mark_written(inode, run).await?;
+                self.zero(inode, run, duty).await?;
+                self.mark_written(inode, run, duty).await?;
             } else if !run.unwritten
                 && let Some(skipped) = run.clip(at.max(beyond), first)
             {
                 // The file grows over these blocks. Hiding them would split their run.
-                self.zero(inode, skipped).await?;
+                self.zero(inode, skipped, duty).await?;
             }
             at = run.end();
         }
         Ok(())
     }
 
+    /// Decides whether a write may still take the blocks that the disk keeps for removals.
+    async fn duty_of_reservation(&self) -> Result<Duty> {
+        if self.disk().snapshots().all.is_empty() {
+            return Ok(Duty::Upkeep);
+        }
+
+        let usage = self.disk().usage().await?;
+        if usage.free > usage.for_removals / 2 {
+            Ok(Duty::Removal)
+        } else {
+            Ok(Duty::Upkeep)
+        }
+    }
+
     /// Makes blocks read as zeros whose contents neither the file nor a snapshot shows.
-    async fn zero(&self, inode: &Inode, run: Run) -> Result<()> {
+    async fn zero(&self, inode: &Inode, run: Run, duty: Duty) -> Result<()> {
         let starts = (run.at..run.end()).step_by(ZEROED_MAX as usize);
         for part in starts.filter_map(|at| run.clip(at, at + ZEROED_MAX)) {
             extent::check_places(self.disk(), inode, [part].into_iter()).await?;
             let mut tx = self.transaction();
-            tx.set_duty(Duty::Removal);
+            tx.set_duty(duty);
             write_zeros(&mut tx, inode, part);
             tx.commit().await?;
 
@@ -92,9 +108,9 @@ impl FileSystem {
         Ok(())
     }
 
-    async fn mark_written(&self, inode: &mut Inode, run: Run) -> Result<()> {
+    async fn mark_written(&self, inode: &mut Inode, run: Run, duty: Duty) -> Result<()> {
         let mut tx = self.transaction();
-        tx.set_duty(Duty::Removal);
+        tx.set_duty(duty);
         let written = Run {
             unwritten: false,
             ..run

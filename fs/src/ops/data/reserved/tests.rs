@@ -106,6 +106,30 @@ async fn a_snapshot_leaves_reserved_space_writable() {
     }
 }
 
+#[tokio::test]
+async fn reserved_writes_leave_space_for_removals() {
+    let mut scene = Scene::new(&[2048]).await;
+    let mut files = Vec::new();
+    for number in 0..40 {
+        let ino = scene.file(&format!("file{number}"), 0).await;
+        let reserved = scene.fs.allocate(ino, Allocate::Reserve, 0, 2 * BS, false);
+        reserved.await.unwrap();
+        files.push(ino);
+    }
+    let filler = scene.file("filler", 0).await;
+    scene.take_snapshot().await;
+    assert_eq!(scene.write(filler, 0..2048, 1).await, Err(FsError::NoSpace));
+
+    assert_eq!(write(&scene.fs, files[0], 0, b"text").await, Ok(()));
+    for ino in files {
+        let written = write(&scene.fs, ino, 0, b"text").await;
+        assert!(matches!(written, Ok(()) | Err(FsError::NoSpace)));
+    }
+
+    let usage = scene.fs.disk().usage().await.unwrap();
+    assert!(usage.free > usage.for_removals / 3, "{usage:?}");
+}
+
 /// Before each write, the blocks beyond the end get the bytes of an append that a crash has undone.
 #[tokio::test]
 async fn writes_without_space_show_no_old_bytes() {
