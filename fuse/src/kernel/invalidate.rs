@@ -174,6 +174,13 @@ impl Device {
             .is_ok_and(|ready| ready > 0)
     }
 
+    /// Whether an unmount or an abort has ended the connection.
+    pub(crate) fn is_disconnected(&self) -> bool {
+        // The kernel reports an error even if the caller asks for no event.
+        let mut fds = [PollFd::new(self.0.as_fd(), PollFlags::empty())];
+        poll(&mut fds, PollTimeout::ZERO).is_ok_and(|ready| ready > 0)
+    }
+
     /// Makes the kernel forget inodes, if no program uses them or anything in them. Never waits.
     /// Returns whether the kernel still has the first one, and false if it does not know this
     /// notification (before Linux 6.18).

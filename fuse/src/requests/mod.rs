@@ -26,7 +26,7 @@ pub(super) mod reused;
 pub(super) mod route;
 pub(super) mod sync_command;
 pub(super) mod translate;
-mod umount_command;
+mod unmount;
 pub(super) mod vanished;
 pub(super) mod waits;
 mod write;

@@ -40,6 +40,10 @@ impl Filesystem for Router {
         self.0.init(request, config)
     }
 
+    fn destroy(&self) {
+        self.0.context.serve_destroy();
+    }
+
     fn interrupt(&self, request: &Request, id: RequestId) -> Result<(), Errno> {
         self.0.interrupt(request, id)
     }

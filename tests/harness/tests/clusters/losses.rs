@@ -1,9 +1,11 @@
 //! The record of losses: `pulsar losses`, the problem `data_lost`, and the exit code of
 //! `pulsar stop`.
 
+use crate::blocking::daemon;
 use crate::common::*;
 use harness::cluster::{Options, RealCluster, sh};
 use harness::sys::{self, Mapping};
+use nix::sys::signal::{Signal, kill};
 use serde_json::Value;
 
 fn has_lost(status: &Value) -> bool {
@@ -254,6 +256,31 @@ fn umount_makes_changes_durable() {
     }
 
     assert_eq!(pulsar(&cluster, 3, &["losses"]), "no losses\n");
+}
+
+/// BusyBox and container engines make the plain system call.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn the_umount_call_makes_changes_durable() {
+    let cluster = RealCluster::up(&Options {
+        nodes: 1,
+        ..Options::default()
+    });
+    let mount = cluster.mount(1);
+    if !sys::has_own_number(&mount).expect("the mount answers") {
+        // The kernel waits for the daemon only if the mount has a loop device.
+        return;
+    }
+
+    let data = vec![7; 4 << 20];
+    let daemon = daemon(&cluster, 1);
+    std::fs::write(mount.join("file"), &data).expect("a write");
+    soon("the unmount", || sys::unmount(&mount).is_ok());
+    kill(daemon, Signal::SIGKILL).expect("the daemon runs");
+
+    cluster.start(&[1]);
+    assert!(std::fs::read(mount.join("file")).is_ok_and(|found| found == data));
+    assert_eq!(pulsar(&cluster, 1, &["losses"]), "no losses\n");
 }
 
 #[test]
