@@ -41,7 +41,12 @@ impl Mounts {
             if let Some(blocklist) = &blocklist.upgrade() {
                 blocklist.lost();
             }
-            if let Some(node) = &node.upgrade() {
+
+            // Write-behind outlives the mount, and the disks refuse it once an administrator has
+            // deleted the file system. A new one may have the same name by then.
+            if let Some(node) = &node.upgrade()
+                && node.config().filesystems.contains_key(&id)
+            {
                 tell(node, &name, &lost);
             }
         }));

@@ -159,7 +159,12 @@ impl DiskShared {
             Step::Vetted(_, Err(MirrorError::Fenced { .. } | MirrorError::Shutdown))
             | Step::Written(Err(MirrorError::Shutdown)) => return,
             Step::Vetted(_, Err(error)) | Step::Written(Err(error)) => {
-                tracing::error!(fs = %self.fs, %error, "cannot complete a write");
+                // The disks refuse the last writes to a deleted file system, and nobody misses
+                // them.
+                let config = self.node.cluster.view().borrow().config.clone();
+                if config.filesystems.contains_key(&self.fs) {
+                    tracing::error!(fs = %self.fs, %error, "cannot complete a write");
+                }
                 state.wb.refuse_all(ticket);
             }
         }

@@ -283,6 +283,37 @@ fn the_umount_call_makes_changes_durable() {
     assert_eq!(pulsar(&cluster, 1, &["losses"]), "no losses\n");
 }
 
+/// The freeze keeps the last write in memory until another file system has the name.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_deleted_file_system_raises_no_loss() {
+    let cluster = RealCluster::up(&Options::default());
+    let trial = cluster.dir().join("trial");
+    let make = ["mkfs", "trial", "--size", "64M", "--copies", "2"];
+    std::fs::create_dir(&trial).expect("a mount point");
+    pulsar(&cluster, 1, &make);
+    pulsar(
+        &cluster,
+        1,
+        &["mount", "trial", &trial.display().to_string()],
+    );
+
+    let daemon = daemon(&cluster, 1);
+    let line = format!("seq 500000 > trial/file; kill -STOP {daemon}");
+    sh(cluster.dir(), &line);
+    cluster.wait_status(2, "the first node is down", SOON, |status| {
+        status["nodes"][0]["up"] == false
+    });
+    pulsar(&cluster, 2, &["fs", "delete", "trial", "--yes"]);
+    pulsar(&cluster, 2, &make);
+
+    cluster.verb("resume", &[1]);
+    cluster.wait_healthy();
+    // This call fails, but only after the node has learned the fate of the write.
+    sh(cluster.dir(), "sync -f trial || true; umount -icl trial");
+    assert_eq!(pulsar(&cluster, 1, &["losses"]), "no losses\n");
+}
+
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn a_frozen_node_records_its_loss() {
