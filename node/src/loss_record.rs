@@ -50,6 +50,11 @@ impl LossRecord {
         self.record.lock().marks().clone()
     }
 
+    /// See [`Record::just_listed`].
+    pub(crate) fn just_listed(&self, fs: &str, now_ms: u64) -> BTreeSet<u64> {
+        self.record.lock().just_listed(fs, now_ms)
+    }
+
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Record) -> T) -> T {
         let result = change(&mut self.record.lock());
         self.changed.send_replace(());

@@ -27,7 +27,14 @@ pub fn tell(node: &Arc<Node>, fs: &str, files: &[Ino]) {
     if files.is_empty() || node.losses.inherited.lock().contains(&reported) {
         return;
     }
-    if let Some(loss) = node.add_loss(loss_now(node, Cause::CutOff, fs, files)) {
+
+    let now_ms = node.host.wall_ns() / 1_000_000;
+    let listed = node.losses.just_listed(fs, now_ms);
+    let mut files = files.to_vec();
+    files.retain(|ino| !listed.contains(&ino.0));
+    if !files.is_empty()
+        && let Some(loss) = node.add_loss(loss_now(node, Cause::CutOff, fs, &files))
+    {
         node.spawn(find_paths(node.clone(), loss));
     }
 }

@@ -11,10 +11,10 @@
 //!   nodes.
 //! - The bounds drop details, but never the alarm.
 
-use super::Loss;
+use super::{Cause, Loss};
 use cluster::{NodeId, VecMap};
 use serde::{Deserialize, Serialize};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 /// The maximum number of a node's own losses in its record.
 const LOSSES_MAX: usize = 64;
@@ -24,6 +24,8 @@ const FILES_MAX: usize = 2000;
 const PATH_BYTES_MAX: usize = 512;
 /// The maximum number of marks.
 const MARKS_MAX: usize = 256;
+/// For this long, a further report about a file belongs to the same loss.
+const SAME_LOSS_MS: u64 = 10_000;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Mark {
@@ -92,6 +94,19 @@ impl Record {
             .iter()
             .filter(|entry| !entry.is_named)
             .map(|entry| &entry.loss)
+    }
+
+    /// The inodes whose data a running daemon has lost a moment ago, unless an administrator has
+    /// acknowledged that. The disks refuse a large file group by group, and each group causes a
+    /// report.
+    pub fn just_listed(&self, fs: &str, now_ms: u64) -> BTreeSet<u64> {
+        self.own()
+            .filter(|loss| loss.cause == Cause::CutOff && !loss.of_locks)
+            .filter(|loss| loss.fs.as_deref() == Some(fs))
+            .filter(|loss| loss.time_ms.abs_diff(now_ms) < SAME_LOSS_MS)
+            .flat_map(|loss| &loss.files)
+            .map(|file| file.inode)
+            .collect()
     }
 
     /// Adds a loss of this node, and returns it as recorded. Several processes can find the same
@@ -195,7 +210,7 @@ fn shorten(path: String) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::losses::{Cause, LockHolder, LostFile};
+    use crate::report::losses::{LockHolder, LostFile};
 
     const A: NodeId = NodeId(1);
     const B: NodeId = NodeId(2);
@@ -263,6 +278,30 @@ mod tests {
         a.merge(A, b.marks());
         assert_eq!(a.add(A, "a", loss(20, 1), Some("key".into())), None);
         assert_eq!((open(&a), open(&b), a.own().count()), (vec![], vec![], 0));
+    }
+
+    #[test]
+    fn only_a_fresh_loss_absorbs_reports() {
+        let mut record = Record::default();
+        let of_data = Loss {
+            cause: Cause::CutOff,
+            ..loss(10, 1)
+        };
+        let of_locks = Loss {
+            of_locks: true,
+            ..of_data.clone()
+        };
+        record.add(A, "a", of_locks, None);
+        record.add(A, "a", loss(10, 1), None);
+        assert!(record.just_listed("data", 20).is_empty());
+
+        record.add(A, "a", of_data, None);
+        assert_eq!(record.just_listed("data", 20), [0].into());
+        assert!(record.just_listed("other", 20).is_empty());
+        assert!(record.just_listed("data", 20 + SAME_LOSS_MS).is_empty());
+
+        record.acknowledge();
+        assert!(record.just_listed("data", 20).is_empty());
     }
 
     #[test]
