@@ -31,7 +31,7 @@ mod writable;
 pub(crate) use blocklist::MountBlocklist;
 pub(super) use crash::Held;
 pub(super) use record::Record;
-pub use record::{are_left, take_away};
+pub use record::{are_left, recorded, take_away};
 pub use source::Source;
 
 use crate::settings::{LOCKS_PER_USER, Settings};

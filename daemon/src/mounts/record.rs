@@ -120,6 +120,16 @@ pub fn are_left(state_dir: &Path) -> bool {
     Record::read(&file(state_dir)).is_some_and(|record| !record.mounts.is_empty())
 }
 
+/// The directories of the mounts that the daemon serves or must restore.
+pub fn recorded(state_dir: &Path) -> Vec<PathBuf> {
+    let record = Record::read(&file(state_dir)).unwrap_or_default();
+    record
+        .mounts
+        .into_iter()
+        .map(|mounted| mounted.dir)
+        .collect()
+}
+
 /// Unmounts everything that a stopped daemon left mounted, so that the next one does not mount it
 /// again. Returns the directories.
 pub fn take_away(state_dir: &Path) -> Outcome<Vec<PathBuf>> {

@@ -1,4 +1,4 @@
-//! `init`, `join`, `token`, `start`, `stop`, `disk add`: creating and growing a cluster.
+//! `init`, `join`, `token`, `stop`, `disk add`: creating and growing a cluster.
 
 use super::Place;
 use crate::setup::Making;
@@ -325,20 +325,6 @@ pub(super) fn join(place: &Place, args: &JoinArgs) -> Outcome<u8> {
         file.display()
     );
     start_or_tell(place, &args.node, &file, &settings)?;
-    Ok(0)
-}
-
-pub(super) fn start(place: &Place) -> Outcome<u8> {
-    let started = unit::start(&place.config_file(), place.in_netns.as_deref(), false)?;
-    say!(
-        "{}",
-        if started {
-            "pulsard has started"
-        } else {
-            "pulsard is already running"
-        }
-    );
-    warn_of_setup(place);
     Ok(0)
 }
 

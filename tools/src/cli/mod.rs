@@ -34,6 +34,7 @@ mod salvage;
 mod send;
 mod snapshot;
 mod snapshot_names;
+mod start;
 mod status;
 mod tasks;
 mod time_of_day;
@@ -190,7 +191,8 @@ enum Command {
     Join(cluster::JoinArgs),
     /// Print a token that lets other machines join; list or revoke tokens
     Token(token::TokenArgs),
-    /// Start this node's daemon in the background (systemd does this at boot)
+    /// Start this node's daemon in the background (systemd does this at boot). Waits up to 10 s for
+    /// its mounts
     Start,
     /// Restart this node's daemon with the installed program and settings. Programs keep their open
     /// files and locks
@@ -597,7 +599,7 @@ fn pulsar(mut cli: Cli) -> Outcome<u8> {
         Command::Salvage(args) => salvage::run(&args),
         Command::Recover(args) => recover::run(place, &args),
         Command::Token(args) => token::run(place, args),
-        Command::Start => cluster::start(place),
+        Command::Start => start::run(place),
         Command::Restart => restart::run(place),
         Command::Stop { unmount } => cluster::stop(place, unmount),
         Command::Status(args) => status::run(place, &args),

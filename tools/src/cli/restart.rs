@@ -1,7 +1,7 @@
 //! `pulsar restart`.
 
-use super::Place;
-use super::cluster::{CHANGE, say_done, start, unexpected, warn_of_setup};
+use super::cluster::{CHANGE, say_done, unexpected, warn_of_setup};
+use super::{Place, start};
 use daemon::control::Request;
 use daemon::control::client::{Client, NoAnswer, QUICK};
 use daemon::process::log_file;
@@ -16,7 +16,7 @@ pub(super) fn run(place: &Place) -> Outcome<u8> {
     let client = place.client()?;
     match client.try_call(Request::Restart, daemon::STOP_TIME_MAX) {
         Err(NoAnswer::Broken(_)) => {}
-        Err(NoAnswer::NotRunning(..)) => return start(place),
+        Err(NoAnswer::NotRunning(..)) => return start::run(place),
         Err(other) => return Err(other.into()),
         Ok(Answer::Error { message }) => {
             let Failure { message, cause, .. } = Client::failure(message);

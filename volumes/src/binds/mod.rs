@@ -364,6 +364,15 @@ impl Volumes {
         Ok(true)
     }
 
+    /// The targets of all such mounts.
+    pub fn mounted_directories(&self) -> Vec<PathBuf> {
+        let records = self.records().unwrap_or_default().into_iter();
+        records
+            .filter(|record| record.client == Client::Mount)
+            .map(|record| record.bind.target)
+            .collect()
+    }
+
     /// Changes the options of such a mount. Returns false if the target has none.
     pub fn remount_directory(&self, target: &Path, options: Vec<String>) -> Result<bool> {
         let (target, user) = place(Client::Mount, target)?;

@@ -448,3 +448,35 @@ fn followers_can_write_after_a_start() {
     );
     sh(cluster.dir(), &script);
 }
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn start_waits_for_the_mounts() {
+    let cluster = RealCluster::up(&Options::default());
+    let app = Tree(cluster.dir().join("app"));
+    sh(cluster.dir(), "mkdir app n1/app; touch n1/app/file");
+    pulsar(
+        &cluster,
+        1,
+        &["mount", "dev:/app", &app.0.display().to_string()],
+    );
+    let start = || cluster.pulsar(1, &["start"]).expect("a start");
+
+    // On a busy machine, the command can reach its limit.
+    soon("a start without a warning", || {
+        cluster.stop(&[1]);
+        !start().errors.contains("cannot use")
+    });
+    assert!(cluster.mount(1).join("app/file").exists() && app.0.join("file").exists());
+
+    cluster.stop(&[1, 2, 3]);
+    let alone = start();
+    assert!(
+        alone.code == 0
+            && alone
+                .errors
+                .contains("n1 yet: pulsard waits for its cluster"),
+        "{}",
+        alone.errors
+    );
+}
