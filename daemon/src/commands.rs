@@ -326,6 +326,10 @@ impl Commands {
             Request::RenewConsent => self.renew_consent().map(|()| Answer::done("")),
             Request::Sync => self.node.sync().await.map(|()| Answer::done("")),
             Request::FlushIfPossible => self.flush_if_possible().await.map(|()| Answer::done("")),
+            Request::WaitForAbsent => {
+                self.node.wait_for_absent(answers).await;
+                Ok(Answer::done(""))
+            }
             Request::Restart => {
                 static ONE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
                 let _one = ONE.lock().await;

@@ -50,3 +50,4 @@ pub use shutdown::Written;
 pub use snapshots::holds::SnapshotHold;
 pub use snapshots::schedule::{Periods, name_at};
 pub use start::{Between, Parts, Upkeep, cache_of, tags_beside};
+pub use waits::ABSENCE_TIME_MAX;

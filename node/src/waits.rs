@@ -1,4 +1,4 @@
-//! Tells an administrator why a command waits.
+//! Lets a command wait for other nodes, and tells its administrator why.
 
 use crate::node::{Answers, Node};
 use crate::report::answer::Answer;
@@ -8,13 +8,17 @@ use std::time::Duration;
 
 /// A command that ends within this time needs no explanation.
 const LOOK: Duration = Duration::from_secs(2);
+/// The longest wait for absent nodes. Each absence has a limit, but one can follow another.
+pub const ABSENCE_TIME_MAX: Duration = Duration::from_secs(65);
+/// How often that wait looks for their return.
+const POLL: Duration = Duration::from_millis(50);
 
 /// A cause that holds commands up.
 #[derive(Debug)]
 pub(crate) enum Wait {
     /// It holds up all that needs the cluster.
     Majority,
-    /// It holds up only snapshot points and upkeep.
+    /// It holds up only snapshot points, restarts and upkeep.
     Absent { node: String, left: Duration },
 }
 
@@ -50,6 +54,19 @@ impl Node {
             node: node_name(&self.config(), node),
             left,
         })
+    }
+
+    /// Waits for the nodes that may return with unwritten changes. They keep these and their locks
+    /// only if each other node remembers what it has used meanwhile, and a new daemon does not.
+    pub async fn wait_for_absent(&self, answers: &Answers) {
+        let returned = async {
+            while self.sld.expects_return() && !answers.is_closed() {
+                tokio::time::sleep(POLL).await;
+            }
+        };
+        let is_absence = |wait: &Wait| matches!(wait, Wait::Absent { .. });
+        let waiting = self.explaining(answers, is_absence, returned);
+        let _ = tokio::time::timeout(ABSENCE_TIME_MAX, waiting).await;
     }
 
     /// Runs a command, and sends one note about the first wait that concerns it.

@@ -248,6 +248,8 @@ pub enum Request {
     /// Like `Sync`, but give up if the cluster cannot write, and leave the reports of losses to the
     /// programs.
     FlushIfPossible,
+    /// Wait a limited time for the absent nodes that a restart would cost their unwritten changes.
+    WaitForAbsent,
     /// Restart the daemon, and keep its mounts alive. On success the connection closes without an
     /// answer.
     Restart,

@@ -745,6 +745,12 @@ impl Sld {
             .map(|(node, until)| (node, until.since(self.node.cluster.now())))
     }
 
+    /// Whether a node is [awaited](Self::awaited), or has returned only just now. It may still have
+    /// to ask what this node has used.
+    pub fn expects_return(&self) -> bool {
+        self.node.courtesy(Courtesy::is_due)
+    }
+
     /// Answers the question of a node that returns. `None` if this node does not remember all that
     /// it has used since.
     pub fn used_after(&self, question: &UsedAfter) -> Option<Used> {

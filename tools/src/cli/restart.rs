@@ -14,6 +14,7 @@ const POLL: Duration = Duration::from_millis(20);
 
 pub(super) fn run(place: &Place) -> Outcome<u8> {
     let client = place.client()?;
+    wait_for_absent(&client);
     match client.try_call(Request::Restart, daemon::STOP_TIME_MAX) {
         Err(NoAnswer::Broken(_)) => {}
         Err(NoAnswer::NotRunning(..)) => return start::run(place),
@@ -41,6 +42,22 @@ pub(super) fn run(place: &Place) -> Outcome<u8> {
         }
     }
     say_done(client.call(Request::Resumed, CHANGE)?).inspect(|_| warn_of_setup(place))
+}
+
+/// This is a request of its own, so that an administrator who interrupts the wait gets no restart.
+fn wait_for_absent(client: &Client) {
+    let tell = |answer| {
+        if let Answer::Note { text } = answer {
+            eprintln!("{text}");
+        }
+    };
+    // An older daemon does not know the request, and the restart reports each other failure.
+    let _ = client.call_with(
+        Request::WaitForAbsent,
+        None,
+        node::ABSENCE_TIME_MAX + QUICK,
+        tell,
+    );
 }
 
 fn failed_start(place: &Place) -> Failure {

@@ -1,6 +1,7 @@
 //! `pulsar restart` under programs that must notice only a pause. `PULSAR_RESTARTS` sets the number
 //! of restarts.
 
+use crate::blocking::Session;
 use crate::common::*;
 use harness::cluster::{Options, RealCluster, clock, sh};
 use harness::sys::{self, LockKind, LockMode};
@@ -308,4 +309,33 @@ fn busy_readers_need_no_resend() {
         ),
         "3\n"
     );
+}
+
+/// The absent node keeps its lock only if both others remember that nobody has asked for it.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_restart_waits_for_an_absent_node() {
+    let cluster = RealCluster::up(&Options::default());
+    let mut holder = Session::start(&cluster);
+    assert_eq!(holder.run("exec 7>>n1/file; flock 7; sync n1/file"), Ok(()));
+    cluster.verb("pause", &[1]);
+    cluster.wait_status(2, "the first node is down", SOON, |status| {
+        status["nodes"][0]["up"] == false
+    });
+
+    let program = cluster.program().display();
+    let line = format!("'{program}' --config state/n2/pulsar.toml restart 2>said");
+    let dir = cluster.dir();
+    std::thread::scope(|scope| {
+        let restart = scope.spawn(|| sh(dir, &line));
+        soon("the wait", || {
+            let said = fs::read_to_string(dir.join("said")).unwrap_or_default();
+            restart.is_finished() || said.contains("for node n1, which may return")
+        });
+        cluster.verb("resume", &[1]);
+    });
+
+    cluster.wait_healthy();
+    assert_eq!(holder.run("echo kept >&7; sync n1/file"), Ok(()));
+    assert_eq!(pulsar(&cluster, 1, &["losses"]), "no losses\n");
 }
