@@ -4,7 +4,7 @@ use crate::control::server::Handler;
 use crate::control::{MkfsOrder, Request};
 use crate::disks::prepare::{Tell, Wanted};
 use crate::monitor::Quotas;
-use crate::mounts::Mounts;
+use crate::mounts::{Mounts, hidden};
 use crate::timeouts;
 use crate::volumes::Volumes;
 use cluster::{BoxFuture, DiskId};
@@ -374,6 +374,7 @@ impl Commands {
             self.services.overview(),
             Box::pin(self.volumes_overview())
         );
+        hidden::add_to(&mut status.mounts).await;
         services.add_to(&mut status);
         if status.current {
             node::report::volumes::add_to(&mut status, volumes, drivers);

@@ -13,6 +13,7 @@ mod broken;
 mod crash;
 pub(crate) mod descriptors;
 pub mod fd_keeper;
+pub(crate) mod hidden;
 mod holds;
 mod inner;
 pub mod loss_notes;
@@ -116,6 +117,7 @@ impl Mounts {
             fs: mount.fs.clone(),
             dir: mount.dir.display().to_string(),
             is_outdated: served.is_outdated(),
+            hides_files_in: Vec::new(),
         };
         state.live.values().map(describe).collect()
     }

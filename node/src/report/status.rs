@@ -169,6 +169,10 @@ pub struct MountInfo {
     /// An older version has made the mount, so it lacks features until somebody mounts it again.
     #[serde(default)]
     pub is_outdated: bool,
+    /// The first mount points, its own and those of its binds, whose directories below have files.
+    /// Only the status of its own node has them.
+    #[serde(default)]
+    pub hides_files_in: Vec<String>,
 }
 
 /// Progress of bringing one copy up to date.

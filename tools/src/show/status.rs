@@ -299,6 +299,12 @@ fn mount_lines(status: &Status) -> Vec<String> {
             let advice = "unmount it and mount it again to get all features";
             lines.push(format!("  an older version has made this mount: {advice}"));
         }
+        for dir in &mount.hides_files_in {
+            lines.push(format!(
+                "  note: the mount on {dir:?} hides files on this machine's own disk; a program \
+                 may have written them before the mount. Unmount it to see them"
+            ));
+        }
     }
 
     if !status.mounts.is_empty() {

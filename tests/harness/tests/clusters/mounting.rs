@@ -480,3 +480,29 @@ fn start_waits_for_the_mounts() {
         alone.errors
     );
 }
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn status_notes_files_below_a_mount() {
+    let cluster = single();
+    let dir = cluster.dir();
+    let _bind = Tree(dir.join("bind"));
+    let notes = || {
+        pulsar(&cluster, 1, &["status"])
+            .matches("hides files")
+            .count()
+    };
+    sh(dir, "touch n1/above");
+    assert_eq!(notes(), 0);
+
+    let below = |line: &str| sh(dir, &format!("unshare -m sh -c 'umount -icl n1; {line}'"));
+    below("touch n1/early");
+    soon("the note", || notes() == 1);
+    sh(dir, "mkdir -p bind/early; mount --bind n1 bind");
+    soon("the note about the bind", || notes() == 2);
+    let status = cluster.status(1).expect("a status");
+    assert!(!status["problems"].to_string().contains("hides"));
+
+    below("rm n1/early");
+    soon("the end of the first note", || notes() == 1);
+}

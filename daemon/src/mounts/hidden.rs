@@ -1,0 +1,129 @@
+//! Finds the mounts that hide files. A program that starts before a mount writes into the directory
+//! below it, and later nobody sees those files.
+//!
+//! A copy of the parent mount has no mounts inside, so a path in it leads to the directory below.
+//!
+//! Invariant: the search enters only local file systems. So it waits for no server, and never for
+//! this daemon.
+
+use linux::Device;
+use linux::mounts::{self, Mounted};
+use node::report::status::MountInfo;
+use rustix::fs::{CWD, Dir, Mode, OFlags, ResolveFlags, openat2};
+use rustix::mount::{OpenTreeFlags, open_tree};
+use std::collections::BTreeMap;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::time::Duration;
+
+/// The types of the file systems that the search enters.
+const LOCAL_TYPES: [&str; 11] = [
+    "bcachefs", "btrfs", "ext2", "ext3", "ext4", "f2fs", "overlay", "rootfs", "tmpfs", "xfs", "zfs",
+];
+/// How long the status waits for the search. Even a local disk can hang.
+const SEARCH_TIME_MAX: Duration = Duration::from_millis(500);
+/// The maximum number of directories that one mount names.
+const DIRECTORIES_MAX: usize = 10;
+
+/// Gives each mount the directories in which it or one of its binds hides files.
+pub(crate) async fn add_to(served: &mut [MountInfo]) {
+    // A search that hangs keeps this lock, so that it costs only one thread.
+    static ONE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    if served.is_empty() {
+        return;
+    }
+
+    let dirs = Vec::from_iter(served.iter().map(|mount| mount.dir.clone()));
+    let searching = async {
+        let one = ONE.lock().await;
+        let run = move || {
+            let _one = one;
+            search(&dirs)
+        };
+        tokio::task::spawn_blocking(run).await
+    };
+    if let Ok(Ok(found)) = tokio::time::timeout(SEARCH_TIME_MAX, searching).await {
+        for (mount, dirs) in served.iter_mut().zip(found) {
+            mount.hides_files_in = dirs;
+        }
+    }
+}
+
+/// Returns a list for each of these mount points.
+fn search(dirs: &[String]) -> Vec<Vec<String>> {
+    let table = mounts::all().unwrap_or_default();
+    let mut search = Search {
+        table: &table,
+        copies: BTreeMap::new(),
+    };
+
+    let mut found = Vec::new();
+    for dir in dirs {
+        let own = mounts::visible(table.clone(), Path::new(dir)).filter(Mounted::is_pulsar);
+        found.push(own.map_or_else(Vec::new, |own| search.hidden_by(own.device)));
+    }
+    found
+}
+
+struct Search<'a> {
+    table: &'a [Mounted],
+    /// The copy of each parent mount, by its id. Hundreds of binds can have the same parent.
+    copies: BTreeMap<u32, Option<OwnedFd>>,
+}
+
+impl<'a> Search<'a> {
+    /// The directories in which the mounts of a device hide files.
+    fn hidden_by(&mut self, device: Device) -> Vec<String> {
+        let table = self.table;
+        table
+            .iter()
+            .filter(|mount| mount.device == device && self.hides_files(mount))
+            .map(|mount| mount.dir.display().to_string())
+            .take(DIRECTORIES_MAX)
+            .collect()
+    }
+
+    fn hides_files(&mut self, mount: &Mounted) -> bool {
+        let Some(parent) = self.local_parent(&mount.dir) else {
+            return false;
+        };
+        let Ok(path) = mount.dir.strip_prefix(&parent.dir) else {
+            return false;
+        };
+
+        let how = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
+        let copy = self
+            .copies
+            .entry(parent.ids.0)
+            .or_insert_with(|| open_tree(CWD, &parent.dir, how).ok());
+        copy.as_ref()
+            .is_some_and(|copy| has_entries(copy, path).unwrap_or(false))
+    }
+
+    /// The mount that has the parent of a directory, if all mounts on the way there are local.
+    fn local_parent(&self, dir: &Path) -> Option<&'a Mounted> {
+        let is_above = |mount: &&Mounted| mount.dir != dir && dir.starts_with(&mount.dir);
+        let above = Vec::from_iter(self.table.iter().filter(is_above));
+        if above
+            .iter()
+            .any(|mount| !LOCAL_TYPES.contains(&&*mount.fs_type))
+        {
+            return None;
+        }
+        above
+            .into_iter()
+            .max_by_key(|mount| mount.dir.as_os_str().len())
+    }
+}
+
+fn has_entries(mount: &OwnedFd, dir: &Path) -> rustix::io::Result<bool> {
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOATIME | OFlags::CLOEXEC;
+    let inside = ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
+    let opened = openat2(mount, dir, flags, Mode::empty(), inside)?;
+    for entry in Dir::new(opened)? {
+        if !matches!(entry?.file_name().to_bytes(), b"." | b"..") {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
