@@ -122,6 +122,7 @@ impl Record {
             tenancy,
             device,
             root,
+            below: None,
             expires: None,
             boot: linux::boot_id(),
         })
@@ -142,6 +143,15 @@ impl Record {
         let Bind { handle, target, .. } = &self.bind;
         mounts::attach(&opened.dir, target, self.bind.flags()?)
             .context(|| format!("cannot bind {handle} on {target:?}"))
+    }
+
+    /// Replaces the dead bind, unless somebody has unmounted it.
+    pub(crate) fn replace(&mut self, opened: &Opened) -> Result<()> {
+        let Bind { handle, target, .. } = &self.bind;
+        let below = mounts::replace(&opened.dir, target, self.bind.flags()?)
+            .context(|| format!("cannot bind {handle} on {target:?} again"))?;
+        self.below = below.map(|device| (device.0, device.1));
+        Ok(())
     }
 }
 

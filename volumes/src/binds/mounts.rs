@@ -5,16 +5,18 @@
 //! - A bind has its flags before any path leads to it, so its copies in other namespaces have them
 //!   too.
 //! - While a bind is replaced, something is mounted on its directory at every moment.
+//! - A replacement never lands on a directory that somebody has just unmounted.
 
 use crate::dir::Dir;
 use crate::{Error, Kind, Result};
+use linux::Device;
 use linux::bind_flags::{self, Flags};
 use linux::mounts::{self, Mounted};
 use nix::libc;
-use rustix::fs::CWD;
+use rustix::fs::{CWD, Mode, OFlags};
 use rustix::mount::{MoveMountFlags, OpenTreeFlags, UnmountFlags, move_mount, open_tree, unmount};
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::Path;
 
 /// Whether a bind can have this mount option.
@@ -63,6 +65,45 @@ fn detach_top(target: &Path) -> io::Result<()> {
 
 /// Binds an open directory on `target`, in the place of any earlier bind.
 pub(super) fn attach(source: &Dir, target: &Path, flags: Flags) -> io::Result<()> {
+    if count(target)? > 0 {
+        return replace(source, target, flags).map(drop);
+    }
+
+    let bind = copy(source, flags)?;
+    let how = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH;
+    Ok(move_mount(&bind, "", CWD, target, how)?)
+}
+
+/// Like [`attach`], but fails if somebody has unmounted the earlier bind. Returns the device of the
+/// dead bind that stays below the new one before Linux 6.5.
+pub(super) fn replace(source: &Dir, target: &Path, flags: Flags) -> io::Result<Option<Device>> {
+    let bind = copy(source, flags)?;
+
+    // One earlier bind stays until the new one is in place, so the directory is never bare.
+    let mut earlier = Earlier::open(target)?;
+    while count(target)? > 1 {
+        earlier.detach()?;
+        earlier = Earlier::open(target)?;
+    }
+
+    if earlier
+        .put(&bind, MoveMountFlags::MOVE_MOUNT_BENEATH)
+        .is_err()
+    {
+        earlier.put(&bind, MoveMountFlags::empty())?;
+        return Ok(Some(earlier.device));
+    }
+
+    // Only a lazy unmount can have come between the two steps. It has uncovered the new bind.
+    if let Err(error) = earlier.detach() {
+        detach(target)?;
+        return Err(error);
+    }
+    Ok(None)
+}
+
+/// Makes a bind that is on no directory yet.
+fn copy(source: &Dir, flags: Flags) -> io::Result<OwnedFd> {
     let how = OpenTreeFlags::OPEN_TREE_CLONE
         | OpenTreeFlags::OPEN_TREE_CLOEXEC
         | OpenTreeFlags::AT_EMPTY_PATH;
@@ -70,27 +111,44 @@ pub(super) fn attach(source: &Dir, target: &Path, flags: Flags) -> io::Result<()
 
     // A mount inside the bind must not appear in the node's own mount.
     flags.apply(&bind, libc::MS_PRIVATE)?;
-    let put = |how| {
-        move_mount(
-            &bind,
-            "",
-            CWD,
-            target,
-            MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | how,
-        )
-    };
+    Ok(bind)
+}
 
-    // One earlier bind stays until the new one is in place, so the directory is never bare.
-    let earlier = count(target)?;
-    for _ in 1..earlier {
-        detach_top(target)?;
+/// The bind that a new one replaces. Its descriptor makes `umount` fail with `EBUSY`. After a lazy
+/// unmount, the kernel refuses to mount on it.
+struct Earlier {
+    root: OwnedFd,
+    device: Device,
+}
+
+impl Earlier {
+    /// Opens the topmost bind on a directory. That sends it no request.
+    fn open(target: &Path) -> io::Result<Earlier> {
+        let how = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let root = rustix::fs::open(target, how, Mode::empty())?;
+        let facts = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", root.as_raw_fd()))?;
+        let id = facts
+            .lines()
+            .find_map(|line| line.strip_prefix("mnt_id:")?.trim().parse().ok());
+
+        match on(&mounts::all()?, target).find(|mount| Some(mount.ids.0) == id) {
+            Some(&Mounted { device, .. }) => Ok(Earlier { root, device }),
+            None => Err(io::Error::other(
+                "somebody has unmounted or covered it meanwhile",
+            )),
+        }
     }
 
-    // Before Linux 6.5, one dead bind stays below the new one.
-    if earlier > 0 && put(MoveMountFlags::MOVE_MOUNT_BENEATH).is_ok() {
-        return detach_top(target);
+    fn put(&self, bind: &OwnedFd, how: MoveMountFlags) -> io::Result<()> {
+        let by_descriptors =
+            MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
+        Ok(move_mount(bind, "", &self.root, "", by_descriptors | how)?)
     }
-    Ok(put(MoveMountFlags::empty())?)
+
+    fn detach(self) -> io::Result<()> {
+        let link = format!("/proc/self/fd/{}", self.root.as_raw_fd());
+        Ok(unmount(link, UnmountFlags::DETACH)?)
+    }
 }
 
 /// Removes all binds from a directory.
@@ -99,4 +157,34 @@ pub(crate) fn detach(target: &Path) -> io::Result<()> {
         detach_top(target)?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `rm -r` may be about to remove the directory.
+    #[test]
+    #[ignore = "needs root"]
+    fn a_replacement_never_covers_a_bare_directory() {
+        let top = tempfile::tempdir().unwrap();
+        let [volume, target] = ["volume", "target"].map(|name| top.path().join(name));
+        std::fs::create_dir_all(volume.join("data")).unwrap();
+        std::fs::create_dir(&target).unwrap();
+        let target = target.canonicalize().unwrap();
+        let source = Dir::at(&volume).unwrap();
+        let flags = flags(&[], false).unwrap();
+
+        attach(&source, &target, flags).unwrap();
+        replace(&source, &target, flags).unwrap();
+        assert!(target.join("data").exists());
+
+        let earlier = Earlier::open(&target).unwrap();
+        assert!(unmount(&target, UnmountFlags::empty()).is_err());
+        detach(&target).unwrap();
+        let bind = copy(&source, flags).unwrap();
+        assert!(earlier.put(&bind, MoveMountFlags::empty()).is_err());
+        assert!(replace(&source, &target, flags).is_err());
+        assert_eq!(count(&target).unwrap(), 0);
+    }
 }

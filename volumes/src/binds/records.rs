@@ -72,6 +72,9 @@ pub(crate) struct Record {
     pub device: (u32, u32),
     /// The directory, as the table of mounts shows it.
     pub root: PathBuf,
+    /// The device of the dead bind that an older kernel keeps below this one.
+    #[serde(default)]
+    pub below: Option<(u32, u32)>,
     /// When the record ends unless a container has the volume, as the time since the boot. Docker
     /// forgets some unmounts.
     pub expires: Option<Duration>,
@@ -81,6 +84,12 @@ pub(crate) struct Record {
 impl Record {
     pub(crate) fn device(&self) -> Device {
         Device(self.device.0, self.device.1)
+    }
+
+    /// Whether a mount is the dead bind below this one. It is on top once somebody has unmounted
+    /// this one.
+    pub(crate) fn was_above(&self, mount: &Mounted) -> bool {
+        self.below == Some((mount.device.0, mount.device.1))
     }
 
     /// Whether a mount shows the directory, or a part of it.

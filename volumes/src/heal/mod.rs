@@ -1,7 +1,7 @@
 //! Mends the binds of this node, and restarts the containers that cannot recover by themselves.
 //!
-//! - After a stop of the daemon, the mount is dead. The driver binds again, and then kills the
-//!   containers that have the dead mount.
+//! - After a stop of the daemon or an abort, the mount is dead. The driver binds again, and then
+//!   kills the containers that have the dead mount.
 //! - If another node has taken the volume, the driver takes the tenancy again, kills the
 //!   containers, and then lifts the fence.
 //! - If a late release has ended the tenancy, the driver takes it again.
@@ -383,16 +383,21 @@ impl<'a> Round<'a> {
             ));
         }
 
-        let new = record.moved_to(&opened);
+        let mut new = record.moved_to(&opened);
         let table = binds::table()?;
         let top = linux::mounts::visible(
             Vec::from_iter(mounts::on(&table, &record.bind.target).cloned()),
             &record.bind.target,
         );
-        if top.is_some_and(|top| top.device != new.device()) {
+        if top.is_some_and(|top| top.device != new.device() && !record.was_above(&top)) {
             // While the target is dead, the kubelet makes no new ones.
             remove_subpaths(&record.bind.target);
-            new.attach(&opened)?;
+            new.replace(&opened)?;
+            // The record keeps its dead mount for as long as a container has that.
+            self.volumes.note(&Record {
+                below: new.below,
+                ..record.clone()
+            })?;
         }
 
         // The kubelet binds these again when it starts the container, but fails at a dead one.
