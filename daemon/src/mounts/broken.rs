@@ -28,7 +28,7 @@ impl Mounts {
             device: mount.device.clone(),
         });
         let mounts = mounts.collect();
-        let is_restoring = !state.has_restored;
+        let is_restoring = !state.has_restored || state.aborts_pending > 0;
 
         Broken {
             schema_version: SCHEMA_VERSION,

@@ -5,6 +5,7 @@
 //! directories below. Users unmount, with `umount` or [`take_away`]. A `restart` hands the mounts
 //! over alive, and after a `crash` their descriptor keepers keep them alive.
 
+mod aborted;
 pub mod anchor;
 pub mod attacher;
 pub mod binds;
@@ -78,6 +79,9 @@ struct State {
     has_resumed: tokio::sync::watch::Sender<bool>,
     /// Whether the daemon has tried to take over or replace each mount of its predecessor.
     has_restored: bool,
+    /// The number of aborted mounts that the daemon has yet to restore, and of all earlier ones.
+    aborts_pending: usize,
+    aborts_handled: u64,
     handover_failures: Vec<String>,
     /// Whether the previous daemon has left live mounts, and each of them has a descriptor keeper.
     came_with_fd_keepers: bool,

@@ -295,7 +295,8 @@ impl Mounts {
         id
     }
 
-    /// Forgets a mount when a user has unmounted it. Restores one whose session has failed.
+    /// Forgets a mount when a user has unmounted it. Restores one that was aborted, or whose
+    /// session has failed.
     async fn follow(
         this: Weak<Self>,
         id: u64,
@@ -312,6 +313,9 @@ impl Mounts {
             .remove(&id)
             .and_then(|hold| hold.fd_keeper);
         tokio::spawn(crash::release_when_saved(fd_keeper, fs, mount_state));
+        if failure.is_none() && this.restore_aborted(id).await {
+            return;
+        }
 
         let gone = {
             let mut state = this.state.lock();

@@ -307,14 +307,19 @@ impl Commands {
     pub(crate) async fn keep_driver(self: Arc<Self>) {
         let volumes = &self.volumes;
         let driver = &self.volumes.driver;
-        // The mounts of fstab need one run after each start of the daemon.
+        // The mounts of fstab need one run after each start of the daemon, and after an abort.
         let mut must_start = driver.has_binds() || driver.process().is_some();
         let mut was_enabled = false;
         let mut has_unit = None;
         let mut pause = LOOK;
         let mut next = Instant::now();
+        let mut aborts_seen = 0;
         loop {
             let is_enabled = volumes.is_enabled();
+            let aborts = self.mounts.aborts_handled();
+            must_start |= aborts != aborts_seen && !is_enabled && driver.has_binds();
+            aborts_seen = aborts;
+
             // A driver that still reports after the pause has started well.
             if volumes.state.lock().heard > next {
                 pause = LOOK;

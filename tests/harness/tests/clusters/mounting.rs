@@ -506,3 +506,47 @@ fn status_notes_files_below_a_mount() {
     below("rm n1/early");
     soon("the end of the first note", || notes() == 1);
 }
+
+/// The script that stops the pods of k3s runs `umount -f` on each of their binds.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_forced_unmount_spares_other_mounts() {
+    let cluster = single();
+    let dir = cluster.dir();
+    let program = cluster.program().display();
+    let trees = ["first", "second", "plain", "app"].map(|name| Tree(dir.join(name)));
+    sh(
+        dir,
+        "mkdir first second plain app n1/app; echo kept > n1/app/file",
+    );
+    sh(
+        dir,
+        "for bind in first second plain; do mount --bind n1/app $bind; done",
+    );
+    pulsar(
+        &cluster,
+        1,
+        &["mount", "dev:/app", &trees[3].0.display().to_string()],
+    );
+
+    // With the helper, even an open file continues.
+    let line = format!(
+        "ln -s '{program}' umount.fuse.pulsarfs; export PULSAR_CONFIG=state/n1/pulsar.toml
+        exec 3>>plain/file; ./umount.fuse.pulsarfs $PWD/first -f; echo more >&3; rmdir first"
+    );
+    sh(dir, &line);
+
+    sh(dir, "umount -icf second; rmdir second");
+    let is_back = |file| fs::read(dir.join(file)).is_ok_and(|found| found == b"kept\nmore\n");
+    for file in ["n1/app/file", "plain/file", "app/file"] {
+        soon(file, || is_back(file));
+    }
+    assert!(pulsar(&cluster, 1, &["events"]).contains("was aborted"));
+
+    // A forced unmount of the mount itself is final.
+    sh(dir, "umount -icfl n1");
+    soon("the unmount", || {
+        pulsar(&cluster, 1, &["events"]).contains("is unmounted from")
+    });
+    assert!(!dir.join("n1/app").exists());
+}
