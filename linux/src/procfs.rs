@@ -59,6 +59,17 @@ pub fn processes() -> Option<Vec<u32>> {
     numbers("/proc").ok()
 }
 
+/// The children of all threads of a process. The kernel can skip one while another one ends.
+pub fn children(process: u32) -> Vec<u32> {
+    let threads: Vec<u32> = numbers(&format!("/proc/{process}/task")).unwrap_or_default();
+    let mut children = Vec::new();
+    for thread in threads {
+        let list = read(process, &format!("task/{thread}/children")).unwrap_or_default();
+        children.extend(words(&list).filter_map(|word| word.parse::<u32>().ok()));
+    }
+    children
+}
+
 /// The descriptors of this thread. One of them was that of the listing itself, and is closed again.
 pub fn descriptors() -> io::Result<Vec<RawFd>> {
     numbers("/proc/thread-self/fd")

@@ -6,6 +6,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::{AccessFlags, Pid, access};
 use serde::{Deserialize, Serialize};
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// A control group, which need not exist.
@@ -118,7 +119,13 @@ impl Cgroup {
             .collect()
     }
 
-    pub(super) fn name(&self) -> Option<&str> {
+    /// A number that no later group with the same path has. `None` if the group does not exist.
+    pub fn id(&self) -> Option<u64> {
+        self.0.metadata().ok().map(|found| found.ino())
+    }
+
+    /// The last part of its path.
+    pub fn name(&self) -> Option<&str> {
         self.0.file_name()?.to_str()
     }
 
@@ -126,7 +133,8 @@ impl Cgroup {
         self.0.is_dir()
     }
 
-    pub(super) fn children(&self) -> impl Iterator<Item = Cgroup> + use<> {
+    /// The groups directly below this one.
+    pub fn children(&self) -> impl Iterator<Item = Cgroup> + use<> {
         let entries = std::fs::read_dir(&self.0).into_iter().flatten().flatten();
         entries
             .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))

@@ -54,7 +54,7 @@ pub(crate) struct Plan {
     #[serde(default)]
     #[serde(rename = "cell")]
     pub shim: Option<Role>,
-    /// See `descendants`.
+    /// Has no effect. Version 1.0.0-rc.1 has marked the processes of a service with this value.
     #[serde(default)]
     pub slack_ns: Option<u32>,
 }
@@ -83,9 +83,6 @@ fn run(plan: &Plan) -> io::Result<Infallible> {
     let _ = rustix::process::configure_io_flusher_behavior(false);
     let _ = std::fs::write("/proc/self/oom_score_adj", "0");
     umask(Mode::S_IWGRP | Mode::S_IWOTH);
-    if let Some(slack_ns) = plan.slack_ns {
-        prctl::set_timerslack(slack_ns.into())?;
-    }
 
     // The mount may cover `/etc`. A shim stays root, and looks its user up itself.
     let user = plan

@@ -4,7 +4,7 @@
 //! - `cgroup`, `unit` and `addresses` are its tools, and `launch` is the last step before a
 //!   program.
 //! - `rehearse` tries the steps of a start in the daemon, without their effects.
-//! - `descendants` finds the processes that have left their control group, and `guard` lets no unit
+//! - `escapes` finds the processes that have left their control group, and `guard` lets no unit
 //!   run without a supervisor.
 //! - `writers` finds the processes that work in a service's directories.
 //! - `traces` finds and removes what a supervisor has left, also without a daemon.
@@ -12,7 +12,7 @@
 pub(crate) mod addresses;
 mod announce;
 pub(crate) mod cgroup;
-mod descendants;
+mod escapes;
 pub(crate) mod guard;
 pub(crate) mod launch;
 pub(crate) mod log;

@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::net::UnixListener;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
@@ -40,6 +40,8 @@ pub(super) struct Shared {
     pub inputs: mpsc::UnboundedSender<Input>,
     traces: Mutex<Traces>,
     is_frozen: AtomicBool,
+    /// Tells the services that the supervisor has frozen them.
+    pub has_frozen: Notify,
 }
 
 impl Shared {
@@ -54,13 +56,24 @@ impl Shared {
         self.setup.site.supervisors.save(&self.setup.group, &traces)
     }
 
+    pub(super) fn is_frozen(&self) -> bool {
+        self.is_frozen.load(Ordering::Relaxed)
+    }
+
     /// Fails if the programs may still run.
     fn freeze(&self, is_frozen: bool) -> io::Result<()> {
-        self.is_frozen.store(is_frozen, Ordering::Relaxed);
+        let was_frozen = self.is_frozen.swap(is_frozen, Ordering::Relaxed);
+        if is_frozen && !was_frozen {
+            self.has_frozen.notify_waiters();
+        }
+
         let traces = self.traces.lock();
         // The group of a unit exists only while the unit has processes.
         for unit in &traces.units {
             let _ = unit.cgroup.freeze(is_frozen);
+        }
+        for scope in traces.scopes() {
+            let _ = scope.freeze(is_frozen);
         }
         traces.programs().freeze(is_frozen)
     }
@@ -68,8 +81,7 @@ impl Shared {
     fn abort(&self) -> io::Result<()> {
         self.addresses.service_lease(cluster::Instant(0));
         let traces = self.traces.lock().clone();
-        traces.programs().kill();
-        traces.strike_outside();
+        traces.strike(&traces.programs(), &[]);
 
         let _ = self.addresses.settle();
         for _ in 0..ABORT_TICKS {
@@ -77,12 +89,10 @@ impl Shared {
                 // Another supervisor may start a unit now, and the next daemon must leave that
                 // alone.
                 return self.trace(|traces| {
-                    (
-                        traces.units,
-                        traces.addresses,
-                        traces.rules,
-                        traces.descendants,
-                    ) = Default::default()
+                    traces.units.clear();
+                    traces.addresses.clear();
+                    traces.rules.clear();
+                    traces.escapes.clear();
                 });
             }
             std::thread::sleep(TICK);
@@ -127,6 +137,7 @@ pub(crate) fn main(setup: &OsStr) -> io::Result<()> {
         inputs,
         traces: traces.into(),
         is_frozen: AtomicBool::new(false),
+        has_frozen: Notify::new(),
     });
     let renewing = shared.clone();
 
@@ -221,8 +232,8 @@ impl Process {
             for action in actions {
                 self.perform(action)?;
             }
-            if self.shared.is_frozen.load(Ordering::Relaxed) {
-                // systemd may have made the group of a unit since.
+            if self.shared.is_frozen() {
+                // systemd may have made the group of a unit or of a job since.
                 self.shared.freeze(true)?;
             }
 

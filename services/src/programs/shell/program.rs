@@ -3,7 +3,7 @@
 
 use super::addresses::Placed;
 use super::cgroup::Cgroup;
-use super::descendants::Descendants;
+use super::escapes::{self, Tracker};
 use super::launch::Plan;
 use super::process::Shared;
 use super::unit::{Activity, Unit};
@@ -31,7 +31,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
@@ -41,15 +41,20 @@ const UNIT_LOOK: Duration = Duration::from_secs(1);
 const END_LOOK_MIN: Duration = Duration::from_millis(5);
 /// That pause grows up to this length.
 const END_LOOK_MAX: Duration = Duration::from_millis(200);
-/// The first pause between two looks for processes outside the service's control group.
-const ESCAPE_LOOK_MIN: Duration = Duration::from_millis(50);
-/// On a small machine, that pause grows up to this length.
+/// The first pause between two looks for processes outside the service's control group. A `su`
+/// that starts a server in the background lives for only a few of these.
+const ESCAPE_LOOK_MIN: Duration = Duration::from_millis(4);
+/// That pause grows up to this length.
 const ESCAPE_LOOK_MAX: Duration = Duration::from_secs(1);
-/// Each such look reads a file of every process. So the pause on a large machine grows by this much
-/// for each.
-const ESCAPE_LOOK_EACH: Duration = Duration::from_millis(2);
+/// While a unit starts, that pause returns to its first length this often.
+const HURRY_PERIOD: Duration = Duration::from_millis(200);
+/// The pause between two looks at a `su` that waits for logind.
+const SESSION_LOOK: Duration = Duration::from_millis(50);
 /// How long a line may wait for the log's disk.
 const NOTE_TIME_MAX: Duration = Duration::from_millis(200);
+
+/// The signals that ask a process to end. A stopped process would not see the first one alone.
+const END_REQUEST: [Signal; 2] = [Signal::SIGTERM, Signal::SIGCONT];
 
 /// The control groups of the lines that run beside a program.
 const CHECK: &str = "check";
@@ -106,8 +111,10 @@ struct Program {
     taken: Mutex<(Vec<Placed>, Option<Unit>)>,
     /// The first process of its command, while that runs.
     main: Mutex<Option<u32>>,
-    /// The mark of its processes, with the file that reserves that value.
-    descendants: Mutex<Option<(Descendants, std::fs::File)>>,
+    /// Follows the processes that must end with the service. Only blocking steps may lock it.
+    tracker: Mutex<Option<Tracker>>,
+    /// Makes the looks for escaped processes frequent again.
+    hurry: Notify,
     has_passed_check: AtomicBool,
     /// Copies the output of a unit.
     journal: Mutex<Option<Child>>,
@@ -146,7 +153,8 @@ pub(super) async fn run(
         log: log::open(log::path(&site.logs, &name)).ok(),
         taken: Mutex::default(),
         main: Mutex::default(),
-        descendants: Mutex::default(),
+        tracker: Mutex::default(),
+        hurry: Notify::new(),
         has_passed_check: AtomicBool::new(false),
         journal: Mutex::default(),
         shim: Mutex::default(),
@@ -167,7 +175,7 @@ pub(super) async fn run(
         !program.member.is_maintained,
     ));
     work.spawn(program.clone().watch_addresses());
-    work.spawn(program.clone().watch_descendants());
+    work.spawn(program.clone().watch_escapes());
 
     let (is_forced, stop) = loop {
         while work.try_join_next().is_some() {}
@@ -258,8 +266,14 @@ impl Program {
         self.taken.lock().1.clone()
     }
 
-    fn descendants(&self) -> Option<Descendants> {
-        self.descendants.lock().as_ref().map(|(own, _)| own.clone())
+    /// The group of the server, if its descendants end with the service. The logins of an unfenced
+    /// sshd outlive it.
+    fn home(&self) -> Option<Cgroup> {
+        match self.unit() {
+            Some(unit) => unit.is_checked.then_some(unit.cgroup),
+            None if self.member.spec.command.is_empty() => None,
+            None => Some(self.cgroup.child("main")),
+        }
     }
 
     fn rules(&self) -> Option<Rules> {
@@ -296,21 +310,9 @@ impl Program {
             .transpose()?;
 
         *self.taken.lock() = (placed.clone(), unit.clone());
-        if spec.has_program() {
-            // The sessions of a unit such as sshd have always outlived it.
-            let end_with_it = unit.is_none() || spec.fence == Fence::Checked;
-            let home = unit
-                .as_ref()
-                .map_or(&self.cgroup, |unit| &unit.cgroup)
-                .clone();
-            *self.descendants.lock() =
-                Descendants::reserve(self.member.name.clone(), home, end_with_it);
-        }
-
-        let descendants = self.descendants();
-        if !placed.is_empty() || unit.is_some() || descendants.is_some() {
+        *self.tracker.lock() = self.home().map(Tracker::new);
+        if !placed.is_empty() || unit.is_some() {
             shared.trace(|traces| {
-                traces.descendants.extend(descendants.clone());
                 traces.addresses.extend(placed.iter().cloned());
                 traces.units.extend(unit.clone());
                 traces.rules.extend(self.rules());
@@ -321,8 +323,7 @@ impl Program {
             rules.add()?;
         }
         if let Some(unit) = &unit {
-            let slack_ns = descendants.map(|descendants| descendants.slack_ns);
-            unit.prepare(shared.setup.unit.as_deref(), &self.env, slack_ns)?;
+            unit.prepare(shared.setup.unit.as_deref(), &self.env)?;
         }
 
         shared.addresses.want(&placed, true);
@@ -396,7 +397,6 @@ impl Program {
             return;
         }
 
-        self.kill_escaped().await;
         let why =
             ended.unwrap_or_else(|error| Reason::CannotStart(log::printable(&error.to_string())));
         let _ = self
@@ -418,41 +418,66 @@ impl Program {
         }
     }
 
-    async fn watch_descendants(self: Arc<Self>) {
-        if self.member.spec.fence != Fence::Checked {
-            return;
-        }
-        let mut pause = ESCAPE_LOOK_MIN;
+    async fn watch_escapes(self: Arc<Self>) {
+        let mut pause = ESCAPE_LOOK_MAX;
         loop {
-            sleep(pause).await;
-            self.kill_escaped().await;
-            let count = linux::procfs::processes().map_or(0, |all| all.len() as u32);
-            pause = (pause + pause / 4).min(ESCAPE_LOOK_MAX.max(ESCAPE_LOOK_EACH * count));
+            tokio::select! {
+                biased;
+                () = self.hurry.notified() => pause = ESCAPE_LOOK_MIN,
+                () = self.shared.has_frozen.notified() => {}
+                () = sleep(pause) => pause = (pause + pause / 16).min(ESCAPE_LOOK_MAX),
+            }
+            self.look_for_escapes(None).await;
         }
     }
 
-    /// Fails the service if a process has left its control group. A supervisor without a service
-    /// lease ends nothing, so this kills at once.
-    async fn kill_escaped(self: &Arc<Self>) {
-        let Some(descendants) = self
-            .descendants()
-            .filter(|_| self.member.spec.fence == Fence::Checked)
-        else {
-            return;
-        };
+    /// Looks for processes outside the service's group, lists them in the traces, and lets `act`
+    /// use the result. `server` names a new main process. This blocks.
+    fn track<T>(&self, server: Option<u32>, act: impl FnOnce(&Tracker) -> T) -> Option<T> {
+        let mut tracker = self.tracker.lock();
+        let tracker = tracker.as_mut()?;
+        if let Some(pid) = server {
+            tracker.set_server(pid);
+        }
 
+        if tracker.look() {
+            let name = self.member.name.clone();
+            let found = tracker.escapes().clone();
+            let _ = self
+                .shared
+                .trace(|traces| drop(traces.escapes.insert(name, found)));
+        }
+        Some(act(tracker))
+    }
+
+    /// Fails the service if its main process has left its group. Any other process may do that.
+    async fn look_for_escapes(self: &Arc<Self>, server: Option<u32>) {
         let look = self.blocking(move |this| {
-            if let Some(why) = descendants.escape(this.unit().as_ref()) {
-                let why = Reason::Escaped(format!("{why}; {WAIVER}"));
-                let _ = this
-                    .shared
-                    .inputs
-                    .send(Input::Exited(this.member.name.clone(), why));
-                descendants.kill();
-            }
+            this.track(server, |tracker| {
+                if let Some(pid) = tracker.escaped_server() {
+                    this.fail_for_escape(tracker, pid);
+                }
+                // No freeze reaches a process that shares its group with strangers.
+                if this.shared.is_frozen() {
+                    escapes::signal_each(tracker.escapes().processes(), Signal::SIGKILL);
+                }
+            });
             Ok(())
         });
         let _ = look.await;
+    }
+
+    /// Reports that the server has left its group. A supervisor without a service lease ends
+    /// nothing, so this kills at once.
+    fn fail_for_escape(&self, tracker: &Tracker, server: u32) {
+        if self.member.spec.fence == Fence::Checked
+            && let Some(why) = escapes::describe(server)
+        {
+            let why = Reason::Escaped(format!("{why}; {WAIVER}"));
+            let name = self.member.name.clone();
+            let _ = self.shared.inputs.send(Input::Exited(name, why));
+            tracker.escapes().signal(Signal::SIGKILL);
+        }
     }
 
     /// logind can take seconds to move `su`, and the service would count as ready by then. `su`
@@ -466,9 +491,9 @@ impl Program {
             .and_then(|path| path.rsplit('/').next());
         if self.member.spec.fence == Fence::Checked && matches!(program, Some("su" | "runuser")) {
             while self.cgroup.child("main").processes().len() == 1 {
-                sleep(ESCAPE_LOOK_MIN).await;
+                sleep(SESSION_LOOK).await;
             }
-            self.kill_escaped().await;
+            self.look_for_escapes(None).await;
         }
     }
 
@@ -497,6 +522,8 @@ impl Program {
             )
             .await?;
         *self.main.lock() = child.id();
+        self.hurry.notify_one();
+        self.look_for_escapes(child.id()).await;
         self.until_session_opens().await;
         self.tell_started();
 
@@ -553,20 +580,7 @@ impl Program {
             .spawn()
             .ok();
 
-        let mut start = unit.command("start");
-        if !start
-            .stdin(Stdio::null())
-            .stdout(self.output())
-            .stderr(self.output())
-            .kill_on_drop(true)
-            .status()
-            .await?
-            .success()
-        {
-            return Err(io::Error::other("the start of its unit has failed"));
-        }
-
-        self.kill_escaped().await;
+        self.start_unit(&unit).await?;
         if let Some(why) = self
             .blocking(|this| Ok(this.unit().and_then(|unit| unit.empty_start())))
             .await?
@@ -589,7 +603,11 @@ impl Program {
             let unit = unit.clone();
             // systemd does not answer while it reloads itself.
             match spawn_blocking(move || unit.activity()).await? {
-                Ok(Activity::Active) | Err(_) => away = Duration::ZERO,
+                Ok(Activity::Active(main)) => {
+                    away = Duration::ZERO;
+                    self.look_for_escapes(main).await;
+                }
+                Err(_) => away = Duration::ZERO,
                 // The upgrade of a package restarts its unit, and a kill would interrupt the
                 // shutdown.
                 Ok(Activity::Restarting) if away < self.member.spec.stop_time() => {
@@ -604,6 +622,43 @@ impl Program {
                 }
             }
         }
+    }
+
+    /// Lets systemd start the unit. Fails the service if its server has left the unit's group.
+    async fn start_unit(self: &Arc<Self>, unit: &Unit) -> io::Result<()> {
+        let mut command = unit.command("start");
+        command
+            .stdin(Stdio::null())
+            .stdout(self.output())
+            .stderr(self.output())
+            .kill_on_drop(true);
+        let mut start = command.spawn()?;
+        let status = loop {
+            self.hurry.notify_one();
+            if let Ok(status) = timeout(HURRY_PERIOD, start.wait()).await {
+                break status?;
+            }
+        };
+        if !status.success() {
+            return Err(io::Error::other("the start of its unit has failed"));
+        }
+
+        let unit = unit.clone();
+        self.blocking(move |this| {
+            let main = match unit.activity() {
+                Ok(Activity::Active(main)) => main,
+                _ => None,
+            };
+            this.track(main, |tracker| {
+                // systemd knows no main process if the start has left none in the group.
+                let successor = tracker.escapes().first().filter(|_| unit.cgroup.is_empty());
+                if let Some(pid) = tracker.escaped_server().or(successor) {
+                    this.fail_for_escape(tracker, pid);
+                }
+            });
+            Ok(())
+        })
+        .await
     }
 
     /// Starts a process in one of this service's control groups.
@@ -621,11 +676,6 @@ impl Program {
             ..
         } = &self.member;
 
-        // A check may use `su`: it serves nobody, and has only a few seconds.
-        let slack_ns = self
-            .descendants()
-            .filter(|_| group == "main")
-            .map(|own| own.slack_ns);
         let plan = Plan {
             command,
             user: spec.user().into(),
@@ -634,7 +684,7 @@ impl Program {
             mount: mount.clone(),
             more_mounts: more_mounts.clone(),
             shim,
-            slack_ns,
+            slack_ns: None,
         };
 
         let (mut socket, theirs) = UnixStream::pair()?;
@@ -778,7 +828,7 @@ impl Program {
 
         // A server outside its group must not count as ready.
         if result.is_ok() && !self.has_passed_check.swap(true, Ordering::Relaxed) {
-            self.kill_escaped().await;
+            self.look_for_escapes(None).await;
         }
 
         let _ = self
@@ -792,28 +842,38 @@ impl Program {
             return shim.shutdown(std::net::Shutdown::Write);
         }
 
+        // This comes first, because the commands of a unit may use `su` for its stop.
+        self.track(None, |tracker| {
+            for signal in END_REQUEST {
+                tracker.escapes().signal(signal);
+            }
+        });
+
         if let Some(unit) = self.unit() {
             unit.stop();
         }
-
-        // A stopped process would not see the request.
-        for signal in [Signal::SIGTERM, Signal::SIGCONT] {
+        for signal in END_REQUEST {
             self.cgroup.child("main").signal(signal);
         }
-
-        // The commands of a unit may use `su` for its stop.
-        if let Some(descendants) = self.descendants()
-            && self.unit().is_none()
-        {
-            descendants.signal(Some(Signal::SIGTERM));
-        }
         Ok(())
+    }
+
+    /// Kills the service's groups, and what descends from them. The tracker comes last, because it
+    /// can wait for a mount.
+    fn kill(&self) {
+        let outside = escapes::outside(self.home().as_slice(), &[]);
+        self.cgroup.kill();
+        if let Some(unit) = self.unit() {
+            unit.strike();
+        }
+        escapes::signal_each(outside, Signal::SIGKILL);
+        self.track(None, |tracker| tracker.escapes().signal(Signal::SIGKILL));
     }
 
     /// Returns whether all processes have ended, and then removes the addresses.
     fn finish(&self, is_forced: bool) -> bool {
         if is_forced {
-            self.cgroup.kill()
+            self.kill();
         } else {
             for group in [CHECK, BEFORE_START, RELOAD] {
                 self.cgroup.child(group).kill();
@@ -821,21 +881,14 @@ impl Program {
         }
 
         let (placed, unit) = self.taken.lock().clone();
-        let descendants = self.descendants();
-        let has_escaped = |signal| descendants.as_ref().is_some_and(|own| own.signal(signal));
-        if is_forced {
-            has_escaped(Some(Signal::SIGKILL));
-        }
-
-        if !unit
-            .as_ref()
-            .is_none_or(if is_forced { Unit::clear } else { Unit::finish })
-            || !self.cgroup.is_empty()
-            || has_escaped(None)
-        {
+        let end_unit = if is_forced { Unit::clear } else { Unit::finish };
+        let is_empty = unit.as_ref().is_none_or(end_unit) && self.cgroup.is_empty();
+        let escaped = self.track(None, |tracker| tracker.escapes().first());
+        if !is_empty || escaped.flatten().is_some() {
             return false;
         }
 
+        *self.tracker.lock() = None;
         self.cgroup.remove();
         let _ = self
             .shared
@@ -845,15 +898,13 @@ impl Program {
             .shim_socket(&self.member.name)
             .map(|(path, _directory)| std::fs::remove_file(path));
 
-        if !placed.is_empty() || unit.is_some() || descendants.is_some() {
+        if !placed.is_empty() || unit.is_some() || escaped.is_some() {
             self.give_up(&placed);
             if let Some(rules) = self.rules() {
                 rules.remove();
             }
             let _ = self.shared.trace(|traces| {
-                traces
-                    .descendants
-                    .retain(|other| Some(other) != descendants.as_ref());
+                traces.escapes.remove(&self.member.name);
                 traces
                     .rules
                     .retain(|other| Some(other) != self.rules().as_ref());

@@ -7,11 +7,12 @@
 
 use super::addresses::{self, Placed};
 use super::cgroup::Cgroup;
-use super::descendants::Descendants;
+use super::escapes::{self, Escapes};
 use super::unit::Unit;
 use crate::Name;
 use crate::checkpoints::shell::Rules;
 use crate::shell::failed;
+use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -38,7 +39,19 @@ pub(super) struct Traces {
     #[serde(default)]
     pub rules: Vec<Rules>,
     #[serde(default)]
-    pub descendants: Vec<Descendants>,
+    descendants: Vec<Descendants>,
+    #[serde(default)]
+    pub escapes: BTreeMap<Name, Escapes>,
+}
+
+/// The mark by which a supervisor of version 1.0.0-rc.1 recognizes a service's processes. Anybody
+/// can copy that mark, so this version neither sets it nor acts on it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Descendants {
+    service: Name,
+    slack_ns: u32,
+    home: Cgroup,
+    end_with_it: bool,
 }
 
 fn network() -> PathBuf {
@@ -55,6 +68,7 @@ impl Traces {
             addresses: Vec::new(),
             rules: Vec::new(),
             descendants: Vec::new(),
+            escapes: BTreeMap::new(),
         }
     }
 
@@ -63,19 +77,44 @@ impl Traces {
         self.cgroup.child("programs")
     }
 
-    /// Kills the units, and the processes that have left their groups. Returns whether it has found
-    /// one of the latter.
-    pub(super) fn strike_outside(&self) -> bool {
+    /// The scopes that the programs have got for their jobs.
+    pub(super) fn scopes(&self) -> impl Iterator<Item = &Cgroup> {
+        self.escapes.values().flat_map(Escapes::scopes)
+    }
+
+    /// The groups whose descendants end with the resource group. The logins of an unfenced sshd
+    /// outlive it.
+    fn homes(&self) -> Vec<Cgroup> {
+        let units = self.units.iter().filter(|unit| unit.is_checked);
+        let mut homes = vec![self.cgroup.clone()];
+        homes.extend(units.map(|unit| unit.cgroup.clone()));
+        homes
+    }
+
+    /// Kills the group `first`, the units, some `known` processes, and all that descends from them.
+    /// Returns whether a process was outside its service's group. This never waits for a mount.
+    pub(super) fn strike(&self, first: &Cgroup, known: &[u32]) -> bool {
+        let mut groups = self.homes();
+        groups.extend(self.scopes().cloned());
+        let outside = escapes::outside(&groups, known);
+        let has_escapes = !outside.is_empty() || self.scopes().any(|scope| !scope.is_empty());
+
+        first.kill();
         for unit in &self.units {
             unit.strike();
         }
-        self.descendants.iter().filter(|own| own.kill()).count() > 0
+        for scope in self.scopes() {
+            scope.kill();
+        }
+        escapes::signal_each(outside, Signal::SIGKILL);
+        has_escapes
     }
 
-    /// Kills the programs, and removes the addresses. Returns whether all of them are gone.
+    /// Kills the programs, and removes the addresses. Returns whether all of them are gone. Call
+    /// `strike` first, because this can wait for a mount.
     pub(super) fn clear_programs(&self) -> bool {
-        self.programs().kill();
-        let has_escaped = self.strike_outside();
+        let known = Vec::from_iter(self.escapes.values().flat_map(Escapes::processes));
+        let has_escaped = self.strike(&self.programs(), &known);
 
         // In another namespace, the same interface is somebody else's. The kernel then lets the
         // addresses expire.
@@ -161,38 +200,28 @@ impl Supervisors {
             .collect()
     }
 
-    /// The services that have a process outside their control group, each with a sentence about it.
+    /// The services whose command runs outside their control group, each with a sentence about it.
     pub(super) fn escapes(&self) -> BTreeMap<Name, String> {
         let mut found = BTreeMap::new();
         for traces in self.groups().iter().filter_map(|group| self.load(group)) {
-            // The supervisor of an earlier version knows no descendants.
-            let cgroups = traces
-                .programs()
-                .children()
-                .filter(|_| traces.descendants.is_empty());
-            let left = cgroups
-                .filter(|cgroup| cgroup.child("main").exists() && cgroup.child("main").is_empty());
-            let names = left.filter_map(|cgroup| {
-                Name::try_from(cgroup.name()?.strip_prefix("service-")?.to_owned()).ok()
-            });
-            found.extend(names.map(|name| (name, "its program has left its control group".into())));
-
-            let escape = |own: &Descendants| {
-                own.escape(traces.units.iter().find(|unit| unit.cgroup == own.home))
-            };
-            found.extend(
-                traces
-                    .descendants
-                    .iter()
-                    .filter_map(|own| Some((own.service.clone(), escape(own)?))),
-            );
+            for cgroup in traces.programs().children() {
+                let main = cgroup.child("main");
+                // The group is also empty after an exit. A command that has left is still a child
+                // of its supervisor.
+                let has_left = main.exists()
+                    && main.is_empty()
+                    && !escapes::outside(std::slice::from_ref(&traces.cgroup), &[]).is_empty();
+                let name = cgroup.name().and_then(|name| name.strip_prefix("service-"));
+                if has_left && let Some(Ok(name)) = name.map(str::parse) {
+                    found.insert(name, "its program has left its control group".into());
+                }
+            }
         }
-
         found
     }
 
-    /// Whether the control group with this path belongs to a supervisor, or to one of its units.
-    /// `None` stands for any group.
+    /// Whether the control group with this path belongs to a supervisor, to one of its units or to
+    /// a job. `None` stands for any group.
     pub fn fence(&self, cgroup: Option<&str>) -> bool {
         let all = Vec::from_iter(self.groups().iter().filter_map(|group| self.load(group)));
         if all.is_empty() {
@@ -204,6 +233,7 @@ impl Supervisors {
 
         all.iter().any(|traces| {
             traces.cgroup.contains(&cgroup)
+                || traces.scopes().any(|scope| scope.contains(&cgroup))
                 || traces
                     .units
                     .iter()
@@ -230,11 +260,11 @@ impl Supervisors {
     /// Kills a supervisor together with its programs. It would otherwise start them again.
     pub(crate) fn strike(&self, group: &Name) {
         if let Some(traces) = self.load(group) {
-            traces.cgroup.kill();
+            traces.strike(&traces.cgroup, &[]);
         }
         // The supervisor may have listed another unit until then.
         if let Some(traces) = self.load(group) {
-            traces.strike_outside();
+            traces.strike(&traces.cgroup, &[]);
         }
     }
 

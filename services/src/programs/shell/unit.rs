@@ -256,11 +256,7 @@ fn slice_path(slice: &str) -> String {
 }
 
 /// The settings that Pulsar adds to a unit while it runs it.
-fn drop_in(
-    supervisor: Option<&str>,
-    env: &BTreeMap<String, String>,
-    slack_ns: Option<u32>,
-) -> String {
+fn drop_in(supervisor: Option<&str>, env: &BTreeMap<String, String>) -> String {
     let escape = |c: char| match c {
         '%' => "%%".into(),
         _ if c.is_ascii() && !c.is_ascii_alphanumeric() => format!("\\x{:02x}", u32::from(c)),
@@ -270,7 +266,6 @@ fn drop_in(
         "[Unit]\nStartLimitIntervalSec=0\nAfter={}\n[Service]\nRestart=no\n",
         supervisor.unwrap_or("network.target")
     );
-    text.extend(slack_ns.map(|slack| format!("TimerSlackNSec={slack}\n")));
 
     for (key, value) in env {
         let _ = writeln!(
@@ -292,11 +287,12 @@ pub(super) struct Unit {
     pub remains: bool,
     /// Whether the unit has ended when its group is empty, whatever systemd says.
     #[serde(default)]
-    is_checked: bool,
+    pub is_checked: bool,
 }
 
 pub(super) enum Activity {
-    Active,
+    /// With the id of its main process, if systemd knows one.
+    Active(Option<u32>),
     /// An administrator or a package has asked systemd to stop the unit, and perhaps to start it
     /// again.
     Restarting,
@@ -389,12 +385,6 @@ impl Unit {
             && self.cgroup.is_empty())
     }
 
-    /// Whether systemd waits for one of the unit's commands, such as `ExecReload=`.
-    pub(super) fn runs_command(&self) -> bool {
-        Properties::of(&self.name, "ControlPID")
-            .is_ok_and(|found| !matches!(found.get("ControlPID"), "" | "0"))
-    }
-
     /// Gives the unit its commands for a stop back, after a kill that has ended late. Returns
     /// whether systemd must reload.
     pub(super) fn restore_stop(&self) -> bool {
@@ -422,7 +412,6 @@ impl Unit {
         &self,
         supervisor: Option<&str>,
         env: &BTreeMap<String, String>,
-        slack_ns: Option<u32>,
     ) -> io::Result<()> {
         self.remove_file(NO_STOP_FILE);
         // Only a stop could end a unit that remains, and that would run its commands after a kill.
@@ -431,7 +420,7 @@ impl Unit {
         } else {
             ""
         };
-        self.write_file(DROP_IN, &(drop_in(supervisor, env, slack_ns) + ends))?;
+        self.write_file(DROP_IN, &(drop_in(supervisor, env) + ends))?;
 
         // systemd forgets a unit that nothing uses, and then needs no reload.
         let loaded = Properties::of(&self.name, "NeedDaemonReload,DropInPaths")?;
@@ -466,10 +455,11 @@ impl Unit {
     pub(super) fn activity(&self) -> io::Result<Activity> {
         // A restart may end during the question.
         let was_empty = self.is_checked && self.cgroup.is_empty();
-        let found = Properties::of(&self.name, "ActiveState,Result,Job")?;
+        let found = Properties::of(&self.name, "ActiveState,Result,Job,MainPID")?;
+        let main = found.get("MainPID").parse().ok().filter(|pid| *pid > 0);
         Ok(match found.get("ActiveState") {
             _ if was_empty && self.has_no_process(&found) => Activity::Empty,
-            "active" | "reloading" | "refreshing" => Activity::Active,
+            "active" | "reloading" | "refreshing" => Activity::Active(main),
             _ if found.get("Result") == "success" && !found.get("Job").is_empty() => {
                 Activity::Restarting
             }
@@ -577,11 +567,7 @@ mod tests {
 
     #[test]
     fn variables_stay_text_in_a_unit() {
-        let text = drop_in(
-            None,
-            &[("A".into(), "1\"\nExecStart=%h\\".into())].into(),
-            None,
-        );
+        let text = drop_in(None, &[("A".into(), "1\"\nExecStart=%h\\".into())].into());
         assert_eq!(
             text.lines().last(),
             Some(r#"Environment="A=1\x22\x0aExecStart\x3d%%h\x5c""#)

@@ -5,6 +5,7 @@ use crate::common::*;
 use harness::cluster::{Options, RealCluster, sh};
 use serde_json::Value;
 use std::fs;
+use std::process::{Child, Command};
 
 /// Answers each line with its node and its process id, on all addresses.
 const ECHO: &str = "
@@ -37,6 +38,16 @@ directory = os.open('.', os.O_RDONLY)
 while True:
     os.fchmod(directory, 0o755); time.sleep(0.01)
 ";
+
+/// Moves one job into a scope of its own, and one into a group that it shares with a stranger. The
+/// first leaves an orphan in a new session there. Each process notes its id.
+const JOBS: &str = r#"
+job() { sh -c 'echo $$ >"$GROUPS_DIR/$0/cgroup.procs"; eval "$1"; echo $$ >>jobs; exec sleep 999' "$@" & }
+job job.scope '(setsid sleep 999 & echo $! >>jobs)'
+job shared :
+echo $$ >server
+exec sleep 999
+"#;
 
 pub(crate) fn with_network() -> RealCluster {
     RealCluster::up(&Options {
@@ -247,6 +258,91 @@ fn an_old_owner_changes_no_file() {
         );
         on(&cluster, other, "ha restart writer");
     }
+}
+
+/// Control groups outside those of the services, with a process that belongs to no service.
+struct OtherGroups {
+    dir: String,
+    stranger: Child,
+}
+
+impl OtherGroups {
+    fn new(cluster: &RealCluster) -> OtherGroups {
+        let top = sh(cluster.dir(), "findmnt -nt cgroup2 -o TARGET | head -n 1");
+        let stranger = Command::new("sleep").arg("999").spawn().expect("sleep");
+        let pid = stranger.id();
+        let dir = format!("{}/pulsar-jobs-{pid}", top.trim());
+        let prepare =
+            format!("mkdir -p {dir}/job.scope {dir}/shared; echo {pid} >{dir}/shared/cgroup.procs");
+        sh(cluster.dir(), &prepare);
+        OtherGroups { dir, stranger }
+    }
+}
+
+impl Drop for OtherGroups {
+    fn drop(&mut self) {
+        let _ = fs::write(format!("{}/cgroup.kill", self.dir), "1");
+        let _ = self.stranger.kill();
+        let _ = self.stranger.wait();
+        for group in ["job.scope", "shared", ""] {
+            let _ = fs::remove_dir(format!("{}/{group}", self.dir));
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn escaped_jobs_end_only_with_their_service() {
+    let cluster = RealCluster::up(&Options::default());
+    let groups = OtherGroups::new(&cluster);
+    let stranger = groups.stranger.id().to_string();
+    let notes = cluster.dir().join("state");
+    let read = |name: &str| fs::read_to_string(notes.join(name)).unwrap_or_default();
+    let dir = notes.display();
+    let script = format!("cd {dir}; {JOBS}");
+    let check = format!("[ $(wc -l <{dir}/jobs) = 3 ] && [ -s {dir}/server ]");
+    let place = format!("GROUPS_DIR={}", groups.dir);
+    let options = [
+        "--env", &place, "--check", &check, "--", "sh", "-c", &script,
+    ];
+    pulsar(
+        &cluster,
+        1,
+        &[&words("ha add app --on n1"), &options[..]].concat(),
+    );
+
+    for has_crashed in [false, true] {
+        let jobs = read("jobs");
+        let server = read("server");
+        assert!(jobs.lines().chain(server.lines()).all(is_alive));
+
+        if has_crashed {
+            cluster.verb("crash", &[1]);
+            soon("the jobs end", || !jobs.lines().any(is_alive));
+        } else {
+            // The stranger copies what it can read of the server.
+            let slack = format!(
+                "cat /proc/{}/timerslack_ns >/proc/{stranger}/timerslack_ns",
+                server.trim()
+            );
+            sh(cluster.dir(), &slack);
+            assert_eq!(service(&cluster, 1, "app")["starts"], 1);
+            on(&cluster, 1, "ha stop app");
+            assert!(!jobs.lines().any(is_alive));
+            sh(&notes, "rm jobs server");
+            on(&cluster, 1, "ha start app");
+        }
+        assert!(is_alive(&stranger));
+    }
+
+    // A server that leaves is another matter.
+    let leave = format!(
+        "echo $$ >{}/shared/cgroup.procs; exec sleep 999",
+        groups.dir
+    );
+    let line = words("ha add leaver --on n2 --check false -- sh -c");
+    let line = [line, vec![&leave]].concat();
+    refused(&cluster, 2, &line, "has left its control group");
 }
 
 #[test]

@@ -1,0 +1,307 @@
+//! Finds the processes of a service that have left its control group, as `su` does under logind.
+//!
+//! Invariant: a process counts only with a proof that it descends from the service, and no stranger
+//! can forge one. The proofs are:
+//! - An earlier look has found the same process.
+//! - Its parent counts, or the leader of its session.
+//! - It lies in a scope that systemd has made for a process that counts.
+//!
+//! So a process that leaves both its parent and its session between two looks stays unknown.
+
+use super::cgroup::Cgroup;
+use linux::procfs;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::{Pid, getsid};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A process, and no later one with the same id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct ProcessId {
+    pid: u32,
+    /// In clock ticks since the boot.
+    started: u64,
+}
+
+impl ProcessId {
+    /// This waits while the process is in `exec`, which can wait for a mount.
+    fn of(pid: u32) -> Option<ProcessId> {
+        let started = procfs::Stat::of(pid)?.started;
+        Some(ProcessId { pid, started })
+    }
+
+    fn exists(self) -> bool {
+        ProcessId::of(self.pid) == Some(self)
+    }
+}
+
+/// The control group of a scope, and no later one with the same name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Scope {
+    cgroup: Cgroup,
+    id: u64,
+}
+
+impl Scope {
+    /// The scope in which a process lies, if systemd has made it for that process. A scope that has
+    /// an older process is somebody else's.
+    fn made_for(process: ProcessId) -> Option<Scope> {
+        const SUFFIX: &str = ".scope";
+        let path = procfs::control_group(process.pid)?;
+        let end = path.rfind(SUFFIX)? + SUFFIX.len();
+        let cgroup = Cgroup::at(&path[..end]).ok()?;
+        let id = cgroup.id()?;
+
+        let members = cgroup.processes();
+        let mut others = members.iter().copied().filter_map(ProcessId::of);
+        let is_oldest = others.all(|other| other.started >= process.started);
+        (is_oldest && members.contains(&process.pid)).then_some(Scope { cgroup, id })
+    }
+
+    fn exists(&self) -> bool {
+        self.cgroup.id() == Some(self.id)
+    }
+}
+
+/// What one start has outside its control group.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Escapes {
+    scopes: Vec<Scope>,
+    /// The processes in groups that they share with strangers.
+    processes: Vec<ProcessId>,
+}
+
+impl Escapes {
+    pub(super) fn scopes(&self) -> impl Iterator<Item = &Cgroup> {
+        let existing = self.scopes.iter().filter(|scope| scope.exists());
+        existing.map(|scope| &scope.cgroup)
+    }
+
+    /// The processes outside those scopes. This can wait for a mount.
+    pub(super) fn processes(&self) -> Vec<u32> {
+        let existing = self.processes.iter().filter(|process| process.exists());
+        existing.map(|process| process.pid).collect()
+    }
+
+    /// One of all processes, if any is left.
+    pub(super) fn first(&self) -> Option<u32> {
+        let in_scopes = self.scopes().flat_map(Cgroup::processes);
+        in_scopes.chain(self.processes()).next()
+    }
+
+    pub(super) fn signal(&self, signal: Signal) {
+        for scope in self.scopes() {
+            if signal == Signal::SIGKILL {
+                scope.kill();
+            } else {
+                scope.signal(signal);
+            }
+        }
+        signal_each(self.processes(), signal);
+    }
+
+    /// Lists a scope instead of its processes. A scope also holds those that no look has seen, and
+    /// the kernel can freeze it.
+    fn gather_into_scopes(&mut self) {
+        let mut gathered = BTreeSet::new();
+        for process in &self.processes {
+            if !gathered.contains(&process.pid)
+                && let Some(scope) = Scope::made_for(*process)
+            {
+                gathered.extend(scope.cgroup.processes());
+                if !self.scopes.contains(&scope) {
+                    self.scopes.push(scope);
+                }
+            }
+        }
+        self.processes
+            .retain(|process| !gathered.contains(&process.pid));
+    }
+}
+
+pub(super) fn signal_each(pids: impl IntoIterator<Item = u32>, signal: Signal) {
+    for pid in pids {
+        let _ = kill(Pid::from_raw(pid.cast_signed()), signal);
+    }
+}
+
+/// Whether a process still runs. The first thread of such a process may have ended.
+fn is_alive(pid: u32) -> bool {
+    procfs::Status::of(pid).is_some_and(|own| {
+        own.field("State").next() != Some("Z") || own.number("Threads", 0) > Some(1)
+    })
+}
+
+fn runs_outside(pid: u32, groups: &[Cgroup]) -> bool {
+    let Some(Ok(own)) = procfs::control_group(pid).map(|path| Cgroup::at(&path)) else {
+        return false;
+    };
+    !groups.iter().any(|group| group.contains(&own)) && is_alive(pid)
+}
+
+/// The processes of each session, by the id of its leader.
+fn sessions() -> BTreeMap<u32, Vec<u32>> {
+    let mut sessions = BTreeMap::<u32, Vec<u32>>::new();
+    for pid in procfs::processes().unwrap_or_default() {
+        if let Ok(leader) = getsid(Some(Pid::from_raw(pid.cast_signed()))) {
+            let leader = leader.as_raw().cast_unsigned();
+            sessions.entry(leader).or_default().push(pid);
+        }
+    }
+    sessions
+}
+
+/// These processes with their descendants. Nobody can join a session, so all its members descend
+/// from its leader.
+fn family_of(mut family: BTreeSet<u32>) -> BTreeSet<u32> {
+    if family.is_empty() {
+        return family;
+    }
+
+    let mut sessions = sessions();
+    let mut unvisited = Vec::from_iter(family.iter().copied());
+    while let Some(pid) = unvisited.pop() {
+        let session = sessions.remove(&pid).unwrap_or_default();
+        for relative in procfs::children(pid).into_iter().chain(session) {
+            if family.insert(relative) {
+                unvisited.push(relative);
+            }
+        }
+    }
+    family
+}
+
+/// The processes outside some groups that are `known`, or descend from a known one or from a member
+/// of a group. This never waits for a mount. Call it before a kill, which cuts the lines of
+/// descent.
+pub(super) fn outside(groups: &[Cgroup], known: &[u32]) -> Vec<u32> {
+    let inside = BTreeSet::from_iter(groups.iter().flat_map(Cgroup::processes));
+    let family = family_of(inside.iter().chain(known).copied().collect());
+    // A process may be newer than the list of its group.
+    let others = family.difference(&inside).copied();
+    others.filter(|pid| runs_outside(*pid, groups)).collect()
+}
+
+/// Says in a sentence where a server has gone, and how to prevent that.
+pub(super) fn describe(pid: u32) -> Option<String> {
+    let name = String::from_utf8_lossy(&procfs::name(pid)?).into_owned();
+    let path = procfs::control_group(pid)?;
+    let cgroup = path.rsplit('/').next()?;
+    Some(format!(
+        "{name:?} has moved to {cgroup:?}; change the user with --user, User= or setpriv, and not \
+         with su"
+    ))
+}
+
+/// Follows the processes of one start. Each method can wait for a mount.
+pub(super) struct Tracker {
+    /// The group in which they belong.
+    home: Cgroup,
+    /// The processes of the last look, wherever they were.
+    seen: BTreeMap<u32, ProcessId>,
+    /// The main process.
+    server: Option<ProcessId>,
+    escapes: Escapes,
+}
+
+impl Tracker {
+    pub(super) fn new(home: Cgroup) -> Tracker {
+        Tracker {
+            home,
+            seen: BTreeMap::new(),
+            server: None,
+            escapes: Escapes::default(),
+        }
+    }
+
+    pub(super) fn escapes(&self) -> &Escapes {
+        &self.escapes
+    }
+
+    /// Notes the supervisor's own child, or the process that systemd calls a unit's main one.
+    pub(super) fn set_server(&mut self, pid: u32) {
+        self.server = ProcessId::of(pid);
+        self.seen.extend(self.server.map(|server| (pid, server)));
+    }
+
+    /// The main process, if it has left the group.
+    pub(super) fn escaped_server(&self) -> Option<u32> {
+        let server = self.server?;
+        let has_left = runs_outside(server.pid, std::slice::from_ref(&self.home));
+        (has_left && server.exists()).then_some(server.pid)
+    }
+
+    /// Brings the escapes up to date. Returns whether they have changed.
+    pub(super) fn look(&mut self) -> bool {
+        let mut next = Escapes::default();
+        let scopes = self.escapes.scopes.iter().filter(|scope| scope.exists());
+        next.scopes.extend(scopes.cloned());
+        let mut groups = vec![self.home.clone()];
+        groups.extend(next.scopes().cloned());
+
+        let mut before = std::mem::take(&mut self.seen);
+        for pid in groups.iter().flat_map(Cgroup::processes) {
+            let process = before.get(&pid).copied().or_else(|| ProcessId::of(pid));
+            self.seen.extend(process.map(|process| (pid, process)));
+        }
+        before.retain(|pid, process| !self.seen.contains_key(pid) && process.exists());
+
+        let moved = Vec::from_iter(before.into_keys());
+        let found = outside(&groups, &moved);
+        for process in found.into_iter().filter_map(ProcessId::of) {
+            self.seen.insert(process.pid, process);
+            next.processes.push(process);
+        }
+        next.gather_into_scopes();
+
+        let has_changed = next != self.escapes;
+        self.escapes = next;
+        has_changed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::{BufRead, BufReader};
+    use std::process::{Command, Stdio};
+
+    #[test]
+    fn a_family_has_orphans_but_no_strangers() {
+        let script = "(sleep 99 & echo $!); setsid sleep 99 & echo $!; wait";
+        let mut leader = Command::new("setsid")
+            .args(["sh", "-c", script])
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let mut stranger = Command::new("sleep").arg("99").spawn().unwrap();
+
+        let lines = BufReader::new(leader.stdout.take().unwrap()).lines();
+        let mut expected = BTreeSet::from([leader.id()]);
+        for line in lines.take(2) {
+            expected.insert(line.unwrap().parse().unwrap());
+        }
+        let found = family_of([leader.id()].into());
+
+        signal_each(expected.clone(), Signal::SIGKILL);
+        stranger.kill().unwrap();
+        stranger.wait().unwrap();
+        leader.wait().unwrap();
+        assert_eq!(found, expected);
+    }
+
+    #[test]
+    fn a_reused_id_names_no_process() {
+        let own = ProcessId::of(std::process::id()).unwrap();
+        let earlier = ProcessId {
+            started: own.started - 1,
+            ..own
+        };
+        let escapes = Escapes {
+            processes: vec![earlier, own],
+            ..Escapes::default()
+        };
+        assert_eq!(escapes.processes(), [own.pid]);
+    }
+}
