@@ -41,7 +41,7 @@ pub(crate) fn machine(
             .map(|mounts| mounts.writable())
             .unwrap_or_default()
     });
-    let machine = Linux::new(site, node.cluster().clone(), list);
+    let machine = Linux::new(site, node, list);
     machine.allow(settings.allow.clone());
     Arc::new(machine)
 }

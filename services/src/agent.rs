@@ -15,6 +15,7 @@ use crate::groups::hooks::LateHook;
 use crate::groups::lock::{self, Lock};
 use crate::groups::rehearsal::{self, Series};
 use crate::groups::world::{Offer, World};
+use crate::programs::strays::UnitDirs;
 use crate::report::Overview;
 use crate::safety::Safety;
 use crate::spec::{Address, ROOT, Spec};
@@ -89,6 +90,8 @@ pub(crate) enum Question {
     Probe(Vec<Address>),
     /// Send [`Machine::outsider`] for a service that this node holds.
     Outsider(Name),
+    /// Send [`Services::own_instances`] for these units.
+    StrayInstances(Vec<UnitDirs>),
 }
 
 /// The daemon's plans.
@@ -236,6 +239,9 @@ impl Services {
                             .outsider(service.spec.unit.clone(), dirs)
                             .await
                             .map(Into::into)
+                    }
+                    Question::StrayInstances(units) => {
+                        serde_json::to_value(this.own_instances(&units).await).ok()
                     }
                     Question::Rehearse(drafts) => {
                         serde_json::to_value(this.rehearse_drafts(&drafts).await).ok()
@@ -415,11 +421,16 @@ impl Services {
             })
             .collect();
 
-        let found = timeout(SURVEY_TIME_MAX, self.machine.survey(specs, libraries)).await;
+        let known = old.stray_instances.unwrap_or_default();
+        let (found, instances) = tokio::join!(
+            timeout(SURVEY_TIME_MAX, self.machine.survey(specs, libraries)),
+            Box::pin(self.survey_instances(&world, &known, SURVEY_TIME_MAX)),
+        );
         let mut last = self.survey.lock();
         *last = (
             Survey {
                 edition: world.catalog.edition,
+                stray_instances: Some(instances),
                 ..found.unwrap_or_else(|_| last.0.clone())
             },
             now,
@@ -498,7 +509,6 @@ impl Services {
 
     /// See [`Machine::guard`]. The borrow keeps an older state from overtaking a newer one.
     fn guard(&self) -> Option<cluster::BoxFuture<'static, ()>> {
-        let means = self.machine.means();
         let world = self.world.borrow();
         // A state from before the file system says nothing about its catalog.
         let current = world
@@ -506,7 +516,7 @@ impl Services {
             .filter(|world| store::exists(&world.config) == store::exists(&self.node.config()));
         current.map(|world| {
             self.machine
-                .guard(world.guarded(self.node.cluster().local(), &means))
+                .guard(world.guarded(self.node.cluster().local()))
         })
     }
 

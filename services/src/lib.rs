@@ -55,8 +55,8 @@ pub use agent::{Restarting, Services};
 pub use groups::lock::has_resource_groups;
 pub use listen_addresses::ListenAddress;
 pub use machine::{
-    Excerpt, Findings, Guarded, Holes, Link, Machine, Means, Part, Rehearsal, Survey, Trial,
-    UnitFault,
+    Excerpt, Findings, Guarded, Holes, Link, Machine, Means, Part, Rehearsal, StrayInstance,
+    Survey, Trial, UnitFault,
 };
 pub use name::Name;
 pub use reason::Reason;

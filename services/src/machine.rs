@@ -5,7 +5,7 @@ use crate::groups::catalog::Service;
 use crate::messages::{Directive, Edition, Mount, Report};
 use crate::spec::{Address, Fence, ROOT, Spec};
 use crate::{ListenAddress, Name, Services};
-use cluster::BoxFuture;
+use cluster::{BoxFuture, NodeId};
 use core::net::IpAddr;
 use kv::script::{Input, Interpreter, Output};
 use serde::{Deserialize, Serialize};
@@ -68,8 +68,6 @@ pub struct Guarded {
     pub is_selected: bool,
     /// The service's fence.
     pub fence: Fence,
-    /// The service's directories on this node's mounts.
-    pub dirs: Vec<PathBuf>,
 }
 
 impl Means {
@@ -122,6 +120,16 @@ pub enum Trial {
     Failed(String),
 }
 
+/// An instance of a service's unit that no supervisor runs, and that works in the service's
+/// directories.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StrayInstance {
+    /// The node that runs it.
+    pub node: NodeId,
+    /// Names one of its processes that works there.
+    pub process: String,
+}
+
 /// The findings of a machine about some services.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -130,6 +138,9 @@ pub struct Survey {
     pub missing_users: BTreeSet<String>,
     /// The units that have a fault.
     pub units: BTreeMap<String, UnitFault>,
+    /// The stray instances on this node, and on the nodes that make no offer, by their services.
+    /// `None` comes from an older version.
+    pub stray_instances: Option<BTreeMap<Name, StrayInstance>>,
     /// Whether the machine shuts down. Its daemon stops only after its supervisors.
     pub is_shutting_down: bool,
     /// The trial of its CRIU, if a service needs that.
@@ -251,6 +262,12 @@ pub trait Machine: Send + Sync {
         _unit: Option<String>,
         _dirs: Vec<PathBuf>,
     ) -> BoxFuture<'_, Option<String>> {
+        Box::pin(std::future::ready(None))
+    }
+
+    /// Names a process of this unit that has a file open in these directories or stands in one,
+    /// unless a supervisor runs the unit.
+    fn stray_process(&self, _unit: String, _dirs: Vec<PathBuf>) -> BoxFuture<'_, Option<String>> {
         Box::pin(std::future::ready(None))
     }
 

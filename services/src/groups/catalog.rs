@@ -38,6 +38,17 @@ pub(crate) struct Home {
     pub mount: String,
 }
 
+/// The directories of a description with these mounts, each as its file system and its path in
+/// there.
+pub(super) fn places<'a>(
+    homes: impl Iterator<Item = &'a Home>,
+    spec: &'a Spec,
+) -> impl Iterator<Item = (FsId, &'a Path)> {
+    homes
+        .zip(spec.dirs())
+        .filter_map(|(home, dir)| Some((home.fs, Path::new(dir).strip_prefix(&home.mount).ok()?)))
+}
+
 /// An order to end one term. It has no effect on later ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Move {
@@ -433,14 +444,7 @@ impl Catalog {
 impl Service {
     /// The file system of each of its directories, and the path in that.
     pub(crate) fn places(&self) -> impl Iterator<Item = (FsId, &Path)> {
-        let homes = self
-            .home
-            .iter()
-            .chain(&self.more_homes)
-            .zip(self.spec.dirs());
-        homes.filter_map(|(home, dir)| {
-            Some((home.fs, Path::new(dir).strip_prefix(&home.mount).ok()?))
-        })
+        places(self.home.iter().chain(&self.more_homes), &self.spec)
     }
 
     /// The name of those files. No later service of its name has the same one.

@@ -4,13 +4,14 @@
 //! - A change that is refused writes nothing, and creates no file system.
 //! - A service ends before another resource group gets its name, its address or its unit.
 
-use super::catalog::{Catalog, Edition, Home, Move, Service, Term};
+use super::catalog::{Catalog, Edition, Home, Move, Service, Term, places};
 use super::lack::Effect;
 use super::lock::{self, Lock};
 use super::world::{CATALOG, World};
 use crate::admin::{Answers, note};
 use crate::agent::Question;
 use crate::language::Entry;
+use crate::programs::strays::UnitDirs;
 use crate::spec::{Mistake, Spec};
 use crate::store::{FS_NAME, JOURNALS_NAME, Store, is_reserved};
 use crate::troupes::IMAGE_SUFFIX;
@@ -190,15 +191,54 @@ impl Services {
             ));
         }
 
-        if let Some((entry, mistake)) = self.find_stray_unit(&world, &located).await {
-            return Err(refuse(file.as_deref(), &entry.name, Some(entry), &mistake));
-        }
-
-        Ok(Located {
+        let located = Located {
             file,
             entries: located,
             more_homes,
-        })
+        };
+        let stray = match self.find_stray_instance(&world, &located).await {
+            None => self.find_stray_unit(&world, &located.entries).await,
+            found => found,
+        };
+        if let Some((entry, mistake)) = stray {
+            let file = located.file.as_deref();
+            return Err(refuse(file, &entry.name, Some(entry), &mistake));
+        }
+
+        Ok(located)
+    }
+
+    /// Finds a new unit or directory in which the own instance of any node works. No guard would
+    /// end that instance, so the service could not start.
+    async fn find_stray_instance<'a>(
+        &self,
+        world: &World,
+        located: &'a Located,
+    ) -> Option<(&'a Entry, Mistake)> {
+        for (entry, home) in &located.entries {
+            let more_homes = located.more_homes.get(&entry.name).into_iter().flatten();
+            let dirs = places(home.iter().chain(more_homes), &entry.spec);
+            let known = world.catalog.get(&entry.name).and_then(UnitDirs::of);
+            let new = UnitDirs::new(&entry.name, entry.spec.unit.as_ref(), dirs);
+            let Some(new) = new.filter(|new| known.as_ref() != Some(new)) else {
+                continue;
+            };
+
+            for node in world.config.up() {
+                let found = self.instances_on(node, std::slice::from_ref(&new)).await;
+                if let Some(process) = found.and_then(|mut found| found.remove(&entry.name)) {
+                    let node = node_name(&world.config, node);
+                    let unit = &new.unit;
+                    let text = format!(
+                        "{node} runs {unit} by itself, and its {process} works in the service's \
+                         directory (run 'systemctl disable --now {unit}' there, or give that \
+                         instance other files)"
+                    );
+                    return Some((entry, Mistake::new("unit", text)));
+                }
+            }
+        }
+        None
     }
 
     /// Finds a unit that a newly eligible node runs by itself, or would run after a boot.

@@ -10,11 +10,11 @@ use crate::kind::GroupKind;
 use crate::messages::{Mount, ServiceState};
 use crate::spec::{ROOT, Spec};
 use crate::{Means, Name, Trial, UnitFault};
-use cluster::NodeId;
+use cluster::{Config, FsId, NodeId};
 use node::report::size::human;
 use node::report::status::node_name;
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 /// Why a node cannot take a service. As text, it continues a sentence about the node.
@@ -184,6 +184,21 @@ impl fmt::Display for Lack {
     }
 }
 
+/// The paths of some directories on a node, through each of its mounts.
+pub(crate) fn paths_on<'a>(
+    config: &Config,
+    means: &Means,
+    places: impl Iterator<Item = (FsId, &'a Path)>,
+) -> Vec<PathBuf> {
+    let mut paths = Vec::new();
+    for (fs, dir) in places {
+        let name = config.filesystems.get(&fs).map(|fs| &fs.name);
+        let mounts = means.mounts.iter().filter(|(own, _)| Some(own) == name);
+        paths.extend(mounts.map(|(_, mount)| Path::new(mount).join(dir)));
+    }
+    paths
+}
+
 impl World {
     pub(crate) fn label(&self, node: NodeId, key: &str) -> Option<&String> {
         self.config.placement.labels.get(&node)?.get(key)
@@ -225,15 +240,7 @@ impl World {
 
     /// The paths of a service's directories on a node, through each of its mounts.
     pub(crate) fn dirs_on(&self, means: &Means, service: &Service) -> Vec<PathBuf> {
-        let paths = service.places().flat_map(|(fs, dir)| {
-            let name = self.config.filesystems.get(&fs).map(|fs| &fs.name);
-            means
-                .mounts
-                .iter()
-                .filter(move |(own, _)| Some(own) == name)
-                .map(move |(_, mount)| PathBuf::from(mount).join(dir))
-        });
-        paths.collect()
+        paths_on(&self.config, means, service.places())
     }
 
     fn mount_of(&self, home: &Home, means: &Means, service: &Service) -> Result<Mount, Lack> {
@@ -267,7 +274,7 @@ impl World {
     }
 
     /// The lack that keeps a node from even rehearsing a service.
-    pub(super) fn unfitness(&self, node: NodeId, means: &Means, service: &Service) -> Option<Lack> {
+    pub(crate) fn unfitness(&self, node: NodeId, means: &Means, service: &Service) -> Option<Lack> {
         let spec = &service.spec;
         let user = service.spec.needs_consent_for();
         Some(if self.preference(node, spec).is_none() {
@@ -487,17 +494,5 @@ impl World {
             .keys()
             .copied()
             .filter(move |other| *other != node && could(*other))
-    }
-
-    /// A node that runs a service's unit outside the cluster's control.
-    pub(crate) fn stray_node(&self, service: &Service) -> Option<NodeId> {
-        let unit = service.spec.unit.as_ref()?;
-        let mut selected = self
-            .offers
-            .iter()
-            .filter(|(node, _)| self.preference(**node, &service.spec).is_some());
-        let (node, _) = selected
-            .find(|(_, offer)| offer.means.survey.units.get(unit) == Some(&UnitFault::Active))?;
-        Some(*node)
     }
 }

@@ -101,8 +101,8 @@ impl Services {
 
 impl World {
     /// The units of the catalog, as one node must guard them.
-    pub(crate) fn guarded(&self, node: NodeId, means: &Means) -> Vec<Guarded> {
-        let guarded = |service @ Service { name, spec, .. }: &Service| {
+    pub(crate) fn guarded(&self, node: NodeId) -> Vec<Guarded> {
+        let guarded = |Service { name, spec, .. }: &Service| {
             let is_selected = self.preference(node, spec).is_some();
             let fence = spec.fence;
             Some(Guarded {
@@ -110,7 +110,6 @@ impl World {
                 unit: spec.unit.clone()?,
                 is_selected,
                 fence,
-                dirs: self.dirs_on(means, service),
             })
         };
         self.catalog.services.iter().filter_map(guarded).collect()

@@ -1,5 +1,6 @@
 //! The problems of the services of `pulsar ha`.
 
+use crate::StrayInstance;
 use crate::groups::catalog::Service;
 use crate::groups::world::World;
 use crate::messages::ServiceState;
@@ -139,15 +140,30 @@ impl World {
         let node = self.stray_node(service)?;
         let may_be_own = self.means(node).holes.unguarded.contains_key(&service.name);
         let node = node_name(&self.config, node);
-        let what = format!(
-            "node {node} runs the unit of service {} by itself, so two servers may share its files",
-            service.name
-        );
+        let name = &service.name;
+        let instance = self.stray_instance(service);
+        let what = match instance {
+            Some(StrayInstance { process, .. }) => format!(
+                "node {node} runs {unit} by itself, and its {process} works in the directory of \
+                 service {name}, so the service starts nowhere"
+            ),
+            None => format!(
+                "node {node} runs the unit of service {name} by itself, so two servers may share \
+                 its files"
+            ),
+        };
+
         let action = if service.spec.fence == Fence::Waived {
             format!(
                 "run 'pulsar ha stop {}', then 'systemctl disable --now {unit}' on {node}, and \
                  check the files",
                 service.name
+            )
+        } else if instance.is_some() {
+            format!(
+                "if that is the own server of {node}, give it other files; otherwise do not stop \
+                 it in order, which would write to those files, but run 'systemctl kill \
+                 --signal=KILL {unit}' there"
             )
         } else if may_be_own {
             format!(

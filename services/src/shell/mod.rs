@@ -25,6 +25,7 @@ use crate::{
     Services, Survey,
 };
 use cluster::{BoxFuture, Cluster};
+use node::Node;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -132,11 +133,11 @@ pub struct Linux {
 
 impl Linux {
     /// A machine that allows no user yet.
-    pub fn new(site: Site, cluster: Arc<dyn Cluster>, mounts: ListMounts) -> Linux {
+    pub fn new(site: Site, node: &Node, mounts: ListMounts) -> Linux {
         Linux {
-            guards: Guards::new(site.clone()),
+            guards: Guards::new(site.clone(), node.events().clone()),
             site,
-            cluster,
+            cluster: node.cluster().clone(),
             mounts,
             means: Mutex::default(),
             listeners: Listeners::new(),
@@ -273,6 +274,14 @@ impl Machine for Linux {
         let supervisors = self.site.supervisors.clone();
         Box::pin(async move {
             spawn_blocking(move || writers::outsider(&supervisors, unit.as_deref(), &dirs))
+                .await
+                .ok()?
+        })
+    }
+
+    fn stray_process(&self, unit: String, dirs: Vec<PathBuf>) -> BoxFuture<'_, Option<String>> {
+        Box::pin(async move {
+            spawn_blocking(move || writers::stray_process(&unit, &dirs))
                 .await
                 .ok()?
         })

@@ -6,6 +6,7 @@
 //!   (`supervisors`).
 //! - After the faults, each service runs exactly once, and `status` on each node names its place.
 //! - The same holds soon after one node has failed for good.
+//! - A node without consent blocks no service with its own instance of the unit.
 //! - A restart of each daemon starts no program.
 //! - No write of an ended term appears, and the other programs of its node keep their changes
 //!   (`terms`).
@@ -38,6 +39,8 @@ const FILES: [&str; 4] = [
     "a = { ip = ['::2', '::4'] }\nb = { ip = '::3', check = 'true', with = 'a' }\nc = { command = \
      'true', after = 'b' }",
 ];
+/// A file with a unit.
+const WITH_UNIT: &str = "a = { unit = 'a' }\nb = { command = 'true' }\nc = { command = 'true' }";
 const NAMES: [&str; 3] = ["a", "b", "c"];
 /// The time for all services to run again. After many failures, the attempts are a minute apart.
 pub(super) const RETURN_MAX: Duration = Duration::from_secs(90);
@@ -163,6 +166,9 @@ impl<'a> Run<'a> {
         }
 
         self.lose_an_owner().await?;
+        if self.world.len() > 1 && self.world.rng.percent(25) {
+            self.start_beside_a_client().await?;
+        }
         *self.world.coverage.entry("service started").or_default() += self.floor.lock().starts;
         Ok(())
     }
@@ -461,6 +467,25 @@ impl<'a> Run<'a> {
 
         self.lose(node);
         self.until_all_run(FAIL_OVER_MAX, Some(node)).await
+    }
+
+    /// Starts a unit while a node that allows no services runs its own instance of it.
+    async fn start_beside_a_client(&mut self) -> Result<(), String> {
+        self.world.cover("own instance of a unit");
+        self.heal().await?;
+        let client = self.world.len() - 1;
+        self.floor.lock().allow(client, false);
+        self.floor.lock().start_own_instances(client);
+
+        let began = Instant::now();
+        while !self.floor.lock().runs_a_unit() {
+            let outcome = self.order(0, apply(WITH_UNIT)).await;
+            if began.elapsed() > RETURN_MAX {
+                return Err(format!("no unit runs beside the client: {outcome:?}"));
+            }
+            sleep(Duration::from_secs(1)).await;
+        }
+        self.until_all_run(RETURN_MAX, None).await
     }
 
     pub(super) fn lose(&mut self, node: usize) {

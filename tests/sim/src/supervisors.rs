@@ -18,6 +18,7 @@ use services::spec::Spec;
 use services::troupes::member;
 use services::{
     Excerpt, Findings, Link, Machine, Means, Name, Part, Reason, Rehearsal, Survey, Trial,
+    UnitFault,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -60,6 +61,8 @@ struct Host {
     refuses_since: Option<Instant>,
     /// Whether the commands of the services can start here.
     has_programs: bool,
+    /// Whether it runs each unit by itself, on files of its own.
+    has_own_instances: bool,
     /// Until then, neither its supervisors nor their programs run.
     frozen_until: Instant,
     /// Until then, its daemon's messages do not reach the supervisors.
@@ -88,6 +91,7 @@ impl Floor {
             clock,
             refuses_since: None,
             has_programs: true,
+            has_own_instances: false,
             frozen_until: now,
             mute_until: now,
             supervisors: BTreeMap::new(),
@@ -122,6 +126,17 @@ impl Floor {
 
     pub(super) fn install(&mut self, node: usize, has_programs: bool) {
         self.hosts[node].has_programs = has_programs;
+    }
+
+    pub(super) fn start_own_instances(&mut self, node: usize) {
+        self.hosts[node].has_own_instances = true;
+    }
+
+    /// Whether any supervisor runs a unit.
+    pub(super) fn runs_a_unit(&self) -> bool {
+        let supervisors = self.hosts.iter().flat_map(|host| host.supervisors.values());
+        let mut programs = supervisors.flat_map(|supervisor| supervisor.programs.values());
+        programs.any(|member| member.spec.unit.is_some())
     }
 
     /// Ends a supervisor, or one of its programs.
@@ -475,6 +490,7 @@ impl Machine for SimMachine {
         let allows = self.floor.lock().hosts[self.node].refuses_since.is_none();
         Means {
             allowed: Vec::from_iter(allows.then(|| "root".into())),
+            has_systemd: true,
             ..Means::default()
         }
     }
@@ -482,7 +498,12 @@ impl Machine for SimMachine {
     fn survey(&self, specs: Vec<Spec>, _: BTreeSet<String>) -> BoxFuture<'_, Survey> {
         let is_tried =
             self.floor.lock().traits.has_criu && specs.iter().any(|spec| spec.troupe.is_some());
+        let are_active = self.floor.lock().hosts[self.node].has_own_instances;
+        let active = specs
+            .into_iter()
+            .filter_map(|spec| spec.unit.filter(|_| are_active));
         Box::pin(std::future::ready(Survey {
+            units: active.map(|unit| (unit, UnitFault::Active)).collect(),
             criu: is_tried.then_some(Trial::Passed),
             ..Survey::default()
         }))

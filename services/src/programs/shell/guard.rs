@@ -6,18 +6,20 @@
 //!
 //! Invariants:
 //! - Only a node that allows root adds a guard or kills a unit.
-//! - A node may use a unit of that name for itself. It never kills or guards an instance that began
-//!   without a guard, unless that works in the service's directories.
+//! - A node may use a unit of that name for itself. It never kills or guards an instance that is
+//!   older than the guard, on whichever files that works.
+//! - Each kill has an event.
 //! - A guard stays until its unit leaves the catalog. A node that may no longer run the service
 //!   still has its settings.
 //! - A node removes only its own guards. One machine can have several nodes.
 
 use super::log;
 use super::unit::{self, Properties, Unit, systemctl};
-use super::writers::Dirs;
 use crate::shell::{Site, failed};
 use crate::{Guarded, Holes, UnitFault};
 use cluster::BoxFuture;
+use nix::time::{ClockId, clock_gettime};
+use node::report::events::{EventLog, Kind};
 use parking_lot::Mutex;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -102,6 +104,17 @@ fn write(path: &Path, text: &str) -> io::Result<()> {
     linux::files::replace(path, text.as_bytes(), 0o644)
 }
 
+/// The time on the clock of systemd's timestamps.
+fn now() -> Duration {
+    clock_gettime(ClockId::CLOCK_MONOTONIC).map_or(Duration::MAX, Duration::from)
+}
+
+/// When a file was written, on that clock. Zero for a file from before the boot.
+fn written_at(path: &Path) -> Option<Duration> {
+    let modified = path.metadata().ok()?.modified().ok()?;
+    Some(now().saturating_sub(modified.elapsed().unwrap_or_default()))
+}
+
 /// The units of the catalog, and whether this node allows root.
 type Wanted = (Vec<Guarded>, bool);
 
@@ -117,27 +130,28 @@ struct Seen {
     standing: Standing,
 }
 
-impl Seen {
-    /// A unit that the node uses for itself. `was` is its standing at the last look.
-    fn own(unit: Unit, was: Option<Standing>) -> Seen {
-        let since = match was {
-            Some(Standing::Own { runs_since }) => runs_since,
-            _ => None,
-        };
-        let runs_since = (!unit.cgroup.is_empty()).then(|| since.unwrap_or_else(Instant::now));
-        Seen {
-            unit,
-            standing: Standing::Own { runs_since },
-        }
-    }
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Standing {
     /// Only a supervisor may run the unit, also if the guard could not be written.
-    Guarded { is_written: bool },
+    Guarded {
+        is_written: bool,
+        /// When the guard took effect. `None` until systemd has read a new one.
+        since: Option<Duration>,
+        /// The start of the last instance that the guard has killed.
+        killed: Option<Duration>,
+    },
     /// The node uses the unit for itself.
-    Own { runs_since: Option<Instant> },
+    Own { is_running: bool },
+}
+
+/// What a node does with a unit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Verdict {
+    /// The unit is the node's own, and has no guard.
+    Leave,
+    Guard,
+    /// Its instance has begun under the guard.
+    Kill,
 }
 
 /// All that says whether a unit on this node is the service's.
@@ -145,14 +159,16 @@ enum Standing {
 #[expect(clippy::struct_excessive_bools, reason = "the facts are independent")]
 struct Facts {
     is_selected: bool,
-    has_guard: bool,
     has_supervisor: bool,
     /// Whether it runs, starts or stops.
     is_busy: bool,
-    /// Whether one of its processes works in the service's directories.
-    uses_dirs: bool,
+    /// Whether the node has used it for itself at the last look.
+    was_own: bool,
     fault: Option<UnitFault>,
-    was: Option<Standing>,
+    /// When its guard took effect.
+    guarded_since: Option<Duration>,
+    /// When its instance began, if no supervisor runs that.
+    stray_since: Option<Duration>,
 }
 
 impl Facts {
@@ -160,56 +176,57 @@ impl Facts {
         guarded: &Guarded,
         unit: &Unit,
         found: &Properties,
-        has_guard: bool,
+        guard: &Path,
         was: Option<Standing>,
     ) -> Facts {
-        let uses_dirs = || {
-            let dirs = Dirs::at(&guarded.dirs);
-            unit.cgroup
-                .processes()
-                .into_iter()
-                .any(|pid| dirs.are_used_by(pid, true))
+        let remembered = match was {
+            Some(Standing::Guarded { since, .. }) => since,
+            _ => None,
         };
+        let guarded_since = match written_at(guard) {
+            Some(written) => remembered.or(Some(written)),
+            // The deletion of a guard frees only a node outside `on`.
+            None => remembered.filter(|_| guarded.is_selected),
+        };
+
         Facts {
             is_selected: guarded.is_selected,
-            has_guard,
             has_supervisor: found.has_supervisor() && unit.supervisors_file().exists(),
             is_busy: unit.is_busy(found),
-            uses_dirs: !has_guard && uses_dirs(),
+            was_own: matches!(was, Some(Standing::Own { .. })),
             fault: found.fault(),
-            was,
+            guarded_since,
+            stray_since: unit.stray_since(),
         }
     }
 
-    /// Whether an instance without a supervisor would be a second server. The deletion of a guard
-    /// frees only a node outside `on`.
-    fn is_claimed(self) -> bool {
-        self.has_guard
-            || self.has_supervisor
-            || self.uses_dirs
-            || self.is_selected && matches!(self.was, Some(Standing::Guarded { .. }))
-    }
-
-    fn is_own(self) -> bool {
+    fn verdict(self) -> Verdict {
         // The node's own instance stays its own while it is stopped for a moment.
-        let is_kept = self.fault == Some(UnitFault::Enabled)
-            && matches!(self.was, Some(Standing::Own { .. }));
-        !self.is_claimed() && (self.is_busy || is_kept || !self.is_selected && self.fault.is_some())
+        let is_kept = self.was_own && self.fault == Some(UnitFault::Enabled);
+        let is_used = self.is_busy || is_kept || !self.is_selected && self.fault.is_some();
+        match (self.guarded_since, self.stray_since) {
+            (Some(guard), Some(instance)) if instance > guard => Verdict::Kill,
+            (_, Some(_)) => Verdict::Leave,
+            (None, None) if is_used && !self.has_supervisor => Verdict::Leave,
+            (_, None) => Verdict::Guard,
+        }
     }
 }
 
 /// The guards of one node.
 pub(crate) struct Guards {
     site: Site,
+    events: Arc<EventLog>,
     wanted: Mutex<Wanted>,
     last: Arc<tokio::sync::Mutex<Option<Look>>>,
     holes: Mutex<Holes>,
 }
 
 impl Guards {
-    pub(crate) fn new(site: Site) -> Arc<Guards> {
+    pub(crate) fn new(site: Site, events: Arc<EventLog>) -> Arc<Guards> {
         Arc::new(Guards {
             site,
+            events,
             wanted: Mutex::default(),
             last: Arc::default(),
             holes: Mutex::default(),
@@ -278,21 +295,16 @@ impl Guards {
 
     fn is_settled(&self, Seen { unit, standing }: &Seen) -> bool {
         match standing {
-            Standing::Guarded { is_written } => {
+            Standing::Guarded { is_written, .. } => {
                 *is_written == self.path(unit).exists() && (unit.remains || !unit.is_stray())
             }
-            // A server opens its files a moment after its start.
-            Standing::Own { runs_since } => {
-                runs_since.is_some() != unit.cgroup.is_empty()
-                    && runs_since.is_none_or(|since| since.elapsed() >= AGE_MAX)
-            }
+            Standing::Own { is_running } => *is_running != unit.cgroup.is_empty(),
         }
     }
 
     fn renew(&self, (all, allows_root): &Wanted, before: &[Seen], holes: &mut Holes) -> Vec<Seen> {
         let mut has_changed = self.remove_needless(all);
         let mut units = Vec::new();
-        let mut first_guards = Vec::new();
 
         for guarded in all {
             let Ok((unit, found)) = Unit::look(&guarded.unit, guarded.fence) else {
@@ -304,12 +316,10 @@ impl Guards {
                 .iter()
                 .find(|seen| seen.unit.name == unit.name)
                 .map(|seen| seen.standing);
-            let facts = Facts::of(guarded, &unit, &found, path.exists(), was);
+            let facts = Facts::of(guarded, &unit, &found, &path, was);
+            let is_installed = facts.fault != Some(UnitFault::Missing);
             let mut report = |why: &str| {
-                let is_open = guarded.is_selected
-                    && !facts.has_guard
-                    && facts.fault != Some(UnitFault::Missing);
-                if is_open {
+                if guarded.is_selected && is_installed && !path.exists() {
                     holes.unguarded.insert(guarded.service.clone(), why.into());
                 }
             };
@@ -318,11 +328,15 @@ impl Guards {
                 continue;
             }
 
-            if facts.is_own() {
+            if facts.verdict() == Verdict::Leave {
+                // The instance may have begun just before systemd has read a new guard.
+                has_changed |= remove_guard(&path).is_ok();
                 report("it runs or enables the unit for itself");
                 // A unit that is not installed may come as a copy of the service's.
-                if facts.fault != Some(UnitFault::Missing) {
-                    units.push(Seen::own(unit, was));
+                if is_installed {
+                    let is_running = !unit.cgroup.is_empty();
+                    let standing = Standing::Own { is_running };
+                    units.push(Seen { unit, standing });
                 }
                 continue;
             }
@@ -336,21 +350,26 @@ impl Guards {
                 holes.unfenced.insert(guarded.service.clone(), why);
             }
 
-            if !facts.is_claimed() {
-                first_guards.push(guarded);
-            } else if !unit.remains && unit.is_stray() {
-                self.kill(guarded, &unit);
+            let mut killed = None;
+            if facts.verdict() == Verdict::Kill && !unit.remains {
+                killed = facts.stray_since;
+                let is_repeated =
+                    matches!(was, Some(Standing::Guarded { killed: last, .. }) if last == killed);
+                if !is_repeated {
+                    self.announce_kill(guarded, &unit);
+                }
+                unit.kill_stray();
             } else {
                 has_changed |= unit.restore_stop();
             }
 
             let added = self.add(&path, &text(&guarded.unit, &unit), &found);
-            units.push(Seen {
-                unit,
-                standing: Standing::Guarded {
-                    is_written: added.is_ok(),
-                },
-            });
+            let standing = Standing::Guarded {
+                is_written: added.is_ok(),
+                since: facts.guarded_since,
+                killed,
+            };
+            units.push(Seen { unit, standing });
 
             match added {
                 Ok(is_new) => has_changed |= is_new,
@@ -363,7 +382,11 @@ impl Guards {
         }
 
         reload_if(has_changed);
-        self.spare_early_starts(&first_guards, &mut units);
+        for seen in &mut units {
+            if let Standing::Guarded { since, .. } = &mut seen.standing {
+                since.get_or_insert_with(now);
+            }
+        }
         units
     }
 
@@ -383,26 +406,6 @@ impl Guards {
         has_removed
     }
 
-    /// Takes a new guard back if the node's own instance has started before systemd has read it.
-    fn spare_early_starts(&self, first_guards: &[&Guarded], units: &mut [Seen]) {
-        for guarded in first_guards {
-            let Ok((unit, found)) = Unit::look(&guarded.unit, guarded.fence) else {
-                continue;
-            };
-            if !unit.is_busy(&found) || unit.supervisors_file().exists() {
-                continue;
-            }
-
-            reload_if(remove_guard(&self.path(&unit)).is_ok());
-            let standing = Standing::Own {
-                runs_since: Some(Instant::now()),
-            };
-            for seen in units.iter_mut().filter(|seen| seen.unit == unit) {
-                seen.standing = standing;
-            }
-        }
-    }
-
     /// Returns whether systemd has yet to read the guard.
     fn add(&self, path: &Path, text: &str, found: &Properties) -> io::Result<bool> {
         if std::fs::read_to_string(path).is_ok_and(|old| old == text) {
@@ -416,13 +419,15 @@ impl Guards {
             .map_err(failed(format!("cannot write to /{UNITS}")))
     }
 
-    fn kill(&self, guarded: &Guarded, unit: &Unit) {
-        unit.kill_stray();
+    fn announce_kill(&self, guarded: &Guarded, unit: &Unit) {
         let text = format!(
             "killed {}, which ran on {} without Pulsar; check the files of {}",
             unit.name, self.site.node, guarded.service
         );
-        tracing::error!("{text}");
+        // An event of the kind `ServiceStopped` would run the hooks of the real server.
+        let service = Some(guarded.service.to_string());
+        self.events
+            .add_about(service, Kind::Daemon, true, format!("pulsard has {text}"));
         let _ = log::append(
             &log::path(&self.site.logs, &guarded.service),
             log::note(&text).as_bytes(),
@@ -463,70 +468,60 @@ mod tests {
     }
 
     #[test]
-    fn only_a_second_server_is_claimed() {
-        let guarded = Some(Standing::Guarded { is_written: false });
-        let own = Some(Standing::Own { runs_since: None });
-        let runs = Facts {
+    fn only_an_instance_under_the_guard_dies() {
+        let verdict = |guard_s: Option<u64>, instance_s| {
+            let facts = Facts {
+                is_busy: true,
+                fault: Some(UnitFault::Active),
+                guarded_since: guard_s.map(Duration::from_secs),
+                stray_since: Some(Duration::from_secs(instance_s)),
+                ..Facts::default()
+            };
+            facts.verdict()
+        };
+        assert_eq!(verdict(None, 5), Verdict::Leave);
+        assert_eq!(verdict(Some(6), 5), Verdict::Leave);
+        assert_eq!(verdict(Some(4), 5), Verdict::Kill);
+    }
+
+    #[test]
+    fn only_an_unused_unit_gets_a_guard() {
+        let enabled = Facts {
             is_selected: true,
-            is_busy: true,
-            fault: Some(UnitFault::Active),
+            fault: Some(UnitFault::Enabled),
             ..Facts::default()
         };
-        let rests = Facts {
-            is_busy: false,
-            fault: Some(UnitFault::Enabled),
-            ..runs
+        let starting = Facts {
+            is_busy: true,
+            ..enabled
         };
-        let freed = Facts {
+        let paused = Facts {
+            was_own: true,
+            ..enabled
+        };
+        let left_out = Facts {
             is_selected: false,
-            was: guarded,
-            ..runs
+            ..enabled
         };
+        for facts in [starting, paused, left_out] {
+            assert_eq!(facts.verdict(), Verdict::Leave);
+        }
 
-        assert!(
-            [
-                runs,
-                freed,
-                Facts { was: own, ..rests },
-                Facts {
-                    is_selected: false,
-                    ..rests
-                }
-            ]
-            .into_iter()
-            .all(Facts::is_own)
-        );
-
-        let strays = [
-            Facts {
-                has_guard: true,
-                ..runs
-            },
-            Facts {
-                was: guarded,
-                ..runs
-            },
-            Facts {
-                uses_dirs: true,
-                ..freed
-            },
-        ];
-
-        assert!(
-            strays
-                .into_iter()
-                .all(|facts| facts.is_claimed() && !facts.is_own())
-        );
-        assert!(
-            !rests.is_own()
-                && !Facts {
-                    fault: None,
-                    was: own,
-                    ..rests
-                }
-                .is_own(),
-            "these get their first guard"
-        );
+        let disabled = Facts {
+            fault: None,
+            ..paused
+        };
+        let supervised = Facts {
+            has_supervisor: true,
+            ..starting
+        };
+        let guarded = Facts {
+            guarded_since: Some(Duration::ZERO),
+            ..left_out
+        };
+        for facts in [enabled, disabled, supervised, guarded] {
+            assert_eq!(facts.verdict(), Verdict::Guard);
+        }
     }
 
     #[test]

@@ -371,6 +371,21 @@ impl Unit {
         (0..2).all(|_| !self.supervisors_file().exists() && !self.cgroup.is_empty())
     }
 
+    /// When such an instance began, on the monotonic clock. `None` if there is none, or if systemd
+    /// does not answer.
+    pub(super) fn stray_since(&self) -> Option<Duration> {
+        const BEGAN: &str = "InactiveExitTimestampMonotonic";
+        if !self.is_stray() {
+            return None;
+        }
+        let micros = Properties::of(&self.name, BEGAN)
+            .ok()?
+            .get(BEGAN)
+            .parse()
+            .ok()?;
+        Some(Duration::from_micros(micros))
+    }
+
     /// This needs the properties `ActiveState` and `Job`.
     pub(super) fn has_no_process(&self, found: &Properties) -> bool {
         found.get("ActiveState") == "active"

@@ -4,19 +4,30 @@
 //! itself.
 
 use super::traces::Supervisors;
-use super::unit::Unit;
+use super::unit::{Unit, has_systemd};
 use crate::spec::Fence;
 use linux::mounts::{self, Mounted};
 use linux::{Device, procfs};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+/// What counts as a process's use of a directory.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Use {
+    /// It has a file in there open for writing.
+    Writes,
+    /// The same, or its working directory lies in there.
+    WritesOrStands,
+    /// The same, or it has a file in there open for reading.
+    Any,
+}
+
 /// Some directories of the cluster, each as its device and its path in that file system.
-pub(super) struct Dirs(Vec<(Device, PathBuf)>);
+struct Dirs(Vec<(Device, PathBuf)>);
 
 impl Dirs {
     /// Leaves out the paths that lie on no mount of Pulsar.
-    pub(super) fn at(paths: &[PathBuf]) -> Dirs {
+    fn at(paths: &[PathBuf]) -> Dirs {
         Dirs::on(&mounts::all().unwrap_or_default(), paths)
     }
 
@@ -48,9 +59,7 @@ impl Dirs {
         all.collect()
     }
 
-    /// Whether a process has a file in them open for writing. Its working directory counts only if
-    /// it `is_server`.
-    pub(super) fn are_used_by(&self, pid: u32, is_server: bool) -> bool {
+    fn are_used_by(&self, pid: u32, counted: Use) -> bool {
         let paths = self.paths(&mounts::of(pid).unwrap_or_default());
         let root = procfs::link(pid, "root").unwrap_or_default();
         let is_inside = |target: PathBuf| {
@@ -62,19 +71,45 @@ impl Dirs {
         };
 
         // The link of a descriptor has the mode with which it was opened.
-        let is_written = |file: std::fs::DirEntry| {
+        let modes = if counted == Use::Any { 0o600 } else { 0o200 };
+        let is_open = |file: std::fs::DirEntry| {
             file.metadata()
-                .is_ok_and(|link| link.permissions().mode() & 0o200 != 0)
+                .is_ok_and(|link| link.permissions().mode() & modes != 0)
                 && file.path().read_link().is_ok_and(is_inside)
         };
         !paths.is_empty()
-            && (is_server && procfs::link(pid, "cwd").is_some_and(is_inside)
+            && (counted != Use::Writes && procfs::link(pid, "cwd").is_some_and(is_inside)
                 || std::fs::read_dir(format!("/proc/{pid}/fd"))
                     .into_iter()
                     .flatten()
                     .flatten()
-                    .any(is_written))
+                    .any(is_open))
     }
+}
+
+fn describe(pid: u32) -> Option<String> {
+    let name = procfs::name(pid)?;
+    Some(format!(
+        "process {pid} ({:?})",
+        String::from_utf8_lossy(&name)
+    ))
+}
+
+/// See [`crate::Machine::stray_process`]. This blocks.
+pub(crate) fn stray_process(unit: &str, paths: &[PathBuf]) -> Option<String> {
+    if paths.is_empty() || !has_systemd() {
+        return None;
+    }
+    let (unit, _) = Unit::look(unit, Fence::Checked).ok()?;
+    if !unit.is_stray() {
+        return None;
+    }
+
+    let dirs = Dirs::at(paths);
+    let processes = unit.cgroup.processes().into_iter();
+    processes
+        .filter(|pid| dirs.are_used_by(*pid, Use::Any))
+        .find_map(describe)
 }
 
 /// Names a process that may be a server in these directories, although no supervisor fences it. A
@@ -93,10 +128,13 @@ pub(crate) fn outsider(
     let dirs = Dirs::at(paths);
     // The administrator's shell may stand in the directory. A server has left its parent.
     let is_writer = |pid: &u32| {
-        dirs.are_used_by(
-            *pid,
-            procfs::Stat::of(*pid).is_some_and(|stat| stat.parent == 1),
-        )
+        let is_server = procfs::Stat::of(*pid).is_some_and(|stat| stat.parent == 1);
+        let counted = if is_server {
+            Use::WritesOrStands
+        } else {
+            Use::Writes
+        };
+        dirs.are_used_by(*pid, counted)
     };
     let is_outside = |pid: &u32| {
         procfs::control_group(*pid).is_some_and(|cgroup| !supervisors.fence(Some(&cgroup)))
@@ -105,11 +143,7 @@ pub(crate) fn outsider(
         .into_iter()
         .filter(is_writer)
         .find(is_outside)?;
-
-    Some(format!(
-        "process {pid} ({:?})",
-        String::from_utf8_lossy(&procfs::name(pid)?)
-    ))
+    describe(pid)
 }
 
 #[cfg(test)]

@@ -103,6 +103,7 @@ strays() {
     printf '[Unit]\nAssertPathExists=\n' >root2/etc/systemd/system/old.service.d/unguarded.conf
     on 2 sh -ec 'rm /etc/systemd/system/old.service.d/pulsar-guard-*; systemctl daemon-reload; systemctl start old || true'
     soon grep 'killed old.service' root2/var/lib/pulsar/old.log
+    on 2 pulsar events | grep 'pulsard has killed old.service'
     soon eval '[ "$(guards)" = 2 ]'
     is_on server 'n1 n3'
     refused 'n3 runs old.service by itself' on 1 pulsar ha set old on=n1,n2,n3
@@ -126,13 +127,27 @@ own() {
     on 3 sh -ec 'echo /var/tmp >/place.txt; systemctl start own'
     on 2 sh -ec 'pulsar allow nobody; systemctl start own'
     for node in 1 2; do on 1 pulsar node label n$node role=db; done
-    : The start waits if n2 reports its instance in time.
-    on 1 pulsar ha add own --unit own --dir /mnt/own --on role=db || true
+    : An instance on the shared directory is an obstacle on any node.
+    for nodes in role=db n1; do
+        refused 'n2 runs own.service by itself, and its process' on 1 pulsar ha add own --unit own --dir /mnt/own --on $nodes
+    done
+    on 2 systemctl kill -s KILL own
+    soon is_on own n3
+    on 1 pulsar ha add own --unit own --dir /mnt/own --on role=db
     soon shows own 'it does not allow root'
-    : A server on the shared directory dies, although it is older than the guard.
+    : It blocks each start, and no guard kills it, because it is older.
+    on 2 systemctl start own
+    soon shows own 'works in the directory of service own'
     on 2 pulsar allow root
+    soon shows own 'enables the unit for itself'
+    is_on own 'n1 n2 n3'
+    on 1 pulsar ha stop own
+    refused 'n2 runs its unit' on 1 pulsar ha start own
+    on 2 systemctl kill -s KILL own
     soon shows own '"state": "running"'
     soon is_on own 'n1 n3'
+    soon eval '[ "$(guards)" = 2 ]'
+    rm -f root?/own-stopped
     : Neither a label nor a new consent ends the own server of n3, or keeps it from a restart.
     on 1 pulsar node label n3 role=db
     soon shows own 'enables the unit for itself'
@@ -167,6 +182,24 @@ own() {
     on 3 systemctl stop own
 }
 
+# Node n3 allows no services. After the restart of its daemon, it no longer follows them either.
+client() {
+    everywhere 'cp /usr/bin/sleep /var/tmp/cache; mkdir -p /mnt/cache; echo /mnt/cache >/place.txt'
+    unit cache '[Service]\nExecStart=sh -c "exec /var/tmp/cache 999 >>$$(cat /place.txt)/log"'
+    on 3 sh -ec 'pulsar allow --none; echo /var/tmp >/place.txt; systemctl start cache'
+    on 1 pulsar ha add cache --unit cache --dir /mnt/cache
+    on 1 pulsar ha move cache n2
+    is_on cache 'n2 n3'
+    on 3 sh -ec 'pulsar restart; echo /mnt/cache >/place.txt; systemctl restart cache'
+    soon shows cache 'node n3 runs cache.service by itself, and its process'
+    on 1 pulsar ha stop cache
+    refused 'n3 runs its unit' on 1 pulsar ha start cache
+    on 3 systemctl stop cache
+    soon shows cache '"state": "running"'
+    on 1 pulsar ha remove cache
+    on 3 pulsar allow root
+}
+
 escapes() {
     for node in 1 2 3; do
         cp -r /etc/{pam.d,security,login.defs} "root$node/etc"
@@ -187,6 +220,21 @@ escapes() {
     on 1 pulsar ha reload polite
     shows polite '"starts": 1'
     on 1 pulsar ha remove polite
+
+    : A job may leave. It stands still with its server, and ends with it.
+    unit busy '[Service]\nExecStart=sh -c "su daemon -s /var/tmp/runaway -- 999 & exec sleep 999"'
+    on 1 pulsar ha add busy --unit busy --on n1,n2
+    soon is_on runaway n1
+    job=$(on 1 sh -c 'cut -d: -f3 /proc/$(pgrep -x runaway)/cgroup' | grep -m 1 '[.]scope$')
+    shows busy '"starts": 1'
+    ip link set n1 nomaster
+    soon grep -x 'frozen 1' "$group/1$job/cgroup.events"
+    soon is_on runaway 'n1 n2'
+    ip link set n1 master switch
+    soon is_on runaway n2
+    soon shows busy '"state": "running"'
+    on 2 pulsar ha remove busy
+    is_on runaway ''
 
     unit kernel '[Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart=touch /serving\nExecStop=rm /serving'
     refused --unfenced on 1 pulsar ha add kernel --unit kernel
@@ -211,7 +259,7 @@ consent() {
 }
 
 all() {
-    [ $# -gt 0 ] || set -- postgres strays own escapes consent
+    [ $# -gt 0 ] || set -- postgres strays own client escapes consent
     for part; do $part; done
 }
 
