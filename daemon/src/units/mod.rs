@@ -3,10 +3,12 @@
 //!
 //! - `rules` says which units the daemon must leave alone.
 //! - `restarts` takes each of the others from its kill to its start.
+//! - `watches` lets systemd remember which of them an administrator has stopped.
 //! - This file finds the unit of a process, and runs `systemctl`.
 
 mod restarts;
 mod rules;
+mod watches;
 
 use crate::mounts::MountBlocklist;
 use crate::settings::Settings;
@@ -16,8 +18,10 @@ use restarts::{Restarts, Systemd};
 use services::shell::{Cgroup, Properties, has_systemd, systemctl};
 use std::collections::BTreeMap;
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
+use watches::Watches;
 
 /// The time between two steps.
 const STEP: Duration = Duration::from_millis(500);
@@ -100,11 +104,29 @@ impl Systemd for Machine {
         Cgroup::at(group).is_ok_and(|group| group.is_empty())
     }
 
+    fn watch(&self, unit: &str) -> io::Result<()> {
+        watches::start(unit).map(drop)
+    }
+
+    fn is_watched(&self, unit: &str) -> io::Result<bool> {
+        watches::is_active(unit)
+    }
+
     fn start(&self, unit: &str) -> io::Result<()> {
         // The unit may have used up its starts while its files were spoiled.
         let _ = systemctl(&["reset-failed", "--", unit]);
         // This mode cancels no stop that an administrator or a shutdown has queued.
         systemctl(&["start", "--no-block", "--job-mode=fail", "--", unit]).map(drop)
+    }
+}
+
+/// Writes the unfinished units to a file, unless `noted` says that it has them.
+fn note(file: &Path, noted: &mut BTreeMap<String, Duration>, units: BTreeMap<String, Duration>) {
+    if units != *noted
+        && let Ok(text) = serde_json::to_vec(&units)
+        && linux::files::replace(file, &text, 0o600).is_ok()
+    {
+        *noted = units;
     }
 }
 
@@ -125,6 +147,7 @@ pub(crate) async fn restart_blocked(
         .ok()
         .and_then(|bytes| serde_json::from_slice(&bytes).ok())
         .unwrap_or_default();
+    let mut watches = Watches::new(settings.restart_units.clone());
     let mut restarts = Restarts::new(settings.restart_units);
     restarts.add(BlockedUnits {
         lost_at: Duration::ZERO,
@@ -133,29 +156,23 @@ pub(crate) async fn restart_blocked(
 
     loop {
         restarts.add(blocklist.take_blocked_units());
-        if restarts.is_busy() || !noted.is_empty() {
-            let file = file.clone();
-            let events = events.clone();
-            let step = tokio::task::spawn_blocking(move || {
-                let mut note = |units: BTreeMap<String, Duration>| {
-                    if units != noted
-                        && serde_json::to_vec(&units)
-                            .is_ok_and(|text| linux::files::replace(&file, &text, 0o600).is_ok())
-                    {
-                        noted = units;
-                    }
-                };
-                note(restarts.unfinished());
-                for (bad, text) in restarts.step(&Machine, now()) {
-                    events.add(Kind::Daemon, bad, text);
-                }
+        let file = file.clone();
+        let events = events.clone();
+        let step = tokio::task::spawn_blocking(move || {
+            note(&file, &mut noted, restarts.unfinished());
+            for (bad, text) in restarts.step(&Machine, now()) {
+                events.add(Kind::Daemon, bad, text);
+            }
+            note(&file, &mut noted, restarts.unfinished());
 
-                note(restarts.unfinished());
-                (restarts, noted)
-            });
-            let Ok(state) = step.await else { return };
-            (restarts, noted) = state;
-        }
+            watches.renew();
+            if !restarts.is_busy() {
+                watches.tidy(now());
+            }
+            (restarts, watches, noted)
+        });
+        let Ok(state) = step.await else { return };
+        (restarts, watches, noted) = state;
 
         tokio::time::sleep(STEP).await;
     }

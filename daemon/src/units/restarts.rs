@@ -6,9 +6,11 @@
 //! - A unit starts only after its own processes are gone. It also waits for the other killed units,
 //!   which may share its files.
 //! - A unit restarts at most once for each loss, and at most [`RESTARTS_MAX`] times in [`WINDOW`].
-//! - A unit that an administrator has stopped stays stopped.
+//! - A unit that an administrator has stopped stays stopped. So a unit starts only while its
+//!   watch is active.
 
 use super::rules::objection;
+use super::watches::is_running;
 use super::{BlockedUnits, UNITS_MAX, unit_of};
 use crate::settings::UnitPattern;
 use services::shell::Properties;
@@ -23,12 +25,18 @@ const WINDOW: Duration = Duration::from_secs(600);
 /// How long a unit waits for the end of other units.
 const OTHERS_TIME_MAX: Duration = Duration::from_secs(20);
 
+/// The reason for a unit without an active watch.
+const STOPPED: &str = "it was stopped, or pulsard has not seen it run";
+
 /// The calls of systemd that the restarts need.
 pub(super) trait Systemd {
     fn show(&self, unit: &str) -> io::Result<Properties>;
     /// Sends SIGKILL to all processes of a control group at once.
     fn kill(&self, group: &str) -> io::Result<()>;
     fn is_empty(&self, group: &str) -> bool;
+    /// Starts the watch of a unit that runs. Each stop of the unit ends its watch.
+    fn watch(&self, unit: &str) -> io::Result<()>;
+    fn is_watched(&self, unit: &str) -> io::Result<bool>;
     /// Queues a start.
     fn start(&self, unit: &str) -> io::Result<()>;
 }
@@ -57,6 +65,9 @@ pub(super) struct Restarts {
     stages: BTreeMap<String, (Stage, Duration)>,
     /// The units that are decided until the next loss.
     decided: BTreeSet<String>,
+    /// The units that end with a killed one, each with that one. systemd stops them, so only the
+    /// watch of the killed one tells of an administrator.
+    bound_to: BTreeMap<String, String>,
     /// The restarts within the window.
     recent: Vec<(String, Duration)>,
     news: News,
@@ -75,6 +86,7 @@ impl Restarts {
             lost_at: Duration::ZERO,
             stages: BTreeMap::new(),
             decided: BTreeSet::new(),
+            bound_to: BTreeMap::new(),
             recent: Vec::new(),
             news: Vec::new(),
         }
@@ -115,6 +127,8 @@ impl Restarts {
     pub(super) fn step(&mut self, systemd: &dyn Systemd, now: Duration) -> News {
         self.recent
             .retain(|(_, at)| now.saturating_sub(*at) < WINDOW);
+        self.bound_to
+            .retain(|name, _| self.stages.contains_key(name));
         let mut doomed = Vec::new();
         let mut ended = Vec::new();
         let mut are_all_gone = true;
@@ -175,15 +189,33 @@ impl Restarts {
             .into_iter()
             .filter(|(_, is_late)| are_all_gone && doomed.is_empty() || *is_late)
         {
-            match systemd.start(&name) {
-                Ok(()) => drop(self.stages.insert(name, (Stage::Starting, now))),
-                Err(error) => {
-                    self.finish(&name, true, format!("cannot start {name} again: {error}"))
-                }
-            }
+            self.start(systemd, name, now);
         }
 
         std::mem::take(&mut self.news)
+    }
+
+    /// Starts a unit whose old run has ended, unless somebody has stopped it since.
+    fn start(&mut self, systemd: &dyn Systemd, name: String, now: Duration) {
+        // A systemd that is busy answers in a later step.
+        let Ok(unit) = systemd.show(&name) else {
+            return;
+        };
+        if !is_running(&unit) {
+            let watched = self.bound_to.get(&name).unwrap_or(&name);
+            let Ok(is_watched) = systemd.is_watched(watched) else {
+                return;
+            };
+            if !is_watched {
+                let text = format!("pulsard does not start {name} again: {STOPPED}");
+                return self.finish(&name, true, text);
+            }
+        }
+
+        match systemd.start(&name) {
+            Ok(()) => drop(self.stages.insert(name, (Stage::Starting, now))),
+            Err(error) => self.finish(&name, true, format!("cannot start {name} again: {error}")),
+        }
     }
 
     fn finish(&mut self, name: &str, is_bad: bool, text: String) {
@@ -209,6 +241,12 @@ impl Restarts {
             return None;
         }
 
+        // A unit may have started too recently to have its watch.
+        if is_running(unit) && objection(unit).is_none() {
+            let _ = systemd.watch(name);
+        }
+        let is_watched = systemd.is_watched(name).ok()?;
+
         self.decided.insert(name.to_owned());
         let is_frequent = self
             .recent
@@ -218,6 +256,7 @@ impl Restarts {
             >= RESTARTS_MAX;
         let why = objection(unit)
             .or((state == "inactive").then_some("it was stopped, or has ended without a failure"))
+            .or((!is_watched).then_some(STOPPED))
             .or(is_frequent.then_some("it has restarted too often in the last ten minutes"));
 
         if let Some(why) = why {
@@ -256,6 +295,7 @@ impl Restarts {
                 .ok()
                 .filter(|other| other.get("ActiveState") == "active" && !other.has_supervisor())
             {
+                self.bound_to.insert(bound.to_owned(), name.to_owned());
                 self.stages
                     .entry(bound.to_owned())
                     .or_insert(ending(&other, None));

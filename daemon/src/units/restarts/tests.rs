@@ -8,6 +8,7 @@ const WEB: &str = "web.service";
 /// A systemd whose units change only when the test says so.
 struct Scene {
     units: RefCell<BTreeMap<String, String>>,
+    watched: RefCell<BTreeSet<String>>,
     calls: RefCell<Vec<String>>,
 }
 
@@ -27,6 +28,15 @@ impl Systemd for Scene {
         !self.units.borrow()[&group[1..]].contains("ActiveState=active")
     }
 
+    fn watch(&self, unit: &str) -> io::Result<()> {
+        self.watched.borrow_mut().insert(unit.into());
+        Ok(())
+    }
+
+    fn is_watched(&self, unit: &str) -> io::Result<bool> {
+        Ok(self.watched.borrow().contains(unit))
+    }
+
     fn start(&self, unit: &str) -> io::Result<()> {
         self.calls.borrow_mut().push(format!("start {unit}"));
         self.set(unit, "active");
@@ -38,6 +48,7 @@ impl Scene {
     fn new() -> (Scene, Restarts) {
         let scene = Scene {
             units: RefCell::default(),
+            watched: RefCell::new([DB, WEB].map(String::from).into()),
             calls: RefCell::default(),
         };
         for unit in [DB, WEB] {
@@ -53,6 +64,12 @@ impl Scene {
         self.units
             .borrow_mut()
             .insert(unit.into(), format!("ActiveState={state}"));
+    }
+
+    /// Stops a unit that has failed, or that fails during its stop.
+    fn stop(&self, unit: &str) {
+        self.set(unit, "failed\nControlGroup=");
+        self.watched.borrow_mut().remove(unit);
     }
 
     /// Takes some steps at one time. Returns their calls.
@@ -108,6 +125,35 @@ fn failed_units_return_but_stopped_ones_stay() {
     assert_eq!(scene.run(&mut restarts, 1), ["start db.service"]);
     scene.set(WEB, "inactive");
     assert!(scene.run(&mut restarts, 2).is_empty() && !restarts.is_busy());
+}
+
+#[test]
+fn a_stop_counts_after_a_failure() {
+    let (scene, mut restarts) = Scene::new();
+    restarts.add(seen(1, &[DB, WEB]));
+    scene.stop(DB);
+    assert_eq!(scene.run(&mut restarts, 1), ["kill /web.service"]);
+
+    scene.stop(WEB);
+    assert!(scene.run(&mut restarts, 2).is_empty() && !restarts.is_busy());
+}
+
+#[test]
+fn bound_units_follow_the_killed_one() {
+    for is_stopped in [false, true] {
+        let (scene, mut restarts) = Scene::new();
+        scene.set(DB, "active\nBoundBy=web.service");
+        restarts.add(seen(1, &[DB]));
+        assert_eq!(scene.run(&mut restarts, 1), ["kill /db.service"]);
+
+        scene.set(DB, "failed");
+        scene.stop(WEB);
+        if is_stopped {
+            scene.stop(DB);
+        }
+        let starts = scene.run(&mut restarts, 2).len();
+        assert_eq!(starts, if is_stopped { 0 } else { 2 });
+    }
 }
 
 #[test]

@@ -38,7 +38,8 @@ boot() {
     for name in default basic sysinit multi-user; do printf '[Unit]\nDescription=empty\n' > etc/systemd/system/$name.target; done
     pivot_root . old
     umount -l /old
-    exec setpriv --bounding-set -sys_boot,-sys_time,-sys_module env -i container=test SYSTEMD_UNIT_PATH=/etc/systemd/system \
+    exec setpriv --bounding-set -sys_boot,-sys_time,-sys_module env -i container=test \
+        SYSTEMD_UNIT_PATH=/etc/systemd/system:/run/systemd/system \
         /usr/lib/systemd/systemd --log-target=null
 }
 
@@ -90,8 +91,15 @@ restart_barred_units() {
     program companion idle '' BindsTo=db.service
     program ssh write
     program unnamed write
+    program db-stopped overwrite
+    for unit in db-exits db-syncs db-stopped; do eventually systemctl is-active pulsar-watch@$unit.target; done
     sleep 1
+    : The next daemon starts only after an administrator has stopped a unit that has failed.
+    configure pause 'ExecStartPre=/test eventually test -e /run/stopped'
     kill -KILL "$(show MainPID)"
+    sleep 1
+    systemctl stop db-stopped
+    touch /run/stopped
     for unit in db db-exits db-always; do eventually has_notes $unit 'start start'; done
     eventually has_notes companion 'start stop start'
     eventually has_event 'pulsard has restarted db.service'
@@ -100,6 +108,7 @@ restart_barred_units() {
     sleep 2
     for unit in db db-exits db-always; do systemctl is-active $unit; has_notes $unit 'start start'; done
     for unit in ssh db-guests unnamed; do has_notes $unit start; done
+    systemctl is-active db-stopped && exit 1
     systemctl stop companion 'db*' ssh unnamed
 }
 
@@ -171,6 +180,6 @@ inside() {
 }
 
 case $1 in
-    boot | inside | idle | write | overwrite) "$@" ;;
+    boot | inside | eventually | idle | write | overwrite) "$@" ;;
     *) outside "$(realpath "$1")" ;;
 esac
