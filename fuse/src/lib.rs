@@ -17,13 +17,14 @@ mod serve;
 
 pub use caller::{DRIVER_NAME, IsService};
 pub use kernel::Lifetime;
+pub use kernel::own_fds::another_descriptor;
 pub use kernel::unanswered::Unanswered;
 pub use loss_guard::{BlockReason, BlockedProgram, Lost, LostLock};
 pub use mount::{
-    Begun, Child, Detached, MountOptions, TRANSFER_MAX, UnknownOption, Unmount, begin,
-    kernel_lacks, mount, remount, replace, split_options, unmount,
+    Begun, Child, Detached, MountOptions, TRANSFER_MAX, UnknownOption, Unmount, begin, cover,
+    kernel_lacks, mount, remount, replace, share, split_options, unmount,
 };
 pub use outlive::handover::{Passed, Paused, SavedMount, requeue};
-pub use outlive::{HeldRequests, InheritedMount, MountState, OldTables};
+pub use outlive::{EndedMount, HeldRequests, InheritedMount, MountState, OldTables};
 pub use requests::hidden_root::HiddenRoot;
 pub use serve::{Delay, EnableFlags, MountHandle, OnLoss, ServeOptions, Server, serve};

@@ -14,7 +14,7 @@ use nix::sys::stat::{major, minor};
 use std::fmt;
 
 /// The major and minor number of a device. It prints as in `/proc` and `/sys`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Device(pub u32, pub u32);
 
 impl Device {

@@ -75,6 +75,11 @@ pub fn descriptors() -> io::Result<Vec<RawFd>> {
     numbers("/proc/thread-self/fd")
 }
 
+/// The descriptors of a process.
+pub fn descriptors_of(process: u32) -> Vec<RawFd> {
+    numbers(&format!("/proc/{process}/fd")).unwrap_or_default()
+}
+
 fn numbers<T: FromStr>(dir: &str) -> io::Result<Vec<T>> {
     Ok(std::fs::read_dir(dir)?
         .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())

@@ -42,8 +42,11 @@ pub(crate) struct LossRecord {
     remove_notes: Arc<tokio::sync::Mutex<Option<BoxFuture<'static, ()>>>>,
     blocklist: OnceLock<Weak<dyn Blocklist>>,
     /// The file systems and inodes of recorded losses that mounts are about to report again.
-    pub(crate) inherited: Mutex<Vec<(String, BTreeSet<u64>)>>,
+    pub(crate) inherited: Mutex<Vec<(LostInodes, crate::report::losses::Cause)>>,
 }
+
+/// The name of a file system, and inodes in it.
+type LostInodes = (String, BTreeSet<u64>);
 
 impl LossRecord {
     pub(crate) fn marks(&self) -> Marks {

@@ -24,7 +24,13 @@ const PATH_TIME_MAX: Duration = Duration::from_secs(30);
 /// are found.
 pub fn tell(node: &Arc<Node>, fs: &str, files: &[Ino]) {
     let reported = (fs.to_owned(), files.iter().map(|ino| ino.0).collect());
-    if files.is_empty() || node.losses.inherited.lock().contains(&reported) {
+    let is_inherited = node
+        .losses
+        .inherited
+        .lock()
+        .iter()
+        .any(|(loss, _)| *loss == reported);
+    if files.is_empty() || is_inherited {
         return;
     }
 
@@ -45,17 +51,11 @@ pub fn tell_locks(node: &Arc<Node>, fs: &str, locks: Vec<(Ino, LockHolder)>) {
         return;
     }
 
-    let has_crashed = node
-        .losses
-        .inherited
-        .lock()
-        .iter()
-        .any(|(name, _)| name == fs);
-    let cause = if has_crashed {
-        Cause::Crash
-    } else {
-        Cause::CutOff
-    };
+    let inherited = node.losses.inherited.lock();
+    let found = inherited.iter().find(|((name, _), _)| name == fs);
+    let cause = found.map_or(Cause::CutOff, |(_, cause)| *cause);
+    drop(inherited);
+
     let locks = locks
         .into_iter()
         .map(|(ino, holder)| (ino.0, holder))
@@ -80,7 +80,7 @@ pub(crate) fn loss_now(node: &Node, cause: Cause, fs: &str, files: &[Ino]) -> Lo
     Loss::of(node.host.wall_ns() / 1_000_000, cause, fs, files.collect())
 }
 
-/// A loss of a crashed daemon. The record has had it since this daemon started, and ignores the
+/// A loss of an earlier daemon. The record has had it since this daemon started, and ignores the
 /// report of the continuing mount.
 pub struct Inherited<'a> {
     record: &'a LossRecord,
@@ -88,10 +88,11 @@ pub struct Inherited<'a> {
 }
 
 impl<'a> Inherited<'a> {
-    /// Hold this while the mount takes over these unsaved inodes.
-    pub fn new(node: &'a Node, fs: &str, inodes: BTreeSet<u64>) -> Self {
+    /// Hold this while the mount takes over these unsaved inodes. The locks that it reports as lost
+    /// meanwhile get this cause.
+    pub fn new(node: &'a Node, fs: &str, inodes: BTreeSet<u64>, cause: Cause) -> Self {
         let loss = (fs.to_owned(), inodes);
-        node.losses.inherited.lock().push(loss.clone());
+        node.losses.inherited.lock().push((loss.clone(), cause));
         Inherited {
             record: &node.losses,
             loss,
@@ -102,7 +103,7 @@ impl<'a> Inherited<'a> {
 impl Drop for Inherited<'_> {
     fn drop(&mut self) {
         let mut inherited = self.record.inherited.lock();
-        if let Some(at) = inherited.iter().position(|loss| *loss == self.loss) {
+        if let Some(at) = inherited.iter().position(|(loss, _)| *loss == self.loss) {
             inherited.remove(at);
         }
         drop(inherited);

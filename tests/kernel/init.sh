@@ -36,7 +36,9 @@ check() {
     pulsar dev resume 2 --dir $dir >/dev/null && umount $dir/n1/inner || return 1
     echo "a killed look-up: good"
     # Each kernel needs its own way to attach a mount, and to replace a dead one.
-    pulsar dev stop 1 --dir $dir >/dev/null && pulsar dev start 1 --dir $dir >/dev/null || return 1
+    for end in stop kill; do
+        pulsar dev $end 1 --dir $dir >/dev/null && pulsar dev start 1 --dir $dir >/dev/null || return 1
+    done
     grep $dir/n1 /proc/self/mountinfo
     [ "$(cat $dir/n1/file)" = hello ] && [ "$(stat -c %i $dir/n1)" = 1 ] || return 1
     echo "stop and start: good"

@@ -162,7 +162,7 @@ pub(crate) fn start_daemon(exe: &Path, config: &Path, netns: Option<&Path>) -> O
 }
 
 /// Stops a daemon cleanly, or kills it after a timeout. Also ends its supervisors, and the
-/// descriptor keepers of its mounts. Returns false if none was running.
+/// wait of the programs in its mounts. Returns false if none was running.
 ///
 /// # Errors
 /// If the daemon cannot be killed, or the state directory takes no note of a loss.
@@ -170,7 +170,7 @@ pub(crate) fn stop_daemon(settings: &Settings, limit: Duration) -> Outcome<bool>
     let stopped = end_daemon(settings, limit);
     let noted = FdKeepers::of(settings).give_up();
 
-    // A killed program can wait for its mount until the descriptor keeper has ended.
+    // A killed program can wait for its mount until the descriptor keeper has given up.
     if !Supervisors::beside(&settings.control).clear_all() {
         eprintln!("warning: a process of a service survives SIGKILL; see 'dmesg'");
     }

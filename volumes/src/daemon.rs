@@ -99,6 +99,8 @@ pub struct Broken {
     pub fenced: Vec<(String, String)>,
     /// The mounts that the daemon serves, each with the name of the file system.
     pub live: Vec<(String, Device)>,
+    /// Those that have returned from a stop, each with that time since the boot.
+    pub resumed: Vec<(Device, Duration)>,
     /// Whether the daemon has yet to bring some of its mounts back.
     pub is_restoring: bool,
 }

@@ -10,6 +10,7 @@ use crate::host::Machine;
 use crate::mounts::descriptors::Named;
 use crate::mounts::fd_keeper::FdKeepers;
 use crate::mounts::restart::{Handed, Inherited};
+use crate::mounts::state_files::StateFiles;
 use crate::mounts::{Held, Mounts, loss_notes};
 use crate::process::{Process, pid_files};
 use crate::settings::Settings;
@@ -98,7 +99,7 @@ pub(super) async fn start(
         &running,
         opened,
         (locks, open_files),
-        &left.held,
+        &left,
     )
     .await?;
 
@@ -145,9 +146,9 @@ async fn find_mounts_and_disks(
 ) -> Outcome<(Vec<Held>, Opened)> {
     // This wait can be endless, and `hold_s` counts only until the daemon has found the descriptor
     // keepers.
-    wait_for_address(listen, fd_keepers.exist()).await?;
+    wait_for_address(listen, fd_keepers.have_waiting_programs()).await?;
     let held = tokio::task::block_in_place(|| Held::find(fd_keepers, handed));
-    let has_mounts = !handed.is_empty() || !held.is_empty();
+    let has_mounts = !handed.is_empty() || held.iter().any(Held::has_waiting_programs);
     let opened = open_all(settings, state.identity.cluster, has_mounts).await;
     Ok((held, opened))
 }
@@ -245,7 +246,7 @@ async fn start_node(
     running: &Running,
     opened: Opened,
     inherited: (SavedLocks, Vec<ObjectId>),
-    held: &[Held],
+    left: &Left,
 ) -> Outcome<Arc<Node>> {
     let cluster = Arc::downgrade(&running.cluster);
     let deciders = Arc::new(move || {
@@ -270,7 +271,7 @@ async fn start_node(
     .await?;
 
     let _ = node.name.set(running.identity.name.clone());
-    let losses = held.iter().filter_map(Held::loss).collect();
+    let losses = Held::all_losses(&left.held, &left.handed, &StateFiles::of(settings));
     loss_notes::hand_to(&node, settings, &running.identity.name, losses).await;
     for (path, why) in opened.unusable {
         node.disk_failed(path, why);
@@ -411,7 +412,7 @@ fn restore(
             calls.watch("resume the mounts", None, restoring).await;
             restarts.await;
         };
-        tokio::join!(resuming, mounts.replace_fd_keepers())
+        tokio::join!(resuming, mounts.replace_fd_keepers(), mounts.follow_binds())
     });
     task.abort_handle()
 }

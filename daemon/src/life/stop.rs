@@ -52,13 +52,19 @@ impl Daemon {
         }
 
         let told = *node.events().newest().borrow();
+        let unsaved = mounts.unsaved().await;
         let has_lost = written.tell_lost(node).await;
         loss_notes::save_at_last(node, &self.settings).await;
+        if has_lost {
+            unsaved.note_recorded();
+        }
 
-        // Until here, the descriptor keepers would have reported a crash during the last flush.
-        // After a failed start, they keep the mounts for the next daemon.
-        if !matches!(cause, Cause::Failed(_)) || mounts.leave_untouched().await.is_none() {
+        // After a failed start, the programs continue to wait for the next daemon.
+        if matches!(cause, Cause::Left) {
             mounts.fd_keepers.dismiss();
+            mounts.state_files.clear();
+        } else if !matches!(cause, Cause::Failed(_)) || mounts.leave_untouched().await.is_none() {
+            mounts.leave_to_fd_keepers().await;
         }
         if has_lost {
             self.tell_of_loss(&node.events().since(told)).await;

@@ -14,15 +14,24 @@ use tokio::process::{Child, Command};
 
 /// The name of the process.
 pub const NAME: &str = "pulsar-attach";
+/// The argument that leaves the dead mount below the new one.
+const ON_TOP: &str = "on-top";
 
 /// Starts the process, which waits until the daemon serves the mount. `cover`: the device of the
-/// dead mount that it replaces. Dropping the result kills the process.
-pub(super) fn start(mount: Detached, dir: &Path, cover: Option<Device>) -> Outcome<Child> {
+/// dead mount that it replaces, or that stays below it with `on_top`. Dropping the result kills the
+/// process.
+pub(super) fn start(
+    mount: Detached,
+    dir: &Path,
+    cover: Option<Device>,
+    on_top: bool,
+) -> Outcome<Child> {
     let mut command = Command::new("/proc/self/exe");
     command
         .arg0(NAME)
         .arg(dir)
-        .args(cover.map(|device| device.to_string()));
+        .args(cover.map(|device| device.to_string()))
+        .args(on_top.then_some(ON_TOP));
     command
         .stdin(mount.0)
         .stdout(Stdio::null())
@@ -31,7 +40,7 @@ pub(super) fn start(mount: Detached, dir: &Path, cover: Option<Device>) -> Outco
         .context(|| format!("cannot start {NAME}"))
 }
 
-/// The program `pulsar-attach DIRECTORY [DEVICE]`. Its standard input is the mount.
+/// The program `pulsar-attach DIRECTORY [DEVICE [on-top]]`. Its standard input is the mount.
 ///
 /// # Errors
 /// If the daemon does not serve the mount, or a user has changed the mounts on the directory
@@ -45,6 +54,7 @@ pub fn main() -> Outcome<()> {
     let cover = args
         .next()
         .and_then(|device| Device::parse(device.to_str()?));
+    let on_top = args.next().is_some_and(|word| word == ON_TOP);
     let what = || format!("cannot mount on {}", dir.display());
     let mount = std::io::stdin()
         .as_fd()
@@ -59,7 +69,7 @@ pub fn main() -> Outcome<()> {
         );
     }
 
-    if cover.is_some() {
+    if cover.is_some() && !on_top {
         child.replace(&dir)
     } else {
         child.attach(&dir)

@@ -1,5 +1,5 @@
 //! Finds the bind mounts of the daemon's mounts, also those in containers, and decides which of
-//! them can return after a stop.
+//! them can return when the daemon replaces a mount.
 //!
 //! Invariants:
 //! - The search reads only /proc, so no dead or frozen mount delays it.
@@ -9,7 +9,9 @@
 //! Excludes: their replacement (`rebind`).
 
 use super::record::{Record, file};
+use super::{Mounts, spread};
 use crate::settings::Settings;
+use crate::units;
 use crate::volumes::Driver;
 use linux::mounts::{self, Mounted};
 use linux::procfs;
@@ -17,9 +19,28 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// How many digits of a container's id its tools show.
 const ID_DIGITS: usize = 12;
+/// How often the daemon looks at the binds.
+const LOOK: Duration = Duration::from_secs(5);
+
+/// A mount namespace.
+pub(super) struct Namespace {
+    /// A process in it.
+    pub pid: u32,
+    pub name: PathBuf,
+    pub mounts: Vec<Mounted>,
+}
+
+/// How a new bind takes the place of a dead one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Manner {
+    Replace,
+    /// The dead one stays below, so that the kernel passes nothing on (`spread`).
+    Cover,
+}
 
 /// A bind mount, or the copy of a whole mount in another namespace.
 #[derive(Serialize, Deserialize)]
@@ -39,6 +60,62 @@ pub(super) struct Bind {
     /// Whether the kernel passes the new mount on to its place. Services with a private /tmp have
     /// such copies.
     follows: bool,
+}
+
+impl Mounts {
+    /// Keeps the knowledge of the binds current. Never returns.
+    pub(crate) async fn follow_binds(&self) {
+        loop {
+            tokio::time::sleep(LOOK).await;
+            if self.state.lock().has_restored {
+                tokio::task::block_in_place(|| self.look_at_binds());
+            }
+        }
+    }
+
+    /// Records the mounts that have mounts inside, and finds the binds that are still dead.
+    pub(super) fn look_at_binds(&self) {
+        let namespaces = namespaces();
+        let (earlier, dead) = {
+            let state = self.state.lock();
+            if state.live.is_empty() {
+                return;
+            }
+
+            // An earlier daemon may have left a dead mount below a live one.
+            let mut dead = Vec::from_iter(state.dead.iter().map(|(mount, _)| mount.clone()));
+            for mount in namespaces.iter().take(1).flat_map(|own| &own.mounts) {
+                if state
+                    .live
+                    .values()
+                    .any(|(live, _)| live.dir == mount.dir && live.was_above(mount))
+                {
+                    dead.push(mount.clone());
+                }
+            }
+            (state.nested.clone(), dead)
+        };
+        let nested = nested(&namespaces, &earlier);
+
+        for mount in dead {
+            let binds = of(&mount, &namespaces, &nested, &self.driver);
+            let described = Vec::from_iter(binds.iter().map(|(bind, _)| bind.describe()));
+
+            // Another mount can get the device number of one that is gone.
+            let mut state = self.state.lock();
+            let device = mount.device.to_string();
+            let is_reused = state.live.values().any(|(live, _)| live.device == device);
+            state.dead.retain(|(other, _)| other.device != mount.device);
+            if !described.is_empty() && !is_reused {
+                state.dead.push((mount, described));
+            }
+        }
+
+        if nested != earlier {
+            self.state.lock().nested = nested;
+            self.remember();
+        }
+    }
 }
 
 impl Bind {
@@ -64,18 +141,28 @@ impl Bind {
 }
 
 /// The binds of a mount of this namespace. Those in this namespace come first. `nested` is the
-/// result of [`nested`] at the stop.
-pub(super) fn of(own: &Mounted, nested: &BTreeSet<u32>, driver: &Driver) -> Vec<Bind> {
+/// result of [`nested`] while the mount was alive.
+pub(super) fn of(
+    own: &Mounted,
+    namespaces: &[Namespace],
+    nested: &BTreeSet<u32>,
+    driver: &Driver,
+) -> Vec<(Bind, Manner)> {
     let here = mounts::all().unwrap_or_default();
     let is_drivers = driver.tells_own_binds();
     let mut found = Vec::new();
     let own_place = place(own, &here).filter(|(parent, _)| parent.shared.is_some());
-    for (pid, namespace, all) in namespaces() {
+    for Namespace {
+        pid,
+        name,
+        mounts: all,
+    } in namespaces
+    {
         for mount in all
             .iter()
             .filter(|mount| mount.device == own.device && mount.ids != own.ids)
         {
-            if is_drivers(mount, pid == std::process::id()) {
+            if is_drivers(mount, *pid == std::process::id()) {
                 continue;
             }
 
@@ -98,16 +185,21 @@ pub(super) fn of(own: &Mounted, nested: &BTreeSet<u32>, driver: &Driver) -> Vec<
             } else {
                 mount.has("idmapped").then_some("it maps the ids of users")
             };
-            let follows = own_place.as_ref().zip(place(mount, &all)).is_some_and(
+            let follows = own_place.as_ref().zip(place(mount, all)).is_some_and(
                 |((origin, at), (parent, there))| {
                     mount.root == own.root
                         && there == *at
                         && [parent.shared, parent.master].contains(&origin.shared)
                 },
             );
-            found.push(Bind {
-                pid,
-                namespace: namespace.clone(),
+            let manner = if spread::gives_more(mount, namespaces, nested) {
+                Manner::Cover
+            } else {
+                Manner::Replace
+            };
+            let bind = Bind {
+                pid: *pid,
+                namespace: name.clone(),
                 dir: mount.dir.clone().into(),
                 source: source.into(),
                 flags: mount.flags.clone(),
@@ -115,20 +207,21 @@ pub(super) fn of(own: &Mounted, nested: &BTreeSet<u32>, driver: &Driver) -> Vec<
                     && [mount.shared, mount.master].contains(&own.shared),
                 obstacle: obstacle.map(String::from),
                 follows,
-            });
+            };
+            found.push((bind, manner));
         }
     }
 
     found
 }
 
-/// The ids of all mounts of Pulsar that have mounts inside, or that had some at an `earlier` stop.
+/// The ids of all mounts of Pulsar that have mounts inside, or that had some at an `earlier` look.
 ///
 /// The kernel drops an inner mount when it fails to look its name up. A later search would then
 /// take its place for a plain directory.
-pub(super) fn nested(earlier: &BTreeSet<u32>) -> BTreeSet<u32> {
+pub(super) fn nested(namespaces: &[Namespace], earlier: &BTreeSet<u32>) -> BTreeSet<u32> {
     let mut found = BTreeSet::new();
-    for (_, _, all) in namespaces() {
+    for Namespace { mounts: all, .. } in namespaces {
         let has_inner = |mount: &Mounted| {
             all.iter()
                 .any(|inner| inner.ids.1 == mount.ids.0 && inner.dir != mount.dir)
@@ -141,9 +234,8 @@ pub(super) fn nested(earlier: &BTreeSet<u32>) -> BTreeSet<u32> {
     found
 }
 
-/// Describes each bind mount that the next daemon cannot restore. It restores none if the user
-/// `unmounts`.
-pub fn doomed(settings: &Settings, unmounts: bool) -> Vec<String> {
+/// Describes each bind mount that stays dead if the user removes the mounts of a stopped daemon.
+pub fn doomed(settings: &Settings) -> Vec<String> {
     let Record {
         mounts: recorded,
         nested,
@@ -156,17 +248,15 @@ pub fn doomed(settings: &Settings, unmounts: bool) -> Vec<String> {
             .any(|known| known.dir == mount.dir && known.is(mount))
     });
 
+    let namespaces = namespaces();
+    let driver = Driver::of(settings);
     let binds = own
         .iter()
-        .flat_map(|mount| of(mount, &nested, &Driver::of(settings)))
-        .filter(|bind| !bind.follows);
-    let describe = |bind: Bind| match &bind.obstacle {
-        _ if unmounts => Some(bind.describe()),
-        obstacle => obstacle
-            .as_ref()
-            .map(|why| format!("{}: {why}", bind.describe())),
-    };
-    binds.filter_map(describe).collect()
+        .flat_map(|mount| of(mount, &namespaces, &nested, &driver));
+    binds
+        .filter(|(bind, _)| !bind.follows)
+        .map(|(bind, _)| bind.describe())
+        .collect()
 }
 
 /// The mount on which a mount lies, and the directory in that file system.
@@ -180,7 +270,7 @@ fn place<'a>(mount: &Mounted, all: &'a [Mounted]) -> Option<(&'a Mounted, PathBu
 
 /// Each mount namespace with a process and its mounts. Ours comes first. Of the others, it takes
 /// the process with the lowest id.
-fn namespaces() -> impl Iterator<Item = (u32, PathBuf, Vec<Mounted>)> {
+pub(super) fn namespaces() -> Vec<Namespace> {
     let processes = BTreeSet::from_iter(procfs::processes().into_iter().flatten());
     let mut seen = BTreeSet::new();
     [std::process::id()]
@@ -191,8 +281,13 @@ fn namespaces() -> impl Iterator<Item = (u32, PathBuf, Vec<Mounted>)> {
                 procfs::link(pid, "ns/mnt").filter(|namespace| !seen.contains(namespace))?;
             let all = mounts::of(pid).ok()?;
             seen.insert(namespace.clone());
-            Some((pid, namespace, all))
+            Some(Namespace {
+                pid,
+                name: namespace,
+                mounts: all,
+            })
         })
+        .collect()
 }
 
 fn user(pid: u32) -> String {
@@ -201,7 +296,13 @@ fn user(pid: u32) -> String {
     let program = format!("{:?} (process {pid})", text(procfs::name(pid)));
     match container(&text(procfs::read(pid, "cgroup"))) {
         Some(name) => format!("in the container {name:?}, which runs {program}"),
-        None => format!("in the mount namespace of {program}"),
+        None => match procfs::control_group(pid)
+            .as_deref()
+            .and_then(units::unit_of)
+        {
+            Some(unit) => format!("in the unit {unit}, which runs {program}"),
+            None => format!("in the mount namespace of {program}"),
+        },
     }
 }
 

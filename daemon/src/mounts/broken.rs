@@ -22,10 +22,11 @@ impl Mounts {
         let (programs, refused_groups) = self.blocklist.broken();
         let tenancies = self.node.fenced_tenancies();
         let state = self.state.lock();
-        let mounts = state.live.values().map(|(mount, _)| LiveMount {
+        let mounts = state.live.values().map(|(mount, served)| LiveMount {
             fs: mount.source().fs.to_owned(),
             dir: mount.dir.clone(),
             device: mount.device.clone(),
+            resumed_at_ms: served.resumed_at().map(|at| at.as_millis() as u64),
         });
         let mounts = mounts.collect();
         let is_restoring = !state.has_restored || state.aborts_pending > 0;

@@ -1,16 +1,17 @@
-//! Continues the mounts of a daemon that has crashed.
+//! Continues the mounts of a daemon that has crashed or stopped.
 //!
 //! Invariant: if a mount cannot continue, its descriptor keeper ends. The daemon then replaces the
-//! dead mount, as after a stop.
+//! dead mount.
 
 use super::fd_keeper::{FdKeeper, FdKeepers, MountFds};
-use super::loss_notes::Note;
+use super::loss_notes::{Note, cause_in};
 use super::restart::Handed;
 use super::serve::Session;
+use super::state_files::StateFiles;
 use super::{Mounts, Remembered};
 use fs::FileSystem;
 use fuse::{InheritedMount, MountState};
-use node::failure::{Context, Outcome};
+use node::failure::{Context, Outcome, bail};
 use node::losses::Inherited;
 use node::report::events::Kind;
 use sld::ObjectId;
@@ -22,10 +23,10 @@ use tokio::task::block_in_place;
 /// A mount that waits in its descriptor keeper.
 pub(crate) struct Held {
     pub(super) mounted: Remembered,
-    fd_keeper: FdKeeper,
+    pub(super) fd_keeper: FdKeeper,
     mount_fds: MountFds,
-    /// The inodes of `loss`. The descriptor keeper adds those whose pages it refuses later. The
-    /// mount then reports again.
+    /// The inodes whose loss the record has. The descriptor keeper adds those whose pages it
+    /// refuses later. The mount then reports again.
     recorded: BTreeSet<u64>,
 }
 
@@ -59,9 +60,29 @@ impl Held {
             .collect()
     }
 
-    /// The changes that the crashed daemon has lost.
-    pub(crate) fn loss(&self) -> Option<Note> {
-        Note::of(&self.mount_fds)
+    /// Whether programs wait for this mount, and get no errors.
+    pub(crate) fn has_waiting_programs(&self) -> bool {
+        MountState::open(self.mount_fds.mount_state.as_fd())
+            .is_ok_and(|mount_state| !mount_state.is_unserved())
+    }
+
+    /// The changes that the last daemon has lost, also in mounts whose connection has ended.
+    pub(crate) fn all_losses(held: &[Held], handed: &[Handed], files: &StateFiles) -> Vec<Note> {
+        let id = |held: &Held| {
+            MountState::open(held.mount_fds.mount_state.as_fd())
+                .ok()?
+                .id()
+        };
+        let mut alive = BTreeSet::from_iter(held.iter().filter_map(id));
+        alive.extend(
+            handed
+                .iter()
+                .filter_map(|mount| mount.session.mount_state.id()),
+        );
+
+        let mut notes = files.losses(&alive);
+        notes.extend(held.iter().filter_map(|held| Note::of(&held.mount_fds)));
+        notes
     }
 
     /// The files that programs have open.
@@ -74,23 +95,36 @@ impl Held {
     }
 }
 
-/// Ends the descriptor keeper of a mount that is gone, once the changes in its mount state are
-/// durable. It would report their loss after a crash.
+/// Ends the descriptor keeper and the state file of a mount that is gone, once the changes in its
+/// mount state are durable. They would report their loss after a crash.
 pub(super) async fn release_when_saved(
     fd_keeper: Option<FdKeeper>,
     fs: Arc<FileSystem>,
-    _mount_state: Arc<MountState>,
+    mount_state: Arc<MountState>,
+    state_files: StateFiles,
 ) {
     if matches!(
         fs.sync().await,
         Err(fs::FsError::Disk(sld::DiskError::Shutdown))
     ) {
-        // The daemon records the loss itself, and then ends all descriptor keepers.
+        // The daemon records the loss itself, and then ends this descriptor keeper.
+        mount_state.note_recorded(mount_state.unsaved().into_keys());
         std::future::pending::<()>().await;
     }
     if let Some(fd_keeper) = fd_keeper {
         fd_keeper.release();
     }
+    if let Some(id) = mount_state.id() {
+        let _ = tokio::task::spawn_blocking(move || state_files.remove_unless_locked(id)).await;
+    }
+}
+
+/// What has become of the open files of a mount that continues.
+enum Revived {
+    /// The mount was unserved, so all of them return errors.
+    WithoutFiles,
+    /// Programs must open this many again.
+    Losing(usize),
 }
 
 impl Mounts {
@@ -116,12 +150,13 @@ impl Mounts {
             })
             .await
         {
-            Ok(0) => self.events().add(
+            Ok(Revived::WithoutFiles) => {}
+            Ok(Revived::Losing(0)) => self.events().add(
                 Kind::Mount,
                 false,
                 format!("{fs} on {dir} has kept its open files across a crash"),
             ),
-            Ok(files) => {
+            Ok(Revived::Losing(files)) => {
                 let text = format!(
                     "{files} open file(s) in {dir} lost data or locks in a crash, and return EIO \
                      (in mappings: SIGBUS) until reopened"
@@ -132,7 +167,7 @@ impl Mounts {
                 self.events().add(
                     Kind::Mount,
                     true,
-                    format!("cannot continue the mount on {dir} after a crash: {e}"),
+                    format!("cannot continue the mount on {dir}: {e}"),
                 );
                 self.fd_keepers.retire(process);
                 self.restore_or_tell(mounted, true).await;
@@ -140,7 +175,6 @@ impl Mounts {
         }
     }
 
-    /// Returns the number of files that programs must open again.
     async fn revive(
         self: &Arc<Self>,
         Held {
@@ -149,17 +183,24 @@ impl Mounts {
             mount_fds,
             recorded,
         }: Held,
-    ) -> Outcome<usize> {
+    ) -> Outcome<Revived> {
         let what = || "cannot take it from pulsar-holder".to_owned();
         // These can wait for long. Meanwhile the descriptor keeper lets users kill programs and
         // unmount.
         self.until_recovered().await?;
         self.server(mounted.source().fs).await?;
 
-        let (_, fs) = self.node.filesystem(mounted.source().fs).await?;
+        let (fs_id, fs) = self.node.filesystem(mounted.source().fs).await?;
         block_in_place(|| fd_keeper.take()).context(what)?;
         let refused = self.fd_keepers.take_refused_units(fd_keeper.process());
         let mount_state = Arc::new(MountState::open(mount_fds.mount_state.as_fd()).context(what)?);
+        if mount_state.shows_other_than(fs_id, fs.root()) {
+            bail!(
+                "another file system has the name {} now",
+                mounted.source().fs
+            );
+        }
+
         let inherited = InheritedMount::read(&mount_state).context(what)?;
         let claims = inherited.claims(&fs, &mount_state).await;
         let mut lost = self
@@ -170,9 +211,18 @@ impl Mounts {
             .await;
 
         lost.extend(inherited.spoiled());
-        let _recorded = Inherited::new(&self.node, mounted.source().fs, recorded);
+        let cause = cause_in(&mount_state);
+        let _recorded = Inherited::new(&self.node, mounted.source().fs, recorded, cause);
+
+        // The keeper of an unserved mount may need this daemon's descriptor to close at its end.
+        let (fuse, revived) = if mount_state.is_unserved() {
+            let own = fuse::another_descriptor(&mount_fds.fuse).context(what)?;
+            (own, Revived::WithoutFiles)
+        } else {
+            (mount_fds.fuse, Revived::Losing(lost.len()))
+        };
         let session = Session {
-            fuse: mount_fds.fuse,
+            fuse,
             predecessor: Some(inherited),
             mount_state,
             fd_keeper: Some(fd_keeper),
@@ -182,6 +232,6 @@ impl Mounts {
             .serve(&mounted.fs, &mounted.dir, mounted.options, session)
             .await;
         self.blocklist.add_refused(refused);
-        served.map(|()| lost.len())
+        served.map(|()| revived)
     }
 }

@@ -1,5 +1,5 @@
 //! `pulsar-holder`, the *descriptor keeper*: a small process for each mount, which keeps the
-//! kernel's connection open if the daemon crashes.
+//! kernel's connection open if the daemon crashes or stops.
 //!
 //! The keeper gets the `MountFds` from the daemon: the descriptor of /dev/fuse, the mount state,
 //! and a label. It then sleeps until the daemon's end of their socket closes. The next daemon finds
@@ -15,9 +15,11 @@
 //!
 //! Invariants:
 //! - Either the keeper or a daemon reads the mount's requests, never both.
-//! - Without a daemon, programs wait for a limited time. The keeper then exits, and their calls
-//!   return `ENOTCONN`.
-//! - A keeper that ends without a daemon leaves a note of the changes that the crash has lost.
+//! - After a crash, programs wait for a limited time. Then, or after a stop, the mount is
+//!   *unserved*: the keeper answers with `ENOTCONN` until a daemon comes, or the mount is gone.
+//! - A keeper that lets programs wait shares the daemon's descriptor, whose requests the kernel can
+//!   repeat. Any other has a descriptor of its own, so the kernel fails those requests.
+//! - The keeper of an unserved mount leaves a note of the changes that are lost.
 //! - A keeper leaves a list of the units that have got `EIO` from it. They may have failed before
 //!   the next daemon could see them.
 //! - A keeper may be older than the daemon, so the messages between it and the next daemon never
@@ -26,11 +28,12 @@
 //! Excludes: the mount state, and which requests wait (`fuse`).
 
 use super::loss_notes::Note;
+use super::state_files::StateFiles;
 use crate::process::Process;
 use crate::settings::Settings;
 use crate::units::{self, BlockedUnits};
 use cluster::shell::clock::{BootClock, Clock};
-use fuse::HeldRequests;
+use fuse::{HeldRequests, MountState};
 use linux::socket::{self, short_path};
 use nix::sys::signal::Signal;
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,7 +51,8 @@ use std::time::Duration;
 pub const NAME: &str = "pulsar-holder";
 
 const TAKE: u8 = b'T';
-const DONE: u8 = b'D';
+/// An older descriptor keeper sends another byte. It cannot keep an unserved mount.
+const DONE: u8 = b'U';
 /// The daemon needs the descriptor keeper no more. An older keeper ignores this, and finds that its
 /// mount is gone.
 const RELEASE: u8 = b'R';
@@ -104,6 +108,7 @@ pub struct FdKeepers {
     directory: PathBuf,
     patience_s: u32,
     state_dir: PathBuf,
+    state_files: StateFiles,
 }
 
 /// A daemon's connection to a descriptor keeper. When it closes, the keeper assumes a crash.
@@ -120,6 +125,16 @@ fn name_of(Process { pid, started }: Process) -> String {
 /// The file beside a descriptor keeper's socket that lists the units which have got `EIO`.
 fn list_of(socket: &Path) -> PathBuf {
     socket.with_extension("units")
+}
+
+/// The file beside a descriptor keeper's socket that exists while its mount is unserved.
+fn unserved_mark_of(socket: &Path) -> PathBuf {
+    socket.with_extension("unserved")
+}
+
+/// Whether programs wait for the next daemon after a crash, and keep their open files.
+fn waits(patience_s: u32, mount_state: &MountState) -> bool {
+    patience_s > 0 && mount_state.can_resend()
 }
 
 fn named(name: &str) -> Option<Process> {
@@ -146,11 +161,13 @@ impl FdKeepers {
             directory,
             patience_s: settings.hold_s,
             state_dir: settings.state_dir.clone(),
+            state_files: StateFiles::of(settings),
         }
     }
 
-    pub(crate) fn are_wanted(&self) -> bool {
-        self.patience_s > 0
+    /// Whether the programs of a mount wait for the next daemon after a crash.
+    pub(crate) fn let_programs_wait(&self, mount_state: &MountState) -> bool {
+        waits(self.patience_s, mount_state)
     }
 
     /// Starts a descriptor keeper, which has no mount until [`FdKeeper::give`].
@@ -207,8 +224,10 @@ impl FdKeepers {
         .collect()
     }
 
-    pub(crate) fn exist(&self) -> bool {
-        self.sockets().any(|(_, process)| process.alive())
+    /// Whether programs may wait in a descriptor keeper for the next daemon.
+    pub(crate) fn have_waiting_programs(&self) -> bool {
+        self.sockets()
+            .any(|(path, process)| process.alive() && !unserved_mark_of(&path).exists())
     }
 
     /// Whether the next daemon would find this descriptor keeper.
@@ -233,27 +252,53 @@ impl FdKeepers {
         end(&self.directory.join(name_of(fd_keeper)), fd_keeper);
     }
 
-    /// Like `dismiss`, while no daemon runs. Leaves a note of each loss that their mount states
-    /// show.
+    /// Ends the wait of programs, while no daemon runs. Leaves a note of each loss that the mount
+    /// states show.
     ///
     /// # Errors
-    /// If a note cannot be written. The descriptor keepers end nevertheless.
+    /// If a note cannot be written. The wait ends nevertheless.
     pub fn give_up(&self) -> io::Result<()> {
-        let noted = self.leave_notes();
-        self.dismiss();
+        let mut alive = BTreeSet::new();
+        let mut noted = Ok(());
+        for (fd_keeper, mount_fds) in self.find(&[]) {
+            let mount_state = MountState::open(mount_fds.mount_state.as_fd());
+            alive.extend(mount_state.ok().and_then(|mount_state| mount_state.id()));
+            noted = noted.and(self.end_wait(&fd_keeper, &mount_fds));
+        }
+
+        for note in self.state_files.losses(&alive) {
+            noted = noted.and(note.leave(&self.state_dir));
+        }
         noted
     }
 
-    fn leave_notes(&self) -> io::Result<()> {
-        for (_, mount_fds) in &self.find(&[]) {
-            if let Some(note) = Note::of(mount_fds) {
-                note.leave(&self.state_dir)?;
-            }
+    /// Makes the mount of a descriptor keeper unserved. The keeper sees that when the connection to
+    /// it closes.
+    fn end_wait(&self, fd_keeper: &FdKeeper, mount_fds: &MountFds) -> io::Result<()> {
+        let can_stay = fd_keeper.take().unwrap_or(false);
+        let noted = Note::of(mount_fds).map_or(Ok(()), |note| note.leave(&self.state_dir));
+        match MountState::open(mount_fds.mount_state.as_fd()) {
+            Ok(mount_state) if can_stay => mount_state.leave_unserved(false),
+            _ => self.retire(fd_keeper.process),
         }
-        Ok(())
+        noted
     }
 
-    /// Ends all descriptor keepers. Mounts without a daemon then return errors.
+    /// The daemon stops. The descriptor keepers of its `served` mounts stay, and so do those that
+    /// it has `awaited`. The mounts of all others are gone.
+    pub(crate) fn leave(&self, served: &[Process], awaited: &[Process]) {
+        for (path, process) in self.sockets() {
+            if !served.contains(&process) && !awaited.contains(&process) {
+                end(&path, process);
+            }
+        }
+        for (fd_keeper, mount_fds) in self.find(served) {
+            // The descriptor keeper tries a failed note again.
+            let _ = self.end_wait(&fd_keeper, &mount_fds);
+        }
+    }
+
+    /// Ends all descriptor keepers. The connections of mounts without a daemon end with them.
     pub fn dismiss(&self) {
         for (path, process) in self.sockets() {
             end(&path, process);
@@ -264,7 +309,12 @@ impl FdKeepers {
 
 fn end(socket: &Path, process: Process) {
     let _ = process.signal(Signal::SIGKILL);
+    remove_files(socket);
+}
+
+fn remove_files(socket: &Path) {
     let _ = std::fs::remove_file(list_of(socket));
+    let _ = std::fs::remove_file(unserved_mark_of(socket));
     let _ = std::fs::remove_file(socket);
 }
 
@@ -290,19 +340,21 @@ impl FdKeeper {
     /// ready.
     pub(crate) fn give(&self, mount_fds: &MountFds) -> io::Result<()> {
         mount_fds.send(&self.socket)?;
-        self.expect_done()
+        self.answer().map(drop)
     }
 
-    fn expect_done(&self) -> io::Result<()> {
+    fn answer(&self) -> io::Result<u8> {
         self.socket.set_read_timeout(Some(ANSWER_MAX))?;
-        (&self.socket).read_exact(&mut [0]).map_err(silent)
+        let mut answer = [0];
+        (&self.socket).read_exact(&mut answer).map_err(silent)?;
+        Ok(answer[0])
     }
 
     /// Blocks until the descriptor keeper has stopped reading the mount's requests and writing its
-    /// mount state.
-    pub(crate) fn take(&self) -> io::Result<()> {
+    /// mount state. Returns whether it can keep an unserved mount.
+    pub(crate) fn take(&self) -> io::Result<bool> {
         (&self.socket).write_all(&[TAKE])?;
-        self.expect_done()
+        Ok(self.answer()? == DONE)
     }
 
     /// Tells the descriptor keeper that its mount is gone, and has lost nothing.
@@ -321,7 +373,8 @@ pub fn main() -> io::Result<()> {
     let mut args = std::env::args_os().skip(1);
     let directory = args.next();
     let seconds = args.next().and_then(|text| text.to_str()?.parse().ok());
-    let Some((directory, seconds)) = directory.zip(seconds) else {
+    let state_dir = args.next().map(PathBuf::from);
+    let Some(((directory, seconds), state_dir)) = directory.zip(seconds).zip(state_dir) else {
         return Err(io::Error::other("only pulsard starts this program"));
     };
 
@@ -342,20 +395,17 @@ pub fn main() -> io::Result<()> {
         mount_fds,
         listener,
         path: &path,
-        patience: Duration::from_secs(seconds),
+        patience_s: seconds,
+        state_dir,
     };
     let held = holding.run(daemon);
 
     // The socket stays until the note exists, so a daemon that starts now finds one of them.
-    if held.is_err()
-        && let Some((note, state_dir)) = Note::of(&holding.mount_fds).zip(args.next())
-        && let Err(error) = note.leave(Path::new(&state_dir))
-    {
-        let what = "a crash of pulsard has lost data, and the state directory takes no note of it";
-        let _ = writeln!(std::io::stderr(), "{NAME}: {what}: {error}");
+    if held.is_err() {
+        holding.leave_note();
     }
 
-    let _ = std::fs::remove_file(&path);
+    remove_files(&path);
     match held {
         // The mount is gone.
         Err(error) if error.raw_os_error() == Some(nix::libc::ENODEV) => Ok(()),
@@ -368,7 +418,8 @@ struct Holding<'a> {
     mount_fds: MountFds,
     listener: UnixListener,
     path: &'a Path,
-    patience: Duration,
+    patience_s: u32,
+    state_dir: PathBuf,
 }
 
 impl Holding<'_> {
@@ -384,16 +435,44 @@ impl Holding<'_> {
                 return Ok(());
             }
 
-            let mut held_requests =
-                HeldRequests::open(&self.mount_fds.fuse, &self.mount_fds.mount_state, &suspects)?;
+            self.check_socket()?;
+
+            let MountFds {
+                fuse, mount_state, ..
+            } = &self.mount_fds;
+            let waits = waits(self.patience_s, &MountState::open(mount_state.as_fd())?);
+            let mut held_requests = HeldRequests::open(fuse, mount_state, &suspects, waits)?;
             let mut refused = BlockedUnits::default();
             daemon = self.wait(&mut held_requests, process, &mut refused)?;
             if !refused.units.is_empty() {
                 // The mount matters more than the restarts of units.
                 let _ = std::fs::write(list_of(self.path), serde_json::to_vec(&refused.units)?);
             }
+            let _ = std::fs::remove_file(unserved_mark_of(self.path));
             suspects = held_requests.close()?;
         }
+    }
+
+    /// Without its socket, no daemon could find this descriptor keeper.
+    fn check_socket(&self) -> io::Result<()> {
+        if self.path.exists() {
+            return Ok(());
+        }
+        let path = self.path.display();
+        Err(io::Error::other(format!(
+            "{path} is gone, so the connection of its mount ends"
+        )))
+    }
+
+    /// Leaves a note of the loss that has no record yet, if any. Returns whether that has worked.
+    fn leave_note(&self) -> bool {
+        let left = Note::of(&self.mount_fds).map_or(Ok(()), |note| note.leave(&self.state_dir));
+        if let Err(error) = &left {
+            let what =
+                "the end of pulsard has lost data, and the state directory takes no note of it";
+            let _ = writeln!(std::io::stderr(), "{NAME}: {what}: {error}");
+        }
+        left.is_ok()
     }
 
     /// Tends the requests until a daemon takes the mount. Time does not count while a daemon is
@@ -408,8 +487,22 @@ impl Holding<'_> {
         let mut next = None::<UnixStream>;
         let mut waited = Duration::ZERO;
 
-        // Without its socket, no daemon could find this descriptor keeper.
-        while waited < self.patience && self.path.exists() {
+        loop {
+            self.check_socket()?;
+            if waited.as_secs() >= self.patience_s.into() && !held_requests.is_refusing() {
+                held_requests.give_up();
+            }
+
+            // A connected daemon records the losses itself.
+            if next.is_none()
+                && let Some(mount_state) = held_requests.take_loss()
+            {
+                let _ = std::fs::write(unserved_mark_of(self.path), "");
+                if self.leave_note() {
+                    mount_state.note_recorded(mount_state.unsaved().into_keys());
+                }
+            }
+
             held_requests.release_signalled();
             let began = clock.now();
             while clock.now().since(began) < TICK {
@@ -436,10 +529,6 @@ impl Holding<'_> {
                 held_requests.clear();
             }
         }
-
-        Err(io::Error::other(
-            "pulsard has not come back, so its mount returns errors from now on",
-        ))
     }
 
     /// Sends the mount's descriptors to a daemon that has connected.

@@ -19,13 +19,13 @@ use tokio::task::block_in_place;
 const LOOK: Duration = Duration::from_secs(1);
 
 /// Tells the mount states of this daemon from those of earlier ones.
-static SIGNATURE: LazyLock<u64> = LazyLock::new(crate::host::wall_ns);
+pub(super) static SIGNATURE: LazyLock<u64> = LazyLock::new(crate::host::wall_ns);
 
 /// The descriptor keeper of a served mount, and all that another one would need.
 pub(crate) struct Hold {
     mounted: Remembered,
     fuse: OwnedFd,
-    mount_state: Arc<MountState>,
+    pub(super) mount_state: Arc<MountState>,
     pub(super) fd_keeper: Option<FdKeeper>,
     /// Whether the last look has missed the descriptor keeper.
     is_missed: bool,
@@ -40,17 +40,31 @@ impl Mounts {
         self.holds.clone().lock_owned().await
     }
 
-    /// Keeps a mount's descriptor keeper after a crash. A restart starts another one, from the new
-    /// program. The mount also works without one.
+    /// Starts a mount's state file and its descriptor keeper. With `keeps`, the one that has let
+    /// the programs wait stays. The mount also works without them.
     pub(super) fn hold(
         &self,
         mounted: &Remembered,
         fuse: OwnedFd,
         mount_state: Arc<MountState>,
         fd_keeper: Option<FdKeeper>,
-        has_crashed: bool,
+        keeps: bool,
     ) -> Hold {
         mount_state.sign(*SIGNATURE);
+        if let Err(e) = self.state_files.keep(mounted, &mount_state) {
+            let dir = mounted.dir.display();
+            let text = format!(
+                "if pulsard dies together with its {NAME}, nothing will report the losses in \
+                 {dir}: {e}; make space beside its control socket, and run 'pulsar restart'"
+            );
+            self.events().add(Kind::Mount, true, text);
+        }
+
+        let process = fd_keeper.as_ref().map(FdKeeper::process);
+        self.state
+            .lock()
+            .awaited
+            .retain(|awaited| Some(*awaited) != process);
         let mut hold = Hold {
             mounted: mounted.clone(),
             fuse,
@@ -58,19 +72,16 @@ impl Mounts {
             fd_keeper,
             is_missed: false,
         };
-        if !has_crashed && let Err(e) = self.renew(&mut hold) {
+        if !keeps && let Err(e) = self.renew(&mut hold) {
             self.report_unheld(&hold, &e);
         }
         hold
     }
 
-    fn renew(&self, hold: &mut Hold) -> io::Result<()> {
+    pub(super) fn renew(&self, hold: &mut Hold) -> io::Result<()> {
         // The slow step comes first, so that the mount is without a descriptor keeper only for a
         // moment.
-        let mount_state = hold
-            .mount_state
-            .share()
-            .filter(|_| self.fd_keepers.are_wanted());
+        let mount_state = hold.mount_state.descriptor();
         let started = mount_state
             .map(|mount_state| (block_in_place(|| self.fd_keepers.start()), mount_state));
         if let Some(previous) = hold.fd_keeper.take() {
@@ -82,8 +93,13 @@ impl Mounts {
         };
 
         let fd_keeper = fd_keeper?;
+        let fuse = if self.fd_keepers.let_programs_wait(&hold.mount_state) {
+            hold.fuse.try_clone()?
+        } else {
+            fuse::another_descriptor(&hold.fuse)?
+        };
         let mount_fds = MountFds {
-            fuse: hold.fuse.try_clone()?,
+            fuse,
             mount_state,
             label: serde_json::to_vec(&hold.mounted)?,
         };
@@ -93,10 +109,10 @@ impl Mounts {
         Ok(())
     }
 
-    fn report_unheld(&self, hold: &Hold, error: &io::Error) {
+    pub(super) fn report_unheld(&self, hold: &Hold, error: &io::Error) {
         let dir = hold.mounted.dir.display();
         let text = format!(
-            "open files in {dir} will not survive a crash of pulsard until it can start a {NAME}: \
+            "the mount on {dir} will not survive the end of pulsard until it can start a {NAME}: \
              {error}"
         );
         self.events().add(Kind::Mount, true, text);

@@ -1,4 +1,4 @@
-//! Carries the mounts inside a Pulsar mount across a stop and a start.
+//! Restores or reports the mounts inside a Pulsar mount that the daemon replaces.
 //!
 //! Invariant: the new mount is read-only until its inner mounts are back, so that no program writes
 //! below them.
@@ -6,7 +6,6 @@
 //! Excludes: the process that has them meanwhile (`anchor`).
 
 use super::anchor::Anchor;
-use super::stop::ENDING;
 use super::table::MountOptions;
 use super::{Mounts, Remembered, table};
 use node::failure::{Context, Outcome};
@@ -32,31 +31,6 @@ pub(super) fn nests(mut mounts: Vec<Remembered>) -> Vec<Vec<Remembered>> {
 impl Mounts {
     pub(super) fn anchor(&self, dir: &Path) -> Anchor {
         Anchor::of(self.file.parent().unwrap_or(&self.file), dir)
-    }
-
-    /// Gives the inner mounts of mounts that are still served to anchors.
-    pub(super) async fn keep_inner(&self, dirs: Vec<&Path>) {
-        let mut starting = tokio::task::JoinSet::new();
-        for dir in dirs
-            .into_iter()
-            .filter(|dir| table::inner(dir).is_ok_and(|inner| !inner.is_empty()))
-        {
-            let anchor = self.anchor(dir);
-            let dir = dir.to_owned();
-            starting.spawn(async move {
-                if let Err(e) = tokio::time::timeout(ENDING, anchor.start())
-                    .await
-                    .unwrap_or_else(|late| Err(late.into()))
-                {
-                    tracing::warn!(
-                        "the mounts inside {} will not survive this stop: {e}",
-                        dir.display()
-                    );
-                }
-            });
-        }
-
-        starting.join_all().await;
     }
 
     /// Puts the inner mounts into a new mount, which then gets its options. Reports those that the

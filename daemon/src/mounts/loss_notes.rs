@@ -36,6 +36,15 @@ fn now_ms() -> u64 {
     wall_ns() / 1_000_000
 }
 
+/// Why the last daemon of a mount has ended.
+pub(super) fn cause_in(mount_state: &MountState) -> Cause {
+    if mount_state.is_stopped() {
+        Cause::Stop
+    } else {
+        Cause::Crash
+    }
+}
+
 impl Note {
     fn new(identity: &str, loss: Loss) -> Note {
         Note {
@@ -65,7 +74,12 @@ impl Note {
             return Some(Note::unbounded(Cause::Crash));
         };
 
-        let unsaved = mount_state.unsaved();
+        Note::of_state(&mounted, &mount_state)
+    }
+
+    /// The loss in a mount state that has no record yet, if any.
+    pub(super) fn of_state(mounted: &Remembered, mount_state: &MountState) -> Option<Note> {
+        let unsaved = mount_state.unrecorded();
         let file = |(ino, generation): (&u64, &Option<u64>)| LostFile {
             inode: *ino,
             generation: *generation,
@@ -73,7 +87,7 @@ impl Note {
         };
         let loss = Loss::of(
             now_ms(),
-            Cause::Crash,
+            cause_in(mount_state),
             &mounted.fs,
             unsaved.iter().map(file).collect(),
         );
@@ -165,8 +179,7 @@ fn leave_spare_notes(settings: &Settings, losses: Vec<Loss>) -> io::Result<()> {
     Ok(())
 }
 
-/// Gives a node the losses of earlier daemons. `held` come from the mount states in the descriptor
-/// keepers.
+/// Gives a node the losses of earlier daemons. `held` come from their mount states.
 pub(crate) async fn hand_to(node: &Arc<Node>, settings: &Settings, name: &str, held: Vec<Note>) {
     let (files, left): (Vec<_>, Vec<_>) = read_notes(settings).into_iter().unzip();
     let remove = move || {

@@ -1,12 +1,13 @@
-//! The mounts that this daemon serves. When it starts, it replaces those that the last daemon left.
+//! The mounts that this daemon serves. When it starts, it continues those that the last daemon
+//! left.
 //!
-//! Invariant: the daemon never unmounts. However it exits, its mounts stay and return errors
-//! (`ENOTCONN`) until the next daemon replaces them. Otherwise programs would write into the
-//! directories below. Users unmount, with `umount` or [`take_away`]. A `restart` hands the mounts
-//! over alive, and after a `crash` their descriptor keepers keep them alive.
+//! Invariant: the daemon never unmounts. However it exits, its mounts stay. Otherwise programs
+//! would write into the directories below. Users unmount, with `umount` or [`take_away`]. A
+//! `restart` hands the mounts over alive. After a `crash` or a `stop`, their descriptor keepers
+//! keep the connections. The next daemon replaces a mount only if its connection has ended.
 
 mod aborted;
-pub mod anchor;
+mod anchor;
 pub mod attacher;
 pub mod binds;
 mod blocklist;
@@ -25,6 +26,8 @@ mod restore;
 mod serve;
 mod servers;
 mod source;
+mod spread;
+pub mod state_files;
 mod stop;
 pub mod table;
 pub mod utab;
@@ -36,6 +39,7 @@ pub(super) use record::Record;
 pub use record::{are_left, recorded, take_away};
 pub use source::Source;
 
+use crate::process::Process;
 use crate::settings::{LOCKS_PER_USER, Settings};
 use crate::volumes::Driver;
 use cluster::{FsId, VecMap};
@@ -47,6 +51,7 @@ use node::report::status::MountInfo;
 use parking_lot::Mutex;
 use record::Remembered;
 use serve::Served;
+use state_files::StateFiles;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -55,6 +60,7 @@ use std::sync::Arc;
 pub struct Mounts {
     node: Arc<Node>,
     pub(super) fd_keepers: FdKeepers,
+    pub(super) state_files: StateFiles,
     locks_per_user: usize,
     supervisors: services::shell::Supervisors,
     driver: Driver,
@@ -74,8 +80,12 @@ struct State {
     live: BTreeMap<u64, (Remembered, Arc<Served>)>,
     /// Mounts that the daemon has yet to restore.
     missing: Vec<Remembered>,
-    /// The mounts that had mounts inside at the last stop (`binds::nested`).
+    /// The mounts that have had mounts inside (`binds::nested`).
     nested: BTreeSet<u32>,
+    /// The replaced mounts that still have binds, each with their descriptions.
+    dead: Vec<(linux::mounts::Mounted, Vec<String>)>,
+    /// The descriptor keepers of the previous daemon whose mounts this one has yet to serve.
+    awaited: Vec<Process>,
     has_resumed: tokio::sync::watch::Sender<bool>,
     /// Whether the daemon has tried to take over or replace each mount of its predecessor.
     has_restored: bool,
@@ -88,6 +98,14 @@ struct State {
     stopping: bool,
 }
 
+impl State {
+    /// Describes the binds of earlier mounts on a directory that still return errors.
+    fn dead_binds(&self, dir: &std::path::Path) -> Vec<String> {
+        let here = self.dead.iter().filter(|(dead, _)| dead.dir == dir);
+        here.flat_map(|(_, binds)| binds.clone()).collect()
+    }
+}
+
 impl Mounts {
     /// Starts without mounts. The record is kept in the state directory.
     pub fn new(node: Arc<Node>, settings: &Settings, fd_keepers: FdKeepers) -> Arc<Mounts> {
@@ -97,6 +115,7 @@ impl Mounts {
         Arc::new(Mounts {
             node,
             fd_keepers,
+            state_files: StateFiles::of(settings),
             locks_per_user: settings.locks_per_user.map_or(LOCKS_PER_USER, u32::from) as usize,
             supervisors: services::shell::Supervisors::beside(&settings.control),
             driver: Driver::of(settings),
@@ -122,6 +141,7 @@ impl Mounts {
             dir: mount.dir.display().to_string(),
             is_outdated: served.is_outdated(),
             hides_files_in: Vec::new(),
+            dead_binds: state.dead_binds(&mount.dir),
         };
         state.live.values().map(describe).collect()
     }

@@ -11,7 +11,7 @@
 //!
 //! Excludes: the choice of the binds (`binds`).
 
-use super::binds::Bind;
+use super::binds::{Bind, Manner};
 use super::table::{in_namespace, mounted_at};
 use super::{Mounts, Remembered};
 use linux::bind_flags::Flags;
@@ -44,7 +44,8 @@ const TIME_MAX: Duration = Duration::from_secs(30);
 /// The number of dead binds that get an event each.
 const EVENTS_MAX: usize = 20;
 
-/// The input of the process.
+/// The input of the process. A list follows that says for each bind whether it gets
+/// `Manner::Cover`.
 #[derive(Serialize, Deserialize)]
 struct Order {
     /// The directory of the restored mount.
@@ -57,7 +58,12 @@ struct Order {
 
 impl Mounts {
     /// Replaces the binds that a dead mount had. Reports those that stay dead.
-    pub(super) async fn rebind(&self, mounted: &Remembered, dead: Device, binds: Vec<Bind>) {
+    pub(super) async fn rebind(
+        &self,
+        mounted: &Remembered,
+        dead: Device,
+        binds: Vec<(Bind, Manner)>,
+    ) {
         let live = mounted_at(&mounted.dir)
             .ok()
             .flatten()
@@ -66,11 +72,12 @@ impl Mounts {
             return;
         };
 
+        let covers = Vec::from_iter(binds.iter().map(|(_, manner)| *manner == Manner::Cover));
         let order = Order {
             dir: mounted.dir.clone(),
             live: (major, minor),
             dead: (dead.0, dead.1),
-            binds,
+            binds: binds.into_iter().map(|(bind, _)| bind).collect(),
         };
         let tell = |text: String| {
             self.events().add(
@@ -88,7 +95,7 @@ impl Mounts {
                 .zip(child.stdout.take())
                 .ok_or(io::ErrorKind::BrokenPipe)?;
             input
-                .write_all(&postcard::to_allocvec(&order).map_err(io::Error::other)?)
+                .write_all(&postcard::to_allocvec(&(&order, &covers)).map_err(io::Error::other)?)
                 .await?;
             drop(input);
 
@@ -138,16 +145,16 @@ pub fn main() -> Outcome<()> {
         return Ok(());
     }
 
-    let mut order: Order = postcard::from_bytes(&input).context(what)?;
+    let (mut order, covers): (Order, Vec<bool>) = postcard::from_bytes(&input).context(what)?;
     let binds = std::mem::take(&mut order.binds);
     let order = Arc::new(order);
     let mut late = Vec::new();
-    for bind in binds {
+    for (bind, covers) in binds.into_iter().zip(covers) {
         let order = order.clone();
         let (is_running, ended) = mpsc::channel::<()>();
         std::thread::spawn(move || {
             // A container may have ended meanwhile.
-            if let Some(e) = order.renew(&bind).err().filter(|_| bind.has_user()) {
+            if let Some(e) = order.renew(&bind, covers).err().filter(|_| bind.has_user()) {
                 let _ = writeln!(
                     io::stdout(),
                     "the bind mount on {} still returns errors: {e}",
@@ -201,7 +208,7 @@ fn copy(dir: impl AsFd, path: &str) -> rustix::io::Result<OwnedFd> {
 }
 
 impl Order {
-    fn renew(&self, bind: &Bind) -> Outcome<()> {
+    fn renew(&self, bind: &Bind, covers: bool) -> Outcome<()> {
         let pid = bind.pid;
         let unreachable = || "no path leads to it".into();
         let namespace = File::open(format!("/proc/{pid}/ns/mnt")).context(unreachable)?;
@@ -219,7 +226,8 @@ impl Order {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
             found => found.context(unreachable)?,
         };
-        if !bind.has_user() || ![self.live, self.dead].contains(&device(&old)) {
+        // The kernel may have passed a new mount on to this place.
+        if !bind.has_user() || device(&old) != self.dead || self.dead == self.live {
             return Ok(());
         }
 
@@ -232,22 +240,6 @@ impl Order {
 
         // The kernel changes a mount only for a caller in its namespace.
         let its_namespace = PathBuf::from(format!("/proc/self/fd/{}", namespace.as_raw_fd()));
-        if device(&old) == self.live {
-            // The kernel has passed a new mount on to this namespace, but with the flags of the
-            // original.
-            let restore = || {
-                flags
-                    .apply(&target, 0)
-                    .context(|| "the kernel refuses the old ones".into())
-            };
-            if new.stx_ino == old.stx_ino
-                && let Err(e) = in_namespace(Some(&its_namespace), restore)
-            {
-                eprintln!("{NAME}: {} has other flags now: {e}", bind.describe());
-            }
-            return Ok(());
-        }
-
         if let Some(obstacle) = &bind.obstacle {
             bail!("{obstacle}");
         }
@@ -278,7 +270,7 @@ impl Order {
 
         let descriptors = File::open("/proc/self/fd").context(what)?;
         in_namespace(Some(&its_namespace), || {
-            replace(&target, &mount, flags, &descriptors).context(what)
+            replace(&target, &mount, flags, covers, &descriptors).context(what)
         })
     }
 }
@@ -322,24 +314,31 @@ fn lock_flags(mount: &OwnedFd, is_directory: bool) -> Outcome<OwnedFd> {
 
 /// Puts a mount in the place of a dead one. The `/proc` of this namespace may be forged, so the
 /// caller opens `/proc/self/fd`.
-fn replace(dead: &OwnedFd, mount: &OwnedFd, flags: Flags, descriptors: &File) -> io::Result<()> {
+fn replace(
+    dead: &OwnedFd,
+    mount: &OwnedFd,
+    flags: Flags,
+    covers: bool,
+    descriptors: &File,
+) -> io::Result<()> {
     let by_descriptors =
         MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
-    if move_mount(
-        mount,
-        "",
-        dead,
-        "",
-        by_descriptors | MoveMountFlags::MOVE_MOUNT_BENEATH,
-    )
-    .is_ok()
+    if !covers
+        && move_mount(
+            mount,
+            "",
+            dead,
+            "",
+            by_descriptors | MoveMountFlags::MOVE_MOUNT_BENEATH,
+        )
+        .is_ok()
     {
         rustix::process::fchdir(descriptors)?;
         return Ok(unmount(dead.as_raw_fd().to_string(), UnmountFlags::DETACH)?);
     }
 
-    // Before Linux 6.5, the dead mount stays below. It must not pass the new one on to binds with
-    // other flags.
+    // The dead mount stays below, as it must before Linux 6.5. It must not pass the new one on to
+    // binds with other flags.
     flags.apply(dead, libc::MS_PRIVATE)?;
     Ok(move_mount(mount, "", dead, "", by_descriptors)?)
 }

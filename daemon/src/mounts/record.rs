@@ -80,7 +80,7 @@ pub(crate) struct Record {
     /// daemon recreates their mounts.
     #[serde(default)]
     pub(super) stay: bool,
-    /// The mounts that had mounts inside at the last stop (`binds::nested`).
+    /// The mounts that have had mounts inside (`binds::nested`).
     #[serde(default)]
     pub(super) nested: BTreeSet<u32>,
 }

@@ -9,7 +9,7 @@
 use super::fd_keeper::FdKeeper;
 use super::restart::Handed;
 use super::serve::Session;
-use super::{Held, Mounts, Record, Remembered, attacher, binds, inner, table, utab};
+use super::{Held, Mounts, Record, Remembered, attacher, binds, inner, spread, table, utab};
 use cluster::{BoxFuture, Layer};
 use fs::ops::Opens;
 use fuse::Begun;
@@ -61,8 +61,21 @@ impl Mounts {
     /// Notes whether descriptor keepers have all that the previous daemon has left. Call this
     /// before any wait for the cluster.
     pub(crate) fn note_fd_keepers(&self, handed: &[Handed], held: &[Held]) {
-        self.state.lock().came_with_fd_keepers = handed.len() + held.len() > 0
-            && handed.iter().all(|mount| mount.session.fd_keeper.is_some());
+        let keeps_files = |mount: &Handed| {
+            let Session {
+                fd_keeper,
+                mount_state,
+                ..
+            } = &mount.session;
+            fd_keeper.is_some() && self.fd_keepers.let_programs_wait(mount_state)
+        };
+        let inherited = handed.iter().flat_map(|mount| &mount.session.fd_keeper);
+        let found = held.iter().map(|held| &held.fd_keeper);
+
+        let mut state = self.state.lock();
+        state.came_with_fd_keepers =
+            handed.len() + held.len() > 0 && handed.iter().all(keeps_files);
+        state.awaited = inherited.chain(found).map(FdKeeper::process).collect();
     }
 
     /// Continues the mounts that the previous daemon has handed over or left to descriptor keepers,
@@ -230,17 +243,19 @@ impl Mounts {
 
         // Once the dead mount is gone, another file system can get its device number.
         let nested = self.state.lock().nested.clone();
-        let binds = dead.as_ref().map(|dead| {
-            (
-                dead.device,
-                tokio::task::block_in_place(|| binds::of(dead, &nested, &self.driver)),
-            )
+        let tables = tokio::task::block_in_place(binds::namespaces);
+        let replaced = dead.clone().map(|dead| {
+            let binds = binds::of(&dead, &tables, &nested, &self.driver);
+            (dead, binds)
         });
+        let covers = dead
+            .as_ref()
+            .is_some_and(|dead| spread::gives_more(dead, &tables, &nested));
         let at_first = self.options_at_first(&mounted, &options)?;
         let fs = mounted.fs.clone();
         let dir = mounted.dir.clone();
         let mounting = tokio::task::spawn_blocking(move || match dead {
-            Some(dead) => table::replace_dead(&dead.source, &dir, &at_first),
+            Some(dead) => table::replace_dead(&dead.source, &dir, &at_first, covers),
             None => table::mount_kernel(&fs, &dir, &at_first),
         });
         let Begun { fuse, detached } = mounting
@@ -248,7 +263,7 @@ impl Mounts {
             .context(|| "the daemon is stopping".into())??;
         let cover = table::mounted_at(&mounted.dir)?.map(|cover| cover.device);
         let attacher = detached
-            .map(|mount| attacher::start(mount, &mounted.dir, cover))
+            .map(|mount| attacher::start(mount, &mounted.dir, cover, covers))
             .transpose()?;
 
         let session = Session::new(fuse, attacher.is_some());
@@ -267,8 +282,14 @@ impl Mounts {
         }
 
         self.restore_inner(&mounted.dir, &options, inner).await?;
-        if let Some((dead, binds)) = binds {
-            self.rebind(&mounted, dead, binds).await;
+        if let Some((dead, binds)) = replaced {
+            // A mount on top of a private one is private.
+            if dead.shared.is_some() {
+                let _ = tokio::task::block_in_place(|| fuse::share(&mounted.dir));
+            }
+            self.rebind(&mounted, dead.device, binds).await;
+            self.state.lock().dead.push((dead, Vec::new()));
+            tokio::task::block_in_place(|| self.look_at_binds());
         }
         Ok(())
     }

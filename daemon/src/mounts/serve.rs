@@ -4,7 +4,7 @@ use super::fd_keeper::FdKeeper;
 use super::{Mounts, Remembered, Source, crash, stop, table};
 use cluster::config::{Level, SnapshotPoint, Work};
 use fs::FileSystem;
-use fuse::{EnableFlags, HiddenRoot, InheritedMount, MountHandle, MountState, ServeOptions};
+use fuse::{Delay, EnableFlags, HiddenRoot, InheritedMount, MountHandle, MountState, ServeOptions};
 use linux::mounts::Mounted;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use node::SnapshotHold;
@@ -37,6 +37,12 @@ pub(super) struct Session {
 }
 
 impl Session {
+    /// Whether the programs have waited in the descriptor keeper since a crash.
+    fn has_waited(&self) -> bool {
+        let predecessor = self.predecessor.as_ref();
+        predecessor.is_some_and(InheritedMount::is_of_crash) && !self.mount_state.is_unserved()
+    }
+
     pub(super) fn new(fuse: OwnedFd, is_detached: bool) -> Session {
         let mount_state = MountState::create()
             .inspect_err(|e| tracing::warn!("a mount will survive no restart and no crash: {e}"));
@@ -144,12 +150,18 @@ impl Mounts {
         }
 
         let (fs_id, opened) = self.node.filesystem(source.fs).await?;
+        session.mount_state.note_file_system(fs_id, opened.root());
         let continues = session.predecessor.is_some();
         let snapshot_hold = self.hold_pinned(fs_id, pinned, continues).await;
 
         let disk = self.node.sld().disk(fs_id);
         let mut serve = self.serve_options(disk, dir, &options, &session, pinned)?;
         serve.is_read_only = services::is_reserved(source.fs);
+        let shown = (fs_id, opened.root());
+        let mut succession = self.succession(fs, dir, continues, shown).await;
+        serve.ended = std::mem::take(&mut succession.ended);
+        let has_losses = continues || !serve.ended.is_empty();
+        let has_waited = session.has_waited();
 
         let Session {
             fuse,
@@ -159,9 +171,6 @@ impl Mounts {
             hidden_root,
         } = session;
         let for_fd_keeper = fuse.try_clone().context(what)?;
-        let has_crashed = predecessor
-            .as_ref()
-            .is_some_and(InheritedMount::is_of_crash);
         let opens_devices = serve.opens_devices.clone();
         let (handle, delay) = server.resume(fuse, serve, predecessor).context(what)?;
         let handle = Arc::new(Served {
@@ -169,17 +178,8 @@ impl Mounts {
             opens_devices,
         });
 
-        if let Err(failure) = until_greeted(fs, &handle).await {
-            drop(delay);
-            // A detached mount ends with its last descriptor. A mount on its directory is another
-            // one.
-            if hidden_root.is_none() {
-                stop::end(dir, None, handle).await;
-            }
-            return Err(failure);
-        }
-
-        if continues {
+        let delay = greet_or_end(fs, dir, &handle, delay, hidden_root.is_some()).await?;
+        if has_losses {
             self.find_blocked_programs().await;
         }
 
@@ -197,8 +197,10 @@ impl Mounts {
             for_fd_keeper,
             mount_state.clone(),
             fd_keeper,
-            has_crashed,
+            has_waited,
         );
+        succession.finish();
+
         let id = self.add(mounted, handle.clone());
         holds.insert(id, hold);
         drop(delay);
@@ -312,7 +314,13 @@ impl Mounts {
             .await
             .remove(&id)
             .and_then(|hold| hold.fd_keeper);
-        tokio::spawn(crash::release_when_saved(fd_keeper, fs, mount_state));
+        let state_files = this.state_files.clone();
+        tokio::spawn(crash::release_when_saved(
+            fd_keeper,
+            fs,
+            mount_state,
+            state_files,
+        ));
         if failure.is_none() && this.restore_aborted(id).await {
             return;
         }
@@ -383,6 +391,26 @@ impl Mounts {
         }
         Ok(())
     }
+}
+
+/// Like `until_greeted`. A failure ends the session.
+async fn greet_or_end(
+    fs: &str,
+    dir: &Path,
+    handle: &Arc<Served>,
+    delay: Delay,
+    is_detached: bool,
+) -> Outcome<Delay> {
+    let Err(failure) = until_greeted(fs, handle).await else {
+        return Ok(delay);
+    };
+
+    drop(delay);
+    // A detached mount ends with its last descriptor. A mount on its directory is another one.
+    if !is_detached {
+        stop::end(dir, handle.clone()).await;
+    }
+    Err(failure)
 }
 
 /// Waits until the kernel has started the session.

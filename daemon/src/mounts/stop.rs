@@ -1,7 +1,8 @@
-//! Stops serving the mounts, and leaves them in place.
+//! Stops serving the mounts, and leaves them to their descriptor keepers.
 
-use super::{Mounts, Remembered, Served, binds, table};
-use fuse::Unmount;
+use super::fd_keeper::FdKeeper;
+use super::{Mounts, Remembered, Served, table};
+use fuse::{MountState, Unmount};
 use node::Node;
 use std::path::Path;
 use std::process::Stdio;
@@ -11,34 +12,74 @@ use std::time::Duration;
 /// The timeout for each step when the daemon stops serving a mount.
 pub(super) const ENDING: Duration = Duration::from_secs(3);
 
+/// The mount states of a daemon that stops, each with its unsaved inodes.
+pub(crate) struct Unsaved(Vec<(Arc<MountState>, Vec<u64>)>);
+
+impl Unsaved {
+    /// The record has their loss now, so the next daemon must not add it again.
+    pub(crate) fn note_recorded(self) {
+        for (mount_state, inodes) in self.0 {
+            mount_state.note_recorded(inodes);
+        }
+    }
+}
+
 impl Mounts {
-    /// Stops serving all mounts, and leaves them in place.
+    /// Stops serving all mounts. Their calls return errors, and their connections stay.
     pub async fn stop(&self) {
-        // A descriptor keeper that is starting just now must exist before the daemon ends them all.
-        drop(self.holds().await);
+        for hold in self.holds().await.values_mut() {
+            let is_held = hold
+                .fd_keeper
+                .as_ref()
+                .is_some_and(|fd_keeper| self.fd_keepers.has(fd_keeper));
+            if !is_held && let Err(e) = self.renew(hold) {
+                self.report_unheld(hold, &e);
+            }
+        }
         let live: Vec<_> = {
             let mut state = self.state.lock();
             state.stopping = true;
             state.live.values().cloned().collect()
         };
-        let earlier = self.state.lock().nested.clone();
-        let nested = binds::nested(&earlier);
-        if nested != earlier {
-            self.state.lock().nested = nested;
-            self.remember();
-        }
+        tokio::task::block_in_place(|| self.look_at_binds());
 
-        self.keep_inner(live.iter().map(|(mounted, _)| &*mounted.dir).collect())
-            .await;
         let mut ending = tokio::task::JoinSet::new();
         for (mounted, handle) in live {
             let node = self.node.clone();
             ending.spawn(async move {
                 save_stores(&node, &mounted, &handle).await;
-                end(&mounted.dir, Some(&mounted.device), handle).await;
+                let idle = handle.stop();
+                if node.cluster().lease_valid() {
+                    let _ = tokio::time::timeout(ENDING, idle).await;
+                }
             });
         }
         while ending.join_next().await.is_some() {}
+    }
+
+    /// The changes that are not durable. A stop that has run out of time may not have reached all
+    /// mounts, so this stops the others.
+    pub(crate) async fn unsaved(&self) -> Unsaved {
+        let live = Vec::from_iter(self.state.lock().live.values().cloned());
+        for (_, handle) in live {
+            drop(handle.stop());
+        }
+
+        let mut all = Vec::new();
+        for hold in self.holds().await.values() {
+            let inodes = hold.mount_state.unsaved().into_keys().collect();
+            all.push((hold.mount_state.clone(), inodes));
+        }
+        Unsaved(all)
+    }
+
+    /// Leaves all mounts unserved, also those that this daemon has not reached.
+    pub(crate) async fn leave_to_fd_keepers(&self) {
+        let holds = self.holds().await;
+        let fd_keepers = holds.values().flat_map(|hold| &hold.fd_keeper);
+        let served = Vec::from_iter(fd_keepers.map(FdKeeper::process));
+        let awaited = self.state.lock().awaited.clone();
+        tokio::task::block_in_place(|| self.fd_keepers.leave(&served, &awaited));
     }
 }
 
@@ -86,9 +127,9 @@ async fn save_stores(node: &Node, mounted: &Remembered, handle: &Served) {
     }
 }
 
-/// Stops serving a mount, and leaves it in place.
-pub(super) async fn end(dir: &Path, device: Option<&String>, handle: Arc<Served>) {
-    if !is_seen(dir, device) {
+/// Ends the connection of a mount, and leaves it in place.
+pub(super) async fn end(dir: &Path, handle: Arc<Served>) {
+    if !is_seen(dir, None) {
         return tracing::warn!(
             "cannot find the mount on {}: pulsard serves it until it exits",
             dir.display()

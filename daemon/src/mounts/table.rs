@@ -85,9 +85,19 @@ pub fn mount_kernel(source: &str, dir: &Path, options: &MountOptions) -> Outcome
     })
 }
 
-/// Replaces a mount that no daemon serves. The directory below stays covered at every moment.
-pub fn replace_dead(source: &str, dir: &Path, options: &MountOptions) -> Outcome<Begun> {
-    let replaced = fuse::replace(source, dir, &options.parsed, true);
+/// Replaces a mount that no daemon serves. The directory below stays covered at every moment. With
+/// `covers`, the dead mount stays below, and no other namespace sees a change.
+pub fn replace_dead(
+    source: &str,
+    dir: &Path,
+    options: &MountOptions,
+    covers: bool,
+) -> Outcome<Begun> {
+    let replaced = if covers {
+        fuse::cover(source, dir, &options.parsed)
+    } else {
+        fuse::replace(source, dir, &options.parsed, true)
+    };
     replaced.context(|| {
         format!(
             "cannot replace the dead mount of {source} on {}",

@@ -3,6 +3,7 @@
 //! The kernel says little about the purpose of a request, or about its caller. [`Thread`] reads the
 //! missing facts from `/proc`.
 
+mod descriptors;
 pub(super) mod loss_reports;
 pub(super) mod permissions;
 mod polling;

@@ -206,7 +206,7 @@ impl Device {
     }
 
     /// Drops all pages (and the attributes). Waits for requests that hold pages.
-    fn purge_pages(&self, ino: u64) -> io::Result<bool> {
+    pub(crate) fn purge_pages(&self, ino: u64) -> io::Result<bool> {
         has_inode(self.send(FUSE_NOTIFY_INVAL_INODE, &[ino, 0, 0]))
     }
 }

@@ -41,6 +41,15 @@ pub(crate) fn clone_device(device: RawFd, flags: OFlag) -> io::Result<OwnedFd> {
     Ok(own)
 }
 
+/// Opens another descriptor of a mount's connection. The connection lives while any is open. When
+/// one closes, the kernel fails the unanswered requests that a process has read through it.
+///
+/// # Errors
+/// Those of opening /dev/fuse.
+pub fn another_descriptor(fuse: &OwnedFd) -> io::Result<OwnedFd> {
+    clone_device(fuse.as_raw_fd(), OFlag::empty())
+}
+
 /// Gives the calling thread its own descriptor table. Returns a new descriptor of the mount that
 /// `device` belongs to.
 ///

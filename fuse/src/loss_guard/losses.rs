@@ -9,7 +9,7 @@
 //!   - Other programs could share memory with a witness. They cannot open it for reading until the
 //!     handles that could also write are closed.
 //! - A lock: all handles of the file fail, and so does each change by the lock's program, until the
-//!   handle is closed.
+//!   handle is closed. On a dead mount, only `/proc` shows that.
 //! - Any finished call:
 //!   - Each change by its session fails, until `BLOCKED_TIME` after the first refusal.
 //!   - Each process of that session that lived at the loss gets at least one error.
@@ -30,7 +30,7 @@
 use super::BlockReason;
 use super::groups::RefusedGroups;
 use crate::caller::{Actor, Program, SessionId, Ticks};
-use crate::outlive::mount_state::{Fact, Mirrored, MountState, Report, Seen};
+use crate::outlive::mount_state::{Fact, Mirrored, MountState, Report, Seen, StrandedLock};
 use crate::requests::handles;
 use foldhash::HashMap;
 use fs::Ino;
@@ -64,6 +64,8 @@ pub(crate) struct Losses {
     witnesses: Mirrored<(Ino, Program), (Ticks, u64)>,
     /// The programs that have lost the locks of these handles.
     locks: Mirrored<(Program, u64), Ino>,
+    /// The locks that programs have lost with an earlier mount.
+    stranded: Mirrored<StrandedLock, ()>,
     /// Each with the time of the loss, and an inode that it had changed.
     sessions: Mirrored<SessionId, (Ticks, Ino)>,
     /// When each of these sessions got its first error, and which of its processes have got one.
@@ -109,6 +111,7 @@ impl Losses {
                 handle,
                 program,
             }),
+            stranded: Mirrored::new(mount_state, |lock, ()| Fact::StrandedLock(lock)),
             sessions: Mirrored::new(mount_state, |session, (at, ino)| Fact::Blocked {
                 session: session.0,
                 at: at.0,
@@ -169,6 +172,7 @@ impl Losses {
                     handle,
                     program,
                 } => self.locks.insert((program, handle), ino),
+                Fact::StrandedLock(lock) => self.strand(lock),
                 Fact::Blocked { session, at, ino } => {
                     self.sessions.insert(SessionId(session), (Ticks(at), ino))
                 }
@@ -345,6 +349,23 @@ impl Losses {
         self.locks.insert((program, handle), ino);
     }
 
+    /// A program has lost a lock with an earlier mount.
+    pub(crate) fn strand(&mut self, lock: StrandedLock) {
+        // Such a block would never end.
+        if lock.program != Program::UNKNOWN {
+            self.stranded.insert(lock, ());
+        }
+    }
+
+    pub(super) fn stranded(&self) -> Vec<StrandedLock> {
+        self.stranded.keys().copied().collect()
+    }
+
+    /// The program has closed the file of such a lock.
+    pub(super) fn close_stranded(&mut self, lock: StrandedLock) {
+        self.stranded.remove(&lock);
+    }
+
     /// The `fsync` of each handle that can write these files must report a loss.
     pub(crate) fn owe(&mut self, files: &BTreeSet<Ino>) {
         self.are_acknowledged = false;
@@ -382,6 +403,7 @@ impl Losses {
         self.groups.take();
         self.witnesses.retain(|_, _| false);
         self.locks.retain(|_, _| false);
+        self.stranded.retain(|_, ()| false);
         self.sessions.retain(|_, _| false);
         self.processes.retain(|_, _| false);
         for handle in Vec::from_iter(self.spoiled.keys().copied()) {
@@ -468,11 +490,9 @@ impl Losses {
     }
 
     fn lost_lock(&self, actor: &Actor) -> Option<Program> {
-        actor.programs().find(|program| {
-            self.locks
-                .range((*program, 0)..=(*program, u64::MAX))
-                .next()
-                .is_some()
+        actor.programs().find(|&program| {
+            let mut locks = self.locks.range((program, 0)..=(program, u64::MAX));
+            locks.next().is_some() || self.stranded.keys().any(|lock| lock.program == program)
         })
     }
 
@@ -551,6 +571,10 @@ impl Losses {
             .locks
             .iter()
             .map(|((program, _), ino)| (BlockReason::LostLock, *program, *ino));
+        let stranded = self
+            .stranded
+            .keys()
+            .map(|lock| (BlockReason::LostLock, lock.program, lock.ino));
         let shared = self
             .spoiled
             .iter()
@@ -558,6 +582,7 @@ impl Losses {
             .filter_map(|((_, handle), _)| self.open.get(handle));
         let programs = by_files
             .chain(by_locks)
+            .chain(stranded)
             .chain(shared.map(|(ino, program)| (BlockReason::SpoiledFile, *program, *ino)));
         let programs = programs.map(|(reason, program, ino)| {
             (
@@ -598,6 +623,7 @@ impl Losses {
     /// Whether `tidy` can end anything.
     pub(super) fn has_subjects(&self) -> bool {
         !(self.witnesses.is_empty()
+            && self.stranded.is_empty()
             && self.sessions.is_empty()
             && self.processes.is_empty()
             && self.refused.is_empty())

@@ -171,6 +171,20 @@ impl LossGuard {
         });
     }
 
+    /// Makes all handles fail that are open now.
+    pub(super) fn spoil_all(&self) {
+        self.spoiling(|losses| losses.spoil_handles(|_, _| true));
+    }
+
+    /// The spoiled handles of a file. A look at them does not count as a refusal.
+    pub(crate) fn spoiled_of(&self, node: u64) -> Vec<FileHandle> {
+        let losses = self.losses();
+        losses
+            .spoiled_of(Ino(node))
+            .map(|(handle, _)| FileHandle(handle))
+            .collect()
+    }
+
     /// A file's handles up to the number `last` belong to a generation that is gone.
     pub(super) fn retire(&self, ino: Ino, last: u64) {
         self.spoiling(|losses| losses.retire(ino, last));

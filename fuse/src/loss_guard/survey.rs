@@ -3,6 +3,7 @@
 use super::losses::Subject;
 use super::{BlockedProgram, LossGuard};
 use crate::caller::{Census, Fate, LOOK_MAX, OldestProcess, Program, Thread, Ticks};
+use crate::outlive::ended::still_open;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,6 +76,27 @@ impl LossGuard {
 
         if !census.has_failed && !second.has_failed {
             self.losses().tidy(&since, now);
+            self.forget_closed_locks([&mut census, &mut second]);
+        }
+    }
+
+    /// Unblocks the programs that have closed their lock files on a dead mount.
+    fn forget_closed_locks(&self, mut censuses: [&mut Census; 2]) {
+        let stranded = self.losses().stranded();
+        for locks in stranded.chunk_by(|one, next| one.program == next.program) {
+            let mut closed = locks.to_vec();
+            for census in &mut censuses {
+                if closed.is_empty() {
+                    break;
+                }
+                let members = census.members(locks[0].program).iter().copied();
+                let open = still_open(members, closed.iter().copied());
+                closed.retain(|lock| !open.contains(lock) && !census.has_failed);
+            }
+
+            for lock in closed {
+                self.losses().close_stranded(lock);
+            }
         }
     }
 

@@ -30,7 +30,7 @@ mod replace;
 pub use detached::{Child, Detached};
 pub use kernel_lacks::kernel_lacks;
 pub use options::{MountOptions, UnknownOption, split_options};
-pub use replace::replace;
+pub use replace::{cover, replace, share};
 
 /// Maximum number of bytes in one READ or WRITE.
 pub const TRANSFER_MAX: u32 = 1024 * 1024;

@@ -13,6 +13,7 @@
 
 use super::detached::put;
 use super::{Begun, Child, MountOptions, Unmount, begin, count, mount_plain, unmount};
+use nix::mount::MsFlags;
 use rustix::fs::CWD;
 use rustix::mount::{MoveMountFlags, OpenTreeFlags, open_tree};
 use std::io;
@@ -43,6 +44,32 @@ pub fn replace(
         lower(directory)?;
     }
     Ok(begun)
+}
+
+/// Mounts like [`begin`], on top of the dead mount on that directory. The kernel passes this on to
+/// no other place, so sandboxes keep their covers and their flags.
+///
+/// # Errors
+/// Those of [`begin`].
+pub fn cover(source: &str, directory: &Path, options: &MountOptions) -> io::Result<Begun> {
+    while count(directory)? > 1 {
+        unmount(directory, Unmount::Abort)?;
+    }
+    set_propagation(directory, MsFlags::MS_PRIVATE)?;
+    begin(source, directory, options)
+}
+
+/// Lets a mount of [`cover`] pass its inner mounts on to its later binds.
+///
+/// # Errors
+/// Those of `mount(2)`.
+pub fn share(directory: &Path) -> io::Result<()> {
+    set_propagation(directory, MsFlags::MS_SHARED)
+}
+
+fn set_propagation(directory: &Path, kind: MsFlags) -> io::Result<()> {
+    let none = None::<&str>;
+    Ok(nix::mount::mount(none, directory, none, kind, none)?)
 }
 
 impl Child {

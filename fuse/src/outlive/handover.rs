@@ -12,6 +12,7 @@
 //! (`sld::SavedLocks`).
 
 use super::mount_state::MountState;
+use crate::caller::Ticks;
 use crate::kernel::cached::saved::Removed;
 use crate::kernel::invalidate::Device;
 use crate::kernel::resume::Greeting;
@@ -64,6 +65,10 @@ pub(crate) trait Pausable: Peer {
     /// A descriptor of /dev/fuse and the mount's device, if the mount is visible from here.
     fn device(&self) -> Option<(OwnedFd, linux::Device)>;
     fn save(&self, can_replay: bool) -> io::Result<Passed>;
+    /// See [`crate::MountHandle::stop`].
+    fn stop(&self);
+    /// When the mount has last returned from a stop.
+    fn resumed_at(&self) -> Option<Ticks>;
 }
 
 impl Pausable for Context {
@@ -81,6 +86,21 @@ impl Pausable for Context {
             .duplicate()
             .ok()
             .zip(self.invalidator.device_number())
+    }
+
+    fn stop(&self) {
+        self.stop_serving();
+
+        // The collector finds any blocks that are still allocated when the disk stops.
+        let fs = self.fs.clone();
+        self.runtime.spawn(async move {
+            fs.let_go(true).await;
+            fs.free_removed().await;
+        });
+    }
+
+    fn resumed_at(&self) -> Option<Ticks> {
+        self.last_resumed()
     }
 
     fn save(&self, can_replay: bool) -> io::Result<Passed> {

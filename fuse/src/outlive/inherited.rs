@@ -24,7 +24,7 @@ use std::io;
 
 /// The state of a mount without its daemon.
 pub struct InheritedMount {
-    /// `None` after a crash.
+    /// `None` after a crash or a stop.
     saved_mount: Option<SavedMount>,
     greeting: Greeting,
     unanswered: Vec<Unanswered>,
@@ -41,6 +41,14 @@ fn files(facts: &[Fact]) -> impl Iterator<Item = (FileHandle, u64)> {
             None
         }
     })
+}
+
+/// A program that is younger than this daemon has started afresh.
+pub(super) fn daemon_started() -> Ticks {
+    Thread(std::process::id())
+        .started()
+        .filter(|at| at.0 > 0)
+        .unwrap_or_else(Ticks::now)
 }
 
 impl InheritedMount {
@@ -86,7 +94,7 @@ impl InheritedMount {
         })
     }
 
-    /// Whether the previous daemon has crashed.
+    /// Whether the previous daemon has crashed or stopped, and has handed nothing over.
     pub fn is_of_crash(&self) -> bool {
         self.saved_mount.is_none()
     }
@@ -186,12 +194,10 @@ impl Context {
         self.loss_guard.restore(&inherited.facts);
         self.restore_losses();
 
-        // A program that is younger than this daemon has started afresh.
-        let daemon_started = Thread(std::process::id())
-            .started()
-            .filter(|at| at.0 > 0)
-            .unwrap_or_else(Ticks::now);
-        self.loss_guard.undo(&inherited.facts, daemon_started);
+        let unserved_since = self.mount_state.unserved().map(|(at, _)| at);
+        let lost_at = unserved_since.unwrap_or_else(daemon_started);
+        self.loss_guard.undo(&inherited.facts, lost_at);
+        self.resume_after_stops(&inherited.facts);
 
         let was_dead = has_crashed || !self.has_inherited_locks();
         if was_dead {
@@ -199,7 +205,7 @@ impl Context {
         }
 
         self.revive_locks(&inherited, locked_files, was_dead);
-        self.lose_unsaved_calls(&inherited);
+        self.lose_unsaved_calls(&inherited.facts);
 
         if has_crashed {
             // The kernel keeps access lists until it gets an invalidation, and the crashed daemon
@@ -247,11 +253,12 @@ impl Context {
     }
 
     /// Turns the calls that the previous daemon had not made durable into losses.
-    fn lose_unsaved_calls(&self, inherited: &InheritedMount) {
-        self.loss_guard.inherit_loss(&inherited.facts);
-        let unsaved = inherited.unsaved.iter().copied().map(ObjectId::Inode);
-        self.fs.disk().inherit_losses(&Vec::from_iter(unsaved));
-        for fact in inherited.facts.iter().filter(|fact| fact.is_pending()) {
+    pub(super) fn lose_unsaved_calls(&self, facts: &[Fact]) {
+        self.loss_guard.inherit_loss(facts);
+        let unsaved = BTreeSet::from_iter(facts.iter().filter_map(|fact| fact.unsaved()));
+        let unsaved = Vec::from_iter(unsaved.into_iter().map(ObjectId::Inode));
+        self.fs.disk().inherit_losses(&unsaved);
+        for fact in facts.iter().filter(|fact| fact.is_pending()) {
             self.mount_state.erase(*fact);
         }
     }

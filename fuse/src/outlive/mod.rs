@@ -6,18 +6,25 @@
 //!    planned restart pauses the mount instead, and makes all changes durable (`handover`).
 //! 3. The next daemon reads the [`InheritedMount`] of the mount from the mount state, and continues
 //!    with the same mount state.
+//! 4. After a stop, or if programs cannot wait any longer, the mount is *unserved*: the descriptor
+//!    keeper answers with errors. The next daemon continues the mount too, but not its open files.
+//! 5. If the connection has ended, a file still has a copy of the mount state. A new mount takes
+//!    the losses from there ([`EndedMount`]).
 //!
 //! Invariant: a crash loses the changes that were not durable, but never silently.
 //!
 //! Excludes: the descriptor keeper's process and its socket (the daemon).
 
+pub(super) mod ended;
 pub(super) mod handover;
 mod inherited;
 pub(super) mod mount_state;
 mod old_tables;
 mod slots;
+pub(super) mod unserved;
 mod waiting;
 
+pub use ended::EndedMount;
 pub use inherited::InheritedMount;
 pub use mount_state::MountState;
 pub use old_tables::OldTables;

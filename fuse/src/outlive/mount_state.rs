@@ -8,6 +8,8 @@
 //! - A descriptor keeper may be older than the daemon. It skips the kinds of facts that it does not
 //!   know, and the words that it does not use. Any other change of the encoding needs a new
 //!   `MAGIC`.
+//! - The memory ends with its last process. So a named file has a copy of the facts, without the
+//!   kernel's inodes and names. A full file system costs only that copy.
 //!
 //! Excludes: what the next daemon concludes from the facts (`inherited`).
 
@@ -17,24 +19,27 @@ mod names;
 pub(crate) use mirrored::Mirrored;
 pub(crate) use names::CachedName;
 
-use super::slots::{self, Slots, Words};
+use super::slots::{Slots, Words};
 use crate::caller::{Program, Ticks};
 use crate::kernel::resume::Greeting;
 use crate::requests::handles;
-use cluster::Epoch;
 use cluster::config::SnapshotPoint;
+use cluster::{Epoch, FsId};
 use foldhash::HashMap;
 use fs::Ino;
 use fuser::FileHandle;
+use linux::Device;
 use parking_lot::Mutex;
 use sld::locks::{LockKind, LockRange, LockSpace, LockTarget};
 use sld::{Claim, ObjectId};
 use std::collections::BTreeMap;
 use std::collections::hash_map::Entry;
+use std::fs::File;
 use std::io;
 use std::num::NonZeroU32;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 
 const MAGIC: u64 = u64::from_le_bytes(*b"ledger 1");
 
@@ -119,6 +124,29 @@ pub(crate) enum Fact {
     HiddenRoot,
     /// The mount shows this snapshot. Its name may belong to another one by now.
     Pinned(SnapshotPoint),
+    /// Since the time `at`, calls fail instead of waiting for a daemon. `is_stop`: no crash is the
+    /// reason.
+    Unserved { at: Ticks, is_stop: bool },
+    /// A daemon has served such a mount again since the time `at`. The handles with a number below
+    /// `first` are from before.
+    Resumed { at: Ticks, first: u64 },
+    /// The kernel has released a handle while the mount was unserved.
+    Closed { handle: u64 },
+    /// The node's record of losses has this unsaved inode already, or a note for it does.
+    Recorded { ino: u64 },
+    /// A program has lost a lock together with the mount that this one has replaced.
+    StrandedLock(StrandedLock),
+    /// The mount shows this file system. Its name may belong to another one after a stop.
+    Shows { fs: u64, root: Ino },
+}
+
+/// A lock on a mount whose connection has ended. The kernel reports no `close` there.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct StrandedLock {
+    pub(crate) program: Program,
+    pub(crate) ino: Ino,
+    /// The dead mount's device, if the daemon has seen that mount.
+    pub(crate) device: Option<Device>,
 }
 
 /// A program that would see a file go back if a call were lost.
@@ -185,7 +213,16 @@ mod kind {
     pub(super) const WITNESS: u64 = 25;
     pub(super) const UNTOLD: u64 = 26;
     pub(super) const STAMP: u64 = 27;
+    pub(super) const UNSERVED: u64 = 28;
+    pub(super) const RESUMED: u64 = 29;
+    pub(super) const CLOSED: u64 = 30;
+    pub(super) const RECORDED: u64 = 31;
+    pub(super) const STRANDED_LOCK: u64 = 32;
+    pub(super) const SHOWS: u64 = 33;
 }
+
+/// No mount has this device.
+const NO_DEVICE: Device = Device(0, 0);
 
 /// The first word of a lock has this bit if `flock` has taken it.
 const LOCK_IS_FLOCK: u64 = 1 << 8;
@@ -318,6 +355,21 @@ impl Fact {
                 node,
                 changed: (seconds, nanos),
             } => [kind::STAMP, node, seconds.cast_unsigned(), nanos.into(), 0],
+            Fact::Unserved { at, is_stop } => [kind::UNSERVED, at.0, is_stop.into(), 0, 0],
+            Fact::Resumed { at, first } => [kind::RESUMED, at.0, first, 0, 0],
+            Fact::Shows { fs, root } => [kind::SHOWS, fs, root.0, 0, 0],
+            Fact::Closed { handle } => [kind::CLOSED, handle, 0, 0, 0],
+            Fact::Recorded { ino } => [kind::RECORDED, ino, 0, 0, 0],
+            Fact::StrandedLock(lock) => {
+                let Device(major, minor) = lock.device.unwrap_or(NO_DEVICE);
+                [
+                    kind::STRANDED_LOCK,
+                    lock.ino.0,
+                    lock.program.0,
+                    major.into(),
+                    minor.into(),
+                ]
+            }
         }
     }
 
@@ -400,13 +452,36 @@ impl Fact {
                 node: a,
                 changed: (b.cast_signed(), c as u32),
             },
+            kind::UNSERVED => Fact::Unserved {
+                at: Ticks(a),
+                is_stop: b != 0,
+            },
+            kind::RESUMED => Fact::Resumed {
+                at: Ticks(a),
+                first: b,
+            },
+            kind::SHOWS => Fact::Shows {
+                fs: a,
+                root: Ino(b),
+            },
+            kind::CLOSED => Fact::Closed { handle: a },
+            kind::RECORDED => Fact::Recorded { ino: a },
+            kind::STRANDED_LOCK => Fact::StrandedLock(StrandedLock {
+                program: Program(b),
+                ino: Ino(a),
+                device: Some(Device(c as u32, d as u32)).filter(|device| *device != NO_DEVICE),
+            }),
             _ => return None,
         })
     }
 
     /// Whether the fact describes a call that is not durable.
     pub(crate) fn is_pending(self) -> bool {
-        self.unsaved().is_some() || matches!(self, Fact::Author { .. } | Fact::Seen(_))
+        self.unsaved().is_some()
+            || matches!(
+                self,
+                Fact::Author { .. } | Fact::Seen(_) | Fact::Recorded { .. }
+            )
     }
 
     /// The inode that such a call has changed.
@@ -429,6 +504,10 @@ pub struct MountState {
     slots: Option<Slots>,
     facts: Mutex<HashMap<Fact, Slot>>,
     free: Mutex<Vec<Slot>>,
+    /// The facts in a named file. It changes only under the lock of `facts`.
+    copy: OnceLock<Box<MountState>>,
+    /// Whether the kernel's connection has ended.
+    has_ended: AtomicBool,
 }
 
 fn head(slots: &Slots, word: Head) -> &AtomicU64 {
@@ -439,7 +518,7 @@ fn head(slots: &Slots, word: Head) -> &AtomicU64 {
 fn used(slots: &Slots) -> impl Iterator<Item = (Slot, Words)> {
     let last = head(slots, Head::Last)
         .load(SeqCst)
-        .min((slots::COUNT - 1).into()) as u32;
+        .min((slots.reserved() - 1).into()) as u32;
     (1..=last)
         .filter_map(NonZeroU32::new)
         .map(|number| (Slot(number), slots.read(number.get())))
@@ -451,12 +530,40 @@ impl MountState {
     /// # Errors
     /// If no descriptor or address space is left.
     pub fn create() -> io::Result<MountState> {
-        let slots = Slots::create()?;
+        Slots::create().map(MountState::empty)
+    }
+
+    fn empty(slots: Slots) -> MountState {
         head(&slots, Head::Magic).store(MAGIC, SeqCst);
-        Ok(MountState {
+        MountState {
             slots: Some(slots),
             ..MountState::default()
-        })
+        }
+    }
+
+    /// From now on, this empty file has a copy of all facts.
+    ///
+    /// # Errors
+    /// If its file system is full.
+    pub fn copy_to(&self, file: File) -> io::Result<()> {
+        let copy = MountState::empty(Slots::in_file(file)?);
+        copy.sign(self.signature());
+
+        let facts = self.facts.lock();
+        for fact in facts.keys() {
+            copy.note(*fact);
+        }
+        self.copy
+            .set(Box::new(copy))
+            .map_err(|_| io::Error::other("the mount state has a copy already"))
+    }
+
+    /// Opens a file of [`MountState::copy_to`].
+    ///
+    /// # Errors
+    /// If the copy is incomplete, or has another version.
+    pub fn open_copy(file: File) -> io::Result<MountState> {
+        MountState::read(Slots::in_file(file)?)
     }
 
     /// Opens the mount state that another process has kept.
@@ -464,7 +571,10 @@ impl MountState {
     /// # Errors
     /// If the mount state is incomplete, or has another version.
     pub fn open(fd: BorrowedFd<'_>) -> io::Result<MountState> {
-        let slots = Slots::open(fd.try_clone_to_owned()?)?;
+        MountState::read(Slots::open(fd.try_clone_to_owned()?)?)
+    }
+
+    fn read(slots: Slots) -> io::Result<MountState> {
         if head(&slots, Head::Magic).load(SeqCst) != MAGIC {
             return Err(io::Error::other(
                 "the mount state has overflowed, or comes from a version that is too different",
@@ -482,17 +592,24 @@ impl MountState {
             slots: Some(slots),
             facts: facts.into(),
             free: free.into(),
+            ..MountState::default()
         })
     }
 
-    /// A descriptor for the descriptor keeper. `None` if the mount cannot survive a crash, as
-    /// before Linux 6.9.
-    pub fn share(&self) -> Option<OwnedFd> {
-        self.greeting().filter(|greeting| greeting.can_resend())?;
-        self.descriptor()
+    /// A number that names the mount for all daemons.
+    pub fn id(&self) -> Option<u64> {
+        let found = nix::sys::stat::fstat(self.slots.as_ref()?).ok()?;
+        Some(found.st_ino)
     }
 
-    pub(super) fn descriptor(&self) -> Option<OwnedFd> {
+    /// Whether the kernel can repeat the requests that a crashed daemon had received, as Linux can
+    /// since 6.9.
+    pub fn can_resend(&self) -> bool {
+        self.greeting().is_some_and(Greeting::can_resend)
+    }
+
+    /// A descriptor for another process.
+    pub fn descriptor(&self) -> Option<OwnedFd> {
         self.slots.as_ref()?.as_fd().try_clone_to_owned().ok()
     }
 
@@ -512,7 +629,7 @@ impl MountState {
         let unused = || {
             let number = u32::try_from(head(slots, Head::Last).fetch_add(1, SeqCst) + 1).ok();
             number
-                .filter(|number| *number < slots::COUNT)
+                .filter(|number| slots.reserve(*number).is_ok())
                 .and_then(NonZeroU32::new)
                 .map(Slot)
         };
@@ -538,12 +655,84 @@ impl MountState {
             && let Some(slot) = self.add(fact.encode())
         {
             entry.insert(slot);
+            if let Some(copy) = self.copy.get() {
+                copy.note(fact);
+            }
         }
     }
 
     pub(crate) fn erase(&self, fact: Fact) {
         let mut facts = self.facts.lock();
         self.vacate(facts.remove(&fact));
+        if let Some(copy) = self.copy.get()
+            && (fact.is_pending() || !self.has_ended.load(SeqCst))
+        {
+            copy.erase(fact);
+        }
+    }
+
+    /// The kernel's connection has ended. The daemon drops the handles and the locks, but the copy
+    /// keeps them, because programs may still believe in them.
+    pub(crate) fn end(&self) {
+        self.has_ended.store(true, SeqCst);
+    }
+
+    /// Since when calls fail instead of waiting for a daemon, and whether a stop is the reason.
+    pub(super) fn unserved(&self) -> Option<(Ticks, bool)> {
+        self.facts().into_iter().find_map(|fact| match fact {
+            Fact::Unserved { at, is_stop } => Some((at, is_stop)),
+            _ => None,
+        })
+    }
+
+    /// Whether calls fail instead of waiting for a daemon. No open file survives that.
+    pub fn is_unserved(&self) -> bool {
+        self.unserved().is_some()
+    }
+
+    /// Whether the last daemon has stopped, and has not crashed.
+    pub fn is_stopped(&self) -> bool {
+        self.unserved().is_some_and(|(_, is_stop)| is_stop)
+    }
+
+    /// From now on, calls fail instead of waiting for a daemon.
+    pub fn leave_unserved(&self, is_stop: bool) {
+        if !self.is_unserved() {
+            let at = Ticks::now();
+            self.note(Fact::Unserved { at, is_stop });
+        }
+    }
+
+    /// Notes which file system the mount shows.
+    pub fn note_file_system(&self, id: FsId, root: Ino) {
+        self.note(Fact::Shows {
+            fs: id.0.into(),
+            root,
+        });
+    }
+
+    /// Whether the mount has shown another file system than this one.
+    pub fn shows_other_than(&self, id: FsId, root: Ino) -> bool {
+        let this = Fact::Shows {
+            fs: id.0.into(),
+            root,
+        };
+        let is_other = |fact: &Fact| matches!(fact, Fact::Shows { .. }) && *fact != this;
+        self.facts().iter().any(is_other)
+    }
+
+    /// Like [`MountState::unsaved`], without the inodes whose loss has a record.
+    pub fn unrecorded(&self) -> BTreeMap<u64, Option<u64>> {
+        let mut inodes = self.unsaved();
+        inodes.retain(|&ino, _| !self.has(Fact::Recorded { ino }));
+        inodes
+    }
+
+    /// Notes that the loss of these inodes has a record.
+    pub fn note_recorded(&self, inodes: impl IntoIterator<Item = u64>) {
+        for ino in inodes {
+            self.note(Fact::Recorded { ino });
+        }
     }
 
     pub(super) fn has(&self, fact: Fact) -> bool {
@@ -679,7 +868,34 @@ mod tests {
     mod layout;
 
     use super::*;
+    use crate::outlive::slots;
     use std::collections::HashSet;
+
+    #[test]
+    fn the_copy_outlives_the_memory() {
+        let file = tempfile::tempfile().unwrap();
+        let copied = || {
+            let copy = MountState::open_copy(file.try_clone().unwrap()).unwrap();
+            HashSet::<Fact>::from_iter(copy.facts())
+        };
+        let open = |handle| Fact::Open { handle, node: 2 };
+        let unsaved = Fact::Unsaved { ino: 2 };
+
+        let mount_state = MountState::create().unwrap();
+        mount_state.note(unsaved);
+        mount_state.copy_to(file.try_clone().unwrap()).unwrap();
+        for handle in 0..10_000 {
+            mount_state.note(open(handle));
+        }
+        mount_state.erase(open(0));
+        assert_eq!(copied(), HashSet::from_iter(mount_state.facts()));
+
+        mount_state.end();
+        mount_state.erase(open(1));
+        mount_state.erase(unsaved);
+        drop(mount_state);
+        assert_eq!(copied(), (1..10_000).map(open).collect());
+    }
 
     #[test]
     fn another_process_finds_the_same_facts() {

@@ -5,6 +5,7 @@
 //!
 //! Excludes: what the words mean, and which slots are free (`mount_state`).
 
+use nix::fcntl::posix_fallocate;
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::mman::{MapFlags, MmapAdvise, ProtFlags, madvise, mmap, munmap};
 use std::fs::File;
@@ -12,7 +13,7 @@ use std::io;
 use std::num::NonZeroUsize;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::ptr::NonNull;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 pub(crate) type Words = [u64; 5];
 type Slot = [AtomicU64; 5];
@@ -24,10 +25,14 @@ pub(super) const COUNT: u32 = if cfg!(target_pointer_width = "64") {
     1 << 22
 };
 const BYTES: NonZeroUsize = NonZeroUsize::new(COUNT as usize * size_of::<Slot>()).unwrap();
+/// A named file grows by this many slots at a time.
+const GROWTH: u32 = 1 << 12;
 
 #[derive(Debug)]
 pub(super) struct Slots {
     file: File,
+    /// The number of slots that have space in the file. A store into any other raises `SIGBUS`.
+    reserved: AtomicU32,
     start: NonNull<Slot>,
 }
 
@@ -51,8 +56,21 @@ impl Slots {
             ));
         }
 
-        // SAFETY: the kernel chooses an unused address. The file has the size of the mapping, and
-        // no process truncates it.
+        Slots::map(file, COUNT)
+    }
+
+    /// The slots in a named file, which may be empty. Its file system can run full, so it grows
+    /// only by [`Slots::reserve`].
+    pub(super) fn in_file(file: File) -> io::Result<Slots> {
+        let present = file.metadata()?.len() / size_of::<Slot>() as u64;
+        let slots = Slots::map(file, present.min(COUNT.into()) as u32)?;
+        slots.reserve(0)?;
+        Ok(slots)
+    }
+
+    fn map(file: File, reserved: u32) -> io::Result<Slots> {
+        // SAFETY: the kernel chooses an unused address. Callers use only the reserved slots, and no
+        // process truncates the file.
         let start = unsafe {
             mmap(
                 None,
@@ -68,8 +86,30 @@ impl Slots {
         let _ = unsafe { madvise(start, BYTES.get(), MmapAdvise::MADV_DONTDUMP) };
         Ok(Slots {
             file,
+            reserved: reserved.into(),
             start: start.cast(),
         })
+    }
+
+    /// The number of slots that callers may use.
+    pub(super) fn reserved(&self) -> u32 {
+        self.reserved.load(Ordering::Acquire)
+    }
+
+    /// Makes sure that a slot has space.
+    pub(super) fn reserve(&self, number: u32) -> io::Result<()> {
+        if number < self.reserved() {
+            return Ok(());
+        }
+        if number >= COUNT {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+
+        let count = (number + 1).next_multiple_of(GROWTH);
+        let bytes = count as usize * size_of::<Slot>();
+        posix_fallocate(&self.file, 0, bytes.try_into().map_err(io::Error::other)?)?;
+        self.reserved.fetch_max(count, Ordering::AcqRel);
+        Ok(())
     }
 
     pub(super) fn slot(&self, number: u32) -> &Slot {

@@ -1,6 +1,6 @@
-//! Keeps the requests of a mount waiting while it has no daemon.
+//! Keeps the requests of a mount waiting while it has no daemon, or refuses them.
 //!
-//! The descriptor keeper answers only the requests that must not wait:
+//! After a crash, the descriptor keeper answers only the requests that must not wait:
 //!
 //! - A change that the crashed daemon had received. It may have taken effect, and a repeated append
 //!   would write twice.
@@ -13,14 +13,18 @@
 //!
 //! All others return to the kernel's queue for the next daemon. The descriptor keeper drops FORGET,
 //! which costs that daemon one idle record.
+//!
+//! Once the mount is unserved, the descriptor keeper empties the kernel's caches, because no lease
+//! covers them. It refuses each request at once, and notes which files programs close.
 
 use super::mount_state::{Fact, MountState};
+use super::unserved::lookup_error;
 use crate::caller::{Fate, Thread};
 use crate::kernel::invalidate::Device;
-use crate::kernel::own_fds::clone_device;
+use crate::kernel::own_fds::{clone_device, use_own_fds};
 use crate::mount::TRANSFER_MAX;
 use crate::requests::handles;
-use fuser::FileHandle;
+use fuser::{FileHandle, INodeNo};
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
 use sld::ObjectId;
@@ -39,6 +43,8 @@ const BUFFER_BYTES: usize = TRANSFER_MAX as usize + 8192;
 enum Kind {
     /// A second execution has the effect of one.
     Repeatable,
+    /// It is repeatable, and an unserved mount refuses it with this error.
+    Lookup(Errno),
     /// The kernel writes back a mapped page. That is repeatable, but the kernel never repeats it,
     /// and no program gets its error.
     Page,
@@ -46,7 +52,9 @@ enum Kind {
     LockWait,
     /// It is repeatable, and no thread waits for it. Without it, the file and its locks would stay
     /// forever.
-    Release,
+    Release {
+        handle: u64,
+    },
     Flush {
         handle: u64,
         owner: u64,
@@ -75,16 +83,19 @@ impl Request {
         let kind = match word(4)? {
             // FORGET, INTERRUPT, BATCH_FORGET
             2 | 36 | 42 => return None,
-            // LOOKUP, GETATTR, READLINK, READ, STATFS, GETXATTR, LISTXATTR, ACCESS, IOCTL, POLL,
+            1 => Kind::Lookup(lookup_error(
+                bytes.get(40..)?.split(|byte| *byte == 0).next()?,
+            )),
+            // GETATTR, READLINK, READ, STATFS, GETXATTR, LISTXATTR, ACCESS, IOCTL, POLL,
             // LSEEK, STATX
-            1 | 3 | 5 | 15 | 17 | 22 | 23 | 34 | 39 | 40 | 46 | 52 => Kind::Repeatable,
+            3 | 5 | 15 | 17 | 22 | 23 | 34 | 39 | 40 | 46 | 52 => Kind::Repeatable,
             // OPEN, FSYNC, OPENDIR, READDIR, RELEASEDIR, FSYNCDIR, GETLK, SETLK, READDIRPLUS,
             // SYNCFS
             14 | 20 | 27 | 28 | 29 | 30 | 31 | 32 | 44 | 50 => Kind::Repeatable,
             // WRITE with `FUSE_WRITE_CACHE`
             16 if word(60)? & 1 != 0 => Kind::Page,
             16 => Kind::Write { handle: long(40)? },
-            18 => Kind::Release,
+            18 => Kind::Release { handle: long(40)? },
             25 => Kind::Flush {
                 handle: long(40)?,
                 owner: long(56)?,
@@ -108,13 +119,19 @@ impl Request {
     }
 }
 
-/// The requests of one mount, from a crash until the next daemon takes over.
+/// The requests of one mount, from the end of a daemon until the next daemon takes over.
 #[derive(Debug)]
 pub struct HeldRequests {
     device: Device,
     mount_state: MountState,
     /// The locks in the mount state, by file and owner.
     locks: HashMap<(ObjectId, u64), Vec<Fact>>,
+    /// The owners that have taken locks through each handle.
+    owners: HashMap<u64, Vec<u64>>,
+    /// Whether each request gets an error at once.
+    is_refusing: bool,
+    /// Whether the mount state may show a loss that has no record.
+    has_lost: bool,
     /// The processes that have mapped each file.
     mappers: HashMap<u64, Vec<Thread>>,
     buffer: Vec<u8>,
@@ -127,8 +144,11 @@ pub struct HeldRequests {
 }
 
 impl HeldRequests {
-    /// Takes over from a daemon that has crashed. `suspects` come from [`HeldRequests::close`]
-    /// after the crash before.
+    /// Takes over from a daemon that has ended. `suspects` come from [`HeldRequests::close`] after
+    /// the crash before.
+    ///
+    /// With `waits`, the daemon has read its requests through `fuse`, and the kernel must send them
+    /// again. Otherwise the kernel has failed them when the daemon's own descriptor closed.
     ///
     /// # Errors
     /// If the mount is gone, or no daemon could use its mount state.
@@ -136,13 +156,16 @@ impl HeldRequests {
         fuse: &OwnedFd,
         mount_state: &OwnedFd,
         suspects: &BTreeSet<u64>,
+        waits: bool,
     ) -> io::Result<HeldRequests> {
         let device = Device::new(clone_device(fuse.as_raw_fd(), OFlag::O_NONBLOCK)?);
         let mount_state = MountState::open(mount_state.as_fd())?;
         let mut locks = HashMap::<_, Vec<_>>::new();
         let mut mappers = HashMap::<_, Vec<_>>::new();
+        let mut owners = HashMap::<_, Vec<_>>::new();
         for fact in mount_state.facts() {
             match fact {
+                Fact::Owner { handle, owner } => owners.entry(handle).or_default().push(owner),
                 Fact::Lock(claim) => locks
                     .entry((claim.target.object, claim.owner))
                     .or_default()
@@ -159,6 +182,9 @@ impl HeldRequests {
             device,
             mount_state,
             locks,
+            owners,
+            is_refusing: false,
+            has_lost: false,
             mappers,
             buffer,
             waiting: Vec::new(),
@@ -166,34 +192,93 @@ impl HeldRequests {
             refused_groups: BTreeSet::new(),
         };
 
+        if waits {
+            held_requests.recover(suspects)?;
+        }
+        if !waits || held_requests.mount_state.is_unserved() {
+            held_requests.give_up();
+        }
+        Ok(held_requests)
+    }
+
+    /// Takes in the requests that the last daemon has left without an answer.
+    fn recover(&mut self, suspects: &BTreeSet<u64>) -> io::Result<()> {
         // The daemon never saw the requests in the kernel's queue. It had received all others that
         // the kernel sends again.
-        let unseen: BTreeSet<u64> = held_requests
-            .receive()?
-            .iter()
-            .map(Request::identity)
-            .collect();
-        held_requests.device.resend()?;
+        let unseen: BTreeSet<u64> = self.receive()?.iter().map(Request::identity).collect();
+        self.device.resend()?;
 
-        for request in held_requests.receive()? {
+        let is_stopped = self.mount_state.is_stopped();
+        for request in self.receive()? {
             let was_received =
                 request.number & RESENT != 0 && !unseen.contains(&request.identity());
             let is_risky = match request.kind {
                 Kind::Write { .. } | Kind::Change => true,
-                Kind::Repeatable | Kind::Page => suspects.contains(&request.identity()),
-                Kind::Flush { .. } | Kind::Release | Kind::LockWait | Kind::Destroy => false,
+                Kind::Repeatable | Kind::Lookup(_) | Kind::Page => {
+                    suspects.contains(&request.identity())
+                }
+                Kind::Flush { .. } | Kind::Release { .. } | Kind::LockWait | Kind::Destroy => false,
             };
-            if was_received && is_risky {
-                held_requests.refuse(request, Errno::EIO);
+            if was_received && is_risky && !is_stopped {
+                self.refuse(request, Errno::EIO);
             } else {
-                held_requests
-                    .suspects
+                self.suspects
                     .extend(was_received.then(|| request.identity()));
-                held_requests.admit(request);
+                self.admit(request);
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses all waiting requests, and all later ones. The mount is unserved from now on.
+    pub fn give_up(&mut self) {
+        self.mount_state.leave_unserved(false);
+        self.is_refusing = true;
+        self.has_lost = true;
+        self.empty_caches();
+        for request in std::mem::take(&mut self.waiting) {
+            self.admit(request);
+        }
+    }
+
+    /// Whether the mount is unserved.
+    pub fn is_refusing(&self) -> bool {
+        self.is_refusing
+    }
+
+    /// The mount state of an unserved mount, if it may show a further loss since the last call.
+    pub fn take_loss(&mut self) -> Option<&MountState> {
+        let has_lost = self.is_refusing && std::mem::take(&mut self.has_lost);
+        has_lost.then_some(&self.mount_state)
+    }
+
+    /// Without attributes, each path and each `read` needs a request. Without pages, so does each
+    /// mapping.
+    fn empty_caches(&self) {
+        let _ = self.device.forget_attributes(INodeNo::ROOT.0);
+        let mut files = Vec::new();
+        for (_, inode) in self.mount_state.known() {
+            let _ = self.device.forget_attributes(inode.node);
+            if inode.is_file {
+                files.push(inode.node);
             }
         }
 
-        Ok(held_requests)
+        // A purge waits for the requests that hold pages, and this thread must answer those.
+        let fuse = self.device.number();
+        let (is_starting, started) = std::sync::mpsc::channel::<()>();
+        let _ = std::thread::Builder::new().spawn(move || {
+            let Ok(device) = use_own_fds(fuse).map(Device::new) else {
+                return;
+            };
+            drop(is_starting);
+            for node in files {
+                let _ = device.purge_pages(node);
+            }
+        });
+
+        // The thread needs `fuse` until it has a descriptor of its own.
+        let _ = started.recv();
     }
 
     fn receive(&mut self) -> io::Result<Vec<Request>> {
@@ -215,14 +300,7 @@ impl HeldRequests {
     fn admit(&mut self, request: Request) {
         match request.kind {
             Kind::Flush { handle, owner } => {
-                let locks = self
-                    .locks
-                    .remove(&(ObjectId::Inode(request.node), owner))
-                    .unwrap_or_default();
-                for fact in locks.into_iter().chain([Fact::Owner { handle, owner }]) {
-                    self.mount_state.erase(fact);
-                }
-
+                self.unlock(request.node, handle, owner);
                 let has_lost = self.mount_state.has(Fact::Owes { handle })
                     || self.mount_state.has(Fact::Unsaved { ino: request.node });
                 self.answer(
@@ -230,11 +308,38 @@ impl HeldRequests {
                     (has_lost && handles::is_direct(FileHandle(handle))).then_some(Errno::EIO),
                 );
             }
-            Kind::Release => {}
+            Kind::Release { handle } if self.is_refusing => {
+                for owner in self.owners.remove(&handle).unwrap_or_default() {
+                    if self.mount_state.has(Fact::Owner { handle, owner }) {
+                        self.unlock(request.node, handle, owner);
+                    }
+                }
+                if self.mount_state.has(Fact::Open {
+                    handle,
+                    node: request.node,
+                }) {
+                    self.mount_state.note(Fact::Closed { handle });
+                }
+                self.answer(request, None);
+            }
+            Kind::Release { .. } => self.waiting.push(request),
+            Kind::Lookup(error) if self.is_refusing => self.refuse(request, error),
+            _ if self.is_refusing => self.refuse(request, Errno::ENOTCONN),
             kind if kind == Kind::Destroy || Thread(request.thread).is_umount() => {
                 self.refuse(request, Errno::ENOTCONN)
             }
             _ => self.waiting.push(request),
+        }
+    }
+
+    /// Ends the locks that an owner has on a file.
+    fn unlock(&mut self, node: u64, handle: u64, owner: u64) {
+        let locks = self
+            .locks
+            .remove(&(ObjectId::Inode(node), owner))
+            .unwrap_or_default();
+        for fact in locks.into_iter().chain([Fact::Owner { handle, owner }]) {
+            self.mount_state.erase(fact);
         }
     }
 
@@ -252,7 +357,10 @@ impl HeldRequests {
         match request.kind {
             Kind::Write { handle } => self.mount_state.note(Fact::Failed { handle }),
             // The next daemon spoils the file's handles, because other programs may share the page.
-            Kind::Page => self.mount_state.note(Fact::Unsaved { ino: request.node }),
+            Kind::Page => {
+                self.mount_state.note(Fact::Unsaved { ino: request.node });
+                self.has_lost = true;
+            }
             _ => {}
         }
         self.answer(request, Some(error));
@@ -280,6 +388,7 @@ impl HeldRequests {
                 .is_some_and(|all| all.iter().any(|mapper| mapper.fate() == Fate::Alive))
         };
         let goes = |request: &mut Request| match request.kind {
+            Kind::Release { .. } => false,
             Kind::LockWait => Thread(request.thread).is_interrupted(),
             Kind::Page => Thread(request.thread).is_killed() && !is_shared(request.node),
             _ => Thread(request.thread).is_killed(),
@@ -294,7 +403,10 @@ impl HeldRequests {
     /// them has locked.
     pub fn clear(&mut self) {
         for request in std::mem::take(&mut self.waiting) {
-            self.refuse(request, Errno::EIO);
+            match request.kind {
+                Kind::Release { .. } => self.waiting.push(request),
+                _ => self.refuse(request, Errno::EIO),
+            }
         }
     }
 
@@ -309,7 +421,9 @@ impl HeldRequests {
     /// # Errors
     /// If the mount is gone.
     pub fn close(self) -> io::Result<BTreeSet<u64>> {
-        self.device.resend()?;
+        if !self.is_refusing {
+            self.device.resend()?;
+        }
         Ok(self.suspects)
     }
 }

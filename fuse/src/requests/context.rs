@@ -26,6 +26,7 @@ use crate::kernel::page_twins::Twins;
 use crate::kernel::resume::{Abilities, Greeting};
 use crate::loss_guard::{LossGuard, Source};
 use crate::outlive::MountState;
+use crate::outlive::unserved::Stops;
 use crate::serve::{EnableFlags, OnLoss};
 use cluster::config::SnapshotPoint;
 use fs::ops::Detail;
@@ -98,6 +99,7 @@ pub(crate) struct Mount {
     /// Whether the mount refuses the mapped pages that would have to wait, because the daemon
     /// stops.
     pub(crate) refuses_stores: watch::Sender<bool>,
+    pub(crate) stops: Stops,
     pub(crate) loss_guard: Arc<LossGuard>,
     pub(crate) twins: Twins,
     /// The kernel allows shared mappings of files that bypass its page cache
@@ -234,25 +236,31 @@ impl Context {
     /// the kernel reports no closes. Other nodes would wait for these locks, and removed files
     /// would keep their space.
     pub(crate) fn close_abandoned(&self) {
+        self.mount_state.end();
         for (handle, node) in self.handles.claim_all() {
-            let unlocked = self.close_locks(INodeNo(node), self.handles.released(node, handle));
-            let fs = self.fs.clone();
-            let ino = self.ino(INodeNo(node));
-            self.runtime.spawn(async move {
-                if let Some(unlocked) = unlocked {
-                    unlocked.await;
-                }
-                if let Err(error) = fs.close(ino).await {
-                    tracing::debug!(
-                        %ino,
-                        %error,
-                        "the collector must free this file if it was removed"
-                    );
-                }
-                // The mount's own task for this has ended.
-                fs.free_gently().await;
-            });
+            self.close_unasked(node, handle);
         }
+    }
+
+    /// Closes a file for which no request will come. The caller has claimed its handle.
+    pub(crate) fn close_unasked(&self, node: u64, handle: FileHandle) {
+        let unlocked = self.close_locks(INodeNo(node), self.handles.released(node, handle));
+        let fs = self.fs.clone();
+        let ino = self.ino(INodeNo(node));
+        self.runtime.spawn(async move {
+            if let Some(unlocked) = unlocked {
+                unlocked.await;
+            }
+            if let Err(error) = fs.close(ino).await {
+                tracing::debug!(
+                    %ino,
+                    %error,
+                    "the collector must free this file if it was removed"
+                );
+            }
+            // The mount's own task for this may have ended.
+            fs.free_gently().await;
+        });
     }
 
     /// The inode behind an open file. Checks the handle last, because a reuse of the number retires

@@ -279,17 +279,20 @@ impl Context {
 
         let held = Vec::from_iter(held);
         self.loss_guard.lose_locks(&files, &held);
-        let lost = BTreeSet::from_iter(
-            held.into_iter()
-                .map(|(_, lock)| lock)
-                .filter(|lock| lock.name.as_deref() != Some(crate::DRIVER_NAME)),
-        );
-        if let Some(report) = self.on_loss.get().filter(|_| !lost.is_empty()) {
-            report(Lost::Locks(lost.into_iter().collect()));
-        }
+        self.report_locks(held.into_iter().map(|(_, lock)| lock).collect());
 
         for claim in claims {
             self.mount_state.erase(Fact::Lock(claim));
+        }
+    }
+
+    /// Tells the administrator of lost locks.
+    pub(crate) fn report_locks(&self, mut lost: Vec<LostLock>) {
+        lost.retain(|lock| lock.name.as_deref() != Some(crate::DRIVER_NAME));
+        lost.sort();
+        lost.dedup();
+        if let Some(report) = self.on_loss.get().filter(|_| !lost.is_empty()) {
+            report(Lost::Locks(lost));
         }
     }
 

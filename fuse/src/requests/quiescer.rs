@@ -230,6 +230,13 @@ impl Quiescer {
         }
     }
 
+    /// Returns when no request runs, except those that wait outside.
+    pub(crate) async fn until_idle(&self) {
+        while self.state.load(SeqCst) & !(REPLAYING | SIFTING | CLOSING | SHUT) > 0 {
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
     pub(crate) fn open(&self) {
         self.state.fetch_and(!(SIFTING | CLOSING | SHUT), SeqCst);
         self.opened.notify_waiters();

@@ -14,25 +14,56 @@ use fuser::{
 };
 use std::ffi::OsStr;
 use std::io;
+use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::SystemTime;
 
 /// A mount as `fuser` sees it.
 pub(crate) struct Router(pub(crate) Fuse);
 
-/// Each row has a request. It may add its inodes, and the answer if one of them belongs to a
-/// snapshot.
+/// The first of its arguments.
+macro_rules! first {
+    ($first:expr $(, $other:expr)*) => {
+        $first
+    };
+}
+
+/// Each row has a request. It may add its own way to find the refusal after a stop (`unserved`). It
+/// may also add its inodes, and the answer if one of them belongs to a snapshot.
 macro_rules! route {
     (
-        $fuse:ident, $request:ident:
-        $($name:ident($($arg:ident: $type:ty),*) $(for $($node:ident),+ => $past:expr)?;)*
+        $fuse:ident, $request:ident, $reply:ident:
+        $(
+            $name:ident($($arg:ident: $type:ty),*)
+            $(unless($refusal:expr))?
+            $(for $($node:ident),+ => $past:expr)?;
+        )*
     ) => {$(
         fn $name(&self, $request: &Request, $($arg: $type),*) {
             let $fuse = &self.0;
+            if let Some(error) = first!($($refusal,)? $fuse.context.refusal()) {
+                return $reply.error(error);
+            }
             $(if $($fuse.context.is_past($node))||+ { return $past; })?
             $fuse.$name($request, $($arg),*)
         }
     )*};
+}
+
+impl Fuse {
+    /// A program can always release a lock.
+    fn refusal_of_lock(&self, ino: INodeNo, handle: FileHandle, typ: i32) -> Option<Errno> {
+        self.context
+            .refusal_through(ino, handle)
+            .filter(|_| typ != nix::libc::F_UNLCK)
+    }
+
+    /// No program gets the error of a mapped page, so its write must record the loss.
+    fn refusal_of_write(&self, ino: INodeNo, handle: FileHandle, how: WriteFlags) -> Option<Errno> {
+        self.context
+            .refusal_through(ino, handle)
+            .filter(|_| !how.contains(WriteFlags::FUSE_WRITE_CACHE))
+    }
 }
 
 impl Filesystem for Router {
@@ -49,27 +80,33 @@ impl Filesystem for Router {
     }
 
     // One handler reads both kinds of inodes.
-    route! { fuse, request:
-        getattr(ino: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr);
+    route! { fuse, request, reply:
+        getattr(ino: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr)
+            unless(fuse.context.refusal_of_attributes(request.pid(), ino, handle));
         statx(
             ino: INodeNo, handle: Option<FileHandle>, flags: u32, mask: StatxMask, reply: ReplyStatx
-        );
+        ) unless(fuse.context.refusal_of_attributes(request.pid(), ino, handle));
         readlink(ino: INodeNo, reply: ReplyData);
-        lseek(ino: INodeNo, handle: FileHandle, at: i64, whence: i32, reply: ReplyLseek);
+        lseek(ino: INodeNo, handle: FileHandle, at: i64, whence: i32, reply: ReplyLseek)
+            unless(fuse.context.refusal_through(ino, handle));
         readdir(ino: INodeNo, handle: FileHandle, at: u64, reply: ReplyDirectory);
         getxattr(ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr);
         listxattr(ino: INodeNo, size: u32, reply: ReplyXattr);
         ioctl(
             ino: INodeNo, handle: FileHandle, flags: IoctlFlags, command: u32, data: &[u8],
             size: u32, reply: ReplyIoctl
-        );
-        // One record counts the look-ups of both.
-        forget(ino: INodeNo, lookups: u64);
+        ) unless(fuse.context.refusal_through(ino, handle));
+    }
+
+    // One record counts the look-ups of both.
+    fn forget(&self, request: &Request, ino: INodeNo, lookups: u64) {
+        self.0.forget(request, ino, lookups);
     }
 
     // These requests read too, but a snapshot needs no record of the kernel's cache.
-    route! { fuse, request:
+    route! { fuse, request, reply:
         lookup(dir: INodeNo, name: &OsStr, reply: ReplyEntry)
+            unless(fuse.context.refusal_of_name(name.as_bytes()))
             for dir => fuse.lookup_past(request, dir, name, reply);
         open(ino: INodeNo, flags: OpenFlags, kill: bool, reply: ReplyOpen)
             for ino => fuse.open_past(request, ino, flags, reply);
@@ -78,7 +115,8 @@ impl Filesystem for Router {
         read(
             ino: INodeNo, handle: FileHandle, at: u64, size: u32, flags: OpenFlags,
             owner: Option<LockOwner>, reply: ReplyData
-        ) for ino => fuse.read_past(request, (ino, handle), at, size, reply);
+        ) unless(fuse.context.refusal_through(ino, handle))
+            for ino => fuse.read_past(request, (ino, handle), at, size, reply);
         readdirplus(ino: INodeNo, handle: FileHandle, at: u64, reply: ReplyDirectoryPlus)
             for ino => fuse.readdirplus_past(request, (ino, handle), at, reply);
         statfs(ino: INodeNo, reply: ReplyStatfs)
@@ -86,17 +124,18 @@ impl Filesystem for Router {
     }
 
     // A snapshot has no open files, no unwritten data and no writers to lock out.
-    route! { fuse, request:
+    route! { fuse, request, reply:
         access(ino: INodeNo, mask: AccessFlags, reply: ReplyEmpty) for ino => reply.ok();
         flush(ino: INodeNo, handle: FileHandle, owner: LockOwner, reply: ReplyEmpty)
-            for ino => reply.ok();
+            unless(None) for ino => reply.ok();
         release(
             ino: INodeNo, handle: FileHandle, flags: OpenFlags, owner: Option<LockOwner>,
             flush: bool, reply: ReplyEmpty
-        ) for ino => reply.ok();
+        ) unless(None) for ino => reply.ok();
         releasedir(ino: INodeNo, handle: FileHandle, flags: OpenFlags, reply: ReplyEmpty)
-            for ino => reply.ok();
+            unless(None) for ino => reply.ok();
         fsync(ino: INodeNo, handle: FileHandle, data_only: bool, reply: ReplyEmpty)
+            unless(fuse.context.refusal_through(ino, handle))
             for ino => reply.ok();
         fsyncdir(ino: INodeNo, handle: FileHandle, data_only: bool, reply: ReplyEmpty)
             for ino => reply.ok();
@@ -104,25 +143,26 @@ impl Filesystem for Router {
         getlk(
             ino: INodeNo, handle: FileHandle, owner: LockOwner, start: u64, end: u64, typ: i32,
             pid: u32, reply: ReplyLock
-        ) for ino => reply.locked(0, 0, nix::libc::F_UNLCK, 0);
+        ) unless(fuse.context.refusal_through(ino, handle))
+            for ino => reply.locked(0, 0, nix::libc::F_UNLCK, 0);
         setlk(
             ino: INodeNo, handle: FileHandle, owner: LockOwner, start: u64, end: u64, typ: i32,
             pid: u32, sleep: bool, reply: ReplyEmpty
-        ) for ino => reply.ok();
+        ) unless(fuse.refusal_of_lock(ino, handle, typ)) for ino => reply.ok();
         flock(
             ino: INodeNo, handle: FileHandle, owner: LockOwner, typ: i32, pid: u32, sleep: bool,
             reply: ReplyEmpty
-        ) for ino => reply.ok();
+        ) unless(fuse.refusal_of_lock(ino, handle, typ)) for ino => reply.ok();
     }
 
     // These requests change something.
-    route! { fuse, request:
+    route! { fuse, request, reply:
         setattr(
             ino: INodeNo, mode: Option<u32>, uid: Option<u32>, gid: Option<u32>, size: Option<u64>,
             atime: Option<TimeOrNow>, mtime: Option<TimeOrNow>, ctime: Option<SystemTime>,
             handle: Option<FileHandle>, crtime: Option<SystemTime>, chgtime: Option<SystemTime>,
             bkuptime: Option<SystemTime>, flags: Option<BsdFileFlags>, kill: bool, reply: ReplyAttr
-        ) for ino => reply.error(Errno::EROFS);
+        ) unless(fuse.context.refusal_through(ino, handle)) for ino => reply.error(Errno::EROFS);
         mknod(
             dir: INodeNo, name: &OsStr, mode: u32, umask: u32, rdev: u32, owner: Owner,
             reply: ReplyEntry
@@ -155,14 +195,16 @@ impl Filesystem for Router {
         write(
             ino: INodeNo, handle: FileHandle, at: u64, data: &[u8], how: WriteFlags,
             flags: OpenFlags, owner: Option<LockOwner>, reply: ReplyWrite
-        ) for ino => reply.error(Errno::EROFS);
+        ) unless(fuse.refusal_of_write(ino, handle, how)) for ino => reply.error(Errno::EROFS);
         fallocate(
             ino: INodeNo, handle: FileHandle, at: u64, length: u64, mode: i32, reply: ReplyEmpty
-        ) for ino => reply.error(Errno::EROFS);
+        ) unless(fuse.context.refusal_through(ino, handle)) for ino => reply.error(Errno::EROFS);
         // After this error, the kernel copies by itself.
         copy_file_range(
             from: INodeNo, source: FileHandle, from_at: u64, to: INodeNo, target: FileHandle,
             to_at: u64, length: u64, flags: CopyFileRangeFlags, reply: ReplyWrite
+        ) unless(
+            fuse.context.refusal_through(from, source).or(fuse.context.refusal_through(to, target))
         ) for from, to => reply.error(Errno::EXDEV);
     }
 }

@@ -11,6 +11,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Weak;
 use std::thread::JoinHandle;
+use std::time::Duration;
 use tokio::sync::watch;
 
 /// A served mount. Dropping it disconnects the kernel.
@@ -73,6 +74,23 @@ impl MountHandle {
             )
             .await
         })
+    }
+
+    /// Answers all further calls with `ENOTCONN`, and keeps the connection. The future returns when
+    /// the running requests have ended.
+    pub fn stop(&self) -> BoxFuture<'static, ()> {
+        let Some(mount) = self.mount.upgrade() else {
+            return Box::pin(std::future::ready(()));
+        };
+        mount.stop();
+        Box::pin(async move { mount.quiescer().until_idle().await })
+    }
+
+    /// When the mount has last returned from a stop, as the time since the boot. The files that
+    /// were open then return errors.
+    pub fn resumed_at(&self) -> Option<Duration> {
+        let ticks = self.mount.upgrade()?.resumed_at()?;
+        Some(Duration::from_millis(ticks.0 * 10))
     }
 
     /// Fetches the stores into mappings, which only the kernel has. This needs no path into the

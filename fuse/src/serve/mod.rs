@@ -128,7 +128,7 @@ impl Server {
     ) -> io::Result<(MountHandle, Delay)> {
         // The mount of a snapshot has no share in the live files. So it hears of no change, and
         // costs the other mounts nothing.
-        let (mounts, options) = match options.pinned {
+        let (mounts, mut options) = match options.pinned {
             Some(number) => {
                 options.mount_state.note(Fact::Pinned(number));
                 (
@@ -149,7 +149,12 @@ impl Server {
         let (stop, stopped) = watch::channel(false);
         let directory = options.directory.clone();
         let threads = options.threads;
+        let ended = std::mem::take(&mut options.ended);
         let cx = mounts.add(&self.fs, &fuse, options, stopped)?;
+        for ended in &ended {
+            cx.succeed(ended);
+        }
+
         let begun = predecessor.map(|predecessor| {
             // The requests that have waited may need probes at once.
             if let Some(found) = directory.as_deref().and_then(mount::device) {

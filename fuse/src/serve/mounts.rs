@@ -86,6 +86,7 @@ impl Mounts {
             mount_state: options.mount_state,
             on_loss: self.losses.clone(),
             refuses_stores: watch::Sender::default(),
+            stops: Default::default(),
             loss_guard,
             twins: Twins::new(),
             maps_direct: AtomicBool::new(false),

@@ -1,6 +1,6 @@
 //! The options that a mount gets from the node that serves it.
 
-use crate::{HiddenRoot, IsService, Lifetime, MountState};
+use crate::{EndedMount, HiddenRoot, IsService, Lifetime, MountState};
 use cluster::BoxFuture;
 use cluster::config::SnapshotPoint;
 use fs::AccessTimes;
@@ -41,6 +41,8 @@ pub struct ServeOptions {
     pub access_times: AccessTimes,
     /// Keeps what the next daemon needs.
     pub mount_state: Arc<MountState>,
+    /// The dead mounts whose place a new mount takes.
+    pub ended: Vec<EndedMount>,
     /// For a new mount that is still [`Detached`](crate::Detached).
     pub hidden_root: Option<HiddenRoot>,
     /// The snapshot that the mount shows instead of the live file system. Such a mount ignores
@@ -68,6 +70,7 @@ impl Default for ServeOptions {
             stuck: Arc::new(|| Duration::ZERO),
             access_times: AccessTimes::default(),
             mount_state: Arc::default(),
+            ended: Vec::new(),
             hidden_root: None,
             pinned: None,
             is_read_only: false,

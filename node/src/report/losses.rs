@@ -202,6 +202,7 @@ impl Loss {
         let why = match self.cause {
             Cause::Crash => "pulsard crashed",
             Cause::CutOff => "the node was cut off",
+            Cause::Stop if self.of_locks => "their mount was stopped",
             Cause::Stop => "pulsard could not flush it before it stopped",
             Cause::Accepted if self.fs.is_none() => {
                 return "'--accept-loss' may have given up the newest data of each file system"

@@ -173,6 +173,10 @@ pub struct MountInfo {
     /// Only the status of its own node has them.
     #[serde(default)]
     pub hides_files_in: Vec<String>,
+    /// The bind mounts of an earlier mount in this place that still return errors, each with its
+    /// unit or container.
+    #[serde(default)]
+    pub dead_binds: Vec<String>,
 }
 
 /// Progress of bringing one copy up to date.

@@ -137,4 +137,8 @@ pub struct LiveMount {
     pub dir: PathBuf,
     /// Its `major:minor`.
     pub device: String,
+    /// When it has last returned from a stop, in milliseconds since the boot. The files that were
+    /// open then return errors.
+    #[serde(default)]
+    pub resumed_at_ms: Option<u64>,
 }

@@ -370,7 +370,11 @@ pub(super) fn stop(place: &Place, unmount: bool) -> Outcome<u8> {
         );
     }
 
-    let binds = mounts::binds::doomed(&settings, unmount);
+    let binds = if unmount {
+        mounts::binds::doomed(&settings)
+    } else {
+        Vec::new()
+    };
     if !binds.is_empty() {
         eprintln!(
             "warning: these bind mounts still return errors after the next start; restart their \
@@ -385,6 +389,7 @@ pub(super) fn stop(place: &Place, unmount: bool) -> Outcome<u8> {
         for dir in &mounts::take_away(&settings.state_dir)? {
             say!("{} is unmounted", dir.display());
         }
+        mounts::fd_keeper::FdKeepers::of(&settings).dismiss();
     }
 
     let lost: Vec<String> = losses()

@@ -50,7 +50,7 @@ use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use cluster::NewDisk;
 use daemon::control::Request;
 use daemon::control::client::{Client, QUICK};
-use daemon::mounts::{anchor, attacher, fd_keeper, rebind};
+use daemon::mounts::{attacher, fd_keeper, rebind};
 use daemon::settings::{CONFIG_FILE, CONTROL_SOCKET, Settings};
 use leave::How;
 use node::failure::{EXIT_USAGE, Failure, Outcome, bail};
@@ -510,7 +510,6 @@ pub fn main_by_name() -> ExitCode {
         Some(fd_keeper::NAME) => return exit_of(fd_keeper::NAME, fd_keeper::main()),
         Some(attacher::NAME) => return exit_of(attacher::NAME, attacher::main()),
         Some(rebind::NAME) => return exit_of(rebind::NAME, rebind::main()),
-        Some(anchor::NAME) => return exit_of(anchor::NAME, anchor::main()),
         Some(daemon::transfer::RECEIVER) => return run(help::command(), args, EXIT_USAGE, pulsar),
         _ => {}
     }

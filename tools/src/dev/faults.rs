@@ -4,6 +4,7 @@ use super::args::{DevVerb, Nodes};
 use super::{Dev, netns};
 use crate::daemons;
 use daemon::mounts::fd_keeper::FdKeepers;
+use daemon::mounts::state_files::StateFiles;
 use nix::sys::signal::Signal;
 use node::failure::{EXIT_USAGE, Failure, Outcome, bail};
 use services::shell::Supervisors;
@@ -79,6 +80,7 @@ impl Dev {
             }
 
             if is_machine {
+                StateFiles::of(&self.settings(*node)?).clear();
                 self.kill_services(*node)?;
             }
             say!("n{node} killed");

@@ -305,6 +305,11 @@ fn mount_lines(status: &Status) -> Vec<String> {
                  may have written them before the mount. Unmount it to see them"
             ));
         }
+        for bind in &mount.dead_binds {
+            lines.push(format!(
+                "  it returns errors on {bind}: restart that, or bind it again"
+            ));
+        }
     }
 
     if !status.mounts.is_empty() {

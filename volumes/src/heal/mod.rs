@@ -1,7 +1,8 @@
 //! Mends the binds of this node, and restarts the containers that cannot recover by themselves.
 //!
-//! - After a stop of the daemon or an abort, the mount is dead. The driver binds again, and then
-//!   kills the containers that have the dead mount.
+//! - After a stop of the daemon, open files are dead. The driver kills the containers from before.
+//! - After an abort, the mount itself is dead. The driver binds again, and then kills the
+//!   containers that have the dead mount.
 //! - If another node has taken the volume, the driver takes the tenancy again, kills the
 //!   containers, and then lifts the fence.
 //! - If a late release has ended the tenancy, the driver takes it again.
@@ -67,6 +68,7 @@ impl<'a> Round<'a> {
             round.take_missing();
             round.regain();
             round.bind_again()?;
+            round.kill_stopped()?;
             round.kill_blocked()?;
         }
         Ok(round.troubles.into_iter().collect())
@@ -410,6 +412,35 @@ impl<'a> Round<'a> {
             }
         }
         Ok(new)
+    }
+
+    /// Kills the containers that have run while their mount returned errors.
+    fn kill_stopped(&mut self) -> Result<()> {
+        let broken = self.broken;
+        for &(device, resumed_at) in &broken.resumed {
+            // A restart does not help behind a fence.
+            let is_struck = |record: &&Record| {
+                record.device() == device
+                    && record.client != Client::Mount
+                    && broken.fenced.iter().all(|(_, user)| *user != record.user)
+            };
+            let struck = Vec::from_iter(self.records.iter().filter(is_struck).cloned());
+
+            for container in containers::find(&struck)? {
+                let record = struck.iter().find(|record| container.uses(record));
+                let Some(record) = record.filter(|_| container.ran_at(resumed_at)) else {
+                    continue;
+                };
+                if self.may_restart(&container) {
+                    self.kill(&container, record, "its mount has ended with pulsard");
+                } else {
+                    let text = "their mount has ended with pulsard; restart them";
+                    self.complain(record, &Error::new(Kind::Failed, text));
+                }
+            }
+        }
+
+        Ok(())
     }
 
     fn kill_blocked(&mut self) -> Result<()> {

@@ -1,4 +1,4 @@
-# Bind mounts across a stop and a start: on the host, in a container, and in the namespace of an ordinary user.
+# Bind mounts whose connection has ended: on the host, in a container, and in the namespace of an ordinary user.
 dev() { "$PULSAR" dev --dir . "$@"; }
 boxed() { nsenter -m -t "$box" sh -ec "cd '$PWD'; $1"; }
 rootless() { nsenter -U -m -t "$user" sh -ec "cd '$PWD'; $1"; }
@@ -26,7 +26,8 @@ unshare -m sh -ec "$forget"'; mount --bind -o ro n2/app at/ro
 until grep -qx sleep /proc/$box/comm && grep -qx sleep /proc/$user/comm; do sleep 0.05; done
 before=$(shown)
 
-dev stop 2
+sync -f n2
+dev kill 2
 fails boxed 'ls at/rw'
 (cd n1; rmdir linked; ln -s swapped linked; mv swapped old; mv secret swapped)
 dev start 2

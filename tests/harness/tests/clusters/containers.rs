@@ -59,7 +59,7 @@ assert call(429, tree, b'', -100, b'state/mapped', 4) == 0";
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
-fn binds_return_after_a_stop() {
+fn binds_return_with_a_new_mount() {
     let cluster = RealCluster::up(&Options::default());
     sh(
         cluster.dir(),

@@ -30,13 +30,14 @@ fn causes(cluster: &RealCluster, node: usize) -> Vec<String> {
 }
 
 /// Appends to a file on the first node, and kills daemons before the data starts for the disks.
-/// Their descriptor keepers stay.
+/// Their descriptor keepers stay. The writer has a session of its own, because the loss blocks
+/// that.
 fn write_and_kill(cluster: &RealCluster, nodes: &str) {
     let victims = format!("victims=$(cut -d' ' -f1 state/n[{nodes}]/data/pulsard.pid)");
     let write = "echo old > n1/secret; sync n1/secret; exec 3>>n1/secret; echo new >&3";
     sh(
         cluster.dir(),
-        &format!("{victims}; {write}; kill -9 $victims"),
+        &format!("{victims}; setsid -w sh -ec \"{write}; kill -9 $(echo $victims)\""),
     );
 }
 
@@ -98,9 +99,10 @@ fn fd_keepers_report_losses_when_they_end() {
     refused(&cluster, 1, &["stop"], "is lost: pulsard crashed");
     sh(cluster.dir(), "sed -i '1i hold_s = 1' state/n1/pulsar.toml");
     cluster.start(&[1]);
+    sh(cluster.dir(), "! sync n1/secret");
     write_and_kill(&cluster, "1");
 
-    // This call ends with the descriptor keeper.
+    // This call ends when the descriptor keeper gives up.
     sh(cluster.dir(), "! mkdir n1/late");
     cluster.start(&[1]);
     assert_eq!(causes(&cluster, 2), ["crash", "crash"]);

@@ -59,6 +59,7 @@ mod sites;
 mod snapshots;
 mod space;
 mod stalls;
+mod stops;
 mod stores;
 mod support;
 mod sync_command;

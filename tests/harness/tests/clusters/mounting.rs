@@ -87,9 +87,7 @@ fn flags_and_inner_mounts_survive_a_stop() {
 
     sh(dir, "mount -t tmpfs none n1/memory");
     pulsar(&cluster, 1, &["stop", "--unmount"]);
-    soon("the anchor's end", || {
-        !sh(dir, "ls state/n1/data").contains("anchor")
-    });
+    sh(dir, "test ! -e state/n1/control.holders");
 }
 
 #[test]
@@ -358,7 +356,7 @@ fn a_mount_keeps_its_given_source() {
         assert_eq!(shown().trim(), source);
         helper(&format!("{other} n1 -o remount,noexec"));
         pulsar(&cluster, 1, &["restart"]);
-        for end in ["crash", "stop"] {
+        for end in ["crash", "stop", "kill"] {
             cluster.verb(end, &[1]);
             cluster.start(&[1]);
             assert_eq!(shown().trim(), source, "after a {end}");
@@ -393,8 +391,8 @@ fn mount_all_stacks_no_bind_mount() {
     }
 }
 
-/// A namespace that receives the new mount by itself is no reason for a warning, nor is a bind that
-/// the next daemon replaces.
+/// Binds return after a stop, but not after `--unmount`. A namespace that receives the next mount
+/// by itself is no reason for a warning.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn stop_names_the_containers_that_suffer() {
@@ -409,22 +407,23 @@ fn stop_names_the_containers_that_suffer() {
         unshare -m --propagation slave sh -c 'touch 2; exec sleep 60' >&2 & service=$!
         trap 'kill $container $service' EXIT
         until [ -e 1 ] && [ -e 2 ]; do sleep 0.05; done
-        on stop 2>&1 | sed "s/process $container/the container/"
-        on start >&2
-        until nsenter -m -t $service test -d "$PWD/shared/m/volume"; do sleep 0.05; done"#,
+        on stop 2>&1; on start >&2
+        until nsenter -m -t $service test -d "$PWD/shared/m/volume"; do sleep 0.05; done
+        nsenter -m -t $container mountpoint "$PWD/$box/inner" >&2
+        nsenter -m -t $container umount -i "$PWD/plain"
+        on stop --unmount 2>&1 | sed "s/process $container/the container/""#,
         cluster.program().display()
     );
 
     let said = sh(cluster.dir(), &script);
     let named: Vec<&str> = said.lines().filter(|line| line.starts_with("  ")).collect();
     assert!(
-        matches!(named[..], [one] if one.contains(r"box\u{1b}[2J") && one.contains("(the container): it has mounts")),
+        matches!(named[..], [one] if one.contains(r"box\u{1b}[2J") && one.contains("(the container)")),
         "{said}"
     );
 }
 
-/// The new mount is read-only until its inner mounts are back. Its copies must not stay so, unless
-/// they were before.
+/// The copies of a mount keep their flags and their inner mounts.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn followers_can_write_after_a_start() {

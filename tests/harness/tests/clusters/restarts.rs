@@ -300,7 +300,8 @@ fn a_start_never_uncovers_the_directory() {
         "pulsar() {{ '{}' --config state/n1/pulsar.toml \"$@\" >/dev/null; }}
         umount n1; touch n1/below; pulsar mount dev n1; touch n1/above
         (until [ -e over ]; do [ ! -e n1/below ]; done) & trap 'touch over' EXIT
-        for _ in 1 2 3; do pulsar stop; pulsar start; until [ -e n1/above ]; do sleep 0.05; done; done
+        for ends in no yes yes yes; do pulsar stop; [ $ends = no ] || kill -9 $(ls state/n1/control.holders | sed -n 's/-[0-9]*$//p')
+            pulsar start; until [ -e n1/above ]; do sleep 0.05; done; done
         touch over; wait $!; grep -c \" $PWD/n1 \" /proc/self/mountinfo
         while mountpoint -q n1 || [ ! -e n1/below ]; do umount n1; done; rm n1/below",
         cluster.program().display()

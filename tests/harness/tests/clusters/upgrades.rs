@@ -193,7 +193,7 @@ fn an_upgrade_keeps_a_mounts_source() {
         ["pulsar:dev[/root]\n", "dev[/.pulsarfs-root]\n"]
     );
 
-    cluster.stop(&[1]);
+    crate::stops::stop_and_end_connections(&cluster, 1);
     cluster.start(&[1]);
     assert_eq!(shown(1), "pulsar:dev[/.pulsarfs-root]\n");
 }

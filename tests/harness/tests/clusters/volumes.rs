@@ -142,9 +142,9 @@ fn the_plugin_gives_one_node_the_volume() {
         .expect("a bind");
     assert!(call(2, "Unmount").is_ok() && call(1, "Mount").is_err() && call(2, "Mount").is_ok());
 
-    // Only the driver may give a container its volume back, because it must kill the container
-    // before it lifts a fence.
-    cluster.stop(&[2]);
+    // Only the driver may give a container a new mount, because it must kill the container before
+    // it lifts a fence.
+    crate::stops::stop_and_end_connections(&cluster, 2);
     cluster.start(&[2]);
     sh(
         &data,
@@ -293,7 +293,7 @@ fn commands_clone_restore_and_mount_directories() {
     };
     assert!(is_right());
 
-    cluster.stop(&[1]);
+    crate::stops::stop_and_end_connections(&cluster, 1);
     cluster.start(&[1]);
     soon("the directory is back", is_right);
     soon("the driver ends", || !has_driver(&cluster, 1));

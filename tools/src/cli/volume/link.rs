@@ -385,7 +385,12 @@ impl Daemon for Link {
                 },
             )
         });
+        let resumed = state.mounts.iter().filter_map(|mount| {
+            let at = Duration::from_millis(mount.resumed_at_ms?);
+            Some((Device::parse(&mount.device)?, at))
+        });
         Ok(Broken {
+            resumed: resumed.collect(),
             blocked: processes.chain(groups).collect(),
             fenced: state
                 .tenancies

@@ -137,6 +137,25 @@ fn samples() -> Vec<(&'static str, Fact)> {
                 changed: (0xb5, 0xb6),
             },
         ),
+        ("unserved", Fact::Unserved { at, is_stop: true }),
+        ("resumed", Fact::Resumed { at, first: 0xb8 }),
+        (
+            "shows",
+            Fact::Shows {
+                fs: 0xbb,
+                root: ino,
+            },
+        ),
+        ("closed", Fact::Closed { handle }),
+        ("recorded", Fact::Recorded { ino: ino.0 }),
+        (
+            "stranded lock",
+            Fact::StrandedLock(StrandedLock {
+                program,
+                ino,
+                device: Some(linux::Device(0xb9, 0xba)),
+            }),
+        ),
         ("hidden root", Fact::HiddenRoot),
         ("pinned", Fact::Pinned(SnapshotPoint(0xb7))),
     ]

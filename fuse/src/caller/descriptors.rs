@@ -1,0 +1,45 @@
+//! Finds the files that a process has open. No step sends a request to a mount.
+
+use super::Thread;
+use fs::Ino;
+use linux::{Device, procfs};
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+use std::collections::BTreeSet;
+
+impl Thread {
+    /// Those of its open files that have one of these inode numbers, each with its device.
+    pub(crate) fn open_among(self, inodes: &BTreeSet<Ino>) -> Vec<(Ino, Device)> {
+        let mut found = Vec::new();
+        for number in procfs::descriptors_of(self.0) {
+            let info = procfs::read(self.0, &format!("fdinfo/{number}")).unwrap_or_default();
+            let ino = procfs::words(&info)
+                .skip_while(|word| *word != "ino:")
+                .nth(1);
+            let Some(ino) = ino.and_then(|ino| ino.parse().ok()).map(Ino) else {
+                continue;
+            };
+
+            let path = format!("/proc/{}/fd/{number}", self.0);
+            if inodes.contains(&ino)
+                && let Ok(file) = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::empty())
+            {
+                found.push((ino, Device(file.stx_dev_major, file.stx_dev_minor)));
+            }
+        }
+        found
+    }
+
+    /// The processes whose descriptors this thread examines, if it runs `stat /proc/PID/fd/N`.
+    pub(crate) fn examined_processes(self) -> Vec<Thread> {
+        let process_in = |word: &[u8]| {
+            let path = str::from_utf8(word).ok()?;
+            let (process, _) = path.strip_prefix("/proc/")?.split_once("/fd/")?;
+            process.parse().ok().map(Thread)
+        };
+        let arguments = self.arguments_of("stat").unwrap_or_default();
+        arguments
+            .split(|byte| *byte == 0)
+            .filter_map(process_in)
+            .collect()
+    }
+}

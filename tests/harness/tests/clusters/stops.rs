@@ -1,0 +1,59 @@
+//! Programs and sandboxes that outlive their daemon, when their open files cannot.
+
+use harness::cluster::{Options, RealCluster, sh};
+
+/// Stops a daemon, and kills its descriptor keepers. The next daemon must replace the mounts.
+pub(crate) fn stop_and_end_connections(cluster: &RealCluster, node: usize) {
+    cluster.stop(&[node]);
+    let line = format!("kill -9 $(ls state/n{node}/control.holders | sed -n 's/-[0-9]*$//p')");
+    sh(cluster.dir(), &line);
+}
+
+/// Runs a function of `stops.sh` on a new cluster.
+fn run(function: &str) {
+    let cluster = RealCluster::up(&Options::default());
+    let program = cluster.program().display();
+    let script = format!(
+        "PULSAR='{program}'\n{}\n{function}",
+        include_str!("stops.sh")
+    );
+    std::fs::write(cluster.dir().join("state/stops.sh"), script).expect("a file");
+    sh(cluster.dir(), "bash -eu state/stops.sh");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_stop_blocks_who_loses_a_lock() {
+    run("lose_a_lock stop");
+}
+
+/// Each kernel before Linux 6.9 takes this path.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn crashes_without_a_wait_block_programs() {
+    run("sed -i '1i hold_s = 0' state/n1/pulsar.toml; on 1 restart; lose_a_lock crash");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn losses_outlive_the_descriptor_keeper() {
+    run("lose_a_lock kill_unit");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn open_files_end_with_a_stop() {
+    run("end_open_files");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn no_start_opens_a_sandbox() {
+    run("keep_sandboxes");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn the_driver_restarts_containers_after_a_stop() {
+    run("restart_containers");
+}

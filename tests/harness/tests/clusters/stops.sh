@@ -1,0 +1,173 @@
+# The functions of stops.rs. They run in the directory of a cluster of three nodes, whose program is $PULSAR.
+dev() { "$PULSAR" dev --dir . "$@"; }
+on() { "$PULSAR" --config "state/n$1/pulsar.toml" "${@:2}"; }
+fails() { if "$@"; then exit 1; fi; }
+soon() { for _ in $(seq 900); do if "$@"; then return; fi; sleep 0.1; done; exit 1; }
+says() { local output; output=$("${@:2}" 2>&1) || true; [[ $output = *$1* ]]; }
+daemon() { cut -d' ' -f1 state/n1/data/pulsard.pid; }
+keepers() { ls state/n1/control.holders | sed -n 's/-[0-9]*$//p'; }
+
+# A copy of another test's mount would keep that alive.
+forget='findmnt -rno TARGET -t fuse.pulsarfs,fuseblk.pulsarfs | grep -v "^$PWD/" | xargs -r umount -cil || true'
+
+# Starts a program in a session of its own. `job CODE` lets it run Python, and prints the value or the name of the error.
+start_job() {
+    coproc JOB { exec setsid python3 -uc '
+import errno, fcntl, mmap, os, sys
+def lock(path): file = os.open(path, os.O_RDWR); fcntl.flock(file, fcntl.LOCK_EX); return file
+def save(path, text): file = os.open(path, os.O_WRONLY); os.write(file, text); os.close(file)
+def kill(*processes): [os.kill(process, 9) for process in processes]
+def load(mapping): return os.wait()[1] & 127 if os.fork() else os._exit(mapping[0] & 0)
+for line in sys.stdin:
+    try: print(eval(line))
+    except OSError as error: print(errno.errorcode[error.errno])'; }
+    exec 7>&"${JOB[1]}" 8<&"${JOB[0]}"
+    pid=$(job 'os.getpid()')
+    trap 'kill $pid' EXIT
+}
+job() { echo "$1" >&7; read -r -t 90 answer <&8; echo "$answer"; }
+gets() { test "$(job "$2")" = "$1"; }
+
+# A job holds a lock while its daemon ends in the way $1, and its successor runs on another node.
+lose_a_lock() {
+    set -x
+    echo 100 >n1/balance; echo old >n1/note; touch n1/lock; sync -f n1
+    start_job
+    job '(held := lock("n1/lock"))'
+    case $1 in
+        stop) job 'save("n1/note", b"new")'; dev stop 1 ;;
+        crash) job "save('n1/note', b'new'), kill($(daemon))" ;;
+        kill_unit) job "save('n1/note', b'new'), kill($(keepers), $(daemon))" ;;
+    esac
+    flock n2/lock sh -c 'echo 120 >n2/balance; sync n2/balance'
+
+    soon says 'not connected' ls n1
+    dev start 1
+    gets EIO 'save("n1/balance", b"101")'
+    soon says "barred: process $pid " on 1 losses
+    says 'lost their locks' on 1 losses
+    if [ "$1" = stop ]; then
+        fails says 'data written' on 1 losses
+        test "$(cat n1/note)" = new
+    else
+        test "$(on 1 losses | grep -c 'data written.*crashed')" = 1
+        gets EIO 'open("n1/note").read()'
+    fi
+
+    # The block outlasts further daemons, and ends with the lock's file.
+    on 1 restart
+    dev stop 1; dev start 1
+    gets EIO 'save("n1/balance", b"101")'
+    test "$(cat n3/balance)" = 120
+    job 'os.close(held)'
+    if [ "$1" = stop ]; then soon gets None 'save("n1/balance", b"121")'; fi
+    soon names_no_lock
+}
+names_no_lock() { on 1 losses --json | { ! grep -q lost_lock; }; }
+
+# Nobody else takes the job's locks.
+end_open_files() {
+    set -x
+    echo old >n1/file; touch n1/kept n1/given; sync -f n1
+    start_job
+    job '(kept := lock("n1/kept"), given := lock("n1/given"), log := os.open("n1/file", os.O_WRONLY))'
+    job '(file := os.open("n1/file", os.O_RDONLY), pages := mmap.mmap(file, 0, prot=mmap.PROT_READ))'
+    gets 0 'load(pages) + os.pread(file, 1, 0).count(b"n")'
+    are_dead() {
+        gets ENOTCONN 'os.pread(file, 1, 0)'
+        gets ENOTCONN 'os.write(log, b"bad")'
+        gets ENOTCONN 'os.fsync(log)'
+        soon gets 7 'load(pages)'
+        says 'not connected' stat -L /proc/"$pid"/fd/*
+    }
+
+    dev stop 1
+    are_dead
+    fails mkdir n1/early
+    job 'os.close(given)'
+    echo new >n2/file
+    dev start 1
+    are_dead
+    gets new 'open("n1/file").read().strip()'
+    on 1 restart
+    gets ENOTCONN 'os.pread(file, 1, 0)'
+
+    gets None 'save("n1/file", b"own")'
+    flock -n n2/given true
+    fails flock -n n2/kept true
+    test "$(on 1 losses)" = 'no losses'
+    job 'os.close(kept)'
+    flock n2/kept true
+
+    keeper=$(keepers)
+    on 1 stop --unmount
+    soon test ! -e "/proc/$keeper/fd/0"
+}
+
+# The sandboxes are those that systemd makes for InaccessiblePaths and ReadOnlyPaths.
+keep_sandboxes() {
+    set -x
+    mkdir n1/secret at; echo password >n1/secret/key
+    mount -t tmpfs none at; mount --make-private at; mount --make-shared at; mkdir at/m at/empty
+    boxes=()
+    trap 'kill "${boxes[@]}"; umount -il at' EXIT
+    on 1 mount dev "$PWD/at/m"
+
+    for rule in 'umount -i at/m; mount --bind at/empty at/m' 'mount --bind at/empty at/m/secret' 'mount -i -o remount,bind,ro at/m'; do
+        unshare -m --propagation slave sh -ec "$forget; $rule; exec sleep 999" >&2 & boxes+=($!)
+        soon grep -qx sleep /proc/$!/comm
+    done
+    inside() { nsenter -m -t "${boxes[$1]}" sh -ec "cd '$PWD'; $2"; }
+    hold() {
+        fails inside 0 'cat at/m/secret/key'
+        fails inside 1 'cat at/m/secret/key'
+        fails inside 2 'touch at/m/astray'
+    }
+
+    hold
+    dev stop 1
+    hold
+    dev start 1
+    soon inside 1 'ls at/m'
+    hold
+    inside 2 'cat at/m/secret/key'
+
+    # The connection ends, so the daemon needs a new mount. Dead ones must not pile up.
+    for _ in 1 2; do
+        dev kill 1
+        hold
+        dev start 1
+        soon cat at/m/secret/key
+        soon inside 2 'cat at/m/secret/key'
+        hold
+        soon says "(process ${boxes[1]})" on 1 status
+    done
+    test "$(grep -c " $PWD/at/m " /proc/self/mountinfo)" = 2
+}
+
+# The driver knows a container by the id in the name of its control group.
+restart_containers() {
+    set -x
+    plugin() { curl -sf --unix-socket state/n1/volumes/docker.sock -d '{"Name":"db","ID":"c1"}' "http://plugin/VolumeDriver.$1"; }
+    on 1 docker enable
+    soon plugin Create
+    data=$(plugin Mount | sed 's/.*"Mountpoint":"\([^"]*\)".*/\1/')
+    group=$(findmnt -nfo TARGET -t cgroup2)/$(printf %064x $$)
+    mkdir "$group"
+    trap 'xargs -r kill <"$group/cgroup.procs"; soon rmdir "$group"' EXIT
+    start_container() {
+        unshare -m sh -ec "$forget; echo 0 >$group/cgroup.procs; mount --bind '$data' /tmp; exec sleep 999" >&2 &
+        soon grep -qx sleep /proc/$!/comm
+    }
+
+    start_container
+    dev stop 1; dev start 1
+    soon says 'its mount has ended' on 1 events
+    fails wait $!
+
+    # A further daemon spares the next container.
+    start_container
+    on 1 restart
+    sleep 1
+    nsenter -m -t $! touch /tmp/file
+}
