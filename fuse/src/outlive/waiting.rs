@@ -15,7 +15,8 @@
 //! which costs that daemon one idle record.
 //!
 //! Once the mount is unserved, the descriptor keeper empties the kernel's caches, because no lease
-//! covers them. It refuses each request at once, and notes which files programs close.
+//! covers them. It refuses each request at once, and notes which files programs close, and which
+//! locks they release.
 
 use super::mount_state::{Fact, MountState};
 use super::unserved::lookup_error;
@@ -23,11 +24,12 @@ use crate::caller::{Fate, Thread};
 use crate::kernel::invalidate::Device;
 use crate::kernel::own_fds::{clone_device, use_own_fds};
 use crate::mount::TRANSFER_MAX;
-use crate::requests::handles;
+use crate::requests::{handles, locks};
 use fuser::{FileHandle, INodeNo};
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
 use sld::ObjectId;
+use sld::locks::{LockRange, LockSpace};
 use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -35,6 +37,8 @@ use std::time::Duration;
 
 /// The kernel sets this bit in the number of a request that it sends again.
 const RESENT: u64 = 1 << 63;
+/// The kernel sets this flag in a request of `flock`.
+const FUSE_LK_FLOCK: u32 = 1;
 /// The kernel refuses a buffer that has no space for the largest WRITE with its headers.
 const BUFFER_BYTES: usize = TRANSFER_MAX as usize + 8192;
 
@@ -50,6 +54,12 @@ enum Kind {
     Page,
     /// It is repeatable, and often in flight for hours.
     LockWait,
+    /// It is repeatable. Few programs look at its result, so a refusal would keep the lock unseen.
+    Unlock {
+        owner: u64,
+        space: LockSpace,
+        range: LockRange,
+    },
     /// It is repeatable, and no thread waits for it. Without it, the file and its locks would stay
     /// forever.
     Release {
@@ -86,6 +96,16 @@ impl Request {
             1 => Kind::Lookup(lookup_error(
                 bytes.get(40..)?.split(|byte| *byte == 0).next()?,
             )),
+            // SETLK and SETLKW with `F_UNLCK`
+            32 | 33 if word(72)? == nix::libc::F_UNLCK as u32 => Kind::Unlock {
+                owner: long(48)?,
+                space: if word(80)? & FUSE_LK_FLOCK != 0 {
+                    LockSpace::Flock
+                } else {
+                    LockSpace::Record
+                },
+                range: locks::range(long(56)?, long(64)?),
+            },
             // GETATTR, READLINK, READ, STATFS, GETXATTR, LISTXATTR, ACCESS, IOCTL, POLL,
             // LSEEK, STATX
             3 | 5 | 15 | 17 | 22 | 23 | 34 | 39 | 40 | 46 | 52 => Kind::Repeatable,
@@ -214,7 +234,7 @@ impl HeldRequests {
                 request.number & RESENT != 0 && !unseen.contains(&request.identity());
             let is_risky = match request.kind {
                 Kind::Write { .. } | Kind::Change => true,
-                Kind::Repeatable | Kind::Lookup(_) | Kind::Page => {
+                Kind::Repeatable | Kind::Lookup(_) | Kind::Unlock { .. } | Kind::Page => {
                     suspects.contains(&request.identity())
                 }
                 Kind::Flush { .. } | Kind::Release { .. } | Kind::LockWait | Kind::Destroy => false,
@@ -323,6 +343,14 @@ impl HeldRequests {
                 self.answer(request, None);
             }
             Kind::Release { .. } => self.waiting.push(request),
+            Kind::Unlock {
+                owner,
+                space,
+                range,
+            } if self.is_refusing => {
+                let is_free = self.unlock_range(request.node, owner, space, range);
+                self.answer(request, (!is_free).then_some(Errno::ENOTCONN));
+            }
             Kind::Lookup(error) if self.is_refusing => self.refuse(request, error),
             _ if self.is_refusing => self.refuse(request, Errno::ENOTCONN),
             kind if kind == Kind::Destroy || Thread(request.thread).is_umount() => {
@@ -341,6 +369,27 @@ impl HeldRequests {
         for fact in locks.into_iter().chain([Fact::Owner { handle, owner }]) {
             self.mount_state.erase(fact);
         }
+    }
+
+    /// Ends an owner's locks within a range. Returns whether it has none left there. Only a daemon
+    /// can split a lock.
+    fn unlock_range(&mut self, node: u64, owner: u64, space: LockSpace, range: LockRange) -> bool {
+        let Some(locks) = self.locks.get_mut(&(ObjectId::Inode(node), owner)) else {
+            return true;
+        };
+        let range_of = |fact: &Fact| match fact {
+            Fact::Lock(claim) if claim.target.space == space => Some(claim.range),
+            _ => None,
+        };
+
+        let is_inside = |fact: &mut Fact| range_of(fact).is_some_and(|held| range.contains(held));
+        for fact in locks.extract_if(.., is_inside) {
+            self.mount_state.erase(fact);
+        }
+        !locks
+            .iter()
+            .filter_map(range_of)
+            .any(|held| range.overlaps(held))
     }
 
     fn answer(&mut self, request: Request, error: Option<Errno>) {

@@ -42,6 +42,12 @@ fn losses_outlive_the_descriptor_keeper() {
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
+fn an_abort_blocks_who_loses_a_lock() {
+    run("abort_under_a_lock");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
 fn open_files_end_with_a_stop() {
     run("end_open_files");
 }

@@ -65,12 +65,27 @@ lose_a_lock() {
 }
 names_no_lock() { on 1 losses --json | { ! grep -q lost_lock; }; }
 
+# A forced unmount of a bind ends the connection with its locks, and the daemon then mounts again.
+abort_under_a_lock() {
+    set -x
+    echo 100 >n1/balance; touch n1/lock; sync -f n1
+    start_job
+    job '(held := lock("n1/lock"))'
+    mkdir bind; mount --bind n1 bind; umount -icfl bind
+    flock n2/lock sh -c 'echo 120 >n2/balance; sync n2/balance'
+
+    soon says 120 cat n1/balance
+    gets EIO 'save("n1/balance", b"101")'
+    says 'lost their locks' on 1 losses
+}
+
 # Nobody else takes the job's locks.
 end_open_files() {
     set -x
-    echo old >n1/file; touch n1/kept n1/given; sync -f n1
+    echo old >n1/file; touch n1/kept n1/given n1/freed n1/bytes; sync -f n1
     start_job
     job '(kept := lock("n1/kept"), given := lock("n1/given"), log := os.open("n1/file", os.O_WRONLY))'
+    job '(freed := lock("n1/freed"), record := os.open("n1/bytes", os.O_RDWR), fcntl.lockf(record, fcntl.LOCK_EX, 10))'
     job '(file := os.open("n1/file", os.O_RDONLY), pages := mmap.mmap(file, 0, prot=mmap.PROT_READ))'
     gets 0 'load(pages) + os.pread(file, 1, 0).count(b"n")'
     are_dead() {
@@ -85,6 +100,9 @@ end_open_files() {
     are_dead
     fails mkdir n1/early
     job 'os.close(given)'
+    gets None 'fcntl.flock(freed, fcntl.LOCK_UN)'
+    gets ENOTCONN 'fcntl.lockf(record, fcntl.LOCK_UN, 5)'
+    gets None 'fcntl.lockf(record, fcntl.LOCK_UN, 10)'
     echo new >n2/file
     dev start 1
     are_dead
@@ -94,6 +112,8 @@ end_open_files() {
 
     gets None 'save("n1/file", b"own")'
     flock -n n2/given true
+    flock -n n2/freed true
+    python3 -c 'import fcntl; fcntl.lockf(open("n2/bytes", "w"), fcntl.LOCK_EX | fcntl.LOCK_NB)'
     fails flock -n n2/kept true
     test "$(on 1 losses)" = 'no losses'
     job 'os.close(kept)'
