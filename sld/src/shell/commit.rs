@@ -1,7 +1,7 @@
 //! Admits changes and applies them to the memory of a disk.
 //!
 //! A commit has three phases: one under the lock of the tokens, one under the disk's lock, and one
-//! under neither. The node may lose its tokens between the first two, so the second one compares
+//! after it. The node may lose its tokens between the first two, so the second one compares
 //! their generation.
 
 use super::disk::{DiskShared, State};
