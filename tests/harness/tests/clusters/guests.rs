@@ -116,8 +116,13 @@ fn a_guest_yields_only_to_its_successor() {
         netns: true,
         ..Options::default()
     });
-    for fault in [("cut", "heal"), ("crash", "start")] {
-        outage(&cluster, fault, false);
+    let cut = ("cut", "heal");
+    let crash = ("crash", "start");
+    let stop = ("stop", "start");
+    // A stop ends the guest's descriptors, also without a successor.
+    outage(&cluster, cut, false);
+    outage(&cluster, crash, false);
+    for fault in [cut, crash, stop] {
         for _ in 0..harness::size("PULSAR_ROUNDS", 5) {
             outage(&cluster, fault, true);
         }
