@@ -382,7 +382,9 @@ fn no_program_waits_forever() {
     set_hold(2, 1);
     cluster.verb("crash", &[2]);
     let path = cluster.mount(2).join("other");
-    let failed = within(SOON, "the end of the wait", move || errno(File::create(path)));
+    let failed = within(SOON, "the end of the wait", move || {
+        errno(File::create(path))
+    });
     assert!(
         matches!(failed, Some(libc::ENOTCONN | libc::ECONNABORTED)),
         "{failed:?}"
