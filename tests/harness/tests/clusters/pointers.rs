@@ -20,8 +20,12 @@ fn has_problem(status: &serde_json::Value, code: &str) -> bool {
 #[ignore = "needs root and /dev/fuse"]
 fn damaged_files_destroy_no_new_ones() {
     let cluster = RealCluster::up(&Options::default());
-    // The inodes lie on n1 and n2. Some of the data goes to the mirror on n2 and n3, where only n3
-    // gets it.
+    // The inodes must survive, so n1 creates them while all mirrors answer. Some of the data goes
+    // to the mirror on n2 and n3, where only n3 gets it.
+    sh(
+        &cluster.mount(1),
+        "touch old1 old2 old3 old4 old5 old6; sync -f .",
+    );
     cluster.kill(&[2]);
     sh(
         &cluster.mount(3),
