@@ -59,6 +59,8 @@ healing() {
     await 30 says 'on n1, the users of spared get errors' on 2 pulsar status
     restarts 1 two 0
     docker 1 rm -f two >/dev/null
+    # The removal has made all writes durable. A crash needs a later one to lose.
+    sleep 1
     on 1 systemctl kill --kill-whom main -s KILL pulsard
     await 60 restarts 1 one 2
     writes 1 one
