@@ -105,7 +105,8 @@ strays() {
     soon grep 'killed old.service' root2/var/lib/pulsar/old.log
     on 2 pulsar events | grep 'pulsard has killed old.service'
     soon eval '[ "$(guards)" = 2 ]'
-    is_on server 'n1 n3'
+    : The event comes before the kill, so that no kill lacks one.
+    soon is_on server 'n1 n3'
     refused 'n3 runs old.service by itself' on 1 pulsar ha set old on=n1,n2,n3
     : Node n3 is not selected, and keeps its own instance. The owner kills its own without the commands for a stop.
     on 1 systemctl kill -s KILL 'pulsar-keeper-*'
