@@ -418,7 +418,7 @@ pub enum Purpose {
     Upkeep,
 }
 
-/// What a disk remembers of data that it has lost before it was durable. [`Disk::flush`] reports
+/// A disk's record of data that it has lost before it was durable. [`Disk::flush`] reports
 /// each loss once.
 pub trait LossReports: Send + Sync {
     /// Returns whether data of an object was lost since the last report. This does not count as a

@@ -270,7 +270,7 @@ impl Membership {
     }
 }
 
-/// What the leader knows at one moment about the lives of the other nodes.
+/// The leader's knowledge, at one moment, of the lives of the other nodes.
 struct LifeSigns<'a> {
     membership: &'a Membership,
     lead: &'a Lead,

@@ -119,7 +119,7 @@ pub(super) async fn release_when_saved(
     }
 }
 
-/// What has become of the open files of a mount that continues.
+/// The fate of the open files of a mount that continues.
 enum Revived {
     /// The mount was unserved, so all of them return errors.
     WithoutFiles,

@@ -166,7 +166,7 @@ impl StateFiles {
     }
 }
 
-/// What a new mount takes over from the dead ones in its place.
+/// The losses that a new mount takes over from the dead ones in its place.
 pub(super) struct Succession<'a> {
     pub ended: Vec<EndedMount>,
     state_files: &'a StateFiles,

@@ -17,7 +17,7 @@ use linux::{Device, procfs};
 use sld::ObjectId;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What the programs of a dead mount have lost.
+/// The losses of a dead mount's programs.
 #[derive(Clone, Debug)]
 pub struct EndedMount {
     facts: Vec<Fact>,

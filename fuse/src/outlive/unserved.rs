@@ -18,7 +18,7 @@ use fuser::{Errno, FileHandle, INodeNo};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
-/// What a mount knows of the last stop, and of the present one.
+/// A mount's record of the last stop, and of the present one.
 #[derive(Debug, Default)]
 pub(crate) struct Stops {
     is_stopping: AtomicBool,

@@ -101,7 +101,7 @@ struct Queue {
 /// Groups that share a flush, each with its callback.
 type Batch = Vec<(Incoming, Done)>;
 
-/// What the committer finds in the queue.
+/// The committer's next work from the queue.
 enum Next {
     Batch(Batch),
     /// The first group must wait for a checkpoint.

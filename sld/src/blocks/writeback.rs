@@ -275,7 +275,7 @@ fn tie(tied: &mut Tied, objects: impl Iterator<Item = ObjectId>) {
     }
 }
 
-/// What a new version must come after.
+/// The versions that a new one must come after.
 #[derive(Default)]
 struct Edges {
     deps: BTreeSet<VersionId>,
@@ -283,7 +283,7 @@ struct Edges {
     data_of: Vec<(ObjectId, VersionId)>,
 }
 
-/// What a commit has done so far.
+/// The progress of a commit.
 struct Commit {
     now: Instant,
     /// Versions from this number on belong to the commit.

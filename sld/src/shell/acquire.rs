@@ -33,7 +33,7 @@ impl Drop for Held {
 }
 
 /// Sorts wants into the order in which all operations take tokens, so that they cannot deadlock.
-/// Of two wants for one object, the stronger one stays.
+/// The stronger of two wants for one object stays.
 pub(super) fn sorted(wants: &[Want]) -> Wants {
     let mut wants = Wants::from_slice(wants);
     wants.sort_by(|a, b| a.0.cmp(&b.0).then(b.1.cmp(&a.1)));

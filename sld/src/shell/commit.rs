@@ -24,7 +24,7 @@ const WATCHED_BYTES: usize = 8 << 20;
 /// faster than a flush removes them.
 const TIME_SLICE_DEPTH_MAX: u64 = 5;
 
-/// What the tokens say of an operation.
+/// The state of an operation's tokens at the start of its commit.
 struct Permit {
     /// Whether the operation has the exclusive tokens of all its objects.
     is_held: bool,

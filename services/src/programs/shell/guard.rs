@@ -144,7 +144,7 @@ enum Standing {
     Own { is_running: bool },
 }
 
-/// What a node does with a unit.
+/// A node's decision about a unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
     /// The unit is the node's own, and has no guard.
