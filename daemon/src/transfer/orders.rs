@@ -567,16 +567,7 @@ impl Commands {
 
     /// Makes a file system a replica, and sends its last changes to its copies.
     pub(super) async fn demote(&self, fs: &Opened, meter: &Meter) -> Outcome<String> {
-        let usage = fs
-            .fs
-            .disk()
-            .usage()
-            .await
-            .context(|| "the free space is unknown".into())?;
-        if !fs.snapshots().sites.is_read_only()
-            && !usage.is_partial
-            && usage.available() < REPLICA_FREE_MIN
-        {
+        if !fs.snapshots().sites.is_read_only() && is_too_full_for_streams(fs).await? {
             bail!(
                 "{} is full, so it could take no stream; remove files first, because nobody can \
                  do that in a replica",
@@ -595,6 +586,18 @@ impl Commands {
         }
         Ok(lines.join("\n"))
     }
+}
+
+/// Counts anew, because any node may have filled the file system since the last count.
+async fn is_too_full_for_streams(fs: &Opened) -> Outcome<bool> {
+    let disk = fs.fs.disk();
+    let unknown = || "the free space is unknown".to_owned();
+    if disk.has_space(REPLICA_FREE_MIN).await.context(unknown)? {
+        return Ok(false);
+    }
+
+    let usage = disk.usage().await.context(unknown)?;
+    Ok(!usage.is_partial)
 }
 
 #[cfg(test)]

@@ -131,6 +131,10 @@ impl DiskShared {
                         if recall.is_some() {
                             self.judge_recall(false);
                         }
+                        if goal != Goal::Wish {
+                            // Whoever asks after this refusal must not hear of free space.
+                            self.state.lock().usage_until = cluster::Instant(0);
+                        }
                         return Err(DiskError::NoSpace);
                     }
                 }

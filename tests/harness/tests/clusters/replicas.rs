@@ -121,6 +121,15 @@ refused 'would not fit' pulsar replicate run copy
 pulsar replicate add copy "a:$PWD/old" --in-place; refused 'is unchanged' pulsar replicate run copy
 "#;
 
+/// A node remembers the free space for a second. The last megabytes fill sooner.
+const JUST_FILLED: &str = r#"
+pulsar mkfs small --copies 1 --size 64M; mkdir here far; trap 'umount -l copy here far' EXIT
+pulsar mount small here; pulsar --config state/n2/pulsar.toml mount small far
+fallocate -l 60M far/most; sync far/most; df here far
+refused 'No space' sh -c 'cat /dev/zero >far/rest'; test "$(stat -f -c %a far)" -lt 256
+sync far/rest; refused 'is full' pulsar replicate demote small
+"#;
+
 /// Only the old source has quotas. The programs pass their limits and borders during the fail-over.
 const QUOTAS_AT_HOME: &str = r#"
 mkdir n1/q n1/r; pulsar quota set "$PWD/n1/q" --size 1M; pulsar quota set "$PWD/n1/r" --size 50M
@@ -193,6 +202,12 @@ fn no_users_receiver_stops_a_restore() {
 #[ignore = "needs root and /dev/fuse"]
 fn the_old_source_keeps_excluded_files() {
     script(1, FULL_OLD_SOURCE);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_just_filled_source_stays_writable() {
+    script(2, JUST_FILLED);
 }
 
 #[test]
