@@ -10,7 +10,7 @@
 //! - On one disk, the areas of copies and the areas still to be cleared do not overlap, and lie
 //!   within the data area.
 //! - A copy is `Syncing` only while its node is up and its disk works. It is `Stale` only while one
-//!   of these is not true.
+//!   of these is not true, or while the cluster holds it (`rollbacks`).
 //! - Identifiers are never reused.
 //! - The effect of a command never changes, because a newer program replays the log of an older
 //!   one.
@@ -43,6 +43,7 @@ mod release;
 mod replay;
 mod retention;
 mod revisions;
+mod rollbacks;
 mod safeguards;
 mod sites;
 mod snapshots;
@@ -60,6 +61,9 @@ pub(crate) use pool::{REGION, capacity};
 pub(crate) use replay::layout::{AREA_REGIONS_MAX, free_space_on};
 pub use retention::{Expiry, Retention, RetentionCommand, Work};
 pub use revisions::{Rank, Revisions};
+pub use rollbacks::{
+    Comparison, GAPS_MAX, Gap, HeldCopy, Position, Rollback, RollbackCommand, Rollbacks,
+};
 pub use safeguards::Safeguards;
 pub use sites::{Lacks, ReplicaOptions, Role, RoleChanges, SiteCommand, Sites};
 pub use snapshots::{
@@ -111,6 +115,9 @@ pub struct Config {
     /// The mirrors that an accepted loss has reverted.
     #[serde(skip)]
     pub safeguards: Safeguards,
+    /// The disks that were rolled back, and the copies that may be ahead of them.
+    #[serde(skip)]
+    pub rollbacks: Rollbacks,
     /// The failure domains, and the moves in progress.
     #[serde(skip)]
     pub placement: Placement,

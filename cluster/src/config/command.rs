@@ -292,6 +292,7 @@ impl Config {
     pub fn apply(&mut self, command: &Command) -> Applied {
         let (Ok(applied) | Err(applied)) = self.try_apply(command);
         self.forget_ended_moves();
+        self.settle_rollbacks();
         self.forget_removed_tenants();
         applied
     }

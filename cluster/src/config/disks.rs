@@ -225,6 +225,10 @@ impl Config {
             member.state = state;
         }
 
+        for mirror in Vec::from_iter(self.copies_held_by(new).map(|(id, ..)| *id)) {
+            self.note_empty(mirror, new);
+        }
+
         // If the disk was only missing, its contents are useless from now on.
         if self.has_safeguards() {
             self.retire(old);
@@ -377,6 +381,7 @@ impl Config {
         }
 
         let mut changed = false;
+        let mut synced = Vec::new();
         let out: VecSet<DiskId> = self
             .disks
             .iter()
@@ -400,6 +405,7 @@ impl Config {
                     && epoch <= self.epoch
                 {
                     member.state = MemberState::InSync;
+                    synced.push((*mirror, *disk));
                     changed = true;
                 }
             }
@@ -423,6 +429,9 @@ impl Config {
             }
         }
 
+        for (mirror, disk) in synced {
+            self.note_synced(mirror, disk);
+        }
         if changed {
             self.epoch = self.epoch.next();
             self.shed();

@@ -72,7 +72,7 @@ impl Config {
             );
 
             for member in &mirror.members {
-                let able = self.serves(member.disk);
+                let able = self.serves(member.disk) && !self.rollbacks.holds(*id, member.disk);
                 match member.state {
                     MemberState::InSync => {}
                     MemberState::Stale { since } => assert!(

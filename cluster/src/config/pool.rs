@@ -117,6 +117,8 @@ pub enum PoolCommand {
     Sites(FsId, super::SiteCommand),
     /// Changes the tenancies of a file system. It needs [`Level::TENANCIES`].
     Tenancies(FsId, super::TenancyCommand),
+    /// Deals with disks that were rolled back. It needs [`Level::MACHINES`].
+    Rollbacks(super::RollbackCommand),
 }
 
 /// The number of regions that fit if each needs `copies` different nodes.
@@ -326,6 +328,7 @@ impl Config {
             PoolCommand::Retention(fs, command) => self.change_retention(*fs, command)?,
             PoolCommand::Sites(fs, command) => self.change_sites(*fs, command)?,
             PoolCommand::Tenancies(fs, command) => self.change_tenancies(*fs, command)?,
+            PoolCommand::Rollbacks(command) => self.change_rollbacks(command)?,
         }
         Ok(Applied::Ok)
     }

@@ -1,4 +1,4 @@
-//! Remembers the mirrors that an accepted loss has reverted to an older state.
+//! Remembers the mirrors that an accepted loss or a rollback has reverted to an older state.
 //!
 //! Files in other mirrors may still point to blocks that such a mirror now calls free. So the
 //! mirror is *suspect* until a repair has removed these pointers.
@@ -74,7 +74,7 @@ impl Config {
             || self.safeguards.unacknowledged.contains_key(&mirror)
     }
 
-    fn belongs_to(&self, mirror: MirrorId, fs: FsId) -> bool {
+    pub(super) fn belongs_to(&self, mirror: MirrorId, fs: FsId) -> bool {
         self.mirrors
             .get(&mirror)
             .is_some_and(|mirror| mirror.fs == fs)

@@ -19,6 +19,7 @@ const SNAPSHOTS: u32 = 6;
 const RETENTION: u32 = 7;
 const SITES: u32 = 8;
 const TENANCIES: u32 = 9;
+const ROLLBACKS: u32 = 10;
 
 /// Decodes the next value, and advances `rest`.
 fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> postcard::Result<T> {
@@ -57,6 +58,9 @@ impl Config {
 
             if self.level >= Level::SNAPSHOTS {
                 tagged.insert(SNAPSHOTS, postcard::to_allocvec(&self.snapshots)?);
+            }
+            if self.level >= Level::MACHINES {
+                tagged.insert(ROLLBACKS, postcard::to_allocvec(&self.rollbacks)?);
             }
             if !self.retention.is_empty() {
                 tagged.insert(RETENTION, postcard::to_allocvec(&self.retention)?);
@@ -109,6 +113,7 @@ impl Config {
                     REVISIONS => self.revisions = postcard::from_bytes(&section)?,
                     RESERVES => self.pool.reserves = postcard::from_bytes(&section)?,
                     SNAPSHOTS => self.snapshots = postcard::from_bytes(&section)?,
+                    ROLLBACKS => self.rollbacks = postcard::from_bytes(&section)?,
                     RETENTION => self.retention = postcard::from_bytes(&section)?,
                     SITES => {
                         for (fs, sites) in

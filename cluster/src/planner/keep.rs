@@ -78,7 +78,7 @@ impl Draft {
             let mirror = &self.config.mirrors[&id];
             let size = regions_of(mirror);
             let mut extras = mirror.members.clone();
-            extras.retain(|copy| !kept.contains(&copy.disk));
+            extras.retain(|copy| !kept.contains(&copy.disk) && !self.must_stay(id, copy.disk));
             extras.sort_by_key(|copy| (self.config.stays(copy.disk), age(copy)));
 
             for extra in extras {
@@ -90,6 +90,13 @@ impl Draft {
                 }
             }
         }
+    }
+
+    /// Whether a copy may have the only version of some writes. A dead disk must still be able to
+    /// leave.
+    fn must_stay(&self, mirror: MirrorId, disk: DiskId) -> bool {
+        let is_given_up = self.config.disks[&disk].is_out() && self.config.leaves(disk);
+        self.config.rollbacks.holds(mirror, disk) && !is_given_up
     }
 
     fn can_drop(&self, mirror: &MirrorInfo, extra: &Member, kept: usize) -> bool {

@@ -40,6 +40,7 @@ pub(crate) const POSTCARD: &[&str] = &[
     "cluster::Config.retention",
     "cluster::Config.returns",
     "cluster::Config.revisions",
+    "cluster::Config.rollbacks",
     "cluster::Config.safeguards",
     "cluster::Config.snapshots",
     "cluster::config::Placement.labels",

@@ -1,0 +1,439 @@
+//! Decides which copies count after a disk was rolled back to an earlier state.
+//!
+//! A copy on such a disk gets a resync if another current copy exists. Otherwise the mirror
+//! reverts to its best copy (`safeguards`). A stale copy may be better still, so the cluster
+//! *holds* it: it stays `Stale` although its disk serves.
+//!
+//! Invariants:
+//! - A held copy gets no write and no resync, and the planner does not drop it.
+//! - Only an administrator chooses between two copies that may both have writes of their own.
+//! - A mirror never reverts to a half-filled copy while a filled one exists.
+//!
+//! Excludes: how the nodes find such a disk (`mirror`), and the repair (`node`).
+
+use super::{Applied, Config, Level, Member, MemberState, refuse};
+use crate::ids::{DiskId, Epoch, FsId, MirrorId, NodeId};
+use crate::{VecMap, VecSet};
+use serde::{Deserialize, Serialize};
+
+/// The number of gaps that the configuration keeps for each disk. It exceeds the number that a
+/// disk can show, or a recovery could find a forgotten one again and again.
+pub const GAPS_MAX: usize = 64;
+/// A resync since this epoch compares all tags.
+const FIRST_EPOCH: Epoch = Epoch(1);
+
+/// How far a disk has got: a durable write in its log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Position {
+    /// The epoch in which the disk accepted the write.
+    pub epoch: Epoch,
+    /// The sequence number of the write's record.
+    pub sequence: u64,
+}
+
+/// The writes that a rollback has taken from a disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Gap {
+    /// The last write that the disk has kept.
+    pub after: Position,
+    /// The epoch from which the disk has its writes again.
+    pub until: Epoch,
+}
+
+impl Gap {
+    /// Whether the disk has lost this write.
+    #[must_use]
+    pub fn contains(&self, position: Position) -> bool {
+        self.after < position && position.epoch < self.until
+    }
+}
+
+/// A recovery's finding about one disk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rollback {
+    /// What the disk has lost.
+    pub gap: Gap,
+    /// The epoch of the earliest lost write that a node knows of.
+    pub lost: Epoch,
+    /// The last epoch in whose recovery the disk took part.
+    pub recovered: Epoch,
+    /// The disks that know of a lost write. So their own state is a later one.
+    pub witnesses: VecSet<DiskId>,
+}
+
+impl Rollback {
+    /// Whether the disk has served since its rollback, because no witness was up.
+    fn is_late(&self) -> bool {
+        self.recovered > self.lost
+    }
+}
+
+/// Why a copy stays as it is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HeldCopy {
+    /// Its disk was away. The copy is ahead if its disk knows a write in this gap of that disk.
+    Uncompared(DiskId, Gap),
+    /// It may have writes that the current copy lacks.
+    Ahead,
+}
+
+/// The result of one recovery's comparison of the disks.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Comparison {
+    /// The disks with a gap that the configuration does not know yet.
+    pub rollbacks: VecMap<DiskId, Rollback>,
+    /// The uncompared copies whose disks have returned, each with whether it is ahead.
+    pub returned: VecMap<(MirrorId, DiskId), bool>,
+}
+
+/// See [`super::PoolCommand::Rollbacks`]. Add new ones at the end.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RollbackCommand {
+    /// The recovery of this epoch has found something. Begins a new epoch. Any other epoch ignores
+    /// the command, because all nodes propose it.
+    Compared(Epoch, Comparison),
+    /// Where the copies of a file system have diverged, those on this node stay. Begins a new
+    /// epoch.
+    Keep(FsId, NodeId),
+}
+
+/// The known rollbacks, and what the cluster needs to judge the next one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rollbacks {
+    /// The gaps that the cluster has dealt with.
+    pub gaps: VecMap<DiskId, Vec<Gap>>,
+    /// The copies that stay as they are.
+    pub held: VecMap<(MirrorId, DiskId), HeldCopy>,
+    /// The reverted mirrors whose cause is a rollback.
+    reverted: VecSet<MirrorId>,
+    /// The epoch that began when a resync last ended on each disk.
+    synced: VecMap<DiskId, Epoch>,
+    /// The copies that are younger than their mirrors, each with the epoch that began when it was
+    /// filled.
+    filled: VecMap<(MirrorId, DiskId), Option<Epoch>>,
+}
+
+impl Rollbacks {
+    /// Whether the cluster holds a copy.
+    #[must_use]
+    pub fn holds(&self, mirror: MirrorId, disk: DiskId) -> bool {
+        self.held.contains_key(&(mirror, disk))
+    }
+
+    fn is_filled(&self, mirror: MirrorId, disk: DiskId) -> bool {
+        self.filled.get(&(mirror, disk)) != Some(&None)
+    }
+
+    fn has_synced_after(&self, disk: DiskId, epoch: Epoch) -> bool {
+        self.synced.get(&disk).is_some_and(|last| *last > epoch)
+    }
+}
+
+type Found = VecMap<DiskId, Rollback>;
+
+impl Config {
+    /// Whether a rollback has reverted a part of a file system, and the repair or the
+    /// administrator's acknowledgement is still open.
+    #[must_use]
+    pub fn is_rolled_back(&self, fs: FsId) -> bool {
+        let mut reverted = self.rollbacks.reverted.iter();
+        reverted.any(|mirror| self.belongs_to(*mirror, fs))
+    }
+
+    /// The copies of a file system that are ahead, and wait for an administrator's choice.
+    #[must_use]
+    pub fn copies_ahead(&self, fs: FsId) -> Vec<(MirrorId, DiskId)> {
+        let mut copies = Vec::new();
+        for ((mirror, disk), why) in &self.rollbacks.held {
+            if *why == HeldCopy::Ahead && self.belongs_to(*mirror, fs) {
+                copies.push((*mirror, *disk));
+            }
+        }
+        copies
+    }
+
+    /// The disks with the in-sync copies of a mirror.
+    #[must_use]
+    pub fn in_sync_disks(&self, mirror: MirrorId) -> Vec<DiskId> {
+        let copies = self.members_of(mirror).iter();
+        let in_sync = copies.filter(|copy| copy.state == MemberState::InSync);
+        in_sync.map(|copy| copy.disk).collect()
+    }
+
+    fn members_of(&self, mirror: MirrorId) -> &[Member] {
+        self.mirrors.get(&mirror).map_or(&[], |info| &info.members)
+    }
+
+    fn state_of(&self, (mirror, disk): (MirrorId, DiskId)) -> Option<MemberState> {
+        let mut copies = self.members_of(mirror).iter();
+        Some(copies.find(|copy| copy.disk == disk)?.state)
+    }
+
+    pub(super) fn change_rollbacks(&mut self, command: &RollbackCommand) -> Result<(), Applied> {
+        if self.level < Level::MACHINES {
+            return Err(refuse(
+                "not all nodes have reported a version that compares disks yet",
+            ));
+        }
+
+        match command {
+            RollbackCommand::Compared(epoch, _) if *epoch != self.epoch => return Ok(()),
+            RollbackCommand::Compared(_, comparison) => self.note_comparison(comparison),
+            RollbackCommand::Keep(fs, node) => self.keep_side(*fs, *node)?,
+        }
+        self.epoch = self.epoch.next();
+        self.wake_copies();
+        Ok(())
+    }
+
+    fn note_comparison(&mut self, comparison: &Comparison) {
+        let found = &comparison.rollbacks;
+        for (disk, rollback) in found {
+            self.note_gap(*disk, rollback);
+        }
+
+        for (&(mirror, disk), is_ahead) in &comparison.returned {
+            let was_held = self.rollbacks.held.remove(&(mirror, disk)).is_some();
+            if was_held && *is_ahead && self.rollbacks.is_filled(mirror, disk) {
+                self.rollbacks.held.insert((mirror, disk), HeldCopy::Ahead);
+            }
+        }
+
+        for mirror in Vec::from_iter(self.mirrors.keys().copied()) {
+            if self.has_all_writes(mirror, found) {
+                for (disk, rollback) in found {
+                    let since = self.resync_start(*disk, rollback);
+                    self.outdate(mirror, *disk, since);
+                }
+            } else {
+                self.revert_to_best(mirror, found);
+            }
+        }
+    }
+
+    fn note_gap(&mut self, disk: DiskId, rollback: &Rollback) {
+        let gaps = self.rollbacks.gaps.entry(disk).or_default();
+        if gaps.len() == GAPS_MAX {
+            gaps.remove(0);
+        }
+        gaps.push(rollback.gap);
+
+        for ((_, on), filled) in &mut self.rollbacks.filled {
+            if *on == disk {
+                filled.take_if(|epoch| *epoch > rollback.recovered);
+            }
+        }
+    }
+
+    /// The epoch since which the copies on a rolled-back disk may differ from the current ones.
+    fn resync_start(&self, disk: DiskId, rollback: &Rollback) -> Epoch {
+        // The image may show a copy in the middle of a resync, which also lacks older writes.
+        let was_in_sync = rollback.gap.after != Position::default()
+            && !self.rollbacks.has_synced_after(disk, rollback.recovered);
+        if was_in_sync && !rollback.is_late() {
+            rollback.recovered.min(self.epoch)
+        } else {
+            FIRST_EPOCH
+        }
+    }
+
+    /// Whether an in-sync copy of a mirror has lost nothing. A copy that is away counts, because
+    /// the mirror waits for it, and its return begins the next comparison.
+    fn has_all_writes(&self, mirror: MirrorId, found: &Found) -> bool {
+        let in_sync = self.in_sync_disks(mirror);
+        let may_have_copied_the_past = |disk: DiskId| {
+            let mut sources = in_sync.iter().filter_map(|source| found.get(source));
+            sources.any(|past| past.is_late() && self.rollbacks.has_synced_after(disk, past.lost))
+        };
+        in_sync
+            .iter()
+            .any(|disk| !found.contains_key(disk) && !may_have_copied_the_past(*disk))
+    }
+
+    /// Continues a mirror with its latest copy, and holds those that may be later still.
+    fn revert_to_best(&mut self, mirror: MirrorId, found: &Found) {
+        let in_sync = self.in_sync_disks(mirror);
+        let past = Vec::from_iter(in_sync.iter().filter_map(|disk| found.get_key_value(disk)));
+        let Some(&(&source, rollback)) = past.first() else {
+            return;
+        };
+
+        // After a late finding, programs may have built on the old contents.
+        let is_late = past.iter().any(|(_, rollback)| rollback.is_late());
+        let rivals = self.rivals(mirror, rollback.gap);
+        let mut best = source;
+        for rival in &rivals {
+            let may_win = self.serves(*rival) && (!is_late || in_sync.contains(rival));
+            if may_win && self.is_ahead(mirror, *rival, best, found) {
+                best = *rival;
+            }
+        }
+
+        for rival in rivals.into_iter().filter(|rival| *rival != best) {
+            if self.is_ahead(mirror, rival, best, found) {
+                self.rollbacks.held.insert((mirror, rival), HeldCopy::Ahead);
+            } else if !self.serves(rival) {
+                let why = HeldCopy::Uncompared(source, rollback.gap);
+                self.rollbacks.held.insert((mirror, rival), why);
+            }
+        }
+        self.revert_to(mirror, best);
+    }
+
+    /// The copies of a mirror that may have all writes from before a gap.
+    fn rivals(&self, mirror: MirrorId, gap: Gap) -> Vec<DiskId> {
+        let mut in_sync = self.in_sync_disks(mirror).into_iter();
+        let has_filled_source = in_sync.any(|disk| self.rollbacks.is_filled(mirror, disk));
+
+        let mut rivals = Vec::new();
+        for copy in self.members_of(mirror) {
+            let is_older = match copy.state {
+                MemberState::InSync => false,
+                // The first epoch says nothing about a copy's age.
+                MemberState::Stale { since } | MemberState::Syncing { since } => {
+                    has_filled_source && FIRST_EPOCH < since && since < gap.after.epoch
+                }
+            };
+            if !is_older
+                && self.rollbacks.is_filled(mirror, copy.disk)
+                && !self.rollbacks.holds(mirror, copy.disk)
+            {
+                rivals.push(copy.disk);
+            }
+        }
+        rivals
+    }
+
+    fn is_ahead(&self, mirror: MirrorId, rival: DiskId, of: DiskId, found: &Found) -> bool {
+        let knows_more = found
+            .get(&of)
+            .is_some_and(|rollback| rollback.witnesses.contains(&rival));
+        knows_more || !self.rollbacks.is_filled(mirror, of)
+    }
+
+    /// Makes one copy the only current one, although it may lack acknowledged writes.
+    fn revert_to(&mut self, mirror: MirrorId, best: DiskId) {
+        for copy in self.members_of(mirror).to_vec() {
+            if copy.disk != best {
+                self.outdate(mirror, copy.disk, FIRST_EPOCH);
+            }
+        }
+        self.set_state(mirror, best, MemberState::InSync);
+
+        if !self.rollbacks.is_filled(mirror, best) {
+            let next = self.epoch.next();
+            self.rollbacks.filled.insert((mirror, best), Some(next));
+        }
+        self.rollbacks.reverted.insert(mirror);
+        self.note_reverted(mirror);
+    }
+
+    /// Makes a copy stale since an epoch, or since an earlier one. The caller must begin the next
+    /// epoch, and wake the copies.
+    fn outdate(&mut self, mirror: MirrorId, disk: DiskId, epoch: Epoch) {
+        let since = match self.state_of((mirror, disk)) {
+            None => return,
+            Some(MemberState::InSync) => epoch,
+            Some(MemberState::Stale { since } | MemberState::Syncing { since }) => since.min(epoch),
+        };
+        self.set_state(mirror, disk, MemberState::Stale { since });
+
+        // This rejects late reports of a resync that has compared less.
+        let node = self.node_of(disk).and_then(|id| self.nodes.get_mut(&id));
+        if let Some(node) = node.filter(|node| node.up) {
+            node.changed = self.epoch.next();
+        }
+    }
+
+    fn set_state(&mut self, mirror: MirrorId, disk: DiskId, state: MemberState) {
+        if let Some(info) = self.mirrors.get_mut(&mirror)
+            && let Some(copy) = info.members.iter_mut().find(|copy| copy.disk == disk)
+        {
+            copy.state = state;
+        }
+    }
+
+    fn keep_side(&mut self, fs: FsId, node: NodeId) -> Result<(), Applied> {
+        let name = self.filesystem(fs)?.name.clone();
+        let ahead = self.copies_ahead(fs);
+        let mirrors = VecSet::from_iter(ahead.iter().map(|(mirror, _)| *mirror));
+        let mut has_chosen = false;
+
+        for mirror in mirrors {
+            let in_sync = self.in_sync_disks(mirror);
+            let held = ahead.iter().filter(|(of, _)| *of == mirror);
+            let mut sides = in_sync.clone();
+            sides.extend(held.map(|(_, disk)| *disk));
+            let Some(&kept) = sides.iter().find(|disk| self.node_of(**disk) == Some(node)) else {
+                continue;
+            };
+            if !self.serves(kept) {
+                return Err(refuse(format!(
+                    "that side's disk {kept} is out of service; bring it back first"
+                )));
+            }
+
+            if !in_sync.contains(&kept) {
+                self.revert_to(mirror, kept);
+            }
+            for disk in sides {
+                self.rollbacks.held.remove(&(mirror, disk));
+                if self.state_of((mirror, disk)) != Some(MemberState::InSync) {
+                    self.note_empty(mirror, disk);
+                }
+            }
+            has_chosen = true;
+        }
+
+        if !has_chosen {
+            return Err(refuse(format!(
+                "that node has no diverged copy of {name}; 'pulsar status' names both sides"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Records that a copy is worthless until its resync ends.
+    pub(super) fn note_empty(&mut self, mirror: MirrorId, disk: DiskId) {
+        if self.level >= Level::MACHINES {
+            self.rollbacks.filled.insert((mirror, disk), None);
+        }
+    }
+
+    /// Records the end of a resync. The caller must begin the next epoch.
+    pub(super) fn note_synced(&mut self, mirror: MirrorId, disk: DiskId) {
+        if self.level < Level::MACHINES {
+            return;
+        }
+
+        let next = self.epoch.next();
+        self.rollbacks.synced.insert(disk, next);
+        if let Some(filled) = self.rollbacks.filled.get_mut(&(mirror, disk)) {
+            filled.get_or_insert(next);
+        }
+    }
+
+    /// Forgets the disks and copies that have gone, and keeps the held copies stale whichever
+    /// command has woken them.
+    pub(super) fn settle_rollbacks(&mut self) {
+        let mut own = std::mem::take(&mut self.rollbacks);
+        own.gaps.retain(|disk, _| self.disks.contains_key(disk));
+        own.synced.retain(|disk, _| self.disks.contains_key(disk));
+        own.filled.retain(|copy, _| self.state_of(*copy).is_some());
+        own.reverted.retain(|mirror| self.has_reverted(*mirror));
+        own.held.retain(|copy, _| {
+            let state = self.state_of(*copy);
+            state.is_some_and(|state| state != MemberState::InSync)
+        });
+
+        for &(mirror, disk) in own.held.keys() {
+            if let Some(MemberState::Syncing { since }) = self.state_of((mirror, disk)) {
+                self.set_state(mirror, disk, MemberState::Stale { since });
+            }
+        }
+        self.rollbacks = own;
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,155 @@
+//! Which copy counts after a rollback. The first mirror has its copies on the first two disks.
+
+use super::*;
+use crate::config::{Command, PoolCommand};
+use crate::ids::{Incarnation, REGION_BLOCKS};
+use crate::testing::test_config;
+
+const M: MirrorId = MirrorId(1);
+const FS: FsId = FsId(1);
+const FIRST: DiskId = DiskId(1);
+const SECOND: DiskId = DiskId(2);
+/// The epoch in which all images were taken.
+const IMAGE: Epoch = Epoch(20);
+
+fn cluster() -> Config {
+    let mut config = test_config(3, 2, REGION_BLOCKS);
+    config.level = Level::MACHINES;
+    config.epoch = IMAGE;
+    config.apply(&Command::Recovered { epoch: IMAGE });
+    config.epoch = Epoch(30);
+    config
+}
+
+fn change(config: &mut Config, command: RollbackCommand) -> Applied {
+    config.apply(&Command::Pool(PoolCommand::Rollbacks(command)))
+}
+
+fn rollback(witnesses: &[DiskId]) -> Rollback {
+    let after = Position {
+        epoch: IMAGE,
+        sequence: 5,
+    };
+    Rollback {
+        gap: Gap {
+            after,
+            until: Epoch(25),
+        },
+        lost: IMAGE,
+        recovered: IMAGE,
+        witnesses: witnesses.iter().copied().collect(),
+    }
+}
+
+fn late(witnesses: &[DiskId]) -> Rollback {
+    Rollback {
+        recovered: Epoch(25),
+        ..rollback(witnesses)
+    }
+}
+
+fn find<const N: usize>(config: &mut Config, found: [(DiskId, Rollback); N]) {
+    let comparison = Comparison {
+        rollbacks: found.into(),
+        returned: VecMap::new(),
+    };
+    change(config, RollbackCommand::Compared(config.epoch, comparison));
+}
+
+fn stop_second(config: &mut Config) {
+    let nodes = vec![(NodeId(2), Incarnation(1))];
+    config.apply(&Command::NodesDown { nodes });
+}
+
+fn start_second(config: &mut Config) {
+    config.apply(&Command::NodeUp {
+        node: NodeId(2),
+        incarnation: Incarnation(2),
+        addr: "sim:2".into(),
+    });
+}
+
+fn is_syncing(config: &Config, disk: DiskId) -> bool {
+    matches!(
+        config.state_of((M, disk)),
+        Some(MemberState::Syncing { .. })
+    )
+}
+
+#[test]
+fn a_current_partner_prevents_the_loss() {
+    let mut config = cluster();
+    find(&mut config, [(FIRST, rollback(&[SECOND]))]);
+    let syncing = MemberState::Syncing { since: IMAGE };
+    assert_eq!(config.state_of((M, FIRST)), Some(syncing));
+    assert!(!config.keeps_remains(FS));
+}
+
+#[test]
+fn the_later_of_two_images_wins() {
+    let mut config = cluster();
+    let both = [(FIRST, rollback(&[SECOND])), (SECOND, rollback(&[]))];
+    find(&mut config, both);
+    assert_eq!(config.in_sync_disks(M), [SECOND]);
+    assert_eq!(config.suspects(FS), [M].into());
+    assert!(config.is_rolled_back(FS) && is_syncing(&config, FIRST));
+}
+
+#[test]
+fn an_image_without_the_copy_never_wins() {
+    let mut config = cluster();
+    config.note_empty(M, SECOND);
+    config.note_synced(M, SECOND);
+    let both = [(FIRST, rollback(&[SECOND])), (SECOND, rollback(&[]))];
+    find(&mut config, both);
+    assert_eq!(config.in_sync_disks(M), [FIRST]);
+}
+
+#[test]
+fn an_absent_copy_awaits_its_comparison() {
+    for is_ahead in [false, true] {
+        let mut config = cluster();
+        stop_second(&mut config);
+        find(&mut config, [(FIRST, rollback(&[]))]);
+        start_second(&mut config);
+        assert!(!is_syncing(&config, SECOND));
+
+        let comparison = Comparison {
+            rollbacks: VecMap::new(),
+            returned: [((M, SECOND), is_ahead)].into(),
+        };
+        let command = RollbackCommand::Compared(config.epoch, comparison);
+        change(&mut config, command);
+        assert_eq!(is_syncing(&config, SECOND), !is_ahead);
+    }
+}
+
+#[test]
+fn the_administrator_chooses_between_diverged_copies() {
+    for (kept, dropped) in [(FIRST, SECOND), (SECOND, FIRST)] {
+        let mut config = cluster();
+        stop_second(&mut config);
+        start_second(&mut config);
+        find(&mut config, [(FIRST, late(&[SECOND]))]);
+        assert_eq!(config.copies_ahead(FS), [(M, SECOND)]);
+
+        let mut stored = Config::default();
+        let sections = config.append_sections(Vec::new()).unwrap();
+        stored.read_sections(&sections).unwrap();
+        assert_eq!(stored.rollbacks, config.rollbacks);
+
+        let bystander = change(&mut config, RollbackCommand::Keep(FS, NodeId(3)));
+        assert!(matches!(bystander, Applied::Refused(_)));
+        change(&mut config, RollbackCommand::Keep(FS, NodeId(kept.0)));
+        assert_eq!(config.in_sync_disks(M), [kept]);
+        assert!(is_syncing(&config, dropped));
+    }
+}
+
+#[test]
+fn a_resync_spreads_an_unnoticed_loss() {
+    let mut config = cluster();
+    config.note_synced(M, SECOND);
+    find(&mut config, [(FIRST, late(&[]))]);
+    assert_eq!(config.suspects(FS), [M].into());
+}
