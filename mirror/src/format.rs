@@ -22,6 +22,8 @@
 //! Excludes: the order of I/O (`shell::disk`).
 
 use crate::api::{BlockDevice, Kind, Tag, Version};
+use crate::positions::{POSITIONS_BYTES, TIMELINE_BYTES};
+pub use crate::positions::{Positions, Timeline};
 pub use crate::zones::Zones;
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BoxFuture, Epoch, MirrorId};
@@ -39,9 +41,11 @@ pub const FORMATS_READ: std::ops::RangeInclusive<u32> = 1..=FORMAT_VERSION;
 pub const FEATURE_ONE_FLUSH: u64 = 1;
 /// A feature: tags can have the kinds that snapshots need.
 pub const FEATURE_SNAPSHOTS: u64 = 2;
+/// A feature: the label and the records say how far this disk and the others have got.
+pub const FEATURE_POSITIONS: u64 = 4;
 /// Known feature bits. Each stands for something on the disk that an older program of the same
 /// format version would not understand. A program refuses a disk with an unknown bit.
-pub const FEATURES_KNOWN: u64 = FEATURE_ONE_FLUSH | FEATURE_SNAPSHOTS;
+pub const FEATURES_KNOWN: u64 = FEATURE_ONE_FLUSH | FEATURE_SNAPSHOTS | FEATURE_POSITIONS;
 /// The lowest first block of the log.
 pub const LOG_START: u64 = 8;
 /// Minimum size of the log: 16 MiB, so that a few of the largest records fit.
@@ -272,6 +276,10 @@ pub struct Label {
     pub newest: MirrorId,
     /// When each zone last changed, according to the records before the tail.
     pub zones: Zones,
+    /// The positions that this disk has passed. A replay adds the rest.
+    pub timeline: Timeline,
+    /// The positions of all disks, as far as this one has heard. A replay adds the rest.
+    pub heard: Positions,
 }
 
 fn get<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
@@ -325,6 +333,8 @@ pub(crate) fn get_version(bytes: &[u8], at: [usize; 2]) -> Version {
 }
 
 const LABEL_ZONES_AT: usize = 1024;
+const LABEL_TIMELINE_AT: usize = LABEL_ZONES_AT - TIMELINE_BYTES;
+const LABEL_HEARD_AT: usize = LABEL_SUM_AT - POSITIONS_BYTES;
 pub(crate) const LABEL_SUM_AT: usize = BLOCK_SIZE - 32;
 
 impl Label {
@@ -363,6 +373,8 @@ impl Label {
         put(&mut b, 200, &self.cleared.to_le_bytes());
         put(&mut b, 208, &self.newest.0.to_le_bytes());
         put(&mut b, LABEL_ZONES_AT, &self.zones.encode());
+        put(&mut b, LABEL_TIMELINE_AT, &self.timeline.encode());
+        put(&mut b, LABEL_HEARD_AT, &self.heard.encode());
 
         let sum = blake3::hash(&b[..LABEL_SUM_AT]);
         put(&mut b, LABEL_SUM_AT, sum.as_bytes());
@@ -438,6 +450,9 @@ impl Label {
             cleared: get_u64(b, 200),
             newest: MirrorId(get_u32(b, 208)),
             zones: Zones::decode(g, &b[LABEL_ZONES_AT..]),
+            timeline: Timeline::decode(&b[LABEL_TIMELINE_AT..LABEL_ZONES_AT])
+                .ok_or(OpenError::LabelDamaged)?,
+            heard: Positions::decode(&b[LABEL_HEARD_AT..]),
         };
 
         // The limit leaves space for sequence and generation to grow forever.
@@ -507,6 +522,8 @@ pub fn format_disk(
             copies: 0,
             cleared: 0,
             newest: MirrorId(0),
+            timeline: Timeline::default(),
+            heard: Positions::default(),
             zones: Zones::empty(&geometry),
         };
 
@@ -764,6 +781,8 @@ mod tests {
             copies: 7,
             cleared: 3,
             newest: MirrorId(5),
+            timeline: Timeline::default(),
+            heard: Positions::default(),
             zones: Zones::empty(&geometry),
         }
     }

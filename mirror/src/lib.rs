@@ -20,6 +20,7 @@ mod events;
 pub mod format;
 mod log;
 mod message;
+mod positions;
 mod probation;
 mod recency;
 mod replica;

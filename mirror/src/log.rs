@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! record  = head blocks + payload blocks, in slot order
-//! head    = fixed part + a 64-byte slot per block or run + skipped blocks of runs
+//! head    = fixed part + a 64-byte slot per block or run + skipped blocks of runs + positions
 //! ```
 //!
 //! Invariants:
@@ -25,6 +25,7 @@ use crate::format::{
     Addr, Checksum, block_checksum, get_16, get_u32, get_u64, get_version, put, put_version,
 };
 use crate::message::{Slot, Writer};
+use crate::positions::POSITIONS_BYTES;
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, Epoch, Incarnation, MirrorId, NodeId};
 
@@ -38,7 +39,8 @@ pub(crate) const SKIPPED_MAX: usize =
     WriteGroup::BLOCKS_MAX * crate::format::TAGS_PER_BLOCK as usize / 8;
 /// Maximum number of blocks in a record.
 pub(crate) const RECORD_BLOCKS_MAX: u64 =
-    head_blocks(WriteGroup::BLOCKS_MAX, SKIPPED_MAX) as u64 + WriteGroup::BLOCKS_MAX as u64;
+    head_blocks(WriteGroup::BLOCKS_MAX, SKIPPED_MAX + POSITIONS_BYTES) as u64
+        + WriteGroup::BLOCKS_MAX as u64;
 const _: () = assert!(crate::format::LOG_BLOCKS_MIN >= 3 * RECORD_BLOCKS_MAX);
 /// Maximum number of blocks that one batch puts into the log.
 pub(crate) const BATCH_BLOCKS_MAX: u64 = 2048;
@@ -92,6 +94,8 @@ pub(crate) struct Record {
     pub completed_upto: u64,
     pub slots: Vec<LogSlot>,
     pub skipped: Skipped,
+    /// The encoded positions that the disk has heard of. Only the first record of a batch has any.
+    pub heard: Vec<u8>,
 }
 
 /// The blocks of a record's runs that already had newer versions: one bit for each block of each
@@ -113,9 +117,9 @@ impl Skipped {
     }
 }
 
-/// Number of blocks in a record's head.
-const fn head_blocks(slots: usize, skipped: usize) -> usize {
-    (FIXED + SLOT * slots + skipped).div_ceil(BLOCK_SIZE)
+/// Number of blocks in a record's head. `rest` is the number of bytes behind the slots.
+const fn head_blocks(slots: usize, rest: usize) -> usize {
+    (FIXED + SLOT * slots + rest).div_ceil(BLOCK_SIZE)
 }
 
 impl Record {
@@ -148,9 +152,13 @@ impl Record {
         self.slots.iter().filter(|s| s.in_log).count()
     }
 
+    fn head_blocks(&self) -> usize {
+        head_blocks(self.slots.len(), self.skipped.0.len() + self.heard.len())
+    }
+
     /// Total number of blocks.
     pub(crate) fn blocks(&self) -> u64 {
-        (head_blocks(self.slots.len(), self.skipped.0.len()) + self.payload_blocks()) as u64
+        (self.head_blocks() + self.payload_blocks()) as u64
     }
 
     /// Encodes the head. Also returns its checksum, which is the chain of the next record.
@@ -160,7 +168,7 @@ impl Record {
             "a replay would take this record for the end of the log"
         );
 
-        let mut b = vec![0; head_blocks(self.slots.len(), self.skipped.0.len()) * BLOCK_SIZE];
+        let mut b = vec![0; self.head_blocks() * BLOCK_SIZE];
         put(&mut b, 0, &MAGIC.to_le_bytes());
         put(&mut b, 4, &VERSION.to_le_bytes());
         b[6] = self.kind as u8;
@@ -179,7 +187,10 @@ impl Record {
         put(&mut b, 80, &self.completed_upto.to_le_bytes());
         put(&mut b, 88, &self.durable.to_le_bytes());
         put(&mut b, 96, &(self.skipped.0.len() as u32).to_le_bytes());
-        put(&mut b, FIXED + self.slots.len() * SLOT, &self.skipped.0);
+        put(&mut b, 100, &(self.heard.len() as u32).to_le_bytes());
+        let rest_at = FIXED + self.slots.len() * SLOT;
+        put(&mut b, rest_at, &self.skipped.0);
+        put(&mut b, rest_at + self.skipped.0.len(), &self.heard);
 
         for (i, s) in self.slots.iter().enumerate() {
             let at = FIXED + i * SLOT;
@@ -211,11 +222,12 @@ impl Record {
         {
             return None;
         }
-        let [blocks, slots, skipped] = [32, 36, 96].map(|at| get_u32(first, at) as usize);
-        if slots > WriteGroup::BLOCKS_MAX || skipped > SKIPPED_MAX {
+        let [blocks, slots, skipped, heard] =
+            [32, 36, 96, 100].map(|at| get_u32(first, at) as usize);
+        if slots > WriteGroup::BLOCKS_MAX || skipped > SKIPPED_MAX || heard > POSITIONS_BYTES {
             return None;
         }
-        let head = head_blocks(slots, skipped);
+        let head = head_blocks(slots, skipped + heard);
         (head <= blocks && blocks <= head + slots).then_some((head, blocks))
     }
 
@@ -259,6 +271,8 @@ impl Record {
             });
         }
 
+        let rest = &b[FIXED + slots.len() * SLOT..];
+        let (skipped, rest) = rest.split_at(get_u32(b, 96) as usize);
         let record = Record {
             kind,
             sequence: get_u64(b, 8),
@@ -273,7 +287,8 @@ impl Record {
             },
             wseq: get_u64(b, 72),
             completed_upto: get_u64(b, 80),
-            skipped: Skipped(b[FIXED + slots.len() * SLOT..][..get_u32(b, 96) as usize].to_vec()),
+            skipped: Skipped(skipped.to_vec()),
+            heard: rest[..get_u32(b, 100) as usize].to_vec(),
             slots,
         };
 
@@ -452,6 +467,7 @@ mod tests {
             wseq: 9,
             completed_upto: 3,
             skipped: Skipped(vec![5; n as usize]),
+            heard: vec![6; n as usize / 2],
             slots,
         };
         (record, payload)

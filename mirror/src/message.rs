@@ -1,6 +1,7 @@
 //! Messages between clients and disk servers (`Channel::Mirror`). Heads are encoded with
 //! `postcard`. Contents of blocks travel as parts of the message, in the order of the slots that
-//! have contents. A part has one block or several.
+//! have contents. A part has one block or several. The positions that the sender has heard of
+//! follow the head, where older programs ignore them.
 //!
 //! Invariant: the receiver checks counts against limits, and parts against slots, before it uses
 //! either.
@@ -8,6 +9,7 @@
 use crate::api::{Kind, Ownership, Space, Tag, Version, WriteGroup};
 use crate::contents::count_blocks;
 use crate::format::{Addr, Checksum, Digest, TagEntry, seal, tag_block_of};
+use crate::positions::{NodeReport, Positions};
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, DiskId, Epoch, Incarnation, Message, MirrorId, NodeId};
 use serde::{Deserialize, Serialize};
@@ -235,6 +237,9 @@ pub(crate) enum Request {
         first: u32,
         counter: u64,
     },
+    /// Asks how far the node's disks have got, and what it has heard of the others. It needs
+    /// `Level::MACHINES`. Reply: `Positions`.
+    Positions,
 }
 
 /// A block as a server has it. The message's parts hold its contents, if any.
@@ -347,6 +352,7 @@ pub(crate) enum Reply {
     Counts(Vec<u64>),
     /// The newer blocks and those with damaged tags, and the index at which the search continues.
     Newer(Vec<(u32, Option<Tag>)>, u32),
+    Positions(NodeReport),
 }
 
 /// A request or a reply, as it is sent.
@@ -383,9 +389,15 @@ const _: () = assert!(
 );
 
 impl Wire {
+    pub(crate) fn epoch(&self) -> Epoch {
+        let (Wire::Request { epoch, .. } | Wire::Reply { epoch, .. }) = self;
+        *epoch
+    }
+
     /// Encodes a message.
-    pub(crate) fn encode(&self, parts: Vec<Bytes>) -> Message {
-        let head = postcard::to_stdvec(self).expect("a message is plain data");
+    pub(crate) fn encode(&self, heard: &Positions, parts: Vec<Bytes>) -> Message {
+        let mut head = postcard::to_stdvec(self).expect("a message is plain data");
+        head.extend(heard.encode());
         Message {
             head: head.into(),
             parts,
@@ -393,8 +405,8 @@ impl Wire {
     }
 
     /// Decodes a message; `None` if it is malformed.
-    pub(crate) fn decode(message: &Message) -> Option<Wire> {
-        let wire: Wire = postcard::from_bytes(&message.head).ok()?;
+    pub(crate) fn decode(message: &Message) -> Option<(Wire, Positions)> {
+        let (wire, rest) = postcard::take_from_bytes::<Wire>(&message.head).ok()?;
         if message
             .parts
             .iter()
@@ -423,7 +435,7 @@ impl Wire {
                 .try_fold(0usize, |n, g| Some(n + g.blocks()?))?,
             _ => 0,
         };
-        (count_blocks(&message.parts) == expected).then_some(wire)
+        (count_blocks(&message.parts) == expected).then(|| (wire, Positions::decode(rest)))
     }
 }
 

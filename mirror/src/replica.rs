@@ -25,12 +25,14 @@ use crate::api::{Kind, Version};
 use crate::bitmap::Bitmap;
 use crate::contents::Contents;
 use crate::format::{
-    Addr, Checksum, FEATURE_ONE_FLUSH, Geometry, Label, TAG_BYTES, TagEntry, Zones, tag_block_of,
-    tag_bytes_of,
+    Addr, Checksum, FEATURE_ONE_FLUSH, FEATURE_POSITIONS, Geometry, Label, TAG_BYTES, TagEntry,
+    Zones, tag_block_of, tag_bytes_of,
 };
 use crate::log::{LogSlot, LogState, Mark, Record, RecordKind, SKIPPED_MAX, Skipped};
 use crate::message::{Damage, Slot, WriteHead, WriteMode, Writer};
+use crate::positions::{Positions, Timeline};
 use bytes::Bytes;
+use cluster::config::Position;
 use cluster::{BLOCK_SIZE, Epoch, MirrorId, VecMap, VecSet};
 use lru::LruCache;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -87,7 +89,7 @@ impl Incoming {
             0
         };
         // A block of the head holds 64 slots. The two spare blocks cover the record's fixed part,
-        // and the rounding.
+        // the positions, and the rounding.
         let head = 2 + self.head.slots.len() / 63 + skipped;
         (head + self.data.count()) as u64
     }
@@ -286,6 +288,11 @@ pub(crate) struct DiskCore {
     pub accepted: (Epoch, VecMap<(MirrorId, Writer), u64>),
     clock: u64,
     pub recency: crate::recency::Recency,
+    timeline: Timeline,
+    /// Whether this incarnation of the node has written the last position of the timeline.
+    pub continues_timeline: bool,
+    /// How far all disks have got. The next batch or label makes this durable.
+    pub heard: Positions,
     /// Set on open if part of the log cannot be read. The disk may then lack acknowledged writes.
     pub is_doubtful: bool,
     /// Set on open if an intact record at the end of the log lacks its contents at home. The caller
@@ -346,6 +353,9 @@ impl DiskCore {
             accepted: (Epoch(0), VecMap::new()),
             clock: label.clock,
             recency: crate::recency::Recency::new(label.clock),
+            timeline: label.timeline.clone(),
+            continues_timeline: false,
+            heard: label.heard.clone(),
             label,
             is_doubtful: false,
             has_torn_record: false,
@@ -367,6 +377,14 @@ impl DiskCore {
     /// The highest counter seen so far.
     pub(crate) fn clock(&self) -> u64 {
         self.clock
+    }
+
+    pub(crate) fn timeline(&self) -> &Timeline {
+        &self.timeline
+    }
+
+    fn keeps_positions(&self) -> bool {
+        self.label.features & FEATURE_POSITIONS != 0
     }
 
     // --- tag blocks ---
@@ -663,6 +681,11 @@ impl DiskCore {
         let is_hasty = is_hasty && !self.hides_haste;
 
         let mut chain = start.chain;
+        let mut heard = Vec::new();
+        if self.keeps_positions() {
+            heard = self.heard.since(self.label.epoch).encode();
+        }
+
         for (sequence, write) in (start.sequence..).zip(writes) {
             let mut layout = self.lay_out(&write, &mut planned);
             for run in layout.home {
@@ -684,6 +707,7 @@ impl DiskCore {
                 completed_upto: write.head.completed_upto,
                 slots: layout.slots,
                 skipped: layout.skipped,
+                heard: std::mem::take(&mut heard),
             };
             let (head, sum) = record.encode(&self.uuid, &chain);
             plan.parts.push(head);
@@ -816,6 +840,14 @@ impl DiskCore {
             self.clock = self.clock.max(counter(logged.slot.version));
         }
         self.apply_to_blocks(record, &data);
+        if record.kind == RecordKind::Write && self.keeps_positions() {
+            let position = Position {
+                epoch: record.epoch,
+                sequence: record.sequence,
+            };
+            self.timeline.note(position, self.continues_timeline);
+            self.continues_timeline = live;
+        }
 
         match record.kind {
             RecordKind::Forget => {
@@ -1077,6 +1109,8 @@ impl DiskCore {
         label.tail_chain = mark.chain;
         label.clock = self.clock;
         label.zones.clone_from(&self.zones);
+        label.timeline.clone_from(&self.timeline);
+        label.heard.clone_from(&self.heard);
         Some(label)
     }
 
@@ -1103,6 +1137,8 @@ impl DiskCore {
             generation,
             epoch,
             copies,
+            timeline: self.timeline.clone(),
+            heard: self.heard.clone(),
             ..self.label.clone()
         })
     }
@@ -1149,6 +1185,8 @@ impl DiskCore {
             }
         }
 
+        let heard = Positions::decode(&record.heard);
+        self.heard.merge(&heard, self.label.epoch);
         self.apply(record, Contents::from_iter(data), false);
         self.durable = record.sequence;
     }

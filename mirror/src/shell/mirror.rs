@@ -5,7 +5,7 @@
 
 use crate::api::{BlockDevice, Mirrors, Tag, Version};
 use crate::events::{CopyStatus, DiskErrors, DiskStatus, MirrorEvent, MirrorStatus, ScrubReport};
-use crate::format::{FEATURE_ONE_FLUSH, FEATURE_SNAPSHOTS, OpenError, TagEntry};
+use crate::format::{FEATURE_ONE_FLUSH, FEATURE_POSITIONS, FEATURE_SNAPSHOTS, OpenError, TagEntry};
 use crate::message::{Reply, Request, Wire, WriteHead, WriteMode, Writer};
 use crate::replica::DiskCore;
 use crate::shell::client::Client;
@@ -170,7 +170,7 @@ impl Mirror {
         let events = broadcast::channel(EVENTS_MAX).0;
         let tasks = Arc::new(Tasks::default());
         let server = Arc::new(Server::new(Arc::clone(&cluster), clock, events.clone()));
-        let rpc = Arc::new(Rpc::new(cluster.transport()));
+        let rpc = Arc::new(Rpc::new(cluster.transport(), Arc::clone(&server.heard)));
         let client = Client::new(
             Arc::clone(&cluster),
             Arc::clone(&server),
@@ -379,6 +379,7 @@ impl Mirror {
             for (level, feature) in [
                 (Level::SHORTCUTS, FEATURE_ONE_FLUSH),
                 (Level::SNAPSHOTS, FEATURE_SNAPSHOTS),
+                (Level::MACHINES, FEATURE_POSITIONS),
             ] {
                 if views
                     .wait_for(|view| view.config.level >= level)
@@ -753,20 +754,22 @@ impl Receiver for MessageHandler {
             return;
         };
 
-        let (id, epoch, disk, request) = match Wire::decode(&message) {
-            Some(Wire::Request {
+        let Some((wire, heard)) = Wire::decode(&message) else {
+            tracing::error!("malformed message from {}", from.node);
+            return;
+        };
+        server.heard.lock().merge(&heard, wire.epoch());
+
+        let (id, epoch, disk, request) = match wire {
+            Wire::Request {
                 id,
                 epoch,
                 disk,
                 request,
-            }) => (id, epoch, disk, request),
-            Some(Wire::Reply { id, epoch, reply }) => {
+            } => (id, epoch, disk, request),
+            Wire::Reply { id, epoch, reply } => {
                 rpc.calls
                     .replied(id, (from.node, epoch), (reply, message.parts));
-                return;
-            }
-            None => {
-                tracing::error!("malformed message from {}", from.node);
                 return;
             }
         };

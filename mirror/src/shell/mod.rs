@@ -4,6 +4,7 @@
 pub(crate) mod backlog;
 pub(crate) mod clear;
 pub(crate) mod client;
+mod compare;
 pub mod config_copy;
 pub(crate) mod config_sync;
 pub(crate) mod device;

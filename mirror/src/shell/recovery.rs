@@ -21,8 +21,8 @@
 //!   disk has seen.
 //! - Groups that are uncertain here stay so until all members have finished. So all members find
 //!   the same union.
-//! - A disk that was rolled back to an older state does not count as in sync. Its label says in
-//!   which epoch it last took part.
+//! - A disk that was rolled back to an older state does not count as in sync. The others know
+//!   how far it had got (`compare`), and its label says in which epoch it last took part.
 //! - No epoch recovers without the disks on which it has copies. A disk that was opened later would
 //!   not agree with the others, and nothing would bring it up to date.
 //!
@@ -36,6 +36,7 @@ use crate::message::{Reply, Request, UNCERTAIN_BYTES, WriteHead, WriteMode, Writ
 use crate::replica::{DiskCore, Incoming, counter};
 use crate::shell::clear::distrust_free_space;
 use crate::shell::client::{Client, sources};
+use crate::shell::compare::compare_disks;
 use crate::shell::config_sync;
 use crate::shell::disk::{Disk, Outcome};
 use crate::shell::server::Copy;
@@ -57,6 +58,7 @@ type Groups = BTreeMap<(Writer, u64), Vec<(WriteHead, Vec<Option<Bytes>>)>>;
 /// Recovers this node's disks for an epoch. The caller drops this future when a newer epoch begins.
 pub(crate) async fn recover(client: &Client, view: &Arc<View>) {
     client.server.all_open().await;
+    tokio::join!(compare_disks(client, view), exchange_clocks(client, view));
     for (disk, epoch, since) in behind(client, view) {
         if view.config.serves(disk) {
             distrust_free_space(client, disk).await;
@@ -64,7 +66,6 @@ pub(crate) async fn recover(client: &Client, view: &Arc<View>) {
         report_behind(client, disk, epoch, since).await;
     }
 
-    exchange_clocks(client, view).await;
     let copies: Vec<_> = client
         .server
         .copies()
@@ -218,7 +219,7 @@ async fn report_behind(client: &Client, disk: DiskId, epoch: Epoch, since: Epoch
             Ok(_) => std::future::pending().await,
             Err(ProposeError::Refused(why)) => {
                 // The disk has the last current copy of a mirror, or the cluster knows already that
-                // it is behind.
+                // it is behind. If it had lost a write, `compare_disks` would have reported that.
                 if client
                     .server
                     .copies()

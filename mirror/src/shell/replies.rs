@@ -99,7 +99,7 @@ impl Replies {
         };
 
         let (reply, parts) = server.serve(epoch, disk, request).await;
-        let message = Wire::Reply { id, epoch, reply }.encode(parts);
+        let message = rpc.encode(&Wire::Reply { id, epoch, reply }, parts);
         // Without their heads, two replies of 1 MiB fit into the share.
         let bytes = (message.len() - message.head.len()).max(message.head.len());
         let size = Size::of(bytes);
@@ -117,7 +117,7 @@ impl Replies {
             // The peer asks again in the new epoch. Old replies would delay its recovery.
             _ = views.wait_for(|view| view.epoch() > epoch) => {
                 let reply = Reply::Stale { epoch: self.cluster.view().borrow().epoch() };
-                let stale = Wire::Reply { id, epoch, reply }.encode(Vec::new());
+                let stale = rpc.encode(&Wire::Reply { id, epoch, reply }, Vec::new());
                 self.transport.send(from, Channel::Mirror, stale);
             }
         }

@@ -11,11 +11,12 @@
 
 use crate::client::Target;
 use crate::message::{Reply, Request, Wire, WriteHead};
+use crate::positions::Positions;
 use crate::window::Size;
 use bytes::Bytes;
 use cluster::calls::{self, Calls};
 use cluster::transport::Receipt;
-use cluster::{Channel, DiskId, Epoch, NodeId, Transport, VecMap};
+use cluster::{Channel, DiskId, Epoch, Message, NodeId, Transport, VecMap};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,6 +27,8 @@ type OnReply = calls::OnReply<Answer>;
 
 pub(crate) struct Rpc {
     transport: Arc<dyn Transport>,
+    /// See `Server::heard`.
+    heard: Arc<Mutex<Positions>>,
     /// A reply counts only in the epoch of its request.
     pub calls: Calls<(NodeId, Epoch), Answer>,
     /// Each large write in the link to a peer holds a clone of its entry.
@@ -35,8 +38,9 @@ pub(crate) struct Rpc {
 }
 
 impl Rpc {
-    pub(crate) fn new(transport: Arc<dyn Transport>) -> Self {
+    pub(crate) fn new(transport: Arc<dyn Transport>, heard: Arc<Mutex<Positions>>) -> Self {
         Rpc {
+            heard,
             transport,
             calls: Calls::default(),
             large_writes: Mutex::default(),
@@ -58,9 +62,15 @@ impl Rpc {
         }
     }
 
+    /// Encodes a message with the positions of its epoch. The recovery has spread the older ones.
+    pub(crate) fn encode(&self, wire: &Wire, parts: Vec<Bytes>) -> Message {
+        let heard = self.heard.lock().since(wire.epoch());
+        wire.encode(&heard, parts)
+    }
+
     fn send(&self, node: NodeId, wire: &Wire, parts: Vec<Bytes>) {
         self.transport
-            .send(node, Channel::Mirror, wire.encode(parts));
+            .send(node, Channel::Mirror, self.encode(wire, parts));
     }
 
     /// Sends a request. Calls `on_reply` later, never from within this call.
@@ -103,7 +113,7 @@ impl Rpc {
             disk: to.disk,
             request: Request::Write(head),
         };
-        let message = wire.encode(parts);
+        let message = self.encode(&wire, parts);
 
         let receipt: Receipt = if Size::of(message.len()) == Size::Large {
             // `reply_channel` sees this write until the transport drops the receipt.
@@ -157,7 +167,7 @@ impl Rpc {
         self.transport.send(
             node,
             self.reply_channel(node),
-            Wire::Reply { id, epoch, reply }.encode(Vec::new()),
+            self.encode(&Wire::Reply { id, epoch, reply }, Vec::new()),
         );
     }
 }

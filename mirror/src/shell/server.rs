@@ -4,6 +4,7 @@
 //! - A request of an older epoch than the adopted one is refused. Adoption and the acceptance of
 //!   writes exclude each other. So after adoption, no write of an older epoch is accepted.
 //! - Writes are queued in arrival order. A group is refused if the one before it has not arrived.
+//! - A daemon that is no member serves no copy, because its disks may be from the past.
 //! - No callback runs while the state is locked.
 
 mod answers;
@@ -14,6 +15,7 @@ use crate::events::MirrorEvent;
 use crate::format::Addr;
 use crate::log::RecordKind;
 use crate::message::{Reply, Request, Slot, UNCERTAIN_BYTES, WriteHead, WriteMode, Writer};
+use crate::positions::Positions;
 use crate::probation::Probation;
 use crate::replica::{Incoming, counter};
 use crate::shell::config_sync;
@@ -63,6 +65,9 @@ pub(crate) struct Server {
     pub progress: Progress,
     /// No other lock is taken under this one.
     pub completions: Mutex<Completions>,
+    /// How far all disks have got, as far as this node has heard. No other lock is taken under
+    /// this one.
+    pub heard: Arc<Mutex<Positions>>,
 }
 
 /// A copy on a disk here, according to the adopted epoch.
@@ -159,6 +164,7 @@ impl Server {
             activity: AtomicU64::new(0),
             progress: Progress::default(),
             completions: Mutex::default(),
+            heard: Arc::default(),
         }
     }
 
@@ -223,6 +229,13 @@ impl Server {
         Arc::clone(&self.state.lock().view)
     }
 
+    /// Waits for a newer epoch, and returns it.
+    pub(crate) async fn epoch_after(&self, epoch: Epoch) -> Epoch {
+        let mut views = self.cluster.view();
+        let _ = views.wait_for(|view| view.epoch() > epoch).await;
+        views.borrow().epoch()
+    }
+
     /// All copies on open disks here.
     pub(crate) fn copies(&self) -> Vec<(MirrorId, DiskId, Copy)> {
         let state = self.state.lock();
@@ -251,6 +264,15 @@ impl Server {
             let new_epoch = new.epoch() > old.epoch();
             state.view = Arc::clone(&new);
             self.progress.follow(&new);
+
+            // A machine that was rolled back with its memory returns as a new incarnation.
+            let incarnation = |view: &View| view.config.nodes.get(&view.me).map(|n| n.incarnation);
+            if incarnation(&new) != incarnation(&old) {
+                for disk in state.disks.values() {
+                    disk.with(|core| core.continues_timeline = false);
+                }
+            }
+
             let mut notes = if new_epoch || !old.member {
                 state.note_syncing(&new, None)
             } else {
@@ -288,7 +310,7 @@ impl Server {
     pub(crate) fn write(
         &self,
         epoch: Epoch,
-        disk: DiskId,
+        id: DiskId,
         head: WriteHead,
         parts: Vec<Bytes>,
         respond: Respond,
@@ -299,7 +321,7 @@ impl Server {
         // The check of the epoch and the queueing share one lock, so that `adopt` cannot come
         // between them.
         let state = self.state.lock();
-        let (disk, incoming) = match self.incoming(&state, epoch, disk, head, parts) {
+        let (disk, incoming) = match self.incoming(&state, epoch, id, head, parts) {
             Ok(accepted) => accepted,
             Err(refusal) => {
                 drop(state);
@@ -307,7 +329,17 @@ impl Server {
                 return;
             }
         };
+        self.pass_on_positions(&disk, epoch);
+
+        let heard = Arc::clone(&self.heard);
+        let written = Arc::downgrade(&disk);
         let done = Box::new(move |outcome| {
+            if outcome == Outcome::Written
+                && let Some(disk) = written.upgrade()
+                && let Some(position) = disk.with(|core| core.timeline().last())
+            {
+                heard.lock().note(id, position);
+            }
             respond(match outcome {
                 Outcome::Written => Reply::Written,
                 Outcome::Stale(epoch) => Reply::Stale { epoch },
@@ -322,6 +354,12 @@ impl Server {
         }
     }
 
+    /// Tells a disk what this node has heard in an epoch. A disk that takes a group for complete
+    /// can then prove that the other copies had it.
+    fn pass_on_positions(&self, disk: &Disk, epoch: Epoch) {
+        disk.with(|core| core.heard.merge(&self.heard.lock(), epoch));
+    }
+
     /// Checks a write. Returns its disk and what to queue there, or else the refusal.
     fn incoming(
         &self,
@@ -331,7 +369,7 @@ impl Server {
         head: WriteHead,
         parts: Vec<Bytes>,
     ) -> Result<(Arc<Disk>, Incoming), Reply> {
-        if epoch != state.view.epoch() {
+        if epoch != state.view.epoch() || !state.view.member {
             return Err(Reply::Stale {
                 epoch: state.view.epoch(),
             });
@@ -467,8 +505,10 @@ impl Server {
         self.completions.lock().note(writer, mirror, upto);
         let state = self.state.lock();
         if epoch >= state.view.epoch()
+            && state.view.member
             && let Some(disk) = state.disks.get(&disk)
         {
+            self.pass_on_positions(disk, epoch);
             disk.with(|c| c.complete(mirror, writer, upto));
         }
     }
@@ -545,6 +585,10 @@ impl Server {
     /// The copy of a mirror on a disk that works, or else the refusal.
     fn working_copy(&self, mirror: MirrorId, disk: DiskId) -> Result<Copy, Reply> {
         let state = self.state.lock();
+        if !state.view.member {
+            let epoch = state.view.epoch();
+            return Err(Reply::Stale { epoch });
+        }
         if state.disks.get(&disk).is_none_or(|d| d.is_faulted()) {
             return Err(Reply::Faulted);
         }
@@ -592,6 +636,7 @@ impl Server {
             Request::Owners { mirror, claims } => {
                 super::owners::answer(&copy(mirror)?, &claims).await
             }
+            Request::Positions => super::compare::answer(self).await,
             Request::Activity => Reply::Activity(self.activity.load(Ordering::Relaxed)),
             Request::Knows(newest, position) => {
                 let carrying = self.note_mirrors(newest).await;
@@ -626,16 +671,6 @@ impl Server {
         // reported.
         if !copy.disk.barrier().await {
             return Err(Reply::Faulted);
-        }
-
-        // A syncing copy may have groups that the others have long dropped. It forgets them once
-        // its node is a member.
-        if copy.is_syncing() && !self.view().member {
-            let none = Reply::Uncertain {
-                groups: Vec::new(),
-                more: false,
-            };
-            return Ok((none, Vec::new()));
         }
 
         let (found, more) = copy

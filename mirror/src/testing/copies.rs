@@ -284,6 +284,8 @@ fn empty() -> DiskCore {
         copies: 0,
         cleared: 0,
         newest: MirrorId(0),
+        timeline: crate::format::Timeline::default(),
+        heard: crate::format::Positions::default(),
         zones: crate::format::Zones::empty(&geometry),
     };
 

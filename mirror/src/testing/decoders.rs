@@ -173,9 +173,10 @@ fn wire(bytes: &[u8]) -> Option<()> {
         head: Bytes::copy_from_slice(bytes),
         parts: vec![ZEROS; parts],
     });
-    let (wire, parts) =
+    let ((wire, heard), parts) =
         messages.find_map(|message| Some((Wire::decode(&message)?, message.parts)))?;
-    assert_eq!(Wire::decode(&wire.encode(parts)).as_ref(), Some(&wire));
+    let again = Wire::decode(&wire.encode(&heard, parts));
+    assert_eq!(again, Some((wire.clone(), heard)));
 
     let heads = match wire {
         Wire::Request {

@@ -25,6 +25,7 @@ mod pace;
 mod partial;
 mod place;
 mod random;
+mod rollbacks;
 mod stories;
 
 const BLOCKS: u32 = 1024;

@@ -1,0 +1,93 @@
+//! Disks return from images that were taken within the current epoch.
+
+use super::*;
+use cluster::config::{Level, PoolCommand, RollbackCommand};
+use cluster::{Command, FsId};
+
+/// Longer than the interval between two checkpoints.
+const A_WHILE: Duration = Duration::from_secs(25);
+
+/// Three nodes at the newest level. Block 5 of the mirror on the first two has the value 50.
+async fn cluster() -> World {
+    let world = World::new(1, 3, 2).await;
+    while world.group.config().level < Level::MACHINES {
+        world.group.apply(&world.group.config().raise());
+    }
+    tokio::time::sleep(A_WHILE).await;
+    put(&world, 50).await;
+    world
+}
+
+async fn put(world: &World, value: u64) {
+    let written = world.at(1).submit(M, group(vec![write(5, value)]));
+    within(60, written).await.unwrap();
+    tokio::time::sleep(A_WHILE).await;
+}
+
+fn has_reverted(world: &World) -> bool {
+    world.group.config().is_rolled_back(FsId(1))
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_missed_write_reveals_an_image() {
+    let mut world = cluster().await;
+    let image = world.disks[&2].fork();
+    put(&world, 51).await;
+    world.disks.insert(2, image);
+    world.blackout(&mut Rng::new(1)).await;
+
+    assert_eq!(read(&world.at(2), 5).await, 51);
+    world.in_sync().await;
+    world.copies_agree().await;
+    assert!(!has_reverted(&world));
+}
+
+#[tokio::test(start_paused = true)]
+async fn power_failures_raise_no_alarm() {
+    let mut world = cluster().await;
+    let mut rng = Rng::new(2);
+    for round in 0..40 {
+        world.in_sync().await;
+        for index in 0..8 {
+            tokio::spawn(world.at(1).submit(M, group(vec![write(index, round)])));
+            tokio::time::sleep(Duration::from_micros(rng.below(3000))).await;
+        }
+        world.blackout(&mut rng).await;
+    }
+
+    world.in_sync().await;
+    assert!(world.group.config().rollbacks.gaps.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_resync_overwrites_a_later_copy() {
+    let mut world = cluster().await;
+    let image = world.disks[&2].fork();
+    put(&world, 51).await;
+
+    // Only the first node knows of that write, and it returns last.
+    world.crash(1, 1);
+    world.crash(2, 1);
+    world.disks.insert(2, image);
+    let first = world.group.config().nodes[&NodeId(1)].incarnation;
+    let nodes = vec![(NodeId(1), first)];
+    world.group.apply(&Command::NodesDown { nodes });
+    world.up(2).await;
+    for value in 60..70 {
+        let written = world.at(2).submit(M, group(vec![write(5, value)]));
+        within(60, written).await.unwrap();
+    }
+
+    world.up(1).await;
+    tokio::time::sleep(A_WHILE).await;
+    assert!(has_reverted(&world));
+    assert_eq!(read(&world.at(1), 5).await, 69);
+
+    let keep = RollbackCommand::Keep(FsId(1), NodeId(1));
+    world
+        .group
+        .apply(&Command::Pool(PoolCommand::Rollbacks(keep)));
+    world.in_sync().await;
+    assert_eq!(read(&world.at(2), 5).await, 51);
+    world.copies_agree().await;
+}
