@@ -229,6 +229,11 @@ impl Commands {
                     .await
                     .map(Answer::done)
             }
+            Request::FsResolve { fs, keep, dry_run } => self
+                .node
+                .fs_resolve(&fs, &keep, dry_run)
+                .await
+                .map(Answer::done),
             Request::FsGrow {
                 fs,
                 size_bytes: by,

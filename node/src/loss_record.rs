@@ -194,7 +194,7 @@ impl Node {
                 .losses
                 .marks()
                 .open()
-                .any(|(_, loss)| loss.cause == Cause::Accepted)
+                .any(|(_, loss)| loss.cause.has_reverted())
     }
 
     /// Acknowledges all reverted mirrors. Returns whether there were any.
@@ -303,7 +303,7 @@ impl Node {
             for loss in losses
                 .iter_mut()
                 .rev()
-                .filter(|loss| loss.cause != Cause::Accepted)
+                .filter(|loss| !loss.cause.has_reverted())
             {
                 loss.blocked = loss
                     .fs

@@ -138,6 +138,15 @@ pub enum Request {
         /// Only report the consequences.
         dry_run: bool,
     },
+    /// Choose between the diverged copies of a file system.
+    FsResolve {
+        /// Name of the file system.
+        fs: String,
+        /// The node whose copies stay.
+        keep: String,
+        /// Only report what would be lost.
+        dry_run: bool,
+    },
     /// Grow a file system into free space.
     FsGrow {
         /// Name of the file system to grow.

@@ -8,6 +8,7 @@ mod join_tokens;
 mod labels;
 mod mkfs;
 mod remove;
+mod resolve;
 
 pub use change::{How, find_node};
 pub use filesystems::describe_balance;

@@ -28,10 +28,19 @@ pub enum Cause {
     Stop,
     /// An administrator has continued with older copies (`--accept-loss`).
     Accepted,
+    /// All current copies of some blocks were on disks that were rolled back.
+    RolledBack,
     /// The record was damaged, or comes from a later version.
     #[default]
     #[serde(other)]
     Unknown,
+}
+
+impl Cause {
+    /// Whether mirrors have returned to older contents.
+    pub fn has_reverted(self) -> bool {
+        matches!(self, Cause::Accepted | Cause::RolledBack)
+    }
 }
 
 /// One event in which a node lost data or locks.
@@ -210,6 +219,11 @@ impl Loss {
             }
             Cause::Accepted => {
                 return format!("'--accept-loss' has given up the newest data of {fs}");
+            }
+            Cause::RolledBack => {
+                return format!(
+                    "{fs} may lack its newest data: disks were restored from older images"
+                );
             }
             Cause::Unknown => {
                 return "the record of losses is unreadable, so data may have been lost".into();

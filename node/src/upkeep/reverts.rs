@@ -1,4 +1,5 @@
-//! Repairs a file system by itself after `--accept-loss` has reverted some of its mirrors.
+//! Repairs a file system by itself after `--accept-loss` or a rollback has reverted some of its
+//! mirrors.
 //!
 //! The running node with the lowest id does this for the cluster. The repair removes the pointers
 //! to blocks that the loss has made free. Programs may then allocate in these mirrors again.
@@ -18,7 +19,7 @@ use crate::node::Node;
 use crate::report::check::place_of;
 use crate::report::events::Kind;
 use crate::report::losses::Cause;
-use crate::report::status::reverted::awaited;
+use crate::report::status::reverted::{awaited, cause_of};
 use cluster::config::{Command, Config, PoolCommand};
 use cluster::{Epoch, FsId, Layer, VecMap};
 use fs::upkeep::check::{Problem, Report, cause};
@@ -55,6 +56,7 @@ impl Node {
     pub(crate) async fn repair_reverted(self: Arc<Self>) {
         let mut pauses = VecMap::<FsId, (Duration, Instant)>::new();
         let mut known = Lives::new();
+        let mut recorded = Epoch(0);
         loop {
             sleep(LOOK).await;
             let view = self.cluster().view().borrow().clone();
@@ -67,6 +69,9 @@ impl Node {
             {
                 continue;
             }
+
+            self.record_rollbacks(config, recorded);
+            recorded = config.epoch;
 
             for (id, info) in config
                 .filesystems
@@ -92,6 +97,19 @@ impl Node {
                     );
                     self.events().add(Kind::Task, true, text);
                 }
+            }
+        }
+    }
+
+    /// Gives each file system a loss that a rollback has reverted after this epoch. No command has
+    /// done that, and the repair may have to wait for long.
+    fn record_rollbacks(&self, config: &Config, after: Epoch) {
+        let reverts = &config.safeguards.unacknowledged;
+        let is_new = |mirror| reverts.get(mirror).is_some_and(|epoch| *epoch > after);
+        for (id, fs) in &config.filesystems {
+            let awaits_repair = config.is_rolled_back(*id) && !config.suspects(*id).is_empty();
+            if awaits_repair && fs.mirrors.iter().any(is_new) {
+                self.add_loss(loss_now(self, Cause::RolledBack, &fs.name, &[]));
             }
         }
     }
@@ -151,7 +169,7 @@ impl Node {
         let changed = Vec::from_iter(tried.iter().map(|(ino, ..)| *ino).collect::<BTreeSet<_>>());
         if !changed.is_empty()
             && self.config().has_unacknowledged_loss(id)
-            && let Some(loss) = self.add_loss(loss_now(self, Cause::Accepted, name, &changed))
+            && let Some(loss) = self.add_loss(loss_now(self, cause_of(config, id), name, &changed))
         {
             self.spawn(find_paths(self.clone(), loss));
         }

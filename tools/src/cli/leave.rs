@@ -122,6 +122,29 @@ pub(super) fn set(
     )
 }
 
+pub(super) fn resolve(
+    place: &Place,
+    name: &str,
+    keep: &str,
+    yes: bool,
+    dry_run: bool,
+) -> Outcome<u8> {
+    let request = |dry_run| Request::FsResolve {
+        fs: name.into(),
+        keep: keep.into(),
+        dry_run,
+    };
+    if !yes && !dry_run {
+        watch(place, request(true))?;
+        if !std::io::stdin().is_terminal() {
+            let text = "nothing was changed: add --yes to overwrite the other side";
+            return Err(Failure::new(text).code(EXIT_USAGE));
+        }
+        confirm("This overwrites the other side for good.")?;
+    }
+    watch(place, request(dry_run))
+}
+
 fn has_spare_copies(place: &Place, name: &str) -> Outcome<bool> {
     let answer = place.client()?.call(Request::Status, CHANGE)?;
     let status = expect_answer!(answer, Answer::Status(status) => status);

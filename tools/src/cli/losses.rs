@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use daemon::control::Request;
 use node::failure::Outcome;
 use node::report::answer::Answer;
-use node::report::losses::{BlockedProgram, Cause, Loss};
+use node::report::losses::{BlockedProgram, Loss};
 use std::time::Duration;
 
 /// The daemon waits for its admission to the cluster, and for the other nodes.
@@ -85,7 +85,7 @@ pub(super) fn describe(loss: &Loss) -> String {
     if more > 0 {
         lines.push(format!("  {more} file(s) are not listed"));
     }
-    if loss.cause == Cause::Accepted {
+    if loss.cause.has_reverted() {
         lines.push("  files that have only returned to older contents are not listed".into());
     }
 

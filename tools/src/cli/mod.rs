@@ -423,6 +423,21 @@ enum FsCommand {
         #[arg(long)]
         dry_run: bool,
     },
+    /// Choose between copies that have diverged, because a restored machine has run without the
+    /// newest one
+    Resolve {
+        /// Name of the file system
+        name: String,
+        /// The node whose copies stay. 'pulsar status' names both sides
+        #[arg(long, value_name = "NODE")]
+        keep: String,
+        /// Do not ask before the other side is overwritten
+        #[arg(long)]
+        yes: bool,
+        /// Only show what would be lost
+        #[arg(long)]
+        dry_run: bool,
+    },
     /// Rename a file system. Unmount it on all nodes first
     Rename {
         /// Name of the file system
@@ -707,6 +722,12 @@ fn run_fs(place: &Place, command: FsCommand) -> Outcome<u8> {
         FsCommand::Trim { name, dry_run } => {
             leave::watch(place, Request::FsTrim { fs: name, dry_run })
         }
+        FsCommand::Resolve {
+            name,
+            keep,
+            yes,
+            dry_run,
+        } => leave::resolve(place, &name, &keep, yes, dry_run),
         FsCommand::Rename { name, new } => leave::watch(
             place,
             Request::FsSet {

@@ -40,6 +40,12 @@ pub(super) enum Depth {
 /// Refuses unless disks whose labels have these epochs allow a repair.
 fn require_all(config: &Config, fs: FsId, given: &VecMap<DiskId, Epoch>) -> Outcome<()> {
     let refuse = |why: String| Err(Failure::new(why));
+    if config.is_rolled_back(fs) && !config.rollbacks.held.is_empty() {
+        return refuse(
+            "its copies may have diverged; start all nodes, and follow 'pulsar status'".into(),
+        );
+    }
+
     for copy in config
         .mirrors
         .values()

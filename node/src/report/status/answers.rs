@@ -34,6 +34,12 @@ pub(super) fn data_safe(config: &Config, lost: &[MirrorId], thin: &[MirrorId]) -
         return answer(Level::Bad, text);
     }
 
+    let mut filesystems = config.filesystems.iter();
+    if let Some((_, fs)) = filesystems.find(|(id, _)| !config.copies_ahead(**id).is_empty()) {
+        let text = format!("no: the copies of {} have diverged", fs.name);
+        return answer(Level::Bad, text);
+    }
+
     if !thin.is_empty() {
         return answer(
             Level::Warning,

@@ -1,6 +1,7 @@
-//! The problems of mirrors that an accepted loss has reverted.
+//! The problems of mirrors that an accepted loss or a rollback has reverted.
 
 use super::{Level, Problem, list, node_name};
+use crate::report::losses::{Cause, Loss};
 use cluster::config::{Config, Member, MemberState};
 use cluster::{Epoch, FsId, NodeId, VecSet};
 
@@ -24,10 +25,78 @@ pub(crate) fn awaited(config: &Config, fs: FsId) -> VecSet<NodeId> {
         .values()
         .filter(|mirror| mirror.fs == fs)
         .flat_map(|mirror| &mirror.members);
-    copies
-        .filter(is_awaited)
-        .filter_map(|copy| config.node_of(copy.disk))
+    let behind = copies.filter(is_awaited).map(|copy| copy.disk);
+    let ahead = config.copies_ahead(fs).into_iter().map(|(_, disk)| disk);
+    behind
+        .chain(ahead)
+        .filter_map(|disk| config.node_of(disk))
         .collect()
+}
+
+/// Why the mirrors of a file system have reverted.
+pub(crate) fn cause_of(config: &Config, fs: FsId) -> Cause {
+    if config.is_rolled_back(fs) {
+        Cause::RolledBack
+    } else {
+        Cause::Accepted
+    }
+}
+
+/// The two sides of a file system whose copies have diverged.
+#[derive(Default)]
+pub(crate) struct Sides {
+    /// The number of mirrors with two sides.
+    pub mirrors: usize,
+    /// The nodes whose copies programs use.
+    pub current: VecSet<NodeId>,
+    /// The nodes whose copies have the writes that a rollback has taken from those.
+    pub ahead: VecSet<NodeId>,
+}
+
+impl Sides {
+    pub(crate) fn of(config: &Config, fs: FsId) -> Option<Sides> {
+        let mut sides = Sides::default();
+        let mut mirrors = VecSet::new();
+        for (mirror, disk) in config.copies_ahead(fs) {
+            mirrors.insert(mirror);
+            sides.ahead.extend(config.node_of(disk));
+            for current in config.in_sync_disks(mirror) {
+                sides.current.extend(config.node_of(current));
+            }
+        }
+
+        sides.mirrors = mirrors.len();
+        (sides.mirrors > 0).then_some(sides)
+    }
+
+    fn problem(&self, config: &Config, name: &str) -> Problem {
+        let names = |side: &VecSet<NodeId>| list(side.iter().map(|id| node_name(config, *id)));
+        let keep = |side: &VecSet<NodeId>| {
+            let node = node_name(config, side.first().copied().unwrap_or_default());
+            format!("'pulsar fs resolve {name} --keep {node}'")
+        };
+        let what = format!(
+            "the copies of {} mirror(s) of file system {name} have diverged: programs use those on \
+             {}, which come from a restored image; those on {} have writes that the image lacks, \
+             so their resync has stopped",
+            self.mirrors,
+            names(&self.current),
+            names(&self.ahead),
+        );
+        let action = format!(
+            "stop the programs, copy out what they have written since the restore, and get the \
+             missing writes back with {}; or give those writes up with {}",
+            keep(&self.ahead),
+            keep(&self.current),
+        );
+
+        Problem {
+            code: "copies_diverged".into(),
+            level: Level::Bad,
+            what,
+            action,
+        }
+    }
 }
 
 pub(super) fn add_problems(config: &Config, out: &mut Vec<Problem>) {
@@ -36,8 +105,7 @@ pub(super) fn add_problems(config: &Config, out: &mut Vec<Problem>) {
         if config.has_unacknowledged_loss(id)
             && out.iter().all(|problem| problem.code != "data_lost")
         {
-            let what =
-                format!("'--accept-loss' has given up the newest data of file system {name}");
+            let what = Loss::of(0, cause_of(config, id), name, Vec::new()).what();
             let action = "check its files, and then run 'pulsar losses ack'".into();
             out.push(Problem {
                 code: "data_lost".into(),
@@ -47,13 +115,20 @@ pub(super) fn add_problems(config: &Config, out: &mut Vec<Problem>) {
             });
         }
 
+        let sides = Sides::of(config, id);
+        if let Some(sides) = &sides {
+            out.push(sides.problem(config, name));
+        }
+
         let suspects = config.suspects(id).len();
         let nodes = awaited(config, id);
         if suspects == 0 {
             continue;
         }
 
-        let action = if nodes.is_empty() {
+        let action = if sides.is_some() {
+            "the repair begins when you have chosen a side with 'pulsar fs resolve'".into()
+        } else if nodes.is_empty() {
             let repairer = config
                 .up()
                 .first()

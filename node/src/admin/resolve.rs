@@ -1,0 +1,61 @@
+//! `fs resolve`: an administrator chooses between copies that have diverged.
+
+use super::change::find_node;
+use crate::failure::{Outcome, bail};
+use crate::node::{Node, find_fs};
+use crate::report::status::reverted::Sides;
+use cluster::config::{Applied, Command, Config, PoolCommand, RollbackCommand};
+use std::sync::Arc;
+
+impl Node {
+    /// Keeps the copies on one node, and lets resyncs overwrite the other side. Returns what is
+    /// lost by that.
+    ///
+    /// # Errors
+    /// If the node has no diverged copy of the file system.
+    pub async fn fs_resolve(
+        self: &Arc<Self>,
+        name: &str,
+        keep: &str,
+        dry_run: bool,
+    ) -> Outcome<String> {
+        self.until_member().await?;
+        let before = self.config();
+        let fs = find_fs(&before, name)?;
+        let (node, info) = find_node(&before, keep)?;
+        let Some(sides) = Sides::of(&before, fs) else {
+            bail!("the copies of {name} have not diverged, so nothing needs a choice");
+        };
+
+        let command = Command::Pool(PoolCommand::Rollbacks(RollbackCommand::Keep(fs, node)));
+        let mut after = Config::clone(&before);
+        if let Applied::Refused(why) = after.apply(&command) {
+            bail!("cannot keep the side of {}: {why}", info.name);
+        }
+
+        let open = after.copies_ahead(fs);
+        let left = Sides::of(&after, fs).map_or(0, |left| left.mirrors);
+        let lost = if sides.ahead.contains(&node) {
+            "programs have written there since the restored machine started"
+        } else {
+            "programs wrote there between the machine's backup and its restore"
+        };
+        let effect = format!(
+            "{} mirror(s) of {name} keep their copies on {}, and lose all that {lost}",
+            sides.mirrors - left,
+            info.name,
+        );
+        if dry_run {
+            return Ok(effect);
+        }
+
+        let is_done = |now: &Config| now.copies_ahead(fs) == open;
+        self.carry_out(|_| Ok(command.clone()), is_done).await?;
+        if left > 0 {
+            return Ok(format!(
+                "{effect}; {left} mirror(s) need a further choice, which 'pulsar status' names"
+            ));
+        }
+        Ok(format!("{effect}; the cluster now repairs the file system"))
+    }
+}
