@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// The options, the first seed, and the number of seeds in `ci quick`, `ci` and `ci long`.
-const FIXED: [(&str, u64, [u64; 3]); 24] = [
+const FIXED: [(&str, u64, [u64; 3]); 26] = [
     ("", 1, [4, 4, 60]),
     ("--nodes 5", 1, [1, 1, 30]),
     ("--nodes 4 --reserved", 1, [1, 1, 20]),
@@ -40,6 +40,8 @@ const FIXED: [(&str, u64, [u64; 3]); 24] = [
     ("--mode absences --steps 4 --reserved", 301, [0, 2, 60]),
     ("--mode absences --steps 4 --nodes 5", 501, [0, 0, 60]),
     ("--mode tenancies --steps 4", 1, [1, 3, 100]),
+    ("--mode rollbacks --steps 2", 1, [2, 12, 300]),
+    ("--mode rollbacks --steps 2 --nodes 5", 1001, [0, 2, 60]),
     ("--mode linear", 1, [2, 2, 30]),
     ("--mode linear --faults none", 1, [0, 1, 15]),
     ("--mode linear --nodes 5", 1, [0, 1, 10]),

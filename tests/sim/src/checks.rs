@@ -47,10 +47,7 @@ impl World {
             *machine.host.level.lock() = Level::OWN;
         }
 
-        self.until("the cluster has the newest level", |w| {
-            w.config().is_some_and(|config| config.level >= Level::OWN)
-        })
-        .await?;
+        self.until_newest_level().await?;
 
         // The last fault of a disk may have a while to go.
         for device in self.nodes.iter().flat_map(|machine| machine.bay.all()) {
@@ -61,6 +58,27 @@ impl World {
         self.check_content().await?;
         self.check_copies().await?;
         self.check_areas().await
+    }
+
+    pub(super) async fn until_newest_level(&self) -> Result<(), String> {
+        self.until("the cluster has the newest level", |w| {
+            w.config().is_some_and(|config| config.level >= Level::OWN)
+        })
+        .await
+    }
+
+    /// Checks that no other fault has looked like a rollback, and that no rollback beside a current
+    /// copy has looked like a loss.
+    pub(super) fn check_alarms(&self) -> Result<(), String> {
+        let Some(config) = self.config() else {
+            return Ok(());
+        };
+
+        let has_false_gap = !self.has_rolled_back && !config.rollbacks.gaps.is_empty();
+        if has_false_gap || config.is_rolled_back(self.fs) {
+            return Err(format!("a false alarm: {:?}", config.rollbacks));
+        }
+        Ok(())
     }
 
     /// Checks that areas without a copy are cleared, as if no block had ever been written there.

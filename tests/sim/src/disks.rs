@@ -98,6 +98,7 @@ impl Disks {
                 < before
             {
                 world.cover("disk rolled back");
+                world.has_rolled_back = true;
                 tracing::info!("fault: the disk of n{} is rolled back", node + 1);
                 world.bay(node).take(|device| device.uuid == uuid);
                 world.bay(node).put(Device {
@@ -143,6 +144,8 @@ pub(super) async fn spoil(world: &mut World, node: usize, disks: &Disks) -> Resu
         }
         3 => {
             world.cover("unreadable sectors");
+            // They may hold the end of the log.
+            world.has_rolled_back = true;
             let Some(Device { disk, .. }) = world.disk(node) else {
                 return Ok(());
             };

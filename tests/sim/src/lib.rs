@@ -25,6 +25,7 @@ mod moves;
 mod planted;
 pub mod registers;
 pub mod resource_groups;
+mod rollbacks;
 mod segments;
 mod shims;
 pub mod snapshots;
@@ -93,6 +94,9 @@ pub enum Mode {
     /// Nodes fail while they have volumes. A fence must stand exactly where another node has taken
     /// one.
     Tenancies,
+    /// Machines start from earlier states. Each acknowledged write survives, or `status` reports a
+    /// loss.
+    Rollbacks,
 }
 
 /// A bug that is planted on purpose.
@@ -112,6 +116,8 @@ pub enum Planted {
     NoFsync,
     /// Nodes do not report that a disk was restored from an image.
     UnseenImages,
+    /// They do so only if its label has an old epoch.
+    UncomparedDisks,
     /// A new copy counts as in sync at once, so the old one leaves too early.
     HastyCopies,
     /// An area is reused without zeroing it after a copy has left.
@@ -226,6 +232,7 @@ impl Planted {
             }
             Planted::ForgottenAnswers | Planted::IgnoredRanges => Mode::Absences,
             Planted::MissingFences | Planted::IgnoredEvictions => Mode::Tenancies,
+            Planted::UncomparedDisks => Mode::Rollbacks,
             _ => mode,
         };
 
@@ -236,6 +243,7 @@ impl Planted {
             Mode::Exact => 200,
             Mode::Troupes => 10,
             Mode::Absences | Mode::Tenancies => 4,
+            Mode::Rollbacks => 2,
             Mode::Concurrent
             | Mode::Linear
             | Mode::Lasting
@@ -345,6 +353,7 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
                 | Mode::Snapshots
                 | Mode::Absences
                 | Mode::Tenancies
+                | Mode::Rollbacks
         );
         if plan.seed % 5 == 4 && plan.planted.is_none() && !needs_new_nodes {
             options.level = cluster::config::Level::SHRINKING;
@@ -356,6 +365,7 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
 
         let mut world = World::new(&options).await?;
         let result = drive(&mut world, plan).await;
+        let result = result.and_then(|()| world.check_alarms());
         let trace = world.net.trace();
         let time = elapsed();
 
@@ -392,6 +402,7 @@ pub fn crash_point(
         let events =
             sweep::run(&mut world, before, after, planted == Some(Planted::NoFsync)).await?;
         world.finish().await?;
+        world.check_alarms()?;
         Ok(events)
     })
 }
@@ -413,6 +424,7 @@ async fn drive(world: &mut World, plan: &Plan) -> Result<(), String> {
         Mode::Snapshots => snapshots::run(world, plan.seed, plan.steps, faults).await?,
         Mode::Absences => absences::run(world, plan.steps, faults).await?,
         Mode::Tenancies => tenancies::run(world, plan.steps, faults).await?,
+        Mode::Rollbacks => rollbacks::run(world, plan.steps, faults).await?,
         Mode::Linear => linear::run(world, plan.steps, faults).await?,
         Mode::Lasting => lasting::run(world, faults).await?,
         // This run ends with a lost node, and the other modes check the layers below.

@@ -16,7 +16,7 @@ pub(super) struct SimHost {
     /// The number of times that the machine has lost power.
     pub boots: Mutex<u64>,
     rng: Mutex<Rng>,
-    files: Mutex<BTreeMap<String, Vec<u8>>>,
+    pub files: Mutex<BTreeMap<String, Vec<u8>>>,
 }
 
 impl SimHost {

@@ -16,13 +16,16 @@ use std::sync::Arc;
 /// Puts a bug between a node and its cluster, if the bug belongs there.
 pub(super) fn cluster(bug: Option<Planted>, inner: Arc<dyn Cluster>) -> Arc<dyn Cluster> {
     match bug {
-        Some(bug @ (Planted::EndlessLease | Planted::UnseenImages | Planted::NoGrowth)) => {
-            Arc::new(Wrapped {
-                bug,
-                view: inner.view(),
-                inner,
-            })
-        }
+        Some(
+            bug @ (Planted::EndlessLease
+            | Planted::UnseenImages
+            | Planted::UncomparedDisks
+            | Planted::NoGrowth),
+        ) => Arc::new(Wrapped {
+            bug,
+            view: inner.view(),
+            inner,
+        }),
         Some(
             bug @ (Planted::HastyRecovery
             | Planted::HastyCopies
@@ -269,6 +272,9 @@ impl Cluster for Wrapped {
     fn propose(&self, command: Command) -> BoxFuture<'_, Result<Applied, ProposeError>> {
         let is_lost = match &command {
             Command::DiskBehind { .. } => self.bug == Planted::UnseenImages,
+            Command::Pool(PoolCommand::Rollbacks(_)) => {
+                matches!(self.bug, Planted::UnseenImages | Planted::UncomparedDisks)
+            }
             Command::Pool(PoolCommand::Steps(_, steps)) => {
                 self.bug == Planted::NoGrowth && matches!(steps[..], [Step::AddMirror { .. }, ..])
             }

@@ -8,6 +8,10 @@
 //! Excludes: workloads (`exact`, `concurrent`, `linear`), the checks at the end of a run
 //! (`checks`), and permanent changes (`moves`).
 
+mod images;
+
+pub(crate) use images::Image;
+
 use super::Planted;
 use super::bay::{Bay, CLUSTER, Device};
 use super::clocks::{LeaseClock, WallClock};
@@ -137,6 +141,8 @@ pub struct World {
     disk: DiskOptions,
     /// Whether any command could have moved copies.
     pub(super) has_moved: bool,
+    /// Whether a disk may have lost writes that it had confirmed.
+    pub(super) has_rolled_back: bool,
     /// The newest configuration when the last process ended. A node that starts first may know only
     /// an older one.
     last_known: Arc<Config>,
@@ -175,6 +181,7 @@ impl World {
             disk_blocks: options.disk_blocks,
             disk: options.disk.clone(),
             has_moved: false,
+            has_rolled_back: false,
             last_known: Arc::default(),
         };
         for node in 0..options.nodes {
@@ -540,7 +547,7 @@ impl World {
 
     /// Waits for the recovery. A node that was removed joins again with an empty disk, as its
     /// administrator would do it.
-    async fn recovered(&mut self) -> Result<(), String> {
+    pub(super) async fn recovered(&mut self) -> Result<(), String> {
         loop {
             self.until("the running nodes have recovered", |w| {
                 w.ghost().is_some() || w.is_settled()

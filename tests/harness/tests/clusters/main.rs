@@ -49,6 +49,7 @@ mod restarts;
 mod restored;
 mod restores;
 mod retention;
+mod rollbacks;
 mod rounds;
 mod salvage;
 mod second_site;

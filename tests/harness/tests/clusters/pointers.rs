@@ -8,7 +8,7 @@ use harness::sys::{self, Mapping};
 use std::fs::{self, File};
 use std::io::Write;
 
-fn has_problem(status: &serde_json::Value, code: &str) -> bool {
+pub(crate) fn has_problem(status: &serde_json::Value, code: &str) -> bool {
     status["problems"]
         .as_array()
         .expect("problems")

@@ -1,0 +1,117 @@
+//! Machines that return from images. A healthy cluster stays in one epoch, so these look current.
+
+use crate::common::*;
+use crate::pointers::has_problem;
+use harness::cluster::{Options, RealCluster, sh};
+
+/// Copies the disk and the state of a running node, as a hypervisor's backup does.
+fn back_up(cluster: &RealCluster, node: usize) {
+    cluster.verb("pause", &[node]);
+    let copy = format!("cp -a --sparse=always state/n{node} image{node}");
+    sh(cluster.dir(), &copy);
+    cluster.verb("resume", &[node]);
+}
+
+fn restore(cluster: &RealCluster, node: usize, files: &[&str]) {
+    for file in files {
+        let copy = format!("cp --sparse=always image{node}/{file} state/n{node}/{file}");
+        sh(cluster.dir(), &copy);
+    }
+}
+
+const DISK: &[&str] = &["disk.img"];
+const MACHINE: &[&str] = &["disk.img", "data/raft.redb"];
+
+/// Overwrites ten files and adds ten on each of these nodes. Returns the checksums of all files.
+fn fill(cluster: &RealCluster, nodes: &[usize], text: &str) -> String {
+    for node in nodes {
+        let script = format!(
+            "mkdir -p d{node}; cd d{node}; for n in $(seq 10); do yes {text} | head -c 300K 1<> \
+             f$n; cp f$n {text}$n; done; sync * . .."
+        );
+        sh(&cluster.mount(*node), &script);
+    }
+    sums(cluster, nodes[0])
+}
+
+fn sums(cluster: &RealCluster, node: usize) -> String {
+    sh(&cluster.mount(node), "cksum d?/*")
+}
+
+fn until_repaired(cluster: &RealCluster) {
+    cluster.wait_status(1, "the repair has ended", SOON, |status| {
+        has_problem(status, "data_lost") && !has_problem(status, "repair_pending")
+    });
+    cluster.fsck(2);
+    let losses = cluster.pulsar(3, &["losses"]).expect("an answer").text;
+    assert!(losses.contains("restored from older images"), "{losses}");
+    pulsar(cluster, 3, &["losses", "ack"]);
+    cluster.wait_healthy();
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn one_restored_machine_loses_nothing() {
+    let cluster = RealCluster::up(&Options::default());
+    fill(&cluster, &[1, 2, 3], "old");
+    back_up(&cluster, 2);
+    let written = fill(&cluster, &[1, 2, 3], "new");
+    cluster.kill(&[1, 2, 3]);
+    restore(&cluster, 2, MACHINE);
+
+    cluster.start(&[1, 2, 3]);
+    for node in [2, 1, 3] {
+        assert_eq!(sums(&cluster, node), written, "on n{node}");
+    }
+    cluster.wait_healthy();
+    cluster.fsck(1);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn three_restored_disks_give_one_tree() {
+    let cluster = RealCluster::up(&Options::default());
+    for (node, text) in [(1, "first"), (2, "second"), (3, "third")] {
+        fill(&cluster, &[1, 2, 3], text);
+        back_up(&cluster, node);
+    }
+    cluster.kill(&[1, 2, 3]);
+    for node in [1, 2, 3] {
+        restore(&cluster, node, DISK);
+    }
+
+    cluster.start(&[1, 2, 3]);
+    until_repaired(&cluster);
+    assert_eq!(sums(&cluster, 1), sums(&cluster, 2));
+    assert_eq!(sums(&cluster, 1), sums(&cluster, 3));
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn the_only_good_copies_survive_a_resync() {
+    let cluster = RealCluster::up(&Options::default());
+    pulsar(&cluster, 1, &["fs", "set", "dev", "copies=3"]);
+    fill(&cluster, &[1], "old");
+    cluster.stop(&[3]);
+    back_up(&cluster, 2);
+    let written = fill(&cluster, &[1], "new");
+    cluster.stop(&[1]);
+    cluster.stop(&[2]);
+    restore(&cluster, 2, DISK);
+
+    // Neither of these nodes knows of the new files.
+    cluster.start(&[2, 3]);
+    assert_ne!(sums(&cluster, 2), written);
+    cluster.start(&[1]);
+    cluster.wait_status(3, "the resync stops", SOON, |status| {
+        has_problem(status, "copies_diverged")
+    });
+
+    let resolve = ["fs", "resolve", "dev", "--keep", "n1", "--yes"];
+    refused(&cluster, 3, &resolve[..5], "add --yes");
+    pulsar(&cluster, 3, &resolve);
+    until_repaired(&cluster);
+    for node in [1, 2, 3] {
+        assert_eq!(sums(&cluster, node), written, "on n{node}");
+    }
+}
