@@ -447,6 +447,17 @@ impl ClientCore {
         }
     }
 
+    /// Lets `tick` announce the complete groups again, because a node may have missed that. Its
+    /// copies would keep them uncertain, and a resync waits for such groups.
+    pub(crate) fn session_ended(&mut self, node: NodeId) {
+        for (mirror, queue) in &mut self.queues {
+            let mut targets = self.facts.mirrors.get(mirror).into_iter().flatten();
+            if targets.any(|target| target.node == node) {
+                queue.announced = 0;
+            }
+        }
+    }
+
     /// Adopts a new view. The caller must then call `pump` for all mirrors.
     pub(crate) fn view(&mut self, facts: Facts, out: &mut Vec<Output>) {
         if facts.writer.is_none() || facts.writer != self.facts.writer {
@@ -473,10 +484,12 @@ impl ClientCore {
             }
         }
 
-        // The new epoch may have other copies, so every incomplete group starts again.
+        // The new epoch may have other copies, so every incomplete group starts again. A copy also
+        // ignores an announcement of the old epoch.
         if facts.epoch != self.facts.epoch {
             for queue in self.queues.values_mut() {
                 queue.sent = 0;
+                queue.announced = 0;
                 queue.in_flight = 0;
                 queue.broken.clear();
                 for group in &mut queue.groups {

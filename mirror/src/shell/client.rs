@@ -233,6 +233,11 @@ impl Client {
         self.wake.notify_one();
     }
 
+    pub(crate) fn session_ended(&self, node: NodeId) {
+        self.core.lock().session_ended(node);
+        self.wake.notify_one();
+    }
+
     fn tick(&self) {
         let lease = self.cluster.lease_valid();
         self.step(|core, out| core.tick(lease, out));

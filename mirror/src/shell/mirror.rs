@@ -195,6 +195,7 @@ impl Mirror {
         }
 
         let receiver = MessageHandler {
+            client: Arc::downgrade(&mirror.client),
             server: Arc::downgrade(&mirror.server),
             rpc: Arc::downgrade(&mirror.rpc),
             tasks: Arc::downgrade(&mirror.tasks),
@@ -721,6 +722,7 @@ async fn until_newer<T>(
 
 /// Receives messages from other nodes.
 struct MessageHandler {
+    client: Weak<Client>,
     server: Weak<Server>,
     rpc: Weak<Rpc>,
     tasks: Weak<Tasks>,
@@ -826,6 +828,9 @@ impl Receiver for MessageHandler {
     fn session_ended(&self, node: NodeId) {
         if let Some(rpc) = self.rpc.upgrade() {
             rpc.calls.fail(|(asked, _)| *asked == node);
+        }
+        if let Some(client) = self.client.upgrade() {
+            client.session_ended(node);
         }
     }
 }

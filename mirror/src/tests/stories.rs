@@ -1103,3 +1103,27 @@ async fn writers_remember_groups_of_deleted_mirrors() {
         );
     }
 }
+
+/// A resync copies no uncertain version, so it would wait for ever beside an idle writer.
+#[tokio::test(start_paused = true)]
+async fn a_missed_announcement_is_repeated() {
+    for ends_session in [true, false] {
+        let world = World::new(1, 3, 2).await;
+        let written = world.at(3).submit(M, group(vec![write(5, 50)]));
+        within(60, written).await.unwrap();
+        world.net.cut_one_way(NodeId(3), NodeId(1));
+        tokio::time::sleep(Duration::from_millis(100)).await;
+
+        if ends_session {
+            world.net.break_session(NodeId(3), NodeId(1));
+        } else {
+            let disk = DiskId(2);
+            world.group.apply(&cluster::Command::DiskFault { disk });
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        world.net.heal_all();
+
+        let disk = world.nodes[&1].1.disk(DiskId(1));
+        until(|| disk.with(|core| core.uncertain_writers(M).is_empty())).await;
+    }
+}
