@@ -422,15 +422,17 @@ impl Services {
             .collect();
 
         let known = old.stray_instances.unwrap_or_default();
-        let (found, instances) = tokio::join!(
+        let (found, instances, writers) = tokio::join!(
             timeout(SURVEY_TIME_MAX, self.machine.survey(specs, libraries)),
             Box::pin(self.survey_instances(&world, &known, SURVEY_TIME_MAX)),
+            Box::pin(timeout(SURVEY_TIME_MAX, self.survey_writers(&world))),
         );
         let mut last = self.survey.lock();
         *last = (
             Survey {
                 edition: world.catalog.edition,
                 stray_instances: Some(instances),
+                outside_writers: writers.unwrap_or(old.outside_writers),
                 ..found.unwrap_or_else(|_| last.0.clone())
             },
             now,

@@ -141,6 +141,8 @@ pub struct Survey {
     /// The stray instances on this node, and on the nodes that make no offer, by their services.
     /// `None` comes from an older version.
     pub stray_instances: Option<BTreeMap<Name, StrayInstance>>,
+    /// See [`Machine::outside_writers`].
+    pub outside_writers: BTreeMap<Name, String>,
     /// Whether the machine shuts down. Its daemon stops only after its supervisors.
     pub is_shutting_down: bool,
     /// The trial of its CRIU, if a service needs that.
@@ -269,6 +271,15 @@ pub trait Machine: Send + Sync {
     /// unless a supervisor runs the unit.
     fn stray_process(&self, _unit: String, _dirs: Vec<PathBuf>) -> BoxFuture<'_, Option<String>> {
         Box::pin(std::future::ready(None))
+    }
+
+    /// Names an unattended process for each service in whose directories one writes, outside all
+    /// supervisors' groups.
+    fn outside_writers(
+        &self,
+        _dirs: BTreeMap<Name, Vec<PathBuf>>,
+    ) -> BoxFuture<'_, BTreeMap<Name, String>> {
+        Box::pin(std::future::ready(BTreeMap::new()))
     }
 
     /// Asks the neighbours for these addresses. Returns those that have an owner, each with its

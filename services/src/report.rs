@@ -84,6 +84,7 @@ impl World {
             worst,
             self.deafness(whole),
             self.stray(whole),
+            self.outside_writer(whole),
             self.unguarded(whole),
             self.unfenced(whole),
             self.taken_address(whole),

@@ -7,6 +7,7 @@
 pub(crate) mod command;
 pub(crate) mod fence;
 mod logs;
+mod outsiders;
 mod report;
 pub(crate) mod shell;
 pub(crate) mod strays;

@@ -287,6 +287,18 @@ impl Machine for Linux {
         })
     }
 
+    fn outside_writers(
+        &self,
+        dirs: BTreeMap<Name, Vec<PathBuf>>,
+    ) -> BoxFuture<'_, BTreeMap<Name, String>> {
+        let supervisors = self.site.supervisors.clone();
+        Box::pin(async move {
+            spawn_blocking(move || writers::outside_writers(&supervisors, dirs))
+                .await
+                .unwrap_or_default()
+        })
+    }
+
     fn probe(&self, wanted: Vec<Address>) -> BoxFuture<'_, Vec<(IpAddr, String)>> {
         let own = self.site.address;
         Box::pin(async move {

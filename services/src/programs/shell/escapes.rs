@@ -2,18 +2,22 @@
 //!
 //! Invariant: a process counts only with a proof that it descends from the service, and no stranger
 //! can forge one. The proofs are:
+//! - The kernel has reported its fork from a process that counts (`descent`).
 //! - An earlier look has found the same process.
 //! - Its parent counts, or the leader of its session.
 //! - It lies in a scope that systemd has made for a process that counts.
 //!
-//! So a process that leaves both its parent and its session between two looks stays unknown.
+//! Where the kernel reports no forks, a process stays unknown if it leaves both its parent and its
+//! session between two looks.
 
 use super::cgroup::Cgroup;
+use super::descent::Descent;
 use linux::procfs;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, getsid};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// A process, and no later one with the same id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -127,7 +131,7 @@ pub(super) fn signal_each(pids: impl IntoIterator<Item = u32>, signal: Signal) {
 }
 
 /// Whether a process still runs. The first thread of such a process may have ended.
-fn is_alive(pid: u32) -> bool {
+pub(super) fn is_alive(pid: u32) -> bool {
     procfs::Status::of(pid).is_some_and(|own| {
         own.field("State").next() != Some("Z") || own.number("Threads", 0) > Some(1)
     })
@@ -203,15 +207,17 @@ pub(super) struct Tracker {
     /// The main process.
     server: Option<ProcessId>,
     escapes: Escapes,
+    descent: Option<Arc<Descent>>,
 }
 
 impl Tracker {
-    pub(super) fn new(home: Cgroup) -> Tracker {
+    pub(super) fn new(home: Cgroup, descent: Option<Arc<Descent>>) -> Tracker {
         Tracker {
             home,
             seen: BTreeMap::new(),
             server: None,
             escapes: Escapes::default(),
+            descent,
         }
     }
 
@@ -232,6 +238,12 @@ impl Tracker {
         (has_left && server.exists()).then_some(server.pid)
     }
 
+    /// Whether a process is left, once the group is empty. It may be newer than the last look.
+    pub(super) fn has_survivor(&self) -> bool {
+        let has_member = |descent: &Descent| !descent.others(&BTreeSet::new()).is_empty();
+        self.escapes.first().is_some() || self.descent.as_deref().is_some_and(has_member)
+    }
+
     /// Brings the escapes up to date. Returns whether they have changed.
     pub(super) fn look(&mut self) -> bool {
         let mut next = Escapes::default();
@@ -240,14 +252,24 @@ impl Tracker {
         let mut groups = vec![self.home.clone()];
         groups.extend(next.scopes().cloned());
 
+        let inside = BTreeSet::from_iter(groups.iter().flat_map(Cgroup::processes));
+        if let Some(descent) = &self.descent {
+            descent.adopt(inside.iter().copied());
+        }
+
         let mut before = std::mem::take(&mut self.seen);
-        for pid in groups.iter().flat_map(Cgroup::processes) {
+        for &pid in &inside {
             let process = before.get(&pid).copied().or_else(|| ProcessId::of(pid));
             self.seen.extend(process.map(|process| (pid, process)));
         }
         before.retain(|pid, process| !self.seen.contains_key(pid) && process.exists());
 
-        let moved = Vec::from_iter(before.into_keys());
+        let mut moved = Vec::from_iter(before.into_keys());
+        if let Some(descent) = &self.descent {
+            descent.adopt(moved.iter().copied());
+            moved.extend(descent.others(&inside));
+        }
+
         let found = outside(&groups, &moved);
         for process in found.into_iter().filter_map(ProcessId::of) {
             self.seen.insert(process.pid, process);

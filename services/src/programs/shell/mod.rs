@@ -6,13 +6,16 @@
 //! - `rehearse` tries the steps of a start in the daemon, without their effects.
 //! - `escapes` finds the processes that have left their control group, and `guard` lets no unit
 //!   run without a supervisor.
+//! - `descent` follows a service's processes through the kernel's records, which `forks` reads.
 //! - `writers` finds the processes that work in a service's directories.
 //! - `traces` finds and removes what a supervisor has left, also without a daemon.
 
 pub(crate) mod addresses;
 mod announce;
 pub(crate) mod cgroup;
+mod descent;
 mod escapes;
+mod forks;
 pub(crate) mod guard;
 pub(crate) mod launch;
 pub(crate) mod log;

@@ -6,6 +6,7 @@
 
 use super::addresses::Addresses;
 use super::cgroup::Cgroup;
+use super::descent::Descent;
 use super::program::Task;
 use super::traces::Traces;
 use super::{addresses, program};
@@ -15,7 +16,7 @@ use crate::programs::supervisor::{Action, Input, Supervisor};
 use crate::shell::{SUPERVISOR, Setup, wire};
 use cluster::shell::clock::{BootClock, Clock};
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{CString, OsStr};
 use std::io;
 use std::sync::Arc;
@@ -39,6 +40,8 @@ pub(super) struct Shared {
     pub addresses: Addresses,
     pub inputs: mpsc::UnboundedSender<Input>,
     traces: Mutex<Traces>,
+    /// These know the processes that have escaped since the last change of the traces.
+    pub descents: Mutex<BTreeMap<Name, Arc<Descent>>>,
     is_frozen: AtomicBool,
     /// Tells the services that the supervisor has frozen them.
     pub has_frozen: Notify,
@@ -78,14 +81,22 @@ impl Shared {
         traces.programs().freeze(is_frozen)
     }
 
+    fn descendants(&self) -> Vec<u32> {
+        let mut all = Vec::new();
+        for descent in self.descents.lock().values() {
+            all.extend(descent.others(&BTreeSet::new()));
+        }
+        all
+    }
+
     fn abort(&self) -> io::Result<()> {
         self.addresses.service_lease(cluster::Instant(0));
         let traces = self.traces.lock().clone();
-        traces.strike(&traces.programs(), &[]);
+        traces.strike(&traces.programs(), &self.descendants());
 
         let _ = self.addresses.settle();
         for _ in 0..ABORT_TICKS {
-            if traces.clear_programs() {
+            if traces.clear_programs(self.descendants()) {
                 // Another supervisor may start a unit now, and the next daemon must leave that
                 // alone.
                 return self.trace(|traces| {
@@ -136,6 +147,7 @@ pub(crate) fn main(setup: &OsStr) -> io::Result<()> {
         addresses,
         inputs,
         traces: traces.into(),
+        descents: Mutex::default(),
         is_frozen: AtomicBool::new(false),
         has_frozen: Notify::new(),
     });

@@ -3,6 +3,7 @@
 
 use super::addresses::Placed;
 use super::cgroup::Cgroup;
+use super::descent::Descent;
 use super::escapes::{self, Tracker};
 use super::launch::Plan;
 use super::process::Shared;
@@ -310,7 +311,9 @@ impl Program {
             .transpose()?;
 
         *self.taken.lock() = (placed.clone(), unit.clone());
-        *self.tracker.lock() = self.home().map(Tracker::new);
+        if let Some(home) = self.home() {
+            *self.tracker.lock() = Some(Tracker::new(home, self.follow_descent()));
+        }
         if !placed.is_empty() || unit.is_some() {
             shared.trace(|traces| {
                 traces.addresses.extend(placed.iter().cloned());
@@ -332,6 +335,18 @@ impl Program {
         } else {
             shared.addresses.settle()
         }
+    }
+
+    /// `None` if the kernel reports no forks. The looks of the tracker must then suffice.
+    fn follow_descent(&self) -> Option<Arc<Descent>> {
+        let descent = Descent::follow().ok()?;
+        let name = self.member.name.clone();
+        self.shared.descents.lock().insert(name, descent.clone());
+        Some(descent)
+    }
+
+    fn descent(&self) -> Option<Arc<Descent>> {
+        self.shared.descents.lock().get(&self.member.name).cloned()
     }
 
     /// Replaces the addresses. Those that stay are not touched.
@@ -701,6 +716,11 @@ impl Program {
         let pid = child.id().ok_or(io::ErrorKind::NotFound)?;
         self.blocking(move |this| this.cgroup.child(group).add(pid))
             .await?;
+        if group == "main"
+            && let Some(descent) = self.descent()
+        {
+            descent.adopt([pid]);
+        }
         socket.write_all(&serde_json::to_vec(&plan)?).await?;
         socket.shutdown().await?;
         socket.read_to_string(&mut refusal).await?;
@@ -751,6 +771,7 @@ impl Program {
                     .await
             }
             (None, Some(unit)) => {
+                self.hurry.notify_one();
                 let mut command = unit.command("reload");
                 let run = command
                     .stdin(Stdio::null())
@@ -883,12 +904,13 @@ impl Program {
         let (placed, unit) = self.taken.lock().clone();
         let end_unit = if is_forced { Unit::clear } else { Unit::finish };
         let is_empty = unit.as_ref().is_none_or(end_unit) && self.cgroup.is_empty();
-        let escaped = self.track(None, |tracker| tracker.escapes().first());
-        if !is_empty || escaped.flatten().is_some() {
+        let escaped = self.track(None, Tracker::has_survivor);
+        if !is_empty || escaped == Some(true) {
             return false;
         }
 
         *self.tracker.lock() = None;
+        self.shared.descents.lock().remove(&self.member.name);
         self.cgroup.remove();
         let _ = self
             .shared

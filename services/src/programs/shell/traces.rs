@@ -111,9 +111,9 @@ impl Traces {
     }
 
     /// Kills the programs, and removes the addresses. Returns whether all of them are gone. Call
-    /// `strike` first, because this can wait for a mount.
-    pub(super) fn clear_programs(&self) -> bool {
-        let known = Vec::from_iter(self.escapes.values().flat_map(Escapes::processes));
+    /// `strike` first, because this can wait for a mount. `known` has further processes.
+    pub(super) fn clear_programs(&self, mut known: Vec<u32>) -> bool {
+        known.extend(self.escapes.values().flat_map(Escapes::processes));
         let has_escaped = self.strike(&self.programs(), &known);
 
         // In another namespace, the same interface is somebody else's. The kernel then lets the
@@ -274,7 +274,7 @@ impl Supervisors {
         if let Some(traces) = self.load(group) {
             // A dying supervisor may still add an address.
             let is_dead = traces.cgroup.is_empty();
-            if !(traces.clear_programs() && is_dead) {
+            if !(traces.clear_programs(Vec::new()) && is_dead) {
                 return false;
             }
             traces.cgroup.remove();

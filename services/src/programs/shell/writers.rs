@@ -5,11 +5,22 @@
 
 use super::traces::Supervisors;
 use super::unit::{Unit, has_systemd};
+use crate::Name;
 use crate::spec::Fence;
 use linux::mounts::{self, Mounted};
 use linux::{Device, procfs};
+use nix::time::{ClockId, clock_gettime};
+use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// A supervisor may not have listed a younger process yet.
+const OUTSIDER_AGE_MIN: Duration = Duration::from_secs(5);
+/// The unit of the times in `/proc`.
+const TICK_MS: u64 = 10;
+/// The search for the first process of a session ends after this many parents.
+const ANCESTORS_MAX: usize = 64;
 
 /// What counts as a process's use of a directory.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -144,6 +155,76 @@ pub(crate) fn outsider(
         .filter(is_writer)
         .find(is_outside)?;
     describe(pid)
+}
+
+/// Whether the process that has opened a session has left this member behind.
+fn is_left_behind(mut pid: u32, session: &str) -> bool {
+    for _ in 0..ANCESTORS_MAX {
+        match procfs::Status::of(pid).and_then(|status| status.number("PPid", 0)) {
+            Some(1) => return true,
+            Some(parent) if procfs::control_group(parent).as_deref() == Some(session) => {
+                pid = parent
+            }
+            _ => break,
+        }
+    }
+    false
+}
+
+fn has_terminal(pid: u32) -> bool {
+    let streams = ["fd/0", "fd/1", "fd/2"].map(|file| procfs::link(pid, file));
+    streams.iter().flatten().any(|target| {
+        let target = target.to_string_lossy();
+        let is_terminal = target.starts_with("/dev/pts/") || target.starts_with("/dev/tty");
+        is_terminal && !target.ends_with("(deleted)")
+    })
+}
+
+/// Whether a process runs as a server does after `su` or `systemd-run`. Other units, containers and
+/// the commands of a user often have good reasons to write beside a service.
+fn is_unattended(supervisors: &Supervisors, pid: u32) -> bool {
+    let Some(cgroup) = procfs::control_group(pid) else {
+        return false;
+    };
+    let unit = cgroup.rsplit('/').next().unwrap_or_default();
+    let is_detached =
+        unit.starts_with("run-") || unit.starts_with("session-") && is_left_behind(pid, &cgroup);
+    is_detached && !has_terminal(pid) && !supervisors.fence(Some(&cgroup))
+}
+
+fn age(pid: u32) -> Option<Duration> {
+    let started = Duration::from_millis(procfs::Stat::of(pid)?.started * TICK_MS);
+    let now = clock_gettime(ClockId::CLOCK_BOOTTIME).ok()?;
+    Duration::from(now).checked_sub(started)
+}
+
+/// See [`crate::Machine::outside_writers`]. This blocks.
+pub(crate) fn outside_writers(
+    supervisors: &Supervisors,
+    services: BTreeMap<Name, Vec<PathBuf>>,
+) -> BTreeMap<Name, String> {
+    let mut found = BTreeMap::new();
+    if services.is_empty() {
+        return found;
+    }
+
+    let mut suspects = procfs::processes().unwrap_or_default();
+    suspects.retain(|pid| is_unattended(supervisors, *pid));
+    let mounts = mounts::all().unwrap_or_default();
+    for (service, paths) in services {
+        let dirs = Dirs::on(&mounts, &paths);
+        let is_writer =
+            |pid: &u32| dirs.are_used_by(*pid, Use::Writes) && age(*pid) >= Some(OUTSIDER_AGE_MIN);
+        if let Some(process) = suspects
+            .iter()
+            .copied()
+            .filter(is_writer)
+            .find_map(describe)
+        {
+            found.insert(service, process);
+        }
+    }
+    found
 }
 
 #[cfg(test)]

@@ -237,6 +237,21 @@ escapes() {
     on 2 pulsar ha remove busy
     is_on runaway ''
 
+    : So does a server whose su has long ended.
+    unit late '[Service]\nExecStart=sh -c "sleep 8; su daemon -s /bin/sh -c \\"/var/tmp/runaway 999 &\\"; exec sleep 999"'
+    on 1 mkdir -m 777 /mnt/late
+    on 1 pulsar ha add late --unit late --on n1,n2 --dir /mnt/late
+    soon is_on runaway n1
+    on 1 pulsar ha move late n2
+    soon is_on runaway n2
+    on 1 pulsar ha stop late
+    is_on runaway ''
+    : One that somebody else has started only gets a warning.
+    on 3 systemd-run --quiet --wait su daemon -s /bin/sh -c '/var/tmp/runaway 999 >/mnt/late/log &'
+    soon shows late service_outside_writer
+    on 1 pulsar ha remove late
+    is_on runaway n3
+
     unit kernel '[Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart=touch /serving\nExecStop=rm /serving'
     refused --unfenced on 1 pulsar ha add kernel --unit kernel
     on 1 pulsar ha add kernel --unit kernel --unfenced --on n1,n2

@@ -284,7 +284,7 @@ impl Drop for OtherGroups {
         let _ = fs::write(format!("{}/cgroup.kill", self.dir), "1");
         let _ = self.stranger.kill();
         let _ = self.stranger.wait();
-        for group in ["job.scope", "shared", ""] {
+        for group in ["job.scope", "run-1.scope", "shared", ""] {
             let _ = fs::remove_dir(format!("{}/{group}", self.dir));
         }
     }
@@ -343,6 +343,76 @@ fn escaped_jobs_end_only_with_their_service() {
     let line = words("ha add leaver --on n2 --check false -- sh -c");
     let line = [line, vec![&leave]].concat();
     refused(&cluster, 2, &line, "has left its control group");
+}
+
+/// Acts like `su -c 'server &'` whenever the pipe `go` has a line. The server notes its id.
+const LATE_ESCAPE: &str = r#"
+while read -r _ <go; do
+    setsid sh -c 'echo $$ >"$GROUPS_DIR/shared/cgroup.procs"; sleep 999 & echo $! >born'
+done
+"#;
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn late_orphans_end_with_their_service() {
+    let cluster = RealCluster::up(&Options::default());
+    let groups = OtherGroups::new(&cluster);
+    let notes = cluster.dir().join("state");
+    sh(&notes, "mkfifo go born");
+    let script = format!("cd {}; {LATE_ESCAPE}", notes.display());
+    let line = format!(
+        "ha add app --on n1,n2 --env GROUPS_DIR={} -- sh -c",
+        groups.dir
+    );
+    pulsar(&cluster, 1, &[words(&line), vec![&script]].concat());
+
+    // One look can find an orphan by chance, but not all of them.
+    let escape = || sh(&notes, "for _ in 1 2 3 4 5; do echo >go; cat born; done");
+    for command in ["ha move app n2", "ha stop app"] {
+        let servers = escape();
+        assert!(servers.lines().all(is_alive));
+        on(&cluster, 1, command);
+        assert!(!servers.lines().any(is_alive), "{command}");
+    }
+
+    on(&cluster, 1, "ha start app");
+    let servers = escape();
+    cluster.verb("crash", &[1, 2]);
+    soon("the servers end", || !servers.lines().any(is_alive));
+    assert!(is_alive(&groups.stranger.id().to_string()));
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn status_names_an_outside_writer() {
+    let cluster = RealCluster::up(&Options::default());
+    let groups = OtherGroups::new(&cluster);
+    let start_in = |group: &str| {
+        let group = format!("{}/{group}", groups.dir);
+        let line = format!(
+            "mkdir -p app {group}; echo $$ >{group}/cgroup.procs; sleep 999 >>app/log 2>&1 & echo $!"
+        );
+        sh(&cluster.mount(2), &line).trim().to_owned()
+    };
+    let neighbour = start_in("shared");
+    let server = start_in("run-1.scope");
+    let dir = cluster.mount(1).join("app");
+    on(
+        &cluster,
+        1,
+        &format!("ha add app --on n1,n3 --dir {} -- sleep 999", dir.display()),
+    );
+
+    let problems = || service(&cluster, 1, "app")["problems"].to_string();
+    soon("the status names the writer", || {
+        problems().contains(&format!("process {server} "))
+    });
+    assert!(is_alive(&server) && is_alive(&neighbour));
+
+    sh(cluster.dir(), &format!("kill {server}"));
+    soon("the problem ends", || {
+        !problems().contains("service_outside_writer")
+    });
 }
 
 #[test]

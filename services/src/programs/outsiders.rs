@@ -1,0 +1,53 @@
+//! Reports the processes that may be a second server in a service's directories.
+//!
+//! Pulsar cannot prove that such a process belongs to the service, so it neither kills the process
+//! nor delays the service.
+//!
+//! Excludes: which processes count (`shell/writers`).
+
+use crate::groups::catalog::Service;
+use crate::groups::world::World;
+use crate::spec::Fence;
+use crate::{Name, Services};
+use node::report::status::{Level, Problem, node_name};
+use std::collections::BTreeMap;
+
+impl Services {
+    /// Computes [`crate::Survey::outside_writers`].
+    pub(crate) async fn survey_writers(&self, world: &World) -> BTreeMap<Name, String> {
+        let means = self.machine.means();
+        let mut dirs = BTreeMap::new();
+        for service in &world.catalog.services {
+            let paths = world.dirs_on(&means, service);
+            if !paths.is_empty() && service.spec.fence != Fence::Waived {
+                dirs.insert(service.name.clone(), paths);
+            }
+        }
+        self.machine.outside_writers(dirs).await
+    }
+}
+
+impl World {
+    pub(crate) fn outside_writer(&self, service: &Service) -> Option<Problem> {
+        if self.catalog.maintained.contains(&service.group) {
+            return None;
+        }
+
+        let name = &service.name;
+        let (node, process) = self.offers.iter().find_map(|(node, offer)| {
+            let process = offer.means.survey.outside_writers.get(name)?;
+            Some((node_name(&self.config, *node), process))
+        })?;
+        Some(Problem {
+            code: "service_outside_writer".into(),
+            level: Level::Warning,
+            what: format!(
+                "{process} on node {node} writes in the directory of service {name}, and would \
+                 survive its stop or move"
+            ),
+            action: "if that is a second server, end it with SIGKILL, and check the files; \
+                     otherwise let it finish, or give it a unit of its own"
+                .into(),
+        })
+    }
+}
