@@ -9,7 +9,8 @@
 //!   - Other programs could share memory with a witness. They cannot open it for reading until the
 //!     handles that could also write are closed.
 //! - A lock: all handles of the file fail, and so does each change by the lock's program, until the
-//!   handle is closed. On a dead mount, only `/proc` shows that.
+//!   handle is closed. On a dead mount, only `/proc` shows that. Meanwhile other programs cannot
+//!   open the files for reading that it has mapped (`old_mappings`).
 //! - Any finished call:
 //!   - Each change by its session fails, until `BLOCKED_TIME` after the first refusal.
 //!   - Each process of that session that lived at the loss gets at least one error.
@@ -478,6 +479,29 @@ impl Losses {
         !programs.is_empty()
     }
 
+    /// The programs of others that have lost a lock, and could have mapped a file for stores.
+    pub(super) fn lockless_writers(&self, actor: &Actor, file: Ino) -> Vec<Program> {
+        if self.locks.is_empty() && self.stranded.is_empty() {
+            return Vec::new();
+        }
+
+        let mut programs = BTreeSet::new();
+        for (_, _, program) in
+            self.handles(|ino, handle| ino == file && handles::reads_and_writes(handle))
+        {
+            if self.has_lost_lock(program) && actor.programs().all(|own| own != program) {
+                programs.insert(program);
+            }
+        }
+        programs.into_iter().collect()
+    }
+
+    /// An actor cannot open a file, because such a program has mapped it.
+    pub(super) fn refuse_sharing(&mut self, actor: &Actor, mapper: Program) {
+        self.refused.insert((BlockReason::LostLock, mapper));
+        self.groups.refuse_actor(actor);
+    }
+
     /// Whether an actor's service was a witness of a file or was `interrupted`, and no witness is
     /// left. The answer is `true` only once.
     pub(crate) fn starts_afresh(&mut self, actor: &Actor, ino: Ino) -> bool {
@@ -490,10 +514,14 @@ impl Losses {
     }
 
     fn lost_lock(&self, actor: &Actor) -> Option<Program> {
-        actor.programs().find(|&program| {
-            let mut locks = self.locks.range((program, 0)..=(program, u64::MAX));
-            locks.next().is_some() || self.stranded.keys().any(|lock| lock.program == program)
-        })
+        actor
+            .programs()
+            .find(|program| self.has_lost_lock(*program))
+    }
+
+    fn has_lost_lock(&self, program: Program) -> bool {
+        let mut locks = self.locks.range((program, 0)..=(program, u64::MAX));
+        locks.next().is_some() || self.stranded.keys().any(|lock| lock.program == program)
     }
 
     fn blocked_session(&self, actor: &Actor) -> Option<SessionId> {

@@ -23,6 +23,7 @@ mod call;
 mod groups;
 mod losses;
 mod mappers;
+mod old_mappings;
 mod pending;
 mod report;
 mod survey;
@@ -212,6 +213,9 @@ impl LossGuard {
         ino: Ino,
         generation: u64,
     ) -> bool {
+        if self.refuses_sharing(actor, ino).await {
+            return false;
+        }
         if self.losses().in_the_way(actor, ino, generation).is_empty() {
             return true;
         }

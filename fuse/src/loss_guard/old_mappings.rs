@@ -1,0 +1,59 @@
+//! Keeps other programs from the files that a program has mapped, after it has lost a lock.
+//!
+//! All mappings of a file on one mount share the kernel's pages, and a store sends no request. So
+//! a successor would read what the blocked program stores, and lose its own stores together with
+//! these. Only its `open` can prevent that.
+//!
+//! Invariant: only a shared mapping that allows stores is in the way. A descriptor alone is not,
+//! because the mount refuses its writes.
+
+use super::LossGuard;
+use crate::caller::{Actor, Census, LOOK_MAX, Program};
+use fs::Ino;
+use linux::procfs;
+
+/// Whether a line of `/proc/PID/maps` shows such a mapping of an inode.
+fn allows_stores(line: &str, ino: Ino) -> bool {
+    let fields = Vec::from_iter(line.split_ascii_whitespace());
+    let [_, access, _, _, number, ..] = fields[..] else {
+        return false;
+    };
+    access.contains('w') && access.ends_with('s') && number.parse() == Ok(ino.0)
+}
+
+/// Can wait for the mount.
+fn find_mapper(programs: Vec<Program>, ino: Ino) -> Option<Program> {
+    let mut census = Census::default();
+    for program in programs {
+        for process in census.members(program) {
+            let maps = procfs::read(process.0, "maps").unwrap_or_default();
+            let maps = String::from_utf8_lossy(&maps);
+            if maps.lines().any(|line| allows_stores(line, ino)) {
+                return Some(program);
+            }
+        }
+    }
+    None
+}
+
+impl LossGuard {
+    /// Whether an actor would share the pages of a file with such a program. That counts as a
+    /// refusal.
+    pub(super) async fn refuses_sharing(&self, actor: &Actor, ino: Ino) -> bool {
+        let suspects = self.losses().lockless_writers(actor, ino);
+        let Some(&first) = suspects.first() else {
+            return false;
+        };
+
+        let search = tokio::task::spawn_blocking(move || find_mapper(suspects, ino));
+        // The box keeps the futures of all other opens small.
+        let mapper = match Box::pin(tokio::time::timeout(LOOK_MAX, search)).await {
+            Ok(Ok(found)) => found,
+            _ => Some(first),
+        };
+        if let Some(mapper) = mapper {
+            self.losses().refuse_sharing(actor, mapper);
+        }
+        mapper.is_some()
+    }
+}
