@@ -201,6 +201,9 @@ impl Mounts {
             );
         }
 
+        let covers = self.fd_keepers.list_of_covers(fd_keeper.process());
+        block_in_place(|| self.check_covers(&mounted, &covers))?;
+
         let inherited = InheritedMount::read(&mount_state).context(what)?;
         let claims = inherited.claims(&fs, &mount_state).await;
         let mut lost = self

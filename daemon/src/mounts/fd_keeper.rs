@@ -17,8 +17,8 @@
 //! - Either the keeper or a daemon reads the mount's requests, never both.
 //! - After a crash, programs wait for a limited time. Then, or after a stop, the mount is
 //!   *unserved*: the keeper answers with `ENOTCONN` until a daemon comes, or the mount is gone.
-//! - A keeper that lets programs wait shares the daemon's descriptor, whose requests the kernel can
-//!   repeat. Any other has a descriptor of its own, so the kernel fails those requests.
+//! - A keeper shares the daemon's descriptor, so a crash fails no request by itself. If programs
+//!   cannot wait, the keeper lists the inner mounts (`covers`), and then closes that descriptor.
 //! - The keeper of an unserved mount leaves a note of the changes that are lost.
 //! - A keeper leaves a list of the units that have got `EIO` from it. They may have failed before
 //!   the next daemon could see them.
@@ -27,6 +27,7 @@
 //!
 //! Excludes: the mount state, and which requests wait (`fuse`).
 
+use super::covers;
 use super::loss_notes::Note;
 use super::state_files::StateFiles;
 use crate::process::Process;
@@ -130,6 +131,11 @@ fn list_of(socket: &Path) -> PathBuf {
 /// The file beside a descriptor keeper's socket that exists while its mount is unserved.
 fn unserved_mark_of(socket: &Path) -> PathBuf {
     socket.with_extension("unserved")
+}
+
+/// The file beside a descriptor keeper's socket that lists the inner mounts at its daemon's end.
+fn covers_of(socket: &Path) -> PathBuf {
+    socket.with_extension("covers")
 }
 
 /// Whether programs wait for the next daemon after a crash, and keep their open files.
@@ -246,6 +252,11 @@ impl FdKeepers {
         units.unwrap_or_default()
     }
 
+    /// The file of [`covers::save`], which need not exist.
+    pub(super) fn list_of_covers(&self, fd_keeper: Process) -> PathBuf {
+        covers_of(&self.directory.join(name_of(fd_keeper)))
+    }
+
     /// Ends one descriptor keeper. Call this before its socket closes, or it would begin to read
     /// the mount's requests.
     pub(crate) fn retire(&self, fd_keeper: Process) {
@@ -313,6 +324,7 @@ fn end(socket: &Path, process: Process) {
 }
 
 fn remove_files(socket: &Path) {
+    let _ = std::fs::remove_file(covers_of(socket));
     let _ = std::fs::remove_file(list_of(socket));
     let _ = std::fs::remove_file(unserved_mark_of(socket));
     let _ = std::fs::remove_file(socket);
@@ -391,7 +403,7 @@ pub fn main() -> io::Result<()> {
     let listener = short_path(&path).and_then(|(short, _directory)| UnixListener::bind(short))?;
     listener.set_nonblocking(true)?;
 
-    let holding = Holding {
+    let mut holding = Holding {
         mount_fds,
         listener,
         path: &path,
@@ -423,7 +435,8 @@ struct Holding<'a> {
 }
 
 impl Holding<'_> {
-    fn run(&self, mut daemon: UnixStream) -> io::Result<()> {
+    fn run(&mut self, mut daemon: UnixStream) -> io::Result<()> {
+        let mut shares_descriptor = true;
         let mut suspects = BTreeSet::new();
         loop {
             let process = process_of(&daemon);
@@ -439,8 +452,14 @@ impl Holding<'_> {
 
             let MountFds {
                 fuse, mount_state, ..
-            } = &self.mount_fds;
+            } = &mut self.mount_fds;
             let waits = waits(self.patience_s, &MountState::open(mount_state.as_fd())?);
+            if !waits && shares_descriptor {
+                covers::save(covers_of(self.path))?;
+                *fuse = fuse::another_descriptor(fuse)?;
+                shares_descriptor = false;
+            }
+
             let mut held_requests = HeldRequests::open(fuse, mount_state, &suspects, waits)?;
             let mut refused = BlockedUnits::default();
             daemon = self.wait(&mut held_requests, process, &mut refused)?;

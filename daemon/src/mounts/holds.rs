@@ -93,13 +93,8 @@ impl Mounts {
         };
 
         let fd_keeper = fd_keeper?;
-        let fuse = if self.fd_keepers.let_programs_wait(&hold.mount_state) {
-            hold.fuse.try_clone()?
-        } else {
-            fuse::another_descriptor(&hold.fuse)?
-        };
         let mount_fds = MountFds {
-            fuse,
+            fuse: hold.fuse.try_clone()?,
             mount_state,
             label: serde_json::to_vec(&hold.mounted)?,
         };

@@ -9,7 +9,6 @@ use super::anchor::Anchor;
 use super::table::MountOptions;
 use super::{Mounts, Remembered, table};
 use node::failure::{Context, Outcome};
-use node::report::events::Kind;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
@@ -51,11 +50,7 @@ impl Mounts {
         }
 
         for gone in before.difference(&table::inner(dir)?) {
-            let text = format!(
-                "the mount on {gone:?} is gone, and programs see the directory below it; mount it \
-                 again"
-            );
-            self.events().add(Kind::Mount, true, text);
+            self.report_gone(gone);
         }
         Ok(())
     }

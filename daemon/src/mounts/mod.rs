@@ -12,6 +12,7 @@ pub mod attacher;
 pub mod binds;
 mod blocklist;
 mod broken;
+mod covers;
 mod crash;
 pub(crate) mod descriptors;
 pub mod fd_keeper;

@@ -168,7 +168,7 @@ impl HeldRequests {
     /// the crash before.
     ///
     /// With `waits`, the daemon has read its requests through `fuse`, and the kernel must send them
-    /// again. Otherwise the kernel has failed them when the daemon's own descriptor closed.
+    /// again. Otherwise the kernel has failed them when the daemon's descriptor closed.
     ///
     /// # Errors
     /// If the mount is gone, or no daemon could use its mount state.
