@@ -125,8 +125,13 @@ pub(crate) enum Fact {
     /// The mount shows this snapshot. Its name may belong to another one by now.
     Pinned(SnapshotPoint),
     /// Since the time `at`, calls fail instead of waiting for a daemon. `is_stop`: no crash is the
-    /// reason.
-    Unserved { at: Ticks, is_stop: bool },
+    /// reason. An older daemon serves the mount again without erasing this fact, so it counts only
+    /// while the mount state has this `signature`.
+    Unserved {
+        at: Ticks,
+        is_stop: bool,
+        signature: u64,
+    },
     /// A daemon has served such a mount again since the time `at`. The handles with a number below
     /// `first` are from before.
     Resumed { at: Ticks, first: u64 },
@@ -355,7 +360,11 @@ impl Fact {
                 node,
                 changed: (seconds, nanos),
             } => [kind::STAMP, node, seconds.cast_unsigned(), nanos.into(), 0],
-            Fact::Unserved { at, is_stop } => [kind::UNSERVED, at.0, is_stop.into(), 0, 0],
+            Fact::Unserved {
+                at,
+                is_stop,
+                signature,
+            } => [kind::UNSERVED, at.0, is_stop.into(), signature, 0],
             Fact::Resumed { at, first } => [kind::RESUMED, at.0, first, 0, 0],
             Fact::Shows { fs, root } => [kind::SHOWS, fs, root.0, 0, 0],
             Fact::Closed { handle } => [kind::CLOSED, handle, 0, 0, 0],
@@ -455,6 +464,7 @@ impl Fact {
             kind::UNSERVED => Fact::Unserved {
                 at: Ticks(a),
                 is_stop: b != 0,
+                signature: c,
             },
             kind::RESUMED => Fact::Resumed {
                 at: Ticks(a),
@@ -680,7 +690,11 @@ impl MountState {
     /// Since when calls fail instead of waiting for a daemon, and whether a stop is the reason.
     pub(super) fn unserved(&self) -> Option<(Ticks, bool)> {
         self.facts().into_iter().find_map(|fact| match fact {
-            Fact::Unserved { at, is_stop } => Some((at, is_stop)),
+            Fact::Unserved {
+                at,
+                is_stop,
+                signature,
+            } if signature == self.signature() => Some((at, is_stop)),
             _ => None,
         })
     }
@@ -699,7 +713,11 @@ impl MountState {
     pub fn leave_unserved(&self, is_stop: bool) {
         if !self.is_unserved() {
             let at = Ticks::now();
-            self.note(Fact::Unserved { at, is_stop });
+            self.note(Fact::Unserved {
+                at,
+                is_stop,
+                signature: self.signature(),
+            });
         }
     }
 

@@ -75,6 +75,26 @@ fn the_last_release_upgrades_under_programs() {
     }
 }
 
+/// That release does not know the mark that a stop leaves in the mount state.
+#[test]
+#[ignore = "long: builds an old release"]
+fn files_survive_a_second_attempt_to_upgrade() {
+    let Some(previous) = release("last") else {
+        return;
+    };
+    let (installed, cluster) = running(&previous);
+    let script = format!(
+        "set -e; program='{}/pulsar' old='{previous}' new='{}'
+         run() {{ install \"$1\" \"$program\"; \"$program\" --config state/n1/pulsar.toml $2 3>&-; }}
+         run \"$new\" restart; run \"$new\" stop; run \"$old\" start
+         until ls n1; do sleep 0.2; done
+         exec 3>n1/file; run \"$new\" restart; echo kept >&3",
+        installed.path().display(),
+        cluster.program().display()
+    );
+    sh(cluster.dir(), &script);
+}
+
 #[test]
 #[ignore = "long: builds an old release"]
 fn nodes_upgrade_under_their_programs() {

@@ -137,7 +137,14 @@ fn samples() -> Vec<(&'static str, Fact)> {
                 changed: (0xb5, 0xb6),
             },
         ),
-        ("unserved", Fact::Unserved { at, is_stop: true }),
+        (
+            "unserved",
+            Fact::Unserved {
+                at,
+                is_stop: true,
+                signature: 0xbc,
+            },
+        ),
         ("resumed", Fact::Resumed { at, first: 0xb8 }),
         (
             "shows",
