@@ -139,7 +139,18 @@ impl StateFiles {
                 }
             }
         }
+        self.remove_incomplete();
         notes
+    }
+
+    /// Removes the files that have found no space. Call this only while their mount states are
+    /// alive, and show the exact losses. Later each file would count as a loss of unknown extent.
+    pub(super) fn remove_incomplete(&self) {
+        for id in self.ids() {
+            if self.left(id).is_err() {
+                self.remove(id);
+            }
+        }
     }
 
     /// Removes the file of a mount that has ended under this daemon, unless programs still believe

@@ -80,6 +80,7 @@ impl Mounts {
         let served = Vec::from_iter(fd_keepers.map(FdKeeper::process));
         let awaited = self.state.lock().awaited.clone();
         tokio::task::block_in_place(|| self.fd_keepers.leave(&served, &awaited));
+        self.state_files.remove_incomplete();
     }
 }
 
