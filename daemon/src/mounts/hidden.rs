@@ -1,18 +1,25 @@
-//! Finds the mounts that hide files. A program that starts before a mount writes into the directory
-//! below it, and later nobody sees those files.
+//! Looks at the directories of the served mounts, for the status.
+//!
+//! - A mount can be gone from its directory, while open files or a container keep its connection.
+//! - A mount can hide files. A program that starts before a mount writes into the directory below
+//!   it, and later nobody sees those files.
 //!
 //! A copy of the parent mount has no mounts inside, so a path in it leads to the directory below.
 //!
 //! Invariant: the search enters only local file systems. So it waits for no server, and never for
 //! this daemon.
 
+use super::binds;
 use linux::Device;
 use linux::mounts::{self, Mounted};
 use node::report::status::MountInfo;
 use rustix::fs::{CWD, Dir, Mode, OFlags, ResolveFlags, openat2};
+use rustix::io::Errno;
 use rustix::mount::{OpenTreeFlags, open_tree};
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -24,9 +31,12 @@ const LOCAL_TYPES: [&str; 11] = [
 const SEARCH_TIME_MAX: Duration = Duration::from_millis(500);
 /// The maximum number of directories that one mount names.
 const DIRECTORIES_MAX: usize = 10;
+/// A tree with more entries counts as one with files.
+const ENTRIES_MAX: usize = 100;
 
-/// Gives each mount the directories in which it or one of its binds hides files.
-pub(crate) async fn add_to(served: &mut [MountInfo]) {
+/// Gives each mount the directories in which it or one of its binds hides files. Leaves out the
+/// mounts that are gone from their directories.
+pub(crate) async fn add_to(served: &mut Vec<MountInfo>) {
     // A search that hangs keeps this lock, so that it costs only one thread.
     static ONE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     if served.is_empty() {
@@ -43,14 +53,21 @@ pub(crate) async fn add_to(served: &mut [MountInfo]) {
         tokio::task::spawn_blocking(run).await
     };
     if let Ok(Ok(found)) = tokio::time::timeout(SEARCH_TIME_MAX, searching).await {
-        for (mount, dirs) in served.iter_mut().zip(found) {
-            mount.hides_files_in = dirs;
+        for (mount, dirs) in std::mem::take(served).into_iter().zip(found) {
+            if let Some(hides_files_in) = dirs {
+                // A new mount may have taken the place of one that is gone.
+                served.retain(|older| (&older.fs, &older.dir) != (&mount.fs, &mount.dir));
+                served.push(MountInfo {
+                    hides_files_in,
+                    ..mount
+                });
+            }
         }
     }
 }
 
-/// Returns a list for each of these mount points.
-fn search(dirs: &[String]) -> Vec<Vec<String>> {
+/// Returns a list for each of these directories that still has a mount.
+fn search(dirs: &[String]) -> Vec<Option<Vec<String>>> {
     let table = mounts::all().unwrap_or_default();
     let mut search = Search {
         table: &table,
@@ -60,9 +77,18 @@ fn search(dirs: &[String]) -> Vec<Vec<String>> {
     let mut found = Vec::new();
     for dir in dirs {
         let own = mounts::visible(table.clone(), Path::new(dir)).filter(Mounted::is_pulsar);
-        found.push(own.map_or_else(Vec::new, |own| search.hidden_by(own.device)));
+        found.push(match own {
+            Some(own) => Some(search.hidden_by(own.device)),
+            None => is_in_any_namespace(Path::new(dir)).then(Vec::new),
+        });
     }
     found
+}
+
+fn is_in_any_namespace(dir: &Path) -> bool {
+    let namespaces = binds::namespaces();
+    let mut all = namespaces.iter().flat_map(|namespace| &namespace.mounts);
+    all.any(|mount| mount.is_pulsar() && mount.dir == dir)
 }
 
 struct Search<'a> {
@@ -97,7 +123,7 @@ impl<'a> Search<'a> {
             .entry(parent.ids.0)
             .or_insert_with(|| open_tree(CWD, &parent.dir, how).ok());
         copy.as_ref()
-            .is_some_and(|copy| has_entries(copy, path).unwrap_or(false))
+            .is_some_and(|copy| has_files(copy, path).unwrap_or(false))
     }
 
     /// The mount that has the parent of a directory, if all mounts on the way there are local.
@@ -116,13 +142,27 @@ impl<'a> Search<'a> {
     }
 }
 
-fn has_entries(mount: &OwnedFd, dir: &Path) -> rustix::io::Result<bool> {
+/// Whether a tree has anything but directories. Docker and systemd create empty ones for binds.
+fn has_files(mount: &OwnedFd, top: &Path) -> rustix::io::Result<bool> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOATIME | OFlags::CLOEXEC;
     let inside = ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
-    let opened = openat2(mount, dir, flags, Mode::empty(), inside)?;
-    for entry in Dir::new(opened)? {
-        if !matches!(entry?.file_name().to_bytes(), b"." | b"..") {
-            return Ok(true);
+    let mut unvisited = vec![top.to_owned()];
+    let mut entries = 0;
+    while let Some(dir) = unvisited.pop() {
+        let opened = match openat2(mount, &dir, flags, Mode::empty(), inside) {
+            Err(Errno::NOTDIR | Errno::LOOP) if dir != top => return Ok(true),
+            opened => opened?,
+        };
+        for entry in Dir::new(opened)? {
+            let entry = entry?;
+            let name = OsStr::from_bytes(entry.file_name().to_bytes());
+            if name != "." && name != ".." {
+                unvisited.push(dir.join(name));
+                entries += 1;
+            }
+            if entries > ENTRIES_MAX {
+                return Ok(true);
+            }
         }
     }
     Ok(false)
