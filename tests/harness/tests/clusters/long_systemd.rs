@@ -85,6 +85,12 @@ fn a_unit_outlives_its_machines() {
 }
 
 #[test]
+#[ignore = "long: needs systemd"]
+fn shutdowns_and_removals_end_descriptor_keepers() {
+    script("long_keepers.sh", &[], &[SYSTEMD], LIMIT);
+}
+
+#[test]
 #[ignore = "long: needs systemd, logind and Debian's PostgreSQL"]
 fn no_slip_runs_a_service_twice() {
     script(

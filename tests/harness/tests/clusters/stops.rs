@@ -63,3 +63,27 @@ fn no_start_opens_a_sandbox() {
 fn the_driver_restarts_containers_after_a_stop() {
     run("restart_containers");
 }
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn no_successor_shares_an_old_mapping() {
+    run("keep_an_old_mapping");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_dropped_cover_opens_no_sandbox() {
+    run("drop_a_cover");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_full_runtime_directory_raises_no_loss() {
+    run("fill_the_state_file");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn status_omits_removed_mounts_and_empty_directories() {
+    run("remove_a_stopped_mount");
+}

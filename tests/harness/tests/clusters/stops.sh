@@ -191,3 +191,97 @@ restart_containers() {
     sleep 1
     nsenter -m -t $! touch /tmp/file
 }
+
+# The job loses its lock, and keeps a mapping that it has never touched.
+keep_an_old_mapping() {
+    set -x
+    echo old >n1/table; echo old >n1/plain; touch n1/lock; sync -f n1
+    start_job
+    job '(held := lock("n1/lock"), os.open("n1/plain", os.O_RDWR), pages := mmap.mmap(os.open("n1/table", os.O_RDWR), 0))'
+    successor() { python3 -c 'import mmap, os; pages = mmap.mmap(os.open("n1/table", os.O_RDWR), 0); pages[:3] = b"new"; pages.flush()'; }
+
+    dev stop 1
+    flock n2/lock true
+    dev start 1
+    says "Input/output error: 'n1/table'" successor
+    soon says "barred: process $pid " on 1 losses
+    cat n1/plain n2/table
+
+    job 'pages.close()'
+    successor
+    test "$(cat n2/table)" = new
+}
+
+# The crash meets a look-up of the covered name, which waits for the token of a frozen node.
+drop_a_cover() {
+    set -x
+    sed -i '1i hold_s = 0' state/n1/pulsar.toml; on 1 restart
+    mkdir n1/secret empty; echo password >n1/secret/key; sync -f n1
+    unshare -m --propagation slave sh -ec "$forget; mount --bind empty n1/secret; exec sleep 999" >&2 & box=$!
+    trap 'kill $box' EXIT
+    soon grep -qx sleep /proc/$box/comm
+    inside=/proc/$box/root$PWD/n1
+    is_covered() { grep -q /n1/secret /proc/$box/mountinfo; }
+
+    # A crash that drops nothing costs the sandbox nothing.
+    kill -9 "$(daemon)"
+    soon says 'not connected' ls n1
+    dev start 1
+    ls "$inside"
+    is_covered
+
+    other=$(cut -d' ' -f1 state/n2/data/pulsard.pid)
+    for _ in 1 2 3 4 5; do
+        stat n1; touch n2/secret
+        kill -STOP "$other"
+        mkdir n1/secret &
+        sleep 0.5
+        kill -9 "$(daemon)"; kill -CONT "$other"
+        fails wait $!
+        is_covered || break
+        dev start 1
+    done
+    fails is_covered
+
+    dev start 1
+    soon cat n1/secret/key
+    fails cat "$inside/secret/key"
+    soon says "(process $box)" on 1 status
+}
+
+# The copy of the mount state finds no space for so many open files.
+fill_the_state_file() {
+    set -x
+    mount -t tmpfs -o size=256k none state/n1/control.states
+    trap 'umount -l state/n1/control.states' EXIT
+    on 1 restart
+    touch n1/file
+    ulimit -n 4000
+    python3 -c 'import os; [os.open("n1/file", os.O_RDONLY) for _ in range(3000)]'
+
+    on 1 stop --unmount
+    dev start 1
+    test "$(on 1 losses)" = 'no losses'
+}
+
+# An open file keeps the connection of the removed mount.
+remove_a_stopped_mount() {
+    set -x
+    mkdir -p extra/empty/too; touch n1/file
+    on 1 mount dev "$PWD/extra"
+    test "$(on 1 status --json | grep -c "$PWD/extra")" = 1
+    start_job
+    job 'os.open("extra/file", os.O_RDONLY)'
+
+    dev stop 1
+    umount -cil "$PWD/extra"
+    on 1 start
+    lists() { test "$(on 1 status --json | grep -c "$PWD/extra")" = "$1"; }
+    soon lists 0
+
+    # The second line names the hidden file.
+    touch extra/empty/too/file
+    on 1 mount dev "$PWD/extra"
+    soon lists 2
+    umount extra
+}
