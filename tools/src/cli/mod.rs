@@ -76,6 +76,11 @@ const VERSION: &str = concat!(
     env!("PULSAR_COMMIT"),
     ")"
 );
+/// Why a command finds no daemon before `pulsar init`, or after `pulsar node remove`.
+const NO_NODE: &str = "this machine is no node of a cluster";
+/// What to do then.
+const BECOME_NODE: &str = "run 'pulsar init' to create a cluster, or 'pulsar join TOKEN' to join \
+                           one; if its settings are not in /etc/pulsar, name them with --config";
 /// Why a command finds no daemon after `pulsar dev up`.
 const ONLY_DEV: &str =
     "this machine is no node of a cluster, but this directory has a local one from 'pulsar dev up'";
@@ -116,18 +121,23 @@ impl Place {
         })
     }
 
-    /// Whether the user can only mean the local cluster in the current directory.
-    fn has_only_dev(&self) -> bool {
+    /// Whether this machine has neither settings nor a daemon.
+    fn is_no_node(&self) -> bool {
         let is_absent = |path| Path::new(path).try_exists().is_ok_and(|exists| !exists);
-        self.named().is_none()
-            && is_absent(CONFIG_FILE)
-            && is_absent(CONTROL_SOCKET)
-            && dev::is_here()
+        self.named().is_none() && is_absent(CONFIG_FILE) && is_absent(CONTROL_SOCKET)
     }
 
-    fn refuse_only_dev(&self) -> Outcome<()> {
+    /// Whether the user can only mean the local cluster in the current directory.
+    fn has_only_dev(&self) -> bool {
+        self.is_no_node() && dev::is_here()
+    }
+
+    fn require_node(&self) -> Outcome<()> {
         if self.has_only_dev() {
             bail!("{ONLY_DEV}; run 'pulsar dev on 1 COMMAND' to reach its first node");
+        }
+        if self.is_no_node() {
+            bail!("{NO_NODE}; {BECOME_NODE}");
         }
         Ok(())
     }
@@ -137,7 +147,7 @@ impl Place {
     /// # Errors
     /// If the configuration file was named or exists, and cannot be read.
     pub fn client(&self) -> Outcome<Client> {
-        self.refuse_only_dev()?;
+        self.require_node()?;
         let file = self.config_file();
         if self.config.is_none()
             && self.named().is_some()
@@ -188,6 +198,8 @@ enum Command {
     /// Create a cluster, with this machine as its first node
     Init(cluster::InitArgs),
     /// Join a cluster: make this machine one of its nodes
+    ///
+    /// With the disks of a node that is down, the machine takes that node's place, name and data.
     Join(cluster::JoinArgs),
     /// Print a token that lets other machines join; list or revoke tokens
     Token(token::TokenArgs),

@@ -2,7 +2,7 @@
 //! if the daemon is down or this node is cut off.
 
 use super::cluster::unexpected;
-use super::{ONLY_DEV, Place};
+use super::{BECOME_NODE, NO_NODE, ONLY_DEV, Place};
 use crate::show::status::{answers, errors_text, labels_text, problem_lines, render, role_of};
 use crate::show::{json, table};
 use clap::Args;
@@ -81,7 +81,7 @@ impl NoStatus {
 }
 
 fn fetch(place: &Place) -> Outcome<Result<Status, NoAnswer>> {
-    if place.has_only_dev() {
+    if place.is_no_node() {
         return Ok(Err(NoAnswer::NotRunning(
             CONTROL_SOCKET.into(),
             "no such file".into(),
@@ -116,9 +116,14 @@ pub(super) fn run(place: &Place, args: &StatusArgs) -> Outcome<u8> {
         }
         Err(why) => {
             let mut none = NoStatus::new(&why);
-            if let Some(problem) = none.problems.first_mut().filter(|_| place.has_only_dev()) {
-                problem.what = ONLY_DEV.into();
-                problem.action = "run 'pulsar dev status' or 'pulsar dev on 1 status'".into();
+            for problem in &mut none.problems {
+                if place.has_only_dev() {
+                    problem.what = ONLY_DEV.into();
+                    problem.action = "run 'pulsar dev status' or 'pulsar dev on 1 status'".into();
+                } else if place.is_no_node() {
+                    problem.what = NO_NODE.into();
+                    problem.action = BECOME_NODE.into();
+                }
             }
             if args.json {
                 json(&none)?;
@@ -140,7 +145,7 @@ pub(super) fn run(place: &Place, args: &StatusArgs) -> Outcome<u8> {
 }
 
 fn fetched(place: &Place) -> Outcome<Status> {
-    place.refuse_only_dev()?;
+    place.require_node()?;
     fetch(place)?.map_err(Failure::from)
 }
 

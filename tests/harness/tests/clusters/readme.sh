@@ -20,6 +20,7 @@ make_cluster() {
         echo "${NAMES[node]}" >"root$node/etc/hostname"
         power_on $node
         install_pulsar $node >/dev/null
+        on $node sh -c 'pulsar status | grep -q "this machine is no node"'
         on $node truncate -s 1G /var/tmp/sdb
     done
 }
