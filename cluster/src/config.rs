@@ -49,6 +49,7 @@ mod sites;
 mod snapshots;
 mod steps;
 pub mod stored;
+mod succession;
 mod tenancies;
 mod time_of_day;
 
@@ -71,6 +72,7 @@ pub use snapshots::{
     Snapshot, SnapshotCommand, SnapshotPoint, Snapshots, Title,
 };
 pub use steps::{Move, Sizing, Step};
+pub use succession::Succession;
 pub use tenancies::{Access, Standing, Tenancies, Tenancy, TenancyCommand, Term};
 pub use time_of_day::{TimeOfDay, Zone};
 

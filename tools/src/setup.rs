@@ -3,16 +3,19 @@
 //! Invariant: the node exists only after the last step. If an earlier step fails, the user can
 //! rerun the same command.
 
-use cluster::Timing;
+use cluster::config::{Config, Succession};
+use cluster::{Timing, VecSet};
 use consensus::shell::identity::{self, JoinToken};
 use consensus::shell::state::StateError;
 use consensus::shell::{join as joining, state};
 use daemon::address::has_address;
 use daemon::disks::contents::is_same;
-use daemon::disks::labels::Labels;
-use daemon::disks::prepare::{Candidate, Tell, Verdict, Wanted};
+use daemon::disks::judge::{self, Verdict};
+use daemon::disks::labels::{self, Labels};
+use daemon::disks::prepare::{Candidate, Tell, Wanted};
 use daemon::disks::{backing, prepare};
 use daemon::settings::{DiskSetting, PORT, Settings, Timings};
+use mirror::format::Label;
 use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -49,11 +52,19 @@ pub(crate) struct Making<'a> {
     /// The labels that this command, and earlier ones that failed, have written to disks.
     labels: Labels,
     disks: Vec<Candidate>,
+    /// The token, if the node joins a cluster.
+    token: Option<&'a JoinToken>,
+    /// That cluster's configuration, if a disk has its label.
+    config: Option<Config>,
 }
 
 impl<'a> Making<'a> {
     /// Checks that there is no node yet.
-    pub(crate) fn begin(file: &'a Path, settings: Settings) -> Outcome<Making<'a>> {
+    pub(crate) fn begin(
+        file: &'a Path,
+        settings: Settings,
+        token: Option<&'a JoinToken>,
+    ) -> Outcome<Making<'a>> {
         let dir = settings.state_dir.join(MAKING);
         let place = settings.state_dir.display();
         let shown = file.display();
@@ -68,8 +79,7 @@ impl<'a> Making<'a> {
             ),
             Ok(node) => bail!(
                 "{place} holds the state of {node}, but its settings, {shown}, are missing. \
-                 Restore them; or run 'pulsar node remove' on another node, remove {place}, and \
-                 join again"
+                 Restore them; or remove {place}, and join again with the node's disks"
             ),
             Err(e) => return Err(e).context(|| "cannot create a node".into()),
         }
@@ -95,6 +105,8 @@ impl<'a> Making<'a> {
             dir,
             labels,
             disks: Vec::new(),
+            token,
+            config: None,
         })
     }
 
@@ -112,15 +124,67 @@ impl<'a> Making<'a> {
         }
 
         backing::refuse_pulsar(&wanted.path).await?;
-        let judge = |label: &mirror::format::Label| {
-            if self.labels.has(&label.uuid) {
-                Verdict::Unfinished
-            } else {
-                Verdict::Ask
-            }
-        };
-        self.disks.push(prepare::check(wanted, tell, judge).await?);
+        if let Some(token) = self.token
+            && let Some(label) = labels::read(&wanted.path).await
+            && label.cluster == token.cluster
+            && !self.labels.has(&label.uuid)
+        {
+            let config = joining::fetch_config(token).await.context(|| {
+                let path = wanted.path.display();
+                format!("cannot ask the cluster whether it needs the data on {path}")
+            })?;
+            self.config = Some(config);
+        }
+
+        let judge = |label: &Label| self.judge(label, wanted.overwrite);
+        let disk = prepare::check(wanted, tell, judge).await?;
+        self.disks.push(disk);
         Ok(())
+    }
+
+    fn judge(&self, label: &Label, overwrite: bool) -> Verdict {
+        if self.labels.has(&label.uuid) {
+            return Verdict::Unfinished;
+        }
+        if self
+            .token
+            .is_none_or(|token| token.cluster != label.cluster)
+        {
+            return judge::foreign();
+        }
+        let Some(config) = &self.config else {
+            return Verdict::Never("it was too slow to show its label; try again".into());
+        };
+
+        if let Some(twin) = self.disks.iter().find(|disk| disk.kept == Some(label.uuid)) {
+            let twin = twin.path.display();
+            return Verdict::Never(format!(
+                "{twin} has the same label; name only the newer one"
+            ));
+        }
+        if !overwrite && config.disks.values().any(|disk| disk.uuid == label.uuid) {
+            return Verdict::Keep;
+        }
+        match judge::judge(config, label.cluster, label.uuid) {
+            // This machine has not written the label, so it may be that of a node yet to start.
+            Verdict::Unfinished => Verdict::Ask,
+            verdict => verdict,
+        }
+    }
+
+    /// The claim to the place of the node that owns the kept disks, and that node's name.
+    fn claim(&self) -> Option<(Succession, String)> {
+        let config = self.config.as_ref()?;
+        let mut disks = VecSet::new();
+        for (id, known) in &config.disks {
+            if self.disks.iter().any(|disk| disk.kept == Some(known.uuid)) {
+                disks.insert(*id);
+            }
+        }
+
+        let node = config.node_of(*disks.iter().next()?)?;
+        let name = config.nodes.get(&node)?.name.clone();
+        Some((Succession { node, disks }, name))
     }
 
     /// Creates a cluster with this node as its first one. Returns a join token.
@@ -137,19 +201,29 @@ impl<'a> Making<'a> {
             .print())
     }
 
-    /// Joins the cluster that issued the token.
-    pub(crate) async fn join(&self, token: &JoinToken) -> Outcome<()> {
-        let joined =
-            joining::join(&self.dir, token, &self.settings.name, &self.settings.listen).await;
-        joined.map(drop).context(|| "cannot join".into())
+    /// Joins the cluster that issued the token. With the disks of a dead node, this machine takes
+    /// its place, and also its name unless the user has chosen one.
+    pub(crate) async fn join(&mut self, token: &JoinToken, is_named: bool) -> Outcome<()> {
+        let (claim, dead) = self.claim().unzip();
+        if !is_named && let Some(dead) = &dead {
+            self.settings.name.clone_from(dead);
+        }
+
+        let Settings { name, listen, .. } = &self.settings;
+        let joined = joining::join_as(&self.dir, token, name, listen, claim.as_ref()).await;
+        joined.context(|| "cannot join".into())?;
+        if let Some(dead) = dead {
+            say!("this machine takes the place of node {dead}");
+        }
+        Ok(())
     }
 
-    /// Formats the disks and moves everything into place. After that, the node exists.
+    /// Formats the new disks and moves everything into place. After that, the node exists.
     pub(crate) async fn finish(mut self, tell: &Tell) -> Outcome<Settings> {
         let cluster = state::identity(&self.dir)
             .context(|| "cannot read the new node's identity".into())?
             .cluster;
-        for disk in &self.disks {
+        for disk in self.disks.iter().filter(|disk| disk.kept.is_none()) {
             let known = self.labels.of(&disk.path);
             let uuid = known
                 .map_or_else(identity::random, Ok)
@@ -160,6 +234,14 @@ impl<'a> Making<'a> {
             self.labels.save(&self.dir)?;
             disk.label(cluster, uuid, tell).await?;
             say!("disk {} prepared, {}", disk.path.display(), disk.size());
+        }
+
+        // The staging directory must never list a kept disk, or the next command would erase it.
+        for disk in &self.disks {
+            if let Some(uuid) = disk.kept {
+                self.labels.set(&disk.path, uuid);
+                say!("disk {} keeps its data", disk.path.display());
+            }
         }
 
         self.settings.disks = self

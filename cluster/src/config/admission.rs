@@ -24,6 +24,11 @@ impl Config {
         Applied::Ok
     }
 
+    pub(super) fn node_with_key(&self, key: [u8; 32]) -> Option<NodeId> {
+        let found = self.nodes.iter().find(|(_, node)| node.key == Some(key));
+        found.map(|(id, _)| *id)
+    }
+
     pub(super) fn node_admit(
         &mut self,
         name: &str,
@@ -31,9 +36,9 @@ impl Config {
         key: [u8; 32],
         token: &[u8; 32],
     ) -> Result<Applied, Applied> {
-        if let Some((id, _)) = self.nodes.iter().find(|(_, node)| node.key == Some(key)) {
+        if let Some(id) = self.node_with_key(key) {
             // The node was admitted already, but the reply was lost.
-            return Ok(Applied::Node(*id));
+            return Ok(Applied::Node(id));
         }
 
         let uses = self

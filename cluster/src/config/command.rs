@@ -1,7 +1,8 @@
 //! The commands that the replicated log holds, and the entry to their effects.
 
 use super::{
-    Config, DiskHealth, JoinTokenInfo, NextIds, NodeInfo, PoolCommand, Waste, check_name, refuse,
+    Config, DiskHealth, JoinTokenInfo, NextIds, NodeInfo, PoolCommand, Succession, Waste,
+    check_name, refuse,
 };
 use crate::ids::{DiskId, Epoch, FsId, Incarnation, MirrorId, NodeId};
 use serde::{Deserialize, Serialize};
@@ -257,6 +258,20 @@ pub enum Command {
         /// See `NodesDown`.
         nodes: Vec<(NodeId, Incarnation)>,
     },
+    /// Like `NodeAdmit`, but the machine takes the place of a dead node, with its disks. Begins a
+    /// new epoch. It needs [`super::Level::MACHINES`].
+    NodeSucceed {
+        /// The dead node, and the disks that the machine has.
+        claim: Succession,
+        /// The new node's name, which may be that of the dead one.
+        name: String,
+        /// `host:port` of its daemon, which may be that of the dead node.
+        addr: String,
+        /// blake3 of its public key.
+        key: [u8; 32],
+        /// blake3 of the token's secret.
+        token: [u8; 32],
+    },
 }
 
 impl Command {
@@ -404,6 +419,13 @@ impl Config {
                 key,
                 token,
             } => self.node_admit(name, addr, *key, token),
+            Command::NodeSucceed {
+                claim,
+                name,
+                addr,
+                key,
+                token,
+            } => self.node_succeed(claim, name, addr, *key, token),
             Command::NodeKey { node, key } => self.node_key(*node, *key),
             Command::MemoryLost { node, memory } => {
                 self.nodes

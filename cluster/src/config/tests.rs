@@ -115,6 +115,7 @@ fn states(config: &Config, mirror: u32) -> Vec<(u32, MemberState)> {
 use MemberState::{InSync, Stale, Syncing};
 
 mod moves;
+mod succession;
 
 #[test]
 fn a_cluster_is_initialized_exactly_once() {

@@ -10,13 +10,17 @@
 //!    the cluster. The member replies with the new node's id, and the members with their addresses
 //!    and keys. If the join is refused, it replies with the reason.
 //!
+//! A machine with disks of this cluster first sends an empty request, and gets the configuration.
+//! An older member cannot decode that request, so it admits nobody who would erase a disk unjudged.
+//! A [`Succession`] may then follow the level.
+//!
 //! Excludes: the format of a token (`identity`), how the new node comes up (`membership`, when its
 //! daemon starts).
 
 use super::driver::ClusterNode;
 use super::identity::{Contact, Identity, IdentityError, JoinToken, NodeKey, Proof};
 use super::state::{NewState, StateError};
-use cluster::config::{Applied, Command, Config, Level};
+use cluster::config::{Applied, Command, Config, Level, Succession};
 use cluster::ids::NodeId;
 use cluster::member_list::{MemberList, PeerAddr};
 use cluster::node::{Cluster, ProposeError};
@@ -34,7 +38,8 @@ use tokio::sync::Semaphore;
 /// Bytes of an encoded [`Proof`]: a key, and a signature with its length.
 const PROOF_BYTES: usize = 32 + 1 + 64;
 const REQUEST_BYTES_MAX: usize = 4 << 10;
-const ANSWER_BYTES_MAX: usize = 256 << 10;
+/// An answer can hold the configuration, which fits into one message between nodes.
+const ANSWER_BYTES_MAX: usize = 8 << 20;
 /// The maximum number of joins that are served at the same time.
 const JOINS_MAX: usize = 4;
 /// How long one join may take.
@@ -62,9 +67,12 @@ pub enum JoinError {
     /// The cluster refused the join.
     #[error("the cluster refused: {0}")]
     Refused(String),
+    /// The answer does not fit the request.
+    #[error("a node sent an unexpected answer; check that it runs the same version")]
+    Unexpected,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Request {
     key: [u8; 32],
     name: String,
@@ -72,18 +80,37 @@ pub(crate) struct Request {
 }
 
 impl Request {
-    /// Decodes a request and the level after it. Members of version 0.1.0 ignore all bytes after
-    /// the request.
-    pub(crate) fn decode(bytes: &[u8]) -> postcard::Result<(Request, Level)> {
+    /// Decodes a request, and the level and the claim after it. Older members ignore the bytes
+    /// that they do not know.
+    pub(crate) fn decode(bytes: &[u8]) -> postcard::Result<(Request, Level, Option<Succession>)> {
         let (request, rest) = postcard::take_from_bytes(bytes)?;
-        Ok((
-            request,
-            if rest.is_empty() {
-                Level::FIRST
-            } else {
-                postcard::from_bytes(rest)?
+        if rest.is_empty() {
+            return Ok((request, Level::FIRST, None));
+        }
+        let (level, rest) = postcard::take_from_bytes(rest)?;
+        if rest.is_empty() {
+            return Ok((request, level, None));
+        }
+        Ok((request, level, postcard::from_bytes(rest)?))
+    }
+
+    fn command(&self, claim: Option<Succession>, token: [u8; 32]) -> Command {
+        let Request { key, name, addr } = self.clone();
+        match claim {
+            Some(claim) => Command::NodeSucceed {
+                claim,
+                name,
+                addr,
+                key,
+                token,
             },
-        ))
+            None => Command::NodeAdmit {
+                name,
+                addr,
+                key,
+                token,
+            },
+        }
     }
 }
 
@@ -91,6 +118,10 @@ impl Request {
 pub(crate) enum Answer {
     Welcome(Box<Welcome>),
     Refused(String),
+    /// The configuration without its sections.
+    Config(Box<Config>),
+    /// The member is outside the majority, so its configuration may be old.
+    CutOff,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -146,7 +177,10 @@ impl JoinServer {
                 .await
                 .map_err(|e| e.to_string())?;
             match Request::decode(&bytes) {
-                Ok((request, level)) => self.admit(&cluster, request, level, token).await,
+                Ok((request, level, claim)) => {
+                    self.admit(&cluster, request, level, claim, token).await
+                }
+                Err(_) if bytes.is_empty() => show_config(&cluster, &token),
                 Err(e) => Answer::Refused(format!(
                     "cannot decode the request ({e}); check that both nodes run the same version"
                 )),
@@ -175,9 +209,11 @@ impl JoinServer {
         cluster: &ClusterNode,
         request: Request,
         level: Level,
+        claim: Option<Succession>,
         token: [u8; 32],
     ) -> Answer {
-        let Request { key, name, addr } = request;
+        let command = request.command(claim.clone(), token);
+        let Request { name, addr, .. } = request;
         if level < cluster.view().borrow().config.level {
             return too_old(&name);
         }
@@ -190,17 +226,20 @@ impl JoinServer {
             return Answer::Refused(why);
         }
 
-        let node = match cluster
-            .propose(Command::NodeAdmit {
-                name: name.clone(),
-                addr: addr.clone(),
-                key,
-                token,
-            })
-            .await
+        // An older node stops at a command that it does not know, even at one that is refused.
+        let config = Arc::clone(&cluster.view().borrow().config);
+        if let Some(claim) = &claim
+            && let Err(why) = config.check_succession(claim)
         {
+            return Answer::Refused(why);
+        }
+
+        let node = match cluster.propose(command).await {
             Ok(Applied::Node(node)) => node,
             Ok(other) => return Answer::Refused(format!("unexpected answer {other:?}")),
+            Err(ProposeError::Refused(why)) if claim.is_none() => {
+                return Answer::Refused(with_advice(why, &config, &name, &addr));
+            }
             Err(ProposeError::Refused(why)) => return Answer::Refused(why),
             Err(e) => return Answer::Refused(e.to_string()),
         };
@@ -208,7 +247,8 @@ impl JoinServer {
         let view = cluster.view().borrow().clone();
         // The cluster may have switched a feature on just before the admission. After it, features
         // wait for the new node.
-        if level < view.config.level {
+        // None can begin while a node is down, so a successor never loses its disks here.
+        if level < view.config.level && claim.is_none() {
             if let Err(e) = cluster
                 .propose(Command::NodeRemove {
                     node,
@@ -233,6 +273,36 @@ impl JoinServer {
             members,
         }))
     }
+}
+
+/// Answers an empty request. A token that can still admit a node gives access to all this anyway.
+fn show_config(cluster: &ClusterNode, token: &[u8; 32]) -> Answer {
+    if !cluster.lease_valid() {
+        return Answer::CutOff;
+    }
+    let config = Config::clone(&cluster.view().borrow().config);
+    if config
+        .tokens
+        .get(token)
+        .is_none_or(|info| info.uses == Some(0))
+    {
+        return Answer::Refused("the token is used up".into());
+    }
+    Answer::Config(Box::new(config))
+}
+
+/// Adds the next step to a refusal, if a dead node has the name or the address.
+fn with_advice(why: String, config: &Config, name: &str, addr: &str) -> String {
+    for node in config.nodes.values() {
+        if !node.up && (node.name == name || node.addr == addr) {
+            return format!(
+                "{why}. To take the place of {dead}, name its disks with --disk, and do not erase \
+                 them. If it has none left, run 'pulsar node remove {dead}' on another node first",
+                dead = node.name
+            );
+        }
+    }
+    why
 }
 
 /// A node whose name differs from this one only in case. `Config::apply` cannot refuse it: all
@@ -308,6 +378,20 @@ pub async fn join(
     name: &str,
     addr: &str,
 ) -> Result<NodeId, JoinError> {
+    join_as(dir, token, name, addr, None).await
+}
+
+/// Like [`join`]. With a claim, this machine takes the place of a dead node.
+///
+/// # Errors
+/// Those of [`join`].
+pub async fn join_as(
+    dir: &Path,
+    token: &JoinToken,
+    name: &str,
+    addr: &str,
+    claim: Option<&Succession>,
+) -> Result<NodeId, JoinError> {
     let new = NewState::prepare(dir)?;
     let key = NodeKey::create()?;
     let request = (
@@ -317,44 +401,63 @@ pub async fn join(
             addr: addr.to_owned(),
         },
         Level::OWN,
+        claim,
     );
 
+    let Answer::Welcome(welcome) = ask_any(token, &request).await? else {
+        return Err(JoinError::Unexpected);
+    };
+    let Welcome {
+        node,
+        cluster_name,
+        timing,
+        members,
+    } = *welcome;
+
+    // Creates the store now, because the daemon would later treat a missing store as a
+    // loss of state.
+    drop(new.store()?);
+    new.finish(&Identity {
+        cluster: token.cluster,
+        cluster_name,
+        node,
+        name: name.to_owned(),
+        addr: addr.to_owned(),
+        timing,
+        peers: members
+            .iter()
+            .filter(|(id, _)| **id != node)
+            .map(|(id, peer)| (*id, peer.addr.clone()))
+            .collect(),
+        authority: Vec::new(),
+        authority_key: Vec::new(),
+        certificate: key.certify(node, &token.cluster)?.to_vec(),
+        key: key.private(),
+        members,
+    })?;
+    Ok(node)
+}
+
+/// Asks for the current configuration, without its sections. Changes nothing.
+///
+/// # Errors
+/// If no member of the majority can be reached, or it refuses.
+pub async fn fetch_config(token: &JoinToken) -> Result<Config, JoinError> {
+    match ask_any(token, &()).await? {
+        Answer::Config(config) => Ok(*config),
+        _ => Err(JoinError::Unexpected),
+    }
+}
+
+/// Asks the members that the token names, until one answers.
+async fn ask_any(token: &JoinToken, request: &impl Serialize) -> Result<Answer, JoinError> {
     let mut tried = Vec::new();
     for member in &token.members {
         let at = &member.addr;
-        match tokio::time::timeout(JOIN_TIME, ask(token, member, &request)).await {
+        match tokio::time::timeout(JOIN_TIME, ask(token, member, request)).await {
             Ok(Ok(Answer::Refused(why))) => return Err(JoinError::Refused(why)),
-            Ok(Ok(Answer::Welcome(welcome))) => {
-                let Welcome {
-                    node,
-                    cluster_name,
-                    timing,
-                    members,
-                } = *welcome;
-
-                // Creates the store now, because the daemon would later treat a missing store as a
-                // loss of state.
-                drop(new.store()?);
-                new.finish(&Identity {
-                    cluster: token.cluster,
-                    cluster_name,
-                    node,
-                    name: name.to_owned(),
-                    addr: addr.to_owned(),
-                    timing,
-                    peers: members
-                        .iter()
-                        .filter(|(id, _)| **id != node)
-                        .map(|(id, peer)| (*id, peer.addr.clone()))
-                        .collect(),
-                    authority: Vec::new(),
-                    authority_key: Vec::new(),
-                    certificate: key.certify(node, &token.cluster)?.to_vec(),
-                    key: key.private(),
-                    members,
-                })?;
-                return Ok(node);
-            }
+            Ok(Ok(Answer::CutOff)) => tried.push(format!("{at}: it reaches no majority")),
+            Ok(Ok(answer)) => return Ok(answer),
             Ok(Err(why)) => tried.push(format!("{at}: {why}")),
             Err(_) => tried.push(format!("{at}: no answer")),
         }

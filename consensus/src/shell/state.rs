@@ -72,8 +72,8 @@ pub enum StateError {
     Outdated(PathBuf),
     /// The store is gone, and this node knows no other one that could let it back in.
     #[error(
-        "raft.redb is missing from {0} or was damaged, and this node knows no other member; run \
-         'pulsar node remove' for it on another node, then move {0} away and join again"
+        "raft.redb is missing from {0} or was damaged, and this node knows no other member; move \
+         {0} and the settings away, and join again with the node's disks"
     )]
     Alone(PathBuf),
     /// Another daemon uses the directory.
@@ -94,7 +94,10 @@ pub enum StateError {
         found: u16,
     },
     /// The file does not match its checksum.
-    #[error("{0} is damaged; restore it from a backup, or join the node again under another name")]
+    #[error(
+        "{0} is damaged; restore it from a backup, or move its directory and the settings away, \
+         and join again with the node's disks"
+    )]
     Damaged(PathBuf),
     /// The request was refused, for the reason given.
     #[error("{0}")]

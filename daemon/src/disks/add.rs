@@ -1,8 +1,9 @@
 //! The daemon's part of `disk add` and `disk replace`. The daemon runs all checks before it changes
 //! anything.
 
+use super::judge::judge;
 use super::labels::Labels;
-use super::prepare::{Tell, Verdict, Wanted};
+use super::prepare::{Tell, Wanted};
 use super::{backing, labels, prepare};
 use crate::commands::Commands;
 use crate::settings::{DiskSetting, Settings, add_disk, remove_disk};
@@ -10,7 +11,6 @@ use cluster::config::{Applied, Command, Config};
 use cluster::{DiskId, NodeId};
 use consensus::shell::identity;
 use mirror::OpenDisk;
-use mirror::format::Label;
 use node::Device;
 use node::failure::{Context, Failure, Outcome, bail};
 use std::path::{Path, PathBuf};
@@ -22,37 +22,6 @@ fn in_use(config: &Config, node: NodeId, uuid: &[u8; 16]) -> Option<DiskId> {
         .iter()
         .find(|(_, disk)| disk.node == node && disk.uuid == *uuid && !disk.is_out())
         .map(|(id, _)| *id)
-}
-
-/// Decides whether a disk with a label can be added to a cluster, perhaps in place of the disk
-/// `old`.
-fn judge(config: &Config, label: &Label, old: Option<DiskId>) -> Verdict {
-    if label.cluster != config.cluster {
-        return Verdict::Ask;
-    }
-
-    let Some((id, _)) = config
-        .disks
-        .iter()
-        .find(|(_, disk)| disk.uuid == label.uuid)
-    else {
-        return if config.retired.contains(&label.uuid) {
-            Verdict::Ask
-        } else {
-            Verdict::Unfinished
-        };
-    };
-
-    let has_copies = config
-        .mirrors
-        .values()
-        .any(|mirror| mirror.members.iter().any(|copy| copy.disk == *id));
-    if has_copies && old != Some(*id) {
-        return Verdict::Never(format!(
-            "it is disk {id} of this cluster and holds data; 'pulsar status' says what to do"
-        ));
-    }
-    Verdict::Ask
 }
 
 /// Checks whether the cluster would accept a disk, and would let it replace another one.
@@ -132,7 +101,10 @@ impl Commands {
         self.node.until_member().await?;
         let config = self.node.config();
         let node = self.node.cluster().local();
-        let disk = prepare::check(wanted, tell, |label| judge(&config, label, old)).await?;
+        let disk = prepare::check(wanted, tell, |label| {
+            judge(&config, label.cluster, label.uuid)
+        })
+        .await?;
         let uuid = identity::random().context(what)?;
         ask(
             &config,

@@ -92,7 +92,7 @@ pub fn places(state_dir: &Path) -> BTreeMap<String, PathBuf> {
 }
 
 /// The label of a disk, even while the disk is in use. `None` if no label can be read in time.
-pub(crate) async fn read(path: &Path) -> Option<Label> {
+pub async fn read(path: &Path) -> Option<Label> {
     let device = open_soon(path, FileDevice::open_read_only).await.ok()?;
     tokio::time::timeout(READ_TIME_MAX, read_label(&device))
         .await

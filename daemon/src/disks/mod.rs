@@ -5,6 +5,7 @@ mod add;
 mod adopt;
 pub mod backing;
 pub mod contents;
+pub mod judge;
 pub mod labels;
 pub(crate) mod open;
 pub mod prepare;

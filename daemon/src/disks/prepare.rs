@@ -3,6 +3,7 @@
 //! refused. The disk stays open, so that no other program takes it meanwhile.
 
 use super::contents::{self, Contents};
+use super::judge::Verdict;
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BoxFuture};
 use mirror::format::{Geometry, Label};
@@ -40,21 +41,13 @@ pub struct Wanted {
     pub sparse: bool,
 }
 
-/// The decision about a disk that has a Pulsar label.
-pub enum Verdict {
-    /// An interrupted command left the label, so the disk counts as empty.
-    Unfinished,
-    /// Pulsar may use the disk if the user accepts the loss of its contents.
-    Ask,
-    /// Pulsar always refuses the disk, for the given reason.
-    Never(String),
-}
-
 /// A disk that passed the checks and is still unchanged. Dropping it removes a newly created file,
 /// unless the caller keeps it.
 pub struct Candidate {
     /// A path that is stable across reboots.
     pub path: PathBuf,
+    /// The identity in its label, if the disk keeps its data.
+    pub kept: Option<[u8; 16]>,
     device: Arc<FileDevice>,
     geometry: Geometry,
     made: Made,
@@ -128,6 +121,7 @@ pub async fn check(
         return refuse(too_small(device.blocks() * BLOCK_SIZE as u64));
     };
 
+    let mut kept = None;
     if made.0.is_none() {
         let holds = match contents::look(path, &device).await? {
             Contents::Free => None,
@@ -135,6 +129,11 @@ pub async fn check(
             Contents::Pulsar(label, text) => match judge(&label) {
                 Verdict::Unfinished => None,
                 Verdict::Ask => Some(text),
+                Verdict::Warn(advice) => Some(format!("{text}. {advice}")),
+                Verdict::Keep => {
+                    kept = Some(label.uuid);
+                    None
+                }
                 Verdict::Never(why) => return refuse(why),
             },
         };
@@ -154,6 +153,7 @@ pub async fn check(
 
     Ok(Candidate {
         path: stable_name(path),
+        kept,
         device,
         geometry,
         made,

@@ -222,21 +222,24 @@ fn settings(args: &NodeArgs, member: Option<SocketAddr>) -> Outcome<Settings> {
 fn make<T>(
     place: &Place,
     args: &NodeArgs,
-    member: Option<SocketAddr>,
-    found: impl AsyncFnOnce(&Making) -> Outcome<T>,
+    token: Option<&JoinToken>,
+    found: impl AsyncFnOnce(&mut Making) -> Outcome<T>,
 ) -> Outcome<(PathBuf, Settings, T)> {
     let file = place.config_file();
     let file = std::path::absolute(&file)
         .context(|| format!("cannot resolve the path {}", file.display()))?;
+    let mut members = token.into_iter().flat_map(|token| &token.members);
+    let member = members.find_map(|member| member.addr.parse().ok());
+
     let bar = Bar::default();
     let made = setup::small_runtime()?.block_on(async {
-        let mut making = Making::begin(&file, settings(args, member)?)?;
+        let mut making = Making::begin(&file, settings(args, member)?, token)?;
         for disk in &args.disks {
             making
                 .check_disk(&args.options.want(disk)?, &bar.tell())
                 .await?;
         }
-        let found = found(&making).await?;
+        let found = found(&mut making).await?;
         Ok((making.finish(&bar.tell()).await?, found))
     });
     bar.clear();
@@ -310,12 +313,8 @@ pub(super) fn join(place: &Place, args: &JoinArgs) -> Outcome<u8> {
         )?,
     };
     let token = JoinToken::parse(&text).context(|| "cannot join".into())?;
-    let member = token
-        .members
-        .iter()
-        .find_map(|member| member.addr.parse().ok());
-    let (file, settings, ()) = make(place, &args.node, member, async |making| {
-        making.join(&token).await
+    let (file, settings, ()) = make(place, &args.node, Some(&token), async |making| {
+        making.join(&token, args.node.name.is_some()).await
     })?;
 
     say!(

@@ -47,7 +47,8 @@ fn of_nodes(view: &View, facts: &Facts, add: Add<'_>) {
         let action = format!(
             "start pulsard there ('systemctl start pulsard', or 'pulsar start'); if it is \
              running, check that port {port} is open for UDP and TCP, and restart no other node \
-             until it is back; if the machine is lost, run 'pulsar node remove {name}'"
+             until it is back; if only its disks are left, name them in 'pulsar join' on a new \
+             system; if the machine is lost, run 'pulsar node remove {name}'"
         );
 
         add(

@@ -43,6 +43,7 @@ mod programs;
 mod promises;
 mod quotas;
 mod reach;
+mod reinstalls;
 mod replicas;
 mod requests;
 mod restarts;

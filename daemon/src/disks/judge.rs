@@ -1,0 +1,76 @@
+//! Decides whether `join`, `disk add` and `disk replace` may erase a disk with a Pulsar label.
+//!
+//! Invariant: a command erases a copy only while another disk serves a current one. A copy on a
+//! node that is down does not count, because the next command could erase that one too.
+
+use cluster::DiskId;
+use cluster::config::{Config, Member, MemberState, MirrorInfo};
+
+/// The decision about a disk that has a Pulsar label.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// An interrupted command left the label, so the disk counts as empty.
+    Unfinished,
+    /// Pulsar may use the disk if the user accepts the loss of its contents.
+    Ask,
+    /// Like `Ask`, but the user should read this sentence first.
+    Warn(String),
+    /// Pulsar always refuses the disk, for the given reason.
+    Never(String),
+    /// The disk keeps its label and its data.
+    Keep,
+}
+
+/// Judges a disk of another cluster. Only that cluster knows whether it still needs the disk.
+pub fn foreign() -> Verdict {
+    let advice = "If that cluster still exists, it may have no other copy: 'pulsar join' with its \
+                  token keeps the data";
+    Verdict::Warn(advice.into())
+}
+
+/// Judges the disk whose label has these identities.
+pub fn judge(config: &Config, cluster: [u8; 16], uuid: [u8; 16]) -> Verdict {
+    if cluster != config.cluster {
+        return foreign();
+    }
+    if config.retired.contains(&uuid) {
+        return Verdict::Ask;
+    }
+    let Some((id, disk)) = config.disks.iter().find(|(_, disk)| disk.uuid == uuid) else {
+        return Verdict::Unfinished;
+    };
+
+    let owner = config.nodes.get(&disk.node).map_or("?", |node| &node.name);
+    let which = format!("disk {id} of node {owner}");
+    let advice = if config.serves(*id) {
+        format!("That node is up and uses {id}: make sure that the two machines share no device")
+    } else {
+        "To keep its data, run 'pulsar disk adopt PATH' on a node, or 'pulsar join TOKEN --disk \
+         PATH' without erasing it on a new machine"
+            .into()
+    };
+
+    for mirror in config.mirrors.values() {
+        if depends_on(config, mirror, *id) {
+            let fs = config
+                .filesystems
+                .get(&mirror.fs)
+                .map_or("?", |fs| &fs.name);
+            return Verdict::Never(format!(
+                "it is {which}, and no other disk in service has a current copy of its part of \
+                 file system {fs}. {advice}"
+            ));
+        }
+    }
+    Verdict::Warn(format!("It is {which}. {advice}"))
+}
+
+/// Whether a mirror has a copy on a disk, and no other disk serves a current one. A stale copy
+/// counts too, because `--accept-loss` would continue with it.
+fn depends_on(config: &Config, mirror: &MirrorInfo, disk: DiskId) -> bool {
+    let is_substitute = |copy: &Member| {
+        copy.disk != disk && copy.state == MemberState::InSync && config.serves(copy.disk)
+    };
+    let has_copy = mirror.members.iter().any(|copy| copy.disk == disk);
+    has_copy && !mirror.members.iter().any(is_substitute)
+}

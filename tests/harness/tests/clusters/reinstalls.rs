@@ -1,0 +1,112 @@
+//! A machine joins with the disk of a dead node. The tests need root and /dev/fuse.
+
+use crate::common::*;
+use harness::cluster::{Options, Output, RealCluster, sh};
+use std::fs;
+
+/// Lets a machine without any state join with the disk of node 3.
+fn join(cluster: &RealCluster, listen: &str, more: &[&str]) -> (Joined, Output) {
+    let dir = cluster.dir().join("state/reinstalled");
+    let node = Joined {
+        pulsar: cluster.program().to_path_buf(),
+        config: dir.join("pulsar.toml"),
+        mount: dir.join("mnt"),
+    };
+    fs::create_dir_all(&node.mount).expect("a directory for the node");
+
+    let token = pulsar(cluster, 1, &["token"]);
+    let state = format!("--state-dir={}/data", dir.display());
+    let control = format!("--control={}/control.sock", dir.display());
+    let disk = format!("--disk={}", cluster.disk(3).display());
+    let mut args = vec!["join", token.trim(), &state, &control, &disk];
+    args.extend(["--listen", listen, "--sparse", "--start"]);
+    args.extend(more);
+    let output = node.try_run(&args);
+    (node, output)
+}
+
+fn wait_down(cluster: &RealCluster, node: usize) {
+    cluster.wait_status(1, "the node is down", SOON, |status| {
+        status["current"] == true && status["nodes"][node - 1]["up"] == false
+    });
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_reinstalled_node_keeps_its_disk() {
+    let cluster = RealCluster::up(&Options::default());
+    let listen = address(&cluster, 1, "n3");
+    cluster.kill(&[3]);
+    wait_down(&cluster, 3);
+    let files = Load::start(cluster.mount(1).join("missed")).stop();
+
+    let (new, output) = join(&cluster, &listen, &[]);
+    assert_eq!(output.code, 0, "{}", output.errors);
+    wait_whole(&cluster, 1, 3);
+    assert_eq!(address(&cluster, 1, "n3"), listen);
+
+    // The cluster now needs the new machine's vote and its copies.
+    cluster.kill(&[2]);
+    wait_down(&cluster, 2);
+    new.run(&["mount", "dev", &new.mount.display().to_string()]);
+    check(new.mount.join("missed"), files);
+    cluster.fsck(1);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn no_command_erases_the_only_copy() {
+    // A reserved file system has mirrors on each pair of nodes.
+    let cluster = RealCluster::up(&Options {
+        reserve: true,
+        ..Options::default()
+    });
+    cluster.kill(&[2]);
+    wait_down(&cluster, 2);
+    let files = Load::start(cluster.mount(3).join("newest")).stop();
+    cluster.kill(&[3]);
+    pulsar(&cluster, 2, &["start"]);
+    wait_down(&cluster, 3);
+
+    let disk = cluster.disk(3).display().to_string();
+    let why = "no other disk in service has a current copy";
+    refused(&cluster, 1, &["disk", "add", &disk, "--overwrite"], why);
+    let listen = free_address();
+    let output = join(&cluster, &listen, &["--overwrite"]).1;
+    assert!(output.errors.contains(why), "{}", output.errors);
+
+    let (_new, output) = join(&cluster, &listen, &[]);
+    assert_eq!(output.code, 0, "{}", output.errors);
+    wait_whole(&cluster, 1, 3);
+    check(cluster.mount(1).join("newest"), files);
+
+    // The old machine starts once more, without its disk.
+    sh(
+        cluster.dir(),
+        "sed -i '/^\\[\\[disk/,$d' state/n3/pulsar.toml",
+    );
+    let _ = cluster.pulsar(3, &["start"]);
+    soon("the old machine gives up", || !cluster.config(3).exists());
+    assert_eq!(address(&cluster, 1, "n3"), listen);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn overwrite_erases_a_disk_with_substitutes() {
+    let cluster = RealCluster::up(&Options::default());
+    cluster.kill(&[3]);
+    wait_down(&cluster, 3);
+    let disk = cluster.disk(3).display().to_string();
+    refused(&cluster, 1, &["disk", "add", &disk], "pulsar disk adopt");
+
+    let output = join(&cluster, &free_address(), &["--overwrite", "--name=n3"]).1;
+    assert!(
+        output.errors.contains("node remove n3"),
+        "{}",
+        output.errors
+    );
+    let (_new, output) = join(&cluster, &free_address(), &["--overwrite", "--name=n4"]);
+    assert!(output.text.contains("prepared"), "{}", output.errors);
+    pulsar(&cluster, 1, &["node", "remove", "n3"]);
+    wait_whole(&cluster, 1, 3);
+}
