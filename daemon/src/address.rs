@@ -30,6 +30,15 @@ pub fn check(text: &str, port: u16) -> Result<(), String> {
     parse(text, port).map(drop)
 }
 
+/// The port in an address, or else `default`.
+pub fn port_of(text: &str, default: u16) -> u16 {
+    match parse(text, default) {
+        Ok(Written::Numeric(address)) => address.port(),
+        Ok(Written::Named(_, port)) => port,
+        Err(_) => default,
+    }
+}
+
 fn parse(text: &str, port: u16) -> Result<Written<'_>, String> {
     let bare = text
         .strip_prefix('[')

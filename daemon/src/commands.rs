@@ -7,11 +7,12 @@ use crate::monitor::Quotas;
 use crate::mounts::{Mounts, hidden};
 use crate::timeouts;
 use crate::volumes::Volumes;
-use cluster::{BoxFuture, DiskId};
+use cluster::{BoxFuture, DiskId, NodeId};
+use consensus::shell::launch::Running;
 use consensus::shell::state::TOKEN_LIFETIME;
 use linux::socket::Peer;
 use node::admin::{How, Space};
-use node::failure::{Failure, Outcome, bail};
+use node::failure::{Context, Failure, Outcome, bail};
 use node::report::answer::Answer;
 use node::report::status::Status;
 use node::{Answers, Collector, Node, in_full};
@@ -26,10 +27,6 @@ use tokio::sync::watch;
 /// How often the daemon sends a keepalive to a client that waits for a mount.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Creates a join token that is valid for a time and for a number of machines (`None`: any number).
-pub(crate) type JoinTokens =
-    Arc<dyn Fn(Duration, Option<u32>) -> BoxFuture<'static, Outcome<String>> + Send + Sync>;
-
 /// The daemon, as commands see it.
 pub(crate) struct Commands {
     pub(crate) node: Arc<Node>,
@@ -40,7 +37,7 @@ pub(crate) struct Commands {
     pub(crate) config: PathBuf,
     /// Set when a command asks the daemon to stop.
     pub(crate) stop: watch::Sender<bool>,
-    pub(crate) join_tokens: JoinTokens,
+    pub(crate) running: Arc<Running>,
     pub(crate) quotas: Quotas,
     pub(crate) volumes: Volumes,
 }
@@ -328,6 +325,11 @@ impl Commands {
                 Box::pin(self.node.order_tenancies(&fs, order, answers)).await
             }
             Request::Broken { follow } => Ok(self.mounts.report_broken(follow, answers).await),
+            Request::Address => Ok(Answer::done(self.listen_address()?.to_string())),
+            Request::LookFor { node, address } => {
+                self.look_for(NodeId(node), &address)?;
+                Ok(Answer::done(""))
+            }
             Request::RenewConsent => self.renew_consent().map(|()| Answer::done("")),
             Request::Sync => self.node.sync().await.map(|()| Answer::done("")),
             Request::FlushIfPossible => self.flush_if_possible().await.map(|()| Answer::done("")),
@@ -381,6 +383,7 @@ impl Commands {
         );
         hidden::add_to(&mut status.mounts).await;
         services.add_to(&mut status);
+        self.report_addresses(&mut status);
         if status.current {
             node::report::volumes::add_to(&mut status, volumes, drivers);
         }
@@ -408,8 +411,10 @@ impl Commands {
         if uses == Some(0) || valid.is_zero() {
             bail!("a token must be valid for at least one machine and one second");
         }
+        let token = self.running.token(valid, uses).await;
+        let token = token.context(|| "cannot create a join token".into())?;
         Ok(Answer::Token {
-            token: (self.join_tokens)(valid, uses).await?,
+            token: token.print(),
         })
     }
 

@@ -30,5 +30,6 @@ mod units;
 pub mod volumes;
 pub mod warnings;
 mod watchdog;
+pub mod whereabouts;
 
 pub use life::{STOP_TIME_MAX, run};

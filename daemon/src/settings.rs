@@ -4,11 +4,13 @@
 
 mod allow;
 mod disks;
+mod listen;
 mod text;
 mod units;
 
 pub use allow::set_allowed;
 pub(crate) use disks::{add_disk, remove_disk};
+pub use listen::set_listen;
 pub use units::UnitPattern;
 pub(crate) use units::matches_unit;
 

@@ -282,8 +282,8 @@ impl<'a> Making<'a> {
 pub(crate) fn listen_address(given: Option<&str>, towards: Option<SocketAddr>) -> Outcome<String> {
     let Some(text) = given else {
         let world = SocketAddr::from(([192, 0, 2, 1], 9));
-        let own =
-            own_address(towards.unwrap_or(world)).or_else(|e| match local_addresses().as_slice() {
+        let own = own_address(towards.unwrap_or(world)).or_else(|e| {
+            match candidates(towards).as_slice() {
                 [only] => Ok(*only),
                 [] => Err(Failure::new(format!(
                     "cannot find this machine's address ({e}); give it with --listen"
@@ -295,7 +295,8 @@ pub(crate) fn listen_address(given: Option<&str>, towards: Option<SocketAddr>) -
                         several.join(" or ")
                     )))
                 }
-            });
+            }
+        });
         return Ok(SocketAddr::new(own?, PORT).to_string());
     };
 
@@ -341,11 +342,67 @@ fn own_address(towards: SocketAddr) -> std::io::Result<IpAddr> {
     };
     let socket = UdpSocket::bind((any, 0))?;
     socket.connect(towards)?;
-    Ok(socket.local_addr()?.ip())
+    let own = socket.local_addr()?.ip();
+    if own.is_ipv4() {
+        return Ok(own);
+    }
+
+    // A temporary address has a lasting one in the same network.
+    let lasting = lasting_ipv6_addresses();
+    if lasting.contains(&own) {
+        return Ok(own);
+    }
+    let network = |ip: &IpAddr| match ip {
+        IpAddr::V4(_) => None,
+        IpAddr::V6(ip) => Some(ip.to_bits() >> 64),
+    };
+    let sibling = lasting.into_iter().find(|ip| network(ip) == network(&own));
+    Ok(sibling.unwrap_or(own))
 }
 
-/// The addresses of this machine in the networks that it is connected to. This is for machines
-/// without a default route.
+/// The addresses of a machine that has no route to a member, or no default route for IPv4.
+fn candidates(member: Option<SocketAddr>) -> Vec<IpAddr> {
+    match member {
+        Some(SocketAddr::V4(_)) => local_addresses(),
+        Some(SocketAddr::V6(_)) => lasting_ipv6_addresses(),
+        None => {
+            let ipv4 = local_addresses();
+            if ipv4.is_empty() {
+                lasting_ipv6_addresses()
+            } else {
+                ipv4
+            }
+        }
+    }
+}
+
+/// The IPv6 addresses that suit a node. A route would prefer a temporary one, which ends in days.
+fn lasting_ipv6_addresses() -> Vec<IpAddr> {
+    let table = std::fs::read("/proc/net/if_inet6").unwrap_or_default();
+    let table = String::from_utf8_lossy(&table);
+    table.lines().filter_map(lasting_ipv6_address).collect()
+}
+
+/// Reads a line of `/proc/net/if_inet6`.
+fn lasting_ipv6_address(line: &str) -> Option<IpAddr> {
+    const GLOBAL: &str = "00";
+    const TEMPORARY: u32 = 0x01;
+    const DUPLICATE: u32 = 0x08;
+    const DEPRECATED: u32 = 0x20;
+
+    let fields = Vec::from_iter(line.split_whitespace());
+    let [address, _, _, GLOBAL, flags, ..] = fields[..] else {
+        return None;
+    };
+    let flags = u32::from_str_radix(flags, 16).ok()?;
+    if flags & (TEMPORARY | DUPLICATE | DEPRECATED) != 0 {
+        return None;
+    }
+    let bits = u128::from_str_radix(address, 16).ok()?;
+    Some(Ipv6Addr::from(bits).into())
+}
+
+/// The IPv4 addresses of this machine in the networks that it is connected to.
 fn local_addresses() -> Vec<IpAddr> {
     let routes =
         String::from_utf8_lossy(&std::fs::read("/proc/net/route").unwrap_or_default()).into_owned();

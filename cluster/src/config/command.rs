@@ -35,7 +35,8 @@ pub enum Command {
         node: NodeId,
         /// Its new incarnation, which must be greater than the known one.
         incarnation: Incarnation,
-        /// The `host:port` at which the node now listens.
+        /// The `host:port` at which the node now listens. From [`super::Level::MACHINES`] on, it
+        /// may be that of a node that is down. The two then swap their addresses.
         addr: String,
     },
     /// Nodes are declared dead together. Begins a new epoch. Their copies become `Stale` if another

@@ -66,10 +66,13 @@ impl Config {
         incarnation: Incarnation,
         addr: &str,
     ) -> Result<Applied, Applied> {
-        if let Some((other, _)) = self
+        let occupant = self
             .nodes
             .iter()
             .find(|(other, n)| **other != id && n.addr == addr)
+            .map(|(other, n)| (*other, n.up));
+        if let Some((other, is_up)) = occupant
+            && (is_up || self.level < super::Level::MACHINES)
         {
             return Err(refuse(format!(
                 "{id} cannot be at {addr}: that is the address of {other}"
@@ -92,8 +95,15 @@ impl Config {
             self.returns.insert(id, next);
         }
         node.incarnation = incarnation;
-        node.addr = addr.to_owned();
         node.changed = next;
+        let vacated = std::mem::replace(&mut node.addr, addr.to_owned());
+
+        // Addresses stay unique. The other node names its true one when it comes up.
+        if let Some((other, _)) = occupant
+            && let Some(other) = self.nodes.get_mut(&other)
+        {
+            other.addr = vacated;
+        }
         self.epoch = next;
         self.wake_copies();
         Ok(Applied::Ok)

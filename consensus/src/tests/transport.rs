@@ -214,6 +214,25 @@ async fn unregistered_nodes_need_the_old_authority() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_strangers_exit_ends_no_peer() {
+    let mut a = start(1).await;
+    let mut moved = start(2).await;
+    let mut stranger = start(3).await;
+    moved.addr.addr.clone_from(&stranger.addr.addr);
+    introduce(&[&a, &moved, &stranger]);
+    a.transport
+        .send(NodeId(3), Channel::Token, Message::new("x"));
+    assert!(matches!(next(&mut stranger).await, Event::Message(..)));
+
+    stranger.transport.shutdown().await;
+    let wrong = Event::Gone(NodeId(2), Incarnation(1));
+    while let Ok(Some(event)) = tokio::time::timeout(Duration::from_secs(1), a.events.recv()).await
+    {
+        assert_ne!(event, wrong);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restart_ends_old_sessions() {
     let mut a = start(1).await;
     let mut b = start(2).await;

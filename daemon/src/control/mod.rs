@@ -275,6 +275,15 @@ pub enum Request {
         /// Whether further reports follow until the client disconnects.
         follow: bool,
     },
+    /// Report the address on which the daemon listens.
+    Address,
+    /// Look for a peer at another address than the recorded one, too.
+    LookFor {
+        /// Id of the peer.
+        node: u32,
+        /// A numeric address with its port.
+        address: String,
+    },
 }
 
 impl Request {

@@ -3,7 +3,7 @@
 
 use super::{Daemon, POLL, Signals, is_started_by_systemd};
 use crate::address::has_address;
-use crate::commands::{Commands, JoinTokens};
+use crate::commands::Commands;
 use crate::control::server::Server;
 use crate::disks::open::{Opened, open_all};
 use crate::host::Machine;
@@ -70,9 +70,8 @@ pub(super) async fn start(
         state::open(&settings.state_dir).context(|| "cannot use the state directory".into())?;
     write_pid(&settings);
     let fd_keepers = FdKeepers::of(&settings);
-    let listen = settings.address()?;
-    let found = find_mounts_and_disks(&settings, &state, listen, &fd_keepers, &handed);
-    let (held, opened) = tokio::select! {
+    let found = find_mounts_and_disks(config, &settings, &state, &fd_keepers, &handed);
+    let (listen, held, opened) = tokio::select! {
         biased;
         _ = signals.terminate.recv() => return Ok(None),
         _ = signals.interrupt.recv() => return Ok(None),
@@ -138,19 +137,19 @@ pub(super) async fn start(
 
 /// Waits for the address, finds the mounts in the descriptor keepers, and opens the disks.
 async fn find_mounts_and_disks(
+    config: &Path,
     settings: &Settings,
     state: &StateDir,
-    listen: SocketAddr,
     fd_keepers: &FdKeepers,
     handed: &[Handed],
-) -> Outcome<(Vec<Held>, Opened)> {
+) -> Outcome<(SocketAddr, Vec<Held>, Opened)> {
     // This wait can be endless, and `hold_s` counts only until the daemon has found the descriptor
     // keepers.
-    wait_for_address(listen, fd_keepers.have_waiting_programs()).await?;
+    let listen = wait_for_address(config, settings, fd_keepers.have_waiting_programs()).await?;
     let held = tokio::task::block_in_place(|| Held::find(fd_keepers, handed));
     let has_mounts = !handed.is_empty() || held.iter().any(Held::has_waiting_programs);
     let opened = open_all(settings, state.identity.cluster, has_mounts).await;
-    Ok((held, opened))
+    Ok((listen, held, opened))
 }
 
 /// Starts the tasks that follow the cluster's configuration.
@@ -192,7 +191,12 @@ fn write_pid(settings: &Settings) {
 /// before the network switches between them, and have no address until the switches run. With
 /// `has_fd_keepers`, the daemon gives up in any case. The descriptor keepers then limit the time
 /// that programs wait, and systemd starts the next daemon, which reads the settings again.
-async fn wait_for_address(listen: SocketAddr, has_fd_keepers: bool) -> Outcome<()> {
+async fn wait_for_address(
+    config: &Path,
+    settings: &Settings,
+    has_fd_keepers: bool,
+) -> Outcome<SocketAddr> {
+    let mut listen = settings.address()?;
     let patience = if is_started_by_systemd() && !has_fd_keepers {
         None
     } else {
@@ -210,15 +214,23 @@ async fn wait_for_address(listen: SocketAddr, has_fd_keepers: bool) -> Outcome<(
         if patience.is_some_and(|patience| waited >= patience) {
             bail!(
                 "listen = \"{listen}\": this machine has no such address; 'ip address' lists its \
-                 addresses"
+                 addresses, and 'pulsar address NEW' moves the node to one"
             );
         }
 
         tokio::time::sleep(POLL).await;
         waited += POLL;
+
+        // `pulsar address` must not end this daemon, because systemd would then fail the units that
+        // wait for it.
+        if let Ok(new) = Settings::load(config)
+            && new.listen != settings.listen
+        {
+            listen = new.address()?;
+        }
     }
 
-    Ok(())
+    Ok(listen)
 }
 
 /// This comes after the disks are open and their logs replayed, so that no node waits for this
@@ -361,22 +373,9 @@ fn commands(
         machine,
         config: config.to_path_buf(),
         stop: watch::Sender::new(false),
-        join_tokens: join_tokens(running.clone()),
+        running: running.clone(),
         quotas: monitor::Quotas::default(),
         volumes: Volumes::new(settings),
-    })
-}
-
-fn join_tokens(running: Arc<Running>) -> JoinTokens {
-    Arc::new(move |valid, uses| {
-        let running = running.clone();
-        Box::pin(async move {
-            Ok(running
-                .token(valid, uses)
-                .await
-                .context(|| "cannot create a join token".into())?
-                .print())
-        })
     })
 }
 

@@ -26,7 +26,10 @@ pub(super) const GROUPS: [(&str, &[&str]); 12] = [
         "Watch",
         &["status", "explain", "events", "top", "locks", "losses"],
     ),
-    ("Change the cluster", &["node", "disk", "fs", "balance"]),
+    (
+        "Change the cluster",
+        &["node", "disk", "fs", "balance", "address"],
+    ),
     ("Keep older states", &["snapshot"]),
     ("Limit space", &["quota", "du"]),
     ("Serve containers", &["kubernetes", "docker", "volume"]),
@@ -142,6 +145,11 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("fs rename data archive", "call it archive"),
     ("fs grow data --by 500G", "add 500 GiB"),
     ("fs delete scratch --dry-run", "show what would be lost"),
+    ("address 10.0.1.3", "move only this node"),
+    (
+        "address a=10.0.1.1 b=10.0.1.2 c=10.0.1.3",
+        "run this on each node, if all have moved",
+    ),
     (
         "balance stop",
         "start no more moves until 'pulsar balance start'",

@@ -2,6 +2,7 @@
 //! its program name. So an installation only needs links to `pulsar`, named `mount.pulsarfs` and so
 //! on.
 
+mod address;
 pub(crate) mod allow;
 mod cluster;
 mod debug;
@@ -236,6 +237,9 @@ enum Command {
     /// List, create, change, trim, rename or delete file systems
     #[command(subcommand)]
     Fs(FsCommand),
+    /// Move this node to a new address, and tell it those of other nodes. Starts or restarts its
+    /// daemon
+    Address(address::AddressArgs),
     /// Show, stop or continue the moves that even out the nodes and their disks
     Balance {
         /// What to do
@@ -602,7 +606,7 @@ fn pulsar(mut cli: Cli) -> Outcome<u8> {
     // belong to strangers.
     if matches!(
         cli.command,
-        Command::Recover(_) | Command::Start | Command::Restart
+        Command::Recover(_) | Command::Start | Command::Restart | Command::Address(_)
     ) && cli.place.in_netns.is_none()
     {
         cli.place.in_netns = dev::netns_of(&cli.place.config_file());
@@ -636,6 +640,7 @@ fn pulsar(mut cli: Cli) -> Outcome<u8> {
         Command::Node(command) => run_node(place, command),
         Command::Disk(command) => run_disk(place, command),
         Command::Fs(command) => run_fs(place, command),
+        Command::Address(args) => address::run(place, &args),
         Command::Balance { verb } => leave::watch(place, Request::Balance(verb.into())),
         Command::Mkfs(args) => mkfs::run(place, &args),
         Command::Snapshot(command) => snapshot::run(place, command),

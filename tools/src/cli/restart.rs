@@ -14,10 +14,18 @@ const POLL: Duration = Duration::from_millis(20);
 
 pub(super) fn run(place: &Place) -> Outcome<u8> {
     let client = place.client()?;
-    wait_for_absent(&client);
+    if !replace_daemon(place, &client)? {
+        return start::run(place);
+    }
+    say_done(client.call(Request::Resumed, CHANGE)?).inspect(|_| warn_of_setup(place))
+}
+
+/// Lets the daemon hand over, and waits until the next one answers. Returns false if none runs.
+pub(super) fn replace_daemon(place: &Place, client: &Client) -> Outcome<bool> {
+    wait_for_absent(client);
     match client.try_call(Request::Restart, daemon::STOP_TIME_MAX) {
         Err(NoAnswer::Broken(_)) => {}
-        Err(NoAnswer::NotRunning(..)) => return start::run(place),
+        Err(NoAnswer::NotRunning(..)) => return Ok(false),
         Err(other) => return Err(other.into()),
         Ok(Answer::Error { message }) => {
             let Failure { message, cause, .. } = Client::failure(message);
@@ -38,10 +46,9 @@ pub(super) fn run(place: &Place) -> Outcome<u8> {
         match client.try_call(Request::Ping, QUICK) {
             Err(NoAnswer::Starting | NoAnswer::Broken(_)) => std::thread::sleep(POLL),
             Err(NoAnswer::NotRunning(..)) => return Err(failed_start(place)),
-            _ => break,
+            _ => return Ok(true),
         }
     }
-    say_done(client.call(Request::Resumed, CHANGE)?).inspect(|_| warn_of_setup(place))
 }
 
 /// This is a request of its own, so that an administrator who interrupts the wait gets no restart.

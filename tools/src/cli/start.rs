@@ -40,7 +40,7 @@ pub(super) fn run(place: &Place) -> Outcome<u8> {
 }
 
 #[expect(clippy::disallowed_methods, reason = "the limit is in real time")]
-fn wait_for_mounts(place: &Place, settings: &Settings) {
+pub(super) fn wait_for_mounts(place: &Place, settings: &Settings) {
     let client = Client::of(settings);
     let began = Instant::now();
     loop {

@@ -125,6 +125,11 @@ pub(super) fn run(place: &Place, args: &StatusArgs) -> Outcome<u8> {
                     problem.action = BECOME_NODE.into();
                 }
             }
+            if matches!(why, NoAnswer::NotRunning(..) | NoAnswer::Starting)
+                && let Some((name, listen)) = name_and_address(place)
+            {
+                daemon::whereabouts::report_own_address(&name, listen, &mut none.problems);
+            }
             if args.json {
                 json(&none)?;
             }
@@ -142,6 +147,17 @@ pub(super) fn run(place: &Place, args: &StatusArgs) -> Outcome<u8> {
         Level::Bad | Level::Unknown if args.problems_only => 2,
         _ => 0,
     })
+}
+
+/// The node's name and address. For a node of `pulsar dev`, this enters the network that has it.
+fn name_and_address(place: &Place) -> Option<(String, std::net::SocketAddr)> {
+    let file = place.config_file();
+    let settings = Settings::load(&file).ok()?;
+    if let Some(netns) = crate::dev::netns_of(&file) {
+        crate::dev::netns::enter(&netns).ok()?;
+    }
+    let listen = settings.address().ok()?;
+    Some((settings.name, listen))
 }
 
 fn fetched(place: &Place) -> Outcome<Status> {

@@ -159,6 +159,9 @@ impl Shared {
         }
 
         let Err((code, why)) = verdict else {
+            if let Some(connection) = connection {
+                shared.note_caller(node, connection.remote_address());
+            }
             return true;
         };
 

@@ -28,6 +28,7 @@ mod socket;
 #[doc(hidden)]
 mod tether;
 mod tls;
+mod whereabouts;
 
 pub use tls::{
     ALPN_JOIN, ALPN_MEMBER, TlsIdentity, guest_config, is_certificate_of, key_of, node_name,
@@ -97,6 +98,8 @@ pub struct QuicOptions {
 
 struct PeerState {
     addr: String,
+    /// Another address at which the peer may be (`whereabouts`).
+    hint: Option<String>,
     /// The newest known incarnation of the peer, from the configuration or its hello.
     life: Incarnation,
     /// The newest incarnation from a hello alone.
@@ -394,6 +397,9 @@ impl Shared {
         let mut peers = shared.peers.write();
         if let Some(known) = peers.get_mut(&node) {
             let is_news = known.addr != peer.addr || known.life < peer.incarnation;
+            if known.addr != peer.addr {
+                known.hint = None;
+            }
             peer.addr.clone_into(&mut known.addr);
             known.life = known.life.max(peer.incarnation);
             if is_news {
@@ -450,6 +456,7 @@ impl Shared {
             node,
             PeerState {
                 addr: peer.addr.clone(),
+                hint: None,
                 life: peer.incarnation,
                 greeted: None,
                 links,
@@ -525,7 +532,7 @@ impl Shared {
                 let (addr, _) = self.address_and_life(node).ok_or_else(unknown)?;
                 tokio::select! {
                     biased;
-                    made = self.dial(node, &addr, line) => return made,
+                    made = self.find(node, &addr, line) => return made,
                     () = again => {}
                 }
             }

@@ -16,6 +16,7 @@ use crate::ids::NodeId;
 use crate::transport::PathFault;
 use parking_lot::Mutex;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -42,6 +43,12 @@ impl Path {
         self.good_until
             .lock()
             .is_some_and(|until| Instant::now() < until)
+    }
+
+    /// The address at which the peer has last proved its key.
+    pub(super) fn proven_address(&self) -> Option<SocketAddr> {
+        let probed = self.probed.lock();
+        probed.as_ref().map(quinn::Connection::remote_address)
     }
 
     /// Records whether a TCP connection has failed although the peer answered over UDP.

@@ -11,6 +11,8 @@
 //! Invariants:
 //! - If the other machine disappears silently, its tether ends after a few seconds on both sides
 //!   ([`keep_alive`]).
+//! - A tether counts only at the address where the peer has proved its key. After a change of
+//!   addresses, the process at the recorded one may be another node.
 //! - A tether to an old incarnation ends when the node learns of a later one.
 //!
 //! Excludes: the reaction to a dead process (`consensus`), and conclusions from silence
@@ -108,6 +110,7 @@ pub(super) async fn watch(shared: Weak<Shared>, node: NodeId, path: Arc<Path>, i
                 };
 
                 let since = Instant::now();
+                let reached = stream.peer_addr().ok();
                 let mut byte = [0u8; 1];
                 loop {
                     let heard = news.notified();
@@ -124,7 +127,7 @@ pub(super) async fn watch(shared: Weak<Shared>, node: NodeId, path: Arc<Path>, i
                     tokio::select! {
                         biased;
                         read = stream.read(&mut byte) => {
-                            if matches!(read, Ok(0)) {
+                            if matches!(read, Ok(0)) && reached == path.proven_address() {
                                 closed = Some((life, Instant::now()));
                             }
                             break;

@@ -13,5 +13,5 @@ fn every_kind_of_backup_restores() {
         dir.path(),
         &format!("{unshare} bash '{script}' '{}'", pulsar().display()),
     );
-    assert_eq!(output.matches("restored: ").count(), 5, "{output}");
+    assert_eq!(output.matches("restored: ").count(), 6, "{output}");
 }

@@ -72,6 +72,11 @@ for node in a b c; do on $node start; done
 verify a data "the cluster at its addresses"
 
 burn a b c
+for node in a b c; do restore $node; done
+for node in a b c; do on $node address a=127.0.2.1 b=127.0.2.2 c=127.0.2.3; done
+verify a data "the cluster at other addresses"
+
+burn a b c
 restore c
 sed -i 's/^listen.*/listen = "127.0.1.3:7440"/' c/etc/pulsar.toml
 on c recover --accept-loss
@@ -83,4 +88,4 @@ for node in a b; do cp $node.img ${node}2/disk && on ${node}2 disk adopt ${node}
 for node in a b; do on c node remove $node; done
 on a2 losses | grep -F accept-loss
 on a2 losses ack
-verify a2 data "the cluster at other addresses"
+verify a2 data "one node, and the disks of the others"

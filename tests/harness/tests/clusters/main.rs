@@ -2,6 +2,7 @@
 //! program, because each further one would take a minute to build.
 
 mod absences;
+mod addresses;
 mod backup;
 mod blocking;
 mod callers;
