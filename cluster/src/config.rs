@@ -52,6 +52,7 @@ pub mod stored;
 mod succession;
 mod tenancies;
 mod time_of_day;
+mod timings;
 
 pub use command::{Applied, Command};
 pub use drain::Drainee;
@@ -75,6 +76,7 @@ pub use steps::{Move, Sizing, Step};
 pub use succession::Succession;
 pub use tenancies::{Access, Standing, Tenancies, Tenancy, TenancyCommand, Term};
 pub use time_of_day::{TimeOfDay, Zone};
+pub use timings::{Timeouts, TimingChange, TimingCommand};
 
 /// Everything the members agree on. Its encoding is stored on disk, so changing a field needs a new
 /// version in [`stored`].
@@ -120,6 +122,9 @@ pub struct Config {
     /// The disks that were rolled back, and the copies that may be ahead of them.
     #[serde(skip)]
     pub rollbacks: Rollbacks,
+    /// See [`Config::timeouts`].
+    #[serde(skip)]
+    pub timing_change: Option<Box<TimingChange>>,
     /// The failure domains, and the moves in progress.
     #[serde(skip)]
     pub placement: Placement,

@@ -3,9 +3,9 @@
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// The cluster's timeouts and intervals. They are chosen when the cluster is created, and are the
-/// same on all nodes. If one node's `lease` were longer than another's `dead`, a node could use its
-/// lease after it was declared dead.
+/// The cluster's timeouts and intervals. If one node's `lease` were longer than another's `dead`, a
+/// node could use its lease after it was declared dead. So they change only through the
+/// configuration ([`crate::Config::timeouts`]).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timing {
     /// The interval between a node's heartbeats.
@@ -72,11 +72,16 @@ impl Timing {
         }
     }
 
+    /// The time between the end of a silent node's lease and its death.
+    pub fn grace(&self) -> Duration {
+        self.dead.saturating_sub(self.lease)
+    }
+
     /// The silence after which a node's lease has definitely expired. A leader that declares one
     /// node dead includes all others that have been silent for this long. It also declares a node
     /// dead after this time if it never got a heartbeat from it. Between `lease` and `dead`.
     pub fn surely_expired(&self) -> Duration {
-        self.lease + (self.dead.saturating_sub(self.lease)) / 2
+        self.lease + self.grace() / 2
     }
 
     /// Checks that the timeouts are consistent.

@@ -166,6 +166,10 @@ pub trait Transport: Send + Sync + 'static {
         let _ = (incarnation, member_list);
     }
 
+    /// Sets the cluster's timing, which says how long a peer may be silent. A change can end
+    /// sessions.
+    fn set_timing(&self, _timing: crate::Timing) {}
+
     /// Sets the watcher, which is notified when a peer's process has exited. A transport that
     /// cannot detect that never calls it.
     fn watch(&self, watcher: Arc<dyn PeerWatcher>) {

@@ -38,6 +38,7 @@ mod exclusion;
 mod leader;
 mod lossy;
 mod paths;
+mod settling;
 
 pub(crate) use duties::voters_wanted;
 pub use duties::{voters_among, voters_of};
@@ -207,6 +208,7 @@ pub struct Membership {
     me: NodeId,
     /// The address at which this node listens.
     addr: Option<String>,
+    /// The timing of all waits. That of new leases can be shorter ([`Membership::lease_timing`]).
     timing: Timing,
     incarnation: Incarnation,
     config: Arc<Config>,
@@ -278,6 +280,8 @@ struct Lead {
     quorum: Option<Instant>,
     next_duty: Instant,
     announced: (Epoch, Layer),
+    /// The epoch of a change of the timing, and when this leader next proposes its end.
+    settling: Option<(Epoch, Instant)>,
 }
 
 /// A leader's knowledge of another node.
@@ -314,6 +318,7 @@ impl Membership {
         config: Arc<Config>,
         timing: Timing,
     ) -> Self {
+        let timing = config.timeouts(timing).waits;
         Membership {
             me,
             addr,
@@ -450,6 +455,11 @@ impl Membership {
         self.lead_step(now, out);
     }
 
+    /// The timing of new leases, and of the heartbeats that renew them.
+    fn lease_timing(&self) -> Timing {
+        self.config.timeouts(self.timing).leases
+    }
+
     fn set_lease(&mut self, until: Instant, out: &mut Vec<Output>) {
         if until != self.lease_until {
             self.lease_until = until;
@@ -518,6 +528,7 @@ impl Membership {
                 .get(node)
                 .is_some_and(|n| n.up && n.incarnation <= *upto)
         });
+        self.timing = config.timeouts(self.timing).waits;
         self.paths.on_config(now, &old, &config);
 
         if was && !self.member() {
@@ -579,6 +590,7 @@ impl Membership {
                 quorum: None,
                 next_duty: now,
                 announced: (Epoch(0), Layer::None),
+                settling: None,
             });
         }
 
@@ -611,7 +623,7 @@ impl Membership {
             return;
         }
 
-        self.next_heartbeat = now + self.timing.heartbeat;
+        self.next_heartbeat = now + self.lease_timing().heartbeat;
         let (epoch, layer) = self.report();
         let unbound = self
             .support

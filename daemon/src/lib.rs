@@ -25,6 +25,7 @@ pub mod process;
 pub mod rates;
 pub mod settings;
 mod timeouts;
+mod timings;
 pub mod transfer;
 mod units;
 pub mod volumes;

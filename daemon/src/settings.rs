@@ -137,8 +137,7 @@ pub struct Settings {
     pub docker_socket: Option<PathBuf>,
     /// The kubelet's directory; `None` for that of a known distribution.
     pub kubelet_dir: Option<PathBuf>,
-    /// Accepted from files of older versions, without effect. The timing belongs to the cluster,
-    /// and is fixed when the cluster is created.
+    /// Accepted from files of older versions, without effect. The timing belongs to the cluster.
     #[serde(default, skip_serializing)]
     pub timings: Option<Timings>,
     /// Disks of this node.
@@ -202,7 +201,7 @@ impl Settings {
 
     /// Describes the settings that the daemon accepts, but that do not do what they seem to.
     pub fn warnings(&self) -> Vec<String> {
-        let timings = "the setting 'timings' has no effect, because 'pulsar init --timings' fixes \
+        let timings = "the setting 'timings' has no effect, because 'pulsar timings' sets \
                        them for the cluster; delete it";
         let timeout = "disk_timeout_s = 0 means 1 s, not that the limit is off; write the seconds \
                        that a disk may take, such as 30";

@@ -305,7 +305,7 @@ impl Services {
 
     /// Reads the state, unless that takes too long.
     pub(crate) async fn look(&self) -> Outcome<Arc<World>> {
-        self.look_unless_alone_for(self.timing.dead).await
+        self.look_unless_alone_for(self.timeouts().waits.dead).await
     }
 
     pub(crate) async fn look_unless_alone_for(&self, limit: Duration) -> Outcome<Arc<World>> {
@@ -319,7 +319,7 @@ impl Services {
                 } else {
                     since
                 };
-                tokio::time::sleep(self.timing.heartbeat).await;
+                tokio::time::sleep(self.timeouts().waits.heartbeat).await;
             }
         };
 

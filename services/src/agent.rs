@@ -106,7 +106,8 @@ pub(crate) struct Plans {
 pub struct Services {
     pub(crate) node: Arc<Node>,
     pub(crate) machine: Arc<dyn Machine>,
-    pub(crate) timing: Timing,
+    /// The timing with which the cluster was created.
+    initial_timing: Timing,
     pub(crate) calls: Arc<Calls>,
     /// The memory that the sessions of all stores share.
     pub(crate) session_bytes: AtomicUsize,
@@ -164,7 +165,7 @@ impl Services {
             listen_addresses: Mutex::default(),
             node,
             machine,
-            timing,
+            initial_timing: timing,
             world: watch::Sender::new(None),
             groups: watch::Sender::new(BTreeMap::new()),
             plans: watch::Sender::new(Plans::default()),
@@ -182,6 +183,11 @@ impl Services {
         });
         services.listen();
         services
+    }
+
+    /// The timings in force now.
+    pub(crate) fn timeouts(&self) -> cluster::config::Timeouts {
+        self.node.config().timeouts(self.initial_timing)
     }
 
     fn listen(self: &Arc<Self>) {
@@ -752,7 +758,7 @@ impl Services {
         // Without a service lease the programs are frozen, and cannot end.
         let is_alone = async {
             let cluster = self.node.cluster();
-            while cluster.now() < cluster.lease_until() + self.timing.lease {
+            while cluster.now() < cluster.lease_until() + self.timeouts().waits.lease {
                 sleep(TICK).await;
             }
         };

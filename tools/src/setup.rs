@@ -3,8 +3,8 @@
 //! Invariant: the node exists only after the last step. If an earlier step fails, the user can
 //! rerun the same command.
 
+use cluster::VecSet;
 use cluster::config::{Config, Succession};
-use cluster::{Timing, VecSet};
 use consensus::shell::identity::{self, JoinToken};
 use consensus::shell::state::StateError;
 use consensus::shell::{join as joining, state};
@@ -24,15 +24,6 @@ use std::path::{Path, PathBuf};
 
 /// The staging directory for a new node, inside the state directory.
 const MAKING: &str = "making";
-
-/// The cluster's timing, by its name.
-pub(crate) fn timing(timings: Timings) -> Timing {
-    match timings {
-        Timings::Normal => Timing::default(),
-        Timings::Quick => Timing::quick(),
-        Timings::Patient => Timing::patient(),
-    }
-}
 
 /// A runtime for commands that need one.
 pub(crate) fn small_runtime() -> Outcome<tokio::runtime::Runtime> {
@@ -194,7 +185,7 @@ impl<'a> Making<'a> {
             &self.settings.name,
             &self.settings.listen,
             cluster,
-            timing(timings),
+            timings.timing(),
         );
         Ok(token
             .context(|| "cannot create the cluster".into())?

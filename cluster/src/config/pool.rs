@@ -119,6 +119,8 @@ pub enum PoolCommand {
     Tenancies(FsId, super::TenancyCommand),
     /// Deals with disks that were rolled back. It needs [`Level::MACHINES`].
     Rollbacks(super::RollbackCommand),
+    /// Changes the timing. It needs [`Level::MACHINES`].
+    Timings(super::TimingCommand),
 }
 
 /// The number of regions that fit if each needs `copies` different nodes.
@@ -326,6 +328,7 @@ impl Config {
             PoolCommand::SetReserve(fs, reserve) => self.set_reserve(*fs, *reserve)?,
             PoolCommand::Snapshots(fs, command) => self.change_snapshots(*fs, command)?,
             PoolCommand::Retention(fs, command) => self.change_retention(*fs, command)?,
+            PoolCommand::Timings(command) => self.change_timing(command)?,
             PoolCommand::Sites(fs, command) => self.change_sites(*fs, command)?,
             PoolCommand::Tenancies(fs, command) => self.change_tenancies(*fs, command)?,
             PoolCommand::Rollbacks(command) => self.change_rollbacks(command)?,

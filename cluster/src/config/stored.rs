@@ -20,6 +20,7 @@ const RETENTION: u32 = 7;
 const SITES: u32 = 8;
 const TENANCIES: u32 = 9;
 const ROLLBACKS: u32 = 10;
+const TIMINGS: u32 = 12;
 
 /// Decodes the next value, and advances `rest`.
 fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> postcard::Result<T> {
@@ -66,6 +67,9 @@ impl Config {
                 tagged.insert(RETENTION, postcard::to_allocvec(&self.retention)?);
             }
 
+            if let Some(change) = &self.timing_change {
+                tagged.insert(TIMINGS, postcard::to_allocvec(change)?);
+            }
             if self.level >= Level::HOLDS {
                 let sites = Vec::from_iter(self.snapshots.iter().map(|(fs, own)| (fs, &own.sites)));
                 tagged.insert(SITES, postcard::to_allocvec(&sites)?);
@@ -115,6 +119,7 @@ impl Config {
                     SNAPSHOTS => self.snapshots = postcard::from_bytes(&section)?,
                     ROLLBACKS => self.rollbacks = postcard::from_bytes(&section)?,
                     RETENTION => self.retention = postcard::from_bytes(&section)?,
+                    TIMINGS => self.timing_change = Some(postcard::from_bytes(&section)?),
                     SITES => {
                         for (fs, sites) in
                             postcard::from_bytes::<Vec<(FsId, super::Sites)>>(&section)?

@@ -17,7 +17,7 @@ impl Membership {
         out: &mut Vec<Output>,
     ) {
         let term = self.raft.term;
-        let timing = self.timing;
+        let timing = self.lease_timing();
         let Some(info) = self.config.nodes.get(&from) else {
             return;
         };
@@ -121,6 +121,7 @@ impl Membership {
         self.barrier(out);
         self.exclude(now, out);
         self.declare(now, out);
+        self.settle(now, out);
 
         let timing = self.timing;
         let Some(lead) = &mut self.lead else { return };
@@ -136,7 +137,7 @@ impl Membership {
             && self.raft.ready
             && self.member()
         {
-            let until = self.lease_until.max(quorum + self.timing.lease);
+            let until = self.lease_until.max(quorum + self.lease_timing().lease);
             self.set_lease(until, out);
         }
     }

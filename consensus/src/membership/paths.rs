@@ -106,6 +106,7 @@ impl Paths {
 
     /// Gives the paths of nodes that have just come up a fresh start.
     pub(super) fn on_config(&mut self, now: Instant, old: &Config, new: &Config) {
+        self.timing = new.timeouts(self.timing).waits;
         self.changed.retain(|node, _| new.nodes.contains_key(node));
         for (id, info) in new.nodes.iter().filter(|(_, info)| info.up) {
             if old

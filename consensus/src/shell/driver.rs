@@ -72,7 +72,7 @@ pub struct Options {
     pub clock: Arc<dyn Clock>,
     /// The seed for its random election timeouts.
     pub seed: u64,
-    /// The cluster's timing.
+    /// The timing with which the cluster was created.
     pub timing: Timing,
 }
 
@@ -101,7 +101,7 @@ struct Shared {
     me: NodeId,
     /// Identifies this run of the daemon. Requests are numbered within it.
     life: Incarnation,
-    timing: Timing,
+    initial_timing: Timing,
     clock: Arc<dyn Clock>,
     transport: Arc<dyn Transport>,
     peers: VecMap<NodeId, PeerAddr>,
@@ -180,7 +180,7 @@ pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
         life,
         own_since: AtomicU64::new(life.0),
         exited: Mutex::default(),
-        timing,
+        initial_timing: timing,
         clock,
         transport,
         peers,
@@ -367,6 +367,20 @@ impl Cluster for ClusterNode {
 }
 
 impl Shared {
+    /// The timing of heartbeats, elections and retries.
+    fn timing(&self) -> Timing {
+        let view = self.view.borrow();
+        view.config.timeouts(self.initial_timing).leases
+    }
+
+    /// The interval between Raft's ticks. Its core keeps the initial number of ticks for an
+    /// election, so the interval makes up for a change of that number.
+    fn raft_tick(&self) -> Duration {
+        let timing = self.timing();
+        let ticks = |timing: Timing| u32::try_from(timing.election_ticks).unwrap_or(u32::MAX);
+        timing.raft_tick * ticks(timing) / ticks(self.initial_timing)
+    }
+
     /// Steps the membership core and carries out its outputs.
     fn step(&self, input: Input) {
         let mut out = Vec::new();
@@ -465,6 +479,8 @@ impl Shared {
     fn show_config(&self, config: &Arc<Config>) {
         // The transport comes first, because the layers send messages to every node that they see.
         self.configure_transport(config);
+        self.transport
+            .set_timing(config.timeouts(self.initial_timing).leases);
         {
             let core = self.membership.lock();
             let incarnation = core.incarnation();
@@ -567,7 +583,7 @@ impl Shared {
             ));
         }
 
-        let deadline = tokio::time::Instant::now() + self.timing.propose;
+        let deadline = tokio::time::Instant::now() + self.timing().propose;
         let Ok(Ok(_slot)) = tokio::time::timeout_at(deadline, self.slots.acquire()).await else {
             return Err(ProposeError::Unavailable);
         };
@@ -582,7 +598,7 @@ impl Shared {
         loop {
             drop(leader.borrow_and_update());
             self.route(&request);
-            let again = tokio::time::Instant::now() + self.timing.retry;
+            let again = tokio::time::Instant::now() + self.timing().retry;
             tokio::select! {
                 biased;
                 applied = &mut answer => return match applied {
@@ -721,9 +737,10 @@ impl RaftTask {
 
             // Applies committed entries before the first tick.
             self.work();
+            shared.transport.set_timing(shared.timing());
             let ticks = tick_membership(
                 Arc::downgrade(&shared),
-                shared.timing.heartbeat / TICKS_PER_HEARTBEAT,
+                shared.timing().heartbeat / TICKS_PER_HEARTBEAT,
             );
             let _ticks = AbortOnDrop(tokio::spawn(ticks));
             self.serve().await
@@ -737,7 +754,7 @@ impl RaftTask {
     }
 
     async fn serve(&mut self) -> Result<(), StoreError> {
-        let mut ticks = tokio::time::interval(self.shared.timing.raft_tick);
+        let mut ticks = tokio::time::interval(self.shared.raft_tick());
         // If the process stalled, the missed ticks are skipped. Otherwise they would look like a
         // silent leader.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -745,6 +762,7 @@ impl RaftTask {
             tokio::select! {
                 biased;
                 _ = ticks.tick() => {
+                    set_period(&mut ticks, self.shared.raft_tick());
                     self.core.tick();
                     if voters_wanted(&self.core.machine().config, self.shared.me).is_empty() {
                         self.core.reconcile();
@@ -774,7 +792,7 @@ impl RaftTask {
     fn step_back(&self) {
         let shared = &self.shared;
         let stuck = self.saving.is_some()
-            && shared.clock.now().since(self.saving_since) >= shared.timing.absent;
+            && shared.clock.now().since(self.saving_since) >= shared.timing().absent;
         if !stuck || shared.silent.load(Ordering::Acquire) {
             return;
         }
@@ -804,9 +822,9 @@ impl RaftTask {
             return;
         }
 
-        self.next_reintroduction = now + self.shared.timing.retry;
+        self.next_reintroduction = now + self.shared.timing().retry;
         self.reports
-            .retain(|_, (_, came)| now.since(*came) < self.shared.timing.retry * REPORTS_MISSED);
+            .retain(|_, (_, came)| now.since(*came) < self.shared.timing().retry * REPORTS_MISSED);
         self.follow_rival(now);
 
         let lost_state = self.compare_reports();
@@ -1101,6 +1119,15 @@ async fn tick_membership(shared: Weak<Shared>, every: Duration) {
         };
         shared.show_paths();
         shared.step(Input::Tick);
+        set_period(&mut ticks, shared.timing().heartbeat / TICKS_PER_HEARTBEAT);
+    }
+}
+
+/// Lets a timer follow a change of the timing.
+fn set_period(ticks: &mut tokio::time::Interval, period: Duration) {
+    if ticks.period() != period {
+        *ticks = tokio::time::interval_at(tokio::time::Instant::now() + period, period);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     }
 }
 

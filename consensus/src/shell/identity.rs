@@ -103,7 +103,7 @@ pub struct Identity {
     pub name: String,
     /// The `host:port` at which other nodes reach this one.
     pub addr: String,
-    /// The cluster's timing.
+    /// The timing with which the cluster was created. The configuration has later changes.
     pub timing: Timing,
     /// Other nodes, as known when it joined.
     pub peers: Vec<(NodeId, String)>,

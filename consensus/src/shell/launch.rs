@@ -5,6 +5,7 @@ use super::driver::{ClusterNode, Options, StartError, start};
 use super::identity::{Contact, Identity, IdentityError, JoinToken, random};
 use super::join::{Handler, JoinServer};
 use super::state::{StateDir, StateLock};
+use crate::raft::refound::newest;
 use crate::store::Store;
 use cluster::config::Command;
 use cluster::ids::{Incarnation, NodeId};
@@ -64,7 +65,9 @@ pub async fn launch(
         disks,
         lock,
     } = state;
-    let life = store.load().map_err(StartError::from)?.incarnation;
+    let saved = store.load().map_err(StartError::from)?;
+    let life = saved.incarnation;
+    let config = newest(&saved).unwrap_or_default();
     let lacks_space = store.wait_for_space();
     let join = JoinServer::new(identity.timing);
     let transport = QuicTransport::start(QuicOptions {
@@ -74,7 +77,7 @@ pub async fn launch(
         listen,
         identity: identity.tls(),
         join: Some(Arc::new(Handler(Arc::clone(&join))) as Arc<dyn JoinHandler>),
-        timing: identity.timing,
+        timing: config.timeouts(identity.timing).leases,
     })
     .await
     .map_err(|source| LaunchError::Listen {

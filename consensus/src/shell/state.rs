@@ -427,7 +427,7 @@ pub(crate) fn decode_identity(bytes: &[u8], path: &Path) -> Result<Identity, Sta
 
 /// Creates a cluster with this machine as its first node: its keys, the first configuration, and a
 /// join token that is valid for [`TOKEN_LIFETIME`]. `addr` is the `host:port` at which other nodes
-/// reach this one. The timing applies to the whole cluster and never changes; joining nodes get it
+/// reach this one. The timing applies to the whole cluster; joining nodes get it
 /// from the cluster. This call blocks.
 ///
 /// # Errors

@@ -275,6 +275,8 @@ pub enum Request {
         /// Whether further reports follow until the client disconnects.
         follow: bool,
     },
+    /// Change the timings of the cluster, or only report them.
+    Timings(Option<crate::settings::Timings>),
     /// Report the address on which the daemon listens.
     Address,
     /// Look for a peer at another address than the recorded one, too.

@@ -9,6 +9,7 @@ mod labels;
 mod mkfs;
 mod remove;
 mod resolve;
+mod timings;
 
 pub use change::{How, find_node};
 pub use filesystems::describe_balance;

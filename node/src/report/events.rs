@@ -123,6 +123,7 @@ pub fn changes(old: Option<&View>, new: &View) -> Vec<News> {
     add_node_changes(was, config, &mut news);
     add_disk_changes(was, config, &mut news);
     add_new_filesystems(was, config, &mut news);
+    add_timing_change(was, config, &mut news);
     for change in copy_changes(was, config) {
         news.push(change.news(config));
     }
@@ -144,6 +145,17 @@ pub fn changes(old: Option<&View>, new: &View) -> Vec<News> {
     }
 
     news
+}
+
+fn add_timing_change(was: &Config, config: &Config, news: &mut Vec<News>) {
+    if let Some(change) = &config.timing_change
+        && change.timeouts.is_settled()
+        && config.timing_change != was.timing_change
+    {
+        let dead_s = change.timeouts.waits.dead.as_secs_f32();
+        let text = format!("the timings have changed: a silent node is dead after {dead_s} s");
+        news.push((Kind::Daemon, false, text));
+    }
 }
 
 fn add_node_changes(was: &Config, config: &Config, news: &mut Vec<News>) {

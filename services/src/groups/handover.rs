@@ -14,7 +14,8 @@
 //! Excludes: the fence for files, which needs no clock (`resource_group`).
 
 use crate::messages::ServiceLease;
-use cluster::{Instant, Timing};
+use cluster::Instant;
+use cluster::config::Timeouts;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -31,17 +32,22 @@ pub enum Mark {
     Restarting,
 }
 
-fn grace(timing: &Timing) -> Duration {
-    timing.dead.saturating_sub(timing.lease)
+/// The end of a service lease whose node has a lease until this time.
+pub fn lease_end(node_lease: Instant, timeouts: &Timeouts) -> Instant {
+    if node_lease == Instant(0) {
+        return node_lease;
+    }
+    node_lease + timeouts.leases.grace()
 }
 
 impl Mark {
-    /// How long a successor waits after it has got the lock.
-    pub fn delay(self, timing: &Timing) -> Duration {
+    /// How long a successor waits after it has got the lock. It reads the timings after that, too.
+    pub fn delay(self, timeouts: &Timeouts) -> Duration {
+        let timing = timeouts.waits;
         match self {
             Mark::Released => Duration::ZERO,
-            Mark::Held => grace(timing),
-            Mark::Restarting => timing.dead + grace(timing) / 2,
+            Mark::Held => timing.grace(),
+            Mark::Restarting => timing.dead + timing.grace() / 2,
         }
     }
 }
@@ -66,7 +72,6 @@ impl Marking {
 /// The owner's side of one term, in one daemon.
 #[derive(Clone, Debug)]
 pub struct Tenure {
-    grace: Duration,
     marking: Marking,
     /// The last service lease that was issued.
     serial: u64,
@@ -78,9 +83,8 @@ pub struct Tenure {
 
 impl Tenure {
     /// Begins with a new supervisor. The mark `Held` must be durable.
-    pub fn new(timing: &Timing) -> Tenure {
+    pub fn begin() -> Tenure {
         Tenure {
-            grace: grace(timing),
             marking: Marking {
                 mark: Mark::Held,
                 changes: 0,
@@ -93,7 +97,7 @@ impl Tenure {
 
     /// Continues with the supervisor of the previous daemon, whose newest service lease has this
     /// serial number.
-    pub fn resume(timing: &Timing, serial: u64) -> Tenure {
+    pub fn resume(serial: u64) -> Tenure {
         let marking = Marking {
             mark: Mark::Restarting,
             changes: 0,
@@ -103,7 +107,6 @@ impl Tenure {
             serial,
             confirmed: serial,
             warned: Some((serial, serial)),
-            ..Tenure::new(timing)
         }
     }
 
@@ -135,11 +138,11 @@ impl Tenure {
         self.marking
     }
 
-    /// Issues a service lease. The node must have held the resource group's lock after it read
-    /// `lease_until`. `stored` is the durable marking.
+    /// Issues a service lease. The node must have held the resource group's lock after it got
+    /// `until` from [`lease_end`]. `stored` is the durable marking.
     pub fn service_lease(
         &mut self,
-        lease_until: Instant,
+        until: Instant,
         is_calm: bool,
         wants_restart: bool,
         stored: Option<Marking>,
@@ -154,11 +157,6 @@ impl Tenure {
             self.warned = Some((first, self.serial));
         }
 
-        let until = if lease_until == Instant(0) {
-            lease_until
-        } else {
-            lease_until + self.grace
-        };
         ServiceLease {
             serial: self.serial,
             until,
@@ -180,7 +178,7 @@ mod tests {
 
     #[test]
     fn restarts_are_marked_before_they_are_announced() {
-        let mut tenure = Tenure::new(&Timing::default());
+        let mut tenure = Tenure::begin();
         let lease = Instant(1);
         let held = tenure.marking(false);
         assert!(

@@ -10,7 +10,7 @@
 
 use super::builtin::BuiltinTerm;
 use super::catalog::{Service, Term};
-use super::handover::{Mark, Marking, Tenure};
+use super::handover::{Mark, Marking, Tenure, lease_end};
 use super::lock::{self, Lock};
 use super::world::{Record, World};
 use crate::agent::{Plans, Services, Stage, is_recovered};
@@ -132,7 +132,7 @@ impl Services {
             {
                 group
                     .hold(
-                        Tenure::resume(&self.timing, report.serial),
+                        Tenure::resume(report.serial),
                         Occupant::Supervisor(Ok(link)),
                         report.progress,
                     )
@@ -217,7 +217,7 @@ impl ResourceGroup<'_> {
                 let link = greet(link).await.map(|(link, _)| link);
                 // The predecessor's mark stays until then, because this node may die during the
                 // wait.
-                sleep_until(taken + before.mark.delay(&services.timing)).await;
+                sleep_until(taken + before.mark.delay(&services.timeouts())).await;
                 Occupant::Supervisor(link)
             }
         };
@@ -246,8 +246,7 @@ impl ResourceGroup<'_> {
             sleep(10 * RETRY).await;
         }
 
-        self.hold(Tenure::new(&services.timing), occupant, record.progress)
-            .await;
+        self.hold(Tenure::begin(), occupant, record.progress).await;
         Ok(())
     }
 
@@ -354,8 +353,9 @@ impl ResourceGroup<'_> {
         let mut next = Instant::now();
         loop {
             // A service lease is safe only if the node has held the lock after it read its own
-            // lease.
+            // lease, and then the timings.
             let lease = cluster.lease_until();
+            let until = lease_end(lease, &services.timeouts());
             let plan = *plans.borrow_and_update();
             if !self.is_held() {
                 return Err(Reason::NodeDead);
@@ -373,7 +373,7 @@ impl ResourceGroup<'_> {
                 let new = self.new_orders(world, &progress, &sent, plan, checkpointers);
                 let is_calm = cluster.now() < lease && is_recovered(&cluster.view().borrow());
                 let service_lease = tenure.service_lease(
-                    lease,
+                    until,
                     is_calm,
                     plan.restarts,
                     *stored.borrow_and_update(),

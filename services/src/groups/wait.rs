@@ -342,7 +342,7 @@ impl Services {
                 .entry((service.group.clone(), record.term))
                 .or_insert_with(Instant::now);
             return record.mark == Mark::Released
-                || since.elapsed() >= record.mark.delay(&self.timing);
+                || since.elapsed() >= record.mark.delay(&self.timeouts());
         }
 
         world.live(&service.group).is_some_and(|record| {

@@ -104,7 +104,7 @@ impl Services {
         // An election may need several rounds, and a caller must only wait for it.
         let born = find_as(
             &self
-                .look_unless_alone_for(self.timing.absent)
+                .look_unless_alone_for(self.timeouts().waits.absent)
                 .await?
                 .catalog,
             name,

@@ -26,8 +26,24 @@ mod resource_groups;
 mod space;
 mod tokens;
 
+use cluster::config::{PoolCommand, TimingCommand};
+use cluster::{Command, Config, Timing};
 use std::fmt;
 use std::hash::Hasher;
+
+/// The command that begins a change of the timing.
+fn set_timing(from: Timing, to: Timing) -> Command {
+    Command::Pool(PoolCommand::Timings(TimingCommand::Set {
+        from: Box::new(from),
+        to: Box::new(to),
+    }))
+}
+
+/// Ends a change of the timing that has begun in the current epoch.
+fn settle(config: &mut Config) {
+    let settle = TimingCommand::Settle(config.epoch);
+    config.apply(&Command::Pool(PoolCommand::Timings(settle)));
+}
 
 /// Hashes the debug output of a model's state.
 fn hash_text(state: &mut impl Hasher, text: fmt::Arguments<'_>) {

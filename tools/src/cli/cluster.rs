@@ -130,12 +130,10 @@ pub(super) struct NodeArgs {
     pub start: bool,
 }
 
-fn timings(text: &str) -> Result<Timings, String> {
-    match text {
-        "normal" => Ok(Timings::Normal),
-        "quick" => Ok(Timings::Quick),
-        "patient" => Ok(Timings::Patient),
-        _ => Err("expected normal, quick or patient".into()),
+pub(super) fn timings(text: &str) -> Result<Timings, String> {
+    match Timings::NAMES.iter().find(|(name, _)| *name == text) {
+        Some((_, timings)) => Ok(*timings),
+        None => Err("expected normal, quick or patient".into()),
     }
 }
 
@@ -145,7 +143,7 @@ pub(super) struct InitArgs {
     #[arg(long, default_value = "pulsar")]
     pub cluster: String,
     /// How soon the cluster declares a silent node dead: normal (3 s), quick (1 s) or patient (10
-    /// s). Applies to the whole cluster, and cannot be changed later
+    /// s). Applies to the whole cluster; 'pulsar timings' changes it later
     #[arg(long, value_parser = timings, default_value = "normal", hide_short_help = true)]
     pub timings: Timings,
     #[command(flatten)]

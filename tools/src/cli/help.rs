@@ -28,7 +28,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 12] = [
     ),
     (
         "Change the cluster",
-        &["node", "disk", "fs", "balance", "address"],
+        &["node", "disk", "fs", "balance", "address", "timings"],
     ),
     ("Keep older states", &["snapshot"]),
     ("Limit space", &["quota", "du"]),
@@ -145,6 +145,10 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("fs rename data archive", "call it archive"),
     ("fs grow data --by 500G", "add 500 GiB"),
     ("fs delete scratch --dry-run", "show what would be lost"),
+    (
+        "timings patient",
+        "tolerate machines that pause for seconds",
+    ),
     ("address 10.0.1.3", "move only this node"),
     (
         "address a=10.0.1.1 b=10.0.1.2 c=10.0.1.3",

@@ -52,7 +52,7 @@ use cluster::NewDisk;
 use daemon::control::Request;
 use daemon::control::client::{Client, QUICK};
 use daemon::mounts::{attacher, fd_keeper, rebind};
-use daemon::settings::{CONFIG_FILE, CONTROL_SOCKET, Settings};
+use daemon::settings::{CONFIG_FILE, CONTROL_SOCKET, Settings, Timings};
 use leave::How;
 use node::failure::{EXIT_USAGE, Failure, Outcome, bail};
 use node::report::answer::{Answer, DrainTarget, FsSetting, TaskAction};
@@ -240,6 +240,12 @@ enum Command {
     /// Move this node to a new address, and tell it those of other nodes. Starts or restarts its
     /// daemon
     Address(address::AddressArgs),
+    /// Show or change how soon the cluster declares a silent node dead. A change needs all nodes up
+    Timings {
+        /// quick (1 s), normal (3 s) or patient (10 s) [default: only show them]
+        #[arg(value_parser = cluster::timings)]
+        timings: Option<Timings>,
+    },
     /// Show, stop or continue the moves that even out the nodes and their disks
     Balance {
         /// What to do
@@ -641,6 +647,7 @@ fn pulsar(mut cli: Cli) -> Outcome<u8> {
         Command::Disk(command) => run_disk(place, command),
         Command::Fs(command) => run_fs(place, command),
         Command::Address(args) => address::run(place, &args),
+        Command::Timings { timings } => leave::watch(place, Request::Timings(timings)),
         Command::Balance { verb } => leave::watch(place, Request::Balance(verb.into())),
         Command::Mkfs(args) => mkfs::run(place, &args),
         Command::Snapshot(command) => snapshot::run(place, command),

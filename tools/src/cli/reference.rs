@@ -230,7 +230,7 @@ fn setting_rows() -> [(&'static str, String, &'static str); 17] {
         (
             "timings",
             "none".into(),
-            "Has no effect, and remains for older files. `pulsar init --timings` sets them for \
+            "Has no effect, and remains for older files. `pulsar timings` sets them for \
              the whole cluster.",
         ),
         (

@@ -57,7 +57,7 @@ impl Bulk {
         addr: SocketAddr,
     ) -> io::Result<Bulk> {
         let stream = in_time(TcpStream::connect(addr)).await?;
-        tether::keep_alive(&stream, shared.idle);
+        tether::keep_alive(&stream, shared.idle());
         stream.set_nodelay(true)?;
         socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES)?;
 

@@ -32,14 +32,7 @@ pub(super) const BUFFER_BYTES: usize = 2000;
 const PACKETS_PER_DEAD: u32 = 150;
 
 /// Measures whenever there are signs of loss, until the transport is gone or the peer was removed.
-pub(super) async fn run(
-    shared: Weak<Shared>,
-    node: NodeId,
-    path: Arc<Path>,
-    links: Links,
-    dead: Duration,
-) {
-    let gap = dead / PACKETS_PER_DEAD;
+pub(super) async fn run(shared: Weak<Shared>, node: NodeId, path: Arc<Path>, links: Links) {
     let mut seen = 0;
     loop {
         let began = tokio::time::Instant::now();
@@ -47,6 +40,7 @@ pub(super) async fn run(
             return;
         };
 
+        let gap = strong.timing().dead / PACKETS_PER_DEAD;
         let probed = path
             .probed
             .lock()

@@ -24,6 +24,7 @@ mod members;
 mod probe;
 mod records;
 mod sessions;
+mod silence;
 mod socket;
 #[doc(hidden)]
 mod tether;
@@ -59,8 +60,6 @@ use tokio::task::JoinSet;
 
 /// The requested size of the UDP socket's buffers.
 const SOCKET_BYTES: usize = 8 << 20;
-/// A connection that is silent for the cluster's time `dead` is closed, but never sooner than this.
-const IDLE_MIN: Duration = Duration::from_secs(3);
 /// The maximum duration of a handshake.
 const CONNECT_MAX: Duration = Duration::from_secs(3);
 /// The maximum number of connections that are served at the same time, including those of unknown
@@ -148,17 +147,16 @@ type Receivers = [Option<Arc<dyn Receiver>>; Channel::ALL.len()];
 pub(crate) struct Shared {
     me: NodeId,
     cluster: [u8; 16],
-    timing: Timing,
+    timing: Mutex<Timing>,
     /// The silence after which the connection to a peer is closed.
-    idle: Duration,
+    idle: watch::Sender<Duration>,
     /// The authority of a cluster from an earlier release.
     authority: Option<CertificateDer<'static>>,
     incarnation: watch::Sender<Incarnation>,
     endpoint: quinn::Endpoint,
     socket: Arc<Socket>,
     client: quinn::ClientConfig,
-    /// The settings of [`Line::Gauge`].
-    gauge_client: quinn::ClientConfig,
+    server: quinn::ServerConfig,
     /// Connects to peers for bulk data.
     connector: Arc<rustls::ClientConfig>,
     peers: RwLock<VecMap<NodeId, PeerState>>,
@@ -199,16 +197,14 @@ impl QuicTransport {
     /// If the address is in use, or the identity is not usable.
     pub fn start(options: QuicOptions) -> BoxFuture<'static, io::Result<Arc<Self>>> {
         Box::pin(async move {
-            let idle = options.timing.dead.max(IDLE_MIN);
+            let idle = silence::idle_of(&options.timing);
             let transport = Arc::new(tls::transport_config(idle)?);
             let server = tls::server_tls(&options.identity)?;
             let client = tls::client_tls(&options.identity)?;
             let (acceptor, connector) = tls::for_records(server.clone(), client.clone());
             let server = tls::server_config(server, transport.clone())?;
             let client = tls::client_config(client, transport)?;
-            let mut gauge_client = client.clone();
 
-            gauge_client.transport_config(Arc::new(measure::transport_config(idle)?));
             let listener = patiently(|| tokio::net::TcpListener::bind(options.listen)).await?;
             // With port 0 (in tests), UDP uses the port that the system chose for TCP.
             let addr = listener.local_addr()?;
@@ -222,21 +218,21 @@ impl QuicTransport {
             let runtime = Arc::new(quinn::TokioRuntime);
             let endpoint = quinn::Endpoint::new_with_abstract_socket(
                 config,
-                Some(server),
+                Some(server.clone()),
                 socket.clone(),
                 runtime,
             )?;
             let shared = Arc::new(Shared {
                 me: options.me,
                 cluster: options.identity.cluster,
-                timing: options.timing,
-                idle,
+                timing: Mutex::new(options.timing),
+                idle: watch::Sender::new(idle),
                 authority: options.identity.authority,
                 incarnation: watch::Sender::new(options.incarnation),
                 endpoint: endpoint.clone(),
                 socket,
                 client,
-                gauge_client,
+                server,
                 connector,
                 peers: RwLock::default(),
                 member_list: RwLock::default(),
@@ -258,7 +254,6 @@ impl QuicTransport {
                 Arc::downgrade(&shared),
                 listener,
                 acceptor,
-                idle,
             )));
             tasks.spawn(boxed(accept(Arc::downgrade(&shared), endpoint)));
 
@@ -352,6 +347,12 @@ impl Transport for QuicTransport {
         self.shared.is_configured.send_replace(true);
     }
 
+    fn set_timing(&self, timing: Timing) {
+        if let Err(e) = self.shared.set_timing(timing) {
+            tracing::warn!("the connections keep their old time limit: {e}");
+        }
+    }
+
     fn watch(&self, watcher: Arc<dyn PeerWatcher>) {
         *self.shared.watcher.write() = Some(watcher);
     }
@@ -421,12 +422,7 @@ impl Shared {
 
         let path = Arc::<probe::Path>::default();
         tasks.spawn_on(
-            boxed(probe::run(
-                Arc::downgrade(shared),
-                node,
-                path.clone(),
-                shared.timing.dead,
-            )),
+            boxed(probe::run(Arc::downgrade(shared), node, path.clone())),
             &shared.runtime,
         );
 
@@ -436,18 +432,12 @@ impl Shared {
                 node,
                 path.clone(),
                 links.clone(),
-                shared.timing.dead,
             )),
             &shared.runtime,
         );
 
         tasks.spawn_on(
-            boxed(tether::watch(
-                Arc::downgrade(shared),
-                node,
-                path.clone(),
-                shared.idle,
-            )),
+            boxed(tether::watch(Arc::downgrade(shared), node, path.clone())),
             &shared.runtime,
         );
 
@@ -560,14 +550,11 @@ impl Shared {
             .await?
             .next()
             .ok_or_else(|| io::Error::other(format!("{addr} has no address")))?;
-        let config = if line == Line::Gauge {
-            &self.gauge_client
-        } else {
-            &self.client
-        };
-        let connecting =
-            self.endpoint
-                .connect_with(config.clone(), addr, &node_name(node, &self.cluster));
+        let idle = self.idle();
+        let config = self.client_for(line, idle)?;
+        let connecting = self
+            .endpoint
+            .connect_with(config, addr, &node_name(node, &self.cluster));
         let connection = connecting
             .map_err(io::Error::other)?
             .await
@@ -575,6 +562,9 @@ impl Shared {
         let certificate = certificate_of(&connection)
             .ok_or_else(|| io::Error::other("it presented no certificate"))?;
         self.check(node, &certificate, &connection)?;
+        if idle != self.idle() {
+            silence::close_outdated(&connection);
+        }
         Ok(connection)
     }
 
@@ -662,6 +652,9 @@ pub fn certificate_of(connection: &quinn::Connection) -> Option<CertificateDer<'
 }
 
 async fn connection(shared: Weak<Shared>, incoming: quinn::Incoming) -> io::Result<()> {
+    let Some(mut idle) = shared.upgrade().map(|shared| shared.idle.subscribe()) else {
+        return Ok(());
+    };
     let connection = tokio::time::timeout(CONNECT_MAX, incoming.into_future())
         .await
         .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the handshake timed out"))?
@@ -697,6 +690,10 @@ async fn connection(shared: Weak<Shared>, incoming: quinn::Incoming) -> io::Resu
         let certificate = certificate.clone();
         tokio::select! {
             biased;
+            Ok(()) = idle.changed() => {
+                silence::close_outdated(&connection);
+                continue;
+            }
             stream = connection.accept_uni() => match stream {
                 Ok(stream) => {
                     let serve = inbound(shared, Some(connection.clone()), certificate, stream);

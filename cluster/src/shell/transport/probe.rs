@@ -19,7 +19,6 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 use tokio::time::Instant;
 
 /// The size of a probe's padding. QUIC needs a path that carries packets of 1,200 bytes.
@@ -67,16 +66,16 @@ impl Path {
     }
 }
 
-/// Probes a peer until the transport is gone or the peer was removed. `dead` is that of the
-/// cluster's timing.
-pub(super) async fn run(shared: Weak<Shared>, node: NodeId, path: Arc<Path>, dead: Duration) {
+/// Probes a peer until the transport is gone or the peer was removed.
+pub(super) async fn run(shared: Weak<Shared>, node: NodeId, path: Arc<Path>) {
     loop {
         let Some(strong) = shared.upgrade().filter(|shared| shared.has_peer(node)) else {
             return;
         };
 
         let me = strong.me;
-        let patience = strong.idle * 2;
+        let patience = strong.idle() * 2;
+        let dead = strong.timing().dead;
         let connection = strong.connect(node, Line::Layers).await;
         drop(strong);
 

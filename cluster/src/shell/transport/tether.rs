@@ -58,7 +58,6 @@ pub(super) async fn accept(
     shared: Weak<Shared>,
     listener: TcpListener,
     acceptor: Arc<rustls::ServerConfig>,
-    idle: Duration,
 ) {
     let held = Arc::new(tokio::sync::Semaphore::new(TETHERS_MAX));
     // Dropped with this task, so the tethers end together with the other tasks of the process.
@@ -69,7 +68,9 @@ pub(super) async fn accept(
             continue;
         };
 
-        keep_alive(&stream, idle);
+        if let Some(shared) = shared.upgrade() {
+            keep_alive(&stream, shared.idle());
+        }
         while tasks.try_join_next().is_some() {}
         if let Ok(permit) = held.clone().try_acquire_owned() {
             let shared = shared.clone();
@@ -87,7 +88,7 @@ pub(super) async fn accept(
 }
 
 /// Keeps a tether to a peer, and reports when the peer's process has exited.
-pub(super) async fn watch(shared: Weak<Shared>, node: NodeId, path: Arc<Path>, idle: Duration) {
+pub(super) async fn watch(shared: Weak<Shared>, node: NodeId, path: Arc<Path>) {
     // The incarnation that last closed a tether, and when. An exiting process may still accept one
     // more, and reset that.
     let mut closed: Option<(Incarnation, Instant)> = None;
@@ -104,7 +105,9 @@ pub(super) async fn watch(shared: Weak<Shared>, node: NodeId, path: Arc<Path>, i
         path.set_lacks_tcp(answers && !matches!(made, Ok(Ok(_))));
         match made {
             Ok(Ok(mut stream)) => {
-                keep_alive(&stream, idle);
+                if let Some(shared) = shared.upgrade() {
+                    keep_alive(&stream, shared.idle());
+                }
                 let Some(news) = shared.upgrade().and_then(|shared| shared.redial(node)) else {
                     return;
                 };

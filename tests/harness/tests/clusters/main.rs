@@ -67,6 +67,7 @@ mod stores;
 mod support;
 mod sync_command;
 mod tenancies;
+mod timings;
 mod troupes;
 mod upgrades;
 mod volumes;

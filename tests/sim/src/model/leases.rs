@@ -1,12 +1,16 @@
 //! A model of node leases. Three nodes vote, and one of them leads. The checker loses messages and
 //! holds elections at every moment.
 //!
-//! It checks in every state that a node holds no lease once the cluster has declared it dead.
+//! It checks in every state that a node holds no lease once the cluster has declared it dead. While
+//! the timing changes, it also checks that no lease is longer than the waits allow for. The
+//! kernel's cache ends with the lease.
 //!
 //! Excludes: Raft. The model elects any node that a majority can elect, and commits any command
 //! that a majority can commit.
 
+use super::{set_timing, settle};
 use cluster::Timing;
+use cluster::config::{Level, PoolCommand, Timeouts};
 use cluster::testing::test_config;
 use cluster::{Command, Config, Instant, NodeId, VecMap};
 use consensus::membership::{Input, Membership, Output, Wire};
@@ -31,8 +35,33 @@ struct LeaseModel {
     elections: u8,
     /// Number of lost messages.
     losses: u8,
-    /// Steps of silence after which a node is declared dead. A lease lasts two.
-    dead: u32,
+    /// The cluster's first timing.
+    timing: Timing,
+    /// The timing to which the cluster changes.
+    change: Option<Timing>,
+    /// A planted mistake: the waits shrink together with the leases.
+    settles_at_once: bool,
+}
+
+/// The step in which the timing changes. All nodes have a lease by then.
+const CHANGE_STEP: u32 = 1;
+const NO_LEASE: &str = "a node declared dead holds no lease";
+const CHANGE_ENDS: &str = "the last timing applies";
+const WAITS_COVER: &str = "the waits cover each lease";
+
+/// A timing whose lease and time of silence have these numbers of steps.
+const fn timing(lease: u32, dead: u32) -> Timing {
+    const NEVER: Duration = STEP.saturating_mul(1000);
+    Timing {
+        heartbeat: STEP,
+        lease: STEP.saturating_mul(lease),
+        dead: STEP.saturating_mul(dead),
+        absent: NEVER,
+        raft_tick: STEP,
+        election_ticks: 3,
+        propose: NEVER,
+        retry: NEVER,
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -58,7 +87,7 @@ struct State {
     /// Messages in flight. They arrive within a step, in the order of their nodes.
     wires: VecMap<(NodeId, NodeId), Wire>,
     committed: Vec<Committed>,
-    /// Declarations that are not committed, with the terms of the leaders that make them.
+    /// Commands that are not committed, with the terms of the leaders that have proposed them.
     declared: Vec<(u64, Command)>,
     elections: u8,
     losses: u8,
@@ -87,6 +116,11 @@ impl State {
         BEGIN + STEP * self.step
     }
 
+    fn timeouts(&self, model: &LeaseModel) -> Timeouts {
+        let newest = self.committed.last().expect("the first configuration");
+        newest.config.timeouts(model.timing)
+    }
+
     fn term(&self) -> u64 {
         self.nodes
             .values()
@@ -109,9 +143,9 @@ impl State {
                 // Leases do not depend on the progress of recovery.
                 Output::Send(_, Wire::Barrier { .. }) => {}
                 Output::Send(to, wire) => drop(self.wires.insert((id, to), wire)),
-                Output::Propose(command @ Command::NodesDown { .. })
-                    if !self.declared.contains(&(term, command.clone())) =>
-                {
+                Output::Propose(
+                    command @ (Command::NodesDown { .. } | Command::Pool(PoolCommand::Timings(_))),
+                ) if !self.declared.contains(&(term, command.clone())) => {
                     self.declared.push((term, command));
                 }
                 _ => {}
@@ -180,16 +214,8 @@ impl Model for LeaseModel {
         config.mirrors.clear();
         config.filesystems.clear();
 
-        let timing = Timing {
-            heartbeat: STEP,
-            lease: STEP * 2,
-            dead: STEP * self.dead,
-            absent: STEP * 1000,
-            raft_tick: STEP,
-            election_ticks: 3,
-            propose: STEP * 1000,
-            retry: STEP * 1000,
-        };
+        config.level = Level::MACHINES;
+        let timing = self.timing;
         let node = |id: NodeId| {
             let incarnation = config
                 .nodes
@@ -233,6 +259,12 @@ impl Model for LeaseModel {
             actions.push(Action::Pass);
         }
 
+        // A change needs many steps. So that the check ends, all else then happens only between the
+        // rounds of messages.
+        if self.change.is_some() && !state.wires.is_empty() {
+            return;
+        }
+
         if !state.declared.is_empty() {
             actions.push(Action::Commit);
         }
@@ -261,6 +293,13 @@ impl Model for LeaseModel {
         match action {
             Action::Pass => {
                 state.step += 1;
+                if let Some(to) = self.change
+                    && state.step == CHANGE_STEP
+                {
+                    state
+                        .declared
+                        .push((state.term(), set_timing(self.timing, to)));
+                }
                 for id in (1..=NODES).map(NodeId) {
                     state.input(id, Input::Tick);
                 }
@@ -303,6 +342,9 @@ impl Model for LeaseModel {
                 if state.can_commit(term) {
                     let mut config = Config::clone(&state.committed.last()?.config);
                     config.apply(&command);
+                    if self.settles_at_once {
+                        settle(&mut config);
+                    }
                     state.committed.push(Committed {
                         term,
                         config: Arc::new(config),
@@ -320,8 +362,8 @@ impl Model for LeaseModel {
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        vec![
-            Property::always("a node declared dead holds no lease", |_, state: &State| {
+        let mut properties = vec![
+            Property::always(NO_LEASE, |_, state: &State| {
                 let Some(newest) = state.committed.last() else {
                     return false;
                 };
@@ -344,7 +386,24 @@ impl Model for LeaseModel {
                     newest.term > 1 && newest.config.up().len() < NODES as usize
                 })
             }),
-        ]
+        ];
+
+        // The search for a planted mistake ends early only if it can refute each property.
+        if self.change.is_some() {
+            properties.extend([
+                Property::always(WAITS_COVER, |model: &Self, state: &State| {
+                    let end = state.now() + state.timeouts(model).waits.lease;
+                    state
+                        .nodes
+                        .values()
+                        .all(|node| node.core.lease_until() <= end)
+                }),
+                Property::sometimes(CHANGE_ENDS, |model: &Self, state: &State| {
+                    state.timeouts(model).waits == model.change.unwrap_or(model.timing)
+                }),
+            ]);
+        }
+        properties
     }
 }
 
@@ -357,7 +416,22 @@ mod tests {
         steps: 5,
         elections: 1,
         losses: 2,
-        dead: 3,
+        timing: timing(2, 3),
+        change: None,
+        settles_at_once: false,
+    };
+    const SHORTENING: LeaseModel = LeaseModel {
+        steps: 8,
+        losses: 0,
+        timing: timing(4, 5),
+        change: Some(timing(2, 3)),
+        ..MODEL
+    };
+    const LENGTHENING: LeaseModel = LeaseModel {
+        steps: 6,
+        losses: 0,
+        change: Some(timing(4, 5)),
+        ..MODEL
     };
 
     fn check(model: LeaseModel) {
@@ -373,9 +447,46 @@ mod tests {
     }
 
     #[test]
+    fn waits_outlast_leases_under_one_leader() {
+        for model in [SHORTENING, LENGTHENING] {
+            let model = LeaseModel {
+                elections: 0,
+                ..model
+            };
+            let checker = model.checker().spawn_bfs().join();
+            checker.assert_no_discovery(WAITS_COVER);
+            checker.assert_any_discovery(CHANGE_ENDS);
+        }
+    }
+
+    #[test]
+    #[ignore = "long: takes much processor time"]
+    fn waits_outlast_leases_while_timings_shrink() {
+        check(SHORTENING);
+    }
+
+    #[test]
+    #[ignore = "long: takes much processor time"]
+    fn waits_outlast_leases_while_timings_grow() {
+        check(LENGTHENING);
+    }
+
+    #[test]
+    fn the_checker_finds_waits_shrinking_early() {
+        let model = LeaseModel {
+            settles_at_once: true,
+            steps: 5,
+            ..SHORTENING
+        };
+        let checker = model.checker().spawn_dfs().join();
+        assert!(checker.discovery(WAITS_COVER).is_some());
+        assert!(checker.discovery(NO_LEASE).is_some());
+    }
+
+    #[test]
     fn the_checker_finds_premature_death_declarations() {
         let checker = LeaseModel {
-            dead: 1,
+            timing: timing(2, 1),
             steps: 4,
             ..MODEL
         }
@@ -383,10 +494,6 @@ mod tests {
         .threads(2)
         .spawn_bfs()
         .join();
-        assert!(
-            checker
-                .discovery("a node declared dead holds no lease")
-                .is_some()
-        );
+        assert!(checker.discovery(NO_LEASE).is_some());
     }
 }

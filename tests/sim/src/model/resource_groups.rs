@@ -1,21 +1,24 @@
 //! A model of a resource group's hand-over between two nodes. The owner's daemon sends service
 //! leases, restarts, crashes or is cut off at any moment. Its messages and its writes are late or
-//! lost. The other node takes the lock as early as the cluster allows.
+//! lost. The other node takes the lock as early as the cluster allows. The timing can change at
+//! any moment, and the owner learns that late.
 //!
 //! It checks in every state that the old programs stand still once the successor has started.
 //!
 //! Excludes: the locks and the leases, which have their own models. A supervisor acts within half a
 //! grace.
 
-use cluster::Instant;
-use cluster::Timing;
-use services::groups::handover::{Mark, Marking, Tenure};
+use super::{set_timing, settle};
+use cluster::config::{Level, Timeouts};
+use cluster::testing::test_config;
+use cluster::{Instant, Timing};
+use services::groups::handover::{Mark, Marking, Tenure, lease_end};
 use services::messages::{Directive, ServiceLease};
 use services::programs::supervisor::{Action as SupervisorAction, Input, Supervisor};
 use stateright::{Model, Property};
 use std::time::Duration;
 
-/// Half a grace.
+/// Half a grace of the default timing.
 const STEP: Duration = Duration::from_millis(500);
 const BEGIN: Instant = Instant(1_000_000_000);
 
@@ -28,11 +31,19 @@ enum Bug {
     IgnoredMark,
     /// The owner warns its supervisor before the mark is durable.
     EarlyWarning,
+    /// The waits shrink as soon as the owner knows the shorter timing.
+    EarlySettling,
+    /// The leader counts the time for the long leases although the owner still issues them.
+    UninformedOwner,
+    /// The successor waits as long as the cluster's first timing says.
+    InitialWait,
 }
 
 /// The bounds of a check.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 struct GroupModel {
+    /// The timings before a change, and after each of its steps.
+    stages: Vec<Timeouts>,
     /// Number of time steps while the owner has the lock.
     steps: u8,
     /// Number of service leases.
@@ -41,6 +52,19 @@ struct GroupModel {
     plans: u8,
     /// The planted mistake.
     bug: Option<Bug>,
+}
+
+/// The timings through which the configuration goes in a change.
+fn stages(from: Timing, to: Timing) -> Vec<Timeouts> {
+    let mut config = test_config(2, 2, 1024);
+    config.level = Level::MACHINES;
+    let mut stages = vec![config.timeouts(from)];
+    config.apply(&set_timing(from, to));
+    stages.push(config.timeouts(from));
+    settle(&mut config);
+    stages.push(config.timeouts(from));
+    stages.dedup();
+    stages
 }
 
 /// The owner's daemon.
@@ -56,6 +80,12 @@ struct Daemon {
 #[derive(Clone, Debug)]
 struct State {
     now: Instant,
+    /// The cluster's place in `stages`.
+    stage: usize,
+    /// The owner's place there.
+    known_stage: usize,
+    /// Since when the leader waits for the end of the long leases.
+    settling_since: Option<Instant>,
     daemon: Option<Daemon>,
     lease_until: Instant,
     supervisor: Supervisor,
@@ -94,6 +124,12 @@ enum Action {
     Resume,
     /// The cluster declares the owner dead, and the successor takes the lock.
     Take,
+    /// The cluster takes the next step in the change of the timing, if it may.
+    Change,
+    /// The owner applies that step.
+    Adopt,
+    /// Time passes until the leader may end the change.
+    Wait,
 }
 
 impl State {
@@ -122,15 +158,29 @@ impl State {
     }
 }
 
+impl GroupModel {
+    /// When the leader may shorten the waits.
+    fn settling_end(&self, state: &State) -> Option<Instant> {
+        let since = state.settling_since?;
+        if self.bug == Some(Bug::EarlySettling) {
+            return Some(since);
+        }
+        Some(since + self.stages[state.stage].settling_time())
+    }
+}
+
 impl Model for GroupModel {
     type State = State;
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
-        let mut tenure = Tenure::new(&Timing::default());
+        let mut tenure = Tenure::begin();
         let stored = Some(tenure.marking(false));
         vec![State {
             now: BEGIN,
+            stage: 0,
+            known_stage: 0,
+            settling_since: None,
             daemon: Some(Daemon {
                 tenure,
                 wants_restart: false,
@@ -169,14 +219,39 @@ impl Model for GroupModel {
                 End(true),
                 Resume,
                 Take,
+                Change,
+                Adopt,
+                Wait,
             ]),
         }
     }
 
     fn next_state(&self, last: &State, action: Action) -> Option<State> {
         let mut state = last.clone();
-        let timing = Timing::default();
+        let timeouts = self.stages[state.stage];
+        let known = self.stages[state.known_stage];
         match action {
+            Action::Change => {
+                self.stages.get(state.stage + 1)?;
+                if !timeouts.is_settled() && state.now < self.settling_end(&state)? {
+                    return None;
+                }
+                state.stage += 1;
+                state.settling_since = None;
+                if self.bug == Some(Bug::UninformedOwner) {
+                    state.settling_since = Some(state.now);
+                }
+            }
+            Action::Adopt => {
+                state.known_stage = state.stage;
+                if !timeouts.is_settled() {
+                    state.settling_since.get_or_insert(state.now);
+                }
+            }
+            Action::Wait => {
+                state.catch_up();
+                state.now = state.now.max(self.settling_end(&state)?);
+            }
             Action::Pass => {
                 state.catch_up();
                 state.steps = state.steps.checked_sub(state.successor.is_none().into())?;
@@ -185,7 +260,7 @@ impl Model for GroupModel {
             Action::ServiceLease => {
                 let daemon = state.daemon.as_mut().filter(|_| last.wire.is_none())?;
                 state.service_leases = state.service_leases.checked_sub(1)?;
-                state.lease_until = state.now + timing.lease;
+                state.lease_until = state.lease_until.max(state.now + timeouts.leases.lease);
                 let is_early = self.bug == Some(Bug::EarlyWarning);
                 let stored = if is_early {
                     Some(daemon.tenure.marking(daemon.wants_restart))
@@ -194,7 +269,7 @@ impl Model for GroupModel {
                 };
 
                 state.wire = Some(daemon.tenure.service_lease(
-                    state.lease_until,
+                    lease_end(state.lease_until, &known),
                     false,
                     daemon.wants_restart,
                     stored,
@@ -232,7 +307,7 @@ impl Model for GroupModel {
             }
             Action::Resume if state.daemon.is_none() && !state.has_resumed => {
                 state.catch_up();
-                let tenure = Tenure::resume(&timing, state.supervisor.report().serial);
+                let tenure = Tenure::resume(state.supervisor.report().serial);
                 state.daemon = Some(Daemon {
                     tenure,
                     wants_restart: false,
@@ -254,7 +329,12 @@ impl Model for GroupModel {
                     Some(Bug::IgnoredMark) => Mark::Held,
                     _ => state.mark,
                 };
-                (state.daemon, state.successor) = (None, Some(state.now + mark.delay(&timing)));
+                let timeouts = match self.bug {
+                    Some(Bug::InitialWait) => self.stages[0],
+                    _ => timeouts,
+                };
+                state.daemon = None;
+                state.successor = Some(state.now + mark.delay(&timeouts));
                 state.steps = 0;
                 state.service_leases = 0;
                 state.plans = 0;
@@ -269,8 +349,8 @@ impl Model for GroupModel {
             Property::always(SAFE, |_, state: &State| {
                 !(state.has_handed_over() && state.old_programs_run)
             }),
-            Property::sometimes("the successor starts", |_, state: &State| {
-                state.has_handed_over()
+            Property::sometimes("the successor starts", |model: &Self, state: &State| {
+                state.has_handed_over() && state.stage + 1 == model.stages.len()
             }),
             Property::sometimes("programs outlive a restart", |_, state: &State| {
                 state.has_resumed
@@ -289,16 +369,56 @@ mod tests {
     use super::*;
     use stateright::Checker;
 
-    const MODEL: GroupModel = GroupModel {
-        steps: 3,
-        service_leases: 4,
-        plans: 3,
-        bug: None,
-    };
+    fn steady() -> GroupModel {
+        GroupModel {
+            stages: stages(Timing::default(), Timing::default()),
+            steps: 3,
+            service_leases: 4,
+            plans: 3,
+            bug: None,
+        }
+    }
+
+    fn changing(from: Timing, to: Timing, bug: Option<Bug>) -> GroupModel {
+        let stages = stages(from, to);
+        assert!(stages.len() > 1, "the configuration refuses the change");
+        GroupModel {
+            stages,
+            steps: u8::from(bug.is_none()),
+            service_leases: 2,
+            plans: 1,
+            bug,
+        }
+    }
+
+    #[test]
+    fn owners_stay_apart_while_timings_change() {
+        let short = Timing::default();
+        let long = Timing::patient();
+        for model in [changing(short, long, None), changing(long, short, None)] {
+            let checker = model.checker().spawn_bfs().join();
+            checker.assert_properties();
+            eprintln!("{} states", checker.unique_state_count());
+        }
+    }
+
+    #[test]
+    fn the_checker_finds_hasty_timing_changes() {
+        let short = Timing::default();
+        let long = Timing::patient();
+        for (from, to, bug) in [
+            (long, short, Bug::EarlySettling),
+            (long, short, Bug::UninformedOwner),
+            (short, long, Bug::InitialWait),
+        ] {
+            let checker = changing(from, to, Some(bug)).checker().spawn_bfs().join();
+            assert!(checker.discovery(SAFE).is_some(), "{bug:?}");
+        }
+    }
 
     #[test]
     fn two_owners_never_run_at_once() {
-        let checker = MODEL.checker().spawn_bfs().join();
+        let checker = steady().checker().spawn_bfs().join();
         checker.assert_properties();
         eprintln!("{} states", checker.unique_state_count());
     }
@@ -309,7 +429,7 @@ mod tests {
             let checker = GroupModel {
                 bug: Some(bug),
                 steps: 0,
-                ..MODEL
+                ..steady()
             }
             .checker()
             .spawn_bfs()
