@@ -67,7 +67,7 @@ pub(super) async fn put(
     early: &[Run],
 ) -> Result<Put> {
     if let Body::Inline(bytes) = &inode.body
-        && to <= BODY_LEN as u64
+        && stays_inline(bytes, to, fill)
     {
         inode.body = Body::Inline(patch_inline(bytes, from, to, fill));
         return Ok(Put {
@@ -124,7 +124,7 @@ pub(super) async fn put(
         let runs: Vec<Run> = places.iter().map(new_run).collect();
         let data = [After::DataOf(inode.object())];
         extent::replace(tx, inode, first, end, &runs, &data).await?
-    } else if to <= inode.size && places.iter().all(is_elsewhere) {
+    } else if had_tree && to <= inode.size && places.iter().all(is_elsewhere) {
         // The inode already points to these blocks. Ordering writes across two mirrors would cost
         // each fsync a second round trip.
         Vec::new()
@@ -138,6 +138,13 @@ pub(super) async fn put(
         replaced,
         was_reserved,
     })
+}
+
+/// Whether the inode can keep a file's data. It cannot keep reserved space: a snapshot shares the
+/// inode, and a file that outgrows it would need a new block.
+fn stays_inline(old: &[u8], to: u64, fill: Fill<'_>) -> bool {
+    let len_max = if fill.is_zeros() { old.len() } else { BODY_LEN };
+    to <= len_max as u64
 }
 
 /// Returns the inline data of a file, with new contents in `from..to`.

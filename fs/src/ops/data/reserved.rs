@@ -20,11 +20,18 @@ use crate::store::extent::{self, RESIDUE, Run};
 use crate::store::inode::{Body, Inode};
 use crate::store::transaction::{Duty, Source};
 use crate::{FileSystem, Result};
+use cluster::config::SnapshotPoint;
 use sld::After;
 use std::ops::Range;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
 
 /// Maximum number of blocks that one operation zeroes.
 const ZEROED_MAX: u64 = RESERVE_CHUNK / BS;
+/// How long a write waits for a count of the quotas to give up.
+const COUNT_WAIT_MAX: Duration = Duration::from_secs(8);
+/// The interval between two looks at that count.
+const COUNT_LOOK: Duration = Duration::from_millis(100);
 
 /// Whether a file has blocks of its own for all these bytes.
 pub(super) async fn has_blocks_for(
@@ -75,6 +82,15 @@ impl FileSystem {
             at = run.end();
         }
         Ok(())
+    }
+
+    /// Waits a limited time for the end of a count of the quotas. Its hidden snapshot needs copies,
+    /// but a count gives up when the file system is full. The caller must hold no token.
+    pub(super) async fn outwait_count(&self, count: SnapshotPoint) {
+        let until = Instant::now() + COUNT_WAIT_MAX;
+        while self.disk().snapshots().counting() == Some(count) && Instant::now() < until {
+            sleep(COUNT_LOOK).await;
+        }
     }
 
     /// Decides whether a write may still take the blocks that the disk keeps for removals.

@@ -225,12 +225,6 @@ impl FileSystem {
         if !keep_size {
             inode.size = inode.size.max(to);
         }
-        if let Body::Inline(bytes) = &inode.body {
-            // A file that outgrows its inode gets a first block only if it has bytes there.
-            let mut bytes = bytes.to_vec();
-            bytes.resize(bytes.len().max(to.min(inode.size) as usize), 0);
-            inode.body = Body::Inline(Bytes::from(bytes));
-        }
         inode.write(&mut tx, &after);
         tx.commit().await?;
         Ok(Step::Done(()))

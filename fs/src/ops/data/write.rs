@@ -183,7 +183,15 @@ impl FileSystem {
         match self.again_if(terms.allowed, usual).await {
             Err(lack @ (FsError::NoSpace | FsError::OverQuota)) if part.early.is_none() => {
                 let in_place = || Box::pin(self.write_in_place(ino, part, terms));
-                self.again_if(terms.allowed, in_place).await?.ok_or(lack)
+                let count = self.disk().snapshots().counting();
+                let mut written = self.again_if(terms.allowed, in_place).await;
+                if written == Err(FsError::NoSpace)
+                    && let Some(count) = count
+                {
+                    self.outwait_count(count).await;
+                    written = self.again_if(terms.allowed, in_place).await;
+                }
+                written?.ok_or(lack)
             }
             written => written,
         }

@@ -5,7 +5,9 @@ use crate::snapshot::tests::Scene;
 use crate::testing::crash::Graph;
 use crate::{FileSystem, FsError, Ino, Result};
 use cluster::BLOCK_SIZE;
+use cluster::config::{Origin, Title};
 use cluster::prng::Prng;
+use std::time::Duration;
 
 /// The size of a reservation. Writes to every second block need more records than an inode holds.
 const BLOCKS: u64 = 200;
@@ -167,4 +169,69 @@ async fn a_small_reservation_outlives_a_growth() {
     fill(&scene, scene.file("filler", 0).await).await;
 
     assert_eq!(write(&scene.fs, ino, 0, &[1; 1000]).await, Ok(()));
+}
+
+#[tokio::test]
+async fn a_small_reservation_outlives_a_snapshot() {
+    for what in [Allocate::Reserve, Allocate::Zero] {
+        let mut scene = Scene::new(&[512]).await;
+        let ino = scene.file("small", 0).await;
+        scene.fs.allocate(ino, what, 0, 1000, false).await.unwrap();
+        let filler = scene.file("filler", 0).await;
+        scene.take_snapshot().await;
+        fill(&scene, filler).await;
+
+        assert_eq!(write(&scene.fs, ino, 0, &[1; 1000]).await, Ok(()));
+        scene.verify("full").await;
+    }
+}
+
+#[tokio::test]
+async fn a_hidden_small_reservation_outlives_a_growth() {
+    let scene = Scene::new(&[512]).await;
+    let ino = scene.file("small", 0).await;
+    let reserved = scene.fs.allocate(ino, Allocate::Reserve, 0, 1000, true);
+    reserved.await.unwrap();
+    scene.fs.truncate(ino, 10 * BS).await.unwrap();
+    fill(&scene, scene.file("filler", 0).await).await;
+
+    assert_eq!(write(&scene.fs, ino, 0, &[1; 1000]).await, Ok(()));
+}
+
+#[tokio::test]
+async fn inline_bytes_survive_a_crashed_reservation() {
+    for what in [Allocate::Reserve, Allocate::Zero] {
+        let scene = Scene::new(&[512]).await;
+        let ino = scene.file("small", 0).await;
+        write(&scene.fs, ino, 0, b"text").await.unwrap();
+        scene.fs.truncate(ino, 1000).await.unwrap();
+        let expected = contents(&scene.fs, ino).await;
+
+        let before = scene.record();
+        scene.fs.allocate(ino, what, 4, 500, false).await.unwrap();
+        let graph = Graph::new(&scene.fs.memory().recorded());
+        for version in 0..graph.versions.len() {
+            let crashed = scene.crashed(&before, &graph, &graph.closure([version]));
+            assert!(contents(&crashed.fs, ino).await == expected, "{what:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reserved_write_outwaits_a_count() {
+    let scene = Scene::new(&[512]).await;
+    let ino = reserve(&scene, false).await;
+    fill(&scene, scene.file("filler", 0).await).await;
+    let disk = scene.fs.memory();
+    let count = disk.take_snapshot(Title {
+        origin: Origin::Count(scene.fs.disk().life()),
+        ..Title::default()
+    });
+
+    let gives_up = async {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        disk.change_snapshots(|all| all.delete(&[count].into()));
+    };
+    let (written, ()) = tokio::join!(biased; write(&scene.fs, ino, 0, b"text"), gives_up);
+    assert_eq!(written, Ok(()));
 }
