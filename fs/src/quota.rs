@@ -16,6 +16,7 @@
 //! Excludes: the snapshot for a count, and the notice that recalls shares (both in `node`).
 
 mod count;
+pub(crate) mod crossing;
 mod forget;
 mod projects;
 mod quota_file;
@@ -23,7 +24,7 @@ mod shares;
 
 pub use crate::charges::{Amount, Demand, Who};
 pub use crate::store::shares::Recall;
-pub use projects::Tenants;
+pub use projects::{PROJECTS_TASK, Tenants};
 pub use quota_file::{Account, Limit, Project};
 
 use crate::error::Result;

@@ -57,7 +57,7 @@ pub(crate) enum Task {
     Expiry = 2,
     Quotas = 3,
     /// A holder of `Quotas` may take this one too, but not the reverse.
-    Projects = 5,
+    Projects = fs::quota::PROJECTS_TASK as isize,
 }
 
 impl Task {

@@ -20,6 +20,9 @@ use std::iter::successors;
 /// The number of names that a walk keeps in memory for one directory.
 const PORTION: usize = 1024;
 
+/// The number of the task whose token lets one caller at a time change projects.
+pub const PROJECTS_TASK: u32 = 5;
+
 /// Knows the tenants of a file system's projects.
 pub trait Tenants: Sync {
     /// Whether a project has a tenant, even one that this node has yet to hear of. Returns `None`
@@ -296,6 +299,10 @@ impl FileSystem {
                     .is_ok_and(|dir| dir.generation == project.generation)
                 {
                     while self.mark_tree(project.dir, &mut marking, progress).await? {}
+                    if project.is_dissolved {
+                        // A restore may have moved the directory across a border (`crossing`).
+                        let _ = damage(Box::pin(self.join_project(project.dir, to)).await)?;
+                    }
                 }
 
                 self.recall_shares().await?;
@@ -423,14 +430,13 @@ impl FileSystem {
 }
 
 impl FileSystem {
-    /// Makes a directory that a restore has put into another one, and all below it, follow the
-    /// project there. A directory with a project of its own keeps that.
-    pub(crate) async fn join_project(&self, dir: Ino, above: Ino) -> Result<()> {
-        if !self.has_quotas() {
-            return Ok(());
-        }
-
-        let from = self.inode(dir).await?.project;
+    /// Makes a directory, and all below it, leave a project for that of the directory above it. A
+    /// directory with a project of its own keeps that.
+    async fn join_project(&self, dir: Ino, from: u32) -> Result<()> {
+        let above = match self.lookup(dir, b"..").await {
+            Err(FsError::NotFound) => return Ok(()),
+            found => found?.ino,
+        };
         let to = self.inode(above).await?.project;
         if from == to {
             return Ok(());

@@ -3,6 +3,8 @@ use crate::charges::Payer;
 use crate::ops::data::{Allocate, At, Payload};
 use crate::ops::tests::{ROOT, fresh};
 use crate::planted::{self, Bug};
+use crate::restore::Means;
+use crate::snapshot::tests::Scene;
 use crate::testing::crash::Graph;
 use crate::testing::fixture::CutOff;
 use crate::testing::workload::{Workload, seeds};
@@ -750,6 +752,58 @@ async fn name_and_project_move_together() {
         let has_moved = crashed.lookup(to, b"file").await.is_ok();
         let has_joined = crashed.inode(ino).await.unwrap().project == project;
         assert_eq!(has_joined, has_moved, "version {version}");
+    }
+}
+
+#[tokio::test]
+async fn a_crashed_restore_leaves_no_foreign_project() {
+    let nodes = Nodes::new(1, 1024).await;
+    let fs = nodes.get(0);
+    let root = fs.root();
+    let quiet = &mut |_: &str, _, _| {};
+    let top = nodes.dir(root, "top").await;
+    let moved = nodes.dir(top, "moved").await;
+    let removed = nodes.dir(top, "removed").await;
+    let ino = file(&fs, 0, moved, "file").await.unwrap();
+    fs.memory().take_snapshot(Title::default());
+
+    let rename = fs.rename(&ROOT, top, b"moved", root, b"moved", RenameFlags::Replace);
+    rename.await.unwrap();
+    fs.rmdir(&ROOT, top, b"removed").await.unwrap();
+    let project = nodes.project(top).await;
+    fs.memory().take_snapshot(Title::default());
+
+    let snapshots = fs.disk().snapshots();
+    let means = Means {
+        points_back: true,
+        keeps_present: true,
+        dead: Default::default(),
+    };
+    let scope = Default::default();
+    let plan = fs.plan_restore((&snapshots.all[0], &snapshots.all[1]), &scope, means, quiet);
+    let plan = plan.await.unwrap();
+    let scene = Scene {
+        fs: Fs::clone(&fs),
+        expected: BTreeMap::new(),
+    };
+    let before = scene.record();
+    let restored = fs.restore(&plan, &|| true, quiet).await.unwrap();
+    assert_eq!(restored.failures, []);
+    nodes.require_exact("after the restore").await;
+    assert_eq!(nodes.truth().await[&Who::Project(project)].files, 4);
+
+    let graph = Graph::new(&fs.memory().recorded());
+    for last in 0..graph.versions.len() {
+        let crashed = scene.crashed(&before, &graph, &graph.closure(0..=last)).fs;
+        crashed.mark_projects(quiet).await.unwrap();
+        let is_inside = async |ino| crashed.inode(ino).await.unwrap().project == project;
+
+        let has_moved = crashed.lookup(top, b"moved").await.is_ok();
+        assert_eq!(is_inside(moved).await, has_moved, "version {last}");
+        assert_eq!(is_inside(ino).await, has_moved, "version {last}");
+        if crashed.lookup(top, b"removed").await.is_ok() {
+            assert!(is_inside(removed).await, "version {last}");
+        }
     }
 }
 

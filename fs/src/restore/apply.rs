@@ -9,6 +9,7 @@ use super::plan::{Above, Extra, Id, Item, Plan, Way, may_have_changed};
 use crate::error::{FsError, Result, present};
 use crate::ops::data::{Allocate, At};
 use crate::ops::{Caller, FileSystem, Flags, Model, NewNode, RenameFlags, load_even_removed};
+use crate::quota::crossing::Crossings;
 use crate::snapshot::REQUEST_INODES;
 use crate::store::extent::Run;
 use crate::store::history::Record;
@@ -65,6 +66,7 @@ struct Restorer<'a> {
     spared: BTreeSet<Ino>,
     /// The records whose contents have returned, and the number of their blocks.
     returned: (BTreeMap<Ino, Vec<Record>>, u64),
+    crossings: Crossings,
     result: Restored,
 }
 
@@ -414,27 +416,36 @@ impl Restorer<'_> {
         let fs = self.fs.clone();
         match item.way {
             Way::Copy => return self.make(dir, item).await.map(|(ino, _)| ino),
-            Way::Revive => self.give_name(dir, item, item.old.key()).await?,
-            Way::Move => {
-                let (from, name) = self.places.get(&ino).cloned().ok_or(FsError::NotFound)?;
-                if fs.leads_to(from, &name).await? != Some(item.old.key()) {
-                    return Err(FsError::NotFound);
-                }
-                self.instead(
-                    dir,
-                    item,
-                    true,
-                    fs.rename(&ROOT, from, &name, dir, &item.name, RenameFlags::NoReplace),
-                )
-                .await?;
-                self.places.remove(&ino);
-            }
+            Way::Revive | Way::Move => {}
             _ => return Ok(item.now.unwrap_or(item.old).ino),
         }
 
-        fs.join_project(ino, dir).await?;
+        let crossing = Box::pin(self.crossings.begin(&fs, ino, dir)).await?;
+        if item.way == Way::Revive {
+            self.give_name(dir, item, item.old.key()).await?;
+        } else {
+            self.move_directory(dir, item).await?;
+        }
+        if let Some(crossing) = crossing {
+            crossing.end(&fs).await?;
+        }
+
         // The files that come back must not lie open meanwhile.
         self.date_directory(ino, item).await.map(|()| ino)
+    }
+
+    async fn move_directory(&mut self, dir: Ino, item: &Item) -> Result<()> {
+        let ino = item.old.ino;
+        let fs = self.fs.clone();
+        let (from, name) = self.places.get(&ino).cloned().ok_or(FsError::NotFound)?;
+        if fs.leads_to(from, &name).await? != Some(item.old.key()) {
+            return Err(FsError::NotFound);
+        }
+
+        let rename = fs.rename(&ROOT, from, &name, dir, &item.name, RenameFlags::NoReplace);
+        self.instead(dir, item, true, rename).await?;
+        self.places.remove(&ino);
+        Ok(())
     }
 
     async fn date_directory(&mut self, ino: Ino, item: &Item) -> Result<()> {
@@ -593,6 +604,7 @@ impl FileSystem {
                 linked,
                 spared,
                 returned,
+                crossings: Crossings::default(),
                 result,
             };
 
