@@ -126,8 +126,9 @@ pub struct Usage {
     /// as used even before they are written. If no mirror can be reached, this is the last known
     /// value.
     pub free: u64,
-    /// Free blocks of unreachable mirrors, according to their last replies. 0 if no mirror can be
-    /// reached.
+    /// Free blocks that are out of reach: those that the pool can give only when all nodes are up,
+    /// and those of unreachable mirrors, according to their last replies. If no mirror can be
+    /// reached, `free` has the latter.
     pub free_away: u64,
     /// Whether some mirrors are unreachable.
     pub is_partial: bool,

@@ -23,6 +23,7 @@
 //!
 //! [`Level::PLANNER`]: crate::config::Level::PLANNER
 
+mod absent;
 mod balance;
 mod draft;
 mod foresight;

@@ -336,7 +336,7 @@ impl FileSystem {
             .disk()
             .usage()
             .await
-            .map(|usage| (usage.blocks - usage.free) * INODE_BYTES)?)
+            .map(|usage| (usage.blocks - usage.free - usage.free_away) * INODE_BYTES)?)
     }
 
     /// Writes the stream from one snapshot, or from nothing, to another. It omits the records that

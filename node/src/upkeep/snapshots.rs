@@ -278,6 +278,7 @@ impl Node {
             bail!("less than 5 % of the space is free: it pauses");
         }
 
+        self.require_all_space(id)?;
         let held = fs
             .held(&mut |_, _, _| {})
             .await
@@ -285,6 +286,7 @@ impl Node {
 
         // The count can take long, and users may have made space meanwhile.
         let usage = fs.disk().usage().await.context(unknown)?;
+        self.require_all_space(id)?;
         let lack = lack.min(SpaceUse::of(usage).lack());
         let Some(chosen) = schedule::sacrifice(&candidates, |numbers| {
             held.freed_by(numbers, snapshots) * BLOCK >= lack
@@ -299,6 +301,14 @@ impl Node {
             format!("{name} lacks space, so its schedule deletes snapshot {list}")
         })
         .await
+    }
+
+    /// No snapshot must give way to a lack that the return of a node may end.
+    fn require_all_space(&self, id: FsId) -> Outcome<()> {
+        if self.config().awaits_space_for(id) {
+            bail!("less than 5 % of the space is free while a node is down: it pauses");
+        }
+        Ok(())
     }
 
     async fn take_due_snapshot(

@@ -144,6 +144,7 @@ impl DiskShared {
         let config = self.config();
         let mirrors = self.mirrors_in(&config);
         let pooled = config.space_soon_for(self.fs);
+        let pooled_away = config.space_away_for(self.fs);
         let (spaces, is_all) = self.free_counts(&config).await?;
         let mut state = self.state.lock();
         let state = &mut *state;
@@ -176,6 +177,10 @@ impl DiskShared {
         } else {
             0
         };
+
+        // A node that is down changes neither the size nor the used space.
+        usage.blocks += pooled_away;
+        usage.free_away += pooled_away;
         state.usage = usage;
         state.usage_until = now + USAGE_AGE;
         Ok(usage)

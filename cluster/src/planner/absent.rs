@@ -1,0 +1,37 @@
+//! The space of the pool that only waits for nodes that are down.
+//!
+//! Excludes: the space that a file system can take now (`space`).
+
+use super::space::Space;
+use crate::config::{Config, REGION};
+use crate::ids::FsId;
+
+impl Config {
+    /// The blocks by which [`Config::space_soon_for`] grows when all nodes are back.
+    pub fn space_away_for(&self, fs: FsId) -> u64 {
+        if self.nodes.values().all(|node| node.up) {
+            return 0;
+        }
+
+        let mut whole = self.clone();
+        for node in whole.nodes.values_mut() {
+            node.up = true;
+        }
+        let then = whole.space_soon_for(fs);
+        then.saturating_sub(self.space_soon_for(fs))
+    }
+
+    /// Whether a node that is down has free space that a file system could get, perhaps only after
+    /// a balancing.
+    pub fn awaits_space_for(&self, fs: FsId) -> bool {
+        let allowed = self.allowed_regions(fs).unwrap_or(0);
+        if allowed <= self.space_for(fs) / REGION {
+            return false;
+        }
+
+        let up = self.up();
+        let free = Space::of(self).by_node();
+        free.iter()
+            .any(|(node, regions)| *regions > 0 && !up.contains(node))
+    }
+}
