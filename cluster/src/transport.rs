@@ -9,10 +9,10 @@
 //!
 //! Excludes: the meaning of messages.
 
-use crate::VecMap;
 use crate::gauge::Rates;
 use crate::ids::{Incarnation, NodeId};
 use crate::member_list::MemberList;
+use crate::{VecMap, VecSet};
 use bytes::Bytes;
 use std::sync::Arc;
 
@@ -180,6 +180,11 @@ pub trait Transport: Send + Sync + 'static {
     /// none.
     fn path_faults(&self) -> VecMap<NodeId, PathFault> {
         VecMap::new()
+    }
+
+    /// The peers whose paths drop large packets, although all messages still arrive.
+    fn narrow_paths(&self) -> VecSet<NodeId> {
+        VecSet::new()
     }
 
     /// The loss and the traffic on the paths to the peers. It may leave out idle paths without

@@ -16,6 +16,7 @@ mod consent;
 pub mod control;
 pub mod decoders;
 pub mod disks;
+mod hardware;
 mod hooks;
 pub mod host;
 mod life;

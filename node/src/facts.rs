@@ -7,7 +7,9 @@ use crate::questions::{
     UsedReply,
 };
 use crate::report::answer::{TaskAction, Waits, Work};
-use crate::report::status::{Build, DiskFacts, Facts, MountInfo, SCHEMA_VERSION, SpaceUse, Status};
+use crate::report::status::{
+    Build, DiskFacts, Facts, Hardware, MountInfo, SCHEMA_VERSION, SpaceUse, Status,
+};
 use crate::report::{resyncs, status};
 use cluster::NodeId;
 use cluster::config::{Config, Level};
@@ -183,6 +185,11 @@ impl Node {
             no_space: full_disks.chain(full_state).collect(),
             blocked: self.local_blocked(),
             findings: self.cluster.findings(),
+            hardware: Hardware {
+                narrow_paths: self.cluster.transport().narrow_paths(),
+                ..self.hardware.lock().clone()
+            },
+            downtimes: self.downtimes.lock().clone(),
             loss_marks: Some(self.losses.marks()),
             mounts: self.own_mounts(),
             waits: self
@@ -194,6 +201,19 @@ impl Node {
             lost_block: self.lost_blocks.first(),
             progress: self.progress(),
         }
+    }
+
+    /// The identities and the paths of this node's disks that belong to the cluster.
+    pub fn disk_paths(&self) -> BTreeMap<[u8; 16], String> {
+        let config = self.config();
+        let mut paths = self.paths.lock().clone();
+        paths.retain(|uuid, _| config.disks.values().any(|disk| disk.uuid == *uuid));
+        paths
+    }
+
+    /// Takes the daemon's newest findings about the machine.
+    pub fn set_hardware(&self, hardware: Hardware) {
+        *self.hardware.lock() = hardware;
     }
 
     /// The mounts that this node serves.
@@ -373,6 +393,8 @@ fn add_node(facts: &mut Facts, node: NodeId, known: NodeFacts) {
     facts.blocked.extend(known.blocked);
     facts.disks.extend(known.disks);
     facts.silent.extend(known.silent);
+    facts.downtimes.extend(known.downtimes);
+    facts.hardware.insert(node, known.hardware);
     facts.builds.insert(node, known.build);
     facts.findings.insert(node, known.findings);
 

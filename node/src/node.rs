@@ -12,6 +12,7 @@ use crate::outlook::Outlook;
 use crate::peers::{Peers, ServicesAnswerer};
 use crate::questions::{Reply, ServicesReply};
 use crate::report::answer::Answer;
+use crate::report::downtimes::Downtime;
 use crate::report::events::{EventLog, Kind, space_text};
 use crate::report::status::{self, MountInfo};
 use crate::snapshots::holds::Holds;
@@ -62,6 +63,8 @@ pub struct Node {
     pub(crate) lost_blocks: Arc<LostBlocks>,
     pub(crate) losses: LossRecord,
     pub(crate) stalls: Stalls,
+    pub(crate) hardware: Mutex<status::Hardware>,
+    pub(crate) downtimes: Mutex<Vec<Downtime>>,
     pub(crate) holds: Arc<Holds>,
     pub(crate) outlook: Arc<Outlook>,
     /// The address of the status page, once the daemon serves it.

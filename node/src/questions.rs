@@ -176,6 +176,12 @@ pub(crate) struct NodeFacts {
     /// Its paths to the other nodes, and the digest of its configuration.
     #[serde(default)]
     pub findings: cluster::node::Findings,
+    /// Its findings about its machine.
+    #[serde(default)]
+    pub hardware: crate::report::status::Hardware,
+    /// Its records of the nodes that are down.
+    #[serde(default)]
+    pub downtimes: Vec<crate::report::downtimes::Downtime>,
     /// Its stalls, and its slow work.
     #[serde(default)]
     pub progress: Progress,

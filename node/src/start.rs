@@ -7,6 +7,7 @@ use crate::loss_record::LossRecord;
 use crate::node::{Deciders, Node};
 use crate::notice::Notice;
 use crate::peers::Peers;
+use crate::report::downtimes;
 use crate::report::events::EventLog;
 use crate::stalls::Stalls;
 use crate::upkeep::{damage, scrub, sweep};
@@ -144,6 +145,8 @@ impl Node {
             lost_blocks: Arc::default(),
             losses: LossRecord::default(),
             stalls: Stalls::default(),
+            hardware: Mutex::default(),
+            downtimes: Mutex::default(),
             holds: Arc::default(),
             outlook: Arc::default(),
             page: OnceLock::new(),
@@ -207,7 +210,7 @@ impl Node {
             self.locks.clone(),
             between.witnesses(Box::new(Witnesses(Arc::downgrade(self)))),
         );
-        self.spawn(follow_view(self.cluster.view(), self.events.clone()));
+        self.spawn(follow_view(self.cluster.view(), Arc::downgrade(self)));
         self.spawn(
             self.lost_blocks
                 .clone()
@@ -250,12 +253,17 @@ async fn tell_of_mounts(node: Weak<Node>) {
     }
 }
 
-/// Turns changes of the view into events.
-async fn follow_view(mut views: watch::Receiver<Arc<View>>, events: Arc<EventLog>) {
+/// Turns changes of the view into events and downtimes.
+async fn follow_view(mut views: watch::Receiver<Arc<View>>, node: Weak<Node>) {
     let mut last: Option<Arc<View>> = None;
     loop {
         let view = views.borrow_and_update().clone();
-        events.view_changed(last.as_deref(), &view);
+        if let Some(node) = node.upgrade() {
+            let now_s = node.wall_seconds();
+            downtimes::follow(&mut node.downtimes.lock(), last.as_deref(), &view, now_s);
+            node.events.view_changed(last.as_deref(), &view);
+        }
+
         last = Some(view);
         if views.changed().await.is_err() {
             return;

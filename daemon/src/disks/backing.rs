@@ -1,5 +1,5 @@
-//! Keeps disks off Pulsar's own mounts. A mount waits for the recovery of each epoch, and that
-//! recovery waits for all disks. So a disk on a mount would stall the whole cluster.
+//! Finds the storage below a disk. It must be none of Pulsar's own mounts: a mount waits for the
+//! recovery of each epoch, and that recovery waits for all disks.
 //!
 //! Excludes: the contents of a disk (`contents`).
 
@@ -31,6 +31,27 @@ pub async fn refuse_pulsar(path: &Path) -> Outcome<()> {
         "disk {path}: it is stored on the Pulsar mount {dir}, so the cluster would wait for \
          itself; use a local device or file"
     )
+}
+
+/// Whether a disk has blocks that a reboot erases.
+pub(crate) fn is_in_memory(path: &Path) -> bool {
+    const FILE_SYSTEMS: [&str; 4] = ["devtmpfs", "ramfs", "rootfs", "tmpfs"];
+
+    // A device that has lost its name would count as a file in `/dev`.
+    if !path.exists() {
+        return false;
+    }
+
+    let devices = devices_below(path);
+    let mut mounts = linux::mounts::all().unwrap_or_default();
+    mounts.retain(|mount| FILE_SYSTEMS.contains(&&*mount.fs_type));
+    mounts.iter().any(|mount| devices.contains(&mount.device)) || devices.iter().any(is_ram_disk)
+}
+
+fn is_ram_disk(device: &Device) -> bool {
+    let dir = std::fs::read_link(format!("/sys/dev/block/{device}")).unwrap_or_default();
+    let name = dir.file_name().unwrap_or_default().as_bytes();
+    name.starts_with(b"ram") || name.starts_with(b"zram")
 }
 
 /// All devices that a path depends on. Follows partitions, volumes, RAIDs and loop devices.

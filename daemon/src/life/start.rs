@@ -307,6 +307,10 @@ fn keep_up(node: &Arc<Node>, settings: &Settings, running: &Running) {
         scrub_days: settings.scrub_days,
         collect_after: Duration::from_secs(settings.gc_after_s.into()),
     });
+    let hardware = crate::hardware::follow(Arc::downgrade(node), settings.state_dir.clone());
+    node.spawn(async {
+        hardware.await;
+    });
     node.spawn(follow_space(
         Arc::downgrade(node),
         running.lacks_space.clone(),

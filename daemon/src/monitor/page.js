@@ -102,10 +102,12 @@ function problems(status) {
     action: "run 'pulsar scrub start'; if the numbers keep growing, replace the disk",
   }));
   const all = [...status.problems, ...worn];
-  if (!all.length) return paragraph("Nothing. No node or disk needs your attention.");
   const steps = (action) => action.split("; ").map((step) => paragraph(withCommands(`${capital(step)}.`)));
+  const notes = status.notes.map(({ what, action }) =>
+    element("div", [paragraph(`Note: ${what}.`), ...steps(action)], { className: "unknown" }));
+  if (!all.length) return [paragraph("Nothing. No node or disk needs your attention."), ...notes];
   return all.map(({ level, what, action }) =>
-    element("div", [paragraph(state(level, capital(what))), ...steps(action)], { className: level }));
+    element("div", [paragraph(state(level, capital(what))), ...steps(action)], { className: level })).concat(notes);
 }
 
 function progress(status, tasks) {
@@ -126,8 +128,9 @@ function progress(status, tasks) {
 const plans = ({ leaving, drain }) => (leaving ? ", leaving" : drain ? `, ${drain}` : "");
 
 function nodeRow({ name, addr, up, leader, voter, ...node }, current) {
-  const text = (up ? "up" : "down") + plans(node) + (node.standby ? ", standby" : "");
   const labels = Object.entries(node.labels).map((pair) => pair.join("=")).join(" ");
+  const since = node.down_since_s ? ` since ${utc(1000 * node.down_since_s)} UTC${node.down_earlier ? " or earlier" : ""}` : "";
+  const text = (up ? "up" : "down") + since + plans(node) + (node.standby ? ", standby" : "");
   return [name, state(levelOf(up, current), text), addr, leader ? "leader" : voter ? "voter" : "", labels];
 }
 

@@ -3,6 +3,7 @@
 
 pub mod answer;
 pub mod check;
+pub mod downtimes;
 pub mod events;
 pub mod locks;
 pub mod losses;

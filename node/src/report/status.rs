@@ -8,6 +8,7 @@
 mod agreement;
 mod answers;
 mod blocked;
+mod hardware;
 mod lists;
 mod lost;
 mod outside;
@@ -19,9 +20,11 @@ pub mod stalls;
 
 pub use super::states::{CopyState, DiskState, ServiceState, Standing};
 pub use blocked::BlockedStatus;
+pub use hardware::{Hardware, SystemDisk};
 pub use services::{MemberStatus, PartitionStatus, ServiceKind, ServiceStatus};
 pub use snapshots::{ReplicaLag, SnapshotSummary};
 
+use crate::report::downtimes::Downtime;
 use answers::{can_heal_node, can_lose_domain, can_lose_node, data_safe, writes_accepted};
 use cluster::config::{Config, MemberState, MirrorInfo};
 use cluster::{Layer, MirrorId, NodeId, VecMap, VecSet, View};
@@ -80,6 +83,10 @@ pub struct Facts {
     pub stalled_s: u64,
     /// Each node's findings about its paths and its configuration.
     pub findings: VecMap<NodeId, cluster::node::Findings>,
+    /// Each node's findings about its machine.
+    pub hardware: VecMap<NodeId, Hardware>,
+    /// What all nodes know of those that are down.
+    pub downtimes: Vec<Downtime>,
     /// The program of each node that has answered.
     pub builds: VecMap<NodeId, Build>,
     /// The nodes after whose loss the cluster could not make all copies again, if this node knows
@@ -120,20 +127,19 @@ pub struct SpaceUse {
     pub size_bytes: u64,
     /// The part of `size_bytes` that is not free.
     pub used_bytes: u64,
+    /// The free bytes that the pool can give only when all nodes are up.
+    #[serde(default)]
+    pub away_bytes: u64,
 }
 
 impl SpaceUse {
-    pub(crate) fn of(
-        sld::Usage {
-            blocks,
-            free,
-            free_away,
-            ..
-        }: sld::Usage,
-    ) -> SpaceUse {
+    pub(crate) fn of(usage: sld::Usage) -> SpaceUse {
+        // A mirror that is merely late must not make the file system look full.
+        let away = if usage.is_partial { 0 } else { usage.free_away };
         SpaceUse {
-            size_bytes: blocks * BLOCK,
-            used_bytes: blocks.saturating_sub(free + free_away) * BLOCK,
+            size_bytes: usage.blocks * BLOCK,
+            used_bytes: usage.blocks.saturating_sub(usage.free + usage.free_away) * BLOCK,
+            away_bytes: away * BLOCK,
         }
     }
 
@@ -154,7 +160,7 @@ impl SpaceUse {
             0
         };
         self.size_bytes
-            .saturating_sub(self.used_bytes + for_removals)
+            .saturating_sub(self.used_bytes + self.away_bytes + for_removals)
             < self.size_bytes / 100
     }
 }
@@ -246,6 +252,12 @@ pub struct NodeStatus {
     pub addr: String,
     /// Whether it counts as alive in this epoch.
     pub up: bool,
+    /// Since when it is down, in seconds since 1970. Only a node of the majority reports that.
+    #[serde(default)]
+    pub down_since_s: Option<u64>,
+    /// Whether it may be down for longer, because no running daemon has seen it go.
+    #[serde(default)]
+    pub down_earlier: bool,
     /// Whether it votes on the configuration.
     pub voter: bool,
     /// Whether it is the Raft leader.
@@ -382,6 +394,9 @@ pub struct Status {
     pub can_lose_domain: BTreeMap<String, Answer>,
     /// The problems, worst first.
     pub problems: Vec<Problem>,
+    /// Risks that may be deliberate. Their level is `ok`, and they never make the report worse.
+    #[serde(default)]
+    pub notes: Vec<Problem>,
     /// The newest epoch that this node knows.
     pub epoch: u64,
     /// The epoch's last recovered layer: `none`, `cluster`, `mirror`, `sld`, `fs` (all done).
@@ -542,6 +557,7 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
             .map(|key| (key.clone(), can_lose_domain(config, key, &facts.quorums)))
             .collect(),
         problems: Vec::new(),
+        notes: Vec::new(),
         epoch: config.epoch.0,
         recovered: view.recovered,
         leader: facts.leader.map(|l| node_name(config, l)),
@@ -597,6 +613,7 @@ fn add_problems(status: &mut Status, view: &View, facts: &Facts, lost: &[MirrorI
 
     problems(view, facts, lost, &mut status.problems);
     agreement::describe(status, view, facts);
+    hardware::describe(status, config, facts);
     status
         .problems
         .extend(facts.losses.iter().map(lost::problem));
@@ -605,6 +622,7 @@ fn add_problems(status: &mut Status, view: &View, facts: &Facts, lost: &[MirrorI
     snapshots::add_problems(config, facts, &mut status.problems);
     reverted::add_problems(config, &mut status.problems);
 
+    outside::drop_unfinished(status);
     outside::drop_outdated(&mut status.problems);
     status
         .problems
@@ -662,6 +680,25 @@ mod tests {
     }
 
     #[test]
+    fn an_outdated_state_asks_for_no_mkfs() {
+        let mut config = three();
+        for fs in config.filesystems.values_mut() {
+            fs.formatted = false;
+        }
+        for lease_valid in [true, false] {
+            let s = assess(
+                &view(config.clone()),
+                &Facts {
+                    lease_valid,
+                    ..facts()
+                },
+            );
+            let asks = s.problems.iter().any(|p| p.code == "not_formatted");
+            assert_eq!(asks, lease_valid);
+        }
+    }
+
+    #[test]
     fn status_warns_of_full_file_systems() {
         for (used_bytes, codes) in [(990, &[][..]), (991, &["fs_full"])] {
             let space = [(
@@ -669,6 +706,7 @@ mod tests {
                 SpaceUse {
                     size_bytes: 1000,
                     used_bytes,
+                    away_bytes: 0,
                 },
             )]
             .into();

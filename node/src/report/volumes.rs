@@ -243,6 +243,7 @@ mod tests {
                 SpaceUse {
                     size_bytes: 1000,
                     used_bytes: 0,
+                    away_bytes: 0,
                 },
             )]
             .into();

@@ -11,6 +11,7 @@ use node::report::status::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal;
+use std::time::{Duration, UNIX_EPOCH};
 
 pub(crate) fn colour(level: Level, text: &str) -> String {
     let code = match level {
@@ -85,6 +86,11 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
         return lines.join("\n");
     }
 
+    for note in &status.notes {
+        lines.push(format!("\nnote: {}  [{}]", note.what, note.code));
+        lines.push(format!("  {}", note.action));
+    }
+
     lines.push(cluster_line(status));
     lines.push("\nnodes".into());
     lines.extend(status.nodes.iter().map(node_line));
@@ -151,11 +157,21 @@ fn plans_text(is_leaving: bool, drain: Option<&str>) -> String {
     }
 }
 
+fn down_text(node: &NodeStatus) -> String {
+    // The bound keeps a peer's wild clock within the years that a date can show.
+    let Some(Ok(since_s)) = node.down_since_s.map(u32::try_from) else {
+        return "down".into();
+    };
+    let since = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(since_s.into()));
+    let doubt = if node.down_earlier { " or earlier" } else { "" };
+    format!("down since {since}{doubt}")
+}
+
 fn node_line(node: &NodeStatus) -> String {
     let state = if node.up {
         colour(Level::Ok, "up")
     } else {
-        colour(Level::Bad, "down")
+        colour(Level::Bad, &down_text(node))
     };
     let role = role_of(node).map_or_else(String::new, |role| format!(", {role}"));
     let plans = plans_text(node.leaving, node.drain.as_deref());

@@ -13,7 +13,7 @@
 
 use super::bulk::Bulk;
 use super::frame::{Hello, encode};
-use super::{Line, Shared, channel_index, started};
+use super::{Line, Shared, channel_index, mtu, started};
 use crate::ids::NodeId;
 use crate::shell::meters;
 use crate::transport::{Channel, Message, Peer, Receipt};
@@ -55,6 +55,8 @@ pub(super) struct Link {
     pub(super) strides: AtomicU64,
     /// The bytes that streams have taken since `measure` last looked.
     pub(super) written: AtomicU64,
+    /// Whether the session uses QUIC because the path drops the large packets of TCP.
+    pub(super) is_narrow: AtomicBool,
 }
 
 impl Link {
@@ -325,7 +327,6 @@ async fn session(
     link: &Link,
     number: u64,
 ) -> io::Error {
-    // The hello carries this node's incarnation at the time when the stream opens.
     let opened = tokio::select! {
         biased;
         e = connection.closed() => return io::Error::other(e),
@@ -335,6 +336,31 @@ async fn session(
         Ok(s) => s,
         Err(e) => return e,
     };
+
+    let has_fallen_back = is_bulk(channel) && matches!(stream, Stream::Quic(_));
+    let repaired = mtu::until_repaired(connection.remote_address(), &link.is_narrow);
+    let why = tokio::select! {
+        biased;
+        why = send_all(shared, connection, channel, &mut stream, link, number) => why,
+        () = repaired, if has_fallen_back => {
+            stream.reset();
+            io::Error::other("the path carries large packets again, so the data returns to TCP")
+        }
+    };
+    link.is_narrow.store(false, Ordering::Relaxed);
+    why
+}
+
+/// Writes the hello and then the link's messages, until an error occurs.
+async fn send_all(
+    shared: &Weak<Shared>,
+    connection: &quinn::Connection,
+    channel: Channel,
+    stream: &mut Stream,
+    link: &Link,
+    number: u64,
+) -> io::Error {
+    // The hello carries this node's incarnation at the time when the stream opens.
     let (me, mut incarnation) = match shared.upgrade() {
         Some(s) => (s.me, s.incarnation.subscribe()),
         None => return io::Error::other("the daemon is shutting down"),

@@ -21,6 +21,7 @@ pub(crate) mod frame;
 mod link;
 mod measure;
 mod members;
+mod mtu;
 mod probe;
 mod records;
 mod sessions;
@@ -42,7 +43,7 @@ use crate::timing::Timing;
 use crate::transport::{
     Channel, Message, PathFault, Peer, PeerWatcher, Receipt, Receiver, Transport,
 };
-use crate::{BoxFuture, VecMap, watch};
+use crate::{BoxFuture, VecMap, VecSet, watch};
 use frame::Hello;
 use link::{Link, Links};
 use parking_lot::{Mutex, RwLock};
@@ -363,6 +364,16 @@ impl Transport for QuicTransport {
             .read()
             .iter()
             .filter_map(|(node, peer)| Some((*node, peer.path.fault()?)))
+            .collect()
+    }
+
+    fn narrow_paths(&self) -> VecSet<NodeId> {
+        let is_narrow = |link: &Arc<Link>| link.is_narrow.load(Ordering::Relaxed);
+        let peers = self.shared.peers.read();
+        peers
+            .iter()
+            .filter(|(_, peer)| peer.links.iter().any(is_narrow))
+            .map(|(node, _)| *node)
             .collect()
     }
 

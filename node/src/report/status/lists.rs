@@ -4,6 +4,7 @@ use super::{
     BLOCK, CopyState, CopyStatus, DiskState, DiskStatus, Facts, FsStatus, MirrorStatus, NodeStatus,
     node_name,
 };
+use crate::report::downtimes;
 use cluster::config::{Config, DiskHealth, Drainee, Member, MemberState, MirrorInfo};
 use cluster::ids::hex;
 use cluster::{DiskId, MirrorId, NodeId, VecMap};
@@ -18,11 +19,19 @@ fn drain_state(config: &Config, drainee: Drainee) -> String {
 }
 
 pub(super) fn nodes(config: &Config, facts: &Facts) -> Vec<NodeStatus> {
+    let known = if facts.lease_valid {
+        &facts.downtimes[..]
+    } else {
+        &[]
+    };
+    let downtime = |id: &NodeId| downtimes::best(known, config, *id);
     let one = |(id, n): (&NodeId, &cluster::config::NodeInfo)| NodeStatus {
         id: id.0,
         name: n.name.clone(),
         addr: n.addr.clone(),
         up: n.up,
+        down_since_s: downtime(id).map(|down| down.since_s),
+        down_earlier: downtime(id).is_some_and(|down| !down.was_seen),
         voter: n.voter,
         leader: facts.leader == Some(*id),
         incarnation: n.incarnation.0,

@@ -53,6 +53,22 @@ pub(super) fn describe(status: &mut Status, is_starting: bool, lost: Option<&Los
     status.problems.push(problem);
 }
 
+/// The last known state may show work that the cluster has finished since, so a node outside the
+/// majority gives no remedy for it.
+pub(super) fn drop_unfinished(status: &mut Status) {
+    const UNFINISHED: [&str; 5] = [
+        "not_formatted",
+        "copies_lacking",
+        "copies_not_spread",
+        "label_missing",
+        "few_voters",
+    ];
+    if !status.current {
+        let problems = &mut status.problems;
+        problems.retain(|problem| !UNFINISHED.contains(&&*problem.code));
+    }
+}
+
 /// With lost state, the configuration is outdated or empty. Its advice could remove a running node,
 /// so only local causes remain.
 pub(super) fn drop_outdated(problems: &mut Vec<Problem>) {

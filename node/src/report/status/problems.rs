@@ -312,6 +312,9 @@ fn of_filesystems(config: &Config, facts: &Facts, add: Add<'_>) {
             .fs_named(name)
             .and_then(|(fs, _)| config.limit_of(fs))
         {
+            _ if space.away_bytes > 0 => {
+                format!("bring back the nodes that are down, which have more space, or {remove}")
+            }
             Some(None) => format!("{remove}, or add disks ('pulsar disk add') or nodes"),
             Some(Some(_)) => format!(
                 "{remove}, raise the limit ('pulsar fs set {name} limit=SIZE'), or add disks"

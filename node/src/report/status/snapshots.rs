@@ -206,6 +206,7 @@ mod tests {
                 SpaceUse {
                     size_bytes: 1000,
                     used_bytes,
+                    away_bytes: 0,
                 },
             )]
             .into();

@@ -21,6 +21,7 @@ mod formats;
 mod guards;
 mod guests;
 mod handover;
+mod hardware;
 mod hiccups;
 mod identity;
 mod install;

@@ -1,0 +1,58 @@
+//! Looks at this machine's storage for `status`. Storage can hang, so `status` never waits for a
+//! look.
+//!
+//! Excludes: the judgement of the findings (`node::report::status`).
+
+use crate::disks::backing;
+use node::Node;
+use node::report::status::{Hardware, SystemDisk};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Weak;
+use std::time::Duration;
+use tokio::task::spawn_blocking;
+
+/// The interval between two looks.
+const LOOK: Duration = Duration::from_secs(1);
+
+/// Keeps a node's findings current, until the node stops.
+pub(crate) async fn follow(node: Weak<Node>, state_dir: PathBuf) -> Option<()> {
+    let mut known = BTreeMap::new();
+    let mut hardware = Hardware::default();
+    loop {
+        // An open disk stays on its storage.
+        let disks = node.upgrade()?.disk_paths();
+        if disks != known {
+            known.clone_from(&disks);
+            hardware = spawn_blocking(|| sort_disks(disks.into_values()))
+                .await
+                .ok()?;
+        }
+
+        let dir = state_dir.clone();
+        hardware.system_disk = spawn_blocking(move || system_disk(&dir)).await.ok()?;
+        node.upgrade()?.set_hardware(hardware.clone());
+        tokio::time::sleep(LOOK).await;
+    }
+}
+
+fn sort_disks(paths: impl Iterator<Item = String>) -> Hardware {
+    let mut hardware = Hardware::default();
+    for path in paths {
+        if backing::is_in_memory(Path::new(&path)) {
+            hardware.disks_in_memory.push(path);
+        } else {
+            hardware.has_lasting_disk = true;
+        }
+    }
+    hardware
+}
+
+fn system_disk(state_dir: &Path) -> Option<SystemDisk> {
+    let space = rustix::fs::statvfs(state_dir).ok()?;
+    Some(SystemDisk {
+        dir: state_dir.display().to_string(),
+        size_bytes: space.f_blocks.saturating_mul(space.f_frsize),
+        free_bytes: space.f_bavail.saturating_mul(space.f_frsize),
+    })
+}
