@@ -37,4 +37,8 @@ pub struct Used {
     pub objects: Vec<ObjectId>,
     /// The writes of the asking node that its disks have seen.
     pub completions: Vec<Completion>,
+    /// The regions among `objects` that it has not leased anew after the epoch. So it has allocated
+    /// no inode there whose token the asking node had.
+    #[serde(default)]
+    pub old_leases: Vec<ObjectId>,
 }

@@ -296,6 +296,7 @@ impl DiskShared {
             return 0;
         };
 
+        self.node.leases.lock().note(region);
         let id = (MirrorId(mirror), n);
         let mut state = self.state.lock();
         if let Some(is_done) = state

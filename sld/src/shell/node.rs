@@ -37,6 +37,8 @@ const TICK: Duration = Duration::from_millis(50);
 pub(super) const LEASE_POLL: Duration = Duration::from_millis(10);
 /// The maximum number of objects whose last use a node remembers.
 const USES_MAX: usize = 262_144;
+/// The maximum number of regions whose last lease a node remembers.
+const LEASES_MAX: usize = 4096;
 /// Maximum time that a shutdown takes to release the tokens.
 const GOODBYE: Duration = Duration::from_secs(5);
 
@@ -137,6 +139,8 @@ pub(super) struct Node {
     /// The objects that operations have used, and the regions in which they have allocated. No
     /// other lock is taken under this one.
     pub(super) uses: Mutex<History<ObjectId>>,
+    /// The regions whose leases have begun, or were renewed. No other lock is taken under this one.
+    pub(super) leases: Mutex<History<ObjectId>>,
     tasks: Mutex<Option<JoinSet<()>>>,
     stopped: watch::Sender<bool>,
 }
@@ -568,6 +572,7 @@ impl Node {
                 self.step_state(|s, now, step| {
                     if v.member {
                         self.uses.lock().begin_epoch(v.epoch());
+                        self.leases.lock().begin_epoch(v.epoch());
                     }
                     s.view(now, &v, step);
                 });
@@ -643,6 +648,7 @@ impl Sld {
                 courtesy: Courtesy::default(),
             }),
             uses: Mutex::new(History::new(USES_MAX)),
+            leases: Mutex::new(History::new(LEASES_MAX)),
             transport: cluster.transport(),
             cluster,
             mirrors,
@@ -759,7 +765,18 @@ impl Sld {
             .uses
             .lock()
             .among(question.objects.iter(), question.epoch)?;
+
+        let renewed = self
+            .node
+            .leases
+            .lock()
+            .among(objects.iter(), question.epoch);
+        let is_old_lease = |object: &ObjectId| {
+            matches!(object, ObjectId::Region(..))
+                && renewed.as_ref().is_some_and(|all| !all.contains(object))
+        };
         Some(Used {
+            old_leases: objects.iter().copied().filter(is_old_lease).collect(),
             objects,
             completions: self.node.mirrors.completions(question.node),
         })

@@ -431,6 +431,7 @@ impl Returning<'_> {
             .collect();
         let node = self.node.cluster.local();
         let mut used = BTreeSet::new();
+        let mut leased_anew = BTreeSet::new();
         let own = self.node.mirrors.completions(node);
         let absent = before.life_of(node).1..self.config().life_of(node).1;
         let is_known = |seen: &Completion| {
@@ -457,6 +458,8 @@ impl Returning<'_> {
                 if !answer.completions.iter().all(is_known) {
                     return Err(Forfeit::OldMemory);
                 }
+                let is_new = |object: &ObjectId| !answer.old_leases.contains(object);
+                leased_anew.extend(answer.objects.iter().copied().filter(is_new));
                 used.extend(answer.objects);
             }
 
@@ -471,7 +474,7 @@ impl Returning<'_> {
                     set.objects.retain(|object| !used.contains(object));
                 }
             }
-            let is_used = |set: &mut TiedSet| set.needs().any(|object| used.contains(&object));
+            let is_used = |set: &mut TiedSet| set.conflicts_with(&used, &leased_anew);
             let forfeited = Vec::from_iter(sets.extract_if(.., is_used));
             proof.forfeit(Forfeit::Used, &forfeited);
             !sets.is_empty()

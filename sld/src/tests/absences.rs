@@ -454,6 +454,40 @@ async fn a_surviving_removal_is_no_loss() {
     );
 }
 
+/// Only a new lease shows the freed inode to another node.
+#[tokio::test(start_paused = true)]
+async fn only_new_leases_cost_a_removal() {
+    for is_new_lease in [false, true] {
+        let scene = Scene::new(4).await;
+        let disk = scene.world.disk(1);
+        let other = scene.world.disk(2);
+        let [dir] = scene.files().await;
+        let file = create(&other, 0).await;
+        other.flush(&[FlushTarget::All]).await.unwrap();
+        let mut removal = one(write(inode(dir), dir, 7, vec![]));
+        removal.writes.push(Write {
+            content: Content::Free,
+            ..write(inode(file), file, 0, vec![])
+        });
+        scene.commit(removal).await;
+
+        tokio::spawn(async move { disk.flush(&[FlushTarget::Block(file)]).await });
+        let groups = scene.world.store.groups();
+        while scene.world.store.groups() == groups {
+            tokio::task::yield_now().await;
+            tokio::time::advance(Duration::from_micros(1)).await;
+        }
+        scene.world.store.kill_after_writes(ABSENT);
+        scene.depart().await;
+
+        create(&other, 0).await;
+        if is_new_lease {
+            while other.alloc(Use::Meta, Some(file), REGION).await.is_ok() {}
+        }
+        assert_eq!(scene.come_back().await.dropped, usize::from(is_new_lease));
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn without_proof_the_node_keeps_nothing() {
     for why in [

@@ -31,17 +31,26 @@ pub struct TiedSet {
 }
 
 impl TiedSet {
-    /// All that no other node may have used.
+    /// All whose use by another node can cost the set.
     pub fn needs(&self) -> impl Iterator<Item = ObjectId> {
-        self.objects
-            .iter()
-            .chain(&self.allocates_in)
-            .copied()
-            .chain(
-                self.freed
-                    .iter()
-                    .filter_map(|inode| region_of_object(*inode)),
-            )
+        let own = self.objects.iter().chain(&self.allocates_in).copied();
+        own.chain(self.frees_in())
+    }
+
+    /// Whether the uses of other nodes cost the set. `leased_anew` has the used regions in which
+    /// they may have found its freed inodes.
+    pub fn conflicts_with(
+        &self,
+        used: &BTreeSet<ObjectId>,
+        leased_anew: &BTreeSet<ObjectId>,
+    ) -> bool {
+        !self.objects.is_disjoint(used)
+            || !self.allocates_in.is_disjoint(used)
+            || self.frees_in().any(|region| leased_anew.contains(&region))
+    }
+
+    fn frees_in(&self) -> impl Iterator<Item = ObjectId> {
+        self.freed.iter().copied().filter_map(region_of_object)
     }
 }
 
