@@ -118,8 +118,8 @@ impl Request {
 pub(crate) enum Answer {
     Welcome(Box<Welcome>),
     Refused(String),
-    /// The configuration without its sections.
-    Config(Box<Config>),
+    /// The configuration, and its encoded sections.
+    Config(Box<Config>, Vec<u8>),
     /// The member is outside the majority, so its configuration may be old.
     CutOff,
 }
@@ -288,7 +288,10 @@ fn show_config(cluster: &ClusterNode, token: &[u8; 32]) -> Answer {
     {
         return Answer::Refused("the token is used up".into());
     }
-    Answer::Config(Box::new(config))
+    match config.append_sections(Vec::new()) {
+        Ok(sections) => Answer::Config(Box::new(config), sections),
+        Err(e) => Answer::Refused(format!("cannot encode the configuration: {e}")),
+    }
 }
 
 /// Adds the next step to a refusal, if a dead node has the name or the address.
@@ -438,15 +441,18 @@ pub async fn join_as(
     Ok(node)
 }
 
-/// Asks for the current configuration, without its sections. Changes nothing.
+/// Asks for the current configuration. Changes nothing.
 ///
 /// # Errors
 /// If no member of the majority can be reached, or it refuses.
 pub async fn fetch_config(token: &JoinToken) -> Result<Config, JoinError> {
-    match ask_any(token, &()).await? {
-        Answer::Config(config) => Ok(*config),
-        _ => Err(JoinError::Unexpected),
-    }
+    let Answer::Config(mut config, sections) = ask_any(token, &()).await? else {
+        return Err(JoinError::Unexpected);
+    };
+    config
+        .read_sections(&sections)
+        .map_err(|_| JoinError::Unexpected)?;
+    Ok(*config)
 }
 
 /// Asks the members that the token names, until one answers.

@@ -50,6 +50,12 @@ pub fn judge(config: &Config, cluster: [u8; 16], uuid: [u8; 16]) -> Verdict {
             .into()
     };
 
+    if config.rollbacks.held.keys().any(|(_, held)| held == id) {
+        return Verdict::Never(format!(
+            "it is {which}, and may have writes that a restore has taken from the other disks. \
+             {advice}"
+        ));
+    }
     for mirror in config.mirrors.values() {
         if depends_on(config, mirror, *id) {
             let fs = config
@@ -73,4 +79,32 @@ fn depends_on(config: &Config, mirror: &MirrorInfo, disk: DiskId) -> bool {
     };
     let has_copy = mirror.members.iter().any(|copy| copy.disk == disk);
     has_copy && !mirror.members.iter().any(is_substitute)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cluster::config::HeldCopy;
+    use cluster::{MirrorId, NodeId};
+
+    fn may_erase_the_third(config: &Config) -> bool {
+        !matches!(judge(config, config.cluster, [3; 16]), Verdict::Never(_))
+    }
+
+    #[test]
+    fn copies_on_dead_nodes_are_no_substitutes() {
+        let mut config = node::testing::three();
+        config.nodes.get_mut(&NodeId(3)).unwrap().up = false;
+        assert!(may_erase_the_third(&config));
+        config.nodes.get_mut(&NodeId(2)).unwrap().up = false;
+        assert!(!may_erase_the_third(&config));
+    }
+
+    #[test]
+    fn a_copy_that_is_ahead_stays() {
+        let mut config = node::testing::three();
+        let copy = (MirrorId(3), DiskId(3));
+        config.rollbacks.held.insert(copy, HeldCopy::Ahead);
+        assert!(!may_erase_the_third(&config));
+    }
 }
