@@ -10,6 +10,7 @@
 //! - `units` restarts the systemd units whose programs a loss has blocked.
 
 pub mod address;
+pub mod clones;
 mod commands;
 mod connection_limit;
 mod consent;

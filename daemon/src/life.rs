@@ -9,7 +9,7 @@ use crate::commands::Commands;
 use crate::control::server::Server;
 use crate::mounts::{descriptors, restart};
 use crate::settings::Settings;
-use crate::watchdog;
+use crate::{clones, watchdog};
 use cluster::Cluster;
 use consensus::raft::Quorum;
 use consensus::shell::driver::ClusterNode;
@@ -181,6 +181,7 @@ async fn live(
     commit: &'static str,
     inherited: std::io::Result<restart::Inherited>,
 ) -> Outcome<()> {
+    clones::check(&settings.state_dir)?;
     let mut signals = Signals::catch()?;
     let Some(daemon) = start::start(config, settings, commit, inherited, &mut signals).await?
     else {
@@ -197,6 +198,7 @@ impl Daemon {
     async fn run(&self, signals: &mut Signals, serving: impl Future<Output = ()>) -> Cause {
         let mut stopped = self.stopped.clone();
         let mut removed = self.running.transport.removed();
+        let mut original = self.running.transport.original();
         let mut failure = self.running.cluster.failure();
         tokio::select! {
             biased;
@@ -210,6 +212,11 @@ impl Daemon {
                      ('pulsar node remove')"
                 );
                 Cause::Left
+            }
+            _ = original.wait_for(Option::is_some) => {
+                let address = original.borrow().clone().unwrap_or_default();
+                let name = &self.running.identity.name;
+                Cause::Failed(clones::note(&self.settings.state_dir, name, &address))
             }
             _ = failure.wait_for(Option::is_some) => {
                 let why = failure.borrow().clone().unwrap_or_default();

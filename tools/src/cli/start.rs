@@ -34,6 +34,7 @@ pub(super) fn run(place: &Place) -> Outcome<u8> {
 
     if let Ok(settings) = Settings::load(&file) {
         wait_for_mounts(place, &settings);
+        daemon::clones::check(&settings.state_dir)?;
     }
     warn_of_setup(place);
     Ok(0)

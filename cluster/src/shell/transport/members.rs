@@ -11,7 +11,7 @@
 //! - Nodes that joined with an earlier release register their keys when they start. Until then,
 //!   other nodes accept them only with a certificate from the old authority.
 
-use super::{Line, Shared, probe, tls};
+use super::{Line, Shared, places, probe, tls};
 use crate::ids::NodeId;
 use crate::member_list::{MemberList, Standing};
 use rustls_pki_types::CertificateDer;
@@ -72,6 +72,7 @@ impl Shared {
         };
 
         self.sessions.close(node);
+        self.places.lock().remove(&node);
         peer.redial.notify_waiters();
         for link in &peer.links {
             link.stir();
@@ -159,7 +160,11 @@ impl Shared {
         }
 
         let Err((code, why)) = verdict else {
+            // Only a member sends bulk data, and a clone never becomes one.
             if let Some(connection) = connection {
+                if !shared.takes_place(node, connection).await {
+                    return false;
+                }
                 shared.note_caller(node, connection.remote_address());
             }
             return true;
@@ -215,11 +220,17 @@ impl Shared {
         postcard::from_bytes(&bytes).map_err(io::Error::other)
     }
 
-    /// Checks whether the peer closed a connection because this node was removed.
+    /// Checks whether the peer closed a connection because this node was removed, or is a clone.
     pub(super) fn note_end(&self, connection: &quinn::Connection) {
-        if let Some(quinn::ConnectionError::ApplicationClosed(close)) = connection.close_reason()
-            && close.error_code == REMOVED.into()
-        {
+        let Some(quinn::ConnectionError::ApplicationClosed(close)) = connection.close_reason()
+        else {
+            return;
+        };
+        if close.error_code == places::CLONE.into() {
+            let original = String::from_utf8_lossy(&close.reason).into_owned();
+            self.original.send_replace(Some(original));
+        }
+        if close.error_code == REMOVED.into() {
             self.removed.send_replace(true);
         }
     }

@@ -22,6 +22,7 @@ mod link;
 mod measure;
 mod members;
 mod mtu;
+mod places;
 mod probe;
 mod records;
 mod sessions;
@@ -169,6 +170,9 @@ pub(crate) struct Shared {
     asking: tokio::sync::Mutex<()>,
     /// Whether this node knows that the cluster has removed it.
     removed: watch::Sender<bool>,
+    /// The address at which this node runs already, if a peer has refused this process as a clone.
+    original: watch::Sender<Option<String>>,
+    places: Mutex<VecMap<NodeId, places::Place>>,
     receivers: watch::Sender<Receivers>,
     /// The number of the last incoming session.
     last_session: AtomicU64,
@@ -240,6 +244,8 @@ impl QuicTransport {
                 is_configured: watch::Sender::new(false),
                 asking: tokio::sync::Mutex::default(),
                 removed: watch::Sender::new(false),
+                original: watch::Sender::new(None),
+                places: Mutex::default(),
                 receivers: watch::Sender::new(Receivers::default()),
                 last_session: AtomicU64::new(1),
                 sessions: Sessions::default(),
@@ -284,6 +290,12 @@ impl QuicTransport {
     #[must_use]
     pub fn removed(&self) -> watch::Receiver<bool> {
         self.shared.removed.subscribe()
+    }
+
+    /// Gets the address at which this node runs already, when a peer refuses it as a clone.
+    #[must_use]
+    pub fn original(&self) -> watch::Receiver<Option<String>> {
+        self.shared.original.subscribe()
     }
 
     /// Ends all tasks and connections, and releases the address. Waits briefly until the peers are
