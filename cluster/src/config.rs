@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - `epoch` grows by exactly one with every applied command that changes membership or an in-sync
-//!   set.
+//!   set. Only `NodeRejoin` skips epochs.
 //! - A mirror always has at least one in-sync member. The last one is never dropped, even when its
 //!   node is down.
 //! - The members of a mirror are on different nodes. Only a member that is moving may share its
@@ -39,6 +39,7 @@ mod level;
 mod moves;
 mod nodes;
 mod pool;
+mod rejoin;
 mod release;
 mod replay;
 mod retention;
@@ -60,6 +61,7 @@ pub use labels::Placement;
 pub use level::Level;
 pub use pool::{Drains, Pool, PoolCommand};
 pub(crate) use pool::{REGION, capacity};
+pub use rejoin::UsedNumbers;
 pub(crate) use replay::layout::{AREA_REGIONS_MAX, free_space_on};
 pub use retention::{Expiry, Retention, RetentionCommand, Work};
 pub use revisions::{Rank, Revisions};

@@ -109,6 +109,21 @@ pub struct Findings {
     /// nodes causes that.
     #[serde(default)]
     pub rival: Option<NodeId>,
+    /// The peers that have committed other changes than this node. Only the node itself reports
+    /// them.
+    #[serde(skip)]
+    pub split: Vec<OtherSide>,
+}
+
+/// A peer with another history of the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OtherSide {
+    /// The peer.
+    pub node: NodeId,
+    /// The last epoch of its history.
+    pub epoch: Epoch,
+    /// Whether its side has a leader, and so a majority.
+    pub has_leader: bool,
 }
 
 /// Nodes have lost their Raft state, and no majority readmits them. It names the nodes, because
@@ -135,7 +150,8 @@ pub enum Obstacle {
     Stores(Vec<String>),
     /// A disk is missing, or knows another configuration than the rest.
     DisksDiffer,
-    /// The cluster runs, but this node's log lacks entries that it has acknowledged.
+    /// The cluster runs, but this node's log lacks entries that it has acknowledged. A leader of
+    /// version 1.0.0-rc.1 does not send them again.
     OldLog,
 }
 

@@ -38,8 +38,10 @@
 //! `store::MemoryStore` that outlives the node. `raft::bootstrap` fills the store of the first
 //! node. Joining nodes start with an empty one.
 
+mod history;
 pub mod machine;
 pub mod membership;
+mod pulses;
 pub mod raft;
 pub mod shell;
 pub mod store;

@@ -8,10 +8,11 @@
 //!
 //! Excludes: how nodes agree on the order of requests (`raft`).
 
+use crate::history::History;
 use cluster::VecMap;
 use cluster::config::stored::Config2;
-use cluster::config::{Applied, Command, Config};
-use cluster::ids::{Incarnation, NodeId};
+use cluster::config::{Applied, Command, Config, Level};
+use cluster::ids::{Epoch, Incarnation, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -46,6 +47,9 @@ pub struct Machine {
     /// The configuration after the last applied request.
     pub config: Config,
     answers: VecMap<NodeId, Answers>,
+    /// Its encoding precedes the rest, and has a feature bit.
+    #[serde(skip)]
+    pub(crate) history: History,
 }
 
 /// The stored replies to one node.
@@ -62,7 +66,7 @@ impl Machine {
     pub fn new(config: Config) -> Self {
         Machine {
             config,
-            answers: VecMap::new(),
+            ..Machine::default()
         }
     }
 
@@ -72,6 +76,7 @@ impl Machine {
         Ok(Machine {
             config: config.into(),
             answers,
+            history: History::default(),
         })
     }
 
@@ -105,6 +110,23 @@ impl Machine {
             }
         }
         Some(applied)
+    }
+
+    /// Adds an applied entry to the history. `before` is the epoch before that entry.
+    pub(crate) fn record(&mut self, index: u64, term: u64, data: &[u8], before: Epoch) {
+        if self.config.level >= Level::MACHINES {
+            let begins_epoch = self.config.epoch != before;
+            self.history.record(index, term, data, begins_epoch);
+        }
+    }
+
+    /// The run and the number of a node's last request. Only a request above these is new.
+    pub(crate) fn last_request(&self, origin: NodeId) -> (Incarnation, u64) {
+        let Some(answers) = self.answers.get(&origin) else {
+            return (Incarnation(0), 0);
+        };
+        let last = answers.known.keys().next_back().unwrap_or(&answers.floor);
+        (answers.life, *last)
     }
 
     /// The reply to a request, if it was applied and its reply is still stored.

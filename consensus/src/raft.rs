@@ -18,11 +18,14 @@
 
 mod log;
 pub mod lost;
+pub(crate) mod past;
 pub mod refound;
 pub(crate) mod shape;
 mod voters;
 
+use crate::history::History;
 use crate::machine::{Machine, Request};
+use crate::pulses::Pulse;
 use crate::store::{Batch, Hard, Saved, SnapshotData, Voters};
 use bytes::Bytes;
 use cluster::VecMap;
@@ -32,6 +35,7 @@ use cluster::node::Digest;
 use cluster::prng::Prng;
 use log::{Log, from_conf_state, from_entry, from_snapshot, hard, to_snapshot};
 use lost::{OnDisks, Report};
+use past::{Comparison, Peers};
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChange, ConfChangeV2, Entry, EntryType, Message, MessageType};
 use raft::{RawNode, SnapshotStatus, StateRole};
@@ -64,6 +68,10 @@ pub enum RaftWire {
     Report(Report),
     /// Asks for a `Report`.
     Inquiry,
+    /// Compares the histories of two nodes. This message and the next need `Level::MACHINES`.
+    Compare(Comparison),
+    /// Tells the receiver what the sender remembers of it.
+    Pulse(Pulse),
 }
 
 /// The state of Raft that the rest of the node needs.
@@ -151,6 +159,10 @@ pub struct RaftCore {
     snapshot_due: bool,
     /// Whether the leader's last heartbeat has counted on entries that this node lacks.
     pub(crate) lacks_entries: bool,
+    /// Whether the leader knows this node by another Raft state, such as one that began after the
+    /// backup from which this one comes.
+    is_misnamed: bool,
+    peers: Peers,
     /// The last node that has sent a heartbeat although it is down and cannot be the leader of this
     /// log.
     pub(crate) other_leader: Option<NodeId>,
@@ -217,6 +229,8 @@ impl RaftCore {
             rng: Prng::new(seed ^ u64::from(me.0).wrapping_mul(0x9e37_79b9)),
             patience: 0,
             lacks_entries: false,
+            is_misnamed: false,
+            peers: Peers::default(),
             other_leader: None,
             // After a start there is usually no leader. If there is one, the other nodes refuse
             // their votes.
@@ -243,13 +257,14 @@ impl RaftCore {
         self.raw.raft.raft_log.applied
     }
 
-    /// The command that makes this node a new voter, if the configuration lists an earlier Raft
+    /// The command that makes this node a new voter, if the configuration lists another Raft
     /// state of it.
     #[must_use]
     pub fn reintroduction(&self) -> Option<Command> {
         let id = self.raw.raft.id;
         let is_first = id == voter(node(id), 0);
-        (!is_first && !is_current(id, &self.machine.config)).then(|| Command::MemoryLost {
+        let is_new = !is_first && !is_current(id, &self.machine.config);
+        (is_new || self.is_misnamed).then(|| Command::MemoryLost {
             node: node(id),
             memory: (id >> 32) as u32,
         })
@@ -307,9 +322,11 @@ impl RaftCore {
 
     /// Advances the time by one tick.
     pub fn tick(&mut self) {
+        self.tick_comparisons();
         let raft = &self.raw.raft;
         let waits = raft.state != StateRole::Leader
             && raft.promotable()
+            && !self.awaits_state()
             && raft.election_elapsed as u64 + 1 >= self.patience;
         if waits {
             self.campaign();
@@ -394,31 +411,18 @@ impl RaftCore {
             self.other_leader = Some(from);
         }
 
-        if message.to != self.raw.raft.id {
-            // The message is for an earlier Raft state of this node, which is lost.
-            return;
-        }
+        self.screen(from, message);
+    }
 
-        let last = self.raw.raft.raft_log.last_index();
-        if is_heartbeat {
-            self.lacks_entries = message.commit > last;
-        }
-        if is_heartbeat && self.lacks_entries {
-            // The crate would panic. The message shows that this node has lost entries that it had
-            // acknowledged.
-            tracing::error!(
-                "the leader {from} expects log entry {}, but this node's log ends at {last}; stop \
-                 pulsard, delete raft.redb in its state directory, and start it",
-                message.commit
-            );
-            return;
-        }
-
+    /// Passes a message that is safe for it to the crate.
+    fn deliver(&mut self, message: Message) {
+        let from = node(message.from);
         if let Err(e) = self.raw.step(message) {
             tracing::debug!("ignored a raft message from {from}: {e}");
         }
         if self.raw.raft.leader_id != raft::INVALID_ID {
             self.hurried = 0;
+            self.is_misnamed = false;
         }
     }
 
@@ -519,10 +523,12 @@ impl RaftCore {
 
     /// The next piece of work, if there is any.
     pub fn poll(&mut self) -> Option<Work> {
-        if !self.outbox.is_empty() {
+        if !self.outbox.is_empty() || !self.peers.outbox.is_empty() {
+            let mut send = std::mem::take(&mut self.peers.outbox);
             let messages = std::mem::take(&mut self.outbox);
+            send.extend(self.outgoing(messages));
             return Some(Work {
-                send: self.outgoing(messages),
+                send,
                 ..Work::default()
             });
         }
@@ -555,6 +561,8 @@ impl RaftCore {
         if let Some(work) = self.snapshot() {
             return Some(work);
         }
+
+        self.take_offer();
 
         // Only a leader continues while a batch is being made durable. The messages of other nodes
         // promise that it is durable.
@@ -668,14 +676,36 @@ impl RaftCore {
     fn apply_committed(&mut self) -> Work {
         let mut work = Work::default();
         while let Some(entry) = self.committed.pop_front() {
+            let before = self.machine.config.epoch;
             if let Err(e) = self.apply(&entry, &mut work) {
                 work.unknown = Some(format!("change {} of the configuration: {e}", entry.index));
                 self.committed.push_front(entry);
                 break;
             }
+            self.machine
+                .record(entry.index, entry.term, &entry.data, before);
             self.raw.advance_apply_to(entry.index);
         }
         work
+    }
+
+    /// Whether the crate has a snapshot that has not replaced the machine yet.
+    fn is_restoring(&self) -> bool {
+        self.applied() + 1 < self.raw.raft.raft_log.first_index()
+    }
+
+    /// The state after the last applied entry.
+    fn applied_state(&self) -> Option<SnapshotData> {
+        if self.is_restoring() {
+            return None;
+        }
+        let index = self.applied();
+        Some(SnapshotData {
+            index,
+            term: raft::Storage::term(self.raw.store(), index).ok()?,
+            voters: from_conf_state(&self.raw.raft.prs().conf().to_conf_state()),
+            machine: encode_machine(&self.machine)?,
+        })
     }
 
     fn snapshot(&mut self) -> Option<Work> {
@@ -686,16 +716,8 @@ impl RaftCore {
             return None;
         }
 
-        let machine = encode_machine(&self.machine)?;
+        let snapshot = self.applied_state()?;
         let log = self.raw.store();
-        let term = raft::Storage::term(log, applied).ok()?;
-        let voters = from_conf_state(&self.raw.raft.prs().conf().to_conf_state());
-        let snapshot = SnapshotData {
-            index: applied,
-            term,
-            voters,
-            machine,
-        };
         let compact_to = applied
             .saturating_sub(TRAILING_ENTRIES)
             .max(log.compacted.0);
@@ -770,7 +792,8 @@ impl RaftCore {
     /// follower rejects the next append and the leader sends another snapshot.
     fn outgoing(&mut self, messages: Vec<Message>) -> Vec<(NodeId, RaftWire)> {
         let mut out = Vec::with_capacity(messages.len());
-        for message in messages {
+        for mut message in messages {
+            self.add_stamp(&mut message);
             let to = message.to;
             match message.write_to_bytes() {
                 Ok(bytes) => out.push((node(to), RaftWire::Raft(bytes.into()))),
@@ -844,7 +867,9 @@ const FEATURES: [Level; 4] = [
     Level::SAFEGUARDS,
     Level::PLANNER,
 ];
-const FEATURES_KNOWN: u64 = (1 << FEATURES.len()) - 1;
+/// The feature bit of a state that begins with its history.
+const HAS_HISTORY: u64 = 1 << FEATURES.len();
+const FEATURES_KNOWN: u64 = HAS_HISTORY | (HAS_HISTORY - 1);
 
 pub(crate) fn encode_machine(machine: &Machine) -> Option<Vec<u8>> {
     let mut bytes = vec![MACHINE_VERSION];
@@ -852,7 +877,14 @@ pub(crate) fn encode_machine(machine: &Machine) -> Option<Vec<u8>> {
         .iter()
         .filter(|level| machine.config.level >= **level)
         .count();
-    bytes.extend_from_slice(&((1u64 << reached) - 1).to_le_bytes());
+    let levels = (1u64 << reached) - 1;
+    if machine.history == History::default() {
+        bytes.extend_from_slice(&levels.to_le_bytes());
+    } else {
+        bytes.extend_from_slice(&(levels | HAS_HISTORY).to_le_bytes());
+        bytes = postcard::to_extend(&machine.history, bytes).ok()?;
+    }
+
     let encoded =
         postcard::to_extend(machine, bytes).and_then(|bytes| machine.config.append_sections(bytes));
     encoded
@@ -894,6 +926,12 @@ pub(crate) fn decode_machine(bytes: &[u8]) -> Result<Machine, RaftError> {
         )));
     }
 
+    let (history, body) = if features & HAS_HISTORY == 0 {
+        (History::default(), body)
+    } else {
+        postcard::take_from_bytes(body).map_err(|e| RaftError(e.to_string()))?
+    };
+
     let with_sections =
         |(mut machine, rest): (Machine, _)| machine.config.read_sections(rest).map(|()| machine);
     let machine = if *version < 3 {
@@ -905,7 +943,10 @@ pub(crate) fn decode_machine(bytes: &[u8]) -> Result<Machine, RaftError> {
         machine if machine.config.level > Level::OWN => Err(RaftError(
             "a newer program has written it; use that one".into(),
         )),
-        machine => Ok(machine),
+        mut machine => {
+            machine.history = history;
+            Ok(machine)
+        }
     }
 }
 

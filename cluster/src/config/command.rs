@@ -1,8 +1,8 @@
 //! The commands that the replicated log holds, and the entry to their effects.
 
 use super::{
-    Config, DiskHealth, JoinTokenInfo, NextIds, NodeInfo, PoolCommand, Succession, Waste,
-    check_name, refuse,
+    Config, DiskHealth, JoinTokenInfo, NextIds, NodeInfo, PoolCommand, Succession, UsedNumbers,
+    Waste, check_name, refuse,
 };
 use crate::ids::{DiskId, Epoch, FsId, Incarnation, MirrorId, NodeId};
 use serde::{Deserialize, Serialize};
@@ -273,6 +273,16 @@ pub enum Command {
         /// blake3 of the token's secret.
         token: [u8; 32],
     },
+    /// Like [`Command::MemoryLost`], for a node that has given up another history of this cluster.
+    /// Begins a new epoch, in which its disks start afresh. It needs `Level::MACHINES`.
+    NodeRejoin {
+        /// The node that returns.
+        node: NodeId,
+        /// The id of its new Raft state.
+        memory: u32,
+        /// The numbers that the other history has used.
+        used: UsedNumbers,
+    },
 }
 
 impl Command {
@@ -428,6 +438,7 @@ impl Config {
                 token,
             } => self.node_succeed(claim, name, addr, *key, token),
             Command::NodeKey { node, key } => self.node_key(*node, *key),
+            Command::NodeRejoin { node, memory, used } => self.node_rejoin(*node, *memory, *used),
             Command::MemoryLost { node, memory } => {
                 self.nodes
                     .get_mut(node)

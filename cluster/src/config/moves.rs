@@ -246,7 +246,7 @@ impl Config {
     }
 
     /// Declares the outdated copy on `disk` to be the current one.
-    fn promote(&mut self, mirror: MirrorId, disk: DiskId) {
+    pub(super) fn promote(&mut self, mirror: MirrorId, disk: DiskId) {
         self.note_reverted(mirror);
         let Some(info) = self.mirrors.get_mut(&mirror) else {
             return;

@@ -14,7 +14,7 @@
 
 use super::digest;
 use cluster::VecMap;
-use cluster::config::{Config, Rank};
+use cluster::config::{Config, Rank, UsedNumbers};
 use cluster::ids::{Epoch, MirrorId, NodeId};
 use cluster::node::{LostState, Obstacle};
 use serde::{Deserialize, Serialize};
@@ -29,6 +29,8 @@ pub struct OnDisks {
     /// has recorded it.
     pub epoch: Epoch,
     copies: VecMap<[u8; 16], DiskCopy>,
+    /// The numbers that they have used, if the administrator has given their history up.
+    pub(crate) given_up: Option<UsedNumbers>,
 }
 
 /// The configuration on one disk.
@@ -44,6 +46,18 @@ fn hash(config: &Config) -> Option<[u8; 16]> {
 }
 
 impl OnDisks {
+    /// Notes that the administrator has given up the history of all these disks. The node then
+    /// rejoins without its copies, and the cluster never continues from their configuration.
+    pub fn give_up(&mut self) {
+        let config = self.config.clone().unwrap_or_default();
+        self.copies.clear();
+        self.given_up = Some(UsedNumbers {
+            epoch: self.epoch.max(config.epoch),
+            revisions: u32::try_from(config.revisions.count).unwrap_or(u32::MAX),
+            next_mirror: config.next.mirror,
+        });
+    }
+
     /// Adds a disk, with the last epoch and the newest mirror that its label names.
     pub fn add(&mut self, uuid: [u8; 16], epoch: Epoch, mirror: MirrorId, config: Option<Config>) {
         self.epoch = self.epoch.max(epoch);

@@ -124,10 +124,17 @@ fn machine(saved: &Saved) -> Result<Machine, RaftError> {
         .entries
         .iter()
         .filter(|entry| entry.index > saved.snapshot.index);
-    for entry in later.filter(|entry| entry.kind == EntryKind::Normal && !entry.data.is_empty()) {
-        let request: Request =
-            postcard::from_bytes(&entry.data).map_err(|e| RaftError(e.to_string()))?;
-        machine.apply(&request);
+    for entry in later {
+        let before = machine.config.epoch;
+        if entry.kind == EntryKind::Normal && !entry.data.is_empty() {
+            let request: Request =
+                postcard::from_bytes(&entry.data).map_err(|e| RaftError(e.to_string()))?;
+            machine.apply(&request);
+        }
+        // Another leader may have replaced the later entries, which is no fork.
+        if entry.index <= saved.hard.commit {
+            machine.record(entry.index, entry.term, &entry.data, before);
+        }
     }
     Ok(machine)
 }
@@ -163,6 +170,7 @@ pub fn refound(saved: &Saved, me: NodeId) -> Result<Batch, RaftError> {
         .max(saved.snapshot.index);
     let index = last + LEAP;
     let term = saved.hard.term + LEAP;
+    machine.history.leap(index, term, &me.0.to_le_bytes());
     let machine =
         encode_machine(&machine).ok_or_else(|| RaftError("it cannot be written".into()))?;
     let voters = Voters {

@@ -1,6 +1,7 @@
 //! Cores of several nodes joined by a perfect network: elections, crashes, slow disks, snapshots.
 
 mod encoding;
+mod past;
 
 use super::*;
 use cluster::config::Command;
@@ -44,8 +45,12 @@ fn first_config() -> Config {
 
 impl Net {
     fn new() -> Net {
+        Net::with(first_config())
+    }
+
+    fn with(config: Config) -> Net {
         let mut saved = Saved::default();
-        saved.apply(bootstrap(first_config(), NodeId(1)));
+        saved.apply(bootstrap(config, NodeId(1)));
         let stores = BTreeMap::from([(1, saved)]);
         let mut net = Net {
             slow: None,
@@ -114,13 +119,13 @@ impl Net {
                 {
                     continue;
                 }
-                if let RaftWire::Raft(bytes) = wire {
-                    self.cores
-                        .get_mut(&to.0)
-                        .unwrap()
-                        .step(NodeId(from), &bytes);
-                    self.work(to.0);
+                let core = self.cores.get_mut(&to.0).unwrap();
+                match wire {
+                    RaftWire::Raft(bytes) => core.step(NodeId(from), &bytes),
+                    RaftWire::Compare(comparison) => core.compare(NodeId(from), comparison),
+                    _ => continue,
                 }
+                self.work(to.0);
             }
         }
     }

@@ -14,15 +14,21 @@
 //!
 //! Excludes: sockets (`transport`), files (`state`).
 
+mod past;
+
 use crate::machine::{Machine, REQUESTS_MAX, Request};
 use crate::membership::{Input, Membership, Output, Wire, voters_wanted};
+use crate::pulses::Pulses;
 use crate::raft::lost::{OnDisks, Report, Verdict, judge};
+use crate::raft::past::{Comparison, Stamp};
 use crate::raft::{Quorum, RaftCore, RaftTiming, RaftWire, Work, digest};
 use crate::store::{Batch, Store, StoreError};
 use cluster::config::{Applied, Command, Config};
 use cluster::ids::{Epoch, Incarnation, NodeId};
 use cluster::member_list::{MemberList, PeerAddr};
-use cluster::node::{Cluster, Findings, Layer, LostState, Obstacle, ProposeError, Role, View};
+use cluster::node::{
+    Cluster, Findings, Layer, LostState, Obstacle, OtherSide, ProposeError, Role, View,
+};
 use cluster::shell::clock::Clock;
 use cluster::time::Instant;
 use cluster::transport::{Channel, Message, Peer, PeerWatcher, Receiver, Transport};
@@ -99,8 +105,6 @@ pub struct ClusterNode {
 
 struct Shared {
     me: NodeId,
-    /// Identifies this run of the daemon. Requests are numbered within it.
-    life: Incarnation,
     initial_timing: Timing,
     clock: Arc<dyn Clock>,
     transport: Arc<dyn Transport>,
@@ -112,6 +116,10 @@ struct Shared {
     lost_state: Mutex<Option<LostState>>,
     /// Another leader, with the first and the last time at which this node has heard it.
     rival: Mutex<Option<(NodeId, Instant, Instant)>>,
+    /// The peers with another history.
+    split: Mutex<Vec<OtherSide>>,
+    /// The stamp of this node's history, which precedes its requests.
+    stamp: Mutex<Option<Stamp>>,
     leader: watch::Sender<Option<NodeId>>,
     failed: watch::Sender<Option<String>>,
     lease_until: AtomicU64,
@@ -129,6 +137,8 @@ struct Shared {
 
 #[derive(Default)]
 struct Requests {
+    /// Identifies this run of the daemon. Requests are numbered within it.
+    life: Incarnation,
     last: u64,
     waiting: BTreeMap<u64, oneshot::Sender<Applied>>,
     /// Requests that a caller still waits for. Every lower number is done.
@@ -136,7 +146,7 @@ struct Requests {
 }
 
 enum ToRaft {
-    Message(NodeId, RaftWire),
+    Message(Peer, RaftWire),
     Propose(Request),
     SessionEnded(NodeId),
     LeaderGone(NodeId),
@@ -160,7 +170,7 @@ pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
     timing.check().map_err(StartError::Timing)?;
 
     let saved = store.load()?;
-    let life = Incarnation(saved.incarnation.0 + 1);
+    let life = past::first_incarnation(&saved, seed ^ clock.now().0);
     let raft_timing = RaftTiming {
         election_ticks: timing.election_ticks,
         heartbeat_ticks: 2.min(timing.election_ticks / 3).max(1),
@@ -177,7 +187,6 @@ pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
     };
     let shared = Arc::new(Shared {
         me,
-        life,
         own_since: AtomicU64::new(life.0),
         exited: Mutex::default(),
         initial_timing: timing,
@@ -189,13 +198,18 @@ pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
         applied: Mutex::new(None),
         lost_state: Mutex::new(None),
         rival: Mutex::new(None),
+        split: Mutex::default(),
+        stamp: Mutex::new(core.stamp()),
         leader: watch::Sender::new(None),
         failed: watch::Sender::new(None),
         lease_until: AtomicU64::new(0),
         stopped: AtomicBool::new(false),
         silent: AtomicBool::new(false),
         raft,
-        requests: Mutex::new(Requests::default()),
+        requests: Mutex::new(Requests {
+            life,
+            ..Requests::default()
+        }),
         slots: Semaphore::new(REQUESTS_MAX),
     });
 
@@ -212,6 +226,8 @@ pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
         next_reintroduction: Instant(0),
         disks,
         reports: VecMap::new(),
+        pulses: Pulses::new(life),
+        chosen: life,
     };
 
     Ok(Arc::new(ClusterNode {
@@ -354,6 +370,7 @@ impl Cluster for ClusterNode {
             digest: applied.and_then(|(index, config)| digest(&config, index)),
             lost_state,
             rival,
+            split: self.shared.split.lock().clone(),
         }
     }
 
@@ -536,7 +553,7 @@ impl Shared {
         let done = requests.open.first().map_or(number, |first| *first) - 1;
         Request {
             origin: self.me,
-            life: self.life,
+            life: requests.life,
             number,
             done,
             command,
@@ -547,11 +564,10 @@ impl Shared {
         let leader = *self.leader.borrow();
         match leader {
             Some(leader) if leader == self.me => self.to_raft(ToRaft::Propose(request.clone())),
-            Some(leader) => self.send(leader, Channel::Raft, &RaftWire::Request(request.clone())),
+            Some(leader) => self.send_request(leader, request),
             // Another node may know the leader. A node whose address has changed receives nothing
             // from a leader until it has announced the new one.
             None => {
-                let wire = RaftWire::Request(request.clone());
                 let view = self.view.borrow().clone();
                 let voters = view
                     .config
@@ -565,10 +581,23 @@ impl Shared {
                     .copied()
                     .filter(|_| view.config.nodes.is_empty());
                 for id in voters.chain(peers).filter(|id| *id != self.me) {
-                    self.send(id, Channel::Raft, &wire);
+                    self.send_request(id, request);
                 }
             }
         }
+    }
+
+    /// The stamp goes first, so that the other side of a split never admits this node.
+    fn send_request(&self, to: NodeId, request: &Request) {
+        let stamp = *self.stamp.lock();
+        if let Some(stamp) = stamp {
+            self.send(
+                to,
+                Channel::Raft,
+                &RaftWire::Compare(Comparison::Show(stamp)),
+            );
+        }
+        self.send(to, Channel::Raft, &RaftWire::Request(request.clone()));
     }
 
     fn propose_unanswered(&self, command: Command) {
@@ -668,7 +697,7 @@ impl Receiver for Incoming {
             }
             Channel::Raft => {
                 if let Some(wire) = well_formed(from, postcard::from_bytes(&message.head)) {
-                    shared.to_raft(ToRaft::Message(from.node, wire));
+                    shared.to_raft(ToRaft::Message(from, wire));
                 }
             }
             _ => {}
@@ -714,6 +743,9 @@ struct RaftTask {
     disks: OnDisks,
     /// The last report of each other node, and when it came.
     reports: VecMap<NodeId, (Report, Instant)>,
+    pulses: Pulses,
+    /// The last incarnation that this process has chosen. It may not be durable yet.
+    chosen: Incarnation,
 }
 
 /// The purpose of a batch.
@@ -826,10 +858,12 @@ impl RaftTask {
         self.reports
             .retain(|_, (_, came)| now.since(*came) < self.shared.timing().retry * REPORTS_MISSED);
         self.follow_rival(now);
+        *self.shared.split.lock() = self.core.other_sides();
+        self.send_pulses();
 
         let lost_state = self.compare_reports();
         *self.shared.lost_state.lock() = lost_state;
-        if let Some(command) = self.core.reintroduction() {
+        if let Some(command) = self.reintroduction() {
             self.shared.propose_unanswered(command);
         }
     }
@@ -937,21 +971,9 @@ impl RaftTask {
 
     fn take(&mut self, input: ToRaft) {
         match input {
-            ToRaft::Message(_, RaftWire::Request(request) | RaftWire::Forwarded(request))
-                if self.holds_back(&request.command) => {}
-            ToRaft::Message(from, RaftWire::Raft(bytes)) => self.core.step(from, &bytes),
-            ToRaft::Message(from, RaftWire::Request(request)) => self.take_request(from, request),
-            ToRaft::Message(_, RaftWire::Forwarded(request)) => {
-                if !request.command.declares_dead() {
-                    self.core.propose(&request);
-                }
-            }
-            ToRaft::Message(from, RaftWire::Report(report)) => {
-                self.reports.insert(from, (report, self.shared.clock.now()));
-            }
-            ToRaft::Message(from, RaftWire::Inquiry) => {
-                let report = self.core.report(&self.disks);
-                self.send(vec![(from, RaftWire::Report(report))]);
+            ToRaft::Message(from, wire) => {
+                self.note_sender(from);
+                self.take_message(from.node, wire);
             }
             ToRaft::Propose(request) => {
                 self.core.propose(&request);
@@ -959,18 +981,33 @@ impl RaftTask {
             ToRaft::SessionEnded(node) => self.core.unreachable(node),
             ToRaft::LeaderGone(node) => self.core.process_gone(node),
             ToRaft::HandOver(heir) => self.core.hand_over(heir),
-            ToRaft::NewIncarnation(above) => {
-                let now = self.shared.membership.lock().incarnation();
-                let new = Incarnation(now.0.max(above.0) + 1);
-                if above > now {
-                    self.shared.own_since.store(new.0, Ordering::Release);
+            ToRaft::NewIncarnation(above) => self.begin_incarnation(above),
+        }
+    }
+
+    fn take_message(&mut self, from: NodeId, wire: RaftWire) {
+        match wire {
+            RaftWire::Request(request) | RaftWire::Forwarded(request)
+                if self.holds_back(&request.command) || !self.core.shares_history_with(from) => {}
+            RaftWire::Raft(bytes) => self.core.step(from, &bytes),
+            RaftWire::Request(request) => self.take_request(from, request),
+            RaftWire::Forwarded(request) => {
+                if !request.command.declares_dead() {
+                    self.core.propose(&request);
                 }
-                let batch = Batch {
-                    incarnation: Some(new),
-                    ..Batch::default()
-                };
-                self.batches.push_back((batch, Saved::Incarnation(new)));
             }
+            RaftWire::Report(report) => {
+                if report.is_lost() {
+                    self.core.forget_history_of(from);
+                }
+                self.reports.insert(from, (report, self.shared.clock.now()));
+            }
+            RaftWire::Inquiry => {
+                let report = self.core.report(&self.disks);
+                self.send(vec![(from, RaftWire::Report(report))]);
+            }
+            RaftWire::Compare(comparison) => self.core.compare(from, comparison),
+            RaftWire::Pulse(pulse) => self.take_pulse(from, &pulse),
         }
     }
 
@@ -979,7 +1016,9 @@ impl RaftTask {
         // A node may only send its own requests, and only the leader's own membership may declare
         // nodes dead.
         let may_ask = match &request.command {
-            Command::MemoryLost { node, .. } | Command::NodeKey { node, .. } => *node == from,
+            Command::MemoryLost { node, .. }
+            | Command::NodeRejoin { node, .. }
+            | Command::NodeKey { node, .. } => *node == from,
             other => !other.declares_dead(),
         };
         if request.origin != from || !may_ask {
@@ -1002,6 +1041,7 @@ impl RaftTask {
         loop {
             self.shared.show_status(&self.core);
             while let Some(work) = self.core.poll() {
+                *self.shared.stamp.lock() = self.core.stamp();
                 self.shared.show_status(&self.core);
                 self.perform(work);
             }
@@ -1049,7 +1089,7 @@ impl RaftTask {
         }
 
         for (origin, life, number, applied) in answers {
-            if origin == self.shared.me && life == self.shared.life {
+            if origin == self.shared.me && life == self.shared.requests.lock().life {
                 self.shared.answer(number, applied);
             }
         }
@@ -1060,6 +1100,7 @@ impl RaftTask {
     }
 
     fn adopt(&mut self) {
+        self.skip_requests(self.core.machine().last_request(self.shared.me));
         let config = &self.core.machine().config;
         if config.epoch != self.last_epoch {
             self.last_epoch = config.epoch;
@@ -1084,9 +1125,10 @@ impl RaftTask {
             .copied()
             .collect();
 
+        let life = self.shared.requests.lock().life;
         let machine: &Machine = self.core.machine();
         for number in numbers {
-            if let Some(applied) = machine.answer(self.shared.me, self.shared.life, number) {
+            if let Some(applied) = machine.answer(self.shared.me, life, number) {
                 self.shared.answer(number, applied.clone());
             }
         }

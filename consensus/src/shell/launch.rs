@@ -72,7 +72,7 @@ pub async fn launch(
     let join = JoinServer::new(identity.timing);
     let transport = QuicTransport::start(QuicOptions {
         me: identity.node,
-        // `start` computes the same next incarnation.
+        // `start` sets the real one before the transport knows any peer.
         incarnation: Incarnation(life.0 + 1),
         listen,
         identity: identity.tls(),

@@ -4,6 +4,7 @@
 //! - `raft.redb`: the replicated configuration, and the promises that the node has made as a voter.
 //! - `raft.redb.old`: the previous store, after it was found to be outdated.
 //! - `raft.redb.damaged`: the previous store, after it failed its check.
+//! - `raft.redb.rejoin`: the id of the store that `pulsar recover --rejoin` has last begun.
 //! - `state.lock`: locked while a daemon uses the directory.
 //!
 //! `identity` holds the magic `PLSRNODE`, the version (u16 little-endian), blake3 of the rest (32
@@ -34,6 +35,7 @@ const HEADER_BYTES: usize = 8 + 2 + 32;
 const IDENTITY_BYTES_MAX: u64 = 1 << 20;
 /// The name under which a damaged store stays in the state directory.
 pub const DAMAGED_STORE: &str = "raft.redb.damaged";
+const REJOIN_NOTE: &str = "raft.redb.rejoin";
 /// How long a join token is valid by default.
 pub const TOKEN_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
@@ -237,6 +239,33 @@ pub fn open(dir: &Path) -> Result<StateDir, StateError> {
 /// Creates an empty store, with which the node becomes a new voter. Keeps an existing store beside
 /// it, as `raft.redb.old`.
 fn begin_memory(dir: &Path) -> Result<RedbStore, StateError> {
+    replace_store(dir, new_memory()?)
+}
+
+fn new_memory() -> Result<u32, StateError> {
+    Ok(u32::from_le_bytes(random()?).max(1))
+}
+
+/// Begins an empty store, with which the node asks to rejoin without its copies.
+pub(super) fn give_up_history(dir: &Path) -> Result<(), StateError> {
+    // The note comes first, and counts only for the store that it names.
+    let memory = new_memory()?;
+    let note = dir.join(REJOIN_NOTE);
+    linux::files::replace(&note, &memory.to_le_bytes(), 0o600).map_err(io(&note))?;
+    replace_store(dir, memory)?;
+    Ok(())
+}
+
+fn has_given_up_history(dir: &Path, memory: u32) -> Result<bool, StateError> {
+    let note = dir.join(REJOIN_NOTE);
+    match std::fs::read(&note) {
+        Ok(bytes) => Ok(bytes == memory.to_le_bytes()),
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(false),
+        Err(e) => Err(io(&note)(e)),
+    }
+}
+
+fn replace_store(dir: &Path, memory: u32) -> Result<RedbStore, StateError> {
     let file = dir.join("raft.redb");
     let new = dir.join("raft.redb.new");
     let old = dir.join("raft.redb.old");
@@ -250,10 +279,9 @@ fn begin_memory(dir: &Path) -> Result<RedbStore, StateError> {
     })?;
 
     let store = RedbStore::open(&new)?;
-    let memory = u32::from_le_bytes(random()?).max(1);
 
     // The other nodes know earlier incarnations of this node. The seconds since 1970 are greater
-    // than all of these.
+    // than most of these, and a peer names any greater one.
     let incarnation = Incarnation(cluster::shell::clock::unix_seconds());
     store.save_blocking(Batch {
         memory: Some(memory),
@@ -283,9 +311,14 @@ impl StateDir {
     /// If no other node could let this one back in, or the store cannot be read or made.
     pub fn check_memory(mut self, dir: &Path, disks: OnDisks) -> Result<StateDir, StateError> {
         self.disks = disks;
+        let saved = self.store.load()?;
+        let rejoins = saved.snapshot.index == 0 && has_given_up_history(dir, saved.memory)?;
+        if rejoins {
+            self.disks.give_up();
+        }
+
         let seen = self.disks.epoch;
         let kept = self.disks.config.as_ref();
-        let saved = self.store.load()?;
         let me = self.identity.node;
         let known = newest(&saved).ok();
         if let Some(config) = &known {
@@ -306,7 +339,7 @@ impl StateDir {
         } else if saved.memory == 0 {
             // The node has just joined.
             return Ok(self);
-        } else if kept.is_some_and(|config| !others_vote(config, me)) {
+        } else if !rejoins && kept.is_some_and(|config| !others_vote(config, me)) {
             return Err(StateError::Forgotten(dir.to_owned()));
         }
 

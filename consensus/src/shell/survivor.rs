@@ -4,7 +4,7 @@
 //! - The node's daemon is stopped.
 //! - The previous state is kept beside the new one.
 
-use super::state::{StateDir, StateError, io, open};
+use super::state::{StateDir, StateError, give_up_history, io, open};
 use crate::raft::RaftWire;
 use crate::raft::lost::Report;
 use crate::raft::refound::{newest, refound, with_config};
@@ -131,6 +131,14 @@ impl Survivor {
             transport.shutdown().await;
             Ok(heard.0.lock().clone())
         })
+    }
+
+    /// Gives up the node's history. At its next start, it rejoins the nodes that then run.
+    ///
+    /// # Errors
+    /// If something cannot be written.
+    pub fn rejoin(self) -> Result<(), StateError> {
+        give_up_history(&self.dir)
     }
 
     /// Makes the node the only voter. Returns the path of its previous state.

@@ -3,6 +3,7 @@
 mod links;
 mod lost_state;
 mod partitions;
+mod past;
 
 use crate::raft::bootstrap;
 use crate::raft::lost::OnDisks;

@@ -16,6 +16,7 @@ mod problems;
 pub(crate) mod reverted;
 mod services;
 mod snapshots;
+mod split;
 pub mod stalls;
 
 pub use super::states::{CopyState, DiskState, ServiceState, Standing};
@@ -623,7 +624,7 @@ fn add_problems(status: &mut Status, view: &View, facts: &Facts, lost: &[MirrorI
     reverted::add_problems(config, &mut status.problems);
 
     outside::drop_unfinished(status);
-    outside::drop_outdated(&mut status.problems);
+    outside::drop_outdated(status);
     status
         .problems
         .sort_by_key(|problem| std::cmp::Reverse(problem.level));

@@ -293,8 +293,8 @@ enum Command {
     Gc(tasks::GcArgs),
     /// Read all copies of all blocks and repair the damaged ones
     Scrub(tasks::ScrubArgs),
-    /// Continue with this node alone after a majority of the nodes is lost for good. Stop the
-    /// daemon first
+    /// Continue with this node alone after a majority of the nodes is lost for good, end a split,
+    /// or admit a clone. Stop the daemon first
     Recover(recover::RecoverArgs),
     /// Copy the files out of the disks of a stopped or lost cluster
     Salvage(crate::offline::salvage::What),

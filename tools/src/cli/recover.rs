@@ -1,13 +1,14 @@
 //! `pulsar recover`: continues the cluster from one node, when a majority of its voters is lost for
-//! good or has lost its state.
+//! good or has lost its state. It also ends a split, and admits a clone.
 
 use super::Place;
 use crate::setup::small_runtime;
 use clap::Args;
-use cluster::config::{Config, MemberState, MirrorInfo};
+use cluster::config::{Config, Level, MemberState, MirrorInfo};
 use cluster::{BLOCK_SIZE, NodeId};
 use consensus::raft::lost::Report;
 use consensus::shell::survivor::{Reports, Survivor};
+use daemon::clones;
 use daemon::mounts::loss_notes::Note;
 use daemon::settings::Settings;
 use mirror::{FileDevice, config_copy};
@@ -29,6 +30,13 @@ pub(super) struct RecoverArgs {
     /// option, only show what would be lost
     #[arg(long)]
     accept_loss: bool,
+    /// After a split, give up this node's side instead, and rejoin the other side. Needs
+    /// --accept-loss
+    #[arg(long)]
+    rejoin: bool,
+    /// Let this clone take the place of its original, which is shut down for good
+    #[arg(long, conflicts_with_all = ["accept_loss", "rejoin"])]
+    admit_clone: bool,
 }
 
 /// Other nodes whose daemons accept a connection.
@@ -215,10 +223,49 @@ fn advise(all_follow: bool, missing: &[String]) {
     }
 }
 
+/// Gives up this node's side of a split.
+fn rejoin(node: Survivor, accepts_loss: bool) -> Outcome<u8> {
+    let name = node_name(&node.config, node.node());
+    if node.config.nodes.len() == 1 {
+        bail!("{name} is the only node, so it has no other side to rejoin: run 'pulsar start'");
+    }
+    if node.config.level < Level::MACHINES {
+        bail!(
+            "not all nodes of this cluster know --rejoin: run 'pulsar node remove {name}' on the \
+             side that stays, and let this machine join again"
+        );
+    }
+
+    say!(
+        "When {name} rejoins, it erases its copies, and gets new ones from the other side. Files \
+         that only this side has are then lost. 'pulsar salvage' can copy them out first."
+    );
+    if !accepts_loss {
+        say!("Nothing was changed. To rejoin, run 'pulsar recover --rejoin --accept-loss'.");
+        return Ok(0);
+    }
+
+    node.rejoin()
+        .context(|| "cannot give up this node's state".into())?;
+    say!("Next: do the same on all other nodes of this side, and then run 'pulsar start' on each.");
+    Ok(0)
+}
+
 pub(super) fn run(place: &Place, args: &RecoverArgs) -> Outcome<u8> {
     let settings = Settings::load(&place.config_file())?;
+    if args.admit_clone {
+        clones::admit(&settings.state_dir)?;
+        say!("This machine may now take the place of its original. Next: 'pulsar start'.");
+        return Ok(0);
+    }
+    clones::check(&settings.state_dir)?;
+
     let node = Survivor::find(&settings.state_dir, kept(&settings)?)
         .context(|| "cannot use this node's state".into())?;
+    if args.rejoin {
+        return rejoin(node, args.accept_loss);
+    }
+
     let me = node.node();
     let config = node.config.clone();
     let alive = alive(&config, me);

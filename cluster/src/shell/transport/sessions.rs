@@ -5,7 +5,8 @@
 //! lost before this node learns of it. Peers number their sessions, so that this node detects both.
 //!
 //! Invariants:
-//! - After a session has started here, nothing is received from an older one.
+//! - After a session has started here, nothing is received from an older one. But a peer that was
+//!   rolled back uses old numbers for new sessions. So a session that has long ended bars none.
 //! - The channel is notified of each loss, at the latest when the next session starts. A peer can
 //!   continue to send into a session that has already ended here. Its replies to newer requests are
 //!   then lost as well.
@@ -17,12 +18,23 @@ use crate::VecMap;
 use crate::ids::{Incarnation, NodeId};
 use crate::transport::Channel;
 use parking_lot::Mutex;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long after the end of a session the hello of an older one may still arrive.
+const LATE_MAX: Duration = super::CONNECT_MAX;
 
 #[derive(Clone, Copy, Debug)]
 struct Newest {
     incarnation: Incarnation,
     number: u64,
-    has_ended: bool,
+    ended: Option<Instant>,
+}
+
+impl Newest {
+    fn has_long_ended(&self) -> bool {
+        self.ended.is_some_and(|ended| ended.elapsed() > LATE_MAX)
+    }
 }
 
 /// The newest session of each peer and channel.
@@ -53,10 +65,13 @@ impl Sessions {
         let mut all = self.0.lock();
         let begun = match all.get(&(node, channel)) {
             Some(last) if (last.incarnation, last.number) > (incarnation, number) => {
-                return Begun::TooLate;
+                if !last.has_long_ended() {
+                    return Begun::TooLate;
+                }
+                Begun::AfterLoss
             }
             // The task of the old session notices that a newer one has started.
-            Some(last) if !last.has_ended => Begun::AfterLoss,
+            Some(last) if last.ended.is_none() => Begun::AfterLoss,
             _ if number == 0 => Begun::First,
             _ => Begun::AfterLoss,
         };
@@ -66,7 +81,7 @@ impl Sessions {
             Newest {
                 incarnation,
                 number,
-                has_ended: false,
+                ended: None,
             },
         );
         begun
@@ -84,7 +99,7 @@ impl Sessions {
         let over = Newest {
             incarnation: Incarnation(u64::MAX),
             number: u64::MAX,
-            has_ended: true,
+            ended: None,
         };
         let mut all = self.0.lock();
         for channel in Channel::ALL {
@@ -99,7 +114,7 @@ impl Sessions {
         let newest = all.get_mut(&(hello.node, hello.channel));
         match newest.filter(|n| (n.incarnation, n.number) == (hello.incarnation, hello.number)) {
             Some(newest) => {
-                newest.has_ended = true;
+                newest.ended = Some(Instant::now());
                 true
             }
             None => false,
@@ -110,6 +125,23 @@ impl Sessions {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_peer_from_the_past_gets_sessions() {
+        let sessions = Sessions::default();
+        let hello = |number| Hello {
+            channel: Channel::Raft,
+            node: NodeId(2),
+            incarnation: Incarnation(1),
+            number,
+        };
+        sessions.begin(hello(900));
+        sessions.end(hello(900));
+        assert_eq!(sessions.begin(hello(3)), Begun::TooLate);
+
+        tokio::time::sleep(LATE_MAX * 2).await;
+        assert_eq!(sessions.begin(hello(4)), Begun::AfterLoss);
+    }
 
     #[test]
     fn each_loss_ends_its_session() {

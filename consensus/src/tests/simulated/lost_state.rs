@@ -111,7 +111,7 @@ async fn old_stores_readmit_no_newer_disk() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_restored_witness_reports_its_store() {
+async fn a_restored_witness_catches_up() {
     let mut world = World::of(21, 3).await;
     let witness = (1..=3)
         .find(|id| world.nodes[id].leader() != Some(NodeId(*id)))
@@ -125,18 +125,7 @@ async fn a_restored_witness_reports_its_store() {
     world.settled(2).await;
     world.stores.insert(witness, backup);
     world.start(witness);
-
-    let obstacle = |w: &World| {
-        w.nodes[&witness]
-            .findings()
-            .lost_state
-            .map(|lost| lost.obstacle)
-    };
-    world
-        .until("it reports its store", |w| {
-            obstacle(w) == Some(Obstacle::OldLog)
-        })
-        .await;
+    world.settled(3).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,7 +1,7 @@
 //! Problems that show only when the nodes compare their findings: broken and lossy paths, differing
 //! configurations, two leaders.
 
-use super::{Facts, Level, Problem, Status, list, node_name};
+use super::{Facts, Level, Problem, Status, list, node_name, split};
 use cluster::gauge::PacketLoss;
 use cluster::node::Findings;
 use cluster::{Config, NodeId, VecMap, VecSet, View};
@@ -34,6 +34,12 @@ pub(super) fn describe(status: &mut Status, view: &View, facts: &Facts) {
         explain_down(&mut status.problems, config, node);
     }
 
+    let others = facts
+        .findings
+        .get(&view.me)
+        .map_or(&[][..], |own| &own.split);
+    let split = split::problem(status, view, others);
+
     let problems = &mut status.problems;
     problems.extend(broken.iter().map(|pair| path_broken(config, *pair)));
     problems.extend(lossy.iter().map(|paths| path_lossy(config, paths)));
@@ -44,7 +50,13 @@ pub(super) fn describe(status: &mut Status, view: &View, facts: &Facts) {
         .findings
         .iter()
         .find_map(|(node, found)| Some((*node, found.rival?)));
-    if let Some((own, rival)) = rivalry {
+    if let Some(split) = split {
+        for other in others {
+            let down = format!("node {} is down", place(config, other.node));
+            problems.retain(|problem| !problem.what.starts_with(&down));
+        }
+        problems.insert(0, split);
+    } else if let Some((own, rival)) = rivalry {
         let down = format!("node {} is down", place(config, rival));
         problems.retain(|problem| problem.what != down);
         let split = cluster_split(&node_name(config, own), &node_name(config, rival));
@@ -331,8 +343,8 @@ fn config_differs(config: &Config, findings: &VecMap<NodeId, Findings>) -> Optio
         list(most)
     );
     let action = format!(
-        "on {odd}: stop pulsard, delete raft.redb in its state directory, check its memory and \
-         disk, and start it"
+        "on {odd}: run 'pulsar stop', check its memory and disk, and run 'pulsar recover --rejoin \
+         --accept-loss' and 'pulsar start'"
     );
 
     Some(Problem {
@@ -550,7 +562,10 @@ mod tests {
             found.what,
             "the configuration on n2 differs from that on n1, n3"
         );
-        assert!(found.action.starts_with("on n2: stop"), "{found:?}");
+        assert!(
+            found.action.starts_with("on n2: run 'pulsar stop'"),
+            "{found:?}"
+        );
         assert!(
             differs([(7, 1), (7, 2), (8, 1)])
                 .unwrap()

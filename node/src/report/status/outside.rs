@@ -22,9 +22,7 @@ impl Status {
 /// Replaces the three answers, which this node cannot know, and adds the reason as a problem.
 pub(super) fn describe(status: &mut Status, is_starting: bool, lost: Option<&LostState>) {
     // The other obstacles also occur for a moment while the nodes start.
-    let lost = lost.filter(|lost| {
-        !is_starting || matches!(lost.obstacle, Obstacle::DisksDiffer | Obstacle::OldLog)
-    });
+    let lost = lost.filter(|lost| !is_starting || lost.obstacle == Obstacle::DisksDiffer);
     let (state, writes, problem) = if let Some(lost) = lost {
         (
             "outside a majority",
@@ -69,12 +67,14 @@ pub(super) fn drop_unfinished(status: &mut Status) {
     }
 }
 
-/// With lost state, the configuration is outdated or empty. Its advice could remove a running node,
-/// so only local causes remain.
-pub(super) fn drop_outdated(problems: &mut Vec<Problem>) {
-    if problems.iter().any(|problem| problem.code == "state_lost") {
-        problems.retain(|problem| {
-            ["state_lost", "no_room", "disk_not_opened", "data_lost"].contains(&&*problem.code)
+/// With lost state, or on the waiting side of a split, the configuration is outdated or empty. Its
+/// advice could remove a running node, so only local causes remain.
+pub(super) fn drop_outdated(status: &mut Status) {
+    let is_cause = |problem: &Problem| ["state_lost", "cluster_split"].contains(&&*problem.code);
+    if !status.current && status.problems.iter().any(is_cause) {
+        status.problems.retain(|problem| {
+            is_cause(problem)
+                || ["no_room", "disk_not_opened", "data_lost"].contains(&&*problem.code)
         });
     }
 }
@@ -136,8 +136,7 @@ fn state_lost(
         ),
         Obstacle::OldLog => (
             "raft.redb on this node is older than the one that it has used before".into(),
-            "on this node, run 'pulsar stop', delete raft.redb in its state directory, and run \
-             'pulsar start'"
+            "wait a few seconds; if this stays, upgrade the other nodes, or restart the leader"
                 .into(),
         ),
     };
@@ -260,7 +259,7 @@ mod tests {
             ["state_lost"]
         );
         assert!(
-            problems[0].action.contains("delete raft.redb"),
+            problems[0].action.contains("restart the leader"),
             "{problems:?}"
         );
     }

@@ -26,6 +26,7 @@ pub(crate) const POSTCARD: &[&str] = &[
     "services::troupes::member::Report",
     "services::troupes::member::Trial",
     // The log of the cluster, and the identity of a node.
+    "consensus::history::History",
     "consensus::machine::Machine",
     "consensus::machine::Request",
     "consensus::shell::identity::Identity",

@@ -24,6 +24,7 @@ mod handover;
 mod hardware;
 mod hiccups;
 mod identity;
+mod images;
 mod install;
 mod kernels;
 mod kills;

@@ -1,0 +1,153 @@
+//! Machines that start from an image of their state and their disk: restored ones and clones.
+
+use crate::common::*;
+use harness::cluster::{Options, RealCluster, sh};
+use serde_json::Value;
+
+/// A cluster with a file, and an image of n2 that has it.
+fn with_image() -> RealCluster {
+    let cluster = RealCluster::up(&Options::default());
+    write_synced(&cluster.mount(1).join("old"), b"old");
+    cluster.verb("pause", &[2]);
+    sh(
+        cluster.dir(),
+        "mkdir image; cd state/n2; cp -a --sparse=always data disk.img pulsar.toml ../../image",
+    );
+    cluster.verb("resume", &[2]);
+    cluster.wait_healthy();
+    cluster
+}
+
+fn restore(cluster: &RealCluster) {
+    sh(
+        cluster.dir(),
+        "cp image/data/raft.redb state/n2/data; cp --sparse=always image/disk.img state/n2",
+    );
+}
+
+fn has_split(status: &Value) -> bool {
+    let mut problems = status["problems"].as_array().into_iter().flatten();
+    problems.any(|problem| problem["code"] == "cluster_split")
+}
+
+/// n1 alone has the file `first`, and n2 and n3 have `second`.
+fn split() -> RealCluster {
+    let cluster = with_image();
+    cluster.kill(&[3]);
+    write_synced(&cluster.mount(1).join("first"), b"first");
+    cluster.kill(&[1, 2]);
+    restore(&cluster);
+    cluster.start(&[2, 3]);
+    write_synced(&cluster.mount(2).join("second"), b"second");
+
+    pulsar(&cluster, 1, &["start"]);
+    for node in 1..=3 {
+        cluster.wait_status(node, "the split", SOON, has_split);
+    }
+    write_synced(&cluster.mount(3).join("second"), b"second");
+    cluster
+}
+
+fn rejoin(cluster: &RealCluster, nodes: &[usize]) {
+    cluster.stop(nodes);
+    for node in nodes {
+        pulsar(cluster, *node, &["recover", "--rejoin", "--accept-loss"]);
+    }
+}
+
+/// Waits until each mirror has all its copies and its repair, and lists the files.
+fn files_when_whole(cluster: &RealCluster) -> String {
+    cluster.start(&[1, 2, 3]);
+    cluster.wait_status(1, "all copies", 2 * SOON, |status| {
+        let mut problems = status["problems"].as_array().into_iter().flatten();
+        problems.all(|problem| problem["code"] == "data_lost")
+    });
+    for mount in cluster.mounts() {
+        assert_eq!(sh(&mount, "cat old; echo more >> new; sync new"), "old");
+    }
+    cluster.fsck(1);
+    sh(&cluster.mount(1), "ls")
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_restored_machine_returns_by_itself() {
+    let cluster = with_image();
+    for _ in 0..3 {
+        cluster.stop(&[2]);
+        cluster.start(&[2]);
+    }
+    write_synced(&cluster.mount(2).join("late"), b"late");
+    cluster.kill(&[2]);
+    restore(&cluster);
+
+    cluster.start(&[2]);
+    cluster.wait_healthy();
+    cluster.kill(&[1]);
+    assert_eq!(sh(&cluster.mount(2), "cat late"), "late");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_split_can_keep_the_majority() {
+    let cluster = split();
+    rejoin(&cluster, &[1]);
+    let files = files_when_whole(&cluster);
+    assert!(
+        files.contains("second") && !files.contains("first"),
+        "{files}"
+    );
+
+    cluster.kill(&[2]);
+    assert_eq!(sh(&cluster.mount(1), "cat old second"), "oldsecond");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_split_can_keep_the_minority() {
+    let cluster = split();
+    rejoin(&cluster, &[2, 3]);
+    cluster.stop(&[1]);
+    pulsar(&cluster, 1, &["recover", "--accept-loss"]);
+    let files = files_when_whole(&cluster);
+    assert!(
+        files.contains("first") && !files.contains("second"),
+        "{files}"
+    );
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_clone_stays_out_until_admitted() {
+    let cluster = with_image();
+    sh(
+        cluster.dir(),
+        "rm -f image/data/mounts.json image/data/*.pid
+         sed -i 's|/state/n2|/image|g' image/pulsar.toml image/data/disks.json
+         sed -i -E '/^listen/s/127[.0-9]+/127.0.9.9/' image/pulsar.toml",
+    );
+    let clone = |command: &str| {
+        let program = cluster.program().display();
+        let line = format!("{program} --config $PWD/image/pulsar.toml {command} 2>&1 || true");
+        sh(cluster.dir(), &line)
+    };
+    let place = || {
+        let node = &cluster.status(1).expect("a status")["nodes"][1];
+        (node["addr"].to_string(), node["incarnation"].clone())
+    };
+
+    let before = place();
+    soon("the refusal", || {
+        clone("start").contains("n2 already runs at")
+    });
+    assert_eq!(place(), before);
+
+    cluster.stop(&[2]);
+    let refusal = clone("start");
+    assert!(refusal.contains("--admit-clone"), "{refusal}");
+
+    clone("recover --admit-clone");
+    clone("start");
+    soon("the clone's entry", || place().0.contains("127.0.9.9"));
+    clone("stop");
+}
