@@ -10,6 +10,7 @@ use super::jobs::Shell;
 use super::snapshots::within;
 use super::world::{FS_NAME, Image, World};
 use fs::FileSystem;
+use fs::upkeep::gc::GcOptions;
 use oracle::op::{Op, pattern};
 use std::sync::Arc;
 use std::time::Duration;
@@ -250,6 +251,15 @@ impl Round<'_> {
             let node = self.world.node(0).ok_or("n1 is down")?;
             let acknowledged = within("an acknowledgement", node.acknowledge_losses()).await?;
             acknowledged.map_err(|failure| failure.message)?;
+
+            // A daemon's collector now brings the trees without a name to `lost+found`.
+            let fs = self.world.fs(0).ok_or("n1 has no mount")?;
+            let collected = within(
+                "the collector",
+                fs.collect(GcOptions::default(), &mut |_| true),
+            )
+            .await?;
+            collected.map_err(|error| format!("the collector fails: {error}"))?;
         } else if !has_split {
             self.world.cover("rollback without loss");
             for node in 0..self.world.len() {

@@ -112,6 +112,8 @@ pub(super) struct Machine {
     backup: Saved,
     /// The members that the node knows without its store.
     member_list: MemberList,
+    /// What the next process learns from its disks.
+    on_disks: OnDisks,
     pub(super) bay: Arc<Bay>,
     clock: LeaseClock,
     pub(super) host: Arc<SimHost>,
@@ -303,7 +305,7 @@ impl World {
             addr: None,
             peers: n.member_list.nodes.clone(),
             store: Arc::clone(&n.store) as Arc<dyn Store>,
-            disks: OnDisks::default(),
+            disks: std::mem::take(&mut n.on_disks),
             transport: super::planted::transport(
                 self.planted,
                 self.net.endpoint(n.id, Incarnation(n.lives)),
@@ -906,6 +908,7 @@ impl Machine {
             store: Arc::default(),
             backup: Saved::default(),
             member_list: MemberList::default(),
+            on_disks: OnDisks::default(),
             bay,
             clock,
             host,

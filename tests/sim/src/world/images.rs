@@ -3,7 +3,10 @@
 
 use super::World;
 use crate::bay::Device;
+use cluster::member_list::MemberList;
+use cluster::{Cluster, Config, Incarnation};
 use consensus::store::{MemoryStore, Saved, Store};
+use mirror::format::read_label;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -47,9 +50,70 @@ impl World {
         }
     }
 
+    /// A node that stays out, because its history differs from that of a side with a leader.
+    fn split_off(&self) -> Option<usize> {
+        self.nodes.iter().position(|machine| {
+            machine.process.as_ref().is_some_and(|process| {
+                let others = process.cluster.findings().split;
+                process.cluster.leader().is_none() && others.iter().any(|side| side.has_leader)
+            })
+        })
+    }
+
     /// Lets each node rejoin that stays out with a history of its own. Returns whether there was
     /// any.
     pub(crate) async fn end_splits(&mut self) -> Result<bool, String> {
-        Ok(false)
+        let mut has_split = false;
+        loop {
+            let is_decided = |world: &World| world.is_settled() || world.split_off().is_some();
+            self.until("the nodes recover, or see their split", is_decided)
+                .await?;
+            let Some(node) = self.split_off() else {
+                return Ok(has_split);
+            };
+
+            let status = self
+                .node(node)
+                .ok_or("the node is down")?
+                .status(Vec::new())
+                .await;
+            if status
+                .problems
+                .iter()
+                .all(|problem| problem.code != "cluster_split")
+            {
+                return Err(format!("status hides a split: {:?}", status.problems));
+            }
+            self.cover("cluster split");
+            has_split = true;
+            self.rejoin(node).await?;
+        }
+    }
+
+    /// Does what `pulsar recover --rejoin` does.
+    async fn rejoin(&mut self, node: usize) -> Result<(), String> {
+        let config = self.view(node).ok_or("the node is down")?.config.clone();
+        self.kill(node);
+
+        let machine = &mut self.nodes[node];
+        for device in machine.bay.all() {
+            let label = read_label(&device.disk)
+                .await
+                .map_err(|error| error.to_string())?;
+            let carried = Some(Config::clone(&config));
+            machine
+                .on_disks
+                .add(device.uuid, label.epoch, label.newest, carried);
+        }
+        machine.on_disks.give_up();
+        machine.member_list = MemberList::from(&*config);
+
+        machine.lives += 10_000;
+        machine.store = Arc::new(MemoryStore::with(Saved {
+            memory: machine.lives as u32,
+            incarnation: Incarnation(machine.lives),
+            ..Saved::default()
+        }));
+        self.start(node).await
     }
 }
