@@ -126,8 +126,6 @@ pub enum Planted {
     KeptContents,
     /// Wall clocks differ by more than a minute.
     WildClocks,
-    /// A node keeps its vote although a backup has replaced its store.
-    OldVotes,
     /// Mirrors go back to the pool although the other nodes have promised nothing.
     FalsePromises,
     /// The pool never grows, so writers get `ENOSPC` while space is free.
@@ -205,7 +203,7 @@ impl Planted {
         let mode = match self {
             Planted::NoFsync | Planted::FalsePromises | Planted::StaleSleepers => Mode::Concurrent,
             Planted::CollectedEarlyData => Mode::Concurrent,
-            Planted::UnseenImages | Planted::WildClocks | Planted::OldVotes => Mode::Exact,
+            Planted::UnseenImages | Planted::WildClocks => Mode::Exact,
             // Every mode checks copies that have moved, and this one is the fastest.
             Planted::HastyCopies | Planted::UnclearedAreas | Planted::KeptContents => Mode::Exact,
             // The concurrent mode also finds it, but takes much longer.

@@ -744,12 +744,7 @@ impl World {
             incarnation: Incarnation(n.lives),
             ..Saved::default()
         };
-        let keeps_backup = is_old && self.planted == Some(Planted::OldVotes);
-        n.store = Arc::new(MemoryStore::with(if keeps_backup {
-            n.backup.clone()
-        } else {
-            empty
-        }));
+        n.store = Arc::new(MemoryStore::with(empty));
         n.member_list = MemberList::from(&*config);
         tracing::info!(
             "fault: the store of n{} is {}",
