@@ -57,6 +57,7 @@ impl Config {
             Level::POOL => PoolCommand::Enable(nodes),
             Level::SHRINKING => PoolCommand::EnableShrinking(nodes),
             Level::SAFEGUARDS => PoolCommand::EnableSafeguards(nodes),
+            Level::MACHINES => PoolCommand::EnableMachines(nodes),
             level => PoolCommand::Raise(level, nodes),
         })
     }

@@ -95,8 +95,8 @@ pub enum PoolCommand {
     Repaired(FsId, Epoch),
     /// An administrator has acknowledged that mirrors have reverted, up to this epoch.
     Acknowledge(Epoch),
-    /// These nodes know a level from [`Level::PLANNER`] on. The cluster has it from now on, unless
-    /// it has other nodes.
+    /// These nodes know a level from [`Level::PLANNER`] to [`Level::TENANCIES`]. The cluster has it
+    /// from now on, unless it has other nodes.
     Raise(Level, VecSet<NodeId>),
     /// Takes all the steps of a plan in one new revision, or none. Refused unless the planner saw
     /// this revision.
@@ -121,6 +121,9 @@ pub enum PoolCommand {
     Rollbacks(super::RollbackCommand),
     /// Changes the timing. It needs [`Level::MACHINES`].
     Timings(super::TimingCommand),
+    /// Like `Raise`, for [`Level::MACHINES`]. A restored machine can run an older program, which
+    /// would ignore `Raise` and become a member. So each new level needs a command that stops it.
+    EnableMachines(VecSet<NodeId>),
 }
 
 /// The number of regions that fit if each needs `copies` different nodes.
@@ -307,7 +310,7 @@ impl Config {
             PoolCommand::Repaired(fs, began) => self.note_repaired(*fs, *began),
             PoolCommand::Acknowledge(upto) => self.note_acknowledged(*upto),
             PoolCommand::Raise(level, nodes)
-                if self.nodes.keys().eq(nodes) && *level <= Level::OWN =>
+                if self.nodes.keys().eq(nodes) && *level <= Level::TENANCIES =>
             {
                 self.level = self.level.max(*level);
             }
@@ -316,7 +319,10 @@ impl Config {
                     "not all nodes have reported a version with the planner yet",
                 ));
             }
-            PoolCommand::Raise(..) => {}
+            PoolCommand::EnableMachines(nodes) if self.nodes.keys().eq(nodes) => {
+                self.level = self.level.max(Level::MACHINES);
+            }
+            PoolCommand::Raise(..) | PoolCommand::EnableMachines(_) => {}
             PoolCommand::Steps(revision, steps) => return self.take_steps(*revision, steps),
             PoolCommand::Label(node, key, value) => self.label(*node, key, value.as_deref())?,
             PoolCommand::SetSpread(fs, key) => self.set_spread(*fs, key.as_deref())?,

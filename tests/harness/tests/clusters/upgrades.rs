@@ -75,6 +75,41 @@ fn the_last_release_upgrades_under_programs() {
     }
 }
 
+#[test]
+#[ignore = "needs root, /dev/fuse and the history"]
+fn a_restored_old_program_stays_out() {
+    let Some(previous) = release("last") else {
+        return;
+    };
+    let (_installed, cluster) = running(&previous);
+    cluster.stop(&[2]);
+    sh(
+        cluster.dir(),
+        "cp --sparse=always state/n2/disk.img state/n2/data/raft.redb .",
+    );
+    cluster.stop(&[1, 3]);
+    cluster.start(&[1, 2, 3]);
+    // This command waits for the new level.
+    pulsar(&cluster, 1, &["timings", "normal"]);
+
+    // Only a new leader sends the old program the entries that it has lost.
+    cluster.stop(&[2]);
+    cluster.stop(&[1, 3]);
+    cluster.start(&[1, 3]);
+    let restore = format!(
+        "cp --sparse=always disk.img state/n2; cp raft.redb state/n2/data
+         '{previous}' --config state/n2/pulsar.toml start || true"
+    );
+    sh(cluster.dir(), &restore);
+    soon("the old program's end", || {
+        sh(cluster.dir(), "cat $(find state/n2 -name '*.log')").contains("does not understand")
+    });
+    write_synced(&cluster.mount(1).join("file"), b"new");
+
+    cluster.start(&[2]);
+    assert_eq!(sh(&cluster.mount(2), "cat file"), "new");
+}
+
 /// That release does not know the mark that a stop leaves in the mount state.
 #[test]
 #[ignore = "long: builds an old release"]
