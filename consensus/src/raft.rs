@@ -327,6 +327,7 @@ impl RaftCore {
         let waits = raft.state != StateRole::Leader
             && raft.promotable()
             && !self.awaits_state()
+            && !self.awaits_witness()
             && raft.election_elapsed as u64 + 1 >= self.patience;
         if waits {
             self.campaign();

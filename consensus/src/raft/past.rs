@@ -31,6 +31,8 @@ const STAMP_FIELD: u32 = 100;
 const ROUND_TICKS: u64 = 5;
 /// A peer counts as split off for so many ticks after the last proof.
 const SPLIT_TICKS: u64 = 10 * ROUND_TICKS;
+/// After its start, the only voter waits at most so many ticks for its peers' histories.
+const WITNESS_TICKS: u64 = 10 * ROUND_TICKS;
 
 /// Names the history of a message's sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -262,6 +264,22 @@ impl RaftCore {
     /// Whether a state from another node is about to replace the log.
     pub(super) fn awaits_state(&self) -> bool {
         self.peers.offered.is_some() || self.is_restoring()
+    }
+
+    /// Whether the only voter must still compare with a peer. It needs no other vote, so after a
+    /// restore its election would begin a second history.
+    pub(super) fn awaits_witness(&self) -> bool {
+        let raft = &self.raw.raft;
+        let has_just_started = self.peers.ticks < WITNESS_TICKS;
+        if !has_just_started || !raft.prs().is_singleton() || self.stamp().is_none() {
+            return false;
+        }
+
+        let may_know_more = |peer: &NodeId| {
+            let applied = self.peers.applied.get(peer);
+            *peer != node(raft.id) && applied.is_none_or(|mark| self.lacks(*mark))
+        };
+        self.machine.config.up().iter().any(may_know_more)
     }
 
     /// The crate skips a snapshot if the log has its index and term, unless it has asked for one.

@@ -89,6 +89,34 @@ fn a_restored_machine_returns_by_itself() {
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
+fn the_only_voter_waits_for_its_peer() {
+    let cluster = RealCluster::up(&Options {
+        nodes: 2,
+        ..Options::default()
+    });
+    cluster.stop(&[1]);
+    sh(
+        cluster.dir(),
+        "cp --sparse=always state/n1/disk.img state/n1/data/raft.redb .",
+    );
+    cluster.start(&[1]);
+    write_synced(&cluster.mount(2).join("late"), b"late");
+    cluster.kill(&[1, 2]);
+
+    let program = cluster.program().display();
+    let restore = format!(
+        "cp --sparse=always disk.img state/n1; cp raft.redb state/n1/data
+         '{program}' --config state/n1/pulsar.toml start &
+         sleep 1.5; '{program}' --config state/n2/pulsar.toml start; wait"
+    );
+    sh(cluster.dir(), &restore);
+    cluster.wait_status(2, "one history", SOON, |status| status["current"] == true);
+    cluster.start(&[1, 2]);
+    assert_eq!(sh(&cluster.mount(1), "cat late"), "late");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
 fn a_split_can_keep_the_majority() {
     let cluster = split();
     rejoin(&cluster, &[1]);
