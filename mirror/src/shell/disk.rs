@@ -253,6 +253,9 @@ impl Disk {
     ) -> Result<DiskCore, OpenError> {
         let replay = async {
             let mut core = open_core(&**device, expected, tags_max).await?;
+            // A daemon that has crashed may have left its last records in a cache. They count as
+            // durable from now on, also for the other nodes.
+            device.flush().await?;
             upgrade_labels(&**device, core.label()).await?;
             if core.is_doubtful {
                 doubt(&**device, &mut core).await?;

@@ -91,3 +91,17 @@ async fn no_resync_overwrites_a_later_copy() {
     assert_eq!(read(&world.at(2), 5).await, 51);
     world.copies_agree().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_start_makes_replayed_records_durable() {
+    let mut world = cluster().await;
+    let disk = world.disks[&2].clone();
+    world.net.kill(NodeId(2));
+    world.nodes.remove(&2);
+    disk.process_died();
+
+    let first = crate::format::LOG_START;
+    disk.write(first, vec![disk.peek(first)]).await.unwrap();
+    world.up(2).await;
+    assert!(!disk.unflushed().contains(&first));
+}
