@@ -213,6 +213,7 @@ impl FixedGroup {
             incarnation,
             view,
             lease,
+            own_since: Mutex::default(),
             clock: SimClock::new(Duration::from_secs(1000 * u64::from(node.0)), 0),
             endpoint: self.net.endpoint(node, incarnation),
         })
@@ -438,6 +439,7 @@ pub struct FixedCluster {
     incarnation: Incarnation,
     view: watch::Receiver<Arc<View>>,
     lease: Arc<Mutex<Option<Instant>>>,
+    own_since: Mutex<Incarnation>,
     clock: SimClock,
     endpoint: Arc<SimEndpoint>,
 }
@@ -453,6 +455,13 @@ impl FixedCluster {
     /// never.
     pub fn set_lease(&self, until: Option<Instant>) {
         *self.lease.lock() = until;
+    }
+
+    /// The process learns that it was rolled back, and continues as a new incarnation.
+    pub fn disown_past(&self) {
+        let last = self.group.config().life_of(self.node).1;
+        *self.own_since.lock() = Incarnation(last.0 + 1);
+        self.group.readmit(self.node);
     }
 
     /// The node's clock.
@@ -477,6 +486,10 @@ impl Cluster for FixedCluster {
 
     fn now(&self) -> Instant {
         self.clock.now()
+    }
+
+    fn own_since(&self) -> Incarnation {
+        *self.own_since.lock()
     }
 
     fn finish(&self, epoch: Epoch, layer: Layer) {

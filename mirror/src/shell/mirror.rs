@@ -244,20 +244,22 @@ impl Mirror {
         let mut views = self.cluster.view();
         self.tasks.spawn(async move {
             let mut recovered = None;
+            let mut last_incarnation = None;
             loop {
                 let view = views.borrow_and_update().clone();
                 let epoch = view.epoch();
                 if view.member && view.recovered >= Layer::Cluster {
                     if view.recovered < Layer::Mirror && recovered != Some(epoch) {
                         server.adopt();
-                        if until_newer(&mut views, epoch, recovery::recover(&client, &view))
-                            .await
-                            .is_none()
-                        {
+                        let has_old_memory =
+                            last_incarnation.is_some_and(|last| last < cluster.own_since());
+                        let recovery = recovery::recover(&client, &view, has_old_memory);
+                        if until_newer(&mut views, epoch, recovery).await.is_none() {
                             continue;
                         }
                     }
                     recovered = Some(epoch);
+                    last_incarnation = Some(view.config.life_of(view.me).1);
                     cluster.finish(epoch, Layer::Mirror);
                 }
 

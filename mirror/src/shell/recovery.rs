@@ -56,10 +56,13 @@ const RECONCILE_PARALLEL: usize = 16;
 type Groups = BTreeMap<(Writer, u64), Vec<(WriteHead, Vec<Option<Bytes>>)>>;
 
 /// Recovers this node's disks for an epoch. The caller drops this future when a newer epoch begins.
-pub(crate) async fn recover(client: &Client, view: &Arc<View>) {
+///
+/// `has_old_memory`: this process was rolled back since its last recovery. Its disks have taken
+/// writes before it knew, so they may have overtaken the positions that they have lost.
+pub(crate) async fn recover(client: &Client, view: &Arc<View>, has_old_memory: bool) {
     client.server.all_open().await;
     tokio::join!(compare_disks(client, view), exchange_clocks(client, view));
-    for (disk, epoch, since) in behind(client, view) {
+    for (disk, epoch, since) in behind(client, view, has_old_memory) {
         if view.config.serves(disk) {
             distrust_free_space(client, disk).await;
         }
@@ -143,7 +146,7 @@ pub(crate) fn places(config: &Config, disk: DiskId, count: impl Fn(&MemberState)
 /// Finds disks here that lack something that the configuration expects of them. Returns for each
 /// disk the last epoch in whose recovery it took part, and the epoch since which its copies may
 /// lack writes.
-fn behind(client: &Client, view: &View) -> Vec<(DiskId, Epoch, Epoch)> {
+fn behind(client: &Client, view: &View, has_old_memory: bool) -> Vec<(DiskId, Epoch, Epoch)> {
     let recovered = view
         .config
         .nodes
@@ -151,7 +154,7 @@ fn behind(client: &Client, view: &View) -> Vec<(DiskId, Epoch, Epoch)> {
         .map_or(Epoch(0), |n| n.recovered);
     let copies = client.server.copies();
     let has_less = |state: &MemberState, epoch: Epoch| match state {
-        MemberState::InSync => recovered > epoch,
+        MemberState::InSync => has_old_memory || recovered > epoch,
         MemberState::Stale { since } | MemberState::Syncing { since } => *since > epoch,
     };
     let is_behind = |id: DiskId, epoch: Epoch| {

@@ -105,3 +105,17 @@ async fn a_start_makes_replayed_records_durable() {
     world.up(2).await;
     assert!(!disk.unflushed().contains(&first));
 }
+
+#[tokio::test(start_paused = true)]
+async fn old_memory_costs_one_resync() {
+    let world = cluster().await;
+    let before = world.group.config().epoch;
+    world.nodes[&2].0.disown_past();
+    put(&world, 51).await;
+    world.in_sync().await;
+
+    // The new incarnation, and the start and the end of the resync.
+    assert_eq!(world.group.config().epoch.0, before.0 + 3);
+    assert!(!has_reverted(&world));
+    world.copies_agree().await;
+}
