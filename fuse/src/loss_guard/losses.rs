@@ -496,6 +496,12 @@ impl Losses {
         programs.into_iter().collect()
     }
 
+    /// Whether a handle belongs to a program that has lost a lock.
+    pub(crate) fn is_lockless(&self, handle: u64) -> bool {
+        let opened = self.open.get(&handle);
+        opened.is_some_and(|(_, program)| self.has_lost_lock(*program))
+    }
+
     /// An actor cannot open a file, because such a program has mapped it.
     pub(super) fn refuse_sharing(&mut self, actor: &Actor, mapper: Program) {
         self.refused.insert((BlockReason::LostLock, mapper));

@@ -72,6 +72,12 @@ fn no_successor_shares_an_old_mapping() {
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
+fn a_late_mapping_changes_no_file() {
+    run("map_late");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
 fn a_dropped_cover_opens_no_sandbox() {
     run("drop_a_cover");
 }

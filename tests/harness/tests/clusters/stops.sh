@@ -212,6 +212,28 @@ keep_an_old_mapping() {
     test "$(cat n2/table)" = new
 }
 
+# The job loses its lock, and maps a file only after its successor has done so.
+map_late() {
+    set -x
+    echo old >n1/table; touch n1/lock; sync -f n1
+    start_job
+    job '(held := lock("n1/lock"), table := os.open("n1/table", os.O_RDWR))'
+    dev pause 1
+    flock n2/lock true
+    dev resume 1
+    soon gets EIO 'os.pwrite(table, b"old", 0)'
+
+    python3 -c '
+import contextlib, mmap, os
+pages = mmap.mmap(os.open("n1/table", os.O_RDWR), 0)
+input("(pages := mmap.mmap(table, 0))\n")
+pages[0]
+input("pages.write(bytes(3))\n")
+with contextlib.suppress(OSError): pages.flush()' >&7 <&8
+    test "$(cat n2/table)" = old
+    soon says /table on 1 losses
+}
+
 # The crash meets a look-up of the covered name, which waits for the token of a frozen node.
 drop_a_cover() {
     set -x
