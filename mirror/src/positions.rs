@@ -82,6 +82,12 @@ impl Positions {
         postcard::from_bytes(bytes).unwrap_or_default()
     }
 
+    /// Whether a disk lacks a position that it has reached in this very epoch.
+    pub(crate) fn expose(&self, disk: DiskId, timeline: &Timeline, epoch: Epoch) -> bool {
+        let known = self.0.get(&disk);
+        known.is_some_and(|known| known.epoch == epoch && !timeline.contains(*known))
+    }
+
     fn has_any_in(&self, disk: DiskId, gap: Gap) -> bool {
         self.0.get(&disk).is_some_and(|known| gap.contains(*known))
     }
@@ -131,7 +137,7 @@ impl Timeline {
     }
 
     fn contains(&self, position: Position) -> bool {
-        let mut spans = self.0.iter();
+        let mut spans = self.0.iter().rev();
         spans.any(|span| span.first <= position.epoch && position <= span.last)
     }
 

@@ -360,6 +360,16 @@ impl Server {
         disk.with(|core| core.heard.merge(&self.heard.lock(), epoch));
     }
 
+    /// Whether a disk must wait for the next recovery. A machine that was rolled back with its
+    /// memory still takes itself for a member, and new writes would cover its gap.
+    fn may_be_from_the_past(&self, state: &State, id: DiskId) -> bool {
+        let epoch = state.view.epoch();
+        let is_exposed = |disk: &Arc<Disk>| {
+            disk.with(|core| self.heard.lock().expose(id, core.timeline(), epoch))
+        };
+        !state.view.member || state.disks.get(&id).is_some_and(is_exposed)
+    }
+
     /// Checks a write. Returns its disk and what to queue there, or else the refusal.
     fn incoming(
         &self,
@@ -369,7 +379,7 @@ impl Server {
         head: WriteHead,
         parts: Vec<Bytes>,
     ) -> Result<(Arc<Disk>, Incoming), Reply> {
-        if epoch != state.view.epoch() || !state.view.member {
+        if epoch != state.view.epoch() || self.may_be_from_the_past(state, disk) {
             return Err(Reply::Stale {
                 epoch: state.view.epoch(),
             });
@@ -585,7 +595,7 @@ impl Server {
     /// The copy of a mirror on a disk that works, or else the refusal.
     fn working_copy(&self, mirror: MirrorId, disk: DiskId) -> Result<Copy, Reply> {
         let state = self.state.lock();
-        if !state.view.member {
+        if self.may_be_from_the_past(&state, disk) {
             let epoch = state.view.epoch();
             return Err(Reply::Stale { epoch });
         }

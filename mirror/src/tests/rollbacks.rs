@@ -119,3 +119,17 @@ async fn old_memory_costs_one_resync() {
     assert!(!has_reverted(&world));
     world.copies_agree().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn old_memory_takes_no_write() {
+    let world = cluster().await;
+    let disk = world.nodes[&2].1.disk(DiskId(2));
+    let memory = disk.with(|core| core.clone());
+    put(&world, 51).await;
+    let last = memory.timeline().last();
+    disk.with(|core| *core = memory);
+
+    let written = world.at(1).submit(M, group(vec![write(6, 60)]));
+    assert!(tokio::time::timeout(A_WHILE, written).await.is_err());
+    assert_eq!(disk.with(|core| core.timeline().last()), last);
+}
