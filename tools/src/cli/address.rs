@@ -50,6 +50,7 @@ pub(super) fn run(place: &Place, args: &AddressArgs) -> Outcome<u8> {
     let client = place.client()?;
     let file = place.config_file();
     let settings = Settings::load(&file)?;
+    daemon::clones::check(&settings.state_dir)?;
     let mut moves = parse(&args.addresses, &settings.name)?;
     let own = moves.remove(&*settings.name);
     let listen = own_address(own, &settings)?;
@@ -89,7 +90,7 @@ pub(super) fn run(place: &Place, args: &AddressArgs) -> Outcome<u8> {
     if switch == Switch::Restart && moves.is_empty() {
         client.call(Request::Resumed, cluster::CHANGE)?;
     }
-    if report_entry(&client) {
+    if report_entry(&client, &settings)? {
         start::wait_for_mounts(place, &settings);
     }
     stopped
@@ -217,18 +218,19 @@ fn status(client: &Client) -> Outcome<Status> {
 
 /// Prints and returns whether the node has found its cluster.
 #[expect(clippy::disallowed_methods, reason = "the limit is in real time")]
-fn report_entry(client: &Client) -> bool {
+fn report_entry(client: &Client, settings: &Settings) -> Outcome<bool> {
     let began = std::time::Instant::now();
     while began.elapsed() < ENTRY_TIME_MAX {
         if status(client).is_ok_and(|status| status.current) {
             say!("the node is in its cluster");
-            return true;
+            return Ok(true);
         }
+        daemon::clones::check(&settings.state_dir)?;
         std::thread::sleep(POLL);
     }
     say!(
         "the node still waits for its cluster. If other nodes have moved too, run 'pulsar address' \
          on each, with NODE=ADDR for all of them"
     );
-    false
+    Ok(false)
 }

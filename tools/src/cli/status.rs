@@ -123,6 +123,11 @@ pub(super) fn run(place: &Place, args: &StatusArgs) -> Outcome<u8> {
                 } else if place.is_no_node() {
                     problem.what = NO_NODE.into();
                     problem.action = BECOME_NODE.into();
+                } else if let Ok(settings) = Settings::load(&place.config_file())
+                    && let Err(refusal) = daemon::clones::check(&settings.state_dir)
+                {
+                    problem.what = refusal.message;
+                    problem.action = "otherwise leave pulsard off on this machine".into();
                 }
             }
             if matches!(why, NoAnswer::NotRunning(..) | NoAnswer::Starting)

@@ -171,8 +171,10 @@ fn a_clone_stays_out_until_admitted() {
     assert_eq!(place(), before);
 
     cluster.stop(&[2]);
-    let refusal = clone("start");
-    assert!(refusal.contains("--admit-clone"), "{refusal}");
+    for command in ["start", "status", "address 127.0.9.9"] {
+        let refusal = clone(command);
+        assert!(refusal.contains("--admit-clone"), "{command}: {refusal}");
+    }
 
     clone("recover --admit-clone");
     clone("start");
