@@ -11,12 +11,12 @@ use daemon::address::{self, has_address};
 use daemon::control::Request;
 use daemon::control::client::{Client, NoAnswer, QUICK};
 use daemon::settings::{self, PORT, Settings};
-use node::failure::{EXIT_USAGE, Failure, Outcome};
+use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
 use node::report::answer::Answer;
 use node::report::status::Status;
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::time::Duration;
 
 /// How long the command waits for the cluster before it reports that nodes are missing.
@@ -155,6 +155,10 @@ fn plan(client: &Client, moves: &Moves, listen: SocketAddr, yes: bool) -> Outcom
     if old == listen.to_string() {
         return Ok(Switch::Nothing);
     }
+
+    let what = || format!("nothing was changed, because pulsard could not listen on {listen}");
+    TcpListener::bind(listen).context(what)?;
+    UdpSocket::bind(listen).context(what)?;
 
     let has_old = old
         .parse()

@@ -2,9 +2,10 @@
 
 use crate::common::*;
 use crate::services::{codes, inside, on, with_network};
-use harness::cluster::{RealCluster, sh};
+use harness::cluster::{Options, RealCluster, sh};
 use std::fs;
 use std::io::Write;
+use std::net::TcpListener;
 
 /// Replaces the IPv4 addresses of a node's machine.
 fn renumber(cluster: &RealCluster, node: usize, ip: &str) {
@@ -57,6 +58,19 @@ fn a_cluster_survives_a_new_subnet() {
             fs::read(mount.join("file")).is_ok_and(|bytes| bytes == b"kept")
         });
     }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_taken_port_costs_no_daemon() {
+    let cluster = RealCluster::up(&Options {
+        nodes: 1,
+        ..Options::default()
+    });
+    let neighbour = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let taken = neighbour.local_addr().expect("its address").to_string();
+    refused(&cluster, 1, &["address", &taken], "nothing was changed");
+    write_synced(&cluster.mount(1).join("file"), b"served");
 }
 
 #[test]
