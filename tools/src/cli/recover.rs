@@ -1,7 +1,7 @@
 //! `pulsar recover`: continues the cluster from one node, when a majority of its voters is lost for
 //! good or has lost its state. It also ends a split, and admits a clone.
 
-use super::Place;
+use super::{Place, leave};
 use crate::setup::small_runtime;
 use clap::Args;
 use cluster::config::{Config, Level, MemberState, MirrorInfo};
@@ -17,6 +17,7 @@ use node::report::losses::Cause;
 use node::report::size::human;
 use node::report::status::node_name;
 use std::collections::BTreeMap;
+use std::io::IsTerminal;
 use std::net::{TcpStream, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -152,7 +153,8 @@ fn require_need(node: &Survivor, alive: &[NodeId], reports: &Reports) -> Outcome
 
     if voting.len() + votes_here > voters / 2 {
         bail!(
-            "with {} and this node, the cluster has its majority: run 'pulsar start' here",
+            "with {} and this node, the cluster has its majority: run 'pulsar start' here. If \
+             'pulsar status' reports a split, all nodes of the other side must rejoin first",
             names(config, &voting)
         );
     }
@@ -165,8 +167,18 @@ fn require_need(node: &Survivor, alive: &[NodeId], reports: &Reports) -> Outcome
     Ok(())
 }
 
-fn describe_loss(all_follow: bool, missing: &[String]) {
-    if all_follow {
+/// Whether a node with disks offers no configuration, as after `--rejoin`.
+fn has_given_up(config: &Config, node: NodeId, report: &Report) -> bool {
+    report.rank().is_none() && config.disks.values().any(|disk| disk.node == node)
+}
+
+fn describe_loss(all_follow: bool, some_rejoin: bool, missing: &[String]) {
+    if all_follow && some_rejoin {
+        say!(
+            "No node is absent. The nodes that have run 'pulsar recover --rejoin' erase their \
+             copies, and lose the files that only their side has."
+        );
+    } else if all_follow {
         say!("No node is absent, and none knows a later state. All nodes keep their copies.");
     } else if missing.is_empty() {
         say!(
@@ -245,9 +257,17 @@ fn rejoin(node: Survivor, accepts_loss: bool) -> Outcome<u8> {
         return Ok(0);
     }
 
+    // The side that stays runs nearly the same line, so an administrator can confuse the two.
+    if std::io::stdin().is_terminal() {
+        leave::confirm(&format!("This gives up the side of {name}."))?;
+    }
+
     node.rejoin()
         .context(|| "cannot give up this node's state".into())?;
-    say!("Next: do the same on all other nodes of this side, and then run 'pulsar start' on each.");
+    say!(
+        "Next: do the same on all other nodes of this side. Then run 'pulsar start' on each, and \
+         follow 'pulsar status'."
+    );
     Ok(0)
 }
 
@@ -309,7 +329,10 @@ pub(super) fn run(place: &Place, args: &RecoverArgs) -> Outcome<u8> {
         );
     }
 
-    describe_loss(all_follow, &missing);
+    let some_rejoin = reports
+        .iter()
+        .any(|(id, report)| has_given_up(&config, *id, report));
+    describe_loss(all_follow, some_rejoin, &missing);
     if !args.accept_loss {
         say!(
             "Nothing was changed. To continue with this node alone, run 'pulsar recover \

@@ -1,7 +1,7 @@
 //! Problems that show only when the nodes compare their findings: broken and lossy paths, differing
 //! configurations, two leaders.
 
-use super::{Facts, Level, Problem, Status, list, node_name, split};
+use super::{Facts, Level, Problem, Status, answer, list, node_name, split};
 use cluster::gauge::PacketLoss;
 use cluster::node::Findings;
 use cluster::{Config, NodeId, VecMap, VecSet, View};
@@ -39,6 +39,9 @@ pub(super) fn describe(status: &mut Status, view: &View, facts: &Facts) {
         .get(&view.me)
         .map_or(&[][..], |own| &own.split);
     let split = split::problem(status, view, others);
+    if split.is_some() && status.current {
+        status.data_safe = answer(Level::Bad, "no: the cluster has split");
+    }
 
     let problems = &mut status.problems;
     problems.extend(broken.iter().map(|pair| path_broken(config, *pair)));

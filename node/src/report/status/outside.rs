@@ -150,6 +150,18 @@ fn state_lost(
 }
 
 fn cut_off(status: &Status) -> Problem {
+    // `pulsar recover` on a node without a configuration would continue from the worst state.
+    if status.nodes.is_empty() {
+        return Problem {
+            code: "cut_off".into(),
+            level: Level::Bad,
+            what: format!("no majority has admitted node {} yet", status.node),
+            action: "follow 'pulsar status' on the other nodes; if all is well there, check the \
+                     network between the nodes"
+                .into(),
+        };
+    }
+
     let voters: Vec<&str> = status
         .nodes
         .iter()
@@ -177,6 +189,13 @@ mod tests {
     use crate::report::status::{Facts, assess};
     use crate::testing::{three, view};
     use cluster::node::{Findings, LostState, Obstacle};
+
+    #[test]
+    fn an_empty_node_advises_no_recovery() {
+        let status = assess(&view(cluster::Config::default()), &Facts::default());
+        let action = super::cut_off(&status).action;
+        assert!(!action.contains("recover"), "{action}");
+    }
 
     #[test]
     fn status_names_the_node_for_recover() {

@@ -70,6 +70,10 @@ pub(super) fn problem(status: &Status, view: &View, others: &[OtherSide]) -> Opt
             own.describe(),
             other.describe()
         ),
-        action: format!("{}; {}", own.keep(&other), other.keep(&own)),
+        action: format!(
+            "choose a side, and first copy what you need off the other; {}; {}",
+            own.keep(&other),
+            other.keep(&own)
+        ),
     })
 }
