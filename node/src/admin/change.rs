@@ -80,6 +80,7 @@ impl Node {
         answers: &Answers,
     ) -> Outcome<Option<VecSet<MirrorId>>> {
         let before = self.config();
+        self.protect_later_writes(&before, &command)?;
         let Preview { after, mirrors } =
             planner::preview(&before, &command).map_err(Failure::new)?;
         for text in consequences(&before, &after) {

@@ -6,6 +6,7 @@ mod drain;
 mod filesystems;
 mod join_tokens;
 mod labels;
+mod later_writes;
 mod mkfs;
 mod remove;
 mod resolve;

@@ -19,6 +19,10 @@ impl Node {
         keep: &str,
         dry_run: bool,
     ) -> Outcome<String> {
+        if !self.cluster().findings().split.is_empty() {
+            bail!("the whole cluster has split; 'pulsar status' names the steps that keep a side");
+        }
+
         self.until_member().await?;
         let before = self.config();
         let fs = find_fs(&before, name)?;

@@ -119,6 +119,12 @@ fn the_only_voter_waits_for_its_peer() {
 #[ignore = "needs root and /dev/fuse"]
 fn a_split_can_keep_the_majority() {
     let cluster = split();
+    refused(&cluster, 2, &["node", "remove", "n1"], "side of a split");
+    let resolve = ["fs", "resolve", "dev", "--keep", "n1"];
+    refused(&cluster, 2, &resolve, "cluster has split");
+    let status = pulsar(&cluster, 2, &["status"]);
+    assert!(status.contains("no: the cluster has split"), "{status}");
+
     rejoin(&cluster, &[1]);
     let files = files_when_whole(&cluster);
     assert!(

@@ -107,6 +107,18 @@ fn the_only_good_copies_survive_a_resync() {
         has_problem(status, "copies_diverged")
     });
 
+    for command in [["node", "drain", "n1"], ["disk", "remove", "d1"]] {
+        refused(&cluster, 3, &command, "first choose a side");
+    }
+    cluster.stop(&[1]);
+    refused(
+        &cluster,
+        3,
+        &["node", "remove", "n1"],
+        "first choose a side",
+    );
+    cluster.start(&[1]);
+
     let resolve = ["fs", "resolve", "dev", "--keep", "n1", "--yes"];
     refused(&cluster, 3, &resolve[..5], "add --yes");
     pulsar(&cluster, 3, &resolve);
