@@ -44,6 +44,7 @@ pub(crate) const POSTCARD: &[&str] = &[
     "cluster::Config.rollbacks",
     "cluster::Config.safeguards",
     "cluster::Config.snapshots",
+    "cluster::Config.timing_change",
     "cluster::config::Placement.labels",
     "cluster::config::Placement.moves",
     "cluster::config::Placement.spreads",
@@ -152,6 +153,7 @@ pub(crate) const UNPROMISED: &[&str] = &[
     "daemon::settings::allow::Places",
     "daemon::settings::disks::Entry",
     "daemon::settings::disks::Places",
+    "daemon::settings::listen::Place",
     // Nothing encodes these.
     "fs::charges::Who",
     "fs::upkeep::gc::GcOptions",
