@@ -208,6 +208,33 @@ impl Config {
             } else {
                 self.revert_to_best(mirror, found);
             }
+            self.hold_other_history(mirror, found);
+        }
+    }
+
+    /// Holds the stale copies of each witness that has worked in an epoch in which this
+    /// configuration knows no work of it. The restored node has taken the configuration back too,
+    /// so a copy that counts as current may have been stale then.
+    fn hold_other_history(&mut self, mirror: MirrorId, found: &Found) {
+        for copy in self.members_of(mirror).to_vec() {
+            let Some(node) = self.node_of(copy.disk).and_then(|id| self.nodes.get(&id)) else {
+                continue;
+            };
+            let has_other_history = found.values().any(|past| {
+                past.is_late() && past.witnesses.contains(&copy.disk) && past.lost > node.recovered
+            });
+
+            if has_other_history
+                && copy.state != MemberState::InSync
+                && self.rollbacks.is_filled(mirror, copy.disk)
+            {
+                self.outdate(mirror, copy.disk, FIRST_EPOCH);
+                self.rollbacks
+                    .held
+                    .insert((mirror, copy.disk), HeldCopy::Ahead);
+                self.rollbacks.reverted.insert(mirror);
+                self.note_reverted(mirror);
+            }
         }
     }
 

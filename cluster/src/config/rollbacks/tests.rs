@@ -153,3 +153,18 @@ fn a_resync_spreads_an_unnoticed_loss() {
     find(&mut config, [(FIRST, late(&[]))]);
     assert_eq!(config.suspects(FS), [M].into());
 }
+
+#[test]
+fn a_witness_of_unknown_epochs_keeps_everything() {
+    for (lost, is_held) in [(IMAGE, false), (IMAGE.next(), true)] {
+        let mut config = cluster();
+        stop_second(&mut config);
+        start_second(&mut config);
+        let elsewhere = Rollback {
+            lost,
+            ..late(&[SECOND])
+        };
+        find(&mut config, [(DiskId(3), elsewhere)]);
+        assert_eq!(config.rollbacks.holds(M, SECOND), is_held);
+    }
+}
