@@ -13,7 +13,7 @@ use daemon::disks::contents::is_same;
 use daemon::disks::judge::{self, Verdict};
 use daemon::disks::labels::{self, Labels};
 use daemon::disks::prepare::{Candidate, Tell, Wanted};
-use daemon::disks::{backing, prepare};
+use daemon::disks::{ahead, backing, prepare};
 use daemon::settings::{DiskSetting, PORT, Settings, Timings};
 use mirror::format::Label;
 use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
@@ -161,6 +161,19 @@ impl<'a> Making<'a> {
             Verdict::Unfinished => Verdict::Ask,
             verdict => verdict,
         }
+    }
+
+    /// A kept disk that may have later writes than the cluster.
+    pub(crate) async fn disk_ahead(&self) -> Option<PathBuf> {
+        let config = self.config.as_ref()?;
+        for disk in &self.disks {
+            if let Some(uuid) = disk.kept
+                && ahead::is_ahead(&disk.path, uuid, config).await
+            {
+                return Some(disk.path.clone());
+            }
+        }
+        None
     }
 
     /// The claim to the place of the node that owns the kept disks, and that node's name.

@@ -3,6 +3,7 @@
 
 mod add;
 mod adopt;
+pub mod ahead;
 pub mod backing;
 pub mod contents;
 pub mod judge;

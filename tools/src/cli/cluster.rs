@@ -312,6 +312,9 @@ pub(super) fn join(place: &Place, args: &JoinArgs) -> Outcome<u8> {
     };
     let token = JoinToken::parse(&text).context(|| "cannot join".into())?;
     let (file, settings, ()) = make(place, &args.node, Some(&token), async |making| {
+        if let Some(disk) = making.disk_ahead().await {
+            super::leave::confirm_resync(&disk)?;
+        }
         making.join(&token, args.node.name.is_some()).await
     })?;
 

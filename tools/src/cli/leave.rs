@@ -167,6 +167,19 @@ pub(super) fn confirm(consequence: &str) -> Outcome<()> {
     Ok(())
 }
 
+/// Warns that a resync will overwrite a disk's later writes, and asks on a terminal.
+pub(super) fn confirm_resync(disk: &Path) -> Outcome<()> {
+    let disk = disk.display();
+    eprintln!(
+        "warning: {disk} may have writes that the cluster has lost through a restore or a \
+         recovery; 'pulsar salvage {disk} --to DIR' copies the files out"
+    );
+    if std::io::stdin().is_terminal() {
+        confirm("The cluster overwrites those writes when this node starts.")?;
+    }
+    Ok(())
+}
+
 /// Asks the user to type the name again.
 pub(super) fn confirm_deletion(kind: &str, name: &str) -> Outcome<()> {
     if !std::io::stdin().is_terminal() {

@@ -5,7 +5,7 @@ use harness::cluster::{Options, RealCluster, sh};
 use serde_json::Value;
 
 /// A cluster with a file, and an image of n2 that has it.
-fn with_image() -> RealCluster {
+pub(crate) fn with_image() -> RealCluster {
     let cluster = RealCluster::up(&Options::default());
     write_synced(&cluster.mount(1).join("old"), b"old");
     cluster.verb("pause", &[2]);
@@ -18,7 +18,7 @@ fn with_image() -> RealCluster {
     cluster
 }
 
-fn restore(cluster: &RealCluster) {
+pub(crate) fn restore(cluster: &RealCluster) {
     sh(
         cluster.dir(),
         "cp image/data/raft.redb state/n2/data; cp --sparse=always image/disk.img state/n2",

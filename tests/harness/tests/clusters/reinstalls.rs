@@ -1,6 +1,7 @@
 //! A machine joins with the disk of a dead node. The tests need root and /dev/fuse.
 
 use crate::common::*;
+use crate::images::{restore, with_image};
 use harness::cluster::{Options, Output, RealCluster, sh};
 use std::fs;
 
@@ -77,6 +78,7 @@ fn no_command_erases_the_only_copy() {
 
     let (_new, output) = join(&cluster, &listen, &[]);
     assert_eq!(output.code, 0, "{}", output.errors);
+    assert!(!output.errors.contains("salvage"), "{}", output.errors);
     wait_whole(&cluster, 1, 3);
     check(cluster.mount(1).join("newest"), files);
 
@@ -109,4 +111,19 @@ fn overwrite_erases_a_disk_with_substitutes() {
     assert!(output.text.contains("prepared"), "{}", output.errors);
     pulsar(&cluster, 1, &["node", "remove", "n3"]);
     wait_whole(&cluster, 1, 3);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn join_warns_of_overwriting_later_writes() {
+    let cluster = with_image();
+    cluster.kill(&[1]);
+    write_synced(&cluster.mount(3).join("late"), b"late");
+    cluster.kill(&[2, 3]);
+    restore(&cluster);
+    cluster.start(&[1, 2]);
+    wait_down(&cluster, 3);
+
+    let (_new, output) = join(&cluster, &free_address(), &[]);
+    assert!(output.errors.contains("salvage"), "{}", output.errors);
 }
