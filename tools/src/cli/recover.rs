@@ -223,7 +223,8 @@ fn advise(all_follow: bool, missing: &[String]) {
     if !all_follow {
         say!(
             "Run 'pulsar node remove NAME --accept-loss' for each lost node, then 'pulsar token' \
-             for new ones."
+             for new ones. If a node's disks still work, do not remove it: name them in 'pulsar \
+             join' on a new system."
         );
     }
 
