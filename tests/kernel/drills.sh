@@ -164,11 +164,12 @@ drill_clone() {
     power_on d
     admin d "pulsar address $address --yes" || true
     soon on d "journalctl -b -u pulsard | grep 'already runs at $(cat b/address)'"
-    admin d 'pulsar status -x' || true
+    admin d 'pulsar status | grep admit-clone'
     see_all_well
 
     shut_down b
-    if admin d 'pulsar start'; then fail "the clone has taken the place of b"; fi
+    if admin d 'systemctl start pulsard'; then fail "the clone has taken the place of b"; fi
+    admin d 'pulsar start 2>&1 | grep admit-clone'
     power_on b
     pull_plug d
 }
@@ -220,7 +221,7 @@ mkdir "$2/run"
 cp "$1" "$2/run/pulsar.deb"
 cd "$2/run"
 tar -cf package.tar pulsar.deb
-trap save_journals EXIT
+trap '[ $? = 0 ] || say "FAILED: the journals are in $PWD"; save_journals' EXIT
 trap 'exit 1' INT TERM
 
 follow_readme

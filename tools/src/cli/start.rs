@@ -26,6 +26,11 @@ const POLL: Duration = Duration::from_millis(50);
 
 pub(super) fn run(place: &Place) -> Outcome<u8> {
     let file = place.config_file();
+    // systemd would only say that the unit has failed.
+    if let Ok(settings) = Settings::load(&file) {
+        daemon::clones::check(&settings.state_dir)?;
+    }
+
     if unit::start(&file, place.in_netns.as_deref(), false)? {
         say!("pulsard has started");
     } else {
