@@ -1,7 +1,7 @@
 //! The daemon's part of `disk add` and `disk replace`. The daemon runs all checks before it changes
 //! anything.
 
-use super::judge::judge;
+use super::judge::judge_on_node;
 use super::labels::Labels;
 use super::prepare::{Tell, Wanted};
 use super::{backing, labels, prepare};
@@ -102,7 +102,7 @@ impl Commands {
         let config = self.node.config();
         let node = self.node.cluster().local();
         let disk = prepare::check(wanted, tell, |label| {
-            judge(&config, label.cluster, label.uuid)
+            judge_on_node(&config, label.cluster, label.uuid)
         })
         .await?;
         let uuid = identity::random().context(what)?;

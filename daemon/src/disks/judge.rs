@@ -71,6 +71,21 @@ pub fn judge(config: &Config, cluster: [u8; 16], uuid: [u8; 16]) -> Verdict {
     Verdict::Warn(format!("It is {which}. {advice}"))
 }
 
+/// Like [`judge`], on a machine that is a node already. A new machine can be a clone with its own
+/// image of a disk in service, but a node more likely sees the very device.
+pub(super) fn judge_on_node(config: &Config, cluster: [u8; 16], uuid: [u8; 16]) -> Verdict {
+    let mut copies = config.mirrors.values().flat_map(|mirror| &mirror.members);
+    let is_in_use = copies.any(|copy| {
+        let disk = config.disks.get(&copy.disk);
+        config.serves(copy.disk) && disk.is_some_and(|disk| disk.uuid == uuid)
+    });
+    if is_in_use {
+        let why = "a running node keeps data on it; 'pulsar disk remove' empties it first";
+        return Verdict::Never(why.into());
+    }
+    judge(config, cluster, uuid)
+}
+
 /// Whether a mirror has a copy on a disk, and no other disk serves a current one. A stale copy
 /// counts too, because `--accept-loss` would continue with it.
 fn depends_on(config: &Config, mirror: &MirrorInfo, disk: DiskId) -> bool {
@@ -98,6 +113,13 @@ mod tests {
         assert!(may_erase_the_third(&config));
         config.nodes.get_mut(&NodeId(2)).unwrap().up = false;
         assert!(!may_erase_the_third(&config));
+    }
+
+    #[test]
+    fn no_node_erases_a_running_nodes_disk() {
+        let config = node::testing::three();
+        let verdict = judge_on_node(&config, config.cluster, [3; 16]);
+        assert!(matches!(verdict, Verdict::Never(_)));
     }
 
     #[test]
