@@ -167,7 +167,7 @@ pub(super) fn confirm(consequence: &str) -> Outcome<()> {
     Ok(())
 }
 
-/// Warns that a resync will overwrite a disk's later writes, and asks on a terminal.
+/// Warns that a resync may overwrite a disk's later writes, and asks on a terminal.
 pub(super) fn confirm_resync(disk: &Path) -> Outcome<()> {
     let disk = disk.display();
     eprintln!(
@@ -175,7 +175,7 @@ pub(super) fn confirm_resync(disk: &Path) -> Outcome<()> {
          recovery; 'pulsar salvage {disk} --to DIR' copies the files out"
     );
     if std::io::stdin().is_terminal() {
-        confirm("The cluster overwrites those writes when this node starts.")?;
+        confirm("The cluster may overwrite those writes when this node starts.")?;
     }
     Ok(())
 }

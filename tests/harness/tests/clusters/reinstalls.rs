@@ -115,10 +115,11 @@ fn overwrite_erases_a_disk_with_substitutes() {
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
-fn join_warns_of_overwriting_later_writes() {
+fn a_reinstalled_node_keeps_its_later_writes() {
     let cluster = with_image();
     cluster.kill(&[1]);
-    write_synced(&cluster.mount(3).join("late"), b"late");
+    let fill = "for n in $(seq 8); do yes $n | head -c 2M >late$n; done; sync late? .";
+    sh(&cluster.mount(3), fill);
     cluster.kill(&[2, 3]);
     restore(&cluster);
     cluster.start(&[1, 2]);
@@ -126,4 +127,9 @@ fn join_warns_of_overwriting_later_writes() {
 
     let (_new, output) = join(&cluster, &free_address(), &[]);
     assert!(output.errors.contains("salvage"), "{}", output.errors);
+
+    // n1 was not restored, but has missed the same time. So its copies must not win either.
+    cluster.wait_status(1, "both resyncs stop", SOON, |status| {
+        status["problems"].to_string().contains("those on n1, n2,")
+    });
 }
