@@ -425,11 +425,11 @@ fn asks_for_all(command_line: &str) -> bool {
 }
 
 /// Waits for a daemon that is starting, or that systemd is about to start. systemd never repeats a
-/// mount that has failed.
+/// mount that has failed, and the daemon of a booting machine can be slow to answer.
 fn wait_for_daemon(place: &Place, client: &Client) -> Outcome<()> {
     let mut waited = Duration::ZERO;
     while waited < STARTED {
-        match client.try_call(Request::Ping, QUICK) {
+        match client.try_call(Request::Ping, SERVED) {
             Ok(_) => return Ok(()),
             Err(NoAnswer::Starting) => {}
             Err(NoAnswer::NotRunning(..) | NoAnswer::Broken(_))
@@ -450,7 +450,7 @@ fn wait_for_daemon(place: &Place, client: &Client) -> Outcome<()> {
         waited += POLL;
     }
 
-    client.call(Request::Ping, QUICK).map(drop)
+    client.call(Request::Ping, SERVED).map(drop)
 }
 
 /// The file system that the user has named. mount(8) passes a path instead if its working directory

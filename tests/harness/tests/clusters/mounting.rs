@@ -120,6 +120,19 @@ fn a_name_may_also_be_a_directory() {
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
+fn the_helper_waits_for_a_slow_daemon() {
+    let cluster = single();
+    let program = cluster.program().display();
+    let daemon = cluster.daemons()[0];
+    let line = format!(
+        "mkdir late; kill -STOP {daemon}; (sleep 4; kill -CONT {daemon}) &
+         '{program}' --config state/n1/pulsar.toml mount dev late && umount late"
+    );
+    sh(cluster.dir(), &line);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
 fn the_helper_waits_for_a_starting_daemon() {
     let cluster = single();
     let dir = cluster.dir();
