@@ -208,32 +208,40 @@ impl Config {
             } else {
                 self.revert_to_best(mirror, found);
             }
-            self.hold_other_history(mirror, found);
+            for rollback in found.values() {
+                self.protect_other_history(mirror, rollback);
+            }
         }
     }
 
-    /// Holds the stale copies of each witness that has worked in an epoch in which this
-    /// configuration knows no work of it. The restored node has taken the configuration back too,
-    /// so a copy that counts as current may have been stale then.
-    fn hold_other_history(&mut self, mirror: MirrorId, found: &Found) {
-        for copy in self.members_of(mirror).to_vec() {
-            let Some(node) = self.node_of(copy.disk).and_then(|id| self.nodes.get(&id)) else {
+    /// Protects the copy of each witness that has worked in an epoch that this configuration never
+    /// gave it. The restored node has taken the configuration back too, so another copy that counts
+    /// as current may have been stale then.
+    fn protect_other_history(&mut self, mirror: MirrorId, past: &Rollback) {
+        for &witness in &past.witnesses {
+            let node = self.node_of(witness).and_then(|id| self.nodes.get(&id));
+            if node.is_none_or(|node| past.lost <= node.recovered) {
                 continue;
-            };
-            let has_other_history = found.values().any(|past| {
-                past.is_late() && past.witnesses.contains(&copy.disk) && past.lost > node.recovered
-            });
+            }
 
-            if has_other_history
-                && copy.state != MemberState::InSync
-                && self.rollbacks.is_filled(mirror, copy.disk)
-            {
-                self.outdate(mirror, copy.disk, FIRST_EPOCH);
-                self.rollbacks
-                    .held
-                    .insert((mirror, copy.disk), HeldCopy::Ahead);
-                self.rollbacks.reverted.insert(mirror);
-                self.note_reverted(mirror);
+            match self.state_of((mirror, witness)) {
+                // The witness also has all writes of this history, so nothing is lost.
+                Some(MemberState::InSync) => {
+                    for other in self.in_sync_disks(mirror) {
+                        if self.serves(other) && !past.witnesses.contains(&other) {
+                            self.outdate(mirror, other, FIRST_EPOCH);
+                        }
+                    }
+                }
+                Some(_) if past.is_late() && self.rollbacks.is_filled(mirror, witness) => {
+                    self.outdate(mirror, witness, FIRST_EPOCH);
+                    self.rollbacks
+                        .held
+                        .insert((mirror, witness), HeldCopy::Ahead);
+                    self.rollbacks.reverted.insert(mirror);
+                    self.note_reverted(mirror);
+                }
+                _ => {}
             }
         }
     }

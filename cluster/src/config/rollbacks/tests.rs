@@ -168,3 +168,14 @@ fn a_witness_of_unknown_epochs_keeps_everything() {
         assert_eq!(config.rollbacks.holds(M, SECOND), is_held);
     }
 }
+
+#[test]
+fn such_a_witness_updates_its_partners() {
+    let mut config = cluster();
+    let elsewhere = Rollback {
+        lost: IMAGE.next(),
+        ..late(&[SECOND])
+    };
+    find(&mut config, [(DiskId(3), elsewhere)]);
+    assert_eq!(config.in_sync_disks(M), [SECOND]);
+}

@@ -124,6 +124,8 @@ fn a_reinstalled_node_keeps_its_later_writes() {
     restore(&cluster);
     cluster.start(&[1, 2]);
     wait_down(&cluster, 3);
+    // This reads all mirrors, so it ends only when the cluster has given up the copies on n3.
+    cluster.fsck(1);
 
     let (_new, output) = join(&cluster, &free_address(), &[]);
     assert!(output.errors.contains("salvage"), "{}", output.errors);
