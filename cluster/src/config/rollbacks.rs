@@ -214,13 +214,27 @@ impl Config {
         }
     }
 
-    /// Protects the copy of each witness that has worked in an epoch that this configuration never
-    /// gave it. The restored node has taken the configuration back too, so another copy that counts
-    /// as current may have been stale then.
+    /// Whether a witness has worked in an epoch that this configuration never gave it. The restored
+    /// node has then taken the configuration back too, so a copy that counts as current may have
+    /// been stale in that time.
+    fn has_other_history(&self, witness: DiskId, past: &Rollback) -> bool {
+        let node = self.node_of(witness).and_then(|id| self.nodes.get(&id));
+        node.is_some_and(|node| past.lost > node.recovered)
+    }
+
+    /// Whether an in-sync partner of a rolled-back disk may lack the same writes.
+    fn may_share_gap(&self, partner: DiskId, past: &Rollback) -> bool {
+        let mut witnesses = past.witnesses.iter();
+        let may_have_been_stale = !past.witnesses.contains(&partner)
+            && witnesses.any(|witness| self.has_other_history(*witness, past));
+        let may_have_copied = self.rollbacks.has_synced_after(partner, past.lost);
+        past.is_late() && (may_have_been_stale || may_have_copied)
+    }
+
+    /// Protects the copy of each witness that has another history.
     fn protect_other_history(&mut self, mirror: MirrorId, past: &Rollback) {
         for &witness in &past.witnesses {
-            let node = self.node_of(witness).and_then(|id| self.nodes.get(&id));
-            if node.is_none_or(|node| past.lost <= node.recovered) {
+            if !self.has_other_history(witness, past) {
                 continue;
             }
 
@@ -276,13 +290,13 @@ impl Config {
     /// the mirror waits for it, and its return begins the next comparison.
     fn has_all_writes(&self, mirror: MirrorId, found: &Found) -> bool {
         let in_sync = self.in_sync_disks(mirror);
-        let may_have_copied_the_past = |disk: DiskId| {
+        let may_share_a_gap = |disk: DiskId| {
             let mut sources = in_sync.iter().filter_map(|source| found.get(source));
-            sources.any(|past| past.is_late() && self.rollbacks.has_synced_after(disk, past.lost))
+            sources.any(|past| self.may_share_gap(disk, past))
         };
         in_sync
             .iter()
-            .any(|disk| !found.contains_key(disk) && !may_have_copied_the_past(*disk))
+            .any(|disk| !found.contains_key(disk) && !may_share_a_gap(*disk))
     }
 
     /// Continues a mirror with its latest copy, and holds those that may be later still.

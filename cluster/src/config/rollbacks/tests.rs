@@ -179,3 +179,14 @@ fn such_a_witness_updates_its_partners() {
     find(&mut config, [(DiskId(3), elsewhere)]);
     assert_eq!(config.in_sync_disks(M), [SECOND]);
 }
+
+#[test]
+fn such_a_witness_casts_doubt_on_others() {
+    let mut config = cluster();
+    let rollback = Rollback {
+        lost: IMAGE.next(),
+        ..late(&[DiskId(3)])
+    };
+    find(&mut config, [(FIRST, rollback)]);
+    assert!(config.suspects(FS).contains(&M));
+}
