@@ -34,6 +34,12 @@ fn has_split(status: &Value) -> bool {
 fn split() -> RealCluster {
     let cluster = with_image();
     cluster.kill(&[3]);
+    // The write may not need n3. The two histories differ only once its death is durably committed,
+    // which the next entry of the log ensures.
+    cluster.wait_status(1, "n3 is down", SOON, |status| {
+        status["nodes"][2]["up"] == false
+    });
+    pulsar(&cluster, 1, &["token"]);
     write_synced(&cluster.mount(1).join("first"), b"first");
     cluster.kill(&[1, 2]);
     restore(&cluster);

@@ -510,7 +510,10 @@ fn status_notes_files_below_a_mount() {
     let below = |line: &str| sh(dir, &format!("unshare -m sh -c 'umount -icl n1; {line}'"));
     below("touch n1/early");
     soon("the note", || notes() == 1);
-    sh(dir, "mkdir -p bind/early; mount --bind n1 bind");
+    sh(
+        dir,
+        "mkdir -p bind/early; touch bind/early/file; mount --bind n1 bind",
+    );
     soon("the note about the bind", || notes() == 2);
     let status = cluster.status(1).expect("a status");
     assert!(!status["problems"].to_string().contains("hides"));

@@ -63,7 +63,8 @@ fn an_interrupted_change_ends_by_itself() {
     });
 
     on(&cluster, 2, "start");
-    assert!(shows(2, "patient, changing to normal"));
+    // A node alone may not know that the change was committed. It waits the long time either way.
+    assert!(shows(2, "patient"));
     on(&cluster, 3, "start");
     soon("the change ends", || shows(2, "normal:"));
     refused(&cluster, 2, &["timings", "patient"], "start or remove n1");
