@@ -125,7 +125,12 @@ impl FileSystem {
 
                 let (inodes, owners) = self.suspects(&batch).await;
                 for ino in inodes {
-                    let done = self.collect_inode(ino, options, &mut report).await;
+                    let mut done = self.collect_inode(ino, options, &mut report).await;
+                    if done == Err(FsError::Again) {
+                        // Copies also differ while this run's own change of a directory is in
+                        // flight. The next run may be weeks away.
+                        done = self.collect_inode(ino, options, &mut report).await;
+                    }
                     skip_in_doubt(ino, done, &mut report)?;
                 }
 

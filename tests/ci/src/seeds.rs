@@ -48,7 +48,7 @@ const FIXED: [(&str, u64, [u64; 3]); 26] = [
 ];
 
 /// Each of these has found a bug.
-const REGRESSIONS: [&str; 16] = [
+const REGRESSIONS: [&str; 17] = [
     "--seed 301301 --mode concurrent --steps 40",
     "--seed 201674 --mode exact",
     "--seed 840233 --mode exact",
@@ -64,6 +64,7 @@ const REGRESSIONS: [&str; 16] = [
     "--seed 1072 --steps 3 --mode snapshots",
     "--seed 501470 --mode lasting",
     "--seed 2256 --steps 1 --mode absences",
+    "--seed 803203 --nodes 5 --steps 1 --mode rollbacks",
     "--sweep 1 --before return --after 163",
 ];
 
