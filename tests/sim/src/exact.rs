@@ -358,6 +358,14 @@ impl Run<'_> {
             return Ok(());
         };
 
+        // The cluster removes a leaving node that is empty and down, so that one never returns.
+        // Only one node may know of the command so far.
+        let id = world.id(victim);
+        let mut views = (0..world.len()).filter_map(|node| world.view(node));
+        if views.any(|view| view.config.nodes.get(&id).is_some_and(|info| info.leaving)) {
+            return Ok(());
+        }
+
         let others = Vec::from_iter((0..world.len()).filter(|node| *node != victim));
         let (known, before) = (world.taps.lock().returns.len(), 1 + world.rng.below(12));
 
