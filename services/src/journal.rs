@@ -340,7 +340,7 @@ impl Writer<'_> {
         let written = self
             .files
             .fs
-            .write_with(file, At::Offset(offset), payload, self.terms())
+            .write_with(file, At::Offset(offset), &payload, self.terms())
             .await;
         let whole = match written {
             Ok((_, count)) if count < bytes.len() as u64 => Err(FsError::NoSpace),

@@ -225,7 +225,7 @@ impl Store {
         };
         let (_, written) = self
             .0
-            .write_with(file, At::Offset(0), payload, terms)
+            .write_with(file, At::Offset(0), &payload, terms)
             .await?;
         if written < bytes.len() as u64 {
             return Err(FsError::NoSpace);

@@ -106,6 +106,8 @@ pub enum At {
     Offset(u64),
     /// At the end of the file when the write happens.
     End,
+    /// At an offset, but only if the file ends there. Otherwise the write fails with `Busy`.
+    ExpectedEnd(u64),
     /// At an offset, but without growing the file. Bytes beyond its end are dropped.
     Within(u64),
 }

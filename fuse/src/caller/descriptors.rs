@@ -5,17 +5,23 @@ use fs::Ino;
 use linux::{Device, procfs};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use std::collections::BTreeSet;
+use std::os::fd::RawFd;
 
 impl Thread {
+    /// The inode number behind one of its descriptors.
+    pub(super) fn inode_of(self, descriptor: RawFd) -> Option<Ino> {
+        let info = procfs::read(self.0, &format!("fdinfo/{descriptor}"))?;
+        let ino = procfs::words(&info)
+            .skip_while(|word| *word != "ino:")
+            .nth(1)?;
+        ino.parse().ok().map(Ino)
+    }
+
     /// Those of its open files that have one of these inode numbers, each with its device.
     pub(crate) fn open_among(self, inodes: &BTreeSet<Ino>) -> Vec<(Ino, Device)> {
         let mut found = Vec::new();
         for number in procfs::descriptors_of(self.0) {
-            let info = procfs::read(self.0, &format!("fdinfo/{number}")).unwrap_or_default();
-            let ino = procfs::words(&info)
-                .skip_while(|word| *word != "ino:")
-                .nth(1);
-            let Some(ino) = ino.and_then(|ino| ino.parse().ok()).map(Ino) else {
+            let Some(ino) = self.inode_of(number) else {
                 continue;
             };
 

@@ -16,6 +16,7 @@ pub(super) use process::{Fate, SessionId, Ticks};
 pub(super) use programs::{Actor, Actors, Census, LOOK_MAX, OldestProcess, Program};
 pub use programs::{DRIVER_NAME, IsService};
 pub(super) use rights::Rights;
+pub(super) use syscall::WriteCall;
 
 /// A thread that waits for a reply, by its id; 0 stands for none. The daemon cannot inspect threads
 /// in other process namespaces.

@@ -4,6 +4,7 @@
 //! - A wait for a record lock is for a process, or for an open file.
 //! - A file's size is set by a program, or by the kernel after an asynchronous write has failed.
 //!   The kernel then sets the size that it has cached, which is wrong if other nodes have written.
+//! - A write goes to an offset, or with `RWF_APPEND` to the size that the kernel has cached.
 //! - Several different calls can cause a look-up, a request for attributes or a full flush.
 //!
 //! Once a request has been taken from the kernel, its thread stays in the system call until the
@@ -18,9 +19,11 @@
 //! may not look at other processes).
 
 use super::Thread;
+use fs::Ino;
 use fs::ops::Intent;
 use linux::procfs::{self, Status};
 use nix::libc;
+use std::os::fd::RawFd;
 use std::time::Duration;
 
 /// Where a thread is executing, from `/proc/TID/syscall`.
@@ -34,11 +37,24 @@ enum Place {
     /// each 32-bit process do.
     Call {
         number: i64,
+        first_argument: u64,
         second_argument: u64,
+        sixth_argument: u64,
         is_low: bool,
     },
     /// The thread is not in a system call.
     Nowhere,
+}
+
+/// The call behind a WRITE request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WriteCall {
+    /// `pwritev2` with `RWF_APPEND`.
+    Appending,
+    /// Any other call that waits for its write.
+    Positioned,
+    /// The write is asynchronous, or the daemon cannot see its thread.
+    Hidden,
 }
 
 /// Numbers of calls on 32-bit x86 and ARM, for such processes under a 64-bit kernel. They mean
@@ -60,6 +76,8 @@ const X32: i64 = 0x4000_0000;
 const WRITE_32: [i64; 13] = [
     4, 146, 181, 187, 239, 313, 334, 340, 362, 377, 379, 391, 393,
 ];
+/// The numbers of `pwritev2` for 32-bit processes.
+const PWRITEV2_32: [i64; 2] = [379, 393];
 /// The numbers of `rename`, `renameat` and `renameat2` for 32-bit processes.
 const RENAME_32: [i64; 5] = [38, 302, 329, 353, 382];
 /// The numbers of `unlink` and `unlinkat` for 32-bit processes.
@@ -124,7 +142,9 @@ impl Place {
                     .all(|address| *address <= u32::MAX.into());
                 Place::Call {
                     number: call & !X32,
+                    first_argument: numbers[0],
                     second_argument: numbers[1],
+                    sixth_argument: numbers.get(5).copied().unwrap_or(0),
                     is_low,
                 }
             }
@@ -145,6 +165,18 @@ impl Place {
             }
         }
         // The thread does not wait for this reply.
+        Some(Place::Running)
+    }
+
+    /// Like `of`, but sets no timer.
+    fn at_a_glance(thread: u32) -> Option<Place> {
+        for _ in 0..GLANCES {
+            match Place::parse(procfs::read(thread, "syscall")?) {
+                // The daemon may have taken the thread's core before the thread could fall asleep.
+                Place::Running => std::thread::yield_now(),
+                place => return Some(place),
+            }
+        }
         Some(Place::Running)
     }
 
@@ -187,6 +219,21 @@ impl Place {
             libc::SYS_copy_file_range,
         ];
         self.is_in(&calls, &WRITE_32) || self.is_in(&copies, &[])
+    }
+
+    /// The descriptor to which this call writes with `RWF_APPEND`.
+    fn appends_to(self) -> Option<RawFd> {
+        let Place::Call {
+            first_argument,
+            sixth_argument,
+            ..
+        } = self
+        else {
+            return None;
+        };
+        let has_flag = sixth_argument as i32 & libc::RWF_APPEND != 0;
+        let appends = has_flag && self.is_in(&[libc::SYS_pwritev2], &PWRITEV2_32);
+        appends.then_some(first_argument as RawFd)
     }
 
     /// Whether this call is a rename.
@@ -257,15 +304,26 @@ impl Thread {
     /// What the thread's call does with the file that it looks up. This sets no timer, which would
     /// take longer than the round trips that the answer saves.
     pub(crate) fn intent(self) -> Intent {
-        for _ in 0..GLANCES {
-            match procfs::read(self.0, "syscall").map(Place::parse) {
-                // The daemon may have taken the thread's core before the thread could fall asleep.
-                Some(Place::Running) => std::thread::yield_now(),
-                Some(place) => return place.intent(),
-                None => break,
-            }
+        Place::at_a_glance(self.0).map_or(Intent::Unknown, Place::intent)
+    }
+
+    /// The call by which the thread writes to a file. With `is_patient`, this waits until a
+    /// running thread sleeps.
+    pub(crate) async fn write_call(self, file: Ino, is_patient: bool) -> WriteCall {
+        let mut place = Place::at_a_glance(self.0);
+        if is_patient && place == Some(Place::Running) {
+            place = Place::of(self.0, PERHAPS).await;
         }
-        Intent::Unknown
+        let Some(place) = place.filter(|place| place.writes()) else {
+            return WriteCall::Hidden;
+        };
+
+        match place.appends_to() {
+            None => WriteCall::Positioned,
+            Some(descriptor) if self.inode_of(descriptor) == Some(file) => WriteCall::Appending,
+            // The thread has left an asynchronous write behind, and appends to another file.
+            Some(_) => WriteCall::Hidden,
+        }
     }
 
     /// Whether `/proc` shows the thread in a call that returns attributes. Other calls, such as

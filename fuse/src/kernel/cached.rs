@@ -47,6 +47,7 @@
 pub(crate) mod naming;
 mod owners;
 pub(crate) mod saved;
+pub(crate) mod sizes;
 
 use super::found::Found;
 use super::names::{LATE, Names};
@@ -56,6 +57,7 @@ use crate::outlive::mount_state::{MountState, Slot};
 use foldhash::{HashMap, HashSet};
 use fs::Attributes;
 use parking_lot::Mutex;
+use sizes::Sizes;
 use std::mem::take;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -91,6 +93,7 @@ pub(crate) struct Answer {
     pub(crate) has_siblings: bool,
     /// The version of the data; `None` if the inode is not a file.
     pub(crate) version: Option<u64>,
+    pub(crate) size: u64,
     /// The request was a look-up, or counts as one for the kernel.
     pub(crate) looked_up: bool,
     /// The name by which the inode was found or created.
@@ -188,6 +191,7 @@ struct Rest {
     /// The attributes that the inode had when it was removed. A process may still hold it without
     /// having it open (as its working directory, or by `O_PATH`), and ask for them.
     last_attributes: Option<Box<Attributes>>,
+    sizes: Option<Sizes>,
 }
 
 impl Rest {
@@ -198,12 +202,14 @@ impl Rest {
             asked,
             looking,
             last_attributes,
+            sizes,
         } = self;
         reowned_at.is_none()
             && replies.is_empty()
             && *asked == 0
             && *looking == 0
             && last_attributes.is_none()
+            && sizes.is_none()
     }
 }
 
@@ -279,6 +285,10 @@ impl Inode {
 
     fn replies_mut(&mut self) -> Option<&mut RepliesInFlight> {
         self.rest.as_mut().map(|rest| &mut rest.replies)
+    }
+
+    fn sizes_mut(&mut self) -> Option<&mut Sizes> {
+        self.rest.as_mut()?.sizes.as_mut()
     }
 
     /// The oldest data version that the kernel's pages may hold; `None` if it has no pages.
@@ -630,6 +640,9 @@ impl KernelCache {
         inode.processed(answer.thread);
         self.record_owner(inode, answer);
         inode.send(answer, current);
+        if let Some(sizes) = inode.sizes_mut() {
+            sizes.offer(answer.size);
+        }
 
         let may_cache = inode.may_cache(answer.version);
         let is_forced =

@@ -191,6 +191,12 @@ impl Context {
             }
         }
 
+        for (handle, node) in files(&inherited.facts) {
+            if handles::is_direct(handle) {
+                self.cache.add_writer(node, None);
+            }
+        }
+
         self.loss_guard.restore(&inherited.facts);
         self.restore_losses();
 

@@ -177,6 +177,9 @@ impl Context {
         if let Some(mut changing) = changing {
             changing.reach(Reach::default());
         }
+        if let Some(size) = change.size {
+            self.cache.sizes(ino.0, |sizes| sizes.set(size));
+        }
         if change.size == Some(0) {
             self.loss_guard.losses().emptied(node);
         }
@@ -270,6 +273,7 @@ impl Context {
                 let data_only = durability == Durability::Data;
                 self.sync(self.ino(ino), Some(handle), data_only).await?;
             }
+            self.cache.sizes(ino.0, |sizes| sizes.raise(reach.end));
             Ok(value)
         };
 

@@ -244,6 +244,9 @@ impl Context {
 
     /// Closes a file for which no request will come. The caller has claimed its handle.
     pub(crate) fn close_unasked(&self, node: u64, handle: FileHandle) {
+        if handles::is_direct(handle) {
+            self.cache.remove_writer(node, handle);
+        }
         let unlocked = self.close_locks(INodeNo(node), self.handles.released(node, handle));
         let fs = self.fs.clone();
         let ino = self.ino(INodeNo(node));
@@ -428,6 +431,9 @@ impl Context {
         let writes = flags.acc_mode() != OpenAccMode::O_RDONLY;
         let handle = self.handles.open(node, writes, flags.0);
         self.loss_guard.opened(attributes.ino, handle, actor);
+        if writes {
+            self.cache.add_writer(node, Self::data(attributes));
+        }
         if handles::reads_and_writes(handle) && publish::looks_empty(attributes) {
             self.changed(attributes.ino.0);
         }

@@ -764,6 +764,11 @@ impl fuser::Filesystem for Fuse {
                     Ok(data) => {
                         if fills_pages {
                             cx.cache.record_pages(start, ino.0, thread, data.version());
+                            if data.len() < u64::from(size) {
+                                // The kernel takes a short read for the end of the file.
+                                let end = offset + data.len();
+                                cx.cache.sizes(ino.0, |sizes| sizes.offer(end));
+                            }
                             if cx.handles.may_be_mapped(ino.0) {
                                 cx.twins
                                     .got(began, ino.0, offset, size.into(), data.clone());
@@ -852,6 +857,9 @@ impl fuser::Filesystem for Fuse {
             OnKill::Continue,
             |cx, start, thread| {
                 cx.loss_guard.released(ino.0, handle);
+                if handles::is_direct(handle) {
+                    cx.cache.remove_writer(ino.0, handle);
+                }
                 let closing = cx.clone();
                 let closed = cx.close_with(async move {
                     let owners = closing.handles.released(ino.0, handle).chain(owner);

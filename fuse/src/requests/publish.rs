@@ -121,6 +121,7 @@ impl Context {
             is_directory,
             has_siblings: self.siblings.has_others(),
             version: data.map(|data| data.version),
+            size: attributes.size,
             // The kernel keeps the root as long as the mount.
             looked_up: is_entry && !self.identity.is_root(INodeNo(node)),
             found: place.map(|(parent, name)| Found::new(parent.0, name)),

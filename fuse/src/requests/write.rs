@@ -4,8 +4,10 @@
 
 use super::change::{Change, Durability, SetIds};
 use super::context::Context;
-use crate::caller::Rights;
+use crate::caller::{Rights, WriteCall};
 use crate::kernel::cached::Reach;
+use crate::kernel::cached::sizes::{AppendCheck, Sizes};
+use crate::kernel::page_twins::Began;
 use fs::FsError;
 use fs::ops::data::{At, Payload};
 use fuser::{FileHandle, INodeNo, OpenFlags, WriteFlags};
@@ -71,11 +73,11 @@ impl Write {
         }
     }
 
-    fn change<'a>(&self, caller: &'a Rights) -> Change<'a> {
+    fn change<'a>(&self, caller: &'a Rights, at: At) -> Change<'a> {
         let clears_set_ids = self
             .write_flags
             .contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
-        let appends = matches!(self.at(), At::End);
+        let appends = at == At::End;
         Change {
             caller,
             target: (self.ino, self.handle),
@@ -94,31 +96,97 @@ impl Write {
 
 impl Context {
     /// Writes the data of a request. Returns the number of bytes for the reply.
-    pub(super) async fn write_data(&self, caller: &Rights, write: Write) -> Result<u64, FsError> {
-        let change = write.change(caller);
-        let at = write.at();
-        let stored = write.is_stored();
+    pub(super) async fn write_data(
+        &self,
+        caller: &Rights,
+        mut write: Write,
+    ) -> Result<u64, FsError> {
         let Write {
             ino,
             handle,
             offset,
             length,
-            mut payload,
-            open_flags,
             ..
         } = write;
-        let node = self.ino(ino);
-
-        let mut pages = None;
+        let stored = write.is_stored();
+        let began = self.twins.begin();
         if stored {
-            pages = Some((self.twins.begin(), payload.clone()));
-            payload = payload.with_twins(self.twins.of(ino.0, offset, length));
+            let twins = self.twins.of(ino.0, offset, length);
+            write.payload = write.payload.with_twins(twins);
+        }
+
+        let mut check = AppendCheck::Needless;
+        if write.at() == At::Offset(offset) {
+            let known = self.cache.sizes(ino.0, |sizes| sizes.check(offset));
+            check = known.unwrap_or(AppendCheck::TryEnd);
         }
 
         let writing = self.handles.write(handle);
-        let result = self.modify(change, async |terms| {
+        let written = loop {
+            let at = match check {
+                AppendCheck::Needless => write.at(),
+                AppendCheck::TryEnd => At::ExpectedEnd(offset),
+                // The box keeps the futures of all other writes small.
+                AppendCheck::AskCaller => Box::pin(self.ask_position(caller, &write)).await,
+            };
+            match self.write_at(caller, &write, at, began).await {
+                Err(FsError::Busy) if check == AppendCheck::TryEnd => {
+                    self.cache.sizes(ino.0, Sizes::missed_end);
+                    check = AppendCheck::AskCaller;
+                }
+                result => break result?,
+            }
+        };
+
+        // A short count would lose the rest. The kernel never retries a mapped page, and after an
+        // asynchronous write the kernel returns EIO and truncates the file.
+        if written < length && (stored || !caller.thread.writes().await) {
+            // The kernel does not hear of the written part, so it keeps some earlier size.
+            self.cache.sizes(ino.0, |sizes| sizes.offer(0));
+            return Err(FsError::NoSpace);
+        }
+
+        // Each other exit drops `writing`, which records a failure. Both happen before the reply,
+        // because the kernel acts on the reply.
+        writing.done();
+        Ok(written)
+    }
+
+    /// Finds out whether the caller means the offset of its write, or the end of the file.
+    async fn ask_position(&self, caller: &Rights, write: &Write) -> At {
+        let Write { ino, handle, .. } = *write;
+        // A thread that polls for its results never sleeps, so each of its writes would wait.
+        let was_hidden = self
+            .cache
+            .sizes(ino.0, |sizes| sizes.is_asynchronous(handle));
+        let is_patient = was_hidden != Some(true);
+        let call = caller.thread.write_call(self.ino(ino), is_patient).await;
+
+        let is_hidden = call == WriteCall::Hidden;
+        self.cache
+            .sizes(ino.0, |sizes| sizes.set_asynchronous(handle, is_hidden));
+        match call {
+            WriteCall::Appending => At::End,
+            WriteCall::Positioned | WriteCall::Hidden => At::Offset(write.offset),
+        }
+    }
+
+    async fn write_at(
+        &self,
+        caller: &Rights,
+        write: &Write,
+        at: At,
+        began: Began,
+    ) -> Result<u64, FsError> {
+        let Write { ino, offset, .. } = *write;
+        let payload = &write.payload;
+        let stored = write.is_stored();
+        let is_cached = !stored && self.writes_pages(write.open_flags);
+        let node = self.ino(ino);
+
+        let result = self.modify(write.change(caller, at), async |terms| {
             let result = self.fs.write_with(node, at, payload, terms).await;
-            if !stored && self.writes_pages(open_flags) {
+            if is_cached {
                 // The kernel has put the data into its pages, perhaps beside data that other
                 // nodes have changed. So these pages count as old.
                 let now = self.cache.begin();
@@ -126,10 +194,8 @@ impl Context {
             }
 
             let (_, written) = result?;
-            if let Some((began, pages)) = pages
-                && self.handles.may_be_mapped(ino.0)
-            {
-                self.twins.written(began, ino.0, offset, written, &pages);
+            if stored && self.handles.may_be_mapped(ino.0) {
+                self.twins.written(began, ino.0, offset, written, payload);
             }
 
             let end = if stored {
@@ -139,17 +205,6 @@ impl Context {
             };
             Ok((written, Reach { end, zeros: false }))
         });
-        let written = result.await?;
-
-        // A short count would lose the rest. The kernel never retries a mapped page, and after an
-        // asynchronous write the kernel returns EIO and truncates the file.
-        if written < length && (stored || !caller.thread.writes().await) {
-            return Err(FsError::NoSpace);
-        }
-
-        // Each other exit drops `writing`, which records a failure. Both happen before the reply,
-        // because the kernel acts on the reply.
-        writing.done();
-        Ok(written)
+        result.await
     }
 }

@@ -372,7 +372,7 @@ fn a_full_disk_keeps_accepted_writes() {
         let error = loop {
             match f
                 .fs
-                .write_with(ino, At::End, Payload::new(0, &[3; 65_536]), Terms::NONE)
+                .write_with(ino, At::End, &Payload::new(0, &[3; 65_536]), Terms::NONE)
                 .await
             {
                 Ok((offset, count)) => {
@@ -543,13 +543,9 @@ fn a_write_stores_what_fits() {
             .await
             .unwrap();
 
-        let write = |at, len: u64| {
-            f.fs.write_with(
-                ino,
-                at,
-                Payload::new(0, &vec![9; len as usize]),
-                Terms::NONE,
-            )
+        let write = async |at, len: u64| {
+            let payload = Payload::new(0, &vec![9; len as usize]);
+            f.fs.write_with(ino, at, &payload, Terms::NONE).await
         };
 
         // The write has two parts, split at a block boundary. The first part fits.

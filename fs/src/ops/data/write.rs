@@ -29,7 +29,7 @@ impl At {
     /// because only the holder of the file's token knows where it is.
     fn within_block(self) -> u64 {
         match self {
-            At::Offset(offset) | At::Within(offset) => offset % BS,
+            At::Offset(offset) | At::ExpectedEnd(offset) | At::Within(offset) => offset % BS,
             At::End => 0,
         }
     }
@@ -39,14 +39,14 @@ impl At {
         match self {
             At::Within(_) => At::Within(end),
             // An append continues where it began, even if another node appends meanwhile.
-            At::Offset(_) | At::End => At::Offset(end),
+            At::Offset(_) | At::ExpectedEnd(_) | At::End => At::Offset(end),
         }
     }
 
     /// The bytes that a write of `len` bytes changes in a file of this size.
     fn range(self, len: u64, size: u64) -> Range<u64> {
         match self {
-            At::Offset(offset) => offset..offset.saturating_add(len),
+            At::Offset(offset) | At::ExpectedEnd(offset) => offset..offset.saturating_add(len),
             At::End => size..size.saturating_add(len),
             At::Within(offset) => offset..offset.saturating_add(len).min(size),
         }
@@ -88,10 +88,10 @@ impl FileSystem {
         &'a self,
         ino: Ino,
         at: At,
-        payload: Payload,
+        payload: &'a Payload,
         terms: Terms<'a>,
     ) -> BoxFuture<'a, Result<(u64, u64)>> {
-        Box::pin(async move { self.write_parts(ino, at, &payload, terms).await.some() })
+        Box::pin(async move { self.write_parts(ino, at, payload, terms).await.some() })
     }
 
     /// Writes a payload part by part.
@@ -119,7 +119,9 @@ impl FileSystem {
             let head = at.within_block();
             let len = (part_max - head).min(payload.len() - done);
             let early = match at {
-                At::Offset(offset) if !appends && !payload.has_twins() => {
+                At::Offset(offset) | At::ExpectedEnd(offset)
+                    if !appends && !payload.has_twins() =>
+                {
                     self.send_early(ino, offset, payload, done, len).await
                 }
                 _ => None,
@@ -132,7 +134,7 @@ impl FileSystem {
                 early: early.as_ref(),
             };
             let written = self.write_part(ino, part, terms).await;
-            if written.is_err() {
+            if written.is_err() && written != Err(FsError::Busy) {
                 self.forget_shared(ino);
             }
 
@@ -265,6 +267,9 @@ impl FileSystem {
         }
 
         let inode = self.load(Source::disk(self.disk()), ino).await?;
+        if matches!(part.at, At::ExpectedEnd(end) if end != inode.size) {
+            return Err(FsError::Busy);
+        }
         let bytes = part.at.range(part.len, inode.size);
         check_write(&inode, bytes.start)?;
         if !bytes.is_empty() && bytes.end > FILE_SIZE_MAX {

@@ -414,7 +414,7 @@ async fn uncommitted_operations_restart_after_disconnection() {
         .write_with(
             file,
             At::Offset(0),
-            Payload::new(0, b"late"),
+            &Payload::new(0, b"late"),
             Terms {
                 allowed: &once,
                 ..Terms::NONE
@@ -460,7 +460,7 @@ async fn uncommitted_operations_restart_after_disconnection() {
             ..SetAttributes::default()
         };
         let results = [
-            fs.write_with(file, At::Offset(0), Payload::new(0, &long), terms())
+            fs.write_with(file, At::Offset(0), &Payload::new(0, &long), terms())
                 .await
                 .map(|(_, len)| assert_eq!(len, 3 << 20)),
             fs.allocate_with(file, Allocate::Zero, 0, 3 << 20, false, terms())

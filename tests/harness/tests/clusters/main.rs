@@ -3,6 +3,7 @@
 
 mod absences;
 mod addresses;
+mod appends;
 mod backup;
 mod blocking;
 mod callers;

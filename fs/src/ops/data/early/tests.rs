@@ -291,7 +291,7 @@ async fn a_refused_link_leaks_nothing() {
         ..Terms::NONE
     };
     assert!(
-        fs.write_with(pair.ino, At::Offset(0), Payload::new(0, &large(2)), terms)
+        fs.write_with(pair.ino, At::Offset(0), &Payload::new(0, &large(2)), terms)
             .await
             .is_err()
     );

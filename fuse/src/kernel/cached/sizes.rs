@@ -1,0 +1,142 @@
+//! The sizes that the kernel may have cached for a file that is open for writing.
+//!
+//! A write with `RWF_APPEND` arrives as a plain write at the cached size, and only `/proc` shows
+//! the flag. This record spares most writes that look.
+//!
+//! Invariant: the offset of such a write lies in `lowest..=highest`. Only a change through this
+//! kernel raises `lowest`, because the inode's lock orders it against appends. Attributes can
+//! overtake a write whose offset the kernel has chosen already.
+
+use super::{Data, KernelCache};
+use fuser::FileHandle;
+
+/// After a write has missed the end of its file, so many further ones do not try it. A large write
+/// that misses can send its data twice.
+const ASKS_AFTER_MISS: u8 = 64;
+
+/// What the daemon must do about a write that may carry `RWF_APPEND`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AppendCheck {
+    /// Nothing, because the write does not begin at the cached size.
+    Needless,
+    /// Write only if the file ends at the offset. The flag then makes no difference.
+    TryEnd,
+    /// Look at the caller's system call.
+    AskCaller,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Sizes {
+    lowest: u64,
+    highest: u64,
+    /// The number of handles that can write.
+    writers: u32,
+    asks_left: u8,
+    /// The handles whose last caller has not waited for its write.
+    asynchronous: Vec<FileHandle>,
+}
+
+impl Sizes {
+    /// The kernel takes this size for certain.
+    pub(crate) fn set(&mut self, size: u64) {
+        self.lowest = size;
+        self.highest = size;
+    }
+
+    /// The kernel may take this size, or keep its own.
+    pub(crate) fn offer(&mut self, size: u64) {
+        self.lowest = self.lowest.min(size);
+        self.highest = self.highest.max(size);
+    }
+
+    /// The kernel raises its size to the end of a change.
+    pub(crate) fn raise(&mut self, end: u64) {
+        self.lowest = self.lowest.max(end);
+        self.highest = self.highest.max(end);
+    }
+
+    pub(crate) fn check(&mut self, offset: u64) -> AppendCheck {
+        if offset < self.lowest || offset > self.highest {
+            return AppendCheck::Needless;
+        }
+        if self.asks_left == 0 {
+            return AppendCheck::TryEnd;
+        }
+        self.asks_left -= 1;
+        AppendCheck::AskCaller
+    }
+
+    /// Records that a write has not found the end of the file at its offset.
+    pub(crate) fn missed_end(&mut self) {
+        self.asks_left = ASKS_AFTER_MISS;
+    }
+
+    pub(crate) fn is_asynchronous(&self, handle: FileHandle) -> bool {
+        self.asynchronous.contains(&handle)
+    }
+
+    pub(crate) fn set_asynchronous(&mut self, handle: FileHandle, is_asynchronous: bool) {
+        self.asynchronous.retain(|other| *other != handle);
+        if is_asynchronous {
+            self.asynchronous.push(handle);
+        }
+    }
+}
+
+impl KernelCache {
+    /// Counts a handle that can write. `found` is what its `open` has found, if that is known.
+    pub(crate) fn add_writer(&self, ino: u64, found: Option<Data>) {
+        let mut shard = self.shard(ino).lock();
+        let Some(inode) = shard.get_mut(&ino) else {
+            return;
+        };
+
+        let is_cached =
+            |found: &Data| !inode.is_doubtful(*found) && inode.confirmed <= found.version;
+        let cached = found.filter(is_cached);
+        let sizes = inode.rest().sizes.get_or_insert_with(|| Sizes {
+            lowest: cached.map_or(0, |data| data.size),
+            highest: cached.map_or(u64::MAX, |data| data.size),
+            ..Sizes::default()
+        });
+        sizes.writers += 1;
+    }
+
+    pub(crate) fn remove_writer(&self, ino: u64, handle: FileHandle) {
+        self.lower(ino, |rest| {
+            let Some(sizes) = &mut rest.sizes else { return };
+            sizes.set_asynchronous(handle, false);
+            sizes.writers -= 1;
+            if sizes.writers == 0 {
+                rest.sizes = None;
+            }
+        });
+    }
+
+    /// Uses a file's record. Returns `None` if no handle can write to the file.
+    pub(crate) fn sizes<T>(&self, ino: u64, act: impl FnOnce(&mut Sizes) -> T) -> Option<T> {
+        let mut shard = self.shard(ino).lock();
+        shard.get_mut(&ino)?.sizes_mut().map(act)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_possible_sizes_need_a_check() {
+        let mut sizes = Sizes::default();
+        sizes.raise(10);
+        assert_eq!(sizes.check(9), AppendCheck::Needless);
+        assert_eq!(sizes.check(10), AppendCheck::TryEnd);
+        assert_eq!(sizes.check(20), AppendCheck::Needless);
+
+        sizes.offer(20);
+        sizes.missed_end();
+        for _ in 0..ASKS_AFTER_MISS {
+            assert_eq!(sizes.check(10), AppendCheck::AskCaller);
+        }
+        assert_eq!(sizes.check(20), AppendCheck::TryEnd);
+    }
+}
