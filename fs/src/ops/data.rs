@@ -29,9 +29,10 @@ mod resize;
 mod window;
 mod write;
 
+pub use super::fingerprint::Fingerprint;
 pub use super::payload::{FileData, Payload, Twin};
 use super::time::next_timestamp;
-use crate::store::inode::{FileKind, Inode, MENDED};
+use crate::store::inode::{Attributes, FileKind, Inode, MENDED};
 use crate::{FileSystem, FsError, Result};
 use cluster::BLOCK_SIZE;
 pub(super) use early::SharedFiles;
@@ -65,6 +66,9 @@ pub struct Terms<'a> {
     pub is_in_group: IsInGroup<'a>,
     /// Returns whether the change is still allowed.
     pub allowed: Allowed<'a>,
+    /// Returns whether others may have changed the file since the kernel got the pages that it
+    /// writes back. The operation asks only if a page lacks its twin.
+    pub is_contested: &'a (dyn Fn(&Attributes) -> bool + Sync),
 }
 
 impl Terms<'static> {
@@ -74,6 +78,7 @@ impl Terms<'static> {
         is_privileged: &|| false,
         is_in_group: &|_| true,
         allowed: &|| true,
+        is_contested: &|_| false,
     };
 }
 

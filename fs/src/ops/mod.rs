@@ -41,6 +41,7 @@ mod access;
 mod attributes;
 mod bulk;
 pub mod data;
+mod fingerprint;
 mod flags;
 mod handles;
 mod linger;

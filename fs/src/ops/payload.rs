@@ -7,6 +7,7 @@
 //! differ from the twin are written. (Carter, Bennett, Zwaenepoel: Implementation and Performance
 //! of Munin, SOSP 1991.)
 
+use super::fingerprint::Fingerprint;
 use bytes::Bytes;
 use cluster::BLOCK_SIZE;
 use cluster::buffer::Buffer;
@@ -26,6 +27,8 @@ pub struct Payload {
     len: u64,
     /// The twin of each block, if it is known.
     twins: Vec<Option<Twin>>,
+    /// The fingerprint of each block that lacks its twin, if it is known.
+    fingerprints: Vec<Option<Fingerprint>>,
 }
 
 /// Contents of a page when the kernel got it, or when it last wrote the page back.
@@ -104,11 +107,51 @@ impl Payload {
 
     /// Adds the twins of the blocks. The payload must consist of whole blocks, except for the last
     /// one. Only bytes that differ from a block's twin will be written. A block without a twin is
-    /// written as a whole.
+    /// written as a whole, unless the file is contested.
     #[must_use]
     pub fn with_twins(mut self, twins: Vec<Option<Twin>>) -> Self {
         self.twins = twins;
         self
+    }
+
+    /// Adds the fingerprints of the blocks, which stand for missing twins.
+    #[must_use]
+    pub fn with_fingerprints(mut self, fingerprints: Vec<Option<Fingerprint>>) -> Self {
+        self.fingerprints = fingerprints;
+        self
+    }
+
+    /// Whether some page has neither a twin nor a fingerprint.
+    pub fn has_untracked_page(&self) -> bool {
+        let mut pages = self.twins.iter().zip(&self.fingerprints);
+        pages.any(|(twin, fingerprint)| twin.is_none() && fingerprint.is_none())
+    }
+
+    /// Whether these are pages, and one of them has no twin.
+    pub(super) fn lacks_twins(&self) -> bool {
+        self.twins.iter().any(Option::is_none)
+    }
+
+    /// Rebuilds the twins that `merge` needs for the same arguments. Returns `None` if nothing
+    /// tells the stores into some page from the changes of others.
+    pub(super) fn recover_twins(&self, at: u64, len: u64, old: &Payload) -> Option<Payload> {
+        const PAGE: u64 = BLOCK_SIZE as u64;
+        let mut recovered = self.clone();
+        for position in (0..len).step_by(BLOCK_SIZE) {
+            let index = ((at + position) / PAGE) as usize;
+            let twin = recovered.twins.get_mut(index)?;
+            if twin.is_some() {
+                continue;
+            }
+
+            let new = self.piece(at + position, PAGE);
+            let old = old.piece(position, PAGE.min(len - position));
+            if !new.starts_with(&old) {
+                let fingerprint = self.fingerprints.get(index).copied().flatten()?;
+                *twin = Some(fingerprint.recover(&new, &old)?);
+            }
+        }
+        Some(recovered)
     }
 
     /// Whether any block has a twin, so that not all bytes are written.

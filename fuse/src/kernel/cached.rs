@@ -700,6 +700,17 @@ impl KernelCache {
             .is_some_and(|inode| inode.has_pages && !inode.settled || inode.purging > 0)
     }
 
+    /// Whether the kernel may have pages from before this version, or may be writing some back.
+    pub(crate) fn has_pages_before(&self, ino: u64, version: u64) -> bool {
+        self.shard(ino).lock().get(&ino).is_some_and(|inode| {
+            let has_older = inode.pages().is_some_and(|pages| pages < version);
+            let is_under_change = inode
+                .replies()
+                .is_some_and(RepliesInFlight::is_under_change);
+            has_older || inode.purging > 0 || is_under_change
+        })
+    }
+
     /// Whether the kernel may have pages of a file.
     pub(crate) fn has_pages(&self, ino: u64) -> bool {
         self.shard(ino)

@@ -3,6 +3,8 @@
 
 pub(super) mod background;
 pub(super) mod cached;
+mod fingerprints;
+pub(super) mod foreign_changes;
 pub(super) mod found;
 pub(super) mod invalidate;
 pub(super) mod missing_names;

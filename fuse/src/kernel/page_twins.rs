@@ -19,15 +19,16 @@
 //! - When a program maps a file that is open for writing, the kernel drops all its pages of the
 //!   file. So it has no page that is older than the mapping, and all that it has read since are
 //!   here, unless there were too many.
-//! - At most `PAGES_MAX` pages are kept: those that were read or written back last. In any other
-//!   page all bytes count as changed.
+//! - At most `PAGES_MAX` pages are kept: those that were read or written back last. Any other
+//!   page leaves a fingerprint (`fingerprints`).
 //!
 //! Excludes: dropping outdated pages (`cached`, `invalidate`).
 
 use super::cached::Data;
+use super::fingerprints::Fingerprints;
 use bytes::Bytes;
 use cluster::BLOCK_SIZE;
-use fs::ops::data::{FileData, Payload, Twin};
+use fs::ops::data::{FileData, Fingerprint, Payload, Twin};
 use lru::LruCache;
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashMap};
@@ -81,23 +82,27 @@ struct File {
 struct Pages {
     pages: LruCache<(u64, u64), Page>,
     of: HashMap<u64, File>,
+    fingerprints: Fingerprints,
     max: usize,
 }
 
 impl Pages {
     /// Drops the pages that were used least recently, until at most `max` are left.
     fn evict(&mut self) {
-        let Pages { pages, of, max } = self;
+        let Pages {
+            pages,
+            of,
+            fingerprints,
+            max,
+        } = self;
         while pages.len() > *max {
-            let Some(((ino, page), _)) = pages.pop_lru() else {
+            let Some(((ino, page), old)) = pages.pop_lru() else {
                 break;
             };
             if let Some(file) = of.get_mut(&ino) {
                 file.pages.remove(&page);
                 file.unsure.remove(&page);
-                if file.pages.is_empty() {
-                    of.remove(&ino);
-                }
+                fingerprints.insert(ino, page, Fingerprint::of(&old.twin));
             }
         }
     }
@@ -112,6 +117,7 @@ impl Twins {
         let pages = Pages {
             pages: LruCache::unbounded(),
             of: HashMap::new(),
+            fingerprints: Fingerprints::default(),
             max,
         };
         Twins {
@@ -258,14 +264,71 @@ impl Twins {
             .collect()
     }
 
+    /// Like `of`, for fingerprints. Call this after `of`, so that no eviction hides a page.
+    pub(crate) fn fingerprints(&self, ino: u64, offset: u64, len: u64) -> Vec<Option<Fingerprint>> {
+        let fingerprints = &mut self.pages.lock().fingerprints;
+        (offset / PAGE..(offset + len).div_ceil(PAGE))
+            .map(|page| fingerprints.get_mut(ino, page).copied())
+            .collect()
+    }
+
+    /// This mount has set a file's size, so the kernel zeroes or drops the pages from there on.
+    pub(crate) fn resized(&self, ino: u64, size: u64) {
+        self.pages
+            .lock()
+            .fingerprints
+            .remove(ino, size / PAGE..u64::MAX);
+    }
+
+    /// Records that a `write` has put the first `len` of these bytes into the kernel's pages.
+    pub(crate) fn copied(&self, began: Began, ino: u64, offset: u64, len: u64, bytes: &Payload) {
+        let mut done = 0;
+        while done < len {
+            let page = (offset + done) / PAGE;
+            let first = (offset + done) % PAGE;
+            let count = (PAGE - first).min(len - done);
+            let piece = bytes.piece(done, count);
+            done += count;
+            if count == PAGE {
+                self.keep(
+                    began,
+                    ino,
+                    page * PAGE,
+                    PAGE,
+                    &Payload::new(0, &piece),
+                    Some(0),
+                );
+                continue;
+            }
+
+            let Pages {
+                pages,
+                fingerprints,
+                ..
+            } = &mut *self.pages.lock();
+            fingerprints.remove(ino, page..page + 1);
+            if let Some(Page { twin, .. }) = pages.peek_mut(&(ino, page)) {
+                let mut changed = twin.bytes.to_vec();
+                changed[first as usize..][..piece.len()].copy_from_slice(&piece);
+                twin.bytes = Bytes::from(changed);
+            }
+        }
+    }
+
     /// This node has zeroed a range of a file, and the kernel does the same in its pages.
     pub(crate) fn zero(&self, ino: u64, from: u64, to: u64) {
-        let Pages { pages, of, .. } = &mut *self.pages.lock();
+        let Pages {
+            pages,
+            of,
+            fingerprints,
+            ..
+        } = &mut *self.pages.lock();
         let Some(file) = of.get(&ino) else { return };
         if from >= to {
             return;
         }
 
+        fingerprints.remove(ino, from / PAGE..to.div_ceil(PAGE));
         for page in file.pages.range(from / PAGE..to.div_ceil(PAGE)) {
             if let Some(Page { twin, .. }) = pages.peek_mut(&(ino, *page)) {
                 let begin = page * PAGE;
@@ -284,7 +347,12 @@ impl Twins {
             return;
         }
 
-        let Pages { pages, of, .. } = &mut *self.pages.lock();
+        let Pages {
+            pages,
+            of,
+            fingerprints,
+            ..
+        } = &mut *self.pages.lock();
         let Some(file) = of.get_mut(&ino).filter(|file| file.version <= sent.version) else {
             return;
         };
@@ -292,13 +360,15 @@ impl Twins {
         file.version = sent.version;
         let zeroed_until = (sent.size + 1).next_multiple_of(self.kernel_page);
         for page in sent.size / PAGE..zeroed_until / PAGE {
+            let at = sent.size.saturating_sub(page * PAGE) as usize;
+            if let Some(fingerprint) = fingerprints.get_mut(ino, page) {
+                fingerprint.truncate(at);
+            }
             if let Some(Page {
                 twin, truncated_by, ..
             }) = pages.peek_mut(&(ino, page))
             {
-                twin.truncated_at = twin
-                    .truncated_at
-                    .min(sent.size.saturating_sub(page * PAGE) as usize);
+                twin.truncated_at = twin.truncated_at.min(at);
                 *truncated_by = self.next_event();
             }
         }
@@ -323,11 +393,17 @@ impl Twins {
 
     /// Records the loss of data that was written to a file.
     pub(crate) fn lose(&self, ino: u64) {
-        let Pages { pages, of, .. } = &mut *self.pages.lock();
+        let Pages {
+            pages,
+            of,
+            fingerprints,
+            ..
+        } = &mut *self.pages.lock();
         let Some(file) = of.get_mut(&ino) else { return };
         // The file's version rolls back.
         file.version = 0;
         file.lost_by = self.next_event();
+        fingerprints.remove(ino, 0..u64::MAX);
         for page in &file.unsure {
             if let Some(Page { twin, before, .. }) = pages.peek_mut(&(ino, *page)) {
                 twin.lost = before.clone();
@@ -357,8 +433,14 @@ impl Twins {
 
     /// Forgets a file, if programs can no longer map it for writing.
     pub(crate) fn forget(&self, ino: u64, may_be_mapped: impl FnOnce() -> bool) {
-        let Pages { pages, of, .. } = &mut *self.pages.lock();
+        let Pages {
+            pages,
+            of,
+            fingerprints,
+            ..
+        } = &mut *self.pages.lock();
         if of.contains_key(&ino) && !may_be_mapped() {
+            fingerprints.remove(ino, 0..u64::MAX);
             for page in of.remove(&ino).unwrap_or_default().pages {
                 pages.pop(&(ino, page));
             }
@@ -411,6 +493,29 @@ mod tests {
         assert!(twins.has(8));
         twins.forget(8, || false);
         assert!(!twins.has(8) && twins.has(7) && twins.of(8, 0, 1) == [None]);
+    }
+
+    #[test]
+    fn evicted_twins_leave_fingerprints() {
+        let twins = Twins::with_space(1);
+        read(&twins, 7, 0, 2 * PAGE, 1, &[1; 2 * BLOCK_SIZE]);
+        read(&twins, 8, 0, PAGE, 1, &page(2));
+        let kept = twin(1).as_ref().map(Fingerprint::of);
+        assert_eq!(twins.fingerprints(7, 0, 3 * PAGE), [kept, kept, None]);
+
+        twins.zero(7, 5, 6);
+        assert_eq!(twins.fingerprints(7, 0, 2 * PAGE), [None, kept]);
+        twins.forget(7, || false);
+        assert_eq!(twins.fingerprints(7, PAGE, PAGE), [None]);
+    }
+
+    #[test]
+    fn cached_writes_update_their_twins() {
+        let twins = Twins::new();
+        read(&twins, 7, 0, PAGE, 1, &[2; 5]);
+        let bytes = Payload::new(5, &[2; 2 * BLOCK_SIZE]);
+        twins.copied(twins.begin(), 7, 5, 2 * PAGE, &bytes);
+        assert_eq!(twins.of(7, 0, 3 * PAGE), [twin(2), twin(2), None]);
     }
 
     #[test]

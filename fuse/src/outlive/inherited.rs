@@ -9,6 +9,7 @@
 use super::handover::SavedMount;
 use super::mount_state::{Fact, Known, MountState};
 use crate::caller::{Thread, Ticks};
+use crate::kernel::foreign_changes::Baseline;
 use crate::kernel::resume::Greeting;
 use crate::kernel::unanswered::Unanswered;
 use crate::requests::context::Context;
@@ -16,10 +17,10 @@ use crate::requests::handles;
 use crate::requests::peer::Peer;
 use cluster::{BoxFuture, Epoch};
 use fs::ops::Opens;
-use fs::{FileSystem, Ino};
+use fs::{FileSystem, Ino, Time};
 use fuser::FileHandle;
 use sld::{Claim, ObjectId};
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::io;
 
 /// The state of a mount without its daemon.
@@ -191,12 +192,7 @@ impl Context {
             }
         }
 
-        for (handle, node) in files(&inherited.facts) {
-            if handles::is_direct(handle) {
-                self.cache.add_writer(node, None);
-            }
-        }
-
+        self.revive_writers(&inherited.facts, has_crashed);
         self.loss_guard.restore(&inherited.facts);
         self.restore_losses();
 
@@ -222,6 +218,31 @@ impl Context {
         // Other nodes may have changed anything meanwhile.
         self.reset();
         (inherited.greeting, inherited.unanswered)
+    }
+
+    /// Follows the sizes and the foreign changes of the files that are open for writing.
+    fn revive_writers(&self, facts: &[Fact], has_crashed: bool) {
+        let mut stamps = BTreeMap::new();
+        for fact in facts {
+            if let Fact::Stamp { node, changed } = *fact {
+                let (seconds, nanos) = changed;
+                stamps.insert(node, Time { seconds, nanos });
+            }
+        }
+
+        for (handle, node) in files(facts) {
+            if handles::is_direct(handle) {
+                self.cache.add_writer(node, None);
+            }
+            let noted = stamps.get(&node).copied();
+            let baseline = if has_crashed {
+                Baseline::Crash(noted)
+            } else {
+                Baseline::Restart(noted)
+            };
+            self.foreign_changes
+                .watch(node, baseline, || self.may_hide_stores(node));
+        }
     }
 
     /// Records the locks that this node has kept, and those that it has lost. The locks of

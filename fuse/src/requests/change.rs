@@ -4,6 +4,7 @@
 use super::context::{Context, LOOK};
 use crate::caller::{Rights, Thread, permissions};
 use crate::kernel::cached::Reach;
+use crate::kernel::foreign_changes::{Baseline, Revocations};
 use crate::loss_guard::Source;
 use fs::ops::data::Terms;
 use fs::{Attributes, FsError, Ino, SetAttributes};
@@ -109,13 +110,8 @@ impl Context {
         &self,
         asked: AttributeChange<'_>,
     ) -> Option<Result<Attributes, FsError>> {
-        let AttributeChange {
-            caller,
-            ino,
-            handle,
-            change,
-            ..
-        } = asked;
+        let AttributeChange { ino, handle, .. } = asked;
+        let AttributeChange { caller, change, .. } = asked;
         let thread = caller.thread;
         let node = self.ino(ino);
         let sets_size = change.size.is_some();
@@ -152,6 +148,7 @@ impl Context {
             is_privileged: &is_privileged,
             is_in_group: &is_in_group,
             allowed: &allowed,
+            ..Terms::NONE
         };
 
         let must_announce = AtomicBool::new(false);
@@ -160,6 +157,7 @@ impl Context {
             self.check_permission(&asked, found, set)
         };
 
+        let before = self.foreign_changes.revocations();
         let is_empty = change == SetAttributes::default();
         let mut result = self
             .fs
@@ -170,23 +168,30 @@ impl Context {
             result = self.fs.attributes(node).await;
         }
 
-        if result.is_err() {
+        let Ok(found) = &result else {
             return Some(result);
-        }
+        };
+        self.stamp_with(before, found);
 
         if let Some(mut changing) = changing {
             changing.reach(Reach::default());
         }
         if let Some(size) = change.size {
-            self.cache.sizes(ino.0, |sizes| sizes.set(size));
-        }
-        if change.size == Some(0) {
-            self.loss_guard.losses().emptied(node);
+            self.resized(node, size);
         }
         if must_announce.into_inner() {
             self.announce(ino).await;
         }
         Some(result)
+    }
+
+    /// Records that a program has set a file's size.
+    fn resized(&self, file: Ino, size: u64) {
+        self.cache.sizes(file.0, |sizes| sizes.set(size));
+        self.twins.resized(file.0, size);
+        if size == 0 {
+            self.loss_guard.losses().emptied(file);
+        }
     }
 
     /// Checks a change against the attributes that the inode has now. The kernel has checked it
@@ -206,12 +211,38 @@ impl Context {
         }
     }
 
-    /// Gives the loss guard the time of a file's last change, if programs have mapped the file.
+    /// Notes a file's last change, if programs may have mapped the file.
     pub(crate) async fn stamp(&self, node: INodeNo) {
-        if self.loss_guard.has_mappers(Ino(node.0))
-            && let Ok(found) = self.fs.attributes(self.ino(node)).await
-        {
-            self.loss_guard.stamp(found.ino, found.ctime);
+        if !self.loss_guard.has_mappers(Ino(node.0)) && !self.foreign_changes.watches(node.0) {
+            return;
+        }
+        let before = self.foreign_changes.revocations();
+        if let Ok(found) = self.fs.attributes(self.ino(node)).await {
+            self.stamp_with(before, &found);
+        }
+    }
+
+    fn stamp_with(&self, before: Revocations, found: &Attributes) {
+        self.loss_guard.stamp(found.ino, found.ctime);
+        self.foreign_changes.compare(before, found);
+    }
+
+    /// Call this before the kernel gets pages into which programs may store.
+    pub(crate) async fn watch_pages(&self, node: INodeNo) {
+        let changes = &self.foreign_changes;
+        let may_be_mapped = || self.handles.may_be_mapped(node.0);
+        if changes.watch(node.0, Baseline::Fresh, may_be_mapped) {
+            let before = changes.revocations();
+            if let Ok(found) = self.fs.attributes(self.ino(node)).await {
+                changes.compare(before, &found);
+            }
+        }
+
+        if changes.settle(node.0, |version| {
+            self.cache.has_pages_before(node.0, version)
+        }) {
+            // The next daemon must not take that foreign change for a new one.
+            self.stamp(node).await;
         }
     }
 
@@ -247,6 +278,7 @@ impl Context {
             is_privileged: &is_privileged,
             is_in_group: &is_in_group,
             allowed: &allowed,
+            ..Terms::NONE
         };
         let author = if stored {
             Source::Mappings

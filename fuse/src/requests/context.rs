@@ -19,6 +19,7 @@ use crate::caller::loss_reports::Reports;
 use crate::kernel::Lifetime;
 use crate::kernel::background::Background;
 use crate::kernel::cached::{Changing, Data, KernelCache};
+use crate::kernel::foreign_changes::ForeignChanges;
 use crate::kernel::invalidate::Invalidator;
 use crate::kernel::missing_names::Trials;
 use crate::kernel::notifier::Notifier;
@@ -102,6 +103,7 @@ pub(crate) struct Mount {
     pub(crate) stops: Stops,
     pub(crate) loss_guard: Arc<LossGuard>,
     pub(crate) twins: Twins,
+    pub(crate) foreign_changes: ForeignChanges,
     /// The kernel allows shared mappings of files that bypass its page cache
     /// (`FUSE_DIRECT_IO_ALLOW_MMAP`).
     pub(crate) maps_direct: AtomicBool,
@@ -429,6 +431,8 @@ impl Context {
     ) -> (FileHandle, FopenFlags) {
         let node = self.identity.node(attributes.ino);
         let writes = flags.acc_mode() != OpenAccMode::O_RDONLY;
+        // The earlier pages have no twins, and `mmap` keeps them if the handle uses the cache.
+        let needs_twins = self.writes_pages(flags) && !self.handles.may_be_mapped(node);
         let handle = self.handles.open(node, writes, flags.0);
         self.loss_guard.opened(attributes.ino, handle, actor);
         if writes {
@@ -450,6 +454,7 @@ impl Context {
         if self
             .cache
             .keeps_pages(node, thread, attributes.data_version)
+            && !needs_twins
         {
             flags |= FopenFlags::FOPEN_KEEP_CACHE;
         }

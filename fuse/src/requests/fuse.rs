@@ -752,6 +752,13 @@ impl fuser::Filesystem for Fuse {
                     cx.stamp(ino).await;
                 }
 
+                if fills_pages && cx.handles.may_be_mapped(ino.0) {
+                    // The box keeps the futures of all other reads small.
+                    cx.background
+                        .read(size, Box::pin(cx.watch_pages(ino)))
+                        .await;
+                }
+
                 let read = if handles::is_unnoticed(handle) {
                     cx.fs.read_unnoticed(node, offset, size)
                 } else {
@@ -867,9 +874,9 @@ impl fuser::Filesystem for Fuse {
                         unlocking.await;
                     }
 
-                    closing
-                        .twins
-                        .forget(ino.0, || closing.handles.may_be_mapped(ino.0));
+                    let may_be_mapped = || closing.handles.may_be_mapped(ino.0);
+                    closing.twins.forget(ino.0, may_be_mapped);
+                    closing.foreign_changes.forget(ino.0, may_be_mapped);
                     if closing.handles.claim(handle) {
                         closing.fs.close(closing.ino(ino)).await
                     } else {

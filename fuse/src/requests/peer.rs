@@ -61,6 +61,7 @@ impl Peer for Context {
         }
 
         self.twins.share(Some(node));
+        self.foreign_changes.revoke(Some(node));
         let forgotten = self.cache.revoke(node);
 
         // Attributes go at once, before the node gives the token up. A purge of pages can wait for
@@ -183,6 +184,7 @@ impl Context {
         let mut wait = Duration::ZERO;
         let mut pages = Vec::new();
         self.twins.share(None);
+        self.foreign_changes.revoke(None);
         self.cache.revoke_all(|ino, forgotten| {
             if invalidates && forgotten.attributes {
                 wait = wait.max(self.forget_attributes(ino));

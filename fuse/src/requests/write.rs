@@ -7,9 +7,10 @@ use super::context::Context;
 use crate::caller::{Rights, WriteCall};
 use crate::kernel::cached::Reach;
 use crate::kernel::cached::sizes::{AppendCheck, Sizes};
+use crate::kernel::foreign_changes::Foreign;
 use crate::kernel::page_twins::Began;
-use fs::FsError;
-use fs::ops::data::{At, Payload};
+use fs::ops::data::{At, Payload, Terms};
+use fs::{Attributes, FsError};
 use fuser::{FileHandle, INodeNo, OpenFlags, WriteFlags};
 use nix::libc::{O_APPEND, O_DSYNC, O_SYNC};
 
@@ -112,7 +113,13 @@ impl Context {
         let began = self.twins.begin();
         if stored {
             let twins = self.twins.of(ino.0, offset, length);
-            write.payload = write.payload.with_twins(twins);
+            let fingerprints = self.twins.fingerprints(ino.0, offset, length);
+            write.payload = write
+                .payload
+                .with_twins(twins)
+                .with_fingerprints(fingerprints);
+        } else if self.writes_pages(write.open_flags) {
+            Box::pin(self.watch_pages(ino)).await;
         }
 
         let mut check = AppendCheck::Needless;
@@ -171,6 +178,17 @@ impl Context {
         }
     }
 
+    /// See [`Terms::is_contested`]. The caller holds the file's token.
+    fn is_contested(&self, found: &Attributes, pages: &Payload) -> bool {
+        let now = self.foreign_changes.revocations();
+        match self.foreign_changes.compare(now, found) {
+            None | Some(Foreign::Never) => false,
+            Some(Foreign::Recently(_)) => true,
+            // Before Linux 6.16, a write-back can outlast the purge of its page.
+            Some(Foreign::Formerly) => !pages.has_untracked_page(),
+        }
+    }
+
     async fn write_at(
         &self,
         caller: &Rights,
@@ -185,6 +203,11 @@ impl Context {
         let node = self.ino(ino);
 
         let result = self.modify(write.change(caller, at), async |terms| {
+            let is_contested = |found: &Attributes| self.is_contested(found, payload);
+            let terms = Terms {
+                is_contested: &is_contested,
+                ..terms
+            };
             let result = self.fs.write_with(node, at, payload, terms).await;
             if is_cached {
                 // The kernel has put the data into its pages, perhaps beside data that other
@@ -196,6 +219,8 @@ impl Context {
             let (_, written) = result?;
             if stored && self.handles.may_be_mapped(ino.0) {
                 self.twins.written(began, ino.0, offset, written, payload);
+            } else if is_cached {
+                self.twins.copied(began, ino.0, offset, written, payload);
             }
 
             let end = if stored {

@@ -89,6 +89,7 @@ impl Mounts {
             stops: Default::default(),
             loss_guard,
             twins: Twins::new(),
+            foreign_changes: Default::default(),
             maps_direct: AtomicBool::new(false),
             notices: options.notices,
             renames: Default::default(),

@@ -286,7 +286,9 @@ impl FileSystem {
         part: Part<'_>,
         terms: Terms<'_>,
     ) -> Result<u64> {
-        let merged = self.merge_twins(&inode, part.fill, offset, end).await?;
+        let merged = self
+            .merge_twins(&inode, part.fill, offset, end, terms)
+            .await?;
         let fill = match &merged {
             Some(merged) => Fill::Payload(merged, 0),
             None => part.fill,
@@ -344,30 +346,46 @@ impl FileSystem {
 
     /// Merges a payload that has twins with the bytes that the file has in `offset..end` now.
     /// Returns `None` if the caller must write the payload as it is.
+    ///
+    /// # Errors
+    /// `Refused` if a page could undo what others have written.
     async fn merge_twins(
         &self,
         inode: &Inode,
         fill: Fill<'_>,
         offset: u64,
         end: u64,
+        terms: Terms<'_>,
     ) -> Result<Option<Payload>> {
         let Fill::Payload(payload, position) = fill else {
             return Ok(None);
         };
-        if !payload.has_twins() {
+        let needs_all_twins = payload.lacks_twins() && (terms.is_contested)(&inode.attributes());
+        if !payload.has_twins() && !needs_all_twins {
             return Ok(None);
         }
 
-        match self.contents(inode, offset, end.min(inode.size)).await {
-            Ok(old) => Ok(Some(payload.merge(
-                position,
-                end - offset,
-                &old.into_payload(),
-            ))),
+        let old = match self.contents(inode, offset, end.min(inode.size)).await {
+            Ok(old) => old.into_payload(),
             // The old contents are lost, so nothing is left to merge.
-            Err(error) if error.is_damage() => Ok(None),
-            Err(error) => Err(error),
+            Err(error) if error.is_damage() => return Ok(None),
+            Err(error) => return Err(error),
+        };
+        let len = end - offset;
+        if !needs_all_twins {
+            return Ok(Some(payload.merge(position, len, &old)));
         }
+
+        let Some(recovered) = payload.recover_twins(position, len, &old) else {
+            tracing::warn!(
+                ino = %inode.ino,
+                offset,
+                "dropped stores into a mapping, because they could undo the writes of another \
+                 node; call msync before another node writes to the file"
+            );
+            return Err(FsError::Refused);
+        };
+        Ok(Some(recovered.merge(position, len, &old)))
     }
 
     fn is_older_than_a_snapshot(&self, inode: &Inode) -> bool {

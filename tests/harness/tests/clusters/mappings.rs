@@ -742,3 +742,79 @@ fn stores_leave_no_hole_for_copiers() {
         40 * PAGE as u64
     );
 }
+
+/// Writes to a file, and syncs it.
+fn write_durably(file: &File, bytes: &[u8], at: usize) {
+    file.write_all_at(bytes, at as u64).expect("a write");
+    file.sync_all().expect("the sync succeeds");
+}
+
+fn bytes_at(file: &File, at: usize) -> String {
+    let mut bytes = [0; 6];
+    file.read_exact_at(&mut bytes, at as u64).expect("a read");
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+/// semantics.md: "The other node's data stays."
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn large_mappings_undo_no_remote_write() {
+    const LEN: usize = 136 << 20;
+    let s = Shared::new(3);
+    let [near, far] = &s.files;
+    near.set_len(LEN as u64).expect("a new size");
+    let mut map = Mapping::new(near, LEN, true).expect("mmap succeeds");
+
+    // The page, the places of the stores, the other node's write, and the result.
+    let rounds = [
+        (0, [0, 5], ".ww", Some("Sww..S")),
+        (1, [2, 3], "w...ww", Some("w.SSww")),
+        (3, [0, 2], "\0w\0www", Some("SwSwww")),
+        (2, [0, 2], ".w.www", None),
+    ];
+    for (page, stores, written, merged) in rounds {
+        // The `fstat` ends the last round's purge. The loads then push the first twins out.
+        near.metadata().expect("the file exists");
+        for at in (0..LEN).step_by(16 * PAGE) {
+            map.load(at, 1).expect("a load");
+        }
+
+        let start = page * PAGE;
+        for at in stores {
+            map.store(start + at, b"S").expect("a store");
+        }
+        write_durably(far, written.as_bytes(), start);
+        let synced = map.sync();
+        assert_eq!(bytes_at(far, start), merged.unwrap_or(written));
+        assert_eq!(synced.is_ok(), merged.is_some());
+    }
+}
+
+/// A crash takes all twins. The mapping of a file that nobody else has changed loses nothing.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn stores_from_before_crashes_undo_nothing() {
+    let Some(cluster) = crate::handover::cluster() else {
+        return;
+    };
+    let open =
+        |node, name: &str| sys::open(&cluster.mount(node).join(name), true, 0).expect("it opens");
+    let [shared, own] = ["shared", "own"].map(|name| {
+        fs::write(cluster.mount(1).join(name), [b'.'; PAGE]).expect("a file");
+        let mut map = Mapping::new(&open(1, name), PAGE, true).expect("mmap succeeds");
+        map.store(0, b"S").expect("a store");
+        map.sync().expect("msync");
+        map.store(1, b"S").expect("a store");
+        map
+    });
+
+    cluster.verb("crash", &[1]);
+    write_durably(&open(2, "shared"), b"ww", 4);
+    cluster.start(&[1]);
+
+    let synced = shared.sync();
+    assert_eq!(bytes_at(&open(2, "shared"), 0), "S...ww");
+    assert!(synced.is_err());
+    own.sync().expect("msync");
+    assert_eq!(bytes_at(&open(2, "own"), 0), "SS....");
+}

@@ -1,0 +1,173 @@
+//! Finds out whether another node or mount has changed a file that programs may have mapped.
+//!
+//! Until that happens, a page without a twin can be written whole, and costs no read. A revocation
+//! alone proves nothing: the other node may have set only the access time.
+//!
+//! Invariant: the mount shows this table the file's attributes before and after each of its own
+//! changes. So a difference that follows a revocation is foreign. A race can make an own change
+//! look foreign, but never the reverse.
+
+use fs::{Attributes, Time};
+use parking_lot::{Mutex, MutexGuard};
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+
+/// The last known state of a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Baseline {
+    /// The kernel has no pages yet.
+    Fresh,
+    /// After a loss, another node can give the same version to other data. The time differs then.
+    Data { version: u64, mtime: Time },
+    /// The time of change that a crashed daemon has noted, if it could see the mapping's process.
+    Crash(Option<Time>),
+    /// The same after a planned restart, in which an earlier `rename` must cause no error.
+    Restart(Option<Time>),
+}
+
+impl Baseline {
+    fn differs_from(self, now: &Attributes) -> bool {
+        match self {
+            Baseline::Fresh => false,
+            Baseline::Data { version, mtime } => version != now.data_version || mtime != now.mtime,
+            // A crash can take back the times of a synced overwrite.
+            Baseline::Crash(noted) => noted.is_none_or(|noted| now.ctime > noted),
+            Baseline::Restart(noted) => noted.is_some_and(|noted| now.ctime.min(now.mtime) > noted),
+        }
+    }
+}
+
+/// Whether others have changed a file since this mount began to watch it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Foreign {
+    Never,
+    /// The kernel may still have pages from before this version.
+    Recently(u64),
+    /// The kernel has dropped the older pages since.
+    Formerly,
+}
+
+/// The number of revocations before a caller has loaded a file's attributes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Revocations(u64);
+
+#[derive(Debug)]
+struct File {
+    baseline: Baseline,
+    /// The last revocation, until later attributes have shown its effect.
+    revoked: Option<Revocations>,
+    foreign: Foreign,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct ForeignChanges {
+    files: Mutex<HashMap<u64, File>>,
+    revocations: AtomicU64,
+    /// Whether any file was ever watched. This lets most writes skip the lock.
+    used: AtomicBool,
+}
+
+impl ForeignChanges {
+    fn files(&self) -> Option<MutexGuard<'_, HashMap<u64, File>>> {
+        self.used.load(SeqCst).then(|| self.files.lock())
+    }
+
+    pub(crate) fn revocations(&self) -> Revocations {
+        Revocations(self.revocations.load(SeqCst))
+    }
+
+    /// Watches a file from now on, if programs can map it. Returns whether the table needs the
+    /// file's attributes.
+    pub(crate) fn watch(
+        &self,
+        ino: u64,
+        baseline: Baseline,
+        may_be_mapped: impl FnOnce() -> bool,
+    ) -> bool {
+        let mut files = self.files.lock();
+        if !may_be_mapped() {
+            return false;
+        }
+        self.used.store(true, SeqCst);
+        let file = files.entry(ino).or_insert(File {
+            baseline,
+            revoked: Some(self.revocations()),
+            foreign: Foreign::Never,
+        });
+        file.revoked.is_some()
+    }
+
+    pub(crate) fn watches(&self, ino: u64) -> bool {
+        self.files().is_some_and(|files| files.contains_key(&ino))
+    }
+
+    /// From now on others may change a file; `None`: any file.
+    pub(crate) fn revoke(&self, ino: Option<u64>) {
+        let Some(mut files) = self.files() else {
+            return;
+        };
+        self.revocations.fetch_add(1, SeqCst);
+        let revoked = Some(self.revocations());
+        match ino {
+            Some(ino) => {
+                if let Some(file) = files.get_mut(&ino) {
+                    file.revoked = revoked;
+                }
+            }
+            None => {
+                for file in files.values_mut() {
+                    file.revoked = revoked;
+                }
+            }
+        }
+    }
+
+    /// Takes a file's attributes. Returns `None` if the table does not watch the file.
+    pub(crate) fn compare(&self, before: Revocations, found: &Attributes) -> Option<Foreign> {
+        let mut files = self.files()?;
+        let file = files.get_mut(&found.ino.0)?;
+        let version = found.data_version;
+        if let Some(revoked) = file.revoked {
+            if file.baseline.differs_from(found) {
+                file.foreign = Foreign::Recently(version);
+            }
+            if revoked <= before {
+                file.revoked = None;
+            }
+        } else if let Baseline::Data { version: known, .. } = file.baseline
+            && known > version
+        {
+            // Another request has overtaken this one.
+            return Some(file.foreign);
+        }
+
+        file.baseline = Baseline::Data {
+            version,
+            mtime: found.mtime,
+        };
+        Some(file.foreign)
+    }
+
+    /// Ends [`Foreign::Recently`] if the kernel has no older pages. Returns whether it has ended.
+    pub(crate) fn settle(&self, ino: u64, has_pages_before: impl FnOnce(u64) -> bool) -> bool {
+        let mut files = self.files.lock();
+        if let Some(file) = files.get_mut(&ino)
+            && let Foreign::Recently(version) = file.foreign
+            && !has_pages_before(version)
+        {
+            file.foreign = Foreign::Formerly;
+            return true;
+        }
+        false
+    }
+
+    /// Forgets a file, if programs can no longer map it for writing.
+    pub(crate) fn forget(&self, ino: u64, may_be_mapped: impl FnOnce() -> bool) {
+        if let Some(mut files) = self.files()
+            && files.contains_key(&ino)
+            && !may_be_mapped()
+        {
+            files.remove(&ino);
+        }
+    }
+}
