@@ -76,7 +76,7 @@ fn tell(answers: &Answers) -> Tell {
 
 /// Waits for a mount, and sends keepalives to its client meanwhile. The cluster may have no
 /// majority yet. That can take a while if machines start one after the other.
-async fn keep_alive(served: impl Future<Output = Outcome<()>>, answers: &Answers) -> Outcome<()> {
+async fn keep_alive<T>(served: impl Future<Output = Outcome<T>>, answers: &Answers) -> Outcome<T> {
     tokio::pin!(served);
     loop {
         tokio::select! {
@@ -94,6 +94,10 @@ async fn keep_alive(served: impl Future<Output = Outcome<()>>, answers: &Answers
             bail!("the client has disconnected");
         }
     }
+}
+
+fn require_fuse(fd: Option<OwnedFd>) -> Outcome<OwnedFd> {
+    fd.ok_or_else(|| Failure::new("the mount request came without a file descriptor of /dev/fuse"))
 }
 
 impl Commands {
@@ -303,13 +307,24 @@ impl Commands {
                 options,
                 hidden_root,
             } => {
-                let fd = fd.ok_or_else(|| {
-                    Failure::new("the mount request came without a file descriptor of /dev/fuse")
-                })?;
+                let fd = require_fuse(fd)?;
                 let mounts = self.mounts.clone();
                 let served =
                     in_full(async move { mounts.mount(&fs, &dir, options, fd, hidden_root).await });
                 keep_alive(served, answers).await?;
+                Ok(Answer::done(""))
+            }
+            Request::ShareMount { fs } => {
+                let sharing = Box::pin(self.mounts.share(&fs, require_fuse(fd)?));
+                keep_alive(sharing, answers).await
+            }
+            Request::FurtherMount {
+                connection,
+                dir,
+                options,
+                device,
+            } => {
+                Box::pin(self.mounts.add_further(connection, &dir, options, &device)).await?;
                 Ok(Answer::done(""))
             }
             Request::Remount { dir, options } => self
@@ -416,7 +431,7 @@ impl Commands {
             Box::pin(self.volumes_overview())
         );
         hidden::add_to(&mut status.mounts).await;
-        twice::add_to(&mut status);
+        twice::add_to(&mut status, &self.mounts);
         services.add_to(&mut status);
         self.report_addresses(&mut status);
         if status.current {

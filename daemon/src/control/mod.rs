@@ -227,6 +227,23 @@ pub enum Request {
     /// Check that the daemon knows hidden roots, and the prefix in the source of a mount. Older
     /// daemons answer with an error.
     KnowsHiddenRoots,
+    /// Join the descriptor of /dev/fuse that comes with this request to the connection of an
+    /// earlier mount, if there is one.
+    ShareMount {
+        /// Name of the file system.
+        fs: String,
+    },
+    /// Report a further mount of that connection.
+    FurtherMount {
+        /// The id of the connection.
+        connection: Option<u64>,
+        /// The mount point.
+        dir: PathBuf,
+        /// Its mount options.
+        options: Vec<String>,
+        /// Its `major:minor`.
+        device: String,
+    },
     /// Report that the options of a mount have changed.
     Remount {
         /// The mount point.

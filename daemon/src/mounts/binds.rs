@@ -75,7 +75,11 @@ impl Mounts {
 
     /// Records the mounts that have mounts inside, and finds the binds that are still dead.
     pub(super) fn look_at_binds(&self) {
+        self.follow_unmounts();
+        let further = self.state.lock().further.clone();
         let namespaces = namespaces();
+        self.forget_unseen(&further, &namespaces);
+
         let (earlier, dead) = {
             let state = self.state.lock();
             if state.live.is_empty() {
@@ -236,11 +240,8 @@ pub(super) fn nested(namespaces: &[Namespace], earlier: &BTreeSet<u32>) -> BTree
 
 /// Describes each bind mount that stays dead if the user removes the mounts of a stopped daemon.
 pub fn doomed(settings: &Settings) -> Vec<String> {
-    let Record {
-        mounts: recorded,
-        nested,
-        ..
-    } = Record::read(&file(&settings.state_dir)).unwrap_or_default();
+    let record = Record::read(&file(&settings.state_dir)).unwrap_or_default();
+    let recorded = record.all_mounts();
     let mut own = mounts::all().unwrap_or_default();
     own.retain(|mount| {
         recorded
@@ -250,13 +251,24 @@ pub fn doomed(settings: &Settings) -> Vec<String> {
 
     let namespaces = namespaces();
     let driver = Driver::of(settings);
-    let binds = own
-        .iter()
-        .flat_map(|mount| of(mount, &namespaces, &nested, &driver));
-    binds
-        .filter(|(bind, _)| !bind.follows)
-        .map(|(bind, _)| bind.describe())
-        .collect()
+    let mut doomed = Vec::new();
+    let mut spared = BTreeSet::new();
+    for mount in &own {
+        // The mounts of one connection find the same binds, and each other.
+        for (bind, _) in of(mount, &namespaces, &record.nested, &driver) {
+            let is_own = bind.pid == std::process::id()
+                && own.iter().any(|mount| mount.dir == Path::new(&bind.dir));
+            let text = bind.describe();
+            if bind.follows || is_own {
+                spared.insert(text);
+            } else if !doomed.contains(&text) {
+                doomed.push(text);
+            }
+        }
+    }
+
+    doomed.retain(|text| !spared.contains(text));
+    doomed
 }
 
 /// The mount on which a mount lies, and the directory in that file system.

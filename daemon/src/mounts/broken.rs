@@ -21,8 +21,9 @@ impl Mounts {
     fn broken(&self, more: bool) -> Broken {
         let (programs, refused_groups) = self.blocklist.broken();
         let tenancies = self.node.fenced_tenancies();
+        self.follow_unmounts();
         let state = self.state.lock();
-        let mounts = state.live.values().map(|(mount, served)| LiveMount {
+        let mounts = state.served().into_iter().map(|(mount, served)| LiveMount {
             fs: mount.source().fs.to_owned(),
             dir: mount.dir.clone(),
             device: mount.device.clone(),

@@ -60,6 +60,12 @@ impl Held {
             .collect()
     }
 
+    /// Whether it has the connection of a mount in the record. Its label can name an earlier first
+    /// mount.
+    pub(super) fn is_for(&self, recorded: &Remembered) -> bool {
+        recorded.is_same(&self.mounted) || recorded.shares_cache_with(&self.mounted)
+    }
+
     /// Whether programs wait for this mount, and get no errors.
     pub(crate) fn has_waiting_programs(&self) -> bool {
         MountState::open(self.mount_fds.mount_state.as_fd())
@@ -137,7 +143,7 @@ impl Mounts {
             .lock()
             .missing
             .iter()
-            .find(|missing| missing.is_same(&held.mounted))
+            .find(|missing| held.is_for(missing))
             .unwrap_or(&held.mounted)
             .clone();
         let fs = &mounted.fs;
@@ -231,6 +237,7 @@ impl Mounts {
             fd_keeper: Some(fd_keeper),
             hidden_root: None,
         };
+        let mounted = self.choose_first(mounted);
         let served = self
             .serve(&mounted.fs, &mounted.dir, mounted.options, session)
             .await;

@@ -23,8 +23,8 @@ pub(super) static SIGNATURE: LazyLock<u64> = LazyLock::new(crate::host::wall_ns)
 
 /// The descriptor keeper of a served mount, and all that another one would need.
 pub(crate) struct Hold {
-    mounted: Remembered,
-    fuse: OwnedFd,
+    pub(super) mounted: Remembered,
+    pub(super) fuse: OwnedFd,
     pub(super) mount_state: Arc<MountState>,
     pub(super) fd_keeper: Option<FdKeeper>,
     /// Whether the last look has missed the descriptor keeper.
@@ -113,10 +113,11 @@ impl Mounts {
         self.events().add(Kind::Mount, true, text);
     }
 
-    /// Replaces the descriptor keepers that end. Never returns.
+    /// Replaces the descriptor keepers that end, and notices unmounts. Never returns.
     pub(crate) async fn replace_fd_keepers(&self) {
         loop {
             tokio::time::sleep(LOOK).await;
+            self.follow_unmounts();
             for hold in self.holds().await.values_mut() {
                 let is_missing = hold
                     .fd_keeper

@@ -16,6 +16,7 @@ mod covers;
 mod crash;
 pub(crate) mod descriptors;
 pub mod fd_keeper;
+pub mod further;
 pub(crate) mod hidden;
 mod holds;
 mod inner;
@@ -80,6 +81,8 @@ pub struct Mounts {
 struct State {
     next: u64,
     live: BTreeMap<u64, (Remembered, Arc<Served>)>,
+    /// The other mounts of the connections in `live` and `missing`.
+    further: Vec<further::Further>,
     /// Mounts that the daemon has yet to restore.
     missing: Vec<Remembered>,
     /// The mounts that have had mounts inside (`binds::nested`).
@@ -137,14 +140,15 @@ impl Mounts {
 
     /// The mounts that are served.
     pub fn list(&self) -> Vec<MountInfo> {
+        self.follow_unmounts();
         let state = self.state.lock();
-        let describe = |(mount, served): &(Remembered, Arc<Served>)| MountInfo {
+        let describe = |(mount, served): (&Remembered, &Served)| MountInfo {
             fs: mount.fs.clone(),
             dir: mount.dir.display().to_string(),
             is_outdated: served.is_outdated(),
             hides_files_in: Vec::new(),
             dead_binds: state.dead_binds(&mount.dir),
         };
-        state.live.values().map(describe).collect()
+        state.served().into_iter().map(describe).collect()
     }
 }

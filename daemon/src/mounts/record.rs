@@ -5,6 +5,7 @@
 //!   finds the dead mounts.
 //! - A record from before the last boot is stale, because fstab mounts again at boot.
 
+use super::further::Further;
 use super::{Mounts, Source, table};
 use linux::mounts::Mounted;
 use node::failure::Outcome;
@@ -83,9 +84,19 @@ pub(crate) struct Record {
     /// The mounts that have had mounts inside (`binds::nested`).
     #[serde(default)]
     pub(super) nested: BTreeSet<u32>,
+    /// The other mounts of these connections. An older daemon treats them as binds.
+    #[serde(default)]
+    pub(super) further: Vec<Further>,
 }
 
 impl Record {
+    /// The first mounts, and the further ones in the daemon's namespace.
+    pub(super) fn all_mounts(&self) -> Vec<Remembered> {
+        let here = self.further.iter().filter(|own| !own.is_elsewhere);
+        let further = here.map(|own| &own.mounted);
+        self.mounts.iter().chain(further).cloned().collect()
+    }
+
     /// Reads the record. `None` if there is none, or if it is stale.
     pub(super) fn read(file: &Path) -> Option<Record> {
         let text = std::fs::read(file).ok()?;
@@ -135,7 +146,7 @@ pub fn recorded(state_dir: &Path) -> Vec<PathBuf> {
 pub fn take_away(state_dir: &Path) -> Outcome<Vec<PathBuf>> {
     let mut gone = Vec::new();
     for left in Record::read(&file(state_dir))
-        .map(|record| record.mounts)
+        .map(|record| record.all_mounts())
         .unwrap_or_default()
     {
         while table::mounted_at(&left.dir)?
@@ -165,6 +176,7 @@ impl Mounts {
                 mounts: served.chain(&state.missing).cloned().collect(),
                 stay: true,
                 nested: state.nested.clone(),
+                further: state.further.clone(),
             }
         };
         let text = serde_json::to_vec_pretty(&record).unwrap_or_default();

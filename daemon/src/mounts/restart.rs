@@ -290,6 +290,7 @@ impl Mounts {
     /// Pauses all mounts for a restart. Wait for [`Mounts::resumed`] first.
     async fn pause(&self) -> Outcome<(Vec<Passing>, Holds)> {
         let holds = self.holds().await;
+        self.follow_unmounts();
         let mut live = Vec::from_iter(self.state.lock().live.clone());
         let mut passing = Vec::new();
 

@@ -54,6 +54,7 @@ impl Mounts {
             .await?
             .1
             .restore_opens(opens.unwrap_or_default());
+        let mounted = self.choose_first(mounted);
         self.serve(&mounted.fs, &mounted.dir, mounted.options, session)
             .await
     }
@@ -90,6 +91,7 @@ impl Mounts {
         let record = Record::read(&self.file).unwrap_or_default();
         self.state.lock().missing = record.mounts;
         self.state.lock().nested = record.nested;
+        self.state.lock().further = record.further;
         for mount in handed {
             let dir = mount.mounted.dir.clone();
             let opens = opens.remove(mount.mounted.source().fs);
@@ -116,7 +118,7 @@ impl Mounts {
 
         self.state.lock().has_resumed.send_replace(true);
         let mut missing = self.state.lock().missing.clone();
-        missing.retain(|missing| held.iter().all(|held| !held.mounted.is_same(missing)));
+        missing.retain(|missing| held.iter().all(|held| !held.is_for(missing)));
 
         // Restore them concurrently, so that an unreachable file system does not delay the others.
         let mut restoring = tokio::task::JoinSet::new();
@@ -145,6 +147,7 @@ impl Mounts {
     ) -> BoxFuture<'static, ()> {
         let this = self.clone();
         Box::pin(async move {
+            let mounted = this.choose_first(mounted);
             let fs = mounted.fs.clone();
             let dir = mounted.dir.clone();
             match this.restore_one(mounted, stays).await {
@@ -187,6 +190,11 @@ impl Mounts {
         mounted.source().pin(&self.node).await?;
 
         // Meanwhile the user may have unmounted it, or mounted it again.
+        let first = self.choose_first(mounted.clone());
+        if first != mounted {
+            self.restore_or_tell(first, stays).await;
+            return Ok(());
+        }
         let dead = there()?;
         if dead.as_ref().map(|dead| dead.ids) != before.map(|before| before.ids) {
             return Ok(());
@@ -287,7 +295,7 @@ impl Mounts {
             if dead.shared.is_some() {
                 let _ = tokio::task::block_in_place(|| fuse::share(&mounted.dir));
             }
-            self.rebind(&mounted, dead.device, binds).await;
+            self.rebind_with_further(&mounted, dead.device, binds).await;
             self.state.lock().dead.push((dead, Vec::new()));
             tokio::task::block_in_place(|| self.look_at_binds());
         }

@@ -6,12 +6,11 @@ use cluster::config::{Level, SnapshotPoint, Work};
 use fs::FileSystem;
 use fuse::{Delay, EnableFlags, HiddenRoot, InheritedMount, MountHandle, MountState, ServeOptions};
 use linux::mounts::Mounted;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use node::SnapshotHold;
 use node::failure::{Context, Failure, Outcome, bail};
 use node::report::events::Kind;
 use std::ops::Deref;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -62,7 +61,7 @@ impl Session {
 /// where it is.
 pub(super) struct Served {
     handle: Option<MountHandle>,
-    opens_devices: Arc<AtomicBool>,
+    pub(super) opens_devices: Arc<AtomicBool>,
 }
 
 impl Deref for Served {
@@ -85,15 +84,6 @@ impl Drop for Served {
     }
 }
 
-/// Whether the mount that uses this descriptor is gone.
-fn is_unmounted(fuse: &OwnedFd) -> bool {
-    let mut fds = [PollFd::new(fuse.as_fd(), PollFlags::empty())];
-    poll(&mut fds, PollTimeout::ZERO).is_ok()
-        && fds[0]
-            .revents()
-            .is_some_and(|found| found.contains(PollFlags::POLLERR))
-}
-
 impl Mounts {
     /// Serves a mount that a command has made. Returns when its root can be reached.
     pub async fn mount(
@@ -108,6 +98,7 @@ impl Mounts {
             bail!("this node is leaving its cluster: 'pulsar node remove NAME --cancel' keeps it");
         }
 
+        self.follow_unmounts();
         // An earlier mount in this place must not come back, unless this one fails.
         let before: Vec<Remembered> = self
             .state
@@ -142,7 +133,7 @@ impl Mounts {
         };
 
         // That may have taken long, and the user may have unmounted it meanwhile.
-        if session.predecessor.is_none() && is_unmounted(&session.fuse) {
+        if session.predecessor.is_none() && fuse::is_disconnected(&session.fuse) {
             bail!(
                 "{} was unmounted before {fs} could be reached",
                 dir.display()
@@ -293,7 +284,9 @@ impl Mounts {
         let id = state.next;
         state.next += 1;
         state.missing.retain(|missing| missing.dir != mounted.dir);
+        state.further.retain(|own| !own.mounted.is_same(&mounted));
         state.live.insert(id, (mounted, handle));
+        state.update_connection(id);
         id
     }
 
@@ -321,6 +314,7 @@ impl Mounts {
             mount_state,
             state_files,
         ));
+        this.follow_unmounts();
         if failure.is_none() && this.restore_aborted(id).await {
             return;
         }
@@ -345,13 +339,7 @@ impl Mounts {
         let fs = &mounted.fs;
         let dir = mounted.dir.display();
         let Some(why) = failure else {
-            this.events()
-                .add(Kind::Mount, false, format!("{fs} is unmounted from {dir}"));
-            if table::mounted_at(&mounted.dir)
-                .is_ok_and(|there| there.is_some_and(|there| mounted.was_above(&there)))
-            {
-                let _ = table::take_away(&mounted.dir);
-            }
+            this.finish_unmount(&mounted);
             return;
         };
 
@@ -364,23 +352,50 @@ impl Mounts {
         this.restore_or_tell(mounted, true).await;
     }
 
+    /// Reports an unmount, and removes the dead mount that it has uncovered.
+    pub(super) fn finish_unmount(&self, mounted: &Remembered) {
+        let text = format!("{} is unmounted from {}", mounted.fs, mounted.dir.display());
+        self.events().add(Kind::Mount, false, text);
+        if table::mounted_at(&mounted.dir)
+            .is_ok_and(|there| there.is_some_and(|there| mounted.was_above(&there)))
+        {
+            let _ = table::take_away(&mounted.dir);
+        }
+    }
+
     /// Records new options of a mount (`mount -o remount`).
     pub async fn change(&self, dir: &Path, options: Vec<String>) -> Outcome<()> {
         let parsed = table::MountOptions::parse(&options, true)?.parsed;
         let fs = {
             let mut state = self.state.lock();
-            let mounted = state
-                .live
-                .values_mut()
-                .find(|(mounted, _)| mounted.dir == dir);
-            let (mounted, served) = mounted.ok_or_else(|| {
-                Failure::new(format!("{} is not a mount of this daemon", dir.display()))
-            })?;
-            mounted.options = options;
-            served
-                .opens_devices
-                .store(parsed.opens_devices(), Ordering::Relaxed);
-            mounted.fs.clone()
+            let is_meant = |first: &Remembered| {
+                let further = state.further_of(first);
+                first.dir == dir || further.iter().any(|own| own.mounted.dir == dir)
+            };
+            let found = state.live.iter().find(|(_, (first, _))| is_meant(first));
+            let Some((id, (mut first, served))) = found.map(|(id, live)| (*id, live.clone()))
+            else {
+                bail!("{} is not a mount of this daemon", dir.display());
+            };
+
+            let further = state.further.iter_mut().map(|own| &mut own.mounted);
+            for mounted in further.chain([&mut first]) {
+                if mounted.dir == dir {
+                    mounted.options.clone_from(&options);
+                }
+            }
+
+            let fs = first.fs.clone();
+            let others_open_devices = state
+                .further_of(&first)
+                .iter()
+                .any(|own| own.mounted.opens_devices());
+            served.opens_devices.store(
+                first.opens_devices() || others_open_devices,
+                Ordering::Relaxed,
+            );
+            state.live.insert(id, (first, served));
+            fs
         };
 
         self.remember();

@@ -97,6 +97,22 @@ impl StateFiles {
         write().inspect_err(|_| self.remove(id))
     }
 
+    /// Moves the files of a mount to the one that takes its place.
+    pub(super) fn relabel(&self, old: &Remembered, new: &Remembered) {
+        for id in self.ids() {
+            let label = self.path(id).with_extension(LABEL);
+            let text = std::fs::read(&label).unwrap_or_default();
+            if !serde_json::from_slice(&text).is_ok_and(|known: Remembered| known.is_same(old)) {
+                continue;
+            }
+
+            let text = serde_json::to_vec(new).unwrap_or_default();
+            if let Err(e) = linux::files::replace(&label, &text, 0o600) {
+                tracing::warn!("cannot write {}: {e}", label.display());
+            }
+        }
+    }
+
     fn left(&self, id: u64) -> io::Result<Left> {
         let path = self.path(id);
         let mounted = serde_json::from_slice(&std::fs::read(path.with_extension(LABEL))?)?;

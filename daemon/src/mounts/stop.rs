@@ -41,6 +41,7 @@ impl Mounts {
                 self.report_unheld(hold, &e);
             }
         }
+        self.follow_unmounts();
         let live: Vec<_> = {
             let mut state = self.state.lock();
             state.stopping = true;

@@ -68,21 +68,28 @@ pub fn check_possible() -> Outcome<()> {
 
 /// Begins a mount in this process's namespace.
 pub fn mount_kernel(source: &str, dir: &Path, options: &MountOptions) -> Outcome<Begun> {
-    fuse::begin(source, dir, &options.parsed).map_err(|e| {
-        let hint = match e.raw_os_error() {
-            Some(nix::libc::ENOENT) => "; create the directory first",
-            Some(nix::libc::ENOTDIR) => "; choose a directory",
-            Some(nix::libc::EPERM) => {
-                "; mounting needs root (a container also needs --cap-add SYS_ADMIN)"
-            }
-            Some(nix::libc::ENODEV) => "; load the kernel module with 'modprobe fuse'",
-            _ => "",
-        };
-        Failure::new(format!(
-            "cannot mount {source} on {}: {e}{hint}",
-            dir.display()
-        ))
-    })
+    fuse::begin(source, dir, &options.parsed).map_err(|e| explain(source, dir, &e))
+}
+
+/// Checks that a mount point is a directory.
+pub fn check_directory(source: &str, dir: &Path) -> Outcome<()> {
+    fuse::require_directory(dir).map_err(|e| explain(source, dir, &e))
+}
+
+fn explain(source: &str, dir: &Path, e: &std::io::Error) -> Failure {
+    let hint = match e.raw_os_error() {
+        Some(nix::libc::ENOENT) => "; create the directory first",
+        Some(nix::libc::ENOTDIR) => "; choose a directory",
+        Some(nix::libc::EPERM) => {
+            "; mounting needs root (a container also needs --cap-add SYS_ADMIN)"
+        }
+        Some(nix::libc::ENODEV) => "; load the kernel module with 'modprobe fuse'",
+        _ => "",
+    };
+    Failure::new(format!(
+        "cannot mount {source} on {}: {e}{hint}",
+        dir.display()
+    ))
 }
 
 /// Replaces a mount that no daemon serves. The directory below stays covered at every moment. With

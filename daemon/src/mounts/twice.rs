@@ -1,20 +1,26 @@
-//! Notes a file system that this node has mounted more than once.
+//! Notes a file system of which this node has several connections to the kernel.
 //!
 //! The kernel takes such mounts for different file systems. So programs that share a mapping lose
 //! each other's stores, and `mv` cannot see that its source is its target.
 //!
-//! Excludes: bind mounts, which share the cache of their mount, and which the daemon does not list.
+//! Excludes: bind mounts and further mounts, which share the cache of their first mount.
 
-use super::Source;
+use super::{Mounts, Source};
 use node::report::status::{Level, Problem, Status};
 use std::collections::BTreeMap;
+use std::path::Path;
 
 /// Adds one note for each such file system.
-pub(crate) fn add_to(status: &mut Status) {
+pub(crate) fn add_to(status: &mut Status, mounts: &Mounts) {
+    let state = mounts.state.lock();
     let mut dirs_by_fs: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for mount in &status.mounts {
+        let is_first = state
+            .live
+            .values()
+            .any(|(first, _)| first.fs == mount.fs && first.dir == Path::new(&mount.dir));
         // Nobody writes to a snapshot.
-        if Source::of(&mount.fs).snapshot.is_none() {
+        if is_first && Source::of(&mount.fs).snapshot.is_none() {
             dirs_by_fs.entry(&mount.fs).or_default().push(&mount.dir);
         }
     }
@@ -30,7 +36,7 @@ pub(crate) fn add_to(status: &mut Status) {
                     dirs.join(" and ")
                 ),
                 action: "if programs use the same files through these mounts, keep one, and \
-                         replace the others with 'mount --bind'"
+                         mount the others again"
                     .into(),
             });
         }

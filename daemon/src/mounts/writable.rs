@@ -2,10 +2,14 @@
 
 use super::{Mounts, Remembered, table};
 use cluster::Instant;
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// The interval between two looks at the kernel's table.
 const LOOK: Duration = Duration::from_secs(1);
+
+/// The number of a connection, and one of its mount points.
+type Key = (u64, PathBuf);
 
 /// The mounts that the daemon still serves although no path leads to them, as after `umount -l`.
 #[derive(Default)]
@@ -13,8 +17,8 @@ pub(super) struct Detached {
     looked: Instant,
     /// Those that the last look has missed. A table that changes during a look can hide a mount, so
     /// it takes two.
-    missed: Vec<u64>,
-    gone: Vec<u64>,
+    missed: Vec<Key>,
+    gone: Vec<Key>,
 }
 
 impl Mounts {
@@ -23,15 +27,16 @@ impl Mounts {
     pub(crate) fn writable(&self) -> (Vec<(String, String)>, bool) {
         let (live, has_resumed) = {
             let state = self.state.lock();
-            (
-                Vec::from_iter(
-                    state
-                        .live
-                        .iter()
-                        .map(|(id, (mounted, _))| (*id, mounted.clone())),
-                ),
-                *state.has_resumed.borrow(),
-            )
+            let mut live = Vec::new();
+            for (id, (first, _)) in &state.live {
+                live.push(((*id, first.dir.clone()), first.clone()));
+                for further in state.further_of(first) {
+                    if !further.is_elsewhere {
+                        live.push(((*id, further.mounted.dir.clone()), further.mounted.clone()));
+                    }
+                }
+            }
+            (live, *state.has_resumed.borrow())
         };
 
         let now = self.node.cluster().now();
@@ -45,15 +50,15 @@ impl Mounts {
                 all.iter()
                     .any(|there| there.dir == mounted.dir && mounted.is(there))
             };
-            let missed: Vec<u64> = live
+            let missed: Vec<Key> = live
                 .iter()
                 .filter(|(_, mounted)| !is_seen(mounted))
-                .map(|(id, _)| *id)
+                .map(|(id, _)| id.clone())
                 .collect();
             let gone = missed
                 .iter()
-                .copied()
                 .filter(|id| detached.missed.contains(id))
+                .cloned()
                 .collect();
 
             *detached = Detached {

@@ -376,6 +376,16 @@ impl Invalidator {
         self.probe.found(device);
     }
 
+    /// Replaces the mount points of the connection.
+    pub(crate) fn set_directories(&self, directories: Vec<PathBuf>) {
+        self.probe.set_directories(directories);
+    }
+
+    /// The first of these mount points.
+    pub(crate) fn directory(&self) -> Option<PathBuf> {
+        self.probe.directory()
+    }
+
     /// The mount's device, once it is known.
     pub(crate) fn device_number(&self) -> Option<Number> {
         self.probe.device()

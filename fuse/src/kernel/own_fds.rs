@@ -35,10 +35,16 @@ pub(crate) fn clone_device(device: RawFd, flags: OFlag) -> io::Result<OwnedFd> {
         OFlag::O_RDWR | OFlag::O_CLOEXEC | flags,
         Mode::empty(),
     )?;
-    let mut of = u32::try_from(device).map_err(io::Error::other)?;
+    join_connection(&own, &device)?;
+    Ok(own)
+}
+
+/// Joins a new descriptor of /dev/fuse to the connection that `device` belongs to.
+pub fn join_connection(own: &OwnedFd, device: &impl AsRawFd) -> io::Result<()> {
+    let mut of = u32::try_from(device.as_raw_fd()).map_err(io::Error::other)?;
     // SAFETY: the kernel only reads the number, and checks that it is a descriptor of /dev/fuse.
     unsafe { ioctl::clone(own.as_raw_fd(), &raw mut of) }?;
-    Ok(own)
+    Ok(())
 }
 
 /// Opens another descriptor of a mount's connection. The connection lives while any is open. When

@@ -28,8 +28,8 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
-use std::path::PathBuf;
-use std::sync::OnceLock;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
 /// Why a probe failed.
@@ -60,9 +60,10 @@ pub(crate) struct Comparison {
 /// Asks the kernel through one mount.
 #[derive(Debug)]
 pub(crate) struct Probe {
-    directory: Option<PathBuf>,
+    /// The mount points of the connection. A user may have unmounted any of them.
+    directories: Mutex<Arc<[PathBuf]>>,
     /// The mount's device, once it is served.
-    device: OnceLock<Device>,
+    device: Mutex<Option<Device>>,
     /// The last reply to each probing thread.
     replies: Mutex<HashMap<u32, FileAttr>>,
     /// The inode that each thread is retiring.
@@ -73,8 +74,8 @@ impl Probe {
     /// `directory`: where the mount is, if that is known.
     pub(crate) fn new(directory: Option<PathBuf>) -> Self {
         Probe {
-            directory,
-            device: OnceLock::new(),
+            directories: Mutex::new(directory.into_iter().collect()),
+            device: Mutex::default(),
             replies: Mutex::default(),
             retiring: Mutex::default(),
         }
@@ -82,12 +83,22 @@ impl Probe {
 
     /// Records the mount's device. No probe runs before this call.
     pub(crate) fn found(&self, device: Device) {
-        let _ = self.device.set(device);
+        *self.device.lock() = Some(device);
+    }
+
+    /// Replaces the mount points of the connection.
+    pub(crate) fn set_directories(&self, directories: Vec<PathBuf>) {
+        *self.directories.lock() = directories.into();
+    }
+
+    /// The first of these mount points.
+    pub(crate) fn directory(&self) -> Option<PathBuf> {
+        self.directories.lock().first().cloned()
     }
 
     /// The mount's device, once it is known.
     pub(crate) fn device(&self) -> Option<Device> {
-        self.device.get().copied()
+        *self.device.lock()
     }
 
     /// Records the reply that a probing thread is about to get.
@@ -112,17 +123,28 @@ impl Probe {
     }
 
     fn open(&self, ino: u64, generation: u64) -> nix::Result<OwnedFd> {
-        let directory = self.directory.as_ref().ok_or(Errno::ENOTSUP)?;
-        let device = self.device.get().ok_or(Errno::EAGAIN)?;
+        let directories = self.directories.lock().clone();
+        let mut failure = Errno::ENOTSUP;
+        for directory in &*directories {
+            match self.open_root(directory) {
+                Ok(root) => return open_inode(&root, ino, generation),
+                Err(error) => failure = error,
+            }
+        }
+        Err(failure)
+    }
+
+    fn open_root(&self, directory: &Path) -> nix::Result<OwnedFd> {
+        let device = self.device().ok_or(Errno::EAGAIN)?;
         let root = open(
             directory,
             OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC,
             Mode::empty(),
         )?;
-        if statx(&root, libc::AT_STATX_DONT_SYNC)?.0 != *device {
+        if statx(&root, libc::AT_STATX_DONT_SYNC)?.0 != device {
             return Err(Errno::EXDEV);
         }
-        open_inode(&root, ino, generation)
+        Ok(root)
     }
 
     /// Makes the kernel mark an inode as bad, so that it fails all further calls by itself. Returns

@@ -60,12 +60,18 @@ pub(super) fn create(source: &str, options: &MountOptions) -> io::Result<(OwnedF
     Ok((fuse, Detached(hidden)))
 }
 
-fn configure(kind: &str, source: &str, data: &str, options: &MountOptions) -> io::Result<OwnedFd> {
+/// Makes a mount that is on no directory. A flag in `data` overrules `options` for the superblock.
+pub(super) fn configure(
+    kind: &str,
+    source: &str,
+    data: &str,
+    options: &MountOptions,
+) -> io::Result<OwnedFd> {
     let (kind, subtype) = kind.split_once('.').unwrap_or((kind, ""));
     let context = fsopen(kind, FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_set_string(&context, "source", source)?;
     fsconfig_set_string(&context, "subtype", subtype)?;
-    for option in split_options(data).chain(options.superblock_flags()) {
+    for option in options.superblock_flags().chain(split_options(data)) {
         match option.split_once('=') {
             Some((key, value)) => fsconfig_set_string(&context, key, value.trim_matches('"'))?,
             None => fsconfig_set_flag(&context, option)?,

@@ -6,7 +6,6 @@
 //!
 //! Excludes: serving (`serve`); the device number of a mount (`device_number`).
 
-use device_number::Numbered;
 use linux::Device;
 use linux::mounts::{self, MOUNT_TYPES, SOURCE_PREFIX};
 use nix::errno::Errno;
@@ -26,11 +25,13 @@ pub(crate) mod device_number;
 mod kernel_lacks;
 mod options;
 mod replace;
+mod shared;
 
 pub use detached::{Child, Detached};
 pub use kernel_lacks::kernel_lacks;
 pub use options::{MountOptions, UnknownOption, split_options};
 pub use replace::{cover, replace, share};
+pub use shared::{SharedMount, is_disconnected, remount_alone};
 
 /// Maximum number of bytes in one READ or WRITE.
 pub const TRANSFER_MAX: u32 = 1024 * 1024;
@@ -38,7 +39,8 @@ pub const TRANSFER_MAX: u32 = 1024 * 1024;
 /// Exists if SELinux runs. Without SELinux the kernel refuses labels.
 const SELINUX: &str = "/sys/fs/selinux";
 
-fn open_fuse() -> io::Result<OwnedFd> {
+/// Opens a descriptor of /dev/fuse that has no connection yet.
+pub fn open_fuse() -> io::Result<OwnedFd> {
     let fuse = OpenOptions::new()
         .read(true)
         .write(true)
@@ -53,10 +55,16 @@ fn open_fuse() -> io::Result<OwnedFd> {
 /// The options of a mount in the kernel's form, besides its flags.
 fn data(fuse: &OwnedFd, options: &MountOptions) -> String {
     let fuse = fuse.as_raw_fd();
-    let mut data = format!(
+    format!(
         "fd={fuse},rootmode=40000,user_id=0,group_id=0,default_permissions,allow_other,\
-         max_read={TRANSFER_MAX}"
-    );
+         max_read={TRANSFER_MAX}{}",
+        labels(options)
+    )
+}
+
+/// The labels for SELinux, each behind a comma.
+fn labels(options: &MountOptions) -> String {
+    let mut data = String::new();
     if Path::new(SELINUX).exists() {
         for label in &options.labels {
             data.extend([",", label]);
@@ -75,10 +83,9 @@ pub struct Begun {
     pub detached: Option<Detached>,
 }
 
-/// Like [`mount`], but with a hidden root if this kernel needs one and permits it.
-pub fn begin(source: &str, directory: &Path, options: &MountOptions) -> io::Result<Begun> {
-    // A wrong directory should fail now, not after the wait for the cluster. These flags send a
-    // dead mount no request, and trigger no automount.
+/// Fails unless a path leads to a directory.
+pub fn require_directory(directory: &Path) -> io::Result<()> {
+    // These flags send a dead mount no request, and trigger no automount.
     let found = statx(
         CWD,
         directory,
@@ -88,6 +95,13 @@ pub fn begin(source: &str, directory: &Path, options: &MountOptions) -> io::Resu
     if !FileType::from_raw_mode(found.stx_mode.into()).is_dir() {
         return Err(nix::errno::Errno::ENOTDIR.into());
     }
+    Ok(())
+}
+
+/// Like [`mount`], but with a hidden root if this kernel needs one and permits it.
+pub fn begin(source: &str, directory: &Path, options: &MountOptions) -> io::Result<Begun> {
+    // A wrong directory should fail now, not after the wait for the cluster.
+    require_directory(directory)?;
 
     match detached::create(source, options) {
         Ok((fuse, detached)) => Ok(Begun {
@@ -154,9 +168,12 @@ pub(crate) fn mount_plain(
 }
 
 /// Calls `mount` with the device that has the file system's own number. `None` if that fails.
-fn with_number<T>(source: &str, mount: impl Fn(&Numbered) -> io::Result<T>) -> Option<T> {
+fn with_number<T>(source: &str, mount: impl Fn(&Path) -> io::Result<T>) -> Option<T> {
     let name = source.strip_prefix(SOURCE_PREFIX).unwrap_or(source);
-    let attempt = || mount(&device_number::claim(name)?);
+    let attempt = || {
+        let device = device_number::claim(name)?;
+        mount(&device.path)
+    };
     // Another mount may hold the device for a moment, to see whether it is in use.
     let mounted = attempt().or_else(|error| {
         if error.kind() == ErrorKind::ResourceBusy {
@@ -176,7 +193,7 @@ fn with_number<T>(source: &str, mount: impl Fn(&Numbered) -> io::Result<T>) -> O
 /// source as it was given. A link of that name exists for a moment, in the working directory of a
 /// separate thread.
 fn beside_link<T: Send>(
-    device: &Numbered,
+    device: &Path,
     source: &str,
     mount: impl FnOnce() -> io::Result<T> + Send,
 ) -> io::Result<T> {
@@ -184,7 +201,7 @@ fn beside_link<T: Send>(
         return Err(ErrorKind::InvalidInput.into());
     }
     let links = tempfile::tempdir()?;
-    symlink(&device.path, links.path().join(source))?;
+    symlink(device, links.path().join(source))?;
     in_thread(|| {
         unshare(CloneFlags::CLONE_FS)?;
         nix::unistd::chdir(links.path())?;

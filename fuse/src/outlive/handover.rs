@@ -60,6 +60,7 @@ pub struct Passed {
 
 /// A mount, whatever its type of disk.
 pub(crate) trait Pausable: Peer {
+    fn context(&self) -> &Context;
     fn quiescer(&self) -> &Quiescer;
     fn greeting(&self) -> Option<Greeting>;
     /// A descriptor of /dev/fuse and the mount's device, if the mount is visible from here.
@@ -72,6 +73,10 @@ pub(crate) trait Pausable: Peer {
 }
 
 impl Pausable for Context {
+    fn context(&self) -> &Context {
+        self
+    }
+
     fn quiescer(&self) -> &Quiescer {
         &self.quiescer
     }

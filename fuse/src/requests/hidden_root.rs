@@ -7,7 +7,7 @@
 //! Invariants:
 //! - The hidden root needs no token, so its requests never wait for the cluster.
 //! - Once the child is on its directory, the hidden root acts like a removed inode. Only an old
-//!   file handle can still lead to it.
+//!   file handle can still lead to it. The daemon opens it again for each further mount.
 //!
 //! Excludes: the numbers of the root (`translate`), and how the child gets to its directory
 //! (`mount::detached`).
@@ -18,6 +18,8 @@ use crate::outlive::mount_state::Fact;
 use cluster::BoxFuture;
 use fs::{FileKind, Ino};
 use fuser::{Errno, FileAttr, Generation, INodeNo, ReplyAttr, ReplyEntry};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -36,6 +38,8 @@ pub(crate) const ATTACHED: &str = "attached";
 #[derive(Clone, Debug, Default)]
 pub struct HiddenRoot {
     is_attached: watch::Sender<bool>,
+    /// Whether a further mount is on its way to the child.
+    is_open: Arc<AtomicBool>,
 }
 
 impl HiddenRoot {
@@ -51,6 +55,7 @@ impl HiddenRoot {
                 .contains(&Fact::HiddenRoot)
                 .then(|| HiddenRoot {
                     is_attached: watch::Sender::new(true),
+                    is_open: Arc::default(),
                 })
         })
     }
@@ -58,6 +63,13 @@ impl HiddenRoot {
     /// Records that the mount is on its directory.
     pub fn attach(&self) {
         self.is_attached.send_replace(true);
+        self.is_open.store(false, Ordering::SeqCst);
+    }
+
+    /// Shows its attributes until the next mount is on its directory. The kernel needs no more,
+    /// because each mount keeps the child's name in the cache.
+    pub(crate) fn open(&self) {
+        self.is_open.store(true, Ordering::SeqCst);
     }
 
     /// Returns when the mount is on its directory. That needs a daemon that takes requests.
@@ -78,7 +90,7 @@ impl HiddenRoot {
     }
 
     pub(super) fn getattr(&self, identity: &Identity, reply: ReplyAttr) {
-        if *self.is_attached.borrow() {
+        if *self.is_attached.borrow() && !self.is_open.load(Ordering::SeqCst) {
             return reply.error(Errno::ESTALE);
         }
         reply.attr(&Duration::ZERO, &directory(identity, INodeNo::ROOT));

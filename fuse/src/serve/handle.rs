@@ -3,10 +3,12 @@
 //! Invariant: dropping the handle disconnects the kernel and ends every thread and task of the
 //! mount.
 
-use super::session::State;
+use super::session::{State, use_device};
 use crate::mount::{self, Unmount};
 use crate::outlive::handover::{Pausable, Paused};
 use cluster::BoxFuture;
+use fuser::INodeNo;
+use linux::Device;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Weak;
@@ -66,14 +68,39 @@ impl MountHandle {
     /// If the mount is gone, or hidden on a kernel before Linux 6.9.
     pub fn pause(&self) -> BoxFuture<'_, io::Result<Paused>> {
         Box::pin(async move {
-            Paused::new(
-                self.mount
-                    .upgrade()
-                    .ok_or_else(|| io::Error::other("the mount is gone"))?,
-                self.directory.as_deref(),
-            )
-            .await
+            let mount = self
+                .mount
+                .upgrade()
+                .ok_or_else(|| io::Error::other("the mount is gone"))?;
+            let directory = mount.context().invalidator.directory();
+            Paused::new(mount, directory.as_deref()).await
         })
+    }
+
+    /// Replaces the mount points through which the daemon reaches this connection.
+    pub fn set_directories(&self, directories: Vec<PathBuf>) {
+        if let Some(mount) = self.mount.upgrade() {
+            mount.context().invalidator.set_directories(directories);
+        }
+    }
+
+    /// Records the device of a connection that had no mount point in this namespace at first.
+    pub fn found(&self, device: Device) {
+        if let Some(mount) = self.mount.upgrade() {
+            use_device(mount.context(), device);
+        }
+    }
+
+    /// Lets a further mount pass through the hidden root. Returns false if there is none.
+    pub fn open_hidden_root(&self) -> bool {
+        let Some(mount) = self.mount.upgrade() else {
+            return false;
+        };
+        let Some(hidden) = mount.context().identity.hidden(INodeNo::ROOT) else {
+            return false;
+        };
+        hidden.open();
+        true
     }
 
     /// Answers all further calls with `ENOTCONN`, and keeps the connection. The future returns when

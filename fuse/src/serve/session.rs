@@ -68,8 +68,8 @@ pub(super) fn start(
 
         if let Err(error) = &result {
             tracing::warn!(%error, "the mount's session failed");
-            if let Some(directory) = &mounted_on {
-                abort_requests(directory);
+            if let Some(directory) = cx.invalidator.directory() {
+                abort_requests(&directory);
             }
         }
 
@@ -194,8 +194,13 @@ fn tune(cx: &Context, directory: &Path) -> Option<Device> {
         return None;
     }
     let found = mount::device(directory)?;
-    cx.invalidator.found(found);
-    cx.background.found(found);
-    mount::raise_read_ahead(found);
+    use_device(cx, found);
     Some(found)
+}
+
+/// Starts all that needs the mount's device.
+pub(super) fn use_device(cx: &Context, device: Device) {
+    cx.invalidator.found(device);
+    cx.background.found(device);
+    mount::raise_read_ahead(device);
 }

@@ -87,6 +87,13 @@ pub enum Answer {
     Tenancies(super::tenancies::TenancyList),
     /// The programs of this node that need a restart.
     Broken(super::tenancies::Broken),
+    /// The connection to the kernel that a further mount can share.
+    Connection {
+        /// The id of its mount state.
+        id: Option<u64>,
+        /// Whether it has a hidden root.
+        hidden_root: bool,
+    },
 }
 
 impl Answer {

@@ -49,7 +49,8 @@ pub(super) fn run(args: &[OsString]) -> ExitCode {
     ExitCode::from(node::failure::EXIT_MOUNT)
 }
 
-fn flush(client: &Client) {
+/// Makes this node's changes durable, if the cluster can write.
+pub(super) fn flush(client: &Client) {
     if client.try_call(Request::Ping, QUICK).is_ok() {
         let _ = client.try_call(Request::FlushIfPossible, FLUSH_TIME_MAX);
     }

@@ -18,15 +18,7 @@ fn overlays_keep_times_beside_second_mounts() {
         "chmod 755 .; mkdir second lower merged n1/upper n1/work; install -m 666 -o 5 /dev/null \
          lower/file",
     );
-    crate::common::pulsar(
-        &cluster,
-        1,
-        &[
-            "mount",
-            "dev",
-            cluster.dir().join("second").to_str().expect("a path"),
-        ],
-    );
+    crate::common::mount_separately(&cluster);
 
     let line = "trap 'umount merged second' EXIT; touch -d @1000 lower/file
         mount -t overlay none -o lowerdir=lower,upperdir=n1/upper,workdir=n1/work merged

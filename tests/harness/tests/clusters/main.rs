@@ -23,6 +23,7 @@ mod fd_keepers;
 mod flow;
 mod formats;
 mod fronts;
+mod further_mounts;
 mod guards;
 mod guests;
 mod handover;

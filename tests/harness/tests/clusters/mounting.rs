@@ -292,7 +292,7 @@ fn system_tools_see_a_remote_mount() {
 }
 
 /// A mount in another namespace has the type `fuse.pulsarfs`, for which `mount` would call the
-/// helper of the package `fuse`.
+/// helper of the package `fuse`. The read-only superblock keeps it from sharing that of `n1`.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn a_remount_needs_no_fstab() {
@@ -301,6 +301,7 @@ fn a_remount_needs_no_fstab() {
         r#"export PULSAR_CONFIG=$PWD/state/n1/pulsar.toml
         mkdir m root; '{}' install --root root >&2; ln -s /bin/false root/usr/sbin/mount.fuse
         mount -n --bind root/usr/sbin /sbin; mount -n -t tmpfs none /run
+        mount -i -o remount,ro n1
         mount -t pulsarfs -o acl dev m >&2; trap 'umount -i m' EXIT
         mount -o remount,ro m
         findmnt -no FSTYPE,OPTIONS --mountpoint "$PWD/m" | cut -d, -f1"#,
@@ -527,7 +528,7 @@ fn status_notes_files_below_a_mount() {
 fn status_notes_a_second_mount() {
     let cluster = single();
     let dir = cluster.dir();
-    let second = Tree(dir.join("second"));
+    let _second = Tree(dir.join("second"));
     let has_note = || {
         let status = cluster.status(1).expect("a status");
         status["notes"].to_string().contains("mounted_twice")
@@ -536,8 +537,7 @@ fn status_notes_a_second_mount() {
     assert!(!has_note(), "a bind shares the cache");
 
     sh(dir, "umount second");
-    let path = second.0.to_str().expect("a path");
-    pulsar(&cluster, 1, &["mount", "dev", path]);
+    mount_separately(&cluster);
     soon("the note", has_note);
 
     sh(dir, "umount second");

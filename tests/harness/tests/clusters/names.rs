@@ -295,15 +295,7 @@ fn hundreds_of_threads_pass_one_barrier() {
 fn removed_directories_keep_no_names() {
     let cluster = RealCluster::up(&Options::default());
     sh(cluster.dir(), "mkdir second n1/dir; touch n1/dir/file");
-    pulsar(
-        &cluster,
-        1,
-        &[
-            "mount",
-            "dev",
-            cluster.dir().join("second").to_str().expect("a path"),
-        ],
-    );
+    crate::common::mount_separately(&cluster);
 
     let line = "top=$PWD; trap 'cd /; umount $top/second' EXIT; cd n1/dir; [ -e file ]; exec 7<file
         mv $top/second/dir/file $top/second/; rmdir $top/second/dir; [ ! -e file ]";

@@ -209,17 +209,12 @@ fn an_ordinary_user_sends_few_requests() {
 #[ignore = "needs root and /dev/fuse"]
 fn neighbours_leave_the_cache_alone() {
     let cluster = RealCluster::up(&Options::default());
-    let second = cluster.dir().join("second");
     let file = cluster.mount(1).join("dir/below/file");
     sh(
         cluster.dir(),
         "mkdir -p second n1/dir/below; touch n1/dir/below/file",
     );
-    crate::common::pulsar(
-        &cluster,
-        1,
-        &["mount", "dev", second.to_str().expect("a path")],
-    );
+    crate::common::mount_separately(&cluster);
     sh(
         cluster.dir(),
         "touch n2/dir/beside; ls n1/dir second/dir/below",

@@ -52,7 +52,7 @@ test "$(ls n1/.snapshots | xargs)" = 'a1 a2 b1 b2 c1 c2 first'
 const DEVICES: &str = r#"
 mknod -m 666 n1/null c 1 3; one snapshot create dev@a; one mount dev old -o nodev
 cd n1; setpriv --reuid 78 cat null; refused denied setpriv --reuid 78 cat .snapshots/a/null; cd ..
-test "$(stat -c %a old/.snapshots/a/null)" = 666
+one mount dev n1 -o remount,nodev; soon 'test "$(stat -c %a old/.snapshots/a/null)" = 666'
 "#;
 
 const RESTART: &str = r#"

@@ -293,10 +293,9 @@ fill_the_state_file() {
 remove_a_stopped_mount() {
     set -x
     mkdir -p extra/empty/too; touch n1/file
-    on 1 mount dev "$PWD/extra"
+    umount n1; on 1 mount dev "$PWD/extra"
     lists() { test "$(on 1 status --json | grep -c "$PWD/extra")" = "$1"; }
-    # One line names the mount, and one notes that it is the second of its file system.
-    lists 2
+    lists 1
     start_job
     job 'os.open("extra/file", os.O_RDONLY)'
 
@@ -305,9 +304,9 @@ remove_a_stopped_mount() {
     on 1 start
     soon lists 0
 
-    # The third line names the hidden file.
+    # The second line names the hidden file.
     touch extra/empty/too/file
     on 1 mount dev "$PWD/extra"
-    soon lists 3
+    soon lists 2
     umount extra
 }

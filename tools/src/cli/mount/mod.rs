@@ -2,13 +2,16 @@
 //! /dev/fuse to the daemon. It returns when the daemon serves the root. If that fails, it leaves no
 //! mount.
 
+mod further;
+
 use super::{Place, volume};
 use crate::unit;
 use clap::Args;
 use daemon::control::Request;
 use daemon::control::client::{Client, NoAnswer, QUICK};
 use daemon::mounts::table::{
-    MountOptions, check_possible, in_namespace, mount_kernel, mounted_at, take_away,
+    MountOptions, check_directory, check_possible, in_namespace, mount_kernel, mounted_at,
+    take_away,
 };
 use daemon::mounts::{Source, utab};
 use fuse::{Begun, Detached, kernel_lacks};
@@ -95,9 +98,17 @@ pub(super) fn remount_unlisted(place: &Place, args: &MountArgs) -> Outcome<u8> {
             .filter(|option| volumes::is_bind_option(option))
             .map(String::from),
     );
+    let parsed = MountOptions::parse(&options, true)?;
     if !args.fake
         && args.namespace.is_none()
         && remount_directory(place, &args.dir, options).map_err(|e| e.code(EXIT_MOUNT))?
+    {
+        return Ok(0);
+    }
+
+    if !args.fake
+        && further::remount_read_only(place, &args.dir, &parsed, args.namespace.as_deref())
+            .map_err(|e| e.code(EXIT_MOUNT))?
     {
         return Ok(0);
     }
@@ -257,7 +268,7 @@ fn mount_filesystem(
     } else {
         format!("{prefix}{}", args.name)
     };
-    mount_and_wait(&client, args, &source, &dir, &options)?;
+    share_or_mount(place, &client, args, &source, &dir, &options)?;
 
     let note =
         || utab::note(&dir, &options.kept).context(|| "cannot note the option _netdev".into());
@@ -267,6 +278,41 @@ fn mount_filesystem(
 
     args.trace("pulsard serves it");
     tell_limits(namespace, &dir)
+}
+
+/// Shares the connection of an earlier mount, or else makes a new one.
+fn share_or_mount(
+    place: &Place,
+    client: &Client,
+    args: &MountArgs,
+    source: &str,
+    dir: &Path,
+    options: &MountOptions,
+) -> Outcome<()> {
+    // A wrong directory should fail before any wait.
+    in_namespace(args.namespace.as_deref(), || check_directory(source, dir))?;
+    args.trace(&format!("waiting for pulsard to serve {}", dir.display()));
+
+    let _turn = further::take_turn(place, &args.name);
+    if further::mount(client, args, source, dir, options)? {
+        return Ok(());
+    }
+    mount_and_wait(client, args, source, dir, options)
+}
+
+/// Tells the user of the daemon's first report of a wait.
+fn tell_once() -> impl FnMut(Answer) {
+    let mut told = false;
+    move |answer| {
+        if let Answer::Progress { text, .. } = answer
+            && !told
+        {
+            told = true;
+            say!(
+                "mount.pulsarfs: {text}, which needs a majority of its nodes (see 'pulsar status')"
+            );
+        }
+    }
 }
 
 /// Makes the mount, and waits until the daemon serves it. After a failure, no mount is left.
@@ -300,7 +346,6 @@ fn mount_and_wait(
 
     attempt.clone().give_up_at(signals);
     let attaching = detached.map(|detached| attempt.clone().attach(detached));
-    args.trace(&format!("waiting for pulsard to serve {}", dir.display()));
 
     let request = Request::Mount {
         fs: args.name.clone(),
@@ -308,20 +353,8 @@ fn mount_and_wait(
         options: options.kept.clone(),
         hidden_root,
     };
-    let mut told = false;
-    let wait = |answer| {
-        if let Answer::Progress { text, .. } = answer
-            && !told
-        {
-            told = true;
-            say!(
-                "mount.pulsarfs: {text}, which needs a majority of its nodes (see 'pulsar status')"
-            );
-        }
-    };
-
     let served = client
-        .call_with(request, Some(fuse), SERVED, wait)
+        .call_with(request, Some(fuse), SERVED, tell_once())
         .and_then(|answer| {
             expect_answer!(answer, Answer::Done { .. } => ());
             // The daemon answers once it has the root. This checks that the kernel can read it as
@@ -621,9 +654,12 @@ fn remount(
         return Ok(());
     }
 
+    let is_done = further::remount_read_only(place, dir, options, namespace)?;
     let dir = in_namespace(namespace, || {
-        fuse::remount(dir, &options.parsed)
-            .context(|| format!("cannot remount {}", dir.display()))?;
+        if !is_done {
+            fuse::remount(dir, &options.parsed)
+                .context(|| format!("cannot remount {}", dir.display()))?;
+        }
         mount_point(dir)
     })?;
     let Some(client) = place

@@ -1,0 +1,430 @@
+//! The further mounts of a connection. They share the kernel's cache with its first mount.
+//!
+//! The rest of the daemon knows a connection by its first mount. If a user unmounts that, a further
+//! one takes its place in the record.
+//!
+//! Invariant: a further mount has the device of its connection, which links the two.
+//!
+//! Excludes: the system calls (`fuse::SharedMount`), which the mount helper makes.
+
+use super::binds::{self, Bind, Manner, Namespace};
+use super::record::{ELSEWHERE, file};
+use super::serve::Served;
+use super::table::{self, MountOptions};
+use super::{Mounts, Record, Remembered, State, utab};
+use linux::Device;
+use linux::mounts::Mounted;
+use node::failure::{Context, Outcome, bail};
+use node::report::answer::Answer;
+use node::report::events::Kind;
+use serde::{Deserialize, Serialize};
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// How often a new mount looks whether the daemon has restored the earlier ones.
+const LOOK: Duration = Duration::from_millis(50);
+
+/// A further mount in the record.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Further {
+    pub mounted: Remembered,
+    /// Whether it lies in another mount namespace than the daemon.
+    pub is_elsewhere: bool,
+}
+
+impl Further {
+    fn belongs_to(&self, first: &Remembered) -> bool {
+        let are_both_elsewhere = self.is_elsewhere && first.device == ELSEWHERE;
+        self.mounted.shares_cache_with(first) || are_both_elsewhere && self.mounted.fs == first.fs
+    }
+}
+
+impl Remembered {
+    /// Whether both entries have one connection.
+    pub(super) fn shares_cache_with(&self, other: &Remembered) -> bool {
+        self.fs == other.fs && self.device == other.device && Device::parse(&self.device).is_some()
+    }
+
+    fn find_in<'a>(&self, table: &'a [Mounted]) -> Option<&'a Mounted> {
+        table
+            .iter()
+            .find(|there| there.dir == self.dir && self.is(there))
+    }
+
+    fn is_in_any(&self, namespaces: &[Namespace]) -> bool {
+        namespaces
+            .iter()
+            .any(|namespace| self.find_in(&namespace.mounts).is_some())
+    }
+
+    pub(super) fn opens_devices(&self) -> bool {
+        MountOptions::parse(&self.options, true).is_ok_and(|options| options.parsed.opens_devices())
+    }
+}
+
+/// The mounts of this namespace. A table that changes during a look can hide a mount, so this joins
+/// two looks.
+fn own_table() -> Outcome<Vec<Mounted>> {
+    Ok([table::mounted()?, table::mounted()?].concat())
+}
+
+impl State {
+    /// The further mounts of a connection.
+    pub(super) fn further_of(&self, first: &Remembered) -> Vec<&Further> {
+        Vec::from_iter(self.further.iter().filter(|own| own.belongs_to(first)))
+    }
+
+    /// The first and the further mounts of all connections that the daemon serves.
+    pub(super) fn served(&self) -> Vec<(&Remembered, &Served)> {
+        let mut all = Vec::new();
+        for (first, served) in self.live.values() {
+            all.push((first, &**served));
+            for further in self.further_of(first) {
+                all.push((&further.mounted, &**served));
+            }
+        }
+        all
+    }
+
+    /// Tells a connection of its present mounts.
+    pub(super) fn update_connection(&self, id: u64) {
+        let Some((first, served)) = self.live.get(&id) else {
+            return;
+        };
+
+        let mut dirs = vec![first.dir.clone()];
+        let mut opens_devices = first.opens_devices();
+        for further in self.further_of(first) {
+            opens_devices |= further.mounted.opens_devices();
+            if !further.is_elsewhere {
+                dirs.push(further.mounted.dir.clone());
+            }
+        }
+
+        // A container can keep a mount that opens devices, so an unmount does not reset this.
+        served
+            .opens_devices
+            .fetch_or(opens_devices, Ordering::Relaxed);
+        served.set_directories(dirs);
+    }
+
+    /// Removes and returns a further mount that can take the place of the first one.
+    fn take_heir(
+        &mut self,
+        first: &Remembered,
+        is_fit: impl Fn(&Remembered) -> bool,
+    ) -> Option<Remembered> {
+        let at = self
+            .further
+            .iter()
+            .position(|own| !own.is_elsewhere && own.belongs_to(first) && is_fit(&own.mounted))?;
+        Some(self.further.remove(at).mounted)
+    }
+}
+
+impl Mounts {
+    /// Joins a new descriptor of /dev/fuse to a connection of a file system, if there is one.
+    pub(crate) async fn share(&self, fs: &str, fuse: OwnedFd) -> Outcome<Answer> {
+        self.until_restored(fs).await;
+        self.follow_unmounts();
+        let mut live = Vec::from_iter(self.state.lock().live.clone());
+        live.retain(|(_, (first, _))| first.fs == fs);
+        // A node that leaves refuses the mount in the helper's next request.
+        if live.is_empty() || self.node.is_leaving() {
+            return Ok(Answer::done(""));
+        }
+
+        // Of several connections, programs most likely write through the last in this order.
+        let table = own_table()?;
+        live.sort_by_key(|(_, (first, _))| first.find_in(&table).map(|there| !there.has("ro")));
+
+        let (fs_id, opened) = self.node.filesystem(fs).await?;
+        let holds = self.holds().await;
+        for (id, (_, served)) in live.iter().rev() {
+            let Some(hold) = holds.get(id) else { continue };
+            if hold.mount_state.shows_other_than(fs_id, opened.root()) {
+                continue;
+            }
+
+            let joined = !fuse::is_disconnected(&hold.fuse)
+                && fuse::join_connection(&fuse, &hold.fuse).is_ok();
+            if joined {
+                return Ok(Answer::Connection {
+                    id: hold.mount_state.id(),
+                    hidden_root: served.open_hidden_root(),
+                });
+            }
+        }
+        Ok(Answer::done(""))
+    }
+
+    /// Waits for the mounts of a file system that the daemon is about to bring back.
+    async fn until_restored(&self, fs: &str) {
+        // A daemon that has just started has not read its record yet.
+        let is_recorded = || {
+            let record = Record::read(&self.file).unwrap_or_default();
+            record.mounts.iter().any(|mounted| mounted.fs == fs)
+        };
+        let is_pending = || {
+            let state = self.state.lock();
+            let is_restoring = !state.has_restored || state.aborts_pending > 0;
+            is_restoring && state.live.values().all(|(first, _)| first.fs != fs)
+        };
+        while is_pending() && is_recorded() {
+            tokio::time::sleep(LOOK).await;
+        }
+    }
+
+    /// Records the mount that the helper has made of a connection from [`Mounts::share`].
+    pub(crate) async fn add_further(
+        &self,
+        connection: Option<u64>,
+        dir: &Path,
+        options: Vec<String>,
+        device: &str,
+    ) -> Outcome<()> {
+        let number = Device::parse(device)
+            .ok_or("it is no device number")
+            .context(|| format!("cannot use {device:?}"))?;
+        let parsed = MountOptions::parse(&options, true)?.parsed;
+
+        let mut holds = self.holds().await;
+        let found = holds
+            .iter_mut()
+            .find(|(_, hold)| hold.mount_state.id() == connection);
+        let live = found
+            .as_ref()
+            .and_then(|(id, _)| self.state.lock().live.get(*id).cloned());
+        let Some(((&id, hold), (first, served))) = found.zip(live) else {
+            bail!("the earlier mount of this file system has ended meanwhile; try again");
+        };
+
+        let mounted = Remembered {
+            fs: first.fs.clone(),
+            dir: dir.into(),
+            options,
+            device: device.into(),
+            below: None,
+        };
+        let is_elsewhere = mounted.find_in(&own_table()?).is_none();
+        self.insert(id, &mounted, is_elsewhere);
+
+        // The daemon may have had no path to this connection so far.
+        if !is_elsewhere && !hold.mounted.shares_cache_with(&mounted) {
+            served.found(number);
+            hold.mounted = mounted.clone();
+            if let Err(e) = self.renew(hold) {
+                self.report_unheld(hold, &e);
+            }
+        }
+        drop(holds);
+
+        self.follow_unmounts();
+        self.remember();
+        self.server(&first.fs)
+            .await?
+            .keep_access_times(parsed.access_times());
+        let text = format!("{} is mounted on {}", first.fs, dir.display());
+        self.events().add(Kind::Mount, false, text);
+        Ok(())
+    }
+
+    /// Counts a mount as one of a connection. It becomes the first if the daemon cannot reach that.
+    fn insert(&self, id: u64, mounted: &Remembered, is_elsewhere: bool) {
+        let mut guard = self.state.lock();
+        let state = &mut *guard;
+        let Some((first, _)) = state.live.get_mut(&id) else {
+            return;
+        };
+
+        state.further.retain(|own| !own.mounted.is_same(mounted));
+        if !is_elsewhere {
+            state.missing.retain(|missing| missing.dir != mounted.dir);
+        }
+
+        if is_elsewhere || first.shares_cache_with(mounted) && first.dir != mounted.dir {
+            state.further.push(Further {
+                mounted: mounted.clone(),
+                is_elsewhere,
+            });
+        } else {
+            self.state_files.relabel(first, mounted);
+            let mut former = std::mem::replace(first, mounted.clone());
+            if former.dir != mounted.dir {
+                former.device.clone_from(&mounted.device);
+                state.further.push(Further {
+                    mounted: former,
+                    is_elsewhere: true,
+                });
+            }
+        }
+        state.update_connection(id);
+    }
+
+    /// Forgets the mounts of this namespace that users have unmounted. The kernel reports only the
+    /// end of a connection's last mount.
+    pub(crate) fn follow_unmounts(&self) {
+        let mut state = self.state.lock();
+        if state.further.is_empty() {
+            return;
+        }
+
+        // Under the lock, no entry is newer than the table.
+        let Ok(table) = own_table() else { return };
+        let is_there = |mounted: &Remembered| mounted.find_in(&table).is_some();
+        let mut gone = Vec::new();
+        for (id, (first, served)) in state.live.clone() {
+            let is_gone = |own: &mut Further| {
+                !own.is_elsewhere && own.belongs_to(&first) && !is_there(&own.mounted)
+            };
+            gone.extend(state.further.extract_if(.., is_gone).map(|own| own.mounted));
+
+            if !is_there(&first)
+                && let Some(heir) = state.take_heir(&first, is_there)
+            {
+                self.state_files.relabel(&first, &heir);
+                state.live.insert(id, (heir, served));
+                gone.push(first);
+            }
+            state.update_connection(id);
+        }
+        drop(state);
+
+        if !gone.is_empty() {
+            self.remember();
+        }
+        for mounted in &gone {
+            self.finish_unmount(mounted);
+        }
+    }
+
+    /// Forgets those of the `earlier` further mounts that no namespace has any more.
+    pub(super) fn forget_unseen(&self, earlier: &[Further], namespaces: &[Namespace]) {
+        let unseen = Vec::from_iter(
+            earlier
+                .iter()
+                .filter(|own| !own.mounted.is_in_any(namespaces)),
+        );
+        if unseen.is_empty() {
+            return;
+        }
+
+        // The first look may have met a table that was changing.
+        let again = binds::namespaces();
+        self.state
+            .lock()
+            .further
+            .retain(|own| !unseen.contains(&own) || own.mounted.is_in_any(&again));
+        self.remember();
+    }
+
+    /// Chooses the mount through which the daemon continues or replaces a connection.
+    ///
+    /// A user may have unmounted the first one meanwhile. And a new superblock gets the flags of
+    /// the chosen mount, so that one must be writable if any is.
+    pub(super) fn choose_first(&self, first: Remembered) -> Remembered {
+        let mut state = self.state.lock();
+        if state.further.is_empty() {
+            return first;
+        }
+
+        let Ok(table) = own_table() else { return first };
+        let is_there = |mounted: &Remembered| mounted.find_in(&table).is_some();
+        let is_writable = |mounted: &Remembered| {
+            mounted
+                .find_in(&table)
+                .is_some_and(|there| !there.has("ro"))
+        };
+        if is_writable(&first) {
+            return first;
+        }
+
+        let is_better = |own: &Remembered| is_writable(own) && !own.dir.starts_with(&first.dir);
+        let mut heir = state.take_heir(&first, is_better);
+        if heir.is_none() && !is_there(&first) {
+            heir = state.take_heir(&first, is_there);
+        }
+        let Some(heir) = heir else { return first };
+
+        self.state_files.relabel(&first, &heir);
+        state.missing.retain(|missing| !missing.is_same(&first));
+        state.missing.push(heir.clone());
+        if is_there(&first) {
+            state.further.push(Further {
+                mounted: first,
+                is_elsewhere: false,
+            });
+        }
+        heir
+    }
+
+    /// Like [`Mounts::rebind`]. The further mounts are among the binds, and stay further mounts.
+    pub(super) async fn rebind_with_further(
+        &self,
+        first: &Remembered,
+        dead: Device,
+        mut binds: Vec<(Bind, Manner)>,
+    ) {
+        let is_dead = |own: &Further| {
+            own.mounted.fs == first.fs && Device::parse(&own.mounted.device) == Some(dead)
+        };
+        let mut further = self.state.lock().further.clone();
+        further.retain(is_dead);
+
+        // Such a mount is no sandbox. Like the first one, it returns without its inner mounts.
+        for (bind, _) in &mut binds {
+            let dir = Path::new(&bind.dir);
+            if bind.pid == std::process::id() && further.iter().any(|own| own.mounted.dir == dir) {
+                for inner in table::inner(dir).unwrap_or_default() {
+                    self.report_gone(&inner);
+                }
+                bind.obstacle = None;
+            }
+        }
+        self.rebind(first, dead, binds).await;
+
+        let Ok(Some(live)) = table::mounted_at(&first.dir) else {
+            return;
+        };
+        for Further { mounted, .. } in &mut further {
+            mounted.device = live.device.to_string();
+            let below = Remembered::find(&mounted.fs, &mounted.dir, Vec::new());
+            mounted.below = below
+                .ok()
+                .filter(|found| found.device == mounted.device)
+                .and_then(|found| found.below);
+            let _ = tokio::task::block_in_place(|| utab::note(&mounted.dir, &mounted.options));
+        }
+
+        self.state.lock().further.retain(|own| !is_dead(own));
+        self.state.lock().further.extend(further);
+        self.follow_unmounts();
+        self.remember();
+    }
+}
+
+/// Whether a mount is one of several that `mount` has made of its connection.
+pub fn is_one_of_several(state_dir: &Path, mount: &Mounted) -> bool {
+    let record = Record::read(&file(state_dir)).unwrap_or_default();
+    let is_shared = |own: &Further| own.mounted.is(mount);
+    if !record.further.iter().any(is_shared) {
+        return false;
+    }
+
+    let namespaces = binds::namespaces();
+    let mut all = record.mounts;
+    all.extend(record.further.into_iter().map(|own| own.mounted));
+    all.retain(|own| own.is(mount) && own.is_in_any(&namespaces));
+    all.len() > 1 && all.iter().any(|own| own.dir == mount.dir)
+}
+
+/// A mount of a device that lacks a flag `ro` of its own, in any namespace. Only its superblock can
+/// keep it read-only.
+pub fn unprotected(device: Device) -> Option<Mounted> {
+    let namespaces = binds::namespaces().into_iter();
+    namespaces
+        .flat_map(|namespace| namespace.mounts)
+        .find(|mount| mount.device == device && mount.has("rw"))
+}
