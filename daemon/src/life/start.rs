@@ -355,7 +355,7 @@ fn commands(
     node.set_mounted(move || {
         listed
             .upgrade()
-            .map(|mounts| mounts.list())
+            .map(|mounts| mounts.list_with_volumes())
             .unwrap_or_default()
     });
 

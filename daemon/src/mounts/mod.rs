@@ -34,6 +34,7 @@ mod stop;
 pub mod table;
 pub(crate) mod twice;
 pub mod utab;
+mod volume_paths;
 mod writable;
 
 pub(crate) use blocklist::MountBlocklist;
@@ -148,6 +149,7 @@ impl Mounts {
             is_outdated: served.is_outdated(),
             hides_files_in: Vec::new(),
             dead_binds: state.dead_binds(&mount.dir),
+            volumes_by_path: Vec::new(),
         };
         state.served().into_iter().map(describe).collect()
     }

@@ -186,6 +186,10 @@ impl Commands {
             VolumeOrder::Drivers => {
                 return Ok(Answer::Volumes(VolumeAnswer::Drivers(self.drivers().await)));
             }
+            VolumeOrder::Mounts(fs, name) => {
+                let mounts = Box::pin(self.node.mounts_of_volume(&fs, &name)).await;
+                return Ok(Answer::Volumes(VolumeAnswer::Mounts(mounts)));
+            }
             VolumeOrder::Copies => {
                 let search = Box::pin(self.node.copied_volumes());
                 let Ok(copies) = timeout(SEARCH_TIME_MAX, search).await else {

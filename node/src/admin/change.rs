@@ -254,6 +254,24 @@ impl Node {
             .collect()
     }
 
+    /// Lists the mounts of a volume's path on all nodes that answer.
+    pub async fn mounts_of_volume(&self, fs: &str, name: &str) -> Vec<String> {
+        let mut found = Vec::new();
+        for (node, facts) in self.ask_all::<NodeFacts>(()).await {
+            let mounts = facts.into_iter().flat_map(|facts| facts.mounts);
+            let here = mounts.filter(|mount| mount.fs == fs);
+            for (volume, dir) in here.flat_map(|mount| mount.volumes_by_path) {
+                if volume == name {
+                    found.push(format!("{dir} ({node})"));
+                }
+            }
+        }
+
+        found.sort();
+        found.dedup();
+        found
+    }
+
     /// Lists the mounts that `is_meant` selects by the names of their node and file system. Fails
     /// if a node that is up does not answer.
     pub(crate) async fn mounted(

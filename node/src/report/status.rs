@@ -199,6 +199,10 @@ pub struct MountInfo {
     /// unit or container.
     #[serde(default)]
     pub dead_binds: Vec<String>,
+    /// The volumes that somebody has mounted by their paths, each with a mount point. Only the
+    /// nodes tell each other these.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes_by_path: Vec<(String, String)>,
 }
 
 /// Progress of bringing one copy up to date.

@@ -72,6 +72,8 @@ pub enum VolumeOrder {
     Event(bool, String),
     /// Report the volumes in the file systems that have come from another site.
     Copies,
+    /// Report the mounts of a volume's path. It has the names of the file system and the volume.
+    Mounts(String, String),
 }
 
 /// The result of a [`VolumeOrder`] that reports.
@@ -86,6 +88,8 @@ pub enum VolumeAnswer {
     Drivers(Vec<DriverStatus>),
     /// One entry for each such file system that has volumes.
     Copies(Vec<CopiedVolumes>),
+    /// Each mount point with its node.
+    Mounts(Vec<String>),
 }
 
 /// The volumes in a present or former replica.

@@ -41,7 +41,13 @@ impl Gone {
         }))
     }
 
-    pub(super) fn restore(self, volumes: &Volumes, no_save: bool, yes: bool) -> Outcome<()> {
+    pub(super) fn restore(
+        self,
+        place: &super::Place,
+        volumes: &Volumes,
+        no_save: bool,
+        yes: bool,
+    ) -> Outcome<()> {
         let Gone {
             name,
             snapshot,
@@ -72,6 +78,7 @@ impl Gone {
             format!("The claim has the new volume {successor}. {past} replaces its {used}.");
         Consent { yes }.obtain(&[change, present.into()])?;
 
+        super::require_unmounted(place, &successor)?;
         let saved = volumes.refill(&successor, &past)?;
         say!("the volume {successor} has the files of {past}");
         if no_save {

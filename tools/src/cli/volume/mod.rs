@@ -21,6 +21,7 @@ use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
 use node::report::answer::Answer;
 use node::report::size::{Size, human};
 use node::report::status::SCHEMA_VERSION;
+use node::report::volumes::{VolumeAnswer, VolumeOrder};
 use removed::WhichRemoved;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -356,15 +357,18 @@ pub(super) fn run(place: &Place, command: VolumeCommand) -> Outcome<u8> {
         } => {
             removed::suggest_undelete(volumes, &volume.text);
             if let Some(gone) = Gone::find(volumes, &volume, &snapshot)? {
-                return gone.restore(volumes, no_save, yes).map(|()| 0);
+                return gone.restore(place, volumes, no_save, yes).map(|()| 0);
             }
 
             let name = volume.name(volumes)?;
             volumes.path(&format!("{name}@{snapshot}").parse()?)?;
             let path = volumes.path(&Handle::Volume(name.clone()))?;
+            require_unmounted(place, &name)?;
             if !yes {
                 refuse_before_asking(volumes, &name)?;
                 super::restore::confirm_directory(place, name.fs(), &snapshot, &path, no_save)?;
+                // The question may have waited for long.
+                require_unmounted(place, &name)?;
             }
 
             let mut code = Ok(0);
@@ -376,7 +380,11 @@ pub(super) fn run(place: &Place, command: VolumeCommand) -> Outcome<u8> {
             return code;
         }
         VolumeCommand::Set { volume, options } => set(volumes, &volume.name(volumes)?, &options)?,
-        VolumeCommand::Remove { volume, yes } => remove(volumes, &volume.name(volumes)?, yes)?,
+        VolumeCommand::Remove { volume, yes } => {
+            let name = volume.name(volumes)?;
+            require_unmounted(place, &name)?;
+            remove(volumes, &name, yes)?
+        }
         VolumeCommand::Undelete { volume, new_name } => {
             removed::undelete(volumes, &volume, new_name.as_deref())?
         }
@@ -502,6 +510,21 @@ fn set(volumes: &Volumes, name: &Name, options: &[VolumeOption]) -> Outcome<()> 
         spec.is_exclusive,
         !spec.never_restarts
     );
+    Ok(())
+}
+
+/// Fails if a node has mounted a volume by its path. Such a mount has no tenancy.
+fn require_unmounted(place: &Place, name: &Name) -> Outcome<()> {
+    let order = VolumeOrder::Mounts(name.fs().into(), name.name().into());
+    // A daemon of an older version does not know this order.
+    if let Ok(Answer::Volumes(VolumeAnswer::Mounts(mounts))) = link(place)?.0.order(order)
+        && !mounts.is_empty()
+    {
+        bail!(
+            "the volume {name} is mounted on {}; stop its programs, and unmount it first",
+            mounts.join(", ")
+        );
+    }
     Ok(())
 }
 

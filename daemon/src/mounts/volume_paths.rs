@@ -1,0 +1,50 @@
+//! Finds the volumes that somebody has mounted by their paths, with `FS:/PATH` or `mount --bind`.
+//!
+//! Such a mount has no tenancy, because no process would release that after `umount`.
+//!
+//! Excludes: the binds of the driver, and those in other namespaces.
+
+use super::{Mounts, table};
+use linux::mounts::Mounted;
+use node::report::status::MountInfo;
+use std::cell::LazyCell;
+use std::path::Path;
+
+/// The directory with the volumes of a file system.
+const TOP: &str = "volumes";
+/// The maximum number of such mounts in the report of one mount.
+const BINDS_MAX: usize = 1000;
+
+/// The volume that a bind of a whole mount shows, or of which it shows a part.
+fn volume_of<'a>(bind: &'a Mounted, whole: &Mounted) -> Option<&'a str> {
+    if bind.device != whole.device {
+        return None;
+    }
+    let below = bind.root.strip_prefix(whole.root.join(TOP)).ok()?;
+    below.iter().next()?.to_str()
+}
+
+impl Mounts {
+    /// Like [`Mounts::list`], with these volumes.
+    pub(crate) fn list_with_volumes(&self) -> Vec<MountInfo> {
+        let mut served = self.list();
+        let all = table::mounted().unwrap_or_default();
+        let is_drivers = LazyCell::new(|| self.driver.tells_own_binds());
+        for mount in &mut served {
+            let Some(whole) = linux::mounts::visible(all.clone(), Path::new(&mount.dir)) else {
+                continue;
+            };
+
+            for bind in &all {
+                if let Some(volume) = volume_of(bind, &whole)
+                    && !(*is_drivers)(bind, false)
+                {
+                    let dir = bind.dir.display().to_string();
+                    mount.volumes_by_path.push((volume.to_owned(), dir));
+                }
+            }
+            mount.volumes_by_path.truncate(BINDS_MAX);
+        }
+        served
+    }
+}
