@@ -672,7 +672,7 @@ impl Services {
     /// The services and their problems. This never waits long.
     pub async fn overview(self: &Arc<Self>) -> Overview {
         if !store::exists(&self.node.config()) || !self.node.cluster().lease_valid() {
-            return Overview::default();
+            return Overview::without_catalog(&self.node.config());
         }
 
         let fresh = async {

@@ -2,7 +2,7 @@
 //! `report` of each product adds its own figures and problems.
 
 use crate::groups::catalog::Service;
-use crate::groups::world::World;
+use crate::groups::world::{World, early_standby};
 use crate::kind::GroupKind;
 use crate::programs::fence::UNFENCED;
 use crate::spec::Fence;
@@ -21,6 +21,15 @@ pub struct Overview {
 }
 
 impl Overview {
+    /// The report before the first service.
+    pub(crate) fn without_catalog(config: &cluster::config::Config) -> Overview {
+        let nodes = early_standby(config).into_iter();
+        Overview {
+            standby: nodes.map(|node| node_name(config, node)).collect(),
+            ..Overview::default()
+        }
+    }
+
     /// The report of a node that cannot read the state.
     pub(crate) fn unknown(why: &str) -> Overview {
         let what = format!("this node does not know whether the services run: {why}");

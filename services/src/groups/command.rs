@@ -4,6 +4,7 @@
 use super::catalog::{Move, Service};
 use super::edit::{self, Change};
 use super::wait::KEEPS_TRYING;
+use super::world::{STANDBY_LABEL, early_standby};
 use crate::admin::{Answers, find_as, note};
 use crate::language::{self, Entry};
 use crate::messages::ServiceState;
@@ -232,6 +233,28 @@ impl Services {
         self.edit(change, answers).await.map(|_| done)
     }
 
+    /// Records or ends a standby from before the first service.
+    async fn label_standby(
+        &self,
+        node: NodeId,
+        name: &str,
+        cancel: bool,
+        answers: &Answers,
+    ) -> Outcome<()> {
+        let config = self.node.config();
+        let value = if cancel && early_standby(&config).contains(&node) {
+            None
+        } else if !cancel && !store::exists(&config) {
+            Some("yes".to_owned())
+        } else {
+            return Ok(());
+        };
+
+        let labels = [(STANDBY_LABEL.to_owned(), value)];
+        self.node.label(name, &labels, answers).await?;
+        Ok(())
+    }
+
     pub(crate) async fn standby(
         self: &Arc<Self>,
         name: &str,
@@ -241,11 +264,12 @@ impl Services {
         let (node, name) =
             find_node(&self.node.config(), name).map(|(id, node)| (id, node.name.clone()))?;
         let before = self.look().await?;
+        Box::pin(self.label_standby(node, &name, cancel, answers)).await?;
         if !cancel {
-            // The record of a standby would need a file system, which would stay for good.
             if !store::exists(&self.node.config()) {
                 return Ok(format!(
-                    "the cluster has no services, so {name} needs no standby; nothing was changed"
+                    "the cluster has no services yet\n{name} is on standby; 'pulsar node standby \
+                     {name} --cancel' ends that"
                 ));
             }
 

@@ -245,18 +245,36 @@ pub(crate) struct World {
     pub holders: BTreeMap<Name, (NodeId, Term)>,
 }
 
+/// The label that records a standby before the first service. A catalog would need a file system,
+/// which would stay for good.
+pub(crate) const STANDBY_LABEL: &str = "pulsar-standby";
+
+/// The nodes with that label. The first catalog takes them over.
+pub(crate) fn early_standby(config: &Config) -> Vec<NodeId> {
+    let labels = &config.placement.labels;
+    let has_label = |node: &NodeId| {
+        labels
+            .get(node)
+            .is_some_and(|own| own.get(STANDBY_LABEL).is_some())
+    };
+    config.nodes.keys().copied().filter(has_label).collect()
+}
+
 impl World {
     pub(crate) async fn load(node: &Node) -> Outcome<World> {
         let mut world = World {
             config: node.config(),
             ..World::default()
         };
+        world.catalog.standby = early_standby(&world.config);
         if !store::exists(&world.config) {
             return Ok(world);
         }
 
         let store = Store::open(node).await?;
-        world.catalog = store.get(CATALOG).await?.unwrap_or_default();
+        if let Some(catalog) = store.get(CATALOG).await? {
+            world.catalog = catalog;
+        }
 
         // That may have waited for an epoch.
         world.config = node.config();

@@ -24,6 +24,11 @@ pulsar status >said; grep 'epoch.*all layers recovered; reported by n1' said; gr
 const STANDBY: &str = r#"
 pulsar node standby n1 | grep 'no services'; pulsar node standby n1 --cancel
 at 80 'fs list'; lacks services
+at 300 status; lacks standby
+
+pulsar node standby n1; pulsar status | grep 'on standby'
+pulsar ha add job -- sleep 999 2>&1 | grep 'is on standby'
+pulsar node standby n1 --cancel; at 300 'node list'; lacks standby
 "#;
 
 const HOST: &str = r#"
