@@ -487,10 +487,18 @@ fn preview_return(place: &Place, dir: &Path, to: &Version) -> Outcome<Vec<String
     let Some(site) = Site::of(place, dir)? else {
         return Ok(Vec::new());
     };
-    match site.bases()?.iter().find(|base| base.uuid == hex(&to.uuid)) {
-        Some(base) => preview::of_rollback(&site, &base.name),
-        None => Ok(Vec::new()),
+    let mut lines = match site.bases()?.iter().find(|base| base.uuid == hex(&to.uuid)) {
+        Some(base) => preview::of_rollback(&site, &base.name)?,
+        None => Vec::new(),
+    };
+    if !lines.is_empty() {
+        lines.extend(super::volume::warning_of_tenants(
+            place,
+            &site.fs,
+            &site.dir(),
+        ));
     }
+    Ok(lines)
 }
 
 /// Says what a stream with `--force` would overwrite.

@@ -735,6 +735,19 @@ fn tenants(path: &str, usage: &[Usage], tenancies: &[Tenancy]) -> Vec<String> {
         .collect()
 }
 
+/// Warns of the volumes at or below a path that are in use. A search that fails finds none.
+pub(super) fn warning_of_tenants(place: &Place, fs: &str, path: &str) -> Option<String> {
+    let daemon = open(place).ok()?.daemon.clone();
+    let tenancies = daemon.tenancies(fs).ok().filter(|all| !all.is_empty())?;
+    let tenants = tenants(path, &daemon.usage(fs, None).ok()?, &tenancies);
+    let first = tenants.first()?;
+    Some(format!(
+        "Containers use {} volume(s) there, such as {first}. Stop them first, because their files \
+         change under them.",
+        tenants.len()
+    ))
+}
+
 /// Fails if the restore of a path would return a whole volume that is in use. With `is_forced`,
 /// only other commands count.
 pub(super) fn require_no_tenant(
