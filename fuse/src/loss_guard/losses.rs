@@ -520,6 +520,10 @@ impl Losses {
     /// Whether an actor's service was a witness of a file or was `interrupted`, and no witness is
     /// left. The answer is `true` only once.
     pub(crate) fn starts_afresh(&mut self, actor: &Actor, ino: Ino) -> bool {
+        if self.afresh.is_empty() {
+            return false;
+        }
+
         let has_witness = self
             .witnesses
             .range((ino, Program(0))..=(ino, Program(u64::MAX)))

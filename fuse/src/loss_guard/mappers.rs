@@ -114,6 +114,10 @@ impl Mappers {
     }
 
     pub(super) fn released(&mut self, node: u64, handle: u64) {
+        if self.all.is_empty() {
+            return;
+        }
+
         let ended: Vec<Mapper> = self
             .of(node)
             .map(|(mapper, _)| mapper)

@@ -123,6 +123,10 @@ impl Quiescer {
         is_ours: impl Fn() -> bool,
     ) -> Pass<'_> {
         let barriers = REPLAYING | CLOSING | request.map_or(0, |_| SIFTING);
+        if let Some(pass) = self.try_enter(barriers, &is_ours) {
+            return pass;
+        }
+
         let mut listed = None;
         loop {
             // This precedes the attempt, so that an `open` between the two still ends the wait.
