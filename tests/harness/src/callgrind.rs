@@ -39,7 +39,8 @@ impl ProfiledDaemon {
         numbers.lt(VERSION_MIN).then_some("it needs valgrind 3.27")
     }
 
-    /// Starts the daemon of a stopped node.
+    /// Starts the daemon of a stopped node. Its `/proc/self/exe` is valgrind, so it cannot start
+    /// descriptor keepers, and its log shows each attempt. The counts do not depend on them.
     ///
     /// # Panics
     /// If valgrind does not start.
