@@ -4,6 +4,7 @@
 use super::cluster::unexpected;
 use super::{BECOME_NODE, NO_NODE, ONLY_DEV, Place};
 use crate::show::status::{answers, errors_text, labels_text, problem_lines, render, role_of};
+use crate::show::terminal::Stream;
 use crate::show::{json, table};
 use clap::Args;
 use daemon::control::Request;
@@ -194,11 +195,12 @@ fn listed<T: Serialize>(
     }
 
     if !status.current {
-        tell!(
+        let warning = format!(
             "this node is {}; this is its last known state, from epoch {}",
             status.absence(),
             status.epoch
         );
+        tell!("{}", Stream::Errors.reword(&warning));
     }
 
     table(heads, rows);

@@ -2,6 +2,7 @@
 
 mod classes;
 pub(crate) mod fit;
+mod plain;
 pub(crate) mod progress;
 pub(crate) mod status;
 pub(crate) mod terminal;

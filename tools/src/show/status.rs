@@ -87,7 +87,8 @@ pub(crate) fn colour(level: Level, text: &str) -> String {
 }
 
 fn answer_line(question: &str, answer: &Answer) -> String {
-    format!("{question:<23}  {}", colour(answer.level, &answer.text))
+    let text = Stream::Output.reword(&answer.text);
+    format!("{question:<23}  {}", colour(answer.level, &text))
 }
 
 pub(crate) fn answers(safe: &Answer, lose: &Answer, writes: &Answer) -> Vec<String> {
@@ -120,8 +121,9 @@ pub(crate) fn role_of(node: &NodeStatus) -> Option<&'static str> {
 
 pub(crate) fn problem_lines(problems: &[Problem]) -> Vec<String> {
     let lines = |p: &Problem| {
+        let what = Stream::Output.reword(&p.what);
         [
-            format!("\n{}  [{}]", colour(p.level, &p.what), p.code),
+            format!("\n{}  [{}]", colour(p.level, &what), p.code),
             format!("  to do: {}", p.action),
         ]
     };
@@ -176,11 +178,8 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
         .flat_map(|fs| filesystem_lines(fs, &status.mirrors, layout));
     lines.extend(section("file systems", filesystems));
     lines.extend(volume_lines(status));
-    let resyncs = status.resync.iter().map(resync_line);
-    lines.extend(section(
-        "resync",
-        resyncs.chain(resync_total(&status.resync)),
-    ));
+    let resyncs = resync_lines(&status.resync, layout);
+    lines.extend(section("resync", resyncs.into_iter()));
 
     lines.extend(space_lines(status));
     if let Some(page) = &status.page {
@@ -617,6 +616,35 @@ pub(crate) fn errors_text(errors: DiskErrors) -> String {
     }
 }
 
+fn resync_lines(copies: &[Resync], layout: Layout) -> Vec<String> {
+    if !layout.is_terminal {
+        let lines = copies.iter().map(resync_line);
+        return lines.chain(resync_total(copies)).collect();
+    }
+
+    let disks = resyncs_by_disk(copies);
+    let line = |sum: &Resync| format!("  d{}  {}", sum.disk, resync_text(sum));
+    disks.iter().map(line).chain(resync_total(&disks)).collect()
+}
+
+/// Sums up the copies of each disk, which can be hundreds. A disk ends with its last copy.
+fn resyncs_by_disk(copies: &[Resync]) -> Vec<Resync> {
+    let mut disks = BTreeMap::<u32, Resync>::new();
+    for copy in copies {
+        let sum = disks.entry(copy.disk).or_insert_with(|| Resync {
+            disk: copy.disk,
+            eta_s: copy.eta_s,
+            ..Resync::default()
+        });
+        sum.left_bytes += copy.left_bytes;
+        sum.done_bytes += copy.done_bytes;
+        sum.rate_bytes_s += copy.rate_bytes_s;
+        let both = sum.eta_s.zip(copy.eta_s);
+        sum.eta_s = both.map(|(one, other)| (one.0.max(other.0), one.1.max(other.1)));
+    }
+    disks.into_values().collect()
+}
+
 /// The time until the last of several resyncs ends, if all have an estimate.
 fn resync_total(all: &[Resync]) -> Option<String> {
     if all.len() < 2 {
@@ -643,6 +671,10 @@ fn time_left(eta_s: Option<(u64, u64)>) -> String {
 }
 
 pub(crate) fn resync_line(r: &Resync) -> String {
+    format!("  m{} on d{}: {}", r.mirror, r.disk, resync_text(r))
+}
+
+fn resync_text(r: &Resync) -> String {
     let rate = if r.rate_bytes_s > 0 {
         format!(", {}/s", human(r.rate_bytes_s))
     } else {
@@ -650,10 +682,37 @@ pub(crate) fn resync_line(r: &Resync) -> String {
     };
     let eta = time_left(r.eta_s);
     format!(
-        "  m{} on d{}: {} left to compare, {} copied{rate}{eta}",
-        r.mirror,
-        r.disk,
+        "{} left to compare, {} copied{rate}{eta}",
         human(r.left_bytes),
         human(r.done_bytes)
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_terminal_gets_one_resync_per_disk() {
+        let copy = |disk, eta_s| Resync {
+            disk,
+            left_bytes: 1 << 30,
+            eta_s,
+            ..Resync::default()
+        };
+        let copies = [copy(2, Some((9, 9))), copy(3, None), copy(2, Some((5, 30)))];
+        let terminal = Layout {
+            is_terminal: true,
+            ..Layout::PIPE
+        };
+
+        assert_eq!(resync_lines(&copies, Layout::PIPE).len(), 3);
+        assert_eq!(
+            resync_lines(&copies, terminal),
+            [
+                "  d2  2.0 GiB left to compare, 0 B copied, 9 s to 30 s more",
+                "  d3  1.0 GiB left to compare, 0 B copied"
+            ]
+        );
+    }
 }

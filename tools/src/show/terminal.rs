@@ -2,7 +2,7 @@
 //!
 //! Invariant: a pipe, a file, and a terminal of unknown size get each text unchanged.
 
-use super::fit;
+use super::{fit, plain};
 use console::Term;
 use std::io::Write;
 
@@ -36,6 +36,14 @@ impl Stream {
         match self.screen() {
             Some(screen) => fit::wrap(text, screen.columns),
             None => text.into(),
+        }
+    }
+
+    /// A sentence of the status, on a terminal without its epochs and mirrors.
+    pub(crate) fn reword(self, sentence: &str) -> String {
+        match self.screen() {
+            Some(_) => plain::reword(sentence),
+            None => sentence.into(),
         }
     }
 

@@ -52,6 +52,17 @@ test "$try" != 50; lacks secret
 page -H 'X-Forwarded-For: a'; lacks 'projects|"users"'
 "#;
 
+const TROUBLE: &str = r#"
+piped() { until pulsar status | grep -E -e "$1"; do sleep 0.2; done; }
+plain() { at 80 "$1"; grep -F -e "$2" said; lacks 'epoch|mirror'; }
+pulsar dev --dir . stop 3; piped 'mirrors have fewer copies'; plain status 'some data has fewer copies'
+pulsar dev --dir . kill 2; piped 'state, from epoch'; plain status unknown; plain 'node list' 'last known state'
+
+pulsar dev --dir . start; piped 'every block is on'; pulsar mkfs single --copies 1 --reserve --size 384M
+pulsar dev --dir . kill 3; piped 'not to .* mirrors'; plain 'status -x' 'not to that part'
+pulsar dev --dir . start
+"#;
+
 fn run(script: &str) {
     crate::sites::run(1, &format!("{PREAMBLE}{script}"));
 }
@@ -84,4 +95,10 @@ fn a_busy_volume_refuses_before_the_question() {
 #[ignore = "needs root and /dev/fuse"]
 fn the_page_names_only_public_quotas() {
     run(PAGE);
+}
+
+#[test]
+#[ignore = "long: waits for several failures"]
+fn trouble_shows_no_epochs_or_mirrors() {
+    crate::sites::run(3, &format!("{PREAMBLE}{TROUBLE}"));
 }
