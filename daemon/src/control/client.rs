@@ -1,5 +1,5 @@
-//! The command's end of the control socket. It never waits longer than its caller allows, even if
-//! the daemon is frozen.
+//! The command's end of the control socket. It waits at most [`QUICK`] longer than its caller
+//! allows, even if the daemon is frozen.
 
 use super::{AnswerLine, NOT_UNDERSTOOD, Request, RequestLine, public_socket};
 use crate::process::{self, Process};
@@ -16,6 +16,8 @@ use std::time::Duration;
 
 const TOO_OLD: &str = "the running pulsard is too old for this command; 'pulsar restart' starts \
                        the installed version";
+const CUT_OFF: &str = "this node cannot reach the majority of its cluster; see 'pulsar status'. \
+                       The command may still take effect when the node returns";
 /// How long a request that needs no work may take.
 pub const QUICK: Duration = Duration::from_secs(2);
 
@@ -95,7 +97,13 @@ impl Client {
     ) -> Outcome<Answer> {
         let answers = self.open(request, fd);
         loop {
-            match next(&answers, idle)? {
+            let heard = next(&answers, idle);
+            // A daemon that waits for a majority is as silent as a frozen one.
+            if matches!(heard, Err(NoAnswer::TimedOut(_))) && idle > QUICK && self.is_cut_off() {
+                return Err(Failure::new(CUT_OFF));
+            }
+
+            match heard? {
                 Answer::Error { message } => return Err(Client::failure(message)),
                 answer if answer.is_last() => return Ok(answer),
                 answer => progress(answer),
@@ -111,6 +119,12 @@ impl Client {
     /// Sends a request and returns the first answer.
     pub fn try_call(&self, request: Request, idle: Duration) -> Result<Answer, NoAnswer> {
         next(&self.open(request, None), idle)
+    }
+
+    /// Whether the daemon says that its node is outside the majority.
+    pub fn is_cut_off(&self) -> bool {
+        let heard = self.try_call(Request::Status, QUICK);
+        matches!(heard, Ok(Answer::Status(status)) if !status.current)
     }
 
     /// Reads an [`Answer::Error`]. Daemons of all versions send only a sentence, so this alone

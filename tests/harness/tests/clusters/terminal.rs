@@ -63,6 +63,14 @@ pulsar dev --dir . kill 3; piped 'not to .* mirrors'; plain 'status -x' 'not to 
 pulsar dev --dir . start
 "#;
 
+const CUT_OFF: &str = r#"
+pulsar volume create db; pulsar timings patient; pulsar dev --dir . pause 2 3
+pulsar volume create other >volume 2>&1 &
+at 300 'disk set d1 class=ssd'; pulsar dev --dir . resume 2 3; wait
+grep 'may still take effect' said; grep 'has no majority' volume
+until pulsar status | grep 'every block is on'; do sleep 0.2; done
+"#;
+
 fn run(script: &str) {
     crate::sites::run(1, &format!("{PREAMBLE}{script}"));
 }
@@ -101,4 +109,10 @@ fn the_page_names_only_public_quotas() {
 #[ignore = "long: waits for several failures"]
 fn trouble_shows_no_epochs_or_mirrors() {
     crate::sites::run(3, &format!("{PREAMBLE}{TROUBLE}"));
+}
+
+#[test]
+#[ignore = "long: waits until commands give up"]
+fn a_command_names_a_majority_lost_midway() {
+    crate::sites::run(3, &format!("{PREAMBLE}{CUT_OFF}"));
 }

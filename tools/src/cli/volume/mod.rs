@@ -11,8 +11,6 @@ use super::Place;
 use super::leave::confirm_deletion;
 use crate::show::{json, table};
 use clap::{Args, Subcommand};
-use daemon::control::Request;
-use daemon::control::client::QUICK;
 use daemon::settings::Settings;
 use daemon::volumes::Driver;
 use gone::Gone;
@@ -321,17 +319,29 @@ impl Which {
 }
 
 /// The calls of a mount wait for the majority, without a limit and without a word.
+/// The node can also lose it in the middle of a command, so a thread keeps asking.
 fn warn_if_cut_off(place: &Place) {
-    if let Ok(Ok(Answer::Status(status))) = place
-        .client()
-        .map(|client| client.try_call(Request::Status, QUICK))
-        && !status.current
-    {
-        tell!(
-            "warning: this node has no majority, so the command waits. You can interrupt it, and \
-             repeat it on another node"
-        );
+    const WARNING: &str = "warning: this node has no majority, so the command waits. You can \
+                           interrupt it, and repeat it on another node";
+    const CHECK_PAUSE: Duration = Duration::from_secs(5);
+
+    let Ok(client) = place.client() else {
+        return;
+    };
+    if client.is_cut_off() {
+        tell!("{WARNING}");
+        return;
     }
+
+    std::thread::spawn(move || {
+        loop {
+            std::thread::sleep(CHECK_PAUSE);
+            if client.is_cut_off() {
+                tell!("{WARNING}");
+                return;
+            }
+        }
+    });
 }
 
 pub(super) fn run(place: &Place, command: VolumeCommand) -> Outcome<u8> {
