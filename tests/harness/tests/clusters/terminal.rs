@@ -71,6 +71,14 @@ grep 'may still take effect' said; grep 'has no majority' volume
 until pulsar status | grep 'every block is on'; do sleep 0.2; done
 "#;
 
+const AS_LISTED: &str = r#"
+pulsar volume create db; kept=$(pulsar volume path db)/kept; touch "$kept"
+snapshot=$(pulsar snapshot create pulsar.volumes@a); rm "$kept"
+pulsar volume restore db dev@a 2>&1 | grep 'lies in pulsar.volumes'; test ! -e "$kept"
+pulsar volume restore db "$snapshot"; test -e "$kept"
+pulsar volume remove db --yes; pulsar volume restore db "$snapshot"; test -e "$kept"
+"#;
+
 fn run(script: &str) {
     crate::sites::run(1, &format!("{PREAMBLE}{script}"));
 }
@@ -115,4 +123,10 @@ fn trouble_shows_no_epochs_or_mirrors() {
 #[ignore = "long: waits until commands give up"]
 fn a_command_names_a_majority_lost_midway() {
     crate::sites::run(3, &format!("{PREAMBLE}{CUT_OFF}"));
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_restore_takes_the_listed_name() {
+    run(AS_LISTED);
 }

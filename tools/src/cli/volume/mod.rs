@@ -307,6 +307,20 @@ fn only_volume(claim: &str, names: &[Name]) -> Outcome<Name> {
 }
 
 impl Which {
+    /// Takes `NAME`, or `FS@NAME` as 'pulsar snapshot list' shows it.
+    fn snapshot_name(&self, volumes: &Volumes, text: &str) -> Outcome<String> {
+        let Some((fs, snapshot)) = text.split_once('@') else {
+            return Ok(text.into());
+        };
+        match resolve(volumes, &format!("{}@{snapshot}", self.text))? {
+            Handle::Past(name, _) if name.fs() != fs => bail!(
+                "the volume {name} lies in {0}, not in {fs:?}; see 'pulsar snapshot list {0}'",
+                name.fs()
+            ),
+            _ => Ok(snapshot.into()),
+        }
+    }
+
     fn name(&self, volumes: &Volumes) -> Outcome<Name> {
         match resolve(volumes, &self.text)? {
             Handle::Volume(name) => Ok(name),
@@ -365,6 +379,7 @@ pub(super) fn run(place: &Place, command: VolumeCommand) -> Outcome<u8> {
             no_save,
             yes,
         } => {
+            let snapshot = volume.snapshot_name(volumes, &snapshot)?;
             removed::suggest_undelete(volumes, &volume.text);
             if let Some(gone) = Gone::find(volumes, &volume, &snapshot)? {
                 return gone.restore(place, volumes, no_save, yes).map(|()| 0);
