@@ -56,8 +56,12 @@ impl Commands {
         if let Some(id) =
             label.and_then(|label| in_use(&config, self.node.cluster().local(), &label.uuid))
         {
+            let advice = match ssd {
+                Some(ssd) => format!("; run 'pulsar disk front {id} {}'", ssd.path.display()),
+                None => String::new(),
+            };
             bail!(
-                "{} is already disk {id} of this node",
+                "{} is already disk {id} of this node{advice}",
                 wanted.path.display()
             );
         }

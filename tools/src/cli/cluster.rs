@@ -500,7 +500,7 @@ pub(super) fn disk_add(
 
 /// A disk's number, with or without the d before it.
 pub(super) fn disk_number(text: &str) -> Result<u32, String> {
-    let number = text.strip_prefix('d').unwrap_or(text).parse();
+    let number = text.strip_prefix(['d', 'D']).unwrap_or(text).parse();
     number.map_err(|_| format!("{text} is not a disk number such as d2; see 'pulsar disk list'"))
 }
 

@@ -79,6 +79,12 @@ pulsar volume restore db "$snapshot"; test -e "$kept"
 pulsar volume remove db --yes; pulsar volume restore db "$snapshot"; test -e "$kept"
 "#;
 
+const SLIPS: &str = r#"
+disk=$(pulsar disk list | grep -o '/[^ ]*'); truncate -s 300M ssd
+pulsar disk add "$disk" --fast "$PWD/ssd" 2>&1 | grep 'pulsar disk front d1 /'
+pulsar disk grow D1 | grep 'd1 stays'
+"#;
+
 fn run(script: &str) {
     crate::sites::run(1, &format!("{PREAMBLE}{script}"));
 }
@@ -129,4 +135,10 @@ fn a_command_names_a_majority_lost_midway() {
 #[ignore = "needs root and /dev/fuse"]
 fn a_restore_takes_the_listed_name() {
     run(AS_LISTED);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn slips_with_disks_get_help() {
+    run(SLIPS);
 }
