@@ -24,6 +24,8 @@ const BURST_S: f64 = 0.03;
 const TURN_MAX: Duration = Duration::from_secs(2);
 /// The largest debt. It limits the length of a rest.
 const DEBT_MAX_S: f64 = 0.5;
+/// The most time that a chore earns while it is late from a rest.
+const LATE_MAX_S: f64 = 0.03;
 /// The largest share beside programs. The rests show what the delay is without turns.
 const BUSY_SHARE_MAX: f64 = 0.9;
 /// The largest share beside a chore of a higher rank.
@@ -52,7 +54,7 @@ pub(crate) enum Chore {
 }
 
 impl Chore {
-    const ALL: [Chore; 5] = [
+    pub(crate) const ALL: [Chore; 5] = [
         Chore::Rescue,
         Chore::Rebuild,
         Chore::Clear,
@@ -61,10 +63,10 @@ impl Chore {
     ];
 
     /// The least share beside programs. The numbers exceed the promised third and tenth, because
-    /// each rest ends a little late.
+    /// each burst begins with a seek.
     fn floor(self, priority: Priority) -> f64 {
         let (low, balanced, high) = match self {
-            Chore::Rescue | Chore::Rebuild | Chore::Clear => (0.11, 0.37, 0.8),
+            Chore::Rescue | Chore::Rebuild | Chore::Clear => (0.11, 0.4, 0.8),
             Chore::Scrub => (0.035, 0.11, 0.5),
             Chore::Discard => (0.02, 0.05, 0.1),
         };
@@ -112,6 +114,8 @@ struct Account {
     began: Instant,
     debt_s: f64,
     is_resting: bool,
+    /// Whether the governor has refused the chore's latest request for a turn.
+    is_waiting: bool,
     /// When the chore last worked or asked to.
     seen: Option<Instant>,
 }
@@ -146,6 +150,7 @@ impl Core {
         let share = self.share(chore);
         let account = &mut self.accounts[chore as usize];
         account.seen = Some(now);
+        account.is_waiting = account.is_resting;
         if account.is_resting {
             let rest = Duration::from_secs_f64(account.debt_s / share);
             return Err(rest.clamp(JITTER, GONE_AFTER / 2));
@@ -284,7 +289,9 @@ impl Core {
         }
 
         let chores = self.accounts.iter().filter(|other| other.turns > 0).count();
-        let users = chores + usize::from(self.writes.ahead > 0);
+        // A read that has outwaited its hold takes the head away in the middle of a burst.
+        let has_reader = self.holds_reads() && self.reads.in_service > 0;
+        let users = chores + usize::from(self.writes.ahead > 0 || has_reader);
         1.0 / users as f64
     }
 
@@ -306,6 +313,9 @@ impl Core {
             let continues = account.seen.is_some_and(|seen| now.since(seen) < SEEK_MIN);
             let debt_min_s = if account.turns > 0 || continues {
                 -debt_max_s
+            } else if account.is_waiting && self.is_present(account) {
+                // So does the time by which busy processors prolong a rest.
+                -debt_max_s.min(LATE_MAX_S)
             } else {
                 0.0
             };

@@ -23,6 +23,8 @@ pub(crate) struct Governor {
     has_chores: AtomicBool,
     /// Wakes the reads that wait.
     released: Notify,
+    /// The queue of each chore, for `turn_in_order`.
+    queues: [tokio::sync::Mutex<()>; Chore::ALL.len()],
 }
 
 /// A chore's turn, which ends with this value.
@@ -46,6 +48,7 @@ impl Governor {
             origin: Instant::now(),
             has_chores: AtomicBool::new(false),
             released: Notify::new(),
+            queues: Default::default(),
         })
     }
 
@@ -65,6 +68,13 @@ impl Governor {
     /// Waits until a chore may use the device.
     pub(crate) async fn turn(self: &Arc<Self>, chore: Chore) -> Turn {
         self.turn_for(chore, Access::Read).await
+    }
+
+    /// Like `turn`, but callers leave a rest in the order of their arrival. Their timers alone
+    /// would mix them, and a rotating disk would seek between them.
+    pub(crate) async fn turn_in_order(self: &Arc<Self>, chore: Chore) -> Turn {
+        let _first = self.queues[chore as usize].lock().await;
+        self.turn(chore).await
     }
 
     /// Like `turn`. With `Access::Write`, the chore queues behind the writes of programs.

@@ -1,7 +1,7 @@
 //! Tests of the governor, with chores and programs that call a disk directly.
 
 use super::*;
-use crate::governor::Chore;
+use crate::governor::{Access, Chore, Core};
 use crate::shell::governor::Governor;
 use crate::shell::tasks::parallel;
 use cluster::BoxFuture;
@@ -132,4 +132,40 @@ async fn a_hung_turn_stops_nobody() {
     let _hung = bench.governor.turn(Chore::Rebuild).await;
     within(200, bench.beside_programs(Chore::Rebuild, 1, 0)).await;
     assert!(bench.delays.lock().len() > 400);
+}
+
+fn at(ms: u64) -> cluster::Instant {
+    cluster::Instant(0) + Duration::from_millis(ms)
+}
+
+fn serve_read(core: &mut Core, from_ms: u64, to_ms: u64) {
+    let ticket = core.begin_request(at(from_ms), at(from_ms), Access::Read);
+    core.end_request(at(to_ms), ticket);
+}
+
+/// Runs a turn of 100 ms after a program's read, and returns the length of the next rest.
+fn rest_after_turn(core: &mut Core, from_ms: u64, meanwhile: fn(&mut Core)) -> Duration {
+    serve_read(core, from_ms - 8, from_ms);
+    core.begin_turn(at(from_ms), Chore::Rebuild, Access::Read).unwrap();
+    meanwhile(core);
+
+    let end = at(from_ms + 100);
+    core.end_turn(end, Chore::Rebuild, Access::Read);
+    core.begin_turn(end, Chore::Rebuild, Access::Read).unwrap_err()
+}
+
+#[test]
+fn reads_within_a_burst_shorten_the_rest() {
+    let whole = rest_after_turn(&mut Core::default(), 10, |_| {});
+    let shared = rest_after_turn(&mut Core::default(), 10, |core| serve_read(core, 50, 70));
+    assert!(shared + 2 * READ < whole, "{shared:?}, {whole:?}");
+}
+
+#[test]
+fn a_late_chore_keeps_its_time() {
+    let mut core = Core::default();
+    let first = rest_after_turn(&mut core, 10, |_| {});
+    let late_ms = 110 + first.as_millis() as u64 + 40;
+    let second = rest_after_turn(&mut core, late_ms, |_| {});
+    assert!(second + Duration::from_millis(35) < first, "{second:?}, {first:?}");
 }

@@ -46,7 +46,7 @@ impl Server {
             return (disk.governor.begin_read().await, None);
         }
         match self.chore_of(request) {
-            Some(chore) => (None, Some(disk.governor.turn(chore).await)),
+            Some(chore) => (None, Some(disk.governor.turn_in_order(chore).await)),
             None => (None, None),
         }
     }
