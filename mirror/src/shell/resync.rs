@@ -39,6 +39,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 /// Maximum time, roughly, that finished copies wait for others to be reported with them.
 const REPORT_AFTER: Duration = Duration::from_secs(5);
+/// The same if the mirror is not at its last copy, and the disk has further work. Each report costs
+/// all resyncs the blocks that they have fetched but not yet written.
+const REPORT_AT_LEISURE: Duration = Duration::from_secs(60);
 /// Maximum time that a resync waits for the layers above to recover, so that it does not compete
 /// with them. Programs wait for those layers, but nobody waits for the resync.
 const OTHERS_FIRST: Duration = Duration::from_secs(1);
@@ -211,7 +214,7 @@ async fn resync_disk(mut queue: Vec<Work<'_>>, shared: &Shared, ended: mpsc::Sen
         let result = pipeline::run(&work, shared).await;
         shared.release(&work);
 
-        let Work { mirror, disk, .. } = work;
+        let Work { mirror, disk, chore, .. } = work;
         if let Some(copied) = result {
             tracing::info!("{mirror} on {disk} is up to date: {copied} blocks copied");
             let _ = work.client.events.send(MirrorEvent::ResyncFinished {
@@ -226,10 +229,16 @@ async fn resync_disk(mut queue: Vec<Work<'_>>, shared: &Shared, ended: mpsc::Sen
 
         // A copy that an earlier epoch has finished waits for no others, or frequent epochs would
         // delay it for good. Nor does any copy wait for one that fails.
-        let is_urgent = was_finished || result.is_none();
+        let patience = if was_finished || result.is_none() {
+            RETRY
+        } else if chore == Chore::Rescue || queue.is_empty() {
+            REPORT_AFTER
+        } else {
+            REPORT_AT_LEISURE
+        };
         let ending = Ended {
             copy: result.map(|_| (mirror, disk)),
-            patience: if is_urgent { RETRY } else { REPORT_AFTER },
+            patience,
         };
         let _ = ended.send(ending).await;
     }

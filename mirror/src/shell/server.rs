@@ -575,8 +575,13 @@ impl Server {
         let answer = async {
             let _permit = match &found {
                 Some(open) => {
-                    let admission = self.admit(open, &request).await;
-                    Some((admission, open.questions.acquire().await))
+                    let (service, turn) = self.admit(open, &request).await;
+                    // A resync ends with its epoch. Its requests must not use up the next burst.
+                    if turn.is_some() && self.view().epoch() > epoch {
+                        let epoch = self.view().epoch();
+                        return (Reply::Stale { epoch }, Vec::new());
+                    }
+                    Some((service, turn, open.questions.acquire().await))
                 }
                 None => None,
             };
