@@ -42,6 +42,11 @@ impl Batches {
 
     /// Returns a batch with the lock `Disk::appending`, or `None` if the disk has failed.
     pub(super) async fn next(&mut self) -> Option<(Batch, OwnedMutexGuard<()>)> {
+        // These groups have come during the last batch, so their writer waits for no answers.
+        if self.skips > 0 && self.disk.queue.lock().has_short_streams() {
+            self.skips = 0;
+        }
+
         while !self.disk.is_faulted() {
             self.gather().await;
             let disk = &self.disk;
