@@ -1019,6 +1019,7 @@ impl Allocator {
             );
         }
 
+        out.retain(|id| !self.awaits_burst(*id));
         out
     }
 

@@ -144,6 +144,15 @@ impl Allocator {
         }
     }
 
+    /// Whether a region on slow disks has data that is not durable yet. The end of its lease would
+    /// flush that data, and so cut a stream's burst short.
+    pub(super) fn awaits_burst(&self, id: RegionId) -> bool {
+        let blocks = join(id, 0)..=join(id, REGION_BLOCKS - 1);
+        self.streams.slow.contains(&id.0)
+            && self.use_of(id) == Some(Use::Data)
+            && self.pending.range(blocks).next().is_some()
+    }
+
     /// Whether an allocation can belong to a stream. A larger one only reserves blocks, and sends
     /// nothing.
     fn may_stream(use_: Use, count: u32) -> bool {

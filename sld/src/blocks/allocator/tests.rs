@@ -515,3 +515,21 @@ fn slow_streams_run_into_the_next_region() {
     let next = allocator.alloc(Use::Data, Some(last.end()), 256).unwrap();
     assert_eq!(next.start, join((mirror, 2), 0));
 }
+
+#[test]
+fn slow_regions_stay_until_their_burst() {
+    let mut allocator = Allocator::default();
+    for number in 0..2 {
+        let id = (REGION.0, number);
+        let load = allocator.leased(id, Use::Data, &[]);
+        assert!(allocator.loaded(id, load, 2 * REGION_BLOCKS, &[1]));
+    }
+    let block = allocator.alloc(Use::Data, None, 1).unwrap().start;
+    allocator.wrote(block, &mut Outcome::default());
+    assert_eq!(allocator.surplus(), [REGION]);
+
+    allocator.set_slow(REGION.0, true);
+    assert!(allocator.surplus().is_empty());
+    allocator.durable(block, &mut Outcome::default());
+    assert_eq!(allocator.surplus(), [REGION]);
+}
