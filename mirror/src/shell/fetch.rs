@@ -33,12 +33,22 @@ const SLOW_STRETCHES: u32 = 16;
 /// Blocks of a piece of a read, with their positions in the read.
 type Piece = Result<Vec<(usize, BlockRead)>, MirrorError>;
 
+/// Whether blocks are consecutive, and fit into one request. A disk would mistake a short part of
+/// them for a random read, and serve it out of order.
+fn is_short_run(blocks: &[BlockNo]) -> bool {
+    let follows = |pair: &[BlockNo]| {
+        pair[0].mirror == pair[1].mirror && pair[0].index.checked_add(1) == Some(pair[1].index)
+    };
+    blocks.len() <= READ_BLOCKS_MAX && blocks.windows(2).all(follows)
+}
+
 impl Client {
     pub(super) async fn read_blocks(
         &self,
         blocks: Vec<BlockNo>,
     ) -> Result<Vec<BlockRead>, MirrorError> {
         let mut out: Vec<Option<BlockRead>> = vec![None; blocks.len()];
+        let is_one_piece = is_short_run(&blocks);
         for attempt in 1.. {
             let view = self.ready().await?;
             let mut pieces: BTreeMap<(MirrorId, u32), Vec<usize>> = BTreeMap::new();
@@ -46,8 +56,9 @@ impl Client {
                 Self::check_block(&view, *block)?;
                 // Neighbouring blocks are read from one copy, and different ranges from different
                 // copies.
+                let leader = if is_one_piece { blocks[0] } else { *block };
                 pieces
-                    .entry((block.mirror, block.index / STRETCH_BLOCKS))
+                    .entry((block.mirror, leader.index / STRETCH_BLOCKS))
                     .or_default()
                     .push(i);
             }

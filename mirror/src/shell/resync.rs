@@ -214,7 +214,12 @@ async fn resync_disk(mut queue: Vec<Work<'_>>, shared: &Shared, ended: mpsc::Sen
         let result = pipeline::run(&work, shared).await;
         shared.release(&work);
 
-        let Work { mirror, disk, chore, .. } = work;
+        let Work {
+            mirror,
+            disk,
+            chore,
+            ..
+        } = work;
         if let Some(copied) = result {
             tracing::info!("{mirror} on {disk} is up to date: {copied} blocks copied");
             let _ = work.client.events.send(MirrorEvent::ResyncFinished {

@@ -146,12 +146,14 @@ fn serve_read(core: &mut Core, from_ms: u64, to_ms: u64) {
 /// Runs a turn of 100 ms after a program's read, and returns the length of the next rest.
 fn rest_after_turn(core: &mut Core, from_ms: u64, meanwhile: fn(&mut Core)) -> Duration {
     serve_read(core, from_ms - 8, from_ms);
-    core.begin_turn(at(from_ms), Chore::Rebuild, Access::Read).unwrap();
+    core.begin_turn(at(from_ms), Chore::Rebuild, Access::Read)
+        .unwrap();
     meanwhile(core);
 
     let end = at(from_ms + 100);
     core.end_turn(end, Chore::Rebuild, Access::Read);
-    core.begin_turn(end, Chore::Rebuild, Access::Read).unwrap_err()
+    core.begin_turn(end, Chore::Rebuild, Access::Read)
+        .unwrap_err()
 }
 
 #[test]
@@ -167,5 +169,8 @@ fn a_late_chore_keeps_its_time() {
     let first = rest_after_turn(&mut core, 10, |_| {});
     let late_ms = 110 + first.as_millis() as u64 + 40;
     let second = rest_after_turn(&mut core, late_ms, |_| {});
-    assert!(second + Duration::from_millis(35) < first, "{second:?}, {first:?}");
+    assert!(
+        second + Duration::from_millis(35) < first,
+        "{second:?}, {first:?}"
+    );
 }

@@ -299,6 +299,47 @@ async fn syncing_writers_wait_for_no_stream() {
     assert!(rig.fsync().await < Duration::from_millis(50));
 }
 
+#[tokio::test(start_paused = true)]
+async fn streams_gather_after_a_syncing_writer() {
+    let mut rig = Rig::new(1024, PowerSwitch::default()).await;
+    for n in 1..=20 {
+        rig.send_mib(true, n * MIB_BLOCKS, 1).await.unwrap();
+    }
+
+    rig.device.reset_counts();
+    for n in 21..=50 {
+        rig.send_mib(true, n * MIB_BLOCKS, 1);
+        sleep(Duration::from_millis(15)).await;
+    }
+    assert!(rig.disk.barrier().await);
+    let counts = rig.device.counts();
+    assert!(counts.flushes <= 4, "{counts:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_region_costs_one_read_of_tags() {
+    // The stream enters the second region near its end, and then takes earlier holes.
+    let holes = [120, 121, 100, 101, 84, 85, 68, 69];
+    let mut rig = Rig::new(512, PowerSwitch::default()).await;
+    for mib in (1..=12).chain(holes) {
+        rig.send_mib(true, mib * MIB_BLOCKS, 1);
+    }
+    rig.disk.close().await;
+
+    let device = rig.device.clone();
+    drop(rig);
+    let rig = Rig::open(device).await;
+    for mib in (1..=12).chain(holes) {
+        if mib == holes[0] {
+            rig.device.reset_counts();
+        }
+        let first = BASE + u64::from(mib * MIB_BLOCKS);
+        let addrs = Vec::from_iter(first..first + u64::from(MIB_BLOCKS));
+        rig.disk.read(&addrs).await.unwrap();
+    }
+    assert_eq!(rig.device.counts().reads, holes.len() as u64 + 1);
+}
+
 /// Groups that call themselves fresh may need the log after all, as when a writer repeats them.
 #[tokio::test(start_paused = true)]
 async fn no_batch_outgrows_the_replay() {

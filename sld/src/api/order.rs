@@ -17,18 +17,10 @@ fn stretch_of(block: BlockNo) -> (MirrorId, u32) {
 }
 
 /// Cuts consecutive blocks into requests of similar lengths. A disk would mistake a short remainder
-/// for a random read, and serve it out of order.
-pub(crate) fn in_even_pieces<T>(run: &[T], block_of: fn(&T) -> BlockNo) -> Vec<&[T]> {
-    if run.len() <= RUN_MAX as usize {
-        return vec![run];
-    }
-
-    let mut pieces = Vec::new();
-    for part in run.chunk_by(|a, b| stretch_of(block_of(a)) == stretch_of(block_of(b))) {
-        let count = part.len().div_ceil(RUN_MAX as usize);
-        pieces.extend(part.chunks(part.len().div_ceil(count)));
-    }
-    pieces
+/// for a random read, and serve it out of order. The run must not be empty.
+pub(crate) fn in_even_pieces<T>(run: &[T]) -> impl Iterator<Item = &[T]> {
+    let count = run.len().div_ceil(RUN_MAX as usize);
+    run.chunks(run.len().div_ceil(count))
 }
 
 /// Sorts items by their blocks, and cuts them into requests.
@@ -60,9 +52,8 @@ mod tests {
     #[test]
     fn a_fragment_leaves_no_short_piece() {
         let run = Vec::from_iter((760..1540).map(BlockNo::unpack));
-        let pieces = in_even_pieces(&run, |block| *block);
-        let lengths = Vec::from_iter(pieces.iter().map(|piece| piece.len()));
-        assert_eq!(lengths, [132, 132, 172, 172, 172]);
+        let lengths = Vec::from_iter(in_even_pieces(&run).map(<[_]>::len));
+        assert_eq!(lengths, [195; 4]);
     }
 
     #[test]

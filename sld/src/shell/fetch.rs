@@ -80,9 +80,7 @@ impl State {
         let follows = |a: &(BlockNo, ObjectId), b: &(BlockNo, ObjectId)| {
             (Extent { start: a.0, len: 1 }.end(), a.1) == *b
         };
-        let runs = missing
-            .chunk_by(follows)
-            .flat_map(|run| in_even_pieces(run, |(block, _)| *block));
+        let runs = missing.chunk_by(follows).flat_map(in_even_pieces);
 
         let mut fetches = Vec::new();
         for run in runs {

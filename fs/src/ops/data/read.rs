@@ -111,12 +111,20 @@ impl FileSystem {
         let Some((from, to)) = self.streams.advance(inode.ino.0, offset, end, inode.size) else {
             return;
         };
-        if let Ok(runs) =
-            extent::map(Source::disk(self.disk()), inode, from / BS, blocks_of(to)).await
-        {
-            let wanted = Vec::from_iter(written_blocks(&runs).map(|block| (inode.object(), block)));
-            self.disk().read_ahead(&wanted);
+        let from = from / BS;
+        let to = blocks_of(to);
+        let limit = to + (to - from) / 2;
+        let Ok(mut runs) = extent::map(Source::disk(self.disk()), inode, from, limit).await else {
+            return;
+        };
+
+        // A fragment that ends soon comes whole. Its rest would cost a rotating disk another seek.
+        runs.retain(|run| run.at < to);
+        if let Some(long) = runs.pop_if(|run| run.end() == limit) {
+            runs.extend(long.clip(from, to));
         }
+        let wanted = Vec::from_iter(written_blocks(&runs).map(|block| (inode.object(), block)));
+        self.disk().read_ahead(&wanted);
     }
 
     /// Finds the next byte of the wanted kind at or after `offset`.

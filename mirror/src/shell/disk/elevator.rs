@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 /// Smaller reads go to the device at once, unless a stream is about to pass their place.
 const LARGE_BLOCKS: usize = 64;
@@ -23,8 +23,8 @@ const STREAM_READS: u32 = 4;
 const OVERTAKEN_BLOCKS: u64 = 8192;
 /// Such a read waits this long for them, if the device has needed longer for the last read.
 const PATIENCE: Duration = Duration::from_millis(3);
-/// The longest wait for the end of a run. A disk passes a whole read-ahead in this time.
-const RUN_TIME_MAX: Duration = Duration::from_millis(100);
+/// Reads of tags wait under this place, which no data has.
+const TAGS: u64 = 0;
 
 /// A read's first block, and its number in the order of arrival.
 type Key = (u64, u64);
@@ -41,6 +41,9 @@ struct State {
     /// Grows with each read that continues the last one, and falls with each other.
     streak: u32,
     is_slow: bool,
+    /// Whether the last read has moved a stream to another place. The next one must not overtake it
+    /// in the device, because the disk's cache has nothing before the place of a seek.
+    has_jumped: bool,
 }
 
 impl State {
@@ -51,14 +54,20 @@ impl State {
 
     /// The read that may start now.
     fn next(&self) -> Option<Key> {
-        if self.running >= RUNNING_MAX {
+        let running_max = if self.has_jumped { 1 } else { RUNNING_MAX };
+        if self.running >= running_max {
             return None;
         }
         if self.sweep_reads >= SWEEP_READS_MAX {
             return self.oldest();
         }
-        let ahead = self.waiting.range((self.position, 0)..);
-        ahead.chain(&self.waiting).next().map(|(key, _)| *key)
+
+        // Tags go between two runs, where the head has to seek anyway.
+        let lowest = *self.waiting.keys().next()?;
+        match self.waiting.range((self.position, 0)..).next() {
+            Some((ahead, _)) if ahead.0 == self.position || lowest.0 != TAGS => Some(*ahead),
+            _ => Some(lowest),
+        }
     }
 
     fn wake_next(&self) {
@@ -67,12 +76,14 @@ impl State {
         }
     }
 
-    /// Whether a read waits that continues the last one on a slow disk.
-    fn has_run(&self) -> bool {
-        let mut next = self
-            .waiting
-            .range((self.position, 0)..=(self.position, u64::MAX));
-        self.is_slow && next.next().is_some()
+    /// Whether a read would take a stream on a slow disk to another place.
+    fn is_jump(&self, at: u64) -> bool {
+        self.is_slow && self.streak >= STREAM_READS && at != self.position
+    }
+
+    /// Whether the pieces before this one may still arrive.
+    fn may_be_early(&self, at: u64) -> bool {
+        self.has_overtaken(at) || self.is_jump(at)
     }
 
     fn has_overtaken(&self, at: u64) -> bool {
@@ -90,17 +101,24 @@ impl State {
         } else {
             self.sweep_reads += 1;
         }
+
+        self.has_jumped = self.is_jump(key.0);
+        if key.0 != TAGS {
+            self.follow(key.0, blocks);
+        }
+        self.waiting.remove(&key);
+        self.running += 1;
+        self.wake_next();
+    }
+
+    fn follow(&mut self, at: u64, blocks: usize) {
         // A stream on an aged file system skips the blocks of other files.
-        if key.0 == self.position || self.has_overtaken(key.0) {
+        if at == self.position || self.has_overtaken(at) {
             self.streak = (self.streak + 1).min(4 * STREAM_READS);
         } else {
             self.streak = self.streak.saturating_sub(1);
         }
-
-        self.waiting.remove(&key);
-        self.running += 1;
-        self.position = key.0 + blocks as u64;
-        self.wake_next();
+        self.position = at + blocks as u64;
     }
 }
 
@@ -140,13 +158,12 @@ impl Elevator {
         self.0.lock().is_slow
     }
 
-    /// Lets the reads pass that continue the last one, for a caller that is about to move the head.
-    /// They would need a seek of their own afterwards.
-    pub(super) async fn end_of_run(&self) {
-        let end = Instant::now() + RUN_TIME_MAX;
-        while self.0.lock().has_run() && Instant::now() < end {
-            sleep(PATIENCE).await;
+    /// Like `turn`, for the tags of a large read.
+    pub(super) async fn turn_for_tags(&self) -> Option<Turn<'_>> {
+        if !self.is_slow() {
+            return None;
         }
+        Some(self.wait(TAGS, 0).await)
     }
 
     /// Waits until a read may start. The caller must keep the result until the read has ended.
@@ -154,7 +171,10 @@ impl Elevator {
         if blocks < LARGE_BLOCKS && !self.0.lock().is_on_the_way(at) {
             return None;
         }
+        Some(self.wait(at, blocks).await)
+    }
 
+    async fn wait(&self, at: u64, blocks: usize) -> Turn<'_> {
         let wake = Arc::new(Notify::new());
         let mut turn = self.join(at, blocks, &wake);
         let patience_end = Instant::now() + PATIENCE;
@@ -163,10 +183,10 @@ impl Elevator {
             let is_next = {
                 let mut state = self.0.lock();
                 let is_next = state.next() == Some(turn.key);
-                if is_next && (now >= patience_end || !state.has_overtaken(at)) {
+                if is_next && (now >= patience_end || !state.may_be_early(at)) {
                     state.start(turn.key, blocks);
                     turn.started = Some(now);
-                    return Some(turn);
+                    return turn;
                 }
                 is_next
             };

@@ -24,7 +24,7 @@ const LOAD_BLOCKS_MAX: usize = 64;
 pub(super) const STREAM_BLOCKS: usize = 32;
 /// The tag blocks that a stream reads ahead at its start: the tags of 16 MiB.
 const AHEAD_FIRST_BLOCKS: u32 = 64;
-/// The tag blocks that a stream reads ahead later: the tags of 64 MiB.
+/// The tag blocks that a stream reads ahead later: the tags of a region, 64 MiB.
 const AHEAD_LATER_BLOCKS: u32 = 256;
 /// A request may have overtaken others of its stream, by the tags of 8 MiB.
 const OVERTAKEN_BLOCKS: u32 = 32;
@@ -39,6 +39,8 @@ pub(super) enum Streaming {
     PerhapsSlowly,
     /// The stream is known, even if it has just moved to another region.
     Surely,
+    /// The same for a reader. Unlike a batch of writes, its request shows only one fragment.
+    SurelyReading,
 }
 
 impl Disk {
@@ -185,11 +187,13 @@ impl Disk {
                     (false, _) => Streaming::No,
                     (true, false) if self.elevator.is_slow() => Streaming::PerhapsSlowly,
                     (true, false) => Streaming::Perhaps,
-                    (true, true) => Streaming::Surely,
+                    (true, true) => Streaming::SurelyReading,
                 };
-                if is_stream && !self.has_front() {
-                    self.elevator.end_of_run().await;
-                }
+                let _turn = if is_stream && !self.has_front() {
+                    self.elevator.turn_for_tags().await
+                } else {
+                    None
+                };
                 self.load_tags_for(streaming, missing).await;
                 continue;
             }
@@ -408,6 +412,14 @@ fn tags_ahead(core: &DiskCore, first: u32, streaming: Streaming) -> Option<Range
         return None;
     }
     let within_table = |end: u32| u64::from(end).min(core.geometry.tags_blocks) as u32;
+    if streaming == Streaming::SurelyReading {
+        // A file takes the holes of a region in any order, and its next region may lie anywhere.
+        let region_start = first - first % AHEAD_LATER_BLOCKS;
+        let mut region = region_start..within_table(region_start + AHEAD_LATER_BLOCKS);
+        let start = region.find(|block| !core.has_tags(*block))?;
+        let last = region.rfind(|block| !core.has_tags(*block));
+        return Some(start..last.unwrap_or(start) + 1);
+    }
     if streaming != Streaming::Perhaps {
         let ahead = if streaming == Streaming::Surely {
             AHEAD_LATER_BLOCKS
