@@ -153,7 +153,7 @@ impl Mounts {
             if joined {
                 return Ok(Answer::Connection {
                     id: hold.mount_state.id(),
-                    hidden_root: served.open_hidden_root(),
+                    child: served.open_hidden_root(),
                 });
             }
         }

@@ -193,7 +193,7 @@ impl Probe {
 
 /// Opens an inode that the kernel has, by the numbers that it got from us (fs/fuse/inode.c,
 /// `fuse_fh_to_dentry`). The descriptor is good only for reading attributes.
-fn open_inode(root: &OwnedFd, ino: u64, generation: u64) -> nix::Result<OwnedFd> {
+pub(crate) fn open_inode(root: &impl AsRawFd, ino: u64, generation: u64) -> nix::Result<OwnedFd> {
     /// `struct file_handle`, with the fields that FUSE puts into it.
     #[repr(C)]
     struct Handle {

@@ -12,6 +12,7 @@ use super::{
     MOUNT_TYPES, MountOptions, beside_link, data, device_number, open_fuse, split_options,
     with_number,
 };
+use crate::kernel::probe::open_inode;
 use crate::requests::hidden_root::{ATTACHED, CHILD, OLD_CHILD};
 use nix::mount::MsFlags;
 use nix::sched::{CloneFlags, unshare};
@@ -24,6 +25,9 @@ use rustix::mount::{
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
+
+/// The flags with which `open_tree` makes a mount.
+const COPY: OpenTreeFlags = OpenTreeFlags::OPEN_TREE_CLONE.union(OpenTreeFlags::OPEN_TREE_CLOEXEC);
 
 /// Kernels before Linux 6.2 cache the access list of node 1, so they need no hidden root.
 fn kernel_needs_hidden_root() -> bool {
@@ -96,16 +100,37 @@ impl Detached {
     /// # Errors
     /// `ENOTCONN` or `ECONNABORTED` if the daemon has refused the mount.
     pub fn wait(self, directory: &Path) -> io::Result<Child> {
-        let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
-        let copy = || match open_tree(&self.0, CHILD, flags) {
-            Err(Errno::NOENT) => open_tree(&self.0, OLD_CHILD, flags),
-            copied => copied,
-        };
-        let mount = match copy() {
+        self.take_child(directory, |hidden| match open_tree(hidden, CHILD, COPY) {
+            Err(Errno::NOENT) => Ok(open_tree(hidden, OLD_CHILD, COPY)?),
+            copied => Ok(copied?),
+        })
+    }
+
+    /// Like [`Detached::wait`], for a connection that has mounts already. It opens the child by its
+    /// number, because a failed look-up of the name would mark the root of all these as deleted.
+    pub(super) fn open_child(self, directory: &Path, node: u64) -> io::Result<Child> {
+        self.take_child(directory, |hidden| {
+            super::in_thread(|| {
+                // The kernel takes no descriptor of `fsmount` here, but a working directory.
+                unshare(CloneFlags::CLONE_FS)?;
+                rustix::process::fchdir(hidden)?;
+                let child = open_inode(&CWD, node, 0)?;
+                Ok(open_tree(&child, "", COPY | OpenTreeFlags::AT_EMPTY_PATH)?)
+            })
+        })
+    }
+
+    /// `copy` gets the hidden root, and makes a mount of its child.
+    fn take_child(
+        self,
+        directory: &Path,
+        copy: impl Fn(&OwnedFd) -> io::Result<OwnedFd> + Sync,
+    ) -> io::Result<Child> {
+        let mount = match copy(&self.0) {
             // Before Linux 6.15, the kernel copies only mounts of the caller's namespace. So a
             // thread attaches the hidden root in a namespace of its own. That keeps all mounts of
             // the machine alive, but the wait for the daemon is over by now.
-            Err(Errno::INVAL) => super::in_thread(|| {
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => super::in_thread(|| {
                 unshare(CloneFlags::CLONE_FS | CloneFlags::CLONE_NEWNS)?;
                 nix::mount::mount(
                     None::<&str>,
@@ -115,7 +140,7 @@ impl Detached {
                     None::<&str>,
                 )?;
                 put(&self.0, directory, MoveMountFlags::empty())?;
-                Ok(copy()?)
+                copy(&self.0)
             })?,
             copied => copied?,
         };

@@ -110,13 +110,14 @@ impl SharedMount {
         Ok(fsconfig_reconfigure(&superblock)?)
     }
 
-    /// Puts the file system's root on a directory, in the caller's mount namespace.
-    pub fn attach(self, directory: &Path, has_hidden_root: bool) -> io::Result<()> {
-        if !has_hidden_root {
+    /// Puts the file system's root on a directory, in the caller's mount namespace. `child` is its
+    /// number, if it lies below a hidden root.
+    pub fn attach(self, directory: &Path, child: Option<u64>) -> io::Result<()> {
+        let Some(node) = child else {
             return put(&self.0, directory, MoveMountFlags::empty());
-        }
+        };
 
-        let child = Detached(self.0).wait(directory)?;
+        let child = Detached(self.0).open_child(directory, node)?;
         let attached = child.attach(directory);
         child.announce();
         attached

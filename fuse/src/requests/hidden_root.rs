@@ -66,8 +66,8 @@ impl HiddenRoot {
         self.is_open.store(false, Ordering::SeqCst);
     }
 
-    /// Shows its attributes until the next mount is on its directory. The kernel needs no more,
-    /// because each mount keeps the child's name in the cache.
+    /// Shows its attributes until the next mount is on its directory. That mount needs no more,
+    /// because it opens the child by its number.
     pub(crate) fn open(&self) {
         self.is_open.store(true, Ordering::SeqCst);
     }

@@ -91,16 +91,13 @@ impl MountHandle {
         }
     }
 
-    /// Lets a further mount pass through the hidden root. Returns false if there is none.
-    pub fn open_hidden_root(&self) -> bool {
-        let Some(mount) = self.mount.upgrade() else {
-            return false;
-        };
-        let Some(hidden) = mount.context().identity.hidden(INodeNo::ROOT) else {
-            return false;
-        };
-        hidden.open();
-        true
+    /// Lets a further mount pass through the hidden root, if there is one. Returns the number of
+    /// its child.
+    pub fn open_hidden_root(&self) -> Option<u64> {
+        let mount = self.mount.upgrade()?;
+        let identity = &mount.context().identity;
+        identity.hidden(INodeNo::ROOT)?.open();
+        Some(identity.root_node().0)
     }
 
     /// Answers all further calls with `ENOTCONN`, and keeps the connection. The future returns when

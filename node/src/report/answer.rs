@@ -91,8 +91,8 @@ pub enum Answer {
     Connection {
         /// The id of its mount state.
         id: Option<u64>,
-        /// Whether it has a hidden root.
-        hidden_root: bool,
+        /// The number of the child of its hidden root, if it has one.
+        child: Option<u64>,
     },
 }
 

@@ -49,7 +49,7 @@ fn either_mount_outlives_the_other() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: mounts a volume beside two nodes"]
 fn a_mount_by_hand_uses_its_volume() {
     run(2, "mount_a_volume");
 }

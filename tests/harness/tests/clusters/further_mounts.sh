@@ -68,6 +68,10 @@ join_a_container() {
     dev crash 1; on 1 start
     soon cat b/file
     share b/app "$inside/a"
+
+    # The daemon's probes have let the name of the root expire by now.
+    on 1 mount dev n1
+    fails says deleted findmnt --mountpoint b
 }
 
 join_another_namespace() {

@@ -102,6 +102,10 @@ pulsar receive plain <stream; test "$(ls plain)" = file; test "$(stat -c %y plai
 head -c 100000 stream | refused 'cut off' pulsar receive copy --in-place; echo work >copy/new
 declined '+ /new' 'pulsar replicate promote copy'; declined '+ /new' 'pulsar receive copy --drop'
 pulsar receive copy --drop; echo work >copy/next; declined '+ /next' 'pulsar receive copy --force <stream'
+
+pulsar volume create copy:db; pulsar docker enable
+curl --noproxy '*' -fsS --unix-socket state/n1/volumes/docker.sock -d '{"Name":"copy:db","ID":"c"}' http://localhost/VolumeDriver.Mount
+declined 'db on n1' 'pulsar receive copy --force <stream'
 "#;
 
 /// Only the default schedule keeps the first large file when the second one comes.

@@ -67,22 +67,18 @@ pub(super) fn mount(
     let fuse = fuse::open_fuse().context(what)?;
     let request = Request::ShareMount { fs: name.clone() };
     let for_daemon = fuse.try_clone().context(what)?;
-    let (connection, hidden_root) =
-        match client.call_with(request, Some(for_daemon), SERVED, tell_once()) {
-            Ok(Answer::Connection { id, hidden_root }) => (id, hidden_root),
-            Err(failure) if failure.cause != Some(Cause::UnknownRequest) => return Err(failure),
-            _ => return Ok(false),
-        };
+    let (connection, child) = match client.call_with(request, Some(for_daemon), SERVED, tell_once())
+    {
+        Ok(Answer::Connection { id, child }) => (id, child),
+        Err(failure) if failure.cause != Some(Cause::UnknownRequest) => return Err(failure),
+        _ => return Ok(false),
+    };
 
     let shared = match prepare(fuse, source, options) {
         Ok(Some(shared)) => shared,
         Ok(None) => return Ok(false),
         Err(why) => {
-            tell!(
-                "mount.pulsarfs: warning: this mount cannot share the cache of this node's earlier \
-                 mount of {name} ({why}). SQLite's WAL mode and 'mv' can lose data across the two, \
-                 so use each file through only one"
-            );
+            warn(name, &why.message);
             return Ok(false);
         }
     };
@@ -94,12 +90,20 @@ pub(super) fn mount(
         options: options.kept.clone(),
         device: shared.device().context(what)?.to_string(),
     };
-    in_namespace(namespace, || {
+    let attached = in_namespace(namespace, || {
         if mounted_at(dir)?.is_some_and(|there| there.name() == name) {
             bail!("{}: another command has mounted it meanwhile", what());
         }
-        shared.attach(dir, hidden_root).context(what)
+        Ok(shared.attach(dir, child))
     })?;
+    if attached
+        .as_ref()
+        .is_err_and(|e| e.raw_os_error() == Some(libc::EPERM))
+    {
+        warn(name, "this process lacks CAP_DAC_READ_SEARCH");
+        return Ok(false);
+    }
+    attached.context(what)?;
 
     if let Err(failure) = client.call(request, SERVED) {
         // A forced unmount would abort the earlier mount too.
@@ -108,6 +112,14 @@ pub(super) fn mount(
         return Err(failure);
     }
     Ok(true)
+}
+
+fn warn(name: &str, why: &str) {
+    tell!(
+        "mount.pulsarfs: warning: this mount cannot share the cache of this node's earlier \
+         mount of {name} ({why}). SQLite's WAL mode and 'mv' can lose data across the two, \
+         so use each file through only one"
+    );
 }
 
 /// Makes the mount, unless the connection has ended. A failure says why it cannot share.
