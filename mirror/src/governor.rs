@@ -38,6 +38,8 @@ const JITTER: Duration = Duration::from_micros(100);
 const SEEK_MIN: Duration = Duration::from_millis(4);
 /// The time that a read waits for a burst, on a disk without a queue.
 const HOLD: Duration = Duration::from_millis(250);
+/// Reads interrupt no burst before this age. A slow disk needs longer than `HOLD` for one.
+const BURST_AGE_MAX: Duration = Duration::from_secs(1);
 /// One request moves the usual delay by at most this part.
 const USUAL_PARTS: u32 = 8;
 
@@ -131,6 +133,7 @@ pub(crate) struct Core {
     programs_seen: Option<Instant>,
     /// The number of turns that have begun while no other ran.
     bursts: u64,
+    burst_began: Instant,
     /// The requests that turns have slowed since the last rest, and those that they have not.
     slowed: u64,
     unharmed: u64,
@@ -158,6 +161,7 @@ impl Core {
 
         if !self.has_turns() {
             self.bursts += 1;
+            self.burst_began = now;
             self.reads.ahead = self.reads.in_service;
             self.writes.ahead = self.writes.in_service;
         }
@@ -194,7 +198,8 @@ impl Core {
         self.advance(now);
         self.programs_seen = Some(now);
         let queue = self.reads.usual.unwrap_or_default();
-        (HOLD + 2 * queue).min(TURN_MAX)
+        let rest_of_burst = BURST_AGE_MAX.saturating_sub(now.since(self.burst_began));
+        (HOLD + 2 * queue).clamp(rest_of_burst, TURN_MAX)
     }
 
     /// Begins the service of a program's request, which was held if it `arrived` earlier.
