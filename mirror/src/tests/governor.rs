@@ -179,7 +179,8 @@ fn a_late_chore_keeps_its_time() {
 fn reads_interrupt_only_old_bursts() {
     let mut core = Core::default();
     serve_read(&mut core, 0, 8);
-    core.begin_turn(at(10), Chore::Rebuild, Access::Read).unwrap();
+    core.begin_turn(at(10), Chore::Rebuild, Access::Read)
+        .unwrap();
     assert_eq!(core.hold_read(at(110)), Duration::from_millis(900));
     assert_eq!(core.hold_read(at(1010)), Duration::from_millis(266));
 }

@@ -29,6 +29,12 @@ impl Hole {
     fn blocks(self) -> u32 {
         HOLE_BLOCKS[self.rank]
     }
+
+    /// Whether the next shorter holes are nearly as good. The file then neither leaves its homes
+    /// for this one, nor lets the file system grow.
+    pub(super) fn is_optional(self) -> bool {
+        self.rank == 0
+    }
 }
 
 impl DiskShared {
@@ -37,9 +43,10 @@ impl DiskShared {
         let near = near.filter(|_| use_ == Use::Data)?;
         let now = self.node.cluster.now();
         let state = self.state.lock();
+        let mut ranks = state.allocator.best_hole_rank()..HOLE_BLOCKS.len();
         let hole = Hole {
             near: state.allocator.mirror_near(use_, near.mirror)?,
-            rank: state.holes_from.iter().position(|from| *from <= now)?,
+            rank: ranks.find(|rank| state.holes_from[*rank] <= now)?,
         };
         let is_lacking = state.allocator.lacks_hole(use_, near, count, hole.blocks());
         is_lacking.then_some(hole)
@@ -80,6 +87,9 @@ impl DiskShared {
         if let Some(lease) = self.lease_with(hole, &spaces, search).await? {
             return Ok(lease);
         }
+        if hole.is_optional() {
+            return Ok(Found::Nothing.into());
+        }
         let free = spaces.iter().map(|(_, space)| space.free).sum();
         Ok(late.unwrap_or(Found::ShortHoles(free)).into())
     }
@@ -95,6 +105,9 @@ impl DiskShared {
         let leased = self.state.lock().allocator.regions();
         let mut regions = Vec::from_iter(offers(spaces));
         regions.retain(|(id, free)| *free >= hole.blocks() && !leased.contains(id));
+        if hole.is_optional() {
+            regions.retain(|(id, _)| homes.contains_key(&id.0));
+        }
         regions.sort_by_key(|(id, free)| (Reverse(*free), !homes.contains_key(&id.0), *id));
         regions.truncate(BITMAPS_MAX);
 

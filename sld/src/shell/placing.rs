@@ -50,8 +50,11 @@ impl DiskShared {
             });
             let _ = timeout(PATIENCE, is_done).await;
         }
-        if let Some(hole) = self.lacks_hole(use_, near, count) {
+        while let Some(hole) = self.lacks_hole(use_, near, count) {
             self.wish_hole(hole).await;
+            if !hole.is_optional() {
+                break;
+            }
         }
         self.search(goal, Wanted::Blocks { use_, near, count })
             .await

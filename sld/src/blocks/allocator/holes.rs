@@ -12,8 +12,8 @@ use cluster::BlockNo;
 
 /// A file counts as long once it has got this many blocks in a row, or asks for them: 4 MiB.
 const LONG_FILE_BLOCKS: u32 = 4 * RUN_MAX;
-/// The holes that a long file looks for, the best first: 2 MiB, 1 MiB and 256 KiB.
-pub const HOLE_BLOCKS: [u32; 3] = [2 * RUN_MAX, RUN_MAX, RUN_MAX / 4];
+/// The holes that a long file looks for, the best first: 3 MiB, 2 MiB, 1 MiB and 256 KiB.
+pub const HOLE_BLOCKS: [u32; 4] = [3 * RUN_MAX, 2 * RUN_MAX, RUN_MAX, RUN_MAX / 4];
 
 /// Whether a bitmap of free blocks has so many in a row, which must be at least 64.
 pub fn has_run(free: &[u64], blocks: u32) -> bool {
@@ -36,16 +36,23 @@ impl Allocator {
         use_ == Use::Data && count.max(self.streams.len_at(near)) >= LONG_FILE_BLOCKS
     }
 
+    /// The first place in `HOLE_BLOCKS` that is worth a search. Only slow disks gain from the
+    /// longest holes.
+    pub fn best_hole_rank(&self) -> usize {
+        usize::from(!self.streams.has_slow_disks())
+    }
+
     /// The length of the holes for an allocation, or 0 if any will do. A file takes these in the
     /// order of the disk. To take the longest first would cost a seek for each.
     pub(super) fn hole_for(&self, use_: Use, near: Option<BlockNo>, count: u32) -> u32 {
         if !self.is_long(use_, near, count) {
             return 0;
         }
+        let best = self.best_hole_rank();
         if near.is_some_and(|end| self.can_continue(end)) {
-            return HOLE_BLOCKS[0];
+            return HOLE_BLOCKS[best];
         }
-        let mut lengths = HOLE_BLOCKS.into_iter();
+        let mut lengths = HOLE_BLOCKS.into_iter().skip(best);
         lengths.find(|blocks| self.has_hole(*blocks)).unwrap_or(0)
     }
 

@@ -97,6 +97,10 @@ impl Streams {
         stream.map_or(0, |stream| stream.len)
     }
 
+    pub(super) fn has_slow_disks(&self) -> bool {
+        !self.slow.is_empty()
+    }
+
     /// Whether a stream keeps its mirror even at the end of a hole or a region.
     fn stays(&self, stream: &Stream) -> bool {
         self.slow.contains(&stream.end.mirror) && stream.stride < SLOW_STRIDE

@@ -481,10 +481,31 @@ fn long_files_take_short_holes_last() {
 
     let mut end = join(REGION, 0);
     for word in [0, 4, 8, 12, 30, 34, 18] {
-        let is_lacking = allocator.lacks_hole(Use::Data, end, 256, HOLE_BLOCKS[0]);
+        let is_lacking = allocator.lacks_hole(Use::Data, end, 256, 512);
         let extent = allocator.alloc(Use::Data, Some(end), 256).unwrap();
         assert_eq!((extent.start.index, is_lacking), (word * 64, word == 18));
         end = extent.end();
+    }
+}
+
+#[test]
+fn slow_disks_prefer_longer_holes() {
+    // Holes of 4 MiB, 2 MiB and 3 MiB.
+    let mut free = [0; WORDS];
+    for words in [0..16, 20..28, 30..42] {
+        free[words].fill(!0);
+    }
+    for (is_slow, word) in [(false, 20), (true, 30)] {
+        let mut allocator = Allocator::default();
+        let load = allocator.leased(REGION, Use::Data, &[]);
+        assert!(allocator.loaded(REGION, load, REGION_BLOCKS, &free));
+        allocator.set_slow(REGION.0, is_slow);
+
+        let mut end = join(REGION, 0);
+        for _ in 0..5 {
+            end = allocator.alloc(Use::Data, Some(end), 256).unwrap().end();
+        }
+        assert_eq!(end.index, word * 64 + 256);
     }
 }
 
