@@ -80,6 +80,8 @@ pub struct Node {
     pub(crate) intended_classes: Mutex<BTreeMap<[u8; 16], cluster::config::Class>>,
     /// The paths of this node's disks.
     pub(crate) paths: Mutex<BTreeMap<[u8; 16], String>>,
+    /// Says whether this node has any mount.
+    pub(crate) has_mounts: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     /// Lists the mounts on this node.
     pub(crate) mounted: OnceLock<Box<dyn Fn() -> Vec<MountInfo> + Send + Sync>>,
     pub(crate) tasks: Mutex<JoinSet<()>>,
@@ -165,6 +167,12 @@ impl Node {
     /// Sets the function that lists this node's mounts.
     pub fn set_mounted(&self, mounted: impl Fn() -> Vec<MountInfo> + Send + Sync + 'static) {
         let _ = self.mounted.set(Box::new(mounted));
+    }
+
+    /// Sets the function that says whether this node has any mount. The node calls it each second,
+    /// so it must be cheaper than the list.
+    pub fn set_has_mounts(&self, has_mounts: impl Fn() -> bool + Send + Sync + 'static) {
+        let _ = self.has_mounts.set(Box::new(has_mounts));
     }
 
     /// Sends notices of changes to the other nodes.

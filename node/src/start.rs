@@ -155,6 +155,7 @@ impl Node {
             own: Mutex::new(own),
             intended_classes: Mutex::default(),
             paths: Mutex::new(paths),
+            has_mounts: OnceLock::new(),
             mounted: OnceLock::new(),
             tasks: Mutex::default(),
             peers: OnceLock::new(),
@@ -248,8 +249,8 @@ impl Node {
 /// Lets the leader know whether programs may depend on this node.
 async fn tell_of_mounts(node: Weak<Node>) {
     while let Some(node) = node.upgrade() {
-        node.cluster
-            .set_role(Role::Mounts, !node.own_mounts().is_empty());
+        let has_mounts = node.has_mounts.get().is_some_and(|ask| ask());
+        node.cluster.set_role(Role::Mounts, has_mounts);
         drop(node);
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
