@@ -141,6 +141,23 @@ pub fn all() -> io::Result<Vec<Mounted>> {
     of("thread-self")
 }
 
+/// Like [`all`], for Pulsar's mounts. It parses no other line, because a host of containers has
+/// thousands.
+pub fn of_pulsar() -> io::Result<Vec<Mounted>> {
+    let table = std::fs::read("/proc/thread-self/mountinfo")?;
+    Ok(pulsar_mounts_in(&table))
+}
+
+fn pulsar_mounts_in(table: &[u8]) -> Vec<Mounted> {
+    let is_type = |word: &[u8]| MOUNT_TYPES.iter().any(|name| name.as_bytes() == word);
+    table
+        .split(|byte| *byte == b'\n')
+        .filter(|line| line.split(|byte| *byte == b' ').any(is_type))
+        .filter_map(Mounted::parse)
+        .filter(Mounted::is_pulsar)
+        .collect()
+}
+
 /// The mount that a path leads to. It has none of the others on that directory mounted on it.
 pub fn visible(mut mounts: Vec<Mounted>, dir: &Path) -> Option<Mounted> {
     mounts.retain(|mount| mount.dir == dir);
@@ -179,6 +196,18 @@ mod tests {
             "data"
         );
         assert!(Mounted::parse(b"").is_none());
+    }
+
+    #[test]
+    fn only_the_type_selects_pulsars_mounts() {
+        let lines = [
+            "2 1 0:7 / /a rw - fuse.pulsarfs data rw",
+            "3 1 0:8 / /b rw - tmpfs fuse.pulsarfs rw",
+            "4 1 7:9 / /c rw shared:1 - fuseblk.pulsarfs data rw",
+        ];
+        let found = pulsar_mounts_in(lines.join("\n").as_bytes());
+        let ids = Vec::from_iter(found.iter().map(|mount| mount.ids.0));
+        assert_eq!(ids, [2, 4]);
     }
 
     #[test]

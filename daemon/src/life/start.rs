@@ -352,7 +352,11 @@ fn commands(
     ssds: Arc<Ssds>,
 ) -> Arc<Commands> {
     let asked = Arc::downgrade(&mounts);
-    node.set_has_mounts(move || asked.upgrade().is_some_and(|mounts| !mounts.list().is_empty()));
+    node.set_has_mounts(move || {
+        asked
+            .upgrade()
+            .is_some_and(|mounts| !mounts.list().is_empty())
+    });
     let listed = Arc::downgrade(&mounts);
     node.set_mounted(move || {
         listed

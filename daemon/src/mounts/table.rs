@@ -177,10 +177,7 @@ fn inner_of(outer: &Mounted, all: &[Mounted]) -> BTreeSet<PathBuf> {
 
 /// All Pulsar mounts of this namespace, in the order in which they were made.
 pub fn mounted() -> Outcome<Vec<Mounted>> {
-    Ok(all_mounts()?
-        .into_iter()
-        .filter(Mounted::is_pulsar)
-        .collect())
+    mounts::of_pulsar().context(|| "cannot read /proc/thread-self/mountinfo".into())
 }
 
 fn all_mounts() -> Outcome<Vec<Mounted>> {
