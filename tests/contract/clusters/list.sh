@@ -89,3 +89,14 @@ done
 echo "== replica"
 mountpoint -q copy || pulsar mount copy copy
 manifest copy
+
+# Version 1.0.0-rc.1 has neither classes nor fronts.
+[ -e state/n1/front.img ] || exit 0
+
+echo "== disks"
+pulsar status --json | pick disks id class size_bytes
+pulsar status --json | pick filesystems name class structures
+
+echo "== media"
+mountpoint -q media || pulsar mount media media
+manifest media

@@ -21,11 +21,13 @@ mount --bind "$id" /proc/sys/kernel/random/boot_id
 rm "$id"
 
 dir=$(mktemp -d /var/tmp/pulsar-stored.XXXXXX)
-trap 'umount -l "$dir/copy" 2>/dev/null || true; "$pulsar" dev down --dir "$dir" >/dev/null; rm -rf --one-file-system "$dir"' EXIT
+trap 'umount -l "$dir/copy" "$dir/media" 2>/dev/null || true; "$pulsar" dev down --dir "$dir" >/dev/null; rm -rf --one-file-system "$dir"' EXIT
 cd "$dir"
 export PATH=$dir/bin:$PATH PULSAR_CONFIG=$dir/state/n1/pulsar.toml
 
 has() { pulsar "$@" --help >/dev/null 2>&1; }
+
+on() { PULSAR_CONFIG=$dir/state/n$1/pulsar.toml pulsar "${@:2}"; }
 
 tell_store() { pulsar dev --dir . exec 1 -- "$here/store.sh"; }
 
@@ -93,6 +95,37 @@ create_volumes() {
     echo more >>"$(pulsar volume path twin)/rows"
 }
 
+# Only a volume that Docker or Kubernetes removes can come back.
+remove_volume() {
+    pulsar volume retention 100y
+    pulsar volume create gone --size 20M
+    echo back >"$(pulsar volume path gone)/rows"
+    pulsar docker enable
+    curl -fsS --unix-socket state/n1/volumes/docker.sock --data '{"Name": "gone"}' http://localhost/VolumeDriver.Remove
+    pulsar docker disable
+}
+
+# The first disk gets a front, the second one grows, and two SSDs take the structures of `media`.
+change_disks() {
+    for disk in d1 d2 d3; do
+        pulsar disk set "$disk" class=hdd
+    done
+    on 1 disk front d1 "$dir/state/n1/front.img:400M"
+    truncate -s 3G state/n2/disk.img
+    on 2 disk grow d2
+    for node in 2 3; do
+        on "$node" disk add "$dir/state/n$node/ssd.img:1G" --class ssd --sparse
+    done
+
+    pulsar mkfs media --class hdd --structures ssd
+    mkdir media
+    pulsar mount media media
+    mkdir media/album
+    echo small >media/album/title
+    seq 9000 >media/album/track
+    sync -f media
+}
+
 # The file system `copy` stands for the second site. The interval is short, so a run is due whenever a test opens the cluster.
 replicate() {
     pulsar mkfs copy
@@ -136,6 +169,12 @@ if has volume; then
     create_volumes
     replicate
 fi
+if has disk front; then
+    remove_volume
+    change_disks
+    pulsar priority programs
+    pulsar timings patient
+fi
 change_last
 
 "$here/list.sh" "$dir" >listing
@@ -148,6 +187,6 @@ pulsar dev down --keep --dir .
 # The test that unpacks the cluster fills in its path.
 mkdir -p "$release" packed
 tar -cS --exclude='*.log' --exclude='*.pid' --exclude='*.sock' dev.json state | tar -x -C packed
-grep -rlIZ "$dir" packed --exclude=disk.img | xargs -0 sed -i "s|$dir|@DIR@|g"
+grep -rlIZ "$dir" packed --exclude='*.img' | xargs -0 sed -i "s|$dir|@DIR@|g"
 tar -cS --numeric-owner -C packed dev.json state | xz -9 >"$release/cluster.tar.xz"
 gzip -9n <listing >"$release/cluster.listing.gz"

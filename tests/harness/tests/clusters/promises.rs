@@ -7,6 +7,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::symlink;
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
@@ -18,8 +19,8 @@ fn open(release: &str) -> RealCluster {
         // The daemons look for the stand-in for ssh in their `PATH`.
         let script = format!(
             r#"tar -xJf '{}'
-            grep -rlIZ @DIR@ state --exclude=disk.img | xargs -0 sed -i "s|@DIR@|$PWD|g"
-            mkdir bin copy; ln -s '{}' bin/pulsar
+            grep -rlIZ @DIR@ state --exclude='*.img' | xargs -0 sed -i "s|@DIR@|$PWD|g"
+            mkdir bin copy media; ln -s '{}' bin/pulsar
             PATH=$PWD/bin:$PATH pulsar dev up --dir ."#,
             archive.display(),
             program.display()
@@ -102,12 +103,33 @@ fn the_cluster_of_1_0_opens() {
     compare_listing(&cluster, "1.0.0-rc.1");
     cluster.fsck(1);
     use_cluster(&cluster);
-    refused(
-        &cluster,
-        1,
-        &["snapshot", "delete", "dev", "first"],
-        "audit",
-    );
+    use_hold_and_replica(&cluster);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn the_cluster_with_fronts_opens() {
+    let cluster = open("1.0.0-rc.2");
+    cluster.wait_healthy();
+    compare_listing(&cluster, "1.0.0-rc.2");
+    cluster.fsck(1);
+    use_cluster(&cluster);
+    use_hold_and_replica(&cluster);
+
+    assert!(pulsar(&cluster, 2, &["timings"]).contains("patient"));
+    assert!(pulsar(&cluster, 2, &["priority"]).contains("programs"));
+    assert!(pulsar(&cluster, 2, &["disk", "list"]).contains("front.img"));
+
+    pulsar(&cluster, 1, &["volume", "undelete", "gone"]);
+    let volume = pulsar(&cluster, 1, &["volume", "path", "gone"]);
+    assert_eq!(sh(Path::new(volume.trim()), "cat rows"), "back\n");
+
+    sh(cluster.dir(), "cp -r media/album media/second");
+    pulsar(&cluster, 1, &["fsck", "media"]);
+}
+
+fn use_hold_and_replica(cluster: &RealCluster) {
+    refused(cluster, 1, &["snapshot", "delete", "dev", "first"], "audit");
 
     // No run could reach the replica so far. The next one builds on the last stored run.
     let stand_in = contract::root().join("clusters/second-site.sh");
@@ -121,7 +143,7 @@ fn the_cluster_of_1_0_opens() {
     assert_eq!(refusal.kind(), ErrorKind::ReadOnlyFilesystem);
 
     for name in ["dev", "copy", "pulsar.volumes"] {
-        pulsar(&cluster, 1, &["fsck", name]);
+        pulsar(cluster, 1, &["fsck", name]);
     }
 }
 
