@@ -7,9 +7,11 @@
 //! changes. So a difference that follows a revocation is foreign. A race can make an own change
 //! look foreign, but never the reverse.
 
+use crate::outlive::mount_state::{Fact, MountState};
 use fs::{Attributes, Time};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 
 /// The last known state of a file.
@@ -19,10 +21,8 @@ pub(crate) enum Baseline {
     Fresh,
     /// After a loss, another node can give the same version to other data. The time differs then.
     Data { version: u64, mtime: Time },
-    /// The time of change that a crashed daemon has noted, if it could see the mapping's process.
-    Crash(Option<Time>),
-    /// The same after a planned restart, in which an earlier `rename` must cause no error.
-    Restart(Option<Time>),
+    /// What the previous daemon has noted.
+    Inherited { version: u64, changed: (i64, u32) },
 }
 
 impl Baseline {
@@ -30,9 +30,12 @@ impl Baseline {
         match self {
             Baseline::Fresh => false,
             Baseline::Data { version, mtime } => version != now.data_version || mtime != now.mtime,
-            // A crash can take back the times of a synced overwrite.
-            Baseline::Crash(noted) => noted.is_none_or(|noted| now.ctime > noted),
-            Baseline::Restart(noted) => noted.is_some_and(|noted| now.ctime.min(now.mtime) > noted),
+            Baseline::Inherited { version, changed } => {
+                // A crash can take back the version and the times of a synced overwrite. A rename
+                // raises only one of the times.
+                let written = now.ctime.min(now.mtime);
+                now.data_version > version || (written.seconds, written.nanos) > changed
+            }
         }
     }
 }
@@ -57,6 +60,8 @@ struct File {
     /// The last revocation, until later attributes have shown its effect.
     revoked: Option<Revocations>,
     foreign: Foreign,
+    /// The file's [`Fact::Watched`].
+    noted: Option<Fact>,
 }
 
 #[derive(Debug, Default)]
@@ -65,9 +70,61 @@ pub(crate) struct ForeignChanges {
     revocations: AtomicU64,
     /// Whether any file was ever watched. This lets most writes skip the lock.
     used: AtomicBool,
+    mount_state: Arc<MountState>,
 }
 
 impl ForeignChanges {
+    pub(crate) fn new(mount_state: Arc<MountState>) -> Self {
+        ForeignChanges {
+            mount_state,
+            ..Self::default()
+        }
+    }
+
+    /// Takes over the files that the previous daemon has watched.
+    pub(crate) fn restore(&self, facts: &[Fact], may_hide_stores: impl Fn(u64) -> bool) {
+        for &fact in facts {
+            let Fact::Watched {
+                node,
+                version,
+                changed,
+            } = fact
+            else {
+                continue;
+            };
+            let baseline = Baseline::Inherited { version, changed };
+            self.watch(node, baseline, || may_hide_stores(node));
+            match self.files.lock().get_mut(&node) {
+                Some(file) if file.noted.is_none() => file.noted = Some(fact),
+                _ => self.mount_state.erase(fact),
+            }
+        }
+
+        // An older daemon has noted only the time.
+        for &fact in facts {
+            if let Fact::Stamp { node, changed } = fact {
+                let version = u64::MAX;
+                let baseline = Baseline::Inherited { version, changed };
+                self.watch(node, baseline, || may_hide_stores(node));
+            }
+        }
+    }
+
+    /// Notes the new fact first, so that a crash cannot lose the file.
+    fn note(&self, file: &mut File, found: &Attributes) {
+        let fact = Fact::Watched {
+            node: found.ino.0,
+            version: found.data_version,
+            changed: (found.ctime.seconds, found.ctime.nanos),
+        };
+        if file.noted != Some(fact) {
+            self.mount_state.note(fact);
+            if let Some(earlier) = file.noted.replace(fact) {
+                self.mount_state.erase(earlier);
+            }
+        }
+    }
+
     fn files(&self) -> Option<MutexGuard<'_, HashMap<u64, File>>> {
         self.used.load(SeqCst).then(|| self.files.lock())
     }
@@ -93,6 +150,7 @@ impl ForeignChanges {
             baseline,
             revoked: Some(self.revocations()),
             foreign: Foreign::Never,
+            noted: None,
         });
         file.revoked.is_some()
     }
@@ -145,6 +203,10 @@ impl ForeignChanges {
             version,
             mtime: found.mtime,
         };
+        // The next daemon must find a recent change too.
+        if !matches!(file.foreign, Foreign::Recently(_)) {
+            self.note(file, found);
+        }
         Some(file.foreign)
     }
 
@@ -166,8 +228,9 @@ impl ForeignChanges {
         if let Some(mut files) = self.files()
             && files.contains_key(&ino)
             && !may_be_mapped()
+            && let Some(fact) = files.remove(&ino).and_then(|file| file.noted)
         {
-            files.remove(&ino);
+            self.mount_state.erase(fact);
         }
     }
 }

@@ -9,7 +9,6 @@
 use super::handover::SavedMount;
 use super::mount_state::{Fact, Known, MountState};
 use crate::caller::{Thread, Ticks};
-use crate::kernel::foreign_changes::Baseline;
 use crate::kernel::resume::Greeting;
 use crate::kernel::unanswered::Unanswered;
 use crate::requests::context::Context;
@@ -17,10 +16,10 @@ use crate::requests::handles;
 use crate::requests::peer::Peer;
 use cluster::{BoxFuture, Epoch};
 use fs::ops::Opens;
-use fs::{FileSystem, Ino, Time};
+use fs::{FileSystem, Ino};
 use fuser::FileHandle;
 use sld::{Claim, ObjectId};
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashSet};
 use std::io;
 
 /// The state of a mount without its daemon.
@@ -192,7 +191,7 @@ impl Context {
             }
         }
 
-        self.revive_writers(&inherited.facts, has_crashed);
+        self.revive_writers(&inherited.facts);
         self.loss_guard.restore(&inherited.facts);
         self.restore_losses();
 
@@ -221,28 +220,14 @@ impl Context {
     }
 
     /// Follows the sizes and the foreign changes of the files that are open for writing.
-    fn revive_writers(&self, facts: &[Fact], has_crashed: bool) {
-        let mut stamps = BTreeMap::new();
-        for fact in facts {
-            if let Fact::Stamp { node, changed } = *fact {
-                let (seconds, nanos) = changed;
-                stamps.insert(node, Time { seconds, nanos });
-            }
-        }
-
+    fn revive_writers(&self, facts: &[Fact]) {
         for (handle, node) in files(facts) {
             if handles::is_direct(handle) {
                 self.cache.add_writer(node, None);
             }
-            let noted = stamps.get(&node).copied();
-            let baseline = if has_crashed {
-                Baseline::Crash(noted)
-            } else {
-                Baseline::Restart(noted)
-            };
-            self.foreign_changes
-                .watch(node, baseline, || self.may_hide_stores(node));
         }
+        self.foreign_changes
+            .restore(facts, |node| self.may_hide_stores(node));
     }
 
     /// Records the locks that this node has kept, and those that it has lost. The locks of

@@ -120,6 +120,12 @@ pub(crate) enum Fact {
     },
     /// A mapped file had this time of change when this node last wrote it, or gave it a mapper.
     Stamp { node: u64, changed: (i64, u32) },
+    /// The kernel's pages of a file lack no foreign change up to this version and time of change.
+    Watched {
+        node: u64,
+        version: u64,
+        changed: (i64, u32),
+    },
     /// Node 1 is a hidden root, and the file system's root has its own number.
     HiddenRoot,
     /// The mount shows this snapshot. Its name may belong to another one by now.
@@ -224,6 +230,7 @@ mod kind {
     pub(super) const RECORDED: u64 = 31;
     pub(super) const STRANDED_LOCK: u64 = 32;
     pub(super) const SHOWS: u64 = 33;
+    pub(super) const WATCHED: u64 = 34;
 }
 
 /// No mount has this device.
@@ -367,6 +374,17 @@ impl Fact {
             } => [kind::UNSERVED, at.0, is_stop.into(), signature, 0],
             Fact::Resumed { at, first } => [kind::RESUMED, at.0, first, 0, 0],
             Fact::Shows { fs, root } => [kind::SHOWS, fs, root.0, 0, 0],
+            Fact::Watched {
+                node,
+                version,
+                changed: (seconds, nanos),
+            } => [
+                kind::WATCHED,
+                node,
+                version,
+                seconds.cast_unsigned(),
+                nanos.into(),
+            ],
             Fact::Closed { handle } => [kind::CLOSED, handle, 0, 0, 0],
             Fact::Recorded { ino } => [kind::RECORDED, ino, 0, 0, 0],
             Fact::StrandedLock(lock) => {
@@ -473,6 +491,11 @@ impl Fact {
             kind::SHOWS => Fact::Shows {
                 fs: a,
                 root: Ino(b),
+            },
+            kind::WATCHED => Fact::Watched {
+                node: a,
+                version: b,
+                changed: (c.cast_signed(), d as u32),
             },
             kind::CLOSED => Fact::Closed { handle: a },
             kind::RECORDED => Fact::Recorded { ino: a },

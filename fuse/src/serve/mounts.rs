@@ -4,6 +4,7 @@ use super::{OnLoss, ServeOptions};
 use crate::HiddenRoot;
 use crate::caller::loss_reports::Reports;
 use crate::kernel::cached::KernelCache;
+use crate::kernel::foreign_changes::ForeignChanges;
 use crate::kernel::invalidate::Invalidator;
 use crate::kernel::notifier::Notifier;
 use crate::kernel::page_twins::Twins;
@@ -82,6 +83,7 @@ impl Mounts {
             linger: Default::default(),
             waits: Arc::default(),
             abilities: OnceLock::new(),
+            foreign_changes: ForeignChanges::new(options.mount_state.clone()),
             handles: Handles::new(options.mount_state.clone()),
             mount_state: options.mount_state,
             on_loss: self.losses.clone(),
@@ -89,7 +91,6 @@ impl Mounts {
             stops: Default::default(),
             loss_guard,
             twins: Twins::new(),
-            foreign_changes: Default::default(),
             maps_direct: AtomicBool::new(false),
             notices: options.notices,
             renames: Default::default(),

@@ -757,7 +757,7 @@ fn bytes_at(file: &File, at: usize) -> String {
 
 /// semantics.md: "The other node's data stays."
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: takes much processor time"]
 fn large_mappings_undo_no_remote_write() {
     const LEN: usize = 136 << 20;
     let s = Shared::new(3);
@@ -804,6 +804,10 @@ fn stores_from_before_crashes_undo_nothing() {
         let mut map = Mapping::new(&open(1, name), PAGE, true).expect("mmap succeeds");
         map.store(0, b"S").expect("a store");
         map.sync().expect("msync");
+
+        // This gives the file a new time of change, and must not count as a foreign write.
+        sys::set_xattr(&cluster.mount(1).join(name), "user.a", b"b").expect("an attribute");
+        open(1, name).sync_all().expect("the sync succeeds");
         map.store(1, b"S").expect("a store");
         map
     });

@@ -153,6 +153,14 @@ fn samples() -> Vec<(&'static str, Fact)> {
                 root: ino,
             },
         ),
+        (
+            "watched",
+            Fact::Watched {
+                node,
+                version: 0xbd,
+                changed: (0xb5, 0xb6),
+            },
+        ),
         ("closed", Fact::Closed { handle }),
         ("recorded", Fact::Recorded { ino: ino.0 }),
         (
