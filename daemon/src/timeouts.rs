@@ -34,9 +34,9 @@ fn find(sysctls: &Path, node: &str) -> Option<Problem> {
             "the kernel of node {node} aborts a mount if a call waits for too many seconds: {}",
             limits.join(", ")
         ),
-        action:
-            "set the limits to 0 with sysctl and in /etc/sysctl.d, then unmount and mount again"
-                .into(),
+        action: "set the limits to 0 with sysctl and in /etc/sysctl.d, then unmount all mounts, \
+             and mount again"
+            .into(),
     })
 }
 

@@ -21,9 +21,9 @@ pub use kernel::own_fds::{another_descriptor, join_connection};
 pub use kernel::unanswered::Unanswered;
 pub use loss_guard::{BlockReason, BlockedProgram, Lost, LostLock};
 pub use mount::{
-    Begun, Child, Detached, MountOptions, SharedMount, TRANSFER_MAX, UnknownOption, Unmount, begin,
-    cover, is_disconnected, kernel_lacks, mount, open_fuse, remount, remount_alone, replace,
-    require_directory, share, split_options, unmount,
+    Begun, Child, Detached, MountOptions, SharedMount, TRANSFER_MAX, UnknownOption, Unmount,
+    allow_writes, begin, cover, is_disconnected, kernel_lacks, mount, open_fuse, remount,
+    remount_alone, replace, require_directory, share, split_options, unmount,
 };
 pub use outlive::handover::{Passed, Paused, SavedMount, requeue};
 pub use outlive::{EndedMount, HeldRequests, InheritedMount, MountState, OldTables};

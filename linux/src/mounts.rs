@@ -97,6 +97,11 @@ impl Mounted {
             .unwrap_or(&self.source)
     }
 
+    /// Whether it is read-only although its superblock is writable.
+    pub fn is_read_only_alone(&self) -> bool {
+        !self.has("rw") && self.flags.iter().filter(|flag| *flag == "ro").count() == 1
+    }
+
     /// Whether it has a flag.
     pub fn has(&self, flag: &str) -> bool {
         self.flags.iter().any(|own| own == flag)

@@ -70,6 +70,27 @@ fn own_table() -> Outcome<Vec<Mounted>> {
     Ok([table::mounted()?, table::mounted()?].concat())
 }
 
+/// Whether another mount lies on this one, or on a directory above it.
+fn is_hidden(mount: &Mounted, all: &[Mounted]) -> bool {
+    let mut below = mount;
+    for _ in all {
+        let covers = |other: &Mounted| {
+            let is_sibling = other.ids.1 == below.ids.1 && other.ids.0 != below.ids.1;
+            is_sibling && other.dir != below.dir && below.dir.starts_with(&other.dir)
+        };
+        if all.iter().any(covers) {
+            return true;
+        }
+        match all.iter().find(|parent| parent.ids.0 == below.ids.1) {
+            Some(parent) if parent.ids != below.ids => below = parent,
+            _ => break,
+        }
+    }
+
+    all.iter()
+        .any(|above| above.ids.1 == mount.ids.0 && above.dir == mount.dir)
+}
+
 impl State {
     /// The further mounts of a connection.
     pub(super) fn further_of(&self, first: &Remembered) -> Vec<&Further> {
@@ -320,10 +341,8 @@ impl Mounts {
         self.remember();
     }
 
-    /// Chooses the mount through which the daemon continues or replaces a connection.
-    ///
-    /// A user may have unmounted the first one meanwhile. And a new superblock gets the flags of
-    /// the chosen mount, so that one must be writable if any is.
+    /// Chooses the mount through which the daemon continues or replaces a connection. A user may
+    /// have unmounted or hidden the first one meanwhile.
     pub(super) fn choose_first(&self, first: Remembered) -> Remembered {
         let mut state = self.state.lock();
         if state.further.is_empty() {
@@ -332,21 +351,18 @@ impl Mounts {
 
         let Ok(table) = own_table() else { return first };
         let is_there = |mounted: &Remembered| mounted.find_in(&table).is_some();
-        let is_writable = |mounted: &Remembered| {
+        let all = linux::mounts::all().unwrap_or_default();
+        let is_in_reach = |mounted: &Remembered| {
             mounted
                 .find_in(&table)
-                .is_some_and(|there| !there.has("ro"))
+                .is_some_and(|there| !is_hidden(there, &all))
         };
-        if is_writable(&first) {
+        if is_in_reach(&first) {
             return first;
         }
-
-        let is_better = |own: &Remembered| is_writable(own) && !own.dir.starts_with(&first.dir);
-        let mut heir = state.take_heir(&first, is_better);
-        if heir.is_none() && !is_there(&first) {
-            heir = state.take_heir(&first, is_there);
-        }
-        let Some(heir) = heir else { return first };
+        let Some(heir) = state.take_heir(&first, is_in_reach) else {
+            return first;
+        };
 
         self.state_files.relabel(&first, &heir);
         state.missing.retain(|missing| !missing.is_same(&first));
@@ -383,12 +399,21 @@ impl Mounts {
                 bind.obstacle = None;
             }
         }
+        let before = table::mounted().unwrap_or_default();
         self.rebind(first, dead, binds).await;
 
         let Ok(Some(live)) = table::mounted_at(&first.dir) else {
             return;
         };
         for Further { mounted, .. } in &mut further {
+            // A new bind is private.
+            if mounted
+                .find_in(&before)
+                .is_some_and(|there| there.shared.is_some())
+            {
+                let _ = tokio::task::block_in_place(|| fuse::share(&mounted.dir));
+            }
+
             mounted.device = live.device.to_string();
             let below = Remembered::find(&mounted.fs, &mounted.dir, Vec::new());
             mounted.below = below
@@ -405,6 +430,12 @@ impl Mounts {
     }
 }
 
+/// The mounts that each process sees. The first process of a namespace may have another root.
+fn all_tables() -> impl Iterator<Item = Vec<Mounted>> {
+    let processes = linux::procfs::processes().into_iter().flatten();
+    processes.filter_map(|pid| linux::mounts::of(pid).ok())
+}
+
 /// Whether a mount is one of several that `mount` has made of its connection.
 pub fn is_one_of_several(state_dir: &Path, mount: &Mounted) -> bool {
     let record = Record::read(&file(state_dir)).unwrap_or_default();
@@ -413,18 +444,16 @@ pub fn is_one_of_several(state_dir: &Path, mount: &Mounted) -> bool {
         return false;
     }
 
-    let namespaces = binds::namespaces();
     let mut all = record.mounts;
     all.extend(record.further.into_iter().map(|own| own.mounted));
-    all.retain(|own| own.is(mount) && own.is_in_any(&namespaces));
+    all.retain(|own| own.is(mount) && all_tables().any(|table| own.find_in(&table).is_some()));
     all.len() > 1 && all.iter().any(|own| own.dir == mount.dir)
 }
 
 /// A mount of a device that lacks a flag `ro` of its own, in any namespace. Only its superblock can
 /// keep it read-only.
 pub fn unprotected(device: Device) -> Option<Mounted> {
-    let namespaces = binds::namespaces().into_iter();
-    namespaces
-        .flat_map(|namespace| namespace.mounts)
+    all_tables()
+        .flatten()
         .find(|mount| mount.device == device && mount.has("rw"))
 }

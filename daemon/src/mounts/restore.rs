@@ -295,6 +295,10 @@ impl Mounts {
             if dead.shared.is_some() {
                 let _ = tokio::task::block_in_place(|| fuse::share(&mounted.dir));
             }
+            // Other mounts of the superblock may be writable.
+            if dead.is_read_only_alone() {
+                let _ = tokio::task::block_in_place(|| fuse::allow_writes(&mounted.dir));
+            }
             self.rebind_with_further(&mounted, dead.device, binds).await;
             self.state.lock().dead.push((dead, Vec::new()));
             tokio::task::block_in_place(|| self.look_at_binds());

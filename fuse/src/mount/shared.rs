@@ -104,10 +104,7 @@ impl SharedMount {
 
     /// Makes the superblock writable. Each mount keeps its own flag `ro`.
     pub fn allow_writes(&self) -> io::Result<()> {
-        let how = FsPickFlags::FSPICK_EMPTY_PATH | FsPickFlags::FSPICK_CLOEXEC;
-        let superblock = fspick(&self.0, "", how)?;
-        fsconfig_set_flag(&superblock, "rw")?;
-        Ok(fsconfig_reconfigure(&superblock)?)
+        allow_writes_at(&self.0, Path::new(""))
     }
 
     /// Puts the file system's root on a directory, in the caller's mount namespace. `child` is its
@@ -129,4 +126,16 @@ pub fn remount_alone(directory: &Path, options: &MountOptions) -> io::Result<()>
     let mut options = options.clone();
     options.flags.insert(MsFlags::MS_BIND);
     super::remount(directory, &options)
+}
+
+/// Like [`SharedMount::allow_writes`], for the mount on a directory.
+pub fn allow_writes(directory: &Path) -> io::Result<()> {
+    allow_writes_at(rustix::fs::CWD, directory)
+}
+
+fn allow_writes_at(dir: impl AsFd, path: &Path) -> io::Result<()> {
+    let how = FsPickFlags::FSPICK_EMPTY_PATH | FsPickFlags::FSPICK_CLOEXEC;
+    let superblock = fspick(dir, path, how)?;
+    fsconfig_set_flag(&superblock, "rw")?;
+    Ok(fsconfig_reconfigure(&superblock)?)
 }

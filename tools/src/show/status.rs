@@ -445,7 +445,7 @@ fn mount_lines(status: &Status) -> Vec<String> {
     for mount in &status.mounts {
         lines.push(format!("mounted here: {} on {}", mount.fs, mount.dir));
         if mount.is_outdated {
-            let advice = "unmount it and mount it again to get all features";
+            let advice = "unmount all its mounts, and mount it again to get all features";
             lines.push(format!("  an older version has made this mount: {advice}"));
         }
         for dir in &mount.hides_files_in {

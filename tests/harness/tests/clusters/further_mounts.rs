@@ -43,7 +43,7 @@ fn mounts_share_without_a_loop_device() {
 }
 
 #[test]
-#[ignore = "long: starts the daemon eleven times"]
+#[ignore = "long: starts the daemon twelve times"]
 fn either_mount_outlives_the_other() {
     run(1, "outlive_daemons");
 }

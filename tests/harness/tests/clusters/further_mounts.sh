@@ -50,11 +50,15 @@ keep_options() {
         fails touch a/file; touch b/file; sync b/file
     }
     hold
+    mount --make-shared b
     dev kill 1; on 1 start
     hold
+    soon says shared findmnt -o PROPAGATION --mountpoint b
 
     on 1 mount dev a -o remount,rw; share a b
     on 1 mount dev b -o remount,ro; fails touch b/file; touch a/file
+    mount --bind a/app n1; umount a
+    on 1 mount dev b -o remount,ro,noexec; touch n1/file
 }
 
 join_a_container() {
@@ -105,6 +109,12 @@ outlive_daemons() {
 
     mount --bind a n1; umount -cif "$PWD/n1"
     soon cat a/file b/file; soon lists a b; share a b
+
+    # No path leads to the first mount.
+    umount a b; mkdir a/deep; on 1 mount dev a/deep; on 1 mount dev b
+    mount -t tmpfs none a; trap 'umount a' EXIT
+    dev kill 1; on 1 start
+    soon cat b/file
 }
 
 mount_a_volume() {

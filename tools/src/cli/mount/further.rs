@@ -154,7 +154,7 @@ pub(super) fn remount_read_only(
     let Ok(Some(mount)) = in_namespace(namespace, || mounted_at(&mount_point(dir)?)) else {
         return Ok(false);
     };
-    if !further::is_one_of_several(&settings.state_dir, &mount) {
+    if !mount.is_read_only_alone() && !further::is_one_of_several(&settings.state_dir, &mount) {
         return Ok(false);
     }
 
