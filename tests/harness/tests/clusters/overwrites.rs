@@ -103,8 +103,9 @@ head -c 100000 stream | refused 'cut off' pulsar receive copy --in-place; echo w
 declined '+ /new' 'pulsar replicate promote copy'; declined '+ /new' 'pulsar receive copy --drop'
 pulsar receive copy --drop; echo work >copy/next; declined '+ /next' 'pulsar receive copy --force <stream'
 
+pulsar replicate demote copy --yes; pulsar replicate promote copy --yes
 pulsar volume create copy:db; pulsar docker enable
-curl --noproxy '*' -fsS --unix-socket state/n1/volumes/docker.sock -d '{"Name":"copy:db","ID":"c"}' http://localhost/VolumeDriver.Mount
+curl --noproxy '*' -fsS --unix-socket state/n1/volumes/docker.sock -d '{"Name":"db","ID":"c"}' http://localhost/VolumeDriver.Mount
 declined 'db on n1' 'pulsar receive copy --force <stream'
 "#;
 
