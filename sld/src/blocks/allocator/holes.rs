@@ -68,10 +68,12 @@ impl Allocator {
         (len == blocks).then_some(at)
     }
 
-    /// Whether any region of this node has a hole of so many blocks for a large file.
+    /// Whether any region of this node has a hole of so many blocks for a large file. The longest
+    /// holes count only in the homes. Elsewhere a reader alternates between the copies, and seeks.
     pub fn has_hole(&self, blocks: u32) -> bool {
+        let counts = |id: &RegionId| blocks < HOLE_BLOCKS[0] || !self.streams.is_remote(id.0);
         let mut regions = self.regions.iter();
-        regions.any(|(id, region)| self.hole_in(*id, region, blocks).is_some())
+        regions.any(|(id, region)| counts(id) && self.hole_in(*id, region, blocks).is_some())
     }
 
     /// Whether this allocation would put a long file into a hole of less than `blocks` blocks.

@@ -101,6 +101,11 @@ impl Streams {
         !self.slow.is_empty()
     }
 
+    /// Whether streams have homes, and this mirror is none of them.
+    pub(super) fn is_remote(&self, mirror: MirrorId) -> bool {
+        !self.homes.is_empty() && !self.homes.contains_key(&mirror)
+    }
+
     /// Whether a stream keeps its mirror even at the end of a hole or a region.
     fn stays(&self, stream: &Stream) -> bool {
         self.slow.contains(&stream.end.mirror) && stream.stride < SLOW_STRIDE

@@ -510,6 +510,19 @@ fn slow_disks_prefer_longer_holes() {
 }
 
 #[test]
+fn the_longest_holes_count_only_at_home() {
+    let mut allocator = Allocator::default();
+    let load = allocator.leased(REGION, Use::Data, &[]);
+    assert!(allocator.loaded(REGION, load, REGION_BLOCKS, &[!0; WORDS]));
+    for home in [REGION.0, MirrorId(2)] {
+        let peers = Peers::from_iter([cluster::NodeId(2)]);
+        allocator.set_peers([(home, peers)].into_iter().collect());
+        assert_eq!(allocator.has_hole(HOLE_BLOCKS[0]), home == REGION.0);
+        assert!(allocator.has_hole(HOLE_BLOCKS[1]));
+    }
+}
+
+#[test]
 fn runs_cross_the_words_of_a_bitmap() {
     let free = [!0 << 60, !0, 0b1011, !0];
     assert!(has_run(&free, 70) && !has_run(&free, 71));
