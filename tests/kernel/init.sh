@@ -35,6 +35,8 @@ check() {
     timeout -s KILL 1 stat $dir/n1/inner >/dev/null && return 1
     pulsar dev resume 2 --dir $dir >/dev/null && umount $dir/n1/inner || return 1
     echo "a killed look-up: good"
+    mkdir $dir/further && pulsar --config $dir/state/n1/pulsar.toml mount dev $dir/further -o ro >/dev/null || return 1
+    [ $dir/further/file -ef $dir/n1/file ] || return 1
     # Each kernel needs its own way to attach a mount, and to replace a dead one.
     for end in stop kill; do
         pulsar dev $end 1 --dir $dir >/dev/null && pulsar dev start 1 --dir $dir >/dev/null || return 1
@@ -42,6 +44,8 @@ check() {
     grep $dir/n1 /proc/self/mountinfo
     [ "$(cat $dir/n1/file)" = hello ] && [ "$(stat -c %i $dir/n1)" = 1 ] || return 1
     echo "stop and start: good"
+    [ $dir/further/file -ef $dir/n1/file ] && ! touch $dir/further/file 2>/dev/null && umount $dir/further || return 1
+    echo "a further mount: good"
     # A boot takes long, so one program's failure does not keep the others from running.
     failed=0
     while read -r command; do
