@@ -148,6 +148,19 @@ impl State {
 impl Mounts {
     /// Joins a new descriptor of /dev/fuse to a connection of a file system, if there is one.
     pub(crate) async fn share(&self, fs: &str, fuse: OwnedFd) -> Outcome<Answer> {
+        // A `sync` that waits for a majority locks the superblock. No signal would end the helper's
+        // wait for that lock.
+        let is_served = || {
+            self.state
+                .lock()
+                .live
+                .values()
+                .any(|(first, _)| first.fs == fs)
+        };
+        while !self.node.cluster().lease_valid() && is_served() {
+            tokio::time::sleep(LOOK).await;
+        }
+
         self.until_restored(fs).await;
         self.follow_unmounts();
         let mut live = Vec::from_iter(self.state.lock().live.clone());

@@ -53,3 +53,9 @@ fn either_mount_outlives_the_other() {
 fn a_mount_by_hand_uses_its_volume() {
     run(2, "mount_a_volume");
 }
+
+#[test]
+#[ignore = "long: waits for the end of a lease"]
+fn a_further_mount_says_why_it_waits() {
+    run(3, "wait_for_a_majority");
+}

@@ -117,6 +117,15 @@ outlive_daemons() {
     soon cat b/file
 }
 
+wait_for_a_majority() {
+    dev kill 2 3
+    soon says majority on 1 status -x
+    "$PULSAR" --config state/n1/pulsar.toml mount dev a >said &
+    soon grep -q majority said
+    kill $!; fails wait $!
+    fails grep " $PWD/a " /proc/self/mountinfo
+}
+
 mount_a_volume() {
     on 1 volume create db; on 1 snapshot create pulsar.volumes@before
     on 2 mount pulsar.volumes:/volumes/db/data a; echo new >a/file
