@@ -799,6 +799,10 @@ pub(crate) mod tests {
             orders.unwrap().members[0].permission,
             RunPermission::Wait(Reason::CannotStart("n2 runs its unit".into()))
         );
+
+        world.offers.get_mut(&NodeId(1)).unwrap().means.has_systemd = true;
+        let (_, reason) = world.state_of(&world.catalog.services[0]);
+        assert_eq!(reason.to_string(), "cannot start: n2 runs its unit");
     }
 
     #[test]

@@ -202,8 +202,17 @@ impl World {
             }
             (_, Some(failure), _) => (ServiceState::Failing, failure),
             (Some(member), ..) => (member.state, member.reason.clone()),
-            (None, ..) => (ServiceState::Waiting, Reason::NoOwner),
+            (None, ..) => (ServiceState::Waiting, self.reason_without_owner(service)),
         }
+    }
+
+    /// A command gives up on a stray unit within a second, which can be before an owner reports it.
+    fn reason_without_owner(&self, service: &Service) -> Reason {
+        let Some(node) = self.stray_node(service) else {
+            return Reason::NoOwner;
+        };
+        let name = node_name(&self.config, node);
+        Reason::CannotStart(format!("{name} runs its unit"))
     }
 
     pub(crate) fn lacks_standby(&self, service: &Service) -> Option<Problem> {
