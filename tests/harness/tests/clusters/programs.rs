@@ -9,7 +9,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-const LONG: Duration = Duration::from_secs(300);
+/// Ends a script that hangs. The tests of Redis take five minutes beside other checks.
+const LONG: Duration = Duration::from_secs(900);
 
 #[track_caller]
 fn script(name: &str, env: &[(&str, &str)]) {
