@@ -170,7 +170,7 @@ impl Mounts {
             return Ok(Answer::done(""));
         }
 
-        // Of several connections, programs most likely write through the last in this order.
+        // Programs most likely use a visible, writable mount, so its connection sorts last.
         let table = own_table()?;
         live.sort_by_key(|(_, (first, _))| first.find_in(&table).map(|there| !there.has("ro")));
 

@@ -21,7 +21,7 @@ pub(crate) enum Baseline {
     Fresh,
     /// After a loss, another node can give the same version to other data. The time differs then.
     Data { version: u64, mtime: Time },
-    /// What the previous daemon has noted.
+    /// The previous daemon has noted this version and this time of the last change.
     Inherited { version: u64, changed: (i64, u32) },
 }
 

@@ -14,7 +14,7 @@ use fuser::FileHandle;
 /// that misses can send its data twice.
 const ASKS_AFTER_MISS: u8 = 64;
 
-/// What the daemon must do about a write that may carry `RWF_APPEND`.
+/// The check that the daemon makes for a write that may carry `RWF_APPEND`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AppendCheck {
     /// Nothing, because the write does not begin at the cached size.
