@@ -653,6 +653,11 @@ pub trait Disk: StoredBlocks + LossReports + Any {
         false
     }
 
+    /// Whether an absent node may still return with changes. [`Purpose::Upkeep`] waits for that.
+    fn expects_return(&self) -> bool {
+        false
+    }
+
     /// How often other nodes have wanted tokens back that this node had prefetched.
     fn contention(&self) -> u64 {
         0

@@ -14,6 +14,7 @@
 //! - The new access time is that of the read. It is set only if the inode is still as the read
 //!   found it. Otherwise it could hide a time that a program has set since, or belong to no read at
 //!   all.
+//! - A read from before another node's absence costs that node none of its unwritten changes.
 //!
 //! The number of remembered reads is bounded, and they are lost when the node stops. So an access
 //! time can be missing, but is never wrong.
@@ -30,11 +31,12 @@ use crate::store::inode::{Ino, Inode};
 use crate::store::transaction::Source;
 use cluster::BoxFuture;
 use parking_lot::Mutex;
-use sld::Mode;
+use sld::{Mode, Purpose};
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::task::Poll;
+use std::time::Duration;
 
 /// Age at which an access time is replaced in any case.
 const OLD_SECONDS: i64 = 24 * 3600;
@@ -46,6 +48,8 @@ const BATCH_MAX: usize = 16;
 const WATCHED_MAX: usize = 16;
 /// A file is short-lived if its name has led to another file within this time.
 const SHORT_LIFE_NS: u64 = 1_000_000_000;
+/// How often a wait for a token checks whether a node has become absent.
+const ABSENCE_POLL: Duration = Duration::from_millis(500);
 
 /// When reads change access times.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -159,6 +163,8 @@ pub(crate) struct Access {
     ctime: Time,
     /// The access time that the read makes due.
     due: Time,
+    /// Whether a node was absent at the read. The read itself has then used the file.
+    is_during_absence: bool,
 }
 
 impl Access {
@@ -245,6 +251,7 @@ impl FileSystem {
             mtime,
             ctime,
             due,
+            is_during_absence: self.disk().expects_return(),
         })
     }
 
@@ -295,7 +302,7 @@ impl FileSystem {
                 let Some((ino, access)) = self.accesses.pending.lock().pop_first() else {
                     break;
                 };
-                match self.set_due(access).await {
+                match self.set_or_give_way(access).await {
                     Ok(true) => changed.push(ino),
                     Ok(false) | Err(FsError::Stale) => {}
                     Err(error) => tracing::debug!(%ino, %error, "cannot update an access time"),
@@ -303,6 +310,27 @@ impl FileSystem {
             }
             changed
         })
+    }
+
+    /// Sets the time of a remembered read, unless a node has become absent since. That node may
+    /// have changed the file after the read, and would lose the change to this use.
+    async fn set_or_give_way(&self, access: Access) -> Result<bool> {
+        if access.is_during_absence {
+            return self.set_due(access).await;
+        }
+
+        let upkeep = self.for_purpose(Purpose::Upkeep);
+        let mut setting = pin!(upkeep.set_due(access));
+        while !self.disk().expects_return() {
+            if let Ok(result) = tokio::time::timeout(ABSENCE_POLL, setting.as_mut()).await {
+                return result;
+            }
+        }
+
+        // The other reads go too, because the absence can last longer than upkeep waits.
+        let mut pending = self.accesses.pending.lock();
+        pending.retain(|_, read| read.is_during_absence);
+        Ok(false)
     }
 
     async fn set_due(&self, access: Access) -> Result<bool> {

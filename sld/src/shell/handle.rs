@@ -5,6 +5,7 @@ use super::disk::PulsarDisk;
 use super::driver::AGE_TICK;
 use super::node::{LEASE_POLL, TokenState};
 use super::search::Wanted;
+use crate::absence::Courtesy;
 use crate::api::{
     Block, CommitMark, Disk, DiskError, EarlyData, EarlyLockout, Extent, FlushTarget, InWindow,
     LossReports, Mode, ObjectId, Operation, Purpose, StoredBlocks, TokenSet, Upcalls, Usage, Use,
@@ -171,6 +172,10 @@ impl Disk for PulsarDisk {
         self.shared
             .node
             .step(|t, now, step| t.with(now, step, |h, out| h.ask_ahead(wants, out)));
+    }
+
+    fn expects_return(&self) -> bool {
+        self.shared.node.courtesy(Courtesy::is_due)
     }
 
     fn contention(&self) -> u64 {

@@ -6,6 +6,7 @@ use harness::cluster::{Options, RealCluster, clock, sh, within};
 use harness::locker::{Worker, ok};
 use harness::sys::{self};
 use nix::libc;
+use nix::sys::signal::{Signal, kill};
 use oracle::op::{errno, pattern};
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Write};
@@ -157,6 +158,47 @@ fn a_frozen_node_serves_nothing_stale() {
         file.write_all_at(b"back", 0).expect("the write succeeds");
     });
     assert_eq!(sh(&cluster.mount(3), "cat file"), "backcontents");
+}
+
+/// The reader sets 32 access times a second, so many are still due when the writer freezes.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn earlier_reads_cost_absent_nodes_nothing() {
+    let cluster = RealCluster::up(&Options::default());
+    cluster.wait_healthy();
+    let writer = daemon(&cluster, 1);
+    let names = Vec::from_iter((0..100).map(|number| format!("file{number}")));
+    let mut files = Vec::new();
+    for name in &names {
+        let path = cluster.mount(1).join(name);
+        write_synced(&path, b"old");
+        let file = OpenOptions::new().write(true).open(path);
+        files.push(file.expect("open succeeds"));
+    }
+
+    // The write-behind after the closes must not take the later changes along.
+    std::thread::sleep(Duration::from_secs(2));
+
+    // A third node shares the tokens, so that the reader sets no time at once.
+    sh(&cluster.mount(3), "stat file*");
+    sh(&cluster.mount(2), "cat file*");
+    for file in &files {
+        file.write_all_at(b"new", 0).expect("the write succeeds");
+    }
+
+    // No command can start meanwhile, because it would close its copies of the descriptors.
+    kill(writer, Signal::SIGSTOP).expect("the daemon runs");
+    std::thread::sleep(Duration::from_secs(10));
+    kill(writer, Signal::SIGCONT).expect("the daemon runs");
+    within(LONG, "syncing on the node that thawed", move || {
+        for file in files {
+            file.sync_all().expect("the node has kept its change");
+        }
+    });
+    assert_eq!(
+        sh(&cluster.mount(3), "cat file*"),
+        "new".repeat(names.len())
+    );
 }
 
 /// Reads a file on n1, and overwrites it on n2, which loses a path and crashes during its flush.
