@@ -267,11 +267,12 @@ pub fn enlargement(config: &Config, fs: FsId, blocks: Option<u64>) -> Result<Com
 }
 
 fn nothing_fits(config: &Config, copies: u8) -> String {
-    format!(
-        "too little free space: {copies} copies of at least {} MiB do not fit{}",
-        REGION / 256,
-        config.zeroing_advice()
-    )
+    let least = REGION / 256;
+    let mut advice = config.zeroing_advice();
+    if advice.is_empty() {
+        advice = "; add disks, or take empty space back with 'pulsar fs trim NAME'".into();
+    }
+    format!("too little free space: {copies} copies of at least {least} MiB do not fit{advice}")
 }
 
 impl Draft {

@@ -321,6 +321,15 @@ fn reservations_are_exact() {
 }
 
 #[test]
+fn a_full_pool_names_the_remedy() {
+    let mut config = cluster(&[16; 2], Level::OWN);
+    create(&mut config, Sizing::Reserved(Some(16 * REGION)), None).unwrap();
+
+    let refusal = enlargement(&config, FS, None).unwrap_err();
+    assert!(refusal.contains("add disks"), "{refusal}");
+}
+
+#[test]
 fn promises_hold_while_nodes_are_down() {
     let cases: [(&[u64], &[u32]); 4] = [
         (&[LARGE; 3], &[3]),
