@@ -6,7 +6,7 @@ set -Eeuo pipefail
 trap 'echo "line $LINENO failed: $BASH_COMMAND" >&2' ERR
 program=$(realpath "$1") kills=${2:-50} seed=${3:-$$}
 RANDOM=$seed
-work=$(mktemp -d /var/tmp/pulsar-streams.XXXXXX)
+work=$(mktemp -d "${PULSAR_TEST_DIR:-/var/tmp}/pulsar-streams.XXXXXX")
 cd "$work"
 
 dev() { "$program" dev --dir "$work/$1" "${@:2}" >/dev/null; }
