@@ -148,7 +148,7 @@ impl Wrapped {
                 let next = views.borrow_and_update().clone();
                 sender.send_replace(lie(bug, &next));
                 let Some(inner) = weak.upgrade() else { return };
-                for command in too_soon(bug, inner.local(), &next.config) {
+                for command in too_soon(bug, inner.local(), &next) {
                     let inner = Arc::clone(&inner);
                     tokio::spawn(async move { inner.propose(command).await });
                 }
@@ -203,10 +203,12 @@ fn lie(bug: Planted, view: &View) -> Arc<View> {
 }
 
 /// Returns reports that the node must not send yet.
-fn too_soon(bug: Planted, me: NodeId, config: &Config) -> Vec<Command> {
+fn too_soon(bug: Planted, me: NodeId, view: &View) -> Vec<Command> {
+    let config: &Config = &view.config;
     let mine = |disk: DiskId| config.node_of(disk) == Some(me);
     match bug {
-        Planted::UnclearedAreas => {
+        // Like the product, this waits for the recovery, which would order the clearing again.
+        Planted::UnclearedAreas if view.recovered >= Layer::Mirror => {
             let disks = config.disks.iter().filter(|(id, _)| mine(**id));
             disks
                 .flat_map(|(id, disk)| {
