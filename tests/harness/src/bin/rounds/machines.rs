@@ -5,8 +5,9 @@ use std::path::PathBuf;
 
 const SSD: &str = "ssd.img";
 const FRONTS: &str = "fronts.img";
-/// Each of the two files is sparse.
-const SSD_SIZE: &str = "1G";
+/// The file systems without a class use the SSDs too, and the structures must fit beside them.
+const SSD_SIZE: &str = "2G";
+const FRONTS_SIZE: &str = "1G";
 
 fn pulsar(cluster: &RealCluster, node: usize, args: &[&str]) -> Result<(), String> {
     let output = cluster.pulsar(node, args).map_err(|e| e.to_string())?;
@@ -35,22 +36,25 @@ fn first_disk(cluster: &RealCluster, node: usize) -> Option<String> {
 pub(crate) fn add_flash(cluster: &RealCluster, nodes: &[usize]) -> Result<(), String> {
     for node in nodes.iter().copied() {
         let disk = first_disk(cluster, node).ok_or(format!("n{node} reports no disk"))?;
-        let image = |name| {
+        let image = |name, size| {
             format!(
-                "{}:{SSD_SIZE}",
+                "{}:{size}",
                 cluster.disk(node).with_file_name(name).display()
             )
         };
+        let fronts = image(FRONTS, FRONTS_SIZE);
+        let ssd = image(SSD, SSD_SIZE);
+
         pulsar(cluster, node, &["disk", "set", &disk, "class=hdd"])?;
         pulsar(
             cluster,
             node,
-            &["disk", "front", &disk, &image(FRONTS), "--sparse"],
+            &["disk", "front", &disk, &fronts, "--sparse"],
         )?;
         pulsar(
             cluster,
             node,
-            &["disk", "add", &image(SSD), "--sparse", "--class", "ssd"],
+            &["disk", "add", &ssd, "--sparse", "--class", "ssd"],
         )?;
     }
     pulsar(cluster, 1, &["fs", "set", "dev", "class=hdd"])?;
