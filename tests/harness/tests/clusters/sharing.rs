@@ -102,7 +102,7 @@ fn all_nodes_see_the_same_trees() {
 }
 
 #[test]
-#[ignore = "long: takes most of a minute"]
+#[ignore = "long: alone, because its build must end within the time of a command"]
 fn one_node_builds_while_another_searches() {
     let cluster = RealCluster::up(&Options::default());
     make_crate(&cluster.mount(1).join("app"));
