@@ -188,7 +188,7 @@ impl Rounds {
             _ if args.soak => (
                 Kind::value_variants(),
                 small * LARGE_PAUSES,
-                if args.mib <= 96 { "2600M" } else { "32G" },
+                if args.mib <= 96 { "3500M" } else { "32G" },
             ),
             kinds @ [Kind::Small] => (kinds, small, "1G"),
             kinds => (kinds, small, "8G"),
