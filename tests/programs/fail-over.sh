@@ -13,6 +13,7 @@ ask() { dev exec "$1" -- psql -XqtA -c "$2"; }
 field() { dev on "$1" ha status db --json | sed -n "s/^ *\"$2\": \"\?n\?\([^\",]*\).*/\1/p"; }
 soon() { for _ in $(seq 900); do "$@" >/dev/null 2>&1 && return; sleep 0.1; done; "$@"; }
 runs_after() { [ "$(field "$1" term)" -gt "$2" ] && [ "$(field "$1" state)" = running ]; }
+has_more_rows() { [ "$(ask "$1" 'select count(*) from pgbench_history')" -gt "$2" ]; }
 is_whole() { dev on 1 losses ack && dev on 1 status -x; }
 cd /
 chmod 755 "$cluster"
@@ -49,6 +50,7 @@ for round in $(seq "${ROUNDS:-1}"); do
         owner=$(field 1 node) term=$(field 1 term)
         client=$((owner % 3 + 1))
         dev exec $client -- pgbench -c $clients -T 600 -n >"$cluster/state/bench" 2>&1 &
+        soon has_more_rows $client $((total + clients))
         sleep 1.$((RANDOM % 10))
         dev "${fault%:*}" "$owner" >/dev/null
         soon runs_after $client "$term"
