@@ -14,7 +14,7 @@
 //! - The new access time is that of the read. It is set only if the inode is still as the read
 //!   found it. Otherwise it could hide a time that a program has set since, or belong to no read at
 //!   all.
-//! - A read from before another node's absence costs that node none of its unwritten changes.
+//! - A read while all nodes are present costs no node its unwritten changes in a later absence.
 //!
 //! The number of remembered reads is bounded, and they are lost when the node stops. So an access
 //! time can be missing, but is never wrong.
