@@ -133,7 +133,9 @@ fn a_balance_fills_all_disks() {
 #[test]
 #[ignore = "long: takes much processor time"]
 fn costs_grow_no_faster_than_jobs() {
-    rotating("growth --files 100000");
+    // A search for changes reads the tags of each changed region. These files fill only seven
+    // regions, so changes all over them would cost as much as a search of the whole tree.
+    rotating("growth --files 100000 --same-changes");
 }
 
 #[test]

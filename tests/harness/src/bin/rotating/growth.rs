@@ -89,7 +89,7 @@ const JOBS: [(&str, &str, f64); 5] = [
     ),
 ];
 
-pub(crate) fn files(report: &mut Report, files: u64) -> io::Result<()> {
+pub(crate) fn files(report: &mut Report, files: u64, same_changes: bool) -> io::Result<()> {
     let site = Site::up(DISK_SIZE)?;
     // The collector's own start would count as part of a long job.
     for config in NODES.map(|node| site.cluster.config(node)) {
@@ -97,8 +97,10 @@ pub(crate) fn files(report: &mut Report, files: u64) -> io::Result<()> {
         fs::write(&config, format!("gc_after_s = 0\n{settings}"))?;
     }
 
-    let small = grow_and_measure(&site, report, 0..files / 10)?;
-    let large = grow_and_measure(&site, report, files / 10..files)?;
+    let tenth = files / 10;
+    let changed_among = if same_changes { tenth } else { files };
+    let small = grow_and_measure(&site, report, 0..tenth, tenth)?;
+    let large = grow_and_measure(&site, report, tenth..files, changed_among)?;
     for ((name, _, factor_max), (small, large)) in JOBS.iter().zip(small.iter().zip(large)) {
         let bytes = ratio(large.bytes_read, small.bytes_read);
         let time = large.booked().div_duration_f64(small.booked());
@@ -126,6 +128,7 @@ fn grow_and_measure(
     site: &Site,
     report: &mut Report,
     added: Range<u64>,
+    changed_among: u64,
 ) -> io::Result<Vec<Counts>> {
     let files = added.end;
     let path = |file: u64| directory_of(site, file).join(file.to_string());
@@ -146,7 +149,10 @@ fn grow_and_measure(
 
     site.on(1, "snapshot create dev@old")?;
     for step in 0..CHANGED_FILES {
-        fs::write(path(step * files / CHANGED_FILES), files.to_string())?;
+        fs::write(
+            path(step * changed_among / CHANGED_FILES),
+            files.to_string(),
+        )?;
     }
     site.on(1, "snapshot create dev@new")?;
 

@@ -34,6 +34,9 @@ enum Args {
         /// The larger number of files. Each takes 9 KB of this machine's disk
         #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(10_000..))]
         files: u64,
+        /// Change the same files at both sizes, instead of files all over each tree
+        #[arg(long)]
+        same_changes: bool,
     },
     /// Run a program, and delay its calls on an image as a rotating disk would
     Run {
@@ -141,7 +144,10 @@ fn run(args: Args, report: &mut Report) -> io::Result<()> {
                 job.measure(report, effort)?;
             }
         }
-        Args::Growth { files } => growth::files(report, files)?,
+        Args::Growth {
+            files,
+            same_changes,
+        } => growth::files(report, files, same_changes)?,
         Args::Run {
             image,
             program,
