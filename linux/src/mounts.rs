@@ -22,6 +22,9 @@ pub struct Mounted {
     pub device: Device,
     /// The directory of its file system that it shows.
     pub root: PathBuf,
+    /// Whether the kernel has dropped that name. A failed look-up does that too, so the directory
+    /// may still exist.
+    pub is_root_unlinked: bool,
     /// The directory on which it is mounted.
     pub dir: PathBuf,
     /// The file system type, such as `fuse.pulsarfs`.
@@ -43,9 +46,11 @@ impl Mounted {
         let mut text = || str::from_utf8(words.next()?).ok();
         let ids = (text()?.parse().ok()?, text()?.parse().ok()?);
         let device = Device::parse(text()?)?;
-        let mut path = || Some(PathBuf::from(OsString::from_vec(unescape(words.next()?))));
-        let root = path()?;
-        let dir = path()?;
+        let path = |word| PathBuf::from(OsString::from_vec(unescape(word)));
+        let shown_root = words.next()?;
+        let unlinked_root = shown_root.strip_suffix(b"//deleted");
+        let root = path(unlinked_root.unwrap_or(shown_root));
+        let dir = path(words.next()?);
         let mut words = words.map(|word| String::from_utf8_lossy(&unescape(word)).into_owned());
         let own = words.next()?;
         let tags: Vec<_> = words.by_ref().take_while(|word| word != "-").collect();
@@ -76,6 +81,7 @@ impl Mounted {
             ids,
             device,
             root,
+            is_root_unlinked: unlinked_root.is_some(),
             dir,
             fs_type,
             source,
@@ -201,6 +207,17 @@ mod tests {
             "data"
         );
         assert!(Mounted::parse(b"").is_none());
+    }
+
+    #[test]
+    fn an_unlinked_root_keeps_its_path() {
+        let unlinked = Mounted::parse(b"2 1 0:9 /app//deleted /m rw - t s rw").unwrap();
+        assert_eq!(unlinked.root, Path::new("/app"));
+        assert!(unlinked.is_root_unlinked);
+
+        let named = Mounted::parse(b"2 1 0:9 /app/deleted /m rw - t s rw").unwrap();
+        assert_eq!(named.root, Path::new("/app/deleted"));
+        assert!(!named.is_root_unlinked);
     }
 
     #[test]

@@ -353,6 +353,7 @@ impl Volumes {
         let there = Vec::from_iter(mounts::on(&table()?, &record.bind.target).cloned());
         if there
             .iter()
+            .filter(|there| !there.is_root_unlinked)
             .any(|there| there.device == record.device() && there.root == record.root)
         {
             return Ok(false);

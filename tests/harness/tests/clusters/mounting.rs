@@ -573,7 +573,11 @@ fn a_forced_unmount_spares_other_mounts() {
     );
     sh(dir, &line);
 
-    sh(dir, "umount -icf second; rmdir second");
+    // The failed look-up of `mkdir` makes the kernel show the source of `plain` as deleted.
+    sh(
+        dir,
+        "stat n1; umount -icf second; ! mkdir n1/app; rmdir second",
+    );
     let is_back = |file| fs::read(dir.join(file)).is_ok_and(|found| found == b"kept\nmore\n");
     for file in ["n1/app/file", "plain/file", "app/file"] {
         soon(file, || is_back(file));
