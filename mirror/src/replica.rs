@@ -483,6 +483,10 @@ impl DiskCore {
         std::mem::take(&mut self.tags_lost)
     }
 
+    pub(crate) fn cached_tag_bytes(&self) -> u64 {
+        (self.tags.len() * BLOCK_SIZE) as u64
+    }
+
     /// Drops the least recently used clean tag blocks beyond the limit.
     pub(crate) fn evict_tags(&mut self) {
         let mut tries = self.tags.len();

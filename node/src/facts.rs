@@ -230,6 +230,7 @@ impl Node {
             mounts,
             uptime_s,
             now_s,
+            cached_tag_bytes: self.mirror.cached_tag_bytes(),
             ..Facts::default()
         };
 

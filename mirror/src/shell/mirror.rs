@@ -502,6 +502,15 @@ impl Mirror {
         Box::pin(async move { self.server.open_disk(id)?.grow(blocks).await })
     }
 
+    /// The memory that the tag caches of this node's disks use.
+    pub fn cached_tag_bytes(&self) -> u64 {
+        let mut bytes = 0;
+        for (_, disk) in self.server.disks() {
+            bytes += disk.with(|core| core.cached_tag_bytes());
+        }
+        bytes
+    }
+
     /// The devices of the disks that are served here.
     pub fn devices(&self) -> Vec<Arc<dyn BlockDevice>> {
         self.server

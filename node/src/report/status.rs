@@ -66,6 +66,8 @@ pub struct Facts {
     pub dirty_bytes: u64,
     /// Bytes in the block cache of this node.
     pub cached_bytes: u64,
+    /// Bytes in the tag caches of this node's disks.
+    pub cached_tag_bytes: u64,
     /// Mounts served by this daemon.
     pub mounts: Vec<MountInfo>,
     /// Disks named in a node's configuration file that cannot be used: node, disk, reason.
@@ -470,6 +472,9 @@ pub struct Status {
     pub dirty_bytes: u64,
     /// Bytes in the block cache of this node.
     pub cached_bytes: u64,
+    /// Bytes in the tag caches of this node's disks.
+    #[serde(default)]
+    pub cached_tag_bytes: u64,
     /// Mounts served by this daemon.
     pub mounts: Vec<MountInfo>,
     /// Seconds since the daemon started.
@@ -610,6 +615,7 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
         classes: Vec::new(),
         dirty_bytes: facts.dirty_bytes,
         cached_bytes: facts.cached_bytes,
+        cached_tag_bytes: facts.cached_tag_bytes,
         mounts: facts.mounts.clone(),
         uptime_s: facts.uptime_s,
         stalled_s: facts.stalled_s,

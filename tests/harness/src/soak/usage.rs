@@ -10,7 +10,7 @@ use std::time::Duration;
 /// The first line of a file of samples.
 pub const HEADER: &str = "second,node,pid,cpu_s,anon_mib,cache_mib,descriptors,threads,helpers,\
                           helper_anon_mib,helper_descriptors,helper_threads,pool_mib,state_mib,\
-                          logs_mib";
+                          logs_mib,tags_mib";
 /// In a shorter run, the caches and the snapshots still fill during the second half.
 pub const WARM_RUN: Duration = Duration::from_secs(60 * 60);
 /// A frozen daemon does not reply.
@@ -111,6 +111,8 @@ pub struct Sample {
     pub daemon: Processes,
     /// The data in the daemon's block cache.
     pub cache_mib: f64,
+    /// The tag caches of its disks. They grow for as long as data reaches new places.
+    tags_mib: f64,
     helpers: Processes,
     /// The space that all file systems use.
     pool_mib: f64,
@@ -152,6 +154,7 @@ impl Sample {
             pid,
             daemon,
             cache_mib: status["cached_bytes"].as_f64()? / MIB,
+            tags_mib: status["cached_tag_bytes"].as_f64().unwrap_or(0.0) / MIB,
             helpers: Processes::helpers(home),
             pool_mib: used.fold(0.0, |sum, bytes| sum + bytes / MIB),
             state_mib,
@@ -167,6 +170,7 @@ impl Sample {
             pid,
             daemon,
             cache_mib,
+            tags_mib,
             helpers,
             pool_mib,
             state_mib,
@@ -176,7 +180,7 @@ impl Sample {
         let used = |some: &Processes| format!("{},{}", some.descriptors, some.threads);
         format!(
             "{second:.0},n{node},{pid},{:.1},{:.1},{cache_mib:.1},{},{},{:.1},{},{pool_mib:.1},\
-             {state_mib:.2},{logs_mib:.2}",
+             {state_mib:.2},{logs_mib:.2},{tags_mib:.1}",
             daemon.cpu_s,
             daemon.anon_mib,
             used(daemon),
@@ -237,8 +241,8 @@ pub fn trends(samples: &[Sample]) -> Vec<Trend> {
 
     // A cache that fills is no leak. Nor is a cache that empties while the allocator keeps its
     // pages.
-    let memory =
-        warm(|one| one.daemon.anon_mib).zip(warm(|one| one.daemon.anon_mib - one.cache_mib));
+    let beside_caches = warm(|one| one.daemon.anon_mib - one.cache_mib - one.tags_mib);
+    let memory = warm(|one| one.daemon.anon_mib).zip(beside_caches);
 
     // A service takes its helper from node to node. That can look like a growth by two helpers.
     let mut trends = vec![
@@ -312,6 +316,21 @@ mod tests {
             .is_empty()
         );
         assert!(leaks(120, |one, minute| one.cache_mib = 500.0 - minute).is_empty());
+    }
+
+    #[test]
+    fn a_tag_cache_excuses_only_its_size() {
+        let fills = leaks(120, |one, minute| {
+            one.daemon.anon_mib = minute;
+            one.tags_mib = minute;
+        });
+        assert!(fills.is_empty());
+
+        let also_leaks = leaks(120, |one, minute| {
+            one.daemon.anon_mib = 2.0 * minute;
+            one.tags_mib = minute;
+        });
+        assert_eq!(also_leaks, ["the daemon's memory in MiB"]);
     }
 
     #[test]
