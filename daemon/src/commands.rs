@@ -110,7 +110,11 @@ impl Commands {
         self.guard_services(&request).await?;
         Box::pin(self.guard_volumes(&request)).await?;
         match request {
-            Request::Ping | Request::KnowsHiddenRoots => Ok(Answer::done("")),
+            Request::Ping => Ok(Answer::done("")),
+            Request::KnowsHiddenRoots => {
+                self.mounts.follow_unmounts();
+                Ok(Answer::done(""))
+            }
             Request::Status => Ok(Answer::Status(Box::new(self.status().await))),
             Request::Events { since, follow } => {
                 self.events(since, follow, answers).await;

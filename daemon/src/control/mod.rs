@@ -225,7 +225,7 @@ pub enum Request {
         hidden_root: bool,
     },
     /// Check that the daemon knows hidden roots, and the prefix in the source of a mount. Older
-    /// daemons answer with an error.
+    /// daemons answer with an error. A mount follows, so the daemon first cleans up after unmounts.
     KnowsHiddenRoots,
     /// Join the descriptor of /dev/fuse that comes with this request to the connection of an
     /// earlier mount, if there is one.

@@ -425,7 +425,12 @@ fn restore(
             calls.watch("resume the mounts", None, restoring).await;
             restarts.await;
         };
-        tokio::join!(resuming, mounts.replace_fd_keepers(), mounts.follow_binds())
+        tokio::join!(
+            resuming,
+            mounts.replace_fd_keepers(),
+            mounts.follow_binds(),
+            mounts.watch_unmounts()
+        )
     });
     task.abort_handle()
 }

@@ -25,6 +25,8 @@ use std::time::Duration;
 
 /// How often a new mount looks whether the daemon has restored the earlier ones.
 const LOOK: Duration = Duration::from_millis(50);
+/// How long one look for unmounts waits for another, whose path may lead through a hanging mount.
+const TURN_MAX: Duration = Duration::from_secs(1);
 
 /// A further mount in the record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,7 +49,7 @@ impl Remembered {
         self.fs == other.fs && self.device == other.device && Device::parse(&self.device).is_some()
     }
 
-    fn find_in<'a>(&self, table: &'a [Mounted]) -> Option<&'a Mounted> {
+    pub(super) fn find_in<'a>(&self, table: &'a [Mounted]) -> Option<&'a Mounted> {
         table
             .iter()
             .find(|there| there.dir == self.dir && self.is(there))
@@ -66,12 +68,12 @@ impl Remembered {
 
 /// The mounts of this namespace. A table that changes during a look can hide a mount, so this joins
 /// two looks.
-fn own_table() -> Outcome<Vec<Mounted>> {
+pub(super) fn own_table() -> Outcome<Vec<Mounted>> {
     Ok([table::mounted()?, table::mounted()?].concat())
 }
 
 /// Whether another mount lies on this one, or on a directory above it.
-fn is_hidden(mount: &Mounted, all: &[Mounted]) -> bool {
+pub(super) fn is_hidden(mount: &Mounted, all: &[Mounted]) -> bool {
     let mut below = mount;
     for _ in all {
         let covers = |other: &Mounted| {
@@ -300,6 +302,15 @@ impl Mounts {
     /// Forgets the mounts of this namespace that users have unmounted. The kernel reports only the
     /// end of a connection's last mount.
     pub(crate) fn follow_unmounts(&self) {
+        // The mount helper expects a free directory, also if another thread has begun to free it.
+        let turn = self.following.try_lock_for(TURN_MAX);
+        self.forget_unmounted();
+        if turn.is_some() {
+            self.remove_uncovered();
+        }
+    }
+
+    fn forget_unmounted(&self) {
         let mut state = self.state.lock();
         if state.further.is_empty() {
             return;
@@ -357,6 +368,8 @@ impl Mounts {
     /// Chooses the mount through which the daemon continues or replaces a connection. A user may
     /// have unmounted or hidden the first one meanwhile.
     pub(super) fn choose_first(&self, first: Remembered) -> Remembered {
+        self.remove_uncovered_by(&first);
+
         let mut state = self.state.lock();
         if state.further.is_empty() {
             return first;

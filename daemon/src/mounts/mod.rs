@@ -33,6 +33,7 @@ pub mod state_files;
 mod stop;
 pub mod table;
 pub(crate) mod twice;
+mod uncovered;
 pub mod utab;
 mod volume_paths;
 mod writable;
@@ -71,6 +72,8 @@ pub struct Mounts {
     file: PathBuf,
     /// Held while the daemon writes `file`.
     writing: Mutex<()>,
+    /// Held while the daemon cleans up after unmounts.
+    following: Mutex<()>,
     state: Mutex<State>,
     holds: Arc<tokio::sync::Mutex<BTreeMap<u64, holds::Hold>>>,
     servers: tokio::sync::Mutex<VecMap<FsId, Arc<Server>>>,
@@ -86,6 +89,8 @@ struct State {
     further: Vec<further::Further>,
     /// Mounts that the daemon has yet to restore.
     missing: Vec<Remembered>,
+    /// Mounts that users have unmounted, and that have left a dead mount (`uncovered`).
+    unmounted: Vec<Remembered>,
     /// The mounts that have had mounts inside (`binds::nested`).
     nested: BTreeSet<u32>,
     /// The replaced mounts that still have binds, each with their descriptions.
@@ -127,6 +132,7 @@ impl Mounts {
             driver: Driver::of(settings),
             file: record::file(&settings.state_dir),
             writing: Mutex::new(()),
+            following: Mutex::new(()),
             state: Mutex::default(),
             holds: Arc::default(),
             servers: tokio::sync::Mutex::default(),

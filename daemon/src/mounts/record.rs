@@ -27,7 +27,7 @@ pub(crate) struct Remembered {
     /// `major:minor`, which identifies a dead mount as ours. Empty while the daemon is about to
     /// replace it: then any mount of this file system matches.
     pub device: String,
-    /// The device number of the dead mount that an older kernel keeps below it.
+    /// The device number of the dead mount that stays below it (`uncovered`).
     #[serde(default)]
     pub below: Option<String>,
 }
@@ -35,14 +35,18 @@ pub(crate) struct Remembered {
 impl Remembered {
     /// Describes a mount that has just reached its directory.
     pub(super) fn find(fs: &str, dir: &Path, options: Vec<String>) -> Outcome<Remembered> {
-        let here = table::mounted()?
+        let top = table::mounted_at(dir)?;
+        let device = top
+            .as_ref()
+            .map_or_else(|| ELSEWHERE.into(), |top| top.device.to_string());
+
+        // Users can stack live mounts too, but never two of one name directly.
+        let parent = top.filter(|top| top.name() == fs).map(|top| top.ids.1);
+        let below = table::mounted()?
             .into_iter()
-            .filter(|there| there.dir == dir && there.name() == fs);
-        let device = table::mounted_at(dir)?
-            .map_or_else(|| ELSEWHERE.into(), |there| there.device.to_string());
-        let below = here
+            .find(|there| Some(there.ids.0) == parent && there.dir == dir && there.name() == fs)
             .map(|there| there.device.to_string())
-            .rfind(|other| *other != device);
+            .filter(|other| *other != device);
         Ok(Remembered {
             fs: fs.into(),
             dir: dir.to_path_buf(),

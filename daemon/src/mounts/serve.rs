@@ -340,6 +340,7 @@ impl Mounts {
         let dir = mounted.dir.display();
         let Some(why) = failure else {
             this.finish_unmount(&mounted);
+            this.follow_unmounts();
             return;
         };
 
@@ -352,14 +353,12 @@ impl Mounts {
         this.restore_or_tell(mounted, true).await;
     }
 
-    /// Reports an unmount, and removes the dead mount that it has uncovered.
+    /// Reports an unmount, and notes the dead mount that it has uncovered.
     pub(super) fn finish_unmount(&self, mounted: &Remembered) {
         let text = format!("{} is unmounted from {}", mounted.fs, mounted.dir.display());
         self.events().add(Kind::Mount, false, text);
-        if table::mounted_at(&mounted.dir)
-            .is_ok_and(|there| there.is_some_and(|there| mounted.was_above(&there)))
-        {
-            let _ = table::take_away(&mounted.dir);
+        if mounted.below.is_some() {
+            self.state.lock().unmounted.push(mounted.clone());
         }
     }
 

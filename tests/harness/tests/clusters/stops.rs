@@ -63,6 +63,12 @@ fn no_start_opens_a_sandbox() {
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
+fn one_unmount_removes_a_restored_mount() {
+    run("unmount_beside_a_sandbox");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
 fn the_driver_restarts_containers_after_a_stop() {
     run("restart_containers");
 }

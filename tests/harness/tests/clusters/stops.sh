@@ -165,6 +165,45 @@ keep_sandboxes() {
     test "$(grep -c " $PWD/at/m " /proc/self/mountinfo)" = 2
 }
 
+# Because of the sandbox, the restored mount lies on the dead one, and its connection outlives an unmount.
+unmount_beside_a_sandbox() {
+    set -x
+    echo text >n1/file; sync -f n1; umount n1; mkdir at
+    mount -t tmpfs none at; mount --make-private at; mount --make-shared at; mkdir at/m
+    boxes=()
+    trap 'kill "${boxes[@]}"; umount -il at' EXIT
+    has_mounts() { test "$(grep -c " $PWD/at/m " /proc/self/mountinfo)" = "$1"; }
+    restore() {
+        unshare -m --propagation slave sh -ec "$forget; mount -i -o remount,bind,ro at/m; exec sleep 999" >&2 & boxes+=($!)
+        soon grep -qx sleep /proc/$!/comm
+        dev kill 1; dev start 1
+        soon nsenter -m -t $! cat "$PWD/at/m/file"
+        umount -l n1
+        has_mounts 2
+    }
+
+    on 1 mount dev "$PWD/at/m"
+    restore
+    soon umount at/m
+    on 1 mount dev "$PWD/at/m"
+    has_mounts 1
+    cat at/m/file
+
+    # A sandbox keeps its mount while it has an open file.
+    restore
+    exec 5<"/proc/$!/root$PWD/at/m/file"
+    soon umount at/m
+    says 'already mounted' on 1 mount dev "$PWD/at/m"
+    nsenter -m -t $! cat "$PWD/at/m/file"
+    exec 5<&-
+    soon has_mounts 0
+
+    on 1 mount dev "$PWD/at/m"
+    restore
+    dev stop 1; soon umount -c at/m; dev start 1
+    soon has_mounts 0
+}
+
 # The driver knows a container by the id in the name of its control group.
 restart_containers() {
     set -x

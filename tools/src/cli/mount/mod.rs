@@ -212,6 +212,13 @@ fn mount_filesystem(
 ) -> Outcome<()> {
     let namespace = args.namespace.as_deref();
     let is_there = || in_namespace(namespace, || mounted_at(&mount_point(&args.dir)?));
+    // An unmount may just have uncovered a dead mount. The daemon removes that before it answers.
+    if let Ok(Some(_)) = is_there()
+        && let Ok(client) = place.client()
+    {
+        let _ = client.try_call(Request::KnowsHiddenRoots, QUICK);
+    }
+
     if is_for_all() && is_there()?.is_some_and(|there| there.name() == args.name) {
         return Ok(());
     }
