@@ -156,6 +156,7 @@ pub fn take_away(state_dir: &Path) -> Outcome<Vec<PathBuf>> {
         while table::mounted_at(&left.dir)?
             .is_some_and(|there| left.is(&there) || left.was_above(&there))
         {
+            table::check_on_top(&left.dir)?;
             table::take_away(&left.dir)?;
             gone.push(left.dir.clone());
         }

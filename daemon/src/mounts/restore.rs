@@ -181,7 +181,10 @@ impl Mounts {
         match &before {
             Some(there) if mounted.is(there) => {}
             // The user has unmounted the mount above this one.
-            Some(there) if mounted.was_above(there) => return table::take_away(&mounted.dir),
+            Some(there) if mounted.was_above(there) => {
+                table::check_on_top(&mounted.dir)?;
+                return table::take_away(&mounted.dir);
+            }
             None if !stays => {}
             _ => return Ok(()),
         }
@@ -199,6 +202,7 @@ impl Mounts {
         if dead.as_ref().map(|dead| dead.ids) != before.map(|before| before.ids) {
             return Ok(());
         }
+        table::check_on_top(&mounted.dir)?;
         self.mount_again(mounted, dead).await
     }
 

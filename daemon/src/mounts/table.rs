@@ -113,6 +113,24 @@ pub fn replace_dead(
     })
 }
 
+/// Fails if another file system lies on the Pulsar mount at a directory. An unmount would hit that.
+pub(super) fn check_on_top(dir: &Path) -> Outcome<()> {
+    let Some(own) = mounted_at(dir)? else {
+        return Ok(());
+    };
+
+    for other in all_mounts()? {
+        if other.ids.1 == own.ids.0 && other.dir == dir {
+            bail!(
+                "a mount of type {} covers {}; unmount that first",
+                other.fs_type,
+                dir.display()
+            );
+        }
+    }
+    Ok(())
+}
+
 /// Unmounts a mount that no daemon serves, whatever its state.
 pub fn take_away(dir: &Path) -> Outcome<()> {
     // With `Lazy`, the kernel would send the daemon a last request and wait for the reply.

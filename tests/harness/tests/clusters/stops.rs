@@ -69,6 +69,12 @@ fn one_unmount_removes_a_restored_mount() {
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
+fn no_start_unmounts_another_file_system() {
+    run("cover_with_another_file_system");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
 fn the_driver_restarts_containers_after_a_stop() {
     run("restart_containers");
 }

@@ -204,6 +204,17 @@ unmount_beside_a_sandbox() {
     soon has_mounts 0
 }
 
+cover_with_another_file_system() {
+    set -x
+    mount -t tmpfs none n1; echo text >n1/file
+    trap 'umount -i n1' EXIT
+    dev kill 1; on 1 start
+    soon says 'type tmpfs covers' on 1 events
+    cat n1/file
+    says 'type tmpfs covers' on 1 stop --unmount
+    cat n1/file
+}
+
 # The driver knows a container by the id in the name of its control group.
 restart_containers() {
     set -x
