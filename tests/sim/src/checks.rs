@@ -70,6 +70,9 @@ impl World {
     /// Checks that no other fault has looked like a rollback, and that no rollback beside a current
     /// copy has looked like a loss.
     pub(super) fn check_alarms(&self) -> Result<(), String> {
+        if self.has_lost_root {
+            return Ok(());
+        }
         let Some(config) = self.config() else {
             return Ok(());
         };

@@ -468,7 +468,7 @@ async fn drive(world: &mut World, plan: &Plan) -> Result<(), String> {
         Mode::Snapshots => snapshots::run(world, plan.seed, plan.steps, faults).await?,
         Mode::Absences => absences::run(world, plan.steps, faults).await?,
         Mode::Tenancies => tenancies::run(world, plan.steps, faults).await?,
-        Mode::Rollbacks => rollbacks::run(world, plan.steps, faults).await?,
+        Mode::Rollbacks => return rollbacks::run(world, plan.steps, faults).await,
         Mode::Linear => linear::run(world, plan.steps, faults).await?,
         Mode::Lasting => lasting::run(world, faults).await?,
         // This run ends with a lost node, and the other modes check the layers below.

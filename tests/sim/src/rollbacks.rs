@@ -9,6 +9,7 @@
 use super::jobs::Shell;
 use super::snapshots::within;
 use super::world::{FS_NAME, Image, World};
+use cluster::config::MemberState;
 use fs::FileSystem;
 use fs::upkeep::gc::GcOptions;
 use oracle::op::{Op, pattern};
@@ -29,12 +30,20 @@ struct Written {
     phase: usize,
 }
 
+/// The image of a machine.
+struct Backup {
+    image: Image,
+    phase: usize,
+    /// Whether the machine had a whole copy of the root directory's mirror.
+    has_root: bool,
+}
+
 struct Round<'a> {
     world: &'a mut World,
     name: String,
     written: Vec<Written>,
-    /// For each node, its images with their phases.
-    images: Vec<Vec<(usize, Image)>>,
+    /// For each node, its images.
+    images: Vec<Vec<Backup>>,
     /// For each node, the phases in which it has written.
     active: Vec<Vec<usize>>,
 }
@@ -45,9 +54,11 @@ struct Promise {
     known_before: usize,
     /// Whether each block still has a current copy, whose node starts in time.
     is_lossless: bool,
+    /// Whether a copy of the root directory is left. Its mirror may have moved since the images.
+    has_root: bool,
 }
 
-/// Runs this many rounds.
+/// Runs this many rounds, and then the final checks.
 ///
 /// # Errors
 /// If a write vanishes silently, if `status` reports a needless loss, or if damage stays.
@@ -69,8 +80,11 @@ pub(super) async fn run(world: &mut World, steps: usize, faults: bool) -> Result
         if let Err(what) = round.all().await {
             return Err(format!("round {step}: {what}\n{}", world.dump()));
         }
+        if world.has_lost_root {
+            return Ok(());
+        }
     }
-    Ok(())
+    world.finish().await
 }
 
 /// Creates a directory with one file, and makes both durable.
@@ -97,7 +111,29 @@ impl Round<'_> {
 
         let promise = self.roll_back().await?;
         let has_split = self.administer().await?;
+        if let Err(what) = self.until_repaired().await {
+            if promise.has_root || !self.reports("data_lost").await? {
+                return Err(what);
+            }
+            self.world.cover("all copies of the root overwritten");
+            self.world.has_lost_root = true;
+            return Ok(());
+        }
+
+        self.world.returned().await?;
         self.judge(&promise, has_split).await
+    }
+
+    /// The states of the copies of the root directory's mirror, each with its node.
+    fn root_copies(&self) -> Result<Vec<(usize, MemberState)>, String> {
+        let config = self.world.config().ok_or("no node is up")?;
+        let first = config.filesystems[&self.world.fs].mirrors[0];
+        let mut copies = Vec::new();
+        for copy in &config.mirrors[&first].members {
+            let node = config.node_of(copy.disk).ok_or("a disk has no node")?;
+            copies.push((node.0 as usize - 1, copy.state));
+        }
+        Ok(copies)
     }
 
     async fn pause(&mut self, longest_ms: u64) {
@@ -129,7 +165,17 @@ impl Round<'_> {
 
         for node in 0..self.world.len() {
             self.pause(60).await;
-            self.images[node].push((phase, self.world.image(node)?));
+            let copies = self.root_copies()?;
+            let had_root = self.images[node].last().is_some_and(|last| last.has_root);
+            let has_root = copies.iter().any(|(holder, state)| {
+                *holder == node && (had_root || *state == MemberState::InSync)
+            });
+            let image = self.world.image(node)?;
+            self.images[node].push(Backup {
+                image,
+                phase,
+                has_root,
+            });
         }
         for writer in writers {
             let files = writer.await.map_err(|error| error.to_string())??;
@@ -158,6 +204,7 @@ impl Round<'_> {
     /// Returns one, some or all machines to their images, and starts all in any order.
     async fn roll_back(&mut self) -> Result<Promise, String> {
         let was_healthy = self.world.in_sync() && self.world.down().is_empty();
+        let mut root_copies = self.root_copies()?;
         let first = self.any_node();
         let share = [0, 0, 50, 100][self.world.rng.below(4) as usize];
         let mut restored = Vec::from_iter(0..self.world.len());
@@ -171,7 +218,12 @@ impl Round<'_> {
             let mut reached = PHASES;
             if restored.contains(&node) {
                 let chosen = self.world.rng.below(PHASES as u64) as usize;
-                let (phase, image) = self.images[node].swap_remove(chosen);
+                let Backup {
+                    image,
+                    phase,
+                    has_root,
+                } = self.images[node].swap_remove(chosen);
+                root_copies.retain(|(holder, _)| *holder != node || has_root);
                 tracing::info!("fault: n{} returns to phase {phase}", node + 1);
                 self.world.restore(node, image);
                 reached = phase;
@@ -192,11 +244,11 @@ impl Round<'_> {
         Ok(Promise {
             known_before: if is_lossless { PHASES } else { known_before },
             is_lossless,
+            has_root: !root_copies.is_empty(),
         })
     }
 
-    /// Makes the choices that `status` asks for, and waits for the repair. Returns whether the
-    /// cluster had split.
+    /// Makes the choices that `status` asks for. Returns whether the cluster had split.
     async fn administer(&mut self) -> Result<bool, String> {
         let has_split = self.world.end_splits().await?;
         loop {
@@ -221,14 +273,15 @@ impl Round<'_> {
             let chosen = within("a choice", node.fs_resolve(FS_NAME, &name, false)).await?;
             chosen.map_err(|failure| failure.message)?;
         }
+        Ok(has_split)
+    }
 
+    async fn until_repaired(&self) -> Result<(), String> {
         let is_whole = |world: &World| {
             let config = world.config();
             world.in_sync() && config.is_some_and(|config| config.suspects(world.fs).is_empty())
         };
-        self.world.until("the repair has ended", is_whole).await?;
-        self.world.returned().await?;
-        Ok(has_split)
+        self.world.until("the repair has ended", is_whole).await
     }
 
     /// Whether `status` names a problem on every node.

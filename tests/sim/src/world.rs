@@ -157,6 +157,8 @@ pub struct World {
     pub(super) has_moved: bool,
     /// Whether a disk may have lost writes that it had confirmed.
     pub(super) has_rolled_back: bool,
+    /// Whether images have overwritten all copies of the root directory. That alarm never ends.
+    pub(super) has_lost_root: bool,
     /// The newest configuration when the last process ended. A node that starts first may know only
     /// an older one.
     last_known: Arc<Config>,
@@ -200,6 +202,7 @@ impl World {
             has_classes: false,
             has_moved: false,
             has_rolled_back: false,
+            has_lost_root: false,
             last_known: Arc::default(),
         };
         for node in 0..options.nodes {
