@@ -549,6 +549,13 @@ impl RealCluster {
     }
 }
 
+/// Hours of work scatter the files of the disks, and the host then needs minutes to remove them.
+fn removal_time_max(dir: &Path) -> Duration {
+    let created = fs::metadata(dir).and_then(|facts| facts.created());
+    let age = created.ok().and_then(|time| time.elapsed().ok());
+    Duration::from_secs(60).max(age.unwrap_or_default() / 10)
+}
+
 impl Drop for RealCluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
@@ -561,8 +568,12 @@ impl Drop for RealCluster {
         let daemons = self.daemons();
         let mut command = Command::new(&self.pulsar);
         command.args(["dev", "down", "--dir"]).arg(&self.dir);
-        let clean = run(command, Duration::from_secs(60)).is_ok_and(|o| o.code == 0);
-        if !clean {
+        let failure = match run(command, removal_time_max(&self.dir)) {
+            Ok(output) if output.code == 0 => None,
+            Ok(output) => Some(output.errors),
+            Err(error) => Some(error.to_string()),
+        };
+        if failure.is_some() {
             for mount in self.mounts() {
                 // Use force, because the kernel would wait for a reply of a frozen daemon.
                 let _ = nix::mount::umount2(
@@ -589,7 +600,7 @@ impl Drop for RealCluster {
 
         // After a successful test, nothing may be left behind.
         if !std::thread::panicking() {
-            assert!(clean, "'pulsar dev down' failed");
+            assert_eq!(failure, None, "'pulsar dev down' failed");
             assert!(
                 !mounted.contains(&ours),
                 "'pulsar dev down' left mounts behind"
