@@ -89,6 +89,7 @@ pub fn run(
     descriptors::close_strays();
     let inherited = restart::inherit();
     prepare_for_pressure();
+    refuse_huge_pages();
     if detached {
         // This fails only if the process leads a group already. Then it is detached anyway.
         let _ = nix::unistd::setsid();
@@ -151,6 +152,12 @@ fn prepare_for_pressure() {
     if std::fs::read_to_string(score).is_ok_and(|now| now.trim() == "0") {
         let _ = std::fs::write(score, OOM_SCORE);
     }
+}
+
+/// The allocator returns small pieces of memory to the kernel. `khugepaged` would fill these holes
+/// again, and so add about 200 MiB to a busy daemon within hours.
+fn refuse_huge_pages() {
+    let _ = nix::sys::prctl::set_thp_disable(true);
 }
 
 /// Returns when this node has left its cluster, which then needs neither its disks nor its vote.

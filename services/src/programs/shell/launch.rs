@@ -82,6 +82,8 @@ fn run(plan: &Plan) -> io::Result<Infallible> {
     // The daemon's privileges under memory pressure must not pass to a service.
     let _ = rustix::process::configure_io_flusher_behavior(false);
     let _ = std::fs::write("/proc/self/oom_score_adj", "0");
+    // The daemon refuses huge pages, but databases and virtual machines need them.
+    let _ = nix::sys::prctl::set_thp_disable(false);
     umask(Mode::S_IWGRP | Mode::S_IWOTH);
 
     // The mount may cover `/etc`. A shim stays root, and looks its user up itself.

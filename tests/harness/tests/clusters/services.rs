@@ -1048,3 +1048,29 @@ fn the_administrator_tunes_and_repairs_a_service() {
     on(&cluster, 1, "ha stop job");
     assert_eq!(code("ha status -x job"), 3);
 }
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn only_services_get_huge_pages() {
+    let cluster = RealCluster::up(&Options::default());
+    let setting_of = |process: &str| {
+        sh(
+            cluster.dir(),
+            &format!("grep THP_enabled /proc/{process}/status"),
+        )
+    };
+    let daemon = "$(cut -d' ' -f1 state/n1/data/pulsard.pid)";
+    assert_eq!(setting_of(daemon), "THP_enabled:\t0\n");
+
+    let file = cluster.dir().join("state/service-process");
+    let script = format!("echo $$ >'{}'; exec sleep 999", file.display());
+    add(&cluster, "sleeper", "sh", &script);
+    sh(
+        cluster.dir(),
+        "until test -s state/service-process; do sleep 0.1; done",
+    );
+    assert_eq!(
+        setting_of("$(cat state/service-process)"),
+        setting_of("self")
+    );
+}
