@@ -7,6 +7,7 @@ use crate::daemons;
 use consensus::membership::voters_among;
 use daemon::mounts::table;
 use daemon::process::Process;
+use linux::procfs;
 use nix::sys::signal::Signal;
 use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
 use node::report::size::Size;
@@ -399,6 +400,12 @@ impl Dev {
             }
         }
 
+        for node in self.all() {
+            if let Err(failure) = end_helpers(&self.config(node)) {
+                failures.push(failure.message);
+            }
+        }
+
         for mounted in table::mounted()?.iter().rev() {
             if mounted.dir.starts_with(&self.dir)
                 && let Err(failure) = table::take_away(&mounted.dir)
@@ -439,6 +446,30 @@ impl Dev {
         let _ = std::fs::remove_dir(&self.dir);
         Ok(())
     }
+}
+
+/// Kills the commands that a node's daemon or driver has started. No PID file names a driver that
+/// is just starting, or its `pulsar mount`. They would create files during the removal.
+fn end_helpers(config: &Path) -> Outcome<()> {
+    let beginning = format!("pulsar\0--config\0{}\0", config.display());
+    // They start as /proc/self/exe, and the driver then renames itself.
+    let names = ["exe", fuse::DRIVER_NAME].map(str::as_bytes);
+    let is_helper = |pid: &u32| {
+        procfs::name(*pid).is_some_and(|name| names.contains(&name.as_slice()))
+            && procfs::read(*pid, "cmdline")
+                .is_some_and(|line| line.starts_with(beginning.as_bytes()))
+    };
+
+    while let Some(pid) = procfs::processes().into_iter().flatten().find(is_helper) {
+        let Some(process) = Process::with_pid(pid.cast_signed()) else {
+            continue;
+        };
+        process.signal(Signal::SIGKILL)?;
+        if !process.wait_gone(EXIT_TIME_MAX) {
+            bail!("process {pid} survives SIGKILL; see 'dmesg'");
+        }
+    }
+    Ok(())
 }
 
 /// Removes a path, unless it is gone already.

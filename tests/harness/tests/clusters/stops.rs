@@ -75,6 +75,12 @@ fn no_start_unmounts_another_file_system() {
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
+fn dev_down_ends_a_starting_driver() {
+    run("end_a_starting_driver");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
 fn the_driver_restarts_containers_after_a_stop() {
     run("restart_containers");
 }

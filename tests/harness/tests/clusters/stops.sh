@@ -215,6 +215,17 @@ cover_with_another_file_system() {
     cat n1/file
 }
 
+# A driver that is just starting has no PID file yet.
+end_a_starting_driver() {
+    set -x
+    on 1 docker enable
+    soon test -s state/n1/volumes/driver.pid
+    driver=$(cut -d' ' -f1 state/n1/volumes/driver.pid)
+    rm state/n1/volumes/driver.pid
+    dev down --keep
+    test ! -e "/proc/$driver/fd/0"
+}
+
 # The driver knows a container by the id in the name of its control group.
 restart_containers() {
     set -x
