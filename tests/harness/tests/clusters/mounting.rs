@@ -425,12 +425,14 @@ fn stop_names_the_containers_that_suffer() {
         until nsenter -m -t $service test -d "$PWD/shared/m/volume"; do sleep 0.05; done
         nsenter -m -t $container mountpoint "$PWD/$box/inner" >&2
         nsenter -m -t $container umount -i "$PWD/plain"
-        on stop --unmount 2>&1 | sed "s/process $container/the container/""#,
+        on stop --unmount 2>&1 | sed "s/process $container/the container/; s/process $service/the service/""#,
         cluster.program().display()
     );
 
     let said = sh(cluster.dir(), &script);
-    let named: Vec<&str> = said.lines().filter(|line| line.starts_with("  ")).collect();
+    // Another test's namespace can have a copy of the mount, and the warning rightly names it.
+    let is_own_bind = |line: &&str| line.starts_with("  ") && !line.contains("(process ");
+    let named: Vec<&str> = said.lines().filter(is_own_bind).collect();
     assert!(
         matches!(named[..], [one] if one.contains(r"box\u{1b}[2J") && one.contains("(the container)")),
         "{said}"
