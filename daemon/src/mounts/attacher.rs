@@ -1,13 +1,17 @@
-//! `pulsar-attach`: a short process that puts a restored mount on its directory.
+//! `pulsar-attach`: a short process that puts a restored mount on its directory, or removes the
+//! dead one that an unmount has uncovered.
 //!
 //! The daemon cannot do that itself. The step needs replies of the mount, and so does closing the
 //! mount's last descriptor. A daemon that is killed meanwhile would wait for its own reply forever.
 
+use super::further::is_hidden;
 use super::table;
-use fuse::Detached;
+use fuse::{Detached, Unmount};
 use linux::Device;
+use linux::mounts::Mounted;
 use node::failure::{Context, Failure, Outcome, bail};
 use std::os::fd::AsFd;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use tokio::process::{Child, Command};
@@ -16,6 +20,8 @@ use tokio::process::{Child, Command};
 pub const NAME: &str = "pulsar-attach";
 /// The argument that leaves the dead mount below the new one.
 const ON_TOP: &str = "on-top";
+/// The argument that only unmounts the dead mount.
+const REMOVE: &str = "remove";
 
 /// Starts the process, which waits until the daemon serves the mount. `cover`: the device of the
 /// dead mount that it replaces, or that stays below it with `on_top`. Dropping the result kills the
@@ -40,7 +46,35 @@ pub(super) fn start(
         .context(|| format!("cannot start {NAME}"))
 }
 
-/// The program `pulsar-attach DIRECTORY [DEVICE [on-top]]`. Its standard input is the mount.
+/// Starts a process that unmounts a dead mount, unless that is busy. The kernel passes this on to
+/// sandboxes, where it can remove the last mount of a live connection.
+pub(super) fn start_removal(dead: &Mounted) -> std::io::Result<std::process::Child> {
+    std::process::Command::new("/proc/self/exe")
+        .arg0(NAME)
+        .arg(&dead.dir)
+        .arg(dead.device.to_string())
+        .arg(REMOVE)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+}
+
+fn remove(dir: &Path, device: Option<Device>) -> Outcome<()> {
+    let what = || format!("cannot unmount {}", dir.display());
+    let all = linux::mounts::all().context(what)?;
+    let is_meant =
+        |there: &&Mounted| there.is_pulsar() && there.dir == dir && Some(there.device) == device;
+    if let Some(dead) = all.iter().find(is_meant)
+        && !is_hidden(dead, &all)
+    {
+        fuse::unmount(dir, Unmount::Idle).context(what)?;
+    }
+    Ok(())
+}
+
+/// The program `pulsar-attach DIRECTORY [DEVICE [on-top | remove]]`. Its standard input is the new
+/// mount.
 ///
 /// # Errors
 /// If the daemon does not serve the mount, or a user has changed the mounts on the directory
@@ -54,7 +88,12 @@ pub fn main() -> Outcome<()> {
     let cover = args
         .next()
         .and_then(|device| Device::parse(device.to_str()?));
-    let on_top = args.next().is_some_and(|word| word == ON_TOP);
+    let manner = args.next().unwrap_or_default();
+    if manner == REMOVE {
+        return remove(&dir, cover);
+    }
+
+    let on_top = manner == ON_TOP;
     let what = || format!("cannot mount on {}", dir.display());
     let mount = std::io::stdin()
         .as_fd()

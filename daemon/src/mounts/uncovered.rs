@@ -12,7 +12,7 @@
 //!   get the same device number.
 
 use super::further::{is_hidden, own_table};
-use super::{Mounts, Remembered, State};
+use super::{Mounts, Remembered, State, attacher};
 use fuse::Unmount;
 use linux::mounts::{self, Mounted};
 use std::fs::File;
@@ -23,6 +23,9 @@ use tokio::io::unix::AsyncFd;
 
 /// The pause after a look. A host of containers has a large table, and changes it often.
 const PAUSE: Duration = Duration::from_millis(250);
+/// How often the daemon looks whether a removal has happened, and the pause between two looks.
+const LOOKS_MAX: usize = 100;
+const LOOK: Duration = Duration::from_millis(20);
 
 impl Remembered {
     fn find_dead_below<'a>(&self, table: &'a [Mounted]) -> Option<&'a Mounted> {
@@ -38,7 +41,28 @@ impl Remembered {
         let Some(dead) = self.find_dead_below(&all) else {
             return false;
         };
-        !is_hidden(dead, &all) && fuse::unmount(&self.dir, how).is_ok()
+        if is_hidden(dead, &all) {
+            return false;
+        }
+        if how == Unmount::Abort {
+            return fuse::unmount(&self.dir, how).is_ok();
+        }
+
+        // The process may need this daemon's replies to end, but the mount leaves the table first.
+        let Ok(mut process) = attacher::start_removal(dead) else {
+            return false;
+        };
+        let is_gone = || own_table().is_ok_and(|table| self.find_dead_below(&table).is_none());
+        for _ in 0..LOOKS_MAX {
+            std::thread::sleep(LOOK);
+            let is_running = matches!(process.try_wait(), Ok(None));
+            if !is_running || is_gone() {
+                break;
+            }
+        }
+
+        let _ = std::thread::Builder::new().spawn(move || process.wait());
+        is_gone()
     }
 }
 
