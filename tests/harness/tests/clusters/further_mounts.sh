@@ -110,8 +110,11 @@ outlive_daemons() {
     mount --bind a n1; umount -cif "$PWD/n1"
     soon cat a/file b/file; soon lists a b; share a b
 
+    # Beside another test's sandbox, this uncovers dead mounts, which the daemon then removes.
+    umount a b; soon mkdir a/deep
+
     # No path leads to the first mount.
-    umount a b; mkdir a/deep; on 1 mount dev a/deep; on 1 mount dev b
+    on 1 mount dev a/deep; on 1 mount dev b
     mount -t tmpfs none a; trap 'umount a' EXIT
     dev kill 1; on 1 start
     soon cat b/file
