@@ -158,6 +158,7 @@ impl Node {
                 .map(|d| d.disk.0)
                 .collect(),
             no_space: full_disks.chain(full_state).collect(),
+            repair_errors: Vec::from_iter(self.repair_errors.lock().clone()),
             blocked: self.local_blocked(),
             findings: self.cluster.findings(),
             hardware: Hardware {
@@ -367,6 +368,7 @@ fn add_node(facts: &mut Facts, node: NodeId, known: NodeFacts) {
     facts.resync.extend(known.resync);
     facts.stalls.extend(known.progress.stalls);
     facts.lost_block = facts.lost_block.or(known.lost_block);
+    facts.repair_errors.extend(known.repair_errors);
     facts.blocked.extend(known.blocked);
     facts.disks.extend(known.disks);
     facts.silent.extend(known.silent);

@@ -54,6 +54,8 @@ pub struct Node {
     pub(crate) disk_errors: Mutex<Vec<(String, String)>>,
     /// Why this node's own state cannot be written at the moment.
     pub(crate) state_lacks_space: Mutex<Option<String>>,
+    /// The last error of each automatic repair that has failed repeatedly on this node.
+    pub(crate) repair_errors: Mutex<VecMap<FsId, String>>,
     /// Whether this node is shutting down while programs may still write to its mounts.
     pub(crate) ending: watch::Sender<bool>,
     /// File systems that are open or being opened. Opening one waits until all blocks that it needs

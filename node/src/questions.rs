@@ -169,6 +169,9 @@ pub(crate) struct NodeFacts {
     /// A block for which the node has found no good copy.
     #[serde(default)]
     pub lost_block: Option<cluster::BlockNo>,
+    /// The last error of each automatic repair that has failed repeatedly there.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub repair_errors: Vec<(FsId, String)>,
     /// Its marks of the losses of all nodes; `None` if its version keeps no record.
     #[serde(default)]
     pub loss_marks: Option<Marks>,

@@ -139,6 +139,7 @@ impl Node {
             was_member: AtomicBool::new(false),
             disk_errors: Mutex::default(),
             state_lacks_space: Mutex::default(),
+            repair_errors: Mutex::default(),
             ending: watch::Sender::new(false),
             open: Mutex::default(),
             collector: Arc::default(),

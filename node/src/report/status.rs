@@ -32,7 +32,7 @@ use crate::report::downtimes::Downtime;
 use answers::{can_heal_node, can_lose_domain, can_lose_node, data_safe, writes_accepted};
 use cluster::config::{Class, Config, MemberState, MirrorInfo};
 use cluster::planner::Healing;
-use cluster::{Layer, MirrorId, NodeId, VecMap, VecSet, View};
+use cluster::{FsId, Layer, MirrorId, NodeId, VecMap, VecSet, View};
 use consensus::raft::Quorum;
 use lists::{disks, filesystems, mirrors, nodes};
 use mirror::DiskErrors;
@@ -78,6 +78,8 @@ pub struct Facts {
     pub silent: BTreeSet<u32>,
     /// A block for which some node has found no good copy.
     pub lost_block: Option<cluster::BlockNo>,
+    /// The last error of each automatic repair that has failed repeatedly.
+    pub repair_errors: BTreeMap<FsId, String>,
     /// The last loss of each node, unless it is acknowledged.
     pub losses: Vec<crate::report::losses::Loss>,
     /// The programs that the nodes' mounts refuse after a loss.
@@ -665,7 +667,7 @@ fn add_problems(status: &mut Status, view: &View, facts: &Facts, lost: &[MirrorI
     stalls::report(status, &facts.stalls);
     snapshots::add_problems(config, facts, &mut status.problems);
     snapshots::add_notes(config, &mut status.notes);
-    reverted::add_problems(config, &mut status.problems);
+    reverted::add_problems(config, facts, &mut status.problems);
 
     outside::drop_unfinished(status);
     outside::drop_outdated(status);

@@ -63,6 +63,9 @@ impl Node {
             let config = &view.config;
             let before = std::mem::replace(&mut known, lives_of(&view.config));
             pauses.retain(|fs, _| before == known && !config.suspects(*fs).is_empty());
+            self.repair_errors
+                .lock()
+                .retain(|fs, _| pauses.contains_key(fs));
             if !(view.member
                 && view.recovered == Layer::Fs
                 && config.up().first() == Some(&view.me))
@@ -83,10 +86,13 @@ impl Node {
                 {
                     continue;
                 }
-                if let Err(failure) = self
-                    .repair_once(config, *id, &info.name, pauses.contains_key(id))
-                    .await
-                {
+
+                let is_repeated = pauses.contains_key(id);
+                if let Err(failure) = self.repair_once(config, *id, &info.name, is_repeated).await {
+                    if is_repeated {
+                        self.repair_errors.lock().insert(*id, failure.to_string());
+                    }
+
                     let pause = pauses
                         .get(id)
                         .map_or(PAUSE_MIN, |(last, _)| PAUSE_MAX.min(*last * 2));

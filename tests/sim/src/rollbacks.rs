@@ -115,6 +115,7 @@ impl Round<'_> {
             if promise.has_root || !self.reports("data_lost").await? {
                 return Err(what);
             }
+            self.check_advice().await?;
             self.world.cover("all copies of the root overwritten");
             self.world.has_lost_root = true;
             return Ok(());
@@ -282,6 +283,19 @@ impl Round<'_> {
             world.in_sync() && config.is_some_and(|config| config.suspects(world.fs).is_empty())
         };
         self.world.until("the repair has ended", is_whole).await
+    }
+
+    /// Checks that no node tells the administrator to wait for a repair that cannot end.
+    async fn check_advice(&self) -> Result<(), String> {
+        for node in 0..self.world.len() {
+            let node = self.world.node(node).ok_or("a node is down")?;
+            for problem in node.status(Vec::new()).await.problems {
+                if problem.code == "repair_pending" && !problem.action.contains("backup") {
+                    return Err(format!("status hides a failed repair: {}", problem.action));
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Whether `status` names a problem on every node.

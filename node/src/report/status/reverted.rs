@@ -1,6 +1,6 @@
 //! The problems of mirrors that an accepted loss or a rollback has reverted.
 
-use super::{Level, Problem, list, node_name};
+use super::{Facts, Level, Problem, list, node_name};
 use crate::report::losses::{Cause, Loss};
 use cluster::config::{Config, Member, MemberState};
 use cluster::{Epoch, FsId, NodeId, VecSet};
@@ -99,7 +99,7 @@ impl Sides {
     }
 }
 
-pub(super) fn add_problems(config: &Config, out: &mut Vec<Problem>) {
+pub(super) fn add_problems(config: &Config, facts: &Facts, out: &mut Vec<Problem>) {
     for (id, name) in config.filesystems.iter().map(|(id, fs)| (*id, &fs.name)) {
         // The node that ran the command may have died before it recorded the loss.
         if config.has_unacknowledged_loss(id)
@@ -126,8 +126,14 @@ pub(super) fn add_problems(config: &Config, out: &mut Vec<Problem>) {
             continue;
         }
 
+        let error = facts.repair_errors.get(&id);
         let action = if sides.is_some() {
             "the repair begins when you have chosen a side with 'pulsar fs resolve'".into()
+        } else if nodes.is_empty() && error.is_some() {
+            format!(
+                "run 'pulsar fsck {name} --repair'; if that cannot open the file system, restore \
+                 the files from a backup"
+            )
         } else if nodes.is_empty() {
             let repairer = config
                 .up()
@@ -145,9 +151,10 @@ pub(super) fn add_problems(config: &Config, out: &mut Vec<Problem>) {
             )
         };
 
+        let reason = error.map_or_else(String::new, |error| format!(" ({error})"));
         let what = format!(
             "file system {name} has reverted in {suspects} mirror(s), which take no new data \
-             until a repair ends"
+             until a repair ends{reason}"
         );
         out.push(Problem {
             code: "repair_pending".into(),
@@ -171,10 +178,24 @@ mod tests {
         let mut action_with = |state| {
             config.mirrors.get_mut(&MirrorId(1)).unwrap().members[1].state = state;
             let mut problems = Vec::new();
-            add_problems(&config, &mut problems);
+            add_problems(&config, &Facts::default(), &mut problems);
             problems.remove(0).action
         };
         assert!(action_with(MemberState::Syncing { since: Epoch(0) }).contains("node n1 repairs"));
         assert!(action_with(MemberState::Stale { since: Epoch(1) }).contains("copies on n2"));
+    }
+
+    #[test]
+    fn a_failing_repair_names_its_error() {
+        let mut config = three();
+        config.safeguards.suspect.insert(MirrorId(1), Epoch(1));
+        let mut facts = Facts::default();
+        let fs = config.mirrors[&MirrorId(1)].fs;
+        facts.repair_errors.insert(fs, "no good copy".into());
+
+        let mut problems = Vec::new();
+        add_problems(&config, &facts, &mut problems);
+        assert!(problems[0].what.ends_with("(no good copy)"));
+        assert!(problems[0].action.starts_with("run 'pulsar fsck"));
     }
 }
