@@ -21,7 +21,7 @@ impl Mounts {
     fn broken(&self, more: bool) -> Broken {
         let (programs, refused_groups) = self.blocklist.broken();
         let tenancies = self.node.fenced_tenancies();
-        self.follow_unmounts();
+        self.forget_unmounted();
         let state = self.state.lock();
         let mounts = state.served().into_iter().map(|(mount, served)| LiveMount {
             fs: mount.source().fs.to_owned(),

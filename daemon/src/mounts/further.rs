@@ -299,8 +299,7 @@ impl Mounts {
         state.update_connection(id);
     }
 
-    /// Forgets the mounts of this namespace that users have unmounted. The kernel reports only the
-    /// end of a connection's last mount.
+    /// Forgets the mounts that users have unmounted, and frees their directories. That can block.
     pub(crate) fn follow_unmounts(&self) {
         // The mount helper expects a free directory, also if another thread has begun to free it.
         let turn = self.following.try_lock_for(TURN_MAX);
@@ -310,7 +309,9 @@ impl Mounts {
         }
     }
 
-    fn forget_unmounted(&self) {
+    /// Forgets the mounts of this namespace that users have unmounted. The kernel reports only the
+    /// end of a connection's last mount.
+    pub(super) fn forget_unmounted(&self) {
         let mut state = self.state.lock();
         if state.further.is_empty() {
             return;

@@ -147,7 +147,7 @@ impl Mounts {
 
     /// The mounts that are served.
     pub fn list(&self) -> Vec<MountInfo> {
-        self.follow_unmounts();
+        self.forget_unmounted();
         let state = self.state.lock();
         let describe = |(mount, served): (&Remembered, &Served)| MountInfo {
             fs: mount.fs.clone(),
