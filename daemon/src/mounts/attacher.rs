@@ -14,12 +14,15 @@ use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::time::Duration;
 use tokio::process::{Child, Command};
 
 /// The name of the process.
 pub const NAME: &str = "pulsar-attach";
 /// The argument that leaves the dead mount below the new one.
 const ON_TOP: &str = "on-top";
+/// A mere look-up makes a mount busy for a moment, so a removal gets a second try after this time.
+const LOOK_UP_TIME: Duration = Duration::from_millis(100);
 /// The argument that only unmounts the dead mount.
 const REMOVE: &str = "remove";
 
@@ -90,7 +93,10 @@ pub fn main() -> Outcome<()> {
         .and_then(|device| Device::parse(device.to_str()?));
     let manner = args.next().unwrap_or_default();
     if manner == REMOVE {
-        return remove(&dir, cover);
+        return remove(&dir, cover).or_else(|_| {
+            std::thread::sleep(LOOK_UP_TIME);
+            remove(&dir, cover)
+        });
     }
 
     let on_top = manner == ON_TOP;

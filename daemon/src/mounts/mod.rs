@@ -89,8 +89,7 @@ struct State {
     further: Vec<further::Further>,
     /// Mounts that the daemon has yet to restore.
     missing: Vec<Remembered>,
-    /// Mounts that users have unmounted, and that have left a dead mount (`uncovered`).
-    unmounted: Vec<Remembered>,
+    unmounted: Vec<uncovered::Unmounted>,
     /// The mounts that have had mounts inside (`binds::nested`).
     nested: BTreeSet<u32>,
     /// The replaced mounts that still have binds, each with their descriptions.

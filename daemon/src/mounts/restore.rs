@@ -181,10 +181,7 @@ impl Mounts {
         match &before {
             Some(there) if mounted.is(there) => {}
             // The user has unmounted the mount above this one.
-            Some(there) if mounted.was_above(there) => {
-                table::check_on_top(&mounted.dir)?;
-                return table::take_away(&mounted.dir);
-            }
+            Some(there) if mounted.was_above(there) => return self.remove_busy_below(&mounted),
             None if !stays => {}
             _ => return Ok(()),
         }

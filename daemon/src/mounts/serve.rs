@@ -1,6 +1,7 @@
 //! Serves a mount, from the kernel's connection to the end of its session.
 
 use super::fd_keeper::FdKeeper;
+use super::uncovered::Unmounted;
 use super::{Mounts, Remembered, Source, crash, stop, table};
 use cluster::config::{Level, SnapshotPoint, Work};
 use fs::FileSystem;
@@ -358,7 +359,7 @@ impl Mounts {
         let text = format!("{} is unmounted from {}", mounted.fs, mounted.dir.display());
         self.events().add(Kind::Mount, false, text);
         if mounted.below.is_some() {
-            self.state.lock().unmounted.push(mounted.clone());
+            self.state.lock().unmounted.push(Unmounted::new(mounted));
         }
     }
 

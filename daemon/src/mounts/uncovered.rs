@@ -8,13 +8,16 @@
 //! Invariants:
 //! - The kernel passes the removal on to sandboxes. So the daemon uses no force while they may have
 //!   open files: their programs would write into the bare directory.
+//! - For the same reason, the daemon does not wait for a pause of a busy sandbox. It tries once, as
+//!   `umount` does, and then tells the user.
 //! - The daemon forgets a dead mount before it serves another mount on that directory, which can
 //!   get the same device number.
 
 use super::further::{is_hidden, own_table};
-use super::{Mounts, Remembered, State, attacher};
-use fuse::Unmount;
+use super::{Mounts, Remembered, State, attacher, binds, table};
 use linux::mounts::{self, Mounted};
+use node::failure::Outcome;
+use node::report::events::Kind;
 use std::fs::File;
 use std::io;
 use std::time::Duration;
@@ -27,27 +30,45 @@ const PAUSE: Duration = Duration::from_millis(250);
 const LOOKS_MAX: usize = 100;
 const LOOK: Duration = Duration::from_millis(20);
 
+/// A mount that a user has unmounted, and that has left a dead mount.
+#[derive(Clone)]
+pub(super) struct Unmounted {
+    mounted: Remembered,
+    was_busy: bool,
+}
+
+impl Unmounted {
+    pub(super) fn new(mounted: &Remembered) -> Unmounted {
+        Unmounted {
+            mounted: mounted.clone(),
+            was_busy: false,
+        }
+    }
+}
+
 impl Remembered {
+    /// Whether any namespace shows this mount, on any directory.
+    fn has_copy(&self) -> bool {
+        let namespaces = binds::namespaces();
+        let mut all = namespaces.iter().flat_map(|namespace| &namespace.mounts);
+        all.any(|there| self.is(there))
+    }
+
     fn find_dead_below<'a>(&self, table: &'a [Mounted]) -> Option<&'a Mounted> {
         table
             .iter()
             .find(|there| there.dir == self.dir && self.was_above(there))
     }
 
-    /// Unmounts the dead mount that was below this one, if no mount hides it. Returns whether that
-    /// has succeeded.
-    fn remove_dead_below(&self, how: Unmount) -> bool {
-        let all = mounts::all().unwrap_or_default();
-        let Some(dead) = self.find_dead_below(&all) else {
-            return false;
-        };
-        if is_hidden(dead, &all) {
-            return false;
-        }
-        if how == Unmount::Abort {
-            return fuse::unmount(&self.dir, how).is_ok();
-        }
+    /// The dead mount that was below this one, if no mount hides it.
+    fn find_uncovered(&self) -> Option<Mounted> {
+        let all = mounts::all().ok()?;
+        let dead = self.find_dead_below(&all)?;
+        (!is_hidden(dead, &all)).then(|| dead.clone())
+    }
 
+    /// Unmounts the dead mount that was below this one. Returns whether that has succeeded.
+    fn remove_if_idle(&self, dead: &Mounted) -> bool {
         // The process may need this daemon's replies to end, but the mount leaves the table first.
         let Ok(mut process) = attacher::start_removal(dead) else {
             return false;
@@ -86,7 +107,7 @@ impl State {
             }
 
             if first.find_dead_below(table).is_some() {
-                self.unmounted.push(first.clone());
+                self.unmounted.push(Unmounted::new(first));
                 first.below = None;
             } else if !table.iter().any(|there| first.was_above(there)) {
                 first.below = None;
@@ -94,7 +115,7 @@ impl State {
         }
 
         self.unmounted
-            .retain(|mounted| mounted.find_dead_below(table).is_some());
+            .retain(|entry| entry.mounted.find_dead_below(table).is_some());
     }
 }
 
@@ -125,13 +146,27 @@ impl Mounts {
         // An interrupted replacement uncovers the dead mount too, which must guard the directory.
         let was_interrupted = recorded.device.is_empty();
         let is_missing = self.state.lock().missing.contains(recorded);
-        if recorded.below.is_some() && is_missing && !was_interrupted {
-            recorded.remove_dead_below(Unmount::Idle);
+        if recorded.below.is_some()
+            && is_missing
+            && !was_interrupted
+            && let Some(dead) = recorded.find_uncovered()
+        {
+            recorded.remove_if_idle(&dead);
         }
     }
 
-    /// Frees the directories of the mounts that users have unmounted. A busy one waits for a later
-    /// call.
+    /// Removes the busy dead mount that [`Self::remove_uncovered_by`] has left, unless a sandbox
+    /// would lose its mount too.
+    pub(super) fn remove_busy_below(&self, recorded: &Remembered) -> Outcome<()> {
+        table::check_on_top(&recorded.dir)?;
+        if tokio::task::block_in_place(|| recorded.has_copy()) {
+            self.report_busy(recorded);
+            return Ok(());
+        }
+        table::take_away(&recorded.dir)
+    }
+
+    /// Frees the directories of the mounts that users have unmounted.
     pub(super) fn remove_uncovered(&self) {
         let mut state = self.state.lock();
         if !state.has_dead_below() {
@@ -144,19 +179,56 @@ impl Mounts {
         let unmounted = state.unmounted.clone();
         drop(state);
 
-        for mounted in unmounted {
-            let how = if self.state.lock().has_connection_of(&mounted) {
-                Unmount::Idle
-            } else {
-                Unmount::Abort
-            };
-            if mounted.remove_dead_below(how) {
-                self.state
-                    .lock()
-                    .unmounted
-                    .retain(|other| *other != mounted);
-                self.remember();
-            }
+        for entry in unmounted {
+            self.free_directory(&entry);
         }
+    }
+
+    fn free_directory(&self, entry: &Unmounted) {
+        let mounted = &entry.mounted;
+        let may_force = self.is_unused(mounted);
+        if entry.was_busy && !may_force {
+            return;
+        }
+        let Some(dead) = mounted.find_uncovered() else {
+            return;
+        };
+
+        let is_gone = if may_force {
+            table::take_away(&mounted.dir).is_ok()
+        } else {
+            mounted.remove_if_idle(&dead)
+        };
+
+        let mut state = self.state.lock();
+        state.unmounted.retain(|other| other.mounted != *mounted);
+        if !is_gone {
+            state.unmounted.push(Unmounted {
+                mounted: mounted.clone(),
+                was_busy: true,
+            });
+        }
+        drop(state);
+
+        self.remember();
+        if !is_gone && !self.is_unused(mounted) {
+            self.report_busy(mounted);
+        }
+    }
+
+    /// Whether no program can reach a mount any more.
+    fn is_unused(&self, mounted: &Remembered) -> bool {
+        let has_connection = self.state.lock().has_connection_of(mounted);
+        !has_connection && !mounted.has_copy()
+    }
+
+    fn report_busy(&self, mounted: &Remembered) {
+        let fs = &mounted.fs;
+        let dir = mounted.dir.display();
+        let text = format!(
+            "a dead mount of {fs} stays on {dir}, because programs use that directory, perhaps in \
+             a container or sandbox; stop them, and run 'umount {dir}' again"
+        );
+        self.events().add(Kind::Mount, true, text);
     }
 }

@@ -195,13 +195,27 @@ unmount_beside_a_sandbox() {
     soon umount at/m
     says 'already mounted' on 1 mount dev "$PWD/at/m"
     nsenter -m -t $! cat "$PWD/at/m/file"
+
+    # Its program may only pause between two files.
     exec 5<&-
-    soon has_mounts 0
+    says 'already mounted' on 1 mount dev "$PWD/at/m"
+    nsenter -m -t $! cat "$PWD/at/m/file"
+    says "a dead mount of dev stays on $PWD/at/m" on 1 events
+    soon umount -c at/m
 
     on 1 mount dev "$PWD/at/m"
     restore
     dev stop 1; soon umount -c at/m; dev start 1
     soon has_mounts 0
+
+    # A start must not give a busy sandbox the bare directory.
+    soon umount -l n1; on 1 mount dev "$PWD/at/m"
+    restore
+    exec 5<"/proc/$!/root$PWD/at/m/file"
+    dev kill 1; soon umount -c at/m; dev start 1 5<&-
+    is_forgotten() { ! grep -q at/m state/n1/data/mounts.json; }
+    soon is_forgotten
+    grep " $PWD/at/m " /proc/$!/mountinfo
 }
 
 cover_with_another_file_system() {

@@ -255,9 +255,8 @@ fn mount_filesystem(
         let name = there.name();
         let dir = dir.display();
         bail!(
-            "{name} is already mounted on {dir}. If it returns errors, pulsard has just started \
-             and will soon serve it again; if the errors persist, run 'umount {dir}' and mount it \
-             again"
+            "{name} is already mounted on {dir}. If it keeps returning errors, stop the programs \
+             that use it, run 'umount {dir}', and mount it again"
         );
     }
 
