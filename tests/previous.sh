@@ -28,6 +28,12 @@ build() {
     mv "$previous/trial/pulsar" "$program"
 }
 
+# A short test must not wait for the builds of other releases.
+if [ $# = 1 ] && [ -x "$program" ]; then
+    echo "$program"
+    exit
+fi
+
 # Only one build runs at a time.
 exec 9>"$previous/lock"
 flock 9
