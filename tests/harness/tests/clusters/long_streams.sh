@@ -24,8 +24,9 @@ now_ms() { echo $(($(date +%s%N) / 1000000)); }
 
 list() (
     cd "$1"
-    find . -name .pulsar-receive -prune -o -type d -printf '%p %m %U:%G %T@\n' -o -printf '%p %y %m %U:%G %T@ %n %s %l\n' | sort
-    find . -name .pulsar-receive -prune -o -type f -print0 | sort -z | tee >(xargs -0r getfattr -d >"$work/attributes") | xargs -0r cksum
+    not_own=(-name .pulsar-receive -prune -o -path ./lost+found -prune -o)
+    find . "${not_own[@]}" -type d -printf '%p %m %U:%G %T@\n' -o -printf '%p %y %m %U:%G %T@ %n %s %l\n' | sort
+    find . "${not_own[@]}" -type f -print0 | sort -z | tee >(xargs -0r getfattr -d >"$work/attributes") | xargs -0r cksum
     wait $! 2>/dev/null || true
     cat "$work/attributes"
 )
@@ -106,6 +107,14 @@ print(state["current"]["name"])')
     diff wanted found >&2 || fail "the copy on $to differs from $name after $1"
 }
 
+# Ten minutes after a crash, the collector would make lost+found in the middle of a later round. That changes the time of the copy's
+# root, until the next run.
+collect() {
+    [ ! -d b/n1/lost+found ] || return 0
+    on b gc start dev >/dev/null
+    if [ -d b/n1/lost+found ]; then run_whole; check "a run of the collector"; fi
+}
+
 work_at_source
 for to in plain cluster; do
     on a replicate add dev "$(target)" --every 24h --ssh "$work/ssh" >/dev/null
@@ -136,6 +145,7 @@ while ((killed < kills)); do
     if wait $run; then missed=$((missed + 1)); else killed=$((killed + 1)); hit["$to, $victim, ${moment:-outside a stream}"]+=x; fi
     case $victim in source) dev a start 1 ;; target) dev b start 1 ;; esac
     check "the death of the $victim in the phase '$moment'"
+    if [ "$victim" = target ]; then collect; fi
     ((missed < 5 * kills + 10)) || fail "the kills miss the runs"
     if ((RANDOM % 3 == 0)); then run_whole; check "a whole run"; fi
 done
