@@ -8,8 +8,8 @@
 //! Invariants:
 //! - The kernel passes the removal on to sandboxes. So the daemon uses no force while they may have
 //!   open files: their programs would write into the bare directory.
-//! - For the same reason, the daemon does not wait for a pause of a busy sandbox. It tries once, as
-//!   `umount` does, and then tells the user.
+//! - For the same reason, the daemon does not wait for a pause of a busy sandbox. It tries only
+//!   when it notices the unmount, and then tells the user.
 //! - The daemon forgets a dead mount before it serves another mount on that directory, which can
 //!   get the same device number.
 
