@@ -64,7 +64,7 @@ idle() {
     while sleep 0.1; do ${2:-:} "$1"; done
 }
 
-# It always has unwritten data. Only db-exits minds an error.
+# It has unwritten data, except just after a write-behind. Only db-exits minds an error.
 write() {
     exec 3>> "/data/$1.log"
     append() { echo line >&3 || [ "$1" != db-exits ]; }
@@ -96,7 +96,11 @@ restart_barred_units() {
     sleep 1
     : The next daemon starts only after an administrator has stopped a unit that has failed.
     configure pause 'ExecStartPre=/test eventually test -e /run/stopped'
-    kill -KILL "$(show MainPID)"
+    local daemon; daemon=$(show MainPID)
+    # A unit that loses nothing is not barred. After a sync, all write again well before the next write-behind, which waits 0.7 s.
+    sync -f /data
+    sleep 0.3
+    kill -KILL "$daemon"
     sleep 1
     systemctl stop db-stopped
     touch /run/stopped
