@@ -241,6 +241,22 @@ impl<'a> Jobs<'a> {
         Ok(jobs)
     }
 
+    /// Calls `fsync` for the job's directory and its files, on all nodes. The first `fsync` after a
+    /// loss fails, however late it comes, and would fail a turn that has met no fault.
+    pub(crate) fn clear_loss_reports(&self, job: &Job) {
+        for node in 1..=self.nodes {
+            let dir = self.cluster.mount(node).join(job.name);
+            let Ok(entries) = fs::read_dir(&dir) else {
+                continue;
+            };
+
+            let files = entries.flatten().map(|entry| entry.path());
+            for path in files.chain([dir]) {
+                drop(File::open(path).and_then(|file| file.sync_all()));
+            }
+        }
+    }
+
     fn node(&self, turn: usize) -> usize {
         turn % self.nodes + 1
     }

@@ -97,9 +97,16 @@ impl Soak<'_> {
         stay_apart();
         // A short run must also see each job succeed.
         let pause = (self.pause * job.pauses).min(self.length / 10);
+        let mut may_have_lost = false;
         for turn in (0..).take_while(|turn| self.wait(if *turn == 0 { pause / 4 } else { pause })) {
             let begun = clock();
             self.turns.lock().entry(job.name).or_default().open_since = Some(begun);
+            let has_met_fault = || begun < *self.calm_since.lock();
+            if may_have_lost {
+                jobs.clear_loss_reports(job);
+                may_have_lost = has_met_fault();
+            }
+
             let outcome = (job.turn)(jobs, turn);
             let mut all = self.turns.lock();
             let turns = all.entry(job.name).or_default();
@@ -107,7 +114,8 @@ impl Soak<'_> {
 
             match outcome {
                 Ok(()) => turns.succeeded += 1,
-                Err(Trouble::Failed(why)) if begun < *self.calm_since.lock() => {
+                Err(Trouble::Failed(why)) if has_met_fault() => {
+                    may_have_lost = true;
                     turns.excused += 1;
                     self.say(&format!("during a fault, {}: {why}", job.name));
                 }
