@@ -248,6 +248,9 @@ impl Node {
                 attempts = 0;
             }
 
+            if self.is_redundant(&self.config(), fs, title) {
+                bail!("the schedule already has a snapshot of this period");
+            }
             self.config()
                 .admit_snapshot(fs, title, wanted.expiry)
                 .map_err(Failure::new)?;
@@ -276,6 +279,18 @@ impl Node {
         }
     }
 
+    /// Whether this is a scheduled snapshot whose period already has one. The command that sets a
+    /// schedule races with the daemon that follows it.
+    fn is_redundant(&self, config: &Config, fs: FsId, title: &Title) -> bool {
+        if title.origin != Origin::Schedule {
+            return false;
+        }
+
+        let taken = schedule::taken(config.snapshots_of(fs));
+        let periods = schedule::Periods::of(config, fs);
+        periods.is_some_and(|periods| !periods.is_due(&taken, self.wall_seconds()))
+    }
+
     /// Only the configuration tells whether the attempt has made the snapshot.
     async fn try_snapshot(&self, fs: FsId, wanted: &Wanted) -> Outcome<()> {
         let ready = || {
@@ -299,6 +314,11 @@ impl Node {
         let config = ready()?;
         // The epoch has recovered, so the shared disk knows who is absent in it.
         if self.sld.awaited().is_some() {
+            return Ok(());
+        }
+
+        // A rival that this configuration does not show yet ends the attempt.
+        if self.is_redundant(&config, fs, &wanted.title) {
             return Ok(());
         }
 

@@ -395,7 +395,7 @@ impl Node {
 
         // The command that sets a schedule follows it too, and may have come first.
         let taken = schedule::taken(self.config().snapshots_of(id));
-        if periods.is_due(&taken, now) {
+        if periods.is_due(&taken, self.wall_seconds()) {
             Err(why)
         } else {
             Ok(())

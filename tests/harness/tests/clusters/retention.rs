@@ -49,6 +49,16 @@ for pid in $pids; do wait "$pid"; done
 test "$(ls n1/.snapshots | xargs)" = 'a1 a2 b1 b2 c1 c2 first'
 "#;
 
+/// A frozen node holds both commands up. They begin in different seconds, so their snapshots would
+/// have different names.
+const SCHEDULERS: &str = r#"
+one snapshot create dev first; "$program" dev --dir . pause 3
+one snapshot schedule dev --hourly 9 --at "$(date -u '+%H:%M UTC')" & early=$!
+sleep 2; two snapshot schedule dev --hourly 9 & late=$!
+sleep 1; "$program" dev --dir . resume 3; wait "$early"; wait "$late"
+test "$(ls n1/.snapshots | grep -c Z)" = 1
+"#;
+
 const DEVICES: &str = r#"
 mknod -m 666 n1/null c 1 3; one snapshot create dev@a; one mount dev old -o nodev
 cd n1; setpriv --reuid 78 cat null; refused denied setpriv --reuid 78 cat .snapshots/a/null; cd ..
@@ -66,8 +76,12 @@ cmp old/large n1/large; list | grep "$mounted.*mount on n2"
 "#;
 
 fn run(script: &str) {
+    run_on(2, script);
+}
+
+fn run_on(nodes: usize, script: &str) {
     let cluster = RealCluster::up(&Options {
-        nodes: 2,
+        nodes,
         ..Options::default()
     });
     let script = format!(
@@ -94,6 +108,12 @@ fn the_list_shows_dates_of_expiry() {
 #[ignore = "needs root and /dev/fuse"]
 fn a_failed_snapshot_is_tried_again() {
     run(RIVALS);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_period_gets_only_one_snapshot() {
+    run_on(3, SCHEDULERS);
 }
 
 #[test]
