@@ -2,7 +2,7 @@
 //! anything.
 
 use super::contents::{self, Contents, is_same};
-use super::judge::{self, Verdict, judge_on_node};
+use super::judge::{Verdict, judge_on_node};
 use super::labels::Labels;
 use super::prepare::{Candidate, Tell, Wanted};
 use super::ssds::in_words;
@@ -150,10 +150,7 @@ impl Commands {
         let config = self.node.config();
         let node = self.node.cluster().local();
         self.refuse_ssd(&wanted.path, ssd).await?;
-        let mut checked = prepare::check(wanted, tell, |label| {
-            judge::device(label, |disk| judge_on_node(&config, label.cluster, disk))
-        })
-        .await;
+        let mut checked = prepare::check(wanted, tell, |label| self.judge_device(label)).await;
         // One option erases both devices, so the refusal that suggests it must describe both.
         if let Err(refusal) = &mut checked
             && let Some(ssd) = ssd

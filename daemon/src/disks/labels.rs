@@ -6,7 +6,7 @@
 
 use cluster::config::Config;
 use mirror::format::{DISK_BLOCKS_MIN, OpenError, read_label};
-use mirror::halves::{BackLabel, Half};
+use mirror::halves::{BackLabel, FrontId, Half};
 use mirror::{BlockDevice, FileDevice, Ssd, config_copy};
 use node::failure::{Context, Outcome};
 use std::collections::BTreeMap;
@@ -110,6 +110,14 @@ impl Identity {
     /// Whether it is an SSD with fronts.
     pub fn is_ssd(&self) -> bool {
         matches!(self.half, Some(Half::Ssd(_)))
+    }
+
+    /// The fronts on this device, each with the identity of its disk.
+    pub(super) fn fronts(&self) -> Vec<(FrontId, [u8; 16])> {
+        match &self.half {
+            Some(Half::Ssd(ssd)) => ssd.fronts(),
+            _ => Vec::new(),
+        }
     }
 
     /// The identities of the disks that need this device.

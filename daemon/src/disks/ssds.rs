@@ -6,8 +6,8 @@
 //! Excludes: the commands (`fronts`).
 
 use super::contents::is_same;
-use super::judge::{self, judge_on_node};
-use super::labels;
+use super::judge::{self, Verdict, judge_on_node};
+use super::labels::{self, Identity};
 use super::prepare::{self, Candidate, Tell, Wanted};
 use crate::commands::Commands;
 use cluster::config::Config;
@@ -179,13 +179,26 @@ impl Commands {
             );
         }
 
-        let config = self.node.config();
-        let candidate = prepare::check(wanted, tell, |label| {
-            judge::device(label, |disk| judge_on_node(&config, label.cluster, disk))
-        })
-        .await?;
+        let candidate = prepare::check(wanted, tell, |label| self.judge_device(label)).await?;
         require_space(path, candidate.blocks(), ssd_blocks(blocks))?;
         Ok(Checked::New(Box::new(candidate)))
+    }
+
+    /// Decides whether this node may erase a device that it does not have open.
+    pub(super) fn judge_device(&self, label: &Identity) -> Verdict {
+        let config = self.node.config();
+        let fronts = label.fronts();
+        judge::device(label, |disk| {
+            // A machine that returns to an image from before `disk front` leaves such a front.
+            let mut own = fronts.iter().filter(|(_, owner)| *owner == disk);
+            let is_left_over = label.is_ssd()
+                && label.cluster == config.cluster
+                && own.all(|(front, _)| self.is_unused(*front, disk));
+            if is_left_over {
+                return Verdict::Ask;
+            }
+            judge_on_node(&config, label.cluster, disk)
+        })
     }
 
     async fn check_ssd_in_use(&self, ssd: &Ssd, path: &Path, blocks: u64) -> Outcome<()> {

@@ -143,7 +143,8 @@ fn of_disks(config: &Config, facts: &Facts, add: Add<'_>) {
                  it"
             );
             let connect = "connect the disk or correct its path in the configuration file, then \
-                           restart pulsard there";
+                           restart pulsard there; if that file lacks the disk, run 'pulsar disk \
+                           adopt PATH' there";
             add(
                 "disk_missing",
                 Level::Warning,

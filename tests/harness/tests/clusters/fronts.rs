@@ -209,6 +209,44 @@ fn a_restored_half_catches_up() {
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
+fn a_restored_machine_regains_its_newer_ssd() {
+    let cluster = three();
+    let [ssd, added] = ["ssd", "added"].map(|name| path(&cluster, name));
+    cluster.stop(&[3]);
+    sh(cluster.dir(), "cp -a --sparse=always state/n3 image");
+    cluster.start(&[3]);
+    cluster.wait_healthy();
+
+    disk(&cluster, 3, &format!("front d3 {ssd}:100M --sparse"));
+    disk(&cluster, 3, &format!("add {added}:100M --sparse"));
+    sh(&cluster.mount(1), "seq 500000 >numbers; sync numbers");
+    cluster.wait_healthy();
+
+    cluster.stop(&[3]);
+    sh(
+        cluster.dir(),
+        "rm -r state/n3/data && cp -a image/data image/disk.img image/pulsar.toml state/n3",
+    );
+    cluster.start(&[3]);
+    cluster.wait_status(3, "the remedy", SOON, |status| {
+        status["problems"].to_string().contains("disk adopt")
+    });
+    disk(&cluster, 3, &format!("adopt {added}"));
+    cluster.wait_healthy();
+
+    // Only the disk's own node can prove that the front is unused.
+    let elsewhere = format!("front d1 {ssd} --overwrite");
+    disk_refused(&cluster, 1, &elsewhere, "must stay");
+    disk_refused(&cluster, 3, &format!("front d3 {ssd}"), "--overwrite");
+    disk(&cluster, 3, &format!("front d3 {ssd} --overwrite"));
+    pulsar(&cluster, 3, &["restart"]);
+    cluster.wait_healthy();
+    assert!(disk(&cluster, 3, "list").contains(&ssd));
+    sh(&cluster.mount(3), "seq 500000 | cmp numbers");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
 fn a_node_adopts_both_halves() {
     let cluster = RealCluster::up(&Options {
         disk_size: "300M",
