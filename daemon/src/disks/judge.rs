@@ -49,6 +49,19 @@ pub fn device(label: &Identity, judge_disk: impl Fn([u8; 16]) -> Verdict) -> Ver
     strictest
 }
 
+/// Judges a front that its disk works without. A later image of that disk needs it, and may have
+/// the writes that a restore has taken from the cluster.
+pub(super) fn left_over_front(config: &Config) -> Verdict {
+    let mut filesystems = config.filesystems.keys();
+    let has_loss = filesystems.any(|fs| config.is_rolled_back(*fs));
+    if has_loss || !config.rollbacks.held.is_empty() {
+        let why = "a restore may have cost data, and 'pulsar salvage' needs this SSD to read a \
+                   later image of that disk. First solve what 'pulsar status' reports";
+        return Verdict::Never(why.into());
+    }
+    Verdict::Ask
+}
+
 /// Judges the disk whose label has these identities.
 pub fn judge(config: &Config, cluster: [u8; 16], uuid: [u8; 16]) -> Verdict {
     if cluster != config.cluster {

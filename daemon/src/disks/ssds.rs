@@ -195,7 +195,7 @@ impl Commands {
                 && label.cluster == config.cluster
                 && own.all(|(front, _)| self.is_unused(*front, disk));
             if is_left_over {
-                return Verdict::Ask;
+                return judge::left_over_front(&config);
             }
             judge_on_node(&config, label.cluster, disk)
         })

@@ -207,27 +207,67 @@ fn a_restored_half_catches_up() {
     succeeds(&offline(&cluster, "fsck.pulsarfs", &["-n", &ssd]));
 }
 
-#[test]
-#[ignore = "needs root and /dev/fuse"]
-fn a_restored_machine_regains_its_newer_ssd() {
-    let cluster = three();
-    let [ssd, added] = ["ssd", "added"].map(|name| path(&cluster, name));
+fn save_the_third(cluster: &RealCluster) {
     cluster.stop(&[3]);
     sh(cluster.dir(), "cp -a --sparse=always state/n3 image");
     cluster.start(&[3]);
-    cluster.wait_healthy();
+    sh(&cluster.mount(3), "touch returned; sync returned");
+}
 
-    disk(&cluster, 3, &format!("front d3 {ssd}:100M --sparse"));
-    disk(&cluster, 3, &format!("add {added}:100M --sparse"));
-    sh(&cluster.mount(1), "seq 500000 >numbers; sync numbers");
-    cluster.wait_healthy();
-
+fn restore_the_third(cluster: &RealCluster) {
     cluster.stop(&[3]);
     sh(
         cluster.dir(),
         "rm -r state/n3/data && cp -a image/data image/disk.img image/pulsar.toml state/n3",
     );
     cluster.start(&[3]);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_loss_protects_a_forgotten_front() {
+    let cluster = RealCluster::up(&Options {
+        disk_size: "300M",
+        copies: 1,
+        ..Options::default()
+    });
+    let ssd = path(&cluster, "ssd");
+    sh(&cluster.mount(1), "fallocate -l 600M big; sync big");
+    save_the_third(&cluster);
+
+    disk(&cluster, 3, &format!("front d3 {ssd}:100M --sparse"));
+    sh(
+        &cluster.mount(1),
+        "for at in $(seq 0 20 599); do echo new | dd of=big bs=1M seek=$at conv=notrunc,fsync; done",
+    );
+    restore_the_third(&cluster);
+    cluster.wait_status(3, "data_lost", SOON, |status| {
+        status["problems"].to_string().contains("data_lost")
+    });
+
+    let again = format!("front d3 {ssd} --overwrite");
+    disk_refused(&cluster, 3, &again, "salvage");
+    soon("the repair ends", || {
+        drop(cluster.pulsar(3, &["losses", "ack"]));
+        let status = pulsar(&cluster, 3, &["status", "--json"]);
+        !status.contains("data_lost") && !status.contains("repair_pending")
+    });
+    disk(&cluster, 3, &again);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_restored_machine_regains_its_newer_ssd() {
+    let cluster = three();
+    let [ssd, added] = ["ssd", "added"].map(|name| path(&cluster, name));
+    save_the_third(&cluster);
+
+    disk(&cluster, 3, &format!("front d3 {ssd}:100M --sparse"));
+    disk(&cluster, 3, &format!("add {added}:100M --sparse"));
+    sh(&cluster.mount(1), "seq 500000 >numbers; sync numbers");
+    cluster.wait_healthy();
+
+    restore_the_third(&cluster);
     cluster.wait_status(3, "the remedy", SOON, |status| {
         status["problems"].to_string().contains("disk adopt")
     });
