@@ -76,6 +76,9 @@ pub(crate) struct Names {
     doubtful: BTreeSet<u64>,
     /// The [`sld::LossReports::loss_count`] that `doubtful` accounts for.
     losses: u64,
+    /// Inodes that a crashed daemon was changing, and that may have reached the disks without
+    /// their entries.
+    half_made: BTreeSet<Ino>,
 }
 
 impl Default for Names {
@@ -86,6 +89,7 @@ impl Default for Names {
             max: NAMES_MAX,
             doubtful: BTreeSet::new(),
             losses: 0,
+            half_made: BTreeSet::new(),
         }
     }
 }
@@ -182,6 +186,41 @@ impl FileSystem {
             blocks.clear();
         }
         names.doubtful.remove(&ino.0);
+        names.half_made.remove(&ino);
+    }
+
+    /// Notes the inodes whose changes the previous daemon had not made durable.
+    pub fn suspect_half_made(&self, inodes: impl Iterator<Item = Ino>) {
+        let below_root = inodes.filter(|ino| *ino != self.root());
+        self.names.lock().half_made.extend(below_root);
+    }
+
+    /// Fails with `Stale` if a crash has kept a new directory, but not its entry. A program can
+    /// still have it open, and no path would lead to the files that it puts there. Never call this
+    /// while holding tokens.
+    pub(super) async fn refuse_half_made(&self, dir: Ino) -> Result<()> {
+        if !self.names.lock().half_made.contains(&dir) {
+            return Ok(());
+        }
+        if Box::pin(self.again(|| self.lacks_all_entries(dir))).await? {
+            return Err(FsError::Stale);
+        }
+
+        self.names.lock().half_made.remove(&dir);
+        Ok(())
+    }
+
+    /// Whether an inode has parent records, but no entry for any of them.
+    async fn lacks_all_entries(&self, ino: Ino) -> Result<bool> {
+        let records = self.try_records(ino).await?;
+        for record in &records {
+            if self.has_entry(ino, *record).await?.is_ok() {
+                return Ok(false);
+            }
+        }
+
+        // If the records have changed, a program has moved the entry meanwhile.
+        Ok(!records.is_empty() && self.try_records(ino).await? == records)
     }
 
     /// The remembered names, with the doubts that the losses until now have raised.
@@ -553,6 +592,34 @@ mod tests {
         assert_eq!(f.fs.name_blocks(first), []);
         assert_eq!(f.fs.fsync(first, false).await, Err(DiskError::Lost.into()));
         assert_eq!(f.fs.fsync(first, false).await, Ok(()));
+    }
+
+    #[tokio::test]
+    async fn half_made_directories_take_no_names() {
+        let f = fixture(&[4096]).await;
+        let caller = Caller::default();
+        let root = f.fs.root();
+        let mkdir = |dir, name| f.fs.make(&caller, dir, name, NewNode::Directory, 0o755);
+        let file = make_file(&f.fs, 0).await;
+        let whole = mkdir(root, b"whole").await.unwrap().ino;
+        let (tag, bytes) = f.disk.image().remove(&root.block()).unwrap();
+        let half = mkdir(root, b"half").await.unwrap().ino;
+
+        f.disk.overwrite(root.block(), tag, bytes);
+        f.fs.suspect_half_made([root, whole, half].into_iter());
+
+        assert_eq!(mkdir(half, b"a").await.err(), Some(FsError::Stale));
+        assert_eq!(
+            f.fs.link(file, half, b"a").await.err(),
+            Some(FsError::Stale)
+        );
+        let flags = crate::ops::RenameFlags::Replace;
+        let moved = f.fs.rename(&caller, root, b"0", half, b"a", flags).await;
+        assert_eq!(moved, Err(FsError::Stale));
+
+        mkdir(whole, b"a").await.unwrap();
+        mkdir(root, b"a").await.unwrap();
+        assert!(f.fs.report().await.is_sound());
     }
 
     #[tokio::test]

@@ -31,6 +31,8 @@ impl FileSystem {
             if ino == new_parent {
                 return Err(FsError::NotPermitted);
             }
+
+            self.refuse_half_made(new_parent).await?;
             self.again(|| self.try_link(ino, new_parent, new_name))
                 .await
         })

@@ -123,6 +123,7 @@ impl FileSystem {
                 }
             }
 
+            self.refuse_half_made(parent).await?;
             self.again(|| self.try_make(afterwards, caller, parent, name, node, mode))
                 .await
         })

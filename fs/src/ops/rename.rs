@@ -96,6 +96,7 @@ impl FileSystem {
                 return Err(FsError::Busy);
             }
 
+            self.refuse_half_made(new_parent).await?;
             let (orphans, moved) = self
                 .again(|| self.try_rename(caller, parent, name, new_parent, new_name, flags))
                 .await?;
