@@ -108,7 +108,7 @@ impl Commands {
 
         self.node.follow(&made, answers, |_| true).await;
         Ok(format!(
-            "{id} is now a disk of this node, with all its data"
+            "{id} is now a disk of this node, with the data that the device holds"
         ))
     }
 
