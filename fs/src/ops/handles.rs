@@ -76,9 +76,6 @@ pub(crate) struct Names {
     doubtful: BTreeSet<u64>,
     /// The [`sld::LossReports::loss_count`] that `doubtful` accounts for.
     losses: u64,
-    /// Inodes that a crashed daemon was changing, and that may have reached the disks without
-    /// their entries.
-    half_made: BTreeSet<Ino>,
 }
 
 impl Default for Names {
@@ -89,7 +86,6 @@ impl Default for Names {
             max: NAMES_MAX,
             doubtful: BTreeSet::new(),
             losses: 0,
-            half_made: BTreeSet::new(),
         }
     }
 }
@@ -186,41 +182,12 @@ impl FileSystem {
             blocks.clear();
         }
         names.doubtful.remove(&ino.0);
-        names.half_made.remove(&ino);
     }
 
-    /// Notes the inodes whose changes the previous daemon had not made durable.
-    pub fn suspect_half_made(&self, inodes: impl Iterator<Item = Ino>) {
-        let below_root = inodes.filter(|ino| *ino != self.root());
-        self.names.lock().half_made.extend(below_root);
-    }
-
-    /// Fails with `Stale` if a crash has kept a new directory, but not its entry. A program can
-    /// still have it open, and no path would lead to the files that it puts there. Never call this
-    /// while holding tokens.
-    pub(super) async fn refuse_half_made(&self, dir: Ino) -> Result<()> {
-        if !self.names.lock().half_made.contains(&dir) {
-            return Ok(());
-        }
-        if Box::pin(self.again(|| self.lacks_all_entries(dir))).await? {
-            return Err(FsError::Stale);
-        }
-
-        self.names.lock().half_made.remove(&dir);
-        Ok(())
-    }
-
-    /// Whether an inode has parent records, but no entry for any of them.
-    async fn lacks_all_entries(&self, ino: Ino) -> Result<bool> {
-        let records = self.try_records(ino).await?;
-        for record in &records {
-            if self.has_entry(ino, *record).await?.is_ok() {
-                return Ok(false);
-            }
-        }
-
-        // If the records have changed, a program has moved the entry meanwhile.
-        Ok(!records.is_empty() && self.try_records(ino).await? == records)
+    /// Whether this daemon has given an inode its name, and has counted no loss.
+    pub(super) fn is_sure_of_name(&self, ino: Ino) -> bool {
+        let names = self.names_now();
+        names.losses == 0 && names.blocks.contains_key(&ino.0)
     }
 
     /// The remembered names, with the doubts that the losses until now have raised.
@@ -560,6 +527,8 @@ impl FileSystem {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ops::Locks;
+    use crate::store::inode::MENDED;
     use crate::testing::fixture::{CutOff, fixture};
     use crate::{Caller, NewNode, Time};
     use sld::Disk;
@@ -596,30 +565,44 @@ mod tests {
 
     #[tokio::test]
     async fn half_made_directories_take_no_names() {
-        let f = fixture(&[4096]).await;
-        let caller = Caller::default();
-        let root = f.fs.root();
-        let mkdir = |dir, name| f.fs.make(&caller, dir, name, NewNode::Directory, 0o755);
-        let file = make_file(&f.fs, 0).await;
-        let whole = mkdir(root, b"whole").await.unwrap().ino;
-        let (tag, bytes) = f.disk.image().remove(&root.block()).unwrap();
-        let half = mkdir(root, b"half").await.unwrap().ino;
+        for has_crashed in [false, true] {
+            let f = fixture(&[4096]).await;
+            let root = f.fs.root();
+            let file = make_file(&f.fs, 0).await;
+            let whole = f.make_at("whole", NewNode::Directory).await;
+            let (tag, bytes) = f.disk.image().remove(&root.block()).unwrap();
+            let half = f.make_at("half", NewNode::Directory).await;
 
-        f.disk.overwrite(root.block(), tag, bytes);
-        f.fs.suspect_half_made([root, whole, half].into_iter());
+            f.disk.overwrite(root.block(), tag, bytes);
+            if has_crashed {
+                *f.fs.names.lock() = Names::default();
+            } else {
+                f.disk.lose(FlushTarget::Block(root.block()));
+                assert_eq!(f.fs.fsync(half, false).await, Err(DiskError::Lost.into()));
+            }
 
-        assert_eq!(mkdir(half, b"a").await.err(), Some(FsError::Stale));
-        assert_eq!(
-            f.fs.link(file, half, b"a").await.err(),
-            Some(FsError::Stale)
-        );
-        let flags = crate::ops::RenameFlags::Replace;
-        let moved = f.fs.rename(&caller, root, b"0", half, b"a", flags).await;
-        assert_eq!(moved, Err(FsError::Stale));
+            let caller = Caller::default();
+            let mkdir = |dir| f.fs.make(&caller, dir, b"a", NewNode::Directory, 0o755);
+            assert_eq!(mkdir(half).await.err(), Some(FsError::Stale));
+            let linked = f.fs.link(file, half, b"a").await;
+            assert_eq!(linked.err(), Some(FsError::Stale));
+            let flags = crate::ops::RenameFlags::Replace;
+            let moved = f.fs.rename(&caller, root, b"0", half, b"a", flags).await;
+            assert_eq!(moved, Err(FsError::Stale));
 
-        mkdir(whole, b"a").await.unwrap();
-        mkdir(root, b"a").await.unwrap();
-        assert!(f.fs.report().await.is_sound());
+            mkdir(whole).await.unwrap();
+            mkdir(root).await.unwrap();
+            assert!(f.fs.report().await.is_sound());
+
+            // The repair of the parent will restore the entry.
+            let mut locks = Locks::new([(root.object(), Mode::Exclusive)]);
+            let mut work = f.fs.begin(&mut locks).await.unwrap();
+            let mut parent = work.load(root).await.unwrap().clone();
+            parent.flags |= MENDED;
+            parent.write(&mut work.tx, &[]);
+            drop(work.commit().await.unwrap());
+            mkdir(half).await.unwrap();
+        }
     }
 
     #[tokio::test]

@@ -31,8 +31,6 @@ impl FileSystem {
             if ino == new_parent {
                 return Err(FsError::NotPermitted);
             }
-
-            self.refuse_half_made(new_parent).await?;
             self.again(|| self.try_link(ino, new_parent, new_name))
                 .await
         })
@@ -79,6 +77,10 @@ impl FileSystem {
             };
             if resolved.winner().is_some() {
                 return Err(FsError::Exists);
+            }
+            if !work.check_reachable(&resolved).await? {
+                locks.retry(work);
+                continue;
             }
 
             // Check this last, as the kernel does.

@@ -123,7 +123,6 @@ impl FileSystem {
                 }
             }
 
-            self.refuse_half_made(parent).await?;
             self.again(|| self.try_make(afterwards, caller, parent, name, node, mode))
                 .await
         })
@@ -148,6 +147,10 @@ impl FileSystem {
             };
             if resolved.winner().is_some() {
                 return Err(FsError::Exists);
+            }
+            if !work.check_reachable(&resolved).await? {
+                locks.retry(work);
+                continue;
             }
 
             let now = self.now();

@@ -11,7 +11,8 @@
 //! 1. The counter of sequence numbers lives in the entry block and is written with the entry.
 //! 2. LOOKUP judges all candidates of a name. A listing does so only for a name that has a flagged
 //!    entry or several candidates.
-//! 3. Create: write the inode, then an unflagged entry.
+//! 3. Create: write the inode, then an unflagged entry. A directory gets its first name only if it
+//!    has that entry.
 //! 4. Link: write a flagged entry, then add the inode's record (commit), then clear the flag.
 //! 5. Unlink: remove all candidates in one block write, then the record of each of their inodes.
 //! 6. Rename: flag the old entry and write the new one flagged. Swap the inode's record (commit).

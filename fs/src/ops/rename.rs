@@ -96,7 +96,6 @@ impl FileSystem {
                 return Err(FsError::Busy);
             }
 
-            self.refuse_half_made(new_parent).await?;
             let (orphans, moved) = self
                 .again(|| self.try_rename(caller, parent, name, new_parent, new_name, flags))
                 .await?;
@@ -142,6 +141,10 @@ impl FileSystem {
             check_new_name(&new, flags)?;
             if displaced == Some(moved) {
                 return Ok((Vec::new(), None)); // Rule 6: two names of one inode.
+            }
+            if !work.check_reachable(&new).await? {
+                locks.retry(work);
+                continue;
             }
 
             let exchange = flags == RenameFlags::Exchange;

@@ -268,7 +268,6 @@ impl Context {
     pub(super) fn lose_unsaved_calls(&self, facts: &[Fact]) {
         self.loss_guard.inherit_loss(facts);
         let unsaved = BTreeSet::from_iter(facts.iter().filter_map(|fact| fact.unsaved()));
-        self.fs.suspect_half_made(unsaved.iter().copied().map(Ino));
         let unsaved = Vec::from_iter(unsaved.into_iter().map(ObjectId::Inode));
         self.fs.disk().inherit_losses(&unsaved);
         for fact in facts.iter().filter(|fact| fact.is_pending()) {

@@ -7,6 +7,7 @@ use crate::handover::{cluster, contents, locked, open};
 use harness::cluster::{RealCluster, clock, sh, within};
 use harness::locker::ok;
 use nix::libc;
+use nix::sys::stat::{Mode, mkdirat};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -51,6 +52,37 @@ fn readers_lose_nothing_in_a_crash() {
     crash_at_once(&cluster, 1);
     cluster.start(&[1]);
     assert_eq!(pulsar(&cluster, 1, &["losses"]).trim(), "no losses");
+}
+
+/// A new directory's inode reaches the disks before its entry. Some of these crashes come between
+/// the two writes.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn lost_directories_take_no_files() {
+    let Some(cluster) = cluster() else { return };
+    let mut directories = Vec::new();
+    for round in 0..16 {
+        let name = format!("d{round}");
+        let path = cluster.mount(1).join(&name);
+        fs::create_dir(&path).expect("a new directory");
+        let directory = File::open(&path).expect("a descriptor");
+
+        std::thread::scope(|scope| {
+            scope.spawn(|| directory.sync_all());
+            std::thread::sleep(Duration::from_micros(200 * round));
+            crash_at_once(&cluster, 1);
+            cluster.start(&[1]);
+        });
+        pulsar(&cluster, 1, &["losses", "ack"]);
+        directories.push((name, directory));
+    }
+
+    for (name, directory) in directories {
+        let made = mkdirat(&directory, "inside", Mode::S_IRWXU);
+        let has_path = cluster.mount(2).join(&name).exists();
+        assert_eq!(made.is_ok(), has_path, "{name}: {made:?}");
+    }
+    cluster.fsck(2);
 }
 
 /// semantics.md: "Descriptors and working directories survive `pulsar restart` and a crash of
