@@ -40,6 +40,7 @@ impl FileSystem {
         // The directory comes first, as in a removal. Otherwise each could keep what the other
         // awaits.
         let mut locks = Locks::new([(new_parent.object(), Mode::Exclusive)]);
+        let mut has_entry = false;
         loop {
             let mut work = self.begin(&mut locks).await?;
             if !work.want(ino.object(), Mode::Exclusive) {
@@ -78,8 +79,11 @@ impl FileSystem {
             if resolved.winner().is_some() {
                 return Err(FsError::Exists);
             }
-            if !work.check_reachable(&resolved).await? {
-                locks.retry(work);
+
+            if !has_entry && work.may_be_half_made(&resolved)? {
+                drop(work);
+                Box::pin(self.refuse_half_made(new_parent)).await?;
+                has_entry = true;
                 continue;
             }
 

@@ -138,6 +138,7 @@ impl FileSystem {
         mode: u32,
     ) -> Result<Attributes> {
         let mut locks = Locks::new([(parent.object(), Mode::Exclusive)]);
+        let mut has_entry = false;
         loop {
             let mut work = self.begin(&mut locks).await?;
             work.load_dir(parent).await?;
@@ -148,8 +149,11 @@ impl FileSystem {
             if resolved.winner().is_some() {
                 return Err(FsError::Exists);
             }
-            if !work.check_reachable(&resolved).await? {
-                locks.retry(work);
+
+            if !has_entry && work.may_be_half_made(&resolved)? {
+                drop(work);
+                Box::pin(self.refuse_half_made(parent)).await?;
+                has_entry = true;
                 continue;
             }
 

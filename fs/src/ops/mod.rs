@@ -44,6 +44,7 @@ mod bulk;
 pub mod data;
 mod fingerprint;
 mod flags;
+mod half_made;
 mod handles;
 mod linger;
 mod link;

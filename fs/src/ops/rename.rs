@@ -123,6 +123,7 @@ impl FileSystem {
             (parent.object(), Mode::Exclusive),
             (new_parent.object(), Mode::Exclusive),
         ]);
+        let mut has_entry = false;
         loop {
             let mut work = self.begin(&mut locks).await?;
             work.load_dir(parent).await?;
@@ -142,8 +143,11 @@ impl FileSystem {
             if displaced == Some(moved) {
                 return Ok((Vec::new(), None)); // Rule 6: two names of one inode.
             }
-            if !work.check_reachable(&new).await? {
-                locks.retry(work);
+
+            if !has_entry && work.may_be_half_made(&new)? {
+                drop(work);
+                Box::pin(self.refuse_half_made(new_parent)).await?;
+                has_entry = true;
                 continue;
             }
 

@@ -326,44 +326,6 @@ impl<'a> Work<'a> {
         Ok(dir)
     }
 
-    /// Rule 3: fails with `Stale` if a loss has kept a new directory, but not its entry. A program
-    /// can still have it open, and no path would lead to the new name. Returns false if tokens are
-    /// missing.
-    pub(crate) async fn check_reachable(&mut self, new: &Resolved) -> Result<bool> {
-        let fs = self.fs;
-        let dir = self.inode(new.dir)?;
-        // The counter begins at the generation. An earlier name came after the directory's entry.
-        let is_first_name = new.counter == dir.generation;
-        if !is_first_name || new.dir == fs.root() || fs.is_sure_of_name(new.dir) {
-            return Ok(true);
-        }
-
-        for record in dir.parents.clone() {
-            if !self.want_ancestor(Ino(record.dir)) {
-                return Ok(false);
-            }
-            if !self.has_lost_entry(new.dir, record).await? {
-                return Ok(true);
-            }
-        }
-
-        Err(FsError::Stale)
-    }
-
-    /// Whether a record has no entry, and no repair of its directory will restore one.
-    async fn has_lost_entry(&mut self, ino: Ino, record: Parent) -> Result<bool> {
-        let entry = match self.fs.find_entry(ino, record).await {
-            Err(error) if error.is_damage() => return Ok(false),
-            entry => entry?,
-        };
-        if entry.is_ok() {
-            return Ok(false);
-        }
-
-        let dir = present(self.load(Ino(record.dir)).await)?;
-        Ok(dir.is_none_or(|dir| dir.flags & MENDED == 0))
-    }
-
     /// Splits candidates into valid ones (highest seq first) and invalid ones. Returns `None` if
     /// tokens are missing.
     pub(crate) async fn judge(
