@@ -219,6 +219,10 @@ fn a_crash_reports_what_it_loses() {
     );
     pulsar(&cluster, 1, &["sync"]);
 
+    // Until a new file has had an fsync, a lock flushes it in the background. That flush could
+    // save the write that the crash must lose.
+    sh(&mount, "sync both");
+
     let crash = || {
         crash_at_once(&cluster, 1);
         cluster.start(&[1]);
