@@ -460,7 +460,12 @@ impl Context {
         }
 
         if direct {
-            flags |= FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES;
+            flags |= FopenFlags::FOPEN_DIRECT_IO;
+            // Linux 6.1 crashes if two parallel writers wait for the write-back of mapped pages.
+            // The kernels that map direct handles let such writers take turns.
+            if self.maps_direct.load(Ordering::Relaxed) {
+                flags |= FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES;
+            }
         } else if !writes && self.locks.is_none() {
             // Closing a read-only handle reports no loss and releases no locks.
             flags |= FopenFlags::FOPEN_NOFLUSH;
