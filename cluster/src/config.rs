@@ -45,6 +45,7 @@ mod rejoin;
 mod release;
 mod replay;
 mod retention;
+mod reverts;
 mod revisions;
 mod rollbacks;
 mod safeguards;
@@ -68,6 +69,7 @@ pub(crate) use pool::{REGION, capacity};
 pub use rejoin::UsedNumbers;
 pub(crate) use replay::layout::{AREA_REGIONS_MAX, free_space_on};
 pub use retention::{Expiry, Retention, RetentionCommand, Work};
+pub use reverts::Revert;
 pub use revisions::{Rank, Revisions};
 pub use rollbacks::{
     Comparison, ForgottenTime, GAPS_MAX, Gap, HeldCopy, Position, Rollback, RollbackCommand,
@@ -128,6 +130,9 @@ pub struct Config {
     /// The mirrors that an accepted loss has reverted.
     #[serde(skip)]
     pub safeguards: Safeguards,
+    /// See [`Config::last_revert`].
+    #[serde(skip)]
+    pub reverts: VecMap<FsId, Revert>,
     /// The disks that were rolled back, and the copies that may be ahead of them.
     #[serde(skip)]
     pub rollbacks: Rollbacks,

@@ -895,7 +895,11 @@ pub(crate) fn encode_machine(machine: &Machine) -> Option<Vec<u8>> {
 
 /// The digest of the configuration that follows from the entries up to `index`.
 pub(crate) fn digest(config: &Config, index: u64) -> Option<Digest> {
-    let bytes = encode_machine(&Machine::new(config.clone()))?;
+    // A node lacks the reverts that it has applied under an older version.
+    let mut common = config.clone();
+    common.reverts.clear();
+
+    let bytes = encode_machine(&Machine::new(common))?;
     Some(Digest {
         format: MACHINE_VERSION,
         index,

@@ -20,7 +20,7 @@ use crate::store::inode::{Age, Ino};
 use crate::store::transaction::{Source, read_each};
 use crate::upkeep::frozen::{Frozen, SnapshotBlocks};
 use cluster::config::{Snapshot, SnapshotPoint};
-use cluster::{BlockNo, BoxFuture};
+use cluster::{BlockNo, BoxFuture, Epoch};
 use scan::Scan;
 use sld::{Block, BlockRead, Disk, DiskError, FlushTarget, Kind, Mode, ObjectId, Tag};
 use std::collections::BTreeMap;
@@ -35,23 +35,43 @@ const VIEWS_MAX: usize = 4;
 
 type Read<T> = std::result::Result<T, DiskError>;
 
+/// An open snapshot with its caches.
+pub(crate) struct View {
+    number: SnapshotPoint,
+    opened_in: Epoch,
+    fs: Arc<FileSystem>,
+}
+
 impl FileSystem {
-    /// Opens a snapshot. After its deletion, reads fail or return its contents.
+    /// Opens a snapshot. After its deletion or a revert, reads fail or return its former contents.
     #[must_use]
     pub fn as_of(&self, snapshot: &Snapshot) -> Arc<FileSystem> {
+        let revert = self.disk().last_revert();
         let mut views = self.views.lock();
+        views.retain(|view| !revert.abandons(view.opened_in));
         let known = views
-            .extract_if(.., |(number, _)| *number == snapshot.number)
+            .extract_if(.., |view| view.number == snapshot.number)
             .next();
-        let open = || Arc::new(self.on(Frozen::as_of(self.shared_disk(), snapshot)));
-        let view = known.map_or_else(open, |(_, view)| view);
+        let view = known.unwrap_or_else(|| self.open_view(snapshot));
 
-        view.is_snapshot.get_or_init(|| ());
+        let fs = view.fs.clone();
         if views.len() == VIEWS_MAX {
             views.remove(0);
         }
-        views.push((snapshot.number, view.clone()));
-        view
+        views.push(view);
+        fs
+    }
+
+    fn open_view(&self, snapshot: &Snapshot) -> View {
+        let disk = self.until_revert().shared_disk();
+        let opened_in = disk.epoch();
+        let fs = self.on(Frozen::as_of(disk, snapshot));
+        fs.is_snapshot.get_or_init(|| ());
+        View {
+            number: snapshot.number,
+            opened_in,
+            fs: Arc::new(fs),
+        }
     }
 }
 
@@ -155,7 +175,9 @@ impl AsOf {
             }
         };
         match found.await {
-            Err(FsError::Disk(error @ (DiskError::Lost | DiskError::Shutdown))) => Err(error),
+            Err(FsError::Disk(
+                error @ (DiskError::Lost | DiskError::Reverted | DiskError::Shutdown),
+            )) => Err(error),
             found => Ok(found.unwrap_or_default()),
         }
     }

@@ -1,7 +1,7 @@
 //! The interface for the layer above: reads and writes of blocks, with their tags.
 
 use bytes::Bytes;
-use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, Incarnation, MirrorId, NodeId};
+use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, Epoch, Incarnation, MirrorId, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io;
@@ -192,6 +192,15 @@ impl Ownership {
     }
 }
 
+/// The state of a node from which a group stems.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Origin {
+    /// The incarnation that holds the tokens.
+    pub incarnation: Incarnation,
+    /// An epoch in which the disks had the blocks on which the group builds.
+    pub epoch: Epoch,
+}
+
 /// The number of groups that one incarnation of a node has completed in a mirror.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Completion {
@@ -315,11 +324,11 @@ pub trait Mirrors: Send + Sync + 'static {
         self.submit_as(None, mirror, group)
     }
 
-    /// Like `submit`, but fails with `Fenced` if the node is no longer the incarnation `writer`.
-    /// The layer above may learn of a new incarnation later than this one.
+    /// Like `submit`, but fails with `Fenced` if the group's origin no longer counts. The layer
+    /// above may learn of a new incarnation or of a revert later than this one.
     fn submit_as(
         &self,
-        writer: Option<Incarnation>,
+        origin: Option<Origin>,
         mirror: MirrorId,
         group: WriteGroup,
     ) -> BoxFuture<'static, Result<Version, MirrorError>>;

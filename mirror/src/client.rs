@@ -6,7 +6,8 @@
 //!   that order.
 //! - A group's counter is fixed when the group is first sent, and counters grow in the order of
 //!   sending. A group's epoch is that of the attempt.
-//! - In a new epoch, every incomplete group is sent again, to the copies of that epoch.
+//! - In a new epoch, every incomplete group is sent again, to the copies of that epoch. After a
+//!   revert it fails instead. The disks refuse its earlier attempts by their epochs.
 //! - After a lost message, nothing more goes to that copy until the groups that it lacks have been
 //!   sent again, in order. The copy's server refuses groups that were already in flight on the next
 //!   session.
@@ -19,11 +20,12 @@
 //!
 //! Excludes: reads, transport, the space in the links (`window`).
 
-use crate::api::{MirrorError, Version, WriteGroup};
+use crate::api::{MirrorError, Origin, Version, WriteGroup};
 use crate::format::{Digest, TAG_BYTES, seal};
 use crate::message::{Slot, WriteHead, WriteMode, Writer};
 use crate::window::Size;
 use bytes::Bytes;
+use cluster::config::Revert;
 use cluster::{BLOCK_SIZE, BlockNo, DiskId, Epoch, MirrorId, NodeId, VecMap, VecSet};
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -61,6 +63,8 @@ pub(crate) struct Facts {
     pub ready: bool,
     /// The copies of each mirror that take writes. Empty while the mirror cannot be used.
     pub mirrors: VecMap<MirrorId, Vec<Target>>,
+    /// The last revert of each mirror's file system, if it has had one.
+    pub reverts: VecMap<MirrorId, Revert>,
 }
 
 /// Instructions for the shell, which performs them in order.
@@ -97,6 +101,8 @@ enum Attempt {
 #[derive(Clone, Debug)]
 struct Group {
     ticket: u64,
+    /// See [`Origin::epoch`].
+    built_in: Epoch,
     writes: WriteGroup,
     /// The digests of the blocks with contents. The group and all later ones wait while this is
     /// `None`.
@@ -169,6 +175,11 @@ impl Group {
         }
     }
 
+    fn fenced(self) -> Output {
+        let counter = self.counter;
+        Output::Done(self.ticket, Err(MirrorError::Fenced { counter }))
+    }
+
     fn data(&self) -> Vec<Bytes> {
         self.writes
             .writes
@@ -230,6 +241,24 @@ impl Queue {
             && self.sent < WINDOW_GROUPS
             && bytes <= SLOW_WINDOW_BYTES
             && logged.map(|group| group.bytes).sum::<usize>() <= WINDOW_BYTES
+    }
+
+    /// Fails the groups that a revert abandons. None may be in flight. The copies take their numbers
+    /// for complete, because the recovery has settled which of them stay.
+    fn abandon(&mut self, revert: Revert, out: &mut Vec<Output>) {
+        assert_eq!(self.sent, 0, "a revert begins an epoch");
+        for group in std::mem::take(&mut self.groups) {
+            if revert.abandons(group.built_in) {
+                self.completed += 1;
+                out.push(group.fenced());
+            } else {
+                self.groups.push_back(group);
+            }
+        }
+
+        for (group, wseq) in self.groups.iter_mut().zip(self.completed + 1..) {
+            group.wseq = wseq;
+        }
     }
 
     /// Sends lost groups again, in order. Returns false if some must still wait.
@@ -342,13 +371,14 @@ impl ClientCore {
     /// Queues a group. The caller must call `pump` to send it.
     pub(crate) fn submit(
         &mut self,
+        origin: Option<Origin>,
         mirror: MirrorId,
         writes: WriteGroup,
         digests: Option<Vec<Digest>>,
         ticket: u64,
         out: &mut Vec<Output>,
     ) {
-        if self.facts.writer.is_none() {
+        if !self.admits(origin, mirror) {
             out.push(Output::Done(
                 ticket,
                 Err(MirrorError::Fenced { counter: 0 }),
@@ -362,6 +392,7 @@ impl ClientCore {
         let bytes = bytes_of(&writes);
         queue.groups.push_back(Group {
             ticket,
+            built_in: origin.map_or(self.facts.epoch, |origin| origin.epoch),
             writes,
             digests,
             bytes,
@@ -369,6 +400,17 @@ impl ClientCore {
             counter: 0,
             waiting: VecMap::new(),
         });
+    }
+
+    /// Whether this node may write a group of this origin. `None` stands for the present.
+    fn admits(&self, origin: Option<Origin>, mirror: MirrorId) -> bool {
+        let Some(writer) = self.facts.writer else {
+            return false;
+        };
+        let revert = self.facts.reverts.get(&mirror).copied().unwrap_or_default();
+        origin.is_none_or(|origin| {
+            origin.incarnation == writer.incarnation && !revert.abandons(origin.epoch)
+        })
     }
 
     /// Adds the digests that a group lacked. The caller must then call `pump`.
@@ -509,12 +551,7 @@ impl ClientCore {
     pub(crate) fn view(&mut self, facts: Facts, out: &mut Vec<Output>) {
         if facts.writer.is_none() || facts.writer != self.facts.writer {
             for queue in std::mem::take(&mut self.queues).into_values() {
-                for group in queue.groups {
-                    let error = MirrorError::Fenced {
-                        counter: group.counter,
-                    };
-                    out.push(Output::Done(group.ticket, Err(error)));
-                }
+                out.extend(queue.groups.into_iter().map(Group::fenced));
             }
         }
 
@@ -541,6 +578,14 @@ impl ClientCore {
                 queue.broken.clear();
                 for group in &mut queue.groups {
                     group.waiting.clear();
+                }
+            }
+
+            for (mirror, revert) in &facts.reverts {
+                if revert.abandons(self.facts.epoch)
+                    && let Some(queue) = self.queues.get_mut(mirror)
+                {
+                    queue.abandon(*revert, out);
                 }
             }
         }

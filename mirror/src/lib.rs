@@ -39,8 +39,8 @@ mod tests;
 mod window;
 
 pub use api::{
-    BlockDevice, BlockRead, BlockWrite, Completion, Kind, MirrorError, Mirrors, Newer, Ownership,
-    REGION_BLOCKS, RegionFree, Space, Tag, Version, WriteGroup,
+    BlockDevice, BlockRead, BlockWrite, Completion, Kind, MirrorError, Mirrors, Newer, Origin,
+    Ownership, REGION_BLOCKS, RegionFree, Space, Tag, Version, WriteGroup,
 };
 pub use events::{
     CopyStatus, DiskErrors, DiskStatus, MirrorEvent, MirrorStatus, ResyncProgress, ScrubReport,

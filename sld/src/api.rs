@@ -19,8 +19,8 @@ pub(crate) use order::in_even_pieces;
 pub use stored::{StoredBlocks, newer_by_tags};
 
 use bytes::Bytes;
-use cluster::config::{Life, Snapshots};
-use cluster::{BLOCK_SIZE, BlockNo, BoxFuture};
+use cluster::config::{Life, Revert, Snapshots};
+use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, Epoch};
 use mirror::Tag;
 use serde::{Deserialize, Serialize};
 use std::any::Any;
@@ -85,10 +85,13 @@ pub enum DiskError {
     /// A pointer leads outside the disk, or to an inode that no longer exists.
     #[error("block {0} does not exist")]
     NoSuchBlock(BlockNo),
-    /// The node was cut off, and the operation's tokens are gone. From a flush it means that
-    /// unwritten data is lost.
+    /// The node was cut off, or the file system has reverted, so the operation's tokens are void.
+    /// From a flush it means that unwritten data is lost.
     #[error("this node was cut off from the cluster; data that it had not yet written is lost")]
     Lost,
+    /// A handle of [`Disk::until_revert`] has ended.
+    #[error("the file system has gone back to other copies meanwhile; begin again")]
+    Reverted,
     /// A snapshot point is under way, or the snapshots have changed. The caller gets its operation
     /// back, and must prepare it again.
     #[error("the snapshots have changed")]
@@ -319,7 +322,8 @@ pub trait Upcalls: Send + Sync + 'static {
     /// changes. The disk calls this before it gets one of these tokens.
     fn node_died(&self);
 
-    /// An accepted loss has put older contents into some blocks, although no token has moved.
+    /// The file system has reverted, so any block may have other contents, although no token has
+    /// moved. The disk has dropped all unwritten changes, and admits no operation during this call.
     fn reverted(&self);
 
     /// Data of these objects that was written behind is lost. This call is for callers that must
@@ -452,6 +456,17 @@ pub trait LossReports: Send + Sync {
 pub trait Disk: StoredBlocks + LossReports + Any {
     /// Another handle of the same disk. Returns `None` if this disk treats all purposes alike.
     fn for_purpose(&self, purpose: Purpose) -> Option<Arc<dyn Disk>>;
+
+    /// Another handle, for work that relies on what it has read without keeping the tokens. After
+    /// the next revert, its requests for tokens, its flushes and its reads of stored blocks fail
+    /// with `Reverted`. Returns `None` if this disk never reverts.
+    fn until_revert(&self) -> Option<Arc<dyn Disk>>;
+
+    /// The file system's last revert.
+    fn last_revert(&self) -> Revert;
+
+    /// The epoch that dates what this handle reads, for [`Revert::abandons`].
+    fn epoch(&self) -> Epoch;
 
     /// Gets all of the tokens, or none. `wants` may be in any order, and of duplicates the stronger
     /// one counts. Tokens are taken in the order of `ObjectId`, so that there are no deadlocks.

@@ -22,6 +22,8 @@ pub enum Bug {
     SearchesWithoutLockout,
     /// The loss of a tenancy costs the node none of its changes.
     IgnoresEvictions,
+    /// A node keeps its unwritten changes when their file system reverts.
+    KeepsAbandonedChanges,
     /// Versions do not wait for versions in other mirrors.
     IgnoreCrossEdges,
     /// Contents merge, whatever level they need.

@@ -18,8 +18,8 @@ use crate::api::{
 use crate::blocks::allocator::{Allocator, Outcome, floor_of, has_floor};
 use crate::tokens::holder::Forgotten;
 use bytes::Bytes;
-use cluster::config::{Life, Snapshots, Title};
-use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, MirrorId, VecMap};
+use cluster::config::{Life, Revert, Snapshots, Title};
+use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, Epoch, MirrorId, VecMap};
 use mirror::{BlockRead, Newer, REGION_BLOCKS, Tag, Version};
 use parking_lot::Mutex;
 use std::any::Any;
@@ -752,6 +752,18 @@ impl Disk for MemoryDisk {
 
     fn snapshots(&self) -> Arc<Snapshots> {
         self.shared.state.lock().timeline.snapshots.clone()
+    }
+
+    fn until_revert(&self) -> Option<Arc<dyn Disk>> {
+        None
+    }
+
+    fn last_revert(&self) -> Revert {
+        Revert::default()
+    }
+
+    fn epoch(&self) -> Epoch {
+        Epoch::default()
     }
 
     fn awaits_repair(&self) -> bool {

@@ -38,8 +38,10 @@ impl Level {
     /// Copies compare how far they have got, a machine can take a dead node's place, the
     /// timings can change, and disks have classes.
     pub const MACHINES: Level = Level(12);
+    /// Nodes drop all that they have of a file system when it reverts.
+    pub const REVERTS: Level = Level(13);
     /// The level of this program.
-    pub const OWN: Level = Level::MACHINES;
+    pub const OWN: Level = Level::REVERTS;
 
     /// The level after this one.
     #[must_use]

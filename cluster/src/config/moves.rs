@@ -247,7 +247,8 @@ impl Config {
 
     /// Declares the outdated copy on `disk` to be the current one.
     pub(super) fn promote(&mut self, mirror: MirrorId, disk: DiskId) {
-        self.note_reverted(mirror);
+        self.note_revert(mirror, self.epoch.next());
+        self.note_suspect(mirror);
         let Some(info) = self.mirrors.get_mut(&mirror) else {
             return;
         };
@@ -429,6 +430,7 @@ impl Config {
         self.pool.reserves.remove(&id);
         self.snapshots.remove(&id);
         self.retention.remove(&id);
+        self.reverts.remove(&id);
         self.placement.spreads.remove(&id);
         self.discard(fs.mirrors);
         self.epoch = self.epoch.next();

@@ -70,6 +70,16 @@ impl Rollback {
     fn is_late(&self) -> bool {
         self.recovered > self.lost
     }
+
+    /// The epoch from which programs work with the disk's older contents. After a late finding,
+    /// that epoch has passed, and only the nodes that were away still know the lost writes.
+    fn serves_from(&self, now: Epoch) -> Epoch {
+        if self.is_late() {
+            self.gap.until.min(self.recovered)
+        } else {
+            now.next()
+        }
+    }
 }
 
 /// Why a copy stays as it is.
@@ -301,6 +311,10 @@ impl Config {
                 self.rollbacks.held.insert((mirror, rival), why);
             }
         }
+
+        for (_, rollback) in past {
+            self.note_revert(mirror, rollback.serves_from(self.epoch));
+        }
         self.revert_to(mirror, best);
     }
 
@@ -349,7 +363,7 @@ impl Config {
     /// Reports a loss, and asks for the repair.
     fn note_rolled_back(&mut self, mirror: MirrorId) {
         self.rollbacks.reverted.insert(mirror);
-        self.note_reverted(mirror);
+        self.note_suspect(mirror);
     }
 
     /// Makes a copy stale since an epoch, or since an earlier one. The caller must begin the next
@@ -399,6 +413,7 @@ impl Config {
             }
 
             if !in_sync.contains(&kept) {
+                self.note_revert(mirror, self.epoch.next());
                 self.revert_to(mirror, kept);
             } else if self.has_unfilled_side(mirror) {
                 is_unfilled = true;

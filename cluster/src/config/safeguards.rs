@@ -96,8 +96,8 @@ impl Config {
         self.level = self.level.max(super::Level::SAFEGUARDS);
     }
 
-    /// Records that a mirror reverts. The caller must start the next epoch.
-    pub(super) fn note_reverted(&mut self, mirror: MirrorId) {
+    /// Records that a mirror may lack writes. The caller must start the next epoch.
+    pub(super) fn note_suspect(&mut self, mirror: MirrorId) {
         // The snapshots revert too. With their old identities, a second site would take them for
         // its own copies.
         let snapshots = self

@@ -25,6 +25,7 @@ const TIMINGS: u32 = 12;
 const BACKGROUND: u32 = 14;
 const REPLICAS: u32 = 16;
 const CLASSES: u32 = 18;
+const REVERTS: u32 = 19;
 
 /// Decodes the next value, and advances `rest`.
 fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> postcard::Result<T> {
@@ -66,6 +67,9 @@ impl Config {
             }
             if self.level >= Level::MACHINES {
                 tagged.insert(ROLLBACKS, postcard::to_allocvec(&self.rollbacks)?);
+            }
+            if !self.reverts.is_empty() {
+                tagged.insert(REVERTS, postcard::to_allocvec(&self.reverts)?);
             }
             if self.background != super::Background::default() {
                 tagged.insert(BACKGROUND, postcard::to_allocvec(&self.background)?);
@@ -135,6 +139,7 @@ impl Config {
                     RESERVES => self.pool.reserves = postcard::from_bytes(&section)?,
                     SNAPSHOTS => self.snapshots = postcard::from_bytes(&section)?,
                     ROLLBACKS => self.rollbacks = postcard::from_bytes(&section)?,
+                    REVERTS => self.reverts = postcard::from_bytes(&section)?,
                     BACKGROUND => self.background = postcard::from_bytes(&section)?,
                     CLASSES => self.classes = postcard::from_bytes(&section)?,
                     RETENTION => self.retention = postcard::from_bytes(&section)?,

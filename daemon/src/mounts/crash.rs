@@ -219,7 +219,7 @@ impl Mounts {
             .reclaim(claims, Box::pin(self.node.grants_after(inherited.epoch())))
             .await;
 
-        lost.extend(inherited.spoiled());
+        lost.extend(inherited.spoiled(&fs));
         let cause = cause_in(&mount_state);
         let _recorded = Inherited::new(&self.node, mounted.source().fs, recorded, cause);
 

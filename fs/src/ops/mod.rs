@@ -87,7 +87,6 @@ use crate::store::format::{FEATURES_KNOWN, Superblock, Time};
 use crate::store::inode::{Attributes, Ino, Inode, Parent, StoredInode};
 use crate::store::transaction::{Source, Transaction};
 use bytes::Bytes;
-use cluster::config::SnapshotPoint;
 use cluster::{BlockNo, BoxFuture, MirrorId};
 use handles::Names;
 use parking_lot::Mutex;
@@ -180,7 +179,7 @@ pub struct State {
     pub(crate) shares: crate::store::shares::Shares,
     receivers: crate::store::receivers::Receivers,
     /// The snapshots that were read last, the newest at the end.
-    pub(crate) views: Mutex<Vec<(SnapshotPoint, Arc<FileSystem>)>>,
+    pub(crate) views: Mutex<Vec<crate::snapshot::View>>,
     /// Set if this is a snapshot. Nothing changes there, so a name without its inode is damage.
     pub(crate) is_snapshot: OnceLock<()>,
     /// Called when an inode has lost its last name.
@@ -447,6 +446,18 @@ impl FileSystem {
             disk,
             state: self.state.clone(),
             call: self.call.clone(),
+        }
+    }
+
+    /// The same file system for work that spans many operations, and builds on what the earlier
+    /// ones have read. The next revert ends it. See [`Disk::until_revert`].
+    #[must_use]
+    pub fn until_revert(&self) -> FileSystem {
+        let bound = |disk: &Arc<dyn Disk>| disk.until_revert().unwrap_or_else(|| disk.clone());
+        FileSystem {
+            disk: bound(&self.disk),
+            look_up: bound(&self.look_up),
+            ..self.clone()
         }
     }
 

@@ -73,7 +73,10 @@ struct Restorer<'a> {
 impl Restorer<'_> {
     /// Notes the failure of one name. Returns an error that ends the whole restore.
     fn note(&mut self, place: Above, error: FsError) -> Result<()> {
-        if matches!(error, FsError::Disk(DiskError::Lost | DiskError::Shutdown)) {
+        if matches!(
+            error,
+            FsError::Disk(DiskError::Lost | DiskError::Reverted | DiskError::Shutdown)
+        ) {
             return Err(error);
         }
         self.fs.require_snapshots(&[self.plan.snapshot.number])?;

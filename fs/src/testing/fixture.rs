@@ -1,9 +1,9 @@
 //! Shared by the tests of operations: a file system in memory.
 
 use crate::{Caller, FileSystem, FormatParams, Ino, NewNode, SetAttributes, Time};
-use cluster::config::{Life, Snapshots};
+use cluster::config::{Life, Revert, Snapshots};
 use cluster::prng::Prng;
-use cluster::{BlockNo, BoxFuture, MirrorId};
+use cluster::{BlockNo, BoxFuture, Epoch, MirrorId};
 use parking_lot::Mutex;
 use sld::testing::{Image, MemoryDisk};
 use sld::{
@@ -281,6 +281,18 @@ impl Disk for CutOff {
 
     fn until_snapshot_point(&self) -> BoxFuture<'_, ()> {
         self.disk.until_snapshot_point()
+    }
+
+    fn until_revert(&self) -> Option<Arc<dyn Disk>> {
+        None
+    }
+
+    fn last_revert(&self) -> Revert {
+        Revert::default()
+    }
+
+    fn epoch(&self) -> Epoch {
+        Epoch::default()
     }
 
     fn awaits_repair(&self) -> bool {

@@ -4,8 +4,8 @@
 //!
 //! Tokens are always granted, and every change is refused as if no space was left.
 
-use cluster::config::{Life, Snapshots};
-use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, MirrorId};
+use cluster::config::{Life, Revert, Snapshots};
+use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, Epoch, MirrorId};
 use lru::LruCache;
 use parking_lot::Mutex;
 use sld::{
@@ -305,6 +305,18 @@ impl Disk for Frozen {
     /// No commit succeeds, so there are none to respect.
     fn snapshots(&self) -> Arc<Snapshots> {
         Arc::default()
+    }
+
+    fn until_revert(&self) -> Option<Arc<dyn Disk>> {
+        None
+    }
+
+    fn last_revert(&self) -> Revert {
+        Revert::default()
+    }
+
+    fn epoch(&self) -> Epoch {
+        Epoch::default()
     }
 
     fn awaits_repair(&self) -> bool {

@@ -12,6 +12,8 @@
 //!   handle is closed. On a dead mount, only `/proc` shows that. Meanwhile other programs cannot
 //!   open the files for reading that it has mapped (`old_mappings`), or store into those that it
 //!   could map.
+//! - The history, by a revert: all handles that can write fail until they are closed. Their
+//!   mappings keep other programs away as after a lost lock, and no acknowledgement ends that.
 //! - Any finished call:
 //!   - Each change by its session fails, until `BLOCKED_TIME` after the first refusal.
 //!   - Each process of that session that lived at the loss gets at least one error.
@@ -62,6 +64,8 @@ pub(crate) struct Losses {
     open: HashMap<u64, (Ino, Program)>,
     /// The handles that fail, each with whether it keeps others from opening its file.
     spoiled: Mirrored<(Ino, u64), bool>,
+    /// The handles from before a revert that allow stores into mappings.
+    abandoned: Mirrored<(Ino, u64), ()>,
     /// Each with the time of the loss, and the file's generation or 0.
     witnesses: Mirrored<(Ino, Program), (Ticks, u64)>,
     /// The programs that have lost the locks of these handles.
@@ -99,6 +103,10 @@ impl Losses {
                 node: ino.0,
                 handle,
                 is_shared,
+            }),
+            abandoned: Mirrored::new(mount_state, |(ino, handle), ()| Fact::Abandoned {
+                ino,
+                handle,
             }),
             witnesses: Mirrored::new(mount_state, |(ino, program), (at, generation)| {
                 Fact::Witness {
@@ -152,6 +160,7 @@ impl Losses {
             match fact {
                 Fact::Holder { handle, .. }
                 | Fact::Spoiled { handle, .. }
+                | Fact::Abandoned { handle, .. }
                 | Fact::LostLock { handle, .. }
                     if !self.open.contains_key(&handle) =>
                 {
@@ -174,6 +183,7 @@ impl Losses {
                     handle,
                     program,
                 } => self.locks.insert((program, handle), ino),
+                Fact::Abandoned { ino, handle } => self.abandoned.insert((ino, handle), ()),
                 Fact::StrandedLock(lock) => self.strand(lock),
                 Fact::Blocked { session, at, ino } => {
                     self.sessions.insert(SessionId(session), (Ticks(at), ino))
@@ -219,6 +229,7 @@ impl Losses {
         self.mount_state.erase(Fact::Holder { handle, program });
         self.locks.remove(&(program, handle));
         self.owed.remove(&handle);
+        self.abandoned.remove(&(ino, handle));
         (self.spoiled.remove(&(ino, handle)).is_none() && handles::reads(FileHandle(handle)))
             .then_some(program)
     }
@@ -327,12 +338,21 @@ impl Losses {
         }
     }
 
+    /// The file system has reverted, so the handles that can write fail.
+    pub(super) fn abandon_writers(&mut self) {
+        self.spoil_handles(|_, handle| handles::is_direct(handle));
+        for (ino, handle, _) in self.handles(|_, handle| handles::reads_and_writes(handle)) {
+            self.abandoned.insert((ino, handle), ());
+        }
+    }
+
     /// A file's handles up to the number `last` belong to a generation that is gone.
     pub(super) fn retire(&mut self, file: Ino, last: u64) {
         for (ino, handle, _) in
             self.handles(|ino, handle| ino == file && handles::number(handle) <= last)
         {
             self.spoiled.insert((ino, handle), false);
+            self.abandoned.remove(&(ino, handle));
         }
     }
 
@@ -484,9 +504,13 @@ impl Losses {
         !programs.is_empty()
     }
 
-    /// The programs that have lost a lock, and could have mapped a file for stores.
-    pub(super) fn lockless_writers(&self, file: Ino) -> BTreeSet<Program> {
+    /// The programs that could have mapped a file for stores, and have lost the right to it: with a
+    /// lock, or by a revert.
+    pub(super) fn outdated_writers(&self, file: Ino) -> BTreeSet<Program> {
         let mut programs = BTreeSet::new();
+        for ((_, handle), ()) in self.abandoned.range((file, 0)..=(file, u64::MAX)) {
+            programs.extend(self.open.get(handle).map(|(_, program)| *program));
+        }
         if self.locks.is_empty() && self.stranded.is_empty() {
             return programs;
         }
@@ -504,16 +528,25 @@ impl Losses {
     /// Whether the mapped pages of a file may have stores of such a program. That counts as a
     /// refusal. Neither its `mmap` nor a store into a cached page sends a request.
     pub(crate) fn refuses_stores(&mut self, file: Ino) -> bool {
-        let programs = self.lockless_writers(file);
+        let programs = self.outdated_writers(file);
         for &program in &programs {
-            self.refused.insert((BlockReason::LostLock, program));
+            self.refused
+                .insert((self.reason_of_writer(program), program));
         }
         !programs.is_empty()
     }
 
+    fn reason_of_writer(&self, program: Program) -> BlockReason {
+        if self.has_lost_lock(program) {
+            BlockReason::LostLock
+        } else {
+            BlockReason::SpoiledFile
+        }
+    }
+
     /// An actor cannot open a file, because such a program has mapped it.
     pub(super) fn refuse_sharing(&mut self, actor: &Actor, mapper: Program) {
-        self.refused.insert((BlockReason::LostLock, mapper));
+        self.refused.insert((self.reason_of_writer(mapper), mapper));
         self.groups.refuse_actor(actor);
     }
 
@@ -625,7 +658,7 @@ impl Losses {
         let shared = self
             .spoiled
             .iter()
-            .filter(|(_, is_shared)| **is_shared)
+            .filter(|(key, is_shared)| **is_shared || self.abandoned.contains_key(key))
             .filter_map(|((_, handle), _)| self.open.get(handle));
         let programs = by_files
             .chain(by_locks)

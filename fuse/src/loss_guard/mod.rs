@@ -177,6 +177,11 @@ impl LossGuard {
         self.spoiling(|losses| losses.spoil_handles(|_, _| true));
     }
 
+    /// Makes all handles fail that can write, because the file system has reverted.
+    pub(super) fn abandon_writers(&self) {
+        self.spoiling(Losses::abandon_writers);
+    }
+
     /// The spoiled handles of a file. A look at them does not count as a refusal.
     pub(crate) fn spoiled_of(&self, node: u64) -> Vec<FileHandle> {
         let losses = self.losses();

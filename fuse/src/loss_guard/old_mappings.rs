@@ -1,4 +1,5 @@
-//! Keeps other programs from the files that a program has mapped, after it has lost a lock.
+//! Keeps other programs from the files that a program has mapped, after it has lost a lock or the
+//! file system has reverted.
 //!
 //! All mappings of a file on one mount share the kernel's pages, and a store sends no request. So
 //! a successor would read what the blocked program stores, and lose its own stores together with
@@ -40,7 +41,7 @@ impl LossGuard {
     /// Whether an actor would share the pages of a file with such a program. That counts as a
     /// refusal.
     pub(super) async fn refuses_sharing(&self, actor: &Actor, ino: Ino) -> bool {
-        let mut suspects = Vec::from_iter(self.losses().lockless_writers(ino));
+        let mut suspects = Vec::from_iter(self.losses().outdated_writers(ino));
         suspects.retain(|suspect| actor.programs().all(|own| own != *suspect));
         let Some(&first) = suspects.first() else {
             return false;

@@ -109,6 +109,11 @@ impl InheritedMount {
         self.epoch
     }
 
+    /// Whether the file system has reverted since the previous daemon has last served the mount.
+    pub fn has_missed_revert(&self, fs: &FileSystem) -> bool {
+        fs.disk().last_revert().abandons(self.epoch)
+    }
+
     /// The locks that this node should take again: those on files that still exist. Spoiled files
     /// keep theirs, because a program may never use its lock file again, and so get no error.
     pub fn claims<'a>(
@@ -117,6 +122,10 @@ impl InheritedMount {
         mount_state: &'a MountState,
     ) -> BoxFuture<'a, Vec<Claim>> {
         Box::pin(async move {
+            if self.has_missed_revert(fs) {
+                return Vec::new();
+            }
+
             let mut locked: BTreeSet<ObjectId> =
                 self.locks().map(|claim| claim.target.object).collect();
             let known: Vec<Known> = mount_state
@@ -143,14 +152,20 @@ impl InheritedMount {
         })
     }
 
-    /// The files that were open for reading and writing, and have lost changes.
-    pub fn spoiled(&self) -> impl Iterator<Item = ObjectId> {
-        let is_spoiled = |(handle, node): &(FileHandle, u64)| {
-            handles::reads_and_writes(*handle) && self.unsaved.contains(node)
-        };
-        files(&self.facts)
-            .filter(is_spoiled)
-            .map(|(_, node)| ObjectId::Inode(node))
+    /// The open files whose descriptors fail because of lost changes, or because of a revert.
+    pub fn spoiled(&self, fs: &FileSystem) -> BTreeSet<ObjectId> {
+        let has_reverted = self.has_missed_revert(fs);
+        let mut spoiled = BTreeSet::new();
+        for (handle, node) in files(&self.facts) {
+            let has_loss = handles::reads_and_writes(handle) && self.unsaved.contains(&node);
+            if has_loss || has_reverted && handles::is_direct(handle) {
+                spoiled.insert(ObjectId::Inode(node));
+            }
+        }
+        if has_reverted {
+            spoiled.extend(self.locks().map(|claim| claim.target.object));
+        }
+        spoiled
     }
 
     fn locks(&self) -> impl Iterator<Item = Claim> {
@@ -205,8 +220,16 @@ impl Context {
             self.loss_guard.declared_dead();
         }
 
+        // The handles come first, because the locks advance the mount state's epoch.
+        let has_reverted = inherited.has_missed_revert(&self.fs);
+        if has_reverted {
+            self.loss_guard.abandon_writers();
+        }
         self.revive_locks(&inherited, locked_files, was_dead);
         self.lose_unsaved_calls(&inherited.facts);
+        if has_reverted {
+            self.abandon_history();
+        }
 
         if has_crashed {
             // The kernel keeps access lists until it gets an invalidation, and the crashed daemon

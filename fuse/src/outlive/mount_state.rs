@@ -50,7 +50,7 @@ enum Head {
     Magic,
     /// The highest slot that was ever used.
     Last,
-    /// An epoch in which this node held the noted locks.
+    /// An epoch in which this node held the noted locks, and the mount had followed all reverts.
     Epoch,
     /// The number of crashes that the mount has survived.
     Crashes,
@@ -149,6 +149,8 @@ pub(crate) enum Fact {
     StrandedLock(StrandedLock),
     /// The mount shows this file system. Its name may belong to another one after a stop.
     Shows { fs: u64, root: Ino },
+    /// A handle from before a revert allows stores into mappings.
+    Abandoned { ino: Ino, handle: u64 },
 }
 
 /// A lock on a mount whose connection has ended. The kernel reports no `close` there.
@@ -231,6 +233,7 @@ mod kind {
     pub(super) const STRANDED_LOCK: u64 = 32;
     pub(super) const SHOWS: u64 = 33;
     pub(super) const WATCHED: u64 = 34;
+    pub(super) const ABANDONED: u64 = 36;
 }
 
 /// No mount has this device.
@@ -385,6 +388,7 @@ impl Fact {
                 seconds.cast_unsigned(),
                 nanos.into(),
             ],
+            Fact::Abandoned { ino, handle } => [kind::ABANDONED, ino.0, handle, 0, 0],
             Fact::Closed { handle } => [kind::CLOSED, handle, 0, 0, 0],
             Fact::Recorded { ino } => [kind::RECORDED, ino, 0, 0, 0],
             Fact::StrandedLock(lock) => {
@@ -496,6 +500,10 @@ impl Fact {
                 node: a,
                 version: b,
                 changed: (c.cast_signed(), d as u32),
+            },
+            kind::ABANDONED => Fact::Abandoned {
+                ino: Ino(a),
+                handle: b,
             },
             kind::CLOSED => Fact::Closed { handle: a },
             kind::RECORDED => Fact::Recorded { ino: a },

@@ -24,6 +24,7 @@ pub(super) mod readdirplus;
 mod readers;
 pub(super) mod rename_race;
 pub(super) mod reused;
+mod reverts;
 pub(super) mod route;
 pub(super) mod sync_command;
 pub(super) mod translate;

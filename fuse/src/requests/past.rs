@@ -2,9 +2,9 @@
 //! whose live form must track the kernel's cache. `fuse` answers the others for both, with
 //! [`Context::reading`].
 //!
-//! A snapshot never changes, so the kernel keeps its pages, and the daemon invalidates nothing.
-//! Names and attributes still expire, because that is how the kernel learns of a deletion. A handle
-//! is the number of its snapshot, so an open file needs no state.
+//! Only a revert changes a snapshot. So the kernel keeps its pages until then, and the daemon
+//! invalidates nothing. Names and attributes still expire, because that is how the kernel learns of
+//! a deletion. A handle has the number of its snapshot, so an open file needs no state.
 //!
 //! Excludes: the requests that would change a snapshot (`route`).
 
@@ -86,13 +86,16 @@ impl Fuse {
                 if flags.0 & FOR_EXEC != 0 && site.grants_privileges().await? {
                     return Err(FsError::AccessDenied);
                 }
-                Ok(site.handle())
+
+                // The kernel may have pages from before the revert, even from an earlier daemon.
+                let mut caching = FopenFlags::FOPEN_NOFLUSH;
+                if !site.revert.has_changed(site.number) {
+                    caching |= FopenFlags::FOPEN_KEEP_CACHE;
+                }
+                Ok((site.handle(cx.fs.disk().epoch()), caching))
             };
             match opened.await {
-                Ok(handle) => reply.opened(
-                    handle,
-                    FopenFlags::FOPEN_KEEP_CACHE | FopenFlags::FOPEN_NOFLUSH,
-                ),
+                Ok((handle, caching)) => reply.opened(handle, caching),
                 Err(error) => reply.error(cx.past_errno(node, None, &error)),
             }
         });

@@ -40,8 +40,10 @@ pub(crate) trait Peer: Send + Sync {
     fn reset(&self);
     /// A node has died, and may have changed the files whose tokens are not here.
     fn node_died(&self);
-    /// A restart or an accepted loss may change things without moving a token. Returns how long the
-    /// kernel may still use what it has cached.
+    /// The file system has reverted.
+    fn reverted(&self);
+    /// A restart or a revert may change things without moving a token. Returns how long the kernel
+    /// may still use what it has cached.
     fn distrust(&self) -> Duration;
     fn id(&self) -> MountId;
     /// Notes in the mount state that this node still holds its locks.
@@ -158,6 +160,10 @@ impl Peer for Context {
 
     fn node_died(&self) {
         self.cache.outdate_revoked_pages();
+    }
+
+    fn reverted(&self) {
+        self.abandon_history();
     }
 
     fn distrust(&self) -> Duration {

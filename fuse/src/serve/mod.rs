@@ -155,6 +155,12 @@ impl Server {
             cx.succeed(ended);
         }
 
+        if predecessor.is_none() {
+            // The next daemon must not take an earlier revert for one that this mount has missed.
+            cx.mount_state
+                .note_epoch(self.fs.disk().last_revert().epoch);
+        }
+
         let begun = predecessor.map(|predecessor| {
             // The requests that have waited may need probes at once.
             if let Some(found) = directory.as_deref().and_then(mount::device) {

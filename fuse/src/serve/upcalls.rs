@@ -33,9 +33,7 @@ impl Upcalls for Mounts {
     }
 
     fn reverted(&self) {
-        self.each(|peer| {
-            peer.distrust();
-        });
+        self.each(|peer| peer.reverted());
     }
 
     fn unsaved(&self, object: ObjectId, is_unsaved: bool) {

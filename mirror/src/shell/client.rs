@@ -6,8 +6,8 @@
 //! Excludes: the work of the servers, and reads (`fetch`).
 
 use crate::api::{
-    BlockRead, Completion, MirrorError, Mirrors, Ownership, RegionFree, Space, Tag, Version,
-    WriteGroup,
+    BlockRead, Completion, MirrorError, Mirrors, Origin, Ownership, RegionFree, Space, Tag,
+    Version, WriteGroup,
 };
 use crate::client::{ClientCore, FIRST_COUNTER, Facts, Output, Target};
 use crate::contents::count_blocks;
@@ -23,10 +23,10 @@ use crate::shell::server::Server;
 use crate::shell::tasks::{Tasks, parallel};
 use crate::window::Window;
 use bytes::Bytes;
-use cluster::config::{Level, Member, MemberState};
+use cluster::config::{Level, Member, MemberState, Revert};
 use cluster::{
-    BLOCK_SIZE, BlockNo, BoxFuture, Cluster, DiskId, Epoch, Incarnation, Layer, MirrorId, NodeId,
-    VecMap, View, watch,
+    BLOCK_SIZE, BlockNo, BoxFuture, Cluster, DiskId, Epoch, Layer, MirrorId, NodeId, VecMap, View,
+    watch,
 };
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -769,12 +769,20 @@ pub(crate) fn facts(view: &View) -> Facts {
         });
 
     let mirrors = config.mirrors.keys().map(|id| (*id, targets(view, *id)));
+    let mut reverts = VecMap::new();
+    for (fs, info) in &config.filesystems {
+        let revert = config.last_revert(*fs);
+        if revert != Revert::default() {
+            reverts.extend(info.mirrors.iter().map(|mirror| (*mirror, revert)));
+        }
+    }
 
     Facts {
         epoch: view.epoch(),
         writer,
         ready: view.recovered >= Layer::Mirror,
         mirrors: mirrors.collect(),
+        reverts,
     }
 }
 
@@ -785,7 +793,7 @@ impl Mirrors for Client {
 
     fn submit_as(
         &self,
-        writer: Option<Incarnation>,
+        origin: Option<Origin>,
         mirror: MirrorId,
         group: WriteGroup,
     ) -> BoxFuture<'static, Result<Version, MirrorError>> {
@@ -814,13 +822,7 @@ impl Mirrors for Client {
         let (ticket, rx) = self.new_ticket();
         let lease = self.cluster.lease_valid();
         self.step(|core, out| {
-            let incarnation = core.writer().map(|current| current.incarnation);
-            if writer.is_some() && writer != incarnation {
-                let error = MirrorError::Fenced { counter: 0 };
-                out.push(Output::Done(ticket, Err(error)));
-                return;
-            }
-            core.submit(mirror, group, digests, ticket, out);
+            core.submit(origin, mirror, group, digests, ticket, out);
             self.pump_in(core, mirror, lease, out);
         });
         if !lease {

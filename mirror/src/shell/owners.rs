@@ -66,6 +66,7 @@ pub(crate) async fn refused(
     mirror: MirrorId,
     claims: Vec<Ownership>,
 ) -> Result<BTreeSet<u32>, MirrorError> {
+    let claimed_in = client.cluster.view().borrow().epoch();
     loop {
         let view = client.ready().await?;
         let blocks = view
@@ -101,6 +102,11 @@ pub(crate) async fn refused(
         };
 
         refused.extend(outside.iter().flat_map(Ownership::indexes));
+        // Claims from before a revert show no wrong pointer, and their group never leaves.
+        if view.config.last_revert_around(mirror).abandons(claimed_in) {
+            return Ok(refused);
+        }
+
         if let Some(claim) = claims
             .iter()
             .find(|claim| refused.range(claim.indexes()).next().is_some())

@@ -29,6 +29,8 @@ pub(crate) struct Job {
     blocks: u32,
     since: Epoch,
     incarnation: Incarnation,
+    /// The epoch of the last revert. A copy that was syncing before then has abandoned writes.
+    reverted: Epoch,
 }
 
 impl Job {
@@ -47,6 +49,7 @@ impl Job {
             blocks: info.blocks,
             since,
             incarnation: incarnation_at(config, disk)?,
+            reverted: config.last_revert(info.fs).epoch,
         })
     }
 }

@@ -24,10 +24,10 @@ use crate::shell::disk::{Disk, Faulted, Outcome};
 use crate::shell::governor::Governor;
 use crate::shell::growth::missed_growth;
 use crate::shell::patient::Condition;
-use crate::shell::progress::Progress;
+use crate::shell::progress::{Job, Progress};
 use bytes::Bytes;
 use cluster::config::{Config, DiskHealth, Level, MemberState, Waste};
-use cluster::{Cluster, Command, DiskId, Epoch, Incarnation, Layer, MirrorId, VecMap, View};
+use cluster::{Cluster, Command, DiskId, Epoch, Layer, MirrorId, VecMap, View};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -42,17 +42,10 @@ const REPORT_RETRY: Duration = Duration::from_millis(200);
 /// Called with the reply to a write.
 pub(crate) type Respond = Box<dyn FnOnce(Reply) + Send>;
 
-/// The start of a copy's sync.
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct Syncing {
-    incarnation: Incarnation,
-    since: Epoch,
-}
-
 struct State {
     view: Arc<View>,
     disks: VecMap<DiskId, Arc<Disk>>,
-    syncing: VecMap<(MirrorId, DiskId), Syncing>,
+    syncing: VecMap<(MirrorId, DiskId), Job>,
 }
 
 pub(crate) struct Server {
@@ -892,15 +885,9 @@ impl State {
     /// that has put a copy in sync.
     fn note_syncing(&mut self, view: &View, only: Option<DiskId>) -> Notes {
         let mut notes = Vec::new();
-        let Some(incarnation) = view
-            .config
-            .nodes
-            .get(&view.me)
-            .filter(|_| view.member)
-            .map(|n| n.incarnation)
-        else {
+        if !view.member {
             return notes;
-        };
+        }
 
         self.syncing.retain(|(mirror, disk), _| {
             view.config
@@ -920,17 +907,12 @@ impl State {
                 };
 
                 let key = (*mirror, member.disk);
-                let MemberState::Syncing { since } = member.state else {
+                let Some(job) = Job::of(&view.config, *mirror, member.disk) else {
                     self.syncing.remove(&key);
                     continue;
                 };
 
-                let known = self
-                    .syncing
-                    .get(&key)
-                    .is_some_and(|s| s.incarnation == incarnation && s.since == since);
-                if !known {
-                    self.syncing.insert(key, Syncing { incarnation, since });
+                if self.syncing.insert(key, job) != Some(job) {
                     notes.push((
                         Arc::clone(disk),
                         Incoming::forget(*mirror, None, view.epoch()),

@@ -63,6 +63,7 @@ impl Writer {
             writer: Some(ORIGIN),
             ready: true,
             mirrors: VecMap::from([(M, targets)]),
+            reverts: VecMap::new(),
         };
         self.step(|core, out| core.view(facts, out))
     }
@@ -80,7 +81,7 @@ impl Writer {
             writes: vec![write],
             fresh_data: false,
         };
-        self.step(|core, out| core.submit(M, group, Some(Vec::new()), 0, out))
+        self.step(|core, out| core.submit(None, M, group, Some(Vec::new()), 0, out))
     }
 
     /// Learns that a copy has a group, or that the message or its reply was lost.

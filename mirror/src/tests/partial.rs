@@ -20,6 +20,7 @@ fn sends(world: &World, node: u32, groups: &[(u32, u64)]) -> Vec<Send> {
     core.view(facts(&client.cluster.view().borrow()), &mut out);
     for (index, byte) in groups {
         core.submit(
+            None,
             M,
             group(vec![write(*index, *byte)]),
             Some(vec![digest(&block(*byte))]),

@@ -59,8 +59,8 @@ async fn power_failures_raise_no_alarm() {
     assert!(world.group.config().rollbacks.gaps.is_empty());
 }
 
-#[tokio::test(start_paused = true)]
-async fn no_resync_overwrites_a_later_copy() {
+/// Block 5 has 51 on the first node, which the cluster holds, and 69 on the second, which serves.
+async fn diverged() -> World {
     let mut world = cluster().await;
     let image = world.disks[&2].fork();
     put(&world, 51).await;
@@ -82,11 +82,44 @@ async fn no_resync_overwrites_a_later_copy() {
     tokio::time::sleep(A_WHILE).await;
     assert!(has_reverted(&world));
     assert_eq!(read(&world.at(1), 5).await, 69);
+    world
+}
 
+fn keep_first(world: &World) {
     let keep = RollbackCommand::Keep(FsId(1), NodeId(1));
     world
         .group
         .apply(&Command::Pool(PoolCommand::Rollbacks(keep)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_revert_fails_the_earlier_groups() {
+    let world = diverged().await;
+    let config = world.group.config();
+    let origin = Some(crate::Origin {
+        incarnation: config.life_of(NodeId(3)).1,
+        epoch: config.epoch,
+    });
+    let submit = || world.at(3).submit_as(origin, M, group(vec![write(5, 70)]));
+
+    let in_flight = submit();
+    keep_first(&world);
+    world.in_sync().await;
+    for written in [in_flight, submit()] {
+        let result = within(60, written).await;
+        assert!(matches!(result, Err(crate::MirrorError::Fenced { .. })));
+    }
+
+    let later = world.at(3).submit(M, group(vec![write(6, 71)]));
+    within(60, later).await.unwrap();
+    assert_eq!(read(&world.at(2), 5).await, 51);
+    world.copies_agree().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_resync_overwrites_a_later_copy() {
+    let world = diverged().await;
+    keep_first(&world);
     world.in_sync().await;
     assert_eq!(read(&world.at(2), 5).await, 51);
     world.copies_agree().await;

@@ -224,6 +224,9 @@ pub struct Allocator {
     leaving: BTreeMap<BlockNo, bool>,
     /// Pending blocks that the master records as reserved, because their region was handed over.
     reserved: BTreeSet<BlockNo>,
+    /// Blocks that operations from before a revert still take for theirs. No other operation may
+    /// get one before they have given it back.
+    abandoned: BTreeSet<BlockNo>,
     questions: BTreeMap<BlockNo, Vec<Question>>,
     /// The file that grew last is at the end.
     growing: VecDeque<Growing>,
@@ -753,7 +756,10 @@ impl Allocator {
                     self.freed(block, Forgotten::Absent, outcome)
                 }
                 Some(Pending::Adopted) => self.freed(block, Forgotten::Kept, outcome),
-                Some(Pending::Written) | None => {}
+                Some(Pending::Written) => {}
+                None => {
+                    self.abandoned.remove(&block);
+                }
             }
         }
     }
@@ -806,6 +812,10 @@ impl Allocator {
             .filter(|i| **i / REGION_BLOCKS == id.1)
             .map(|i| i % REGION_BLOCKS)
             .collect();
+        let abandoned = self
+            .abandoned
+            .range(join(id, 0)..=join(id, REGION_BLOCKS - 1));
+        r.busy.extend(abandoned.map(|block| split(*block).1));
         r.loading = None;
 
         let all: Vec<u32> = r.busy.iter().copied().filter(|i| r.get(*i)).collect();
@@ -1079,6 +1089,22 @@ impl Allocator {
             *is_ours = false;
         }
         self.leaving = leaving;
+    }
+
+    /// Forgets all regions and allocations, because other blocks are free after a revert. Unlike a
+    /// departure, that leaves the masters waiting for their answers.
+    pub fn revert(&mut self, outcome: &mut Outcome) {
+        let mut abandoned = std::mem::take(&mut self.abandoned);
+        for (block, state) in std::mem::take(&mut self.pending).iter() {
+            self.unreserve(block, outcome);
+            self.decided(block, outcome);
+            if matches!(state, Pending::Unwritten | Pending::Adopted) {
+                abandoned.insert(block);
+            }
+        }
+
+        self.reset();
+        self.abandoned = abandoned;
     }
 
     /// Forgets blocks whose versions the write-behind has dropped. The next load of their region

@@ -68,16 +68,19 @@ impl PulsarDisk {
             let holder = &mut state.tokens.holder;
             let is_look_up = |mode| self.is_look_up(mode);
             let note = |object, is_first| self.note_use(object, is_first);
-            if state.absence.is_some() || !holder.try_use(wants, is_look_up, note) {
+            let is_held_back = state.absence.is_some() || self.is_reverting();
+            if is_held_back || !holder.try_use(wants, is_look_up, note) {
                 return None;
             }
             Some(holder.generation())
         })?;
-        Some(TokenSet::new(Held {
+        let tokens = Held {
             node: self.shared.node.clone(),
             generation,
             held: Wants::from_slice(wants),
-        }))
+        };
+        self.check_history().ok()?;
+        Some(TokenSet::new(tokens))
     }
 
     /// Waits for sorted tokens of one generation. Returns `None` if this handle may not use them by
@@ -100,9 +103,10 @@ impl PulsarDisk {
         }
 
         // The death of the last holder may have ended the wait.
-        if !node.serving() || self.gives_way(wants) {
+        if !node.serving() || self.gives_way(wants) || self.is_reverting() {
             return None;
         }
+        self.check_history().ok()?;
         node.look(|t| {
             for &(object, mode) in wants {
                 let is_first = t.holder.begins_use(object, self.is_look_up(mode));

@@ -30,6 +30,8 @@ struct Permit {
     is_held: bool,
     /// The generation of these tokens.
     generation: u64,
+    /// The number of reverts so far.
+    reverts: u64,
     incarnation: Incarnation,
     /// The object that gets its first write of [`WriteClass::Times`] under this grant.
     stamped: Option<ObjectId>,
@@ -242,6 +244,7 @@ impl DiskShared {
             Permit {
                 is_held,
                 generation: holder.generation(),
+                reverts: self.reverts.count(),
                 incarnation,
                 stamped,
                 wanted,
@@ -262,8 +265,10 @@ impl DiskShared {
         let state = &mut *self.state.lock();
         state.moved = now;
 
-        // An operation without its tokens began before the node was cut off.
-        if !permit.is_held || state.generation != permit.generation || state.parked.is_some() {
+        // An operation without its tokens began before the node was cut off, or before a revert.
+        let is_current =
+            state.generation == permit.generation && self.reverts.count() == permit.reverts;
+        if !permit.is_held || !is_current || state.parked.is_some() {
             return Err(DiskError::Lost);
         }
         state.incarnation = permit.incarnation;

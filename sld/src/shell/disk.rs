@@ -8,6 +8,7 @@ use super::handover::Handovers;
 use super::losses::Losses;
 use super::node::Node;
 use super::recall::Recaller;
+use super::reverts::Reverts;
 use super::snapshot_point::CommitBarrier;
 use super::view::Scope;
 use crate::api::{Block, Content, ObjectId, Purpose, Upcalls, Usage, Use, ZEROS};
@@ -17,8 +18,9 @@ use crate::blocks::scatter::Scatter;
 use crate::blocks::search::Situation;
 use crate::blocks::vetting::Vetting;
 use crate::blocks::writeback::{FlushId, Submission, WriteBack};
+use crate::blocks::young::Young;
 use crate::tokens::holder::Forgotten;
-use cluster::{BlockNo, Config, FsId, Incarnation, MirrorId, VecMap, VecSet};
+use cluster::{BlockNo, Config, Epoch, FsId, Incarnation, MirrorId, VecMap, VecSet};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
@@ -46,10 +48,12 @@ pub(super) struct State {
     /// The parked inodes whose frees have reached the disks. Nobody misses the rest of their
     /// changes.
     pub(super) removed: BTreeSet<ObjectId>,
-    /// The mirrors that wait for a repair, each with the epoch of its revert.
-    pub(super) reverts: VecSet<(MirrorId, cluster::Epoch)>,
-    /// How often mirrors have reverted.
-    pub(super) revert_count: u64,
+    /// The number of parked objects whose changes a revert has dropped. The return reports it.
+    pub(super) abandoned_objects: usize,
+    /// The mirrors that wait for a repair.
+    pub(super) suspects: VecSet<MirrorId>,
+    /// The last epoch in which the disks are known to match this state.
+    pub(super) epoch: Epoch,
     pub(super) cache: Cache<Fetched>,
     pub(super) allocator: Allocator,
     /// Generation of the tokens. It changes when the node loses them all.
@@ -107,6 +111,7 @@ pub(super) struct DiskShared {
     /// The configuration that a search has seen last, with the facts that follow from it alone.
     pub(super) planned: Mutex<VecMap<Scope, (Arc<Config>, Situation)>>,
     pub(super) recaller: Recaller,
+    pub(super) reverts: Reverts,
 }
 
 /// The shared logical disk of one file system, seen from this node. Cheap to clone.
@@ -114,11 +119,13 @@ pub(super) struct DiskShared {
 pub struct PulsarDisk {
     pub(super) shared: Arc<DiskShared>,
     pub(super) purpose: Purpose,
+    /// The epoch in which [`crate::Disk::until_revert`] has made this handle.
+    pub(super) bound_to: Option<Epoch>,
 }
 
 impl DiskShared {
-    /// Starts a disk. `generation` is that of the tokens, which may have been lost before.
-    pub(super) fn start(node: &Arc<Node>, fs: FsId, generation: u64) -> Arc<Self> {
+    /// Starts a disk. `generation` and `epoch` are those of the tokens.
+    pub(super) fn start(node: &Arc<Node>, fs: FsId, generation: u64, epoch: Epoch) -> Arc<Self> {
         let disk = Arc::new(DiskShared {
             node: node.clone(),
             fs,
@@ -131,8 +138,9 @@ impl DiskShared {
                 incarnation: Incarnation::default(),
                 parked: None,
                 removed: BTreeSet::new(),
-                reverts: VecSet::new(),
-                revert_count: 0,
+                abandoned_objects: 0,
+                suspects: VecSet::new(),
+                epoch,
                 cache: Cache::new(node.options.cache_bytes),
                 allocator: Allocator::default(),
                 generation,
@@ -163,6 +171,7 @@ impl DiskShared {
             leasing: tokio::sync::Mutex::new(()),
             planned: Mutex::default(),
             recaller: Recaller::default(),
+            reverts: Reverts::default(),
         });
 
         disk.look_around(&node.cluster.view().borrow().config);
@@ -269,6 +278,14 @@ impl DiskShared {
 }
 
 impl State {
+    /// Drops the clean blocks, what the node knows of their age, and the groups that have not left.
+    pub(super) fn forget_blocks(&mut self) {
+        self.vetting = Vetting::default();
+        self.again.clear();
+        self.cache.clear();
+        self.commit_barrier.young = Young::default();
+    }
+
     /// A block's newest contents, dirty or clean.
     pub(super) fn local(&mut self, object: ObjectId, block: BlockNo) -> Option<Block> {
         match self.wb.newest_for(object, block) {

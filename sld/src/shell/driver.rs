@@ -7,7 +7,7 @@ use crate::blocks::allocator::Outcome;
 use crate::blocks::writeback::{Settled, Submission, Ticket};
 use crate::blocks::young::Young;
 use cluster::{BlockNo, MirrorId};
-use mirror::{Kind, MirrorError, Version};
+use mirror::{Kind, MirrorError, Origin, Version};
 use parking_lot::MutexGuard;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -90,7 +90,10 @@ impl DiskShared {
 
         let ready = state.vetting.take_ready();
         state.writing += ready.len();
-        let writer = Some(state.incarnation);
+        let origin = Some(Origin {
+            incarnation: state.incarnation,
+            epoch: state.epoch,
+        });
         drop(state);
 
         for (ticket, mirror, claims) in questions {
@@ -109,7 +112,7 @@ impl DiskShared {
                 groups.spawn(async move { (ticket, Step::Written(Ok(0))) });
             } else {
                 // This call fixes the order of the groups, so it must not move into the task.
-                let write = self.node.mirrors.submit_as(writer, mirror, group);
+                let write = self.node.mirrors.submit_as(origin, mirror, group);
                 groups.spawn(
                     async move { (ticket, Step::Written(write.await.map(Version::counter))) },
                 );
@@ -150,7 +153,7 @@ impl DiskShared {
                 return;
             }
             Step::Written(Ok(counter)) => state.wb.sent(ticket, counter),
-            // The node's return decides about the group.
+            // The node's return decides about the group, or a revert drops it.
             Step::Written(Err(MirrorError::Fenced { counter })) => {
                 state.wb.sent(ticket, counter);
                 return;

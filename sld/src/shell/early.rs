@@ -27,8 +27,8 @@ use crate::calls::{self, Cause, waiting_for};
 use crate::planted::Bug;
 use bytes::Bytes;
 use cluster::config::{Level, SnapshotPoint};
-use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, Incarnation};
-use mirror::{BlockWrite, MirrorError, Tag, Version, WriteGroup};
+use cluster::{BLOCK_SIZE, BlockNo, BoxFuture};
+use mirror::{BlockWrite, MirrorError, Origin, Tag, Version, WriteGroup};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -48,13 +48,17 @@ const SPACE_MIN: u64 = 8 * RUN_MAX as u64;
 struct Tenure {
     disk: Arc<DiskShared>,
     generation: u64,
-    incarnation: Incarnation,
+    /// The number of reverts before it. After another one, its blocks may belong to other files.
+    reverts: u64,
+    origin: Origin,
     _token: TokenSet,
 }
 
 impl Tenure {
     fn lasts(&self, state: &State) -> bool {
-        state.generation == self.generation && state.parked.is_none()
+        state.generation == self.generation
+            && state.parked.is_none()
+            && self.disk.reverts.count() == self.reverts
     }
 
     /// Sends blocks to the disks, or frees them.
@@ -77,10 +81,10 @@ impl Tenure {
         self.disk
             .node
             .mirrors
-            .submit_as(Some(self.incarnation), blocks.start.mirror, group)
+            .submit_as(Some(self.origin), blocks.start.mirror, group)
     }
 
-    /// Ends the allocator's wait for some blocks. After a departure it has forgotten them.
+    /// Ends the allocator's wait for some blocks. It forgets them at a departure and a revert.
     fn settle(&self, blocks: Extent, are_free: bool) {
         let mut state = self.disk.state.lock();
         let mut outcome = Outcome::default();
@@ -110,8 +114,6 @@ struct Sent {
     extents: Vec<Extent>,
     /// The newest snapshot point before the first block has left.
     snapshot_point: SnapshotPoint,
-    /// The number of reverts at that time.
-    revert_count: u64,
     is_linked: AtomicBool,
 }
 
@@ -122,9 +124,7 @@ impl EarlyData for Sent {
 
     fn can_link(&self) -> bool {
         let state = self.tenure.disk.state.lock();
-        self.tenure.lasts(&state)
-            && self.snapshot_point == state.commit_barrier.snapshots.made
-            && self.revert_count == state.revert_count
+        self.tenure.lasts(&state) && self.snapshot_point == state.commit_barrier.snapshots.made
     }
 
     fn linked(&self) {
@@ -143,14 +143,12 @@ impl Drop for Sent {
 
         let tenure = self.tenure.clone();
         let extents = std::mem::take(&mut self.extents);
-        let reverts = self.revert_count;
 
         // A mirror keeps the order, so each free also follows data that is still on its way.
         self.tenure.disk.node.spawn(async move {
             for blocks in extents {
-                // After a revert, the blocks may belong to another file.
-                let is_own = tenure.stands() && tenure.disk.state.lock().revert_count == reverts;
-                let is_free = is_own && tenure.submit(blocks, Tag::default(), None).await.is_ok();
+                let is_free =
+                    tenure.stands() && tenure.submit(blocks, Tag::default(), None).await.is_ok();
                 tenure.settle(blocks, is_free);
             }
         });
@@ -163,15 +161,21 @@ impl PulsarDisk {
         let wanted = [(ObjectId::Task(self.shared.fs.0, TASK), mode)];
         loop {
             let generation = disk.node.look(|t| t.holder.generation());
+            let reverts = disk.reverts.count();
             let token = self.acquire(&wanted).await?;
             if let Some(incarnation) = disk
                 .node
                 .look(|t| (t.holder.generation() == generation).then(|| t.incarnation()))
             {
+                let origin = Origin {
+                    incarnation,
+                    epoch: self.epoch(),
+                };
                 return Ok(Tenure {
                     disk,
                     generation,
-                    incarnation,
+                    reverts,
+                    origin,
                     _token: token,
                 });
             }
@@ -246,15 +250,11 @@ impl PulsarDisk {
             return None;
         };
 
-        let (snapshot_point, revert_count) = {
-            let state = shared.state.lock();
-            (state.commit_barrier.snapshots.made, state.revert_count)
-        };
+        let snapshot_point = shared.state.lock().commit_barrier.snapshots.made;
         let mut sent = Sent {
             tenure: Arc::new(tenure),
             extents: Vec::new(),
             snapshot_point,
-            revert_count,
             is_linked: AtomicBool::new(false),
         };
 

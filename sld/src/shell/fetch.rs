@@ -177,12 +177,7 @@ impl DiskShared {
         let mut found: Vec<Option<Block>> = vec![None; blocks.len()];
         loop {
             self.node.wait_serving().await?;
-            // An operation that began before the node was cut off must not mix old data with
-            // current data.
-            if self
-                .node
-                .look(|t| t.holder.zombies() && t.holder.held(object).is_none())
-            {
+            if self.node.look(|t| t.holder.has_outdated_users(object)) {
                 return Err(DiskError::Lost);
             }
 
@@ -276,7 +271,8 @@ impl DiskShared {
                 .saturating_sub(state.cache.fetching());
             let held = blocks
                 .chunk_by(|a, b| a.0 == b.0)
-                .filter(|of_one| t.holder.held(of_one[0].0).is_some());
+                .filter(|of_one| t.holder.held(of_one[0].0).is_some())
+                .filter(|of_one| !t.holder.has_outdated_users(of_one[0].0));
             state.begin_fetches(
                 held.flatten()
                     .copied()

@@ -13,12 +13,13 @@ use crate::api::{
 };
 use crate::blocks::allocator::Outcome;
 use crate::blocks::search::Goal;
-use crate::calls::Calls;
-use cluster::config::{Life, Snapshots};
-use cluster::{BlockNo, BoxFuture, FsId, MirrorId};
+use crate::calls::{Calls, Cause, waiting_for};
+use cluster::config::{Life, Revert, Snapshots};
+use cluster::{BlockNo, BoxFuture, Epoch, FsId, MirrorId};
 use mirror::{BlockRead, Newer, Tag};
 use serde::Serialize;
 use std::any::Any;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -100,6 +101,22 @@ impl Disk for PulsarDisk {
         }))
     }
 
+    fn until_revert(&self) -> Option<Arc<dyn Disk>> {
+        Some(Arc::new(PulsarDisk {
+            bound_to: Some(self.epoch()),
+            ..self.clone()
+        }))
+    }
+
+    fn last_revert(&self) -> Revert {
+        self.shared.config().last_revert(self.shared.fs)
+    }
+
+    fn epoch(&self) -> Epoch {
+        self.bound_to
+            .unwrap_or_else(|| self.shared.state.lock().epoch)
+    }
+
     fn acquire<'a>(&'a self, wants: &'a [Want]) -> BoxFuture<'a, Result<TokenSet, DiskError>> {
         Box::pin(async move {
             let wants = sorted(wants);
@@ -110,6 +127,11 @@ impl Disk for PulsarDisk {
             let node = &self.shared.node;
             loop {
                 let generation = node.wait_returned().await?;
+                self.check_history()?;
+                if self.is_reverting() {
+                    waiting_for(Cause::Cluster, pin!(tokio::time::sleep(LEASE_POLL))).await;
+                    continue;
+                }
                 if self.gives_way(&wants) {
                     tokio::time::sleep(AGE_TICK).await;
                     continue;
@@ -350,21 +372,21 @@ impl Disk for PulsarDisk {
     }
 
     fn flush<'a>(&'a self, targets: &'a [FlushTarget]) -> BoxFuture<'a, Result<(), DiskError>> {
-        Box::pin(self.shared.flush(targets))
+        Box::pin(async move { self.in_history(self.shared.flush(targets).await) })
     }
 
     fn flush_quietly<'a>(
         &'a self,
         targets: &'a [FlushTarget],
     ) -> BoxFuture<'a, Result<(), DiskError>> {
-        Box::pin(self.shared.flush_quietly(targets))
+        Box::pin(async move { self.in_history(self.shared.flush_quietly(targets).await) })
     }
 
     fn flush_under_tokens<'a>(
         &'a self,
         targets: &'a [FlushTarget],
     ) -> BoxFuture<'a, Result<(), DiskError>> {
-        Box::pin(self.shared.flush_under_tokens(targets))
+        Box::pin(async move { self.in_history(self.shared.flush_under_tokens(targets).await) })
     }
 
     fn saved_until(&self, object: ObjectId) -> CommitMark {
@@ -431,7 +453,7 @@ impl Disk for PulsarDisk {
     }
 
     fn awaits_repair(&self) -> bool {
-        !self.shared.state.lock().reverts.is_empty()
+        !self.shared.state.lock().suspects.is_empty()
     }
 
     fn life(&self) -> Life {
@@ -474,18 +496,16 @@ impl StoredBlocks for PulsarDisk {
         blocks: &'a [BlockNo],
     ) -> BoxFuture<'a, Result<Vec<BlockRead>, DiskError>> {
         Box::pin(async move {
-            self.shared
-                .node
-                .mirrors
-                .read(blocks.to_vec())
-                .await
-                .map_err(super::fetch::disk_error)
+            let reads = self.shared.node.mirrors.read(blocks.to_vec()).await;
+            self.in_history(reads.map_err(super::fetch::disk_error))
         })
     }
 
     fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'_, Result<Vec<Tag>, DiskError>> {
         Box::pin(async move {
-            match self.shared.node.mirrors.tags(first, count).await {
+            let tags = self.shared.node.mirrors.tags(first, count).await;
+            self.check_history()?;
+            match tags {
                 Ok(tags) => Ok(tags.into_iter().map(|(tag, _)| tag).collect()),
                 Err(_) if self.shared.is_released(first.mirror) => {
                     Ok(vec![Tag::default(); count as usize])
@@ -504,6 +524,7 @@ impl StoredBlocks for PulsarDisk {
                 .tags(blocks.start, blocks.len)
                 .await
                 .map_err(super::fetch::disk_error)?;
+            self.check_history()?;
             Ok(tags
                 .into_iter()
                 .map(|(tag, version)| (tag, version.counter()))
@@ -513,7 +534,9 @@ impl StoredBlocks for PulsarDisk {
 
     fn newer(&self, first: BlockNo, counter: u64) -> BoxFuture<'_, Result<Newer, DiskError>> {
         Box::pin(async move {
-            match self.shared.node.mirrors.newer(first, counter).await {
+            let newer = self.shared.node.mirrors.newer(first, counter).await;
+            self.check_history()?;
+            match newer {
                 Err(_) if self.shared.is_released(first.mirror) => Ok(Newer {
                     blocks: Vec::new(),
                     next: u32::MAX,

@@ -290,6 +290,11 @@ impl DiskShared {
 
     /// Caches the structures that came with a token. Call this under the `tokens` lock.
     pub(super) fn carried(&self, object: ObjectId, blocks: &Structures) {
+        // Such a grant may be from the epoch before the revert.
+        if self.reverts.is_under_way() {
+            return;
+        }
+
         let mut state = self.state.lock();
         for (block, contents) in blocks {
             if state.wb.newest(*block).is_none() && !state.cache.has(object, *block) {

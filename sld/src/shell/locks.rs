@@ -275,6 +275,24 @@ impl Locks {
         })
     }
 
+    /// Releases a lock without waiting for its master. The owner's later requests come after this.
+    pub fn give_up(&self, claim: Claim) {
+        let Claim {
+            target,
+            owner,
+            range,
+            ..
+        } = claim;
+        self.node.step(|state, out| {
+            self.node.check_loans(state);
+            state.held_since.remove(&(target, owner));
+            let place = |object| master_of(&state.membership, object);
+            state
+                .client
+                .ask(target, owner, range, LockRequest::Unlock, &place, out);
+        });
+    }
+
     /// Returns the lock that would keep this one from being taken, if there is one. The answer
     /// `Free` binds like a lock: an absent node loses the locks that contradict it.
     ///

@@ -23,6 +23,7 @@ mod placing;
 mod recall;
 mod release;
 mod returning;
+mod reverts;
 mod search;
 mod snapshot_point;
 mod suspects;

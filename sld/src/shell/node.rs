@@ -17,8 +17,8 @@ use crate::tokens::holder::{Event, Holder, Out, SliceTimes, WaiterId};
 use crate::tokens::message::{Envelope, fs_of};
 use crate::tokens::{Step, Tokens};
 use cluster::{
-    BoxFuture, Channel, Cluster, Config, FsId, Layer, Message, NodeId, Peer, Receiver, Transport,
-    VecMap, View,
+    BoxFuture, Channel, Cluster, Config, Epoch, FsId, Layer, Message, NodeId, Peer, Receiver,
+    Transport, VecMap, View,
 };
 use mirror::Mirrors;
 use parking_lot::Mutex;
@@ -88,6 +88,8 @@ pub(super) struct TokenState {
     waiters: BTreeMap<WaiterId, oneshot::Sender<()>>,
     /// The configuration of the last view, once this daemon has been a member.
     config: Option<Arc<Config>>,
+    /// The epoch of the last view. A new disk follows the reverts from there on.
+    epoch: Epoch,
     /// Whether a task sorts the changes out when the node returns. Otherwise a departure drops
     /// them.
     pub(super) has_return: bool,
@@ -564,7 +566,12 @@ impl Node {
                 before = v.config.clone();
 
                 // This precedes the recovery of the tokens, which frees those of a dead node.
-                for disk in &self.disks() {
+                let disks = self.look_state(|state| {
+                    state.epoch = v.epoch();
+                    self.disks()
+                });
+                for disk in &disks {
+                    disk.follow_reverts(&v.config);
                     disk.look_around(&v.config);
                     if has_death && let Some(upcalls) = disk.upcalls.get() {
                         upcalls.node_died();
@@ -576,6 +583,9 @@ impl Node {
                         self.leases.lock().begin_epoch(v.epoch());
                     }
                     s.view(now, &v, step);
+                    for disk in &disks {
+                        disk.confirm_history(&v);
+                    }
                 });
             }
             tokio::select! {
@@ -644,6 +654,7 @@ impl Sld {
                 tokens: Tokens::new(cluster.local(), options.tokens),
                 waiters: BTreeMap::new(),
                 config: None,
+                epoch: cluster.view().borrow().epoch(),
                 has_return: false,
                 absence: None,
                 courtesy: Courtesy::default(),
@@ -672,17 +683,18 @@ impl Sld {
     pub fn disk(&self, fs: FsId) -> PulsarDisk {
         // This runs under the `tokens` lock. So the disk starts with their current generation, and
         // learns of every later reset.
-        let shared = self.node.look(|t| {
-            let generation = t.holder.generation();
+        let shared = self.node.look_state(|state| {
+            let generation = state.tokens.holder.generation();
             let mut disks = self.node.disks.lock();
             disks
                 .entry(fs)
-                .or_insert_with(|| DiskShared::start(&self.node, fs, generation))
+                .or_insert_with(|| DiskShared::start(&self.node, fs, generation, state.epoch))
                 .clone()
         });
         PulsarDisk {
             shared,
             purpose: Purpose::Ordinary,
+            bound_to: None,
         }
     }
 

@@ -12,11 +12,10 @@ use super::disk::{DiskShared, State};
 use super::fetch::disk_error;
 use super::node::LEASE_POLL;
 use crate::api::{DiskError, FlushTarget, ObjectId};
-use crate::blocks::vetting::Vetting;
 use crate::blocks::writeback::TiedSet;
-use crate::blocks::young::Young;
 use crate::tokens::message::region_of;
 use cluster::{BlockNo, Incarnation};
+use parking_lot::MutexGuard;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -56,10 +55,7 @@ impl DiskShared {
             .filter_map(|id| Some((id, state.allocator.use_of(id)?)));
         state.parked.get_or_insert_default().extend(uses);
         state.generation = generation;
-        state.vetting = Vetting::default();
-        state.again.clear();
-        state.cache.clear();
-        state.commit_barrier.young = Young::default();
+        state.forget_blocks();
         state.allocator.park();
         state.leases.clear();
     }
@@ -185,6 +181,12 @@ impl DiskShared {
             return;
         }
 
+        state.incarnation = kept.incarnation;
+        self.keep_only(state, kept);
+    }
+
+    /// Drops all other changes, and reports those that programs will miss.
+    pub(super) fn keep_only(self: &Arc<Self>, mut state: MutexGuard<'_, State>, kept: &Kept) {
         let missed = self.missed(&state);
         state.removed.clear();
         let dropped = state.wb.keep_only(&kept.objects, &missed);
@@ -202,12 +204,11 @@ impl DiskShared {
 
         let (mut settled, again) = state.wb.resume(&|block| kept.counter_of(block));
         state.again = again;
-        state.incarnation = kept.incarnation;
         if !dropped.lost.is_empty() {
             tracing::error!(
                 fs = %self.fs,
                 blocks = dropped.lost.len(),
-                "this node was cut off, and has lost unwritten data"
+                "this node has lost unwritten data"
             );
         }
 

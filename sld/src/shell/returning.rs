@@ -337,17 +337,7 @@ impl Returning<'_> {
                 .partition(|set| set.tenancies.iter().flatten().any(is_evicted));
 
             proof.forfeit(Forfeit::Tenancy, &evicted);
-            let reverts = config
-                .safeguards
-                .suspect
-                .iter()
-                .chain(&config.safeguards.unacknowledged);
-            let mut reverts = reverts
-                .filter(|(_, epoch)| **epoch > before.epoch)
-                .filter_map(|(id, _)| config.mirrors.get(id));
-            if !config.filesystems.contains_key(&disk.fs)
-                || reverts.any(|mirror| mirror.fs == disk.fs)
-            {
+            if !config.filesystems.contains_key(&disk.fs) {
                 proof.forfeit(Forfeit::Reverted, &sets);
             } else if config.snapshots_of(disk.fs).made != before.snapshots_of(disk.fs).made
                 && !self.node.options.planted.is(Bug::IgnoresSnapshots)
@@ -514,12 +504,20 @@ impl Returning<'_> {
                 losers.contains(&o)
             })
         };
-        let why = proof
+        report.why = proof
             .why
             .iter()
             .filter(|(_, object)| is_felt(object))
             .map(|(why, _)| *why)
             .collect();
+        for disk in &disks {
+            let abandoned = std::mem::take(&mut disk.state.lock().abandoned_objects);
+            if abandoned > 0 {
+                report.dropped += abandoned;
+                report.why.insert(Forfeit::Reverted);
+            }
+        }
+
         self.locks.lose_parked(&is_lost);
         for disk in &disks {
             disk.unpark(self.generation, kept_by(disk));
@@ -538,7 +536,7 @@ impl Returning<'_> {
         if is_back && let Some(parked) = &self.parked_locks {
             self.locks.unpark(parked.incarnation);
         }
-        self.witnesses.returned(Return { why, ..report });
+        self.witnesses.returned(report);
     }
 }
 

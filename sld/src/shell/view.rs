@@ -175,6 +175,6 @@ impl DiskShared {
             .allocator
             .set_compact(config.limit_of(self.fs).is_some());
         drop(state);
-        self.forget_reverted(config);
+        self.leave_suspects(config);
     }
 }

@@ -10,6 +10,7 @@ mod pointers;
 mod random;
 mod recalls;
 mod release;
+mod reverts;
 mod runs;
 mod sleep;
 mod stories;

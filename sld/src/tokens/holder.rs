@@ -200,6 +200,8 @@ struct Entry {
     operations: u16,
     /// Whether no node can have changed the object since `Holder::try_open`.
     is_as_opened: bool,
+    /// Whether its users have begun before a revert. They change nothing, and nobody joins them.
+    has_abandoned_users: bool,
 }
 
 impl Entry {
@@ -280,6 +282,7 @@ impl Entry {
 
     fn fits(&self, mode: Mode) -> bool {
         self.held.is_some_and(|h| h >= mode)
+            && !self.has_abandoned_users
             && !self.writer
             && match mode {
                 Mode::Shared => true,
@@ -452,7 +455,7 @@ impl Holder {
             return false;
         };
         entry.has_changed |= is_change;
-        true
+        !entry.has_abandoned_users
     }
 
     /// Notes blocks that an operation writes or frees, for the nodes that have them asleep.

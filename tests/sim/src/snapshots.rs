@@ -245,7 +245,7 @@ async fn files_of(view: &FileSystem) -> fs::Result<Files> {
 /// Returns `None` if the snapshot was deleted, or the node was cut off.
 async fn read(fs: &FileSystem, snapshot: &Snapshot) -> Result<Option<Files>, String> {
     match async { files_of(&open(fs, snapshot).await?).await }.await {
-        Err(FsError::Disk(DiskError::Lost | DiskError::Shutdown)) => Ok(None),
+        Err(FsError::Disk(DiskError::Lost | DiskError::Reverted | DiskError::Shutdown)) => Ok(None),
         _ if !fs.disk().snapshots().all.contains(snapshot) => Ok(None),
         files => files
             .map(Some)

@@ -2,7 +2,7 @@
 //! and plants bugs.
 
 use super::Planted;
-use cluster::{BlockNo, BoxFuture, Epoch, Incarnation, MirrorId, NodeId, View, watch};
+use cluster::{BlockNo, BoxFuture, Epoch, MirrorId, NodeId, View, watch};
 use mirror::{
     BlockRead, Completion, MirrorError, Mirrors, Newer, Ownership, RegionFree, Space, Tag, Version,
     WriteGroup,
@@ -178,7 +178,7 @@ impl Witnesses for Tapped<Box<dyn Witnesses>> {
 impl Mirrors for Tapped<Arc<dyn Mirrors>> {
     fn submit_as(
         &self,
-        writer: Option<Incarnation>,
+        origin: Option<mirror::Origin>,
         mirror: MirrorId,
         group: WriteGroup,
     ) -> BoxFuture<'static, Result<Version, MirrorError>> {
@@ -188,7 +188,7 @@ impl Mirrors for Tapped<Arc<dyn Mirrors>> {
                 .iter()
                 .any(|write| write.tag.kind == mirror::Kind::Free);
         let delay = self.tap.taps.lock().delay_of(&group);
-        let written = self.inner.submit_as(writer, mirror, group);
+        let written = self.inner.submit_as(origin, mirror, group);
         if !delay.is_zero() {
             return Box::pin(async move { tokio::join!(written, sleep(delay)).0 });
         }

@@ -159,6 +159,48 @@ fn the_administrator_chooses_between_diverged_copies() {
 }
 
 #[test]
+fn only_other_contents_abandon_a_history() {
+    for (kept, reverts) in [(FIRST, false), (SECOND, true)] {
+        let mut config = cluster();
+        let serving = config.epoch;
+        stop_second(&mut config);
+        start_second(&mut config);
+        find(&mut config, [(FIRST, late(&[SECOND]))]);
+
+        // The late finding concerns only the nodes that have been away since the image.
+        assert!(config.last_revert(FS).abandons(IMAGE));
+        assert!(!config.last_revert(FS).abandons(serving));
+
+        let before = config.epoch;
+        change(&mut config, RollbackCommand::Keep(FS, NodeId(kept.0)));
+        assert_eq!(config.last_revert(FS).abandons(before), reverts);
+        assert!(!config.last_revert(FS).abandons(config.epoch));
+    }
+}
+
+#[test]
+fn a_revert_outlasts_repair_and_acknowledgement() {
+    let mut config = cluster();
+    let before = config.epoch;
+    find(
+        &mut config,
+        [(FIRST, rollback(&[SECOND])), (SECOND, rollback(&[]))],
+    );
+
+    let mut of_older_node = config.clone();
+    of_older_node.reverts.clear();
+    assert!(of_older_node.last_revert(FS).abandons(before));
+
+    config.apply(&Command::Pool(PoolCommand::Repaired(FS, config.epoch)));
+    config.apply(&Command::Pool(PoolCommand::Acknowledge(config.epoch)));
+    let mut stored = Config::default();
+    let sections = config.append_sections(Vec::new()).unwrap();
+    stored.read_sections(&sections).unwrap();
+    assert!(stored.last_revert(FS).abandons(before));
+    assert!(!stored.last_revert(FsId(2)).abandons(before));
+}
+
+#[test]
 fn nobody_can_choose_an_unfilled_side() {
     let mut config = cluster();
     config.note_empty(M, FIRST);

@@ -34,7 +34,10 @@ pub(super) type LostNames = Vec<(Parent, Ino, Bytes)>;
 
 /// Whether an error ends the whole repair. Other errors concern one inode.
 fn is_fatal(error: &FsError) -> bool {
-    matches!(error, FsError::Disk(DiskError::Lost | DiskError::Shutdown))
+    matches!(
+        error,
+        FsError::Disk(DiskError::Lost | DiskError::Reverted | DiskError::Shutdown)
+    )
 }
 
 impl FileSystem {

@@ -5,6 +5,7 @@
 
 use super::site::{Site, node_in};
 use bytes::Bytes;
+use cluster::Epoch;
 use cluster::config::SnapshotPoint;
 use fs::ops::Streams;
 use fs::{Ino, Result};
@@ -19,8 +20,8 @@ const PIECES_MAX: usize = 64;
 /// How long a piece waits for its reader.
 const KEPT: Duration = Duration::from_secs(2);
 
-/// A snapshot, a file in it, and the number of a piece.
-type Key = (SnapshotPoint, Ino, u64);
+/// A snapshot, the epoch of the last revert, a file, and the number of a piece.
+type Key = (SnapshotPoint, Epoch, Ino, u64);
 
 struct Piece {
     data: Arc<OnceCell<Bytes>>,
@@ -68,7 +69,7 @@ impl Ahead {
             let index = at / PIECE_BYTES;
             let within = at % PIECE_BYTES;
             let length = (end - at).min(PIECE_BYTES - within);
-            let piece = match self.take((site.number, site.ino, index), length) {
+            let piece = match self.take((site.number, site.revert.epoch, site.ino, index), length) {
                 Some(data) => data
                     .get_or_try_init(|| fetch(site, at - within, PIECE_BYTES))
                     .await
@@ -89,7 +90,7 @@ impl Ahead {
 
     /// Starts to fetch a piece of a file of this size, if there is space.
     fn begin(self: &Arc<Self>, site: &Site, index: u64, size: u64) {
-        let key = (site.number, site.ino, index);
+        let key = (site.number, site.revert.epoch, site.ino, index);
         let offset = index * PIECE_BYTES;
         let mut pieces = self.pieces.lock();
         if pieces.len() >= PIECES_MAX || pieces.contains_key(&key) {

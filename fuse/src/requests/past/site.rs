@@ -9,7 +9,8 @@
 use super::super::context::Context;
 use super::super::translate::errno;
 use crate::kernel::cached::{Answer, Moment};
-use cluster::config::{Snapshot, SnapshotPoint, Snapshots};
+use cluster::Epoch;
+use cluster::config::{Revert, Snapshot, SnapshotPoint, Snapshots};
 use fs::{Attributes, FileKind, FileSystem, FsError, Ino, Result};
 use fuser::{Errno, FileAttr, FileHandle, FileType, Generation, INodeNo};
 use nix::libc::{S_ISGID, S_ISUID, S_IXGRP};
@@ -19,6 +20,8 @@ use std::time::Duration;
 
 /// The number of bits below the slot.
 const INO_BITS: u32 = 56;
+/// A handle has its snapshot's number in this many bits, and the epoch of its open above them.
+const NUMBER_BITS: u32 = 32;
 
 /// The kernel's number of an inode in a slot.
 pub(super) const fn node_in(slot: u8, ino: Ino) -> INodeNo {
@@ -38,13 +41,15 @@ fn split(node: INodeNo) -> (u8, Ino) {
 pub(super) struct Site {
     pub(super) view: Arc<FileSystem>,
     pub(super) number: SnapshotPoint,
+    /// The last revert, which decides about the contents too.
+    pub(super) revert: Revert,
     pub(super) slot: u8,
     pub(super) ino: Ino,
 }
 
 impl Site {
-    pub(super) fn handle(&self) -> FileHandle {
-        FileHandle(self.number.0.into())
+    pub(super) fn handle(&self, now: Epoch) -> FileHandle {
+        FileHandle(now.0 << NUMBER_BITS | u64::from(self.number.0))
     }
 
     /// Whether the file would run with more rights than its caller has.
@@ -100,6 +105,7 @@ impl Context {
 
     pub(super) fn root_of(&self, snapshot: &Snapshot) -> Site {
         Site {
+            revert: self.fs.disk().last_revert(),
             view: self.fs.as_of(snapshot),
             number: snapshot.number,
             slot: snapshot.slot,
@@ -107,12 +113,20 @@ impl Context {
         }
     }
 
-    /// The inode that a request means. Fails with `Stale` if its snapshot is gone.
+    /// The inode that a request means. Fails with `Stale` if its snapshot is gone, or has reverted
+    /// since the open.
     pub(super) fn site(&self, node: INodeNo, handle: Option<FileHandle>) -> Result<Site> {
         let root = self.root_of(
             self.snapshot_of(&self.fs.disk().snapshots(), node, handle)
                 .ok_or(FsError::Stale)?,
         );
+        if let Some(handle) = handle
+            && root.revert.has_changed(root.number)
+            && root.revert.abandons(Epoch(handle.0 >> NUMBER_BITS))
+        {
+            return Err(FsError::Stale);
+        }
+
         Ok(if self.identity.is_root(node) {
             root
         } else {

@@ -10,7 +10,7 @@
 
 use bytes::Bytes;
 use cluster::testing::Rng;
-use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, Incarnation, MirrorId, NodeId, VecMap};
+use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, MirrorId, NodeId, VecMap};
 use mirror::{
     BlockRead, Completion, MirrorError, Mirrors, Ownership, REGION_BLOCKS, RegionFree, Space, Tag,
     Version, WriteGroup,
@@ -281,7 +281,7 @@ impl FakeMirrors {
 impl Mirrors for FakeMirrors {
     fn submit_as(
         &self,
-        _: Option<Incarnation>,
+        _: Option<mirror::Origin>,
         mirror: MirrorId,
         group: WriteGroup,
     ) -> BoxFuture<'static, Result<Version, MirrorError>> {

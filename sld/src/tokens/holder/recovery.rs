@@ -155,6 +155,35 @@ impl Holder {
         }
     }
 
+    /// Follows the revert of some objects. Their tokens stay, because these only keep the nodes
+    /// apart. But the operations that use them have read abandoned blocks, and the regions have
+    /// other free blocks now.
+    pub fn revert(&mut self, has_reverted: impl Fn(ObjectId) -> bool, out: &mut Out) {
+        for object in self.objects.objects(..) {
+            if !is_for_operations(object) || !has_reverted(object) {
+                continue;
+            }
+
+            if matches!(object, ObjectId::Region(..)) {
+                self.give_up(object, out);
+            } else if let Some(entry) = self.objects.get_mut(&object) {
+                entry.has_abandoned_users = entry.used();
+                entry.is_as_opened = false;
+                entry.is_stamped = false;
+                self.written.end(object);
+            }
+        }
+    }
+
+    /// Whether the operations that use an object have begun before a reset or a revert. They must
+    /// not mix their old blocks with current ones.
+    pub fn has_outdated_users(&self, object: ObjectId) -> bool {
+        match self.objects.get(&object) {
+            Some(entry) if entry.held.is_some() => entry.has_abandoned_users,
+            _ => self.zombies(),
+        }
+    }
+
     /// Drops all tokens, because the node was declared dead. Waiting operations must ask again.
     /// Operations that still run must end before another one is admitted. The node's files are
     /// still open, and the node asserts them when the cluster readmits it.

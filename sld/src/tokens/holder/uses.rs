@@ -32,6 +32,7 @@ impl Entry {
             Mode::Shared => self.readers = self.readers.saturating_sub(1),
             Mode::Exclusive => self.writer = false,
         }
+        self.has_abandoned_users &= self.used();
         self.operations = self.operations.saturating_add(1);
         if let Some(time_slice) = &mut self.time_slice {
             time_slice.note_use(now());

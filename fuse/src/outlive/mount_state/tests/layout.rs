@@ -162,6 +162,7 @@ fn samples() -> Vec<(&'static str, Fact)> {
             },
         ),
         ("closed", Fact::Closed { handle }),
+        ("abandoned", Fact::Abandoned { ino, handle }),
         ("recorded", Fact::Recorded { ino: ino.0 }),
         (
             "stranded lock",
