@@ -161,6 +161,9 @@ pub enum After {
     /// A block's newest version at the time of `commit`, not counting this operation's. It imposes
     /// nothing if it is already durable.
     Block(BlockNo),
+    /// The version that was a block's newest at this mark. It imposes nothing if it is already
+    /// durable, or was dropped.
+    Commit(BlockNo, CommitMark),
     /// All file data of an object that was written so far, including this operation's.
     DataOf(ObjectId),
 }
@@ -281,7 +284,7 @@ impl Operation {
 }
 
 /// A place in the order of one disk's commits. A later commit never has a lower mark.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CommitMark(pub u64);
 
 impl CommitMark {
@@ -562,6 +565,9 @@ pub trait Disk: StoredBlocks + LossReports + Any {
     /// may be wrong until then.
     fn awaits_repair(&self) -> bool;
 
+    /// The newest epoch that this node knows. It changes before the node gets a dead one's tokens.
+    fn newest_epoch(&self) -> Epoch;
+
     /// This node's incarnation. It changes when the cluster has declared the node dead.
     fn life(&self) -> Life;
 
@@ -666,6 +672,11 @@ pub trait Disk: StoredBlocks + LossReports + Any {
     /// changes to the object.
     fn is_changed_in_turns(&self, _object: ObjectId) -> bool {
         false
+    }
+
+    /// The number of an object's bytes that are not durable yet.
+    fn dirty_bytes_of(&self, _object: ObjectId) -> u64 {
+        0
     }
 
     /// Whether an absent node may still return with changes. [`Purpose::Upkeep`] waits for that.

@@ -81,6 +81,7 @@ struct State {
     awaits_repair: bool,
     lost: Vec<FlushTarget>,
     loss_count: u64,
+    epoch: Epoch,
     commits: u64,
     reads: u64,
     /// How often early data was sent, and the time that it takes.
@@ -280,6 +281,12 @@ impl MemoryDisk {
         self.change_snapshots(|all| all.add(all.made.next().0.into(), title))
     }
 
+    /// Begins the next epoch, as the death of a node does.
+    pub fn begin_epoch(&self) {
+        let mut state = self.shared.state.lock();
+        state.epoch = state.epoch.next();
+    }
+
     /// The number of reads of single blocks so far.
     #[must_use]
     pub fn reads(&self) -> u64 {
@@ -294,6 +301,7 @@ impl MemoryDisk {
     }
 
     /// Stops recording and returns the operations committed since [`MemoryDisk::record`].
+    /// The marks in their edges count these operations from 1.
     #[must_use]
     pub fn recorded(&self) -> Vec<Operation> {
         let mut state = self.shared.state.lock();
@@ -418,6 +426,17 @@ impl MemoryDisk {
             .get(&block)
             .map_or_else(|| self.shared.zeros.clone(), |(_, data)| data.clone()))
     }
+}
+
+fn with_marks_lowered(mut operation: Operation, commits: u64) -> Operation {
+    for write in &mut operation.writes {
+        for after in &mut write.after {
+            if let After::Commit(_, mark) = after {
+                mark.0 = mark.0.saturating_sub(commits);
+            }
+        }
+    }
+    operation
 }
 
 /// Splits the runs of an operation, because a crash can leave any part of a run.
@@ -665,8 +684,10 @@ impl Disk for MemoryDisk {
             upcalls.committed(&Vec::from_iter(objects), CommitMark(state.commits), call);
         }
 
+        let commits = state.commits;
         if let Some(recorded) = &mut state.recorded {
-            recorded.push(operation);
+            let unrecorded = commits - 1 - recorded.len() as u64;
+            recorded.push(with_marks_lowered(operation, unrecorded));
         } else {
             state.come_back();
         }
@@ -768,6 +789,10 @@ impl Disk for MemoryDisk {
 
     fn awaits_repair(&self) -> bool {
         self.shared.state.lock().awaits_repair
+    }
+
+    fn newest_epoch(&self) -> Epoch {
+        self.shared.state.lock().epoch
     }
 
     fn life(&self) -> Life {

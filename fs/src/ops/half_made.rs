@@ -1,31 +1,111 @@
-//! Refuses names in a new directory whose inode has survived a loss without its entry (rule 3).
+//! Refuses names in a directory to which no entry leads (rule 3).
 //!
-//! A program can still have such a directory open, and no path would lead to its new files.
+//! A death or a loss can leave a directory half made, half removed or half replaced. In each case
+//! it has a parent record, but no name. A program can still work in such a directory, and no path
+//! would lead to its new files.
 //!
-//! Invariant: the check is a look-up, so it costs an absent node none of its changes in the parent.
+//! Invariants:
+//! - Such a directory is empty. Its first name comes after its entry, and its removal after that of
+//!   its last name (rule 17). So only an empty directory needs its parent's token.
+//! - The check is a look-up, so it costs an absent node none of its changes in the parent.
 //!
-//! Excludes: half-removed directories, and a new name for the directory (`rescue`).
+//! Excludes: a new name for the directory (`rescue`).
 
-use super::work::Resolved;
 use super::{FileSystem, Locks, Work};
 use crate::error::{FsError, Result, present};
-use crate::store::inode::{Ino, MENDED, Parent};
+use crate::store::directory;
+use crate::store::inode::{Ino, Inode, MENDED, Parent};
+use cluster::Epoch;
 use sld::Mode;
+use std::collections::BTreeMap;
+
+/// The number of directories that a node remembers. It checks the others again.
+const DIRECTORIES_MAX: usize = 1 << 16;
+
+/// A time in which no node dies, and this node loses nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Period {
+    epoch: Epoch,
+    losses: u64,
+}
+
+/// The directories that have passed the check, each with its generation and the time.
+#[derive(Default)]
+pub(super) struct NamedDirectories(BTreeMap<Ino, (u64, Period)>);
 
 impl FileSystem {
-    /// Fails with `Stale` if a directory has no entry. Never call this while holding tokens.
-    pub(super) async fn refuse_half_made(&self, dir: Ino) -> Result<()> {
+    /// Like `begin`, for an operation that adds a name to `dir`. The locks must cover it.
+    ///
+    /// # Errors
+    /// `Stale` if no entry leads to the directory.
+    pub(super) async fn begin_naming(&self, dir: Ino, locks: &mut Locks) -> Result<Work<'_>> {
+        loop {
+            let mut work = self.begin(locks).await?;
+            match work.load_dir(dir).await {
+                Ok(inode) if !self.is_known_as_named(inode) => {}
+                // The operation reports these errors in its own order.
+                Ok(_) | Err(FsError::NotFound | FsError::NotDirectory | FsError::Stale) => {
+                    return Ok(work);
+                }
+                Err(error) => return Err(error),
+            }
+
+            let period = self.period();
+            if Box::pin(work.has_settled_name(dir)).await? {
+                self.note_named(work.inode(dir)?, period);
+                return Ok(work);
+            }
+
+            drop(work);
+            Box::pin(self.require_name(dir)).await?;
+        }
+    }
+
+    /// Call this under a directory's token, because a death may have ended the wait for it.
+    pub(super) fn period(&self) -> Period {
+        Period {
+            epoch: self.disk.newest_epoch(),
+            losses: self.disk.loss_count(),
+        }
+    }
+
+    /// Remembers that a directory has had a name in this period.
+    pub(super) fn note_named(&self, dir: &Inode, period: Period) {
+        let NamedDirectories(named) = &mut *self.named_directories.lock();
+        if named.len() >= DIRECTORIES_MAX {
+            named.clear();
+        }
+        named.insert(dir.ino, (dir.generation, period));
+    }
+
+    fn is_known_as_named(&self, dir: &Inode) -> bool {
+        if dir.ino == self.root() {
+            return true;
+        }
+        let current = (dir.generation, self.period());
+        self.named_directories.lock().0.get(&dir.ino) == Some(&current)
+    }
+
+    /// Fails with `Stale` if a directory has no name. Never call this while holding tokens.
+    async fn require_name(&self, dir: Ino) -> Result<()> {
         let fs = self.for_look_up();
         let mut locks = Locks::new([(dir.object(), Mode::Shared)]);
         'attempt: loop {
             let mut work = fs.begin_read(&mut locks).await?;
+            let period = self.period();
             let records = work.load_dir(dir).await?.parents.clone();
             for record in records {
-                if !work.want_ancestor(Ino(record.dir)) {
+                let is_name = match work.is_name(dir, record).await {
+                    // The repair of the parent will restore the entry.
+                    Err(error) if error.is_damage() => Some(true),
+                    is_name => is_name?,
+                };
+                let Some(is_name) = is_name else {
                     locks.retry(work);
                     continue 'attempt;
-                }
-                if !work.has_lost_entry(dir, record).await? {
+                };
+                if is_name {
+                    self.note_named(work.inode(dir)?, period);
                     return Ok(());
                 }
             }
@@ -36,24 +116,101 @@ impl FileSystem {
 }
 
 impl Work<'_> {
-    /// Whether the directory of a new name needs `refuse_half_made`.
-    pub(super) fn may_be_half_made(&mut self, new: &Resolved) -> Result<bool> {
-        // The counter begins at the generation. An earlier name came after the directory's entry.
-        let is_first_name = new.counter == self.inode(new.dir)?.generation;
-        Ok(is_first_name && new.dir != self.fs.root() && !self.fs.is_sure_of_name(new.dir))
+    /// Whether the first entry of a loaded directory proves that it is not empty.
+    async fn has_settled_name(&self, dir: Ino) -> Result<bool> {
+        let inode = self.inodes.get(&dir).ok_or(FsError::Stale)?;
+        match directory::list(self.tx.source(), inode, 0, 1).await {
+            Ok(names) => Ok(names.iter().any(|name| !name.flagged())),
+            Err(error) if error.is_damage() => Ok(false),
+            Err(error) => Err(error),
+        }
     }
 
-    /// Whether a record has no entry, and no repair of its directory will restore one.
-    async fn has_lost_entry(&mut self, ino: Ino, record: Parent) -> Result<bool> {
-        let entry = match self.fs.find_entry(ino, record).await {
-            Err(error) if error.is_damage() => return Ok(false),
-            entry => entry?,
-        };
-        if entry.is_ok() {
-            return Ok(false);
+    /// Whether a record's entry leads to the inode, or a repair will restore that entry. Returns
+    /// `None` if tokens are missing.
+    async fn is_name(&mut self, ino: Ino, record: Parent) -> Result<Option<bool>> {
+        let parent = Ino(record.dir);
+        if !self.want_ancestor(parent) {
+            return Ok(None);
         }
 
-        let dir = present(self.load(Ino(record.dir)).await)?;
-        Ok(dir.is_none_or(|dir| dir.flags & MENDED == 0))
+        let loaded = present(self.load(parent).await)?;
+        let awaits_repair = loaded.is_some_and(|parent| parent.flags & MENDED != 0);
+        let Ok(name) = self.fs.find_entry(ino, record).await? else {
+            return Ok(Some(awaits_repair));
+        };
+
+        // A replaced directory keeps its entry beyond the commit of the rename (rule 6).
+        let Some(resolved) = self.resolve(parent, &name, Mode::Shared).await? else {
+            return Ok(None);
+        };
+        let winner = resolved.winner().map(|entry| entry.ino);
+        Ok(Some(winner == Some(ino)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::crash::Graph;
+    use crate::testing::fixture::{Fixture, fixture};
+    use crate::{Caller, FsError, Ino, NewNode, RenameFlags};
+
+    const MIRRORS: [u32; 1] = [256];
+
+    /// Makes `dir`, which has had a name in it.
+    async fn used_directory(f: &Fixture) -> Ino {
+        let dir = f.make_at("dir", NewNode::Directory).await;
+        f.make_at("dir/old", NewNode::File).await;
+        f.fs.unlink(&Caller::default(), dir, b"old").await.unwrap();
+        dir
+    }
+
+    #[tokio::test]
+    async fn only_directories_with_paths_take_names() {
+        let caller = Caller::default();
+        let flags = RenameFlags::Replace;
+        for is_replaced in [false, true] {
+            let f = fixture(&MIRRORS).await;
+            let root = f.fs.root();
+            let dir = used_directory(&f).await;
+            let file = f.file(b"file").await;
+            f.make_at("next", NewNode::Directory).await;
+
+            let before = f.disk.image();
+            f.disk.record();
+            let removal = if is_replaced {
+                f.fs.rename(&caller, root, b"next", root, b"dir", flags)
+            } else {
+                f.fs.rmdir(&caller, root, b"dir")
+            };
+            removal.await.unwrap();
+
+            let graph = Graph::new(&f.disk.recorded());
+            for durable in graph.all_closed(1000).unwrap() {
+                let fs = f.reopen(&MIRRORS, graph.image(&before, &durable)).await.fs;
+                let found = fs.lookup(root, b"dir").await;
+                let has_path = found.is_ok_and(|found| found.ino == dir);
+
+                let made = fs.make(&caller, dir, b"a", NewNode::File, 0o644).await;
+                let linked = fs.link(file, dir, b"b").await;
+                let moved = fs.rename(&caller, root, b"file", dir, b"c", flags).await;
+                let results = [made.is_ok(), linked.is_ok(), moved.is_ok()];
+                assert_eq!(results, [has_path; 3], "{durable:?}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_death_makes_nodes_check_again() {
+        let f = fixture(&MIRRORS).await;
+        let root = f.fs.root().block();
+        let (tag, without_entry) = f.disk.image().remove(&root).unwrap();
+        let dir = used_directory(&f).await;
+
+        f.disk.overwrite(root, tag, without_entry);
+        f.disk.begin_epoch();
+        let caller = Caller::default();
+        let made = f.fs.make(&caller, dir, b"a", NewNode::File, 0o644).await;
+        assert_eq!(made, Err(FsError::Stale));
     }
 }

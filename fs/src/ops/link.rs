@@ -1,5 +1,6 @@
 //! Adding names to an existing inode.
 
+use super::successors::{Earlier, Naming};
 use super::time::next_timestamp;
 use super::work::Resolved;
 use super::{FileSystem, Locks, Work};
@@ -40,9 +41,8 @@ impl FileSystem {
         // The directory comes first, as in a removal. Otherwise each could keep what the other
         // awaits.
         let mut locks = Locks::new([(new_parent.object(), Mode::Exclusive)]);
-        let mut has_entry = false;
         loop {
-            let mut work = self.begin(&mut locks).await?;
+            let mut work = self.begin_naming(new_parent, &mut locks).await?;
             if !work.want(ino.object(), Mode::Exclusive) {
                 locks.retry(work);
                 continue;
@@ -80,22 +80,17 @@ impl FileSystem {
                 return Err(FsError::Exists);
             }
 
-            if !has_entry && work.may_be_half_made(&resolved)? {
-                drop(work);
-                Box::pin(self.refuse_half_made(new_parent)).await?;
-                has_entry = true;
-                continue;
-            }
-
             // Check this last, as the kernel does.
             if is_gone {
                 return Err(FsError::NotFound);
             }
 
+            let rank = work.rank_of(ino, Naming::Link)?;
             let (attributes, entry) = work.attach(ino, &resolved).await?;
             let entry_block = work.tx.block_of(entry);
             let _held = work.commit().await?;
             self.remember_name(ino, entry_block);
+            self.note_successor(new_parent, entry_block, rank, &Earlier::default());
             if is_orphan {
                 self.forget_nameless(ino);
             }

@@ -138,9 +138,8 @@ impl FileSystem {
         mode: u32,
     ) -> Result<Attributes> {
         let mut locks = Locks::new([(parent.object(), Mode::Exclusive)]);
-        let mut has_entry = false;
         loop {
-            let mut work = self.begin(&mut locks).await?;
+            let mut work = self.begin_naming(parent, &mut locks).await?;
             work.load_dir(parent).await?;
             let Some(resolved) = work.resolve(parent, name, Mode::Shared).await? else {
                 locks.retry(work);
@@ -148,13 +147,6 @@ impl FileSystem {
             };
             if resolved.winner().is_some() {
                 return Err(FsError::Exists);
-            }
-
-            if !has_entry && work.may_be_half_made(&resolved)? {
-                drop(work);
-                Box::pin(self.refuse_half_made(parent)).await?;
-                has_entry = true;
-                continue;
             }
 
             let now = self.now();
@@ -202,9 +194,13 @@ impl FileSystem {
                 .await?;
             work.after_entry(parent, now, 0, entry)?;
 
+            if is_directory {
+                self.note_named(&inode, self.period());
+            }
             let entry_block = work.tx.block_of(entry);
             let _held = work.commit().await?;
             self.remember_name(ino, entry_block);
+            self.note_creation(record);
             if afterwards == Afterwards::Open {
                 self.count_named_open(ino);
             }

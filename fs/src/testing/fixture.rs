@@ -299,6 +299,10 @@ impl Disk for CutOff {
         self.disk.awaits_repair()
     }
 
+    fn newest_epoch(&self) -> Epoch {
+        self.disk.newest_epoch()
+    }
+
     fn life(&self) -> Life {
         self.disk.life()
     }

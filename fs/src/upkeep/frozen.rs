@@ -323,6 +323,10 @@ impl Disk for Frozen {
         false
     }
 
+    fn newest_epoch(&self) -> Epoch {
+        Epoch::default()
+    }
+
     fn life(&self) -> Life {
         Life::default()
     }

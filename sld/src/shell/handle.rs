@@ -397,6 +397,10 @@ impl Disk for PulsarDisk {
         )
     }
 
+    fn dirty_bytes_of(&self, object: ObjectId) -> u64 {
+        self.shared.state.lock().wb.bytes_of(object) as u64
+    }
+
     fn last_commit(&self) -> CommitMark {
         CommitMark(self.shared.state.lock().wb.last_id().0)
     }
@@ -454,6 +458,10 @@ impl Disk for PulsarDisk {
 
     fn awaits_repair(&self) -> bool {
         !self.shared.state.lock().suspects.is_empty()
+    }
+
+    fn newest_epoch(&self) -> Epoch {
+        self.shared.config().epoch
     }
 
     fn life(&self) -> Life {
