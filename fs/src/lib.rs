@@ -28,7 +28,7 @@ pub use ops::{
     AccessPolicy, AccessTimes, Caller, Clock, DirEntry, FileSystem, FormatParams, NewNode,
     OnRemoval, OpenFlags, RenameFlags, SetAttributes, SetTime, StatFs,
 };
-pub use store::call::{Author, Call, MountId};
+pub use store::call::{Author, Call, Kernel, MountId, ProgramId};
 pub use store::format::{ExtentRecord, Superblock, Time};
 pub use store::inode::{Attributes, Body, FileKind, Ino, Inode, Parent};
 pub use store::transaction::{Source, Transaction};

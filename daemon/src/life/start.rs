@@ -83,6 +83,7 @@ pub(super) async fn start(
     let open_files = opens
         .values()
         .flat_map(Opens::objects)
+        .chain(handed.iter().flat_map(Handed::kept_files))
         .chain(held.iter().flat_map(Held::open_files))
         .collect();
     let left = Left {

@@ -91,13 +91,16 @@ impl Held {
         notes
     }
 
-    /// The files that programs have open.
+    /// The files that programs have open, and the removed ones that the kernel holds.
     pub(crate) fn open_files(&self) -> Vec<ObjectId> {
-        let inherited = MountState::open(self.mount_fds.mount_state.as_fd())
-            .and_then(|mount_state| InheritedMount::read(&mount_state));
-        inherited
-            .map(|inherited| inherited.opens().objects().collect())
-            .unwrap_or_default()
+        let Ok(mount_state) = MountState::open(self.mount_fds.mount_state.as_fd()) else {
+            return Vec::new();
+        };
+        let mut files = mount_state.kept_files();
+        if let Ok(inherited) = InheritedMount::read(&mount_state) {
+            files.extend(inherited.opens().objects());
+        }
+        files
     }
 }
 

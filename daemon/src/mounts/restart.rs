@@ -73,6 +73,13 @@ pub(crate) struct Handed {
     pub(super) session: Session,
 }
 
+impl Handed {
+    /// See [`MountState::kept_files`].
+    pub(crate) fn kept_files(&self) -> Vec<sld::ObjectId> {
+        self.session.mount_state.kept_files()
+    }
+}
+
 /// A mount that waits for the next daemon.
 struct Passing {
     mounted: Remembered,

@@ -50,6 +50,18 @@ impl Opens {
         *count == 1
     }
 
+    /// Counts a close. Returns whether it was the last one.
+    pub(super) fn remove(&mut self, ino: Ino) -> bool {
+        if let Some(count) = self.counts.get_mut(&ino.0)
+            && *count > 1
+        {
+            *count -= 1;
+            return false;
+        }
+        self.nameless.remove(&ino.0);
+        self.counts.remove(&ino.0).is_some()
+    }
+
     /// The open inodes.
     pub fn objects(&self) -> impl Iterator<Item = ObjectId> {
         self.counts.keys().copied().map(ObjectId::Inode)
@@ -184,12 +196,6 @@ impl FileSystem {
         names.doubtful.remove(&ino.0);
     }
 
-    /// Whether this daemon has given an inode its name, and has counted no loss.
-    pub(super) fn is_sure_of_name(&self, ino: Ino) -> bool {
-        let names = self.names_now();
-        names.losses == 0 && names.blocks.contains_key(&ino.0)
-    }
-
     /// The remembered names, with the doubts that the losses until now have raised.
     fn names_now(&self) -> parking_lot::MutexGuard<'_, Names> {
         let losses = self.disk.loss_count();
@@ -244,6 +250,11 @@ impl FileSystem {
         self.opens.lock().counts.contains_key(&ino.0)
     }
 
+    /// How often this node has an inode open.
+    pub(super) fn open_count(&self, ino: Ino) -> u32 {
+        self.opens.lock().counts.get(&ino.0).copied().unwrap_or(0)
+    }
+
     /// All inodes that this node has open.
     pub fn open_inodes(&self) -> Vec<Ino> {
         self.opens.lock().counts.keys().copied().map(Ino).collect()
@@ -253,7 +264,7 @@ impl FileSystem {
     pub fn save_opens(&self) -> BoxFuture<'_, Opens> {
         Box::pin(async move {
             self.let_go(true).await;
-            self.opens.lock().clone()
+            self.opens_without_kept()
         })
     }
 
@@ -336,29 +347,24 @@ impl FileSystem {
         self.opens.lock().nameless.remove(&ino.0);
     }
 
+    /// Counts a close. Returns whether it was the last one of an inode that may have no name.
+    pub(super) fn count_close(&self, ino: Ino) -> bool {
+        let mut opens = self.opens.lock();
+        if !opens.remove(ino) {
+            return false;
+        }
+        let has_kept_its_name = self.disk.close_watched(ino.object());
+        !has_kept_its_name
+    }
+
     /// Closes an inode once. The last close on any node frees an inode without a name.
     ///
     /// # Errors
     /// Those of the disk. The inode is closed even then.
     pub fn close(&self, ino: Ino) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            {
-                let mut opens = self.opens.lock();
-                match opens.counts.get_mut(&ino.0) {
-                    Some(count) if *count > 1 => {
-                        *count -= 1;
-                        return Ok(());
-                    }
-                    Some(_) => {
-                        opens.counts.remove(&ino.0);
-                        opens.nameless.remove(&ino.0);
-                        let has_kept_its_name = self.disk.close_watched(ino.object());
-                        if has_kept_its_name {
-                            return Ok(());
-                        }
-                    }
-                    None => return Ok(()),
-                }
+            if !self.count_close(ino) {
+                return Ok(());
             }
 
             if present(self.look_at(ino, |inode| inode.is_orphan()).await)? == Some(true) {
@@ -503,6 +509,7 @@ impl FileSystem {
     /// Those of the disk, except `Lost`.
     pub fn sync(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
+            self.release_unheld().await;
             let before: Vec<(u64, Vec<BlockNo>)> = {
                 let names = self.names.lock();
                 names
@@ -576,6 +583,7 @@ mod tests {
             f.disk.overwrite(root.block(), tag, bytes);
             if has_crashed {
                 *f.fs.names.lock() = Names::default();
+                *f.fs.named_directories.lock() = Default::default();
             } else {
                 f.disk.lose(FlushTarget::Block(root.block()));
                 assert_eq!(f.fs.fsync(half, false).await, Err(DiskError::Lost.into()));

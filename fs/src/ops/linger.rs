@@ -57,8 +57,9 @@ impl FileSystem {
         })
     }
 
-    /// Releases files that were kept long enough, or all of them. If that fails, the collector
-    /// frees the file. The future must stay boxed, because closing a file can lead back here.
+    /// Releases files that were kept long enough, or all of them. Only those that a kernel holds
+    /// stay (`kept`). If a release fails, the collector frees the file. The future must stay boxed,
+    /// because closing a file can lead back here.
     pub fn let_go(&self, all: bool) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             loop {
@@ -72,10 +73,15 @@ impl FileSystem {
                         _ => None,
                     }
                 };
-                let Some((_, ino)) = next else { return };
+                let Some((_, ino)) = next else { break };
                 if let Err(error) = self.close(ino).await {
                     tracing::debug!(%ino, %error, "a replaced file is left to the collector");
                 }
+            }
+
+            if all {
+                self.release_unheld().await;
+                self.review_kept(true);
             }
         })
     }

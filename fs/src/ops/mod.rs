@@ -5,14 +5,14 @@
 //! commits it. If that wait lasts too long, it drops all tokens and takes the larger set in order.
 //! So operations neither starve nor deadlock.
 //!
-//! Names follow seventeen rules, which `tests::crash` and `tests::deep` check. Comments cite a
+//! Names follow eighteen rules, which `tests::crash` and `tests::deep` check. Comments cite a
 //! rule's number where the code follows the rule:
 //!
 //! 1. The counter of sequence numbers lives in the entry block and is written with the entry.
 //! 2. LOOKUP judges all candidates of a name. A listing does so only for a name that has a flagged
 //!    entry or several candidates.
-//! 3. Create: write the inode, then an unflagged entry. A directory gets its first name only if it
-//!    has that entry.
+//! 3. Create: write the inode, then an unflagged entry. A directory takes names only while an
+//!    entry leads to it.
 //! 4. Link: write a flagged entry, then add the inode's record (commit), then clear the flag.
 //! 5. Unlink: remove all candidates in one block write, then the record of each of their inodes.
 //! 6. Rename: flag the old entry and write the new one flagged. Swap the inode's record (commit).
@@ -35,6 +35,8 @@
 //!     (`Work::rely_on`). These are the inodes of the candidates, the directories above a moved
 //!     directory's target, the blocks of a directory that must be empty, and the leaves that lack
 //!     the entries of a lost inode.
+//! 18. A removal, and a rename that replaces a name, go after the earlier renames and links of the
+//!     same program (`successors`).
 //!
 //! Excludes: file data and extended attributes (`data`, `xattr`), the kernel (`fuse`).
 
@@ -46,6 +48,7 @@ mod fingerprint;
 mod flags;
 mod half_made;
 mod handles;
+mod kept;
 mod linger;
 mod link;
 mod list;
@@ -61,6 +64,7 @@ mod rescue;
 mod revive;
 mod role;
 mod stream;
+mod successors;
 mod time;
 mod trees;
 mod work;
@@ -160,6 +164,9 @@ pub struct State {
     names: Mutex<Names>,
     /// Held by the call that flushes the oldest of these names.
     flushing_names: tokio::sync::Mutex<()>,
+    /// The renames and links that later removals must come after.
+    successors: Mutex<successors::Successors>,
+    named_directories: Mutex<half_made::NamedDirectories>,
     /// Sequential readers, for read-ahead.
     streams: stream::Streams,
     shared_files: data::SharedFiles,
@@ -171,6 +178,7 @@ pub struct State {
     purges: purges::Purges,
     /// Replaced files that stay open for a moment.
     lingering: linger::Lingering,
+    kept_files: kept::KeptFiles,
     /// Reads whose access time updates are pending.
     accesses: access::Accesses,
     /// Removed files whose blocks must still be freed.
@@ -351,12 +359,15 @@ impl FileSystem {
             opens: Mutex::default(),
             names: Mutex::default(),
             flushing_names: Default::default(),
+            successors: Mutex::default(),
+            named_directories: Mutex::default(),
             streams: stream::Streams::default(),
             shared_files: data::SharedFiles::default(),
             trees: trees::Trees::default(),
             bulk: bulk::Bulk::default(),
             purges: purges::Purges::default(),
             lingering: linger::Lingering::default(),
+            kept_files: kept::KeptFiles::default(),
             accesses: access::Accesses::default(),
             removed: reclaim::Removed::default(),
             shares: Default::default(),
@@ -535,7 +546,15 @@ impl FileSystem {
     /// Takes tokens, without waiting if this node can have them at once. An operation that changes
     /// something must call `disk().admit()` first.
     pub(crate) async fn tokens(&self, wants: &[Want]) -> Result<TokenSet> {
-        tokens(self.disk(), wants).await
+        self.tokens_of(self.disk(), wants).await
+    }
+
+    async fn tokens_of(&self, disk: &dyn Disk, wants: &[Want]) -> Result<TokenSet> {
+        if let Some(tokens) = disk.try_acquire(wants) {
+            return Ok(tokens);
+        }
+        self.claim_undecided(wants);
+        Ok(disk.acquire(wants).await?)
     }
 
     /// Reads an inode. The caller must hold its token.
@@ -591,7 +610,9 @@ impl FileSystem {
         ino: Ino,
         pick: fn(StoredInode) -> T,
     ) -> Result<T> {
-        let _tokens = tokens(disk, &[(ino.object(), Mode::Shared)]).await?;
+        let _tokens = self
+            .tokens_of(disk, &[(ino.object(), Mode::Shared)])
+            .await?;
         let loaded = self.load_stored(Source::disk(disk), ino).await;
         if matches!(loaded, Err(FsError::Stale)) {
             disk.let_go(ino.object());
@@ -633,13 +654,6 @@ fn stale_if_nowhere(error: FsError) -> FsError {
     match error {
         FsError::Disk(sld::DiskError::NoSuchBlock(_)) => FsError::Stale,
         error => error,
-    }
-}
-
-async fn tokens(disk: &dyn Disk, wants: &[Want]) -> Result<TokenSet> {
-    match disk.try_acquire(wants) {
-        Some(tokens) => Ok(tokens),
-        None => Ok(disk.acquire(wants).await?),
     }
 }
 

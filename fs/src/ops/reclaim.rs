@@ -197,6 +197,7 @@ impl FileSystem {
     pub fn free_for_others(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let _one = self.removed.recalled.lock().await;
+            self.release_unheld().await;
             if self.lingers() {
                 // A close that is cancelled leaves its file to the collector, so it has a task of
                 // its own.
@@ -215,6 +216,7 @@ impl FileSystem {
     /// Frees removed files, but only for a moment. A query of the free space calls this, so that it
     /// includes space that is about to be free.
     pub(crate) async fn free_for_a_moment(&self) {
+        self.release_unheld().await;
         if !self.removed.jobs.lock().is_empty() {
             let _ = timeout(MOMENT, self.free_gently()).await;
         }
@@ -314,13 +316,23 @@ impl FileSystem {
             return;
         }
 
-        let many = {
-            let mut jobs = self.removed.jobs.lock();
-            jobs.push_back(job);
-            jobs.len() > JOBS_MAX
-        };
+        self.queue(job);
+        self.limit_jobs().await;
+    }
+
+    fn queue(&self, job: Job) {
+        self.removed.jobs.lock().push_back(job);
         self.removed.added.notify_one();
-        if many {
+    }
+
+    /// Like `free_later`, for a caller that cannot wait. The next removal calls `limit_jobs`.
+    pub(super) fn queue_orphan(&self, ino: Ino) {
+        self.queue(Job::Inode(ino));
+    }
+
+    /// Finishes a job if too many wait.
+    pub(super) async fn limit_jobs(&self) {
+        if self.removed.jobs.lock().len() > JOBS_MAX {
             self.free_next(usize::MAX).await;
         }
     }
@@ -371,6 +383,7 @@ impl FileSystem {
         let mut may_close_replaced = true;
         let mut portions = 0;
         loop {
+            let released = self.files_released();
             let lack = match attempt().await {
                 Err(FsError::Disk(DiskError::Lost)) if lost < LOST_MAX && allowed() => {
                     lost += 1;
@@ -393,8 +406,11 @@ impl FileSystem {
             };
 
             portions += u32::from(lack == FsError::OverQuota);
-            if portions > PORTIONS_MAX || !Box::pin(self.make_space(&mut may_close_replaced)).await
-            {
+            if portions > PORTIONS_MAX {
+                return Err(lack);
+            }
+            let has_freed = Box::pin(self.make_space(&mut may_close_replaced)).await;
+            if !has_freed && self.files_released() == released {
                 return Err(lack);
             }
         }
@@ -403,6 +419,7 @@ impl FileSystem {
     /// Frees some removed files, or once all that a rename has replaced. Returns false if there
     /// were none.
     async fn make_space(&self, may_close_replaced: &mut bool) -> bool {
+        self.release_unheld().await;
         // A large file is freed in batches, and the first one may be enough.
         if timeout(PORTION, self.free_removed()).await.unwrap_or(true) {
             return true;
@@ -425,7 +442,11 @@ impl FileSystem {
         allowed: Allowed<'_>,
     ) -> Result<()> {
         match self.refill(demand).await {
-            Err(FsError::Disk(DiskError::Lost)) if *lost < LOST_MAX && allowed() => *lost += 1,
+            Err(FsError::Disk(DiskError::Lost | DiskError::Reverted))
+                if *lost < LOST_MAX && allowed() =>
+            {
+                *lost += 1;
+            }
             Err(FsError::Disk(DiskError::OutOfReach)) => tokio::time::sleep(UNTIL_BACK).await,
             refilled => refilled?,
         }

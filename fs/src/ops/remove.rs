@@ -62,6 +62,7 @@ impl FileSystem {
             .again(|| self.try_remove(parent, name, directory))
             .await?;
         self.free_later(orphans).await;
+        self.limit_jobs().await;
         Ok(())
     }
 
@@ -107,6 +108,11 @@ impl FileSystem {
                 (false, false) => {}
             }
 
+            let unlinked = work.spare_unlinked(&resolved).await?;
+
+            let earlier = work.successors_before(&resolved).await?;
+            let after = Vec::from_iter(earlier.edges());
+
             // Rule 5: remove all candidates in one block write (rule 10: after their inodes), then
             // the record of each inode.
             let now = self.now();
@@ -115,7 +121,7 @@ impl FileSystem {
             let all: Vec<u64> = bucket.of(name).map(|entry| entry.seq).collect();
             bucket.remove(name, &all);
             let gone = work
-                .put(parent, resolved.hash, &bucket, resolved.counter, &[])
+                .put(parent, resolved.hash, &bucket, resolved.counter, &after)
                 .await?;
             work.after_entry(parent, now, u32::from(directory), gone)?;
 
@@ -129,7 +135,8 @@ impl FileSystem {
                 let record = entry.record(parent, resolved.hash);
                 orphans.extend(work.drop_record(entry.ino, record, now, gone).await?);
             }
-            drop(work.commit().await?);
+            let held = work.commit().await?;
+            self.end_unlink(unlinked, held);
             resolved.tell_damage();
             if let Some(winner) = winner {
                 self.purges.removed(parent, winner);
@@ -160,7 +167,8 @@ impl Work<'_> {
         let mut after = change.after;
         after.push(After::Write(gone));
         let open_elsewhere = self.fs.disk().open_elsewhere(ino.object());
-        let mut unused = inode.is_orphan() && !self.fs.is_open(ino) && open_elsewhere != Some(true);
+        let is_used_here = self.spared == Some(ino) || self.fs.is_open(ino);
+        let mut unused = inode.is_orphan() && !is_used_here && open_elsewhere != Some(true);
 
         // If it is unknown whether another node has the inode open, `reclaim` waits for the answer
         // and frees it.

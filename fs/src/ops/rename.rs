@@ -6,6 +6,7 @@
 //! moved inode swaps that record, it appears under the new name. In the same instant the stand-in
 //! appears under the old one.
 
+use super::successors::{Earlier, Naming};
 use super::time::next_timestamp;
 use super::work::Resolved;
 use super::{Caller, FileSystem, Locks, Work, xattr};
@@ -123,9 +124,8 @@ impl FileSystem {
             (parent.object(), Mode::Exclusive),
             (new_parent.object(), Mode::Exclusive),
         ]);
-        let mut has_entry = false;
         loop {
-            let mut work = self.begin(&mut locks).await?;
+            let mut work = self.begin_naming(new_parent, &mut locks).await?;
             work.load_dir(parent).await?;
             work.load_dir(new_parent).await?;
             let old = work.resolve(parent, name, Mode::Exclusive).await?;
@@ -144,13 +144,6 @@ impl FileSystem {
                 return Ok((Vec::new(), None)); // Rule 6: two names of one inode.
             }
 
-            if !has_entry && work.may_be_half_made(&new)? {
-                drop(work);
-                Box::pin(self.refuse_half_made(new_parent)).await?;
-                has_entry = true;
-                continue;
-            }
-
             let exchange = flags == RenameFlags::Exchange;
             let project = work.permit_rename((parent, moved), (new_parent, displaced), exchange)?;
             if !self
@@ -160,6 +153,10 @@ impl FileSystem {
                 locks.retry(work);
                 continue;
             }
+
+            let naming = displaced.map_or(Naming::Move, |_| Naming::Replacement);
+            let rank = work.rank_of(moved, naming)?;
+            let earlier = work.successors_before(&new).await?;
 
             // An exchange can move either inode. Prefer to move a directory, so that it never has
             // two records.
@@ -178,12 +175,18 @@ impl FileSystem {
                 _ => StandIn::Nobody,
             };
 
+            let replaced = if exchange { None } else { work.spare(&new) };
+
             // Remember the names before the tokens go. The next operation on these inodes must find
             // their entry blocks (rules 9 and 13).
-            let done = work.rename(&old, &new, stand_in, project).await?;
+            let done = work.rename(&old, &new, stand_in, project, &earlier).await?;
             let held = work.commit().await?;
             for (ino, block) in done.names {
                 self.remember_name(ino, block);
+            }
+            self.note_successor(new.dir, done.entry_block, rank, &earlier);
+            if let Some(replaced) = replaced {
+                self.keep(replaced);
             }
 
             drop(held);
@@ -347,6 +350,8 @@ struct Move<'a> {
     now: Time,
     /// The project that the moved inode joins, if it crosses a border.
     project: Option<u32>,
+    /// The renames and links that must be durable first (rule 18).
+    earlier: &'a Earlier,
     is_exchange: bool,
     moves_directory: bool,
     displaces_directory: bool,
@@ -528,6 +533,7 @@ impl Work<'_> {
         new: &Resolved,
         stand_in: StandIn,
         project: Option<u32>,
+        earlier: &Earlier,
     ) -> Result<Renamed> {
         let last_seq = old.counter.max(new.counter);
         let rename = Move {
@@ -536,6 +542,7 @@ impl Work<'_> {
             moved: old.winner().ok_or(FsError::NotFound)?,
             now: self.fs.now(),
             project,
+            earlier,
             is_exchange: matches!(stand_in, StandIn::Other(_)),
             moves_directory: self.leads_to_directory(old)?,
             displaces_directory: self.leads_to_directory(new)?,
@@ -559,7 +566,11 @@ impl Work<'_> {
         }
 
         let orphans = self.drop_displaced(&rename, settled).await?;
-        Ok(Renamed { orphans, names })
+        Ok(Renamed {
+            orphans,
+            names,
+            entry_block: self.tx.block_of(settled.new),
+        })
     }
 
     /// The first step (rule 6): flags the old entry, and adds the new ones with flags. The same
@@ -583,6 +594,7 @@ impl Work<'_> {
         let mut after = self.before_entry(new.dir, now, new_gains_subdir)?;
         after.extend(self.before_entry(old.dir, now, old_gains_subdir)?);
         after.extend(self.name_of_dir(new.dir));
+        after.extend(rename.earlier.edges());
 
         buckets.old.flag(&old.name, moved.seq, true);
         if let Some(entry) = stand_in.entry() {
@@ -787,4 +799,6 @@ struct Renamed {
     orphans: Vec<Ino>,
     /// Inodes with the entry blocks of their new names.
     names: Vec<(Ino, BlockNo)>,
+    /// The block whose newest version comes after the commit, and has the new name.
+    entry_block: BlockNo,
 }

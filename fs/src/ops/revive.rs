@@ -112,6 +112,17 @@ impl Work<'_> {
         Ok(self.tx.revives.is_some())
     }
 
+    /// Brings an inode back without a name, if it is a removed one.
+    pub(super) async fn revive_nameless(&mut self, ino: Ino, generation: u64) -> Result<()> {
+        if self.load_to_revive(ino, generation).await? {
+            let change = self.drop_records(ino).await?;
+            let inode = self.inodes.get(&ino).ok_or(FsError::Stale)?;
+            let write = inode.write(&mut self.tx, &change.after);
+            self.tx.free_after(ino.object(), change.free, write);
+        }
+        Ok(())
+    }
+
     /// Writes a loaded inode with its record for a name, after the write of its flagged entry.
     /// Returns that write, which is the commit point.
     async fn write_named(
@@ -176,12 +187,7 @@ impl FileSystem {
             let mut work = self
                 .begin(&mut Locks::new([(ino.object(), Mode::Exclusive)]))
                 .await?;
-            if work.load_to_revive(ino, generation).await? {
-                let change = work.drop_records(ino).await?;
-                let inode = work.inodes.get(&ino).ok_or(FsError::Stale)?;
-                let write = inode.write(&mut work.tx, &change.after);
-                work.tx.free_after(ino.object(), change.free, write);
-            }
+            work.revive_nameless(ino, generation).await?;
             let _held = work.commit().await?;
             self.count_open(ino);
             Ok(())

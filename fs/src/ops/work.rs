@@ -126,6 +126,20 @@ pub(crate) struct Held {
 }
 
 impl Held {
+    /// Whether `without_base` gives up the base.
+    pub(super) fn has_base_apart(&self) -> bool {
+        self.base.is_some()
+    }
+
+    /// Keeps only the further tokens, for work that wants no more.
+    pub(super) fn without_base(self) -> Held {
+        Held {
+            base: None,
+            others: self.others,
+            modes: VecMap::new(),
+        }
+    }
+
     pub(crate) fn covers(&self, want: Want) -> bool {
         self.modes.get(&want.0).is_some_and(|held| *held >= want.1)
     }
@@ -204,6 +218,8 @@ pub(crate) struct Work<'a> {
     relied_on: SmallVec<[BlockNo; 4]>,
     /// Whether the transaction changes an entry of a directory.
     changes_names: bool,
+    /// A file that the operation must not free, because a kernel may hold it.
+    pub(super) spared: Option<Ino>,
 }
 
 impl FileSystem {
@@ -238,7 +254,12 @@ impl FileSystem {
         }
 
         let held = locks.take(self).await?;
-        Ok(Work {
+        Ok(self.work_under(held))
+    }
+
+    /// Begins an operation under tokens that the caller has already.
+    pub(super) fn work_under(&self, held: Held) -> Work<'_> {
+        Work {
             fs: self,
             held,
             tx: self.transaction(),
@@ -247,7 +268,8 @@ impl FileSystem {
             ancestors: Vec::new(),
             relied_on: SmallVec::new(),
             changes_names: false,
-        })
+            spared: None,
+        }
     }
 }
 

@@ -20,8 +20,8 @@ use cluster::config::{RoleChanges, Snapshots};
 use parking_lot::Mutex;
 use sld::{CommitMark, ObjectId, Operation};
 use smallvec::SmallVec;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 /// Watches the commits of one call.
 pub trait Author: Send + Sync {
@@ -41,9 +41,25 @@ pub trait Author: Send + Sync {
     fn committed(&self, objects: &[ObjectId], mark: CommitMark);
 }
 
+/// The kernel of a mount, which can hold a removed file without having it open. No method waits.
+pub trait Kernel: Send + Sync {
+    /// The mount.
+    fn mount(&self) -> MountId;
+    /// Whether it will forget a file that loses this name, once no program holds the file.
+    fn will_forget(&self, ino: Ino, dir: Ino, name: &[u8]) -> bool;
+    /// Asks it whether it still holds a file.
+    fn holds(&self, ino: Ino, generation: u64) -> bool;
+    /// The file system begins or ends to keep a removed file for it.
+    fn note_kept(&self, ino: Ino, generation: u64, is_kept: bool);
+}
+
 /// Tells the mounts of a file system on this node apart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MountId(pub u64);
+
+/// Tells the programs of this node apart. All processes of a service or a script share one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ProgramId(pub u64);
 
 /// One request of a program. Upkeep has none.
 #[derive(Default)]
@@ -53,6 +69,8 @@ pub struct Call {
     /// A request names at most three inodes.
     expected: Mutex<SmallVec<[(Ino, u64); 3]>>,
     author: OnceLock<Box<dyn Author>>,
+    program: OnceLock<ProgramId>,
+    kernel: OnceLock<Arc<dyn Kernel>>,
     /// Set if the author is a receiver.
     admitted: OnceLock<RoleChanges>,
     is_of_service: AtomicBool,
@@ -83,6 +101,24 @@ impl Call {
     /// Sets the author. The first one stays.
     pub fn set_author(&self, author: impl Author + 'static) {
         let _ = self.author.set(Box::new(author));
+    }
+
+    /// A file that the call removes then stays while this kernel holds it.
+    pub fn set_kernel(&self, kernel: Arc<dyn Kernel>) {
+        let _ = self.kernel.set(kernel);
+    }
+
+    pub(crate) fn kernel(&self) -> Option<&Arc<dyn Kernel>> {
+        self.kernel.get()
+    }
+
+    /// Orders the call after this program's earlier renames and links (rule 18 in `ops/mod.rs`).
+    pub fn set_program(&self, program: ProgramId) {
+        let _ = self.program.set(program);
+    }
+
+    pub(crate) fn program(&self) -> Option<ProgramId> {
+        self.program.get().copied()
     }
 
     pub(crate) fn set_admitted(&self, changes: RoleChanges) {

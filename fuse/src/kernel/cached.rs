@@ -59,6 +59,7 @@ use fs::Attributes;
 use parking_lot::Mutex;
 use sizes::Sizes;
 use std::mem::take;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -147,8 +148,8 @@ struct Inode {
     revoked: u64,
     /// See `pages()`.
     pages: u64,
-    /// See `confirmed()`.
-    confirmed: u64,
+    /// One more than `confirmed()`, so that `None` takes no space.
+    confirmed: Option<NonZeroU64>,
     rest: Option<Box<Rest>>,
     /// The name under which the kernel last received the inode; the default if there is none, or it
     /// may no longer be valid.
@@ -164,8 +165,9 @@ struct Inode {
     /// The thread that got attributes to cache, and may not have processed them yet; 0: none; or
     /// `SEVERAL`.
     sent: u32,
-    is_confirmed: bool,
     has_pages: bool,
+    /// The kernel has asked for pages since the last purge began. The reply may be in flight.
+    wants_pages: bool,
     /// The kernel may have cached the attributes.
     attributes: bool,
     /// This mount has made the inode, and nobody else has had its token.
@@ -192,6 +194,8 @@ struct Rest {
     /// having it open (as its working directory, or by `O_PATH`), and ask for them.
     last_attributes: Option<Box<Attributes>>,
     sizes: Option<Sizes>,
+    /// The kernel has received the file under several names, and may still cache them all.
+    has_other_names: bool,
 }
 
 impl Rest {
@@ -203,6 +207,7 @@ impl Rest {
             looking,
             last_attributes,
             sizes,
+            has_other_names,
         } = self;
         reowned_at.is_none()
             && replies.is_empty()
@@ -210,6 +215,7 @@ impl Rest {
             && *looking == 0
             && last_attributes.is_none()
             && sizes.is_none()
+            && !has_other_names
     }
 }
 
@@ -304,12 +310,23 @@ impl Inode {
     /// The version whose attributes a probe found in the kernel. After that the kernel can only get
     /// newer ones (but see `RepliesInFlight::may_undo`).
     fn confirmed(&self) -> Option<u64> {
-        self.is_confirmed.then_some(self.confirmed)
+        self.confirmed.map(|above| above.get() - 1)
     }
 
     fn set_confirmed(&mut self, version: Option<u64>) {
-        self.is_confirmed = version.is_some();
-        self.confirmed = version.unwrap_or(0);
+        self.confirmed = version.and_then(|version| NonZeroU64::MIN.checked_add(version));
+    }
+
+    fn has_only_name(&self, name: Found) -> bool {
+        let has_other_names = self.rest.as_ref().is_some_and(|rest| rest.has_other_names);
+        !has_other_names && (self.found == name || self.found == Found::default())
+    }
+
+    fn find_as(&mut self, name: Found) {
+        if self.is_file && !self.has_only_name(name) {
+            self.rest().has_other_names = true;
+        }
+        self.found = name;
     }
 
     /// Whether the kernel may have pages of any other version.
@@ -377,10 +394,13 @@ impl Inode {
     /// look-ups of the old one, so their count stays.
     fn begin_generation(&mut self, answer: Answer) {
         self.generation = answer.generation;
+        self.found = Found::default();
         if let Some(rest) = &mut self.rest {
             rest.last_attributes = None;
+            rest.has_other_names = false;
         }
         self.set_pages(None);
+        self.wants_pages = false;
         self.set_confirmed(answer.version);
     }
 
@@ -634,7 +654,9 @@ impl KernelCache {
         } else {
             inode.asked_at = self.stamp();
         }
-        inode.found = answer.found.unwrap_or(inode.found);
+        if let Some(name) = answer.found {
+            inode.find_as(name);
+        }
 
         let current = inode.revoked <= start.0;
         inode.processed(answer.thread);
@@ -692,7 +714,7 @@ impl KernelCache {
     }
 
     /// Whether the kernel may have pages of a file that another node has changed since. (When this
-    /// mount changes a file, the kernel drops the pages by itself.)
+    /// mount changes a file, the old pages go before the call returns.)
     pub(crate) fn may_have_old_pages(&self, ino: u64) -> bool {
         self.shard(ino)
             .lock()
@@ -717,6 +739,21 @@ impl KernelCache {
             .lock()
             .get(&ino)
             .is_some_and(|inode| inode.has_pages)
+    }
+
+    /// Call this before data for the page cache is read. A write can overtake the reply.
+    pub(crate) fn expect_pages(&self, ino: u64) {
+        if let Some(inode) = self.shard(ino).lock().get_mut(&ino) {
+            inode.wants_pages = true;
+        }
+    }
+
+    /// Like `has_pages`, but also counts the pages that are on their way in or out.
+    pub(crate) fn may_map_pages(&self, ino: u64) -> bool {
+        self.shard(ino)
+            .lock()
+            .get(&ino)
+            .is_some_and(|inode| inode.has_pages || inode.wants_pages || inode.purging > 0)
     }
 
     /// Hold this guard while one of our threads asks the kernel about an inode. It delays replies
@@ -814,6 +851,7 @@ impl KernelCache {
     /// Records the start of a purge. Pages that the kernel gets from now on may remain.
     fn begin_purge(inode: &mut Inode) {
         inode.set_pages(None);
+        inode.wants_pages = false;
         inode.purging = inode.purging.saturating_add(1);
     }
 
@@ -1043,6 +1081,14 @@ impl KernelCache {
             .get(&ino)
             .map(|inode| inode.found)
             .filter(|found| *found != Found::default())
+    }
+
+    /// Whether the kernel knows an inode, and has got no other name for it from this daemon.
+    pub(crate) fn has_only_name(&self, ino: u64, name: Found) -> bool {
+        let shard = self.shard(ino).lock();
+        shard
+            .get(&ino)
+            .is_some_and(|inode| inode.has_only_name(name))
     }
 
     /// All inodes that the kernel last found in one of these directories. Scans every inode in the

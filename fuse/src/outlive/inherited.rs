@@ -206,6 +206,7 @@ impl Context {
             }
         }
 
+        self.revive_kept(&inherited.facts);
         self.revive_writers(&inherited.facts);
         self.loss_guard.restore(&inherited.facts);
         self.restore_losses();

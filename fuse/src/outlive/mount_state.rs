@@ -151,6 +151,8 @@ pub(crate) enum Fact {
     Shows { fs: u64, root: Ino },
     /// A handle from before a revert allows stores into mappings.
     Abandoned { ino: Ino, handle: u64 },
+    /// The file system keeps a removed file, because the kernel holds it.
+    Kept { ino: Ino, generation: u64 },
 }
 
 /// A lock on a mount whose connection has ended. The kernel reports no `close` there.
@@ -234,6 +236,7 @@ mod kind {
     pub(super) const SHOWS: u64 = 33;
     pub(super) const WATCHED: u64 = 34;
     pub(super) const ABANDONED: u64 = 36;
+    pub(super) const KEPT: u64 = 40;
 }
 
 /// No mount has this device.
@@ -389,6 +392,7 @@ impl Fact {
                 nanos.into(),
             ],
             Fact::Abandoned { ino, handle } => [kind::ABANDONED, ino.0, handle, 0, 0],
+            Fact::Kept { ino, generation } => [kind::KEPT, ino.0, generation, 0, 0],
             Fact::Closed { handle } => [kind::CLOSED, handle, 0, 0, 0],
             Fact::Recorded { ino } => [kind::RECORDED, ino, 0, 0, 0],
             Fact::StrandedLock(lock) => {
@@ -504,6 +508,10 @@ impl Fact {
             kind::ABANDONED => Fact::Abandoned {
                 ino: Ino(a),
                 handle: b,
+            },
+            kind::KEPT => Fact::Kept {
+                ino: Ino(a),
+                generation: b,
             },
             kind::CLOSED => Fact::Closed { handle: a },
             kind::RECORDED => Fact::Recorded { ino: a },
@@ -864,6 +872,17 @@ impl MountState {
     /// An epoch in which this node held the noted locks.
     pub fn epoch(&self) -> Epoch {
         Epoch(self.get(Head::Epoch))
+    }
+
+    /// The removed files that the kernel holds. They count as open.
+    pub fn kept_files(&self) -> Vec<ObjectId> {
+        let mut files = Vec::new();
+        for fact in self.facts() {
+            if let Fact::Kept { ino, .. } = fact {
+                files.push(ino.object());
+            }
+        }
+        files
     }
 
     /// The snapshot that the mount shows, if it is not the live file system.

@@ -136,6 +136,7 @@ impl Fuse {
             file,
             (owner, call.pid),
             (call.space, call.range, call.typ),
+            call.waits,
         );
 
         // Runs to completion even if the caller is being killed. Only the master knows then which
@@ -265,6 +266,7 @@ impl fuser::Filesystem for Fuse {
             match cx.beside_renames(thread, parent, &name, result).await {
                 Ok(found) => {
                     cx.make_way(&found, parent, &name).await;
+                    cx.expect_retry(thread, &found, parent, &name).await;
                     let named = Occasion {
                         place: Some((parent, &name)),
                         ..nameless
@@ -292,7 +294,7 @@ impl fuser::Filesystem for Fuse {
         let disk = self.context.fs.disk();
         let _on_thread = disk.calls().map(|(calls, _)| calls.on_thread());
         if !self.context.identity.is_root(ino) {
-            self.context.cache.forget(ino.0, lookups);
+            self.context.forget_look_ups(ino.0, lookups);
         }
     }
 
@@ -517,6 +519,7 @@ impl fuser::Filesystem for Fuse {
             |cx, start, thread| {
                 let _changing = cx.change_name(parent, &name);
                 let caller = Caller::default();
+                cx.keep_if_held();
                 let removal = cx.fs.unlink(&caller, cx.ino(parent), &name);
                 let result = cx.by_name(thread, removal).await;
                 cx.removed_name(thread, parent, &name, &result);
@@ -558,6 +561,7 @@ impl fuser::Filesystem for Fuse {
         reply: ReplyEmpty,
     ) {
         self.context.renames.end(request.pid());
+        self.context.displaced.end(request.pid());
         let Some(flags) = translate::rename_flags(flags) else {
             return reply.error(Errno::EINVAL);
         };
@@ -745,6 +749,9 @@ impl fuser::Filesystem for Fuse {
                 let node = cx.ino(ino);
                 let size = size.min(TRANSFER_MAX);
                 let began = cx.twins.begin();
+                if fills_pages {
+                    cx.cache.expect_pages(ino.0);
+                }
                 if fills_pages
                     && handles::reads_and_writes(handle)
                     && cx.loss_guard.mapped(ino.0, handle.0, Thread(thread))

@@ -2,6 +2,7 @@
 
 pub(super) mod change;
 pub(super) mod context;
+pub(super) mod direct_writes;
 mod drive;
 mod entry_reply;
 pub(super) mod fuse;
@@ -9,10 +10,12 @@ pub(super) mod getattr;
 pub(super) mod handles;
 pub(super) mod hidden_root;
 mod ioctl;
+mod kept;
 pub(super) mod linger;
 pub(super) mod lock_limit;
 pub(super) mod locks;
 pub(super) mod lost_files;
+pub(super) mod moved_directories;
 mod name_barrier;
 mod naming;
 mod opening;
@@ -28,6 +31,7 @@ mod reverts;
 pub(super) mod route;
 pub(super) mod sync_command;
 pub(super) mod translate;
+pub(super) mod turns;
 mod unmount;
 pub(super) mod vanished;
 pub(super) mod waits;

@@ -64,6 +64,7 @@ impl Context {
         let places = places.map(|(directory, name)| (directory.0, name));
         let [old_place, new_place] = places;
         let _changing = self.cache.change_names(old_place, new_place);
+        self.keep_if_held();
         let renaming = self
             .fs
             .rename_returning(&caller, from, name, to, new_name, flags);

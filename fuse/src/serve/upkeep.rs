@@ -44,6 +44,7 @@ async fn tend(fs: Weak<FileSystem>, mounts: Weak<Mounts>, mut stop: watch::Recei
         };
         let Some(fs) = fs.upgrade() else { return };
         fs.let_go(stopped).await;
+        fs.review_kept(false);
 
         if stopped {
             // The collector finds any blocks that are still allocated when the disk stops.

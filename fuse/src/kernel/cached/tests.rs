@@ -660,3 +660,41 @@ fn directory_changes_overtake_other_replies() {
         "the attributes were invalidated"
     );
 }
+
+#[test]
+fn a_second_name_may_stay_cached() {
+    let cache = KernelCache::new(Arc::default());
+    let [first, moved, second] = [b"a", b"b", b"c"].map(|name| Found::new(1, name));
+    let find_as = |name| {
+        let answer = Answer {
+            found: Some(name),
+            ..look_up(1, 1)
+        };
+        cache.record(cache.begin(), 7, answer, TTL);
+    };
+
+    find_as(first);
+    cache.moved(7, moved);
+    find_as(moved);
+    assert!(cache.has_only_name(7, moved) && !cache.has_only_name(7, second));
+
+    find_as(second);
+    assert!(!cache.has_only_name(7, second));
+}
+
+#[test]
+fn pages_in_flight_count_for_writes() {
+    let cache = KernelCache::new(Arc::default());
+    let start = cache.begin();
+    cache.record(start, 7, Answer::default(), Duration::ZERO);
+    assert!(!cache.may_map_pages(7));
+
+    cache.expect_pages(7);
+    assert!(cache.may_map_pages(7), "the reply may have old data");
+
+    cache.record_pages(start, 7, 0, 1);
+    KernelCache::begin_purge(cache.shard(7).lock().get_mut(&7).unwrap());
+    assert!(cache.may_map_pages(7), "the purge has not ended");
+    cache.purged(7);
+    assert!(!cache.may_map_pages(7));
+}

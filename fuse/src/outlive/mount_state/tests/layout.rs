@@ -161,6 +161,13 @@ fn samples() -> Vec<(&'static str, Fact)> {
                 changed: (0xb5, 0xb6),
             },
         ),
+        (
+            "kept",
+            Fact::Kept {
+                ino,
+                generation: 0xbe,
+            },
+        ),
         ("closed", Fact::Closed { handle }),
         ("abandoned", Fact::Abandoned { ino, handle }),
         ("recorded", Fact::Recorded { ino: ino.0 }),
