@@ -21,7 +21,8 @@
 //!     earlier leader's declaration may still be in flight. It grants none to a node that it has
 //!     begun to declare dead.
 //! - A node whose process has definitely exited holds no lease. The leader declares it dead at
-//!   once, but only that incarnation. Only an announced restart delays this.
+//!   once, but only that incarnation. Only a restart delays this: an announced one, or that of
+//!   another node (`past`).
 //! - A node that leaves because of its paths is declared dead more than `lease` after its last
 //!   grant (`exclusion`).
 //! - A node holds a lease only for the incarnation that is up in the configuration.
@@ -37,6 +38,7 @@ mod duties;
 mod exclusion;
 mod leader;
 mod lossy;
+mod past;
 mod paths;
 mod settling;
 
@@ -171,6 +173,8 @@ pub enum Input {
     Role(Role, bool),
     /// Another node announces that its daemon restarts at once.
     Restarting(NodeId),
+    /// A peer has proved that this node is from the past.
+    Restored,
     /// A layer of this node has recovered.
     Finish {
         /// The epoch in which it recovered.
@@ -231,6 +235,8 @@ pub struct Membership {
     next_heartbeat: Instant,
     next_up: Instant,
     last_tick: Instant,
+    /// Whether this node is from the past, and no recovery has dealt with its disks yet.
+    is_restored: bool,
     lead: Option<Lead>,
 }
 
@@ -340,6 +346,7 @@ impl Membership {
             next_heartbeat: Instant(0),
             next_up: Instant(0),
             last_tick: Instant(0),
+            is_restored: false,
             lead: None,
         }
     }
@@ -445,6 +452,7 @@ impl Membership {
                         .map(|info| (node, (info.incarnation, now + RESTART_MAX))),
                 );
             }
+            Input::Restored => self.is_restored = true,
             Input::Finish { epoch, layer } => self.finish(now, epoch, layer, out),
             Input::Incarnation(incarnation) => {
                 self.incarnation = self.incarnation.max(incarnation);
@@ -530,6 +538,9 @@ impl Membership {
         });
         self.timing = config.timeouts(self.timing).waits;
         self.paths.on_config(now, &old, &config);
+        if self.member() && config.nodes[&self.me].recovered == config.epoch {
+            self.is_restored = false;
+        }
 
         if was && !self.member() {
             tracing::warn!(

@@ -23,7 +23,7 @@ impl Membership {
                 .values()
                 .any(|n| n.up && n.recovered != epoch)
         {
-            out.push(Output::Propose(Command::Recovered { epoch }));
+            self.record_recovery(out);
         }
 
         out.extend(

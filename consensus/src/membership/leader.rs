@@ -249,6 +249,11 @@ impl Membership {
             return;
         }
 
+        // A former process would vouch for its node's copies, which a restore may have replaced.
+        if self.is_entering() || signs.awaits_successor() {
+            return;
+        }
+
         // Nodes that fell silent together are declared dead together, in one epoch. Their last
         // heartbeats may be up to one interval apart.
         let nodes: Vec<(NodeId, Incarnation)> = signs
@@ -292,6 +297,18 @@ impl LifeSigns<'_> {
                     && !self.lead.exclusion.spared.contains(id)
             })
             .map(|(id, node)| (*id, node.incarnation))
+    }
+
+    /// Whether a node has a later incarnation, which still has time to come up.
+    fn awaits_successor(&self) -> bool {
+        self.candidates().any(|(id, incarnation)| {
+            self.has_successor(id, incarnation) && !self.may_declare(id, incarnation)
+        })
+    }
+
+    fn has_successor(&self, id: NodeId, incarnation: Incarnation) -> bool {
+        let peer = self.lead.peers.get(&id);
+        peer.is_some_and(|peer| peer.incarnation > incarnation)
     }
 
     /// Whether a node calls for a command now: it has died, or the last proposal is overdue.
@@ -362,10 +379,8 @@ impl LifeSigns<'_> {
 
     /// Whether an incarnation's process has exited, and no later one has been heard.
     fn is_gone(&self, id: NodeId, incarnation: Incarnation) -> bool {
-        let peer = self.lead.peers.get(&id);
-        let has_successor = peer.is_some_and(|peer| peer.incarnation > incarnation);
         let gone_upto = self.membership.gone.get(&id);
-        !has_successor && gone_upto.is_some_and(|upto| incarnation <= *upto)
+        !self.has_successor(id, incarnation) && gone_upto.is_some_and(|upto| incarnation <= *upto)
     }
 
     /// Why a node is declared dead, for the log.

@@ -1,6 +1,7 @@
 //! Tests of the membership core alone: which leases a leader grants, and which nodes it declares
 //! dead.
 
+mod past;
 mod paths;
 
 use super::*;

@@ -8,6 +8,7 @@
 //! - A node from the past keeps its store and its vote, and catches up. So no majority is lost.
 //! - A node that follows no leader takes over a peer's longer history, if that begins with its own.
 //!   It then votes for no shorter log.
+//! - The only voter does not lead while it lacks entries that a member has shown to it.
 //! - Two nodes whose applied entries differ take nothing from each other. The one with more entries
 //!   sees the difference, and tells the other.
 //!
@@ -31,7 +32,7 @@ const STAMP_FIELD: u32 = 100;
 const ROUND_TICKS: u64 = 5;
 /// A peer counts as split off for so many ticks after the last proof.
 const SPLIT_TICKS: u64 = 10 * ROUND_TICKS;
-/// After its start, the only voter waits at most so many ticks for its peers' histories.
+/// After its start, the only voter waits at most so many ticks for its peers' stamps.
 const WITNESS_TICKS: u64 = 10 * ROUND_TICKS;
 
 /// Names the history of a message's sender.
@@ -70,6 +71,9 @@ pub(super) struct Peers {
     asked: VecSet<NodeId>,
     /// A peer's state, which waits until this node has saved its own.
     offered: Option<SnapshotData>,
+    /// Whether the only voter has taken over a peer's state. It had saved each entry before any
+    /// peer could apply it, so it cannot merely have lagged.
+    proves_restore: bool,
     pub(super) outbox: Vec<(NodeId, RaftWire)>,
 }
 
@@ -256,6 +260,7 @@ impl RaftCore {
         }
 
         tracing::info!("a peer knows the log up to {}: taking it over", state.index);
+        self.peers.proves_restore |= self.is_only_voter();
         self.distrusting_log(|core| {
             core.raw.raft.restore(to_snapshot(&state));
         });
@@ -269,17 +274,41 @@ impl RaftCore {
     /// Whether the only voter must still compare with a peer. It needs no other vote, so after a
     /// restore its election would begin a second history.
     pub(super) fn awaits_witness(&self) -> bool {
-        let raft = &self.raw.raft;
-        let has_just_started = self.peers.ticks < WITNESS_TICKS;
-        if !has_just_started || !raft.prs().is_singleton() || self.stamp().is_none() {
+        if !self.is_only_voter() || self.stamp().is_none() {
             return false;
         }
 
+        let me = node(self.raw.raft.id);
         let may_know_more = |peer: &NodeId| {
             let applied = self.peers.applied.get(peer);
-            *peer != node(raft.id) && applied.is_none_or(|mark| self.lacks(*mark))
+            *peer != me && applied.is_none_or(|mark| self.lacks(*mark))
         };
-        self.machine.config.up().iter().any(may_know_more)
+        if self.peers.ticks < WITNESS_TICKS {
+            return self.machine.config.up().iter().any(may_know_more);
+        }
+        self.awaited_peer().is_some()
+    }
+
+    /// A member that has shown a longer history to the only voter, and has not sent its state yet.
+    pub(crate) fn awaited_peer(&self) -> Option<NodeId> {
+        if !self.is_only_voter() || self.has_leader() {
+            return None;
+        }
+
+        let knows_more = |peer: &NodeId| {
+            let applied = self.peers.applied.get(peer);
+            !self.peers.split.contains_key(peer) && applied.is_some_and(|mark| self.lacks(*mark))
+        };
+        self.machine.config.up().into_iter().find(knows_more)
+    }
+
+    /// Whether a peer has proved since the last call that this node was restored.
+    pub(crate) fn take_proof_of_restore(&mut self) -> bool {
+        std::mem::take(&mut self.peers.proves_restore)
+    }
+
+    fn is_only_voter(&self) -> bool {
+        self.raw.raft.prs().is_singleton() && self.raw.raft.promotable()
     }
 
     /// The crate skips a snapshot if the log has its index and term, unless it has asked for one.

@@ -26,9 +26,7 @@ use crate::store::{Batch, Store, StoreError};
 use cluster::config::{Applied, Command, Config};
 use cluster::ids::{Epoch, Incarnation, NodeId};
 use cluster::member_list::{MemberList, PeerAddr};
-use cluster::node::{
-    Cluster, Findings, Layer, LostState, Obstacle, OtherSide, ProposeError, Role, View,
-};
+use cluster::node::{Cluster, Findings, Layer, LostState, OtherSide, ProposeError, Role, View};
 use cluster::shell::clock::Clock;
 use cluster::time::Instant;
 use cluster::transport::{Channel, Message, Peer, PeerWatcher, Receiver, Transport};
@@ -898,10 +896,7 @@ impl RaftTask {
             .map(|(node, (report, _))| (*node, report.clone()));
         let reports: VecMap<NodeId, Report> = others.chain([(me, own.clone())]).collect();
         if !reports.values().any(Report::is_lost) {
-            return self.core.lacks_entries.then(|| LostState {
-                obstacle: Obstacle::OldLog,
-                ..LostState::default()
-            });
+            return self.old_state();
         }
 
         let stored = &self.core.machine().config;
@@ -1100,6 +1095,10 @@ impl RaftTask {
     }
 
     fn adopt(&mut self) {
+        if self.core.take_proof_of_restore() {
+            self.shared.step(Input::Restored);
+        }
+
         self.skip_requests(self.core.machine().last_request(self.shared.me));
         let config = &self.core.machine().config;
         if config.epoch != self.last_epoch {

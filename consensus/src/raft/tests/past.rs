@@ -1,6 +1,7 @@
 //! Cores that are rolled back, with or without their memory.
 
 use super::*;
+use crate::raft::past::Comparison;
 
 /// A cluster after some random steps. The same seed gives the same steps, so a shorter run is a
 /// snapshot of a longer one.
@@ -94,4 +95,42 @@ fn a_late_node_follows_or_reports_splits() {
         }
     }
     assert!(splits > 0);
+}
+
+#[test]
+fn the_only_voter_awaits_a_later_state() {
+    let mut config = first_config();
+    config.level = Level::MACHINES;
+    let mut net = Net::with(config);
+    net.run(30);
+    let join = Command::NodeJoin {
+        name: "n2".into(),
+        addr: "h2:1".into(),
+    };
+    let up = Command::NodeUp {
+        node: NodeId(2),
+        incarnation: Incarnation(1),
+        addr: "h2:1".into(),
+    };
+    net.propose(1, join);
+    net.propose(2, up);
+    net.start(2);
+    net.run(30);
+    let backup = net.stores[&1].clone();
+    change(&mut net, 3);
+
+    // The peer shows its stamp, and is silent before it can send its state.
+    net.cut.insert(2);
+    net.stores.insert(1, backup);
+    net.start(1);
+    let shown = Comparison::Show(net.cores[&2].stamp().unwrap());
+    net.cores.get_mut(&1).unwrap().compare(NodeId(2), shown);
+    net.run(500);
+    assert_eq!(net.leader(), None);
+    assert_eq!(net.cores[&1].awaited_peer(), Some(NodeId(2)));
+
+    net.cut.clear();
+    net.run(80);
+    assert_eq!(net.leader(), Some(1));
+    assert_eq!(net.cores[&1].machine.last_request(NodeId(1)).1, 3);
 }

@@ -1,4 +1,5 @@
-//! Keeps a node that was rolled back from using an incarnation or a request's number twice.
+//! Keeps a node that was rolled back from using an incarnation or a request's number twice, and
+//! says why it waits.
 //!
 //! Excludes: its log (`raft::past`), and the proof of a rollback (`pulses`).
 
@@ -9,6 +10,7 @@ use crate::raft::refound::newest;
 use crate::store::{self, Batch};
 use cluster::config::{Command, Level};
 use cluster::ids::{Incarnation, NodeId};
+use cluster::node::{LostState, Obstacle};
 use cluster::prng::Prng;
 use cluster::transport::{Channel, Peer};
 use std::sync::atomic::Ordering;
@@ -63,6 +65,23 @@ impl RaftTask {
             requests.last = requests.last.max(last.1);
             requests.waiting.clear();
         }
+    }
+
+    /// Why this node waits, if its Raft state is old but not lost.
+    pub(super) fn old_state(&self) -> Option<LostState> {
+        if let Some(peer) = self.core.awaited_peer() {
+            let name = &self.core.machine().config.nodes.get(&peer)?.name;
+            return Some(LostState {
+                lost: Vec::new(),
+                obstacle: Obstacle::Silent(vec![name.clone()]),
+                newest: name.clone(),
+            });
+        }
+
+        self.core.lacks_entries.then(|| LostState {
+            obstacle: Obstacle::OldLog,
+            ..LostState::default()
+        })
     }
 
     /// The command that makes this node a new voter, if it needs one.

@@ -7,7 +7,10 @@ use cluster::config::Level;
 const A_WHILE: Duration = Duration::from_secs(15);
 
 async fn upgraded(seed: u64) -> World {
-    let world = World::of(seed, 3).await;
+    upgrade(World::of(seed, 3).await).await
+}
+
+async fn upgrade(world: World) -> World {
     while world.view(1).unwrap().config.level < Level::MACHINES {
         let raise = world.view(1).unwrap().config.raise();
         world.nodes[&1].propose(raise).await.unwrap();
@@ -108,4 +111,73 @@ async fn recover_does_not_hide_a_fork() {
         rejoin(&mut world, 3).await;
         world.settled(3).await;
     }
+}
+
+/// Two nodes with a copy each lose power, and start again. Returns once n1 has the whole log.
+async fn restarted_pair(seed: u64, is_restored: bool) -> World {
+    let world = World::of(seed, 2).await;
+    for id in [1, 2] {
+        let disk = Command::DiskAdd {
+            node: NodeId(id.into()),
+            uuid: [id; 16],
+            blocks: 1 << 20,
+        };
+        world.nodes[&1].propose(disk).await.unwrap();
+    }
+    let mkfs = Command::FsCreate {
+        name: "data".into(),
+        uuid: [9; 16],
+        copies: 2,
+        blocks: None,
+    };
+    world.nodes[&1].propose(mkfs).await.unwrap();
+    let mut world = upgrade(world).await;
+
+    // No epoch follows the backup, so no disk could tell its own age.
+    let backup = Arc::new(MemoryStore::with(world.stores[&1].load().unwrap()));
+    for _ in 0..3 {
+        let change = Command::TokenRemove { hash: [0; 32] };
+        world.nodes[&1].propose(change).await.unwrap();
+    }
+    tokio::time::sleep(A_WHILE).await;
+
+    world.kill(1, false);
+    world.kill(2, false);
+    if is_restored {
+        world.stores.insert(1, backup);
+    }
+    world.start(2);
+    tokio::time::sleep(A_WHILE).await;
+    let end = world.nodes[&2].position();
+    world.start(1);
+    let has_log = |world: &World| world.nodes[&1].position() >= end;
+    world.until("n1 has the log", has_log).await;
+    world
+}
+
+/// Lets n2 die for good, and lists the disks whose copies stay current.
+async fn current_without_peer(mut world: World, is_noticed: bool) -> Vec<u32> {
+    world.kill(2, is_noticed);
+    tokio::time::sleep(2 * A_WHILE).await;
+    world.settled(1).await;
+    let disks = world.view(1).unwrap().config.in_sync_disks(MirrorId(1));
+    disks.iter().map(|disk| disk.0).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restored_voter_awaits_later_copies() {
+    for seed in 0..8 {
+        let world = restarted_pair(seed, true).await;
+        assert_eq!(current_without_peer(world, seed % 2 == 0).await, [2]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_current_voter_continues_alone() {
+    let restarted = restarted_pair(0, false).await;
+    assert_eq!(current_without_peer(restarted, true).await, [1]);
+
+    let compared = restarted_pair(0, true).await;
+    tokio::time::sleep(A_WHILE).await;
+    assert_eq!(current_without_peer(compared, true).await, [1]);
 }

@@ -115,6 +115,16 @@ fn state_lost(
              between the nodes"
                 .into(),
         ),
+        Obstacle::Silent(_) if lost.is_empty() => (
+            format!(
+                "this node is from the past, as after a restore: {newest} knows a later state, \
+                 but has not sent it"
+            ),
+            format!(
+                "bring back {newest}; only if it is lost for good, keep it off, and run 'pulsar \
+                 stop' and 'pulsar start' here: that gives up all writes since the backup"
+            ),
+        ),
         Obstacle::Silent(nodes) => (
             format!("{cause}, and there is no answer from {}", list(nodes)),
             format!(
@@ -246,6 +256,17 @@ mod tests {
                 "{found:?}"
             );
         }
+    }
+
+    #[test]
+    fn a_waiting_voter_names_both_ways() {
+        let problem = super::state_lost(&LostState {
+            lost: Vec::new(),
+            obstacle: Obstacle::Silent(vec!["n2".into()]),
+            newest: "n2".into(),
+        });
+        assert!(problem.action.starts_with("bring back n2"));
+        assert!(problem.action.contains("'pulsar start' here"));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Finds the problems of nodes, disks, copies and file systems, each with what to do.
 
 use super::{BLOCK, Facts, Level, Problem, list, node_name, wanted_copies};
-use cluster::config::{Config, DiskHealth, Drainee, MemberState};
+use cluster::config::{Applied, Command, Config, DiskHealth, Drainee, MemberState};
 use cluster::{DiskId, MirrorId, NodeId, VecSet, View};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -270,8 +270,31 @@ fn of_copies(config: &Config, facts: &Facts, add: Add<'_>) {
     }
 }
 
+/// The action for mirrors whose current copies are all on nodes that are down.
+fn bring_back(config: &Config, nodes: &[NodeId]) -> String {
+    let names = list(nodes.iter().map(|node| node_name(config, *node)));
+    let action = format!("bring back {names}: the newest data is there");
+    let &[node] = nodes else {
+        return action;
+    };
+
+    let removal = Command::NodeRemove {
+        node,
+        accept_loss: true,
+    };
+    let way_out = match config.clone().apply(&removal) {
+        Applied::Refused(_) => {
+            "no older copy is whole: restore a backup, or copy the rest out with 'pulsar salvage'"
+                .into()
+        }
+        _ => format!("'pulsar node remove {names} --accept-loss' continues with older data"),
+    };
+    format!("{action}; if it is lost for good, {way_out}")
+}
+
 fn of_lost_mirrors(config: &Config, facts: &Facts, lost: &[MirrorId], add: Add<'_>) {
     let mut by_action = Vec::<(String, Vec<_>)>::new();
+    let mut for_absent = BTreeMap::<Vec<NodeId>, String>::new();
     for id in lost {
         let Some(mirror) = config.mirrors.get(id) else {
             continue;
@@ -286,10 +309,10 @@ fn of_lost_mirrors(config: &Config, facts: &Facts, lost: &[MirrorId], add: Add<'
         let nodes = || disks.iter().filter_map(|disk| config.node_of(*disk));
         let is_up = |node: NodeId| config.nodes.get(&node).is_some_and(|n| n.up);
         let action = match nodes().find(|node| is_up(*node)) {
-            None => format!(
-                "bring back {}: the newest data is there",
-                list(nodes().map(|n| node_name(config, n)))
-            ),
+            None => for_absent
+                .entry(nodes().collect())
+                .or_insert_with_key(|absent| bring_back(config, absent))
+                .clone(),
             Some(node) if disks.iter().any(|disk| is_full(facts, *disk)) => {
                 format!(
                     "free some space on {}: the newest data is on its full disk, and is intact",
@@ -480,4 +503,25 @@ fn lacking(config: &Config) -> BTreeMap<String, VecSet<NodeId>> {
     }
 
     lacking
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::three;
+    use cluster::Epoch;
+
+    #[test]
+    fn a_lost_node_has_a_way_out() {
+        for (since, way_out) in [(1, "node remove n2 --accept-loss"), (0, "pulsar salvage")] {
+            let mut config = three();
+            config.nodes.get_mut(&NodeId(2)).unwrap().up = false;
+            config.apply(&Command::DiskBehind {
+                disk: DiskId(1),
+                epoch: Epoch(since),
+            });
+            let action = bring_back(&config, &[NodeId(2)]);
+            assert!(action.contains(way_out), "{action}");
+        }
+    }
 }
