@@ -303,7 +303,7 @@ impl Node {
             for loss in losses
                 .iter_mut()
                 .rev()
-                .filter(|loss| !loss.cause.has_reverted())
+                .filter(|loss| !loss.is_of_mirrors())
             {
                 loss.blocked = loss
                     .fs

@@ -9,6 +9,7 @@ use crate::node::Node;
 use crate::report::events::Kind;
 use crate::report::losses::{Cause, LockHolder, Loss, LostFile};
 use crate::report::names::show_path;
+use crate::report::status::reverted::cause_of;
 use cluster::Layer;
 use fs::{FileSystem, Ino};
 use std::collections::BTreeSet;
@@ -38,10 +39,8 @@ pub fn tell(node: &Arc<Node>, fs: &str, files: &[Ino]) {
     let listed = node.losses.just_listed(fs, now_ms);
     let mut files = files.to_vec();
     files.retain(|ino| !listed.contains(&ino.0));
-    if !files.is_empty()
-        && let Some(loss) = node.add_loss(loss_now(node, Cause::CutOff, fs, &files))
-    {
-        node.spawn(find_paths(node.clone(), loss));
+    if !files.is_empty() {
+        record(node, loss_now(node, present_cause(node, fs), fs, &files));
     }
 }
 
@@ -53,21 +52,42 @@ pub fn tell_locks(node: &Arc<Node>, fs: &str, locks: Vec<(Ino, LockHolder)>) {
 
     let inherited = node.losses.inherited.lock();
     let found = inherited.iter().find(|((name, _), _)| name == fs);
-    let cause = found.map_or(Cause::CutOff, |(_, cause)| *cause);
+    let earlier = found.map(|(_, cause)| *cause);
     drop(inherited);
+    let cause = earlier.unwrap_or_else(|| present_cause(node, fs));
 
     let locks = locks
         .into_iter()
         .map(|(ino, holder)| (ino.0, holder))
         .collect();
 
-    if let Some(loss) = node.add_loss(Loss::of_locks(
-        node.host.wall_ns() / 1_000_000,
-        cause,
-        fs,
-        locks,
-    )) {
+    let now_ms = node.host.wall_ns() / 1_000_000;
+    record(node, Loss::of_locks(now_ms, cause, fs, locks));
+}
+
+/// Records a loss of this node's programs.
+fn record(node: &Arc<Node>, mut loss: Loss) {
+    loss.by_revert = loss.cause.has_reverted();
+    if let Some(loss) = node.add_loss(loss) {
         node.spawn(find_paths(node.clone(), loss));
+    }
+}
+
+/// Why programs lose changes or locks while this daemon runs.
+fn present_cause(node: &Node, fs: &str) -> Cause {
+    let config = node.config();
+    let Some((id, _)) = config.fs_named(fs) else {
+        return Cause::CutOff;
+    };
+
+    // The kernel's dirty pages and a restarted daemon's mounts come after the disk's own revert.
+    let up_since = config.up_since(node.cluster().local());
+    let has_stayed = node.cluster().lease_valid() && config.last_revert(id).abandons(up_since);
+    let follows_revert = has_stayed && config.keeps_remains(id);
+    if follows_revert || node.sld.disk(id).is_reverting() {
+        cause_of(&config, id)
+    } else {
+        Cause::CutOff
     }
 }
 

@@ -66,6 +66,10 @@ pub struct Loss {
     /// daemons would take that for damage of the record.
     #[serde(default)]
     pub of_locks: bool,
+    /// Whether a revert has dropped the changes or the locks of this node's programs. The cause is
+    /// that of the revert, which older daemons know.
+    #[serde(default)]
+    pub by_revert: bool,
 }
 
 /// A file or directory that lost changes or locks.
@@ -198,6 +202,11 @@ impl Loss {
         }
     }
 
+    /// Whether the disks have lost data, and not the programs of one node.
+    pub fn is_of_mirrors(&self) -> bool {
+        self.cause.has_reverted() && !self.by_revert
+    }
+
     /// Describes the loss and its cause, without the node, the time or the name of a file.
     pub fn what(&self) -> String {
         let fs = self.fs.as_ref().map_or_else(
@@ -209,6 +218,7 @@ impl Loss {
             |count| format!("{count} file(s)"),
         );
         let why = match self.cause {
+            _ if self.by_revert => "the file system has reverted, and may lack fsync'd data too",
             Cause::Crash => "pulsard crashed",
             Cause::CutOff => "the node was cut off",
             Cause::Stop if self.of_locks => "their mount was stopped",

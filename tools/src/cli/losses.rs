@@ -83,7 +83,7 @@ pub(super) fn describe(loss: &Loss) -> String {
     if more > 0 {
         lines.push(format!("  {more} file(s) are not listed"));
     }
-    if loss.cause.has_reverted() {
+    if loss.is_of_mirrors() {
         lines.push("  files that have only returned to older contents are not listed".into());
     }
 

@@ -101,7 +101,7 @@ impl Record {
     /// report.
     pub fn just_listed(&self, fs: &str, now_ms: u64) -> BTreeSet<u64> {
         self.own()
-            .filter(|loss| loss.cause == Cause::CutOff && !loss.of_locks)
+            .filter(|loss| (loss.cause == Cause::CutOff || loss.by_revert) && !loss.of_locks)
             .filter(|loss| loss.fs.as_deref() == Some(fs))
             .filter(|loss| loss.time_ms.abs_diff(now_ms) < SAME_LOSS_MS)
             .flat_map(|loss| &loss.files)
