@@ -87,7 +87,11 @@ impl Node {
             mirrors,
             end,
         } = planner::preview(&before, &command).map_err(Failure::new)?;
-        for text in [class_moves(&before, &end), consequences(&before, &after)].concat() {
+
+        let mut notes = class_moves(&before, &end);
+        notes.extend(consequences(&before, &after));
+        notes.extend(self.revert_costs(&before, &after).await);
+        for text in notes {
             let _ = answers.send(Answer::Note { text }).await;
         }
 

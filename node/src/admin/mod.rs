@@ -13,6 +13,7 @@ mod mkfs;
 mod priority;
 mod remove;
 mod resolve;
+mod revert_costs;
 mod timings;
 
 pub use change::{How, find_node};

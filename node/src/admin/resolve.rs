@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 impl Node {
     /// Keeps the copies on one node, and lets resyncs overwrite the other side. Returns what is
-    /// lost by that.
+    /// lost by that. A dry run adds the costs for programs and snapshots.
     ///
     /// # Errors
     /// If the node has no diverged copy of the file system.
@@ -50,7 +50,9 @@ impl Node {
             info.name,
         );
         if dry_run {
-            return Ok(effect);
+            let mut lines = vec![effect];
+            lines.extend(self.revert_costs(&before, &after).await);
+            return Ok(lines.join("\n"));
         }
 
         let is_done = |now: &Config| now.copies_ahead(fs) == open;

@@ -102,6 +102,9 @@ pub struct SnapshotStatus {
     /// What the next run of a replication does with it, even before its date.
     #[serde(default)]
     pub next_run: Option<NextRun>,
+    /// Whether its file system has reverted since, so that it may have other contents than before.
+    #[serde(default)]
+    pub has_reverted: bool,
 }
 
 /// The effect of a replication's next run on a snapshot.

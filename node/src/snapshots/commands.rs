@@ -93,7 +93,7 @@ impl Node {
         with_space: bool,
         answers: &Answers,
     ) -> Outcome<SnapshotList> {
-        let (id, fs) = self.filesystem(name).await?;
+        let (id, fs) = self.filesystem_until_revert(name).await?;
         let config = self.config();
         let all = config.snapshots_of(id);
         let retention = config.retention_of(id);
@@ -126,6 +126,7 @@ impl Node {
             expires: config.expiry_of(id, snapshot),
             is_common: config.end_of(id, snapshot) == Some(Expiry::AfterNext),
             next_run: crate::roles::next_run(&config, id, snapshot),
+            has_reverted: config.last_revert(id).has_changed(snapshot.number),
         };
 
         Ok(SnapshotList {
@@ -150,7 +151,7 @@ impl Node {
         dry_run: bool,
         answers: &Answers,
     ) -> Outcome<String> {
-        let (id, fs) = self.filesystem(name).await?;
+        let (id, fs) = self.filesystem_until_revert(name).await?;
         let config = self.config();
         let all = config.snapshots_of(id);
         let numbers = find(name, all, names)?;

@@ -158,15 +158,21 @@ pub(super) fn resolve(
         keep: keep.into(),
         dry_run,
     };
-    if !yes && !dry_run {
-        watch(place, request(true))?;
+
+    // Only the dry run names the costs, and a script's log needs them too.
+    let code = watch(place, request(true))?;
+    if dry_run {
+        return Ok(code);
+    }
+
+    if !yes {
         if !std::io::stdin().is_terminal() {
             let text = "nothing was changed: add --yes to overwrite the other side";
             return Err(Failure::new(text).code(EXIT_USAGE));
         }
         Consent { yes }.obtain(&["This overwrites the other side for good.".into()])?;
     }
-    watch(place, request(dry_run))
+    watch(place, request(false))
 }
 
 fn has_spare_copies(place: &Place, name: &str) -> Outcome<bool> {

@@ -248,6 +248,19 @@ fn rejoin(node: Survivor, args: &RecoverArgs) -> Outcome<u8> {
         "When {name} rejoins, it erases its copies, and gets new ones from the other side. Files \
          that only this side has are then lost. 'pulsar salvage' can copy them out first."
     );
+    // Only the side that stays knows its copies, mounts and snapshots, and it is out of reach.
+    say!(
+        "If 'pulsar status' on the other side reports no_current_copy, those file systems revert \
+         to the copies of this side. Programs that use them must then restart, and their \
+         snapshots may change."
+    );
+    if node.config.level < Level::REVERTS {
+        say!(
+            "In that case, first stop or upgrade each daemon of version 1.0.0-rc.2. It can write \
+             abandoned changes onto those copies."
+        );
+    }
+
     if !args.accept_loss {
         say!("Nothing was changed. To rejoin, run 'pulsar recover --rejoin --accept-loss'.");
         return Ok(0);

@@ -299,9 +299,31 @@ fn notes(list: &SnapshotList) -> impl Iterator<Item = String> {
         .map(|held| format!("all snapshots hold {}", human(held)));
     let freeing = (list.is_freeing && !list.is_freeing_unasked)
         .then_some("the cluster is freeing the space of deleted snapshots");
-    [held, freeing.map(String::from), schedule::describe(list)]
-        .into_iter()
-        .flatten()
+    [
+        held,
+        freeing.map(String::from),
+        schedule::describe(list),
+        reverted(list),
+    ]
+    .into_iter()
+    .flatten()
+}
+
+/// Names the snapshots that a revert may have changed. Scripts read the table, so it has no mark.
+fn reverted(list: &SnapshotList) -> Option<String> {
+    let changed = list
+        .snapshots
+        .iter()
+        .filter(|snapshot| snapshot.has_reverted);
+    let names = Vec::from_iter(changed.map(|snapshot| snapshot.name.as_str()));
+    if names.is_empty() {
+        return None;
+    }
+
+    Some(format!(
+        "the file system has reverted, so these snapshots may have changed: {}",
+        names.join(", ")
+    ))
 }
 
 #[cfg(test)]

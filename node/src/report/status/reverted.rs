@@ -84,8 +84,8 @@ impl Sides {
             names(&self.ahead),
         );
         let action = format!(
-            "stop the programs, copy out what they have written since the restore, and get the \
-             missing writes back with {}; or give those writes up with {}",
+            "stop the programs, copy what they have written since the restore to another file \
+             system, and get the missing writes back with {}; or give those writes up with {}",
             keep(&self.ahead),
             keep(&self.current),
         );
