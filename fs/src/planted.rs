@@ -23,6 +23,7 @@ pub(crate) enum Bug {
     ClosesLaterSlots,
     MoveIgnoresAncestors,
     RemovalIgnoresLeaves,
+    MoveIgnoresLinks,
 }
 
 #[cfg(test)]

@@ -30,6 +30,8 @@ pub enum Bug {
     CoalesceAlways,
     /// The write-behind drops the versions of a freed block, even if other versions need them.
     CancelAlways,
+    /// A removal does not wait for its program's earlier renames and links.
+    IgnoresSuccessors,
 }
 
 /// The bug that a test has planted. The default is none.

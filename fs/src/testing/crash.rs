@@ -59,6 +59,12 @@ impl Graph {
                             before.insert(first + id.0);
                         }
                         After::Block(block) => before.extend(at_start.get(block)),
+                        After::Commit(block, mark) => {
+                            let is_meant = |version: &Version| {
+                                version.block == *block && (version.operation as u64) < mark.0
+                            };
+                            before.extend(versions.iter().rposition(is_meant));
+                        }
                         After::DataOf(object) => {
                             before.extend(data.get(object).into_iter().flatten())
                         }

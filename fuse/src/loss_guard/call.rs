@@ -4,7 +4,7 @@ use super::LossGuard;
 use super::pending::Change;
 use crate::caller::{Actor, Fate, Thread, Ticks};
 use crate::outlive::mount_state::Seen;
-use fs::{Author, FsError, Ino};
+use fs::{Author, FsError, Ino, ProgramId};
 use parking_lot::Mutex;
 use sld::{CommitMark, ObjectId};
 use smallvec::SmallVec;
@@ -38,6 +38,13 @@ impl Call {
     /// The caller's process. The pages of a mapping have none.
     pub(crate) fn process(&self) -> Option<u32> {
         (!matches!(self.source, Source::Mappings)).then(|| self.actors[0].process)
+    }
+
+    /// The program whose changes of names keep their order. All callers that the daemon cannot see
+    /// count as one. The driver of the volumes syncs each step, and must not tie its volumes.
+    pub(crate) fn program(&self) -> Option<ProgramId> {
+        let actor = &self.actors[0];
+        (!actor.is_driver).then_some(ProgramId(actor.program.0))
     }
 
     /// Whether the change may be older than the last time that this node was declared dead, and its

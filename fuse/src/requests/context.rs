@@ -3,9 +3,11 @@
 //! Excludes: the requests (`fuse`), replies with inodes (`publish`), what the kernel has cached
 //! (`cached`), notifications (`invalidate`).
 
+use super::direct_writes::Purger;
 use super::handles::{self, Handles};
 use super::linger::Linger;
 use super::lock_limit::LockLimit;
+use super::moved_directories::Displaced;
 use super::past::Ahead;
 use super::peer::{Peer, SiblingMounts};
 use super::quiescer::Quiescer;
@@ -68,6 +70,7 @@ pub(crate) struct Mount {
     pub(crate) cache: Arc<KernelCache>,
     pub(crate) invalidator: Invalidator,
     pub(crate) notifier: Notifier,
+    pub(crate) purger: Purger,
     pub(crate) background: Background,
     pub(crate) trials: Trials,
     pub(crate) linger: Linger,
@@ -91,6 +94,7 @@ pub(crate) struct Mount {
     /// Notifies other nodes of changes that their kernels would not ask about.
     pub(crate) notices: Option<Arc<Notices>>,
     pub(crate) renames: Renames,
+    pub(crate) displaced: Displaced,
     pub(crate) vanished: Vanished,
     /// Which programs still need a report of lost data; shared by all mounts of the file system on
     /// this node.
@@ -163,11 +167,14 @@ impl Context {
         self.loss_guard.make_space(self.fs.disk()).await;
         let generation = contents.then(|| self.cache.generation(ino.0).unwrap_or(0));
         let author = self.loss_guard.admit(source, ino, generation).await?;
+        if let Some((call, program)) = self.fs.call().zip(author.program()) {
+            call.set_program(program);
+        }
         let process = author.process();
         self.fs.act_for(author, process)
     }
 
-    /// The notifications that the kernel knows.
+    /// What the kernel can do.
     pub(crate) fn abilities(&self) -> Abilities {
         self.abilities.get().copied().unwrap_or_default()
     }

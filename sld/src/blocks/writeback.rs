@@ -337,7 +337,7 @@ pub struct WriteBack {
 }
 
 impl WriteBack {
-    /// Creates a write-behind with one rule disabled, for tests.
+    /// Creates a write-behind in which a test may have disabled one rule.
     pub fn planted(planted: Planted) -> Self {
         WriteBack {
             planted,
@@ -539,6 +539,11 @@ impl WriteBack {
                     }
                     let runs = self.runs.over(*block, 1);
                     edges.deps.extend(runs.filter(|run| *run < commit.start));
+                }
+                After::Commit(..) if self.planted.is(Bug::IgnoresSuccessors) => {}
+                After::Commit(block, mark) => {
+                    let chain = self.chains.get(block).into_iter().flatten();
+                    edges.deps.extend(chain.rev().find(|id| id.0 <= mark.0));
                 }
                 After::DataOf(object) => {
                     if self.objects.get(object).is_some_and(|o| !o.data.is_empty()) {

@@ -130,7 +130,7 @@ impl DiskShared {
             node: node.clone(),
             fs,
             state: Mutex::new(State {
-                wb: WriteBack::default(),
+                wb: WriteBack::planted(node.options.planted),
                 vetting: Vetting::default(),
                 scatter: Scatter::default(),
                 again: Vec::new(),
