@@ -60,6 +60,7 @@ impl Config {
             Level::SHRINKING => PoolCommand::EnableShrinking(nodes),
             Level::SAFEGUARDS => PoolCommand::EnableSafeguards(nodes),
             Level::MACHINES => PoolCommand::EnableMachines(nodes),
+            Level::REVERTS => PoolCommand::EnableReverts(nodes),
             level => PoolCommand::Raise(level, nodes),
         })
     }

@@ -137,6 +137,9 @@ pub enum PoolCommand {
     SetPriority(super::Priority),
     /// Changes the class of a disk or a file system. It needs [`Level::MACHINES`].
     Classes(super::ClassCommand),
+    /// These nodes know [`Level::REVERTS`]. The cluster has it from now on, unless it has other
+    /// nodes.
+    EnableReverts(VecSet<NodeId>),
 }
 
 /// The number of regions that fit if each needs `copies` different nodes.
@@ -341,7 +344,12 @@ impl Config {
             PoolCommand::EnableMachines(nodes) if self.nodes.keys().eq(nodes) => {
                 self.level = self.level.max(Level::MACHINES);
             }
-            PoolCommand::Raise(..) | PoolCommand::EnableMachines(_) => {}
+            PoolCommand::EnableReverts(nodes) if self.nodes.keys().eq(nodes) => {
+                self.level = self.level.max(Level::REVERTS);
+            }
+            PoolCommand::Raise(..)
+            | PoolCommand::EnableMachines(_)
+            | PoolCommand::EnableReverts(_) => {}
             PoolCommand::Steps(revision, steps) => return self.take_steps(*revision, steps),
             PoolCommand::Label(node, key, value) => self.label(*node, key, value.as_deref())?,
             PoolCommand::SetSpread(fs, key) => self.set_spread(*fs, key.as_deref())?,
