@@ -5,7 +5,7 @@
 //! purge of pages waits for page locks. The kernel holds those during READ and WRITE requests,
 //! which may in turn wait for a token. So separate threads purge, and only requests that hold no
 //! page lock (GETATTR, for example) ever wait for them. Notifications about names have threads of
-//! their own (`notifier`).
+//! their own (`notifier`), and so have the purges of direct writes.
 //!
 //! A purge makes the kernel drop replies in flight, even the reply to the GETATTR that triggered
 //! it. So the kernel must first have the attributes that this GETATTR will return. One of our
@@ -32,6 +32,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::unistd::gettid;
 use std::fs::File;
 use std::io::{self, Read, Write};
+use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -208,6 +209,12 @@ impl Device {
     /// Drops all pages (and the attributes). Waits for requests that hold pages.
     pub(crate) fn purge_pages(&self, ino: u64) -> io::Result<bool> {
         has_inode(self.send(FUSE_NOTIFY_INVAL_INODE, &[ino, 0, 0]))
+    }
+
+    /// Like `purge_pages`, for the pages with these bytes. The range must not be empty.
+    pub(crate) fn purge_range(&self, ino: u64, bytes: Range<u64>) -> io::Result<bool> {
+        let length = bytes.end - bytes.start;
+        has_inode(self.send(FUSE_NOTIFY_INVAL_INODE, &[ino, bytes.start, length]))
     }
 }
 
@@ -554,6 +561,11 @@ impl Invalidator {
     /// For notifications that never wait.
     pub(crate) fn device(&self) -> Arc<Device> {
         self.device.clone()
+    }
+
+    /// For threads with their own descriptors (`own_fds`).
+    pub(crate) fn probe(&self) -> Arc<Probe> {
+        self.probe.clone()
     }
 
     /// The queue of the one thread that does all urgent work for an inode.

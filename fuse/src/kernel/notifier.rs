@@ -1,4 +1,4 @@
-//! Threads for the notifications that wait for a directory's lock.
+//! Threads for the notifications that wait for the lock of a directory or a page.
 //!
 //! The holder of that lock may wait for any other thread of the daemon. So each job gets a thread
 //! of its own, with its own descriptors (`own_fds`).
@@ -13,7 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 /// Further jobs wait for one of these threads.
 const THREADS_MAX: usize = 64;
-/// Further threads end with their jobs.
+/// Further threads for names end with their jobs.
 const IDLE_MAX: usize = 4;
 
 type Idle = Mutex<Vec<mpsc::Sender<Job>>>;
@@ -27,6 +27,8 @@ struct Job {
 
 #[derive(Debug)]
 pub(crate) struct Notifier {
+    thread_name: &'static str,
+    idle_max: usize,
     device: Arc<Device>,
     cache_user: CacheUser,
     quiescer: Arc<Quiescer>,
@@ -35,15 +37,27 @@ pub(crate) struct Notifier {
 }
 
 impl Notifier {
+    /// Makes a notifier for names.
     pub(crate) fn new(invalidator: &Invalidator, quiescer: Arc<Quiescer>) -> Notifier {
         let device = invalidator.device();
         let cache_user = invalidator.cache_user.clone();
         Notifier {
+            thread_name: "pulsar-names",
+            idle_max: IDLE_MAX,
             device,
             cache_user,
             quiescer,
             idle: Arc::default(),
             free_space: Arc::new(Semaphore::new(THREADS_MAX)),
+        }
+    }
+
+    /// Makes a notifier for pages. It keeps its threads, because each write may need one.
+    pub(crate) fn for_pages(invalidator: &Invalidator, quiescer: Arc<Quiescer>) -> Notifier {
+        Notifier {
+            thread_name: "pulsar-pages",
+            idle_max: THREADS_MAX,
+            ..Notifier::new(invalidator, quiescer)
         }
     }
 
@@ -84,13 +98,14 @@ impl Notifier {
         let fd = self.device.number();
         let quiescer = self.quiescer.clone();
         let idle = Arc::downgrade(&self.idle);
+        let idle_max = self.idle_max;
         let cache_user = self.cache_user.clone();
         std::thread::Builder::new()
-            .name("pulsar-names".to_owned())
+            .name(self.thread_name.to_owned())
             .spawn(move || match use_own_fds(fd) {
                 Ok(own) => {
                     let _ = ready.send(Ok(()));
-                    serve(&Device::new(own), &jobs, &quiescer, &idle);
+                    serve(&Device::new(own), &jobs, &quiescer, &idle, idle_max);
                     drop(cache_user);
                 }
                 Err(error) => {
@@ -101,7 +116,13 @@ impl Notifier {
     }
 }
 
-fn serve(device: &Device, jobs: &mpsc::Receiver<Job>, quiescer: &Quiescer, idle: &Weak<Idle>) {
+fn serve(
+    device: &Device,
+    jobs: &mpsc::Receiver<Job>,
+    quiescer: &Quiescer,
+    idle: &Weak<Idle>,
+    idle_max: usize,
+) {
     for Job {
         work,
         thread,
@@ -113,7 +134,7 @@ fn serve(device: &Device, jobs: &mpsc::Receiver<Job>, quiescer: &Quiescer, idle:
         drop(pass);
         if let Some(idle) = idle.upgrade() {
             let mut idle = idle.lock();
-            let has_space = idle.len() < IDLE_MAX;
+            let has_space = idle.len() < idle_max;
             if has_space {
                 idle.push(thread);
             }

@@ -22,6 +22,9 @@ const BATCH: usize = 16;
 const POLL: Duration = Duration::from_micros(200);
 /// The space for a reply to `INIT`, or to an unanswered request.
 const REPLY_BYTES: usize = 1024;
+/// No flag announces [`Abilities::drops_written_pages`]. This version of the protocol is the first
+/// that is younger than the kernel's mends for both synchronous and asynchronous writes.
+const DROPS_WRITTEN_PAGES_SINCE: (u32, u32) = (7, 46);
 
 /// The version and the features from the kernel's `INIT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -34,13 +37,15 @@ pub(crate) struct Greeting {
     pub(crate) is_recent: bool,
 }
 
-/// The notifications that the kernel knows.
+/// What the kernel can do.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Abilities {
     /// It can let a name expire without dropping it.
     pub(crate) expires: bool,
     /// It can forget an unused inode without taking a lock.
     pub(crate) prunes: bool,
+    /// It drops the pages of each direct write when that has ended.
+    pub(crate) drops_written_pages: bool,
 }
 
 impl Greeting {
@@ -58,6 +63,8 @@ impl Greeting {
         Abilities {
             expires: self.flags & InitFlags::FUSE_HAS_EXPIRE_ONLY.bits() != 0,
             prunes: device.can_prune(),
+            drops_written_pages: self.version >= DROPS_WRITTEN_PAGES_SINCE
+                && std::env::var_os("PULSAR_PURGE_WRITES").is_none(),
         }
     }
 

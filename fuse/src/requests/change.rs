@@ -2,6 +2,7 @@
 //! around every such change are here.
 
 use super::context::{Context, LOOK};
+use super::direct_writes::DirectWrite;
 use crate::caller::{Rights, Thread, permissions};
 use crate::kernel::cached::Reach;
 use crate::kernel::foreign_changes::{Baseline, Revocations};
@@ -59,6 +60,8 @@ pub(crate) struct Change<'a> {
     /// Whether the kernel writes back pages of a mapping.
     pub(crate) stored: bool,
     pub(crate) durability: Durability,
+    /// The write, if the daemon has to purge its pages.
+    pub(super) direct: Option<&'a DirectWrite<'a>>,
 }
 
 impl<'a> Change<'a> {
@@ -83,6 +86,7 @@ impl<'a> Change<'a> {
             append: None,
             stored: false,
             durability,
+            direct: None,
         }
     }
 }
@@ -265,6 +269,7 @@ impl Context {
             append,
             stored,
             durability,
+            direct,
         } = change;
         let (ino, handle) = target;
 
@@ -320,6 +325,9 @@ impl Context {
             self.note_failed_stores(ino, handle, error);
         }
 
+        if let Some(direct) = direct {
+            direct.finish().await;
+        }
         if let Some(changing) = changing {
             changing.finish().await;
         }

@@ -4,6 +4,7 @@
 
 use super::change::{Change, Durability, SetIds};
 use super::context::Context;
+use super::direct_writes::DirectWrite;
 use crate::caller::{Rights, WriteCall};
 use crate::kernel::cached::Reach;
 use crate::kernel::cached::sizes::{AppendCheck, Sizes};
@@ -51,6 +52,17 @@ impl Write {
         self.write_flags.contains(WriteFlags::FUSE_WRITE_CACHE)
     }
 
+    /// Whether the write bypasses the pages. Only such a write has an owner (fs/fuse/file.c,
+    /// `fuse_send_write`). The open file's flags do not tell, because `fcntl` changes them.
+    fn is_direct(&self) -> bool {
+        self.write_flags.contains(WriteFlags::FUSE_WRITE_LOCKOWNER)
+    }
+
+    /// Whether a program's call has put the data into the pages. It may hold the lock of one.
+    fn is_cached(&self) -> bool {
+        !self.is_stored() && !self.is_direct()
+    }
+
     fn at(&self) -> At {
         if self.is_stored() {
             // These pages never extend a file, so they cannot undo another node's truncation.
@@ -74,7 +86,12 @@ impl Write {
         }
     }
 
-    fn change<'a>(&self, caller: &'a Rights, at: At) -> Change<'a> {
+    fn change<'a>(
+        &self,
+        caller: &'a Rights,
+        at: At,
+        direct: Option<&'a DirectWrite<'a>>,
+    ) -> Change<'a> {
         let clears_set_ids = self
             .write_flags
             .contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
@@ -91,6 +108,7 @@ impl Write {
             append: appends.then(|| self.offset.saturating_add(self.length)),
             stored: self.is_stored(),
             durability: self.durability(),
+            direct,
         }
     }
 }
@@ -118,7 +136,7 @@ impl Context {
                 .payload
                 .with_twins(twins)
                 .with_fingerprints(fingerprints);
-        } else if self.writes_pages(write.open_flags) {
+        } else if write.is_cached() {
             Box::pin(self.watch_pages(ino)).await;
         }
 
@@ -199,10 +217,20 @@ impl Context {
         let Write { ino, offset, .. } = *write;
         let payload = &write.payload;
         let stored = write.is_stored();
-        let is_cached = !stored && self.writes_pages(write.open_flags);
+        let is_cached = write.is_cached();
         let node = self.ino(ino);
 
-        let result = self.modify(write.change(caller, at), async |terms| {
+        let must_purge = write.is_direct() && !self.abilities().drops_written_pages;
+        let direct =
+            must_purge.then(|| DirectWrite::new(self, ino, caller.thread, write.open_flags));
+        let direct = direct.as_ref();
+        if let Some(direct) = direct {
+            direct
+                .begin(offset..offset.saturating_add(write.length))
+                .await;
+        }
+
+        let result = self.modify(write.change(caller, at, direct), async |terms| {
             let is_contested = |found: &Attributes| self.is_contested(found, payload);
             let terms = Terms {
                 is_contested: &is_contested,
@@ -216,7 +244,10 @@ impl Context {
                 self.cache.record_pages(now, ino.0, caller.thread.0, 0);
             }
 
-            let (_, written) = result?;
+            let (position, written) = result?;
+            if let Some(direct) = direct {
+                direct.written(position..position.saturating_add(written));
+            }
             if stored && self.handles.may_be_mapped(ino.0) {
                 self.twins.written(began, ino.0, offset, written, payload);
             } else if is_cached {

@@ -10,6 +10,7 @@ use crate::kernel::notifier::Notifier;
 use crate::kernel::page_twins::Twins;
 use crate::loss_guard::{LossGuard, Pending};
 use crate::requests::context::{Context, Mount};
+use crate::requests::direct_writes::Purger;
 use crate::requests::handles::Handles;
 use crate::requests::lock_limit::LockLimit;
 use crate::requests::peer::{Peer, Peers, SiblingMounts};
@@ -78,6 +79,7 @@ impl Mounts {
         let mount = Arc::new(Mount {
             id: MountId(self.made.fetch_add(1, Ordering::Relaxed)),
             notifier: Notifier::new(&invalidator, quiescer.clone()),
+            purger: Purger::new(&invalidator, quiescer.clone()),
             background: Default::default(),
             trials: Default::default(),
             linger: Default::default(),
@@ -94,6 +96,7 @@ impl Mounts {
             maps_direct: AtomicBool::new(false),
             notices: options.notices,
             renames: Default::default(),
+            displaced: Default::default(),
             vanished: Default::default(),
             reports: self.reports.clone(),
             siblings,

@@ -92,7 +92,7 @@ impl KernelCache {
         };
 
         let is_cached =
-            |found: &Data| !inode.is_doubtful(*found) && inode.confirmed <= found.version;
+            |found: &Data| !inode.is_doubtful(*found) && inode.confirmed() <= Some(found.version);
         let cached = found.filter(is_cached);
         let sizes = inode.rest().sizes.get_or_insert_with(|| Sizes {
             lowest: cached.map_or(0, |data| data.size),

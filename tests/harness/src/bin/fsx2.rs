@@ -80,6 +80,7 @@ struct Node {
     path: PathBuf,
     plain: File,
     direct: File,
+    write_only: File,
     append: File,
     /// Read-only, so that reads go through the page cache.
     cached: File,
@@ -93,6 +94,7 @@ impl Node {
         let cached = File::open(&path)?;
         Ok(Node {
             direct: sys::open(&path, true, libc::O_DIRECT)?,
+            write_only: OpenOptions::new().write(true).open(&path)?,
             append: OpenOptions::new().append(true).open(&path)?,
             mapping: Mapping::new(&cached, size, false)?,
             cached,
@@ -107,6 +109,7 @@ enum How {
     Cached,
     Direct,
     Written,
+    WriteOnly,
     Opened,
     Mapped,
     MappedBefore,
@@ -153,7 +156,7 @@ fn choose(chance: &mut Chance, model: &[u8], max: usize) -> Op {
         How::MappedBefore,
     ];
 
-    let writes = [How::Written, How::Written, How::Direct, How::Mapped];
+    let writes = [How::Written, How::WriteOnly, How::Direct, How::Mapped];
     match chance.below(100) {
         0..40 => Op::Read(reads[chance.below(reads.len())], within, len),
         40..68 => {
@@ -230,7 +233,7 @@ fn run(node: &mut Node, op: Op, fill: u32, model: &mut Vec<u8>, max: usize) -> R
             let got = match how {
                 How::Cached => read_fully(&node.cached, at, len),
                 How::Direct => read_fully(&node.direct, at, len),
-                How::Written => read_fully(&node.plain, at, len),
+                How::Written | How::WriteOnly => read_fully(&node.plain, at, len),
                 How::Opened => File::open(&node.path).and_then(|f| read_fully(&f, at, len)),
                 How::Mapped => Mapping::new(&node.cached, at + len, false)
                     // A mapping is only as new as the last query of the file's attributes, so query
@@ -248,6 +251,7 @@ fn run(node: &mut Node, op: Op, fill: u32, model: &mut Vec<u8>, max: usize) -> R
             let bytes = pattern(fill, 0, len);
             match how {
                 How::Direct => node.direct.write_all_at(&bytes, at as u64),
+                How::WriteOnly => node.write_only.write_all_at(&bytes, at as u64),
                 How::Mapped => (|| {
                     node.plain.metadata()?;
                     let mut mapping = Mapping::new(&node.plain, at + len, true)?;
@@ -259,7 +263,8 @@ fn run(node: &mut Node, op: Op, fill: u32, model: &mut Vec<u8>, max: usize) -> R
 
             grow(model, at + len);
             model[at..at + len].copy_from_slice(&bytes);
-            Ok(())
+            // A mapping shows the writes of its own node without a query of the attributes.
+            expect("its node's mapping", &node.mapping.load(at, len)?, &bytes)
         }
         Op::Append(len) => {
             let bytes = pattern(fill, 0, len);
