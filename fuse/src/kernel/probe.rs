@@ -20,7 +20,7 @@
 use fuser::FileAttr;
 use linux::Device;
 use nix::errno::Errno;
-use nix::fcntl::{AtFlags, OFlag, open};
+use nix::fcntl::{AtFlags, OFlag, open, openat};
 use nix::libc;
 use nix::sys::stat::Mode;
 use nix::unistd::{fchownat, gettid};
@@ -145,6 +145,13 @@ impl Probe {
             return Err(Errno::EXDEV);
         }
         Ok(root)
+    }
+
+    /// Makes the kernel look up a name in a directory. Waits for the directory's lock.
+    pub(crate) fn look_up(&self, directory: u64, generation: u64, name: &[u8]) -> nix::Result<()> {
+        let directory = self.open(directory, generation)?;
+        let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+        openat(&directory, name, flags, Mode::empty()).map(drop)
     }
 
     /// Makes the kernel mark an inode as bad, so that it fails all further calls by itself. Returns

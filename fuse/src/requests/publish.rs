@@ -113,7 +113,7 @@ impl Context {
         // A reader whose handle is spoiled must get an error. A rename that restarts must be seen.
         let must_ask = may_fill
             || self.loss_guard.has_spoiled(node)
-            || is_directory && self.renames.watch(node);
+            || is_directory && (self.renames.watch(node) || self.displaced.watch(node));
         let answer = Answer {
             thread,
             generation,

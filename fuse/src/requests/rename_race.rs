@@ -26,7 +26,7 @@
 //! Excludes:
 //! - Inodes with several names: `a` and `b` may be two of them.
 //! - Directories that have moved to another parent. The kernel does not mistake those for two names
-//!   of one inode, and a path may lead through several.
+//!   of one inode, and a path may lead through several (`moved_directories`).
 //! - Threads that cannot be seen from here (`syscall`). They get normal replies.
 //! - The names in the call itself. They are in the process's memory, and a process could make the
 //!   reader wait.
@@ -48,8 +48,6 @@ const MARKS_MAX: usize = 64;
 const MARK_LASTS: Duration = Duration::from_secs(5);
 /// Maximum number of consecutive look-ups of a name by the kernel in one attempt.
 const IN_A_ROW_MAX: u32 = 2;
-/// Maximum depth to which the daemon evicts a moved directory's tree from the kernel.
-const LEVELS_MAX: usize = 16;
 /// Maximum number of retries while a second name still leads to the same inode, and the pause
 /// between them.
 const AGAIN_MAX: u32 = 50;
@@ -247,43 +245,6 @@ impl Context {
             }
         }
         Err(FsError::Stale)
-    }
-
-    /// Call this before the kernel gets an inode at this place. The kernel can have a directory in
-    /// one place only. If another node has moved the directory, the kernel moves its own entry, and
-    /// needs the lock of the old parent for that. It does not wait for this lock. So while any
-    /// thread creates or removes a name in the old parent, the look-up would fail with `ESTALE`. If
-    /// no program uses the directory, this makes the kernel forget it first.
-    pub(crate) async fn make_way(&self, found: &Attributes, directory: INodeNo, name: &[u8]) {
-        let node = self.identity.node(found.ino);
-        let is_moved = |cache: Found| !cache.is_beside(&Found::new(directory.0, name));
-        if found.kind != FileKind::Directory || !self.cache.name_of(node).is_some_and(is_moved) {
-            return;
-        }
-
-        let device = self.invalidator.device();
-        if !device.forget_unused(&[node]) {
-            return;
-        }
-
-        // The kernel keeps a directory while it has anything in it. So it must forget the lowest
-        // level first.
-        let cache = self.cache.clone();
-        let forgotten = self.runtime.spawn_blocking(move || {
-            let mut levels = vec![vec![node]];
-            while let Some(next) = levels
-                .last()
-                .map(|level| cache.found_in(level))
-                .filter(|next| !next.is_empty())
-                && levels.len() < LEVELS_MAX
-            {
-                levels.push(next);
-            }
-            for level in levels.iter().rev() {
-                device.forget_unused(level);
-            }
-        });
-        let _ = forgotten.await;
     }
 }
 

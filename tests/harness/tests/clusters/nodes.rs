@@ -178,13 +178,11 @@ fn ask_as_users(runs: &[(usize, &str)]) {
 }
 
 /// The kernel has a directory in one place only, and cannot move it while it holds the lock for
-/// renames between directories. So it must have dropped the old place before that, unless a program
-/// uses the directory (docs/semantics.md).
-/// semantics.md: "`rename` between directories returns `ESTALE` for a directory that is in use on
-/// this node and that another node has moved."
+/// renames between directories.
+/// semantics.md: "A directory that another node has moved can move on, even while programs use it."
 #[test]
 #[ignore = "needs root and /dev/fuse"]
-fn renames_fail_for_moved_directories_in_use() {
+fn moved_directories_can_move_on() {
     type Do<'a> = &'a dyn Fn(&Path) -> std::io::Result<()>;
     let cluster = RealCluster::up(&Options {
         nodes: 2,
@@ -196,46 +194,34 @@ fn renames_fail_for_moved_directories_in_use() {
         |root: &Path, from: &str, to: &str| std::fs::rename(root.join(from), root.join(to));
     let moves: Do = &|dir| rename(dir, "A/x", "B/x");
 
-    // The action of node 1, the action of node 2, and whether the latter fails if node 2 uses the
-    // directory.
-    let cases: &[(&str, Do, Do, bool)] = &[
-        ("moved on", moves, &|dir| rename(dir, "B/x", "C/x"), true),
-        ("moved back", moves, &|dir| rename(dir, "B/x", "A/x"), true),
-        ("replaced", moves, &|dir| rename(dir, "C/y", "B/x"), true),
-        (
-            "renamed where it was moved to",
-            moves,
-            &|dir| rename(dir, "B/x", "B/z"),
-            false,
-        ),
+    // The action of node 1, and the action of node 2.
+    let cases: &[(&str, Do, Do)] = &[
+        ("moved on", moves, &|dir| rename(dir, "B/x", "C/x")),
+        ("moved back", moves, &|dir| rename(dir, "B/x", "A/x")),
+        ("replaced", moves, &|dir| rename(dir, "C/y", "B/x")),
+        ("renamed where it was moved to", moves, &|dir| {
+            rename(dir, "B/x", "B/z")
+        }),
         (
             "renamed where it was",
             &|dir| rename(dir, "A/x", "A/z"),
             &|dir| rename(dir, "A/z", "C/x"),
-            false,
         ),
         (
             "back by the time",
             &|dir| moves(dir).and_then(|()| rename(dir, "B/x", "A/x")),
             moves,
-            false,
         ),
-        (
-            "walked through",
-            moves,
-            &|dir| File::create(dir.join("B/x/f")).and_then(|_| rename(dir, "B/x", "C/x")),
-            false,
-        ),
-        (
-            "a file",
-            &|dir| rename(dir, "A/f", "B/f"),
-            &|dir| rename(dir, "B/f", "C/f"),
-            false,
-        ),
+        ("walked through", moves, &|dir| {
+            File::create(dir.join("B/x/f")).and_then(|_| rename(dir, "B/x", "C/x"))
+        }),
+        ("a file", &|dir| rename(dir, "A/f", "B/f"), &|dir| {
+            rename(dir, "B/f", "C/f")
+        }),
     ];
 
     for in_use in [false, true] {
-        for (number, (what, elsewhere, act, fails)) in cases.iter().enumerate() {
+        for (number, (what, elsewhere, act)) in cases.iter().enumerate() {
             let name = format!("{number}-{in_use}");
             for dir in ["A/x", "B", "C/y"] {
                 std::fs::create_dir_all(one.join(&name).join(dir)).expect("directories");
@@ -250,18 +236,7 @@ fn renames_fail_for_moved_directories_in_use() {
                 ["A/x", "A/f"].map(|path| File::open(here.join(path)).expect("the file exists"));
             let _used = in_use.then_some(known);
             elsewhere(&there).expect("what node 1 does");
-
-            let got = act(&here).err().and_then(|e| e.raw_os_error());
-            assert_eq!(
-                got,
-                (in_use && *fails).then_some(libc::ESTALE),
-                "{what}, in use: {in_use}"
-            );
-
-            if got.is_some() {
-                std::fs::metadata(here.join("B/x")).expect("the file exists");
-                act(&here).unwrap_or_else(|e| panic!("{what}, looked at: {e}"));
-            }
+            act(&here).unwrap_or_else(|e| panic!("{what}, in use: {in_use}: {e}"));
         }
     }
 }
