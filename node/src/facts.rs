@@ -160,6 +160,7 @@ impl Node {
             no_space: full_disks.chain(full_state).collect(),
             repair_errors: Vec::from_iter(self.repair_errors.lock().clone()),
             blocked: self.local_blocked(),
+            database_waits: self.local_database_waits(),
             findings: self.cluster.findings(),
             hardware: Hardware {
                 narrow_paths: self.cluster.transport().narrow_paths(),
@@ -277,6 +278,7 @@ impl Node {
             add_node(&mut facts, node, known);
         }
 
+        Box::pin(self.name_databases(&mut facts.database_waits, PEERS_TIME_MAX)).await;
         facts.name = self.name.get().cloned();
         facts.losses = self
             .losses
@@ -369,6 +371,7 @@ fn add_node(facts: &mut Facts, node: NodeId, known: NodeFacts) {
     facts.stalls.extend(known.progress.stalls);
     facts.lost_block = facts.lost_block.or(known.lost_block);
     facts.repair_errors.extend(known.repair_errors);
+    facts.database_waits.extend(known.database_waits);
     facts.blocked.extend(known.blocked);
     facts.disks.extend(known.disks);
     facts.silent.extend(known.silent);

@@ -3,55 +3,58 @@
 
 use crate::node::Node;
 use crate::questions::LocksReply;
-use crate::report::locks::{Lock, LockReport};
+use crate::report::locks::{DatabaseWait, Lock, LockReport};
 use crate::report::names::{show_name, show_path};
 use crate::report::status::{SCHEMA_VERSION, node_name};
+use cluster::config::Config;
 use fs::Ino;
 use sld::locks::{LockKind, LockSpace};
-use sld::{LockUse, ObjectId};
+use sld::{LockUse, ObjectId, PolledLock};
 use std::time::Duration;
 
 /// The maximum number of locks in the answer of one node.
 const LISTED_MAX: usize = 2000;
+/// The maximum number of waits of one node that `status` names.
+const DATABASE_WAITS_MAX: usize = 16;
 /// The timeout for finding all paths. A directory may be out of reach.
 const PATHS_TIME_MAX: Duration = Duration::from_secs(3);
 
 impl Node {
+    fn describe_lock(&self, config: &Config, lock: &LockUse) -> Option<Lock> {
+        let ObjectId::Inode(inode) = lock.target.object else {
+            return None;
+        };
+
+        let mirror = config.mirrors.get(&Ino(inode).block().mirror)?;
+        Some(Lock {
+            fs: config.filesystems.get(&mirror.fs)?.name.clone(),
+            inode,
+            path: None,
+            node: node_name(config, self.cluster.local()),
+            pid: lock.pid,
+            command: self
+                .host
+                .program_name(lock.pid)
+                .map(|name| show_name(&name)),
+            waits: lock.waits,
+            age_ms: u64::try_from(lock.age.as_millis()).unwrap_or(u64::MAX),
+            call: if lock.target.space == LockSpace::Flock {
+                "flock"
+            } else {
+                "fcntl"
+            }
+            .into(),
+            exclusive: lock.kind == LockKind::Write,
+            start: lock.range.start,
+            end: (lock.range.end != u64::MAX).then_some(lock.range.end),
+        })
+    }
+
     /// The locks of this node's processes, without paths.
     pub(crate) fn local_locks(&self) -> LockReport {
         let config = self.config();
-        let (service, me) = self.locks();
-        let describe = |lock: &LockUse| {
-            let ObjectId::Inode(inode) = lock.target.object else {
-                return None;
-            };
-
-            let mirror = config.mirrors.get(&Ino(inode).block().mirror)?;
-            Some(Lock {
-                fs: config.filesystems.get(&mirror.fs)?.name.clone(),
-                inode,
-                path: None,
-                node: node_name(&config, me),
-                pid: lock.pid,
-                command: self
-                    .host
-                    .program_name(lock.pid)
-                    .map(|name| show_name(&name)),
-                waits: lock.waits,
-                age_ms: u64::try_from(lock.age.as_millis()).unwrap_or(u64::MAX),
-                call: if lock.target.space == LockSpace::Flock {
-                    "flock"
-                } else {
-                    "fcntl"
-                }
-                .into(),
-                exclusive: lock.kind == LockKind::Write,
-                start: lock.range.start,
-                end: (lock.range.end != u64::MAX).then_some(lock.range.end),
-            })
-        };
-
-        let all = service.list();
+        let all = self.locks.list();
+        let describe = |lock| self.describe_lock(&config, lock);
         let locks = all.iter().take(LISTED_MAX).filter_map(describe).collect();
         LockReport {
             locks,
@@ -89,6 +92,32 @@ impl Node {
         };
         let _ = tokio::time::timeout(PATHS_TIME_MAX, name_files).await;
         report
+    }
+
+    /// This node's processes that have long waited for their turn at a database, without paths.
+    pub(crate) fn local_database_waits(&self) -> Vec<DatabaseWait> {
+        let config = self.config();
+        let describe = |polled: PolledLock| {
+            Some(DatabaseWait {
+                lock: self.describe_lock(&config, &polled.wanted)?,
+                holder: node_name(&config, polled.holder),
+            })
+        };
+        let polled = self.locks.polled().into_iter();
+        polled
+            .take(DATABASE_WAITS_MAX)
+            .filter_map(describe)
+            .collect()
+    }
+
+    /// Adds the paths that it finds in time.
+    pub(crate) async fn name_databases(&self, waits: &mut [DatabaseWait], limit: Duration) {
+        let name_files = async {
+            for wait in waits {
+                wait.lock.path = self.locked_path(&wait.lock).await;
+            }
+        };
+        let _ = tokio::time::timeout(limit, name_files).await;
     }
 
     async fn locked_path(&self, lock: &Lock) -> Option<String> {

@@ -4,7 +4,7 @@
 //! versions may meet.
 
 use crate::report::answer::{TaskAction, TaskReport};
-use crate::report::locks::LockReport;
+use crate::report::locks::{DatabaseWait, LockReport};
 use crate::report::losses::{Loss, Marks};
 use crate::report::status::{BlockedStatus, Build, DiskFacts, MountInfo, Resync};
 use crate::stalls::Progress;
@@ -179,6 +179,9 @@ pub(crate) struct NodeFacts {
     #[serde(default)]
     #[serde(rename = "barred")]
     pub blocked: Vec<BlockedStatus>,
+    /// Its processes that have long waited for their turn at a database.
+    #[serde(default)]
+    pub database_waits: Vec<DatabaseWait>,
     /// Its paths to the other nodes, and the digest of its configuration.
     #[serde(default)]
     pub findings: cluster::node::Findings,

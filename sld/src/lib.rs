@@ -25,8 +25,8 @@ pub use api::{
 pub use mirror::{BlockRead, Kind, Newer, Tag, Version};
 pub use shell::meters;
 pub use shell::{
-    Claim, Forfeit, Heed, LockUse, Locks, LostLocks, Notices, Options, Promise, PulsarDisk, Recall,
-    ReleaseError, Return, SavedLocks, Sld, Status, Witnesses,
+    Claim, Forfeit, Heed, LockUse, Locks, LostLocks, Notices, Options, PolledLock, Polling,
+    Promise, PulsarDisk, Recall, ReleaseError, Return, SavedLocks, Sld, Status, Witnesses,
 };
 
 #[cfg(test)]

@@ -31,7 +31,7 @@ pub(crate) fn add_to(status: &mut Status, mounts: &Mounts) {
                 code: "mounted_twice".into(),
                 level: Level::Ok,
                 what: format!(
-                    "file system {fs} has separate mounts on {}, so SQLite's WAL mode and 'mv' can \
+                    "file system {fs} has separate mounts on {}, so shared mappings and 'mv' can \
                      lose data across them",
                     dirs.join(" and ")
                 ),

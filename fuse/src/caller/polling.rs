@@ -14,6 +14,7 @@
 
 use super::Thread;
 use linux::procfs::Status;
+use nix::libc::{SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTSTP};
 use std::future::pending;
 use std::time::Duration;
 
@@ -31,6 +32,17 @@ fn has_signal(status: &Status) -> bool {
         0
     };
     (status.mask("SigPnd") | shared) & !status.mask("SigBlk") & !status.mask("SigIgn") != 0
+}
+
+/// Whether signals are pending, and all are routine: the program handles them, and none asks it to
+/// end or to pause.
+fn has_only_routine_signals(status: &Status) -> bool {
+    let mut routine = status.mask("SigCgt");
+    for signal in [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTSTP] {
+        routine &= !(1 << (signal - 1));
+    }
+    let pending = (status.mask("SigPnd") | status.mask("ShdPnd")) & !status.mask("SigBlk");
+    pending != 0 && pending & !routine == 0
 }
 
 /// The kernel turns every fatal signal into SIGKILL for each thread.
@@ -55,6 +67,13 @@ impl Thread {
     /// Returns when the thread has a signal to handle.
     pub(crate) async fn interrupted(self) {
         self.poll(LOCK_POLL, has_signal).await;
+    }
+
+    /// For a thread that was interrupted: waits as long as routine signals are the only reason.
+    pub(crate) async fn urgently_interrupted(self) {
+        while Status::of(self.0).is_some_and(|status| has_only_routine_signals(&status)) {
+            tokio::time::sleep(LOCK_POLL).await;
+        }
     }
 
     /// Whether the thread has a signal to handle.

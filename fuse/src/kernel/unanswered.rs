@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use sld::locks::{LockRange, LockSpace};
 
 const FUSE_GETATTR: u32 = 3;
+const FUSE_SETLK: u32 = 32;
 const FUSE_SETLKW: u32 = 33;
 const FUSE_INTERRUPT: u32 = 36;
 const FUSE_BATCH_FORGET: u32 = 42;
@@ -89,12 +90,13 @@ impl Unanswered {
         Unanswered::attributes(FUSE_STATX, request, node, handle)
     }
 
-    /// A request that waits for a lock.
+    /// A request that waits for a lock. Without `waits`, it can still wait for its turn.
     pub(crate) fn lock(
         request: &Request,
         (node, handle): (INodeNo, FileHandle),
         (owner, pid): (LockOwner, u32),
         (space, range, typ): (LockSpace, LockRange, i32),
+        waits: bool,
     ) -> Unanswered {
         let flags = u32::from(space == LockSpace::Flock);
         let arguments = [
@@ -105,7 +107,8 @@ impl Unanswered {
             pair(typ.cast_unsigned(), pid),
             pair(flags, 0),
         ];
-        Unanswered::of(FUSE_SETLKW, request, node, arguments)
+        let opcode = if waits { FUSE_SETLKW } else { FUSE_SETLK };
+        Unanswered::of(opcode, request, node, arguments)
     }
 
     /// The news that a signal has reached this request's caller. The kernel sends it only once.

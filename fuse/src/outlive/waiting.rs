@@ -24,6 +24,7 @@ use crate::caller::{Fate, Thread};
 use crate::kernel::invalidate::Device;
 use crate::kernel::own_fds::{clone_device, use_own_fds};
 use crate::mount::TRANSFER_MAX;
+use crate::requests::turns::Library;
 use crate::requests::{handles, locks};
 use fuser::{FileHandle, INodeNo};
 use nix::errno::Errno;
@@ -106,6 +107,10 @@ impl Request {
                 },
                 range: locks::range(long(56)?, long(64)?),
             },
+            // SETLK, where it may wait for its turn at a database
+            32 if Library::with_switch(locks::range(long(56)?, long(64)?)).is_some() => {
+                Kind::LockWait
+            }
             // GETATTR, READLINK, READ, STATFS, GETXATTR, LISTXATTR, ACCESS, IOCTL, POLL,
             // LSEEK, STATX
             3 | 5 | 15 | 17 | 22 | 23 | 34 | 39 | 40 | 46 | 52 => Kind::Repeatable,

@@ -16,11 +16,13 @@
 //! Excludes: the locks themselves (`sld::Locks`), and the handles that a loss has spoiled
 //! (`loss_guard`).
 
+use super::turns::Turns;
 use crate::outlive::mount_state::{Fact, MountState};
 use foldhash::{HashMap, HashSet};
 use fuser::{FileHandle, LockOwner};
 use parking_lot::Mutex;
 use sld::Claim;
+use sld::locks::LockRange;
 use std::collections::BTreeSet;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
@@ -83,6 +85,8 @@ pub(crate) struct Handles {
     failed: Mutex<BTreeSet<u64>>,
     /// By the kernel's inode number and the owner: the locks that the mount state has.
     noted_locks: Mutex<HashMap<(u64, u64), HashSet<Claim>>>,
+    /// It follows `noted_locks`.
+    pub(super) turns: Turns,
     mount_state: Arc<MountState>,
 }
 
@@ -205,11 +209,13 @@ impl Handles {
 
     /// Forgets the locks on these inodes, and returns them. The mount state keeps them.
     pub(crate) fn take_locks(&self, is_lost: impl Fn(u64) -> bool) -> Vec<Claim> {
-        self.noted_locks
-            .lock()
-            .extract_if(|(node, _), _| is_lost(*node))
-            .flat_map(|(_, claims)| claims)
-            .collect()
+        let mut noted = self.noted_locks.lock();
+        let mut lost = Vec::new();
+        for (file_and_owner, claims) in noted.extract_if(|(node, _), _| is_lost(*node)) {
+            self.turns.forget(file_and_owner, LockRange::ALL);
+            lost.extend(claims);
+        }
+        lost
     }
 
     /// Makes the mount state show the locks that an owner holds on a file now.
@@ -228,6 +234,11 @@ impl Handles {
         for claim in before.difference(&now) {
             self.mount_state.erase(Fact::Lock(*claim));
         }
+        self.turns.note(
+            (ino, owner.0),
+            before.difference(&now),
+            now.difference(&before),
+        );
         if !now.is_empty() {
             noted.insert((ino, owner.0), now);
         }
@@ -314,6 +325,7 @@ impl Handles {
             }
         }
 
+        self.turns.released(handle);
         let owners = self.owners.lock().remove(&handle.0).unwrap_or_default();
         for &owner in &owners {
             self.mount_state.erase(Fact::Owner {

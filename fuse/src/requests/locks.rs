@@ -8,8 +8,11 @@
 //!
 //! Any signal ends a wait for a lock. The kernel restarts the call if the signal's handler has
 //! `SA_RESTART`.
+//!
+//! Excludes: the locks by which nodes take turns at a database (`turns`).
 
 use super::context::Context;
+use super::turns::{Turn, Verdict};
 use crate::caller::{Rights, Thread};
 use crate::kernel::unanswered::Unanswered;
 use crate::loss_guard::{self, Lost, LostLock};
@@ -19,7 +22,7 @@ use fuser::{Errno, FileHandle, INodeNo, LockOwner, ReplyLock};
 use nix::libc::{F_RDLCK, F_UNLCK, F_WRLCK};
 use sld::calls::{Cause, waiting_for};
 use sld::locks::{LockAnswer, LockKind, LockRange, LockSpace, LockTarget, Wait};
-use sld::{Claim, ObjectId};
+use sld::{Claim, Locks, ObjectId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::task::Poll;
@@ -41,6 +44,47 @@ pub(crate) struct LockCall {
     pub(crate) typ: i32,
     pub(crate) pid: u32,
     pub(crate) waits: bool,
+}
+
+/// A call that wants a lock, with its origin.
+#[derive(Clone, Copy)]
+pub(super) struct Applicant<'a> {
+    pub(super) thread: Thread,
+    pub(super) request: &'a Unanswered,
+    pub(super) node: INodeNo,
+    pub(super) handle: FileHandle,
+    pub(super) target: LockTarget,
+    pub(super) owner: LockOwner,
+    pub(super) call: LockCall,
+}
+
+impl Applicant<'_> {
+    pub(super) fn file_and_owner(&self) -> (u64, u64) {
+        (self.node.0, self.owner.0)
+    }
+
+    /// Asks the master for a lock on the call's range.
+    pub(super) async fn ask(
+        &self,
+        locks: &Locks,
+        kind: LockKind,
+        wait: Wait,
+        cancelled: impl Future<Output = ()> + Send,
+    ) -> Result<LockAnswer, Errno> {
+        let LockCall { range, pid, .. } = self.call;
+        let cancelled = Box::pin(cancelled);
+        let asking = locks.lock(self.target, self.owner.0, range, kind, pid, wait, cancelled);
+        asking.await.map_err(|_| Errno::EIO)
+    }
+}
+
+/// The error for an answer that is no grant.
+pub(super) fn refusal(answer: &LockAnswer) -> Errno {
+    match answer {
+        LockAnswer::Cancelled => Errno::EINTR,
+        LockAnswer::Deadlock => Errno::EDEADLK,
+        _ => Errno::EAGAIN,
+    }
 }
 
 pub(crate) fn range(start: u64, end: u64) -> LockRange {
@@ -146,6 +190,9 @@ impl Context {
             && kind == Some(LockKind::Write)
             && locks.holds(target, owner.0) == Some(LockKind::Read);
         if kind.is_none() || upgrades {
+            if space == LockSpace::Record {
+                self.handles.turns.forget((node.0, owner.0), range);
+            }
             locks
                 .unlock(target, owner.0, range)
                 .await
@@ -154,9 +201,55 @@ impl Context {
         }
 
         let Some(kind) = kind else { return Ok(()) };
+        let applicant = Applicant {
+            thread,
+            request,
+            node,
+            handle,
+            target,
+            owner,
+            call,
+        };
+        self.acquire(locks, caller, &applicant, kind).await
+    }
+
+    /// Gets a lock, and records it.
+    async fn acquire(
+        &self,
+        locks: &Locks,
+        caller: &Rights,
+        applicant: &Applicant<'_>,
+        kind: LockKind,
+    ) -> Result<(), Errno> {
+        let Applicant {
+            thread,
+            node,
+            handle,
+            owner,
+            call,
+            ..
+        } = *applicant;
         let program = self.loss_guard.actor(thread).await.program;
-        self.take_lock(thread, request, target, owner, kind, call)
-            .await?;
+        let verdict = match Turn::of(self, locks, applicant, kind) {
+            Some(turn) => Box::pin(turn.take()).await?,
+            None => {
+                self.take_lock(
+                    locks,
+                    applicant,
+                    kind,
+                    call.waits,
+                    self.signalled(applicant),
+                )
+                .await?;
+                Verdict::Granted
+            }
+        };
+        let reply = match verdict {
+            Verdict::Granted => Ok(()),
+            Verdict::BusyWithReadLock => Err(Errno::EAGAIN),
+            Verdict::Busy | Verdict::BusyWithTicket => return Err(Errno::EAGAIN),
+            Verdict::Refused => return Err(Errno::ENOLCK),
+        };
 
         self.loss_guard.losses().hold(handle.0, program);
         self.handles.locked(handle, owner);
@@ -170,21 +263,35 @@ impl Context {
         }
 
         self.refresh_mappings(thread.0, node).await;
-        Ok(())
+        reply
     }
 
-    /// Asks the master for a lock, and waits for it if the call does. A signal ends the wait.
-    async fn take_lock(
+    /// Returns when a signal has reached a caller.
+    pub(super) async fn signalled(&self, applicant: &Applicant<'_>) {
+        if !self.is_recent() {
+            return applicant.thread.interrupted().await;
+        }
+        self.waits.interrupted(applicant.request.id()).await;
+        // On a local file system, no signal makes a call fail that gets its lock at once.
+        tokio::time::sleep(PATIENCE).await;
+    }
+
+    /// Asks the master for a lock. With `waits`, it waits for the lock or for `signalled`.
+    pub(super) async fn take_lock(
         &self,
-        thread: Thread,
-        request: &Unanswered,
-        target: LockTarget,
-        owner: LockOwner,
+        locks: &Locks,
+        applicant: &Applicant<'_>,
         kind: LockKind,
-        call: LockCall,
+        waits: bool,
+        signalled: impl Future<Output = ()> + Send,
     ) -> Result<(), Errno> {
-        let locks = self.locks.as_ref().ok_or(Errno::ENOSYS)?;
-        let wait = if !call.waits {
+        let Applicant {
+            thread,
+            request,
+            call,
+            ..
+        } = *applicant;
+        let wait = if !waits {
             Wait::No
         } else if call.space == LockSpace::Flock || thread.locks_open_file().await {
             // No deadlock check, as on other file systems: any process can release such a lock, so
@@ -194,24 +301,7 @@ impl Context {
             Wait::UnlessDeadlock
         };
 
-        let interrupted = async {
-            if !self.is_recent() {
-                return thread.interrupted().await;
-            }
-            self.waits.interrupted(request.id()).await;
-            // On a local file system, no signal makes a call fail that gets its lock at once.
-            tokio::time::sleep(PATIENCE).await;
-        };
-
-        let asking = locks.lock(
-            target,
-            owner.0,
-            call.range,
-            kind,
-            call.pid,
-            wait,
-            Box::pin(interrupted),
-        );
+        let asking = applicant.ask(locks, kind, wait, signalled);
         let answer = match wait {
             Wait::No => asking.await,
             _ => {
@@ -221,12 +311,9 @@ impl Context {
             }
         };
 
-        match answer {
-            Ok(LockAnswer::Done) => Ok(()),
-            Ok(LockAnswer::Cancelled) => Err(Errno::EINTR),
-            Ok(LockAnswer::Deadlock) => Err(Errno::EDEADLK),
-            Ok(_) => Err(Errno::EAGAIN),
-            Err(_) => Err(Errno::EIO),
+        match answer? {
+            LockAnswer::Done => Ok(()),
+            other => Err(refusal(&other)),
         }
     }
 

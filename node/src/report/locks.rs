@@ -1,5 +1,6 @@
 //! The report of `pulsar locks`: the file locks that processes hold and wait for, on all nodes.
 
+use super::status::{Level, Problem};
 use serde::{Deserialize, Serialize};
 
 /// The locks of a cluster.
@@ -43,4 +44,50 @@ pub struct Lock {
     pub start: u64,
     /// The last locked byte; `None` for the end of the file.
     pub end: Option<u64>,
+}
+
+/// A process that waits for its turn at a database of SQLite's WAL mode or of LMDB.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DatabaseWait {
+    /// The lock that it waits for.
+    pub lock: Lock,
+    /// Name of the node that has the database open.
+    pub holder: String,
+}
+
+impl DatabaseWait {
+    /// The note for `pulsar status`.
+    pub(super) fn note(&self) -> Problem {
+        let Lock {
+            fs,
+            inode,
+            node,
+            pid,
+            ..
+        } = &self.lock;
+        let program = self.lock.command.as_deref().unwrap_or("a program");
+        let file = self
+            .lock
+            .path
+            .clone()
+            .unwrap_or_else(|| format!("inode {inode}"));
+        let holder = if self.holder == *node {
+            format!("another mount of {node}")
+        } else {
+            self.holder.clone()
+        };
+
+        Problem {
+            code: "database_in_use".into(),
+            level: Level::Ok,
+            what: format!(
+                "{program} (process {pid}) on {node} waits for {file} in file system {fs}, \
+                 because {holder} has that database open"
+            ),
+            action: format!(
+                "close the database on {holder}, or run the program there; 'pulsar locks' names \
+                 the holders"
+            ),
+        }
+    }
 }

@@ -29,6 +29,7 @@ pub use services::{MemberStatus, PartitionStatus, ServiceKind, ServiceStatus};
 pub use snapshots::{ReplicaLag, SnapshotSummary};
 
 use crate::report::downtimes::Downtime;
+use crate::report::locks::DatabaseWait;
 use answers::{can_heal_node, can_lose_domain, can_lose_node, data_safe, writes_accepted};
 use cluster::config::{Class, Config, MemberState, MirrorInfo};
 use cluster::planner::Healing;
@@ -84,6 +85,8 @@ pub struct Facts {
     pub losses: Vec<crate::report::losses::Loss>,
     /// The programs that the nodes' mounts refuse after a loss.
     pub blocked: Vec<BlockedStatus>,
+    /// The processes that have long waited for their turn at a database.
+    pub database_waits: Vec<DatabaseWait>,
     /// The locations that are out of space: node, location, error.
     pub no_space: Vec<(NodeId, String, String)>,
     /// The stalls of all nodes.
@@ -660,6 +663,9 @@ fn add_problems(status: &mut Status, view: &View, facts: &Facts, lost: &[MirrorI
     scrubs::describe(status);
     classes::describe(status, config, facts);
     hardware::describe(status, config, facts);
+    for wait in &facts.database_waits {
+        status.notes.push(wait.note());
+    }
     status
         .problems
         .extend(facts.losses.iter().map(lost::problem));

@@ -88,6 +88,34 @@ pub struct LockUse {
     pub age: Duration,
 }
 
+/// A lock for which a process waits outside the master's queue, by asking again and again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PolledLock {
+    /// The wait, as of the last attempt.
+    pub wanted: LockUse,
+    /// The node whose lock was in the way.
+    pub holder: NodeId,
+}
+
+/// Keeps a [`PolledLock`] in the node's lists until it is dropped.
+pub struct Polling<'a> {
+    node: &'a Node,
+    number: u64,
+}
+
+impl Polling<'_> {
+    /// Records the result of an attempt.
+    pub fn show(&self, lock: PolledLock) {
+        self.node.state.lock().polled.insert(self.number, lock);
+    }
+}
+
+impl Drop for Polling<'_> {
+    fn drop(&mut self) {
+        self.node.state.lock().polled.remove(&self.number);
+    }
+}
+
 /// `LockClient::ask` for a process, or `LockClient::ask_master` for the node's return.
 type Route = fn(
     &mut LockClient,
@@ -135,6 +163,9 @@ struct State {
     /// How often other nodes have asked for the grants.
     questions: u64,
     waiters: BTreeMap<u64, Waiter>,
+    /// By the number of their [`Polling`].
+    polled: BTreeMap<u64, PolledLock>,
+    last_polling: u64,
     /// When each owner got the first of its locks on a target.
     held_since: BTreeMap<(LockTarget, u64), Instant>,
 }
@@ -193,6 +224,8 @@ impl Locks {
                 grants: Grants::default(),
                 questions: 0,
                 waiters: BTreeMap::new(),
+                polled: BTreeMap::new(),
+                last_polling: 0,
                 held_since: BTreeMap::new(),
             }),
             lost: Mutex::default(),
@@ -522,11 +555,26 @@ impl Locks {
         self.node.state.lock().client.holds(target, owner)
     }
 
+    /// Lets the lists show a process that polls.
+    pub fn begin_polling(&self) -> Polling<'_> {
+        let mut state = self.node.state.lock();
+        state.last_polling += 1;
+        Polling {
+            node: &self.node,
+            number: state.last_polling,
+        }
+    }
+
+    /// The locks for which this node's processes poll.
+    pub fn polled(&self) -> Vec<PolledLock> {
+        self.node.state.lock().polled.values().copied().collect()
+    }
+
     /// The locks of this node's processes. Those that wait come first.
     pub fn list(&self) -> Vec<LockUse> {
         let state = self.node.state.lock();
         let now = self.node.cluster.now();
-        let mut all = Vec::new();
+        let mut all = Vec::from_iter(state.polled.values().map(|polled| polled.wanted));
         for &Waiter {
             target,
             range,

@@ -32,7 +32,7 @@ mod view;
 
 pub use disk::PulsarDisk;
 pub use handle::Status;
-pub use locks::{Claim, LockUse, Locks, LostLocks, SavedLocks};
+pub use locks::{Claim, LockUse, Locks, LostLocks, PolledLock, Polling, SavedLocks};
 pub use node::{Options, Sld};
 pub use notices::{Heed, Notices};
 pub use recall::Recall;

@@ -55,13 +55,19 @@ impl Worker {
             std::os::unix::process::CommandExt::gid(&mut command, user);
         }
 
-        command
-            .arg("worker")
-            .args(files)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped());
+        command.arg("worker").args(files);
+        Self::spawn(command)
+    }
 
-        let mut child = command.spawn().expect("the program 'locks' can be started");
+    /// Starts any program that prints `ready`, and then answers as a worker does.
+    ///
+    /// # Panics
+    /// If the program does not start.
+    #[must_use]
+    #[track_caller]
+    pub fn spawn(mut command: Command) -> Worker {
+        command.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = command.spawn().expect("the worker can be started");
         let out = child.stdout.take().expect("its output is a pipe");
         let (sender, answers) = mpsc::channel();
         std::thread::spawn(move || {

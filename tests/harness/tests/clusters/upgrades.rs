@@ -12,7 +12,7 @@ const VERSION_0_2: &str = "0b7413b37f1bcb85f2173c956f9fbd32b6a2eff3";
 const WITH_PREFIX: &str = "661ac2ecad61f37126675c1d65257e794bcfedd5";
 
 /// The path of a release's program. `None` if this checkout lacks the history.
-fn release(commit: &str) -> Option<String> {
+pub(crate) fn release(commit: &str) -> Option<String> {
     let program = built("tests/previous.sh", &[commit]).display().to_string();
     if program.is_empty() {
         harness::skip("this checkout lacks the history");
@@ -22,7 +22,7 @@ fn release(commit: &str) -> Option<String> {
 
 /// A cluster of a release, and the directory with its program `pulsar`. A restart runs whatever has
 /// that name then.
-fn running(release: &str) -> (TempDir, RealCluster) {
+pub(crate) fn running(release: &str) -> (TempDir, RealCluster) {
     let installed = tempfile::tempdir_in(harness::cluster::base()).expect("a directory");
     let program = installed.path().join("pulsar").display().to_string();
     sh(installed.path(), &format!("cp '{release}' pulsar"));

@@ -117,7 +117,7 @@ pub(super) fn mount(
 fn warn(name: &str, why: &str) {
     tell!(
         "mount.pulsarfs: warning: this mount cannot share the cache of this node's earlier \
-         mount of {name} ({why}). SQLite's WAL mode and 'mv' can lose data across the two, \
+         mount of {name} ({why}). Shared mappings and 'mv' can lose data across the two, \
          so use each file through only one"
     );
 }

@@ -1,0 +1,153 @@
+//! A mount's record of the switch bytes that its programs hold, and of their interrupted waits.
+//!
+//! Invariant: a holder enters after the master's grant, and leaves before its unlock goes out. So
+//! the master has each lock that this table shows.
+//!
+//! Excludes: the next daemon. It learns the holders from the locks, and can do without the rest.
+
+use super::Library;
+use crate::requests::handles;
+use cluster::Epoch;
+use foldhash::HashMap;
+use fuser::FileHandle;
+use parking_lot::Mutex;
+use sld::Claim;
+use sld::locks::{LockRange, LockSpace};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+/// SQLite opens its file again after each `EINTR`, and fails with "locking protocol" after 100
+/// attempts. So routine signals may cost it only this many.
+const REOPENINGS_MAX: u32 = 10;
+/// A call continues a wait that a signal has ended at most this long ago.
+const SUSPENSION_MAX: Duration = Duration::from_secs(5);
+/// The most such waits that a mount remembers.
+const SUSPENDED_MAX: usize = 4096;
+
+/// A program's wait for its turn, across the calls that signals end.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Waited {
+    pub(super) since: Instant,
+    handle: FileHandle,
+    reopenings: u32,
+}
+
+impl Waited {
+    pub(super) fn begin(handle: FileHandle) -> Waited {
+        Waited {
+            since: Instant::now(),
+            handle,
+            reopenings: 0,
+        }
+    }
+
+    /// Whether routine signals must stay pending until the wait ends.
+    pub(super) fn defers_signals(self) -> bool {
+        self.reopenings >= REOPENINGS_MAX
+    }
+}
+
+/// The kernel's numbers of an inode and of a lock owner.
+type FileAndOwner = (u64, u64);
+
+#[derive(Debug, Default)]
+pub(crate) struct Turns {
+    /// The inode, the byte and the owner of each lock. The file need not be a database.
+    holders: Mutex<BTreeSet<(u64, Library, u64)>>,
+    has_new_holder: Notify,
+    /// By handle.
+    tickets: Mutex<HashMap<u64, Epoch>>,
+    /// Each wait has the time of its last signal.
+    suspended: Mutex<HashMap<FileAndOwner, (Waited, Instant)>>,
+}
+
+/// The switch byte with which a lock ends. SQLite's lock on the byte before merges with it. A
+/// longer lock, such as a backup's, says nothing about the shared memory.
+fn switch_of(claim: &Claim) -> Option<Library> {
+    let last = LockRange {
+        start: claim.range.end,
+        ..claim.range
+    };
+    Library::with_switch(last).filter(|_| claim.target.space == LockSpace::Record)
+}
+
+impl Turns {
+    /// Follows a change of an owner's noted locks.
+    pub(crate) fn note<'a>(
+        &self,
+        (ino, owner): FileAndOwner,
+        ended: impl Iterator<Item = &'a Claim>,
+        new: impl Iterator<Item = &'a Claim>,
+    ) {
+        let mut holders = self.holders.lock();
+        for library in ended.filter_map(switch_of) {
+            holders.remove(&(ino, library, owner));
+        }
+        for library in new.filter_map(switch_of) {
+            holders.insert((ino, library, owner));
+            self.has_new_holder.notify_waiters();
+        }
+    }
+
+    /// An owner is about to unlock a range of record locks, or has lost them.
+    pub(crate) fn forget(&self, (ino, owner): FileAndOwner, range: LockRange) {
+        for library in Library::ALL {
+            if range.contains(library.switch()) {
+                self.holders.lock().remove(&(ino, library, owner));
+            }
+        }
+    }
+
+    pub(super) fn is_held(&self, ino: u64, library: Library) -> bool {
+        let all_owners = (ino, library, 0)..=(ino, library, u64::MAX);
+        self.holders.lock().range(all_owners).next().is_some()
+    }
+
+    pub(super) async fn until_held(&self, ino: u64, library: Library) {
+        loop {
+            // This precedes the look, so that a holder between the two still ends the wait.
+            let notified = self.has_new_holder.notified();
+            if self.is_held(ino, library) {
+                return;
+            }
+            notified.await;
+        }
+    }
+
+    pub(super) fn give_ticket(&self, handle: FileHandle, epoch: Epoch) {
+        if handles::reads_and_writes(handle) {
+            self.tickets.lock().insert(handle.0, epoch);
+        }
+    }
+
+    pub(super) fn ticket(&self, handle: FileHandle) -> Option<Epoch> {
+        self.tickets.lock().get(&handle.0).copied()
+    }
+
+    pub(crate) fn released(&self, handle: FileHandle) {
+        if handles::reads_and_writes(handle) {
+            self.tickets.lock().remove(&handle.0);
+        }
+    }
+
+    /// A signal has ended a wait.
+    pub(super) fn suspend(&self, waiter: FileAndOwner, waited: Waited) {
+        let mut suspended = self.suspended.lock();
+        suspended.retain(|_, (_, at)| at.elapsed() < SUSPENSION_MAX);
+        if suspended.len() < SUSPENDED_MAX {
+            suspended.insert(waiter, (waited, Instant::now()));
+        }
+    }
+
+    /// The wait that a new call continues.
+    pub(super) fn resume(&self, waiter: FileAndOwner, handle: FileHandle) -> Option<Waited> {
+        let (mut waited, at) = self.suspended.lock().remove(&waiter)?;
+        if waited.handle != handle {
+            waited.handle = handle;
+            waited.reopenings = waited.reopenings.saturating_add(1);
+        }
+        (at.elapsed() < SUSPENSION_MAX).then_some(waited)
+    }
+}
