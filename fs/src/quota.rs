@@ -20,6 +20,7 @@ pub(crate) mod crossing;
 mod forget;
 mod projects;
 mod quota_file;
+mod reverts;
 mod shares;
 
 pub use crate::charges::{Amount, Demand, Who};
@@ -55,7 +56,7 @@ impl FileSystem {
             let mut all = quota_file.accounts().await?;
             for (who, account) in &mut all {
                 account.limit = Some(quota_file.limit_of(*who, account).await?);
-                account.used = account.used + self.shares.unsettled(*who);
+                account.used = account.used + self.shares.unsettled(self.disk(), *who);
             }
             Ok(all)
         })
@@ -96,7 +97,7 @@ impl FileSystem {
         let mut tightest = [u64::MAX; 2];
         for (who, account) in quota_file.chain(project).await? {
             let limit = account.limit.unwrap_or_default();
-            let used = account.used + self.shares.unsettled(who);
+            let used = account.used + self.shares.unsettled(self.disk(), who);
             let free_space = |limit: u64, used: i64| limit.saturating_sub(used.max(0) as u64);
             if let Some(blocks) = limit
                 .blocks

@@ -47,6 +47,11 @@ impl FileSystem {
     #[must_use]
     pub fn as_of(&self, snapshot: &Snapshot) -> Arc<FileSystem> {
         let revert = self.disk().last_revert();
+        if revert.abandons(self.disk().epoch()) {
+            // Work that the revert has ended must not continue in the view of another caller.
+            return self.open_view(snapshot).fs;
+        }
+
         let mut views = self.views.lock();
         views.retain(|view| !revert.abandons(view.opened_in));
         let known = views

@@ -220,7 +220,7 @@ impl Collector {
             ("", _) => bail!("there are several file systems; name one"),
             _ => name.to_owned(),
         };
-        let (id, fs) = node.filesystem(&name).await?;
+        let (id, fs) = node.filesystem_until_revert(&name).await?;
         {
             let _one = self.starting.lock();
             if self.state.borrow().running {

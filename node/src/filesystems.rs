@@ -83,6 +83,12 @@ impl Node {
         Ok((id, fs.clone()))
     }
 
+    /// Like `filesystem`, for work that the next revert must end. See [`FileSystem::until_revert`].
+    pub async fn filesystem_until_revert(&self, name: &str) -> Outcome<(FsId, Arc<FileSystem>)> {
+        let (id, fs) = self.filesystem(name).await?;
+        Ok((id, Arc::new(fs.until_revert())))
+    }
+
     pub(crate) fn opened(&self) -> Vec<Arc<FileSystem>> {
         self.open
             .lock()

@@ -200,7 +200,7 @@ impl Node {
         order: QuotaOrder,
         answers: &Answers,
     ) -> Outcome<Answer> {
-        let (id, fs) = self.filesystem(name).await?;
+        let (id, fs) = self.filesystem_until_revert(name).await?;
         let shown = match order {
             QuotaOrder::List(only) => return self.list_quotas(&fs, only).await.map(Answer::Quotas),
             QuotaOrder::Set { subject, .. } => Some(subject),
@@ -445,7 +445,7 @@ impl Node {
         }
     }
 
-    async fn delete_counts(&self, id: FsId) -> Outcome<()> {
+    pub(crate) async fn delete_counts(&self, id: FsId) -> Outcome<()> {
         let config = self.config();
         let hidden = config
             .snapshots_of(id)

@@ -476,7 +476,7 @@ impl Node {
     /// Frees the blocks of all deleted snapshots. Returns the number of damaged inodes that keep
     /// theirs.
     pub(crate) async fn free_deleted(&self, name: &str, progress: Progress<'_>) -> Outcome<u64> {
-        let (id, fs) = self.filesystem(name).await?;
+        let (id, fs) = self.filesystem_until_revert(name).await?;
         obstacle(&self.cluster.view().borrow(), id).map_or(Ok(()), |why| Err(Failure::new(why)))?;
         let _lock = Task::Expiry.task_lock(id, &fs, progress).await?;
         let config = self.config();

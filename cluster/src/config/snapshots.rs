@@ -278,6 +278,9 @@ pub enum SnapshotCommand {
     Ran(String, Result<Run, String>),
     /// A run for this target has reached its end, but the target lacks files.
     RanWithGaps(String, Run),
+    /// Switches the quotas off, because a revert has undone the creation of this quota file. It
+    /// waits for [`Level::REVERTS`].
+    ForgetQuotaFile(u64),
 }
 
 impl Snapshots {
@@ -510,6 +513,9 @@ impl Config {
             SnapshotCommand::Delete(numbers) => own.delete(numbers),
             SnapshotCommand::Swept(revision) => {
                 own.unswept = own.unswept.filter(|_| *revision < own.deleted)
+            }
+            SnapshotCommand::ForgetQuotaFile(file) => {
+                own.quota_file.take_if(|current| current == file);
             }
             SnapshotCommand::Schedule(schedule) => {
                 own.schedule = *schedule;

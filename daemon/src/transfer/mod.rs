@@ -207,6 +207,11 @@ pub enum Order {
         /// The directory.
         dir: Path,
     },
+    /// Report the last revert of a file system.
+    LastRevert {
+        /// The file system.
+        fs: String,
+    },
 }
 
 /// The last step of long work.
@@ -231,7 +236,7 @@ impl Meter {
     }
 }
 
-/// An open file system.
+/// An open file system, until its next revert.
 #[derive(Clone)]
 struct Opened {
     node: Arc<Node>,
@@ -243,7 +248,7 @@ struct Opened {
 impl Opened {
     async fn new(node: &Arc<Node>, name: &str) -> Outcome<Opened> {
         node.until_member().await?;
-        let (id, fs) = node.filesystem(name).await?;
+        let (id, fs) = node.filesystem_until_revert(name).await?;
         Ok(Opened {
             node: node.clone(),
             id,
@@ -487,6 +492,10 @@ impl Commands {
                 let fs = open(fs).await?;
                 let changes = fs.changes_since(&fs.named(snapshot)?, dir, meter).await?;
                 report(TransferReport::Changes(changes))
+            }
+            Order::LastRevert { fs } => {
+                let revert = open(fs).await?.fs.disk().last_revert();
+                report(TransferReport::LastRevert(revert.epoch))
             }
             Order::Demote { fs } => self.demote(&open(fs).await?, meter).await.map(Answer::done),
             Order::Role { fs, order } => {

@@ -10,6 +10,7 @@
 //! (`pulsar replicate promote`).
 
 use super::{Opened, now, socket};
+use cluster::View;
 use cluster::config::{Level, Role, RoleChanges, SiteCommand, Snapshots};
 use node::Node;
 use node::failure::{Context, Failure, Outcome, bail};
@@ -226,7 +227,7 @@ impl Opened {
             .map(|()| Answer::done("admitted"))
     }
 
-    /// Lets the maker of a socket write while the file system keeps a role.
+    /// Lets the maker of a socket write while the file system keeps a role, and does not revert.
     fn admit(&self, mut socket: tokio::net::UnixStream, role: Role) -> Outcome<()> {
         let sites = self.snapshots().sites;
         if sites.role != Some(role) {
@@ -246,14 +247,23 @@ impl Opened {
         let admission = self.fs.receivers().admit(process, sites.changes);
         let id = self.id;
         let mut views = self.node.cluster().view();
+        let began = self.fs.disk().epoch();
+        let has_reverted = move |view: &View| view.config.last_revert(id).abandons(began);
+        let has_new_role =
+            move |view: &View| view.config.snapshots_of(id).sites.changes != sites.changes;
 
         self.node.spawn(async move {
             let (mut input, mut output) = socket.split();
             let ousted = async {
                 let _ = views
-                    .wait_for(|view| view.config.snapshots_of(id).sites.changes != sites.changes)
+                    .wait_for(|view| has_new_role(view) || has_reverted(view))
                     .await;
-                let _ = output.write_all(PROMOTED.as_bytes()).await;
+                let why = if has_new_role(&views.borrow()) {
+                    PROMOTED.to_owned()
+                } else {
+                    sld::DiskError::Reverted.to_string()
+                };
+                let _ = output.write_all(why.as_bytes()).await;
                 let _ = output.shutdown().await;
                 std::future::pending::<()>().await;
             };

@@ -8,6 +8,7 @@ use super::quota_file::{Account, Project, QuotaFile};
 use crate::charges::{DEPTH_MAX, Who};
 use crate::error::{FsError, Result};
 use crate::ops::{Detail, FileSystem, Locks};
+use crate::store::continuity::Continuity;
 use crate::store::inode::{FileKind, Ino};
 use crate::store::parents;
 use crate::store::transaction::Duty;
@@ -291,7 +292,7 @@ impl FileSystem {
                     marked: 0,
                     inner: BTreeSet::new(),
                 };
-                let life = self.disk().life();
+                let continuity = Continuity::begin(self.disk());
 
                 if self
                     .inode(project.dir)
@@ -318,9 +319,7 @@ impl FileSystem {
                 self.recall_shares().await?;
                 // An earlier loss of a program is no reason to mark again.
                 let _ = self.disk().flush_quietly(&[sld::FlushTarget::All]).await;
-                if self.disk().life() != life {
-                    return Err(sld::DiskError::Lost.into());
-                }
+                continuity.check(self.disk())?;
 
                 self.change_project(id, &|_, project| project.is_marked = true)
                     .await?;

@@ -6,6 +6,7 @@ use crate::charges::{Amount, DEPTH_MAX, Who};
 use crate::error::{FsError, Result};
 use crate::ops::{FileSystem, Locks, Work};
 use crate::store::btree;
+use crate::store::continuity::Continuity;
 use crate::store::inode::{FileKind, Ino, Inode, Parent, QUOTA_FILE};
 use crate::store::transaction::Duty;
 use crate::upkeep::check::damage;
@@ -14,7 +15,7 @@ use cluster::config::{Life, SnapshotPoint};
 use cluster::{BoxFuture, Incarnation, NodeId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use sld::{After, DiskError, FlushTarget, Mode};
+use sld::{After, FlushTarget, Mode};
 
 /// The class of the keys of slots.
 const SLOTS: u64 = 3 << 32;
@@ -65,8 +66,8 @@ pub struct Account {
 pub(super) struct QuotaFile<'a> {
     work: Work<'a>,
     inode: Inode,
-    /// This node's incarnation when it got the token.
-    pub(super) life: Life,
+    /// It has begun when this node got the token.
+    pub(super) continuity: Continuity,
 }
 
 impl FileSystem {
@@ -84,7 +85,7 @@ impl FileSystem {
             let mut quota_file = QuotaFile {
                 work,
                 inode: self.empty_quota_file(ino),
-                life: self.disk().life(),
+                continuity: Continuity::begin(self.disk()),
             };
             quota_file.call_for_count().await?;
             quota_file.save().await.map(|()| ino)
@@ -141,16 +142,15 @@ impl FileSystem {
         }
     }
 
-    pub(super) async fn flush_quota_file(&self, quota_file: Ino, life: Life) -> Result<()> {
+    pub(super) async fn flush_quota_file(
+        &self,
+        quota_file: Ino,
+        continuity: Continuity,
+    ) -> Result<()> {
         self.disk()
             .flush_quietly(&[FlushTarget::Object(quota_file.object())])
             .await?;
-        // A loss of expendable blocks causes no error.
-        if self.disk().life() == life {
-            Ok(())
-        } else {
-            Err(DiskError::Lost.into())
-        }
+        continuity.check(self.disk())
     }
 }
 
@@ -169,11 +169,16 @@ impl<'a> QuotaFile<'a> {
         };
         work.tx.set_duty(Duty::Bare);
 
+        let continuity = Continuity::begin(fs.disk());
         let inode = fs.load(work.tx.source(), ino).await?;
+        // After a revert, the number may belong to a user's file.
+        if !inode.is_quota_file() {
+            return Err(FsError::Stale);
+        }
         Ok(QuotaFile {
             work,
             inode,
-            life: fs.disk().life(),
+            continuity,
         })
     }
 
@@ -301,9 +306,9 @@ impl<'a> QuotaFile<'a> {
     pub(super) async fn save(self) -> Result<()> {
         let fs = self.work.fs;
         let ino = self.ino();
-        let life = self.life;
+        let continuity = self.continuity;
         self.commit().await?;
-        fs.flush_quota_file(ino, life).await
+        fs.flush_quota_file(ino, continuity).await
     }
 
     pub(super) fn ino(&self) -> Ino {

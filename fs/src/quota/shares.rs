@@ -7,10 +7,11 @@ use crate::charges::{Amount, Demand, Transfer, Who};
 use crate::error::{FsError, Result};
 use crate::ops::FileSystem;
 use crate::planted::{self, Bug};
+use crate::store::continuity::Continuity;
 use crate::store::shares::{Recall, Unsettled, add_recent};
 use cluster::BoxFuture;
 use cluster::config::Life;
-use sld::{DiskError, FlushTarget, Mode};
+use sld::{FlushTarget, Mode};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -180,7 +181,7 @@ impl FileSystem {
             .shares
             .state
             .lock()
-            .follow(self.disk().life())
+            .follow(self.disk())
             .cover(demand)?
             .is_some()
         {
@@ -189,7 +190,7 @@ impl FileSystem {
 
         let mut quota_file = QuotaFile::open(self, Mode::Exclusive).await?;
         let ino = quota_file.ino();
-        let life = quota_file.life;
+        let continuity = quota_file.continuity;
         let mut parents = BTreeMap::new();
         for Transfer(payer, _) in &demand.transfers {
             let chain = quota_file.chain(payer.project).await?.into_iter();
@@ -198,8 +199,8 @@ impl FileSystem {
             );
         }
 
-        self.shares.state.lock().follow(life).slot = Some(Instant::now());
-        quota_file.set_slot(life, true).await?;
+        self.shares.state.lock().follow(self.disk()).slot = Some(Instant::now());
+        quota_file.set_slot(continuity.life, true).await?;
         let nodes = quota_file.slots().await?.len() as i64;
 
         let parent_of = |project| parents.get(&Who::Project(project)).copied();
@@ -223,12 +224,10 @@ impl FileSystem {
             .map(|grant| (grant.who, grant.settled))
             .collect();
         self.commit_settled(quota_file, settled).await?;
-        self.flush_quota_file(ino, life).await?;
+        self.flush_quota_file(ino, continuity).await?;
 
         let mut state = self.shares.state.lock();
-        if state.life != life {
-            return Err(DiskError::Lost.into());
-        }
+        continuity.check(self.disk())?;
         for Grant {
             who, free_space, ..
         } in grants
@@ -272,7 +271,7 @@ impl FileSystem {
             local.unsettled
         };
 
-        let life = quota_file.life;
+        let life = quota_file.continuity.life;
         let mut account = quota_file.account(who).await?;
         account.settle(life, unsettled);
 
@@ -304,10 +303,10 @@ impl FileSystem {
         quota_file: QuotaFile<'_>,
         settled: Vec<(Who, Unsettled)>,
     ) -> Result<()> {
-        let life = quota_file.life;
+        let continuity = quota_file.continuity;
         quota_file.commit().await?;
         let mut state = self.shares.state.lock();
-        if state.life == life {
+        if continuity.check(self.disk()).is_ok() {
             for (who, part) in settled {
                 state.settled(who, part);
             }
@@ -317,16 +316,17 @@ impl FileSystem {
 
     /// Writes the changes of some accounts into the quota file. An account without terms loses its
     /// share, and this node forgets it.
-    async fn settle_accounts(&self, accounts: Vec<Who>) -> Result<()> {
+    pub(super) async fn settle_accounts(&self, accounts: Vec<Who>) -> Result<()> {
         for some in accounts.chunks(PORTION) {
             let mut quota_file = QuotaFile::open(self, Mode::Exclusive).await?;
+            let life = quota_file.continuity.life;
             let mut settled = Vec::new();
             for who in some {
                 let local = self
                     .shares
                     .state
                     .lock()
-                    .follow(quota_file.life)
+                    .follow(self.disk())
                     .accounts
                     .get(who)
                     .map(|local| (local.unsettled, local.terms));
@@ -335,11 +335,11 @@ impl FileSystem {
                 };
 
                 let mut account = quota_file.account(*who).await?;
-                let rest = account.settle(quota_file.life, unsettled);
+                let rest = account.settle(life, unsettled);
                 if let Some(rest) = rest
                     && terms.is_some()
                 {
-                    account.shares.push((quota_file.life, rest));
+                    account.shares.push((life, rest));
                 }
                 quota_file.set(*who, &account).await?;
                 settled.push((*who, unsettled));
@@ -360,7 +360,7 @@ impl FileSystem {
     fn drop_terms(&self, only: Option<Who>) -> Vec<Who> {
         let mut state = self.shares.state.lock();
         let mut known = Vec::new();
-        for (who, local) in &mut state.follow(self.disk().life()).accounts {
+        for (who, local) in &mut state.follow(self.disk()).accounts {
             if only.is_none_or(|only| only == *who) {
                 local.terms = None;
                 known.push(*who);
@@ -376,7 +376,11 @@ impl FileSystem {
             let _ = tokio::time::timeout(FREEING, self.free_removed()).await;
             let _exclusive = self.shares.exclusive.lock().await;
             // A count that has recalled the shares would add the unsettled changes twice.
-            self.settle_accounts(self.drop_terms(only))
+            let returned = async {
+                self.return_unknown_shares().await?;
+                self.settle_accounts(self.drop_terms(only)).await
+            };
+            returned
                 .await
                 .inspect_err(|_| self.shares.state.lock().is_lax = true)
         })
@@ -387,17 +391,22 @@ impl FileSystem {
     pub fn tend_shares(&self, must_close: bool) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let _exclusive = self.shares.exclusive.lock().await;
+            if !self.has_quotas() {
+                return Ok(());
+            }
+
+            self.return_unknown_shares().await?;
             if std::mem::take(&mut self.shares.state.lock().is_lax) {
                 self.call_for_count()
                     .await
                     .inspect_err(|_| self.shares.state.lock().is_lax = true)?;
             }
 
-            let life = self.disk().life();
+            let continuity = Continuity::begin(self.disk());
             let (changed, slot) = {
                 let mut state = self.shares.state.lock();
                 let changed = state
-                    .follow(life)
+                    .follow(self.disk())
                     .accounts
                     .iter()
                     .filter(|(_, local)| local.unsettled.all != Amount::ZERO);
@@ -416,8 +425,8 @@ impl FileSystem {
             // The accounts now say what programs have done, and a crash must not undo either.
             let _ = self.disk().flush_quietly(&[FlushTarget::All]).await;
             let mut quota_file = QuotaFile::open(self, Mode::Exclusive).await?;
-            if quota_file.life == life {
-                quota_file.set_slot(life, false).await?;
+            if continuity.check(self.disk()).is_ok() {
+                quota_file.set_slot(continuity.life, false).await?;
                 quota_file.save().await?;
                 self.shares.state.lock().slot = None;
             }

@@ -11,6 +11,7 @@ use crate::ops::data::{Allocate, At};
 use crate::ops::{Caller, FileSystem, Flags, Model, NewNode, RenameFlags, load_even_removed};
 use crate::quota::crossing::Crossings;
 use crate::snapshot::REQUEST_INODES;
+use crate::store::continuity::Continuity;
 use crate::store::extent::Run;
 use crate::store::history::Record;
 use crate::store::inode::{FileKind, Ino};
@@ -577,7 +578,7 @@ impl FileSystem {
     ///
     /// # Errors
     /// `Interrupted`; `Stale` if the snapshot is deleted; `Disk(Lost)` if the node was cut off
-    /// meanwhile. Another restore continues.
+    /// meanwhile; `Disk(Reverted)`. Another restore continues.
     pub fn restore<'a>(
         &'a self,
         plan: &'a Plan,
@@ -585,7 +586,7 @@ impl FileSystem {
         progress: Progress<'a>,
     ) -> BoxFuture<'a, Result<Restored>> {
         Box::pin(async move {
-            let life = self.disk().life();
+            let continuity = Continuity::begin(self.disk());
             let before = self.disk().snapshots();
             let directories = plan.extras.iter().filter(|extra| extra.id.is_directory());
             let places = directories
@@ -608,7 +609,7 @@ impl FileSystem {
             };
 
             // The other nodes have not waited for the restore of a node that was declared dead.
-            let goes_on = || goes_on() && self.disk().life() == life;
+            let goes_on = || goes_on() && continuity.check(self.disk()).is_ok();
             let ended = Box::pin(restorer.run(&goes_on, progress))
                 .await
                 .and(restorer.drop_copies().await);
@@ -623,11 +624,8 @@ impl FileSystem {
 
             // An earlier loss of a program is no failure of the restore.
             let _ = self.disk().flush_quietly(&[FlushTarget::All]).await;
-            if self.disk().life() == life {
-                ended.map(|()| restorer.result)
-            } else {
-                Err(DiskError::Lost.into())
-            }
+            continuity.check(self.disk())?;
+            ended.map(|()| restorer.result)
         })
     }
 }

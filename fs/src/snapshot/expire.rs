@@ -13,6 +13,7 @@ use crate::error::Result;
 use crate::ops::{FileSystem, Locks, load_even_removed, owned_blocks};
 use crate::planted::{self, Bug};
 use crate::store::btree::{self, Branch, Rooted};
+use crate::store::continuity::Continuity;
 use crate::store::extent::{self, RESIDUE};
 use crate::store::history::{History, PORTION, Place, Record};
 use crate::store::inode::{Age, FileKind, Ino, Inode, RETURNED};
@@ -111,7 +112,7 @@ impl FileSystem {
             let mut skipped = 0;
 
             let orders = Orders { counter, finishes };
-            let life = self.disk().life();
+            let continuity = Continuity::begin(self.disk());
             let mut inodes = BTreeSet::new();
             while let Some(batch) = changed.next(self.disk()).await? {
                 let (done, total) = changed.progress();
@@ -126,11 +127,8 @@ impl FileSystem {
 
             // An earlier loss of a program is no reason to sweep again.
             let _ = self.disk().flush_quietly(&[FlushTarget::All]).await;
-            if self.disk().life() == life {
-                Ok(skipped)
-            } else {
-                Err(sld::DiskError::Lost.into())
-            }
+            continuity.check(self.disk())?;
+            Ok(skipped)
         })
     }
 

@@ -5,11 +5,13 @@
 //!
 //! Excludes: how the node gets and settles shares (`quota`).
 
+use super::continuity::Continuity;
 use crate::charges::{Amount, Demand, Transfer, Who};
 use crate::error::{FsError, Result};
 use cluster::BoxFuture;
-use cluster::config::{Life, SnapshotPoint};
+use cluster::config::SnapshotPoint;
 use parking_lot::Mutex;
+use sld::Disk;
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -52,7 +54,7 @@ pub(crate) struct Local {
 
 #[derive(Debug, Default)]
 pub(crate) struct State {
-    pub(crate) life: Life,
+    continuity: Continuity,
     pub(crate) accounts: BTreeMap<Who, Local>,
     /// The recent refusals. They outlive a recall, or two nodes at a limit would recall each other
     /// without a pause.
@@ -62,14 +64,19 @@ pub(crate) struct State {
     /// Whether reductions pass without a share, because the quota file is damaged or cannot grow. A
     /// count must then follow.
     pub(crate) is_lax: bool,
+    /// Whether a revert may have brought shares of this incarnation back that `accounts` lacks.
+    pub(crate) has_unknown_shares: bool,
 }
 
 impl State {
-    /// Forgets all of an earlier incarnation. A count will find its changes.
-    pub(crate) fn follow(&mut self, life: Life) -> &mut State {
-        if self.life < life {
+    /// Forgets all of an earlier incarnation, or from before a revert. A count will find its
+    /// changes.
+    pub(crate) fn follow(&mut self, disk: &dyn Disk) -> &mut State {
+        if self.continuity.check(disk).is_err() {
+            let continuity = Continuity::begin(disk);
             *self = State {
-                life,
+                continuity,
+                has_unknown_shares: continuity.life == self.continuity.life,
                 is_lax: self.is_lax,
                 ..State::default()
             };
@@ -132,7 +139,7 @@ impl Shares {
     /// Runs a commit if the shares cover its transfers, and charges them.
     pub(crate) fn spend(
         &self,
-        life: Life,
+        disk: &dyn Disk,
         counting: Option<SnapshotPoint>,
         transfers: Vec<Transfer>,
         is_limited: bool,
@@ -145,7 +152,7 @@ impl Shares {
             transfers,
             is_limited,
         };
-        let Some(changes) = state.follow(life).cover(&demand)? else {
+        let Some(changes) = state.follow(disk).cover(&demand)? else {
             return if state.is_lax && demand.only_reduces() {
                 commit()
             } else {
@@ -169,9 +176,10 @@ impl Shares {
         Ok(())
     }
 
-    pub(crate) fn unsettled(&self, who: Who) -> Amount {
+    pub(crate) fn unsettled(&self, disk: &dyn Disk, who: Who) -> Amount {
         self.state
             .lock()
+            .follow(disk)
             .accounts
             .get(&who)
             .map_or(Amount::ZERO, |local| local.unsettled.all)

@@ -482,8 +482,13 @@ impl<'a> Transaction<'a> {
             return commit();
         };
         let has_limits = self.duty == Duty::Program && !self.call.is_some_and(Call::is_receiver);
-        let life = self.disk.life();
-        shares.spend(life, snapshots.counting(), transfers, has_limits, commit)
+        shares.spend(
+            self.disk,
+            snapshots.counting(),
+            transfers,
+            has_limits,
+            commit,
+        )
     }
 }
 

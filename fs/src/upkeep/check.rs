@@ -22,6 +22,7 @@ use super::frozen::Frozen;
 use super::sweep::{Sweep, by_owner, owners_in};
 use crate::error::{FsError, Result, present};
 use crate::ops::{FileSystem, first_block};
+use crate::store::continuity::Continuity;
 use crate::store::format::Superblock;
 use crate::store::inode::Ino;
 use cluster::BoxFuture;
@@ -100,58 +101,66 @@ impl FileSystem {
     /// Those of the disk if it stops working altogether. Everything else is an issue in the report.
     pub fn check<'a>(&'a self, progress: Progress<'a>) -> BoxFuture<'a, Result<Report>> {
         Box::pin(async move {
-            self.sync().await?;
-            let disk = self.disk();
-            let usage = self.disk().usage().await?;
-            let mut report = Report {
-                blocks: usage.blocks,
-                ..Report::default()
-            };
-            if !self.check_top(&mut report).await? {
-                return Ok(report);
-            }
-
-            let mut survey = Survey::new(self);
-            let mut sweep = Sweep::new(disk);
-            let mut pace = Pace::new(SHARE, Some(self.activity()));
-            while let Some(batch) = sweep.next(disk).await? {
-                let done = report.blocks_used;
-                let mut tell = || {
-                    progress(
-                        "reading structures",
-                        done,
-                        done.max(usage.blocks - usage.free),
-                    )
-                };
-                tell();
-                survey.add(&batch, &mut report, &mut tell).await?;
-                pace.give_way(self.activity()).await;
-            }
-
-            let Some(suspects) = survey.suspects() else {
-                return Ok(report);
-            };
-
-            let mut sweep = Sweep::new(disk);
-            let mut done = 0;
-            let used = report.blocks_used;
-            while let Some(batch) = sweep.next(disk).await? {
-                let mut tell = || progress("examining suspects", done, used.max(done));
-                tell();
-                let mut examiner = Examiner::new(self, &suspects, &mut report);
-                for block in owners_in(&batch) {
-                    examiner.inode(Ino(block.pack()), &mut tell).await?;
-                }
-                for (owner, blocks) in by_owner(&batch) {
-                    examiner.blocks(Ino(owner), &blocks).await?;
-                }
-                done += batch.len() as u64;
-                pace.give_way(self.activity()).await;
-            }
-
-            report.blocks_used = used.saturating_sub(report.blocks_leaked);
+            let continuity = Continuity::begin(self.disk());
+            let report = self.find_issues(progress).await?;
+            // The blocks of two histories look like damage.
+            continuity.check_history(self.disk())?;
             Ok(report)
         })
+    }
+
+    async fn find_issues(&self, progress: Progress<'_>) -> Result<Report> {
+        self.sync().await?;
+        let disk = self.disk();
+        let usage = self.disk().usage().await?;
+        let mut report = Report {
+            blocks: usage.blocks,
+            ..Report::default()
+        };
+        if !self.check_top(&mut report).await? {
+            return Ok(report);
+        }
+
+        let mut survey = Survey::new(self);
+        let mut sweep = Sweep::new(disk);
+        let mut pace = Pace::new(SHARE, Some(self.activity()));
+        while let Some(batch) = sweep.next(disk).await? {
+            let done = report.blocks_used;
+            let mut tell = || {
+                progress(
+                    "reading structures",
+                    done,
+                    done.max(usage.blocks - usage.free),
+                )
+            };
+            tell();
+            survey.add(&batch, &mut report, &mut tell).await?;
+            pace.give_way(self.activity()).await;
+        }
+
+        let Some(suspects) = survey.suspects() else {
+            return Ok(report);
+        };
+
+        let mut sweep = Sweep::new(disk);
+        let mut done = 0;
+        let used = report.blocks_used;
+        while let Some(batch) = sweep.next(disk).await? {
+            let mut tell = || progress("examining suspects", done, used.max(done));
+            tell();
+            let mut examiner = Examiner::new(self, &suspects, &mut report);
+            for block in owners_in(&batch) {
+                examiner.inode(Ino(block.pack()), &mut tell).await?;
+            }
+            for (owner, blocks) in by_owner(&batch) {
+                examiner.blocks(Ino(owner), &blocks).await?;
+            }
+            done += batch.len() as u64;
+            pace.give_way(self.activity()).await;
+        }
+
+        report.blocks_used = used.saturating_sub(report.blocks_leaked);
+        Ok(report)
     }
 
     /// Fails if an inode has damaged structures, or a pointer whose first `blocks` blocks disagree

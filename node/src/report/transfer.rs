@@ -29,6 +29,8 @@ pub enum TransferReport {
     Changes(super::preview::Changes),
     /// The sentences that say what an order would overwrite or stop. A harmless order has none.
     Preview(Vec<String>),
+    /// The epoch of a file system's last revert.
+    LastRevert(cluster::Epoch),
 }
 
 /// The plan or the result of a restore.

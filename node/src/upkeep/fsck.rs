@@ -27,7 +27,7 @@ impl Node {
     /// Checks a file system in use, without changing anything.
     pub async fn fsck(&self, name: &str, answers: &Answers) -> Outcome<TaskReport> {
         let check = async {
-            let (_, fs) = self.filesystem(name).await?;
+            let (_, fs) = self.filesystem_until_revert(name).await?;
             let found = fs
                 .check(&mut tell(answers))
                 .await
@@ -46,7 +46,7 @@ impl Node {
         answers: &Answers,
     ) -> Outcome<TaskReport> {
         let what = || format!("cannot repair {name}");
-        let (id, fs) = self.filesystem(name).await?;
+        let (id, fs) = self.filesystem_until_revert(name).await?;
         let began = self.config().epoch;
         let found = fs.check(&mut tell(answers)).await.context(what)?;
         if dry_run || (found.is_clean() && Copies::of(&self.config(), id) != Copies::Ready) {
@@ -80,7 +80,7 @@ impl Node {
         .await
         {
             Ok(report) if report.found == 0 => {
-                self.confirm_repair(id, began).await.map(|()| report)
+                self.confirm_repair(id, &fs, began).await.map(|()| report)
             }
             Err(FsError::Again) => Err(Failure::new(format!(
                 "{}: the cluster has changed meanwhile; run it again",

@@ -20,8 +20,9 @@ use crate::report::check::place_of;
 use crate::report::events::Kind;
 use crate::report::losses::Cause;
 use crate::report::status::reverted::{awaited, cause_of};
-use cluster::config::{Command, Config, PoolCommand};
+use cluster::config::{Command, Config, Level, PoolCommand, SnapshotCommand};
 use cluster::{Epoch, FsId, Layer, VecMap};
+use fs::FileSystem;
 use fs::upkeep::check::{Problem, Report, cause};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -89,6 +90,11 @@ impl Node {
 
                 let is_repeated = pauses.contains_key(id);
                 if let Err(failure) = self.repair_once(config, *id, &info.name, is_repeated).await {
+                    // A further revert has ended the repair, so the next one is a first attempt.
+                    if self.config().last_revert(*id).abandons(config.epoch) {
+                        pauses.remove(id);
+                        continue;
+                    }
                     if is_repeated {
                         self.repair_errors.lock().insert(*id, failure.to_string());
                     }
@@ -129,7 +135,7 @@ impl Node {
     ) -> Outcome<()> {
         let what = || format!("the automatic repair of {name} has failed");
         let fs = self
-            .filesystem(name)
+            .filesystem_until_revert(name)
             .await?
             .1
             .for_purpose(sld::Purpose::Repair);
@@ -190,7 +196,7 @@ impl Node {
             self.events().add(Kind::Lost, true, text);
         }
 
-        self.confirm_repair(id, config.epoch).await?;
+        self.confirm_repair(id, &fs, config.epoch).await?;
         let text = format!(
             "the automatic repair of {name} has ended with {} changes; files without a name go to \
              lost+found after 'pulsar losses ack'",
@@ -200,12 +206,42 @@ impl Node {
         Ok(())
     }
 
+    /// Calls for a count. Switches the quotas off if the file system has gone back to a time
+    /// without them.
+    async fn repair_quotas(&self, id: FsId, fs: &FileSystem) -> Outcome<()> {
+        let what = || "cannot read the quotas".to_owned();
+        let vanished = fs.vanished_quota_file().await.context(what)?;
+        let Some(file) = vanished else {
+            fs.distrust_accounts().await;
+            return Ok(());
+        };
+
+        self.require(Level::REVERTS).await?;
+        self.delete_counts(id).await?;
+        self.change_snapshots(id, SnapshotCommand::ForgetQuotaFile(file.0))
+            .await?;
+        if let Some(info) = self.config().filesystems.get(&id) {
+            let text = format!(
+                "{} has gone back to a time without quotas; set them again with 'pulsar quota set'",
+                info.name
+            );
+            self.events().add(Kind::Lost, true, text);
+        }
+        Ok(())
+    }
+
     /// Opens the suspect mirrors of a file system, after a repair that began in this epoch.
-    pub(crate) async fn confirm_repair(&self, fs: FsId, began: Epoch) -> Outcome<()> {
-        if self.config().suspects(fs).is_empty() {
+    pub(crate) async fn confirm_repair(
+        &self,
+        id: FsId,
+        fs: &FileSystem,
+        began: Epoch,
+    ) -> Outcome<()> {
+        if self.config().suspects(id).is_empty() {
             return Ok(());
         }
-        self.propose(Command::Pool(PoolCommand::Repaired(fs, began)))
+        self.repair_quotas(id, fs).await?;
+        self.propose(Command::Pool(PoolCommand::Repaired(id, began)))
             .await
             .map(drop)
     }

@@ -168,7 +168,7 @@ impl Job {
             }
             Job::Count => {
                 let _lock = Task::Quotas.task_lock(id, &fs, quiet).await?;
-                node.complete_accounts(id, &fs, quiet).await
+                node.complete_accounts(id, &fs.until_revert(), quiet).await
             }
             Job::Expire => {
                 let config = node.config();
@@ -196,7 +196,7 @@ impl Job {
             Job::Forget => {
                 sleep(FORGETTING).await;
                 if node.config().filesystems.contains_key(&id) {
-                    node.forget_accounts(id, &fs).await
+                    node.forget_accounts(id, &fs.until_revert()).await
                 } else {
                     Ok(())
                 }
@@ -243,7 +243,7 @@ impl Node {
     }
 
     pub(crate) async fn follow_schedule(self: &Arc<Self>, name: &str) -> Outcome<()> {
-        let (id, fs) = self.filesystem(name).await?;
+        let (id, fs) = self.filesystem_until_revert(name).await?;
         let config = self.config();
         let now = self.wall_seconds();
         let Some(periods) = Periods::of(&config, id) else {
@@ -322,7 +322,7 @@ impl Node {
     /// # Errors
     /// If the cluster cannot count or free the space.
     pub async fn make_space(&self, name: &str, needed_bytes: u64) -> Outcome<()> {
-        let (id, fs) = self.filesystem(name).await?;
+        let (id, fs) = self.filesystem_until_revert(name).await?;
         let config = self.config();
         let all = config.snapshots_of(id);
         let mut candidates = Vec::from_iter(schedule::own(all).map(|own| own.number));

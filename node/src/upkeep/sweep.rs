@@ -16,7 +16,7 @@ use crate::node::Node;
 use crate::report::events::Kind;
 use cluster::config::{Config, MemberState};
 use cluster::shell::pace::{Pace, Share};
-use cluster::{BlockNo, FsId, Incarnation, NodeId, VecMap};
+use cluster::{BlockNo, Epoch, FsId, Incarnation, NodeId, VecMap};
 use fs::upkeep::gc::{GcOptions, GcReport};
 use serde::{Deserialize, Serialize};
 use sld::{Mode, ObjectId};
@@ -44,6 +44,9 @@ pub(super) type Lives = VecMap<NodeId, Incarnation>;
 struct Sweep {
     /// The nodes when the sweep began.
     lives: Lives,
+    /// The epoch of the last revert at that time.
+    #[serde(default)]
+    revert: Epoch,
     /// Where the sweep continues; `None` if it has ended.
     position: Option<BlockNo>,
     freed: u64,
@@ -60,11 +63,14 @@ impl Sweep {
         self.position = batch.next.filter(|_| self.skipped <= SKIPPED_MAX);
     }
 
-    /// Begins again if the sweep has ended, and nodes have come or gone since it began.
-    fn renew(&mut self, lives: &Lives) {
-        if self.position.is_none() && self.lives != *lives {
+    /// Begins again if the sweep has ended, and nodes have come or gone since it began. A revert
+    /// undoes its work, so it then begins again at once.
+    fn renew(&mut self, lives: &Lives, revert: Epoch) {
+        let is_due = self.position.is_none() && self.lives != *lives;
+        if is_due || self.revert < revert {
             *self = Sweep {
                 lives: lives.clone(),
+                revert,
                 position: Some(BlockNo::default()),
                 ..Sweep::default()
             };
@@ -135,7 +141,7 @@ fn share_from(config: &Config, fs: FsId, node: NodeId, from: BlockNo) -> Option<
 
 async fn collect_batch(node: &Node, name: &str, from: BlockNo) -> Outcome<GcReport> {
     let what = || format!("the collector cannot continue in {name}");
-    let (id, fs) = node.filesystem(name).await?;
+    let (id, fs) = node.filesystem_until_revert(name).await?;
     let _lock = fs
         .disk()
         .acquire(&[(ObjectId::Task(id.0, TASK), Mode::Shared)])
@@ -224,7 +230,7 @@ pub(crate) async fn run(node: Arc<Node>, quiet: Duration) {
             }
 
             let sweep = sweeps.entry(*id).or_default();
-            sweep.renew(&lives);
+            sweep.renew(&lives, config.last_revert(*id).epoch);
             let Some(position) = sweep.position else {
                 continue;
             };
@@ -270,7 +276,7 @@ mod tests {
         let lives = |incarnation| Lives::from([(NodeId(1), Incarnation(incarnation))]);
         let mut sweep = Sweep::default();
         let next = Some(BlockNo::new(MirrorId(1), 7));
-        sweep.renew(&lives(1));
+        sweep.renew(&lives(1), Epoch(0));
         sweep.add(&GcReport {
             next,
             ..GcReport::default()
@@ -279,9 +285,20 @@ mod tests {
         let mut sweep: Sweep =
             serde_json::from_slice(&serde_json::to_vec(&sweep).unwrap()).unwrap();
         for expected in [next, Some(BlockNo::default()), None] {
-            sweep.renew(&lives(2));
+            sweep.renew(&lives(2), Epoch(0));
             assert_eq!(sweep.position, expected);
             sweep.add(&GcReport::default());
+        }
+    }
+
+    #[test]
+    fn each_revert_restarts_the_sweep_once() {
+        let middle = Some(BlockNo::new(MirrorId(1), 7));
+        let mut sweep = Sweep::default();
+        for expected in [Some(BlockNo::default()), middle] {
+            sweep.position = middle;
+            sweep.renew(&Lives::new(), Epoch(9));
+            assert_eq!(sweep.position, expected);
         }
     }
 

@@ -354,10 +354,23 @@ fn with_target<T>(
     work: impl FnOnce(Option<&Site>, &mut Target<'_>) -> Outcome<T>,
 ) -> Outcome<T> {
     let site = Site::of(place, dir)?;
+    // An older daemon does not know the question.
+    let known_revert = site.as_ref().and_then(|site| site.last_revert().ok());
     let sync = |root: &OwnedFd| {
-        site.as_ref()
-            .map_or_else(|| Ok(rustix::fs::syncfs(root)?), |site| site.sync(root))
+        let Some(site) = &site else {
+            return Ok(rustix::fs::syncfs(root)?);
+        };
+        let synced = site.sync(root);
+
+        // A revert undoes durable changes too, so the receiver must not store its position.
+        if let Some(known) = known_revert
+            && site.last_revert().map_err(std::io::Error::other)? > known
+        {
+            return Err(std::io::Error::other(sld::DiskError::Reverted));
+        }
+        synced
     };
+
     let mut target = Target::open(dir, &sync).map_err(explain)?;
     if site.is_some() {
         target.expect_snapshots();

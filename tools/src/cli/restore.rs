@@ -191,6 +191,13 @@ impl Site {
             .map_err(std::io::Error::other)
     }
 
+    /// The epoch of the file system's last revert.
+    pub(super) fn last_revert(&self) -> Outcome<cluster::Epoch> {
+        let fs = self.fs.clone();
+        let answer = ask(&self.client, Order::LastRevert { fs })?;
+        expect_answer!(answer, Answer::Transfer(TransferReport::LastRevert(epoch)) => Ok(epoch))
+    }
+
     /// The snapshots from which a stream can start, newest first.
     pub(super) fn bases(&self) -> Outcome<Vec<SnapshotId>> {
         let answer = ask(

@@ -14,6 +14,7 @@ use super::IsWhole;
 use super::inodes::commit;
 use crate::error::{FsError, Result, present};
 use crate::ops::{FileSystem, Locks};
+use crate::store::continuity::Continuity;
 use crate::store::directory::Bucket;
 use crate::store::inode::{Body, Ino, MENDED, Parent};
 use crate::store::transaction::{Duty, Source};
@@ -215,7 +216,7 @@ impl FileSystem {
         names: &LostNames,
     ) -> Result<u64> {
         let mut restored = 0;
-        let life = self.disk().life();
+        let continuity = Continuity::begin(self.disk());
         for (record, ino, name) in names {
             match self.restore_name(*ino, *record, name).await {
                 Ok(true) => restored += 1,
@@ -227,10 +228,7 @@ impl FileSystem {
 
         // Clear the flag only after the names are durable.
         self.disk().flush_quietly(&[FlushTarget::All]).await?;
-        // No program misses the work of a repair, so its loss causes no error.
-        if self.disk().life() != life {
-            return Err(DiskError::Lost.into());
-        }
+        continuity.check(self.disk())?;
 
         for dir in dirs {
             let mut work = self
