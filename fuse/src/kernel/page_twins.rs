@@ -411,6 +411,13 @@ impl Twins {
         }
     }
 
+    /// The file system has reverted, so each file may have a lower version than the kernel has got.
+    pub(crate) fn forget_versions(&self) {
+        for file in self.pages.lock().of.values_mut() {
+            file.version = 0;
+        }
+    }
+
     /// Marks as durable all write-backs to a file from before a request began.
     pub(crate) fn durable(&self, began: Began, ino: u64) {
         let Pages { pages, of, .. } = &mut *self.pages.lock();
@@ -670,5 +677,23 @@ mod tests {
             [WHOLE, WHOLE],
             "the read followed the kernel's truncation"
         );
+    }
+
+    #[test]
+    fn lower_versions_count_after_a_revert() {
+        let twins = Twins::new();
+        read(&twins, 7, 0, PAGE, 50, &[1; BLOCK_SIZE]);
+        twins.forget_versions();
+        twins.share(None);
+
+        twins.truncate(
+            7,
+            Data {
+                version: 6,
+                size: 9,
+            },
+        );
+        let twin = twins.of(7, 0, PAGE).remove(0).unwrap();
+        assert_eq!(twin.truncated_at, 9);
     }
 }

@@ -148,6 +148,7 @@ impl Fuse {
                     attributes,
                     lifetime,
                     generation,
+                    ..
                 } = shown;
                 let name = OsStr::from_bytes(&entry.name);
                 let fits = !reply.add_with_ttls(

@@ -17,6 +17,7 @@ impl Context {
     pub(crate) fn abandon_history(&self) {
         self.loss_guard.abandon_writers();
         self.give_up_locks();
+        self.twins.forget_versions();
         self.mount_state
             .note_epoch(self.fs.disk().last_revert().epoch);
 

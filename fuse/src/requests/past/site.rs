@@ -22,6 +22,8 @@ use std::time::Duration;
 const INO_BITS: u32 = 56;
 /// A handle has its snapshot's number in this many bits, and the epoch of its open above them.
 const NUMBER_BITS: u32 = 32;
+/// The kernel compares only 32 bits of a generation. A revert changes those above this many.
+const STABLE_GENERATION_BITS: u32 = 16;
 
 /// The kernel's number of an inode in a slot.
 pub(super) const fn node_in(slot: u8, ino: Ino) -> INodeNo {
@@ -34,6 +36,16 @@ fn split(node: INodeNo) -> (u8, Ino) {
         (node.0 >> INO_BITS) as u8,
         Ino(node.0 & ((1 << INO_BITS) - 1)),
     )
+}
+
+/// The kernel's generation of an inode. The kernel keeps the target of a link as long as its inode,
+/// so a revert must make it another inode.
+fn generation_in(snapshot: SnapshotPoint, revert: Revert, kind: FileKind) -> Generation {
+    let mut generation = snapshot.0;
+    if kind == FileKind::Symlink && revert.has_changed(snapshot) {
+        generation ^= (revert.epoch.0 as u32) << STABLE_GENERATION_BITS;
+    }
+    Generation(generation.into())
 }
 
 /// An inode in a snapshot.
@@ -70,6 +82,7 @@ pub(crate) struct Shown {
     pub(crate) attributes: FileAttr,
     pub(super) lifetime: Duration,
     pub(super) generation: Generation,
+    pub(super) snapshot: SnapshotPoint,
 }
 
 impl Context {
@@ -149,7 +162,7 @@ impl Context {
             && self
                 .snapshot_of(&self.fs.disk().snapshots(), node, handle)
                 .is_none();
-        if is_deleted {
+        if is_deleted || *error == FsError::Disk(sld::DiskError::Reverted) && self.is_past(node) {
             FsError::Stale
         } else {
             error.clone()
@@ -198,13 +211,15 @@ impl Context {
                 attributes,
                 lifetime,
                 generation: Generation(0),
+                snapshot: site.number,
             };
         }
 
         Shown {
             attributes,
             lifetime,
-            generation: Generation(site.number.0.into()),
+            generation: generation_in(site.number, site.revert, found.kind),
+            snapshot: site.number,
         }
     }
 
@@ -223,16 +238,17 @@ impl Context {
         Shown {
             attributes,
             lifetime: Duration::ZERO,
-            generation: Generation(snapshot.0.into()),
+            generation: generation_in(snapshot, self.fs.disk().last_revert(), kind),
+            snapshot,
         }
     }
 
-    /// Remembers an inode's generation until the kernel forgets the inode. The mount state passes
+    /// Remembers an inode's snapshot until the kernel forgets the inode. The mount state passes
     /// it to the next daemon.
     pub(super) fn count_lookup(&self, start: Moment, shown: &Shown) {
         if self.pinned.is_none() {
             let answer = Answer {
-                generation: shown.generation.0,
+                generation: shown.snapshot.0.into(),
                 looked_up: true,
                 ..Answer::default()
             };

@@ -89,6 +89,7 @@ impl Context {
             attributes,
             lifetime: BRIEF,
             generation: Generation(0),
+            snapshot: SnapshotPoint(0),
         }
     }
 
