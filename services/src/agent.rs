@@ -21,6 +21,7 @@ use crate::safety::Safety;
 use crate::spec::{Address, ROOT, Spec};
 use crate::store::Store;
 use crate::{ListenAddress, Machine, Means, Name, Part, Survey, Trial, store};
+use cluster::config::Revert;
 use cluster::node::Role;
 use cluster::{Instant, Layer, Timing, View, watch};
 use node::Node;
@@ -126,8 +127,8 @@ pub struct Services {
     reading: Arc<tokio::sync::Mutex<()>>,
     /// The start of the first read since the last successful one, and the last error.
     unread: Mutex<Option<(Instant, String)>>,
-    /// The offer that is durable, with its file system.
-    offered: tokio::sync::Mutex<Option<(cluster::FsId, Offer)>>,
+    /// The offer that is durable, with its file system and the last revert of that.
+    offered: tokio::sync::Mutex<Option<(cluster::FsId, Revert, Offer)>>,
     /// The newest survey, with its time.
     survey: Mutex<(Survey, Instant)>,
     pub(crate) safety: Safety,
@@ -533,6 +534,7 @@ impl Services {
         let mut offered = self.offered.lock().await;
         let store = Store::open(&self.node).await?;
         let (fs, _) = self.node.filesystem(store::FS_NAME).await?;
+        let revert = self.node.config().last_revert(fs);
         let life = lock::life(&self.node).ok_or_else(|| Failure::new("this node is no member"))?;
         let offer = Offer {
             life,
@@ -540,10 +542,8 @@ impl Services {
             is_closing: self.plans.borrow().closes,
         };
 
-        if offered
-            .as_ref()
-            .is_some_and(|(known, last)| (*known, last) == (fs, &offer))
-        {
+        let current = Some((fs, revert, offer.clone()));
+        if *offered == current {
             return Ok(false);
         }
 
@@ -551,7 +551,7 @@ impl Services {
         store
             .put(&Offer::key(self.node.cluster().local()), &offer, &|| true)
             .await?;
-        *offered = Some((fs, offer));
+        *offered = current;
         self.announce();
         Ok(true)
     }

@@ -13,7 +13,7 @@ use crate::kv::report::Usage;
 use crate::reason::Reason;
 use crate::spec::{Address, Spec};
 use crate::troupes::report::Roster;
-use cluster::Instant;
+use cluster::{Epoch, Instant};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,6 +28,10 @@ pub struct ServiceLease {
     pub is_calm: bool,
     /// Whether the daemon is about to restart. Otherwise its end is a crash.
     pub expects_restart: bool,
+    /// No file system of the services has reverted up to this epoch. The supervisor keeps it for
+    /// the next daemon.
+    #[serde(default)]
+    pub epoch: Option<Epoch>,
 }
 
 /// Whether a service may run.
@@ -223,6 +227,8 @@ impl Progress {
 pub struct Report {
     /// The newest service lease that the supervisor has.
     pub serial: u64,
+    /// The `epoch` of that service lease.
+    pub epoch: Option<Epoch>,
     /// The state of the services.
     pub progress: Progress,
 }

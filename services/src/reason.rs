@@ -72,6 +72,7 @@ reasons! {
         Retiring = "waits for the end of a change; repeat the command if it was interrupted",
         NoOwner = "waits for its next owner",
         NodeDead = "was killed, because the cluster has declared its node dead",
+        Reverted = "was killed, because a file system that it uses has gone back to other copies",
         SupervisorSilent = "was killed, because its keeper did not answer",
         SupervisorDead = "was killed, because its keeper has died",
         Unkillable = "has a process that survives SIGKILL",

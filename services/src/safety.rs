@@ -13,7 +13,7 @@ use crate::groups::world::World;
 use crate::store::{self, FS_NAME, JOURNALS_NAME, is_reserved};
 use crate::{Services, language};
 use cluster::config::Level;
-use cluster::{Config, FsId};
+use cluster::{Config, Epoch, FsId};
 use node::admin::Space;
 use node::failure::{Failure, Outcome, bail};
 use node::report::answer::FsSetting;
@@ -34,8 +34,8 @@ const FAILURE_PAUSE: Duration = Duration::from_secs(300);
 /// A node's work for that safety.
 #[derive(Default)]
 pub(crate) struct Safety {
-    /// The catalog of which this machine has the text.
-    saved: Arc<Mutex<Option<(FsId, Edition)>>>,
+    /// The catalog of which this machine has the text, with the epoch of its last revert.
+    saved: Arc<Mutex<Option<(FsId, Epoch, Edition)>>>,
     raising: Arc<Mutex<()>>,
 }
 
@@ -279,8 +279,9 @@ impl Services {
             return;
         };
 
-        let version = (fs, world.catalog.edition);
-        if *saved == Some(version) || version.1 == Edition(0) {
+        let revert = world.config.last_revert(fs).epoch;
+        let version = (fs, revert, world.catalog.edition);
+        if *saved == Some(version) || world.catalog.edition == Edition(0) {
             return;
         }
 
@@ -290,8 +291,12 @@ impl Services {
             .collect();
 
         // The first line tells the text of a lost catalog from an earlier one of the same catalog.
+        let since = match revert {
+            Epoch(0) => String::new(),
+            Epoch(number) => format!(" since epoch {number}"),
+        };
         let text = format!(
-            "# The services in file system {}, for 'pulsar apply'.\n{notes}\n{}\n",
+            "# The services in file system {}{since}, for 'pulsar apply'.\n{notes}\n{}\n",
             fs.0,
             world.catalog.print()
         );

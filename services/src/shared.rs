@@ -41,10 +41,10 @@ impl Services {
         Box::pin(self.create_store(answers)).await?;
         let (_one, life) = self.lock_for_edit().await?;
         let changed = async {
-            let mut value = self.shared(key).await?.unwrap_or_default();
+            let store = Store::open(&self.node).await?;
+            let mut value = store.get(key).await?.unwrap_or_default();
             change(&mut value);
-            Store::open(&self.node)
-                .await?
+            store
                 .put(key, &value, &|| Lock::CATALOG.is_held(&self.node, life))
                 .await
         };

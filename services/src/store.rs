@@ -116,7 +116,7 @@ pub(crate) fn require_copies(config: &Config, fs: FsId) -> Outcome<()> {
     }
 }
 
-/// An open file system, with its name.
+/// An open file system, with its name. Its calls fail after the next revert.
 pub(crate) struct Store(Arc<FileSystem>, pub &'static str);
 
 impl Store {
@@ -161,7 +161,7 @@ impl Store {
             require_copies(&config, fs)?;
         }
 
-        let (_, fs) = Box::pin(node.filesystem(name)).await?;
+        let (_, fs) = Box::pin(node.filesystem_until_revert(name)).await?;
         // Readers would otherwise take the tokens from each other.
         fs.keep_access_times(AccessTimes {
             policy: AccessPolicy::Never,

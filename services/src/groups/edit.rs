@@ -498,6 +498,8 @@ impl Services {
         life: Incarnation,
         answers: &Answers,
     ) -> Outcome<World> {
+        // A revert after this point fails the change, which would bring the abandoned catalog back.
+        let store = Store::open(&self.node).await?;
         let mut world = World::clone(&*self.look().await?);
         let mut next = preview(&world, change)?;
         self.admit_log_limits(&world.catalog, &next).await?;
@@ -507,13 +509,13 @@ impl Services {
         if !retiring.is_empty() {
             world.catalog.edition = next.edition;
             world.catalog.retiring = retiring.clone();
-            self.publish(&world.catalog, life).await?;
+            self.publish(&store, &world.catalog, life).await?;
             self.until_down(&world.catalog, &retiring, answers).await?;
             next.edition.0 += 1;
         }
 
         Box::pin(self.carry_terms(&world.catalog, &mut next)).await?;
-        self.publish(&next, life).await?;
+        self.publish(&store, &next, life).await?;
         let units = |catalog: &Catalog| {
             BTreeSet::from_iter(
                 catalog
@@ -536,9 +538,8 @@ impl Services {
         })
     }
 
-    async fn publish(&self, catalog: &Catalog, life: Incarnation) -> Outcome<()> {
-        let written = Store::open(&self.node)
-            .await?
+    async fn publish(&self, store: &Store, catalog: &Catalog, life: Incarnation) -> Outcome<()> {
+        let written = store
             .put(CATALOG, catalog, &|| {
                 Lock::CATALOG.is_held(&self.node, life)
             })

@@ -162,6 +162,7 @@ impl Tenure {
             until,
             is_calm: is_calm && !wants_restart,
             expects_restart,
+            epoch: None,
         }
     }
 

@@ -7,7 +7,7 @@
 //! - `rehearsal` lets each node try the starts without their effects, and `hooks` notices a hook
 //!   that has outlasted its term.
 //! - `resource_group` runs one term under the group's `lock`. `builtin` does that for a group
-//!   without a supervisor.
+//!   without a supervisor. `reverts` says when a term has outlived its files.
 //! - `edit` changes the catalog for a command, and `wait` watches the owners act on the change.
 //!   `admit` refuses a change that would do harm, and `terms` keeps the term of a service from
 //!   falling.
@@ -27,6 +27,7 @@ pub(crate) mod place;
 pub(crate) mod rehearsal;
 mod report;
 mod resource_group;
+pub(crate) mod reverts;
 mod terms;
 pub(crate) mod wait;
 pub(crate) mod world;

@@ -12,6 +12,7 @@ use super::builtin::BuiltinTerm;
 use super::catalog::{Service, Term};
 use super::handover::{Mark, Marking, Tenure, lease_end};
 use super::lock::{self, Lock};
+use super::reverts::{self, has_reverted};
 use super::world::{Record, World};
 use crate::agent::{Plans, Services, Stage, is_recovered};
 use crate::checkpoints::checkpointer::Checkpointers;
@@ -20,7 +21,7 @@ use crate::programs::supervisor::STUCK;
 use crate::reason::Reason;
 use crate::store::Store;
 use crate::{Link, Name, store};
-use cluster::{Incarnation, watch};
+use cluster::{Epoch, Incarnation, watch};
 use node::failure::Outcome;
 use node::report::events::Kind;
 use node::report::status::node_name;
@@ -84,6 +85,8 @@ struct ResourceGroup<'a> {
     name: &'a Name,
     /// The node's incarnation at that time.
     life: Incarnation,
+    /// A revert after this epoch ends the term.
+    epoch: Epoch,
 }
 
 impl Services {
@@ -104,6 +107,7 @@ impl Services {
                 services: &self,
                 name: &name,
                 life,
+                epoch: self.node.config().epoch,
             })
             .begin(last, builtin)
             .await
@@ -119,17 +123,19 @@ impl Services {
     /// this only clears the group.
     pub(crate) async fn continue_group(self: Arc<Self>, name: Name, life: Option<Incarnation>) {
         if let Some(life) = life {
-            let group = ResourceGroup {
-                services: &self,
-                name: &name,
-                life,
-            };
             // A supervisor without a term has never had orders.
             if let Some((link, report)) = greet(self.machine.connect(&name).await)
                 .await
                 .ok()
                 .filter(|(_, report)| report.progress.term.0 > 0)
             {
+                let group = ResourceGroup {
+                    services: &self,
+                    name: &name,
+                    life,
+                    // An older supervisor keeps no epoch.
+                    epoch: report.epoch.unwrap_or(self.node.config().epoch),
+                };
                 group
                     .hold(
                         Tenure::resume(report.serial),
@@ -184,11 +190,10 @@ impl ResourceGroup<'_> {
     }
 
     async fn read(&self) -> Outcome<Record> {
-        Ok(Store::open(&self.services.node)
-            .await?
-            .get(&Record::key(self.name))
-            .await?
-            .unwrap_or_default())
+        let node = &self.services.node;
+        let revert = reverts::of_catalog(&node.config());
+        let store = Store::open(node).await?;
+        Record::read(&store, self.name, revert).await
     }
 
     async fn write(&self, record: &Record) -> Outcome<()> {
@@ -217,7 +222,7 @@ impl ResourceGroup<'_> {
                 let link = greet(link).await.map(|(link, _)| link);
                 // The predecessor's mark stays until then, because this node may die during the
                 // wait.
-                sleep_until(taken + before.mark.delay(&services.timeouts())).await;
+                sleep_until(taken + before.last_mark().delay(&services.timeouts())).await;
                 Occupant::Supervisor(link)
             }
         };
@@ -274,7 +279,8 @@ impl ResourceGroup<'_> {
 
     async fn reside(&self, service: Service, word: &watch::Sender<Word>) -> Result<(), Reason> {
         let (marking, first) = word.borrow().clone();
-        let is_held = || self.is_held();
+        let is_abandoned = || has_reverted(&self.services.node.config(), [&service], self.epoch);
+        let is_held = || self.is_held() && !is_abandoned();
         let tell = |progress: &Progress| {
             let before = word.borrow().1.clone();
             if before != *progress {
@@ -282,9 +288,12 @@ impl ResourceGroup<'_> {
                 word.send_replace((marking, progress.clone()));
             }
         };
-        BuiltinTerm::new(self.services, service, first.term, &is_held)
-            .run(first, tell)
-            .await
+
+        let term = BuiltinTerm::new(self.services, service.clone(), first.term, &is_held);
+        match term.run(first, tell).await {
+            Err(_) if is_abandoned() => Err(Reason::Reverted),
+            ended => ended,
+        }
     }
 
     /// Writes each change of the record, until the last one is durable or the lock is lost.
@@ -301,6 +310,7 @@ impl ResourceGroup<'_> {
                 let mut record = before.clone();
                 record.owner = Some((self.services.node.cluster().local(), self.life));
                 record.mark = marking.mark;
+                record.is_outdated = false;
                 record.term = progress.term;
                 record.update(progress);
                 // A failed write may be visible without being durable.
@@ -329,7 +339,7 @@ impl ResourceGroup<'_> {
     }
 
     /// Sends service leases and orders until the supervisor runs nothing any more. Fails if the
-    /// supervisor or the lock is lost before that.
+    /// supervisor or the lock is lost before that, or a file system reverts.
     async fn direct(
         &self,
         mut tenure: Tenure,
@@ -342,6 +352,8 @@ impl ResourceGroup<'_> {
         let cluster = self.services.node.cluster();
         let mut worlds = services.world.subscribe();
         let mut plans = services.plans.subscribe();
+        let mut views = cluster.view();
+        let mut epoch = self.epoch;
         let mut progress = word.borrow().1.clone();
 
         // The supervisor's own report.
@@ -360,6 +372,7 @@ impl ResourceGroup<'_> {
             if !self.is_held() {
                 return Err(Reason::NodeDead);
             }
+            epoch = self.confirm_history(epoch)?;
 
             let has_yielded = sent.yields.is_some_and(|serial| confirmed >= serial);
             if said.is_idle() && (said.has_given_up || has_yielded) {
@@ -372,12 +385,13 @@ impl ResourceGroup<'_> {
                 let world = worlds.borrow_and_update().clone();
                 let new = self.new_orders(world, &progress, &sent, plan, checkpointers);
                 let is_calm = cluster.now() < lease && is_recovered(&cluster.view().borrow());
-                let service_lease = tenure.service_lease(
+                let mut service_lease = tenure.service_lease(
                     until,
                     is_calm,
                     plan.restarts,
                     *stored.borrow_and_update(),
                 );
+                service_lease.epoch = Some(epoch);
                 let directive = Directive {
                     service_lease,
                     orders: new.orders.clone(),
@@ -421,6 +435,7 @@ impl ResourceGroup<'_> {
                     continue;
                 }
                 _ = insides.changed() => continue,
+                Ok(()) = views.changed() => continue,
                 _ = plans.changed() => {}
                 _ = stored.changed(), if plan.restarts => {}
                 // Each change of any resource group comes here. Only the timer may add to a
@@ -430,6 +445,22 @@ impl ResourceGroup<'_> {
             }
             next = Instant::now();
         }
+    }
+
+    /// Kills the programs if one of their file systems has reverted after an epoch. Otherwise
+    /// returns the newest epoch up to which none has.
+    fn confirm_history(&self, since: Epoch) -> Result<Epoch, Reason> {
+        let config = self.services.node.config();
+        let Some(world) = self.services.world.borrow().clone() else {
+            return Ok(since);
+        };
+
+        if has_reverted(&config, world.catalog.services_in(self.name), since) {
+            // A program that ends in order would save what it has in memory.
+            self.services.machine.strike(self.name);
+            return Err(Reason::Reverted);
+        }
+        Ok(since.max(config.epoch))
     }
 
     /// Finds the orders that the supervisor lacks, and lets the checkpointers follow the catalog.
@@ -527,9 +558,12 @@ impl ResourceGroup<'_> {
         let (marking, before) = word.borrow().clone();
         let mut last = before.clone();
         if let Some(why) = lost {
-            last.failures.count += 1;
-            last.failures.last = Some((self.name.clone(), why.clone()));
-            last.has_given_up = true;
+            // A revert is no fault of the service or its node.
+            if why != Reason::Reverted {
+                last.failures.count += 1;
+                last.failures.last = Some((self.name.clone(), why.clone()));
+                last.has_given_up = true;
+            }
             for member in last
                 .members
                 .values_mut()

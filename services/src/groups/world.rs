@@ -4,11 +4,13 @@
 use super::catalog::{Catalog, Edition, Service, Term};
 use super::handover::Mark;
 use super::lock::Lock;
+use super::reverts;
 use crate::checkpoints::report::Inside;
 use crate::messages::{Failures, Progress, ServiceState};
 use crate::store::Store;
 use crate::{Means, Name, Unknown, store, unknown};
-use cluster::{Config, Incarnation, NodeId, VecMap};
+use cluster::config::Revert;
+use cluster::{Config, Epoch, Incarnation, NodeId, VecMap};
 use node::Node;
 use node::failure::Outcome;
 use serde::{Deserialize, Serialize};
@@ -73,6 +75,11 @@ pub(crate) struct Record {
     /// The state of each shim at its last checkpoint, in any term.
     #[serde(deserialize_with = "unknown::skip")]
     checkpoints: BTreeMap<Name, Inside>,
+    /// The epoch of the last revert that its writer has known.
+    revert: Epoch,
+    /// Whether a later revert may have brought it back. The group may have had other owners since.
+    #[serde(skip)]
+    pub is_outdated: bool,
     #[serde(flatten)]
     unknown: Unknown,
 }
@@ -85,6 +92,23 @@ fn mark<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Mark, D::Error> {
 impl Record {
     pub(crate) fn key(group: &Name) -> String {
         format!("seat.{group}")
+    }
+
+    /// Reads the record of a resource group. `revert` is the last one of the store.
+    pub(super) async fn read(store: &Store, group: &Name, revert: Revert) -> Outcome<Record> {
+        let mut record: Record = store.get(&Record::key(group)).await?.unwrap_or_default();
+        record.is_outdated = record.owner.is_some() && revert.abandons(record.revert);
+        record.revert = revert.epoch;
+        Ok(record)
+    }
+
+    /// The mark that a successor must expect of the last owner.
+    pub(super) fn last_mark(&self) -> Mark {
+        if self.is_outdated {
+            Mark::Restarting
+        } else {
+            self.mark
+        }
     }
 
     pub(crate) fn node(&self) -> Option<NodeId> {
@@ -189,6 +213,8 @@ impl Record {
                 .services_in(group)
                 .filter_map(|own| Some((own.name.clone(), self.checkpoint(own)?.clone())))
                 .collect(),
+            revert: self.revert,
+            is_outdated: false,
             unknown: self.unknown.clone(),
         }
     }
@@ -294,9 +320,11 @@ impl World {
             );
         }
 
+        let revert = reverts::of_catalog(&world.config);
         for group in world.catalog.groups() {
-            let record: Record = store.get(&Record::key(group)).await?.unwrap_or_default();
+            let record = Record::read(&store, group, revert).await?;
             let holder = match record.owner {
+                _ if record.is_outdated => Lock::of(group).holder(node).await?,
                 _ if record.mark == Mark::Released => None,
                 Some(owner) if is_alive(owner) => Some((owner.0, record.term)),
                 // The lock may have outlived a restart, or have a new holder who still waits.

@@ -809,6 +809,7 @@ impl Supervisor {
 
         Report {
             serial: self.service_lease.serial,
+            epoch: self.service_lease.epoch,
             progress,
         }
     }

@@ -438,3 +438,22 @@ fn new_addresses_restart_nothing() {
         "only another node can help"
     );
 }
+
+#[test]
+fn the_next_daemon_learns_the_epoch() {
+    let now = Instant(1);
+    let mut supervisor = Supervisor::new(now);
+    let service_lease = ServiceLease {
+        expects_restart: true,
+        epoch: Some(cluster::Epoch(7)),
+        ..ServiceLease::default()
+    };
+    let directive = Directive {
+        service_lease,
+        orders: None,
+    };
+
+    supervisor.step(now, Input::Directive(directive));
+    supervisor.step(now, Input::DaemonGone);
+    assert_eq!(supervisor.report().epoch, service_lease.epoch);
+}
