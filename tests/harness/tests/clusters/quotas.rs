@@ -13,7 +13,7 @@ use std::time::Duration;
 const MIB: u64 = 1 << 20;
 
 /// Appends until a write fails, and returns its error.
-fn fill(path: &Path) -> Option<i32> {
+pub(crate) fn fill(path: &Path) -> Option<i32> {
     let mut file = File::create(path).expect("a new file");
     let chunk = vec![7; 1 << 18];
     std::iter::repeat_with(|| file.write_all(&chunk))
@@ -23,7 +23,7 @@ fn fill(path: &Path) -> Option<i32> {
 
 /// The bytes and the files that a quota must charge for a directory. `st_blocks` has the inode's
 /// own block only for a directory.
-fn cost(dir: &Path) -> (u64, u64) {
+pub(crate) fn cost(dir: &Path) -> (u64, u64) {
     let inodes = sh(dir, "find . -printf '%y %b\\n'");
     let blocks = inodes.lines().map(|line| {
         line[2..].parse::<u64>().expect("a number") / 8 + u64::from(!line.starts_with('d'))
@@ -34,7 +34,7 @@ fn cost(dir: &Path) -> (u64, u64) {
 }
 
 /// The bytes and the files of a directory's account, once no count is due.
-fn account(cluster: &RealCluster, node: usize, dir: &Path) -> (u64, u64) {
+pub(crate) fn account(cluster: &RealCluster, node: usize, dir: &Path) -> (u64, u64) {
     let began = clock();
     loop {
         let said = pulsar(cluster, node, &["du", "--json", &dir.display().to_string()]);

@@ -40,7 +40,7 @@ pub(crate) fn connect_to(
 }
 
 /// A client that waits for each reply.
-struct Caller(tokio::runtime::Runtime, Client<tokio::net::TcpStream>);
+pub(crate) struct Caller(tokio::runtime::Runtime, Client<tokio::net::TcpStream>);
 
 impl Caller {
     fn try_new(cluster: &RealCluster, node: usize) -> Option<Caller> {
@@ -57,12 +57,12 @@ impl Caller {
     }
 
     #[track_caller]
-    fn new(cluster: &RealCluster, node: usize) -> Caller {
+    pub(crate) fn new(cluster: &RealCluster, node: usize) -> Caller {
         Caller::try_new(cluster, node).expect("the node listens")
     }
 
     #[track_caller]
-    fn ask(&mut self, commands: &str) -> String {
+    pub(crate) fn ask(&mut self, commands: &str) -> String {
         let reply = self
             .0
             .block_on(async { tokio::time::timeout(SOON, self.1.ask(commands)).await });

@@ -36,7 +36,7 @@ fn program(cluster: &RealCluster, factor: u32) -> String {
 }
 
 #[track_caller]
-fn add(cluster: &RealCluster, options: &str) {
+pub(crate) fn add(cluster: &RealCluster, options: &str) {
     on(
         cluster,
         1,
@@ -49,7 +49,7 @@ fn add(cluster: &RealCluster, options: &str) {
 }
 
 #[track_caller]
-fn call(cluster: &RealCluster, node: usize, troupe: &str, line: &str) -> String {
+pub(crate) fn call(cluster: &RealCluster, node: usize, troupe: &str, line: &str) -> String {
     pulsar(cluster, node, &["troupe", "call", troupe, line])
         .trim()
         .into()
