@@ -3,6 +3,7 @@
 
 use super::Place;
 use super::consent::Consent;
+use crate::daemons;
 use crate::setup::small_runtime;
 use clap::Args;
 use cluster::config::{Config, Level, MemberState, MirrorInfo};
@@ -232,7 +233,7 @@ fn advise(all_follow: bool, missing: &[String]) {
 }
 
 /// Gives up this node's side of a split.
-fn rejoin(node: Survivor, args: &RecoverArgs) -> Outcome<u8> {
+fn rejoin(node: Survivor, settings: &Settings, args: &RecoverArgs) -> Outcome<u8> {
     let name = node_name(&node.config, node.node());
     if node.config.nodes.len() == 1 {
         bail!("{name} is the only node, so it has no other side to rejoin: run 'pulsar start'");
@@ -270,6 +271,9 @@ fn rejoin(node: Survivor, args: &RecoverArgs) -> Outcome<u8> {
     args.consent
         .obtain(&[format!("This gives up the side of {name}.")])?;
 
+    // After a crash, programs still wait with the open files of this side. The other side need not
+    // revert, and nothing else would then end these descriptors.
+    daemons::stop_daemon(settings, daemon::STOP_TIME_MAX)?;
     node.rejoin()
         .context(|| "cannot give up this node's state".into())?;
     say!(
@@ -291,7 +295,7 @@ pub(super) fn run(place: &Place, args: &RecoverArgs) -> Outcome<u8> {
     let node = Survivor::find(&settings.state_dir, kept(&settings)?)
         .context(|| "cannot use this node's state".into())?;
     if args.rejoin {
-        return rejoin(node, args);
+        return rejoin(node, &settings, args);
     }
 
     let me = node.node();
