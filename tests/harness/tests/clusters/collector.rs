@@ -1,5 +1,6 @@
 //! The collector, the check and repairs on running clusters.
 
+use crate::rescue_load::{Changes, RescueLoad, write_version};
 use harness::cluster::{Options, RealCluster, run, sh, within};
 use mirror::Kind;
 use mirror::format::TagEntry;
@@ -340,10 +341,14 @@ fn repair_rebuilds_destroyed_inodes() {
         dry.errors
     );
 
+    write_version(&cluster.mount(1), 1);
+    let mut load = RescueLoad::start(&cluster, &[1, 2, 3]);
     let output = cluster
         .pulsar(2, &["fsck", "dev", "--repair"])
         .expect("a repair");
     assert_eq!(output.code, 1, "{}{}", output.text, output.errors);
     assert_eq!(sums(&cluster, 1, "lost+found/big"), before);
     cluster.wait_healthy();
+    load.expect_no_errors();
+    load.judge(&cluster, &[1, 2, 3], 1, Changes::Stay);
 }

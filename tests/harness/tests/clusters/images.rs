@@ -1,12 +1,18 @@
 //! Machines that start from an image of their state and their disk: restored ones and clones.
 
 use crate::common::*;
+use crate::rescue_load::{Changes, RescueLoad, write_version};
 use harness::cluster::{Options, RealCluster, sh};
 use serde_json::Value;
 
 /// A cluster with a file, and an image of n2 that has it.
 pub(crate) fn with_image() -> RealCluster {
     let cluster = RealCluster::up(&Options::default());
+    take_image(&cluster);
+    cluster
+}
+
+fn take_image(cluster: &RealCluster) {
     write_synced(&cluster.mount(1).join("old"), b"old");
     cluster.verb("pause", &[2]);
     sh(
@@ -15,7 +21,6 @@ pub(crate) fn with_image() -> RealCluster {
     );
     cluster.verb("resume", &[2]);
     cluster.wait_healthy();
-    cluster
 }
 
 pub(crate) fn restore(cluster: &RealCluster) {
@@ -31,8 +36,10 @@ fn has_split(status: &Value) -> bool {
 }
 
 /// n1 alone has the file `first`, and n2 and n3 have `second`.
-fn split() -> RealCluster {
-    let cluster = with_image();
+fn split(options: &Options) -> RealCluster {
+    let cluster = RealCluster::up(options);
+    write_version(&cluster.mount(1), 1);
+    take_image(&cluster);
     cluster.kill(&[3]);
     // The write may not need n3. The two histories differ only once its death is durably committed,
     // which the next entry of the log ensures.
@@ -61,13 +68,18 @@ fn rejoin(cluster: &RealCluster, nodes: &[usize]) {
     }
 }
 
-/// Waits until each mirror has all its copies and its repair, and lists the files.
-fn files_when_whole(cluster: &RealCluster) -> String {
-    cluster.start(&[1, 2, 3]);
+/// Waits until each mirror has all its copies and its repair.
+fn until_whole(cluster: &RealCluster) {
     cluster.wait_status(1, "all copies", 2 * SOON, |status| {
         let mut problems = status["problems"].as_array().into_iter().flatten();
         problems.all(|problem| problem["code"] == "data_lost")
     });
+}
+
+/// Starts all nodes, and lists the files.
+fn files_when_whole(cluster: &RealCluster) -> String {
+    cluster.start(&[1, 2, 3]);
+    until_whole(cluster);
     for mount in cluster.mounts() {
         assert_eq!(sh(&mount, "cat old; echo more >> new; sync new"), "old");
     }
@@ -124,19 +136,22 @@ fn the_only_voter_waits_for_its_peer() {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn a_split_can_keep_the_majority() {
-    let cluster = split();
+    let cluster = split(&Options::default());
     refused(&cluster, 2, &["node", "remove", "n1"], "side of a split");
     let resolve = ["fs", "resolve", "dev", "--keep", "n1"];
     refused(&cluster, 2, &resolve, "cluster has split");
     let status = pulsar(&cluster, 2, &["status"]);
     assert!(status.contains("no: the cluster has split"), "{status}");
 
+    let load = RescueLoad::start(&cluster, &[2, 3]);
     rejoin(&cluster, &[1]);
     let files = files_when_whole(&cluster);
     assert!(
         files.contains("second") && !files.contains("first"),
         "{files}"
     );
+    load.judge(&cluster, &[1, 2, 3], 1, Changes::MayStay);
+    until_whole(&cluster);
 
     cluster.kill(&[2]);
     assert_eq!(sh(&cluster.mount(1), "cat old second"), "oldsecond");
@@ -145,7 +160,8 @@ fn a_split_can_keep_the_majority() {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn a_split_can_keep_the_minority() {
-    let cluster = split();
+    let cluster = split(&Options::default());
+    let mut load = RescueLoad::start(&cluster, &[2, 3]);
     rejoin(&cluster, &[2, 3]);
     cluster.stop(&[1]);
     pulsar(&cluster, 1, &["recover", "--accept-loss"]);
@@ -154,6 +170,30 @@ fn a_split_can_keep_the_minority() {
         files.contains("first") && !files.contains("second"),
         "{files}"
     );
+    load.expect_refusals(nix::libc::ENOTCONN);
+    load.judge(&cluster, &[1, 2, 3], 1, Changes::MayStay);
+}
+
+/// With three copies, the side that stays does not revert.
+#[test]
+#[ignore = "long: a variant of the split"]
+fn no_open_file_changes_sides() {
+    let cluster = split(&Options {
+        copies: 3,
+        ..Options::default()
+    });
+    let mut load = RescueLoad::start(&cluster, &[2, 3]);
+    load.expect_no_errors();
+    cluster.stop(&[1]);
+    cluster.verb("crash", &[2, 3]);
+    for node in [2, 3] {
+        pulsar(&cluster, node, &["recover", "--rejoin", "--accept-loss"]);
+    }
+    pulsar(&cluster, 1, &["recover", "--accept-loss"]);
+
+    files_when_whole(&cluster);
+    load.expect_refusals(nix::libc::ENOTCONN);
+    load.judge(&cluster, &[1, 2, 3], 1, Changes::Go);
 }
 
 #[test]

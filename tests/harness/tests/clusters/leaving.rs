@@ -3,6 +3,7 @@
 //! and /dev/fuse. `ci` runs them.
 
 use crate::common::*;
+use crate::rescue_load::{Changes, RescueLoad, write_version};
 use harness::cluster::{Options, RealCluster, sh, within};
 use std::fs;
 use std::path::Path;
@@ -344,6 +345,8 @@ fn one_survivor_of_three_continues() {
     );
     cluster.start(&[2]);
     cluster.wait_healthy();
+    write_version(&cluster.mount(1), 1);
+    let programs = RescueLoad::start(&cluster, &[1, 2, 3]);
     cluster.kill(&[1, 2, 3]);
     for lost in [1, 3] {
         fs::remove_file(cluster.disk(lost)).expect("its disk");
@@ -367,6 +370,7 @@ fn one_survivor_of_three_continues() {
     for lost in ["n1", "n3"] {
         pulsar(&cluster, 2, &["node", "remove", lost, "--accept-loss"]);
     }
+    programs.judge(&cluster, &[2], 1, Changes::MayStay);
 
     let new = Joined::new(&cluster, 2, "n1", &free_address());
     check(new.mount.join("load"), files);

@@ -2,6 +2,7 @@
 //! /dev/fuse. `ci` runs them.
 
 use crate::common::*;
+use crate::rescue_load::{Changes, RescueLoad, write_version};
 use harness::baddisk::BadDisk;
 use harness::cluster::{Options, RealCluster, sh, within};
 use harness::sys::{self, Mapping};
@@ -97,9 +98,11 @@ fn all_nodes_read_the_reverted_contents() {
 
     // Some of the data goes to the mirror on n2 and n3, where only n3 gets the second version.
     fill(3, "old");
+    write_version(&cluster.mount(3), 1);
     cluster.stop(&[2]);
     fill(1, "new");
     let lost = sums(1);
+    let mut load = RescueLoad::start(&cluster, &[1]);
     cluster.kill(&[3]);
     cluster.start(&[2]);
     assert!(pulsar(&cluster, 1, &["node", "remove", "n3", "--accept-loss"]).contains("reverts"));
@@ -109,6 +112,8 @@ fn all_nodes_read_the_reverted_contents() {
     });
     assert_ne!(sums(2), lost, "nothing has reverted");
     assert_eq!(sums(1), sums(2));
+    load.expect_revert_to(1);
+    load.judge(&cluster, &[1, 2], 1, Changes::MayStay);
 }
 
 #[test]

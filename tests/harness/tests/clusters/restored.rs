@@ -2,6 +2,7 @@
 //! stayed current.
 
 use crate::common::*;
+use crate::rescue_load::{Changes, RescueLoad, write_version};
 use harness::cluster::{Options, RealCluster, sh};
 use mirror::{FileDevice, config_copy};
 
@@ -104,6 +105,8 @@ fn differing_disks_continue_after_recover() {
     let cluster = backed_up();
     cluster.stop(&[1]);
     write_synced(&cluster.mount(2).join("late"), b"without n1");
+    write_version(&cluster.mount(2), 1);
+    let load = RescueLoad::start(&cluster, &[2, 3]);
     cluster.stop(&[2, 3]);
     sh(cluster.dir(), "tar -xf backup.tar");
     for node in &[1, 2, 3] {
@@ -133,6 +136,7 @@ fn differing_disks_continue_after_recover() {
     );
     pulsar(&cluster, newest, &["start"]);
     is_whole(&cluster, "late", "without n1");
+    load.judge(&cluster, &[1, 2, 3], 1, Changes::MayStay);
 }
 
 /// n1 is the only node with a store, but that store is behind. Its old copies would replace the

@@ -2,24 +2,25 @@
 
 use crate::common::*;
 use crate::pointers::has_problem;
+use crate::rescue_load::{Changes, RescueLoad, write_version};
 use harness::cluster::{Options, RealCluster, sh};
 
 /// Copies the disk and the state of a running node, as a hypervisor's backup does.
-fn back_up(cluster: &RealCluster, node: usize) {
+pub(crate) fn back_up(cluster: &RealCluster, node: usize) {
     cluster.verb("pause", &[node]);
     let copy = format!("cp -a --sparse=always state/n{node} image{node}");
     sh(cluster.dir(), &copy);
     cluster.verb("resume", &[node]);
 }
 
-fn restore(cluster: &RealCluster, node: usize, files: &[&str]) {
+pub(crate) fn restore(cluster: &RealCluster, node: usize, files: &[&str]) {
     for file in files {
         let copy = format!("cp --sparse=always image{node}/{file} state/n{node}/{file}");
         sh(cluster.dir(), &copy);
     }
 }
 
-const DISK: &[&str] = &["disk.img"];
+pub(crate) const DISK: &[&str] = &["disk.img"];
 const MACHINE: &[&str] = &["disk.img", "data/raft.redb"];
 
 /// Overwrites ten files and adds ten on each of these nodes. Returns the checksums of all files.
@@ -92,9 +93,12 @@ fn the_only_good_copies_survive_a_resync() {
     let cluster = RealCluster::up(&Options::default());
     pulsar(&cluster, 1, &["fs", "set", "dev", "copies=3"]);
     fill(&cluster, &[1], "old");
+    write_version(&cluster.mount(1), 1);
     cluster.stop(&[3]);
     back_up(&cluster, 2);
     let written = fill(&cluster, &[1], "new");
+    write_version(&cluster.mount(1), 2);
+    pulsar(&cluster, 1, &["snapshot", "create", "dev", "later"]);
     cluster.stop(&[1]);
     cluster.stop(&[2]);
     restore(&cluster, 2, DISK);
@@ -102,10 +106,12 @@ fn the_only_good_copies_survive_a_resync() {
     // Neither of these nodes knows of the new files.
     cluster.start(&[2, 3]);
     assert_ne!(sums(&cluster, 2), written);
+    let mut load = RescueLoad::start(&cluster, &[2, 3]);
     cluster.start(&[1]);
     cluster.wait_status(3, "the resync stops", SOON, |status| {
         has_problem(status, "copies_diverged")
     });
+    load.expect_no_errors();
 
     for command in [["node", "drain", "n1"], ["disk", "remove", "d1"]] {
         refused(&cluster, 3, &command, "first choose a side");
@@ -119,13 +125,22 @@ fn the_only_good_copies_survive_a_resync() {
     );
     cluster.start(&[1]);
 
+    let in_snapshot = || sh(&cluster.mount(2), "cd .snapshots/later; cksum d?/*");
+    assert_ne!(in_snapshot(), written);
+    load.add(&cluster.mount(1), 1);
+
     let resolve = ["fs", "resolve", "dev", "--keep", "n1", "--yes"];
     refused(&cluster, 3, &resolve[..5], "add --yes");
+    load.change();
     pulsar(&cluster, 3, &resolve);
+    load.expect_reports(&cluster);
+    load.expect_revert_to(2);
     until_repaired(&cluster);
     for node in [1, 2, 3] {
         assert_eq!(sums(&cluster, node), written, "on n{node}");
     }
+    assert_eq!(in_snapshot(), written);
+    load.judge(&cluster, &[1, 2, 3], 2, Changes::Go);
 }
 
 /// The second node has no copies, and returns from before the third one's absence. Only the disk of
@@ -133,10 +148,12 @@ fn the_only_good_copies_survive_a_resync() {
 fn forget_an_absence(cluster: &RealCluster) -> String {
     pulsar(cluster, 1, &["disk", "remove", "d2"]);
     fill(cluster, &[1], "old");
+    write_version(&cluster.mount(1), 1);
     cluster.wait_healthy();
     back_up(cluster, 2);
     cluster.kill(&[3]);
     let written = fill(cluster, &[1], "new");
+    write_version(&cluster.mount(1), 2);
     cluster.stop(&[1]);
     cluster.kill(&[2]);
 
@@ -158,6 +175,16 @@ fn a_disk_proves_a_forgotten_time() {
         has_problem(status, "copies_diverged")
     });
 
+    let other = cluster.dir().join("other");
+    sh(cluster.dir(), "mkdir other");
+    pulsar(&cluster, 2, &["mkfs", "other"]);
+    pulsar(&cluster, 2, &["mount", "other", &other.to_string_lossy()]);
+    write_version(&other, 1);
+    let mut bystanders = RescueLoad::default();
+    bystanders.add(&other, 2);
+    let mut load = RescueLoad::start(&cluster, &[1, 2, 3]);
+    bystanders.change();
+
     pulsar(
         &cluster,
         3,
@@ -167,4 +194,13 @@ fn a_disk_proves_a_forgotten_time() {
     for node in [1, 2, 3] {
         assert_eq!(sums(&cluster, node), written, "on n{node}");
     }
+
+    bystanders.expect_no_errors();
+    drop(bystanders);
+    sh(
+        cluster.dir(),
+        "grep -q ^changed other/load2/written; umount other",
+    );
+    load.expect_revert_to(2);
+    load.judge(&cluster, &[1, 2, 3], 2, Changes::Go);
 }
