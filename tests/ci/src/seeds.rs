@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// The options, the first seed, and the number of seeds in `ci quick`, `ci` and `ci long`.
-const FIXED: [(&str, u64, [u64; 3]); 27] = [
+const FIXED: [(&str, u64, [u64; 3]); 30] = [
     ("", 1, [4, 4, 60]),
     // This seed has rotating disks.
     ("--steps 40", 6, [0, 1, 1]),
@@ -44,6 +44,9 @@ const FIXED: [(&str, u64, [u64; 3]); 27] = [
     ("--mode tenancies --steps 4", 1, [1, 3, 100]),
     ("--mode rollbacks --steps 2", 1, [2, 12, 300]),
     ("--mode rollbacks --steps 2 --nodes 5", 1001, [0, 2, 60]),
+    ("--mode reverts --steps 1", 1, [2, 10, 300]),
+    ("--mode reverts --steps 2 --nodes 5", 1001, [0, 2, 60]),
+    ("--mode successors --steps 4", 1, [1, 3, 100]),
     ("--mode linear", 1, [2, 2, 30]),
     ("--mode linear --faults none", 1, [0, 1, 15]),
     ("--mode linear --nodes 5", 1, [0, 1, 10]),

@@ -124,10 +124,14 @@ impl Shell {
     }
 
     pub(super) async fn read(&mut self) -> Result<Contents, String> {
+        self.read_file("f").await
+    }
+
+    pub(super) async fn read_file(&mut self, path: &str) -> Result<Contents, String> {
         match self
             .run(&Op::Open {
                 slot: 1,
-                path: "f".into(),
+                path: path.into(),
                 how: OpenHow {
                     read: true,
                     ..OpenHow::default()

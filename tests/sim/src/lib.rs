@@ -27,6 +27,7 @@ mod moves;
 mod planted;
 pub mod registers;
 pub mod resource_groups;
+mod reverts;
 mod rollbacks;
 #[cfg(test)]
 mod seeks;
@@ -37,6 +38,7 @@ pub mod stack;
 pub mod stores;
 #[cfg(test)]
 mod streams;
+mod successors;
 mod supervisors;
 pub mod sweep;
 mod taps;
@@ -101,6 +103,11 @@ pub enum Mode {
     /// Machines start from earlier states. Each acknowledged write survives, or `status` reports a
     /// loss.
     Rollbacks,
+    /// Mirrors revert beneath working clients. No abandoned change may reach the kept files.
+    Reverts,
+    /// A program replaces files by others, and the power fails. No original may go before its
+    /// successor has its name.
+    Successors,
 }
 
 /// A bug that is planted on purpose.
@@ -193,6 +200,10 @@ pub enum Planted {
     UnflushedFronts,
     /// No flush reaches the other half of such a disk.
     UnflushedBacks,
+    /// A node keeps its unwritten changes when their file system reverts.
+    AbandonedChanges,
+    /// A removal does not wait for its program's earlier renames and links.
+    HastyRemovals,
 }
 
 impl Planted {
@@ -245,6 +256,8 @@ impl Planted {
             Planted::ForgottenAnswers | Planted::IgnoredRanges => Mode::Absences,
             Planted::MissingFences | Planted::IgnoredEvictions => Mode::Tenancies,
             Planted::UncomparedDisks => Mode::Rollbacks,
+            Planted::AbandonedChanges => Mode::Reverts,
+            Planted::HastyRemovals => Mode::Successors,
             _ => mode,
         };
 
@@ -254,8 +267,9 @@ impl Planted {
             _ if self == Planted::EndlessLease => 120,
             Mode::Exact => 200,
             Mode::Troupes => 10,
-            Mode::Absences | Mode::Tenancies => 4,
+            Mode::Absences | Mode::Tenancies | Mode::Successors => 4,
             Mode::Rollbacks => 2,
+            Mode::Reverts => 1,
             Mode::Concurrent
             | Mode::Linear
             | Mode::Lasting
@@ -381,6 +395,7 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
                 | Mode::Absences
                 | Mode::Tenancies
                 | Mode::Rollbacks
+                | Mode::Reverts
         );
         if plan.seed % 5 == 4 && plan.planted.is_none() && !needs_new_nodes {
             options.level = cluster::config::Level::SHRINKING;
@@ -398,6 +413,9 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
 
         if plan.mode == Mode::Lasting {
             lasting::shape(&mut options);
+        }
+        if plan.mode == Mode::Reverts {
+            reverts::shape(&mut options);
         }
 
         let mut world = World::new(&options).await?;
@@ -468,7 +486,9 @@ async fn drive(world: &mut World, plan: &Plan) -> Result<(), String> {
         Mode::Snapshots => snapshots::run(world, plan.seed, plan.steps, faults).await?,
         Mode::Absences => absences::run(world, plan.steps, faults).await?,
         Mode::Tenancies => tenancies::run(world, plan.steps, faults).await?,
+        Mode::Reverts => reverts::run(world, plan.steps, faults).await?,
         Mode::Rollbacks => return rollbacks::run(world, plan.steps, faults).await,
+        Mode::Successors => successors::run(world, plan.steps, faults).await?,
         Mode::Linear => linear::run(world, plan.steps, faults).await?,
         Mode::Lasting => lasting::run(world, faults).await?,
         // This run ends with a lost node, and the other modes check the layers below.

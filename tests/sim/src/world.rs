@@ -44,8 +44,10 @@ use std::time::Duration;
 pub struct WorldOptions {
     /// The seed for all random choices.
     pub seed: u64,
-    /// Number of nodes. Each has one disk.
+    /// Number of nodes.
     pub nodes: usize,
+    /// So many of the last nodes have no disk. Each other node has one.
+    pub diskless: usize,
     /// Copies of every block.
     pub copies: u8,
     /// Size of each disk, in blocks.
@@ -81,6 +83,7 @@ impl WorldOptions {
         WorldOptions {
             seed,
             nodes,
+            diskless: 0,
             copies: nodes.min(2) as u8,
             disk_blocks: 72 * 1024,
             net: NetOptions {
@@ -207,6 +210,9 @@ impl World {
         };
         for node in 0..options.nodes {
             let machine = world.machine(NodeId(node as u32 + 1)).await?;
+            if node + options.diskless >= options.nodes {
+                machine.bay.take(|_| true);
+            }
             world.nodes.push(machine);
         }
 
@@ -265,7 +271,8 @@ impl World {
 
         self.recovered().await?;
         self.until("the first node knows all disks", |w| {
-            w.view(0).is_some_and(|v| v.config.disks.len() == count)
+            w.view(0)
+                .is_some_and(|v| v.config.disks.len() == count - options.diskless)
         })
         .await?;
 

@@ -45,9 +45,18 @@ impl World {
         let machine = &mut self.nodes[node];
         machine.store = Arc::new(MemoryStore::with(image.store));
         *machine.host.files.lock() = image.files;
-        machine.bay.take(|_| true);
-        for device in image.devices {
-            machine.bay.put(device);
+        self.replace_devices(node, image.devices);
+    }
+
+    /// Returns only the disks of a machine that is off to an image.
+    pub(crate) fn restore_disks(&self, node: usize, image: Image) {
+        self.replace_devices(node, image.devices);
+    }
+
+    fn replace_devices(&self, node: usize, devices: Vec<Device>) {
+        self.bay(node).take(|_| true);
+        for device in devices {
+            self.bay(node).put(device);
         }
     }
 

@@ -1,0 +1,568 @@
+//! Reverts a file system beneath working clients. Nothing of the abandoned history may reach the
+//! kept one, also from a node that is absent or a copy that is in its resync.
+//!
+//! Each round writes a tree, sets copies of it aside, and lets clients change it. The file system
+//! then returns to these copies. Usually each disk has a copy of everything, so the round knows
+//! each byte that must remain.
+//!
+//! Excludes: the programs (`client`), and machines that return to random moments (`rollbacks`).
+
+mod client;
+
+use super::jobs::Shell;
+use super::snapshots::within;
+use super::world::{FS_NAME, World, WorldOptions};
+use client::{Account, Change, Client, Files, NAMES};
+use cluster::config::{Command, MemberState};
+use cluster::{Config, Layer};
+use fs::upkeep::gc::GcOptions;
+use mirror::testing::Fault;
+use oracle::op::{Op, Reply};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+
+/// The numbers of disks and of copies. The seeds take turns.
+const LAYOUTS: [(usize, u8); 5] = [(3, 2), (2, 2), (3, 3), (2, 2), (2, 2)];
+/// A cluster of this size has a majority without two nodes.
+const LARGE_CLUSTER: usize = 5;
+/// The delay of each call of a slow disk. It keeps writes and resyncs under way.
+const DISK_DELAY: Duration = Duration::from_millis(25);
+/// The longest time for which the clients work between two steps of a round.
+const WORK_MS_MAX: u64 = 1200;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Rescue {
+    /// `fs resolve` keeps the copies that have not served.
+    KeepHeld,
+    /// It keeps those that serve, so nothing reverts.
+    KeepServing,
+    /// `node remove --accept-loss` continues with stale copies.
+    AcceptLoss,
+    /// All disks return to their images.
+    RestoreDisks,
+}
+
+/// The files of each directory.
+type Tree = BTreeMap<String, Files>;
+
+struct Running {
+    node: usize,
+    dir: String,
+    task: JoinHandle<Account>,
+}
+
+struct Round<'a> {
+    world: &'a mut World,
+    name: String,
+    rescue: Rescue,
+    /// The nodes that have disks, in the order of their roles.
+    servers: Vec<usize>,
+    /// A node without a disk, which misses the revert.
+    absent: Option<usize>,
+    /// The tree that the cluster serves, without the changes of the clients.
+    served: Tree,
+    /// The tree that must remain.
+    kept: Tree,
+    /// Whether only some mirrors revert. The clients' files may then have any mixture.
+    is_partial: bool,
+    clients: Vec<Running>,
+    must_end: Arc<AtomicBool>,
+}
+
+/// Chooses the numbers of disks and of copies.
+pub(super) fn shape(options: &mut WorldOptions) {
+    let (disks, copies) = LAYOUTS[options.seed as usize % LAYOUTS.len()];
+    options.diskless = options.nodes.saturating_sub(disks);
+    options.copies = copies.min(options.nodes as u8);
+    options.regions = None;
+}
+
+/// Runs this many rounds.
+///
+/// # Errors
+/// If a file differs from the kept history, or if a client pays although nothing has reverted.
+pub(super) async fn run(world: &mut World, steps: usize, faults: bool) -> Result<(), String> {
+    if !faults || world.len() < 3 {
+        return Err("the mode 'reverts' needs faults and at least three nodes".into());
+    }
+
+    world.has_rolled_back = true;
+    world.until_newest_level().await?;
+    for step in 0..steps {
+        let mut round = Round::new(world, format!("r{step}"));
+        let title = format!("round {step} ({:?})", round.rescue);
+        tracing::info!("{title} begins");
+        if let Err(what) = round.all().await {
+            return Err(format!("{title}: {what}\n{}", world.dump()));
+        }
+    }
+    Ok(())
+}
+
+fn has_resync(config: &Config) -> bool {
+    let mut copies = config.mirrors.values().flat_map(|mirror| &mirror.members);
+    copies.any(|copy| matches!(copy.state, MemberState::Syncing { .. }))
+}
+
+fn sizes(files: &Files) -> Vec<(&String, usize)> {
+    Vec::from_iter(files.iter().map(|(name, bytes)| (name, bytes.len())))
+}
+
+impl<'a> Round<'a> {
+    fn new(world: &'a mut World, name: String) -> Self {
+        let mut servers = world.up();
+        servers.retain(|node| world.disk(*node).is_some());
+        let first = world.rng.below(servers.len() as u64) as usize;
+        servers.rotate_left(first);
+        let has_diskless = servers.len() < world.len();
+        let is_large = world.len() >= LARGE_CLUSTER;
+
+        let mut rescues = Vec::new();
+        if servers.len() == world.copies() {
+            rescues.extend([Rescue::KeepHeld, Rescue::KeepHeld, Rescue::KeepServing]);
+        }
+        if world.copies() == 2 || is_large {
+            rescues.extend([Rescue::AcceptLoss; 2]);
+        }
+        if has_diskless {
+            rescues.extend([Rescue::RestoreDisks; 2]);
+        }
+        let rescue = rescues[world.rng.below(rescues.len() as u64) as usize];
+
+        let can_spare_node = match rescue {
+            Rescue::KeepHeld | Rescue::RestoreDisks => has_diskless,
+            Rescue::AcceptLoss => is_large,
+            Rescue::KeepServing => false,
+        };
+        let has_absence = can_spare_node && world.rng.percent(40);
+        Round {
+            absent: has_absence.then_some(world.len() - 1),
+            world,
+            name,
+            rescue,
+            servers,
+            served: Tree::new(),
+            kept: Tree::new(),
+            is_partial: false,
+            clients: Vec::new(),
+            must_end: Arc::default(),
+        }
+    }
+
+    async fn all(&mut self) -> Result<(), String> {
+        self.write_dir(0, format!("{}-quiet", self.name)).await?;
+        self.write_tree().await?;
+        match self.rescue {
+            Rescue::KeepHeld | Rescue::KeepServing => {
+                self.diverge().await?;
+                self.resolve().await?;
+            }
+            Rescue::AcceptLoss => self.accept_loss().await?,
+            Rescue::RestoreDisks => self.restore_disks().await?,
+        }
+
+        self.come_back().await?;
+        let accounts = self.end_clients().await?;
+        for node in 0..self.world.len() {
+            self.write_anew(node).await?;
+        }
+        self.acknowledge().await?;
+        self.collect().await?;
+
+        self.expect(accounts).await?;
+        self.judge("before the restart").await?;
+        self.restart_all().await?;
+        self.judge("after the restart").await?;
+        self.world.check_files().await
+    }
+
+    fn config(&self) -> Result<Arc<Config>, String> {
+        Ok(self.world.config().ok_or("no node is up")?)
+    }
+
+    async fn pause(&mut self, longest_ms: u64) {
+        sleep(Duration::from_millis(self.world.rng.below(longest_ms))).await;
+    }
+
+    /// The directories of a node's two clients. Only the first client calls `fsync`.
+    fn dirs_of(&self, node: usize) -> [String; 2] {
+        ["synced", "unsynced"].map(|kind| format!("{}-n{}-{kind}", self.name, node + 1))
+    }
+
+    /// The node with the third copies, if there are three.
+    fn third(&self) -> Option<usize> {
+        self.servers[..self.world.copies()].get(2).copied()
+    }
+
+    async fn sync(&self, node: usize) -> Result<fs::Result<()>, String> {
+        let fs = self.world.fs(node).ok_or("a node has no mount")?;
+        within("a sync", fs.sync()).await
+    }
+
+    /// Writes to each file of a directory, durably.
+    async fn write_dir(&mut self, node: usize, dir: String) -> Result<(), String> {
+        let mut shell = Shell::new(self.world.fs(node), &dir);
+        if !self.served.contains_key(&dir) {
+            let path = String::new();
+            shell.must(Op::Mkdir { path, mode: 0o755 }).await?;
+        }
+
+        let files = self.served.entry(dir).or_default();
+        for name in NAMES {
+            let change = Change::write(name, &mut self.world.rng);
+            shell.open(name).await?;
+            shell.must(change.op()).await?;
+            change.apply(files);
+        }
+        shell.close().await;
+
+        let synced = self.sync(node).await?;
+        synced.map_err(|error| format!("a sync on n{} fails: {error}", node + 1))
+    }
+
+    /// Writes to the files of all clients.
+    async fn write_tree(&mut self) -> Result<(), String> {
+        for node in 0..self.world.len() {
+            let is_up = self.world.is_up(node);
+            let writer = if is_up { node } else { self.servers[0] };
+            for dir in self.dirs_of(node) {
+                self.write_dir(writer, dir).await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn start_clients(&mut self, nodes: &[usize]) -> Result<(), String> {
+        for &node in nodes {
+            let fs = self.world.fs(node).ok_or("a node has no mount")?;
+            let [neighbour, _] = self.dirs_of((node + 1) % self.world.len());
+            for (dir, syncs) in self.dirs_of(node).into_iter().zip([true, false]) {
+                let client = Client {
+                    fs: fs.clone(),
+                    dir: dir.clone(),
+                    neighbour: neighbour.clone(),
+                    syncs,
+                    begun: self.config()?.epoch,
+                    must_end: self.must_end.clone(),
+                    rng: self.world.rng.fork(),
+                };
+                let task = tokio::spawn(client.run(self.served[&dir].clone()));
+                self.clients.push(Running { node, dir, task });
+            }
+        }
+        Ok(())
+    }
+
+    fn power_off(&mut self, node: usize) {
+        self.world.power_off(node);
+        for client in self.clients.extract_if(.., |client| client.node == node) {
+            client.task.abort();
+        }
+    }
+
+    /// Makes the copies of a node stale.
+    async fn set_aside(&mut self, node: usize) -> Result<(), String> {
+        self.world.stop(node).await?;
+        self.world.settled().await
+    }
+
+    fn slow_down(&self, node: usize) {
+        for disk in self.world.bay(node).halves() {
+            disk.inject(Fault::Slow(DISK_DELAY));
+        }
+    }
+
+    /// Lets the clients work, and then cuts the absent node off. The others may not know that yet.
+    async fn work(&mut self) -> Result<(), String> {
+        self.pause(WORK_MS_MAX).await;
+        if let Some(node) = self.absent {
+            self.world.cover("revert during an absence");
+            self.world.isolate(node);
+            if self.rescue == Rescue::KeepHeld || self.world.rng.percent(50) {
+                self.world.declared_dead(node).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Counts what the revert is about to meet.
+    fn cover(&mut self, rescue: &'static str) -> Result<(), String> {
+        self.world.cover(rescue);
+        if self.third().is_some() && has_resync(&*self.config()?) {
+            self.world.cover("rescue during a resync");
+        }
+
+        let mut stacks = (0..self.world.len()).filter_map(|node| self.world.stack(node));
+        if stacks.any(|stack| stack.mirror().status().groups_waiting > 0) {
+            self.world.cover("rescue with writes in flight");
+        }
+        Ok(())
+    }
+
+    /// The second server serves an image of its disk, before the first returns with later files.
+    async fn diverge(&mut self) -> Result<(), String> {
+        let ahead = self.servers[0];
+        let restored = self.servers[1];
+        if let Some(third) = self.third() {
+            self.set_aside(third).await?;
+        }
+        let image = self.world.image(restored)?;
+        let older = self.served.clone();
+        self.write_tree().await?;
+        self.kept = std::mem::replace(&mut self.served, older);
+
+        self.world.blackout();
+        self.world.restore_disks(restored, image);
+        for node in (0..self.world.len()).filter(|node| *node != ahead) {
+            self.world.start(node).await?;
+        }
+        self.world.settled().await?;
+        self.start_clients(&self.world.up())?;
+        self.pause(WORK_MS_MAX).await;
+
+        if self.world.rng.percent(70) {
+            self.slow_down(self.third().unwrap_or(restored));
+        }
+        self.world.start(ahead).await?;
+        let has_diverged = |world: &World| {
+            let config = world.config();
+            config.is_some_and(|config| !config.copies_ahead(world.fs).is_empty())
+        };
+        self.world.until("the copies diverge", has_diverged).await?;
+        self.world.settled().await?;
+        self.start_clients(&[ahead])
+    }
+
+    async fn resolve(&mut self) -> Result<(), String> {
+        self.work().await?;
+        let side = if self.rescue == Rescue::KeepHeld {
+            self.cover("held side kept")?;
+            self.servers[0]
+        } else {
+            self.cover("serving side kept")?;
+            self.servers[1]
+        };
+
+        let node = self.world.node(side).ok_or("a node is down")?;
+        let name = self.config()?.nodes[&self.world.id(side)].name.clone();
+        let chosen = within("a choice", node.fs_resolve(FS_NAME, &name, false)).await?;
+        chosen.map(drop).map_err(|failure| failure.message)
+    }
+
+    /// The first server is lost while the second one has stale copies. A third copy is older still,
+    /// and gets some abandoned blocks by its resync.
+    async fn accept_loss(&mut self) -> Result<(), String> {
+        let lost = self.servers[0];
+        let stale = self.servers[1];
+        if let Some(third) = self.third() {
+            self.set_aside(third).await?;
+            self.write_tree().await?;
+        }
+        self.kept = self.served.clone();
+        self.set_aside(stale).await?;
+        self.write_tree().await?;
+        self.start_clients(&self.world.up())?;
+
+        if let Some(third) = self.third() {
+            self.world.start(third).await?;
+            self.slow_down(third);
+            self.world.recovered().await?;
+        }
+        self.work().await?;
+        self.power_off(lost);
+        self.world.start(stale).await?;
+        self.world.declared_dead(lost).await?;
+        self.pause(WORK_MS_MAX).await;
+
+        let node = self.world.id(lost);
+        let config = self.config()?;
+        let reverting = config.only_on(|disk| config.node_of(disk) == Some(node));
+        self.is_partial = reverting.len() < config.mirrors.len();
+        let removal = Command::NodeRemove {
+            node,
+            accept_loss: true,
+        };
+        self.cover("loss accepted")?;
+        if !self.world.order(removal).await? {
+            return Err("the cluster refuses to accept the loss".into());
+        }
+        self.world.join(lost).await
+    }
+
+    /// Only the nodes without disks keep running.
+    async fn restore_disks(&mut self) -> Result<(), String> {
+        self.kept = self.served.clone();
+        let mut images = Vec::new();
+        for &node in &self.servers {
+            images.push((node, self.world.image(node)?));
+        }
+        self.write_tree().await?;
+        self.start_clients(&self.world.up())?;
+        self.work().await?;
+
+        self.cover("disks restored")?;
+        for (node, image) in images {
+            self.power_off(node);
+            self.world.restore_disks(node, image);
+        }
+        for &node in &self.servers {
+            self.world.start(node).await?;
+        }
+        Ok(())
+    }
+
+    /// Ends all faults. The absent node may find that the cluster has no open loss any more.
+    async fn come_back(&mut self) -> Result<(), String> {
+        for &node in &self.servers {
+            for disk in self.world.bay(node).halves() {
+                disk.clear_faults();
+            }
+        }
+
+        if let Some(absent) = self.absent
+            && self.world.rng.percent(60)
+        {
+            self.world.cover("return after the acknowledgement");
+            self.world.declared_dead(absent).await?;
+            self.acknowledge().await?;
+        }
+        self.world.heal();
+        self.world.returned().await
+    }
+
+    async fn end_clients(&mut self) -> Result<Vec<(String, Account)>, String> {
+        self.must_end.store(true, Ordering::Relaxed);
+        let mut accounts = Vec::new();
+        for Running { dir, task, .. } in self.clients.drain(..) {
+            let account = within("a client", task).await?;
+            accounts.push((dir, account.map_err(|error| error.to_string())?));
+        }
+        Ok(accounts)
+    }
+
+    /// A new program must work without a new mount, while the repair may still run.
+    async fn write_anew(&mut self, node: usize) -> Result<(), String> {
+        if self.rescue != Rescue::KeepServing && self.sync(node).await?.is_err() {
+            self.world.cover("dropped changes reported");
+        }
+
+        let dir = format!("{}-n{}-new", self.name, node + 1);
+        self.write_dir(node, dir.clone()).await?;
+        self.kept.insert(dir.clone(), self.served[&dir].clone());
+        Ok(())
+    }
+
+    /// Waits for the repair and all copies, and runs `losses ack`.
+    async fn acknowledge(&self) -> Result<(), String> {
+        let is_whole = |world: &World| {
+            let is_repaired = world.view(0).is_some_and(|view| {
+                let serves = view.member && view.recovered == Layer::Fs;
+                serves && view.config.suspects(world.fs).is_empty()
+            });
+            is_repaired && world.in_sync()
+        };
+        self.world.until("the repair has ended", is_whole).await?;
+
+        let node = self.world.node(0).ok_or("n1 is down")?;
+        let acknowledged = within("an acknowledgement", node.acknowledge_losses()).await?;
+        acknowledged.map(drop).map_err(|failure| failure.message)
+    }
+
+    async fn collect(&self) -> Result<(), String> {
+        let fs = self.world.fs(0).ok_or("n1 has no mount")?;
+        let options = GcOptions::default();
+        let collected = within("the collector", fs.collect(options, &mut |_| true)).await?;
+        collected.map_err(|error| format!("the collector fails: {error}"))?;
+        Ok(())
+    }
+
+    async fn read_dir(&self, node: usize, dir: &str) -> Result<Files, String> {
+        let mut shell = Shell::new(self.world.fs(node), dir);
+        let path = String::new();
+        let Reply::Names(names) = shell.must(Op::Readdir { path }).await? else {
+            return Err("a listing returns no names".into());
+        };
+
+        let mut files = Files::new();
+        for (name, _) in names {
+            let read = shell.read_file(&name).await;
+            let bytes = read.map_err(|what| format!("{dir}/{name} on n{}: {what}", node + 1))?;
+            files.extend(bytes.map(|bytes| (name, bytes)));
+        }
+        Ok(files)
+    }
+
+    /// Adds those changes of the clients to the kept tree that may or must remain.
+    async fn expect(&mut self, accounts: Vec<(String, Account)>) -> Result<(), String> {
+        if self.is_partial {
+            self.world.cover("only some mirrors reverted");
+            for node in 0..self.world.len() {
+                for dir in self.dirs_of(node) {
+                    let found = self.read_dir(node, &dir).await?;
+                    self.kept.insert(dir, found);
+                }
+            }
+            return Ok(());
+        }
+
+        for (dir, account) in accounts {
+            tracing::info!("{dir} ends with {:?}: {:?}", account.last, account.error);
+            if self.rescue == Rescue::KeepServing {
+                if let Some(error) = account.error {
+                    return Err(format!("nothing has reverted, but in {dir} {error}"));
+                }
+                self.kept.insert(dir, account.files);
+            } else if let Some(change) = account.last {
+                self.world.cover("call across a revert");
+                let mut changed = self.kept[&dir].clone();
+                change.apply(&mut changed);
+                if self.read_dir(0, &dir).await? == changed {
+                    self.kept.insert(dir, changed);
+                } else if account.is_last_synced {
+                    return Err(format!(
+                        "an fsync has confirmed the dropped {change:?} in {dir}"
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn judge(&self, when: &str) -> Result<(), String> {
+        for node in 0..self.world.len() {
+            for (dir, kept) in &self.kept {
+                let found = self.read_dir(node, dir).await?;
+                if found != *kept {
+                    return Err(format!(
+                        "{when}, {dir} on n{} differs from the kept history: {:?} for {:?}",
+                        node + 1,
+                        sizes(&found),
+                        sizes(kept)
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn restart_all(&mut self) -> Result<(), String> {
+        for node in 0..self.world.len() {
+            let synced = self.sync(node).await?;
+            synced.map_err(|error| format!("the last sync fails: {error}"))?;
+        }
+
+        self.world.blackout();
+        for node in 0..self.world.len() {
+            self.world.start(node).await?;
+        }
+        self.world.settled().await?;
+        self.world
+            .until("all copies are in sync", World::in_sync)
+            .await?;
+        self.world.settled().await
+    }
+}
