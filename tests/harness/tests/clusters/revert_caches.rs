@@ -146,7 +146,10 @@ fn a_revert_ends_streams() {
     on(&cluster, 2, "snapshot create dev small");
     let small = spawn_on_n2(&cluster, &["send", "dev@small"]);
     let stream = small.wait_with_output().unwrap().stdout;
-    sh(&cluster.mount(2), "head -c 64M /dev/urandom >large");
+    sh(
+        &cluster.mount(2),
+        "dd if=/dev/urandom of=large bs=4M count=16",
+    );
     on(&cluster, 2, "snapshot create dev large");
 
     let mut sender = spawn_on_n2(&cluster, &["send", "dev@large"]);
