@@ -66,14 +66,12 @@ impl Node {
 
         let open = self.open.lock().entry(id).or_default().clone();
         let opened = open.get_or_try_init(async || {
-            let host = self.host.clone();
-            let fs = Arc::new(
-                FileSystem::mount(
-                    Arc::new(self.sld.disk(id)),
-                    Arc::new(move || time(host.wall_ns())),
-                )
-                .await?,
-            );
+            let mount = || {
+                let host = self.host.clone();
+                let clock = Arc::new(move || time(host.wall_ns()));
+                FileSystem::mount(Arc::new(self.sld.disk(id)), clock)
+            };
+            let fs = Arc::new(self.across_reverts(id, mount).await?);
             fs.on_recall(self.recaller(id));
             self.sld.disk(id).on_lack(self.announcer(Notice::Free(id)));
             self.spawn(prefetch(fs.clone(), id, self.cluster.view()));
@@ -81,6 +79,21 @@ impl Node {
         });
         let fs = opened.await.context(|| format!("cannot open {name}"))?;
         Ok((id, fs.clone()))
+    }
+
+    /// Repeats a read that a revert has ended. A mount that waits for a lost copy must succeed once
+    /// an administrator has given that copy up.
+    pub async fn across_reverts<T, F>(&self, id: FsId, read: impl Fn() -> F) -> fs::Result<T>
+    where
+        F: Future<Output = fs::Result<T>>,
+    {
+        loop {
+            let began = self.config().epoch;
+            let result = read().await;
+            if result.is_ok() || !self.config().last_revert(id).abandons(began) {
+                return result;
+            }
+        }
     }
 
     /// Like `filesystem`, for work that the next revert must end. See [`FileSystem::until_revert`].

@@ -21,7 +21,8 @@ impl Mounts {
             let what = || {
                 format!("cannot read the root directory of {name} ('pulsar fsck {name}' checks it)")
             };
-            fs.require_root().await.context(what)?;
+            let root = self.node.across_reverts(id, || fs.require_root());
+            root.await.context(what)?;
         }
 
         let mut servers = self.servers.lock().await;

@@ -73,7 +73,7 @@ fn a_removal_names_costs_and_losses() {
     write_synced(&held, b"old");
     write_synced(&unwritten, b"old");
     pulsar(&cluster, 2, &["snapshot", "create", "dev@safety"]);
-    cluster.stop(&[3]);
+    cluster.kill(&[3]);
     write_synced(&held, b"later");
 
     let held = File::options().write(true).open(held).unwrap();
@@ -94,6 +94,10 @@ fn a_removal_names_costs_and_losses() {
     for cost in ["mounted on n2", "restart them", "safety"] {
         assert!(said.contains(cost), "{said}");
     }
+
+    soon("the mount that has waited for a current copy", || {
+        std::fs::read(cluster.mount(3).join("held")).is_ok_and(|bytes| bytes == b"old")
+    });
 
     let report = |command| cluster.pulsar(2, &[command]).expect("an answer").text;
     soon("the lost lock and the lost change", || {
