@@ -1,15 +1,15 @@
 #!/bin/bash
-# Gets what only some tests need into a directory of its own: `fetch.sh criu|redis-tests|kv-clients|engines|old-kernel|arm64 DIR`. It
+# Gets what only some tests need into a directory of its own: `fetch.sh criu|redis-tests|kv-clients|engines|kernels|arm64 DIR`. It
 # installs nothing, and uses the mirrors that this machine has.
 #
 #   criu         DIR/bin/criu, with its libraries. The versions before 4.2.1 fail on recent kernels, so it comes from a newer suite
 #   redis-tests  DIR/redis-tests, the test suite of Redis 7.0
 #   kv-clients   DIR/kv-clients, the libraries of docs/semantics.md, from PyPI and npm
 #   engines      DIR/engines/bin, with containerd, Docker and BusyBox from Debian, and Kubernetes, Redis and grpcurl from conda-forge. It needs micromamba
-#   old-kernel   DIR/old-kernel.deb, Linux 6.1 of Debian 12
+#   kernels      DIR/linux-6.1.deb and DIR/linux-6.12.deb, the newest updates of the kernels of Debian 12 and 13
 #   arm64        DIR/arm64, with BusyBox, SQLite and a kernel for that processor. Its pages have 16 KiB, as on a Raspberry Pi 5
 set -euo pipefail
-[ $# = 2 ] || { echo "usage: $0 criu|redis-tests|kv-clients|engines|old-kernel|arm64 DIR" >&2; exit 2; }
+[ $# = 2 ] || { echo "usage: $0 criu|redis-tests|kv-clients|engines|kernels|arm64 DIR" >&2; exit 2; }
 mkdir -p "$2"
 # A result appears by a rename, so an interruption leaves no half of it.
 dir=$(realpath "$2")
@@ -17,13 +17,16 @@ work=$(mktemp -d "$dir/fetch.XXXX")
 architecture=$(dpkg --print-architecture)
 trap 'rm -rf "$work"' EXIT
 # shellcheck disable=SC2016
-mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sort -u | head -n 1)
+mirror_of() { apt-get indextargets --format '$(REPO_URI)' "Label: $1" | sort -u | head -n 1; }
+mirror=$(mirror_of Debian) security=
 
-# from TYPE SUITE ARGUMENT...: runs apt-get on one suite, as if no package were installed.
+# from TYPE SUITE ARGUMENT...: runs apt-get on one suite, as if no package were installed. $security adds its updates.
 from() {
+    local keys='[signed-by=/usr/share/keyrings/debian-archive-keyring.gpg]'
     mkdir -p "$work/lists/partial" "$work/archives/partial"
     touch "$work/status"
-    echo "$1 [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror $2 main" >"$work/sources.list"
+    echo "$1 $keys $mirror $2 main" >"$work/sources.list"
+    [ -z "$security" ] || echo "$1 $keys $security $2-security main" >>"$work/sources.list"
     printf '%s;\n' "Dir::Etc::sourcelist \"$work/sources.list\"" 'Dir::Etc::sourceparts "-"' "Dir::State \"$work\"" \
         "Dir::State::status \"$work/status\"" "Dir::Cache \"$work\"" 'Acquire::Languages "none"' 'APT::Sandbox::User "root"' \
         "APT::Architecture \"$architecture\"" '#clear APT::Architectures' "APT::Architectures { \"$architecture\"; }" >"$work/apt.conf"
@@ -61,9 +64,13 @@ case $1 in
             -type f -exec mv -t "$work/engines/bin" {} +
         rm -rf "$dir/engines"
         mv -T "$work/engines" "$dir/engines" ;;
-    old-kernel)
-        from deb bookworm install --no-install-recommends linux-image-amd64
-        mv "$work"/archives/linux-image-6.1.*.deb "$dir/old-kernel.deb" ;;
+    kernels)
+        architecture=amd64 security=$(mirror_of Debian-Security)
+        [ -n "$security" ] || { echo "$0: apt knows no mirror of Debian's security updates; add one, and run 'apt-get update'" >&2; exit 1; }
+        for release in bookworm:6.1 trixie:6.12; do
+            from deb "${release%:*}" install --no-install-recommends linux-image-amd64
+            mv "$work/archives/linux-image-${release#*:}".*.deb "$dir/linux-${release#*:}.deb"
+        done ;;
     arm64)
         architecture=arm64
         from deb trixie install --no-install-recommends busybox-static sqlite3

@@ -1,10 +1,12 @@
 #!/bin/bash
 # Runs a script as root under another Linux kernel, with this machine's programs: `machine.sh KERNEL.deb SCRIPT PULSAR [FILE]…`.
 # The virtual machine reads /usr and /etc of this one, keeps all changes in memory, and has no network. The kernel is Debian's with
-# all modules (`apt-get download linux-image-6.1.0-59-amd64-unsigned`). The script gets PULSAR as its argument.
+# all modules (`tests/fetch.sh kernels`). The script gets PULSAR as its argument. A fault of the kernel ends the machine.
 #
 # Each FILE is a package to unpack in the machine, or else a program for its /usr/local/bin.
 #
+#   CPUS    the number of processors; by default 2
+#   ONLY    a word that the script gets in this variable
 #   LIMIT   the seconds that the machine may run; by default 1800
 #   NO_KVM  any value makes qemu emulate the processor, which is slow
 #
@@ -28,6 +30,7 @@ for file in "${@:4}"; do
 done
 
 dpkg-deb -x "$1" "$work/package"
+[ -d "$work/package/lib" ] || ln -s usr/lib "$work/package/lib"
 version=$(ls "$work/package/lib/modules")
 modules=$root/lib/modules/$version
 mkdir -p "$modules"
@@ -38,7 +41,7 @@ busybox depmod -b "$root" "$version"
 cat >"$root/init" <<'END'
 #!/bin/busybox sh
 /bin/busybox --install -s /bin
-for module in virtio_pci 9pnet_virtio 9p overlay fuse loop veth bridge nfsd nfsv3 nfsv4; do modprobe $module; done
+for module in virtio_pci 9pnet_virtio 9p overlay fuse loop veth bridge nfsd nfsv3 nfsv4; do modprobe -q $module; done
 mount -t tmpfs -o mode=755,size=90% none /new
 cp -a /own/. /new
 for dir in usr etc; do
@@ -59,7 +62,9 @@ chmod +x "$root/init"
 options=()
 if [ -w /dev/kvm ] && [ -z "${NO_KVM:-}" ]; then options=(-enable-kvm -cpu host); fi
 for dir in usr etc; do options+=(-virtfs "local,path=/$dir,mount_tag=$dir,security_model=none,readonly=on,multidevs=remap"); done
-timeout "${LIMIT:-1800}" qemu-system-x86_64 "${options[@]}" -smp 2 -m 5G -nographic -no-reboot -nic none \
-    -kernel "$work"/package/boot/vmlinuz-* -initrd "$work/initramfs" -append 'console=ttyS0 loglevel=4 panic=-1 mitigations=off init_on_alloc=0' </dev/null |
+# On a busy computer, the kernel would distrust its timer and its fast clock.
+timeout "${LIMIT:-1800}" qemu-system-x86_64 "${options[@]}" -smp "${CPUS:-2}" -m 5G -nographic -no-reboot -nic none \
+    -kernel "$work"/package/boot/vmlinuz-* -initrd "$work/initramfs" \
+    -append "console=ttyS0 loglevel=4 oops=panic panic=-1 no_timer_check tsc=reliable mitigations=off init_on_alloc=0 ONLY=${ONLY:-}" </dev/null |
     tee "$work/output"
 grep -q '^all is well' "$work/output"

@@ -68,6 +68,6 @@ find "$root/modules" -name '*.xz' -exec unxz {} +
 cp "$(dirname "$0")/init.sh" "$root/init"
 (cd "$root" && find . | busybox cpio -o -H newc 2>/dev/null) >"$work/initramfs"
 timeout "${LIMIT:-1800}" "${machine[@]}" -smp 2 -m 3G -nographic -no-reboot -nic none \
-    -kernel "$work"/package/boot/vmlinuz-* -initrd "$work/initramfs" -append "console=$console loglevel=4 panic=-1" </dev/null |
+    -kernel "$work"/package/boot/vmlinuz-* -initrd "$work/initramfs" -append "console=$console loglevel=4 oops=panic panic=-1" </dev/null |
     tee "$work/output"
 grep -q '^all is well' "$work/output"

@@ -1,42 +1,149 @@
-//! Trials that run on this machine's kernel, and on Linux 6.1 in a virtual machine.
+//! Trials that run on this machine's kernel, and on Linux 6.1 and 6.12 in a virtual machine.
 
-use harness::cluster::{base, pulsar, run};
+use harness::cluster::{Options, RealCluster, base, pulsar, run, sh};
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-fn script(name: &str) -> PathBuf {
+const LIMIT: Duration = Duration::from_secs(300);
+/// A virtual machine ends by itself after this time.
+const MACHINE_LIMIT: Duration = Duration::from_secs(3000);
+
+fn source(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../kernel")
-        .join(name)
+        .join("../..")
+        .join(path)
 }
 
 fn succeeds(mut command: Command, limit: Duration) {
     let dir = tempfile::tempdir_in(base()).expect("a directory");
-    command
-        .arg(script("restart.sh"))
-        .arg(pulsar())
-        .current_dir(dir.path());
+    command.current_dir(dir.path());
     let output = run(command, limit).expect("the script ends");
     assert_eq!(output.code, 0, "{}{}", output.errors, output.text);
+    print!("{}", output.text);
+}
+
+fn two_nodes() -> RealCluster {
+    RealCluster::up(&Options {
+        nodes: 2,
+        ..Options::default()
+    })
+}
+
+fn calls(cluster: &RealCluster, checks: &[&str]) {
+    let mut command = Command::new(source("tests/kernel/calls.py"));
+    command.args(cluster.mounts()).args(checks);
+    succeeds(command, LIMIT);
+}
+
+/// Whether a daemon has purged the pages of a write. The first such purge starts a thread.
+fn has_purged(cluster: &RealCluster) -> bool {
+    cluster
+        .daemons()
+        .into_iter()
+        .filter_map(|pid| fs::read_dir(format!("/proc/{pid}/task")).ok())
+        .flatten()
+        .filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("comm")).ok())
+        .any(|name| name.trim() == "pulsar-pages")
+}
+
+/// Runs a script under a series of Linux, with further programs in its path.
+fn emulate(series: &str, processors: usize, script: &str, programs: &[PathBuf]) {
+    let package = source(&format!("target/tools/linux-{series}.deb"));
+    if !package.exists() && std::env::var_os("PULSAR_TEST_ALL").is_none() {
+        return harness::skip(
+            "the kernel is missing; 'tests/fetch.sh kernels target/tools' gets it",
+        );
+    }
+
+    let mut machine = Command::new(source("tests/kernel/machine.sh"));
+    machine
+        .args([package, source(script), pulsar()])
+        .args(programs)
+        .env("NO_KVM", "1")
+        .env("CPUS", processors.to_string())
+        .env("LIMIT", MACHINE_LIMIT.as_secs().to_string());
+    succeeds(machine, MACHINE_LIMIT + LIMIT);
+}
+
+fn programs_work_on(series: &str) {
+    let programs = [
+        env!("CARGO_BIN_EXE_coherence").into(),
+        env!("CARGO_BIN_EXE_fsx2").into(),
+        source("tests/kernel/calls.py"),
+        source("tests/programs/sqlite.sh"),
+    ];
+    emulate(series, 1, "tests/kernel/programs.sh", &programs);
+}
+
+/// semantics.md: "A mapping shows a write of its own node as soon as that call has ended."
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn mappings_show_writes_of_their_node() {
+    const CHECKS: [&str; 4] = [
+        "own_writes",
+        "write_after_store",
+        "asynchronous_writes",
+        "lmdb",
+    ];
+    let cluster = two_nodes();
+    calls(&cluster, &CHECKS);
+
+    // The daemon now purges the pages itself, as it does on older kernels.
+    cluster.stop(&[1]);
+    let mut start = Command::new(cluster.program());
+    start
+        .args(["dev", "start", "1", "--dir"])
+        .arg(cluster.dir())
+        .env("PULSAR_PURGE_WRITES", "1");
+    succeeds(start, LIMIT);
+
+    sh(&cluster.mount(1), "echo one >log; echo two >>log");
+    assert!(!has_purged(&cluster), "a file without pages needs no purge");
+    calls(&cluster, &CHECKS);
+    assert!(has_purged(&cluster));
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn workers_share_a_queue_of_directories() {
+    calls(&two_nodes(), &["moved_directories"]);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn directories_move_on_after_a_restart() {
+    let cluster = two_nodes();
+    let near = cluster.mount(1);
+    sh(&near, "mkdir -p new/job work done");
+    crate::common::pulsar(&cluster, 1, &["restart"]);
+    sh(&cluster.mount(2), "mv new/job work");
+    fs::rename(near.join("work/job"), near.join("done/job")).expect("the job moves on");
 }
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn restarts_pass_waiting_locks_on() {
-    succeeds(Command::new("bash"), Duration::from_secs(300));
+    let mut script = Command::new(source("tests/kernel/restart.sh"));
+    script.arg(pulsar());
+    succeeds(script, LIMIT);
 }
 
 #[test]
 #[ignore = "long: needs QEMU and an old kernel; alone, because it emulates two processors"]
 fn an_old_kernel_keeps_open_files() {
-    let package = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/tools/old-kernel.deb");
-    if !package.exists() && std::env::var_os("PULSAR_TEST_ALL").is_none() {
-        return harness::skip(
-            "the old kernel is missing; 'tests/fetch.sh old-kernel target/tools' gets it",
-        );
-    }
-    let mut machine = Command::new(script("machine.sh"));
-    machine.arg(package).env("NO_KVM", "1").env("LIMIT", "900");
-    succeeds(machine, Duration::from_secs(1200));
+    emulate("6.1", 2, "tests/kernel/restart.sh", &[]);
+}
+
+#[test]
+#[ignore = "long: needs QEMU and an old kernel; alone, because delayed rounds do not count"]
+fn programs_work_on_linux_6_1() {
+    programs_work_on("6.1");
+}
+
+#[test]
+#[ignore = "long: needs QEMU and an old kernel; alone, because delayed rounds do not count"]
+fn programs_work_on_linux_6_12() {
+    programs_work_on("6.12");
 }
