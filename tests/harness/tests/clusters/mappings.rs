@@ -155,8 +155,8 @@ fn a_lock_refreshes_a_files_mappings() {
     drop(s.cluster);
 }
 
-/// semantics.md: "Other nodes see a store after `msync`, `munmap`, or the `close` of any descriptor
-/// of the file."
+/// semantics.md: "Other nodes see a store after `msync`, or the `close` of any descriptor of the
+/// file. From Linux 6.16 on, they also see it after `munmap`."
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn other_nodes_see_synced_stores() {
