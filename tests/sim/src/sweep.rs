@@ -262,7 +262,7 @@ async fn work(world: &mut World, programs: &mut Programs) -> Result<(), String> 
 }
 
 /// Returns when the power switch is closed.
-async fn closed(power_switch: &PowerSwitch) {
+pub(super) async fn closed(power_switch: &PowerSwitch) {
     while !power_switch.is_closed() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
@@ -286,7 +286,7 @@ fn power_loss(world: &mut World, programs: &mut Programs, shared: &Shared) {
     world.power_switch.open();
 }
 
-async fn restart(world: &mut World) -> Result<(), String> {
+pub(super) async fn restart(world: &mut World) -> Result<(), String> {
     for node in 0..world.len() {
         if !world.is_up(node) {
             world.start(node).await?;

@@ -4,6 +4,7 @@
 mod flat_out;
 mod in_turns;
 mod kernel;
+mod ordered;
 
 use super::in_virtual_time;
 use super::world::{World, WorldOptions};
