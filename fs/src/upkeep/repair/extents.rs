@@ -212,7 +212,7 @@ impl FileSystem {
         };
         // A program may have replaced the contents by a small file since the check.
         let needs_tree = before.root().is_ok() || before.flags & EMPTIED != 0;
-        if before.kind() != FileKind::File || before.is_orphan() || !needs_tree {
+        if before.kind() != FileKind::File || !needs_tree {
             return Ok(None);
         }
 
@@ -316,15 +316,17 @@ impl FileSystem {
         inode.make_tree();
         inode.blocks = runs.iter().map(|run| u64::from(run.len)).sum();
         store(work, &inode, is_whole).await?;
+        let mut last = inode;
         for some in runs.chunks(RUNS_MAX) {
-            let (mut work, mut inode) = self.edit_again(&before).await?;
+            let (mut work, mut inode) = self.edit_again(&last).await?;
             let after =
                 extent::replace(&mut work.tx, &mut inode, some[0].at, u64::MAX, some, &[]).await?;
             inode.write(&mut work.tx, &after);
             work.commit().await?;
+            last = inode;
         }
 
-        let (work, mut inode) = self.edit_again(&before).await?;
+        let (work, mut inode) = self.edit_again(&last).await?;
         if is_replaced(&inode) {
             inode.size = runs
                 .last()
@@ -338,10 +340,12 @@ impl FileSystem {
         store(work, &inode, is_whole).await
     }
 
-    /// Like `edit`, but fails if a program has removed the file, which frees its blocks.
+    /// Like `edit`, but fails if a node has begun to free the file since the last step. An orphan
+    /// that nobody frees needs its repair, because the collector waits for that.
     async fn edit_again(&self, before: &Inode) -> Result<(Work<'_>, Inode)> {
         let (work, inode) = self.edit(before.ino).await?;
-        if inode.generation != before.generation || inode.is_orphan() {
+        let is_same_orphan = before.is_orphan() && inode.blocks == before.blocks;
+        if inode.generation != before.generation || inode.is_orphan() && !is_same_orphan {
             Err(FsError::Stale)
         } else {
             Ok((work, inode))

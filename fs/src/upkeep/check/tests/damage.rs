@@ -285,6 +285,16 @@ async fn orphans_with_wrong_pointers_stay() {
 }
 
 #[tokio::test]
+async fn repairs_mend_orphans_with_wrong_pointers() {
+    let p = planted().await;
+    p.scatter(0..PIECES).await;
+    p.point_to(p.dir.block());
+    p.rewrite(p.file, |inode| inode.keep_records(&[]));
+    let left = p.fs.repair_all().await.unwrap();
+    assert!(left.is_sound(), "{:?}", left.issues);
+}
+
+#[tokio::test]
 async fn ambiguous_tags_leave_the_file_unchanged() {
     let p = planted().await;
     p.scatter(0..PIECES).await;
