@@ -93,6 +93,11 @@ pub(super) async fn run(world: &mut World, steps: usize, faults: bool) -> Result
     world.has_rolled_back = true;
     world.until_newest_level().await?;
     for step in 0..steps {
+        if step > 0 {
+            // The next repair would hide the damage of the last round.
+            world.check_files().await?;
+        }
+
         let mut round = Round::new(world, format!("r{step}"));
         let title = format!("round {step} ({:?})", round.rescue);
         tracing::info!("{title} begins");
@@ -174,10 +179,9 @@ impl<'a> Round<'a> {
         self.collect().await?;
 
         self.expect(accounts).await?;
-        self.judge("before the restart").await?;
+        self.judge(&self.world.up(), "before the restart").await?;
         self.restart_all().await?;
-        self.judge("after the restart").await?;
-        self.world.check_files().await
+        self.judge(&self.servers[..1], "after the restart").await
     }
 
     fn config(&self) -> Result<Arc<Config>, String> {
@@ -198,9 +202,10 @@ impl<'a> Round<'a> {
         self.servers[..self.world.copies()].get(2).copied()
     }
 
-    async fn sync(&self, node: usize) -> Result<fs::Result<()>, String> {
+    async fn sync(&self, node: usize) -> Result<(), String> {
         let fs = self.world.fs(node).ok_or("a node has no mount")?;
-        within("a sync", fs.sync()).await
+        let synced = within("a sync", fs.sync()).await?;
+        synced.map_err(|error| format!("a sync on n{} fails: {error}", node + 1))
     }
 
     /// Writes to each file of a directory, durably.
@@ -219,9 +224,7 @@ impl<'a> Round<'a> {
             change.apply(files);
         }
         shell.close().await;
-
-        let synced = self.sync(node).await?;
-        synced.map_err(|error| format!("a sync on n{} fails: {error}", node + 1))
+        self.sync(node).await
     }
 
     /// Writes to the files of all clients.
@@ -446,7 +449,11 @@ impl<'a> Round<'a> {
 
     /// A new program must work without a new mount, while the repair may still run.
     async fn write_anew(&mut self, node: usize) -> Result<(), String> {
-        if self.rescue != Rescue::KeepServing && self.sync(node).await?.is_err() {
+        let running = self.world.node(node).ok_or("a node is down")?;
+        if within("a sync", running.sync()).await?.is_err() {
+            if self.rescue == Rescue::KeepServing {
+                return Err("nothing has reverted, but a node reports lost data".into());
+            }
             self.world.cover("dropped changes reported");
         }
 
@@ -532,8 +539,8 @@ impl<'a> Round<'a> {
         Ok(())
     }
 
-    async fn judge(&self, when: &str) -> Result<(), String> {
-        for node in 0..self.world.len() {
+    async fn judge(&self, nodes: &[usize], when: &str) -> Result<(), String> {
+        for &node in nodes {
             for (dir, kept) in &self.kept {
                 let found = self.read_dir(node, dir).await?;
                 if found != *kept {
@@ -551,8 +558,7 @@ impl<'a> Round<'a> {
 
     async fn restart_all(&mut self) -> Result<(), String> {
         for node in 0..self.world.len() {
-            let synced = self.sync(node).await?;
-            synced.map_err(|error| format!("the last sync fails: {error}"))?;
+            self.sync(node).await?;
         }
 
         self.world.blackout();

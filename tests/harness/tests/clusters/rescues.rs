@@ -175,7 +175,7 @@ fn pending_frees_spare_the_kept_file() {
 
     accept_loss(&cluster);
     load.expect_revert_to(1);
-    sh(&cluster.mount(2), "head -c 50M /dev/zero > new; sync new");
+    write_synced(&cluster.mount(2).join("new"), &vec![1; 50 << 20]);
     load.judge(&cluster, &[2, 3], 1, Changes::Go);
     assert_eq!(sh(&cluster.mount(3), "cksum scattered"), before);
 }
