@@ -116,16 +116,22 @@ impl<'a> Turn<'a> {
             Step::Read => self.lock(LockKind::Read, self.call.waits_to_read()).await,
             Step::Downgrade => self.lock(LockKind::Read, false).await,
             Step::Look | Step::LookAgain => Ok(self.mount_has_byte()),
-            Step::Identify | Step::IdentifyAgain => {
-                let ino = self.cx.ino(self.applicant.node);
-                let is_database = self.call.library.owns(&self.cx.fs, ino).await;
-                is_database.map_err(|error| errno(&error))
-            }
+            Step::Identify | Step::IdentifyAgain => self.is_database().await,
             Step::CheckTicket | Step::CheckTicketAgain => {
                 Ok(self.table().ticket(self.applicant.handle) == Some(self.locks.epoch()))
             }
             Step::Withdraw | Step::Release => self.unlock().await.map(|()| true),
             Step::Wait => self.wait().await,
+        }
+    }
+
+    /// The file can be out of reach, and nothing else ends the lock call of a killed program.
+    async fn is_database(&self) -> Result<bool, Errno> {
+        let ino = self.cx.ino(self.applicant.node);
+        tokio::select! {
+            biased;
+            owns = self.call.library.owns(&self.cx.fs, ino) => owns.map_err(|error| errno(&error)),
+            () = self.applicant.thread.killed() => Err(Errno::EINTR),
         }
     }
 

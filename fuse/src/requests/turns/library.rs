@@ -44,6 +44,17 @@ impl Library {
             .find(|library| library.switch() == range)
     }
 
+    /// Whether a range is the switch byte, alone or merged with the library's locks beside it. A
+    /// longer lock, such as a backup's, says nothing about the shared memory.
+    pub(super) fn is_users_lock(self, range: LockRange) -> bool {
+        match self {
+            // Readers lock the bytes before it.
+            Library::Sqlite => range.end == SQLITE_SWITCH,
+            // A reader locks the byte at its process id, which is often 1 in a container.
+            Library::Lmdb => range.start == LMDB_SWITCH && range.end <= LMDB_SWITCH + 1,
+        }
+    }
+
     /// Whether a file holds this library's shared memory.
     pub(super) async fn owns(self, fs: &FileSystem, ino: Ino) -> Result<bool, FsError> {
         for (directory, name) in fs.remembered_names(ino).await? {

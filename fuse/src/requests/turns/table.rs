@@ -63,14 +63,11 @@ pub(crate) struct Turns {
     suspended: Mutex<HashMap<FileAndOwner, (Waited, Instant)>>,
 }
 
-/// The switch byte with which a lock ends. SQLite's lock on the byte before merges with it. A
-/// longer lock, such as a backup's, says nothing about the shared memory.
+/// The library whose user can have this lock.
 fn switch_of(claim: &Claim) -> Option<Library> {
-    let last = LockRange {
-        start: claim.range.end,
-        ..claim.range
-    };
-    Library::with_switch(last).filter(|_| claim.target.space == LockSpace::Record)
+    let mut libraries = Library::ALL.into_iter();
+    let library = libraries.find(|library| library.is_users_lock(claim.range));
+    library.filter(|_| claim.target.space == LockSpace::Record)
 }
 
 impl Turns {

@@ -357,3 +357,35 @@ fn similar_locks_stay_ordinary() {
         );
     }
 }
+
+/// LMDB's reader locks the byte at its process id, and that lock can merge with the switch byte's.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn process_one_can_open_lmdb_twice() {
+    let cluster = RealCluster::up(&Options {
+        nodes: 1,
+        ..Options::default()
+    });
+    let program = "import lmdb
+first = lmdb.open(\".\")
+first.begin().abort()
+print(lmdb.open(\".\").stat()[\"entries\"])";
+    let in_container = format!("unshare --pid --fork /usr/bin/python3 -c '{program}'");
+    assert_eq!(sh(&cluster.mount(1), &in_container), "0\n");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn lockers_can_be_killed_without_majority() {
+    let cluster = RealCluster::up(&Options::default());
+    sh(&cluster.mount(1), "touch plain; sync plain");
+    let mut locker = worker(&cluster.mount(1).join("plain"));
+    cluster.kill(&[2, 3]);
+    cluster.wait_status(1, "this node is cut off", SOON, |status| {
+        status["current"] == false
+    });
+
+    locker.tell("fcntl 0 sh 0 1");
+    assert_eq!(locker.answer(Duration::from_secs(1)), None);
+    locker.kill().expect("it ends");
+}
