@@ -10,6 +10,8 @@ const VERSION_0_1: &str = "03c99a0aa330d55d6d9697f8bae0876fdf88233c";
 const VERSION_0_2: &str = "0b7413b37f1bcb85f2173c956f9fbd32b6a2eff3";
 /// The last release that shows each source as `pulsar:NAME[/root]`.
 const WITH_PREFIX: &str = "661ac2ecad61f37126675c1d65257e794bcfedd5";
+/// Version 1.0.0-rc.1.
+const FIRST_CANDIDATE: &str = "ca0d527b45eda47323b3187089b7f3bd16fea2e9";
 
 /// The path of a release's program. `None` if this checkout lacks the history.
 pub(crate) fn release(commit: &str) -> Option<String> {
@@ -113,7 +115,7 @@ fn a_restored_old_program_stays_out() {
 #[test]
 #[ignore = "long: builds an old release"]
 fn upgraded_disks_get_classes_without_moves() {
-    let Some(previous) = release("last") else {
+    let Some(previous) = release(FIRST_CANDIDATE) else {
         return;
     };
     let (_installed, cluster) = running(&previous);
@@ -141,7 +143,7 @@ fn upgraded_disks_get_classes_without_moves() {
 #[test]
 #[ignore = "long: builds an old release"]
 fn files_survive_a_second_attempt_to_upgrade() {
-    let Some(previous) = release("last") else {
+    let Some(previous) = release(FIRST_CANDIDATE) else {
         return;
     };
     let (installed, cluster) = running(&previous);
@@ -428,7 +430,7 @@ fn the_manual_upgrades_the_last_package() {
 #[test]
 #[ignore = "long: builds an old release"]
 fn old_programs_take_no_half_for_empty() {
-    let Some(previous) = release("last") else {
+    let Some(previous) = release(FIRST_CANDIDATE) else {
         return;
     };
     let (_installed, cluster) = running(&previous);
