@@ -472,6 +472,24 @@ pub fn list_xattr_into(path: &Path, size: usize) -> io::Result<usize> {
     count(unsafe { libc::listxattr(path.as_ptr(), place.cast(), size) })
 }
 
+/// Stops the ext4 at this mount point as a power cut would: it writes neither data nor its journal.
+pub fn shut_down_ext4(mount: &Path) -> io::Result<()> {
+    use std::os::unix::fs::MetadataExt;
+    const EXT4_IOC_SHUTDOWN: u64 = 0x8004_587d;
+    const EXT4_GOING_FLAGS_NOLOGFLUSH: u32 = 2;
+
+    // Without its mount, the directory would lead to this machine's own file system.
+    let root = File::open(mount)?;
+    if root.metadata()?.dev() == mount.join("..").metadata()?.dev() {
+        return Err(io::Error::other("the directory is no mount point"));
+    }
+
+    let flags = EXT4_GOING_FLAGS_NOLOGFLUSH;
+    // SAFETY: the descriptor is open, and the kernel only reads the flags.
+    check(unsafe { libc::ioctl(root.as_raw_fd(), EXT4_IOC_SHUTDOWN as _, &raw const flags) })?;
+    Ok(())
+}
+
 /// `FS_IOC_GETVERSION`: the generation of an open file's inode.
 pub fn generation(file: &File) -> io::Result<u32> {
     // The number of the request encodes a `long`, but all kernels write an `int`.
