@@ -23,14 +23,14 @@ use crate::error::{FsError, Result};
 use crate::store::call::{Kernel, MountId};
 use crate::store::inode::{FileKind, Ino};
 use crate::store::transaction::Duty;
-use cluster::BlockNo;
+use cluster::{BlockNo, watch};
 use parking_lot::Mutex;
 use sld::Want;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 /// The pause between two rounds of the task. A wake-up for each file would slow `rm -r` down.
@@ -158,9 +158,9 @@ impl Work<'_> {
         let fs = self.fs;
         let inode = self.inodes.get(&ino).ok_or(FsError::Stale)?;
         let is_closed = !fs.is_open(ino) && fs.disk.open_elsewhere(ino.object()) == Some(false);
-        let has_room = fs.kept_files.files.lock().undecided.len() < UNDECIDED_MAX;
+        let has_space = fs.kept_files.files.lock().undecided.len() < UNDECIDED_MAX;
         // The removal of a record from an overflow block changes what the inode owns.
-        if !is_closed || !has_room || !self.held.has_base_apart() || !inode.overflow.is_empty() {
+        if !is_closed || !has_space || !self.held.has_base_apart() || !inode.overflow.is_empty() {
             return Ok(None);
         }
         let Some(owned) = owned_blocks(self.tx.source(), inode).await? else {
@@ -444,6 +444,18 @@ mod tests {
             reserve(&f, b"old", blocks).await;
             let _mount = unlink(&f, Silent { holds: false }).await;
             reserve(&f, b"new", 900).await;
+        }
+    }
+
+    /// A report of the quotas and a trim rely on this.
+    #[tokio::test(start_paused = true)]
+    async fn freeing_includes_files_without_news() {
+        for blocks in [10, 700] {
+            let f = fixture(&MIRRORS).await;
+            reserve(&f, b"old", blocks).await;
+            let _mount = unlink(&f, Silent { holds: false }).await;
+            f.fs.free_removed().await;
+            assert_eq!(f.fs.files_released(), 1);
         }
     }
 

@@ -181,15 +181,21 @@ impl FileSystem {
         Box::pin(async move { self.removed.added.notified().await })
     }
 
-    /// Frees all removed files in the queue. Returns whether there were any.
+    /// Frees all removed files that nothing holds. Returns whether the queue had any.
     pub fn free_removed(&self) -> BoxFuture<'_, bool> {
         Box::pin(async move {
-            let mut any = false;
-            while self.free_next(BATCH_OPERATIONS).await != Batch::Idle {
-                any = true;
-            }
-            any
+            self.release_unheld().await;
+            self.free_queued().await
         })
+    }
+
+    /// Finishes all jobs. Returns whether there were any.
+    async fn free_queued(&self) -> bool {
+        let mut any = false;
+        while self.free_next(BATCH_OPERATIONS).await != Batch::Idle {
+            any = true;
+        }
+        any
     }
 
     /// Frees all removed and replaced files at full speed, because another node lacks space. Gives
@@ -421,7 +427,7 @@ impl FileSystem {
     async fn make_space(&self, may_close_replaced: &mut bool) -> bool {
         self.release_unheld().await;
         // A large file is freed in batches, and the first one may be enough.
-        if timeout(PORTION, self.free_removed()).await.unwrap_or(true) {
+        if timeout(PORTION, self.free_queued()).await.unwrap_or(true) {
             return true;
         }
         if !self.lingers() || !*may_close_replaced {
