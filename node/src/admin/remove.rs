@@ -75,10 +75,16 @@ impl Node {
 
         let mounted = self.mounted(|node, _| node == name).await?;
         if !mounted.is_empty() {
-            bail!(
-                "{name} has file systems mounted: unmount {} first",
-                mounted.join(", ")
-            );
+            let places = mounted.join(", ");
+            if how.accept_loss {
+                // Programs that wait for the lost copies keep these mounts busy.
+                bail!(
+                    "{name} is up, and has file systems mounted: {places}; '--accept-loss' \
+                     applies only to a node that is down; if its copies are lost, run 'pulsar \
+                     stop' on {name}, and repeat this command on another node"
+                );
+            }
+            bail!("{name} has file systems mounted: unmount {places} first");
         }
 
         if self

@@ -31,6 +31,12 @@ fn replace(choose: impl FnOnce(&RealCluster) -> usize) {
         &["node", "remove", &name],
         "has file systems mounted",
     );
+    refused(
+        &cluster,
+        stays,
+        &["node", "remove", &name, "--accept-loss"],
+        &format!("run 'pulsar stop' on {name}"),
+    );
     destroy(&cluster, lost);
     cluster.wait_status(stays, "the node is down", SOON, |s| {
         s["nodes"][lost - 1]["up"] == false
