@@ -14,13 +14,13 @@ pub(crate) use scan::visit_newer;
 pub use space::Held;
 
 use crate::error::FsError;
-use crate::ops::{FileSystem, load_even_removed};
+use crate::ops::{FileSystem, SnapshotView, load_even_removed};
 use crate::store::history::{Found, History};
 use crate::store::inode::{Age, Ino};
 use crate::store::transaction::{Source, read_each};
 use crate::upkeep::frozen::{Frozen, SnapshotBlocks};
 use cluster::config::{Snapshot, SnapshotPoint};
-use cluster::{BlockNo, BoxFuture, Epoch};
+use cluster::{BlockNo, BoxFuture};
 use scan::Scan;
 use sld::{Block, BlockRead, Disk, DiskError, FlushTarget, Kind, Mode, ObjectId, Tag};
 use std::collections::BTreeMap;
@@ -34,13 +34,6 @@ pub(crate) const REQUEST_INODES: usize = 256;
 const VIEWS_MAX: usize = 4;
 
 type Read<T> = std::result::Result<T, DiskError>;
-
-/// An open snapshot with its caches.
-pub(crate) struct View {
-    number: SnapshotPoint,
-    opened_in: Epoch,
-    fs: Arc<FileSystem>,
-}
 
 impl FileSystem {
     /// Opens a snapshot. After its deletion or a revert, reads fail or return its former contents.
@@ -67,12 +60,12 @@ impl FileSystem {
         fs
     }
 
-    fn open_view(&self, snapshot: &Snapshot) -> View {
+    fn open_view(&self, snapshot: &Snapshot) -> SnapshotView {
         let disk = self.until_revert().shared_disk();
         let opened_in = disk.epoch();
         let fs = self.on(Frozen::as_of(disk, snapshot));
         fs.is_snapshot.get_or_init(|| ());
-        View {
+        SnapshotView {
             number: snapshot.number,
             opened_in,
             fs: Arc::new(fs),

@@ -91,7 +91,8 @@ use crate::store::format::{FEATURES_KNOWN, Superblock, Time};
 use crate::store::inode::{Attributes, Ino, Inode, Parent, StoredInode};
 use crate::store::transaction::{Source, Transaction};
 use bytes::Bytes;
-use cluster::{BlockNo, BoxFuture, MirrorId};
+use cluster::config::SnapshotPoint;
+use cluster::{BlockNo, BoxFuture, Epoch, MirrorId};
 use handles::Names;
 use parking_lot::Mutex;
 use sld::{Disk, FlushTarget, Kind, Mode, ObjectId, Purpose, Tag, TokenSet, Want};
@@ -101,6 +102,13 @@ use std::sync::{Arc, OnceLock};
 
 /// Returns the time of day. In production this is the wall clock; the simulator has its own.
 pub type Clock = Arc<dyn Fn() -> Time + Send + Sync>;
+
+/// An open snapshot with its caches.
+pub(crate) struct SnapshotView {
+    pub(crate) number: SnapshotPoint,
+    pub(crate) opened_in: Epoch,
+    pub(crate) fs: Arc<FileSystem>,
+}
 
 /// The process on whose behalf an operation runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -187,7 +195,7 @@ pub struct State {
     pub(crate) shares: crate::store::shares::Shares,
     receivers: crate::store::receivers::Receivers,
     /// The snapshots that were read last, the newest at the end.
-    pub(crate) views: Mutex<Vec<crate::snapshot::View>>,
+    pub(crate) views: Mutex<Vec<SnapshotView>>,
     /// Set if this is a snapshot. Nothing changes there, so a name without its inode is damage.
     pub(crate) is_snapshot: OnceLock<()>,
     /// Called when an inode has lost its last name.
