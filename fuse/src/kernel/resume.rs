@@ -22,9 +22,11 @@ const BATCH: usize = 16;
 const POLL: Duration = Duration::from_micros(200);
 /// The space for a reply to `INIT`, or to an unanswered request.
 const REPLY_BYTES: usize = 1024;
+/// The major version of FUSE's protocol.
+const PROTOCOL_MAJOR: u32 = 7;
 /// No flag announces [`Abilities::drops_written_pages`]. This version of the protocol is the first
 /// that is younger than the kernel's mends for both synchronous and asynchronous writes.
-const DROPS_WRITTEN_PAGES_SINCE: (u32, u32) = (7, 46);
+const DROPS_WRITTEN_PAGES_MINOR: u32 = 46;
 
 /// The version and the features from the kernel's `INIT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -63,7 +65,7 @@ impl Greeting {
         Abilities {
             expires: self.flags & InitFlags::FUSE_HAS_EXPIRE_ONLY.bits() != 0,
             prunes: device.can_prune(),
-            drops_written_pages: self.version >= DROPS_WRITTEN_PAGES_SINCE
+            drops_written_pages: self.version >= (PROTOCOL_MAJOR, DROPS_WRITTEN_PAGES_MINOR)
                 && std::env::var_os("PULSAR_PURGE_WRITES").is_none(),
         }
     }
