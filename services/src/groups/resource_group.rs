@@ -385,12 +385,9 @@ impl ResourceGroup<'_> {
                 let world = worlds.borrow_and_update().clone();
                 let new = self.new_orders(world, &progress, &sent, plan, checkpointers);
                 let is_calm = cluster.now() < lease && is_recovered(&cluster.view().borrow());
-                let mut service_lease = tenure.service_lease(
-                    until,
-                    is_calm,
-                    plan.restarts,
-                    *stored.borrow_and_update(),
-                );
+                let marking = *stored.borrow_and_update();
+                let mut service_lease =
+                    tenure.service_lease(until, is_calm, plan.restarts, marking);
                 service_lease.epoch = Some(epoch);
                 let directive = Directive {
                     service_lease,
@@ -407,9 +404,7 @@ impl ResourceGroup<'_> {
             }
 
             drop(insides.borrow_and_update());
-            let mut complete = said.clone();
-            checkpointers.complete(&mut complete);
-            services.add_users(&mut complete);
+            let complete = self.complete(&said, checkpointers);
             self.tell(&progress, &complete);
             progress = complete;
             self.publish(word, &mut tenure, plan, &progress);
@@ -445,6 +440,14 @@ impl ResourceGroup<'_> {
             }
             next = Instant::now();
         }
+    }
+
+    /// Adds what only the daemon knows to the supervisor's report.
+    fn complete(&self, said: &Progress, checkpointers: &Checkpointers) -> Progress {
+        let mut progress = said.clone();
+        checkpointers.complete(&mut progress);
+        self.services.add_users(&mut progress);
+        progress
     }
 
     /// Kills the programs if one of their file systems has reverted after an epoch. Otherwise
