@@ -345,6 +345,7 @@ impl Config {
                 self.level = self.level.max(Level::MACHINES);
             }
             PoolCommand::EnableReverts(nodes) if self.nodes.keys().eq(nodes) => {
+                self.keep_unrecorded_reverts();
                 self.level = self.level.max(Level::REVERTS);
             }
             PoolCommand::Raise(..)

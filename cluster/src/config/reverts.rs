@@ -69,6 +69,21 @@ impl Config {
         revert
     }
 
+    /// Records the reverts for which open losses stand in. Call this before these stop doing so,
+    /// because a last revert must not fall.
+    pub(super) fn keep_unrecorded_reverts(&mut self) {
+        if self.level < Level::PLANNER {
+            return;
+        }
+
+        for fs in Vec::from_iter(self.filesystems.keys().copied()) {
+            let revert = self.last_revert(fs);
+            if revert != Revert::default() {
+                self.reverts.insert(fs, revert);
+            }
+        }
+    }
+
     /// Records that a mirror serves other contents from this epoch on.
     pub(super) fn note_revert(&mut self, mirror: MirrorId, epoch: Epoch) {
         let Some(fs) = self.mirrors.get(&mirror).map(|info| info.fs) else {

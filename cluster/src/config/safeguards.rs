@@ -122,6 +122,7 @@ impl Config {
     }
 
     pub(super) fn note_repaired(&mut self, fs: FsId, began: Epoch) {
+        self.keep_unrecorded_reverts();
         let mirrors = self.suspects(fs);
         self.safeguards
             .suspect
@@ -129,6 +130,7 @@ impl Config {
     }
 
     pub(super) fn note_acknowledged(&mut self, upto: Epoch) {
+        self.keep_unrecorded_reverts();
         self.safeguards
             .unacknowledged
             .retain(|_, since| *since > upto);

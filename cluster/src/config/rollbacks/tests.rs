@@ -201,6 +201,32 @@ fn a_revert_outlasts_repair_and_acknowledgement() {
 }
 
 #[test]
+fn an_older_nodes_revert_never_falls() {
+    let mut inherited = cluster();
+    let before = inherited.epoch;
+    find(
+        &mut inherited,
+        [(FIRST, rollback(&[SECOND])), (SECOND, rollback(&[]))],
+    );
+
+    let repair = PoolCommand::Repaired(FS, inherited.epoch);
+    let acknowledge = PoolCommand::Acknowledge(inherited.epoch);
+    let raise = PoolCommand::EnableReverts(inherited.nodes.keys().copied().collect());
+    for (by_older_node, by_this_node) in [
+        (&repair, &acknowledge),
+        (&acknowledge, &repair),
+        (&repair, &raise),
+    ] {
+        let mut config = inherited.clone();
+        config.apply(&Command::Pool(by_older_node.clone()));
+        config.reverts.clear();
+
+        config.apply(&Command::Pool(by_this_node.clone()));
+        assert!(config.last_revert(FS).abandons(before), "{by_this_node:?}");
+    }
+}
+
+#[test]
 fn nobody_can_choose_an_unfilled_side() {
     let mut config = cluster();
     config.note_empty(M, FIRST);
