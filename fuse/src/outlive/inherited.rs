@@ -183,6 +183,12 @@ impl Context {
     /// Takes over the state of an inherited mount. This node must have taken again all locks that
     /// it can get.
     pub(crate) fn revive(&self, mut inherited: InheritedMount) -> (Greeting, Vec<Unanswered>) {
+        // The mount of a snapshot has no locks, so its mount state does not follow the epochs.
+        self.inherited_epoch.get_or_init(|| match self.pinned {
+            Some(_) => self.fs.disk().epoch(),
+            None => inherited.epoch,
+        });
+
         let has_crashed = inherited.is_of_crash();
         let mut locked_files = Vec::new();
         match inherited.saved_mount.take() {

@@ -31,6 +31,7 @@ use crate::loss_guard::{LossGuard, Source};
 use crate::outlive::MountState;
 use crate::outlive::unserved::Stops;
 use crate::serve::{EnableFlags, OnLoss};
+use cluster::Epoch;
 use cluster::config::SnapshotPoint;
 use fs::ops::Detail;
 use fs::{Attributes, DirEntry, FileSystem, FsError, Ino, MountId, acl};
@@ -78,6 +79,8 @@ pub(crate) struct Mount {
     pub(crate) quiescer: Arc<Quiescer>,
     pub(crate) mount_state: Arc<MountState>,
     pub(crate) greeting: OnceLock<Greeting>,
+    /// The last epoch in which the previous daemon has served the mount.
+    pub(crate) inherited_epoch: OnceLock<Epoch>,
     pub(crate) abilities: OnceLock<Abilities>,
     pub(crate) lifetime: Lifetime,
     /// How long this node has been unable to make anything durable.

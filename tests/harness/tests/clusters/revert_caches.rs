@@ -8,13 +8,16 @@ use crate::rollbacks::{back_up, restore};
 use crate::services::{add, on, owner_after, with_network};
 use crate::stores::Caller;
 use crate::troupes;
+use crate::upgrades::{release, running};
 use harness::cluster::{Options, RealCluster, sh};
-use nix::libc::EDQUOT;
+use nix::libc::{EDQUOT, ESTALE};
 use std::fs;
 use std::io::{Read, Write};
 use std::process::{Child, Command, Stdio};
 
 const MIB: u64 = 1 << 20;
+/// The last release that records no reverts.
+const WITHOUT_RECORDS: &str = "5ea97d53d41c40b77e4e39474232c62d35f912cd";
 
 fn with_three_copies(cluster: RealCluster) -> RealCluster {
     on(&cluster, 1, "fs set dev copies=3");
@@ -23,6 +26,14 @@ fn with_three_copies(cluster: RealCluster) -> RealCluster {
 
 /// Afterwards only n1 has the changes of `later`, and the cluster serves the state before them.
 fn diverge(cluster: &RealCluster, later: impl FnOnce()) {
+    restore_n2(cluster, later);
+    cluster.start(&[2, 3]);
+    cluster.start(&[1]);
+    until_diverged(cluster);
+}
+
+/// Stops all nodes. Only n1 keeps the changes of `later`.
+fn restore_n2(cluster: &RealCluster, later: impl FnOnce()) {
     on(cluster, 1, "sync");
     cluster.stop(&[3]);
     back_up(cluster, 2);
@@ -31,8 +42,9 @@ fn diverge(cluster: &RealCluster, later: impl FnOnce()) {
     cluster.stop(&[2]);
 
     restore(cluster, 2, &["disk.img"]);
-    cluster.start(&[2, 3]);
-    cluster.start(&[1]);
+}
+
+fn until_diverged(cluster: &RealCluster) {
     cluster.wait_status(2, "two sides", SOON, |status| {
         has_problem(status, "copies_diverged")
     });
@@ -252,4 +264,34 @@ fn services_restart_with_their_file_systems() {
     owner_after(&cluster, 2, "late", 0);
     assert!(store("GET key").contains("later"));
     assert_eq!(troupe("add 4"), "109");
+}
+
+#[test]
+#[ignore = "needs root, /dev/fuse and the history"]
+fn an_upgrade_repeats_no_earlier_revert() {
+    let Some(previous) = release(WITHOUT_RECORDS) else {
+        return;
+    };
+    let (installed, cluster) = running(&previous);
+    let cluster = with_three_copies(cluster);
+    sh(&cluster.mount(1), "echo old | tee first second");
+    on(&cluster, 1, "snapshot create dev@monday");
+
+    let later = || write_synced(&cluster.mount(1).join("first"), b"later");
+    restore_n2(&cluster, later);
+    let start = format!("./pulsar dev --dir '{}' start", cluster.dir().display());
+    sh(installed.path(), &format!("{start} 2 3; {start} 1"));
+    until_diverged(&cluster);
+
+    let snapshot = cluster.mount(2).join(".snapshots/monday");
+    let first = fs::File::open(snapshot.join("first")).unwrap();
+    let second = fs::File::open(snapshot.join("second")).unwrap();
+    let install = format!("rm pulsar; cp '{}' pulsar", cluster.program().display());
+    sh(installed.path(), &install);
+    on(&cluster, 2, "restart");
+    assert_eq!(std::io::read_to_string(first).unwrap(), "old\n");
+
+    keep_later(&cluster, "dev");
+    let error = std::io::read_to_string(second).unwrap_err();
+    assert_eq!(error.raw_os_error(), Some(ESTALE));
 }
