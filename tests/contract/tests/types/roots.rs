@@ -42,6 +42,7 @@ pub(crate) const POSTCARD: &[&str] = &[
     "cluster::Config.pool",
     "cluster::Config.retention",
     "cluster::Config.returns",
+    "cluster::Config.reverts",
     "cluster::Config.revisions",
     "cluster::Config.rollbacks",
     "cluster::Config.safeguards",
