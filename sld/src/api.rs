@@ -87,7 +87,7 @@ pub enum DiskError {
     NoSuchBlock(BlockNo),
     /// The node was cut off, or the file system has reverted, so the operation's tokens are void.
     /// From a flush it means that unwritten data is lost.
-    #[error("this node was cut off from the cluster; data that it had not yet written is lost")]
+    #[error("this node was cut off, or the file system has reverted; unwritten data is lost")]
     Lost,
     /// A handle of [`Disk::until_revert`] has ended.
     #[error("the file system has gone back to other copies meanwhile; begin again")]
