@@ -243,8 +243,8 @@ impl Queue {
             && logged.map(|group| group.bytes).sum::<usize>() <= WINDOW_BYTES
     }
 
-    /// Fails the groups that a revert abandons. None may be in flight. The copies take their numbers
-    /// for complete, because the recovery has settled which of them stay.
+    /// Fails the groups that a revert abandons. None may be in flight. The copies take their
+    /// numbers for complete, because the recovery has settled which of them stay.
     fn abandon(&mut self, revert: Revert, out: &mut Vec<Output>) {
         assert_eq!(self.sent, 0, "a revert begins an epoch");
         for group in std::mem::take(&mut self.groups) {

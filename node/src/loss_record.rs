@@ -300,11 +300,7 @@ impl Node {
         let mut losses: Vec<Loss> = self.losses.record.lock().own().cloned().collect();
         if let Some(blocklist) = self.losses.blocklist.get().and_then(Weak::upgrade) {
             let mut listed = BTreeSet::new();
-            for loss in losses
-                .iter_mut()
-                .rev()
-                .filter(|loss| !loss.is_of_mirrors())
-            {
+            for loss in losses.iter_mut().rev().filter(|loss| !loss.is_of_mirrors()) {
                 loss.blocked = loss
                     .fs
                     .as_ref()
