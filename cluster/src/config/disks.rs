@@ -423,7 +423,8 @@ impl Config {
             let began = self
                 .node_of(*disk)
                 .and_then(|n| self.nodes.get(&n))
-                .map_or(Epoch(0), |n| n.changed);
+                .map_or(Epoch(0), |n| n.changed)
+                .max(self.resyncs_count_from(*mirror));
             let Some(info) = self.mirrors.get_mut(mirror) else {
                 continue;
             };

@@ -69,6 +69,20 @@ impl Config {
                 .all(|copy| copy.disk != disk)
     }
 
+    /// The first epoch whose resyncs of a mirror count. A revert begins all resyncs of its file
+    /// system again, and an earlier report may still be on its way.
+    pub(super) fn resyncs_count_from(&self, mirror: MirrorId) -> Epoch {
+        let mut first = Epoch(0);
+        if self.level >= super::Level::REVERTS
+            && let Some(info) = self.mirrors.get(&mirror)
+        {
+            for suspect in self.suspects(info.fs) {
+                first = first.max(self.safeguards.suspect[&suspect]);
+            }
+        }
+        first
+    }
+
     pub(super) fn has_reverted(&self, mirror: MirrorId) -> bool {
         self.safeguards.suspect.contains_key(&mirror)
             || self.safeguards.unacknowledged.contains_key(&mirror)

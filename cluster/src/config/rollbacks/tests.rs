@@ -227,6 +227,30 @@ fn an_older_nodes_revert_never_falls() {
 }
 
 #[test]
+fn a_revert_voids_earlier_reports_of_resyncs() {
+    // A logged report keeps its meaning at the older level.
+    for (level, counts) in [(Level::MACHINES, true), (Level::REVERTS, false)] {
+        let mut config = cluster();
+        config.level = level;
+        let (other, disk) = (MirrorId(2), DiskId(3));
+        config.set_state(other, disk, MemberState::Syncing { since: IMAGE });
+        let report = |epoch| Command::MembersSynced {
+            copies: vec![(other, disk)],
+            epoch,
+        };
+
+        let earlier = report(config.epoch);
+        config.promote(M, FIRST);
+        config.epoch = config.epoch.next();
+        config.apply(&earlier);
+        assert_eq!(config.in_sync_disks(other).contains(&disk), counts);
+
+        config.apply(&report(config.epoch));
+        assert!(config.in_sync_disks(other).contains(&disk));
+    }
+}
+
+#[test]
 fn nobody_can_choose_an_unfilled_side() {
     let mut config = cluster();
     config.note_empty(M, FIRST);
