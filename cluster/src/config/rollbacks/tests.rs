@@ -232,7 +232,8 @@ fn a_revert_voids_earlier_reports_of_resyncs() {
     for (level, counts) in [(Level::MACHINES, true), (Level::REVERTS, false)] {
         let mut config = cluster();
         config.level = level;
-        let (other, disk) = (MirrorId(2), DiskId(3));
+        let other = MirrorId(2);
+        let disk = DiskId(3);
         config.set_state(other, disk, MemberState::Syncing { since: IMAGE });
         let report = |epoch| Command::MembersSynced {
             copies: vec![(other, disk)],
