@@ -20,10 +20,12 @@
 //!
 //! Excludes: reads, transport, the space in the links (`window`).
 
+pub(crate) mod window;
+
 use crate::api::{MirrorError, Origin, Version, WriteGroup};
+use crate::client::window::Size;
 use crate::format::{Digest, TAG_BYTES, seal};
 use crate::message::{Slot, WriteHead, WriteMode, Writer};
-use crate::window::Size;
 use bytes::Bytes;
 use cluster::config::Revert;
 use cluster::{BLOCK_SIZE, BlockNo, DiskId, Epoch, MirrorId, NodeId, VecMap, VecSet};
@@ -463,7 +465,9 @@ impl ClientCore {
     /// Records the pause that a disk has asked for. Returns whether any disk is slow now.
     pub(crate) fn set_pause(&mut self, disk: DiskId, pause: Option<Duration>) -> bool {
         match pause {
-            Some(pause) => self.pauses.insert(disk, pause.min(crate::speed::PAUSE_MAX)),
+            Some(pause) => self
+                .pauses
+                .insert(disk, pause.min(crate::devices::speed::PAUSE_MAX)),
             None => self.pauses.remove(&disk),
         };
         !self.pauses.is_empty()

@@ -225,5 +225,9 @@ pub struct MirrorStatus {
 
 /// Formats a version for messages.
 pub(crate) fn show(version: Version) -> String {
-    format!("{}.{}", version.epoch(), crate::replica::counter(version))
+    format!(
+        "{}.{}",
+        version.epoch(),
+        crate::server::replica::counter(version)
+    )
 }

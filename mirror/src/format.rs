@@ -23,15 +23,24 @@
 //!
 //! Excludes: the order of I/O (`shell::disk`).
 
+pub(crate) mod bitmap;
+pub(crate) mod digests;
+pub mod halves;
+pub(crate) mod log;
+pub(crate) mod salt;
+pub(crate) mod scrub;
+pub(crate) mod segments;
+pub(crate) mod summary;
+
 use crate::api::{BlockDevice, Kind, Tag, Version};
-use crate::halves::Half;
-use crate::positions::{POSITIONS_BYTES, TIMELINE_BYTES};
-pub use crate::positions::{Positions, Timeline};
-pub use crate::salt::Salt;
-use crate::scrub::{RECORD_BYTES, ScrubRecord};
-use crate::segments::GROWTH_BYTES;
-pub use crate::segments::Growth;
-pub use crate::summary::{Seal, Stored, Zones};
+use crate::format::halves::Half;
+pub use crate::format::salt::Salt;
+use crate::format::scrub::{RECORD_BYTES, ScrubRecord};
+use crate::format::segments::GROWTH_BYTES;
+pub use crate::format::segments::Growth;
+pub use crate::format::summary::{Seal, Stored, Zones};
+use crate::repairs::positions::{POSITIONS_BYTES, TIMELINE_BYTES};
+pub use crate::repairs::positions::{Positions, Timeline};
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BoxFuture, Epoch, MirrorId};
 use std::io;

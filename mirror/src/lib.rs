@@ -11,32 +11,18 @@
 //! [`Mirror`] is one node's part, and [`Mirrors`] is the interface for the layer above.
 
 pub mod api;
-mod bitmap;
 mod client;
-mod completions;
 mod contents;
-mod debt;
-mod digests;
+mod devices;
 mod events;
-mod forecast;
 pub mod format;
-mod governor;
-pub mod halves;
-mod log;
 mod message;
-mod positions;
-mod probation;
-mod replica;
-mod salt;
-mod scrub;
-mod segments;
+mod repairs;
+mod server;
 mod shell;
-mod speed;
-mod summary;
 pub mod testing;
 #[cfg(test)]
 mod tests;
-mod window;
 
 pub use api::{
     BlockDevice, BlockRead, BlockWrite, Completion, Kind, MirrorError, Mirrors, Newer, Origin,
@@ -45,15 +31,15 @@ pub use api::{
 pub use events::{
     CopyStatus, DiskErrors, DiskStatus, MirrorEvent, MirrorStatus, ResyncProgress, ScrubReport,
 };
+pub use format::scrub::{ScrubOrder, ScrubRecord};
 pub use format::{OpenError, format_disk};
-pub use scrub::{ScrubOrder, ScrubRecord};
-pub use shell::backlog::Backlog;
 pub use shell::config_copy;
-pub use shell::device::FileDevice;
+pub use shell::devices::file::FileDevice;
 pub use shell::disk::front::MoveProgress;
-pub use shell::growth::DiskSize;
+pub use shell::disk::reader::{DiskReader, OfflineBlock};
+pub use shell::fronts::split::SplitDevice;
+pub use shell::fronts::ssd::{Front, Ssd};
 pub use shell::meters;
+pub use shell::mirror::backlog::Backlog;
+pub use shell::mirror::growth::DiskSize;
 pub use shell::mirror::{Mirror, MirrorOptions, OpenDisk, StartError};
-pub use shell::reader::{DiskReader, OfflineBlock};
-pub use shell::split::SplitDevice;
-pub use shell::ssd::{Front, Ssd};

@@ -9,7 +9,7 @@
 use crate::api::{Kind, Ownership, Space, Tag, Version, WriteGroup};
 use crate::contents::count_blocks;
 use crate::format::{Addr, Checksum, Digest, TagEntry, seal, tag_block_of};
-use crate::positions::{NodeReport, Positions};
+use crate::repairs::positions::{NodeReport, Positions};
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, DiskId, Epoch, Incarnation, Message, MirrorId, NodeId};
 use serde::{Deserialize, Serialize};

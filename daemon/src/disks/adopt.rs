@@ -5,7 +5,7 @@ use super::{backing, labels, open, prepare};
 use crate::commands::Commands;
 use crate::settings::{Settings, remove_disk};
 use cluster::config::{Applied, Command, Config};
-use mirror::halves::Half;
+use mirror::format::halves::Half;
 use mirror::{BlockDevice, FileDevice, OpenDisk, SplitDevice, Ssd};
 use node::admin::How;
 use node::failure::{Context, Failure, Outcome, bail};

@@ -10,7 +10,7 @@ use crate::commands::Commands;
 use cluster::DiskId;
 use cluster::config::{Class, Level};
 use mirror::format::Geometry;
-use mirror::halves::{BackLabel, front_blocks};
+use mirror::format::halves::{BackLabel, front_blocks};
 use mirror::{BlockDevice, FileDevice};
 use node::Answers;
 use node::failure::{Context, Outcome, bail};

@@ -5,8 +5,8 @@
 //! and other programs may write them.
 
 use cluster::config::Config;
+use mirror::format::halves::{BackLabel, FrontId, Half};
 use mirror::format::{DISK_BLOCKS_MIN, OpenError, read_label};
-use mirror::halves::{BackLabel, FrontId, Half};
 use mirror::{BlockDevice, FileDevice, Ssd, config_copy};
 use node::failure::{Context, Outcome};
 use std::collections::BTreeMap;

@@ -8,7 +8,7 @@ use super::labels::Identity;
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BoxFuture};
 use mirror::format::Geometry;
-use mirror::halves::front_blocks;
+use mirror::format::halves::front_blocks;
 use mirror::{BlockDevice, FileDevice, REGION_BLOCKS, SplitDevice, Ssd};
 use nix::fcntl::{FallocateFlags, fallocate};
 use node::failure::{Context, Failure, Outcome};

@@ -14,7 +14,7 @@ use cluster::config::Config;
 use cluster::{BLOCK_SIZE, DiskId};
 use consensus::shell::identity;
 use mirror::Ssd;
-use mirror::halves::{BackLabel, FrontId, ssd_blocks};
+use mirror::format::halves::{BackLabel, FrontId, ssd_blocks};
 use node::Node;
 use node::failure::{Context, Failure, Outcome, bail};
 use node::report::size::human;

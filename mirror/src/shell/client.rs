@@ -5,23 +5,28 @@
 //!
 //! Excludes: the work of the servers, and reads (`fetch`).
 
+pub(crate) mod fetch;
+pub(crate) mod newer;
+pub(crate) mod owners;
+pub(crate) mod rpc;
+
 use crate::api::{
     BlockRead, Completion, MirrorError, Mirrors, Origin, Ownership, RegionFree, Space, Tag,
     Version, WriteGroup,
 };
+use crate::client::window::Window;
 use crate::client::{ClientCore, FIRST_COUNTER, Facts, Output, Target};
 use crate::contents::count_blocks;
-use crate::digests::digests;
 use crate::events::MirrorEvent;
 use crate::format::Digest;
+use crate::format::digests::digests;
 use crate::message::{Reply, Request, TAGS_MAX, WriteHead, Writer};
-use crate::shell::backlog::Backlog;
-use crate::shell::config_sync::{Carriers, Deletions};
+use crate::shell::client::rpc::Rpc;
 use crate::shell::meters;
-use crate::shell::rpc::Rpc;
+use crate::shell::mirror::backlog::Backlog;
+use crate::shell::mirror::config_sync::{Carriers, Deletions};
 use crate::shell::server::Server;
 use crate::shell::tasks::{Tasks, parallel};
-use crate::window::Window;
 use bytes::Bytes;
 use cluster::config::{Level, Member, MemberState, Revert};
 use cluster::{
@@ -861,8 +866,8 @@ impl Mirrors for Client {
         let Some(client) = self.weak.upgrade() else {
             return Box::pin(std::future::ready(Err(MirrorError::Shutdown)));
         };
-        let asker = super::owners::writer(&self.cluster.view().borrow());
-        Box::pin(async move { super::owners::refused(&client, asker, mirror, claims).await })
+        let asker = owners::writer(&self.cluster.view().borrow());
+        Box::pin(async move { owners::refused(&client, asker, mirror, claims).await })
     }
 
     fn tags(
@@ -888,9 +893,9 @@ impl Mirrors for Client {
         let Some(client) = self.weak.upgrade() else {
             return Box::pin(std::future::ready(Err(MirrorError::Shutdown)));
         };
-        Box::pin(
-            async move { crate::shell::scrub::compare(&client, first, count.min(TAGS_MAX)).await },
-        )
+        Box::pin(async move {
+            crate::shell::repairs::scrub::compare(&client, first, count.min(TAGS_MAX)).await
+        })
     }
 
     fn skip_empty(&self, first: BlockNo) -> BoxFuture<'_, BlockNo> {

@@ -18,20 +18,22 @@ mod discards;
 mod elevator;
 pub(crate) mod front;
 mod growth;
+pub(crate) mod open;
 mod queue;
+pub(crate) mod reader;
 mod reads;
 pub(super) mod summary;
 
 use crate::api::BlockDevice;
 use crate::events::DiskErrors;
+use crate::format::log::RecordKind;
+use crate::format::scrub::ScrubRecord;
 use crate::format::{Addr, Label, OpenError, TagEntry, first_in_tag_block, upgrade_labels};
-use crate::log::RecordKind;
 use crate::message::{Damage, WriteHead, WriteMode, Writer};
-use crate::replica::{Checkpoint, DiskCore, Incoming, Plan, has_lost};
-use crate::scrub::ScrubRecord;
+use crate::server::replica::{Checkpoint, DiskCore, Incoming, Plan, has_lost};
+use crate::shell::devices::patient::{Condition, PatientDevice};
+use crate::shell::disk::open::{Expected, open_core};
 use crate::shell::governor::Governor;
-use crate::shell::open::{Expected, open_core};
-use crate::shell::patient::{Condition, PatientDevice};
 use crate::shell::tasks::{Tasks, parallel};
 use batches::Batches;
 use bytes::Bytes;
@@ -147,7 +149,7 @@ pub(crate) struct Disk {
     awaited: Mutex<front::Awaited>,
     /// Held during a growth, and while the front moves.
     growing: tokio::sync::Mutex<()>,
-    pub rounds: super::config_sync::Rounds,
+    pub rounds: super::mirror::config_sync::Rounds,
 }
 
 impl Disk {
@@ -231,7 +233,7 @@ impl Disk {
             claims: discards::Claims::default(),
             awaited: Mutex::default(),
             growing: tokio::sync::Mutex::new(()),
-            rounds: super::config_sync::Rounds::default(),
+            rounds: super::mirror::config_sync::Rounds::default(),
         });
 
         disk.tell_tags_lost(lost);

@@ -5,9 +5,9 @@
 //! - A program's read waits for turns only for a limited time. Its write never waits here.
 //! - No other lock is taken under the governor's, so any code may drop a guard.
 //!
-//! Excludes: the shares (`crate::governor`).
+//! Excludes: the shares (`crate::server::governor`).
 
-use crate::governor::{Access, Chore, Core, Ticket};
+use crate::server::governor::{Access, Chore, Core, Ticket};
 use cluster::config::Priority;
 use parking_lot::Mutex;
 use std::sync::Arc;

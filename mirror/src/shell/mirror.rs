@@ -4,25 +4,29 @@
 //! When it is dropped, everything that it started stops.
 
 mod audit;
+pub(crate) mod backlog;
+pub(crate) mod config_sync;
 mod fronts;
+pub(crate) mod growth;
 
 use crate::api::{BlockDevice, Mirrors, Tag, Version};
 use crate::events::{CopyStatus, DiskErrors, DiskStatus, MirrorEvent, MirrorStatus};
+use crate::format::scrub::{ScrubOrder, ScrubRecord};
 use crate::format::{FEATURE_ONE_FLUSH, FEATURE_POSITIONS, FEATURE_SNAPSHOTS, OpenError, TagEntry};
 use crate::message::{Reply, Request, Wire, WriteHead, WriteMode, Writer};
-use crate::replica::DiskCore;
-use crate::scrub::{ScrubOrder, ScrubRecord};
+use crate::server::replica::DiskCore;
 use crate::shell::client::Client;
+use crate::shell::client::rpc::Rpc;
+use crate::shell::devices::full;
+use crate::shell::devices::patient::{Condition, PatientDevice};
+use crate::shell::disk::open::Expected;
 use crate::shell::disk::{Disk, Got, News, OnNews};
-use crate::shell::growth::{self, DiskSize};
-use crate::shell::open::Expected;
-use crate::shell::patient::{Condition, PatientDevice};
-use crate::shell::progress::Job;
-use crate::shell::replies::{Question, Replies};
-use crate::shell::rpc::Rpc;
+use crate::shell::mirror::growth::DiskSize;
+use crate::shell::repairs::progress::Job;
+use crate::shell::repairs::{clear, recovery, resync, scrub};
 use crate::shell::server::Server;
+use crate::shell::server::replies::{Question, Replies};
 use crate::shell::tasks::Tasks;
-use crate::shell::{clear, config_sync, full, recovery, resync, scrub};
 use cluster::config::{Level, MemberState};
 use cluster::ids::hex;
 use cluster::{

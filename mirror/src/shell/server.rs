@@ -9,22 +9,23 @@
 
 pub(crate) mod admission;
 mod answers;
+pub(crate) mod replies;
 
-use crate::completions::Completions;
 use crate::contents::Contents;
+use crate::devices::probation::Probation;
 use crate::events::MirrorEvent;
 use crate::format::Addr;
-use crate::log::RecordKind;
+use crate::format::log::RecordKind;
 use crate::message::{Reply, Request, Slot, UNCERTAIN_BYTES, WriteHead, WriteMode, Writer};
-use crate::positions::Positions;
-use crate::probation::Probation;
-use crate::replica::{Incoming, counter};
-use crate::shell::config_sync::{self, Carriers};
+use crate::repairs::positions::Positions;
+use crate::server::completions::Completions;
+use crate::server::replica::{Incoming, counter};
+use crate::shell::devices::patient::Condition;
 use crate::shell::disk::{Disk, Faulted, Outcome};
 use crate::shell::governor::Governor;
-use crate::shell::growth::missed_growth;
-use crate::shell::patient::Condition;
-use crate::shell::progress::{Job, Progress};
+use crate::shell::mirror::config_sync::{self, Carriers};
+use crate::shell::mirror::growth::missed_growth;
+use crate::shell::repairs::progress::{Job, Progress};
 use bytes::Bytes;
 use cluster::config::{Config, DiskHealth, Level, MemberState, Waste};
 use cluster::{Cluster, Command, DiskId, Epoch, Layer, MirrorId, VecMap, View};
@@ -653,16 +654,20 @@ impl Server {
                 mirror,
                 first,
                 counter,
-            } => super::newer::answer(&copy(mirror)?, first, counter).await,
+            } => super::client::newer::answer(&copy(mirror)?, first, counter).await,
             Request::Owners { mirror, claims } => {
-                super::owners::answer(&copy(mirror)?, &claims).await
+                super::client::owners::answer(&copy(mirror)?, &claims).await
             }
             Request::Fingerprints {
                 mirror,
                 region,
                 count,
-            } => Reply::Fingerprints(super::fingerprints::of_copy(&copy(mirror)?, region, count)),
-            Request::Positions => super::compare::answer(self).await,
+            } => Reply::Fingerprints(super::repairs::fingerprints::of_copy(
+                &copy(mirror)?,
+                region,
+                count,
+            )),
+            Request::Positions => super::repairs::compare::answer(self).await,
             Request::Activity => Reply::Activity(self.activity.load(Ordering::Relaxed)),
             Request::Knows(newest, position) => {
                 let carrying = self.note_mirrors(Carriers::All, newest).await;

@@ -3,11 +3,11 @@
 
 use crate::api::{BlockWrite, Tag, Version, WriteGroup};
 use crate::client::{ClientCore, Facts, Output, Target};
+use crate::format::log::{Record, RecordKind};
 use crate::format::{Checksum, DISK_BLOCKS_MIN, Geometry, Label, TAG_BYTES};
-use crate::log::{Record, RecordKind};
 use crate::message::{WriteHead, Writer as Origin};
-use crate::replica::{DiskCore, Incoming};
-use crate::shell::recovery::renew;
+use crate::server::replica::{DiskCore, Incoming};
+use crate::shell::repairs::recovery::renew;
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BlockNo, DiskId, Epoch, Incarnation, MirrorId, NodeId, VecMap};
 use std::collections::{BTreeMap, VecDeque};

@@ -2,15 +2,15 @@
 
 use super::SimDisk;
 use crate::api::REGION_BLOCKS;
-use crate::bitmap::Bitmap;
+use crate::format::bitmap::Bitmap;
+use crate::format::halves::{BackLabel, Extent, FrontId, Half, SsdLabel};
+use crate::format::log::{self, LogSlot, Record, RecordKind};
 use crate::format::{
     Addr, BITS_PER_BLOCK, DISK_BLOCKS_MIN, LABEL_SUM_AT, Label, TAG_BYTES, TagEntry, format_disk,
     put,
 };
-use crate::halves::{BackLabel, Extent, FrontId, Half, SsdLabel};
-use crate::log::{self, LogSlot, Record, RecordKind};
 use crate::message::{Reply, Request, Slot, Wire};
-use crate::replica::DiskCore;
+use crate::server::replica::DiskCore;
 use bytes::Bytes;
 use cluster::testing::fuzz::{Decoder, encode, ones, resized, variants};
 use cluster::{BLOCK_SIZE, DiskId, Epoch, Message};

@@ -2,9 +2,9 @@
 
 use super::*;
 use crate::message::{Request, Wire};
+use crate::shell::devices::patient::PatientDevice;
 use crate::shell::disk::Disk;
-use crate::shell::open::Expected;
-use crate::shell::patient::PatientDevice;
+use crate::shell::disk::open::Expected;
 use crate::shell::tasks::Tasks;
 use crate::testing::Fault;
 use crate::{REGION_BLOCKS, config_copy};
@@ -224,7 +224,7 @@ async fn a_replay_keeps_the_later_copy() {
         member: false,
     };
     let (_views, views) = cluster::watch::channel(Arc::new(view));
-    crate::shell::config_sync::follow(DiskId(1), disk, views, &tasks);
+    crate::shell::mirror::config_sync::follow(DiskId(1), disk, views, &tasks);
     sleep(Duration::from_secs(1)).await;
     assert_eq!(world.carried(3).await.epoch, later.epoch);
 }

@@ -1,14 +1,14 @@
 //! Tests of one disk alone: the log wraps repeatedly, and the power fails at any moment.
 
 use super::*;
+use crate::format::log::RecordKind;
 use crate::format::{FEATURE_ONE_FLUSH, OpenError, block_checksum};
-use crate::log::RecordKind;
 use crate::message::{Slot, WriteHead, WriteMode, Writer};
-use crate::replica::Incoming;
+use crate::server::replica::Incoming;
+use crate::shell::devices::patient::PatientDevice;
+use crate::shell::disk::open::{Expected, open_core};
+use crate::shell::disk::reader::{DiskReader, OfflineBlock};
 use crate::shell::disk::{Disk, Got, Outcome};
-use crate::shell::open::{Expected, open_core};
-use crate::shell::patient::PatientDevice;
-use crate::shell::reader::{DiskReader, OfflineBlock};
 use crate::shell::tasks::Tasks;
 use cluster::{Epoch, Incarnation};
 use parking_lot::Mutex;
@@ -73,7 +73,7 @@ pub(super) fn incoming(
         incarnation: Incarnation(1),
     };
     let mode = WriteMode::Normal;
-    let clock = crate::replica::counter(version);
+    let clock = crate::server::replica::counter(version);
     let head = WriteHead {
         mirror: M,
         mode,

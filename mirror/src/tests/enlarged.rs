@@ -2,11 +2,11 @@
 
 use super::disk::{incoming, open};
 use super::*;
+use crate::format::segments::segments_for;
 use crate::format::{Label, OpenError, Salt, TagEntry, read_label};
-use crate::replica::Incoming;
-use crate::segments::segments_for;
+use crate::server::replica::Incoming;
 use crate::shell::disk::Disk;
-use crate::shell::reader::{DiskReader, OfflineBlock};
+use crate::shell::disk::reader::{DiskReader, OfflineBlock};
 use crate::testing::{DiskOptions, Fault};
 use cluster::testing::PowerSwitch;
 

@@ -3,7 +3,7 @@
 use super::disk::{incoming, open};
 use super::*;
 use crate::format::{TagEntry, read_label, remove_salt};
-use crate::shell::reader::DiskReader;
+use crate::shell::disk::reader::DiskReader;
 
 #[tokio::test(start_paused = true)]
 async fn a_large_disk_serves_within_seconds() {

@@ -2,12 +2,12 @@
 
 use super::disk::incoming;
 use super::*;
+use crate::format::halves::{FrontId, Half};
 use crate::format::{Geometry, OpenError, read_label};
-use crate::halves::{FrontId, Half};
-use crate::replica::Incoming;
+use crate::server::replica::Incoming;
+use crate::shell::devices::patient::PatientDevice;
+use crate::shell::disk::open::Expected;
 use crate::shell::disk::{Disk, Got, Outcome};
-use crate::shell::open::Expected;
-use crate::shell::patient::PatientDevice;
 use crate::shell::tasks::Tasks;
 use crate::testing::{DiskOptions, Fault};
 use crate::{SplitDevice, Ssd};

@@ -1,7 +1,7 @@
 //! Tests of the governor, with chores and programs that call a disk directly.
 
 use super::*;
-use crate::governor::{Access, Chore, Core};
+use crate::server::governor::{Access, Chore, Core};
 use crate::shell::governor::Governor;
 use crate::shell::tasks::parallel;
 use cluster::BoxFuture;

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::events::MirrorEvent;
-use crate::shell::patient::PatientDevice;
+use crate::shell::devices::patient::PatientDevice;
 use crate::testing::Fault;
 use cluster::BoxFuture;
 use cluster::config::DiskHealth;

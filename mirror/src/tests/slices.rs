@@ -4,13 +4,13 @@
 use super::disk::incoming;
 use super::*;
 use crate::contents::Contents;
+use crate::format::log::BATCH_BLOCKS_MAX;
 use crate::format::{FEATURE_ONE_FLUSH, block_checksum};
-use crate::log::BATCH_BLOCKS_MAX;
 use crate::message::Slot;
-use crate::replica::Incoming;
+use crate::server::replica::Incoming;
+use crate::shell::devices::patient::PatientDevice;
+use crate::shell::disk::open::{Expected, read_records};
 use crate::shell::disk::{Disk, Got, Outcome};
-use crate::shell::open::{Expected, read_records};
-use crate::shell::patient::PatientDevice;
 use crate::shell::tasks::Tasks;
 use crate::testing::DiskOptions;
 use cluster::config::Level;

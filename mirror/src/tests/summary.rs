@@ -3,9 +3,9 @@
 use super::disk::{incoming, open};
 use super::*;
 use crate::REGION_BLOCKS;
+use crate::format::summary::REGION;
 use crate::format::{Label, read_label};
 use crate::shell::disk::{Disk, Got, Outcome};
-use crate::summary::REGION;
 use crate::testing::DiskOptions;
 use cluster::config::Level;
 use cluster::testing::PowerSwitch;

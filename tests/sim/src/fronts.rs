@@ -2,8 +2,8 @@
 //! treats the two independently.
 
 use super::bay::{Bay, CLUSTER, Device, plug};
+use mirror::format::halves::{FrontId, Half};
 use mirror::format::{Geometry, Label, read_label};
-use mirror::halves::{FrontId, Half};
 use mirror::testing::SimDisk;
 use mirror::{BlockDevice, OpenError, SplitDevice, Ssd, format_disk};
 use node::Node;

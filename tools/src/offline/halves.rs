@@ -5,7 +5,7 @@
 
 use daemon::disks::labels::{Identity, identify};
 use daemon::disks::prepare;
-use mirror::halves::{BackLabel, Half};
+use mirror::format::halves::{BackLabel, Half};
 use mirror::{BlockDevice, SplitDevice, Ssd};
 use node::failure::{Context, Failure, Outcome, bail};
 use std::collections::BTreeMap;

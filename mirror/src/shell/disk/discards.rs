@@ -8,10 +8,10 @@
 
 use super::Disk;
 use crate::api::{BlockDevice, REGION_BLOCKS};
-use crate::bitmap::{ALL_PIECES, Pieces};
+use crate::format::bitmap::{ALL_PIECES, Pieces};
 use crate::format::{Addr, TagEntry};
-use crate::governor::Chore;
-use crate::replica::Incoming;
+use crate::server::governor::Chore;
+use crate::server::replica::Incoming;
 use cluster::watch;
 use parking_lot::Mutex;
 use std::ops::Range;

@@ -6,12 +6,12 @@
 
 use super::Disk;
 use crate::api::Kind;
-use crate::governor::{Access, Chore};
-use crate::halves::{COPIES, FrontAreas, FrontId, front_blocks, length};
+use crate::format::halves::{COPIES, FrontAreas, FrontId, front_blocks, length};
 use crate::message::WriteMode;
-use crate::replica::Incoming;
-use crate::shell::split::moving::MoveError;
-use crate::shell::ssd::{Front, Ssd};
+use crate::server::governor::{Access, Chore};
+use crate::server::replica::Incoming;
+use crate::shell::fronts::split::moving::MoveError;
+use crate::shell::fronts::ssd::{Front, Ssd};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;

@@ -7,9 +7,9 @@
 
 use super::Disk;
 use crate::api::BlockDevice;
+use crate::format::segments::{data_blocks_on, device_blocks_for, segments_for};
 use crate::format::{FEATURE_GROWN, begin_tags, zeros};
-use crate::governor::Chore;
-use crate::segments::{data_blocks_on, device_blocks_for, segments_for};
+use crate::server::governor::Chore;
 use cluster::BLOCK_SIZE;
 use std::io;
 use std::ops::Range;

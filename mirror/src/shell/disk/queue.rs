@@ -13,10 +13,10 @@
 //! Excludes: I/O and clocks.
 
 use super::Done;
-use crate::debt::Stretch;
-use crate::log::{BATCH_BLOCKS_MAX, LogState, RECORD_BLOCKS_MAX, RecordKind};
+use crate::format::log::{BATCH_BLOCKS_MAX, LogState, RECORD_BLOCKS_MAX, RecordKind};
 use crate::message::{WriteMode, Writer};
-use crate::replica::{DiskCore, Incoming};
+use crate::server::debt::Stretch;
+use crate::server::replica::{DiskCore, Incoming};
 use cluster::{Epoch, MirrorId, NodeId, VecMap, VecSet};
 use std::collections::{BTreeSet, VecDeque};
 use tokio::sync::oneshot;

@@ -6,8 +6,8 @@ use crate::format::{
     Addr, Digest, TAG_BYTES, TagEntry, digest, first_in_tag_block, tag_block_of, tag_bytes_of,
 };
 use crate::message::Damage;
-use crate::replica::{DiskCore, Lookup};
-use crate::shell::open::read_scattered;
+use crate::server::replica::{DiskCore, Lookup};
+use crate::shell::disk::open::read_scattered;
 use crate::shell::tasks::parallel;
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BoxFuture};

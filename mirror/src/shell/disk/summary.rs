@@ -8,11 +8,11 @@
 
 use super::{Disk, write_label};
 use crate::api::{BlockDevice, REGION_BLOCKS};
+use crate::format::summary::{REGION, Seal, Stored};
 use crate::format::{FEATURE_SUMMARY, Geometry, Label};
-use crate::governor::Chore;
-use crate::replica::DiskCore;
-use crate::shell::open::read_scattered;
-use crate::summary::{REGION, Seal, Stored};
+use crate::server::governor::Chore;
+use crate::server::replica::DiskCore;
+use crate::shell::disk::open::read_scattered;
 use std::io;
 use std::time::Duration;
 

@@ -3,8 +3,8 @@
 use super::Mirror;
 use crate::api::REGION_BLOCKS;
 use crate::format::Addr;
+use crate::format::summary::REGION;
 use crate::shell::disk::Disk;
-use crate::summary::REGION;
 use cluster::{BoxFuture, DiskId};
 
 impl Mirror {

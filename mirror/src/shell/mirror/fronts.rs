@@ -1,9 +1,9 @@
 //! The fronts of this node's disks, for the administrator's commands.
 
 use super::Mirror;
-use crate::halves::FrontId;
+use crate::format::halves::FrontId;
 use crate::shell::disk::front::MoveProgress;
-use crate::shell::ssd::{Front, Ssd};
+use crate::shell::fronts::ssd::{Front, Ssd};
 use cluster::{BoxFuture, DiskId};
 use std::io;
 use std::sync::Arc;

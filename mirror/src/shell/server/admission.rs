@@ -2,8 +2,8 @@
 //! governor. The source judges by its own configuration, so this also paces older nodes.
 
 use super::Server;
-use crate::governor::Chore;
 use crate::message::Request;
+use crate::server::governor::Chore;
 use crate::shell::disk::Disk;
 use crate::shell::governor::{Service, Turn};
 use cluster::MirrorId;

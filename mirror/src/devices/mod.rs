@@ -1,0 +1,4 @@
+//! The cores that judge a device: its speed, and the time that it stays out after a dropout.
+
+pub(crate) mod probation;
+pub(crate) mod speed;

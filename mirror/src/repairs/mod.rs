@@ -1,0 +1,4 @@
+//! The cores of the repairs: they find a disk from the past, and estimate the time of a resync.
+
+pub(crate) mod forecast;
+pub(crate) mod positions;

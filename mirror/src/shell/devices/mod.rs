@@ -1,0 +1,6 @@
+//! The devices below a disk, and the layers that wrap them.
+
+pub(crate) mod file;
+pub(crate) mod full;
+pub(crate) mod patient;
+pub(crate) mod segmented;

@@ -1,0 +1,287 @@
+//! Reads a disk without a daemon, to check the disks of a stopped cluster or to inspect a disk by
+//! hand.
+//!
+//! The log is replayed in memory, and nothing is written. The results are what the disk's server
+//! would have after it has opened the disk. Groups that were in flight may be on one copy and not
+//! on another.
+
+use crate::api::{BlockDevice, Kind, Tag, Version};
+use crate::events::show;
+use crate::format::log::{LogSlot, Record};
+use crate::format::{
+    Addr, Checksum, Label, OpenError, TAG_BYTES, TagEntry, block_checksum, first_in_tag_block,
+    tag_block_of, tag_bytes_of,
+};
+use crate::server::replica::{DiskCore, Lookup};
+use crate::shell::devices::patient::PatientDevice;
+use crate::shell::disk::open::{Expected, load_tags, open_core, read_records};
+use bytes::Bytes;
+use cluster::{BLOCK_SIZE, BoxFuture, MirrorId};
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// `None` if the tag is damaged.
+type StoredTag = Option<(Tag, Version)>;
+
+/// Maximum number of tag blocks in memory.
+const TAG_BLOCKS_MAX: usize = 4096;
+
+/// A block as one disk has it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum OfflineBlock {
+    /// The block is intact.
+    Good {
+        /// The contents; zeros if the block is free or was never written.
+        data: Bytes,
+        /// The tag that the last write supplied.
+        tag: Tag,
+        /// The version of the last write.
+        version: Version,
+    },
+    /// The tag or the contents are damaged.
+    Damaged {
+        /// The version in the tag; 0 if the tag is damaged.
+        version: Version,
+    },
+}
+
+/// A disk opened for reading.
+pub struct DiskReader {
+    device: Arc<dyn BlockDevice>,
+    core: DiskCore,
+}
+
+impl DiskReader {
+    /// Opens a disk. If `cluster` is given, refuses disks of other clusters.
+    ///
+    /// # Errors
+    /// If it is not a complete disk of a known version, or cannot be read.
+    pub fn open(
+        device: Arc<dyn BlockDevice>,
+        cluster: Option<[u8; 16]>,
+    ) -> BoxFuture<'static, Result<DiskReader, OpenError>> {
+        Box::pin(async move {
+            let device = PatientDevice::new(device, Duration::MAX);
+            let core = open_core(
+                &device,
+                Expected {
+                    cluster,
+                    uuid: None,
+                },
+                TAG_BLOCKS_MAX,
+            )
+            .await?;
+            Ok(DiskReader { device, core })
+        })
+    }
+
+    /// The label as it is on the disk: its tail is where the replay began.
+    pub fn label(&self) -> &Label {
+        self.core.label()
+    }
+
+    /// Whether the log is damaged, so that the disk may lack acknowledged writes.
+    pub fn is_doubtful(&self) -> bool {
+        self.core.is_doubtful
+    }
+
+    /// Describes the records in the log, line by line.
+    pub fn describe_log(&self, line: fn(String)) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let describe = |at,
+                            Record {
+                                kind,
+                                sequence,
+                                mirror,
+                                epoch,
+                                writer,
+                                wseq,
+                                slots,
+                                ..
+                            }| {
+                line(format!(
+                    "record {sequence} at {at}: {kind:?} in epoch {epoch}, group {wseq} of {} for \
+                     {mirror}",
+                    writer.node
+                ));
+                for LogSlot { slot, applied, .. } in slots {
+                    let index = slot.index;
+                    let kind = slot.tag.kind;
+                    let note = if applied { "" } else { ", skipped" };
+                    line(format!(
+                        "  {mirror}:{index}, length {}: {kind:?}, version {}{note}",
+                        slot.len,
+                        show(slot.version)
+                    ));
+                }
+            };
+            read_records(&*self.device, &self.core, describe).await;
+        })
+    }
+
+    /// The first of these blocks of a copy that may have been written, or their end.
+    pub fn skip_unwritten(&self, base: Addr, blocks: Range<u32>) -> u32 {
+        match self.place(base, blocks.start, blocks.len() as u32) {
+            Ok(place) if !self.core.is_doubtful => {
+                (self.core.summary.skip_unwritten(place) - base) as u32
+            }
+            _ => blocks.start,
+        }
+    }
+
+    /// Returns tags and versions of blocks of a copy. `base` is the copy's first block in the data
+    /// area. `None` stands for a damaged tag.
+    ///
+    /// # Errors
+    /// If the disk cannot be read, or the place is not on it.
+    pub fn tags(
+        &mut self,
+        base: Addr,
+        first: u32,
+        count: u32,
+    ) -> BoxFuture<'_, io::Result<Vec<StoredTag>>> {
+        Box::pin(async move {
+            let Range { start, end } = self.place(base, first, count)?;
+            let mut out = Vec::with_capacity(count as usize);
+            let mut at = start;
+            while at < end {
+                let block = tag_block_of(at);
+                let blocks = (tag_block_of(end - 1) - block + 1).min(256);
+                let read = self
+                    .device
+                    .read(
+                        self.core.geometry.tags_start + u64::from(block),
+                        blocks as usize,
+                    )
+                    .await?;
+                for addr in at..end.min(first_in_tag_block(block + blocks)) {
+                    let entry = self.entry(&read, block, addr);
+                    out.push(entry.map(|e| (e.tag, e.version)));
+                }
+
+                at = first_in_tag_block(block + blocks);
+            }
+
+            Ok(out)
+        })
+    }
+
+    /// Returns a tag entry. If the replay has loaded its tag block, it comes from there, otherwise
+    /// from `read`, which begins with tag block `first`.
+    fn entry(&self, read: &[u8], first: u32, addr: Addr) -> Option<TagEntry> {
+        let block = tag_block_of(addr);
+        let within = tag_bytes_of(addr).start;
+        let bytes = match self.core.tag_block(block) {
+            Some(bytes) => bytes.get(within..within + TAG_BYTES),
+            None => {
+                let at = (block - first) as usize * BLOCK_SIZE + within;
+                read.get(at..at + TAG_BYTES)
+            }
+        };
+        self.core.entry_from(bytes?, addr)
+    }
+
+    /// Reads neighbouring blocks of a copy, with one read if possible. `mirror` is needed for the
+    /// checksum.
+    ///
+    /// # Errors
+    /// If the place is not on the disk.
+    pub fn read_run(
+        &mut self,
+        mirror: MirrorId,
+        base: Addr,
+        first: u32,
+        count: u32,
+    ) -> BoxFuture<'_, io::Result<Vec<OfflineBlock>>> {
+        Box::pin(async move {
+            let Range { start, end } = self.place(base, first, count)?;
+            let mut found = Vec::with_capacity(count as usize);
+            for addr in start..end {
+                found.push(self.find(addr).await);
+                self.core.evict_tags();
+            }
+
+            let is_home =
+                |found: &Lookup| matches!(found, Lookup::Entry(entry, None) if entry.has_data);
+            let home = self.core.geometry.data_start + start;
+            let run = match found.iter().filter(|found| is_home(found)).count() {
+                0 | 1 => None,
+                // If one sector is bad, the others are read one by one.
+                _ => self.device.read(home, count as usize).await.ok(),
+            };
+            let mut blocks = Vec::with_capacity(count as usize);
+            for (i, found) in found.into_iter().enumerate() {
+                let is_home = is_home(&found);
+                let (entry, pending) = match found {
+                    Lookup::Entry(entry, pending) => (entry, pending),
+                    Lookup::Damaged(damage) => {
+                        blocks.push(OfflineBlock::Damaged {
+                            version: damage.version,
+                        });
+                        continue;
+                    }
+                    Lookup::NeedTags(_) => {
+                        return Err(io::Error::other("the disk's tags cannot be loaded"));
+                    }
+                };
+
+                let data = match &run {
+                    _ if !is_home => pending,
+                    Some(run) => Some(run.slice(i * BLOCK_SIZE..(i + 1) * BLOCK_SIZE)),
+                    None => match self.device.read(home + i as u64, 1).await {
+                        Ok(data) => Some(data),
+                        Err(_) => {
+                            blocks.push(OfflineBlock::Damaged {
+                                version: entry.version,
+                            });
+                            continue;
+                        }
+                    },
+                };
+                blocks.push(check(mirror, first + i as u32, entry, data));
+            }
+
+            Ok(blocks)
+        })
+    }
+
+    async fn find(&mut self, addr: Addr) -> Lookup {
+        loop {
+            match self.core.lookup(addr) {
+                Lookup::NeedTags(block) => {
+                    load_tags(&*self.device, &mut self.core, [block].into()).await
+                }
+                found => return found,
+            }
+        }
+    }
+
+    fn place(&self, base: Addr, first: u32, count: u32) -> io::Result<Range<Addr>> {
+        base.checked_add(first.into())
+            .and_then(|start| Some(start..start.checked_add(count.into())?))
+            .filter(|place| place.end <= self.core.geometry.data_blocks)
+            .ok_or_else(|| {
+                io::Error::new(io::ErrorKind::InvalidInput, "the place is not on this disk")
+            })
+    }
+}
+
+fn check(mirror: MirrorId, index: u32, entry: TagEntry, data: Option<Bytes>) -> OfflineBlock {
+    let TagEntry {
+        version,
+        tag,
+        checksum,
+        ..
+    } = entry;
+    let right: Checksum = block_checksum(mirror, index, version, &tag, data.as_deref());
+    if version != Version(0) && right != checksum {
+        return OfflineBlock::Damaged { version };
+    }
+
+    let data = data
+        .filter(|_| tag.kind != Kind::Free)
+        .unwrap_or_else(|| Bytes::from(vec![0; BLOCK_SIZE]));
+    OfflineBlock::Good { data, tag, version }
+}

@@ -1,0 +1,145 @@
+//! The steps in which a front moves: to an SSD, to another one, or back to its disk.
+//!
+//! Invariants:
+//! - The old place stays complete, and counts until the labels of the back change. By then the new
+//!   place has the same contents durably. So a crash leaves a whole disk.
+//! - Before that, a failure of the new place ends only the move.
+//!
+//! Excludes: the order and the pace of the steps (`disk::front`).
+
+use super::{SplitDevice, Stamps};
+use crate::api::BlockDevice;
+use crate::format::Label;
+use crate::format::halves::{COPIES, length};
+use crate::shell::fronts::ssd::Front;
+use bytes::Bytes;
+use cluster::BLOCK_SIZE;
+use std::io;
+use std::ops::Range;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
+
+/// The new place of a front.
+pub(super) struct Target {
+    /// `None` if that is the back.
+    front: Option<Arc<Front>>,
+    device: Arc<dyn BlockDevice>,
+    /// Why it has missed a write.
+    failure: OnceLock<String>,
+}
+
+/// Why a move has not ended.
+pub(crate) enum MoveError {
+    /// The disk works as before.
+    Abandoned(io::Error),
+    /// The disk must not write again, because only its back knows which place counts.
+    Fatal(io::Error),
+}
+
+impl Target {
+    /// Repeats a write to the old place. The labels follow in the last step.
+    pub(super) async fn repeat(&self, at: u64, parts: &[Bytes]) {
+        if at >= COPIES
+            && self.failure.get().is_none()
+            && let Err(error) = self.device.write(at, parts.to_vec()).await
+        {
+            let _ = self.failure.set(error.to_string());
+        }
+    }
+
+    /// A disk survives a flush without space by repeating its own writes. It does not repeat those
+    /// of a move to its back.
+    pub(super) fn note_failed_flush(&self, error: &io::Error) {
+        if self.front.is_none() {
+            let _ = self.failure.set(error.to_string());
+        }
+    }
+
+    fn require_complete(&self) -> io::Result<()> {
+        match self.failure.get() {
+            Some(why) => Err(io::Error::other(why.clone())),
+            None => Ok(()),
+        }
+    }
+
+    /// Completes the new place. Returns the block that makes it count.
+    async fn complete(&self, label: &Label, stamp: u64) -> io::Result<Bytes> {
+        self.require_complete()?;
+        let Some(front) = &self.front else {
+            return Ok(label.encode());
+        };
+
+        for at in 0..COPIES {
+            front.write(at, vec![label.encode()]).await?;
+            front.write_stamp(at, stamp).await?;
+        }
+        front.flush().await?;
+        Ok(front.back_label(stamp).encode())
+    }
+}
+
+impl SplitDevice {
+    /// Sends each write to the new place too, from now on.
+    pub(crate) async fn begin_move(&self, to: Option<Front>) {
+        let front = to.map(Arc::new);
+        let mut device = Arc::clone(&self.back);
+        if let Some(front) = &front {
+            device = front.clone();
+        }
+        *self.target.write().await = Some(Target {
+            front,
+            device,
+            failure: OnceLock::new(),
+        });
+    }
+
+    pub(crate) async fn abandon_move(&self) {
+        *self.target.write().await = None;
+    }
+
+    /// Copies blocks to the new place. With `may_stay_sparse`, zeros need not take space there.
+    pub(crate) async fn copy(&self, blocks: Range<u64>, may_stay_sparse: bool) -> io::Result<()> {
+        let alone = self.target.write().await;
+        let target = alone.as_ref().expect("a move has begun");
+        target.require_complete()?;
+
+        let count = length(&blocks);
+        let contents = self.holder().read(blocks.start, count as usize).await?;
+        let is_zero = |block: &[u8]| *block == [0; BLOCK_SIZE];
+        let is_hole = may_stay_sparse && contents.chunks(BLOCK_SIZE).all(is_zero);
+        if is_hole && target.device.zero_quickly(blocks.start, count).await {
+            return Ok(());
+        }
+        target.device.write(blocks.start, vec![contents]).await
+    }
+
+    /// Makes the new place count. The caller must keep `label` the disk's newest one meanwhile.
+    pub(crate) async fn end_move(&self, label: &Label) -> Result<(), MoveError> {
+        let mut alone = self.target.write().await;
+        let target = alone.take().expect("a move has begun");
+        // The back may be the new place, so the flush must reach it.
+        self.data_writes.fetch_add(1, Ordering::AcqRel);
+        self.flush_halves().await.map_err(MoveError::Fatal)?;
+
+        let mut stamps = self.stamps.lock().await;
+        let next = match self.front() {
+            Some(_) => stamps.last + 1,
+            None => label.generation + 1,
+        };
+        let block = target.complete(label, next).await;
+        let block = block.map_err(MoveError::Abandoned)?;
+
+        // The older copy goes first, so that a torn write never destroys the only current label.
+        for at in [next % COPIES, (next + 1) % COPIES] {
+            let written = self.back.write_and_flush(at, vec![block.clone()]).await;
+            written.map_err(MoveError::Fatal)?;
+        }
+
+        *stamps = Stamps {
+            last: next,
+            covered: None,
+        };
+        *self.front.lock() = target.front;
+        Ok(())
+    }
+}

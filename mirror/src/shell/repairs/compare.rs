@@ -1,0 +1,125 @@
+//! The first step of a recovery: all nodes compare how far the disks have got.
+//!
+//! Invariants:
+//! - No copy takes a write of an epoch before its node has compared all disks that serve in it.
+//! - A node replaces what it has heard of a disk only after a comparison that has found nothing.
+//!   So no interruption destroys the proof of a rollback.
+//!
+//! Excludes: the comparison itself (`positions`).
+
+use crate::events::MirrorEvent;
+use crate::message::{Reply, Request};
+use crate::repairs::positions::{self, DiskReport, NodeReport};
+use crate::shell::client::Client;
+use crate::shell::mirror::config_sync;
+use crate::shell::server::Server;
+use crate::shell::tasks::parallel;
+use cluster::config::{Comparison, Level, PoolCommand, RollbackCommand};
+use cluster::{BoxFuture, Command, DiskId, Epoch, NodeId, ProposeError, View};
+use std::time::Duration;
+
+/// The pause before a request or a proposal is repeated.
+const RETRY: Duration = Duration::from_millis(20);
+
+/// Compares the disks. A finding begins a newer epoch, and this call then never returns.
+pub(crate) async fn compare_disks(client: &Client, view: &View) {
+    let disks = client.server.disks();
+    let is_offline = disks.iter().any(|(_, disk)| disk.with(|c| c.is_offline));
+    if view.config.level < Level::MACHINES || is_offline {
+        return;
+    }
+
+    let mut asks: Vec<BoxFuture<'_, NodeReport>> = Vec::new();
+    for node in view.config.up() {
+        asks.push(Box::pin(ask(client, view.epoch(), node)));
+    }
+    let reports = parallel(usize::MAX, asks).await;
+
+    let comparison = positions::compare(&view.config, &reports);
+    if comparison != Comparison::default() {
+        return propose(client, view, comparison).await;
+    }
+
+    client.server.heard.lock().adopt(&view.config, &reports);
+    for (id, disk) in disks {
+        // A disk that was not compared must keep what it knows.
+        if reports.iter().any(|report| report.disks.contains_key(&id)) {
+            disk.with(|core| core.heard.adopt(&view.config, &reports));
+        }
+    }
+}
+
+async fn ask(client: &Client, epoch: Epoch, node: NodeId) -> NodeReport {
+    loop {
+        let reply = client.ask(epoch, node, DiskId(0), Request::Positions).await;
+        if let Some((Reply::Positions(report), _)) = reply {
+            return report;
+        }
+        tokio::time::sleep(RETRY).await;
+    }
+}
+
+async fn propose(client: &Client, view: &View, comparison: Comparison) {
+    for (disk, rollback) in &comparison.rollbacks {
+        let epoch = rollback.gap.after.epoch;
+        tracing::warn!("{disk} was rolled back to {epoch}: it lacks writes that it had confirmed");
+        super::fingerprints::distrust(client, *disk);
+        let event = MirrorEvent::DiskBehind { disk: *disk, epoch };
+        let _ = client.events.send(event);
+    }
+
+    for disk in comparison.forgotten.keys() {
+        tracing::warn!("{disk} has worked in a time that the cluster has lost through a restore");
+    }
+
+    let compared = RollbackCommand::Compared(view.epoch(), comparison);
+    let command = Command::Pool(PoolCommand::Rollbacks(compared));
+    loop {
+        match client.cluster.propose(command.clone()).await {
+            Ok(_) => std::future::pending().await,
+            Err(ProposeError::Unavailable) => tokio::time::sleep(RETRY).await,
+            Err(ProposeError::Refused(why)) => {
+                tracing::error!("the cluster has refused the comparison of its disks: {why}");
+                return;
+            }
+        }
+    }
+}
+
+/// This node's answer to `Request::Positions`. If a disk fails or hangs meanwhile, the next epoch
+/// excludes it.
+pub(crate) async fn answer(server: &Server) -> Reply {
+    let view = server.view();
+    let collect = async {
+        server.all_open().await;
+        let mut report = NodeReport::default();
+        for (id, disk) in server.disks() {
+            if !view.config.serves(id) || view.config.node_of(id) != Some(view.me) {
+                continue;
+            }
+
+            // A write of the last epoch that ended after this report would look lost.
+            if !disk.barrier().await {
+                return Reply::Faulted;
+            }
+            let carried = config_sync::at_start(&disk).await;
+            let forgotten = carried.and_then(|carried| view.config.forgotten_time(id, carried));
+            let known = disk.with(|core| DiskReport {
+                recovered: core.label().epoch,
+                timeline: core.timeline().clone(),
+                heard: core.heard.clone(),
+                forgotten,
+            });
+            report.disks.insert(id, known);
+        }
+
+        report.heard = server.heard.lock().clone();
+        Reply::Positions(report)
+    };
+
+    tokio::select! {
+        biased;
+        reply = collect => reply,
+        epoch = server.epoch_after(view.epoch()) => Reply::Stale { epoch },
+    }
+}

@@ -1,0 +1,9 @@
+//! The work that makes copies agree: the recovery, the resync and the scrub.
+
+pub(crate) mod clear;
+pub(crate) mod compare;
+pub(crate) mod fingerprints;
+pub(crate) mod progress;
+pub(crate) mod recovery;
+pub(crate) mod resync;
+pub(crate) mod scrub;

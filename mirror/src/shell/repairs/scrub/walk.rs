@@ -1,0 +1,363 @@
+//! The scrub of one disk: reads its copies in the order of their places, and checks each block
+//! against its tag. Only fingerprints cross the network, until something differs.
+//!
+//! Invariants:
+//! - The place passes a block only after its check. It waits at a copy that is catching up.
+//! - A resync has checked all blocks of a new copy, so the scrub skips one that is being filled.
+//! - It also skips an outdated copy that cannot catch up, which would keep it from all later ones.
+//!
+//! Excludes: the repair (`super`), and the schedule (`crate::format::scrub`).
+
+use super::{compare_tags, stretch};
+use crate::api::REGION_BLOCKS;
+use crate::events::{MirrorEvent, ScrubReport};
+use crate::format::digests::digests;
+use crate::format::scrub::{Phase, ScrubRecord};
+use crate::format::summary::{Fingerprint, fingerprint_of};
+use crate::format::{Addr, TagEntry, block_checksum, seal};
+use crate::message::READ_BLOCKS_MAX;
+use crate::server::governor::Chore;
+use crate::shell::client::Client;
+use crate::shell::disk::{Disk, Got};
+use crate::shell::repairs::fingerprints;
+use crate::shell::server::{Copy, Server};
+use cluster::config::MemberState;
+use cluster::{BLOCK_SIZE, BlockNo, DiskId, Epoch, MirrorId};
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The blocks of one turn at the disk: 16 MiB.
+const PIECE_BLOCKS: usize = 4096;
+/// The most blocks in one read of the device: 4 MiB.
+const READ_BLOCKS: u32 = 1024;
+/// A hard disk reads this many unused blocks faster than it waits for the next request.
+const GAP_BLOCKS_MAX: u32 = 32;
+/// The pause while a copy is not in sync.
+const RETRY: Duration = Duration::from_millis(500);
+
+/// Runs the scrubs that a disk's record asks for, until the disk fails or the node stops.
+pub(crate) async fn run(client: Arc<Client>, id: DiskId, disk: Arc<Disk>) {
+    let mut records = disk.scrub.subscribe();
+    while records.wait_for(ScrubRecord::is_running).await.is_ok() {
+        let walk = Walk {
+            client: &client,
+            id,
+            disk: &disk,
+            number: disk.scrub.borrow().number,
+        };
+        tokio::select! {
+            biased;
+            _ = records.wait_for(|record| !walk.may_continue(record)) => {}
+            ended = walk.finish() => if ended.is_none() {
+                return;
+            },
+        }
+    }
+}
+
+/// Sums up the scrubs of a node's working disks.
+pub(crate) fn report(server: &Server) -> ScrubReport {
+    let copies = server.copies();
+    let mut report = ScrubReport::default();
+    let mut phases = Vec::new();
+    for (id, disk) in server.disks() {
+        if disk.is_faulted() {
+            continue;
+        }
+
+        let record = *disk.scrub.borrow();
+        phases.push(record.phase);
+        report.running |= record.is_running();
+        report.paused |= record.is_paused;
+        report.checked = report.checked.saturating_add(record.checked);
+        report.repaired = report.repaired.saturating_add(record.repaired);
+        report.unrepaired = report.unrepaired.saturating_add(record.unrepaired);
+
+        for (_, _, copy) in copies.iter().filter(|(_, on, _)| *on == id) {
+            let blocks = u64::from(copy.blocks);
+            report.looked += match record.phase {
+                Phase::Never => continue,
+                Phase::Finished => blocks,
+                _ => record.place.saturating_sub(copy.base).min(blocks),
+            };
+            report.blocks += blocks;
+        }
+    }
+
+    report.stopped = phases.contains(&Phase::Stopped);
+    let has_rest = report.stopped || phases.contains(&Phase::Unfinished);
+    report.finished = !has_rest && (phases.is_empty() || phases.contains(&Phase::Finished));
+    report
+}
+
+/// One scrub of one disk. Its steps return `None` if the disk has failed, or the node stops.
+struct Walk<'a> {
+    client: &'a Client,
+    id: DiskId,
+    disk: &'a Disk,
+    number: u64,
+}
+
+impl Walk<'_> {
+    fn may_continue(&self, record: &ScrubRecord) -> bool {
+        record.is_running() && record.number == self.number
+    }
+
+    fn record(&self, change: impl FnOnce(&mut ScrubRecord)) {
+        self.disk.scrub.send_modify(|record| {
+            if self.may_continue(record) {
+                change(record);
+            }
+        });
+    }
+
+    fn advance(&self, place: Addr, found: ScrubReport) {
+        self.record(|record| {
+            record.place = place;
+            record.checked = record.checked.saturating_add(found.checked);
+            record.repaired = record.repaired.saturating_add(found.repaired);
+            record.unrepaired = record.unrepaired.saturating_add(found.unrepaired);
+        });
+    }
+
+    async fn finish(&self) -> Option<()> {
+        loop {
+            // An order takes effect here, even if no step has had to wait.
+            tokio::task::yield_now().await;
+            // Only a member knows its copies.
+            self.client.ready().await.ok()?;
+            self.client.server.adopt();
+            if self.disk.is_faulted() {
+                return None;
+            }
+
+            let place = self.disk.scrub.borrow().place;
+            let Some((mirror, copy)) = self.copy_from(place) else {
+                break;
+            };
+            let end = copy.addr(copy.blocks);
+            let rest = place.max(copy.base)..end;
+            let next = self.disk.with(|core| {
+                // The scrub also checks the summary, so it does not rely on that alone.
+                let written = core.summary.skip_unwritten(rest.clone());
+                core.bitmap.skip_empty(rest.start..written)
+            });
+
+            if next == end || self.skips(mirror, &copy) {
+                self.advance(end, ScrubReport::default());
+            } else if copy.state == MemberState::InSync {
+                self.check_region(mirror, &copy, (next - copy.base) as u32)
+                    .await?;
+            } else {
+                tokio::time::sleep(RETRY).await;
+            }
+        }
+
+        self.record(ScrubRecord::finish);
+        self.disk.save_due.notify_one();
+        let report = report(&self.client.server);
+        if !report.running {
+            let _ = self
+                .client
+                .events
+                .send(MirrorEvent::ScrubFinished { report });
+        }
+        Some(())
+    }
+
+    fn skips(&self, mirror: MirrorId, copy: &Copy) -> bool {
+        let view = self.client.server.view();
+        match copy.state {
+            MemberState::InSync => false,
+            MemberState::Syncing { since } => {
+                since == Epoch(0) || self.client.reachable(&view, mirror, 0).is_empty()
+            }
+            // The copies of a disk that has dropped out catch up when it returns.
+            MemberState::Stale { .. } => view.config.serves(self.id),
+        }
+    }
+
+    /// The disk's first copy that ends behind a place.
+    fn copy_from(&self, place: Addr) -> Option<(MirrorId, Copy)> {
+        let copies = self.client.server.copies().into_iter();
+        copies
+            .filter(|(_, disk, copy)| *disk == self.id && copy.addr(copy.blocks) > place)
+            .min_by_key(|(_, _, copy)| copy.base)
+            .map(|(mirror, _, copy)| (mirror, copy))
+    }
+
+    /// Checks the rest of a region, from block `next` on.
+    async fn check_region(&self, mirror: MirrorId, copy: &Copy, mut next: u32) -> Option<()> {
+        let first = next - next % REGION_BLOCKS;
+        let count = copy.region_end(first) - first;
+        let turn = self.disk.governor.turn(Chore::Scrub).await;
+        let tags = self.disk.tags(copy.addr(first), count).await.ok()?;
+        drop(turn);
+
+        let region = BlockNo::new(mirror, first);
+        let found = self.compare(region, count, fingerprint_of(&tags)).await?;
+        self.advance(copy.addr(next), found);
+
+        for piece in tags[(next - first) as usize..].chunks(PIECE_BLOCKS) {
+            let suspects = self.find_suspects(mirror, copy, next, piece).await;
+            let mut found = self.repair(mirror, copy, &suspects).await?;
+            let is_used = |tag: &&Option<TagEntry>| tag.is_none_or(|tag| tag.is_allocated());
+            found.checked = piece.iter().filter(is_used).count() as u64;
+
+            next += piece.len() as u32;
+            self.advance(copy.addr(next), found);
+        }
+        Some(())
+    }
+
+    /// Compares a region with the other copies, and repairs those that have missed a write.
+    async fn compare(
+        &self,
+        first: BlockNo,
+        count: u32,
+        ours: Option<Fingerprint>,
+    ) -> Option<ScrubReport> {
+        let Walk { client, .. } = self;
+        let region = first.index / REGION_BLOCKS;
+        let found = Mutex::default();
+        loop {
+            let view = client.ready().await.ok()?;
+            let mut all_agree = true;
+            for source in client.sources(&view, first.mirror, 0) {
+                if source.disk != self.id {
+                    let theirs =
+                        fingerprints::of_source(client, &view, first.mirror, source, region, 1);
+                    all_agree &= ours.is_some() && theirs.await == [ours];
+                }
+            }
+            if all_agree {
+                break;
+            }
+
+            compare_tags(client, first, count, &found).await.ok()?;
+            // A new epoch ends the requests of the old one.
+            if client.ready().await.ok()?.epoch() == view.epoch() {
+                break;
+            }
+        }
+
+        // The check of the contents meets the blocks again that are beyond repair.
+        Some(ScrubReport {
+            repaired: found.into_inner().repaired,
+            ..ScrubReport::default()
+        })
+    }
+
+    /// Finds the blocks of a piece whose homes do not match these tags. Such a block is damaged, or
+    /// has changed since, or has its contents in the log.
+    async fn find_suspects(
+        &self,
+        mirror: MirrorId,
+        copy: &Copy,
+        first: u32,
+        tags: &[Option<TagEntry>],
+    ) -> Vec<u32> {
+        let mut suspects = Vec::new();
+        let mut stored = Vec::new();
+        for (tag, index) in tags.iter().zip(first..) {
+            match tag {
+                Some(tag) if !tag.is_allocated() => {}
+                Some(tag) if tag.has_data => stored.push((index, tag)),
+                Some(tag) if seal(mirror, index, tag.version, &tag.tag, None) == tag.checksum => {}
+                _ => suspects.push(index),
+            }
+        }
+        if stored.is_empty() {
+            return suspects;
+        }
+
+        let device = self.disk.device();
+        let data_start = self.disk.with(|core| core.geometry.data_start);
+        let runs = stored.chunk_by(|(a, _), (b, _)| {
+            b - a <= GAP_BLOCKS_MAX && a / READ_BLOCKS == b / READ_BLOCKS
+        });
+        let mut reads = Vec::new();
+        let turn = self.disk.governor.turn(Chore::Scrub).await;
+        for run in runs {
+            let start = run[0].0;
+            let blocks = (run[run.len() - 1].0 - start + 1) as usize;
+            let read = device.read(data_start + copy.addr(start), blocks).await;
+            reads.push((run, read.unwrap_or_default()));
+        }
+        drop(turn);
+
+        for (run, bytes) in reads {
+            suspects.extend(mismatches(mirror, run, &bytes));
+            // The hashing of a whole piece would hold up other tasks.
+            tokio::task::yield_now().await;
+        }
+        suspects
+    }
+
+    /// Repairs those of the suspects that are damaged.
+    async fn repair(&self, mirror: MirrorId, copy: &Copy, suspects: &[u32]) -> Option<ScrubReport> {
+        let mut total = ScrubReport::default();
+        for some in suspects.chunks(READ_BLOCKS_MAX) {
+            let damaged = self.find_damaged(mirror, copy, some).await?;
+            if damaged.is_empty() {
+                continue;
+            }
+
+            // A new epoch or a stop ends a repair early, and no other scrub reads this copy.
+            loop {
+                let epoch = self.client.ready().await.ok()?.epoch();
+                let found = Mutex::default();
+                stretch(self.client, mirror, damaged.clone(), &found).await;
+                let found = found.into_inner();
+                total.repaired += found.repaired;
+                if self.client.ready().await.ok()?.epoch() == epoch {
+                    total.unrepaired += found.unrepaired;
+                    break;
+                }
+            }
+        }
+        Some(total)
+    }
+
+    /// Reads suspects as a program would.
+    async fn find_damaged(&self, mirror: MirrorId, copy: &Copy, some: &[u32]) -> Option<Vec<u32>> {
+        let places = Vec::from_iter(some.iter().map(|index| copy.addr(*index)));
+        let turn = self.disk.governor.turn(Chore::Scrub).await;
+        let reads = self.disk.read(&places).await.ok()?;
+        drop(turn);
+
+        let mut damaged = Vec::new();
+        for (index, got) in some.iter().zip(reads) {
+            if !is_intact(mirror, *index, &got) {
+                damaged.push(*index);
+            }
+        }
+        Some(damaged)
+    }
+}
+
+/// The blocks of a run whose contents do not match their tags. `bytes` begins at its first block.
+fn mismatches(mirror: MirrorId, run: &[(u32, &TagEntry)], bytes: &[u8]) -> Vec<u32> {
+    let mut contents = Vec::with_capacity(run.len());
+    for (index, _) in run {
+        let at = (index - run[0].0) as usize * BLOCK_SIZE;
+        contents.push(bytes.get(at..at + BLOCK_SIZE).unwrap_or_default());
+    }
+
+    let mut found = Vec::new();
+    for ((index, tag), digest) in run.iter().zip(digests(&contents)) {
+        if seal(mirror, *index, tag.version, &tag.tag, Some(&digest)) != tag.checksum {
+            found.push(*index);
+        }
+    }
+    found
+}
+
+fn is_intact(mirror: MirrorId, index: u32, got: &Got) -> bool {
+    let Got::Block(entry, data) = got else {
+        return false;
+    };
+    let checksum = block_checksum(mirror, index, entry.version, &entry.tag, data.as_deref());
+    !entry.is_allocated() || checksum == entry.checksum
+}
