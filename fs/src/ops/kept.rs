@@ -73,7 +73,7 @@ impl Hold {
     }
 }
 
-/// What an unlink leaves of an undecided file.
+/// The state in which an unlink leaves an undecided file.
 enum Remains {
     /// An inode without a name, which owns these further blocks.
     Orphan(Vec<BlockNo>),
@@ -81,7 +81,7 @@ enum Remains {
     InSnapshot,
 }
 
-/// What an unlink must do after its commit.
+/// The work that an unlink must do after its commit.
 pub(super) struct Unlinked {
     hold: Hold,
     /// `None` if it must keep the file at once.

@@ -39,7 +39,7 @@ pub(crate) struct Greeting {
     pub(crate) is_recent: bool,
 }
 
-/// What the kernel can do.
+/// The features of the kernel.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Abilities {
     /// It can let a name expire without dropping it.

@@ -177,7 +177,7 @@ impl Context {
         self.fs.act_for(author, process)
     }
 
-    /// What the kernel can do.
+    /// The features of the kernel.
     pub(crate) fn abilities(&self) -> Abilities {
         self.abilities.get().copied().unwrap_or_default()
     }

@@ -63,7 +63,7 @@ pub(super) struct Change {
     pub(super) original: Option<Parent>,
 }
 
-/// What a change must wait for.
+/// The successors that a change must wait for.
 #[derive(Default)]
 pub(super) struct Order {
     pub(super) awaited: Awaited,

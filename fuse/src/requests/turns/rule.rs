@@ -87,7 +87,7 @@ impl Call {
         self.waits || self.kind == LockKind::Write
     }
 
-    /// What follows a step with this answer.
+    /// The step or the verdict that follows this answer.
     pub(super) fn after(self, step: Step, answer: bool) -> Next {
         let writes = self.kind == LockKind::Write;
         let is_lmdb = self.library == Library::Lmdb;

@@ -40,7 +40,7 @@ for statement in sys.stdin:
 ";
 const INSERT: &str = "insert into t values(0)";
 
-/// What a rescue does to the changes of the programs.
+/// The effect of a rescue on the changes of the programs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Changes {
     Stay,

@@ -1,4 +1,4 @@
-//! What the commands say before a file system reverts, and what the reports say afterwards.
+//! The commands name the costs before a file system reverts, and the reports do so afterwards.
 
 use crate::common::*;
 use crate::pointers::has_problem;

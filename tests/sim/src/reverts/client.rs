@@ -111,7 +111,7 @@ impl Change {
     }
 }
 
-/// What a client knows at its end.
+/// The knowledge that a client has at its end.
 #[derive(Default)]
 pub(super) struct Account {
     /// Its directory, if nothing has reverted.

@@ -1,4 +1,4 @@
-//! What the order of a program's renames and removals costs it.
+//! The cost of the order of a program's renames and removals.
 
 use super::{Cost, Fs, SLACK, cost, make, with_cluster, write};
 use crate::world::World;
