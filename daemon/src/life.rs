@@ -7,7 +7,7 @@ mod stop;
 
 use crate::commands::Commands;
 use crate::control::server::Server;
-use crate::mounts::{descriptors, restart};
+use crate::mounts::keep::{descriptors, restart};
 use crate::settings::Settings;
 use crate::{clones, watchdog};
 use cluster::Cluster;

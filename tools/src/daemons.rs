@@ -2,7 +2,7 @@
 
 use daemon::control::Request;
 use daemon::control::client::{Client, NoAnswer, QUICK};
-use daemon::mounts::fd_keeper::FdKeepers;
+use daemon::mounts::keep::fd_keeper::FdKeepers;
 use daemon::process::{daemon_of, log_file, signs_of_life};
 use daemon::settings::Settings;
 use nix::sys::signal::Signal;

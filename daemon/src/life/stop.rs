@@ -3,7 +3,7 @@
 
 use super::{Cause, Daemon, POLL, STOP_TIME_MAX};
 use crate::hooks;
-use crate::mounts::loss_notes;
+use crate::mounts::keep::loss_notes;
 use crate::process::{pid_files, touch_pid_files};
 use crate::settings::Settings;
 use cluster::Cluster;

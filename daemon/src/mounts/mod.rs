@@ -6,57 +6,34 @@
 //! `restart` hands the mounts over alive. After a `crash` or a `stop`, their descriptor keepers
 //! keep the connections. The next daemon replaces a mount only if its connection has ended.
 
-mod aborted;
-mod anchor;
-pub mod attacher;
-pub mod binds;
-mod blocklist;
-mod broken;
-mod covers;
-mod crash;
-pub(crate) mod descriptors;
-pub mod fd_keeper;
-pub mod further;
-pub(crate) mod hidden;
-mod holds;
-mod inner;
-pub mod loss_notes;
-pub mod rebind;
+pub mod keep;
 mod record;
-pub mod restart;
-mod restore;
-mod serve;
-mod servers;
+pub(crate) mod report;
+pub mod restore;
+pub mod serve;
 mod source;
-mod spread;
-pub mod state_files;
-mod stop;
 pub mod table;
-pub(crate) mod twice;
-mod uncovered;
 pub mod utab;
-mod volume_paths;
-mod writable;
 
-pub(crate) use blocklist::MountBlocklist;
-pub(super) use crash::Held;
+pub(super) use keep::crash::Held;
 pub(super) use record::Record;
 pub use record::{are_left, recorded, take_away};
+pub(crate) use report::blocklist::MountBlocklist;
 pub use source::Source;
 
 use crate::process::Process;
 use crate::settings::{LOCKS_PER_USER, Settings};
 use crate::volumes::Driver;
 use cluster::{FsId, VecMap};
-use fd_keeper::FdKeepers;
 use fuse::Server;
+use keep::fd_keeper::FdKeepers;
+use keep::state_files::StateFiles;
 use node::Node;
 use node::report::events::EventLog;
 use node::report::status::MountInfo;
 use parking_lot::Mutex;
 use record::Remembered;
 use serve::Served;
-use state_files::StateFiles;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -75,10 +52,10 @@ pub struct Mounts {
     /// Held while the daemon cleans up after unmounts.
     following: Mutex<()>,
     state: Mutex<State>,
-    holds: Arc<tokio::sync::Mutex<BTreeMap<u64, holds::Hold>>>,
+    holds: Arc<tokio::sync::Mutex<BTreeMap<u64, keep::holds::Hold>>>,
     servers: tokio::sync::Mutex<VecMap<FsId, Arc<Server>>>,
     pub(crate) blocklist: Arc<MountBlocklist>,
-    detached: Mutex<writable::Detached>,
+    detached: Mutex<report::writable::Detached>,
 }
 
 #[derive(Default)]
@@ -86,10 +63,10 @@ struct State {
     next: u64,
     live: BTreeMap<u64, (Remembered, Arc<Served>)>,
     /// The other mounts of the connections in `live` and `missing`.
-    further: Vec<further::Further>,
+    further: Vec<serve::further::Further>,
     /// Mounts that the daemon has yet to restore.
     missing: Vec<Remembered>,
-    unmounted: Vec<uncovered::Unmounted>,
+    unmounted: Vec<restore::uncovered::Unmounted>,
     /// The mounts that have had mounts inside (`binds::nested`).
     nested: BTreeSet<u32>,
     /// The replaced mounts that still have binds, each with their descriptions.

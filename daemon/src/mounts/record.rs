@@ -5,7 +5,7 @@
 //!   finds the dead mounts.
 //! - A record from before the last boot is stale, because fstab mounts again at boot.
 
-use super::further::Further;
+use super::serve::further::Further;
 use super::{Mounts, Source, table};
 use linux::mounts::Mounted;
 use node::failure::Outcome;

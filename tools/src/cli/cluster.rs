@@ -372,7 +372,7 @@ pub(super) fn stop(place: &Place, unmount: bool) -> Outcome<u8> {
         bail!("this command needs root; try with sudo");
     }
 
-    let losses = || daemon::mounts::loss_notes::stored(&settings);
+    let losses = || daemon::mounts::keep::loss_notes::stored(&settings);
     let earlier: Vec<u64> = losses().iter().map(|loss| loss.time_ms).collect();
     let stopped = daemons::stop_daemon(&settings, daemon::STOP_TIME_MAX)?;
     say!(
@@ -392,7 +392,7 @@ pub(super) fn stop(place: &Place, unmount: bool) -> Outcome<u8> {
     }
 
     let binds = if unmount {
-        mounts::binds::doomed(&settings)
+        mounts::restore::binds::doomed(&settings)
     } else {
         Vec::new()
     };
@@ -410,7 +410,7 @@ pub(super) fn stop(place: &Place, unmount: bool) -> Outcome<u8> {
         for dir in &mounts::take_away(&settings.state_dir)? {
             say!("{} is unmounted", dir.display());
         }
-        mounts::fd_keeper::FdKeepers::of(&settings).dismiss();
+        mounts::keep::fd_keeper::FdKeepers::of(&settings).dismiss();
     }
 
     let lost: Vec<String> = losses()

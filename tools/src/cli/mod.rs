@@ -54,7 +54,8 @@ use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use cluster::NewDisk;
 use daemon::control::Request;
 use daemon::control::client::{Client, QUICK};
-use daemon::mounts::{attacher, fd_keeper, rebind};
+use daemon::mounts::keep::fd_keeper;
+use daemon::mounts::restore::{attacher, rebind};
 use daemon::settings::{CONFIG_FILE, CONTROL_SOCKET, Settings, Timings};
 use leave::How;
 use node::failure::{EXIT_USAGE, Failure, Outcome, bail};
@@ -818,7 +819,7 @@ fn run_fs(place: &Place, command: FsCommand) -> Outcome<u8> {
 
 fn daemon(place: &Place, args: &DaemonArgs) -> Outcome<u8> {
     if let Some(version) = args.can_inherit {
-        say!("{}", daemon::mounts::restart::can_inherit(version));
+        say!("{}", daemon::mounts::keep::restart::can_inherit(version));
         return Ok(0);
     }
     daemon::run(&place.config_file(), args.detached, COMMIT, || {

@@ -12,7 +12,7 @@ use consensus::raft::lost::Report;
 use consensus::shell::survivor::{Reports, Survivor};
 use daemon::clones;
 use daemon::disks::labels;
-use daemon::mounts::loss_notes::Note;
+use daemon::mounts::keep::loss_notes::Note;
 use daemon::settings::Settings;
 use node::failure::{Context, Outcome, bail};
 use node::report::losses::Cause;

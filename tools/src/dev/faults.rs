@@ -3,8 +3,8 @@
 use super::args::{DevVerb, Nodes};
 use super::{Dev, netns};
 use crate::daemons;
-use daemon::mounts::fd_keeper::FdKeepers;
-use daemon::mounts::state_files::StateFiles;
+use daemon::mounts::keep::fd_keeper::FdKeepers;
+use daemon::mounts::keep::state_files::StateFiles;
 use nix::sys::signal::Signal;
 use node::failure::{EXIT_USAGE, Failure, Outcome, bail};
 use services::shell::Supervisors;

@@ -386,8 +386,8 @@ impl Dev {
             if let Err(failure) = daemons::stop_daemon(&settings, limit) {
                 failures.push(failure.message);
             }
-            daemon::mounts::fd_keeper::FdKeepers::of(&settings).dismiss();
-            daemon::mounts::state_files::StateFiles::of(&settings).clear();
+            daemon::mounts::keep::fd_keeper::FdKeepers::of(&settings).dismiss();
+            daemon::mounts::keep::state_files::StateFiles::of(&settings).clear();
         }
 
         // A daemon removes its PID file a moment before it unlocks its state.

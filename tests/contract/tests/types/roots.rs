@@ -72,9 +72,9 @@ pub(crate) const POSTCARD: &[&str] = &[
     "services::checkpoints::shell::inputs::Input",
     "services::checkpoints::shell::keep::Manifest",
     // From a daemon to its successor, and to its helpers.
-    "daemon::mounts::rebind::Order",
-    "daemon::mounts::restart::Saved<fuse::OldTables>",
-    "daemon::mounts::restart::Saved<fuse::SavedMount>",
+    "daemon::mounts::restore::rebind::Order",
+    "daemon::mounts::keep::restart::Saved<fuse::OldTables>",
+    "daemon::mounts::keep::restart::Saved<fuse::SavedMount>",
     "fuse::Unanswered",
     "kv::Session",
     "kv::script::Input",
@@ -128,7 +128,7 @@ pub(crate) const TEXT: &[&str] = &[
     "services::machine::Survey",
     "services::machine::Trial",
     // Files of a daemon.
-    "daemon::mounts::loss_notes::Note",
+    "daemon::mounts::keep::loss_notes::Note",
     "daemon::mounts::record::Record",
     "fs::transfer::receive::TargetState",
     "node::report::losses::record::Record",

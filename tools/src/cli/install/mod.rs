@@ -207,7 +207,7 @@ fn stop_node(args: &InstallArgs) -> Outcome<()> {
     let settings = Settings::load(Path::new(CONFIG_FILE))?;
     args.systemctl("stop pulsard.service");
     daemons::stop_daemon(&settings, daemon::STOP_TIME_MAX)?;
-    daemon::mounts::fd_keeper::FdKeepers::of(&settings).dismiss();
+    daemon::mounts::keep::fd_keeper::FdKeepers::of(&settings).dismiss();
     let driver = driver?;
     if driver.process().is_some() {
         args.systemctl(&format!("stop {}", volumes::UNIT));

@@ -7,8 +7,9 @@
 use super::{MountArgs, Place, SERVED, mount_point, tell_once};
 use daemon::control::Request;
 use daemon::control::client::Client;
+use daemon::mounts::Source;
+use daemon::mounts::serve::further;
 use daemon::mounts::table::{MountOptions, in_namespace, mounted_at};
-use daemon::mounts::{Source, further};
 use daemon::settings::Settings;
 use fuse::{SharedMount, Unmount};
 use nix::fcntl::{FcntlArg, fcntl};

@@ -6,14 +6,14 @@
 //! Excludes: the process that has them meanwhile (`anchor`).
 
 use super::anchor::Anchor;
-use super::table::MountOptions;
-use super::{Mounts, Remembered, table};
+use crate::mounts::table::MountOptions;
+use crate::mounts::{Mounts, Remembered, table};
 use node::failure::{Context, Outcome};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// Groups mounts so that each one follows those that it is in.
-pub(super) fn nests(mut mounts: Vec<Remembered>) -> Vec<Vec<Remembered>> {
+pub(in crate::mounts) fn nests(mut mounts: Vec<Remembered>) -> Vec<Vec<Remembered>> {
     mounts.sort_by(|a, b| a.dir.cmp(&b.dir));
     let mut nests: Vec<Vec<Remembered>> = Vec::new();
     for mounted in mounts {
@@ -28,13 +28,13 @@ pub(super) fn nests(mut mounts: Vec<Remembered>) -> Vec<Vec<Remembered>> {
 }
 
 impl Mounts {
-    pub(super) fn anchor(&self, dir: &Path) -> Anchor {
+    pub(in crate::mounts) fn anchor(&self, dir: &Path) -> Anchor {
         Anchor::of(self.file.parent().unwrap_or(&self.file), dir)
     }
 
     /// Puts the inner mounts into a new mount, which then gets its options. Reports those that the
     /// dead mount had `before`, and that are gone.
-    pub(super) async fn restore_inner(
+    pub(in crate::mounts) async fn restore_inner(
         &self,
         dir: &Path,
         options: &MountOptions,

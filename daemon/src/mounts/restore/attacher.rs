@@ -4,8 +4,8 @@
 //! The daemon cannot do that itself. The step needs replies of the mount, and so does closing the
 //! mount's last descriptor. A daemon that is killed meanwhile would wait for its own reply forever.
 
-use super::further::is_hidden;
-use super::table;
+use crate::mounts::serve::further::is_hidden;
+use crate::mounts::table;
 use fuse::{Detached, Unmount};
 use linux::Device;
 use linux::mounts::Mounted;
@@ -29,7 +29,7 @@ const REMOVE: &str = "remove";
 /// Starts the process, which waits until the daemon serves the mount. `cover`: the device of the
 /// dead mount that it replaces, or that stays below it with `on_top`. Dropping the result kills the
 /// process.
-pub(super) fn start(
+pub(in crate::mounts) fn start(
     mount: Detached,
     dir: &Path,
     cover: Option<Device>,
@@ -51,7 +51,7 @@ pub(super) fn start(
 
 /// Starts a process that unmounts a dead mount, unless that is busy. The kernel passes this on to
 /// sandboxes, where it can remove the last mount of a live connection.
-pub(super) fn start_removal(dead: &Mounted) -> std::io::Result<std::process::Child> {
+pub(in crate::mounts) fn start_removal(dead: &Mounted) -> std::io::Result<std::process::Child> {
     std::process::Command::new("/proc/self/exe")
         .arg0(NAME)
         .arg(&dead.dir)

@@ -4,7 +4,7 @@
 //! daemon takes its requests.
 
 use super::fd_keeper::{FdKeeper, MountFds, NAME};
-use super::{Mounts, Remembered};
+use crate::mounts::{Mounts, Remembered};
 use fuse::MountState;
 use node::report::events::Kind;
 use std::collections::BTreeMap;
@@ -19,14 +19,14 @@ use tokio::task::block_in_place;
 const LOOK: Duration = Duration::from_secs(1);
 
 /// Tells the mount states of this daemon from those of earlier ones.
-pub(super) static SIGNATURE: LazyLock<u64> = LazyLock::new(crate::host::wall_ns);
+pub(in crate::mounts) static SIGNATURE: LazyLock<u64> = LazyLock::new(crate::host::wall_ns);
 
 /// The descriptor keeper of a served mount, and all that another one would need.
 pub(crate) struct Hold {
-    pub(super) mounted: Remembered,
-    pub(super) fuse: OwnedFd,
-    pub(super) mount_state: Arc<MountState>,
-    pub(super) fd_keeper: Option<FdKeeper>,
+    pub(in crate::mounts) mounted: Remembered,
+    pub(in crate::mounts) fuse: OwnedFd,
+    pub(in crate::mounts) mount_state: Arc<MountState>,
+    pub(in crate::mounts) fd_keeper: Option<FdKeeper>,
     /// Whether the last look has missed the descriptor keeper.
     is_missed: bool,
 }
@@ -36,13 +36,13 @@ pub(crate) struct Hold {
 pub(crate) type Holds = OwnedMutexGuard<BTreeMap<u64, Hold>>;
 
 impl Mounts {
-    pub(super) async fn holds(&self) -> Holds {
+    pub(in crate::mounts) async fn holds(&self) -> Holds {
         self.holds.clone().lock_owned().await
     }
 
     /// Starts a mount's state file and its descriptor keeper. With `keeps`, the one that has let
     /// the programs wait stays. The mount also works without them.
-    pub(super) fn hold(
+    pub(in crate::mounts) fn hold(
         &self,
         mounted: &Remembered,
         fuse: OwnedFd,
@@ -78,7 +78,7 @@ impl Mounts {
         hold
     }
 
-    pub(super) fn renew(&self, hold: &mut Hold) -> io::Result<()> {
+    pub(in crate::mounts) fn renew(&self, hold: &mut Hold) -> io::Result<()> {
         // The slow step comes first, so that the mount is without a descriptor keeper only for a
         // moment.
         let mount_state = hold.mount_state.descriptor();
@@ -104,7 +104,7 @@ impl Mounts {
         Ok(())
     }
 
-    pub(super) fn report_unheld(&self, hold: &Hold, error: &io::Error) {
+    pub(in crate::mounts) fn report_unheld(&self, hold: &Hold, error: &io::Error) {
         let dir = hold.mounted.dir.display();
         let text = format!(
             "the mount on {dir} will not survive the end of pulsard until it can start a {NAME}: \

@@ -4,9 +4,9 @@
 //! command that learns of a loss leaves a *note*. The next daemon moves the notes into its record.
 //! A daemon that cannot write the record before it stops leaves notes beside its socket.
 
-use super::Remembered;
 use super::fd_keeper::MountFds;
 use crate::host::wall_ns;
+use crate::mounts::Remembered;
 use crate::settings::Settings;
 use fuse::MountState;
 use node::report::losses::{Cause, Loss, LostFile, Record};
@@ -37,7 +37,7 @@ fn now_ms() -> u64 {
 }
 
 /// Why the last daemon of a mount has ended.
-pub(super) fn cause_in(mount_state: &MountState) -> Cause {
+pub(in crate::mounts) fn cause_in(mount_state: &MountState) -> Cause {
     if mount_state.is_stopped() {
         Cause::Stop
     } else {
@@ -78,7 +78,10 @@ impl Note {
     }
 
     /// The loss in a mount state that has no record yet, if any.
-    pub(super) fn of_state(mounted: &Remembered, mount_state: &MountState) -> Option<Note> {
+    pub(in crate::mounts) fn of_state(
+        mounted: &Remembered,
+        mount_state: &MountState,
+    ) -> Option<Note> {
         let unsaved = mount_state.unrecorded();
         let file = |(ino, generation): (&u64, &Option<u64>)| LostFile {
             inode: *ino,

@@ -1,7 +1,7 @@
 //! Keeps one server for each mounted file system. Its mounts share it, because it handles the
 //! revocations.
 
-use super::Mounts;
+use crate::mounts::Mounts;
 use cluster::config::Config;
 use fuse::{Lost, LostLock, Server};
 use node::Node;
@@ -14,7 +14,7 @@ use tokio::runtime::Handle;
 
 impl Mounts {
     /// The server for the mounts of a file system. The first call opens the file system.
-    pub(super) async fn server(&self, fs: &str) -> Outcome<Arc<Server>> {
+    pub(in crate::mounts) async fn server(&self, fs: &str) -> Outcome<Arc<Server>> {
         let name = fs.to_owned();
         let (id, fs) = self.node.filesystem(fs).await?;
         if !self.servers.lock().await.contains_key(&id) {

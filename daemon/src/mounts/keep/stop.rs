@@ -1,7 +1,7 @@
 //! Stops serving the mounts, and leaves them to their descriptor keepers.
 
 use super::fd_keeper::FdKeeper;
-use super::{Mounts, Remembered, Served, table};
+use crate::mounts::{Mounts, Remembered, Served, table};
 use fuse::{MountState, Unmount};
 use node::Node;
 use std::path::Path;
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The timeout for each step when the daemon stops serving a mount.
-pub(super) const ENDING: Duration = Duration::from_secs(3);
+pub(in crate::mounts) const ENDING: Duration = Duration::from_secs(3);
 /// The longest wait for the pages of mappings. Other programs still write meanwhile, so durable
 /// writes do not prove that these pages advance.
 const STORES_TIME_MAX: Duration = Duration::from_secs(3600);
@@ -154,7 +154,7 @@ async fn stores_are_overdue(is_all_in_reach: impl Fn() -> bool) {
 }
 
 /// Ends the connection of a mount, and leaves it in place.
-pub(super) async fn end(dir: &Path, handle: Arc<Served>) {
+pub(in crate::mounts) async fn end(dir: &Path, handle: Arc<Served>) {
     if !is_seen(dir, None) {
         return tracing::warn!(
             "cannot find the mount on {}: pulsard serves it until it exits",

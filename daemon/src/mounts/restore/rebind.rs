@@ -12,8 +12,8 @@
 //! Excludes: the choice of the binds (`binds`).
 
 use super::binds::{Bind, Manner};
-use super::table::{in_namespace, mounted_at};
-use super::{Mounts, Remembered};
+use crate::mounts::table::{in_namespace, mounted_at};
+use crate::mounts::{Mounts, Remembered};
 use linux::bind_flags::Flags;
 use linux::{Device, procfs};
 use nix::libc;
@@ -58,7 +58,7 @@ struct Order {
 
 impl Mounts {
     /// Replaces the binds that a dead mount had. Reports those that stay dead.
-    pub(super) async fn rebind(
+    pub(in crate::mounts) async fn rebind(
         &self,
         mounted: &Remembered,
         dead: Device,

@@ -5,7 +5,7 @@
 //!
 //! Excludes: bind mounts and further mounts, which share the cache of their first mount.
 
-use super::{Mounts, Source};
+use crate::mounts::{Mounts, Source};
 use node::report::status::{Level, Problem, Status};
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -10,7 +10,11 @@ use std::path::Path;
 
 /// Whether a replacement of `dead` would reach a place that shows less. `nested` is the result of
 /// [`super::binds::nested`].
-pub(super) fn gives_more(dead: &Mounted, namespaces: &[Namespace], nested: &BTreeSet<u32>) -> bool {
+pub(in crate::mounts) fn gives_more(
+    dead: &Mounted,
+    namespaces: &[Namespace],
+    nested: &BTreeSet<u32>,
+) -> bool {
     let all = Vec::from_iter(namespaces.iter().flat_map(|namespace| &namespace.mounts));
     let is_plain_copy = |mount: &Mounted| {
         (mount.device, &mount.root, &mount.flags) == (dead.device, &dead.root, &dead.flags)

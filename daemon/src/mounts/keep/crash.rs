@@ -6,9 +6,9 @@
 use super::fd_keeper::{FdKeeper, FdKeepers, MountFds};
 use super::loss_notes::{Note, cause_in};
 use super::restart::Handed;
-use super::serve::Session;
 use super::state_files::StateFiles;
-use super::{Mounts, Remembered};
+use crate::mounts::serve::Session;
+use crate::mounts::{Mounts, Remembered};
 use fs::FileSystem;
 use fuse::{InheritedMount, MountState};
 use node::failure::{Context, Outcome, bail};
@@ -22,8 +22,8 @@ use tokio::task::block_in_place;
 
 /// A mount that waits in its descriptor keeper.
 pub(crate) struct Held {
-    pub(super) mounted: Remembered,
-    pub(super) fd_keeper: FdKeeper,
+    pub(in crate::mounts) mounted: Remembered,
+    pub(in crate::mounts) fd_keeper: FdKeeper,
     mount_fds: MountFds,
     /// The inodes whose loss the record has. The descriptor keeper adds those whose pages it
     /// refuses later. The mount then reports again.
@@ -62,7 +62,7 @@ impl Held {
 
     /// Whether it has the connection of a mount in the record. Its label can name an earlier first
     /// mount.
-    pub(super) fn is_for(&self, recorded: &Remembered) -> bool {
+    pub(in crate::mounts) fn is_for(&self, recorded: &Remembered) -> bool {
         recorded.is_same(&self.mounted) || recorded.shares_cache_with(&self.mounted)
     }
 
@@ -106,7 +106,7 @@ impl Held {
 
 /// Ends the descriptor keeper and the state file of a mount that is gone, once the changes in its
 /// mount state are durable. They would report their loss after a crash.
-pub(super) async fn release_when_saved(
+pub(in crate::mounts) async fn release_when_saved(
     fd_keeper: Option<FdKeeper>,
     fs: Arc<FileSystem>,
     mount_state: Arc<MountState>,
@@ -138,7 +138,7 @@ enum Revived {
 
 impl Mounts {
     /// Continues a mount, or else replaces it.
-    pub(super) async fn revive_or_replace(self: Arc<Self>, held: Held) {
+    pub(in crate::mounts) async fn revive_or_replace(self: Arc<Self>, held: Held) {
         let process = held.fd_keeper.process();
         // Only the record has the options of a later remount.
         let mounted = self

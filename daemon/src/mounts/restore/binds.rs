@@ -8,8 +8,9 @@
 //!
 //! Excludes: their replacement (`rebind`).
 
-use super::record::{Record, file};
-use super::{Mounts, spread};
+use super::spread;
+use crate::mounts::Mounts;
+use crate::mounts::record::{Record, file};
 use crate::settings::Settings;
 use crate::units;
 use crate::volumes::Driver;
@@ -27,7 +28,7 @@ const ID_DIGITS: usize = 12;
 const LOOK: Duration = Duration::from_secs(5);
 
 /// A mount namespace.
-pub(super) struct Namespace {
+pub(in crate::mounts) struct Namespace {
     /// A process in it.
     pub pid: u32,
     pub name: PathBuf,
@@ -36,7 +37,7 @@ pub(super) struct Namespace {
 
 /// How a new bind takes the place of a dead one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Manner {
+pub(in crate::mounts) enum Manner {
     Replace,
     /// The dead one stays below, so that the kernel passes nothing on (`spread`).
     Cover,
@@ -44,7 +45,7 @@ pub(super) enum Manner {
 
 /// A bind mount, or the copy of a whole mount in another namespace.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Bind {
+pub(in crate::mounts) struct Bind {
     /// A process in its namespace.
     pub pid: u32,
     namespace: PathBuf,
@@ -74,7 +75,7 @@ impl Mounts {
     }
 
     /// Records the mounts that have mounts inside, and finds the binds that are still dead.
-    pub(super) fn look_at_binds(&self) {
+    pub(in crate::mounts) fn look_at_binds(&self) {
         self.follow_unmounts();
         let further = self.state.lock().further.clone();
         let namespaces = namespaces();
@@ -124,12 +125,12 @@ impl Mounts {
 
 impl Bind {
     /// Whether its process is still in its namespace.
-    pub(super) fn has_user(&self) -> bool {
+    pub(in crate::mounts) fn has_user(&self) -> bool {
         procfs::link(self.pid, "ns/mnt").is_some_and(|now| now == self.namespace)
     }
 
     /// Its place and its user. The quotes keep control characters in a name from the terminal.
-    pub(super) fn describe(&self) -> String {
+    pub(in crate::mounts) fn describe(&self) -> String {
         let is_here = procfs::link(std::process::id(), "ns/mnt")
             .is_some_and(|namespace| namespace == self.namespace);
         format!(
@@ -146,7 +147,7 @@ impl Bind {
 
 /// The binds of a mount of this namespace. Those in this namespace come first. `nested` is the
 /// result of [`nested`] while the mount was alive.
-pub(super) fn of(
+pub(in crate::mounts) fn of(
     own: &Mounted,
     namespaces: &[Namespace],
     nested: &BTreeSet<u32>,
@@ -223,7 +224,10 @@ pub(super) fn of(
 ///
 /// The kernel drops an inner mount when it fails to look its name up. A later search would then
 /// take its place for a plain directory.
-pub(super) fn nested(namespaces: &[Namespace], earlier: &BTreeSet<u32>) -> BTreeSet<u32> {
+pub(in crate::mounts) fn nested(
+    namespaces: &[Namespace],
+    earlier: &BTreeSet<u32>,
+) -> BTreeSet<u32> {
     let mut found = BTreeSet::new();
     for Namespace { mounts: all, .. } in namespaces {
         let has_inner = |mount: &Mounted| {
@@ -282,7 +286,7 @@ fn place<'a>(mount: &Mounted, all: &'a [Mounted]) -> Option<(&'a Mounted, PathBu
 
 /// Each mount namespace with a process and its mounts. Ours comes first. Of the others, it takes
 /// the process with the lowest id.
-pub(super) fn namespaces() -> Vec<Namespace> {
+pub(in crate::mounts) fn namespaces() -> Vec<Namespace> {
     let processes = BTreeSet::from_iter(procfs::processes().into_iter().flatten());
     let mut seen = BTreeSet::new();
     [std::process::id()]

@@ -8,14 +8,15 @@
 //!
 //! Excludes: pausing one mount (`fuse`), passing descriptors (`descriptors`).
 
+use super::descriptors;
 use super::descriptors::Named;
 use super::fd_keeper::FdKeeper;
 use super::holds::Holds;
-use super::serve::Session;
-use super::{Mounts, Remembered, descriptors};
 use crate::address::has_address;
 use crate::commands::Commands;
 use crate::disks::labels::Labels;
+use crate::mounts::serve::Session;
+use crate::mounts::{Mounts, Remembered};
 use crate::settings::Settings;
 use cluster::Layer;
 use fs::ops::Opens;
@@ -69,8 +70,8 @@ struct Saved<Mount> {
 
 /// A mount that the previous daemon has handed over.
 pub(crate) struct Handed {
-    pub(super) mounted: Remembered,
-    pub(super) session: Session,
+    pub(in crate::mounts) mounted: Remembered,
+    pub(in crate::mounts) session: Session,
 }
 
 impl Handed {

@@ -9,7 +9,7 @@
 //! Invariant: the search enters only local file systems. So it waits for no server, and never for
 //! this daemon.
 
-use super::binds;
+use crate::mounts::restore::binds;
 use linux::Device;
 use linux::mounts::{self, Mounted};
 use node::report::status::MountInfo;

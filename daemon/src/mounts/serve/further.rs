@@ -7,11 +7,11 @@
 //!
 //! Excludes: the system calls (`fuse::SharedMount`), which the mount helper makes.
 
-use super::binds::{self, Bind, Manner, Namespace};
-use super::record::{ELSEWHERE, file};
-use super::serve::Served;
-use super::table::{self, MountOptions};
-use super::{Mounts, Record, Remembered, State, utab};
+use super::Served;
+use crate::mounts::record::{ELSEWHERE, file};
+use crate::mounts::restore::binds::{self, Bind, Manner, Namespace};
+use crate::mounts::table::{self, MountOptions};
+use crate::mounts::{Mounts, Record, Remembered, State, utab};
 use linux::Device;
 use linux::mounts::Mounted;
 use node::failure::{Context, Outcome, bail};
@@ -30,7 +30,7 @@ const TURN_MAX: Duration = Duration::from_secs(1);
 
 /// A further mount in the record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Further {
+pub(in crate::mounts) struct Further {
     pub mounted: Remembered,
     /// Whether it lies in another mount namespace than the daemon.
     pub is_elsewhere: bool,
@@ -45,11 +45,11 @@ impl Further {
 
 impl Remembered {
     /// Whether both entries have one connection.
-    pub(super) fn shares_cache_with(&self, other: &Remembered) -> bool {
+    pub(in crate::mounts) fn shares_cache_with(&self, other: &Remembered) -> bool {
         self.fs == other.fs && self.device == other.device && Device::parse(&self.device).is_some()
     }
 
-    pub(super) fn find_in<'a>(&self, table: &'a [Mounted]) -> Option<&'a Mounted> {
+    pub(in crate::mounts) fn find_in<'a>(&self, table: &'a [Mounted]) -> Option<&'a Mounted> {
         table
             .iter()
             .find(|there| there.dir == self.dir && self.is(there))
@@ -61,19 +61,19 @@ impl Remembered {
             .any(|namespace| self.find_in(&namespace.mounts).is_some())
     }
 
-    pub(super) fn opens_devices(&self) -> bool {
+    pub(in crate::mounts) fn opens_devices(&self) -> bool {
         MountOptions::parse(&self.options, true).is_ok_and(|options| options.parsed.opens_devices())
     }
 }
 
 /// The mounts of this namespace. A table that changes during a look can hide a mount, so this joins
 /// two looks.
-pub(super) fn own_table() -> Outcome<Vec<Mounted>> {
+pub(in crate::mounts) fn own_table() -> Outcome<Vec<Mounted>> {
     Ok([table::mounted()?, table::mounted()?].concat())
 }
 
 /// Whether another mount lies on this one, or on a directory above it.
-pub(super) fn is_hidden(mount: &Mounted, all: &[Mounted]) -> bool {
+pub(in crate::mounts) fn is_hidden(mount: &Mounted, all: &[Mounted]) -> bool {
     let mut below = mount;
     for _ in all {
         let covers = |other: &Mounted| {
@@ -95,12 +95,12 @@ pub(super) fn is_hidden(mount: &Mounted, all: &[Mounted]) -> bool {
 
 impl State {
     /// The further mounts of a connection.
-    pub(super) fn further_of(&self, first: &Remembered) -> Vec<&Further> {
+    pub(in crate::mounts) fn further_of(&self, first: &Remembered) -> Vec<&Further> {
         Vec::from_iter(self.further.iter().filter(|own| own.belongs_to(first)))
     }
 
     /// The first and the further mounts of all connections that the daemon serves.
-    pub(super) fn served(&self) -> Vec<(&Remembered, &Served)> {
+    pub(in crate::mounts) fn served(&self) -> Vec<(&Remembered, &Served)> {
         let mut all = Vec::new();
         for (first, served) in self.live.values() {
             all.push((first, &**served));
@@ -112,7 +112,7 @@ impl State {
     }
 
     /// Tells a connection of its present mounts.
-    pub(super) fn update_connection(&self, id: u64) {
+    pub(in crate::mounts) fn update_connection(&self, id: u64) {
         let Some((first, served)) = self.live.get(&id) else {
             return;
         };
@@ -311,7 +311,7 @@ impl Mounts {
 
     /// Forgets the mounts of this namespace that users have unmounted. The kernel reports only the
     /// end of a connection's last mount.
-    pub(super) fn forget_unmounted(&self) {
+    pub(in crate::mounts) fn forget_unmounted(&self) {
         let mut state = self.state.lock();
         if state.further.is_empty() {
             return;
@@ -347,7 +347,7 @@ impl Mounts {
     }
 
     /// Forgets those of the `earlier` further mounts that no namespace has any more.
-    pub(super) fn forget_unseen(&self, earlier: &[Further], namespaces: &[Namespace]) {
+    pub(in crate::mounts) fn forget_unseen(&self, earlier: &[Further], namespaces: &[Namespace]) {
         let unseen = Vec::from_iter(
             earlier
                 .iter()
@@ -368,7 +368,7 @@ impl Mounts {
 
     /// Chooses the mount through which the daemon continues or replaces a connection. A user may
     /// have unmounted or hidden the first one meanwhile.
-    pub(super) fn choose_first(&self, first: Remembered) -> Remembered {
+    pub(in crate::mounts) fn choose_first(&self, first: Remembered) -> Remembered {
         self.remove_uncovered_by(&first);
 
         let mut state = self.state.lock();
@@ -404,7 +404,7 @@ impl Mounts {
     }
 
     /// Like [`Mounts::rebind`]. The further mounts are among the binds, and stay further mounts.
-    pub(super) async fn rebind_with_further(
+    pub(in crate::mounts) async fn rebind_with_further(
         &self,
         first: &Remembered,
         dead: Device,

@@ -4,7 +4,7 @@
 //!
 //! Excludes: the binds of the driver, and those in other namespaces.
 
-use super::{Mounts, table};
+use crate::mounts::{Mounts, table};
 use linux::mounts::Mounted;
 use node::report::status::MountInfo;
 use std::cell::LazyCell;

@@ -6,10 +6,19 @@
 //! device number. A newer mount of the same file system may have the same number, so a mount
 //! request removes the old entry.
 
-use super::fd_keeper::FdKeeper;
-use super::restart::Handed;
+mod aborted;
+mod anchor;
+pub mod attacher;
+pub mod binds;
+mod inner;
+pub mod rebind;
+mod spread;
+pub(super) mod uncovered;
+
+use super::keep::fd_keeper::FdKeeper;
+use super::keep::restart::Handed;
 use super::serve::Session;
-use super::{Held, Mounts, Record, Remembered, attacher, binds, inner, spread, table, utab};
+use super::{Held, Mounts, Record, Remembered, table, utab};
 use cluster::{BoxFuture, Layer};
 use fs::ops::Opens;
 use fuse::Begun;

@@ -1,6 +1,6 @@
 //! Lists the mounts on which a service can keep its files.
 
-use super::{Mounts, Remembered, table};
+use crate::mounts::{Mounts, Remembered, table};
 use cluster::Instant;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,7 +13,7 @@ type Key = (u64, PathBuf);
 
 /// The mounts that the daemon still serves although no path leads to them, as after `umount -l`.
 #[derive(Default)]
-pub(super) struct Detached {
+pub(in crate::mounts) struct Detached {
     looked: Instant,
     /// Those that the last look has missed. A table that changes during a look can hide a mount, so
     /// it takes two.
@@ -75,7 +75,7 @@ impl Mounts {
                 .is_some_and(|(id, _)| config.snapshots_of(id).sites.is_read_only())
         };
         let is_writable = |mounted: &Remembered| {
-            mounted.device != super::record::ELSEWHERE
+            mounted.device != crate::mounts::record::ELSEWHERE
                 && mounted.source().snapshot.is_none()
                 && !is_replica(&mounted.fs)
                 && table::MountOptions::parse(&mounted.options, true)

@@ -253,7 +253,7 @@ impl FdKeepers {
     }
 
     /// The file of [`covers::save`], which need not exist.
-    pub(super) fn list_of_covers(&self, fd_keeper: Process) -> PathBuf {
+    pub(in crate::mounts) fn list_of_covers(&self, fd_keeper: Process) -> PathBuf {
         covers_of(&self.directory.join(name_of(fd_keeper)))
     }
 

@@ -4,7 +4,7 @@
 //! Invariants: each report has the whole state, so a client that reconnects misses nothing. No
 //! report waits for the cluster.
 
-use super::Mounts;
+use crate::mounts::Mounts;
 use node::Answers;
 use node::report::answer::Answer;
 use node::report::status::SCHEMA_VERSION;

@@ -9,7 +9,7 @@
 
 use super::holds::SIGNATURE;
 use super::loss_notes::{Note, cause_in};
-use super::{Mounts, Remembered};
+use crate::mounts::{Mounts, Remembered};
 use crate::settings::Settings;
 use cluster::FsId;
 use fs::Ino;
@@ -72,7 +72,11 @@ impl StateFiles {
     }
 
     /// Starts the file of a mount. It takes the place of the previous daemon's.
-    pub(super) fn keep(&self, mounted: &Remembered, mount_state: &MountState) -> io::Result<()> {
+    pub(in crate::mounts) fn keep(
+        &self,
+        mounted: &Remembered,
+        mount_state: &MountState,
+    ) -> io::Result<()> {
         let Some(id) = mount_state.id() else {
             return Ok(());
         };
@@ -98,7 +102,7 @@ impl StateFiles {
     }
 
     /// Moves the files of a mount to the one that takes its place.
-    pub(super) fn relabel(&self, old: &Remembered, new: &Remembered) {
+    pub(in crate::mounts) fn relabel(&self, old: &Remembered, new: &Remembered) {
         for id in self.ids() {
             let label = self.path(id).with_extension(LABEL);
             let text = std::fs::read(&label).unwrap_or_default();
@@ -161,7 +165,7 @@ impl StateFiles {
 
     /// Removes the files that have found no space. Call this only while their mount states are
     /// alive, and show the exact losses. Later each file would count as a loss of unknown extent.
-    pub(super) fn remove_incomplete(&self) {
+    pub(in crate::mounts) fn remove_incomplete(&self) {
         for id in self.ids() {
             if self.left(id).is_err() {
                 self.remove(id);
@@ -171,7 +175,7 @@ impl StateFiles {
 
     /// Removes the file of a mount that has ended under this daemon, unless programs still believe
     /// in its locks.
-    pub(super) fn remove_unless_locked(&self, id: u64) {
+    pub(in crate::mounts) fn remove_unless_locked(&self, id: u64) {
         let is_locked = self
             .left(id)
             .is_ok_and(|left| left.read().only_locks().has_losses());
@@ -194,7 +198,7 @@ impl StateFiles {
 }
 
 /// The losses that a new mount takes over from the dead ones in its place.
-pub(super) struct Succession<'a> {
+pub(in crate::mounts) struct Succession<'a> {
     pub ended: Vec<EndedMount>,
     state_files: &'a StateFiles,
     ids: Vec<u64>,
@@ -204,7 +208,7 @@ pub(super) struct Succession<'a> {
 
 impl Succession<'_> {
     /// Call this when the new mount has a state file of its own.
-    pub(super) fn finish(self) {
+    pub(in crate::mounts) fn finish(self) {
         for id in self.ids {
             self.state_files.remove(id);
         }
@@ -214,7 +218,7 @@ impl Succession<'_> {
 impl Mounts {
     /// Reads what programs have lost in the earlier mounts of a file system on a directory. A mount
     /// that `continues` takes nothing over.
-    pub(super) async fn succession(
+    pub(in crate::mounts) async fn succession(
         &self,
         fs: &str,
         dir: &Path,

@@ -13,8 +13,9 @@
 //! - The daemon forgets a dead mount before it serves another mount on that directory, which can
 //!   get the same device number.
 
-use super::further::{is_hidden, own_table};
-use super::{Mounts, Remembered, State, attacher, binds, table};
+use super::{attacher, binds};
+use crate::mounts::serve::further::{is_hidden, own_table};
+use crate::mounts::{Mounts, Remembered, State, table};
 use linux::mounts::{self, Mounted};
 use node::failure::Outcome;
 use node::report::events::Kind;
@@ -32,13 +33,13 @@ const LOOK: Duration = Duration::from_millis(20);
 
 /// A mount that a user has unmounted, and that has left a dead mount.
 #[derive(Clone)]
-pub(super) struct Unmounted {
+pub(in crate::mounts) struct Unmounted {
     mounted: Remembered,
     was_busy: bool,
 }
 
 impl Unmounted {
-    pub(super) fn new(mounted: &Remembered) -> Unmounted {
+    pub(in crate::mounts) fn new(mounted: &Remembered) -> Unmounted {
         Unmounted {
             mounted: mounted.clone(),
             was_busy: false,
@@ -142,7 +143,7 @@ impl Mounts {
     }
 
     /// Frees the directory of a mount that a user has unmounted while no daemon served it.
-    pub(super) fn remove_uncovered_by(&self, recorded: &Remembered) {
+    pub(in crate::mounts) fn remove_uncovered_by(&self, recorded: &Remembered) {
         // An interrupted replacement uncovers the dead mount too, which must guard the directory.
         let was_interrupted = recorded.device.is_empty();
         let is_missing = self.state.lock().missing.contains(recorded);
@@ -157,7 +158,7 @@ impl Mounts {
 
     /// Removes the busy dead mount that [`Self::remove_uncovered_by`] has left, unless a sandbox
     /// would lose its mount too.
-    pub(super) fn remove_busy_below(&self, recorded: &Remembered) -> Outcome<()> {
+    pub(in crate::mounts) fn remove_busy_below(&self, recorded: &Remembered) -> Outcome<()> {
         table::check_on_top(&recorded.dir)?;
         if tokio::task::block_in_place(|| recorded.has_copy()) {
             self.report_busy(recorded);
@@ -167,7 +168,7 @@ impl Mounts {
     }
 
     /// Frees the directories of the mounts that users have unmounted.
-    pub(super) fn remove_uncovered(&self) {
+    pub(in crate::mounts) fn remove_uncovered(&self) {
         let mut state = self.state.lock();
         if !state.has_dead_below() {
             return;

@@ -1,8 +1,12 @@
 //! Serves a mount, from the kernel's connection to the end of its session.
 
-use super::fd_keeper::FdKeeper;
-use super::uncovered::Unmounted;
-use super::{Mounts, Remembered, Source, crash, stop, table};
+pub mod further;
+mod servers;
+
+use super::keep::fd_keeper::FdKeeper;
+use super::keep::{crash, stop};
+use super::restore::uncovered::Unmounted;
+use super::{Mounts, Remembered, Source, table};
 use cluster::config::{Level, SnapshotPoint, Work};
 use fs::FileSystem;
 use fuse::{Delay, EnableFlags, HiddenRoot, InheritedMount, MountHandle, MountState, ServeOptions};

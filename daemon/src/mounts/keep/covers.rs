@@ -8,8 +8,8 @@
 //!
 //! Excludes: the replacement of that mount, which leaves such a sandbox dead (`binds`).
 
-use super::binds::{self, Namespace};
-use super::{Mounts, Remembered, table};
+use crate::mounts::restore::binds::{self, Namespace};
+use crate::mounts::{Mounts, Remembered, table};
 use linux::mounts::Mounted;
 use node::failure::{Outcome, bail};
 use node::report::events::Kind;
@@ -39,7 +39,7 @@ fn inner_mounts(namespaces: &[Namespace]) -> InnerMounts {
 }
 
 /// Writes the list of the inner mounts, if there are any.
-pub(super) fn save(file: PathBuf) -> io::Result<()> {
+pub(in crate::mounts) fn save(file: PathBuf) -> io::Result<()> {
     let (result, saved) = mpsc::channel();
     let write = move || {
         let inner = inner_mounts(&binds::namespaces());
@@ -54,7 +54,7 @@ pub(super) fn save(file: PathBuf) -> io::Result<()> {
 
 impl Mounts {
     /// Reports the inner mounts of a list that are gone. Fails if a bind or a sandbox has lost one.
-    pub(super) fn check_covers(&self, mounted: &Remembered, list: &Path) -> Outcome<()> {
+    pub(in crate::mounts) fn check_covers(&self, mounted: &Remembered, list: &Path) -> Outcome<()> {
         let Ok(bytes) = std::fs::read(list) else {
             return Ok(());
         };
@@ -83,7 +83,7 @@ impl Mounts {
     }
 
     /// Tells the administrator of an inner mount that is gone.
-    pub(super) fn report_gone(&self, dir: &Path) {
+    pub(in crate::mounts) fn report_gone(&self, dir: &Path) {
         let text = format!(
             "the mount on {dir:?} is gone, and programs see the directory below it; mount it again"
         );

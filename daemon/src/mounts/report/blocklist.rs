@@ -49,7 +49,7 @@ struct Found {
 type Blocked = (BlockedProgram, Option<String>);
 
 impl MountBlocklist {
-    pub(super) fn add(&self, fs: &str, server: &Arc<Server>) {
+    pub(in crate::mounts) fn add(&self, fs: &str, server: &Arc<Server>) {
         let mut servers = self.servers.lock();
         servers.retain(|(_, server)| server.strong_count() > 0);
         servers.push((fs.to_owned(), Arc::downgrade(server)));
@@ -65,13 +65,13 @@ impl MountBlocklist {
 
     /// A mount has reported a loss, or has inherited the losses of the previous daemon. Returns at
     /// once.
-    pub(super) fn lost(&self) {
+    pub(in crate::mounts) fn lost(&self) {
         self.found.lock().blocked_units.lost_at = units::now();
         self.has_lost.notify_one();
     }
 
     /// These units have got errors while a mount had no daemon, each at its time.
-    pub(super) fn add_refused(&self, units: BTreeMap<String, Duration>) {
+    pub(in crate::mounts) fn add_refused(&self, units: BTreeMap<String, Duration>) {
         let blocked_units = &mut self.found.lock().blocked_units;
         for (unit, at) in units {
             blocked_units.add_at(&unit, at);
@@ -88,7 +88,7 @@ impl MountBlocklist {
     }
 
     /// The blocked processes, and the control groups that have got a refusal lately.
-    pub(super) fn broken(&self) -> (Vec<BrokenProgram>, Vec<RefusedGroup>) {
+    pub(in crate::mounts) fn broken(&self) -> (Vec<BrokenProgram>, Vec<RefusedGroup>) {
         let found = self.found.lock();
         let now = units::now();
         let mut programs = Vec::new();
@@ -128,14 +128,14 @@ impl MountBlocklist {
     }
 
     /// Keeps the result current. Never returns.
-    pub(super) async fn follow(self: Arc<Self>) {
+    pub(in crate::mounts) async fn follow(self: Arc<Self>) {
         loop {
             let _ = tokio::time::timeout(SEARCH, self.has_lost.notified()).await;
             self.clone().search().await;
         }
     }
 
-    pub(super) async fn search(self: Arc<Self>) {
+    pub(in crate::mounts) async fn search(self: Arc<Self>) {
         let _ = tokio::task::spawn_blocking(move || {
             let begun = units::now();
             let mut programs = BTreeMap::<_, Vec<_>>::new();

@@ -7,7 +7,7 @@
 //! Invariant: the mount counts as served or as being restored at every moment. Otherwise the driver
 //! of the volumes would make a second one.
 
-use super::{Mounts, Remembered, table};
+use crate::mounts::{Mounts, Remembered, table};
 use node::report::events::Kind;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ fn is_in_place(mounted: &Remembered) -> bool {
 
 impl Mounts {
     /// Deals with a mount whose session has ended. Returns false at once unless it was aborted.
-    pub(super) async fn restore_aborted(self: &Arc<Self>, id: u64) -> bool {
+    pub(in crate::mounts) async fn restore_aborted(self: &Arc<Self>, id: u64) -> bool {
         let Some(mounted) = self.take_aborted(id) else {
             return false;
         };

@@ -1,0 +1,8 @@
+//! Describes the mounts and their programs, for the status, the services and the driver.
+
+pub(super) mod blocklist;
+mod broken;
+pub(crate) mod hidden;
+pub(crate) mod twice;
+mod volume_paths;
+pub(super) mod writable;
