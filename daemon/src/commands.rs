@@ -1,8 +1,9 @@
 //! Handles the requests that commands send.
 
+use crate::control::disks::Wanted;
 use crate::control::server::Handler;
 use crate::control::{MkfsOrder, Request};
-use crate::disks::prepare::{Tell, Wanted};
+use crate::disks::prepare::Tell;
 use crate::disks::ssds::Ssds;
 use crate::monitor::Quotas;
 use crate::mounts::Mounts;

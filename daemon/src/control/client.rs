@@ -1,10 +1,10 @@
 //! The command's end of the control socket. It waits at most [`QUICK`] longer than its caller
 //! allows, even if the daemon is frozen.
 
+use super::transfer::READER_GONE;
 use super::{AnswerLine, NOT_UNDERSTOOD, Request, RequestLine, public_socket};
 use crate::process::{self, Process};
 use crate::settings::Settings;
-use crate::transfer::READER_GONE;
 use node::failure::{Cause, Failure, Outcome};
 use node::report::answer::Answer;
 use std::io::{BufRead, BufReader};

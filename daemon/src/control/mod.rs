@@ -9,7 +9,9 @@
 //! connections of the first one.
 
 pub mod client;
+pub mod disks;
 pub mod server;
+pub mod transfer;
 
 use cluster::config::{Choice, Class};
 use node::report::answer::{Answer, DrainTarget, FsSetting, TaskAction};
@@ -155,7 +157,7 @@ pub enum Request {
     /// Check that all nodes know classes. An older daemon would ignore the fields for them.
     KnowsClasses,
     /// Add, move or replace the fronts of disks.
-    Fronts(crate::disks::fronts::FrontOrder),
+    Fronts(disks::FrontOrder),
     /// Delete a file system.
     FsDelete {
         /// Name of the file system to delete.
@@ -314,7 +316,7 @@ pub enum Request {
     /// Stop the daemon cleanly: it flushes its data, and releases its tokens. Its mounts stay.
     Stop,
     /// Compare snapshots, send them, or replicate them.
-    Transfer(crate::transfer::Order),
+    Transfer(transfer::Order),
     /// Change or report the tenancies in the file system with this name.
     Tenancies(String, node::report::tenancies::TenancyOrder),
     /// Report the programs of this node that need a restart.

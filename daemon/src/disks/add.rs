@@ -4,10 +4,11 @@
 use super::contents::{self, Contents, is_same};
 use super::judge::{Verdict, judge_on_node};
 use super::labels::Labels;
-use super::prepare::{Candidate, Tell, Wanted};
+use super::prepare::{Candidate, Tell};
 use super::ssds::in_words;
 use super::{backing, labels, prepare};
 use crate::commands::Commands;
+use crate::control::disks::Wanted;
 use crate::settings::{DiskSetting, Settings, remove_disk};
 use cluster::config::{Applied, Class, ClassCommand, Command, Config, Level, PoolCommand};
 use cluster::{DiskId, NodeId};

@@ -4,11 +4,12 @@
 
 use super::judge::dependent;
 use super::labels;
-use super::prepare::{Tell, Wanted};
+use super::prepare::Tell;
 use super::ssds::{in_words, new_front_id};
 use crate::commands::Commands;
+use crate::control::disks::{FrontOrder, Wanted};
 use cluster::DiskId;
-use cluster::config::{Class, Level};
+use cluster::config::Level;
 use mirror::format::Geometry;
 use mirror::format::halves::{BackLabel, front_blocks};
 use mirror::{BlockDevice, FileDevice};
@@ -16,48 +17,7 @@ use node::Answers;
 use node::failure::{Context, Outcome, bail};
 use node::report::events::Kind;
 use node::report::status::node_name;
-use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
-
-/// A request that concerns fronts. An older daemon would ignore a further field of its requests.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum FrontOrder {
-    /// Add a disk with a front.
-    Add {
-        /// The failed disk that it replaces, if any.
-        old: Option<u32>,
-        /// The new disk.
-        disk: Wanted,
-        /// The SSD for its front.
-        ssd: Wanted,
-        /// The disk's class, if the administrator has named one.
-        class: Option<Class>,
-    },
-    /// Take over both halves of another node's disk.
-    Adopt {
-        /// The disk's own device.
-        path: PathBuf,
-        /// The SSD that has its front.
-        ssd: PathBuf,
-        /// Only report the consequences.
-        dry_run: bool,
-    },
-    /// Move the front of a disk in use.
-    Move {
-        /// The disk's number.
-        disk: u32,
-        /// The new place. Without one, the front returns to the disk.
-        ssd: Option<Wanted>,
-    },
-    /// Replace a failed SSD, and fill its disks again.
-    ReplaceSsd {
-        /// One of these disks.
-        disk: u32,
-        /// The new SSD.
-        ssd: Wanted,
-    },
-}
 
 /// The back of a disk that is out of service.
 struct Stranded {

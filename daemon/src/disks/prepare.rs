@@ -5,6 +5,7 @@
 use super::contents::{self, Contents};
 use super::judge::Verdict;
 use super::labels::Identity;
+use crate::control::disks::Wanted;
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BoxFuture};
 use mirror::format::Geometry;
@@ -13,7 +14,6 @@ use mirror::{BlockDevice, FileDevice, REGION_BLOCKS, SplitDevice, Ssd};
 use nix::fcntl::{FallocateFlags, fallocate};
 use node::failure::{Context, Failure, Outcome};
 use node::report::size::{Size, human};
-use serde::{Deserialize, Serialize};
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
@@ -30,19 +30,6 @@ const BUSY_POLL: Duration = Duration::from_millis(100);
 
 /// A progress callback. Receives a description, the completed steps and the total steps.
 pub type Tell = Arc<dyn Fn(&str, u64, u64) + Send + Sync>;
-
-/// A disk as given in a command.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wanted {
-    /// The device or file, absolute.
-    pub path: PathBuf,
-    /// Size of a file to create.
-    pub size: Option<u64>,
-    /// Whether the command may erase existing data on the disk.
-    pub overwrite: bool,
-    /// Whether to create a sparse file instead of reserving its space.
-    pub sparse: bool,
-}
 
 /// A disk that passed the checks and is still unchanged. Dropping it removes a newly created file,
 /// unless the caller keeps it.

@@ -8,8 +8,9 @@
 use super::contents::is_same;
 use super::judge::{self, Verdict, judge_on_node};
 use super::labels::{self, Identity};
-use super::prepare::{self, Candidate, Tell, Wanted};
+use super::prepare::{self, Candidate, Tell};
 use crate::commands::Commands;
+use crate::control::disks::Wanted;
 use cluster::config::Config;
 use cluster::{BLOCK_SIZE, DiskId};
 use consensus::shell::identity;

@@ -30,189 +30,28 @@ mod trial;
 
 pub use changes::without_rescued;
 pub use link::{Address, RECEIVER};
-pub use orders::{Start, Wish};
-pub use restore::RestoreOrder;
-pub use role::{Applicant, RoleOrder};
 
 use crate::commands::Commands;
+use crate::control::transfer::{Order, Wish};
 use cluster::config::{Expiry, Level, Origin, Snapshot, SnapshotCommand, Snapshots, Work};
 use fs::FileSystem;
-use fs::transfer::record::{Path, Subject};
+use fs::transfer::Request;
 use fs::transfer::step::Header;
-use fs::transfer::{Exclusions, Request, Scope};
 use node::failure::{Context, Failure, Outcome};
 use node::report::answer::Answer;
 use node::report::transfer::TransferReport;
 use node::{Answers, Node, SnapshotHold, name_at};
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The beginning of the error of a stream whose reader has closed its end. The control socket
-/// carries only this sentence.
-pub(crate) const READER_GONE: &str = "the receiver has gone";
 /// The interval at which a client hears of the progress. It gives up on a silent daemon.
 const TELL_EVERY: Duration = Duration::from_millis(250);
 
 /// How often a replica tries to take a snapshot of a whole state, and its pause between two tries.
 const SNAPSHOT_TRIES_MAX: u32 = 30;
 const SNAPSHOT_PAUSE: Duration = Duration::from_secs(10);
-
-/// A request about streams. `fs` is the name of a file system.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Order {
-    /// Compare two states of a file system.
-    Diff {
-        /// The file system.
-        fs: String,
-        /// The names of the two snapshots. `None` stands for the present.
-        sides: (Option<String>, Option<String>),
-        /// The part to compare.
-        scope: Scope,
-    },
-    /// Write a stream to the socket that comes with this request.
-    Send {
-        /// The file system.
-        fs: String,
-        /// The snapshot that the receiver has.
-        from: Option<String>,
-        /// The snapshot to send.
-        to: String,
-        /// The part to send, if the user has chosen one.
-        scope: Option<Scope>,
-        /// The number of records that the receiver has.
-        position: u64,
-    },
-    /// Find the part of a snapshot that a restore of this path covers.
-    Locate {
-        /// The file system.
-        fs: String,
-        /// The snapshot's name.
-        snapshot: String,
-        /// The path within the file system.
-        path: Path,
-    },
-    /// Restore a part of a snapshot.
-    Restore {
-        /// The file system.
-        fs: String,
-        /// The details.
-        order: RestoreOrder,
-    },
-    /// List the snapshots from which a stream into a directory can start.
-    Bases {
-        /// The file system.
-        fs: String,
-        /// The directory.
-        dir: Path,
-    },
-    /// Take the snapshot of a stream that has arrived in a directory. The answer is its name.
-    Received {
-        /// The file system.
-        fs: String,
-        /// The directory.
-        dir: Path,
-        /// The stream's subject.
-        subject: Subject,
-    },
-    /// Add a replication, or change it. This node becomes the one that runs it.
-    Add {
-        /// The file system.
-        fs: String,
-        /// An [`Address`].
-        target: String,
-        /// The interval between two runs, unless it stays.
-        every_s: Option<u64>,
-        /// The command that replaces `ssh`, unless it stays.
-        ssh: Option<String>,
-    },
-    /// End a replication.
-    Remove {
-        /// The file system.
-        fs: String,
-        /// The address of the copy.
-        target: String,
-    },
-    /// Run a replication now.
-    Run {
-        /// The file system.
-        fs: String,
-        /// The address of the copy.
-        target: String,
-        /// Whether the run may undo foreign changes there, skip refused files, or fill a target
-        /// that has lost all.
-        force: bool,
-    },
-    /// Report the replications.
-    Status,
-    /// Like `Add`, with all options. An older daemon would ignore further fields there.
-    Replicate {
-        /// The file system.
-        fs: String,
-        /// The arguments.
-        wish: Wish,
-    },
-    /// Make a file system a replica, and send its last changes.
-    Demote {
-        /// The file system.
-        fs: String,
-    },
-    /// Report or change the role of a file system.
-    Role {
-        /// The file system.
-        fs: String,
-        /// The request.
-        order: RoleOrder,
-    },
-    /// Report the roles of all file systems.
-    Roles,
-    /// Like `Send`, with version 2 of the stream.
-    SendSteps {
-        /// The file system.
-        fs: String,
-        /// The snapshot that the receiver has, and the one to send.
-        sides: (Option<String>, String),
-        /// The part to send, if the user has chosen one.
-        scope: Option<Scope>,
-        /// Its exclusions.
-        exclude: Exclusions,
-        /// The number of steps that the receiver has.
-        position: u64,
-    },
-    /// Compare the copy of a replication with its snapshot.
-    Verify {
-        /// The file system.
-        fs: String,
-        /// The address of the copy.
-        target: String,
-    },
-    /// Compare the copy of a replication, and run it with all that differs.
-    Repair {
-        /// The file system.
-        fs: String,
-        /// The address of the copy.
-        target: String,
-    },
-    /// Say what an order would overwrite or stop, and change nothing.
-    Preview(Box<Order>),
-    /// Count the changes of a directory since a snapshot.
-    Changes {
-        /// The file system.
-        fs: String,
-        /// The snapshot's name.
-        snapshot: String,
-        /// The directory.
-        dir: Path,
-    },
-    /// Report the last revert of a file system.
-    LastRevert {
-        /// The file system.
-        fs: String,
-    },
-}
 
 /// The last step of long work.
 #[derive(Default)]

@@ -13,6 +13,7 @@ use super::run::{NEEDS_STAGING, Trigger, reads_steps};
 use super::trial::Pair;
 use super::{Address, Meter, Opened, now};
 use crate::commands::Commands;
+use crate::control::transfer::{Start, Wish};
 use crate::settings::Settings;
 use cluster::config::{Level, Origin, Replica, ReplicaOptions, Role, SiteCommand, SnapshotCommand};
 use fs::transfer::Exclusions;
@@ -42,29 +43,6 @@ const REPLICA_FREE_MIN: u64 = 512;
 /// How long another node may take to try a target. ssh gives up sooner.
 const TRIAL_TIME_MAX: Duration = Duration::from_secs(40);
 
-/// The arguments of `pulsar replicate add`. An omitted option stays as it is.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wish {
-    /// An [`Address`].
-    pub target: String,
-    /// The interval between two runs.
-    pub every_s: Option<u64>,
-    /// The command that replaces `ssh`.
-    pub ssh: Option<String>,
-    /// The other options.
-    pub options: ReplicaOptions,
-    /// Whether the omitted options return to their defaults.
-    pub reset: bool,
-    /// Whether the runs stage their streams again.
-    pub stages: bool,
-    /// The state of the target.
-    pub start: Start,
-    /// Whether the first run may replace the work of a site that has taken over, or the copy of
-    /// another file system.
-    #[serde(default)]
-    pub discards: bool,
-}
-
 /// The orders that result from a wish, before the target has answered.
 pub(super) struct Draft {
     replica: Replica,
@@ -74,19 +52,6 @@ pub(super) struct Draft {
     is_known: bool,
     has_new_interval: bool,
     notes: Vec<String>,
-}
-
-/// How a replication begins.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Start {
-    /// The target is empty, or has a snapshot of the source.
-    #[default]
-    Plain,
-    /// Others have filled the target.
-    Adopt,
-    /// The target has been the source.
-    Reverse,
 }
 
 /// All that decides which programs a run starts. A node's consent covers exactly this.

@@ -10,8 +10,9 @@
 use super::link::Link;
 use super::orders::{dir_of, require_space_for_streams};
 use super::run::{Trigger, last_common};
-use super::{Meter, Opened, Order, Start, Wish};
+use super::{Meter, Opened};
 use crate::commands::Commands;
+use crate::control::transfer::{Order, Start, Wish};
 use cluster::config::{Origin, Role, Snapshot};
 use cluster::ids::hex;
 use fs::transfer::record::Path;

@@ -7,35 +7,18 @@
 
 use super::source::Side;
 use super::{Meter, Opened};
+use crate::control::transfer::RestoreOrder;
 use cluster::config::{Level, Snapshot, Work};
 use fs::FsError;
 use fs::restore::{Means, Plan};
-use fs::transfer::Scope;
 use node::failure::{Context, Failure, Outcome, bail};
 use node::in_full;
 use node::report::names::show_path;
 use node::report::size::human;
 use node::report::transfer::{FlawedFile, RestoreReport};
-use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 const BLOCK: u64 = cluster::BLOCK_SIZE as u64;
-
-/// A restore, or only its plan.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RestoreOrder {
-    /// The snapshot's name.
-    pub snapshot: String,
-    /// The part to restore.
-    pub scope: Scope,
-    /// Whether a snapshot keeps the present.
-    pub saves: bool,
-    /// Whether the files stay as they are.
-    pub only_plans: bool,
-    /// Whether the snapshot of the present never expires, because a stream overwrites its work.
-    #[serde(default)]
-    pub keeps_forever: bool,
-}
 
 impl Opened {
     pub(super) async fn restore(

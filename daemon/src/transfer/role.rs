@@ -10,6 +10,7 @@
 //! (`pulsar replicate promote`).
 
 use super::{Opened, now, socket};
+use crate::control::transfer::{Applicant, RoleOrder};
 use cluster::View;
 use cluster::config::{Level, Role, RoleChanges, SiteCommand, Snapshots};
 use node::Node;
@@ -17,45 +18,8 @@ use node::failure::{Context, Failure, Outcome, bail};
 use node::report::answer::Answer;
 use node::report::replicas::{PROMOTED, RoleStatus, SiteReport, silence_s};
 use node::report::transfer::TransferReport;
-use serde::{Deserialize, Serialize};
 use std::os::fd::OwnedFd;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-
-/// A request about the role of a file system.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum RoleOrder {
-    /// Describe it for another site.
-    Describe,
-    /// Let the maker of the socket that comes with this request write into the root. The daemon
-    /// closes its end when that is over.
-    Admit(Applicant),
-    /// Refuse the source of a replica, and admit the maker of the socket instead. A copy without a
-    /// role becomes a replica first.
-    BeginPromotion,
-    /// Make a replica writable as it is. The answer is empty if it is none.
-    Promote,
-    /// Let a replica expect a stream at this interval, in seconds.
-    Expect(u64),
-    /// Let a replica expect no further stream.
-    Retire,
-    /// Let the default schedule give way to a stream that needs this many bytes.
-    MakeSpace(u64),
-}
-
-/// A receiver that wants to write into the root of a file system.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Applicant {
-    /// The identity of the snapshot on which its stream builds.
-    pub base: Option<[u8; 16]>,
-    /// The identity of the stream's snapshot, if a replication begins with it in an empty file
-    /// system.
-    pub first: Option<[u8; 16]>,
-    /// Whether it may undo foreign changes.
-    pub force: bool,
-    /// Whether its login may only receive.
-    pub is_restricted: bool,
-}
 
 /// The terms on which a receiver may write.
 #[derive(Debug, PartialEq, Eq)]

@@ -1,6 +1,7 @@
 //! Compares snapshots, and writes streams.
 
 use super::{Meter, Opened};
+use crate::control::transfer::READER_GONE;
 use cluster::config::{Origin, Snapshot, Work};
 use fs::transfer::record::{Path, Subject, Version};
 use fs::transfer::step::Header;
@@ -309,7 +310,7 @@ impl Opened {
                     .await
                     .map_err(stalled)?;
                 write
-                    .context(|| super::READER_GONE.into())
+                    .context(|| READER_GONE.into())
                     .map_err(|gone| Failure {
                         cause: Some(Cause::ReaderGone),
                         ..gone

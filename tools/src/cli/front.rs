@@ -5,7 +5,7 @@ use super::cluster::{CHANGE, DiskArg, DiskOptions, disk_number, say_done};
 use super::consent::Consent;
 use clap::Args;
 use daemon::control::Request;
-use daemon::disks::fronts::FrontOrder;
+use daemon::control::disks::FrontOrder;
 use node::failure::{Context, Outcome};
 use node::report::answer::Answer;
 use std::path::Path;

@@ -8,7 +8,7 @@ use super::receive::{self, ReceiveArgs};
 use super::restore::Site;
 use super::send::ask_text;
 use clap::{Args, FromArgMatches};
-use daemon::transfer::Order;
+use daemon::control::transfer::Order;
 use node::failure::{Failure, Outcome, bail};
 
 /// sshd keeps the client's command here while it runs a forced one.

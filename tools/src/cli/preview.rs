@@ -9,7 +9,7 @@ use super::restore::Site;
 use super::send::ask;
 use daemon::control::Request;
 use daemon::control::client::Client;
-use daemon::transfer::Order;
+use daemon::control::transfer::Order;
 use fs::transfer::OWN_DIRECTORY;
 use node::failure::{Cause, Outcome};
 use node::report::answer::Answer;

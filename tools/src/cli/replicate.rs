@@ -7,7 +7,8 @@ use crate::show::json;
 use clap::{Args, Subcommand};
 use cluster::config::{ReplicaOptions, TimeOfDay};
 use daemon::control::client::Client;
-use daemon::transfer::{Address, Order, RoleOrder, Start, Wish};
+use daemon::control::transfer::{Order, RoleOrder, Start, Wish};
+use daemon::transfer::Address;
 use node::failure::{Cause, Outcome, bail};
 use node::report::answer::Answer;
 use node::report::replicas::{

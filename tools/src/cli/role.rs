@@ -11,7 +11,7 @@ use super::restore::{Site, mounts_of};
 use super::send::{ask_text, call};
 use cluster::config::Role;
 use daemon::control::client::Client;
-use daemon::transfer::{Applicant, Order, RoleOrder};
+use daemon::control::transfer::{Applicant, Order, RoleOrder};
 use fs::ops::LOST_AND_FOUND;
 use fs::transfer::OWN_DIRECTORY;
 use fs::transfer::record::Subject;

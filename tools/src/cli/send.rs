@@ -5,7 +5,7 @@ use crate::show::progress::Bar;
 use clap::Args;
 use daemon::control::Request;
 use daemon::control::client::Client;
-use daemon::transfer::Order;
+use daemon::control::transfer::Order;
 use fs::transfer::record::Path;
 use fs::transfer::{Exclusions, Scope};
 use node::failure::{Cause, Context, EXIT_USAGE, Failure, Outcome};
