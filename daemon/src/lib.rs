@@ -11,12 +11,12 @@
 
 pub mod address;
 pub mod clones;
-mod commands;
+pub mod commands;
 mod connection_limit;
-mod consent;
 pub mod control;
 pub mod decoders;
 pub mod disks;
+mod dispatch;
 mod hardware;
 mod hooks;
 pub mod host;
@@ -24,15 +24,15 @@ mod life;
 mod monitor;
 pub mod mounts;
 pub mod process;
+mod quotas;
 pub mod rates;
 pub mod settings;
+mod status;
 mod timeouts;
-mod timings;
 pub mod transfer;
 mod units;
 pub mod volumes;
 pub mod warnings;
 mod watchdog;
-pub mod whereabouts;
 
 pub use life::{STOP_TIME_MAX, run};

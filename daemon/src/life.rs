@@ -8,6 +8,7 @@ mod stop;
 use crate::commands::Commands;
 use crate::control::server::Server;
 use crate::mounts::keep::{descriptors, restart};
+use crate::process::is_started_by_systemd;
 use crate::settings::Settings;
 use crate::{clones, watchdog};
 use cluster::Cluster;
@@ -172,11 +173,6 @@ async fn has_left(node: &Node, cluster: &ClusterNode) {
     while votes(&cluster.quorums()) {
         tokio::time::sleep(POLL).await;
     }
-}
-
-/// Whether systemd started the daemon. If so, it can wait, and no user would retry.
-pub(crate) fn is_started_by_systemd() -> bool {
-    std::env::var_os("NOTIFY_SOCKET").is_some()
 }
 
 async fn live(

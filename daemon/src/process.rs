@@ -12,6 +12,11 @@ use node::failure::{Failure, Outcome};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+/// Whether systemd started the daemon. If so, it can wait, and no user would retry.
+pub(crate) fn is_started_by_systemd() -> bool {
+    std::env::var_os("NOTIFY_SOCKET").is_some()
+}
+
 /// A process, identified by its PID and start time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Process {

@@ -12,7 +12,7 @@ pub use allow::set_allowed;
 pub(crate) use disks::{add_disk, remove_disk};
 pub use listen::set_listen;
 pub use units::UnitPattern;
-pub(crate) use units::matches_unit;
+pub(crate) use units::{is_unit_name, matches_unit};
 
 use node::failure::{Context, Failure, Outcome};
 use serde::{Deserialize, Serialize};

@@ -3,7 +3,6 @@
 //!
 //! Excludes: the contents of a disk (`contents`).
 
-use crate::mounts::table;
 use cluster::config::Class;
 use linux::Device;
 use node::failure::{Context, Outcome, bail};
@@ -21,7 +20,7 @@ pub async fn refuse_pulsar(path: &Path) -> Outcome<()> {
     let devices = tokio::task::spawn_blocking(move || devices_below(&own))
         .await
         .context(|| format!("disk {}", path.display()))?;
-    let mounts = table::mounted().unwrap_or_default();
+    let mounts = linux::mounts::of_pulsar().unwrap_or_default();
     let Some(mount) = mounts.iter().find(|mount| devices.contains(&mount.device)) else {
         return Ok(());
     };

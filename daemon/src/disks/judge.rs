@@ -51,7 +51,7 @@ pub fn device(label: &Identity, judge_disk: impl Fn([u8; 16]) -> Verdict) -> Ver
 
 /// Judges a front that its disk works without. A later image of that disk needs it, and may have
 /// the writes that a restore has taken from the cluster.
-pub(super) fn left_over_front(config: &Config) -> Verdict {
+pub(crate) fn left_over_front(config: &Config) -> Verdict {
     let mut filesystems = config.filesystems.keys();
     let has_loss = filesystems.any(|fs| config.is_rolled_back(*fs));
     if has_loss || !config.rollbacks.held.is_empty() {
@@ -107,7 +107,7 @@ pub fn judge(config: &Config, cluster: [u8; 16], uuid: [u8; 16]) -> Verdict {
 
 /// Like [`judge`], on a machine that is a node already. A new machine can be a clone with its own
 /// image of a disk in service, but a node more likely sees the very device.
-pub(super) fn judge_on_node(config: &Config, cluster: [u8; 16], uuid: [u8; 16]) -> Verdict {
+pub(crate) fn judge_on_node(config: &Config, cluster: [u8; 16], uuid: [u8; 16]) -> Verdict {
     let mut copies = config.mirrors.values().flat_map(|mirror| &mirror.members);
     let is_in_use = copies.any(|copy| {
         let disk = config.disks.get(&copy.disk);
@@ -121,7 +121,7 @@ pub(super) fn judge_on_node(config: &Config, cluster: [u8; 16], uuid: [u8; 16]) 
 }
 
 /// The name of a file system that would lose data with a disk.
-pub(super) fn dependent(config: &Config, disk: DiskId) -> Option<&str> {
+pub(crate) fn dependent(config: &Config, disk: DiskId) -> Option<&str> {
     let mut mirrors = config.mirrors.values();
     let mirror = mirrors.find(|mirror| depends_on(config, mirror, disk))?;
     Some(config.filesystems.get(&mirror.fs)?.name.as_str())

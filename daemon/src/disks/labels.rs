@@ -113,7 +113,7 @@ impl Identity {
     }
 
     /// The fronts on this device, each with the identity of its disk.
-    pub(super) fn fronts(&self) -> Vec<(FrontId, [u8; 16])> {
+    pub(crate) fn fronts(&self) -> Vec<(FrontId, [u8; 16])> {
         match &self.half {
             Some(Half::Ssd(ssd)) => ssd.fronts(),
             _ => Vec::new(),
@@ -178,7 +178,7 @@ pub async fn carried(path: &Path) -> Vec<(Option<[u8; 16]>, Config)> {
 }
 
 /// Finds the device with a label: at its likely path, or else as the only block device with it.
-pub(super) async fn find(
+pub(crate) async fn find(
     cluster: [u8; 16],
     uuid: [u8; 16],
     likely: Option<PathBuf>,

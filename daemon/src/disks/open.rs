@@ -72,7 +72,7 @@ pub(crate) async fn open_all(
     cluster: [u8; 16],
     programs_wait: bool,
 ) -> Opened {
-    let usual = if crate::life::is_started_by_systemd() {
+    let usual = if crate::process::is_started_by_systemd() {
         AT_BOOT
     } else {
         FOR_COMMANDS
@@ -221,7 +221,7 @@ async fn join(disk: &mut Whole, label: BackLabel, opened: &mut Opened) -> Result
 }
 
 /// The warning about a half that was restored without the other.
-pub(super) fn out_of_step(disk: &str, ssd: &Ssd) -> String {
+pub(crate) fn out_of_step(disk: &str, ssd: &Ssd) -> String {
     format!(
         "disk {disk} and its front on {} are from different times, so the cluster checks all its \
          blocks, and repairs them from the other copies",

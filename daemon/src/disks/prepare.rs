@@ -314,7 +314,7 @@ fn fill(file: &File, size: u64, done: &dyn Fn(u64)) -> io::Result<()> {
 }
 
 /// A device name that is stable across reboots. The kernel numbers devices in discovery order.
-pub(super) fn stable_name(path: &Path) -> PathBuf {
+pub(crate) fn stable_name(path: &Path) -> PathBuf {
     stable_name_in(Path::new("/dev/disk/by-id"), path)
 }
 
@@ -372,12 +372,12 @@ impl Candidate {
     }
 
     /// The size of its device in blocks.
-    pub(super) fn blocks(&self) -> u64 {
+    pub(crate) fn blocks(&self) -> u64 {
         self.geometry.blocks
     }
 
     /// The size that its front would have.
-    pub(super) fn front_blocks(&self) -> u64 {
+    pub(crate) fn front_blocks(&self) -> u64 {
         front_blocks(&self.geometry, self.geometry.data_blocks)
     }
 
@@ -388,14 +388,14 @@ impl Candidate {
     }
 
     /// Lets older programs use the disk that `label` has just formatted.
-    pub(super) async fn remove_salt(&self, tell: &Tell) -> Outcome<()> {
+    pub(crate) async fn remove_salt(&self, tell: &Tell) -> Outcome<()> {
         let progress = |done, total| tell("clearing the disk for the older version", done, total);
         let removed = mirror::format::remove_salt(&*self.device, &progress).await;
         removed.context(|| format!("disk {}", self.path.display()))
     }
 
     /// Like `label`, with a front on an SSD. Returns both halves as one device.
-    pub(super) async fn label_with_front(
+    pub(crate) async fn label_with_front(
         &self,
         ssd: &Arc<Ssd>,
         cluster: [u8; 16],
@@ -415,7 +415,7 @@ impl Candidate {
     }
 
     /// Formats the device as an SSD for fronts, and keeps it.
-    pub(super) async fn into_ssd(self, cluster: [u8; 16], uuid: [u8; 16]) -> Outcome<Arc<Ssd>> {
+    pub(crate) async fn into_ssd(self, cluster: [u8; 16], uuid: [u8; 16]) -> Outcome<Arc<Ssd>> {
         let name = self.path.display().to_string();
         self.clear_end().await?;
         let label = Ssd::format(&*self.device, cluster, uuid).await;

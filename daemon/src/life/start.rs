@@ -1,9 +1,9 @@
 //! Starts the parts of the daemon in their order: the state directory, the disks, the cluster, the
 //! node, and then the mounts.
 
-use super::{Daemon, POLL, Signals, is_started_by_systemd};
+use super::{Daemon, POLL, Signals};
 use crate::address::has_address;
-use crate::commands::Commands;
+use crate::commands::{Commands, Volumes, consent};
 use crate::control::server::Server;
 use crate::disks::open::{Opened, open_all};
 use crate::disks::ssds::Ssds;
@@ -14,10 +14,10 @@ use crate::mounts::keep::loss_notes;
 use crate::mounts::keep::restart::{Handed, Inherited};
 use crate::mounts::keep::state_files::StateFiles;
 use crate::mounts::{Held, Mounts};
-use crate::process::{Process, pid_files};
+use crate::process::{Process, is_started_by_systemd, pid_files};
+use crate::quotas::Quotas;
 use crate::settings::Settings;
-use crate::volumes::Volumes;
-use crate::{consent, hooks, monitor, units, warnings};
+use crate::{hooks, monitor, units, warnings};
 use consensus::shell::launch::{self, Running};
 use consensus::shell::state::{self, StateDir};
 use fs::ops::Opens;
@@ -375,7 +375,7 @@ fn commands(
         config: config.to_path_buf(),
         stop: watch::Sender::new(false),
         running: running.clone(),
-        quotas: monitor::Quotas::default(),
+        quotas: Quotas::default(),
         volumes: Volumes::new(settings),
         ssds,
     })
@@ -412,9 +412,10 @@ fn restore(
     let calls = commands.node.sld().calls().clone();
     mounts.note_fd_keepers(&handed, &held);
 
+    let blocklist = mounts.blocklist.clone();
     let restarts = units::restart_blocked(
         settings.clone(),
-        mounts.blocklist.clone(),
+        move || blocklist.take_blocked_units(),
         commands.node.events().clone(),
     );
     let task = tokio::spawn(async move {

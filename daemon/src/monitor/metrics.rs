@@ -1,7 +1,7 @@
 //! Renders the status and the counters in the text format of Prometheus. An unknown value has no
 //! sample.
 
-use super::quotas::Fullest;
+use crate::quotas::Fullest;
 use node::report::answer::Work;
 use node::report::quotas::Subject;
 use node::report::replicas::ReplicaState;

@@ -10,14 +10,12 @@
 mod http;
 mod metrics;
 mod owners;
-mod quotas;
-
-pub(crate) use quotas::Quotas;
 
 use crate::address;
 use crate::commands::Commands;
 use crate::control::Request;
 use crate::control::server::{Handler, Server};
+use crate::quotas::Fullest;
 use crate::rates::Report;
 use crate::settings::{HTTP_PORTS, Http, Settings};
 use cluster::{BoxFuture, Instant};
@@ -28,7 +26,6 @@ use node::report::quotas::QuotaOrder;
 use node::report::status::{MountInfo, Status};
 use node::{Answers, Node};
 use owners::{OwnerNames, Owners};
-use quotas::Fullest;
 use serde::Serialize;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a directory service that hangs takes one thread, and the page then shows numbers.
 
-use super::quotas::Fullest;
+use crate::quotas::Fullest;
 use nix::unistd::{Gid, Group, Uid, User};
 use node::report::quotas::Subject;
 use serde::Serialize;

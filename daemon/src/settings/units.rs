@@ -11,7 +11,7 @@ impl TryFrom<String> for UnitPattern {
     type Error = String;
 
     fn try_from(text: String) -> Result<UnitPattern, String> {
-        if !crate::units::is_name(&text.replace('*', "x")) {
+        if !is_unit_name(&text.replace('*', "x")) {
             return Err(format!(
                 "{text:?} is no name of a unit; write names such as \"nginx\" or \
                  \"postgresql@*\", or \"*\" for all"
@@ -37,6 +37,15 @@ impl UnitPattern {
     pub(crate) fn matches(&self, unit: &str) -> bool {
         matches_unit(&self.0, unit)
     }
+}
+
+/// Whether a text can be the name of a unit. Such a text is safe to print, and is no option or
+/// pattern for `systemctl`.
+pub(crate) fn is_unit_name(text: &str) -> bool {
+    let is_plain = text
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"-_.:@\\".contains(&byte));
+    is_plain && (1..=255).contains(&text.len()) && !text.starts_with('-')
 }
 
 /// Whether a unit is a service whose name fits a pattern.

@@ -10,8 +10,7 @@ mod restarts;
 mod rules;
 mod watches;
 
-use crate::mounts::MountBlocklist;
-use crate::settings::Settings;
+use crate::settings::{Settings, is_unit_name};
 use nix::time::{ClockId, clock_gettime};
 use node::report::events::{EventLog, Kind};
 use restarts::{Restarts, Systemd};
@@ -59,15 +58,6 @@ pub(crate) fn now() -> Duration {
         .unwrap_or_default()
 }
 
-/// Whether a text can be the name of a unit. Such a text is safe to print, and is no option or
-/// pattern for `systemctl`.
-pub(crate) fn is_name(text: &str) -> bool {
-    let is_plain = text
-        .bytes()
-        .all(|byte| byte.is_ascii_alphanumeric() || b"-_.:@\\".contains(&byte));
-    is_plain && (1..=255).contains(&text.len()) && !text.starts_with('-')
-}
-
 /// The unit that a control group belongs to. Users and containers name the groups below it, so
 /// those do not count.
 pub(crate) fn unit_of(group: &str) -> Option<&str> {
@@ -76,7 +66,7 @@ pub(crate) fn unit_of(group: &str) -> Option<&str> {
         .find(|name| !name.is_empty() && !name.ends_with(".slice"))?;
     // systemd puts this in front of a name that the kernel could use for a file.
     let name = name.strip_prefix('_').unwrap_or(name);
-    (is_name(name) && (name.ends_with(".service") || name.ends_with(".scope"))).then_some(name)
+    (is_unit_name(name) && (name.ends_with(".service") || name.ends_with(".scope"))).then_some(name)
 }
 
 /// Why the daemon cannot restart units on this machine.
@@ -133,7 +123,7 @@ fn note(file: &Path, noted: &mut BTreeMap<String, Duration>, units: BTreeMap<Str
 /// Restarts blocked units until the daemon stops. Returns at once if the settings name none.
 pub(crate) async fn restart_blocked(
     settings: Settings,
-    blocklist: Arc<MountBlocklist>,
+    take_blocked: impl Fn() -> BlockedUnits,
     events: Arc<EventLog>,
 ) {
     if settings.restart_units.is_empty() || obstacle().is_some() {
@@ -155,7 +145,7 @@ pub(crate) async fn restart_blocked(
     });
 
     loop {
-        restarts.add(blocklist.take_blocked_units());
+        restarts.add(take_blocked());
         let file = file.clone();
         let events = events.clone();
         let step = tokio::task::spawn_blocking(move || {

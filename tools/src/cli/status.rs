@@ -134,7 +134,11 @@ pub(super) fn run(place: &Place, args: &StatusArgs) -> Outcome<u8> {
             if matches!(why, NoAnswer::NotRunning(..) | NoAnswer::Starting)
                 && let Some((name, listen)) = name_and_address(place)
             {
-                daemon::whereabouts::report_own_address(&name, listen, &mut none.problems);
+                daemon::commands::whereabouts::report_own_address(
+                    &name,
+                    listen,
+                    &mut none.problems,
+                );
             }
             if args.json {
                 json(&none)?;

@@ -7,7 +7,7 @@ pub(super) mod covers;
 pub(super) mod crash;
 pub(crate) mod descriptors;
 pub mod fd_keeper;
-pub(super) mod holds;
+pub(crate) mod holds;
 pub mod loss_notes;
 pub mod restart;
 pub mod state_files;

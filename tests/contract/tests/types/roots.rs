@@ -145,7 +145,7 @@ pub(crate) const TEXT: &[&str] = &[
     "services::programs::shell::launch::Plan",
     "services::programs::shell::traces::Traces",
     // Volumes.
-    "daemon::volumes::driver::BindRecord",
+    "daemon::volumes::BindRecord",
     "volumes::store::Spec",
     "volumes::binds::records::Record",
     "volumes::kubernetes::Setting",

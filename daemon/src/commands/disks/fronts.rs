@@ -2,12 +2,13 @@
 //!
 //! Excludes: the SSDs' space and their place in the settings (`ssds`).
 
-use super::judge::dependent;
-use super::labels;
-use super::prepare::Tell;
-use super::ssds::{in_words, new_front_id};
+use super::space::in_words;
 use crate::commands::Commands;
 use crate::control::disks::{FrontOrder, Wanted};
+use crate::disks::judge::dependent;
+use crate::disks::labels;
+use crate::disks::prepare::Tell;
+use crate::disks::ssds::new_front_id;
 use cluster::DiskId;
 use cluster::config::Level;
 use mirror::format::Geometry;

@@ -2,10 +2,10 @@
 //!
 //! Invariant: each device in use keeps an entry, also if another device has got its name.
 
-use super::contents::is_same;
-use super::labels::{self, Labels};
-use super::prepare::stable_name;
 use crate::commands::Commands;
+use crate::disks::contents::is_same;
+use crate::disks::labels::{self, Labels};
+use crate::disks::prepare::stable_name;
 use crate::settings::{Settings, add_disk, remove_disk};
 use cluster::ids::hex;
 use node::failure::Outcome;

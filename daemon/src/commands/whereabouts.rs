@@ -1,8 +1,8 @@
 //! The daemon's part in a change of addresses. It passes new ones to the transport, and adds to the
 //! status which addresses fail.
 
+use super::Commands;
 use crate::address::has_address;
-use crate::commands::Commands;
 use cluster::NodeId;
 use node::failure::{Context, Outcome};
 use node::report::status::{Level, Problem, Status};

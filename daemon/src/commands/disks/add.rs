@@ -1,14 +1,14 @@
 //! The daemon's part of `disk add` and `disk replace`. The daemon runs all checks before it changes
 //! anything.
 
-use super::contents::{self, Contents, is_same};
-use super::judge::{Verdict, judge_on_node};
-use super::labels::Labels;
-use super::prepare::{Candidate, Tell};
-use super::ssds::in_words;
-use super::{backing, labels, prepare};
+use super::space::in_words;
 use crate::commands::Commands;
 use crate::control::disks::Wanted;
+use crate::disks::contents::{self, Contents, is_same};
+use crate::disks::judge::{Verdict, judge_on_node};
+use crate::disks::labels::Labels;
+use crate::disks::prepare::{Candidate, Tell};
+use crate::disks::{backing, labels, prepare};
 use crate::settings::{DiskSetting, Settings, remove_disk};
 use cluster::config::{Applied, Class, ClassCommand, Command, Config, Level, PoolCommand};
 use cluster::{DiskId, NodeId};

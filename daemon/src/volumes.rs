@@ -127,14 +127,14 @@ impl Driver {
     }
 
     /// Whether systemd starts it.
-    pub(super) fn has_unit(config: &Path) -> bool {
-        crate::life::is_started_by_systemd()
+    pub(crate) fn has_unit(config: &Path) -> bool {
+        crate::process::is_started_by_systemd()
             && config == Path::new(CONFIG_FILE)
             && systemctl(&["cat", UNIT]).is_ok()
     }
 
     /// Lets systemd start it at each boot, before the containers, or no longer.
-    pub(super) fn set_at_boot(starts: bool) -> Outcome<()> {
+    pub(crate) fn set_at_boot(starts: bool) -> Outcome<()> {
         if systemctl(&["is-enabled", UNIT]).is_ok() == starts {
             return Ok(());
         }
@@ -145,7 +145,7 @@ impl Driver {
     }
 
     /// Starts it, in the place of one that runs.
-    pub(super) fn start(&self, config: &Path, has_unit: bool) -> Outcome<()> {
+    pub(crate) fn start(&self, config: &Path, has_unit: bool) -> Outcome<()> {
         let what = || "cannot start it".to_owned();
         if has_unit {
             // A driver from before the unit would keep the new one out.

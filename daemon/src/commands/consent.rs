@@ -4,7 +4,7 @@
 //! Invariant: the consent comes from the settings file alone. A request only tells the daemon to
 //! read that file again.
 
-use crate::commands::Commands;
+use super::Commands;
 use crate::control::Request;
 use crate::mounts::Mounts;
 use crate::mounts::table::MountOptions;

@@ -1,6 +1,6 @@
 //! Changes and reports the cluster's timings, by their names.
 
-use crate::commands::Commands;
+use super::Commands;
 use crate::settings::Timings;
 use cluster::Timing;
 use node::Answers;

@@ -33,7 +33,7 @@ const USER_WAIT: Duration = Duration::from_secs(15);
 const FULLEST_MAX: usize = 100;
 
 /// The accounts that are nearest to their limits, by the name of their file system.
-pub(super) type Fullest = BTreeMap<String, Vec<QuotaStatus>>;
+pub(crate) type Fullest = BTreeMap<String, Vec<QuotaStatus>>;
 
 struct Reading {
     ended: Instant,
@@ -130,7 +130,7 @@ impl Quotas {
     }
 
     /// The public directories have their paths, if the reader has a mount in which to find them.
-    pub(super) async fn fullest(&self, node: &Arc<Node>, mounts: &[MountInfo]) -> Fullest {
+    pub(crate) async fn fullest(&self, node: &Arc<Node>, mounts: &[MountInfo]) -> Fullest {
         let config = node.config();
         let until = Instant::now() + MONITOR_WAIT;
         let mut fullest = Fullest::new();
@@ -222,7 +222,7 @@ impl Quotas {
     }
 
     /// The accounts that an ordinary user may see.
-    pub(super) async fn of_user(
+    pub(crate) async fn of_user(
         &self,
         node: &Arc<Node>,
         mounts: &[MountInfo],

@@ -7,13 +7,10 @@
 //!
 //! Excludes: the volumes themselves (the crate `volumes`).
 
-mod driver;
-
-pub use driver::{Driver, UNIT};
-
-use crate::commands::Commands;
+use super::Commands;
 use crate::control::Request;
 use crate::settings::Settings;
+use crate::volumes::Driver;
 use cluster::NodeId;
 use cluster::config::Level;
 use node::failure::{Context, Outcome, bail};

@@ -1,50 +1,23 @@
 //! Handles the requests that commands send.
 
+use crate::commands::Commands;
 use crate::control::disks::Wanted;
 use crate::control::server::Handler;
 use crate::control::{MkfsOrder, Request};
 use crate::disks::prepare::Tell;
-use crate::disks::ssds::Ssds;
-use crate::monitor::Quotas;
-use crate::mounts::Mounts;
-use crate::mounts::report::{hidden, twice};
-use crate::timeouts;
-use crate::volumes::Volumes;
 use cluster::{BoxFuture, DiskId, NodeId};
-use consensus::shell::launch::Running;
 use consensus::shell::state::TOKEN_LIFETIME;
 use linux::socket::Peer;
 use node::admin::{How, Space};
 use node::failure::{Context, Failure, Outcome, bail};
 use node::report::answer::Answer;
-use node::report::status::Status;
-use node::{Answers, Collector, Node, in_full};
-use services::Services;
-use services::shell::Linux;
+use node::{Answers, Collector, in_full};
 use std::os::fd::OwnedFd;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
 
 /// How often the daemon sends a keepalive to a client that waits for a mount.
 const PATIENCE: Duration = Duration::from_secs(5);
-
-/// The daemon, as commands see it.
-pub(crate) struct Commands {
-    pub(crate) node: Arc<Node>,
-    pub(crate) mounts: Arc<Mounts>,
-    pub(crate) services: Arc<Services>,
-    pub(crate) machine: Arc<Linux>,
-    /// The path of the settings, to which disks are added.
-    pub(crate) config: PathBuf,
-    /// Set when a command asks the daemon to stop.
-    pub(crate) stop: watch::Sender<bool>,
-    pub(crate) running: Arc<Running>,
-    pub(crate) quotas: Quotas,
-    pub(crate) volumes: Volumes,
-    pub(crate) ssds: Arc<Ssds>,
-}
 
 impl Handler for Commands {
     fn handle(
@@ -427,23 +400,6 @@ impl Commands {
             "pulsard has restarted, and is version {}",
             env!("CARGO_PKG_VERSION")
         )))
-    }
-
-    /// The report of all layers.
-    pub(crate) async fn status(&self) -> Status {
-        let (mut status, services, (volumes, drivers)) = tokio::join!(
-            self.node.status(self.mounts.list()),
-            self.services.overview(),
-            Box::pin(self.volumes_overview())
-        );
-        hidden::add_to(&mut status.mounts).await;
-        twice::add_to(&mut status, &self.mounts);
-        services.add_to(&mut status);
-        self.report_addresses(&mut status);
-        if status.current {
-            node::report::volumes::add_to(&mut status, volumes, drivers);
-        }
-        timeouts::report(status)
     }
 
     async fn mkfs(&self, order: MkfsOrder, spread: Option<String>) -> Outcome<String> {

@@ -1,8 +1,8 @@
 //! Takes over the disks of other nodes, and closes the disks that have left the cluster.
 
-use super::labels::Identity;
-use super::{backing, labels, open, prepare};
 use crate::commands::Commands;
+use crate::disks::labels::Identity;
+use crate::disks::{backing, labels, open, prepare};
 use crate::settings::{Settings, remove_disk};
 use cluster::config::{Applied, Command, Config};
 use mirror::format::halves::Half;

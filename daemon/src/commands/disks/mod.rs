@@ -1,0 +1,7 @@
+//! The commands that add, adopt and replace the disks of this node, and move their fronts.
+
+mod add;
+mod adopt;
+mod fronts;
+mod listing;
+mod space;

@@ -1,0 +1,39 @@
+//! The parts of a running daemon, and the work that needs several of them.
+//!
+//! Excludes: the choice of the work for a request (`dispatch`), and streams (`transfer`).
+
+pub(crate) mod consent;
+mod disks;
+mod restart;
+mod timings;
+mod volumes;
+pub mod whereabouts;
+
+pub(crate) use volumes::Volumes;
+
+use crate::disks::ssds::Ssds;
+use crate::mounts::Mounts;
+use crate::quotas::Quotas;
+use consensus::shell::launch::Running;
+use node::Node;
+use services::Services;
+use services::shell::Linux;
+use std::path::PathBuf;
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// The daemon, as commands see it.
+pub(crate) struct Commands {
+    pub(crate) node: Arc<Node>,
+    pub(crate) mounts: Arc<Mounts>,
+    pub(crate) services: Arc<Services>,
+    pub(crate) machine: Arc<Linux>,
+    /// The path of the settings, to which disks are added.
+    pub(crate) config: PathBuf,
+    /// Set when a command asks the daemon to stop.
+    pub(crate) stop: watch::Sender<bool>,
+    pub(crate) running: Arc<Running>,
+    pub(crate) quotas: Quotas,
+    pub(crate) volumes: Volumes,
+    pub(crate) ssds: Arc<Ssds>,
+}

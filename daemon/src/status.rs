@@ -1,0 +1,25 @@
+//! Joins the reports of all parts into the status.
+
+use crate::commands::Commands;
+use crate::mounts::report::{hidden, twice};
+use crate::timeouts;
+use node::report::status::Status;
+
+impl Commands {
+    /// The report of all layers.
+    pub(crate) async fn status(&self) -> Status {
+        let (mut status, services, (volumes, drivers)) = tokio::join!(
+            self.node.status(self.mounts.list()),
+            self.services.overview(),
+            Box::pin(self.volumes_overview())
+        );
+        hidden::add_to(&mut status.mounts).await;
+        twice::add_to(&mut status, &self.mounts);
+        services.add_to(&mut status);
+        self.report_addresses(&mut status);
+        if status.current {
+            node::report::volumes::add_to(&mut status, volumes, drivers);
+        }
+        timeouts::report(status)
+    }
+}
