@@ -1,18 +1,23 @@
-//! Handles the requests that commands send.
+//! Passes each request of a command to the part that carries it out.
+//!
+//! Each arm of `answer` only dispatches. The daemon drops a request when its client disconnects, so
+//! work that must not stop halfway runs `in_full`.
 
 use crate::commands::Commands;
-use crate::control::disks::Wanted;
+use crate::control::disks::{FrontOrder, Wanted};
 use crate::control::server::Handler;
 use crate::control::{MkfsOrder, Request};
 use crate::disks::prepare::Tell;
+use cluster::config::Class;
 use cluster::{BoxFuture, DiskId, NodeId};
 use consensus::shell::state::TOKEN_LIFETIME;
 use linux::socket::Peer;
 use node::admin::{How, Space};
 use node::failure::{Context, Failure, Outcome, bail};
-use node::report::answer::Answer;
+use node::report::answer::{Answer, TaskAction};
 use node::{Answers, Collector, in_full};
 use std::os::fd::OwnedFd;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -71,6 +76,24 @@ async fn keep_alive<T>(served: impl Future<Output = Outcome<T>>, answers: &Answe
     }
 }
 
+/// The answer to work that ends with a sentence for the user.
+fn say(outcome: Outcome<impl Into<String>>) -> Outcome<Answer> {
+    outcome.map(Answer::done)
+}
+
+/// The answer to work that has nothing to say.
+fn confirm(outcome: Outcome<()>) -> Outcome<Answer> {
+    outcome.map(|()| Answer::done(""))
+}
+
+fn how(dry_run: bool, cancel: bool) -> How {
+    How {
+        dry_run,
+        cancel,
+        ..How::default()
+    }
+}
+
 fn require_fuse(fd: Option<OwnedFd>) -> Outcome<OwnedFd> {
     fd.ok_or_else(|| Failure::new("the mount request came without a file descriptor of /dev/fuse"))
 }
@@ -84,73 +107,29 @@ impl Commands {
     ) -> Outcome<Answer> {
         self.guard_services(&request).await?;
         Box::pin(self.guard_volumes(&request)).await?;
+
+        let node = &self.node;
         match request {
             Request::Ping => Ok(Answer::done("")),
-            Request::KnowsHiddenRoots => {
-                self.mounts.follow_unmounts();
-                Ok(Answer::done(""))
-            }
             Request::Status => Ok(Answer::Status(Box::new(self.status().await))),
-            Request::Events { since, follow } => {
-                self.events(since, follow, answers).await;
-                Ok(Answer::EndOfEvents)
-            }
+            Request::Events { since, follow } => Ok(self.events(since, follow, answers).await),
+            Request::Work => Ok(Answer::Work(node.work().await)),
+            Request::Locks => Ok(Answer::Locks(node.all_locks().await)),
+            Request::Losses => Ok(Answer::Losses(node.all_losses().await)),
+            Request::AcknowledgeLosses => say(node.acknowledge_losses().await),
+            Request::Broken { follow } => Ok(self.mounts.report_broken(follow, answers).await),
+
             Request::Token => self.token_make(TOKEN_LIFETIME, None).await,
             Request::TokenMake { valid_s, uses } => {
                 self.token_make(Duration::from_secs(valid_s), uses).await
             }
-            Request::TokenList => Ok(Answer::Tokens {
-                tokens: self.node.token_list().await?,
-            }),
-            Request::TokenRevoke { token } => self
-                .node
-                .token_revoke(token.as_deref())
-                .await
-                .map(Answer::done),
-            Request::DiskAdd {
-                path,
-                size_bytes,
-                overwrite,
-                sparse,
-                class,
-            } => {
-                let this = self.clone();
-                let tell = tell(answers);
-                let wanted = Wanted {
-                    path,
-                    size: size_bytes,
-                    overwrite,
-                    sparse,
-                };
-                in_full(async move { this.disk_add(&wanted, None, class, &tell).await })
-                    .await
-                    .map(Answer::done)
-            }
-            Request::DiskReplace {
-                old,
-                path,
-                size_bytes,
-                overwrite,
-                sparse,
-                class,
-            } => {
-                let this = self.clone();
-                let tell = tell(answers);
-                let wanted = Wanted {
-                    path,
-                    size: size_bytes,
-                    overwrite,
-                    sparse,
-                };
-                in_full(async move {
-                    this.disk_replace(DiskId(old), &wanted, None, class, &tell)
-                        .await
-                })
-                .await
-                .map(Answer::done)
+            Request::TokenList => self.token_list().await,
+            Request::TokenRevoke { token } => say(node.token_revoke(token.as_deref()).await),
+            Request::NodeLabel { node: name, labels } => {
+                say(node.label(&name, &labels, answers).await)
             }
             Request::NodeRemove {
-                node,
+                node: name,
                 accept_loss,
                 dry_run,
                 cancel,
@@ -160,138 +139,100 @@ impl Commands {
                     cancel,
                     accept_loss,
                 };
-                self.node
-                    .node_remove(&node, how, answers)
-                    .await
-                    .map(Answer::done)
+                say(node.node_remove(&name, how, answers).await)
+            }
+            Request::Drain {
+                target,
+                dry_run,
+                cancel,
+            } => say(node.drain(&target, how(dry_run, cancel), answers).await),
+            Request::Address => Ok(Answer::done(self.listen_address()?.to_string())),
+            Request::LookFor { node, address } => confirm(self.look_for(NodeId(node), &address)),
+            Request::Timings(new) => Box::pin(self.timings(new, answers)).await,
+
+            Request::DiskAdd {
+                path,
+                size_bytes: size,
+                overwrite,
+                sparse,
+                class,
+            } => {
+                let wanted = Wanted {
+                    path,
+                    size,
+                    overwrite,
+                    sparse,
+                };
+                say(self.add_in_full(wanted, class, answers).await)
+            }
+            Request::DiskReplace {
+                old,
+                path,
+                size_bytes: size,
+                overwrite,
+                sparse,
+                class,
+            } => {
+                let wanted = Wanted {
+                    path,
+                    size,
+                    overwrite,
+                    sparse,
+                };
+                say(self
+                    .replace_in_full(DiskId(old), wanted, class, answers)
+                    .await)
             }
             Request::DiskRemove {
                 disk,
                 dry_run,
                 cancel,
             } => {
-                let how = How {
-                    dry_run,
-                    cancel,
-                    ..How::default()
-                };
-                self.node
-                    .disk_remove(DiskId(disk), how, answers)
-                    .await
-                    .map(Answer::done)
+                let how = how(dry_run, cancel);
+                say(node.disk_remove(DiskId(disk), how, answers).await)
             }
-            Request::Drain {
-                target,
-                dry_run,
-                cancel,
-            } => {
-                let how = How {
-                    dry_run,
-                    cancel,
-                    ..How::default()
-                };
-                self.node
-                    .drain(&target, how, answers)
-                    .await
-                    .map(Answer::done)
-            }
-            Request::DiskGrow { disk } => {
-                let node = self.node.clone();
-                in_full(async move { node.grow_disk(DiskId(disk)).await })
-                    .await
-                    .map(Answer::done)
-            }
+            Request::DiskGrow { disk } => say(self.grow_in_full(DiskId(disk)).await),
             Request::DiskSetClass {
                 disk,
                 class,
                 dry_run,
-            } => self
-                .node
-                .set_class(DiskId(disk), class, dry_run, answers)
-                .await
-                .map(Answer::done),
-            Request::KnowsClasses => self.node.require_classes().await.map(|()| Answer::done("")),
-            Request::DiskAdoptDryRun { path } => self
-                .disk_adopt(&path, None, true, answers)
-                .await
-                .map(Answer::done),
-            Request::DiskAdopt { path } => {
-                let this = self.clone();
-                let answers = answers.clone();
-                in_full(async move { this.disk_adopt(&path, None, false, &answers).await })
-                    .await
-                    .map(Answer::done)
+            } => say(node.set_class(DiskId(disk), class, dry_run, answers).await),
+            Request::KnowsClasses => confirm(node.require_classes().await),
+            Request::DiskAdoptDryRun { path } => {
+                say(self.disk_adopt(&path, None, true, answers).await)
             }
-            Request::Fronts(order) => {
-                let this = self.clone();
-                let tell = tell(answers);
-                let answers = answers.clone();
-                in_full(async move { Box::pin(this.order_fronts(order, &tell, &answers)).await })
-                    .await
-                    .map(Answer::done)
-            }
+            Request::DiskAdopt { path } => say(self.adopt_in_full(path, answers).await),
+            Request::Fronts(order) => say(self.order_fronts_in_full(order, answers).await),
+
+            Request::Mkfs(order) => say(self.mkfs(order, None).await),
+            Request::MkfsWithSpread(order, key) => say(self.mkfs(order, Some(key)).await),
             Request::FsDelete { fs, dry_run } => {
-                let how = How {
-                    dry_run,
-                    ..How::default()
-                };
-                self.node
-                    .fs_delete(&fs, how, answers)
-                    .await
-                    .map(Answer::done)
+                say(node.fs_delete(&fs, how(dry_run, false), answers).await)
             }
-            Request::FsResolve { fs, keep, dry_run } => self
-                .node
-                .fs_resolve(&fs, &keep, dry_run)
-                .await
-                .map(Answer::done),
+            Request::FsResolve { fs, keep, dry_run } => {
+                say(node.fs_resolve(&fs, &keep, dry_run).await)
+            }
             Request::FsGrow {
                 fs,
-                size_bytes: by,
+                size_bytes,
                 dry_run,
-            } => self
-                .node
-                .fs_grow(&fs, by, dry_run, answers)
-                .await
-                .map(Answer::done),
+            } => say(node.fs_grow(&fs, size_bytes, dry_run, answers).await),
             Request::FsSet {
                 fs,
                 setting,
                 dry_run,
-            } => self
-                .node
-                .fs_set(&fs, setting, dry_run, answers)
-                .await
-                .map(Answer::done),
-            Request::FsTrim { fs, dry_run } => {
-                self.node.fs_trim(&fs, dry_run).await.map(Answer::done)
-            }
-            Request::Balance(action) => {
-                self.node.balance(action).await?;
-                let describe = || node::admin::describe_balance((*self.node.config()).clone());
-                Ok(Answer::done(tokio::task::block_in_place(describe)))
-            }
-            Request::Mkfs(order) => self.mkfs(order, None).await.map(Answer::done),
-            Request::MkfsWithSpread(order, key) => {
-                self.mkfs(order, Some(key)).await.map(Answer::done)
-            }
-            Request::NodeLabel { node, labels } => self
-                .node
-                .label(&node, &labels, answers)
-                .await
-                .map(Answer::done),
+            } => say(node.fs_set(&fs, setting, dry_run, answers).await),
+            Request::FsTrim { fs, dry_run } => say(node.fs_trim(&fs, dry_run).await),
+
+            Request::KnowsHiddenRoots => Ok(self.prepare_for_mount()),
             Request::Mount {
                 fs,
                 dir,
                 options,
                 hidden_root,
             } => {
-                let fd = require_fuse(fd)?;
-                let mounts = self.mounts.clone();
-                let served =
-                    in_full(async move { mounts.mount(&fs, &dir, options, fd, hidden_root).await });
-                keep_alive(served, answers).await?;
-                Ok(Answer::done(""))
+                let served = self.mount_in_full(fs, dir, options, require_fuse(fd)?, hidden_root);
+                confirm(keep_alive(served, answers).await)
             }
             Request::ShareMount { fs } => {
                 let sharing = Box::pin(self.mounts.share(&fs, require_fuse(fd)?));
@@ -303,79 +244,142 @@ impl Commands {
                 options,
                 device,
             } => {
-                Box::pin(self.mounts.add_further(connection, &dir, options, &device)).await?;
-                Ok(Answer::done(""))
+                confirm(Box::pin(self.mounts.add_further(connection, &dir, options, &device)).await)
             }
-            Request::Remount { dir, options } => self
-                .mounts
-                .change(&dir, options)
-                .await
-                .map(|()| Answer::done("")),
+            Request::Remount { dir, options } => confirm(self.mounts.change(&dir, options).await),
+
+            Request::Balance(action) => say(self.balance(action).await),
             Request::Gc {
                 fs,
                 action,
                 dry_run,
-            } => Collector::answer(&self.node, &fs, action, dry_run, answers)
+            } => Collector::answer(node, &fs, action, dry_run, answers)
                 .await
                 .map(Answer::Task),
-            Request::PauseScrub { paused } => self.node.pause_scrub(paused).await.map(Answer::Task),
-            Request::Scrub { action } => self.node.scrub(action).await.map(Answer::Task),
+            Request::PauseScrub { paused } => node.pause_scrub(paused).await.map(Answer::Task),
+            Request::Scrub { action } => node.scrub(action).await.map(Answer::Task),
             Request::Fsck {
                 fs, repair: false, ..
-            } => self.node.fsck(&fs, answers).await.map(Answer::Task),
-            Request::Fsck {
-                fs,
-                repair: true,
-                dry_run,
-            } => {
-                let node = self.node.clone();
-                let answers = answers.clone();
-                in_full(async move { node.repair(&fs, dry_run, &answers).await })
-                    .await
-                    .map(Answer::Task)
-            }
-            Request::Work => Ok(Answer::Work(self.node.work().await)),
-            Request::Locks => Ok(Answer::Locks(self.node.all_locks().await)),
-            Request::Losses => Ok(Answer::Losses(self.node.all_losses().await)),
-            Request::AcknowledgeLosses => self.node.acknowledge_losses().await.map(Answer::done),
+            } => node.fsck(&fs, answers).await.map(Answer::Task),
+            Request::Fsck { fs, dry_run, .. } => self.repair_in_full(fs, dry_run, answers).await,
+            Request::Priority(new) => say(Box::pin(node.priority(new)).await),
+
             Request::Services(order) => Box::pin(self.services.carry_out(order, answers)).await,
             Request::Volumes(order) => Box::pin(self.order_volumes(order, answers)).await,
             Request::Snapshots(fs, order) => {
-                Box::pin(self.node.order_snapshots(&fs, order, answers)).await
+                Box::pin(node.order_snapshots(&fs, order, answers)).await
             }
-            Request::Quotas(fs, order) => {
-                Box::pin(self.node.order_quotas(&fs, order, answers)).await
-            }
+            Request::Quotas(fs, order) => Box::pin(node.order_quotas(&fs, order, answers)).await,
             Request::Transfer(order) => Box::pin(self.transfer(order, fd, answers)).await,
             Request::Tenancies(fs, order) => {
-                Box::pin(self.node.order_tenancies(&fs, order, answers)).await
+                Box::pin(node.order_tenancies(&fs, order, answers)).await
             }
-            Request::Broken { follow } => Ok(self.mounts.report_broken(follow, answers).await),
-            Request::Priority(new) => Box::pin(self.node.priority(new)).await.map(Answer::done),
-            Request::Timings(new) => Box::pin(self.timings(new, answers)).await,
-            Request::Address => Ok(Answer::done(self.listen_address()?.to_string())),
-            Request::LookFor { node, address } => {
-                self.look_for(NodeId(node), &address)?;
-                Ok(Answer::done(""))
-            }
-            Request::RenewConsent => self.renew_consent().map(|()| Answer::done("")),
-            Request::Sync => self.node.sync().await.map(|()| Answer::done("")),
-            Request::FlushIfPossible => self.flush_if_possible().await.map(|()| Answer::done("")),
-            Request::WaitForAbsent => {
-                self.node.wait_for_absent(answers).await;
-                Ok(Answer::done(""))
-            }
-            Request::Restart => {
-                static ONE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-                let _one = ONE.lock().await;
-                match self.restart().await? {}
-            }
+
+            Request::RenewConsent => confirm(self.renew_consent()),
+            Request::Sync => confirm(node.sync().await),
+            Request::FlushIfPossible => confirm(self.flush_if_possible().await),
+            Request::WaitForAbsent => Ok(self.wait_for_absent(answers).await),
+            Request::Restart => self.restart_in_turn().await,
             Request::Resumed => self.report_restart().await,
-            Request::Stop => {
-                self.stop.send_replace(true);
-                Ok(Answer::done("the daemon is stopping"))
-            }
+            Request::Stop => Ok(self.begin_stop()),
         }
+    }
+
+    async fn add_in_full(
+        self: &Arc<Self>,
+        wanted: Wanted,
+        class: Option<Class>,
+        answers: &Answers,
+    ) -> Outcome<String> {
+        let this = self.clone();
+        let tell = tell(answers);
+        in_full(async move { this.disk_add(&wanted, None, class, &tell).await }).await
+    }
+
+    async fn replace_in_full(
+        self: &Arc<Self>,
+        old: DiskId,
+        wanted: Wanted,
+        class: Option<Class>,
+        answers: &Answers,
+    ) -> Outcome<String> {
+        let this = self.clone();
+        let tell = tell(answers);
+        in_full(async move { this.disk_replace(old, &wanted, None, class, &tell).await }).await
+    }
+
+    async fn grow_in_full(&self, disk: DiskId) -> Outcome<String> {
+        let node = self.node.clone();
+        in_full(async move { node.grow_disk(disk).await }).await
+    }
+
+    async fn adopt_in_full(self: &Arc<Self>, path: PathBuf, answers: &Answers) -> Outcome<String> {
+        let this = self.clone();
+        let answers = answers.clone();
+        in_full(async move { this.disk_adopt(&path, None, false, &answers).await }).await
+    }
+
+    async fn order_fronts_in_full(
+        self: &Arc<Self>,
+        order: FrontOrder,
+        answers: &Answers,
+    ) -> Outcome<String> {
+        let this = self.clone();
+        let tell = tell(answers);
+        let answers = answers.clone();
+        in_full(async move { Box::pin(this.order_fronts(order, &tell, &answers)).await }).await
+    }
+
+    async fn repair_in_full(
+        &self,
+        fs: String,
+        dry_run: bool,
+        answers: &Answers,
+    ) -> Outcome<Answer> {
+        let node = self.node.clone();
+        let answers = answers.clone();
+        let report = in_full(async move { node.repair(&fs, dry_run, &answers).await }).await?;
+        Ok(Answer::Task(report))
+    }
+
+    fn prepare_for_mount(&self) -> Answer {
+        self.mounts.follow_unmounts();
+        Answer::done("")
+    }
+
+    async fn mount_in_full(
+        &self,
+        fs: String,
+        dir: PathBuf,
+        options: Vec<String>,
+        fuse: OwnedFd,
+        hidden_root: bool,
+    ) -> Outcome<()> {
+        let mounts = self.mounts.clone();
+        in_full(async move { mounts.mount(&fs, &dir, options, fuse, hidden_root).await }).await
+    }
+
+    async fn balance(&self, action: TaskAction) -> Outcome<String> {
+        self.node.balance(action).await?;
+        let describe = || node::admin::describe_balance((*self.node.config()).clone());
+        Ok(tokio::task::block_in_place(describe))
+    }
+
+    async fn wait_for_absent(&self, answers: &Answers) -> Answer {
+        self.node.wait_for_absent(answers).await;
+        Answer::done("")
+    }
+
+    /// Returns only if the restart fails.
+    async fn restart_in_turn(&self) -> Outcome<Answer> {
+        static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+        let _turn = TURN.lock().await;
+        match self.restart().await? {}
+    }
+
+    fn begin_stop(&self) -> Answer {
+        self.stop.send_replace(true);
+        Answer::done("the daemon is stopping")
     }
 
     async fn flush_if_possible(&self) -> Outcome<()> {
@@ -431,7 +435,12 @@ impl Commands {
         })
     }
 
-    async fn events(&self, mut since: u64, follow: bool, answers: &Answers) {
+    async fn token_list(&self) -> Outcome<Answer> {
+        let tokens = self.node.token_list().await?;
+        Ok(Answer::Tokens { tokens })
+    }
+
+    async fn events(&self, mut since: u64, follow: bool, answers: &Answers) -> Answer {
         let log = self.node.events();
         let mut newest = log.newest();
         loop {
@@ -439,11 +448,11 @@ impl Commands {
             for event in log.since(since) {
                 since = event.seq;
                 if answers.send(Answer::Event(event)).await.is_err() {
-                    return;
+                    return Answer::EndOfEvents;
                 }
             }
             if !follow || newest.wait_for(|n| *n > since).await.is_err() {
-                return;
+                return Answer::EndOfEvents;
             }
         }
     }
