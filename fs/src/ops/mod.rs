@@ -36,7 +36,7 @@
 //!     directory's target, the blocks of a directory that must be empty, and the leaves that lack
 //!     the entries of a lost inode.
 //! 18. A removal, and a rename that replaces a name, go after the earlier renames and links of the
-//!     same program (`successors`).
+//!     same program, and after its first removals since then (`successors`).
 //!
 //! Excludes: file data and extended attributes (`data`, `xattr`), the kernel (`fuse`).
 

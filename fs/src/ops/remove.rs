@@ -135,7 +135,11 @@ impl FileSystem {
                 let record = entry.record(parent, resolved.hash);
                 orphans.extend(work.drop_record(entry.ino, record, now, gone).await?);
             }
+            let entry_block = work.tx.block_of(gone);
             let held = work.commit().await?;
+            if let Some(entry) = resolved.winner() {
+                self.note_removal(entry.record(parent, resolved.hash), entry_block, &earlier);
+            }
             self.end_unlink(unlinked, held);
             resolved.tell_damage();
             if let Some(winner) = winner {

@@ -7,6 +7,8 @@
 //! - A removal, and a rename that replaces a name, come after the earlier renames and links.
 //! - Any other rename comes after the earlier links. git links its objects, and then renames a
 //!   branch into place that hides the packed one.
+//! - The first removals after a rename or a link count as successors too. restic renames a new
+//!   index into place, removes the old one, and then removes the packs that only the old one lists.
 //!
 //! Two exceptions keep an `fsync` from waiting for much unsynced data:
 //!
@@ -87,6 +89,26 @@ impl FileSystem {
 
         let mut successors = self.successors.lock();
         successors.add(program, successor, &earlier.0);
+        successors.sweep(|successor| self.is_durable(successor));
+    }
+
+    /// Like `note_successor`, for the removal of a name.
+    pub(super) fn note_removal(&self, name: Parent, block: BlockNo, earlier: &Earlier) {
+        let Some(program) = self.program() else {
+            return;
+        };
+        // A change that waits for this removal also waits for the data of the earlier successors.
+        let ranks = earlier.0.iter().map(|successor| successor.rank);
+        let rank = ranks.fold(Rank::of_size(0), Rank::max);
+        let removal = || Successor {
+            rank,
+            dir: Ino(name.dir),
+            block,
+            mark: self.disk.last_commit(),
+        };
+
+        let mut successors = self.successors.lock();
+        successors.removed(program, name, removal);
         successors.sweep(|successor| self.is_durable(successor));
     }
 }

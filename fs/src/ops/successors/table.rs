@@ -1,4 +1,4 @@
-//! The renames and links of each program that may not be durable yet.
+//! The successors of each program that may not be durable yet.
 //!
 //! Bounds: a sweep forgets the durable ones, so the disk's limit of dirty blocks bounds the table.
 //!
@@ -21,6 +21,11 @@ pub(super) const EDGES_MAX: usize = 64;
 pub(super) const HOPS_MAX: usize = 64;
 /// Maximum number of created names that the table keeps for a program. The others count as old.
 const CREATED_MAX: usize = 16;
+/// After each rename or link, a program's removals in this many directories count as successors.
+/// Without a limit, `rm -r` would need a flush for each directory.
+const ORDERED_DIRECTORIES: usize = 3;
+/// Maximum number of programs without successors that a sweep keeps for their next removals.
+pub(super) const IDLE_PROGRAMS_MAX: usize = 1024;
 /// Minimum number of additions between two sweeps.
 pub(super) const SWEEP_INTERVAL_MIN: usize = 256;
 
@@ -41,12 +46,12 @@ impl Rank {
     }
 }
 
-/// A rename or a link. It also stands for the earlier ones of its rank and its entry block.
+/// A rename, a link or a removal. It also stands for the earlier ones of its rank and its block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Successor {
     pub(super) rank: Rank,
     pub(super) dir: Ino,
-    /// The entry block of the new name.
+    /// The entry block of the name.
     pub(super) block: BlockNo,
     pub(super) mark: CommitMark,
 }
@@ -74,6 +79,15 @@ pub(super) struct Order {
 #[derive(Default)]
 struct Program {
     successors: BTreeMap<(Rank, BlockNo), Successor>,
+    /// Its last removals. They join the successors when it turns to another directory, so they
+    /// need no order among themselves.
+    removals: BTreeMap<(Rank, BlockNo), Successor>,
+    /// The directory of these removals.
+    removes_in: Option<Ino>,
+    /// The number of further directories whose removals will count.
+    directories_left: usize,
+    /// The commit of its last rename or link.
+    last_naming: CommitMark,
     /// The names that it has created last, the newest at the end.
     created: VecDeque<(Parent, CommitMark)>,
     /// The mirror of its last change that has waited for another mirror.
@@ -83,6 +97,30 @@ struct Program {
 }
 
 impl Program {
+    fn count(&self) -> usize {
+        self.successors.len() + self.removals.len()
+    }
+
+    /// Whether no later change of the program can have to wait.
+    fn is_done(&self) -> bool {
+        self.count() == 0 && self.directories_left == 0 && self.removes_in.is_none()
+    }
+
+    /// The program is about to remove or replace a name in this directory.
+    fn turn_to(&mut self, dir: Ino) {
+        if self.removes_in == Some(dir) {
+            return;
+        }
+
+        self.removes_in = None;
+        for (key, removal) in std::mem::take(&mut self.removals) {
+            let known = self.successors.entry(key).or_insert(removal);
+            if known.mark < removal.mark {
+                *known = removal;
+            }
+        }
+    }
+
     fn candidates(&self, change: &Change) -> Awaited {
         let mut created = self.created.iter().rev();
         let creation = created.find(|(name, _)| Some(*name) == change.original);
@@ -105,7 +143,7 @@ impl Program {
     }
 }
 
-/// The programs that have successors.
+/// The programs that have successors, or whose next removals will be some.
 #[derive(Default)]
 pub(crate) struct Successors {
     programs: BTreeMap<ProgramId, Program>,
@@ -113,7 +151,7 @@ pub(crate) struct Successors {
 }
 
 impl Successors {
-    /// Adds a successor that comes after `earlier`.
+    /// Adds a rename or a link that comes after `earlier`.
     pub(super) fn add(&mut self, id: ProgramId, successor: Successor, earlier: &[Successor]) {
         let program = self.programs.entry(id).or_default();
         // Each change that waits for these also waits for the new one.
@@ -123,6 +161,35 @@ impl Successors {
 
         let key = (successor.rank, successor.block);
         program.successors.insert(key, successor);
+        program.directories_left = ORDERED_DIRECTORIES;
+        program.last_naming = successor.mark;
+        self.additions_until_sweep = self.additions_until_sweep.saturating_sub(1);
+    }
+
+    /// Adds the removal of a name, if it is among the first ones after a rename or a link.
+    pub(super) fn removed(&mut self, id: ProgramId, name: Parent, removal: impl Fn() -> Successor) {
+        let Some(program) = self.programs.get_mut(&id) else {
+            return;
+        };
+        // A journal or a temporary file refers to nothing that the program removes next.
+        if program.created.iter().any(|(own, _)| *own == name) {
+            return;
+        }
+
+        let dir = Ino(name.dir);
+        program.turn_to(dir);
+        if program.removes_in.is_none() {
+            if program.directories_left == 0 {
+                return;
+            }
+            program.directories_left -= 1;
+            program.removes_in = Some(dir);
+        }
+
+        let removal = removal();
+        program
+            .removals
+            .insert((removal.rank, removal.block), removal);
         self.additions_until_sweep = self.additions_until_sweep.saturating_sub(1);
     }
 
@@ -147,6 +214,9 @@ impl Successors {
         let Some(program) = self.programs.get_mut(&id) else {
             return Order::default();
         };
+        if let Some(original) = change.original {
+            program.turn_to(Ino(original.dir));
+        }
 
         let mut awaited = Awaited::new();
         for successor in program.candidates(change) {
@@ -156,9 +226,12 @@ impl Successors {
                 awaited.push(successor);
             }
         }
-        if program.successors.is_empty() {
+        if program.is_done() {
             self.programs.remove(&id);
             return Order::default();
+        }
+        if program.successors.is_empty() {
+            program.hops = 0;
         }
 
         let is_elsewhere = |successor: &Successor| successor.block.mirror != change.mirror;
@@ -192,17 +265,29 @@ impl Successors {
             return;
         }
 
-        for program in self.programs.values_mut() {
+        let mut idle = Vec::new();
+        for (id, program) in &mut self.programs {
             program.successors.retain(|_, one| !is_durable(one));
+            program.removals.retain(|_, one| !is_durable(one));
+            if program.count() == 0 {
+                idle.push((program.last_naming, *id));
+            }
         }
-        self.programs
-            .retain(|_, program| !program.successors.is_empty());
+
+        idle.sort_unstable();
+        for (_, id) in idle.iter().rev().skip(IDLE_PROGRAMS_MAX) {
+            self.programs.remove(id);
+        }
         self.additions_until_sweep = self.count().max(SWEEP_INTERVAL_MIN);
     }
 
     /// The number of successors of all programs.
     pub(super) fn count(&self) -> usize {
-        let programs = self.programs.values();
-        programs.map(|program| program.successors.len()).sum()
+        self.programs.values().map(Program::count).sum()
+    }
+
+    #[cfg(test)]
+    pub(super) fn programs(&self) -> usize {
+        self.programs.len()
     }
 }

@@ -1,6 +1,6 @@
 //! Mounts each state that a crash can leave of a successor and its original, and checks the limits.
 
-use super::table::{EDGES_MAX, HOPS_MAX, SWEEP_INTERVAL_MIN};
+use super::table::{EDGES_MAX, HOPS_MAX, IDLE_PROGRAMS_MAX, SWEEP_INTERVAL_MIN};
 use super::*;
 use crate::testing::crash::Graph;
 use crate::testing::fixture::fixture;
@@ -106,6 +106,17 @@ async fn no_original_goes_before_its_successor() {
     assert!(!can_overtake(young, "a/new").await);
 }
 
+#[tokio::test]
+async fn no_pack_goes_before_its_old_index() {
+    let scripts = [
+        "mv c/tmp c/new; rm c/old; rm b/old",
+        "mv a/tmp a/new; rm a/spare; rm b/tmp; rm c/tmp; rm c/old; rm b/old",
+    ];
+    for script in scripts {
+        assert!(!can_overtake(script, "c/old").await, "{script}");
+    }
+}
+
 #[test]
 fn each_rename_follows_earlier_links() {
     planted::require_found(&[Bug::MoveIgnoresLinks], async || {
@@ -121,7 +132,11 @@ async fn unrelated_changes_keep_no_order() {
         ("mv a/spare a/own; other mv a/tmp a/new; rm b/old", "a/new"),
         ("mv a/tmp a/new; mv b/tmp b/new", "a/new"),
         ("mv a/tmp a/new; touch b/journal; rm b/journal", "a/new"),
-        ("mv a/tmp a/new; rm c/old; rm b/old", "c/old"),
+        ("rm c/old; rm b/old", "c/old"),
+        (
+            "mv a/tmp a/new; rm b/tmp; rm c/tmp; rm a/spare; rm c/old; rm b/old",
+            "c/old",
+        ),
     ];
     for (script, path) in scripts {
         assert!(can_overtake(script, path).await, "{script}");
@@ -192,5 +207,6 @@ fn ended_programs_leave_the_table() {
         table.add(ProgramId(index as u64), successor(1, index), &[]);
         table.sweep(|successor| successor.mark > CommitMark(0));
         assert!((1..=SWEEP_INTERVAL_MIN).contains(&table.count()));
+        assert!(table.programs() <= IDLE_PROGRAMS_MAX + SWEEP_INTERVAL_MIN);
     }
 }

@@ -323,3 +323,22 @@ fn a_script_keeps_original_or_successor() {
         cluster.boot();
     }
 }
+
+/// These are the calls of `restic prune`. The next backup would skip all data that the old index
+/// lists, although its pack is gone.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn no_old_index_outlives_its_packs() {
+    let cluster = RealCluster::up(&Options::default());
+    let daemon = first_daemon(&cluster);
+    let script = format!(
+        "mkdir index data; touch index/old index/tmp data/pack; sync -f .
+         mv index/tmp index/new; sync index
+         rm index/old data/pack; sync data; cd /; kill -STOP {daemon}"
+    );
+    sh(&cluster.mount(1), &script);
+    cluster.kill(&[1]);
+
+    let left = sh(&cluster.mount(2), "find index data -type f");
+    assert_eq!(left, "index/new\n");
+}
