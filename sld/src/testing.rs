@@ -82,6 +82,7 @@ struct State {
     lost: Vec<FlushTarget>,
     loss_count: u64,
     epoch: Epoch,
+    revert: Revert,
     commits: u64,
     reads: u64,
     /// How often early data was sent, and the time that it takes.
@@ -285,6 +286,13 @@ impl MemoryDisk {
     pub fn begin_epoch(&self) {
         let mut state = self.shared.state.lock();
         state.epoch = state.epoch.next();
+    }
+
+    /// Begins an epoch with a revert. The caller overwrites the blocks that go back.
+    pub fn revert(&self) {
+        let mut state = self.shared.state.lock();
+        state.epoch = state.epoch.next();
+        state.revert.epoch = state.epoch;
     }
 
     /// The number of reads of single blocks so far.
@@ -780,11 +788,11 @@ impl Disk for MemoryDisk {
     }
 
     fn last_revert(&self) -> Revert {
-        Revert::default()
+        self.shared.state.lock().revert
     }
 
     fn epoch(&self) -> Epoch {
-        Epoch::default()
+        self.newest_epoch()
     }
 
     fn awaits_repair(&self) -> bool {

@@ -4,9 +4,12 @@
 //! it has a parent record, but no name. A program can still work in such a directory, and no path
 //! would lead to its new files.
 //!
+//! A revert can cut off whole trees, because it leaves some mirrors as they are. So a file system
+//! that has reverted checks the path up to the root.
+//!
 //! Invariants:
-//! - Such a directory is empty. Its first name comes after its entry, and its removal after that of
-//!   its last name (rule 17). So only an empty directory needs its parent's token.
+//! - Without a revert, such a directory is empty. Its first name comes after its entry, and its
+//!   removal after that of its last name (rule 17). So only an empty one needs its parent's token.
 //! - The check is a look-up, so it costs an absent node none of its changes in the parent.
 //!
 //! Excludes: a new name for the directory (`rescue`).
@@ -16,6 +19,7 @@ use crate::error::{FsError, Result, present};
 use crate::store::directory;
 use crate::store::inode::{Ino, Inode, MENDED, Parent};
 use cluster::Epoch;
+use cluster::config::Revert;
 use sld::Mode;
 use std::collections::BTreeMap;
 
@@ -27,11 +31,21 @@ const DIRECTORIES_MAX: usize = 1 << 16;
 pub(super) struct Period {
     epoch: Epoch,
     losses: u64,
+    /// Whether the cache may still have blocks from before a revert in this epoch.
+    is_abandoned: bool,
 }
 
 /// The directories that have passed the check, each with its generation and the time.
 #[derive(Default)]
 pub(super) struct NamedDirectories(BTreeMap<Ino, (u64, Period)>);
+
+/// The place of a directory's name.
+enum Home {
+    Nowhere,
+    Parent(Ino),
+    /// The check need not go further up.
+    Trusted,
+}
 
 impl FileSystem {
     /// Like `begin`, for an operation that adds a name to `dir`. The locks must cover it.
@@ -51,13 +65,13 @@ impl FileSystem {
             }
 
             let period = self.period();
-            if Box::pin(work.has_settled_name(dir)).await? {
-                self.note_named(work.inode(dir)?, period);
+            if !self.has_reverted() && Box::pin(work.has_settled_name(dir)).await? {
+                self.note_named(dir, work.inode(dir)?.generation, period);
                 return Ok(work);
             }
 
             drop(work);
-            Box::pin(self.require_name(dir)).await?;
+            Box::pin(self.require_path(dir)).await?;
         }
     }
 
@@ -66,16 +80,17 @@ impl FileSystem {
         Period {
             epoch: self.disk.newest_epoch(),
             losses: self.disk.loss_count(),
+            is_abandoned: self.disk.last_revert().abandons(self.disk.epoch()),
         }
     }
 
     /// Remembers that a directory has had a name in this period.
-    pub(super) fn note_named(&self, dir: &Inode, period: Period) {
+    pub(super) fn note_named(&self, dir: Ino, generation: u64, period: Period) {
         let NamedDirectories(named) = &mut *self.named_directories.lock();
         if named.len() >= DIRECTORIES_MAX {
             named.clear();
         }
-        named.insert(dir.ino, (dir.generation, period));
+        named.insert(dir, (generation, period));
     }
 
     fn is_known_as_named(&self, dir: &Inode) -> bool {
@@ -86,31 +101,73 @@ impl FileSystem {
         self.named_directories.lock().0.get(&dir.ino) == Some(&current)
     }
 
-    /// Fails with `Stale` if a directory has no name. Never call this while holding tokens.
-    async fn require_name(&self, dir: Ino) -> Result<()> {
+    fn has_reverted(&self) -> bool {
+        self.disk.last_revert() != Revert::default()
+    }
+
+    /// Fails with `Stale` if no path leads to a directory. Never call this while holding tokens.
+    async fn require_path(&self, dir: Ino) -> Result<()> {
+        let mut dead_end = NamedDirectories::default();
+        loop {
+            let mut path = NamedDirectories::default();
+            let mut home = Home::Parent(dir);
+            while let Home::Parent(next) = home
+                && !path.0.contains_key(&next)
+            {
+                let found = present(self.home_of(next, &mut path).await)?;
+                home = found.unwrap_or(Home::Nowhere);
+            }
+
+            if matches!(home, Home::Trusted) {
+                for (ino, (generation, period)) in path.0 {
+                    self.note_named(ino, generation, period);
+                }
+                return Ok(());
+            }
+
+            // A rename between two steps can feign a dead end or a cycle.
+            if path.0 == dead_end.0 {
+                return Err(FsError::Stale);
+            }
+            dead_end = path;
+        }
+    }
+
+    /// Finds the name of a directory, and adds the directory to a path.
+    async fn home_of(&self, dir: Ino, path: &mut NamedDirectories) -> Result<Home> {
         let fs = self.for_look_up();
         let mut locks = Locks::new([(dir.object(), Mode::Shared)]);
         'attempt: loop {
             let mut work = fs.begin_read(&mut locks).await?;
             let period = self.period();
-            let records = work.load_dir(dir).await?.parents.clone();
-            for record in records {
+            let inode = match work.load_dir(dir).await {
+                Err(FsError::NotFound | FsError::NotDirectory) => return Ok(Home::Nowhere),
+                loaded => loaded?,
+            };
+            if self.is_known_as_named(inode) {
+                return Ok(Home::Trusted);
+            }
+            path.0.insert(dir, (inode.generation, period));
+
+            for record in inode.parents.clone() {
                 let is_name = match work.is_name(dir, record).await {
                     // The repair of the parent will restore the entry.
-                    Err(error) if error.is_damage() => Some(true),
+                    Err(error) if error.is_damage() => return Ok(Home::Trusted),
                     is_name => is_name?,
                 };
                 let Some(is_name) = is_name else {
                     locks.retry(work);
                     continue 'attempt;
                 };
+                if is_name && self.has_reverted() {
+                    return Ok(Home::Parent(Ino(record.dir)));
+                }
                 if is_name {
-                    self.note_named(work.inode(dir)?, period);
-                    return Ok(());
+                    return Ok(Home::Trusted);
                 }
             }
 
-            return Err(FsError::Stale);
+            return Ok(Home::Nowhere);
         }
     }
 }
@@ -198,6 +255,27 @@ mod tests {
                 assert_eq!(results, [has_path; 3], "{durable:?}");
             }
         }
+    }
+
+    #[tokio::test]
+    async fn abandoned_trees_take_no_names() {
+        let f = fixture(&MIRRORS).await;
+        f.make_at("kept", NewNode::Directory).await;
+        let kept = f.make_at("kept/inner", NewNode::Directory).await;
+        let root = f.fs.root().block();
+        let (tag, without_entry) = f.disk.image().remove(&root).unwrap();
+        let top = f.make_at("top", NewNode::Directory).await;
+        let full = f.make_at("top/full", NewNode::Directory).await;
+        let empty = f.make_at("top/full/empty", NewNode::Directory).await;
+
+        f.disk.overwrite(root, tag, without_entry);
+        f.disk.revert();
+        let caller = Caller::default();
+        let create = |dir| f.fs.make(&caller, dir, b"a", NewNode::File, 0o644);
+        for dir in [empty, full, top, empty] {
+            assert_eq!(create(dir).await, Err(FsError::Stale));
+        }
+        create(kept).await.unwrap();
     }
 
     #[tokio::test]

@@ -195,7 +195,7 @@ impl FileSystem {
             work.after_entry(parent, now, 0, entry)?;
 
             if is_directory {
-                self.note_named(&inode, self.period());
+                self.note_named(ino, inode.generation, self.period());
             }
             let entry_block = work.tx.block_of(entry);
             let _held = work.commit().await?;
