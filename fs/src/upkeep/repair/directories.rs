@@ -15,7 +15,7 @@ use super::inodes::commit;
 use crate::error::{FsError, Result, present};
 use crate::ops::{FileSystem, Locks};
 use crate::store::continuity::Continuity;
-use crate::store::directory::Bucket;
+use crate::store::directory::{self, Bucket};
 use crate::store::inode::{Body, Ino, MENDED, Parent};
 use crate::store::transaction::{Duty, Source};
 use crate::store::{btree, parents};
@@ -107,16 +107,31 @@ impl FileSystem {
             .into_iter()
             .filter(|record| dirs.contains(&Ino(record.dir)))
         {
-            let has_entry = match self.has_entry(ino, record).await {
-                Ok(found) => found.is_ok(),
-                Err(error) if error.is_damage() => false,
+            let is_missing = match self.is_missing(ino, record).await {
+                Ok(is_missing) => is_missing,
+                Err(error) if error.is_damage() => true,
                 Err(error) => return Err(error),
             };
-            if !has_entry && ino != self.root() {
+            if is_missing && ino != self.root() {
                 missing.push((record, ino, self.inode(ino).await?.name_of(record).cloned()));
             }
         }
         Ok(())
+    }
+
+    /// Whether a directory has lost the entry of a record. A name that is younger than its leaf
+    /// belongs to the history that a revert has abandoned. It may be that of a database's journal.
+    async fn is_missing(&self, ino: Ino, record: Parent) -> Result<bool> {
+        if self.has_entry(ino, record).await?.is_ok() {
+            return Ok(false);
+        }
+        if !self.disk().awaits_repair() {
+            return Ok(true);
+        }
+
+        let (_tokens, dir) = self.load_to_read(Ino(record.dir)).await?;
+        let leaf = btree::leaf(Source::disk(self.disk()), &dir, record.hash).await?;
+        Ok(dir.flags & MENDED != 0 || record.seq <= directory::counter(&dir, &leaf)?)
     }
 
     async fn names_in_leaf(

@@ -127,6 +127,27 @@ async fn repair_restores_names_in_damaged_directories() {
 }
 
 #[tokio::test]
+async fn abandoned_files_get_no_name_back() {
+    let d = prepare().await;
+    let disk = d.fs.memory();
+    let mut before = disk.image();
+    let journal = d.fs.make(&ROOT, d.dir, b"db-wal", NewNode::File, 0o644);
+    let journal = journal.await.unwrap().ino;
+
+    for block in d.blocks.iter().chain([&d.dir.block()]) {
+        let (tag, bytes) = before.remove(block).unwrap();
+        disk.overwrite(*block, tag, bytes);
+    }
+    disk.set_awaits_repair(true);
+    assert_ne!(d.fs.name_blocks(journal), [d.blocks[0]]);
+    disk.damage(d.blocks[0]);
+
+    let (_, restored) = d.repair().await;
+    assert!(restored > 0);
+    assert_eq!(d.fs.lookup(d.dir, b"db-wal").await, Err(FsError::NotFound));
+}
+
+#[tokio::test]
 async fn interrupted_repairs_resume() {
     let d = prepare().await;
     for block in &d.blocks {
