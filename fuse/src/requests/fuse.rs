@@ -593,6 +593,9 @@ impl fuser::Filesystem for Fuse {
             changes(parent, reply),
             |cx, start, thread| {
                 let _changing = cx.change_name(parent, &name);
+                if cx.is_spoiled_without_name(ino).await {
+                    return reply.error(Errno::EIO);
+                }
                 let result = cx
                     .by_name(thread, cx.fs.link(cx.ino(ino), cx.ino(parent), &name))
                     .await;

@@ -251,6 +251,13 @@ impl Context {
             Verdict::Refused => return Err(Errno::ENOLCK),
         };
 
+        // A revert or a loss can spoil the handle while the call waits.
+        if self.loss_guard.is_spoiled(node.0, handle) {
+            let _ = locks.unlock(applicant.target, owner.0, call.range).await;
+            self.note_locks(node, owner, Some(caller));
+            return Err(Errno::EIO);
+        }
+
         self.loss_guard.losses().hold(handle.0, program);
         self.handles.locked(handle, owner);
         self.note_locks(node, owner, Some(caller));

@@ -10,6 +10,7 @@
 
 use super::context::Context;
 use super::peer::Peer;
+use fuser::INodeNo;
 use sld::ObjectId;
 
 impl Context {
@@ -23,6 +24,16 @@ impl Context {
 
         // The purge brings the dirty pages here, and the loss guard refuses them.
         self.distrust();
+    }
+
+    /// Whether only handles that fail lead to a file, as to one of `O_TMPFILE` after a revert. A
+    /// link would publish its contents, and the kernel names no handle for that call.
+    pub(super) async fn is_spoiled_without_name(&self, node: INodeNo) -> bool {
+        if !self.loss_guard.has_spoiled(node.0) {
+            return false;
+        }
+        let found = self.fs.attributes(self.ino(node)).await;
+        found.is_ok_and(|found| found.nlink == 0)
     }
 
     fn give_up_locks(&self) {

@@ -8,9 +8,12 @@ use crate::rescue_load::{Changes, RescueLoad, write_version};
 use crate::rollbacks::{DISK, back_up, restore};
 use harness::cluster::{Options, RealCluster, sh};
 use harness::locker::ok;
-use nix::libc::EIO;
+use nix::errno::Errno;
+use nix::fcntl::{AT_FDCWD, AtFlags};
+use nix::libc::{EIO, O_TMPFILE};
+use nix::unistd::linkat;
 use std::fs::File;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::time::Duration;
 
 const ALL: &[usize] = &[1, 2, 3];
@@ -178,4 +181,36 @@ fn pending_frees_spare_the_kept_file() {
     write_synced(&cluster.mount(2).join("new"), &vec![1; 50 << 20]);
     load.judge(&cluster, &[2, 3], 1, Changes::Go);
     assert_eq!(sh(&cluster.mount(3), "cksum scattered"), before);
+}
+
+/// The file of `O_TMPFILE` is older than the lost writes, so the revert keeps its inode.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn old_descriptors_neither_link_nor_lock() {
+    let cluster = RealCluster::up(&Options::default());
+    write_first_version(&cluster);
+    let mount = cluster.mount(2);
+    let mut options = File::options();
+    options.write(true).custom_flags(O_TMPFILE);
+    let draft = options.open(&mount).expect("a file");
+    draft.write_all_at(b"first half", 0).expect("a write");
+    draft.sync_all().expect("a sync");
+    let mut waiter = worker(&mount.join("load2/locked"));
+
+    let mut load = lose_current_copies(&cluster);
+    waiter.tell("flock 0 ex wait");
+    assert_eq!(waiter.answer(Duration::from_millis(300)), None);
+    accept_loss(&cluster);
+
+    assert_eq!(waiter.answer(SOON), Some(Err(EIO)));
+    let linked = linkat(
+        &draft,
+        "",
+        AT_FDCWD,
+        &mount.join("draft"),
+        AtFlags::AT_EMPTY_PATH,
+    );
+    assert_eq!(linked, Err(Errno::EIO));
+    drop(waiter);
+    load.expect_revert_to(1);
 }
