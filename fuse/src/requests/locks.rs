@@ -113,7 +113,7 @@ impl Context {
     /// `F_GETLK`, which reports record locks only.
     pub(crate) async fn get_lock(
         &self,
-        node: INodeNo,
+        (node, handle): (INodeNo, FileHandle),
         owner: LockOwner,
         start: u64,
         end: u64,
@@ -127,8 +127,13 @@ impl Context {
             return reply.error(Errno::EINVAL);
         };
 
+        let range = range(start, end);
+        if self.handles.turns.is_due((node.0, owner.0), handle, range) {
+            return reply.locked(0, 0, F_UNLCK, 0);
+        }
+
         let target = self.target(node, LockSpace::Record);
-        match locks.query(target, owner.0, range(start, end), kind).await {
+        match locks.query(target, owner.0, range, kind).await {
             Ok(LockAnswer::Conflict(held)) => {
                 let typ = if held.kind == LockKind::Read {
                     F_RDLCK

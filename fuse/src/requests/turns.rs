@@ -86,9 +86,13 @@ impl<'a> Turn<'a> {
         if verdict == Ok(Verdict::BusyWithTicket) {
             self.table().give_ticket(self.applicant.handle, epoch);
         }
-        if let Some(waited) = self.waited
-            && verdict == Err(Errno::EINTR)
-        {
+        let next_wait = match verdict {
+            Err(error) if error == Errno::EINTR => self.waited,
+            // The holder has left, so the next wait begins in the queue again.
+            Ok(Verdict::Busy) => self.waited.map(|_| Waited::begin(self.applicant.handle)),
+            _ => None,
+        };
+        if let Some(waited) = next_wait {
             self.table()
                 .suspend(self.applicant.file_and_owner(), waited);
         }

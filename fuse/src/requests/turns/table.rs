@@ -21,7 +21,7 @@ use tokio::time::Instant;
 /// SQLite opens its file again after each `EINTR`, and fails with "locking protocol" after 100
 /// attempts. So routine signals may cost it only this many.
 const REOPENINGS_MAX: u32 = 10;
-/// A call continues a wait that a signal has ended at most this long ago.
+/// A call continues a wait that has ended at most this long ago.
 const SUSPENSION_MAX: Duration = Duration::from_secs(5);
 /// The most such waits that a mount remembers.
 const SUSPENDED_MAX: usize = 4096;
@@ -59,7 +59,7 @@ pub(crate) struct Turns {
     has_new_holder: Notify,
     /// By handle.
     tickets: Mutex<HashMap<u64, Epoch>>,
-    /// Each wait has the time of its last signal.
+    /// Each wait has the time at which its last call has ended.
     suspended: Mutex<HashMap<FileAndOwner, (Waited, Instant)>>,
 }
 
@@ -129,13 +129,35 @@ impl Turns {
         }
     }
 
-    /// A signal has ended a wait.
+    /// A wait has ended without the lock, and its program will ask again.
     pub(super) fn suspend(&self, waiter: FileAndOwner, waited: Waited) {
         let mut suspended = self.suspended.lock();
         suspended.retain(|_, (_, at)| at.elapsed() < SUSPENSION_MAX);
         if suspended.len() < SUSPENDED_MAX {
             suspended.insert(waiter, (waited, Instant::now()));
         }
+    }
+
+    /// Whether `F_GETLK` must call a range free, because SQLite has waited for it, and begins
+    /// again. SQLite then asks for the write lock, and keeps that after its wait. Otherwise the
+    /// short connections of other nodes could use up its 100 attempts.
+    pub(crate) fn is_due(
+        &self,
+        waiter: FileAndOwner,
+        handle: FileHandle,
+        range: LockRange,
+    ) -> bool {
+        let (ino, _) = waiter;
+        if Library::with_switch(range) != Some(Library::Sqlite)
+            || !handles::reads_and_writes(handle)
+            || self.is_held(ino, Library::Sqlite)
+        {
+            return false;
+        }
+
+        let suspended = self.suspended.lock();
+        let wait = suspended.get(&waiter);
+        wait.is_some_and(|(_, at)| at.elapsed() < SUSPENSION_MAX)
     }
 
     /// The wait that a new call continues.

@@ -389,3 +389,24 @@ fn lockers_can_be_killed_without_majority() {
     assert_eq!(locker.answer(Duration::from_secs(1)), None);
     locker.kill().expect("it ends");
 }
+
+/// Another node takes the database just after SQLite's wait, and recovers it for a long time.
+/// SQLite would use up its 100 attempts within 10 s.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn an_overtaken_sqlite_waits_again() {
+    let cluster = RealCluster::up(&Options::default());
+    let mut first = Users::first(&cluster.mount(1));
+    let mut rival = worker(&cluster.mount(3).join("sqlite-shm"));
+    let waiters = Users::waiting(&cluster, &cluster.mount(2));
+    rival.tell("fcntl 0 ex 128 1 wait");
+    assert_eq!(rival.answer(Duration::from_millis(300)), None);
+
+    first.close();
+    assert_eq!(rival.answer(SOON), Some(ok()));
+    let [sqlite, ..] = &waiters.0;
+    assert_eq!(sqlite.answer(Duration::from_secs(15)), None);
+
+    drop(rival);
+    waiters.expect("2");
+}
