@@ -12,7 +12,7 @@ finish() {
 }
 trap finish EXIT
 # An emulated processor can stand still for longer than the usual lease.
-"$pulsar" dev up --dir "$dir" --nodes 2 --disk-size 512M --cache-mib 64 --timings patient >/dev/null
+"$pulsar" dev up --dir "$dir" --nodes 2 --disk-size 512M --timings patient >/dev/null
 
 # check NAME COMMAND…: a boot takes long, so one failure does not keep the other checks from running.
 check() {
@@ -60,5 +60,5 @@ if dpkg --compare-versions "$(uname -r)" ge 6.9; then
     check crash env PULSAR="$pulsar" calls.py "${mounts[@]}" crash
 fi
 # More jobs would delay the looks so much that their rounds would not count.
-check coherence coherence "${mounts[@]}" --rounds 1 --jobs 1 --waiting-jobs 1
+check coherence coherence "${mounts[@]}" --rounds 1 --brief --jobs 1 --waiting-jobs 0
 exit $failed

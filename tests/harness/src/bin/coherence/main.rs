@@ -57,13 +57,17 @@ struct Args {
     /// Number of cells that run concurrently.
     #[arg(long, default_value_t = 4)]
     jobs: usize,
-    /// The same for changes to directories, which mostly wait.
+    /// Further ones for changes to directories, which mostly wait.
     #[arg(long, default_value_t = 24)]
     waiting_jobs: usize,
     /// Return results from before the change. Every cell must then be stale, otherwise the program
     /// exits with 1.
     #[arg(long)]
     deaf: bool,
+    /// Run each cell, but never compare all looks before a change. An emulated processor would
+    /// spend most of its time on that.
+    #[arg(long)]
+    brief: bool,
 }
 
 /// In one of this many rounds, all nodes do all looks before the change, and their results must
@@ -356,7 +360,7 @@ impl Matrix<'_> {
             others.rotate_left(turned);
 
             let roles: Vec<usize> = iter::once(changer).chain(others).collect();
-            let thorough = round < 2 || round % THOROUGH == 0;
+            let thorough = !self.args.brief && (round < 2 || round % THOROUGH == 0);
             self.play(&mut cells, &mut here, &roles, thorough)
                 .map_err(|error| {
                     io::Error::other(format!("{what} and {hows:?}, round {round}: {error}"))
@@ -438,6 +442,7 @@ impl Matrix<'_> {
                     scope.spawn(|| {
                         matrix
                             .work(queue)
+                            .and_then(|()| matrix.work(waiting))
                             .inspect_err(|_| matrix.failed.store(true, Ordering::SeqCst))
                     })
                 })
