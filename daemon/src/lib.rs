@@ -1,13 +1,17 @@
 //! `daemon`: `pulsard`, the shell of a [`node::Node`]. It has the sockets, files, processes and
 //! FUSE mounts.
 //!
+//! The modules import each other without a circle. From the top:
+//!
 //! - `life` starts and stops the parts in their order.
-//! - [`control`] carries the commands of this machine to the daemon, and `commands` handles them.
-//! - [`disks`] opens the devices, and [`mounts`] serves the mounts and lets them outlive the
-//!   daemon.
-//! - `monitor` serves the status page and the metrics.
-//! - [`volumes`] keeps the driver for Docker and Kubernetes running.
-//! - `units` restarts the systemd units whose programs a loss has blocked.
+//! - `dispatch` answers the commands, and `monitor` serves the status page and the metrics.
+//! - [`transfer`] sends streams and runs the replications.
+//! - [`commands`] holds the parts, and does the work that needs several of them.
+//! - [`mounts`] serves the mounts and lets them outlive the daemon. [`disks`] opens the devices.
+//! - [`volumes`] starts the driver for Docker and Kubernetes. `units` restarts the systemd units
+//!   whose programs a loss has blocked.
+//! - [`control`] is the protocol between the commands and the daemon, with the types of its orders.
+//! - [`settings`] reads and edits this node's settings.
 
 pub mod address;
 pub mod clones;

@@ -2,9 +2,20 @@
 //! left.
 //!
 //! Invariant: the daemon never unmounts. However it exits, its mounts stay. Otherwise programs
-//! would write into the directories below. Users unmount, with `umount` or [`take_away`]. A
-//! `restart` hands the mounts over alive. After a `crash` or a `stop`, their descriptor keepers
-//! keep the connections. The next daemon replaces a mount only if its connection has ended.
+//! would write into the directories below. Users unmount, with `umount` or [`take_away`].
+//!
+//! | how the daemon ended | what survives | who continues |
+//! |---|---|---|
+//! | a planned restart | the connection, open files, all changes | `keep::restart` |
+//! | a crash | the connection, open files, durable changes | `keep::crash` |
+//! | a crash, before Linux 6.9 or past `hold_s` | the connection, durable changes | `keep::crash` |
+//! | a stop (`keep::stop`) | the connection, the changes that it has flushed | `keep::crash` |
+//! | together with its descriptor keepers | a dead mount, the notes of its losses | `restore` |
+//! | with its machine | no mount | fstab |
+//!
+//! Between two daemons, a descriptor keeper (`keep::fd_keeper`) holds the connection. The next
+//! daemon replaces a mount only if that connection has ended. `serve` runs the live mounts, and
+//! `report` describes them.
 
 pub mod keep;
 mod record;

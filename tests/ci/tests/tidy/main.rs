@@ -2,6 +2,7 @@
 
 mod code;
 mod documents;
+mod imports;
 mod plain;
 
 use std::fs;

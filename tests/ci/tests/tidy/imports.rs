@@ -1,0 +1,95 @@
+//! The direction of the imports within `daemon`. Cargo forbids a circle only between crates.
+
+use crate::{check, sources};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// For each top module, the others that it imports, each with one of the importing files.
+type Imports = BTreeMap<String, BTreeMap<String, String>>;
+
+fn first_word(text: &str) -> &str {
+    let mut words = text
+        .trim_start()
+        .split(|c: char| !c.is_alphanumeric() && c != '_');
+    words.next().unwrap_or_default()
+}
+
+/// The first name of each path that starts with `root`, also in `root::{a, b::{c, d}}`.
+fn names_below<'a>(root: &str, code: &'a str) -> Vec<&'a str> {
+    let mut names = Vec::new();
+    for path in code.split(root).skip(1) {
+        if !path.starts_with('{') {
+            names.push(first_word(path));
+            continue;
+        }
+
+        let mut depth = 0;
+        for (at, sign) in path.match_indices(['{', ',', '}']) {
+            match sign {
+                "{" => depth += 1,
+                "}" if depth == 1 => break,
+                "}" => depth -= 1,
+                _ => {}
+            }
+            if depth == 1 && sign != "}" {
+                names.push(first_word(&path[at + 1..]));
+            }
+        }
+    }
+    names
+}
+
+fn imports_of_daemon() -> Imports {
+    let mut imports = Imports::new();
+    for (file, text) in sources() {
+        let Some(path) = file.strip_prefix("daemon/src/") else {
+            continue;
+        };
+        let module = first_word(path);
+        let depth = path.trim_end_matches("/mod.rs").split('/').count();
+        let lines = text.lines().filter(|line| !line.trim().starts_with("//"));
+        let code = Vec::from_iter(lines).join("\n");
+
+        let mut names = names_below("crate::", &code);
+        let up_to_crate = format!("\nuse {}", "super::".repeat(depth));
+        names.extend(names_below(&up_to_crate, &code));
+
+        let own = imports.entry(module.into()).or_default();
+        for name in names {
+            if name != module {
+                own.insert(name.into(), file.clone());
+            }
+        }
+    }
+    imports
+}
+
+fn leads_to(imports: &Imports, from: &str, to: &str) -> bool {
+    let mut seen = BTreeSet::new();
+    let mut pending = vec![from];
+    while let Some(module) = pending.pop() {
+        if seen.insert(module)
+            && let Some(next) = imports.get(module)
+        {
+            pending.extend(next.keys().map(String::as_str));
+        }
+    }
+    seen.contains(to)
+}
+
+#[test]
+fn the_daemons_modules_form_no_circle() {
+    let imports = imports_of_daemon();
+    assert!(leads_to(&imports, "life", "watchdog"), "the scan is blind");
+
+    let mut problems = Vec::new();
+    for (module, imported) in &imports {
+        for (other, file) in imported {
+            if leads_to(&imports, other, module) {
+                problems.push(format!(
+                    "{file}: imports {other}, which needs {module}; see daemon/src/lib.rs"
+                ));
+            }
+        }
+    }
+    check(problems);
+}
