@@ -4,6 +4,7 @@
 //! All errors are those of the system calls.
 
 pub mod bind_flags;
+pub mod dead_mount;
 pub mod files;
 pub mod mounts;
 pub mod names;

@@ -139,7 +139,7 @@ impl Detached {
                     MsFlags::MS_REC | MsFlags::MS_PRIVATE,
                     None::<&str>,
                 )?;
-                put(&self.0, directory, MoveMountFlags::empty())?;
+                put(&self.0, directory)?;
                 copy(&self.0)
             })?,
             copied => copied?,
@@ -163,7 +163,7 @@ impl Child {
     /// Puts the mount on a directory, in the caller's mount namespace. Call [`Child::announce`]
     /// next.
     pub fn attach(&self, directory: &Path) -> io::Result<()> {
-        put(&self.mount, directory, MoveMountFlags::empty())
+        put(&self.mount, directory)
     }
 
     /// Tells the daemon that the mount is on its directory. Waits if the daemon is frozen.
@@ -178,8 +178,7 @@ impl Child {
 }
 
 /// Attaches a mount. Like `mount(2)`, it follows a symbolic link.
-pub(super) fn put(mount: &OwnedFd, directory: &Path, how: MoveMountFlags) -> io::Result<()> {
-    let flags =
-        MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_SYMLINKS | how;
+pub(super) fn put(mount: &OwnedFd, directory: &Path) -> io::Result<()> {
+    let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_SYMLINKS;
     Ok(move_mount(mount, "", CWD, directory, flags)?)
 }

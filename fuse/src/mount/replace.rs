@@ -11,11 +11,13 @@
 //! - Older kernels cannot move a mount beneath another one. There one dead mount stays below the
 //!   new one. The next restart reuses it, so dead mounts never pile up.
 
-use super::detached::put;
-use super::{Begun, Child, MountOptions, Unmount, begin, count, mount_plain, unmount};
+use super::{
+    Begun, Child, MountOptions, Unmount, begin, count, device, device_number, mount_plain, unmount,
+};
+use linux::dead_mount::{self, Fate, How};
 use nix::mount::MsFlags;
-use rustix::fs::CWD;
-use rustix::mount::{MoveMountFlags, OpenTreeFlags, open_tree};
+use rustix::fs::{CWD, Mode, OFlags, open};
+use rustix::mount::{OpenTreeFlags, open_tree};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
@@ -98,12 +100,19 @@ fn lower(directory: &Path) -> io::Result<bool> {
 /// Puts a mount in the place of the visible one on a directory. Returns whether the kernel can do
 /// this; if not, it goes on top.
 fn put_beneath(mount: &OwnedFd, directory: &Path) -> io::Result<bool> {
-    match put(mount, directory, MoveMountFlags::MOVE_MOUNT_BENEATH) {
-        Ok(()) => unmount(directory, Unmount::Abort).map(|()| true),
-        Err(error) => {
-            tracing::debug!(%error, "the kernel cannot move a mount beneath another");
-            put(mount, directory, MoveMountFlags::empty())?;
-            Ok(false)
-        }
+    let dead_device = device(directory);
+    // Opening it this way sends no request.
+    let dead = open(directory, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+    let how = How {
+        aborts: true,
+        ..How::default()
+    };
+    let is_removed = dead_mount::replace(&dead, mount, how)? == Fate::Removed;
+
+    // The descriptor would keep the device number in use.
+    drop(dead);
+    if is_removed && let Some(device) = dead_device {
+        device_number::remove(device);
     }
+    Ok(is_removed)
 }

@@ -13,7 +13,7 @@ use nix::mount::MsFlags;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rustix::fs::{Access, AtFlags, StatxFlags, accessat, statx};
 use rustix::io::Errno;
-use rustix::mount::{FsPickFlags, MoveMountFlags, fsconfig_reconfigure, fsconfig_set_flag, fspick};
+use rustix::mount::{FsPickFlags, fsconfig_reconfigure, fsconfig_set_flag, fspick};
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -111,7 +111,7 @@ impl SharedMount {
     /// number, if it lies below a hidden root.
     pub fn attach(self, directory: &Path, child: Option<u64>) -> io::Result<()> {
         let Some(node) = child else {
-            return put(&self.0, directory, MoveMountFlags::empty());
+            return put(&self.0, directory);
         };
 
         let child = Detached(self.0).open_child(directory, node)?;

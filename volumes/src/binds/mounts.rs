@@ -11,6 +11,7 @@ use crate::dir::Dir;
 use crate::{Error, Kind, Result};
 use linux::Device;
 use linux::bind_flags::{self, Flags};
+use linux::dead_mount::{self, Fate, How};
 use linux::mounts::{self, Mounted};
 use nix::libc;
 use rustix::fs::{CWD, Mode, OFlags};
@@ -86,20 +87,8 @@ pub(super) fn replace(source: &Dir, target: &Path, flags: Flags) -> io::Result<O
         earlier = Earlier::open(target)?;
     }
 
-    if earlier
-        .put(&bind, MoveMountFlags::MOVE_MOUNT_BENEATH)
-        .is_err()
-    {
-        earlier.put(&bind, MoveMountFlags::empty())?;
-        return Ok(Some(earlier.device));
-    }
-
-    // Only a lazy unmount can have come between the two steps. It has uncovered the new bind.
-    if let Err(error) = earlier.detach() {
-        detach(target)?;
-        return Err(error);
-    }
-    Ok(None)
+    let fate = dead_mount::replace(&earlier.root, &bind, How::default())?;
+    Ok((fate == Fate::Covered).then_some(earlier.device))
 }
 
 /// Makes a bind that is on no directory yet.
@@ -137,12 +126,6 @@ impl Earlier {
                 "somebody has unmounted or covered it meanwhile",
             )),
         }
-    }
-
-    fn put(&self, bind: &OwnedFd, how: MoveMountFlags) -> io::Result<()> {
-        let by_descriptors =
-            MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
-        Ok(move_mount(bind, "", &self.root, "", by_descriptors | how)?)
     }
 
     fn detach(self) -> io::Result<()> {
@@ -183,7 +166,7 @@ mod tests {
         assert!(unmount(&target, UnmountFlags::empty()).is_err());
         detach(&target).unwrap();
         let bind = copy(&source, flags).unwrap();
-        assert!(earlier.put(&bind, MoveMountFlags::empty()).is_err());
+        assert!(dead_mount::replace(&earlier.root, &bind, How::default()).is_err());
         assert!(replace(&source, &target, flags).is_err());
         assert_eq!(count(&target).unwrap(), 0);
     }

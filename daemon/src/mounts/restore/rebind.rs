@@ -15,6 +15,7 @@ use super::binds::{Bind, Manner};
 use crate::mounts::table::{in_namespace, mounted_at};
 use crate::mounts::{Mounts, Remembered};
 use linux::bind_flags::Flags;
+use linux::dead_mount::{self, How};
 use linux::{Device, procfs};
 use nix::libc;
 use nix::sched::{CloneFlags, unshare};
@@ -23,7 +24,7 @@ use node::report::events::Kind;
 use rustix::fs::{
     AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags, Statx, StatxFlags, openat2, statx,
 };
-use rustix::mount::{MoveMountFlags, OpenTreeFlags, UnmountFlags, move_mount, open_tree, unmount};
+use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -268,9 +269,18 @@ impl Order {
             )?;
         }
 
+        // The `/proc` of the other namespace may be forged.
         let descriptors = File::open("/proc/self/fd").context(what)?;
+        let how = How {
+            only_covers: covers,
+            aborts: false,
+            private_with: Some(flags),
+            descriptors: ".",
+        };
         in_namespace(Some(&its_namespace), || {
-            replace(&target, &mount, flags, covers, &descriptors).context(what)
+            rustix::process::fchdir(&descriptors).context(what)?;
+            dead_mount::replace(&target, &mount, how).context(what)?;
+            Ok(())
         })
     }
 }
@@ -310,35 +320,4 @@ fn lock_flags(mount: &OwnedFd, is_directory: bool) -> Outcome<OwnedFd> {
     );
     let _ = lender.wait();
     locked
-}
-
-/// Puts a mount in the place of a dead one. The `/proc` of this namespace may be forged, so the
-/// caller opens `/proc/self/fd`.
-fn replace(
-    dead: &OwnedFd,
-    mount: &OwnedFd,
-    flags: Flags,
-    covers: bool,
-    descriptors: &File,
-) -> io::Result<()> {
-    let by_descriptors =
-        MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
-    if !covers
-        && move_mount(
-            mount,
-            "",
-            dead,
-            "",
-            by_descriptors | MoveMountFlags::MOVE_MOUNT_BENEATH,
-        )
-        .is_ok()
-    {
-        rustix::process::fchdir(descriptors)?;
-        return Ok(unmount(dead.as_raw_fd().to_string(), UnmountFlags::DETACH)?);
-    }
-
-    // The dead mount stays below, as it must before Linux 6.5. It must not pass the new one on to
-    // binds with other flags.
-    flags.apply(dead, libc::MS_PRIVATE)?;
-    Ok(move_mount(mount, "", dead, "", by_descriptors)?)
 }
