@@ -426,7 +426,8 @@ impl Membership {
                         .get(&node)
                         .is_some_and(|n| n.up && n.incarnation <= upto)
                 {
-                    tracing::info!("the daemon of {node} has exited (incarnation {upto})");
+                    let name = self.config.node_name(node);
+                    tracing::info!("the daemon of {name} has exited (incarnation {upto})");
                     self.gone.insert(node, upto);
                     self.next_heartbeat = now;
                 }

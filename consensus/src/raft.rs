@@ -386,13 +386,14 @@ impl RaftCore {
         let message = match shape::parse(bytes) {
             Ok(message) => message,
             Err(e) => {
-                tracing::warn!("{from} sent a malformed raft message: {e}");
+                tracing::warn!(peer = %from, "a peer sent a malformed raft message: {e}");
                 return;
             }
         };
         if node(message.from) != from || node(message.to) != node(self.raw.raft.id) {
             tracing::warn!(
-                "{from} sent a raft message from {} to {}",
+                peer = %from,
+                "a peer sent a raft message from number {} to number {}",
                 message.from,
                 message.to
             );
@@ -419,7 +420,7 @@ impl RaftCore {
     fn deliver(&mut self, message: Message) {
         let from = node(message.from);
         if let Err(e) = self.raw.step(message) {
-            tracing::debug!("ignored a raft message from {from}: {e}");
+            tracing::debug!(peer = %from, "ignored a raft message: {e}");
         }
         if self.raw.raft.leader_id != raft::INVALID_ID {
             self.hurried = 0;
@@ -776,10 +777,14 @@ impl RaftCore {
 
         match changed {
             Ok(state) => {
+                let names = |ids: &[u64]| {
+                    let nodes = Vec::from_iter(ids.iter().copied().map(node));
+                    self.machine.config.node_names(&nodes)
+                };
                 tracing::info!(
-                    voters = ?state.voters,
-                    learners = ?state.learners,
-                    outgoing = ?state.voters_outgoing,
+                    voters = names(&state.voters),
+                    learners = names(&state.learners),
+                    outgoing = names(&state.voters_outgoing),
                     "voters changed"
                 );
                 // New nodes start from a snapshot that lists them.

@@ -2,6 +2,7 @@
 //!
 //! Excludes: the order in which the parts start (`start`) and stop (`stop`).
 
+mod log;
 mod start;
 mod stop;
 
@@ -24,7 +25,6 @@ use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
-use tracing_subscriber::EnvFilter;
 
 /// The polling interval.
 const POLL: Duration = Duration::from_millis(250);
@@ -110,14 +110,7 @@ pub fn run(
     }));
 
     let settings = Settings::load(config)?;
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
-    // The logger drops a line if its file system is full. Reporting that to the same file would
-    // panic.
-    let log = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(std::io::stderr)
-        .with_ansi(false);
-    log.log_internal_errors(false).init();
+    log::start();
 
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()

@@ -11,7 +11,9 @@ use crate::questions::{
 };
 use bytes::Bytes;
 use cluster::calls::Calls;
-use cluster::{BoxFuture, Channel, Cluster, Message, NodeId, Peer, Receiver, Transport, VecMap};
+use cluster::{
+    BoxFuture, Channel, Cluster, DiskId, Message, NodeId, Peer, Receiver, Transport, VecMap,
+};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::sync::{Arc, OnceLock};
@@ -234,7 +236,7 @@ impl Receiver for MessageHandler {
         match serde_json::from_slice(&message.head) {
             Ok(Wire::Question { id, question }) => peers.reply(from.node, id, question),
             Ok(Wire::Facts { id, facts }) => peers.calls.replied(id, from.node, facts),
-            Err(e) => tracing::warn!("cannot decode a message from {}: {e}", from.node),
+            Err(e) => tracing::warn!(peer = %from.node, "cannot decode a message: {e}"),
         }
     }
 

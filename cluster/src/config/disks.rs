@@ -23,7 +23,8 @@ impl Config {
             }
             return Err(refuse(format!(
                 "the cluster already lists this disk as {id} of {}, with {} blocks",
-                disk.node, disk.blocks
+                self.node_name(disk.node),
+                disk.blocks
             )));
         }
 
@@ -227,7 +228,7 @@ impl Config {
         if to.is_out() || to.node != from.node {
             return Err(refuse(format!(
                 "{new} cannot take the place of {old}: it must be a working disk of {}",
-                from.node
+                self.node_name(from.node)
             )));
         }
 

@@ -339,7 +339,7 @@ impl Config {
             .get(&id)
             .ok_or_else(|| refuse(format!("there is no disk {id}")))?;
         if !self.nodes.get(&to).is_some_and(|n| n.up) {
-            return Err(refuse(format!("{to} is not up")));
+            return Err(refuse(format!("{} is not up", self.node_name(to))));
         }
 
         if self.serves(id) {

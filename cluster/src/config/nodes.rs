@@ -13,6 +13,21 @@ impl NodeInfo {
 }
 
 impl Config {
+    /// The name of a node, for logs and messages. A node that has left has only its id.
+    #[must_use]
+    pub fn node_name(&self, id: NodeId) -> String {
+        match self.nodes.get(&id) {
+            Some(node) => node.name.clone(),
+            None => id.to_string(),
+        }
+    }
+
+    /// The names of some nodes, with commas between them.
+    #[must_use]
+    pub fn node_names<'a>(&self, ids: impl IntoIterator<Item = &'a NodeId>) -> String {
+        Vec::from_iter(ids.into_iter().map(|id| self.node_name(*id))).join(", ")
+    }
+
     pub(super) fn node_join(&mut self, name: &str, addr: &str) -> Result<Applied, Applied> {
         check_name("node", name)?;
         if addr.is_empty() || addr.len() > 255 {
@@ -34,14 +49,14 @@ impl Config {
 
             if node.name == name {
                 return Err(refuse(format!(
-                    "a node named {name:?} is a member already ({id}, at {})",
+                    "a node named {name:?} is a member already (at {})",
                     node.addr
                 )));
             }
 
             if node.addr == addr {
                 return Err(refuse(format!(
-                    "{} ({id}) already uses the address {addr}",
+                    "{} already uses the address {addr}",
                     node.name
                 )));
             }
@@ -66,6 +81,7 @@ impl Config {
         incarnation: Incarnation,
         addr: &str,
     ) -> Result<Applied, Applied> {
+        let name = self.node_name(id);
         let occupant = self
             .nodes
             .iter()
@@ -75,7 +91,8 @@ impl Config {
             && (is_up || self.level < super::Level::MACHINES)
         {
             return Err(refuse(format!(
-                "{id} cannot be at {addr}: that is the address of {other}"
+                "{name} cannot be at {addr}: that is the address of {}",
+                self.node_name(other)
             )));
         }
 
@@ -86,7 +103,7 @@ impl Config {
             .ok_or_else(|| refuse(format!("there is no node {id}")))?;
         if incarnation <= node.incarnation {
             return Err(refuse(format!(
-                "{id} has already started as a later incarnation ({} >= {incarnation})",
+                "{name} has already started as a later incarnation ({} >= {incarnation})",
                 node.incarnation
             )));
         }
@@ -159,7 +176,8 @@ impl Config {
             .ok_or_else(|| refuse(format!("there is no node {id}")))?;
         if !voter && node.voter && !others {
             return Err(refuse(format!(
-                "{id} is the only voter; make another node a voter first"
+                "{} is the only voter; make another node a voter first",
+                node.name
             )));
         }
         node.voter = voter;

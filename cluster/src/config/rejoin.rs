@@ -45,7 +45,8 @@ impl Config {
         used: UsedNumbers,
     ) -> Result<Applied, Applied> {
         if self.level < Level::MACHINES || used.epoch >= EPOCH_MAX {
-            return Err(refuse(format!("{id} cannot rejoin this cluster")));
+            let name = self.node_name(id);
+            return Err(refuse(format!("{name} cannot rejoin this cluster")));
         }
         let Some(node) = self.nodes.get_mut(&id) else {
             return Err(refuse(format!("there is no node {id}")));

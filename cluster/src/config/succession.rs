@@ -28,7 +28,9 @@ impl Config {
         let adopt = "join without the old disks, under a --name and a --listen ADDRESS:PORT that \
                      no node has, and run 'pulsar disk adopt PATH' for each disk";
         let Some(old) = self.nodes.get(&claim.node) else {
-            return Err(format!("{} has left the cluster; try again", claim.node));
+            return Err(String::from(
+                "the disks' node has left the cluster; try again",
+            ));
         };
         let name = &old.name;
 

@@ -60,7 +60,8 @@ impl Membership {
             .filter(|(node, _)| is_late(node))
             .collect();
         if !given_up.is_empty() {
-            tracing::warn!("continuing without {given_up:?}, which did not come back");
+            let names = self.config.node_names(given_up.iter().map(|(id, _)| id));
+            tracing::warn!("continuing without {names}, which did not come back");
             out.push(Output::Propose(Command::NodesDown { nodes: given_up }));
         }
 
@@ -79,7 +80,11 @@ impl Membership {
         if let Some((lost, _)) = lost
             && let Some((spare, _)) = spare
         {
-            tracing::warn!("{spare} votes instead of {lost}, which did not come back");
+            tracing::warn!(
+                "{} votes instead of {}, which did not come back",
+                config.node_name(*spare),
+                config.node_name(*lost)
+            );
             out.push(Output::Propose(Command::SetVoter {
                 node: *spare,
                 voter: true,

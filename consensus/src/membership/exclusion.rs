@@ -164,15 +164,18 @@ impl Membership {
                 .or(Some(now))
                 .filter(|since| now.since(*since) < timing.absent);
             if new.relievable.is_none() {
-                tracing::info!("this node has no disks, and asks {heir} to lead");
+                let name = self.config.node_name(heir);
+                tracing::info!("this node has no disks, and asks {name} to lead");
                 out.push(Output::HandOver(heir));
             }
         }
 
         for node in leaving.iter().filter(|node| !old.banned.contains_key(node)) {
             let partners = partners(&(&survey.broken | &survey.weak()), *node);
+            let partners = self.config.node_names(&partners);
+            let name = self.config.node_name(*node);
             tracing::warn!(
-                "the paths between {node} and {partners:?} are broken or lossy: {node} gets no \
+                "the paths between {name} and {partners} are broken or lossy: {name} gets no \
                  more leases"
             );
         }
@@ -252,7 +255,9 @@ impl Membership {
         if new.yielding.is_none() {
             let partners = partners(&(&survey.broken | &survey.weak()), me);
             tracing::warn!(
-                "the paths to {partners:?} are broken or lossy: this node asks {heir} to lead"
+                "the paths to {} are broken or lossy: this node asks {} to lead",
+                self.config.node_names(&partners),
+                self.config.node_name(heir)
             );
             new.yielding = Some(now);
         }

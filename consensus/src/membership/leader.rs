@@ -263,7 +263,8 @@ impl Membership {
         for (id, incarnation) in &nodes {
             if !lead.declaring.contains_key(id) {
                 let why = signs.cause(*id, *incarnation);
-                tracing::warn!("declaring {id} dead ({incarnation}): {why}");
+                let name = self.config.node_name(*id);
+                tracing::warn!("declaring {name} dead ({incarnation}): {why}");
             }
         }
 

@@ -133,12 +133,7 @@ pub fn judge(config: Option<&Config>, reports: &VecMap<NodeId, Report>) -> Verdi
         return Verdict::Wait(LostState::default());
     };
 
-    let name = |node: &NodeId| {
-        config
-            .nodes
-            .get(node)
-            .map_or_else(|| node.to_string(), |info| info.name.clone())
-    };
+    let name = |node: &NodeId| config.node_name(*node);
     let (lost, stored): (Vec<&NodeId>, Vec<_>) =
         reports.keys().partition(|node| reports[node].is_lost());
     let voters = config

@@ -197,8 +197,9 @@ impl RaftCore {
 
     fn note_split(&mut self, peer: NodeId, stamp: &Stamp) {
         if !self.peers.split.contains_key(&peer) {
+            let name = self.machine.config.node_name(peer);
             tracing::error!(
-                "the cluster has split: {peer} has another history than this node; see 'pulsar \
+                "the cluster has split: {name} has another history than this node; see 'pulsar \
                  status'"
             );
         }
@@ -408,7 +409,7 @@ impl RaftCore {
 
         tracing::warn!(
             "{} has lost entries of its log, as after a restore: sending them again",
-            node(rejection.from)
+            self.machine.config.node_name(node(rejection.from))
         );
         progress.matched = 0;
         progress.become_probe();

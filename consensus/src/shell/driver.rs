@@ -26,7 +26,9 @@ use crate::store::{Batch, Store, StoreError};
 use cluster::config::{Applied, Command, Config};
 use cluster::ids::{Epoch, Incarnation, NodeId};
 use cluster::member_list::{MemberList, PeerAddr};
-use cluster::node::{Cluster, Findings, Layer, LostState, OtherSide, ProposeError, Role, View};
+use cluster::node::{
+    Cluster, Findings, Layer, LostState, OtherSide, Predecessor, ProposeError, Role, View,
+};
 use cluster::shell::clock::Clock;
 use cluster::time::Instant;
 use cluster::transport::{Channel, Message, Peer, PeerWatcher, Receiver, Transport};
@@ -457,7 +459,7 @@ impl Shared {
         }
         match postcard::to_allocvec(message) {
             Ok(head) => self.transport.send(to, channel, Message::new(head)),
-            Err(e) => tracing::error!("cannot encode a message for {to}: {e}"),
+            Err(e) => tracing::error!(peer = %to, "cannot encode a message: {e}"),
         }
     }
 
@@ -675,7 +677,7 @@ struct Incoming {
 
 fn well_formed<T>(from: Peer, decoded: postcard::Result<T>) -> Option<T> {
     decoded
-        .inspect_err(|e| tracing::warn!("{} sent a malformed message: {e}", from.node))
+        .inspect_err(|e| tracing::warn!(peer = %from.node, "a peer sent a malformed message: {e}"))
         .ok()
 }
 
@@ -1103,7 +1105,7 @@ impl RaftTask {
         let config = &self.core.machine().config;
         if config.epoch != self.last_epoch {
             self.last_epoch = config.epoch;
-            let up: Vec<String> = config.up().iter().map(NodeId::to_string).collect();
+            let up: Vec<String> = config.up().iter().map(|id| config.node_name(*id)).collect();
             tracing::info!("epoch {}: up are {}", config.epoch, up.join(" "));
         }
         // The lock lets the view and the position change together.

@@ -263,7 +263,7 @@ impl JoinServer {
             return too_old(&name);
         }
 
-        tracing::info!("{name} at {addr} joins as {node}");
+        tracing::info!("{name} at {addr} joins, and gets the number {}", node.0);
         let cluster_name = view.config.name.clone();
         let members = MemberList::from(&*view.config).nodes;
         Answer::Welcome(Box::new(Welcome {

@@ -59,10 +59,7 @@ impl Commands {
         let config = self.node.config();
         let mut places = Vec::new();
         for (node, addresses) in self.running.transport.missing_peers() {
-            let name = match config.nodes.get(&node) {
-                Some(info) => info.name.clone(),
-                None => node.to_string(),
-            };
+            let name = config.node_name(node);
             places.push(format!("for {name} at {}", addresses.join(" and ")));
         }
         if places.is_empty() {

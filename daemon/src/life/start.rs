@@ -1,7 +1,7 @@
 //! Starts the parts of the daemon in their order: the state directory, the disks, the cluster, the
 //! node, and then the mounts.
 
-use super::{Daemon, POLL, Signals};
+use super::{Daemon, POLL, Signals, log};
 use crate::address::has_address;
 use crate::commands::{Commands, Volumes, consent};
 use crate::control::server::Server;
@@ -18,6 +18,7 @@ use crate::process::{Process, is_started_by_systemd, pid_files};
 use crate::quotas::Quotas;
 use crate::settings::Settings;
 use crate::{hooks, monitor, units, warnings};
+use cluster::Cluster;
 use consensus::shell::launch::{self, Running};
 use consensus::shell::state::{self, StateDir};
 use fs::ops::Opens;
@@ -95,6 +96,7 @@ pub(super) async fn start(
         had_resource_groups: services::has_resource_groups(&locks),
     };
     let running = join_cluster(state, &settings, listen, &opened).await?;
+    tokio::spawn(log::follow_names(running.cluster.view()));
     let ssds = opened.ssds.clone();
     let node = start_node(
         config,

@@ -817,7 +817,7 @@ impl Receiver for MessageHandler {
         };
 
         let Some((wire, heard)) = Wire::decode(&message) else {
-            tracing::error!("malformed message from {}", from.node);
+            tracing::error!(peer = %from.node, "a peer sent a malformed message");
             return;
         };
         server.heard.lock().merge(&heard, wire.epoch());
@@ -840,9 +840,9 @@ impl Receiver for MessageHandler {
             // No node may write on behalf of another: order and completeness are tracked by writer.
             Request::Write(head) if !may_write(from, &head) => {
                 tracing::error!(
-                    "a write of {} in the name of {} is refused",
-                    from.node,
-                    head.writer.node
+                    peer = %from.node,
+                    node = %head.writer.node,
+                    "refused a peer's write in the name of another node"
                 );
                 rpc.answer(from.node, id, epoch, Reply::Refused);
             }

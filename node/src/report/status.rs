@@ -530,10 +530,7 @@ pub fn layer_name(layer: Layer) -> &'static str {
 
 /// The name of a node, or its id if the configuration does not have it.
 pub fn node_name(config: &Config, node: NodeId) -> String {
-    config
-        .nodes
-        .get(&node)
-        .map_or_else(|| node.to_string(), |n| n.name.clone())
+    config.node_name(node)
 }
 
 /// Nodes with a reachable in-sync copy of a mirror.

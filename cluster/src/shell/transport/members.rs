@@ -171,7 +171,7 @@ impl Shared {
         };
 
         tracing::warn!(
-            claimed = %node,
+            peer = %node,
             from = ?connection.map(quinn::Connection::remote_address),
             "refused a connection: {why}"
         );

@@ -44,7 +44,7 @@ impl Shared {
             }
             if heard > proves_life {
                 let clone = caller.remote_address();
-                tracing::warn!("refused a clone of {node} at {clone}: {node} runs at {original}");
+                tracing::warn!(%node, "refused a clone at {clone}: the node runs at {original}");
                 caller.close(CLONE.into(), original.to_string().as_bytes());
                 return false;
             }

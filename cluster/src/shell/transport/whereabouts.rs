@@ -51,7 +51,7 @@ impl Shared {
             return;
         }
 
-        tracing::info!("this node also looks for {node} at {address}");
+        tracing::info!(peer = %node, "this node also looks for a peer at {address}");
         peer.hint = Some(address);
         peer.redial.notify_waiters();
     }

@@ -118,7 +118,8 @@ impl RaftTask {
 
     pub(super) fn take_pulse(&mut self, from: NodeId, pulse: &Pulse) {
         if self.pulses.receive(from, pulse) {
-            tracing::warn!("{from} remembers a later state of this process: it was rolled back");
+            let name = self.core.machine().config.node_name(from);
+            tracing::warn!("{name} remembers a later state of this process: it was rolled back");
             self.begin_incarnation(pulse.incarnation);
             self.disown_earlier_incarnations();
         }
@@ -130,7 +131,8 @@ impl RaftTask {
         }
         self.skip_requests(pulse.last_request);
         if !is_member && pulse.incarnation > self.chosen {
-            tracing::warn!("{from} remembers a later start of this node: its state is old");
+            let name = self.core.machine().config.node_name(from);
+            tracing::warn!("{name} remembers a later start of this node: its state is old");
             self.begin_incarnation(pulse.incarnation);
         }
     }
