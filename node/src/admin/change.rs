@@ -32,24 +32,26 @@ pub struct How {
     pub accept_loss: bool,
 }
 
-/// Finds a node by its name, its id or its number.
-pub fn find_node<'a>(config: &'a Config, name: &str) -> Outcome<(NodeId, &'a NodeInfo)> {
-    let found = config
-        .nodes
-        .iter()
-        .find(|(id, node)| node.name == name || id.to_string() == name);
-    let found = found.or_else(|| config.nodes.get_key_value(&NodeId(name.parse().ok()?)));
-    found.map(|(id, node)| (*id, node)).ok_or_else(|| {
-        let names: Vec<&str> = config
-            .nodes
-            .values()
-            .map(|node| node.name.as_str())
-            .collect();
-        Failure::new(format!(
-            "there is no node {name}; the nodes are: {}",
-            names.join(", ")
-        ))
-    })
+/// Finds a node by its name, or else by its number: `4` or `n4`.
+pub fn find_node<'a>(config: &'a Config, text: &str) -> Outcome<(NodeId, &'a NodeInfo)> {
+    let by_name = config.nodes.iter().find(|(_, node)| node.name == text);
+    let by_number = || config.nodes.get_key_value(&node_number(config, text)?);
+    let Some((id, node)) = by_name.or_else(by_number) else {
+        let names = config.node_names(config.nodes.keys());
+        bail!("there is no node {text}; the nodes are: {names}");
+    };
+    Ok((*id, node))
+}
+
+/// Reads a node's number, unless names in this cluster have the same form. Among n1, n2 and n3, the
+/// text `n4` means a machine that has left, even if n3 has the number 4.
+fn node_number(config: &Config, text: &str) -> Option<NodeId> {
+    let prefix = if text.starts_with('n') { "n" } else { "" };
+    let read = |text: &str| text.strip_prefix(prefix)?.parse().ok().map(NodeId);
+    if config.nodes.values().any(|node| read(&node.name).is_some()) {
+        return None;
+    }
+    read(text)
 }
 
 /// The copies of some mirrors that are in sync.
@@ -309,5 +311,37 @@ impl Node {
         }
 
         Ok(found)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The number of the node that a text means, among nodes with the numbers 1, 2 and so on.
+    fn number(names: &[&str], text: &str) -> Option<u32> {
+        let mut config = Config::default();
+        for (number, name) in (1..).zip(names) {
+            let node = NodeInfo {
+                name: (*name).into(),
+                ..NodeInfo::default()
+            };
+            config.nodes.insert(NodeId(number), node);
+        }
+        find_node(&config, text).ok().map(|(id, _)| id.0)
+    }
+
+    #[test]
+    fn a_name_beats_a_number() {
+        assert_eq!(number(&["n2", "n1"], "n1"), Some(2));
+        assert_eq!(number(&["2", "1"], "1"), Some(2));
+        assert_eq!(number(&["n2", "n1"], "1"), Some(1));
+        assert_eq!(number(&["north", "south"], "n2"), Some(2));
+    }
+
+    #[test]
+    fn a_missing_name_is_no_number() {
+        assert_eq!(number(&["n2", "n3"], "n1"), None);
+        assert_eq!(number(&["2", "3"], "1"), None);
     }
 }

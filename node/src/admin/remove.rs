@@ -3,7 +3,9 @@
 use super::change::{How, find_node};
 use crate::failure::{Outcome, bail};
 use crate::node::{Answers, Node};
-use cluster::config::{Command, Config, Drainee};
+use crate::questions::NodeFacts;
+use crate::report::answer::Answer;
+use cluster::config::{Command, Config, Drainee, Level, PoolCommand};
 use cluster::{DiskId, MirrorId, VecSet};
 use std::sync::Arc;
 
@@ -58,6 +60,14 @@ impl Node {
             .await?;
             return Ok(format!("{name} stays in the cluster"));
         }
+
+        let verb = if how.dry_run {
+            "would remove"
+        } else {
+            "removing"
+        };
+        let text = format!("{verb} node {name} (number {}, at {})", id.0, info.addr);
+        let _ = answers.send(Answer::Note { text }).await;
 
         if !info.up {
             let command = Command::NodeRemove {
@@ -121,6 +131,25 @@ impl Node {
         ))
     }
 
+    /// Tells the user which device a number stands for, while `--cancel` can still keep it.
+    async fn name_leaving_disk(&self, disk: DiskId, answers: &Answers) {
+        let config = self.config();
+        let Some(node) = config.node_of(disk) else {
+            return;
+        };
+        let mut text = format!("removing disk {disk} of node {}", config.node_name(node));
+        if config.serves(disk) {
+            let replies = self.ask::<NodeFacts>(&[node], ()).await;
+            let mut disks = replies.values().flat_map(|facts| &facts.disks);
+            if let Some((_, facts)) = disks.find(|(id, _)| *id == disk.0)
+                && let Some(path) = &facts.path
+            {
+                text += &format!(" ({path})");
+            }
+        }
+        let _ = answers.send(Answer::Note { text }).await;
+    }
+
     /// Moves all copies off a disk, and removes it.
     pub async fn disk_remove(
         self: &Arc<Self>,
@@ -129,6 +158,13 @@ impl Node {
         answers: &Answers,
     ) -> Outcome<String> {
         self.until_member().await?;
+        if !how.cancel && !how.dry_run {
+            self.name_leaving_disk(disk, answers).await;
+        }
+        if how.accept_loss && !how.cancel && has_stranded_writes(&self.config(), disk) {
+            return self.accept_loss_of(disk, how, answers).await;
+        }
+
         if self
             .change(
                 Command::DiskLeave {

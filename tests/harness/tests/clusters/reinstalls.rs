@@ -157,3 +157,59 @@ fn a_reinstalled_node_keeps_its_front() {
     assert!(!output.text.contains("not accepted"), "{}", output.text);
     wait_whole(&cluster, 1, 3);
 }
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_reinstall_names_its_replications() {
+    let cluster = RealCluster::up(&Options::default());
+    let target = cluster.dir().join("state/copy").display().to_string();
+    pulsar(&cluster, 3, &["replicate", "add", "dev", &target]);
+    pulsar(&cluster, 3, &["replicate", "run"]);
+    cluster.kill(&[3]);
+    wait_down(&cluster, 3);
+
+    let (new, output) = join(&cluster, &free_address(), &[]);
+    assert!(output.text.contains("replicate add dev"), "{}", output.text);
+    cluster.wait_status(1, "the copy gets no runs", SOON, |status| {
+        crate::pointers::has_problem(status, "replica_lags")
+    });
+
+    new.run(&["replicate", "add", "dev", &target]);
+    new.run(&["replicate", "run"]);
+    new.run(&["replicate", "status"]);
+}
+
+/// The reinstalled n3 has the number 4, and the next machine has the name n4.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_name_beats_another_nodes_number() {
+    let cluster = RealCluster::up(&Options::default());
+    let listen = address(&cluster, 1, "n3");
+    cluster.kill(&[3]);
+    wait_down(&cluster, 3);
+    let (_n3, output) = join(&cluster, &listen, &[]);
+    assert_eq!(output.code, 0, "{}", output.errors);
+    wait_whole(&cluster, 1, 3);
+    refused(
+        &cluster,
+        1,
+        &["node", "remove", "n4"],
+        "there is no node n4",
+    );
+
+    // The transport knows only the number of the peer that it looks for.
+    pulsar(&cluster, 1, &["address", &format!("n3={}", free_address())]);
+    let log = sh(cluster.dir(), "cat state/n1/data/pulsard.log");
+    assert!(log.contains("peer=n3"), "{log}");
+    assert!(!log.contains(" n4") && !log.contains("=n4"), "{log}");
+
+    let token = pulsar(&cluster, 1, &["token"]);
+    let (_n4, output) = Joined::with(&cluster, &token, "n4", &free_address());
+    assert_eq!(output.code, 0, "{}", output.errors);
+    wait_whole(&cluster, 1, 4);
+    let said = pulsar(&cluster, 1, &["disk", "remove", "d4"]);
+    assert!(said.starts_with("removing disk d4 of node n4 (/"), "{said}");
+    let said = pulsar(&cluster, 1, &["node", "remove", "n4"]);
+    assert!(said.starts_with("removing node n4 (number 5,"), "{said}");
+    assert_eq!(address(&cluster, 1, "n3"), listen);
+}

@@ -40,15 +40,19 @@ impl WhichRemoved {
     }
 }
 
+/// The removed volumes with this name or claim, or else the one with this id.
 fn all_named(volumes: &Volumes, text: &str) -> Outcome<Vec<Removed>> {
-    let mut found = Vec::new();
+    let mut by_name = Vec::new();
+    let mut by_id = Vec::new();
     for removed in all(volumes)? {
-        let is_named = text.parse().as_ref() == Ok(&removed.name) || short_id(&removed) == text;
+        let is_named = text.parse().as_ref() == Ok(&removed.name);
         if is_named || text.contains('/') && volumes.spec_of_removed(&removed)?.owner == text {
-            found.push(removed);
+            by_name.push(removed);
+        } else if short_id(&removed) == text {
+            by_id.push(removed);
         }
     }
-    Ok(found)
+    Ok(if by_name.is_empty() { by_id } else { by_name })
 }
 
 /// A removed volume also has the changes after its last snapshot. A restore must work even if this
