@@ -222,11 +222,35 @@ impl Settings {
             .context(|| format!("listen = {:?}", self.listen))
     }
 
+    /// The path to which the daemon moves a configuration file when its node leaves the cluster.
+    pub(crate) fn path_after_removal(path: &Path) -> PathBuf {
+        let mut name = path.as_os_str().to_owned();
+        name.push(".removed");
+        name.into()
+    }
+
+    /// Checks that the node of a configuration file has not left its cluster.
+    ///
+    /// # Errors
+    /// If the daemon has moved the file aside.
+    pub fn require_not_removed(path: &Path) -> Outcome<()> {
+        let aside = Settings::path_after_removal(path);
+        if path.exists() || !aside.exists() {
+            return Ok(());
+        }
+        Err(Failure::new(format!(
+            "this node was removed from its cluster, and its old settings are in {}. To add it \
+             again, run 'pulsar token' on a node of the cluster, and 'pulsar join TOKEN' here",
+            aside.display()
+        )))
+    }
+
     /// Reads a configuration file.
     ///
     /// # Errors
     /// If it cannot be read or parsed. The error names the line.
     pub fn load(path: &Path) -> Outcome<Settings> {
+        Settings::require_not_removed(path)?;
         let text = std::fs::read_to_string(path).map_err(|e| {
             let is_absent = e.kind() == std::io::ErrorKind::NotFound;
             let hint = if is_absent {

@@ -164,8 +164,7 @@ fn put_aside(config: &Path, settings: &Settings) -> Outcome<()> {
 
     // The driver ends without this file, which can hold a token of Kubernetes.
     let _ = std::fs::remove_file(crate::volumes::Driver::of(settings).settings);
-    let mut name = config.as_os_str().to_owned();
-    name.push(".removed");
+    let name = Settings::path_after_removal(config);
     std::fs::rename(config, &name).context(|| format!("cannot rename {}", config.display()))?;
     tracing::info!(
         "this node has left its cluster; its settings are in {}, its state in {}",

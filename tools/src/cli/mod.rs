@@ -141,6 +141,10 @@ impl Place {
         if self.has_only_dev() {
             bail!("{ONLY_DEV}; run 'pulsar dev on 1 COMMAND' to reach its first node");
         }
+        // Without a named file, the daemon on the default socket may have its settings elsewhere.
+        if self.named().is_some() || self.is_no_node() {
+            Settings::require_not_removed(&self.config_file())?;
+        }
         if self.is_no_node() {
             bail!("{NO_NODE}; {BECOME_NODE}");
         }

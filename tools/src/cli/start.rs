@@ -26,6 +26,7 @@ const POLL: Duration = Duration::from_millis(50);
 
 pub(super) fn run(place: &Place) -> Outcome<u8> {
     let file = place.config_file();
+    Settings::require_not_removed(&file)?;
     // systemd would only say that the unit has failed.
     if let Ok(settings) = Settings::load(&file) {
         daemon::clones::check(&settings.state_dir)?;
@@ -41,6 +42,8 @@ pub(super) fn run(place: &Place) -> Outcome<u8> {
         wait_for_mounts(place, &settings);
         daemon::clones::check(&settings.state_dir)?;
     }
+    // A node that was offline learns of its removal only now.
+    Settings::require_not_removed(&file)?;
     warn_of_setup(place);
     Ok(0)
 }
@@ -54,6 +57,7 @@ pub(super) fn wait_for_mounts(place: &Place, settings: &Settings) {
             Ok(Answer::Broken(broken)) => Some(broken),
             // The daemon is too old to tell, or this user may not ask.
             Ok(_) | Err(NoAnswer::NotAllowed(_)) => return,
+            Err(_) if Settings::require_not_removed(&place.config_file()).is_err() => return,
             Err(_) => None,
         };
         let pending = pending_mounts(place, settings, broken);

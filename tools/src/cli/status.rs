@@ -122,7 +122,8 @@ pub(super) fn run(place: &Place, args: &StatusArgs) -> Outcome<u8> {
                     problem.what = ONLY_DEV.into();
                     problem.action = "run 'pulsar dev status' or 'pulsar dev on 1 status'".into();
                 } else if place.is_no_node() {
-                    problem.what = NO_NODE.into();
+                    let removal = Settings::require_not_removed(&place.config_file()).err();
+                    problem.what = removal.map_or_else(|| NO_NODE.into(), |why| why.message);
                     problem.action = BECOME_NODE.into();
                 } else if let Ok(settings) = Settings::load(&place.config_file())
                     && let Err(refusal) = daemon::clones::check(&settings.state_dir)

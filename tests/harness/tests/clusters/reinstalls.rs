@@ -89,6 +89,9 @@ fn no_command_erases_the_only_copy() {
     );
     let _ = cluster.pulsar(3, &["start"]);
     soon("the old machine gives up", || !cluster.config(3).exists());
+    for command in ["start", "status", "events"] {
+        refused(&cluster, 3, &[command], "was removed from its cluster");
+    }
     assert_eq!(address(&cluster, 1, "n3"), listen);
 }
 
