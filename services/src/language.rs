@@ -311,11 +311,11 @@ fn set(
             spec.troupe.get_or_insert_default().replace_after = spec::time(&one()?)?
         }
         ("max_log", _) => {
-            spec.troupe.get_or_insert_default().max_log = Some(one()?.parse::<Size>()?.0)
+            spec.troupe.get_or_insert_default().max_log = Some(Size::ignoring_plus(&one()?)?.0)
         }
         ("partitions", _) => spec.store.get_or_insert_default().partitions = number(key, value)?,
         ("max_memory", _) => {
-            spec.store.get_or_insert_default().max_memory = one()?.parse::<Size>()?.0
+            spec.store.get_or_insert_default().max_memory = Size::ignoring_plus(&one()?)?.0
         }
         _ => return Err(format!("the key {key:?} is unknown")),
     }
@@ -516,6 +516,14 @@ pub(crate) fn write(name: &Name, spec: &Spec) -> String {
     section
 }
 
+/// The key that a user means in `pulsar ha set`, where it may look like a flag.
+pub fn plain_key(key: &str) -> String {
+    key.trim()
+        .trim_start_matches('-')
+        .to_lowercase()
+        .replace('-', "_")
+}
+
 /// Applies the pairs of `pulsar ha set` to a description. A key that stands several times gets a
 /// list, and an empty value unsets it.
 pub(crate) fn amend(name: &Name, spec: &Spec, pairs: &[(String, String)]) -> Result<Entry, String> {
@@ -526,11 +534,7 @@ pub(crate) fn amend(name: &Name, spec: &Spec, pairs: &[(String, String)]) -> Res
         .find(|(kind, ..)| *kind == spec.kind())
         .map_or("", |(.., keys)| keys);
     for (key, value) in pairs {
-        let key = key
-            .trim()
-            .trim_start_matches('-')
-            .to_lowercase()
-            .replace('-', "_");
+        let key = plain_key(key);
         match (&*key, value.split_once('=')) {
             _ if keys.split(", ").all(|known| known != key) => {
                 return Err(format!("the key {key:?} is unknown; the keys are {keys}"));

@@ -24,12 +24,13 @@ impl Size {
             bytes => Ok(bytes),
         }
     }
-}
 
-impl FromStr for Size {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Size, String> {
+    /// Reads a size that may have a leading `+`, which changes nothing. Saved files may have one,
+    /// and so may an amount to add.
+    ///
+    /// # Errors
+    /// If the text is no size.
+    pub fn ignoring_plus(text: &str) -> Result<Size, String> {
         let bad = || format!("'{text}' is not a size; write 512M, 8G, 1.5T or a number of bytes");
         let upper = text.trim().to_ascii_uppercase();
         let body = ["IB", "I", "B"]
@@ -51,6 +52,30 @@ impl FromStr for Size {
             _ => Err(bad()),
         }
     }
+}
+
+impl FromStr for Size {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Size, String> {
+        let size = Size::ignoring_plus(text)?;
+        refuse_plus(text)?;
+        Ok(size)
+    }
+}
+
+/// Refuses a leading `+` in a total. With `lvextend` and `truncate` it means "more", so its user
+/// would lower a limit by mistake.
+///
+/// # Errors
+/// If the text has one.
+pub fn refuse_plus(text: &str) -> Result<(), String> {
+    if text.trim_start().starts_with('+') {
+        return Err(format!(
+            "'{text}' would not add to the present value; write the new total, without '+'"
+        ));
+    }
+    Ok(())
 }
 
 /// Formats a number of bytes: `8.0 GiB`, `12 KiB`, `0 B`.

@@ -44,11 +44,11 @@ impl FromStr for DiskArg {
         // Device names may end like a size: pci-0000:00:10.
         if !Path::new(text).exists()
             && let Some((path, size)) = text.rsplit_once(':')
-            && let Ok(size) = size.parse()
+            && Size::ignoring_plus(size).is_ok()
         {
             return Ok(DiskArg {
                 path: path.into(),
-                size: Some(size),
+                size: Some(size.parse()?),
             });
         }
         Ok(DiskArg {

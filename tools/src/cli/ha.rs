@@ -254,6 +254,11 @@ fn pair(text: &str) -> Result<(String, String), String> {
     let (key, value) = text
         .split_once('=')
         .ok_or("write it as KEY=VALUE, or as KEY= to unset the key")?;
+    // The daemon reads the value like that of a saved file, which may have a `+`.
+    if ["max_memory", "max_log"].contains(&&*language::plain_key(key)) {
+        node::report::size::refuse_plus(value)?;
+    }
+
     let is_path = key == "dir" && !value.is_empty();
     Ok((
         key.into(),
@@ -524,6 +529,7 @@ fn exit_code(item: &ServiceStatus, is_named: bool) -> u8 {
             )
         }
         ServiceState::Running | ServiceState::Done | ServiceState::Stopped => 0,
+        _ if item.awaits_promotion => 0,
         ServiceState::Starting => 1,
         ServiceState::Waiting | ServiceState::Failing | ServiceState::Stuck => 2,
     }

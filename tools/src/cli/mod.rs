@@ -514,7 +514,7 @@ enum FsCommand {
         /// Name of the file system
         name: String,
         /// Usable space to add [default: all free space]
-        #[arg(long)]
+        #[arg(long, value_parser = Size::ignoring_plus)]
         by: Option<Size>,
         /// Only show the new size
         #[arg(long)]
@@ -855,6 +855,7 @@ impl From<Verb> for TaskAction {
 
 #[cfg(test)]
 mod tests {
+    mod amounts;
     mod promises;
 
     use super::*;

@@ -11,7 +11,7 @@ use nix::unistd::{Gid, Group, Uid, User};
 use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
 use node::report::answer::Answer;
 use node::report::quotas::{NewLimit, QuotaList, QuotaOrder, QuotaStatus, Subject};
-use node::report::size::{Size, human};
+use node::report::size::{Size, human, refuse_plus};
 use node::report::status::SCHEMA_VERSION;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -98,6 +98,7 @@ fn size_limit(text: &str) -> Result<NewLimit, String> {
 }
 
 fn files_limit(text: &str) -> Result<NewLimit, String> {
+    refuse_plus(text)?;
     let lower = text.trim().to_ascii_lowercase().replace('_', "");
     let units = [('k', 1e3), ('m', 1e6), ('g', 1e9)];
     let (number, unit) = units

@@ -167,10 +167,16 @@ fn rate(text: &str) -> Result<u64, String> {
     if ["none", "off"].contains(&&*text.to_ascii_lowercase()) {
         return Ok(0);
     }
-    text.strip_suffix("/s")
-        .unwrap_or(text)
-        .parse()
-        .map(|Size(bytes)| bytes)
+    let size = text.strip_suffix("/s").unwrap_or(text).trim();
+    let Size(bytes) = size.parse()?;
+
+    // Networks count bits in these units.
+    if ["Kb", "Mb", "Gb"].iter().any(|bits| size.ends_with(bits)) {
+        return Err(format!(
+            "'{text}' looks like bits, but the rate counts bytes; write 12M for 100 Mbit/s"
+        ));
+    }
+    Ok(bytes)
 }
 
 impl Orders {
@@ -307,6 +313,7 @@ fn line(replica: &ReplicaStatus) -> String {
         |time| format!("{how}as of {}", date(time)),
     );
     let next = match replica.next_in_s {
+        _ if replica.is_stranded => "no run will come".into(),
         0 => "a run is due".into(),
         seconds => format!("next in {}", duration(seconds)),
     };

@@ -307,7 +307,8 @@ impl Daemon for Link {
     }
 
     fn parse_size(&self, text: &str) -> Result<u64> {
-        text.parse()
+        // Docker repeats the options of a saved Compose file or service.
+        Size::ignoring_plus(text)
             .and_then(Size::of_storage)
             .map_err(|why| Error::new(Kind::Invalid, why))
     }

@@ -166,6 +166,12 @@ pub(super) fn purge(volumes: &Volumes, which: &WhichRemoved, yes: bool) -> Outco
 }
 
 pub(super) fn parse_retention(text: &str) -> Result<Duration, String> {
+    // systemd reads this unit as months, and Pulsar's other times read it as minutes.
+    let mut units = text.split(|c: char| !c.is_alphabetic());
+    if units.any(|unit| unit == "M") {
+        return Err("'M' can mean months or minutes; write 30d or 30min".into());
+    }
+
     if humantime::parse_duration(text) == Ok(Duration::ZERO) {
         return Ok(Duration::ZERO);
     }
