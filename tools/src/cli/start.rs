@@ -32,7 +32,10 @@ pub(super) fn run(place: &Place) -> Outcome<u8> {
         daemon::clones::check(&settings.state_dir)?;
     }
 
-    if unit::start(&file, place.in_netns.as_deref(), false)? {
+    let started = unit::start(&file, place.in_netns.as_deref(), false);
+    // A node that was offline learns of its removal during the start, or soon after it.
+    Settings::require_not_removed(&file)?;
+    if started? {
         say!("pulsard has started");
     } else {
         say!("pulsard is already running");
@@ -42,7 +45,6 @@ pub(super) fn run(place: &Place) -> Outcome<u8> {
         wait_for_mounts(place, &settings);
         daemon::clones::check(&settings.state_dir)?;
     }
-    // A node that was offline learns of its removal only now.
     Settings::require_not_removed(&file)?;
     warn_of_setup(place);
     Ok(0)
