@@ -680,9 +680,7 @@ pub trait Disk: StoredBlocks + LossReports + Any {
     }
 
     /// Whether an absent node may still return with changes. [`Purpose::Upkeep`] waits for that.
-    fn expects_return(&self) -> bool {
-        false
-    }
+    fn expects_return(&self) -> bool;
 
     /// How often other nodes have wanted tokens back that this node had prefetched.
     fn contention(&self) -> u64 {

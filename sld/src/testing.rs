@@ -79,6 +79,7 @@ struct State {
     /// Whether the open files of other nodes are unknown.
     in_doubt: bool,
     awaits_repair: bool,
+    expects_return: bool,
     lost: Vec<FlushTarget>,
     loss_count: u64,
     epoch: Epoch,
@@ -327,6 +328,11 @@ impl MemoryDisk {
         self.shared.state.lock().awaits_repair = awaits_repair;
     }
 
+    /// Simulates an absent node that may return with changes.
+    pub fn set_expects_return(&self, expects_return: bool) {
+        self.shared.state.lock().expects_return = expects_return;
+    }
+
     /// Simulates another node that has an object open.
     pub fn set_open_elsewhere(&self, object: ObjectId, open: bool) {
         let mut state = self.shared.state.lock();
@@ -553,6 +559,10 @@ impl Disk for MemoryDisk {
             }
             Ok(TokenSet::new(tokens))
         })
+    }
+
+    fn expects_return(&self) -> bool {
+        self.shared.state.lock().expects_return
     }
 
     fn try_acquire(&self, wants: &[Want]) -> Option<TokenSet> {

@@ -14,7 +14,7 @@
 //! - The new access time is that of the read. It is set only if the inode is still as the read
 //!   found it. Otherwise it could hide a time that a program has set since, or belong to no read at
 //!   all.
-//! - A read while all nodes are present costs no node its unwritten changes in a later absence.
+//! - A deferred time costs no absent node its unwritten changes.
 //!
 //! The number of remembered reads is bounded, and they are lost when the node stops. So an access
 //! time can be missing, but is never wrong.
@@ -163,8 +163,6 @@ pub(crate) struct Access {
     ctime: Time,
     /// The access time that the read makes due.
     due: Time,
-    /// Whether a node was absent at the read. The read itself has then used the file.
-    is_during_absence: bool,
 }
 
 impl Access {
@@ -251,7 +249,6 @@ impl FileSystem {
             mtime,
             ctime,
             due,
-            is_during_absence: self.disk().expects_return(),
         })
     }
 
@@ -312,13 +309,9 @@ impl FileSystem {
         })
     }
 
-    /// Sets the time of a remembered read, unless a node has become absent since. That node may
-    /// have changed the file after the read, and would lose the change to this use.
+    /// Sets the time of a remembered read, unless a node is absent. That node may have changed the
+    /// file after the read, and would lose the change to this use.
     async fn set_or_give_way(&self, access: Access) -> Result<bool> {
-        if access.is_during_absence {
-            return self.set_due(access).await;
-        }
-
         let upkeep = self.for_purpose(Purpose::Upkeep);
         let mut setting = pin!(upkeep.set_due(access));
         while !self.disk().expects_return() {
@@ -328,8 +321,7 @@ impl FileSystem {
         }
 
         // The other reads go too, because the absence can last longer than upkeep waits.
-        let mut pending = self.accesses.pending.lock();
-        pending.retain(|_, read| read.is_during_absence);
+        self.accesses.pending.lock().clear();
         Ok(false)
     }
 
@@ -604,6 +596,21 @@ mod tests {
         let shared = f.fs.tokens(&[(file.object(), Mode::Shared)]).await.unwrap();
         f.fs.read(file, 0, 10).await.unwrap();
         drop(shared);
+    }
+
+    /// The node that is absent at the update need not be the one that was absent at the read.
+    #[tokio::test]
+    async fn deferred_updates_give_way_to_each_absence() {
+        let f = fixture(&[1000]).await;
+        let file = f.file(b"f").await;
+        for is_absent_at_read in [false, true] {
+            f.disk.set_expects_return(is_absent_at_read);
+            read_shared(&f, file).await;
+            f.disk.set_expects_return(true);
+            assert_eq!(f.fs.set_access_times().await, []);
+            f.disk.set_expects_return(false);
+            assert_eq!(f.fs.set_access_times().await, []);
+        }
     }
 
     #[tokio::test]

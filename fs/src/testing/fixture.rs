@@ -156,6 +156,10 @@ impl Disk for CutOff {
         Box::pin(async move { self.disk.acquire(wants).await.ok() })
     }
 
+    fn expects_return(&self) -> bool {
+        self.disk.expects_return()
+    }
+
     fn try_acquire(&self, wants: &[Want]) -> Option<TokenSet> {
         self.reads.0.store(0, Ordering::Relaxed);
         if self.times.load(Ordering::Relaxed) > 0 {

@@ -136,6 +136,10 @@ impl Disk for Frozen {
         Box::pin(async move { Ok(TokenSet::new(())) })
     }
 
+    fn expects_return(&self) -> bool {
+        false
+    }
+
     fn try_acquire(&self, _wants: &[Want]) -> Option<TokenSet> {
         Some(TokenSet::new(()))
     }
