@@ -48,6 +48,15 @@ impl View {
     }
 }
 
+/// The cluster's memory of this node, from before it has admitted this process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Predecessor {
+    /// The node's last incarnation that was a member.
+    pub incarnation: Incarnation,
+    /// The last epoch whose recovery the cluster has recorded for the node.
+    pub recovered: Epoch,
+}
+
 /// The lasting state of a node's paths. A peer whose state has just changed is in none of the sets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reach {
@@ -227,6 +236,11 @@ pub trait Cluster: Send + Sync + 'static {
     /// another process has had some, as when somebody reverts the virtual machine.
     fn own_since(&self) -> Incarnation {
         Incarnation(0)
+    }
+
+    /// The last member in this process's place. `None` until a view shows this one as a member.
+    fn predecessor(&self) -> Option<Predecessor> {
+        None
     }
 
     /// Says whether this node has a role now.

@@ -1,10 +1,14 @@
 //! The real machine of a node: its clock, its randomness, and its state directory.
 
-use crate::disks::backing;
+mod grant_file;
+
+use crate::disks::{backing, power};
 use cluster::BoxFuture;
 use cluster::config::Class;
+use grant_file::GrantFile;
 use linux::procfs::Stat;
 use node::Host;
+use sld::absence::GrantStore;
 use std::io;
 use std::path::PathBuf;
 use std::sync::OnceLock;
@@ -24,6 +28,8 @@ pub fn wall_ns() -> u64 {
 
 pub(crate) struct Machine {
     pub state_dir: PathBuf,
+    /// The directory for the files that are valid until the next boot.
+    pub boot_dir: PathBuf,
     pub commit: &'static str,
 }
 
@@ -45,6 +51,10 @@ impl Host for Machine {
         Box::pin(async {
             tokio::task::spawn_blocking(move || linux::files::replace(&path, &bytes, 0o600)).await?
         })
+    }
+
+    fn grant_store(&self) -> Box<dyn GrantStore> {
+        Box::new(GrantFile::new(self.boot_dir.clone()))
     }
 
     fn compute(&self, job: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {

@@ -2,8 +2,8 @@
 
 use crate::node::Node;
 use crate::questions::{
-    DeadReply, Envelope, GcReply, GrantsReply, Heard, HoldersReply, LocksReply, LossesReply,
-    NodeFacts, PromiseReply, Question, Reply, ServicesReply, SnapshotReply, UsedReply,
+    DeadReply, Envelope, GcReply, Heard, HoldersReply, LocksReply, LossesReply, NodeFacts,
+    ProbeReply, PromiseReply, Question, Reply, ServicesReply, SnapshotReply, UsedReply,
 };
 use crate::report::answer::{TaskAction, Waits, Work};
 use crate::report::status::{
@@ -76,7 +76,7 @@ impl Node {
                 };
                 PromiseReply { idle }.seal()
             }
-            Question::GrantsAfter(epoch) => GrantsReply::new(self.locks.grants_after(epoch)).seal(),
+            Question::GrantsAfter(epoch) => self.own_grants_after(epoch).seal(),
             Question::UsedAfter(question) => UsedReply {
                 used: self.sld.used_after(&question),
             }

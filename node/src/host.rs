@@ -2,6 +2,7 @@
 
 use cluster::BoxFuture;
 use cluster::config::{Class, Level};
+use sld::absence::GrantStore;
 use std::io;
 
 /// The machine of a node.
@@ -21,6 +22,9 @@ pub trait Host: Send + Sync {
 
     /// Replaces such a file atomically and durably.
     fn write(&self, file: &'static str, bytes: Vec<u8>) -> BoxFuture<'static, io::Result<()>>;
+
+    /// The memory in which this node's grants of locks outlive its daemon.
+    fn grant_store(&self) -> Box<dyn GrantStore>;
 
     /// Runs a long computation where it holds up no other work. It begins at once, and the future
     /// resolves at its end.

@@ -53,6 +53,11 @@ impl LossRecord {
         self.record.lock().marks().clone()
     }
 
+    /// Whether this node has an unacknowledged loss that is more than a lack of proof.
+    pub(crate) fn has_proved_loss(&self) -> bool {
+        self.record.lock().own().any(|loss| !loss.is_unproved)
+    }
+
     /// See [`Record::just_listed`].
     pub(crate) fn just_listed(&self, fs: &str, now_ms: u64) -> BTreeSet<u64> {
         self.record.lock().just_listed(fs, now_ms)

@@ -56,13 +56,21 @@ pub fn tell_locks(node: &Arc<Node>, fs: &str, locks: Vec<(Ino, LockHolder)>) {
     drop(inherited);
     let cause = earlier.unwrap_or_else(|| present_cause(node, fs));
 
+    // `status` shows only a node's last loss, and a doubt must not hide an earlier one there.
+    let mut is_unproved = !cause.has_reverted() && !node.losses.has_proved_loss();
+    for ino in BTreeSet::from_iter(locks.iter().map(|(ino, _)| *ino)) {
+        is_unproved &= node.locks.take_unproved(ino.object());
+    }
+
     let locks = locks
         .into_iter()
         .map(|(ino, holder)| (ino.0, holder))
         .collect();
 
     let now_ms = node.host.wall_ns() / 1_000_000;
-    record(node, Loss::of_locks(now_ms, cause, fs, locks));
+    let mut loss = Loss::of_locks(now_ms, cause, fs, locks);
+    loss.is_unproved = is_unproved;
+    record(node, loss);
 }
 
 /// Records a loss of this node's programs.

@@ -301,6 +301,9 @@ pub(crate) struct GrantsReply {
     /// Whether its version answers [`Question::UsedAfter`].
     #[serde(default)]
     pub knows_uses: bool,
+    /// Whether its daemon has yet to begin its first epoch. It may be able to tell after that.
+    #[serde(default)]
+    pub is_starting: bool,
 }
 
 impl GrantsReply {
@@ -313,6 +316,7 @@ impl GrantsReply {
             grants,
             ranges,
             knows_uses: true,
+            is_starting: false,
         }
     }
 

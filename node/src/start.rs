@@ -126,7 +126,7 @@ impl Node {
         let sld = Sld::start(cluster.clone(), mirrors, sld_options);
         sld.keep_open(&open);
 
-        let locks = sld::Locks::resume(cluster.clone(), locks, planted);
+        let locks = sld::Locks::resume(cluster.clone(), locks, host.grant_store(), planted);
         let notices = sld::Notices::start(cluster.clone());
         let clock = host.clone();
         let node = Arc::new(Node {

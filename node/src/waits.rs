@@ -56,8 +56,8 @@ impl Node {
         })
     }
 
-    /// Waits for the nodes that may return with unwritten changes. They keep these and their locks
-    /// only if each other node remembers what it has used meanwhile, and a new daemon does not.
+    /// Waits for the nodes that may return with unwritten changes. They keep these only if each
+    /// other node remembers what it has used meanwhile, and a new daemon does not.
     pub async fn wait_for_absent(&self, answers: &Answers) {
         let returned = async {
             while self.sld.expects_return() && !answers.is_closed() {

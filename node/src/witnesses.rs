@@ -3,27 +3,32 @@
 //!
 //! Excludes: what the node keeps after their answers (`sld`).
 
-use crate::node::{NEWS_TIME_MAX, Node};
+use crate::node::Node;
 use crate::questions::{GrantsReply, Reply, UsedReply};
 use crate::report::events::Kind;
+use crate::report::status::node_name;
 use cluster::{BoxFuture, Config, Epoch, NodeId, VecMap};
-use sld::absence::{Used, UsedAfter};
-use sld::{Grant, Return};
+use sld::absence::{COURTESY_TIME, Used, UsedAfter};
+use sld::{Claim, Grant, Granted, ObjectId, Return};
+use std::collections::BTreeSet;
 use std::sync::Weak;
 use std::time::Duration;
 
 /// The pause before a node asks again.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The other nodes that have been members after an epoch. `None` if one of them is down. A node
-/// that was declared dead in the next epoch has done nothing.
-fn witnesses(config: &Config, me: NodeId, epoch: Epoch) -> Option<Vec<NodeId>> {
+/// The other nodes that have been members after an epoch. A node that was declared dead in the next
+/// epoch has done nothing.
+fn witnesses(config: &Config, me: NodeId, epoch: Epoch) -> Vec<NodeId> {
     let all = config
         .nodes
         .iter()
         .filter(|(id, node)| **id != me && (node.up || node.changed > epoch.next()));
-    all.map(|(id, node)| node.up.then_some(*id)).collect()
+    all.map(|(id, _)| *id).collect()
 }
+
+/// The grants of each witness that has answered. `None` if it cannot tell.
+type GrantAnswers = VecMap<NodeId, Option<Vec<Grant>>>;
 
 impl Node {
     /// Asks until all witnesses have answered, or one is down.
@@ -34,10 +39,14 @@ impl Node {
     ) -> Option<Vec<R>> {
         let mut answers: VecMap<NodeId, R> = VecMap::new();
         for round in 0.. {
-            let mut missing = witnesses(&self.config(), self.cluster.local(), epoch)?;
+            let config = self.config();
+            let mut missing = witnesses(&config, self.cluster.local(), epoch);
             missing.retain(|node| !answers.contains_key(node));
             if missing.is_empty() {
                 break;
+            }
+            if missing.iter().any(|node| !config.nodes[node].up) {
+                return None;
             }
             if round > 0 {
                 tokio::time::sleep(PAUSE).await;
@@ -48,21 +57,105 @@ impl Node {
         Some(answers.into_values().collect())
     }
 
-    async fn ask_grants(&self, epoch: Epoch) -> Option<Vec<Grant>> {
-        let answers = self.ask_witnesses::<GrantsReply>(epoch, epoch).await?;
-        answers
-            .into_iter()
-            .map(GrantsReply::into_grants)
-            .collect::<Option<Vec<_>>>()
-            .map(|all| all.concat())
+    /// Asks for the grants after an epoch, until all witnesses have answered, or one cannot tell.
+    /// Returns whether all have answered.
+    async fn collect_grants(&self, epoch: Epoch, answers: &mut GrantAnswers) -> bool {
+        let mut has_told = false;
+        for round in 0.. {
+            let config = self.config();
+            let mut missing = witnesses(&config, self.cluster.local(), epoch);
+            missing.retain(|node| !answers.contains_key(node));
+            if missing.is_empty() {
+                break;
+            }
+            if answers.values().any(Option::is_none) {
+                return false;
+            }
+
+            let (up, down): (Vec<NodeId>, Vec<NodeId>) =
+                missing.into_iter().partition(|node| config.nodes[node].up);
+            if !has_told && let Some(node) = down.first() {
+                self.tell_of_wait(&node_name(&config, *node));
+                has_told = true;
+            }
+            if round > 0 {
+                tokio::time::sleep(PAUSE).await;
+            }
+            for (node, reply) in self.ask::<GrantsReply>(&up, epoch).await {
+                if !reply.is_starting {
+                    answers.insert(node, reply.into_grants());
+                }
+            }
+        }
+        true
     }
 
-    /// The locks that other nodes have got or called free after an epoch. `None` if a node cannot
-    /// tell, or takes long.
-    pub async fn grants_after(&self, epoch: Epoch) -> Option<Vec<Grant>> {
-        tokio::time::timeout(NEWS_TIME_MAX, self.ask_grants(epoch))
-            .await
-            .ok()?
+    fn tell_of_wait(&self, witness: &str) {
+        let text = format!(
+            "programs wait up to {} s for node {witness}, which may have used their locks or files",
+            COURTESY_TIME.as_secs()
+        );
+        self.events().add(Kind::LetIn, false, text);
+    }
+
+    /// Returns when this node has waited long enough for its witnesses. Time counts only in the
+    /// majority, so a second outage costs nothing.
+    async fn patience_ends(&self) {
+        let mut waited = Duration::ZERO;
+        while waited < COURTESY_TIME {
+            tokio::time::sleep(PAUSE).await;
+            if self.is_in_majority() {
+                waited += PAUSE;
+            }
+        }
+    }
+
+    /// The locks that other nodes have got or called free after an epoch. This also waits for a
+    /// witness whose daemon has ended, because the next one has its record.
+    async fn grants_after(&self, epoch: Epoch) -> Granted {
+        let mut answers = GrantAnswers::new();
+        let have_all_answered = tokio::select! {
+            biased;
+            have_all = self.collect_grants(epoch, &mut answers) => have_all,
+            () = self.patience_ends() => false,
+        };
+        let mut granted = Granted::of(answers.into_values());
+        granted.is_complete &= have_all_answered;
+        granted
+    }
+
+    /// Waits until all witnesses answer, unless one has exited, and so has forgotten its uses.
+    async fn wait_for_silent(&self, epoch: Epoch) {
+        let has_one_exited = || {
+            let config = self.config();
+            let mut all = witnesses(&config, self.cluster.local(), epoch).into_iter();
+            all.any(|node| self.cluster.has_exited(config.life_of(node)))
+        };
+        let one_exits = async {
+            while !has_one_exited() {
+                tokio::time::sleep(PAUSE).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = one_exits => {}
+            _ = self.grants_after(epoch) => {}
+        }
+    }
+
+    /// This node's answer as a witness.
+    pub(crate) fn own_grants_after(&self, epoch: Epoch) -> GrantsReply {
+        let is_starting = self.locks.epoch() == Epoch(0);
+        let mut reply = GrantsReply::new(self.locks.grants_after(epoch));
+        reply.is_starting = is_starting;
+        reply
+    }
+
+    /// Takes the locks again that an earlier daemon has held in an epoch. Returns the objects whose
+    /// locks are lost.
+    pub async fn reclaim_locks(&self, claims: Vec<Claim>, epoch: Epoch) -> BTreeSet<ObjectId> {
+        let others = Box::pin(self.grants_after(epoch));
+        self.locks.reclaim(claims, epoch, others).await
     }
 }
 
@@ -70,8 +163,21 @@ impl Node {
 pub(crate) struct Witnesses(pub(crate) Weak<Node>);
 
 impl sld::Witnesses for Witnesses {
-    fn grants_after(&self, epoch: Epoch) -> BoxFuture<'_, Option<Vec<Grant>>> {
-        Box::pin(async move { self.0.upgrade()?.ask_grants(epoch).await })
+    fn grants_after(&self, epoch: Epoch) -> BoxFuture<'_, Granted> {
+        Box::pin(async move {
+            match self.0.upgrade() {
+                Some(node) => node.grants_after(epoch).await,
+                None => Granted::default(),
+            }
+        })
+    }
+
+    fn wait_for_silent(&self, epoch: Epoch) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if let Some(node) = self.0.upgrade() {
+                node.wait_for_silent(epoch).await;
+            }
+        })
     }
 
     fn used_after(&self, question: UsedAfter) -> BoxFuture<'_, Option<Vec<Used>>> {
@@ -144,11 +250,8 @@ mod tests {
             });
         };
         down(&mut config, &[me, with_me]);
-        assert_eq!(
-            witnesses(&config, me, last),
-            Some([3, 4, 5].map(NodeId).into())
-        );
+        assert_eq!(witnesses(&config, me, last), [3, 4, 5].map(NodeId));
         down(&mut config, &[later]);
-        assert_eq!(witnesses(&config, me, last), None);
+        assert_eq!(witnesses(&config, me, last), [3, 4, 5].map(NodeId));
     }
 }

@@ -1,21 +1,23 @@
 //! Helps an absent node to keep its changes and locks when it returns. Pure.
 //!
-//! It remembers what it has used (`history`) and locked (`grants`). For a minute it stays out of
-//! the absent node's way (`courtesy`).
+//! It remembers what it has used (`history`) and locked (`grants`), and leaves the latter to its
+//! next daemon (`record`). For a minute it stays out of the absent node's way (`courtesy`).
 //!
 //! Excludes: the absent node's own part (`shell::parking` and `shell::returning`).
 
 mod courtesy;
 mod grants;
 mod history;
+mod record;
 
-pub use courtesy::Courtesy;
-pub use grants::Grant;
-pub(crate) use grants::{Grants, broken};
+pub use courtesy::{COURTESY_TIME, Courtesy};
+pub use grants::{Grant, Granted};
 pub use history::History;
+pub(crate) use record::GrantRecord;
+pub use record::{GrantStore, MemoryGrants};
 
 use crate::api::ObjectId;
-use cluster::{Epoch, NodeId};
+use cluster::{Config, Epoch, NodeId};
 use mirror::Completion;
 use serde::{Deserialize, Serialize};
 
@@ -41,4 +43,9 @@ pub struct Used {
     /// no inode there whose token the asking node had.
     #[serde(default)]
     pub old_leases: Vec<ObjectId>,
+}
+
+/// The number of nodes that have left the cluster for good. No node can ask these any more.
+pub(crate) fn removed_nodes(config: &Config) -> u64 {
+    u64::from(config.next.node).saturating_sub(config.nodes.len() as u64)
 }

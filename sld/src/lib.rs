@@ -15,7 +15,7 @@ pub mod shell;
 pub mod testing;
 pub mod tokens;
 
-pub use absence::Grant;
+pub use absence::{Grant, Granted};
 pub use api::{
     After, Block, CommitMark, Content, Disk, DiskError, EarlyData, EarlyLockout, Extent,
     FlushTarget, InWindow, LossReports, Mode, ObjectId, Operation, Purpose, RUN_MAX, RUN_MIN,

@@ -14,6 +14,8 @@ pub enum Bug {
     FreeReads,
     /// A node forgets that it has called a lock free.
     ForgetsAnswers,
+    /// A daemon leaves a record to its successor that lacks its grants.
+    StoresNoGrants,
     /// A snapshot costs an absent node nothing.
     IgnoresSnapshots,
     /// A holder does not report the data that it has overwritten, so other nodes wake old blocks.

@@ -37,7 +37,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
@@ -125,6 +125,7 @@ struct Shared {
     lease_until: AtomicU64,
     /// See [`Cluster::own_since`].
     own_since: AtomicU64,
+    predecessor: OnceLock<Predecessor>,
     /// The last incarnation of each peer whose process has exited.
     exited: Mutex<VecMap<NodeId, Incarnation>>,
     stopped: AtomicBool,
@@ -188,6 +189,7 @@ pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
     let shared = Arc::new(Shared {
         me,
         own_since: AtomicU64::new(life.0),
+        predecessor: OnceLock::new(),
         exited: Mutex::default(),
         initial_timing: timing,
         clock,
@@ -312,6 +314,10 @@ impl Cluster for ClusterNode {
             .lock()
             .get(&life.0)
             .is_some_and(|upto| life.1 <= *upto)
+    }
+
+    fn predecessor(&self) -> Option<Predecessor> {
+        self.shared.predecessor.get().copied()
     }
 
     fn own_since(&self) -> Incarnation {
@@ -505,6 +511,13 @@ impl Shared {
                 .nodes
                 .get(&self.me)
                 .is_some_and(|n| n.up && n.incarnation == incarnation);
+            if member {
+                self.predecessor.get_or_init(|| Predecessor {
+                    incarnation: self.view.borrow().config.life_of(self.me).1,
+                    recovered: config.nodes[&self.me].recovered,
+                });
+            }
+
             self.view.send_if_modified(|view| {
                 let recovered = if view.epoch() == config.epoch {
                     view.recovered

@@ -46,7 +46,6 @@ struct Left {
     handed: Vec<Handed>,
     held: Vec<Held>,
     opens: BTreeMap<String, Opens>,
-    had_locks: bool,
     had_resource_groups: bool,
 }
 
@@ -92,7 +91,6 @@ pub(super) async fn start(
         handed,
         held,
         opens,
-        had_locks: locks.objects().next().is_some(),
         had_resource_groups: services::has_resource_groups(&locks),
     };
     let running = join_cluster(state, &settings, listen, &opened).await?;
@@ -273,6 +271,7 @@ async fn start_node(
         devices: opened.devices,
         host: Arc::new(Machine {
             state_dir: settings.state_dir.clone(),
+            boot_dir: StateFiles::of(settings).this_boot(),
             commit,
         }),
         mirror_options: settings.mirror_options(),
@@ -405,7 +404,6 @@ fn restore(
         handed,
         held,
         opens,
-        had_locks,
         had_resource_groups,
     }: Left,
 ) -> AbortHandle {
@@ -424,7 +422,7 @@ fn restore(
         // Programs wait in the kernel meanwhile, where nothing else can see them.
         let restoring = Box::pin(async {
             services.resume(had_resource_groups).await;
-            mounts.restore(handed, opens, had_locks, held).await;
+            mounts.restore(handed, opens, held).await;
         });
         let resuming = async {
             calls.watch("resume the mounts", None, restoring).await;

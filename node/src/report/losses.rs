@@ -70,6 +70,10 @@ pub struct Loss {
     /// that of the revert, which older daemons know.
     #[serde(default)]
     pub by_revert: bool,
+    /// Whether the locks are lost only because another node cannot tell what it has had. Pulsar
+    /// knows of no rival, and has undone no call.
+    #[serde(default)]
+    pub is_unproved: bool,
 }
 
 /// A file or directory that lost changes or locks.
@@ -239,6 +243,13 @@ impl Loss {
                 return "the record of losses is unreadable, so data may have been lost".into();
             }
         };
+        if self.is_unproved {
+            return format!(
+                "Pulsar cannot tell whether another node has had the locks on {files} of {fs}, so \
+                 it bars their programs: {why}, and a second node was down or has forgotten. No \
+                 write is undone"
+            );
+        }
         if self.of_locks {
             return format!("programs have lost their locks on {files} of {fs}: {why}");
         }

@@ -12,7 +12,7 @@ use cluster::{Config, Instant, Layer, MirrorId, NodeId, VecMap, View};
 use std::time::Duration;
 
 /// How long a node is considerate of one that is absent.
-const ABSENT: Duration = Duration::from_secs(60);
+pub const COURTESY_TIME: Duration = Duration::from_secs(60);
 /// The same once that node is back. It needs this time to take its tokens again.
 const BACK: Duration = Duration::from_secs(3);
 
@@ -67,7 +67,7 @@ impl Courtesy {
                     node,
                     Absent {
                         life,
-                        until: now + ABSENT,
+                        until: now + COURTESY_TIME,
                         is_back: false,
                         before,
                         regions,
@@ -78,8 +78,13 @@ impl Courtesy {
 
         for (node, absent) in &mut self.absent {
             absent.is_back = view.config.nodes.get(node).is_some_and(|info| info.up);
+        }
+
+        // A node that is back takes its tokens only after its wait for those that are not.
+        let all_back = self.awaited().map_or(now, |(_, until)| until);
+        for absent in self.absent.values_mut() {
             if absent.is_back && view.recovered == Layer::Fs {
-                absent.until = absent.until.min(now + BACK);
+                absent.until = absent.until.min(all_back + BACK);
             }
         }
     }
@@ -177,13 +182,18 @@ mod tests {
 
         let mut courtesy = Courtesy::default();
         courtesy.follow(start, &before, &view(&down), &|_| vec![held]);
-        assert_eq!(courtesy.awaited(), Some((other, start + ABSENT)));
+        assert_eq!(courtesy.awaited(), Some((other, start + COURTESY_TIME)));
         let regions = [held, free, ObjectId::Region(before.next.mirror, 0)];
         assert_eq!(
             regions.map(|region| courtesy.may_be_taken(me, region)),
             [true, false, false]
         );
-        assert!(!courtesy.clone().tidy(start + ABSENT, &|_| false).is_due());
+        assert!(
+            !courtesy
+                .clone()
+                .tidy(start + COURTESY_TIME, &|_| false)
+                .is_due()
+        );
         assert!(
             !courtesy
                 .clone()

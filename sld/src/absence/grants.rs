@@ -39,29 +39,41 @@ impl Grant {
     }
 }
 
-/// The objects of those among `held` that conflict with another node's grants. Without a list of
-/// these, that is all.
-pub(crate) fn broken(
-    held: impl Iterator<Item = Grant>,
-    granted: Option<Vec<Grant>>,
-) -> BTreeSet<ObjectId> {
-    let Some(granted) = granted else {
-        return held.map(|lock| lock.target.object).collect();
-    };
+/// The answers of the other nodes about their grants after an epoch.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Granted {
+    /// The grants of those that can tell.
+    pub grants: Vec<Grant>,
+    /// Whether all can tell. Otherwise the answers prove no lock free.
+    pub is_complete: bool,
+}
 
-    let mut by_target: BTreeMap<LockTarget, Vec<Grant>> = BTreeMap::new();
-    for grant in granted {
-        by_target.entry(grant.target).or_default().push(grant);
-    }
-
-    let mut objects = BTreeSet::new();
-    for lock in held {
-        let mut rivals = by_target.get(&lock.target).into_iter().flatten();
-        if rivals.any(|rival| rival.conflicts_with(lock)) {
-            objects.insert(lock.target.object);
+impl Granted {
+    /// Joins the answers. `None` stands for a node that cannot tell.
+    pub fn of(answers: impl IntoIterator<Item = Option<Vec<Grant>>>) -> Granted {
+        let answers = Vec::from_iter(answers);
+        Granted {
+            is_complete: answers.iter().all(Option::is_some),
+            grants: answers.into_iter().flatten().flatten().collect(),
         }
     }
-    objects
+
+    /// The objects of those among `held` that conflict with one of the grants.
+    pub(crate) fn conflicts(&self, held: impl Iterator<Item = Grant>) -> BTreeSet<ObjectId> {
+        let mut by_target: BTreeMap<LockTarget, Vec<Grant>> = BTreeMap::new();
+        for grant in &self.grants {
+            by_target.entry(grant.target).or_default().push(*grant);
+        }
+
+        let mut objects = BTreeSet::new();
+        for lock in held {
+            let mut rivals = by_target.get(&lock.target).into_iter().flatten();
+            if rivals.any(|rival| rival.conflicts_with(lock)) {
+                objects.insert(lock.target.object);
+            }
+        }
+        objects
+    }
 }
 
 /// The grants of one node.
@@ -80,11 +92,39 @@ impl Grants {
         self.0.begin_epoch(epoch);
     }
 
-    /// Notes a grant in the current epoch.
-    pub(crate) fn note(&mut self, grant: Grant) {
-        let key = (grant.target, grant.kind);
-        self.0
-            .update(key, |ranges, epoch| ranges.add(epoch, grant.range));
+    /// Notes a grant in the current epoch. Returns that epoch, unless it has had the grant already.
+    pub(crate) fn note(&mut self, grant: Grant) -> Option<Epoch> {
+        let mut noted = None;
+        self.0.update((grant.target, grant.kind), |ranges, epoch| {
+            // A database takes the same few locks again and again.
+            if !ranges.has(epoch, grant.range) {
+                ranges.add(epoch, grant.range);
+                noted = Some(epoch);
+            }
+        });
+        noted
+    }
+
+    /// See [`History::known_after`].
+    pub(crate) fn known_after(&self) -> Option<Epoch> {
+        self.0.known_after()
+    }
+
+    /// All grants with their epochs. The oldest come first.
+    pub(crate) fn dated(&self) -> Vec<(Epoch, Grant)> {
+        let mut all = Vec::new();
+        for ((target, kind), ranges) in self.0.entries() {
+            for &(epoch, range) in &ranges.0 {
+                let grant = Grant {
+                    target,
+                    kind,
+                    range,
+                };
+                all.push((epoch, grant));
+            }
+        }
+        all.sort_by_key(|(epoch, _)| *epoch);
+        all
     }
 
     /// The grants of the epochs after this one. `None` if some of them may be forgotten.
@@ -118,13 +158,12 @@ impl Grants {
 struct Ranges(Vec<(Epoch, LockRange)>);
 
 impl Ranges {
-    fn add(&mut self, epoch: Epoch, range: LockRange) {
-        // A database takes the same few locks again and again.
-        let has_it = |&(noted, old): &(Epoch, LockRange)| noted == epoch && old.contains(range);
-        if self.0.iter().any(has_it) {
-            return;
-        }
+    fn has(&self, epoch: Epoch, range: LockRange) -> bool {
+        let covers = |&(noted, old): &(Epoch, LockRange)| noted == epoch && old.contains(range);
+        self.0.iter().any(covers)
+    }
 
+    fn add(&mut self, epoch: Epoch, range: LockRange) {
         self.0.retain(|(_, old)| !range.contains(*old));
         self.0.push((epoch, range));
         self.0.sort_unstable();
@@ -176,7 +215,8 @@ mod tests {
 
     /// Whether a node that has left after this epoch loses a lock.
     fn costs(grants: &Grants, epoch: u64, lock: Grant) -> bool {
-        !broken([lock].into_iter(), grants.after(Epoch(epoch))).is_empty()
+        let granted = Granted::of([grants.after(Epoch(epoch))]);
+        !granted.is_complete || !granted.conflicts([lock].into_iter()).is_empty()
     }
 
     #[test]

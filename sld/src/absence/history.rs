@@ -37,6 +37,16 @@ impl<K: Copy + Ord, V: Default> History<K, V> {
             .get_or_insert(Epoch(epoch.0.saturating_sub(1)));
     }
 
+    /// The table has all keys of the epochs after this one.
+    pub fn known_after(&self) -> Option<Epoch> {
+        self.known_after
+    }
+
+    /// All keys, with their details.
+    pub fn entries(&self) -> impl Iterator<Item = (K, &V)> {
+        self.last.iter().map(|(key, (_, details))| (*key, details))
+    }
+
     /// Notes a key in the current epoch.
     pub fn note(&mut self, key: K) {
         self.update(key, |_, _| ());

@@ -9,7 +9,7 @@
 //! - A node that returns first takes its locks again, and then asks for `grants_after`. Each
 //!   answer "free" is in that list, or the master has given it after the question.
 
-use crate::absence::{Grant, Grants, broken};
+use crate::absence::{Grant, GrantRecord, GrantStore, Granted, MemoryGrants};
 use crate::api::{DiskError, ObjectId};
 use crate::locks::client::MasterOf;
 use crate::locks::master::Early;
@@ -159,7 +159,9 @@ struct State {
     /// The epoch that the cores are in.
     epoch: Epoch,
     deferred: Deferred,
-    grants: Grants,
+    grants: GrantRecord,
+    /// The objects whose locks this node has lost only for lack of proof, until their report.
+    unproved: BTreeSet<ObjectId>,
     /// How often other nodes have asked for the grants.
     questions: u64,
     waiters: BTreeMap<u64, Waiter>,
@@ -200,15 +202,17 @@ impl Locks {
     /// have done so.
     #[must_use]
     pub fn start(cluster: Arc<dyn Cluster>) -> Arc<Locks> {
-        Locks::resume(cluster, SavedLocks::default(), Planted::default())
+        let store = Box::new(MemoryGrants::default());
+        Locks::resume(cluster, SavedLocks::default(), store, Planted::default())
     }
 
-    /// Like `start`, with the locks of the previous daemon. They stay valid only if no epoch has
-    /// excluded this node.
+    /// Like `start`, with the locks and the grants of the previous daemon. The locks stay valid
+    /// only if no epoch has excluded this node. Otherwise they need [`Locks::reclaim`].
     #[must_use]
     pub fn resume(
         cluster: Arc<dyn Cluster>,
         inherited: SavedLocks,
+        store: Box<dyn GrantStore>,
         planted: Planted,
     ) -> Arc<Locks> {
         let node = Arc::new(Node {
@@ -221,7 +225,8 @@ impl Locks {
                 membership: Membership::default(),
                 epoch: Epoch::default(),
                 deferred: Deferred::new(EARLY_MAX),
-                grants: Grants::default(),
+                grants: GrantRecord::new(store),
+                unproved: BTreeSet::new(),
                 questions: 0,
                 waiters: BTreeMap::new(),
                 polled: BTreeMap::new(),
@@ -353,11 +358,12 @@ impl Locks {
                 // the grants meanwhile, it may have its lock back, and has not heard of the answer.
                 let mut state = self.node.state.lock();
                 if state.questions == questions {
-                    state.grants.note(Grant {
+                    let grant = Grant {
                         target,
                         kind,
                         range,
-                    });
+                    };
+                    self.node.note_grant(&mut state, grant);
                     return Ok(answer);
                 }
             }
@@ -497,16 +503,28 @@ impl Locks {
     pub fn grants_after(&self, epoch: Epoch) -> Option<Vec<Grant>> {
         let mut state = self.node.state.lock();
         state.questions += 1;
+        state.grants.check_memory(self.node.cluster.own_since());
         state.grants.after(epoch)
     }
 
-    /// Takes the locks of a crashed daemon again. Returns the objects on which another node may
-    /// have had a conflicting grant meanwhile, and leaves these unlocked. `others` returns the
-    /// other nodes' `grants_after` an epoch before the crash.
+    /// Notes that the locks on these objects are lost only because another node cannot tell.
+    pub(super) fn note_unproved(&self, objects: &BTreeSet<ObjectId>) {
+        self.node.state.lock().unproved.extend(objects);
+    }
+
+    /// Whether the lost locks on an object have lacked only the proof. It says so only once.
+    pub fn take_unproved(&self, object: ObjectId) -> bool {
+        self.node.state.lock().unproved.remove(&object)
+    }
+
+    /// Takes the locks again that an earlier daemon has held in an epoch. Returns the objects on
+    /// which another node may have had a conflicting grant since, and leaves these unlocked.
+    /// `others` returns the other nodes' `grants_after` that epoch.
     pub fn reclaim<'a>(
         &'a self,
         claims: Vec<Claim>,
-        others: BoxFuture<'a, Option<Vec<Grant>>>,
+        epoch: Epoch,
+        others: BoxFuture<'a, Granted>,
     ) -> BoxFuture<'a, BTreeSet<ObjectId>> {
         Box::pin(async move {
             let mut lost = BTreeSet::new();
@@ -526,7 +544,18 @@ impl Locks {
                 kind: claim.kind,
                 range: claim.range,
             });
-            lost.extend(broken(held, others.await));
+            let granted = others.await;
+            lost.extend(granted.conflicts(held));
+
+            // The record must know of each removal that has shortened the list of witnesses.
+            self.node.adopt();
+            let lacks_witness = self.node.state.lock().grants.has_removal_after(epoch);
+            if lacks_witness || !granted.is_complete {
+                let all = BTreeSet::from_iter(claims.iter().map(|claim| claim.target.object));
+                self.note_unproved(&(&all - &lost));
+                lost = all;
+            }
+
             for claim in claims
                 .iter()
                 .filter(|claim| lost.contains(&claim.target.object))
@@ -766,11 +795,12 @@ impl Node {
                             if let LockRequest::Lock { kind, .. } = w.request
                                 && matches!(answer, LockAnswer::Done)
                             {
-                                state.grants.note(Grant {
+                                let grant = Grant {
                                     target: w.target,
                                     kind,
                                     range: w.range,
-                                });
+                                };
+                                self.note_grant(&mut state, grant);
                             }
 
                             if state.client.holds(w.target, w.owner).is_some() {
@@ -806,6 +836,14 @@ impl Node {
             self.lost.lock().retain(|tell| tell(&lost));
         }
         r
+    }
+
+    fn note_grant(&self, state: &mut State, grant: Grant) {
+        if self.planted.is(Bug::StoresNoGrants) {
+            state.grants.note_without_store(grant);
+        } else {
+            state.grants.note(grant);
+        }
     }
 
     /// Tells the client whether it may grant locks by itself. Without the lease, another node may
@@ -844,6 +882,11 @@ impl Node {
         let losing = self.losing.lock();
         let view = self.cluster.view().borrow().clone();
         self.step(|s, out| {
+            s.grants.check_memory(self.cluster.own_since());
+            if view.member {
+                s.grants.follow(&view, self.cluster.predecessor());
+            }
+
             if !view.member || view.config.life_of(view.me).1 != s.client.incarnation() {
                 s.client.depart(out);
             }

@@ -9,6 +9,7 @@
 //! - The node first takes its locks, tokens and regions again, and then asks. So no use falls
 //!   between the answer and the write.
 //! - No operation gets a token, and no process a lock, before the file system knows of all losses.
+//! - The node holds no token while it waits for a witness that is down.
 //!
 //! Excludes: the messages between the nodes (`node`), and the versions (`parking`).
 
@@ -17,7 +18,7 @@ use super::disk::DiskShared;
 use super::locks::{Locks, ParkedLocks};
 use super::node::{Absence, LEASE_POLL, Node, Sld};
 use super::parking::Kept;
-use crate::absence::{Grant, Used, UsedAfter, broken};
+use crate::absence::{Granted, Used, UsedAfter, removed_nodes};
 use crate::api::{Mode, ObjectId};
 use crate::blocks::writeback::TiedSet;
 use crate::planted::Bug;
@@ -40,12 +41,15 @@ const TOKENS_AHEAD: usize = 1024;
 const QUESTION_MAX: usize = 65_536;
 
 /// The other nodes, as a node that returns sees them. Each call asks all that have been members
-/// after the epoch, for as long as that takes. It returns `None` if one of them cannot tell.
+/// after the epoch.
 pub trait Witnesses: Send + Sync + 'static {
-    /// Their answers from [`Locks::grants_after`].
-    fn grants_after(&self, epoch: Epoch) -> BoxFuture<'_, Option<Vec<Grant>>>;
+    /// Their answers from [`Locks::grants_after`]. It waits a limited time for those that are down.
+    fn grants_after(&self, epoch: Epoch) -> BoxFuture<'_, Granted>;
 
-    /// Their answers from [`Sld::used_after`].
+    /// Waits a limited time for those that are only silent, and so still know what they have used.
+    fn wait_for_silent(&self, epoch: Epoch) -> BoxFuture<'_, ()>;
+
+    /// Their answers from [`Sld::used_after`]. `None` if one of them is down, or cannot tell.
     fn used_after(&self, question: UsedAfter) -> BoxFuture<'_, Option<Vec<Used>>>;
 
     /// The return has ended.
@@ -121,8 +125,8 @@ struct Returning<'a> {
     generation: u64,
     absence: Option<Absence>,
     parked_locks: Option<ParkedLocks>,
-    /// The time without progress.
-    idle: Mutex<Duration>,
+    /// The time without progress. `None` during a wait that has a limit of its own.
+    idle: Mutex<Option<Duration>>,
 }
 
 /// The parked sets of one disk that may still stay.
@@ -159,7 +163,7 @@ async fn follow(node: Arc<Node>, locks: Arc<Locks>, witnesses: Box<dyn Witnesses
                 generation,
                 absence,
                 parked_locks,
-                idle: Mutex::default(),
+                idle: Mutex::new(Some(Duration::ZERO)),
             };
 
             // The lock service may have missed this view, and wait for the recovery of a later one.
@@ -199,22 +203,27 @@ async fn follow(node: Arc<Node>, locks: Arc<Locks>, witnesses: Box<dyn Witnesses
     }
 }
 
-/// The number of nodes that have left the cluster for good.
-fn removed(config: &Config) -> usize {
-    (config.next.node as usize).saturating_sub(config.nodes.len())
-}
-
 impl Returning<'_> {
     fn step(&self) {
-        *self.idle.lock() = Duration::ZERO;
+        *self.idle.lock() = Some(Duration::ZERO);
+    }
+
+    /// Runs a wait for witnesses, which is no stall.
+    async fn patiently<T>(&self, wait: BoxFuture<'_, T>) -> T {
+        *self.idle.lock() = None;
+        let result = wait.await;
+        self.step();
+        result
     }
 
     /// Time counts only while this node can work, so a second outage costs nothing.
     async fn stalls(&self) {
-        while *self.idle.lock() < IDLE_MAX {
+        while *self.idle.lock() < Some(IDLE_MAX) {
             tokio::time::sleep(LOOK).await;
-            if self.node.serving() && self.node.cluster.view().borrow().recovered >= Layer::Sld {
-                *self.idle.lock() += LOOK;
+            let can_work =
+                self.node.serving() && self.node.cluster.view().borrow().recovered >= Layer::Sld;
+            if can_work && let Some(idle) = &mut *self.idle.lock() {
+                *idle += LOOK;
             }
         }
     }
@@ -231,7 +240,7 @@ impl Returning<'_> {
         if self.node.cluster.own_since() > before.life_of(self.node.cluster.local()).1 {
             return Err(Forfeit::OldMemory);
         }
-        if removed(before) == removed(&self.config()) {
+        if removed_nodes(before) == removed_nodes(&self.config()) {
             Ok(())
         } else {
             Err(Forfeit::NoProof)
@@ -245,6 +254,17 @@ impl Returning<'_> {
         };
 
         let mut candidates = self.candidates(before, &broken_locks, proof).await?;
+
+        // Each program of this node shares the wait, so the node does not wait for mere upkeep. The
+        // question about its locks has waited already.
+        let has_changes = candidates
+            .iter()
+            .any(|(disk, _)| !disk.missed(&disk.state.lock()).is_empty());
+        if has_changes && self.departed_locks().is_none() {
+            self.patiently(self.witnesses.wait_for_silent(before.epoch))
+                .await;
+        }
+
         // The first answer proves nothing. It spares the wait for tokens that other nodes are busy
         // with.
         self.forfeit_used(before, &mut candidates, proof).await?;
@@ -267,14 +287,16 @@ impl Returning<'_> {
         Ok(())
     }
 
+    /// The parked locks, if the node had any at its departure.
+    fn departed_locks(&self) -> Option<&ParkedLocks> {
+        let parked = self.parked_locks.as_ref();
+        parked.filter(|parked| !parked.departed.is_empty())
+    }
+
     /// Takes the parked locks again. Returns the objects of all locks at the departure that another
     /// node may have had since.
     async fn prove_locks(&self, proof: &mut Proof) -> Result<BTreeSet<ObjectId>, Forfeit> {
-        let Some(parked) = self
-            .parked_locks
-            .as_ref()
-            .filter(|parked| !parked.departed.is_empty())
-        else {
+        let Some(parked) = self.departed_locks() else {
             return Ok(BTreeSet::new());
         };
 
@@ -286,18 +308,18 @@ impl Returning<'_> {
             self.step();
         }
 
-        let granted = self.witnesses.grants_after(parked.epoch).await;
-        self.check_witnesses()?;
-        self.step();
-        let why = if granted.is_some() {
-            Forfeit::Lock
-        } else {
-            Forfeit::NoProof
-        };
-
-        lost.extend(broken(parked.departed.iter().copied(), granted));
+        let granted = self
+            .patiently(self.witnesses.grants_after(parked.epoch))
+            .await;
+        lost.extend(granted.conflicts(parked.departed.iter().copied()));
         if !lost.is_empty() {
-            proof.why.push((why, None));
+            proof.why.push((Forfeit::Lock, None));
+        }
+
+        self.check_witnesses()?;
+        if !granted.is_complete {
+            proof.why.push((Forfeit::NoProof, None));
+            lost.extend(parked.departed.iter().map(|lock| lock.target.object));
         }
         proof.locks = parked
             .claims
@@ -518,6 +540,9 @@ impl Returning<'_> {
             }
         }
 
+        if report.dropped == 0 && report.why == BTreeSet::from([Forfeit::NoProof]) {
+            self.locks.note_unproved(&(&locked - &proof.locks));
+        }
         self.locks.lose_parked(&is_lost);
         for disk in &disks {
             disk.unpark(self.generation, kept_by(disk));

@@ -6,8 +6,8 @@ use crate::locks::{LockAnswer, LockKind, LockRange, LockSpace, LockTarget, Wait}
 use crate::tests::sleep::File;
 use crate::tests::world::{REGION, World, change, create, inode, one, read, write};
 use crate::{
-    After, Content, Disk, DiskError, FlushTarget, Forfeit, Grant, Locks, Mode, ObjectId, Operation,
-    Purpose, Return, Sld, Use, Witnesses, Write,
+    After, Content, Disk, DiskError, FlushTarget, Forfeit, Granted, Locks, Mode, ObjectId,
+    Operation, Purpose, Return, Sld, Use, Witnesses, Write,
 };
 use cluster::{BlockNo, BoxFuture, Epoch, Incarnation, Instant, Layer, MirrorId, NodeId};
 use parking_lot::Mutex;
@@ -30,13 +30,14 @@ struct Others {
 }
 
 impl Witnesses for Others {
-    fn grants_after(&self, epoch: Epoch) -> BoxFuture<'_, Option<Vec<Grant>>> {
-        let all: Option<Vec<_>> = self
-            .nodes
-            .iter()
-            .map(|(_, locks)| locks.upgrade()?.grants_after(epoch))
-            .collect();
-        Box::pin(async move { all.map(|all| all.concat()) })
+    fn grants_after(&self, epoch: Epoch) -> BoxFuture<'_, Granted> {
+        let nodes = self.nodes.iter();
+        let granted = Granted::of(nodes.map(|(_, locks)| locks.upgrade()?.grants_after(epoch)));
+        Box::pin(async { granted })
+    }
+
+    fn wait_for_silent(&self, _: Epoch) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
     }
 
     fn used_after(&self, question: UsedAfter) -> BoxFuture<'_, Option<Vec<Used>>> {

@@ -432,8 +432,10 @@ async fn reclaims(nodes: &[Arc<Locks>]) -> bool {
         pid: 1,
     };
     let before = Epoch(nodes[1].epoch().0 - 1);
-    let others = async move { nodes[1].grants_after(before) };
-    let lost = nodes[0].reclaim(vec![claim], Box::pin(others)).await;
+    let others = async move { crate::Granted::of([nodes[1].grants_after(before)]) };
+    let lost = nodes[0]
+        .reclaim(vec![claim], before, Box::pin(others))
+        .await;
     lost.is_empty()
 }
 

@@ -34,9 +34,13 @@ enum Twist {
     Again,
     /// Two nodes are cut off together.
     Pair,
-    /// The node that has used the files restarts.
+    /// The daemon of the node that has used the files restarts.
     Restart,
-    /// That node is cut off when the first one returns.
+    /// Its machine restarts, and so forgets its grants too.
+    Reboot,
+    /// That node is cut off when the first one returns, and comes back in time.
+    Overlap,
+    /// It stays away for longer than the first one waits.
     Relay,
     Snapshot,
     /// The others fill the file system.
@@ -45,7 +49,7 @@ enum Twist {
     Revert,
 }
 
-const TWISTS: [(Twist, &str); 13] = [
+const TWISTS: [(Twist, &str); 15] = [
     (Twist::None, "plain absence"),
     (Twist::Flush, "absence during a flush"),
     (Twist::Flush, "absence during a flush"),
@@ -55,6 +59,8 @@ const TWISTS: [(Twist, &str); 13] = [
     (Twist::Again, "absence during a return"),
     (Twist::Pair, "absence of two nodes"),
     (Twist::Restart, "witness restarted"),
+    (Twist::Reboot, "witness rebooted"),
+    (Twist::Overlap, "witness late"),
     (Twist::Relay, "witness absent"),
     (Twist::Snapshot, "snapshot during an absence"),
     (Twist::Fill, "space filled during an absence"),
@@ -345,8 +351,10 @@ impl Round<'_> {
             self.visit(self.twist != Twist::Snapshot).await?;
         }
 
+        let ends_witness = matches!(self.twist, Twist::Restart | Twist::Reboot);
+        let share = if ends_witness { 50 } else { 15 };
         for holder in &mut self.holders {
-            if self.world.rng.percent(15) {
+            if self.world.rng.percent(share) {
                 holder.visit(self.world, self.witness).await?;
             }
         }
@@ -355,7 +363,7 @@ impl Round<'_> {
             self.weaken(Verdict::MustDropAll);
         }
         match self.twist {
-            Twist::Restart => {
+            Twist::Restart | Twist::Reboot => {
                 self.weaken(Verdict::MayDropAll);
                 self.sync(self.witness).await?;
                 let old = self
@@ -363,7 +371,11 @@ impl Round<'_> {
                     .config()
                     .ok_or("no node is up")?
                     .life_of(self.world.id(self.witness));
-                self.world.kill(self.witness);
+                if self.twist == Twist::Reboot {
+                    self.world.power_off(self.witness);
+                } else {
+                    self.world.kill(self.witness);
+                }
                 self.world.start(self.witness).await?;
 
                 if self.world.rng.percent(70) {
@@ -436,8 +448,12 @@ impl Round<'_> {
                 };
                 tokio::join!(biased; self.visit(true), answer).0?;
             }
-            Twist::Relay => {
-                self.weaken(Verdict::MayDropAll);
+            Twist::Overlap | Twist::Relay => {
+                let mut away = Duration::from_secs(20);
+                if self.twist == Twist::Relay {
+                    self.weaken(Verdict::MayDropAll);
+                    away += COURTESY;
+                }
                 self.sync(self.witness).await?;
                 let known = self.world.taps.lock().returns.len();
                 self.world.heal();
@@ -446,7 +462,7 @@ impl Round<'_> {
                 let has_returned = self.world.until("the node has returned", |w| {
                     w.taps.lock().returns.len() > known
                 });
-                let _ = timeout(Duration::from_secs(20), has_returned).await;
+                let _ = timeout(away, has_returned).await;
             }
             _ => {}
         }
@@ -462,7 +478,7 @@ impl Round<'_> {
             writer.judge(self.world, self.verdict).await?;
         }
 
-        let has_proof = !matches!(self.twist, Twist::Pair | Twist::Restart | Twist::Relay);
+        let has_proof = !matches!(self.twist, Twist::Reboot | Twist::Relay);
         for holder in &self.holders {
             holder.judge(self.world, has_proof).await?;
         }

@@ -184,6 +184,10 @@ pub enum Planted {
     ForgottenGrants,
     /// It keeps a lock that another node has called free.
     ForgottenAnswers,
+    /// It keeps a lock that another node's previous daemon has had.
+    UnstoredGrants,
+    /// It keeps a lock although another node cannot tell whether it has had it.
+    UnprovedLocks,
     /// It loses a lock because another node has locked other bytes.
     IgnoredRanges,
     /// A holder does not report the data that it has overwritten, so other nodes wake old blocks.
@@ -253,6 +257,7 @@ impl Planted {
             Planted::UnnotedRegions | Planted::OldMemory | Planted::ForgottenGrants => {
                 Mode::Absences
             }
+            Planted::UnstoredGrants | Planted::UnprovedLocks => Mode::Absences,
             Planted::ForgottenAnswers | Planted::IgnoredRanges => Mode::Absences,
             Planted::MissingFences | Planted::IgnoredEvictions => Mode::Tenancies,
             Planted::UncomparedDisks => Mode::Rollbacks,

@@ -5,6 +5,7 @@ use cluster::BoxFuture;
 use cluster::config::Level;
 use cluster::testing::Rng;
 use parking_lot::Mutex;
+use sld::absence::{GrantStore, MemoryGrants};
 use std::collections::BTreeMap;
 use std::io;
 
@@ -15,6 +16,8 @@ pub(super) struct SimHost {
     pub level: Mutex<Level>,
     /// The number of times that the machine has lost power.
     pub boots: Mutex<u64>,
+    /// A power failure empties it.
+    pub grants: Mutex<MemoryGrants>,
     rng: Mutex<Rng>,
     pub files: Mutex<BTreeMap<String, Vec<u8>>>,
 }
@@ -27,6 +30,7 @@ impl SimHost {
             wall,
             level,
             boots: Mutex::default(),
+            grants: Mutex::default(),
             rng: rng.into(),
             files: Mutex::default(),
         }
@@ -54,6 +58,14 @@ impl node::Host for SimHost {
     fn write(&self, file: &'static str, bytes: Vec<u8>) -> BoxFuture<'static, io::Result<()>> {
         self.files.lock().insert(file.into(), bytes);
         Box::pin(std::future::ready(Ok(())))
+    }
+
+    fn grant_store(&self) -> Box<dyn GrantStore> {
+        // Each process gets a copy, because the tasks of a killed one can still take a step.
+        let mut grants = self.grants.lock();
+        let left = std::mem::take(&mut *grants).load();
+        grants.replace(&left);
+        Box::new(grants.clone())
     }
 
     fn level(&self) -> Level {

@@ -122,6 +122,7 @@ fn bug_of_disk(bug: Planted) -> Option<sld::planted::Bug> {
         Planted::IgnoredTies => Some(sld::planted::Bug::IgnoresTies),
         Planted::FreeReads => Some(sld::planted::Bug::FreeReads),
         Planted::ForgottenAnswers => Some(sld::planted::Bug::ForgetsAnswers),
+        Planted::UnstoredGrants => Some(sld::planted::Bug::StoresNoGrants),
         Planted::IgnoredSnapshots => Some(sld::planted::Bug::IgnoresSnapshots),
         Planted::StaleSleepers => Some(sld::planted::Bug::HidesOverwrites),
         Planted::CollectedEarlyData => Some(sld::planted::Bug::SearchesWithoutLockout),
@@ -256,6 +257,9 @@ impl Cluster for Wrapped {
     }
     fn has_exited(&self, life: cluster::config::Life) -> bool {
         self.inner.has_exited(life)
+    }
+    fn predecessor(&self) -> Option<cluster::node::Predecessor> {
+        self.inner.predecessor()
     }
     fn own_since(&self) -> cluster::Incarnation {
         self.inner.own_since()

@@ -10,7 +10,7 @@ use mirror::{
 use parking_lot::Mutex;
 use sld::absence::{Used, UsedAfter};
 use sld::locks::LockRange;
-use sld::{Grant, ObjectId, Return, Witnesses};
+use sld::{Granted, ObjectId, Return, Witnesses};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -105,19 +105,25 @@ struct Tapped<T> {
 }
 
 impl Witnesses for Tapped<Box<dyn Witnesses>> {
-    fn grants_after(&self, epoch: Epoch) -> BoxFuture<'_, Option<Vec<Grant>>> {
-        if self.tap.planted == Some(Planted::ForgottenGrants) {
-            return Box::pin(std::future::ready(Some(Vec::new())));
-        }
+    fn grants_after(&self, epoch: Epoch) -> BoxFuture<'_, Granted> {
         Box::pin(async move {
-            let mut grants = self.inner.grants_after(epoch).await?;
-            if self.tap.planted == Some(Planted::IgnoredRanges) {
-                for grant in &mut grants {
-                    grant.range = LockRange::ALL;
+            let mut granted = self.inner.grants_after(epoch).await;
+            match self.tap.planted {
+                Some(Planted::ForgottenGrants) => granted.grants.clear(),
+                Some(Planted::UnprovedLocks) => granted.is_complete = true,
+                Some(Planted::IgnoredRanges) => {
+                    for grant in &mut granted.grants {
+                        grant.range = LockRange::ALL;
+                    }
                 }
+                _ => {}
             }
-            Some(grants)
+            granted
         })
+    }
+
+    fn wait_for_silent(&self, epoch: Epoch) -> BoxFuture<'_, ()> {
+        self.inner.wait_for_silent(epoch)
     }
 
     fn used_after(&self, question: UsedAfter) -> BoxFuture<'_, Option<Vec<Used>>> {

@@ -722,6 +722,7 @@ impl World {
         tracing::info!("fault: power off n{}", node + 1);
         self.end(node, true);
         *self.nodes[node].host.boots.lock() += 1;
+        *self.nodes[node].host.grants.lock() = Default::default();
         for device in self.nodes[node].bay.halves() {
             device.crash(self.rng.next_u64());
         }

@@ -4,6 +4,7 @@
 //! dead mount.
 
 use super::fd_keeper::{FdKeeper, FdKeepers, MountFds};
+use super::locks::Reclaimed;
 use super::loss_notes::{Note, cause_in};
 use super::restart::Handed;
 use super::state_files::StateFiles;
@@ -200,28 +201,28 @@ impl Mounts {
         self.server(mounted.source().fs).await?;
 
         let (fs_id, fs) = self.node.filesystem(mounted.source().fs).await?;
-        block_in_place(|| fd_keeper.take()).context(what)?;
-        let refused = self.fd_keepers.take_refused_units(fd_keeper.process());
-        let mount_state = Arc::new(MountState::open(mount_fds.mount_state.as_fd()).context(what)?);
+        let mount_state = MountState::open(mount_fds.mount_state.as_fd()).context(what)?;
         if mount_state.shows_other_than(fs_id, fs.root()) {
             bail!(
                 "another file system has the name {} now",
                 mounted.source().fs
             );
         }
+        let reclaimed = Reclaimed::take(&self.node, &fs, &mount_state)
+            .await
+            .context(what)?;
+
+        // The descriptor keeper changes the mount state until this moment.
+        block_in_place(|| fd_keeper.take()).context(what)?;
+        let refused = self.fd_keepers.take_refused_units(fd_keeper.process());
+        let mount_state = Arc::new(MountState::open(mount_fds.mount_state.as_fd()).context(what)?);
 
         let covers = self.fd_keepers.list_of_covers(fd_keeper.process());
         block_in_place(|| self.check_covers(&mounted, &covers))?;
 
         let inherited = InheritedMount::read(&mount_state).context(what)?;
         let claims = inherited.claims(&fs, &mount_state).await;
-        let mut lost = self
-            .node
-            .locks()
-            .0
-            .reclaim(claims, Box::pin(self.node.grants_after(inherited.epoch())))
-            .await;
-
+        let mut lost = reclaimed.keep_only(&claims).await;
         lost.extend(inherited.spoiled(&fs));
         let cause = cause_in(&mount_state);
         let _recorded = Inherited::new(&self.node, mounted.source().fs, recorded, cause);

@@ -56,7 +56,8 @@ impl StateFiles {
         StateFiles { directory }
     }
 
-    fn this_boot(&self) -> PathBuf {
+    /// The directory whose files end with this boot of the machine.
+    pub(crate) fn this_boot(&self) -> PathBuf {
         self.directory.join(linux::boot_id().trim())
     }
 

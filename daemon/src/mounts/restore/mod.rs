@@ -94,13 +94,14 @@ impl Mounts {
         self: &Arc<Self>,
         handed: Vec<Handed>,
         mut opens: BTreeMap<String, Opens>,
-        had_locks: bool,
         held: Vec<Held>,
     ) {
         let record = Record::read(&self.file).unwrap_or_default();
         self.state.lock().missing = record.mounts;
         self.state.lock().nested = record.nested;
         self.state.lock().further = record.further;
+
+        self.reclaim_handed(&handed).await;
         for mount in handed {
             let dir = mount.mounted.dir.clone();
             let opens = opens.remove(mount.mounted.source().fs);
@@ -119,11 +120,6 @@ impl Mounts {
         // An administrator may have acknowledged a loss while the blocked programs were on their
         // way to this daemon.
         self.node.unblock_programs();
-        if had_locks && !self.node.locks().0.has_inherited() {
-            let text = "the cluster did not wait for this node, so its file locks are lost; \
-                        restart the programs that held them";
-            self.note_failed_handover(text.into());
-        }
 
         self.state.lock().has_resumed.send_replace(true);
         let mut missing = self.state.lock().missing.clone();

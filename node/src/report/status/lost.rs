@@ -5,13 +5,17 @@ use crate::report::losses::Loss;
 
 /// The problem that stands for a node's last loss. All users can read it, so it names no file.
 pub(super) fn problem(loss: &Loss) -> Problem {
+    let action = if loss.is_unproved {
+        "'pulsar losses' lists the barred programs; restart them, and then run 'pulsar losses ack'"
+    } else {
+        "'pulsar losses' lists the files and the barred programs; check them, and then run 'pulsar \
+         losses ack'"
+    };
     Problem {
         code: "data_lost".into(),
         level: Level::Warning,
         what: loss.to_string(),
-        action: "'pulsar losses' lists the files and the barred programs; check them, and then \
-                 run 'pulsar losses ack'"
-            .into(),
+        action: action.into(),
     }
 }
 

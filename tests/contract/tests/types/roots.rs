@@ -73,6 +73,7 @@ pub(crate) const POSTCARD: &[&str] = &[
     "services::checkpoints::shell::keep::Manifest",
     // From a daemon to its successor, and to its helpers.
     "daemon::mounts::restore::rebind::Order",
+    "sld::absence::record::GrantEntry",
     "daemon::mounts::keep::restart::Saved<fuse::OldTables>",
     "daemon::mounts::keep::restart::Saved<fuse::SavedMount>",
     "fuse::Unanswered",

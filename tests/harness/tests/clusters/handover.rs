@@ -1,7 +1,7 @@
 //! `pulsar restart` under programs that must notice only a pause. `PULSAR_RESTARTS` sets the number
 //! of restarts.
 
-use crate::blocking::Session;
+use crate::blocking::{Session, daemon};
 use crate::common::*;
 use harness::cluster::{Options, RealCluster, clock, sh};
 use harness::sys::{self, LockKind, LockMode};
@@ -311,14 +311,15 @@ fn busy_readers_need_no_resend() {
     );
 }
 
-/// The absent node keeps its lock only if both others remember that nobody has asked for it.
+/// The absent node keeps its change only if both others remember what they have used.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn a_restart_waits_for_an_absent_node() {
     let cluster = RealCluster::up(&Options::default());
     let mut holder = Session::start(&cluster);
     assert_eq!(holder.run("exec 7>>n1/file; flock 7; sync n1/file"), Ok(()));
-    cluster.verb("pause", &[1]);
+    let line = format!("echo unwritten >&7; kill -STOP {}", daemon(&cluster, 1));
+    assert_eq!(holder.run(&line), Ok(()));
     cluster.wait_status(2, "the first node is down", SOON, |status| {
         status["nodes"][0]["up"] == false
     });

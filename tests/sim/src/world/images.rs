@@ -45,6 +45,7 @@ impl World {
         let machine = &mut self.nodes[node];
         machine.store = Arc::new(MemoryStore::with(image.store));
         *machine.host.files.lock() = image.files;
+        *machine.host.grants.lock() = Default::default();
         self.replace_devices(node, image.devices);
     }
 
