@@ -226,7 +226,8 @@ impl Daemon {
             return Cause::Asked;
         }
 
-        let Err(e) = self.commands.leave_to_systemd().await;
+        self.commands.node.probe_before_stop().await;
+        let Err(e) = self.commands.leave_to_systemd(&self.settings).await;
         tracing::warn!("programs lose their open files in this restart: {e}");
         Cause::Asked
     }

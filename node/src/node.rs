@@ -67,6 +67,8 @@ pub struct Node {
     pub(crate) stalls: Stalls,
     pub(crate) hardware: Mutex<status::Hardware>,
     pub(crate) downtimes: Mutex<Vec<Downtime>>,
+    /// The last incarnation of each other node that has announced a restart.
+    pub(crate) restarting: Mutex<VecMap<NodeId, cluster::Incarnation>>,
     pub(crate) holds: Arc<Holds>,
     pub(crate) outlook: Arc<Outlook>,
     /// The interval of the scrubs, if they have a schedule.

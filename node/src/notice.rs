@@ -81,6 +81,15 @@ impl Node {
         self.notices.tell(notice.object()).await;
     }
 
+    /// Whether another node has announced a restart, and its next daemon is no member yet.
+    pub fn is_other_restarting(&self) -> bool {
+        let config = self.config();
+        let restarting = self.restarting.lock();
+        restarting
+            .iter()
+            .any(|(node, incarnation)| config.life_of(*node).1 == *incarnation)
+    }
+
     /// A function with which a lower layer announces a notice.
     pub(crate) fn announcer(&self, notice: Notice) -> sld::Recall {
         let notices = self.notices();
@@ -103,7 +112,11 @@ impl Node {
 
     pub(crate) async fn act_on(&self, notice: Notice) {
         match notice {
-            Notice::Restarting(other) => self.cluster.expect_restart(other),
+            Notice::Restarting(other) => {
+                let incarnation = self.config().life_of(other).1;
+                self.restarting.lock().insert(other, incarnation);
+                self.cluster.expect_restart(other);
+            }
             Notice::Recall(fs) => self.return_shares(fs, None).await,
             Notice::RecallOne(fs, who) => self.return_shares(fs, Some(who)).await,
             Notice::Free(fs) => self.free_for_others(fs).await,

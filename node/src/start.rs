@@ -148,6 +148,7 @@ impl Node {
             stalls: Stalls::default(),
             hardware: Mutex::default(),
             downtimes: Mutex::default(),
+            restarting: Mutex::default(),
             holds: Arc::default(),
             outlook: Arc::default(),
             scrub_every_s: OnceLock::new(),

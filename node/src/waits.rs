@@ -42,7 +42,7 @@ impl fmt::Display for Wait {
 impl Node {
     /// A node that is cut off is still a member in its own view. Only its lease shows the
     /// difference.
-    pub(crate) fn is_in_majority(&self) -> bool {
+    pub fn is_in_majority(&self) -> bool {
         self.cluster.view().borrow().member && self.cluster.lease_valid()
     }
 

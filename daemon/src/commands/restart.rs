@@ -14,6 +14,7 @@ use crate::disks::labels::Labels;
 use crate::mounts::keep::descriptors;
 use crate::mounts::keep::descriptors::Named;
 use crate::mounts::keep::holds::Holds;
+use crate::mounts::keep::loss_notes;
 use crate::mounts::keep::restart::{PREVIOUS, Passing, VERSION, save};
 use crate::settings::Settings;
 use cluster::Layer;
@@ -28,6 +29,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// How long a step may take after its last write.
 const IDLE_MAX: Duration = Duration::from_secs(10);
@@ -37,6 +39,8 @@ const HEAD_START: Duration = Duration::from_secs(10);
 /// How long the hand-over may take while its writes advance. A stop must still fit before systemd
 /// kills the daemon.
 const HANDOVER_TIME_MAX: Duration = Duration::from_secs(240);
+/// How long a restart tries again while other nodes hold it up.
+const RETRY_TIME_MAX: Duration = Duration::from_secs(60);
 /// How long a restart waits until the previous one has ended.
 const JOIN_MAX: Duration = Duration::from_secs(3);
 
@@ -127,10 +131,25 @@ impl Commands {
     /// Leaves the mounts to systemd, and ends this process. Returns only if that fails. This
     /// restart cannot be refused, so the descriptor keepers get the mounts if the next daemon
     /// cannot take them.
-    pub(crate) async fn leave_to_systemd(&self) -> Outcome<std::convert::Infallible> {
+    pub(crate) async fn leave_to_systemd(
+        &self,
+        settings: &Settings,
+    ) -> Outcome<std::convert::Infallible> {
         let successor = successor().await;
         let version = successor.as_ref().map_or(VERSION, |(_, version)| *version);
-        let handover = self.hand_over(true, version).await?;
+        let handover = self.hand_over(true, version).await;
+
+        // Outside the majority a stop saves no more than a crash, and it ends all open files.
+        if let Err(e) = &handover
+            && !self.node.is_in_majority()
+            && self.mounts.would_survive_crash().await
+        {
+            tracing::warn!("the mounts stay with pulsar-holder, as after a crash: {e}");
+            loss_notes::save_at_last(&self.node, settings).await;
+            std::process::exit(0);
+        }
+
+        let handover = handover?;
         match successor {
             Ok(_) => descriptors::store(&handover.fds)
                 .context(|| "cannot pass the mounts to systemd".into())?,
@@ -146,7 +165,26 @@ impl Commands {
 
     /// `must`: whether a refusal would turn the restart into a stop.
     async fn hand_over(&self, must: bool, version: u8) -> Outcome<Handover> {
-        let end = tokio::time::Instant::now() + HANDOVER_TIME_MAX;
+        let began = Instant::now();
+        loop {
+            let epoch = self.node.config().epoch;
+            let tried = Instant::now();
+            let handover = self
+                .try_hand_over(must, version, began + HANDOVER_TIME_MAX)
+                .await;
+
+            // Nodes that restart at once take each other's copies and votes away for a while.
+            let misses_others =
+                self.node.is_other_restarting() || must && !self.node.is_in_majority();
+            let has_waited = tried.elapsed() >= IDLE_MAX;
+            let was_held_up = misses_others && has_waited || self.node.config().epoch != epoch;
+            if handover.is_ok() || !was_held_up || began.elapsed() >= RETRY_TIME_MAX {
+                return handover;
+            }
+        }
+    }
+
+    async fn try_hand_over(&self, must: bool, version: u8, end: Instant) -> Outcome<Handover> {
         // A daemon that is about to join can still pass its locks and its services on.
         let _ = tokio::time::timeout(JOIN_MAX, self.mounts.resumed()).await;
 

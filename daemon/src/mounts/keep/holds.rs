@@ -148,6 +148,17 @@ impl Mounts {
         }
     }
 
+    /// Whether this daemon serves mounts, and all of them would keep their open files in a crash.
+    pub(crate) async fn would_survive_crash(&self) -> bool {
+        let survives = |hold: &Hold| {
+            let fd_keeper = hold.fd_keeper.as_ref();
+            fd_keeper.is_some_and(|fd_keeper| self.fd_keepers.has(fd_keeper))
+                && self.fd_keepers.let_programs_wait(&hold.mount_state)
+        };
+        let holds = self.holds().await;
+        !holds.is_empty() && holds.values().all(survives)
+    }
+
     /// Keeps all mounts with their descriptor keepers, if this daemon has served none yet. It can
     /// then end without any loss.
     pub(crate) async fn leave_untouched(&self) -> Option<Holds> {
