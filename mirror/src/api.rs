@@ -431,7 +431,8 @@ pub trait BlockDevice: Send + Sync + 'static {
     /// Size in blocks.
     fn blocks(&self) -> u64;
 
-    /// The size of the storage now. It exceeds `blocks` if someone has enlarged the storage.
+    /// The size of the storage now. It exceeds `blocks` if someone has enlarged the storage, and
+    /// is 0 if the device has vanished.
     fn measure(&self) -> BoxFuture<'_, io::Result<u64>> {
         Box::pin(std::future::ready(Ok(self.blocks())))
     }
@@ -441,6 +442,9 @@ pub trait BlockDevice: Send + Sync + 'static {
     fn resize(&self, _blocks: u64) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(std::future::ready(Ok(())))
     }
+
+    /// Declares that only so many blocks at the start are in use. The storage may lose the others.
+    fn rely_on(&self, _blocks: u64) {}
 
     /// Reads `count` blocks from block `at` on.
     fn read(&self, at: u64, count: usize) -> BoxFuture<'_, io::Result<Bytes>>;

@@ -177,7 +177,11 @@ pub enum OpenError {
         expected: String,
     },
     /// The disk has fewer blocks than its label says.
-    #[error("the disk has {found} blocks of 4 KiB but its label says {expected}; it was cut off")]
+    #[error(
+        "the disk has {found} blocks of 4 KiB but its label says {expected}; it was cut off, and \
+         needs {} bytes",
+        .expected.saturating_mul(BLOCK_SIZE as u64)
+    )]
     Shrunk {
         /// The current number of blocks.
         found: u64,
@@ -704,7 +708,7 @@ async fn read_copy(device: &dyn BlockDevice, at: u64) -> Result<Label, OpenError
 /// Those of [`Label::decode`]; `Io`, `Shrunk`.
 pub fn read_label(device: &dyn BlockDevice) -> BoxFuture<'_, Result<Label, OpenError>> {
     Box::pin(async move {
-        if device.blocks() < DISK_BLOCKS_MIN {
+        if device.blocks() < halves::COPIES {
             return Err(OpenError::NotPulsar);
         }
 

@@ -57,6 +57,11 @@ pub enum Fault {
     ReadError(u64),
     /// Every call fails with EIO, as on a disk whose cable has come off.
     Gone,
+    /// The disk has dropped off its bus. As in Linux, its size is 0, writes find no space, and the
+    /// other calls fail.
+    Vanished,
+    /// The storage has shrunk to so many blocks. Behind them, reads fail and writes find no space.
+    CutOff(u64),
     /// The next write fails with EIO. Any part of it may have happened.
     WriteError,
     /// The next flush fails with EIO, and loses everything that was not durable yet.
@@ -182,6 +187,8 @@ struct State {
     faults: Vec<Fault>,
     lying: bool,
     gone: bool,
+    /// The size of storage that has shrunk.
+    cut_to: Option<u64>,
     full: bool,
     loses_one_in: u64,
     delay: Duration,
@@ -214,6 +221,7 @@ impl SimDisk {
             faults: Vec::new(),
             lying: false,
             gone: false,
+            cut_to: None,
             full: false,
             loses_one_in: 0,
             delay: Duration::ZERO,
@@ -287,6 +295,11 @@ impl SimDisk {
             }
             Fault::LyingFlush => state.lying = true,
             Fault::Gone => state.gone = true,
+            Fault::Vanished => {
+                state.gone = true;
+                state.cut_to = Some(0);
+            }
+            Fault::CutOff(blocks) => state.cut_to = Some(blocks),
             Fault::NoSpace => state.full = true,
             Fault::LosesWrites(one_in) => state.loses_one_in = one_in,
             Fault::Slow(delay) => state.delay = delay,
@@ -301,6 +314,7 @@ impl SimDisk {
         state.bad.clear();
         state.lying = false;
         state.gone = false;
+        state.cut_to = None;
         state.full = false;
         state.loses_one_in = 0;
         state.delay = Duration::ZERO;
@@ -475,6 +489,10 @@ impl State {
         cost.time
     }
 
+    fn ends_before(&self, end: u64) -> bool {
+        self.cut_to.is_some_and(|blocks| blocks < end)
+    }
+
     fn current(&self, block: u64) -> Bytes {
         self.newest
             .get(&block)
@@ -567,6 +585,11 @@ impl BlockDevice for SimDisk {
         self.shared.blocks.load(Ordering::Relaxed)
     }
 
+    fn measure(&self) -> BoxFuture<'_, io::Result<u64>> {
+        let blocks = self.shared.state.lock().cut_to.unwrap_or(self.blocks());
+        Box::pin(std::future::ready(Ok(blocks)))
+    }
+
     fn read(&self, at: u64, count: usize) -> BoxFuture<'_, io::Result<Bytes>> {
         Box::pin(async move {
             self.check(at, count as u64)?;
@@ -579,7 +602,8 @@ impl BlockDevice for SimDisk {
             let mut state = self.shared.state.lock();
             state.counts.reads += 1;
             state.counts.bytes_read += (count * BLOCK_SIZE) as u64;
-            if state.gone || state.bad.range(at..at + count as u64).next().is_some() {
+            let end = at + count as u64;
+            if state.gone || state.ends_before(end) || state.bad.range(at..end).next().is_some() {
                 return Err(eio("read error"));
             }
 
@@ -608,6 +632,9 @@ impl BlockDevice for SimDisk {
                 let mut state = self.shared.state.lock();
                 state.counts.writes += 1;
                 state.counts.bytes_written += length as u64;
+                if state.ends_before(at + count) {
+                    return Err(io::ErrorKind::StorageFull.into());
+                }
                 if state.gone {
                     return Err(eio("write error"));
                 }

@@ -169,6 +169,12 @@ impl SsdLabel {
         (left == 0).then_some(pieces)
     }
 
+    /// The least size of a device that has all fronts.
+    pub(crate) fn needed_blocks(&self) -> u64 {
+        let ends = self.extents.iter().map(|extent| extent.blocks.end);
+        ends.max().unwrap_or(COPIES)
+    }
+
     /// The unused ranges on a device of this size.
     pub(crate) fn gaps(&self, device_blocks: u64) -> Vec<Range<u64>> {
         let mut used = Vec::from_iter(self.extents.iter().map(|extent| extent.blocks.clone()));

@@ -319,6 +319,8 @@ pub(crate) struct DiskCore {
     pub hides_haste: bool,
     /// See `MirrorOptions::is_offline`.
     pub is_offline: bool,
+    /// See `MirrorOptions::may_discard`.
+    pub may_discard: bool,
     /// Number of writes that were skipped because their counter was unexpectedly lower than the
     /// block's.
     pub conflicts: u64,
@@ -378,6 +380,7 @@ impl DiskCore {
             #[cfg(test)]
             hides_haste: false,
             is_offline: false,
+            may_discard: true,
             conflicts: 0,
         }
     }

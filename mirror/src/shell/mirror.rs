@@ -56,6 +56,8 @@ pub struct MirrorOptions {
     pub silence_max: Duration,
     /// Whether the layer repairs the disks of a stopped cluster, within that cluster's last epoch.
     pub is_offline: bool,
+    /// Whether the disks tell their storage about free space.
+    pub may_discard: bool,
 }
 
 impl Default for MirrorOptions {
@@ -64,6 +66,7 @@ impl Default for MirrorOptions {
             tag_blocks_max: 16_384,
             silence_max: Duration::from_secs(30),
             is_offline: false,
+            may_discard: true,
         }
     }
 }
@@ -362,6 +365,7 @@ impl Mirror {
     /// Hands a disk to the server, and starts the tasks that look after it.
     fn start_disk(&self, id: DiskId, device: Arc<PatientDevice>, mut core: DiskCore) {
         core.is_offline = self.options.is_offline;
+        core.may_discard = self.options.may_discard;
         let tasks = Tasks::default();
         let is_new = core.label().epoch == Epoch(0);
         let disk = Disk::start(device, core, self.on_news(id), &tasks);

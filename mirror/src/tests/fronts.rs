@@ -282,7 +282,7 @@ async fn a_full_back_ends_a_fronts_return() {
     let ssd = open_ssd(&flash).await;
     let both = SplitDevice::open(Arc::new(back.clone()), label, &ssd).await;
     let both = both.unwrap();
-    both.begin_move(None).await;
+    both.begin_move(None, SOON).await;
     both.copy(2..10, false).await.unwrap();
 
     back.inject(Fault::FlushNoSpace);

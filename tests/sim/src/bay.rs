@@ -142,6 +142,9 @@ impl BlockDevice for Plugged {
     fn blocks(&self) -> u64 {
         self.disk.blocks()
     }
+    fn measure(&self) -> BoxFuture<'_, io::Result<u64>> {
+        self.disk.measure()
+    }
     fn read(&self, at: u64, count: usize) -> BoxFuture<'_, io::Result<Bytes>> {
         self.call(move || self.disk.read(at, count))
     }

@@ -7,18 +7,18 @@
 //! These threads allocate no buffers. The allocator keeps pages for each thread and each size, and
 //! a sleeping thread never gives them back. That would cost some hundred MiB for each disk.
 //!
-//! Excludes: error handling (`patient`, `disk`).
+//! Excludes: error handling (`watched`, `patient`, `disk`).
 
 mod storage;
 
 use crate::api::BlockDevice;
+use crate::shell::devices::watched::require_size;
 use crate::shell::meters::disks as meters;
 use bytes::Bytes;
 use cluster::buffer::{Buffer, poolable};
 use cluster::unflushed::is_no_space;
 use cluster::{BLOCK_SIZE, BoxFuture};
-use nix::fcntl::{FallocateFlags, Flock, FlockArg, fallocate};
-use nix::unistd::{Whence, lseek};
+use nix::fcntl::{Flock, FlockArg};
 use std::fs::{File, OpenOptions};
 use std::io::{self, IoSlice, Seek};
 use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
@@ -103,6 +103,9 @@ pub struct FileDevice {
     path: PathBuf,
     /// The number of blocks in use. The storage may have more.
     blocks: AtomicU64,
+    /// See [`BlockDevice::rely_on`].
+    needed_blocks: AtomicU64,
+    presence: storage::Presence,
     direct: bool,
     sector_bytes: Option<usize>,
     /// Two lanes for reads, and one for writes and flushes. `None` only while the device is being
@@ -208,7 +211,8 @@ impl FileDevice {
             None
         };
 
-        let bytes = (&file).seek(io::SeekFrom::End(0))?;
+        let blocks = size_in_blocks(&file)?;
+        let presence = storage::Presence::of(&file);
         let sector_bytes = storage::sector_bytes(&file);
         let file = Arc::new(file);
         let (open, closed) = mpsc::channel::<()>();
@@ -217,12 +221,13 @@ impl FileDevice {
             Lane::start("disk-stream", STREAMERS, &file, &open)?,
             Lane::start("disk-write", WRITERS, &file, &open)?,
         ];
-        let blocks = AtomicU64::new(bytes / BLOCK_SIZE as u64);
         let closed = Mutex::new(closed);
 
         Ok(FileDevice {
             path,
-            blocks,
+            blocks: AtomicU64::new(blocks),
+            needed_blocks: AtomicU64::new(blocks),
+            presence,
             direct: is_direct,
             sector_bytes,
             lanes: Some(lanes),
@@ -314,13 +319,13 @@ impl FileDevice {
     /// Builds the job that performs a flush.
     fn flushing(&self) -> impl FnOnce(&File) -> io::Result<()> + Send + use<> {
         let has_lost = Arc::clone(&self.has_lost);
-        let expected = self.bytes();
+        let needed = self.needed_blocks.load(Ordering::Acquire);
         move |file| {
             if has_lost.load(Ordering::Acquire) {
                 return Err(io::Error::other("an earlier flush has failed"));
             }
             let _running = meters::FLUSH.begin();
-            let done = file.sync_data().and_then(|()| whole(file, expected));
+            let done = file.sync_data().and_then(|()| whole(file, needed));
             if done.as_ref().is_err_and(|e| !is_no_space(e)) {
                 has_lost.store(true, Ordering::Release);
             }
@@ -414,36 +419,13 @@ fn in_use(path: &Path) -> io::Error {
 
 /// Returns an error if a file has shrunk. A write past the end of a truncated file succeeds and
 /// would hide the loss.
-fn whole(mut file: &File, expected: u64) -> io::Result<()> {
-    // After a `stat`, the next write would have to store a new time in the file's inode.
-    let found = file.seek(io::SeekFrom::End(0))?;
-    if found < expected {
-        let text = format!(
-            "somebody cut the file off while it was in use: it has {found} of {expected} bytes"
-        );
-        return Err(io::Error::new(io::ErrorKind::UnexpectedEof, text));
-    }
-    Ok(())
+fn whole(file: &File, needed_blocks: u64) -> io::Result<()> {
+    require_size(size_in_blocks(file)?, needed_blocks)
 }
 
-/// See [`BlockDevice::zero_quickly`].
-fn zero_quickly(file: &File, offset: i64, length: i64) -> io::Result<bool> {
-    if file.metadata()?.is_file() {
-        // A file must keep its reserved space, so only existing holes count.
-        let data = lseek(file, offset, Whence::SeekData);
-        return Ok(data.map_or_else(
-            |error| error == nix::errno::Errno::ENXIO,
-            |data| data >= offset + length,
-        ));
-    }
-    // On a block device, this mode fails unless the hardware guarantees zeros.
-    Ok(fallocate(
-        file,
-        FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE,
-        offset,
-        length,
-    )
-    .is_ok())
+fn size_in_blocks(mut file: &File) -> io::Result<u64> {
+    // After a `stat`, the next write would have to store a new time in the file's inode.
+    Ok(file.seek(io::SeekFrom::End(0))? / BLOCK_SIZE as u64)
 }
 
 /// Whether direct reads work. Some file systems accept the flag, but refuse the read.
@@ -457,9 +439,14 @@ impl BlockDevice for FileDevice {
     }
 
     fn measure(&self) -> BoxFuture<'_, io::Result<u64>> {
-        self.run(READ, |mut file| {
-            Ok(file.seek(io::SeekFrom::End(0))? / BLOCK_SIZE as u64)
-        })
+        if self.presence.has_vanished() {
+            return Box::pin(std::future::ready(Ok(0)));
+        }
+        self.run(READ, size_in_blocks)
+    }
+
+    fn rely_on(&self, blocks: u64) {
+        self.needed_blocks.store(blocks, Ordering::Release);
     }
 
     fn resize(&self, blocks: u64) -> BoxFuture<'_, io::Result<()>> {
@@ -503,8 +490,9 @@ impl BlockDevice for FileDevice {
     fn zero_quickly(&self, at: u64, count: u64) -> BoxFuture<'_, bool> {
         let offset = self.check(at, count);
         let length = count.saturating_mul(BLOCK_SIZE as u64);
+        let used = self.bytes();
         let done = self.run(WRITE, move |file| {
-            zero_quickly(file, offset?.cast_signed(), length.cast_signed())
+            storage::zero_quickly(file, used, offset?.cast_signed(), length.cast_signed())
         });
         Box::pin(async { done.await.unwrap_or(false) })
     }
@@ -532,6 +520,7 @@ impl BlockDevice for FileDevice {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use nix::fcntl::{FallocateFlags, fallocate};
     use std::alloc::{GlobalAlloc, Layout, System};
     use std::sync::atomic::AtomicUsize;
 

@@ -4,3 +4,4 @@ pub(crate) mod file;
 pub(crate) mod full;
 pub(crate) mod patient;
 pub(crate) mod segmented;
+pub(crate) mod watched;

@@ -1,5 +1,5 @@
-//! A device as this layer uses it. It waits until there is space, and notices when the disk does
-//! not respond.
+//! A device as this layer uses it. It waits until there is space, and follows the health of the
+//! disk's real devices.
 //!
 //! Invariants:
 //! - Only `write_now` returns "no space". This error does not mean that the disk is bad: a sparse
@@ -9,30 +9,25 @@
 //!   writes. `write_to_front` is the exception.
 //! - While writes are repeated, no other write begins. So older contents never replace newer ones.
 //!
-//! Excludes: the consequences if a disk does not respond (`server`).
+//! Excludes: the watch of a real device (`watched`), and the consequences of a silence (`server`).
 
 use crate::api::BlockDevice;
 use crate::events::DiskErrors;
 use crate::shell::devices::segmented::SegmentedDevice;
+use crate::shell::devices::watched::WatchedDevice;
 use bytes::Bytes;
 use cluster::unflushed::{Unflushed, is_no_space};
-use cluster::{BoxFuture, VecSet, watch};
+use cluster::{BoxFuture, watch};
 use parking_lot::Mutex;
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::RwLock;
 
 /// Pause before a retry after an out-of-space error.
 const SPACE_PAUSE: Duration = Duration::from_secs(1);
-/// Number of checks after which a call has exceeded the limit, if it is the oldest one all the
-/// time. Checks are counted instead of time, because the disk is not to blame while the whole
-/// machine or the daemon is paused.
-const LOOKS: u32 = 4;
-/// Interval between checks of a disk that does not respond.
-const SILENT_POLL: Duration = Duration::from_millis(100);
 
 /// Conditions that stall a device.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -44,41 +39,21 @@ pub(crate) struct Condition {
     pub no_space: Option<String>,
 }
 
-#[derive(Default)]
-struct Calls {
-    last: u64,
-    under_way: VecSet<u64>,
-    /// The number of writes and flushes that have succeeded.
-    changes: u64,
-}
-
 pub(crate) struct PatientDevice {
     device: SegmentedDevice,
     /// Maximum duration of a call.
-    limit: Duration,
+    pub limit: Duration,
     /// Shared by all writes. Repeating writes takes it exclusively.
     order: RwLock<()>,
     flushing: tokio::sync::Mutex<()>,
     unflushed: Mutex<Unflushed>,
-    calls: Mutex<Calls>,
+    changes: AtomicU64,
     pub errors: Mutex<DiskErrors>,
     condition: watch::Sender<Condition>,
-    /// The first error of a write or a flush, whoever has called it.
+    /// The first failure of a real device, or of a write or a flush, whoever has called it.
     failure: watch::Sender<Option<String>>,
     /// Whether the node has given the disk up.
     is_abandoned: AtomicBool,
-}
-
-/// A call that is in flight. It ends when it returns, or when its caller stops waiting.
-struct Call<'a> {
-    device: &'a PatientDevice,
-    number: u64,
-}
-
-impl Drop for Call<'_> {
-    fn drop(&mut self) {
-        self.device.calls.lock().under_way.remove(&self.number);
-    }
 }
 
 impl PatientDevice {
@@ -89,7 +64,7 @@ impl PatientDevice {
             order: RwLock::new(()),
             flushing: tokio::sync::Mutex::new(()),
             unflushed: Mutex::default(),
-            calls: Mutex::default(),
+            changes: AtomicU64::new(0),
             errors: Mutex::default(),
             condition: watch::Sender::new(Condition::default()),
             failure: watch::Sender::new(None),
@@ -107,46 +82,33 @@ impl PatientDevice {
         self.condition.subscribe()
     }
 
-    async fn call<T>(&self, call: impl Future<Output = T>) -> T {
-        let number = {
-            let mut calls = self.calls.lock();
-            calls.last += 1;
-            let number = calls.last;
-            calls.under_way.insert(number);
-            number
-        };
-        let _call = Call {
-            device: self,
-            number,
-        };
-        call.await
-    }
-
     /// Calls a write or a flush, and counts its success or its failure.
     async fn change(&self, call: impl Future<Output = io::Result<()>>) -> io::Result<()> {
         if self.is_abandoned.load(Ordering::Acquire) {
             return Err(io::Error::other("the disk has left the cluster"));
         }
 
-        let changed = self.call(call).await;
+        let changed = call.await;
         match &changed {
-            Ok(()) => self.calls.lock().changes += 1,
+            Ok(()) => {
+                self.changes.fetch_add(1, Ordering::Relaxed);
+            }
             Err(error) if is_no_space(error) => {}
             Err(error) => {
                 self.errors.lock().write += 1;
-                self.failure.send_if_modified(|failure| {
-                    let is_first = failure.is_none();
-                    if is_first {
-                        *failure = Some(error.to_string());
-                    }
-                    is_first
-                });
+                self.fail(error);
             }
         }
         changed
     }
 
-    /// Returns the first error of a write or a flush.
+    fn fail(&self, why: &io::Error) {
+        self.failure.send_modify(|failure| {
+            failure.get_or_insert_with(|| why.to_string());
+        });
+    }
+
+    /// Returns the first failure of a real device, a write or a flush.
     pub(crate) async fn failure(&self) -> io::Error {
         let mut failure = self.failure.subscribe();
         let _ = failure.wait_for(Option::is_some).await;
@@ -160,44 +122,48 @@ impl PatientDevice {
 
     /// The number of writes and flushes that have succeeded.
     pub(crate) fn changes(&self) -> u64 {
-        self.calls.lock().changes
+        self.changes.load(Ordering::Relaxed)
     }
 
-    fn oldest_call(&self) -> Option<u64> {
-        self.calls.lock().under_way.first().copied()
-    }
-
-    /// Keeps `condition().silent` up to date. Never returns.
+    /// Keeps `condition().silent` and `failure` up to date. Never returns.
     pub(crate) async fn look_after(&self) {
-        let mut oldest = None;
-        let mut looks = 0;
+        let back = &self.device.raw.back;
+        tokio::join!(biased; self.follow(back), self.follow_ssd());
+    }
+
+    async fn follow_ssd(&self) {
+        let halves = &self.device.raw;
         loop {
-            tokio::time::sleep(self.limit / LOOKS).await;
-            let now = self.oldest_call();
-            looks = if now.is_some() && now == oldest {
-                looks + 1
-            } else {
-                0
-            };
-            oldest = now;
-            if looks < LOOKS {
+            let moved = halves.moved.notified();
+            let Some(front) = halves.front() else {
+                moved.await;
                 continue;
+            };
+            tokio::select! {
+                biased;
+                () = moved => self.note_health(),
+                () = self.follow(front.ssd().device()) => {}
             }
-
-            self.set(|c| c.silent = true);
-            // Any reply counts, even an error. The list has no calls whose callers have gone, so
-            // this makes one more call.
-            let last = self.calls.lock().last;
-            let _ = self.device.read(0, 1).await;
-            let _ = self.device.raw.try_back().await;
-            while self.oldest_call().is_some_and(|call| call <= last) {
-                tokio::time::sleep(SILENT_POLL).await;
-            }
-
-            self.set(|c| c.silent = false);
-            oldest = None;
-            looks = 0;
         }
+    }
+
+    async fn follow(&self, device: &WatchedDevice) {
+        let mut health = device.health();
+        let noting = async {
+            self.note_health();
+            while health.changed().await.is_ok() {
+                self.note_health();
+            }
+        };
+        tokio::join!(biased; device.look_after(self.limit), noting);
+    }
+
+    fn note_health(&self) {
+        let halves = &self.device.raw;
+        if let Err(error) = halves.require_working() {
+            self.fail(&error);
+        }
+        self.set(|c| c.silent = halves.is_silent());
     }
 
     fn set(&self, change: impl FnOnce(&mut Condition)) {
@@ -215,7 +181,10 @@ impl PatientDevice {
 
     fn has_space(&self) {
         if self.condition.borrow().no_space.is_some() {
-            self.set(|c| *c = Condition::default());
+            self.set(|c| {
+                c.no_space = None;
+                c.silent = self.device.raw.is_silent();
+            });
         }
     }
 
@@ -234,7 +203,7 @@ impl PatientDevice {
                     .await
                     .is_ok();
             if !has_space && is_spare().await {
-                self.set(|c| c.silent = c.no_space.is_some());
+                self.set(|c| c.silent |= c.no_space.is_some());
                 return;
             }
         }
@@ -281,7 +250,7 @@ impl BlockDevice for PatientDevice {
     }
 
     fn read(&self, at: u64, count: usize) -> BoxFuture<'_, io::Result<Bytes>> {
-        let read = self.call(self.device.read(at, count));
+        let read = self.device.read(at, count);
         Box::pin(async { read.await.inspect_err(|_| self.errors.lock().read += 1) })
     }
 
@@ -303,7 +272,7 @@ impl BlockDevice for PatientDevice {
     }
 
     fn discard(&self, at: u64, count: u64) -> BoxFuture<'_, bool> {
-        Box::pin(self.call(self.device.discard(at, count)))
+        self.device.discard(at, count)
     }
 
     fn is_buffered(&self) -> bool {

@@ -89,7 +89,7 @@ impl Disk {
 
     pub(super) async fn run_discarder(self: Arc<Self>) {
         // An offline repair destroys nothing that it can leave.
-        if self.with(|core| core.is_offline) {
+        if self.with(|core| core.is_offline || !core.may_discard) {
             return;
         }
 

@@ -78,15 +78,14 @@ impl Disk {
         progress: MoveProgress<'_>,
     ) -> io::Result<()> {
         let _same_size = self.growing.lock().await;
-        let (uuid, first) = self.with(|core| (core.label().uuid, core.label().geometry));
         let front = match to {
-            Some((ssd, id)) => Some(ssd.add_front(id, uuid, first, self.data_blocks()).await?),
+            Some((ssd, id)) => Some(self.new_front(&ssd, id).await?),
             None if self.has_front() => None,
             None => return Ok(()),
         };
 
         let device = &self.device.segmented().raw;
-        device.begin_move(front).await;
+        device.begin_move(front, self.device.limit).await;
         let copied = self.copy_front(progress).await;
 
         let _appending = self.appending.lock().await;
@@ -128,6 +127,14 @@ impl Disk {
             }
         }
         Ok(())
+    }
+
+    async fn new_front(&self, ssd: &Arc<Ssd>, id: FrontId) -> io::Result<Front> {
+        let (uuid, first) = self.with(|core| (core.label().uuid, core.label().geometry));
+        let data_blocks = self.data_blocks();
+        let owner = Arc::clone(ssd);
+        let adding = async move { owner.add_front(id, uuid, first, data_blocks).await };
+        ssd.unless_silent(self.device.limit, Box::pin(adding)).await
     }
 
     fn require_working(&self) -> io::Result<()> {

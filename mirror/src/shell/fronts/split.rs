@@ -13,6 +13,7 @@ pub(crate) mod moving;
 use crate::api::BlockDevice;
 use crate::format::halves::{BackLabel, COPIES, FrontAreas};
 use crate::format::{Geometry, OpenError};
+use crate::shell::devices::watched::WatchedDevice;
 use crate::shell::fronts::ssd::{Front, Ssd};
 use bytes::Bytes;
 use cluster::BoxFuture;
@@ -21,7 +22,7 @@ use parking_lot::Mutex;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use tokio::sync::RwLock;
+use tokio::sync::{Notify, RwLock};
 
 #[derive(Default)]
 struct Stamps {
@@ -33,8 +34,10 @@ struct Stamps {
 
 /// Both halves of a disk as one device.
 pub struct SplitDevice {
-    back: Arc<dyn BlockDevice>,
+    pub(crate) back: Arc<WatchedDevice>,
     front: Mutex<Option<Arc<Front>>>,
+    /// Signalled when `front` has changed.
+    pub(crate) moved: Notify,
     areas: OnceLock<FrontAreas>,
     /// Where the front moves. Flushes and all calls to its areas share this lock, and each step of
     /// a move takes it alone.
@@ -49,8 +52,9 @@ impl SplitDevice {
     /// Wraps a device that has all of a disk.
     pub(crate) fn whole(back: Arc<dyn BlockDevice>) -> SplitDevice {
         SplitDevice {
-            back,
+            back: WatchedDevice::new(back),
             front: Mutex::new(None),
+            moved: Notify::new(),
             areas: OnceLock::new(),
             target: RwLock::new(None),
             data_writes: AtomicU64::new(0),
@@ -116,6 +120,19 @@ impl SplitDevice {
         self.front.lock().clone()
     }
 
+    /// Whether the device of either half does not answer.
+    pub(crate) fn is_silent(&self) -> bool {
+        self.back.is_silent() || self.front().is_some_and(|front| front.ssd().is_silent())
+    }
+
+    /// Returns an error if the device of either half has failed.
+    pub(crate) fn require_working(&self) -> io::Result<()> {
+        if let Some(front) = self.front() {
+            front.ssd().require_working()?;
+        }
+        self.back.require_working()
+    }
+
     /// Learns where the data of a whole disk lies.
     pub(crate) fn adopt(&self, first: &Geometry) {
         self.areas.get_or_init(|| FrontAreas::all(first));
@@ -151,7 +168,7 @@ impl SplitDevice {
     fn holder(&self) -> Arc<dyn BlockDevice> {
         match self.front() {
             Some(front) => front,
-            None => Arc::clone(&self.back),
+            None => self.back.clone(),
         }
     }
 
@@ -198,7 +215,11 @@ impl BlockDevice for SplitDevice {
     }
 
     fn resize(&self, blocks: u64) -> BoxFuture<'_, io::Result<()>> {
-        self.back.resize(blocks)
+        Box::pin(async move {
+            self.back.resize(blocks).await?;
+            self.back.rely_on(blocks);
+            Ok(())
+        })
     }
 
     fn read(&self, at: u64, count: usize) -> BoxFuture<'_, io::Result<Bytes>> {

@@ -4,6 +4,7 @@
 //! - A front uses only extents that both copies of the SSD's label have durably.
 //! - After a failed write or flush, all changes of all fronts fail. The kernel reports a loss only
 //!   once, and not always to the disk that has suffered it.
+//! - A silent SSD gives no space to a front, because a late write could still reach that space.
 //!
 //! Excludes: the format (`halves`), and the order between the halves (`split`).
 
@@ -14,6 +15,7 @@ use crate::format::halves::{
 };
 use crate::format::{Geometry, OpenError, read_label, write_zeros};
 use crate::shell::devices::segmented::blocks_in;
+use crate::shell::devices::watched::{WatchedDevice, require_size};
 use bytes::Bytes;
 use cluster::buffer::Buffer;
 use cluster::unflushed::is_no_space;
@@ -21,7 +23,7 @@ use cluster::{BLOCK_SIZE, BoxFuture};
 use parking_lot::RwLock;
 use std::io;
 use std::ops::Range;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use tokio::sync::Mutex;
 
 const MIB_BLOCKS: u64 = (1 << 20) / BLOCK_SIZE as u64;
@@ -29,23 +31,28 @@ const MIB_BLOCKS: u64 = (1 << 20) / BLOCK_SIZE as u64;
 /// An open SSD. A device must have only one at a time.
 pub struct Ssd {
     name: String,
-    device: Arc<dyn BlockDevice>,
+    device: Arc<WatchedDevice>,
     label: RwLock<SsdLabel>,
     labelling: Mutex<()>,
     flushing: Mutex<()>,
-    failure: OnceLock<String>,
 }
 
 impl Ssd {
-    /// Uses a device that has this label. Messages call it `name`.
+    /// Uses a device that has this label. Messages call it `name`. A device that lacks the end of
+    /// a front has failed, but `salvage` can still read it.
     pub fn new(name: String, device: Arc<dyn BlockDevice>, label: SsdLabel) -> Arc<Ssd> {
+        let device = WatchedDevice::new(device);
+        device.rely_on(label.needed_blocks());
+        if let Err(error) = require_size(device.blocks(), label.needed_blocks()) {
+            device.fail(&error);
+        }
+
         Arc::new(Ssd {
             name,
             device,
             label: RwLock::new(label),
             labelling: Mutex::new(()),
             flushing: Mutex::new(()),
-            failure: OnceLock::new(),
         })
     }
 
@@ -84,9 +91,44 @@ impl Ssd {
         self.label.read().fronts()
     }
 
-    /// Whether a write or a flush has failed.
+    pub(crate) fn device(&self) -> &Arc<WatchedDevice> {
+        &self.device
+    }
+
+    /// Whether it has vanished, has shrunk, or has failed a call.
     pub fn has_failed(&self) -> bool {
-        self.failure.get().is_some()
+        self.require_working().is_err()
+    }
+
+    /// Whether a call has exceeded its time limit, and still hangs.
+    pub fn is_silent(&self) -> bool {
+        self.device.is_silent()
+    }
+
+    /// Gives it up, with all its disks.
+    pub(crate) fn fail(&self, why: &io::Error) {
+        self.device.fail(why);
+    }
+
+    /// Returns the reason as an error, if it has failed.
+    pub fn require_working(&self) -> io::Result<()> {
+        let working = self.device.require_working();
+        working.map_err(|why| io::Error::other(format!("the SSD {} has failed: {why}", self.name)))
+    }
+
+    /// Returns an error if it is silent.
+    pub fn require_answers(&self) -> io::Result<()> {
+        if self.is_silent() {
+            return Err(self.silence());
+        }
+        Ok(())
+    }
+
+    pub(super) fn silence(&self) -> io::Error {
+        io::Error::other(format!(
+            "the SSD {} does not respond; check the kernel's log, or name another SSD",
+            self.name
+        ))
     }
 
     /// The number of blocks that further fronts can have, also if the device was enlarged.
@@ -163,15 +205,9 @@ impl Ssd {
             self.flush_with(self.device.write_and_flush(at, vec![label.encode()]))
                 .await?;
         }
+        self.device.rely_on(label.needed_blocks());
         *self.label.write() = label;
         Ok(())
-    }
-
-    fn require_working(&self) -> io::Result<()> {
-        match self.failure.get() {
-            Some(why) => Err(io::Error::other(format!("the SSD has failed: {why}"))),
-            None => Ok(()),
-        }
     }
 
     async fn write(&self, at: u64, parts: Vec<Bytes>) -> io::Result<()> {
@@ -180,7 +216,8 @@ impl Ssd {
         if let Err(error) = &written
             && !is_no_space(error)
         {
-            let _ = self.failure.set(error.to_string());
+            self.fail(error);
+            return self.require_working();
         }
         written
     }
@@ -197,7 +234,7 @@ impl Ssd {
 
         self.require_working()?;
         if let Err(error) = call.await {
-            let _ = self.failure.set(error.to_string());
+            self.fail(&error);
         }
         self.require_working()
     }
@@ -268,7 +305,9 @@ impl Front {
             return Ok(());
         }
 
-        let device_blocks = device.measure().await?.max(device.blocks());
+        ssd.require_working()?;
+        ssd.require_answers()?;
+        let device_blocks = device.measure().await?.max(label.needed_blocks());
         device.resize(device_blocks).await?;
         let Some(chosen) = label.choose(count, device_blocks) else {
             return Err(ssd.lack_of_space(count));

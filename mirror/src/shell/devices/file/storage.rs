@@ -1,13 +1,15 @@
-//! Talks to the storage below a disk: asks for its sector size, reserves space, and gives it back.
+//! Talks to the storage below a disk: asks for its presence and its sector size, reserves space,
+//! and gives it back.
 
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::stat::{major, minor};
 use nix::sys::statvfs::fstatvfs;
+use nix::unistd::{Whence, lseek};
 use std::fs::{File, Metadata};
 use std::io;
 use std::ops::Range;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 
 mod ioctl {
     nix::ioctl_read_bad!(
@@ -16,6 +18,32 @@ mod ioctl {
         nix::libc::c_int
     );
     nix::ioctl_write_ptr_bad!(discard, nix::request_code_none!(0x12, 119), [u64; 2]);
+}
+
+fn sysfs_dir(device: &Metadata) -> String {
+    let number = device.rdev();
+    format!("/sys/dev/block/{}:{}", major(number), minor(number))
+}
+
+/// An open attribute of a block device in sysfs. A partition keeps its size when its disk vanishes,
+/// but its attributes then fail, even if another device takes its number.
+pub(super) struct Presence(Option<File>);
+
+impl Presence {
+    pub(super) fn of(file: &File) -> Presence {
+        let device = file.metadata().ok().filter(|about| !about.is_file());
+        let path = device.map(|device| format!("{}/dev", sysfs_dir(&device)));
+        Presence(path.and_then(|path| File::open(path).ok()))
+    }
+
+    /// The kernel answers from its memory, so this never waits for the device.
+    pub(super) fn has_vanished(&self) -> bool {
+        let Some(attribute) = &self.0 else {
+            return false;
+        };
+        let read = attribute.read_at(&mut [0], 0);
+        read.is_err_and(|error| error.raw_os_error() == Some(nix::libc::ENODEV))
+    }
 }
 
 /// The size of a block device's logical sectors in bytes; `None` for a file.
@@ -66,17 +94,29 @@ pub(super) fn extend(file: &File, added: Range<u64>) -> io::Result<()> {
 
 /// Whether a device or partition is a loop device whose file may have reserved its space.
 fn has_reserved_file(device: &Metadata, used: u64) -> bool {
-    let dir = format!(
-        "/sys/dev/block/{}:{}",
-        major(device.rdev()),
-        minor(device.rdev())
-    );
+    let dir = sysfs_dir(device);
     let path = ["loop", "../loop"]
         .iter()
         .find_map(|at| std::fs::read_to_string(format!("{dir}/{at}/backing_file")).ok());
     path.is_some_and(|path| {
         std::fs::metadata(path.trim_end_matches('\n')).map_or(true, |file| is_reserved(&file, used))
     })
+}
+
+/// See [`crate::BlockDevice::zero_quickly`]. The disk has `used` bytes.
+pub(super) fn zero_quickly(file: &File, used: u64, offset: i64, length: i64) -> io::Result<bool> {
+    let about = file.metadata()?;
+    if about.is_file() {
+        // A file must keep its reserved space, so only existing holes count.
+        return Ok(match lseek(file, offset, Whence::SeekData) {
+            Ok(data) => data >= offset + length,
+            Err(error) => error == nix::errno::Errno::ENXIO,
+        });
+    }
+
+    // On a block device, this mode fails unless the hardware guarantees zeros.
+    let hole = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
+    Ok(!has_reserved_file(&about, used) && fallocate(file, hole, offset, length).is_ok())
 }
 
 /// See [`crate::BlockDevice::discard`]. The disk has `used` bytes.

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - The old place stays complete, and counts until the labels of the back change. By then the new
 //!   place has the same contents durably. So a crash leaves a whole disk.
-//! - Before that, a failure of the new place ends only the move.
+//! - Before that, a failure or a silence of the new place ends only the move.
 //!
 //! Excludes: the order and the pace of the steps (`disk::front`).
 
@@ -11,6 +11,7 @@ use super::{SplitDevice, Stamps};
 use crate::api::BlockDevice;
 use crate::format::Label;
 use crate::format::halves::{COPIES, length};
+use crate::shell::fronts::impatient::ImpatientFront;
 use crate::shell::fronts::ssd::Front;
 use bytes::Bytes;
 use cluster::BLOCK_SIZE;
@@ -18,11 +19,12 @@ use std::io;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 /// The new place of a front.
 pub(super) struct Target {
     /// `None` if that is the back.
-    front: Option<Arc<Front>>,
+    front: Option<Arc<ImpatientFront>>,
     device: Arc<dyn BlockDevice>,
     /// Why it has missed a write.
     failure: OnceLock<String>,
@@ -74,15 +76,15 @@ impl Target {
             front.write_stamp(at, stamp).await?;
         }
         front.flush().await?;
-        Ok(front.back_label(stamp).encode())
+        Ok(front.inner.back_label(stamp).encode())
     }
 }
 
 impl SplitDevice {
-    /// Sends each write to the new place too, from now on.
-    pub(crate) async fn begin_move(&self, to: Option<Front>) {
-        let front = to.map(Arc::new);
-        let mut device = Arc::clone(&self.back);
+    /// Sends each write to the new place too, from now on. A new SSD may take `limit` for a call.
+    pub(crate) async fn begin_move(&self, to: Option<Front>, limit: Duration) {
+        let front = to.map(|front| ImpatientFront::new(front, limit));
+        let mut device: Arc<dyn BlockDevice> = self.back.clone();
         if let Some(front) = &front {
             device = front.clone();
         }
@@ -139,7 +141,8 @@ impl SplitDevice {
             last: next,
             covered: None,
         };
-        *self.front.lock() = target.front;
+        *self.front.lock() = target.front.map(|front| Arc::clone(&front.inner));
+        self.moved.notify_waiters();
         Ok(())
     }
 }
