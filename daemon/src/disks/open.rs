@@ -207,6 +207,8 @@ async fn join(disk: &mut Whole, label: BackLabel, opened: &mut Opened) -> Result
             "its log and tags lie on an SSD that is missing, or not in the settings".into(),
         );
     };
+    ssd.require_working().map_err(|e| e.to_string())?;
+
     let halves = SplitDevice::open(disk.device.clone(), label, &ssd);
     let Ok(halves) = tokio::time::timeout(FRONT_TIME_MAX, halves).await else {
         return Err(format!("its SSD {} does not respond", ssd.name()));

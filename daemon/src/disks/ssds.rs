@@ -93,14 +93,14 @@ impl Ssds {
         self.changing.lock().await
     }
 
-    /// The disks whose SSDs have failed or are missing, each with the name of its SSD.
+    /// The disks whose SSDs have failed, hang or are missing, each with the name of its SSD.
     pub(crate) fn lost_fronts(&self, node: &Node) -> Vec<(DiskId, String)> {
         let config = node.config();
         let missing = self.missing.lock();
         let mut lost = Vec::new();
         for (id, disk) in &config.disks {
             if let Some(front) = node.mirror().front_of(*id) {
-                if front.ssd().has_failed() {
+                if front.ssd().has_failed() || front.ssd().is_silent() {
                     lost.push((*id, front.ssd().name().to_owned()));
                 }
             } else if let Some(one) = missing.iter().find(|one| one.label.disk == disk.uuid) {

@@ -653,6 +653,8 @@ impl Mirror {
                 let counts = disk.counts();
                 let faulted = disk.is_faulted();
                 let Condition { silent, no_space } = disk.condition().borrow().clone();
+                // Space would not bring a failed disk back.
+                let no_space = no_space.filter(|_| !faulted);
                 let errors = disk.errors();
                 let copies = copies(id);
                 let silent = silent || disk.is_held_out.load(Ordering::Acquire);

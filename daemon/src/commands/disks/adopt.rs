@@ -170,6 +170,9 @@ impl Commands {
         let Some(ssd) = new_ssd.clone().or_else(|| self.ssds.find(back.ssd)) else {
             bail!("its SSD has changed meanwhile; try again");
         };
+        if let Err(error) = ssd.require_working() {
+            bail!("{error}");
+        }
 
         let halves = SplitDevice::open(device, back, &ssd).await;
         let halves = halves.map_err(|e| Failure::new(e.to_string()))?;

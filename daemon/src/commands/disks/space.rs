@@ -111,6 +111,9 @@ impl Commands {
 
     async fn check_ssd_in_use(&self, ssd: &Ssd, path: &Path, blocks: u64) -> Outcome<()> {
         let shown = path.display();
+        if let Err(error) = ssd.require_answers() {
+            bail!("{error}");
+        }
         if ssd.has_failed() {
             bail!(
                 "the SSD {shown} has failed; name another one. If only its cable or controller \

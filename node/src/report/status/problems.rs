@@ -75,7 +75,7 @@ fn of_ssds(config: &Config, facts: &Facts, add: Add<'_>) {
     for ((node, ssd), disks) in ssds {
         let node = node_name(config, node);
         let what = format!(
-            "the SSD {ssd} of node {node} has failed or is missing, and with it {}",
+            "the SSD {ssd} of node {node} has failed, hangs or is missing, and with it {}",
             disks.join(", ")
         );
         let action = format!(
@@ -105,6 +105,7 @@ fn of_disks(config: &Config, facts: &Facts, add: Add<'_>) {
         let mut lost_fronts = facts.hardware.values().flat_map(|node| &node.lost_fronts);
         if lost_fronts.any(|(lost, _)| lost == id) {
             let code = match disk.health {
+                DiskHealth::Missing if facts.silent.contains(&id.0) => "disk_silent",
                 DiskHealth::Missing => "disk_missing",
                 _ => "disk_faulted",
             };
