@@ -3,6 +3,7 @@
 //!
 //! Excludes: moving disks between machines (`moves`).
 
+use super::fronts::OpenSsds;
 use bytes::Bytes;
 use cluster::config::Config;
 use cluster::{BoxFuture, DiskId};
@@ -30,6 +31,7 @@ pub struct Device {
     pub disk: SimDisk,
     /// The SSD for its front.
     pub ssd: Option<SimDisk>,
+    pub(super) open_ssds: OpenSsds,
     /// Number of blocks that the disk can give to mirrors before it grows.
     pub data_blocks: u64,
 }
@@ -44,6 +46,7 @@ impl Device {
             uuid,
             disk,
             ssd: None,
+            open_ssds: OpenSsds::default(),
             data_blocks: label.geometry.data_blocks,
         })
     }

@@ -29,9 +29,9 @@ impl Disks {
         self.held_up.load(Ordering::Relaxed)
     }
 
-    /// Makes a disk in use hang, or refuse new blocks, for at most a minute.
+    /// Makes a disk in use or its SSD hang, or the disk refuse new blocks, for at most a minute.
     pub(super) fn hold_up(&self, world: &mut World, node: usize) {
-        let Some(Device { disk, .. }) = world.disk(node) else {
+        let Some(Device { mut disk, .. }) = world.disk(node) else {
             return;
         };
 
@@ -45,6 +45,7 @@ impl Disks {
         );
 
         if hangs {
+            disk = either_half(world, node).unwrap_or(disk);
             disk.freeze()
         } else {
             disk.inject(Fault::NoSpace)
@@ -182,7 +183,7 @@ pub(super) async fn spoil(world: &mut World, node: usize, disks: &Disks) -> Resu
 }
 
 /// Replaces a lost disk by a new one.
-async fn replace(world: &mut World, node: usize) -> Result<(), String> {
+pub(super) async fn replace(world: &mut World, node: usize) -> Result<(), String> {
     world.cover("disk replaced");
     tracing::info!("fault: n{} gets a new disk", node + 1);
     let config = world.config().ok_or("no node is up")?;

@@ -11,6 +11,7 @@ mod classes;
 mod clocks;
 pub mod concurrent;
 pub mod costs;
+mod deaths;
 mod disks;
 pub mod driver;
 pub mod exact;
@@ -108,6 +109,8 @@ pub enum Mode {
     /// A program replaces files by others, and the power fails. No original may go before its
     /// successor has its name.
     Successors,
+    /// Disks, backs and SSDs vanish, shrink, fail, hang or lose a sector. Programs must continue.
+    Deaths,
 }
 
 /// A bug that is planted on purpose.
@@ -274,6 +277,7 @@ impl Planted {
             Mode::Troupes => 10,
             Mode::Absences | Mode::Tenancies | Mode::Successors => 4,
             Mode::Rollbacks => 2,
+            Mode::Deaths => 3,
             Mode::Reverts => 1,
             Mode::Concurrent
             | Mode::Linear
@@ -400,6 +404,7 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
                 | Mode::Absences
                 | Mode::Tenancies
                 | Mode::Rollbacks
+                | Mode::Deaths
                 | Mode::Reverts
         );
         if plan.seed % 5 == 4 && plan.planted.is_none() && !needs_new_nodes {
@@ -411,8 +416,9 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
             options.rotating_percent = if plan.seed % 3 == 2 { 50 } else { 100 };
         }
 
-        // Three runs in thirteen have fronts.
+        // Three runs in thirteen have fronts. The mode `deaths` arranges its own.
         options.has_fronts = plan.seed % 13 >= 10
+            && plan.mode != Mode::Deaths
             && options.level == cluster::config::Level::OWN
             && plan.planted.is_none_or(Planted::needs_fronts);
 
@@ -494,6 +500,7 @@ async fn drive(world: &mut World, plan: &Plan) -> Result<(), String> {
         Mode::Reverts => reverts::run(world, plan.steps, faults).await?,
         Mode::Rollbacks => return rollbacks::run(world, plan.steps, faults).await,
         Mode::Successors => successors::run(world, plan.steps, faults).await?,
+        Mode::Deaths => deaths::run(world, plan.seed, plan.steps, faults).await?,
         Mode::Linear => linear::run(world, plan.steps, faults).await?,
         Mode::Lasting => lasting::run(world, faults).await?,
         // This run ends with a lost node, and the other modes check the layers below.
