@@ -8,6 +8,9 @@
 //! | `read ERROR BLOCK…` | reads of these 4 KiB blocks (`7`, `100-200`) fail; without a block, all reads fail |
 //! | `write ERROR BLOCK…` | the same for writes |
 //! | `flush ERROR` | `fsync` fails, and the data that it should have made durable is lost |
+//! | `sector BLOCK` | reads of this block fail with EIO until a write replaces it |
+//! | `die` | all calls fail with EIO, and the size stays |
+//! | `vanish` | as a pulled disk in Linux: the size is 0, reads return nothing, writes fail with ENOSPC and `fsync` with EIO |
 //! | `slow MS` | each call takes this many milliseconds, one after the other |
 //! | `hang` | no call returns until the command `go` |
 //! | `forget` | when the program ends, it loses all data that was not flushed, as in a power failure |
@@ -25,11 +28,11 @@ use fuser::{
     WriteFlags,
 };
 use parking_lot::{Condvar, Mutex};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
@@ -63,6 +66,8 @@ struct Orders {
     read: Failing,
     write: Failing,
     flush: Failing,
+    bad_sectors: BTreeSet<u64>,
+    has_vanished: bool,
     slow: Duration,
     hang: bool,
     forget: bool,
@@ -84,6 +89,19 @@ impl Orders {
             }
             "hang" => self.hang = true,
             "forget" => self.forget = true,
+            "sector" => {
+                self.bad_sectors.insert(words.next()?.parse().ok()?);
+            }
+            "die" => {
+                self.read = everywhere(Errno::EIO);
+                self.write = everywhere(Errno::EIO);
+                self.flush = everywhere(Errno::EIO);
+            }
+            "vanish" => {
+                self.has_vanished = true;
+                self.write = everywhere(Errno::ENOSPC);
+                self.flush = everywhere(Errno::EIO);
+            }
             "slow" => self.slow = Duration::from_millis(words.next()?.parse().ok()?),
             "read" | "write" | "flush" => {
                 let error = match words.next()? {
@@ -117,16 +135,23 @@ impl Orders {
     }
 }
 
+fn everywhere(error: Errno) -> Failing {
+    Some((error, vec![0..=u64::MAX]))
+}
+
+fn blocks_of(offset: u64, length: usize) -> Range<u64> {
+    offset / BLOCK..(offset + length as u64).div_ceil(BLOCK)
+}
+
 fn fails(failing: &Failing, offset: u64, length: usize) -> Result<(), Errno> {
     let Some((error, blocks)) = failing else {
         return Ok(());
     };
 
-    let first = offset / BLOCK;
-    let end = (offset + length as u64).div_ceil(BLOCK);
+    let Range { start, end } = blocks_of(offset, length);
     if blocks
         .iter()
-        .any(|range| *range.start() < end && first <= *range.end())
+        .any(|range| *range.start() < end && start <= *range.end())
     {
         Err(*error)
     } else {
@@ -199,7 +224,7 @@ impl Disk {
     }
 }
 
-type Job = Box<dyn FnOnce(&mut Disk, &Orders) + Send>;
+type Job = Box<dyn FnOnce(&mut Disk, &mut Orders) + Send>;
 
 struct Server {
     bytes: u64,
@@ -211,6 +236,7 @@ impl Server {
     fn attributes(&self, ino: INodeNo) -> Option<FileAttr> {
         let (kind, perm, size) = match ino {
             INodeNo::ROOT => (FileType::Directory, 0o755, 0),
+            DISK if self.orders.0.lock().has_vanished => (FileType::RegularFile, 0o600, 0),
             DISK => (FileType::RegularFile, 0o600, self.bytes),
             CONTROL => (FileType::RegularFile, 0o600, self.control().len() as u64),
             _ => return None,
@@ -246,7 +272,7 @@ impl Server {
             .collect()
     }
 
-    fn queue(&self, job: impl FnOnce(&mut Disk, &Orders) + Send + 'static) {
+    fn queue(&self, job: impl FnOnce(&mut Disk, &mut Orders) + Send + 'static) {
         // The thread ends only after the last call, so this cannot fail.
         let _ = self.jobs.send(Box::new(job));
     }
@@ -322,6 +348,12 @@ impl Filesystem for Server {
 
         let size = u64::from(size).min(self.bytes.saturating_sub(offset)) as usize;
         self.queue(move |disk, orders| {
+            if orders.has_vanished {
+                return reply.data(&[]);
+            }
+            if blocks_of(offset, size).any(|block| orders.bad_sectors.contains(&block)) {
+                return reply.error(Errno::EIO);
+            }
             match fails(&orders.read, offset, size)
                 .and_then(|()| disk.read(offset, size).map_err(Errno::from))
             {
@@ -376,7 +408,11 @@ impl Filesystem for Server {
             match fails(&orders.write, offset, data.len())
                 .and_then(|()| disk.write(offset, &data).map_err(Errno::from))
             {
-                Ok(()) => reply.written(data.len() as u32),
+                Ok(()) => {
+                    let written = blocks_of(offset, data.len());
+                    orders.bad_sectors.retain(|block| !written.contains(block));
+                    reply.written(data.len() as u32);
+                }
                 Err(error) => reply.error(error),
             }
         });
@@ -418,7 +454,7 @@ fn serve(
             orders = shared.0.lock();
         }
         shared.1.wait_while(&mut orders, |orders| orders.hang);
-        job(&mut disk, &orders);
+        job(&mut disk, &mut orders);
     }
     if shared.0.lock().forget {
         Ok(())

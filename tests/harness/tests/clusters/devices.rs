@@ -545,15 +545,37 @@ fn space_of_image(machines: &Machines) -> u64 {
     std::os::unix::fs::MetadataExt::blocks(&image) * 512
 }
 
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_loop_device_keeps_its_reservation() {
+    let mut machines = Machines::new();
+    let image = machines.image("image");
+    sh(&machines.dir, "fallocate -l 1G image");
+    let device = machines.attach(&image);
+    machines.add(1, Some(&device));
+    assert!(space_of_image(&machines) >= 1 << 30);
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Storage {
+    Reserved,
+    Thin,
+    ThinWithoutDiscards,
+}
+
 /// Deletes a file system of 16 MiB on a loop device. Returns the space that its image had before.
-fn delete_on_loop_device(is_reserved: bool) -> (Machines, u64) {
+fn delete_on_loop_device(storage: Storage) -> (Machines, u64) {
     let mut machines = Machines::new();
     let image = machines.dir.join("image");
     sh(&machines.dir, "truncate -s 200M image");
     let device = machines.attach(&image);
-    machines.add(1, Some(&device));
-    if is_reserved {
+    if storage == Storage::Reserved {
         sh(&machines.dir, "fallocate -l 200M image");
+    }
+    machines.add(1, Some(&device));
+    if storage == Storage::ThinWithoutDiscards {
+        sh(&machines.dir, "sed -i '1i discard = false' n1.toml");
+        machines.pulsar(1, &["restart"]);
     }
 
     machines.pulsar(1, &["mkfs", "data", "--copies", "1"]);
@@ -589,14 +611,16 @@ fn delete_on_loop_device(is_reserved: bool) -> (Machines, u64) {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn only_thin_devices_shrink() {
-    // The reserved device comes first, so its discards are due first.
-    let (reserved, _) = delete_on_loop_device(true);
-    let (thin, before) = delete_on_loop_device(false);
+    // The device that shrinks comes last, so the discards of the others would be due earlier.
+    let (reserved, _) = delete_on_loop_device(Storage::Reserved);
+    let (spared, kept) = delete_on_loop_device(Storage::ThinWithoutDiscards);
+    let (thin, before) = delete_on_loop_device(Storage::Thin);
 
     wait("the thin device shrinks", || {
         space_of_image(&thin) < before - (8 << 20)
     });
     assert!(space_of_image(&reserved) >= 200 << 20);
+    assert!(space_of_image(&spared) >= kept);
 }
 
 #[test]

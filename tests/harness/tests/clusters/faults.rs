@@ -82,6 +82,33 @@ fn baddisk_injects_the_requested_faults() {
     );
 }
 
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn baddisk_dies_as_real_disks_do() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let image = dir.path().join("image");
+    fs::write(&image, [1; 8192]).expect("an image");
+    let disk = BadDisk::serve(&image);
+    let file = File::options().read(true).write(true).open(disk.image());
+    let file = file.expect("the disk opens");
+    let size = || file.metadata().expect("its size").len();
+    let read = |offset| file.read_at(&mut [0; 4096], offset).ok();
+    let write = || file.write_all_at(&[2; 4096], 0).map_err(|e| e.kind());
+
+    disk.order("sector 0");
+    assert_eq!((read(0), read(4096)), (None, Some(4096)));
+    assert_eq!((write(), read(0)), (Ok(()), Some(4096)));
+
+    disk.order("die");
+    assert_eq!((size(), read(0)), (8192, None));
+    assert!(write().is_err() && file.sync_data().is_err());
+
+    disk.order("well\nvanish");
+    assert_eq!((size(), read(0)), (0, Some(0)));
+    assert_eq!(write(), Err(ErrorKind::StorageFull));
+    assert!(file.sync_data().is_err());
+}
+
 /// Creates three nodes. The test can make the second one's disk fail. The cluster drops the disk
 /// after 3 s without a reply.
 fn cluster_with_bad_disk() -> (BadDisk, RealCluster) {

@@ -15,6 +15,7 @@ mod common;
 mod containers;
 mod crashes;
 mod damage;
+mod deaths;
 mod devices;
 mod enlarged;
 mod everyday;
