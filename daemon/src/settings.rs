@@ -105,6 +105,20 @@ pub struct Settings {
         skip_serializing_if = "is::<DISK_TIMEOUT_S>"
     )]
     pub disk_timeout_s: u32,
+    /// Whether the disks tell their storage about free space; `None` for yes.
+    pub discard: Option<bool>,
+    /// Seconds that an SSD may be idle before the daemon reads it as a test; 0 for never.
+    #[serde(
+        default = "number::<PROBE_SSD_S>",
+        skip_serializing_if = "is::<PROBE_SSD_S>"
+    )]
+    pub probe_ssd_s: u32,
+    /// The same for a rotating disk, unless it sleeps.
+    #[serde(
+        default = "number::<PROBE_HDD_S>",
+        skip_serializing_if = "is::<PROBE_HDD_S>"
+    )]
+    pub probe_hdd_s: u32,
     /// Days between automatic scrubs of this node's disks; 0 for none.
     #[serde(
         default = "number::<SCRUB_DAYS>",
@@ -190,6 +204,7 @@ impl Settings {
     pub(crate) fn mirror_options(&self) -> mirror::MirrorOptions {
         mirror::MirrorOptions {
             silence_max: self.disk_timeout(),
+            may_discard: self.discard.unwrap_or(true),
             ..node::tags_beside(self.cache_bytes())
         }
     }
@@ -328,6 +343,9 @@ mod tests {
             control: "/c".into(),
             cache_mib: 64,
             disk_timeout_s: 5,
+            discard: Some(false),
+            probe_ssd_s: 10,
+            probe_hdd_s: 0,
             scrub_days: 7,
             gc_after_s: 9,
             hold_s: 5,

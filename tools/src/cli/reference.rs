@@ -172,6 +172,24 @@ fn setting_rows() -> [(&'static str, String, &'static str); 17] {
              it answers. The limit is never off: 0 means 1.",
         ),
         (
+            "discard",
+            value(&true),
+            "Whether this node's disks discard free space. Turn it off for volumes that must stay \
+             thick, or for faulty firmware.",
+        ),
+        (
+            "probe_ssd_s",
+            value(&default.probe_ssd_s),
+            "Seconds that a disk of the class `ssd`, or an SSD with fronts, may be idle before the \
+             daemon [tests it](reference.md#probes); 0 for never.",
+        ),
+        (
+            "probe_hdd_s",
+            value(&default.probe_hdd_s),
+            "The same for the class `hdd`. The daemon does not wake a drive that says that it \
+             sleeps.",
+        ),
+        (
             "scrub_days",
             value(&default.scrub_days),
             "Days between automatic scrubs of this node's disks; 0 for none.",
