@@ -185,10 +185,14 @@ impl Commands {
             }
             Request::DiskRemove {
                 disk,
+                accept_loss,
                 dry_run,
                 cancel,
             } => {
-                let how = how(dry_run, cancel);
+                let how = How {
+                    accept_loss,
+                    ..how(dry_run, cancel)
+                };
                 say(node.disk_remove(DiskId(disk), how, answers).await)
             }
             Request::DiskGrow { disk } => say(self.grow_in_full(DiskId(disk)).await),

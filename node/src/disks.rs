@@ -3,11 +3,16 @@
 //!
 //! Invariant: the node keeps proposing each of its disks until the configuration contains it.
 
+pub(crate) mod idle;
+pub(crate) mod inventory;
+pub(crate) mod probes;
+
+use crate::admin::departures::require_movable;
 use crate::failure::{Context, Failure, Outcome, bail};
 use crate::node::{Node, RETRY};
 use crate::report::events::Kind;
 use crate::report::status;
-use cluster::config::{Applied, Command, Config, DiskHealth};
+use cluster::config::{Applied, Command, Config, DiskHealth, Drainee};
 use cluster::{DiskId, NodeId, View, watch};
 use mirror::{OpenDisk, config_copy};
 use std::collections::BTreeMap;
@@ -185,7 +190,7 @@ impl Node {
     /// The identity of a disk that can be replaced on this node.
     ///
     /// # Errors
-    /// If it belongs to another node, or has not failed.
+    /// If it belongs to another node, has not failed, or may have writes that no other disk has.
     pub fn replaceable(&self, old: DiskId) -> Outcome<[u8; 16]> {
         let config = self.config();
         let disk = config.disks.get(&old).ok_or_else(|| {
@@ -198,6 +203,7 @@ impl Node {
         if !disk.is_out() {
             bail!("{old} works; only a failed disk can be replaced");
         }
+        require_movable(&config, Drainee::Disk(old))?;
         Ok(disk.uuid)
     }
 
@@ -205,6 +211,9 @@ impl Node {
     pub async fn replace_disk(&self, old: DiskId, uuid: &[u8; 16]) -> Outcome<()> {
         let new = disk_id(&self.config(), self.cluster.local(), uuid)
             .ok_or_else(|| Failure::new("the cluster does not know the new disk yet; try again"))?;
+        // The cluster may have found a rollback while the caller formatted the new disk.
+        require_movable(&self.config(), Drainee::Disk(old))?;
+
         if let Err(refusal) = self.propose(Command::DiskReplace { old, new }).await {
             // The pool may have used the new disk already. It then finds other places for the old
             // disk's copies.

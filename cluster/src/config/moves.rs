@@ -4,7 +4,7 @@
 //! retires the empty disk.
 
 use super::replay::layout;
-use super::{Applied, Config, DiskHealth, Member, MemberState, MirrorInfo, Waste, refuse};
+use super::{Applied, Config, DiskHealth, Level, Member, MemberState, MirrorInfo, Waste, refuse};
 use crate::VecSet;
 use crate::ids::{DiskId, Epoch, FsId, MirrorId, NodeId, REGION_BLOCKS};
 
@@ -182,16 +182,7 @@ impl Config {
             .filter(|(_, d)| d.node == id)
             .map(|(disk, _)| *disk)
             .collect();
-        for (mirror, disk) in self.successors(&name, &disks, accept_loss)? {
-            self.promote(mirror, disk);
-        }
-
-        for mirror in self.mirrors.values_mut() {
-            mirror.members.retain(|m| !disks.contains(&m.disk));
-        }
-        for disk in disks {
-            self.retire(disk);
-        }
+        self.drop_disks(&name, &disks, accept_loss)?;
 
         self.nodes.remove(&id);
         self.returns.remove(&id);
@@ -203,8 +194,65 @@ impl Config {
         Ok(Applied::Ok)
     }
 
-    /// Chooses an older copy for each mirror whose current copies are all on `disks`, the disks of
-    /// the node `name`. Refuses if there is none, or if the loss is not accepted.
+    pub(super) fn give_up_disk(&mut self, id: DiskId) -> Result<(), Applied> {
+        if self.level < Level::REVERTS {
+            return Err(refuse(
+                "not all nodes have reported a version that can give up a disk yet",
+            ));
+        }
+        if self.serves(id) {
+            return Err(refuse(format!("{id} works: its copies must move first")));
+        }
+
+        // A node repeats a command whose reply got lost.
+        if self.disks.contains_key(&id) {
+            self.drop_disks(&id.to_string(), &VecSet::from([id]), true)?;
+            self.epoch = self.epoch.next();
+        }
+        Ok(())
+    }
+
+    /// Removes disks with their copies. A refusal calls them `name`. The caller must begin the next
+    /// epoch.
+    fn drop_disks(
+        &mut self,
+        name: &str,
+        disks: &VecSet<DiskId>,
+        accept_loss: bool,
+    ) -> Result<(), Applied> {
+        for (mirror, disk) in self.successors(name, disks, accept_loss)? {
+            self.promote(mirror, disk);
+        }
+
+        for mirror in self.mirrors.values_mut() {
+            mirror.members.retain(|m| !disks.contains(&m.disk));
+        }
+        for disk in disks {
+            self.retire(*disk);
+        }
+        Ok(())
+    }
+
+    /// The working disk whose outdated copy was in sync most recently, among those that stay.
+    pub(super) fn best_older_copy(
+        &self,
+        mirror: MirrorId,
+        goes: impl Fn(DiskId) -> bool,
+    ) -> Option<DiskId> {
+        let since = |m: &Member| match m.state {
+            MemberState::Stale { since } | MemberState::Syncing { since } => since,
+            MemberState::InSync => Epoch(0),
+        };
+        let works = |disk| self.disks.get(&disk).is_some_and(|d| !d.is_out());
+
+        let members = self.mirrors.get(&mirror)?.members.iter();
+        let others = members.filter(|m| !goes(m.disk) && works(m.disk) && since(m) > Epoch(0));
+        let best = others.max_by_key(|m| (since(m), self.serves(m.disk), m.disk))?;
+        Some(best.disk)
+    }
+
+    /// Chooses an older copy for each mirror whose current copies are all on `disks`. Refuses if
+    /// there is none, or if the loss is not accepted.
     fn successors(
         &self,
         name: &str,
@@ -213,19 +261,7 @@ impl Config {
     ) -> Result<Vec<(MirrorId, DiskId)>, Applied> {
         let mut promoted = Vec::new();
         for (mirror, fs) in self.only_on(|disk| disks.contains(&disk)) {
-            let members = self.mirrors.get(&mirror).map_or(&[][..], |m| &m.members);
-            // Promote the copy that was in sync most recently.
-            let since = |m: &Member| match m.state {
-                MemberState::Stale { since } | MemberState::Syncing { since } => since,
-                MemberState::InSync => Epoch(0),
-            };
-            let works = |disk| self.disks.get(&disk).is_some_and(|d| !d.is_out());
-            let others = members
-                .iter()
-                .filter(|m| !disks.contains(&m.disk) && works(m.disk) && since(m) > Epoch(0));
-            let best = others.max_by_key(|m| (since(m), self.serves(m.disk), m.disk));
-
-            let Some(best) = best else {
+            let Some(best) = self.best_older_copy(mirror, |disk| disks.contains(&disk)) else {
                 let text = format!(
                     "{name} has the only copy of a part of file system {fs}: bring it back, or \
                      delete that file system ('pulsar fs delete {fs}')"
@@ -240,7 +276,7 @@ impl Config {
                 );
                 return Err(refuse(text));
             }
-            promoted.push((mirror, best.disk));
+            promoted.push((mirror, best));
         }
         Ok(promoted)
     }

@@ -140,6 +140,9 @@ pub enum PoolCommand {
     /// These nodes know [`Level::REVERTS`]. The cluster has it from now on, unless it has other
     /// nodes.
     EnableReverts(VecSet<NodeId>),
+    /// Removes a disk that is out of service, with the writes that only it has. Older copies take
+    /// over in a new epoch. Refused if a mirror has none. It needs [`Level::REVERTS`].
+    GiveUpDisk(DiskId),
 }
 
 /// The number of regions that fit if each needs `copies` different nodes.
@@ -373,6 +376,7 @@ impl Config {
                 is_clear,
             } => self.disk_grow(*disk, *blocks, *is_clear)?,
             PoolCommand::Rollbacks(command) => self.change_rollbacks(command)?,
+            PoolCommand::GiveUpDisk(disk) => self.give_up_disk(*disk)?,
         }
         Ok(Applied::Ok)
     }

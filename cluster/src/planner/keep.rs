@@ -1,7 +1,7 @@
 //! Decides which copies a mirror keeps, and drops the others as soon as that is safe.
 
 use super::draft::{Draft, regions_of};
-use crate::config::{Member, MemberState, MirrorInfo, Step};
+use crate::config::{Drainee, Member, MemberState, MirrorInfo, Need, Step};
 use crate::ids::{DiskId, Epoch, MirrorId, NodeId};
 use crate::{VecMap, VecSet};
 use std::cmp::Reverse;
@@ -80,7 +80,7 @@ impl Draft {
             let mirror = &self.config.mirrors[&id];
             let size = regions_of(mirror);
             let mut extras = mirror.members.clone();
-            extras.retain(|copy| !kept.contains(&copy.disk) && !self.must_stay(id, copy.disk));
+            extras.retain(|copy| !kept.contains(&copy.disk) && !self.must_stay(id, copy));
             extras.sort_by_key(|copy| (self.config.stays(copy.disk), age(copy)));
 
             for extra in extras {
@@ -94,11 +94,9 @@ impl Draft {
         }
     }
 
-    /// Whether a copy may have the only version of some writes. A dead disk must still be able to
-    /// leave.
-    fn must_stay(&self, mirror: MirrorId, disk: DiskId) -> bool {
-        let is_given_up = self.config.disks[&disk].is_out() && self.config.leaves(disk);
-        self.config.rollbacks.holds(mirror, disk) && !is_given_up
+    fn must_stay(&self, mirror: MirrorId, copy: &Member) -> bool {
+        let need = self.config.need_for(mirror, copy, Drainee::Disk(copy.disk));
+        need.is_some_and(Need::has_own_writes)
     }
 
     fn can_drop(&self, mirror: &MirrorInfo, extra: &Member, kept: usize) -> bool {

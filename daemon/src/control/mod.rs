@@ -115,6 +115,9 @@ pub enum Request {
     DiskRemove {
         /// Id of the disk to remove.
         disk: u32,
+        /// Whether the cluster may give up the writes that only this disk has.
+        #[serde(default)]
+        accept_loss: bool,
         /// Only report the consequences.
         dry_run: bool,
         /// Cancel an earlier request: the disk stays.

@@ -4,8 +4,7 @@
 //! node that is down does not count, because the next command could erase that one too.
 
 use super::labels::Identity;
-use cluster::DiskId;
-use cluster::config::{Config, Member, MemberState, MirrorInfo};
+use cluster::config::Config;
 
 /// The decision about a disk that has a Pulsar label.
 #[derive(Debug, PartialEq, Eq)]
@@ -84,25 +83,18 @@ pub fn judge(config: &Config, cluster: [u8; 16], uuid: [u8; 16]) -> Verdict {
             .into()
     };
 
-    if config.rollbacks.held.keys().any(|(_, held)| held == id) {
-        return Verdict::Never(format!(
+    match config.most_needed(*id) {
+        None => Verdict::Warn(format!("It is {which}. {advice}")),
+        Some(copy) if copy.need.is_held() => Verdict::Never(format!(
             "it is {which}, and may have writes that a restore has taken from the other disks. \
              {advice}"
-        ));
+        )),
+        Some(copy) => Verdict::Never(format!(
+            "it is {which}, and no other disk in service has a current copy of its part of file \
+             system {}. {advice}",
+            config.filesystems.get(&copy.fs).map_or("?", |fs| &fs.name)
+        )),
     }
-    for mirror in config.mirrors.values() {
-        if depends_on(config, mirror, *id) {
-            let fs = config
-                .filesystems
-                .get(&mirror.fs)
-                .map_or("?", |fs| &fs.name);
-            return Verdict::Never(format!(
-                "it is {which}, and no other disk in service has a current copy of its part of \
-                 file system {fs}. {advice}"
-            ));
-        }
-    }
-    Verdict::Warn(format!("It is {which}. {advice}"))
 }
 
 /// Like [`judge`], on a machine that is a node already. A new machine can be a clone with its own
@@ -120,28 +112,11 @@ pub(crate) fn judge_on_node(config: &Config, cluster: [u8; 16], uuid: [u8; 16]) 
     judge(config, cluster, uuid)
 }
 
-/// The name of a file system that would lose data with a disk.
-pub(crate) fn dependent(config: &Config, disk: DiskId) -> Option<&str> {
-    let mut mirrors = config.mirrors.values();
-    let mirror = mirrors.find(|mirror| depends_on(config, mirror, disk))?;
-    Some(config.filesystems.get(&mirror.fs)?.name.as_str())
-}
-
-/// Whether a mirror has a copy on a disk, and no other disk serves a current one. A stale copy
-/// counts too, because `--accept-loss` would continue with it.
-fn depends_on(config: &Config, mirror: &MirrorInfo, disk: DiskId) -> bool {
-    let is_substitute = |copy: &Member| {
-        copy.disk != disk && copy.state == MemberState::InSync && config.serves(copy.disk)
-    };
-    let has_copy = mirror.members.iter().any(|copy| copy.disk == disk);
-    has_copy && !mirror.members.iter().any(is_substitute)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use cluster::config::HeldCopy;
-    use cluster::{MirrorId, NodeId};
+    use cluster::{DiskId, MirrorId, NodeId};
 
     fn may_erase_the_third(config: &Config) -> bool {
         !matches!(judge(config, config.cluster, [3; 16]), Verdict::Never(_))

@@ -83,7 +83,7 @@ impl Node {
         answers: &Answers,
     ) -> Outcome<Option<VecSet<MirrorId>>> {
         let before = self.config();
-        self.protect_later_writes(&before, &command)?;
+        self.protect_copies(&before, &command)?;
         let Preview {
             after,
             mirrors,

@@ -1,8 +1,9 @@
 //! Describes what a change of the configuration means for the data.
 
+use crate::report::replicas::fate_of_replications;
 use crate::report::size::human;
 use crate::report::status::node_name;
-use cluster::config::{Config, MemberState, MirrorInfo};
+use cluster::config::{Config, Drainee, MemberState, MirrorInfo};
 use cluster::{BLOCK_SIZE, DiskId, MirrorId, NodeId, VecMap, VecSet};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -105,6 +106,7 @@ impl<'a> Affected<'a> {
 /// Describes what a change of the configuration means for the data.
 pub(crate) fn consequences(before: &Config, after: &Config) -> Vec<String> {
     let mut lines = dangers(before, after);
+    lines.extend(lost_held_copies(before, after));
     let affected = Affected::count(before, after);
 
     if !affected.made.is_empty() {
@@ -130,6 +132,13 @@ pub(crate) fn consequences(before: &Config, after: &Config) -> Vec<String> {
             "until then, these nodes have the only current copy of some data; keep them running: \
              {nodes}"
         ));
+    }
+
+    for (id, old) in &before.nodes {
+        let new = after.nodes.get(id);
+        if new.is_none_or(|new| new.leaving && !old.leaving) {
+            lines.extend(fate_of_replications(before, *id));
+        }
     }
     lines
 }
@@ -178,6 +187,26 @@ fn dangers(before: &Config, after: &Config) -> Vec<String> {
                 "file system {name}: some copies share a {key}, or have none, until nodes of \
                  another {key} have room"
             ));
+        }
+    }
+    lines
+}
+
+/// Describes the writes that leave with a disk, although no program sees them now.
+fn lost_held_copies(before: &Config, after: &Config) -> BTreeSet<String> {
+    let mut lines = BTreeSet::new();
+    for disk in before.disks.keys() {
+        if after.disks.contains_key(disk) {
+            continue;
+        }
+        for copy in before.needs(Drainee::Disk(*disk)) {
+            if copy.need.is_held() {
+                lines.insert(format!(
+                    "file system {} loses for good the writes that a restore has left only on \
+                     {disk}",
+                    before.filesystems[&copy.fs].name
+                ));
+            }
         }
     }
     lines

@@ -3,12 +3,12 @@
 mod change;
 mod classes;
 mod consequences;
+pub mod departures;
 mod drain;
 mod filesystems;
 pub(crate) mod grow;
 mod join_tokens;
 mod labels;
-mod later_writes;
 mod mkfs;
 mod priority;
 mod remove;

@@ -90,8 +90,9 @@ impl Node {
                 // Programs that wait for the lost copies keep these mounts busy.
                 bail!(
                     "{name} is up, and has file systems mounted: {places}; '--accept-loss' \
-                     applies only to a node that is down; if its copies are lost, run 'pulsar \
-                     stop' on {name}, and repeat this command on another node"
+                     applies only to a node that is down; if only a disk is lost, run 'pulsar \
+                     disk remove DISK --accept-loss'; otherwise run 'pulsar stop' on {name}, and \
+                     repeat this command on another node"
                 );
             }
             bail!("{name} has file systems mounted: unmount {places} first");
@@ -198,4 +199,35 @@ impl Node {
             "{disk} is empty and no longer a disk of this cluster; you can take it out"
         ))
     }
+
+    /// Removes a disk at once, with the writes that only it has.
+    async fn accept_loss_of(
+        self: &Arc<Self>,
+        disk: DiskId,
+        how: How,
+        answers: &Answers,
+    ) -> Outcome<String> {
+        if let Err(failure) = self.require(Level::REVERTS).await {
+            bail!(
+                "{failure}. Until then, only 'pulsar node remove NODE --accept-loss' gives a disk \
+                 up, together with its stopped node"
+            );
+        }
+
+        let command = Command::Pool(PoolCommand::GiveUpDisk(disk));
+        let Some(made) = self.change(command, how, answers).await? else {
+            return Ok("nothing was changed".into());
+        };
+        self.follow(&made, answers, |_| true).await;
+        Ok(format!(
+            "{disk} is no longer a disk of this cluster; check the files as 'pulsar status' \
+             says, and run 'pulsar disk add PATH', with --fast SSD if {disk} had a front"
+        ))
+    }
+}
+
+/// Whether a disk is out of reach, and may have writes that no other disk has.
+fn has_stranded_writes(config: &Config, disk: DiskId) -> bool {
+    let needed = config.most_needed(disk);
+    !config.serves(disk) && needed.is_some_and(|copy| copy.need.has_own_writes())
 }

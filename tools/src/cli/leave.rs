@@ -94,12 +94,39 @@ pub(super) fn remove_node(
         cancel,
     };
 
-    // The removal prints its consequences itself, but too late for a question.
-    if accept_loss && !dry_run && !cancel && !consent.yes && std::io::stdin().is_terminal() {
-        watch(place, request(true))?;
-        consent.obtain(&[format!("This gives up all writes that only {node} has.")])?;
+    if accept_loss && !dry_run && !cancel {
+        confirm_loss(place, request(true), node, consent)?;
     }
     watch(place, request(dry_run))
+}
+
+pub(super) fn remove_disk(
+    place: &Place,
+    disk: u32,
+    accept_loss: bool,
+    consent: Consent,
+    How { dry_run, cancel }: How,
+) -> Outcome<u8> {
+    let request = |dry_run| Request::DiskRemove {
+        disk,
+        accept_loss,
+        dry_run,
+        cancel,
+    };
+
+    if accept_loss && !dry_run {
+        confirm_loss(place, request(true), &format!("d{disk}"), consent)?;
+    }
+    watch(place, request(dry_run))
+}
+
+/// Asks on a terminal. A removal prints its consequences itself, but too late for a question.
+fn confirm_loss(place: &Place, dry_run: Request, name: &str, consent: Consent) -> Outcome<()> {
+    if consent.yes || !std::io::stdin().is_terminal() {
+        return Ok(());
+    }
+    watch(place, dry_run)?;
+    consent.obtain(&[format!("This gives up all writes that only {name} has.")])
 }
 
 pub(super) fn adopt(place: &Place, path: &Path, dry_run: bool) -> Outcome<u8> {

@@ -57,7 +57,6 @@ use daemon::control::client::{Client, QUICK};
 use daemon::mounts::keep::fd_keeper;
 use daemon::mounts::restore::{attacher, rebind};
 use daemon::settings::{CONFIG_FILE, CONTROL_SOCKET, Settings, Timings};
-use leave::How;
 use node::failure::{EXIT_USAGE, Failure, Outcome, bail};
 use node::report::answer::{Answer, DrainTarget, FsSetting, TaskAction};
 use node::report::size::Size;
@@ -439,6 +438,11 @@ enum DiskCommand {
         /// The disk, as 'pulsar disk list' shows it (d2)
         #[arg(value_parser = cluster::disk_number)]
         disk: u32,
+        /// Give up the writes that only this failed disk has, and continue with older copies
+        #[arg(long, conflicts_with = "cancel")]
+        accept_loss: bool,
+        #[command(flatten)]
+        consent: consent::Consent,
         #[command(flatten)]
         how: leave::How,
     },
@@ -744,15 +748,10 @@ fn run_disk(place: &Place, command: DiskCommand) -> Outcome<u8> {
         DiskCommand::Drain { disk, how } => leave::drain(place, DrainTarget::Disk(disk), how),
         DiskCommand::Remove {
             disk,
-            how: How { dry_run, cancel },
-        } => leave::watch(
-            place,
-            Request::DiskRemove {
-                disk,
-                dry_run,
-                cancel,
-            },
-        ),
+            accept_loss,
+            consent,
+            how,
+        } => leave::remove_disk(place, disk, accept_loss, consent, how),
         DiskCommand::Grow { disk } => leave::watch(place, Request::DiskGrow { disk }),
         DiskCommand::Set {
             disk,

@@ -10,7 +10,7 @@ use super::Disks;
 use super::age::Given;
 use super::halves::Ssds;
 use super::solo::Solo;
-use cluster::config::{Config, DiskHealth, MemberState};
+use cluster::config::{Config, DiskHealth, Drainee, MemberState};
 use cluster::{BlockNo, DiskId, Epoch, FsId, Incarnation, VecMap, VecSet};
 use daemon::host::wall_ns;
 use fs::FileSystem;
@@ -40,10 +40,16 @@ pub(super) enum Depth {
 /// Refuses unless disks whose labels have these epochs allow a repair.
 fn require_all(config: &Config, fs: FsId, given: &VecMap<DiskId, Epoch>) -> Outcome<()> {
     let refuse = |why: String| Err(Failure::new(why));
-    if config.is_rolled_back(fs) && !config.rollbacks.held.is_empty() {
-        return refuse(
-            "its copies may have diverged; start all nodes, and follow 'pulsar status'".into(),
-        );
+    for disk in config.disks.keys() {
+        let needed = config.needs(Drainee::Disk(*disk));
+        if needed
+            .iter()
+            .any(|copy| copy.fs == fs && copy.need.is_held())
+        {
+            return refuse(
+                "its copies may have diverged; start all nodes, and follow 'pulsar status'".into(),
+            );
+        }
     }
 
     for copy in config

@@ -184,6 +184,15 @@ impl Commands {
         Ok((device, new_ssd))
     }
 
+    /// Removes the disks from the settings that were missing when they left the cluster.
+    fn unlist_retired(&self, config: &Config) {
+        for uuid in &config.retired {
+            if let Err(error) = self.unlist(*uuid) {
+                tracing::warn!("cannot remove a former disk from the settings: {error}");
+            }
+        }
+    }
+
     /// Closes file systems and disks that have left the cluster. Also removes the disks from the
     /// settings.
     pub(crate) async fn follow_leavers(self: Arc<Self>) {
@@ -215,6 +224,7 @@ impl Commands {
 
             if retired.as_ref() != Some(&config.retired) {
                 retired = Some(config.retired.clone());
+                self.unlist_retired(&config);
                 self.free_fronts_soon();
             }
             if views.changed().await.is_err() {

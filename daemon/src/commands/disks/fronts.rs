@@ -5,7 +5,6 @@
 use super::space::in_words;
 use crate::commands::Commands;
 use crate::control::disks::{FrontOrder, Wanted};
-use crate::disks::judge::dependent;
 use crate::disks::labels;
 use crate::disks::prepare::Tell;
 use crate::disks::ssds::new_front_id;
@@ -15,6 +14,7 @@ use mirror::format::Geometry;
 use mirror::format::halves::{BackLabel, front_blocks};
 use mirror::{BlockDevice, FileDevice};
 use node::Answers;
+use node::admin::departures::refusal;
 use node::failure::{Context, Outcome, bail};
 use node::report::events::Kind;
 use node::report::status::node_name;
@@ -159,12 +159,8 @@ impl Commands {
         let config = self.node.config();
         let mut blocks = 0;
         for Stranded { id, path, .. } in &backs {
-            if let Some(fs) = dependent(&config, *id) {
-                bail!(
-                    "no disk in service has a current copy of the part of file system {fs} on \
-                     {id}. First bring back the other copy, or the old SSD. If neither exists, save \
-                     what you can with 'pulsar salvage', and run 'pulsar fs delete {fs}'"
-                );
+            if let Some(copy) = config.most_needed(*id) {
+                return Err(refusal(&config, copy));
             }
             blocks += new_front_blocks(path).await?;
         }

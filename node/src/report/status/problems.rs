@@ -1,9 +1,12 @@
 //! Finds the problems of nodes, disks, copies and file systems, each with what to do.
 
 use super::{BLOCK, Facts, Level, Problem, list, node_name, wanted_copies};
-use cluster::config::{Applied, Command, Config, DiskHealth, Drainee, MemberState};
+use cluster::config::{Applied, Command, Config, DiskHealth, Drainee, MemberState, Need};
 use cluster::{DiskId, MirrorId, NodeId, VecSet, View};
 use std::collections::{BTreeMap, BTreeSet};
+
+const NO_OLDER_COPY: &str =
+    "no older copy is whole: restore a backup, or copy the rest out with 'pulsar salvage'";
 
 /// Adds a problem: its code, its level, what it is, and what to do.
 type Add<'a> = &'a mut dyn FnMut(&str, Level, String, String);
@@ -102,6 +105,9 @@ fn of_disks(config: &Config, facts: &Facts, add: Add<'_>) {
                 "{replace} (or 'pulsar disk replace-ssd {id} PATH', if 'dmesg' blames its SSD {ssd})"
             );
         }
+        if !is_full(facts, *id) {
+            replace = way_to_replace(config, facts, *id, replace);
+        }
         let mut lost_fronts = facts.hardware.values().flat_map(|node| &node.lost_fronts);
         if lost_fronts.any(|(lost, _)| lost == id) {
             let code = match disk.health {
@@ -172,6 +178,26 @@ fn of_disks(config: &Config, facts: &Facts, add: Add<'_>) {
     }
 }
 
+/// Corrects the advice to `replace` a lost disk, if that command would refuse.
+fn way_to_replace(config: &Config, facts: &Facts, disk: DiskId, replace: String) -> String {
+    let when = if config.level < cluster::config::Level::REVERTS {
+        " (once all nodes are upgraded)"
+    } else {
+        ""
+    };
+    let front = facts.disks.get(&disk.0).and_then(|own| own.front.as_ref());
+    let fast = front.map_or_else(String::new, |ssd| format!(" --fast {ssd}"));
+
+    match config.most_needed(disk).map(|copy| copy.need) {
+        None | Some(Need::Fallback) => replace,
+        Some(Need::Irreplaceable) => format!("{replace} (after you have solved no_current_copy)"),
+        Some(Need::Uncompared | Need::Ahead | Need::LastCurrent) => format!(
+            "'pulsar disk remove {disk} --accept-loss'{when}, which gives up the writes that only \
+             {disk} has, and then 'pulsar disk add PATH{fast}'"
+        ),
+    }
+}
+
 fn of_full_places(config: &Config, facts: &Facts, add: Add<'_>) {
     for (node, what, why) in &facts.no_space {
         let (level, effect, then) = if is_left_out(config, what) {
@@ -224,6 +250,10 @@ fn of_copies(config: &Config, facts: &Facts, add: Add<'_>) {
         .iter()
         .filter(|(_, mirror)| !config.is_complete(mirror))
     {
+        // A resync without a source does not end by itself.
+        if !mirror.members.iter().any(|copy| config.is_current(copy)) {
+            continue;
+        }
         for copy in mirror
             .members
             .iter()
@@ -284,13 +314,34 @@ fn bring_back(config: &Config, nodes: &[NodeId]) -> String {
         accept_loss: true,
     };
     let way_out = match config.clone().apply(&removal) {
-        Applied::Refused(_) => {
-            "no older copy is whole: restore a backup, or copy the rest out with 'pulsar salvage'"
-                .into()
-        }
+        Applied::Refused(_) => NO_OLDER_COPY.into(),
         _ => format!("'pulsar node remove {names} --accept-loss' continues with older data"),
     };
     format!("{action}; if it is lost for good, {way_out}")
+}
+
+/// The way out if a running node has lost the disk with a mirror's last current copy.
+fn without_last_copy(config: &Config, mirror: MirrorId, node: NodeId) -> String {
+    let copies = &config.mirrors[&mirror].members;
+    let last = copies.iter().find(|copy| {
+        config.need_for(mirror, copy, Drainee::Disk(copy.disk)) == Some(Need::LastCurrent)
+    });
+    let is_out = |disk| config.disks.get(&disk).is_some_and(|info| info.is_out());
+    let failed = copies.iter().filter(|copy| is_out(copy.disk)).count();
+
+    match last {
+        None if failed > 1 => format!("repair another failed disk, or else {NO_OLDER_COPY}"),
+        None => NO_OLDER_COPY.into(),
+        Some(copy) if config.level >= cluster::config::Level::REVERTS => format!(
+            "'pulsar disk remove {} --accept-loss' continues with older data",
+            copy.disk
+        ),
+        Some(_) => format!(
+            "stop pulsard on {name}, and run 'pulsar node remove {name} --accept-loss' on another \
+             node",
+            name = node_name(config, node)
+        ),
+    }
 }
 
 fn of_lost_mirrors(config: &Config, facts: &Facts, lost: &[MirrorId], add: Add<'_>) {
@@ -328,10 +379,10 @@ fn of_lost_mirrors(config: &Config, facts: &Facts, lost: &[MirrorId], add: Add<'
                 config.filesystems.get(&mirror.fs).map_or("", |fs| &fs.name)
             ),
             Some(node) => format!(
-                "repair {} on {name}: the newest data is there; if the disk is lost, stop pulsard \
-                 on {name}, and run 'pulsar node remove {name} --accept-loss' on another node",
+                "repair {} on {}: the newest data is there; if the disk is lost, {}",
                 list(disks.iter().map(ToString::to_string)),
-                name = node_name(config, node),
+                node_name(config, node),
+                without_last_copy(config, *id, node),
             ),
         };
         match by_action.iter_mut().find(|(known, _)| *known == action) {
@@ -511,6 +562,21 @@ mod tests {
     use super::*;
     use crate::testing::three;
     use cluster::Epoch;
+
+    #[test]
+    fn a_last_copys_successor_keeps_the_ssd() {
+        let mut config = three();
+        for disk in [DiskId(2), DiskId(1)] {
+            config.apply(&Command::DiskMissing { disk });
+        }
+        config.apply(&Command::DiskFound { disk: DiskId(2) });
+        let mut facts = Facts::default();
+        facts.disks.entry(1).or_default().front = Some("/dev/nvme0n1".into());
+
+        let advice = way_to_replace(&config, &facts, DiskId(1), String::new());
+        assert!(advice.contains("once all nodes are upgraded"), "{advice}");
+        assert!(advice.ends_with("PATH --fast /dev/nvme0n1'"), "{advice}");
+    }
 
     #[test]
     fn a_lost_node_has_a_way_out() {

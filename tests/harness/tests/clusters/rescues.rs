@@ -6,6 +6,7 @@ use crate::common::*;
 use crate::pointers::has_problem;
 use crate::rescue_load::{Changes, RescueLoad, write_version};
 use crate::rollbacks::{DISK, back_up, restore};
+use harness::baddisk::BadDisk;
 use harness::cluster::{Options, RealCluster, sh};
 use harness::locker::ok;
 use nix::errno::Errno;
@@ -154,6 +155,57 @@ fn an_accepted_loss_fails_a_waiting_fsync() {
     load.expect_revert_to(1);
     load.expect_reports(&cluster);
     load.judge(&cluster, &[2, 3], 1, Changes::Go);
+}
+
+/// The programs of n1 outlive its disk.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_dead_last_copy_leaves_alone() {
+    let bad;
+    let cluster = RealCluster::up(&Options::default());
+    cluster.stop(&[1]);
+    bad = BadDisk::below(&cluster, 1);
+    cluster.start(&[1]);
+    write_first_version(&cluster);
+    cluster.stop(&[3]);
+    write_version(&cluster.mount(2), 2);
+    let mut load = RescueLoad::start(&cluster, &[1, 2]);
+
+    bad.order("write EIO");
+    bad.order("read EIO");
+    assert_eq!(load.writer().ask("write 0 doomed"), ok());
+    load.writer().tell("sync 0");
+    pulsar(&cluster, 3, &["start"]);
+    cluster.wait_status(1, "the copies are lost", SOON, |status| {
+        status["nodes"][2]["up"] == true && has_problem(status, "no_current_copy")
+    });
+
+    let advice = "'pulsar disk remove d1 --accept-loss'";
+    let status = cluster.pulsar(1, &["status"]).expect("a status").text;
+    assert!(status.contains(advice), "{status}");
+    for wrong in ["node remove", "disk replace", "brought up to date"] {
+        assert!(!status.contains(wrong), "{status}");
+    }
+    let new = format!("{}/new:1G", cluster.dir().display());
+    refused(&cluster, 1, &["disk", "replace", "d1", &new], advice);
+    refused(&cluster, 1, &["disk", "remove", "d1"], advice);
+
+    for how in ["--dry-run", "--yes"] {
+        assert_eq!(load.writer().answer(Duration::from_millis(100)), None);
+        let said = pulsar(&cluster, 2, &["disk", "remove", "d1", "--accept-loss", how]);
+        for cost in ["reverts to an older state", "mounted on n1, n2"] {
+            assert!(said.contains(cost), "{said}");
+        }
+    }
+    until_repaired(&cluster);
+    assert_eq!(load.writer().answer(SOON), Some(Err(EIO)));
+    load.expect_revert_to(1);
+    load.expect_reports(&cluster);
+
+    pulsar(&cluster, 1, &["disk", "add", &new, "--sparse"]);
+    load.judge(&cluster, ALL, 1, Changes::Go);
+    pulsar(&cluster, 1, &["losses", "ack"]);
+    cluster.wait_healthy();
 }
 
 #[test]

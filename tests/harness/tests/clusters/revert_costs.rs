@@ -66,6 +66,36 @@ fn a_choice_names_mounts_and_snapshots() {
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
+fn no_replacement_drops_the_later_side() {
+    let cluster = diverged();
+    sh(cluster.dir(), "mv state/n1/disk.img loose");
+    pulsar(&cluster, 1, &["restart"]);
+    cluster.wait_status(1, "the disk is missing", SOON, |status| {
+        has_problem(status, "disk_missing")
+    });
+
+    let new = format!("{}/new:8G", cluster.dir().display());
+    let replace = ["disk", "replace", "d1", &new, "--sparse"];
+    refused(&cluster, 1, &replace, "first choose a side");
+    let status = cluster.pulsar(1, &["status"]).expect("a status").text;
+    assert!(status.contains("remove d1 --accept-loss"), "{status}");
+
+    // The serving side stays, so no program pays.
+    let said = pulsar(&cluster, 2, &["disk", "remove", "d1", "--accept-loss"]);
+    assert!(
+        said.contains("only on d1") && !said.contains("mounted"),
+        "{said}"
+    );
+    pulsar(&cluster, 1, &["disk", "add", &new, "--sparse"]);
+    until_repaired(&cluster);
+    pulsar(&cluster, 2, &["losses", "ack"]);
+    cluster.wait_status(1, "no problem", SOON, |status| {
+        status["problems"].as_array().is_some_and(Vec::is_empty)
+    });
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
 fn a_removal_names_costs_and_losses() {
     let cluster = RealCluster::up(&Options::default());
     pulsar(&cluster, 1, &["disk", "remove", "d2"]);
