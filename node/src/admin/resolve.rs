@@ -8,8 +8,8 @@ use cluster::config::{Applied, Command, Config, PoolCommand, RollbackCommand};
 use std::sync::Arc;
 
 impl Node {
-    /// Keeps the copies on one node, and lets resyncs overwrite the other side. Returns what is
-    /// lost by that. A dry run adds the costs for programs and snapshots.
+    /// Keeps the copies on one node, and lets resyncs overwrite the other side. A dry run returns
+    /// what is lost by that, and the costs for programs and snapshots.
     ///
     /// # Errors
     /// If the node has no diverged copy of the file system.
@@ -57,11 +57,12 @@ impl Node {
 
         let is_done = |now: &Config| now.copies_ahead(fs) == open;
         self.carry_out(|_| Ok(command.clone()), is_done).await?;
+        let chosen = format!("{name} keeps the side of {}", info.name);
         if left > 0 {
             return Ok(format!(
-                "{effect}; {left} mirror(s) need a further choice, which 'pulsar status' names"
+                "{chosen}; {left} mirror(s) need a further choice, which 'pulsar status' names"
             ));
         }
-        Ok(format!("{effect}; the cluster now repairs the file system"))
+        Ok(format!("{chosen}; the cluster now repairs the file system"))
     }
 }

@@ -55,6 +55,7 @@ fn a_choice_names_mounts_and_snapshots() {
             assert!(said.contains(cost), "{said}");
         }
         assert!(!said.contains("warning"), "{said}");
+        assert_eq!(said.matches("lose all that").count(), 1, "{said}");
     }
 
     until_repaired(&cluster);
