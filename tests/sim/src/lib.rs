@@ -209,6 +209,8 @@ pub enum Planted {
     UnflushedBacks,
     /// A node keeps its unwritten changes when their file system reverts.
     AbandonedChanges,
+    /// A node believes that a missing disk has no writes that a restore has taken from the others.
+    ForgottenHolds,
     /// A removal does not wait for its program's earlier renames and links.
     HastyRemovals,
 }
@@ -264,7 +266,7 @@ impl Planted {
             Planted::ForgottenAnswers | Planted::IgnoredRanges => Mode::Absences,
             Planted::MissingFences | Planted::IgnoredEvictions => Mode::Tenancies,
             Planted::UncomparedDisks => Mode::Rollbacks,
-            Planted::AbandonedChanges => Mode::Reverts,
+            Planted::AbandonedChanges | Planted::ForgottenHolds => Mode::Reverts,
             Planted::HastyRemovals => Mode::Successors,
             _ => mode,
         };

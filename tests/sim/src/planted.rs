@@ -32,7 +32,9 @@ pub(super) fn cluster(bug: Option<Planted>, inner: Arc<dyn Cluster>) -> Arc<dyn 
             | Planted::UnclearedAreas
             | Planted::RestartingResyncs),
         ) => Arc::new(Wrapped::lying(inner, bug)),
-        Some(bug @ Planted::MissingFences) => Arc::new(Wrapped::lying(inner, bug)),
+        Some(bug @ (Planted::MissingFences | Planted::ForgottenHolds)) => {
+            Arc::new(Wrapped::lying(inner, bug))
+        }
         _ => inner,
     }
 }
@@ -184,6 +186,12 @@ fn lie(bug: Planted, view: &View) -> Arc<View> {
                     own.tenancies = Tenancies::default();
                 }
             }
+        }
+        Planted::ForgottenHolds => {
+            let Config {
+                rollbacks, disks, ..
+            } = Arc::make_mut(&mut view.config);
+            rollbacks.held.retain(|(_, disk), _| !disks[disk].is_out());
         }
         Planted::RestartingResyncs => {
             // Both epochs mean the whole copy, but a resync keeps its place only while they stay

@@ -14,9 +14,10 @@ use super::snapshots::within;
 use super::world::{FS_NAME, World, WorldOptions};
 use client::{Account, Change, Client, Files, NAMES};
 use cluster::config::{Command, MemberState};
-use cluster::{Config, Layer};
+use cluster::{Config, DiskId, Layer};
 use fs::upkeep::gc::GcOptions;
 use mirror::testing::Fault;
+use node::admin::How;
 use oracle::op::{Op, Reply};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,6 +43,8 @@ enum Rescue {
     KeepServing,
     /// `node remove --accept-loss` continues with stale copies.
     AcceptLoss,
+    /// `disk remove --accept-loss` does the same, while that disk's node keeps running.
+    GiveUpDisk,
     /// All disks return to their images.
     RestoreDisks,
 }
@@ -132,6 +135,7 @@ impl<'a> Round<'a> {
         }
         if world.copies() == 2 || is_large {
             rescues.extend([Rescue::AcceptLoss; 2]);
+            rescues.extend([Rescue::GiveUpDisk; 2]);
         }
         if has_diskless {
             rescues.extend([Rescue::RestoreDisks; 2]);
@@ -140,7 +144,7 @@ impl<'a> Round<'a> {
 
         let can_spare_node = match rescue {
             Rescue::KeepHeld | Rescue::RestoreDisks => has_diskless,
-            Rescue::AcceptLoss => is_large,
+            Rescue::AcceptLoss | Rescue::GiveUpDisk => is_large,
             Rescue::KeepServing => false,
         };
         let has_absence = can_spare_node && world.rng.percent(40);
@@ -167,6 +171,7 @@ impl<'a> Round<'a> {
                 self.resolve().await?;
             }
             Rescue::AcceptLoss => self.accept_loss().await?,
+            Rescue::GiveUpDisk => self.give_up_disk().await?,
             Rescue::RestoreDisks => self.restore_disks().await?,
         }
 
@@ -337,7 +342,54 @@ impl<'a> Round<'a> {
         };
         self.world.until("the copies diverge", has_diverged).await?;
         self.world.settled().await?;
+        if self.rescue == Rescue::KeepHeld && self.world.rng.percent(50) {
+            self.loosen_cable(ahead).await?;
+        }
         self.start_clients(&[ahead])
+    }
+
+    fn disk_of(&self, node: usize) -> Result<DiskId, String> {
+        let device = self.world.disk(node).ok_or("a server has no disk")?;
+        Ok(device.id(&*self.config()?).ok_or("a disk has left")?)
+    }
+
+    /// Waits until a node knows that its disk is out of service.
+    async fn until_out(&self, node: usize, disk: DiskId) -> Result<(), String> {
+        let is_out = |world: &World| {
+            let view = world.view(node);
+            view.is_some_and(|view| view.member && view.config.disks[&disk].is_out())
+        };
+        self.world.until("the disk is out of service", is_out).await
+    }
+
+    /// A node's disk is missing for a while. The administrator replaces it if the node agrees.
+    async fn loosen_cable(&mut self, node: usize) -> Result<(), String> {
+        self.world.cover("held side missing");
+        let disk = self.disk_of(node)?;
+        self.set_aside(node).await?;
+        let loose = self.world.bay(node).take(|_| true);
+        self.world.start(node).await?;
+        self.until_out(node, disk).await?;
+        let running = self.world.node(node).ok_or("a node is down")?;
+        let may_replace = running.replaceable(disk).is_ok();
+        drop(running);
+
+        self.power_off(node);
+        for device in loose {
+            self.world.bay(node).put(device);
+        }
+        if may_replace {
+            super::disks::replace(self.world, node).await?;
+        }
+        self.world.start(node).await?;
+
+        let disk = self.disk_of(node)?;
+        let serves = |world: &World| {
+            let view = world.view(node);
+            view.is_some_and(|view| view.member && view.config.serves(disk))
+        };
+        self.world.until("the disk serves", serves).await?;
+        self.world.settled().await
     }
 
     async fn resolve(&mut self) -> Result<(), String> {
@@ -356,10 +408,9 @@ impl<'a> Round<'a> {
         chosen.map(drop).map_err(|failure| failure.message)
     }
 
-    /// The first server is lost while the second one has stale copies. A third copy is older still,
-    /// and gets some abandoned blocks by its resync.
-    async fn accept_loss(&mut self) -> Result<(), String> {
-        let lost = self.servers[0];
+    /// The clients work on the first server's copies, while the second server is down. A third copy
+    /// is older still, and gets some abandoned blocks by its resync.
+    async fn work_on_last_copies(&mut self) -> Result<(), String> {
         let stale = self.servers[1];
         if let Some(third) = self.third() {
             self.set_aside(third).await?;
@@ -375,9 +426,54 @@ impl<'a> Round<'a> {
             self.slow_down(third);
             self.world.recovered().await?;
         }
-        self.work().await?;
+        self.work().await
+    }
+
+    /// The first server's disk dies beneath the clients, and a new one follows the rescue.
+    async fn give_up_disk(&mut self) -> Result<(), String> {
+        let owner = self.servers[0];
+        let disk = self.disk_of(owner)?;
+        self.work_on_last_copies().await?;
+        for half in self.world.bay(owner).halves() {
+            half.inject(Fault::Gone);
+        }
+        self.world.start(self.servers[1]).await?;
+        self.until_out(owner, disk).await?;
+        self.pause(WORK_MS_MAX).await;
+
+        let node = self.world.node(owner).ok_or("a node is down")?;
+        let config = node.config();
+        let reverting = config.only_on(|other| other == disk).len();
+        self.is_partial = reverting < config.mirrors.len();
+        if reverting == 0 {
+            // A resync has ended in time, so this is an ordinary failure.
+            return super::disks::replace(self.world, owner).await;
+        }
+
+        self.cover("disk given up")?;
+        self.world.has_moved = true;
+        let how = How {
+            accept_loss: true,
+            ..How::default()
+        };
+        let (unheard, _) = tokio::sync::mpsc::channel(1);
+        let removed = within("a removal", node.disk_remove(disk, how, &unheard)).await?;
+        removed.map_err(|failure| failure.message)?;
+
+        for dead in self.world.bay(owner).take(|_| true) {
+            node.close_device(&dead.uuid).await;
+        }
+        let new = self.world.new_device().await?;
+        self.world.bay(owner).put(new);
+        Ok(())
+    }
+
+    /// The first server is lost, and a new machine follows the rescue.
+    async fn accept_loss(&mut self) -> Result<(), String> {
+        let lost = self.servers[0];
+        self.work_on_last_copies().await?;
         self.power_off(lost);
-        self.world.start(stale).await?;
+        self.world.start(self.servers[1]).await?;
         self.world.declared_dead(lost).await?;
         self.pause(WORK_MS_MAX).await;
 
