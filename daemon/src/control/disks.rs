@@ -55,4 +55,9 @@ pub enum FrontOrder {
         /// The new SSD.
         ssd: Wanted,
     },
+    /// End the move of a front, which then stays where it was.
+    Cancel {
+        /// The disk's number.
+        disk: u32,
+    },
 }

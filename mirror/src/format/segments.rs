@@ -11,6 +11,7 @@
 //!
 //! Excludes: I/O (`shell::segmented`), and the steps of a growth (`shell::disk::growth`).
 
+use crate::format::halves::COPIES;
 use crate::format::{
     Addr, BITS_PER_BLOCK, DATA_BLOCKS_MAX, Geometry, Label, Salt, TAGS_PER_BLOCK, get_u64,
 };
@@ -181,6 +182,55 @@ impl Label {
     pub fn home_of(&self, addr: Addr) -> Option<u64> {
         let place = Segments::of(self).locate(self.geometry.data_start.checked_add(addr)?)?;
         (addr < self.logical_geometry().data_blocks).then_some(place.at)
+    }
+}
+
+/// A part of a disk that its front holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Part {
+    /// The copies of the configuration, the log and the summary.
+    Log,
+    Bitmap,
+    Tags(Salt),
+}
+
+/// Neighbouring blocks of one such part.
+#[derive(Clone, Debug)]
+pub(crate) struct Area {
+    pub part: Part,
+    /// The blocks of the device.
+    pub blocks: std::ops::Range<u64>,
+    /// The part's blocks in earlier segments.
+    before: u64,
+}
+
+impl Area {
+    /// The areas of a disk's front, without its labels.
+    pub(crate) fn all(label: &Label) -> Vec<Area> {
+        let tags_blocks = label.logical_geometry().tags_blocks;
+        let mut areas = vec![Area {
+            part: Part::Log,
+            blocks: COPIES..label.geometry.bitmap_start,
+            before: 0,
+        }];
+        for (segment, salt) in Segments::of(label).0 {
+            areas.push(Area {
+                part: Part::Bitmap,
+                blocks: segment.bitmap.start..segment.bitmap.end(),
+                before: segment.bitmap.before,
+            });
+            areas.push(Area {
+                part: Part::Tags(salt),
+                blocks: segment.tags.start..segment.tables(tags_blocks).end,
+                before: segment.tags.before,
+            });
+        }
+        areas
+    }
+
+    /// The number that a block of the device has within the whole bitmap or tag table.
+    pub(crate) fn number_of(&self, at: u64) -> u32 {
+        (self.before + at - self.blocks.start) as u32
     }
 }
 

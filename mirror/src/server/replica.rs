@@ -331,7 +331,7 @@ const TAG_BLOCKS_MIN: usize = 64;
 
 /// Fills the entries of tags that could not be read. No real tag looks like this: it is not zero,
 /// and its checksum is wrong.
-const LOST: u8 = 0xff;
+pub(crate) const LOST: u8 = 0xff;
 
 /// Whether some of the entries could not be read.
 pub(crate) fn has_lost(tags: &[u8]) -> bool {

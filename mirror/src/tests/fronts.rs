@@ -15,9 +15,9 @@ use cluster::Epoch;
 use cluster::testing::PowerSwitch;
 use tokio::time::timeout;
 
-const CLUSTER: [u8; 16] = [7; 16];
+pub(super) const CLUSTER: [u8; 16] = [7; 16];
 /// An SSD of this size holds two fronts.
-const SSD: u64 = 8400;
+pub(super) const SSD: u64 = 8400;
 const SOON: Duration = Duration::from_secs(5);
 /// The blocks of one group. They cross the end of a block of tags.
 const RUN: u32 = 80;
@@ -37,7 +37,7 @@ async fn half_of(device: &SimDisk) -> Option<Half> {
     }
 }
 
-async fn open_ssd(flash: &SimDisk) -> Arc<Ssd> {
+pub(super) async fn open_ssd(flash: &SimDisk) -> Arc<Ssd> {
     let label = match half_of(flash).await {
         Some(Half::Ssd(label)) => label,
         _ => Ssd::format(flash, CLUSTER, [9; 16]).await.unwrap(),
@@ -45,7 +45,7 @@ async fn open_ssd(flash: &SimDisk) -> Arc<Ssd> {
     Ssd::new("flash".into(), Arc::new(flash.clone()), label)
 }
 
-async fn format_with_front(back: &SimDisk, ssd: &Arc<Ssd>, number: u8) {
+pub(super) async fn format_with_front(back: &SimDisk, ssd: &Arc<Ssd>, number: u8) {
     let first = Geometry::for_disk(back.blocks()).unwrap();
     let uuid = [number; 16];
     let front = ssd.add_front(FrontId(number.into()), uuid, first, first.data_blocks);
@@ -62,7 +62,7 @@ async fn new_halves(power_switch: &PowerSwitch) -> (SimDisk, SimDisk) {
     (back, flash)
 }
 
-async fn open(back: &SimDisk, ssd: &Arc<Ssd>) -> (Arc<Disk>, Tasks) {
+pub(super) async fn open(back: &SimDisk, ssd: &Arc<Ssd>) -> (Arc<Disk>, Tasks) {
     let mut device: Arc<dyn BlockDevice> = Arc::new(back.clone());
     if let Some(Half::Back(label)) = half_of(back).await {
         device = SplitDevice::open(device, label, ssd).await.unwrap();
@@ -74,13 +74,13 @@ async fn open(back: &SimDisk, ssd: &Arc<Ssd>) -> (Arc<Disk>, Tasks) {
 }
 
 /// Each even group has fresh data.
-async fn write_run(disk: &Disk, wseq: u64, base: u64) -> Outcome {
+pub(super) async fn write_run(disk: &Disk, wseq: u64, base: u64) -> Outcome {
     let writes = Vec::from_iter((0..RUN).map(|index| (index, base + u64::from(index))));
     let group = incoming(wseq, wseq, wseq.is_multiple_of(2), &writes);
     disk.write_wait(Incoming { base, ..group }).await
 }
 
-async fn check_run(disk: &Disk, base: u64) {
+pub(super) async fn check_run(disk: &Disk, base: u64) {
     let addrs = Vec::from_iter(base..base + u64::from(RUN));
     for (expected, got) in (base..).zip(disk.read(&addrs).await.unwrap()) {
         let is_right = matches!(&got, Got::Block(_, Some(data)) if value(data) == expected);
@@ -272,6 +272,90 @@ async fn a_failing_target_ends_only_the_move() {
     assert_eq!(write_run(&disk, 1, 100).await, Outcome::Written);
 }
 
+/// A whole disk of 4 GiB, which has 63 MiB of tags, and an SSD for its front.
+async fn large_disk() -> (SimDisk, SimDisk, Geometry) {
+    let back = SimDisk::new(1 << 20, 1);
+    let label = format_disk(&back, CLUSTER, [1; 16]).await.unwrap();
+    (back, SimDisk::new(90_000, 2), label.geometry)
+}
+
+async fn move_to(disk: &Disk, ssd: &Arc<Ssd>) {
+    let to = Some((Arc::clone(ssd), FrontId(1)));
+    disk.move_front(to, &|_, _| {}).await.unwrap();
+}
+
+/// The second move starts from an image, and meets the tags that the first one has left.
+#[tokio::test(start_paused = true)]
+async fn unwritten_tags_neither_move_nor_return() {
+    const FAR: u64 = 500_000;
+    let (back, flash, geometry) = large_disk().await;
+    let image = back.fork();
+    let ssd = open_ssd(&flash).await;
+    let (disk, tasks) = open(&back, &ssd).await;
+    write_run(&disk, 1, FAR).await;
+    disk.checkpoint_once().await.unwrap();
+
+    back.reset_counts();
+    flash.reset_counts();
+    move_to(&disk, &ssd).await;
+    let blocks_max = geometry.tags_start + geometry.tags_blocks / 4;
+    let bytes_max = blocks_max * cluster::BLOCK_SIZE as u64;
+    assert!(back.counts().bytes_read < bytes_max);
+    assert!(flash.counts().bytes_written < bytes_max);
+    drop((disk, tasks));
+    let (disk, tasks) = open(&back, &ssd).await;
+    check_run(&disk, FAR).await;
+    drop((disk, tasks));
+
+    ssd.remove_front(FrontId(1)).await.unwrap();
+    let (disk, _tasks) = open(&image, &ssd).await;
+    move_to(&disk, &ssd).await;
+    let got = disk.read(&[FAR]).await.unwrap();
+    assert!(matches!(got[0], Got::Block(_, None)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn bad_sectors_cost_only_uncached_tags() {
+    let back = SimDisk::new(DISK, 1);
+    let geometry = format_disk(&back, CLUSTER, [1; 16]).await.unwrap().geometry;
+    let ssd = open_ssd(&SimDisk::new(SSD, 2)).await;
+    let (disk, tasks) = open(&back, &ssd).await;
+    write_run(&disk, 1, 0).await;
+    write_run(&disk, 2, 640).await;
+    disk.close().await;
+    drop((disk, tasks));
+
+    let (disk, tasks) = open(&back, &ssd).await;
+    check_run(&disk, 640).await;
+    let tags = geometry.tags_start;
+    for at in [2, geometry.bitmap_start, tags, tags + 10] {
+        back.inject(Fault::ReadError(at));
+    }
+    move_to(&disk, &ssd).await;
+    drop((disk, tasks));
+
+    let (disk, _tasks) = open(&back, &ssd).await;
+    assert!(disk.with(|core| core.is_allocated(79) && !core.is_allocated(80)));
+    check_run(&disk, 640).await;
+    let got = disk.read(&[63, 64]).await.unwrap();
+    assert!(matches!(got[..], [Got::Damaged(_), Got::Block(_, Some(_))]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_move_keeps_an_unreadable_records_writes() {
+    let back = SimDisk::new(DISK, 1);
+    let geometry = format_disk(&back, CLUSTER, [1; 16]).await.unwrap().geometry;
+    let ssd = open_ssd(&SimDisk::new(SSD, 2)).await;
+    let (disk, tasks) = open(&back, &ssd).await;
+    write_run(&disk, 1, 200).await;
+    back.inject(Fault::ReadError(geometry.log_start));
+    move_to(&disk, &ssd).await;
+    drop((disk, tasks));
+
+    let (disk, _tasks) = open(&back, &ssd).await;
+    check_run(&disk, 200).await;
+}
+
 /// The flush may have lost the tags that the move has copied so far.
 #[tokio::test(start_paused = true)]
 async fn a_full_back_ends_a_fronts_return() {
@@ -283,7 +367,10 @@ async fn a_full_back_ends_a_fronts_return() {
     let both = SplitDevice::open(Arc::new(back.clone()), label, &ssd).await;
     let both = both.unwrap();
     both.begin_move(None, SOON).await;
-    both.copy(2..10, false).await.unwrap();
+    let places = both.lock_places().await.unwrap();
+    let contents = places.old.read(2, 8).await.unwrap();
+    places.new.write(2, vec![contents]).await.unwrap();
+    drop(places);
 
     back.inject(Fault::FlushNoSpace);
     both.flush().await.unwrap_err();

@@ -16,11 +16,14 @@ pub(super) struct FrontArgs {
     #[arg(value_parser = disk_number)]
     disk: u32,
     /// The SSD, a partition or a file on it. Several disks can share one
-    #[arg(value_name = "SSD[:SIZE]", required_unless_present = "remove")]
+    #[arg(value_name = "SSD[:SIZE]", required_unless_present_any = ["remove", "cancel"])]
     ssd: Option<DiskArg>,
     /// Move the log and the tags back to the disk itself
     #[arg(long, conflicts_with = "ssd")]
     remove: bool,
+    /// End a move that has not finished. The front then stays where it was
+    #[arg(long)]
+    cancel: bool,
     #[command(flatten)]
     options: DiskOptions,
 }
@@ -52,6 +55,10 @@ pub(super) fn order(place: &Place, order: FrontOrder) -> Outcome<u8> {
 
 pub(super) fn move_front(place: &Place, args: &FrontArgs) -> Outcome<u8> {
     let disk = args.disk;
+    if args.cancel {
+        return order(place, FrontOrder::Cancel { disk });
+    }
+
     let ssd = match &args.ssd {
         Some(ssd) if !args.remove => Some(args.options.want(ssd)?),
         _ => None,

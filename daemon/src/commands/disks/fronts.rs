@@ -43,6 +43,11 @@ impl Commands {
         answers: &Answers,
     ) -> Outcome<String> {
         self.node.require(Level::MACHINES).await?;
+        if let FrontOrder::Cancel { disk } = order {
+            // The move has the turn until it ends.
+            self.cancel_move(DiskId(disk)).await?;
+        }
+
         let _turn = self.ssds.turn().await?;
         let outcome = match order {
             FrontOrder::Add {
@@ -62,6 +67,7 @@ impl Commands {
             }
             FrontOrder::Move { disk, ssd } => self.move_front(DiskId(disk), ssd, tell).await,
             FrontOrder::ReplaceSsd { disk, ssd } => self.replace_ssd(DiskId(disk), ssd, tell).await,
+            FrontOrder::Cancel { disk } => Ok(format!("the front of d{disk} stays where it was")),
         };
         self.free_fronts().await;
         outcome
@@ -114,6 +120,14 @@ impl Commands {
         let event = format!("disk {text}");
         self.node.events().add(Kind::Daemon, false, event);
         Ok(text)
+    }
+
+    async fn cancel_move(&self, id: DiskId) -> Outcome<()> {
+        if !self.node.mirror().cancel_move(id).await {
+            self.require_served_here(id)?;
+            bail!("the front of {id} is not moving; 'pulsar disk list' shows its place");
+        }
+        Ok(())
     }
 
     /// Finds the backs of this node's disks that are out of service.

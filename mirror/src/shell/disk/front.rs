@@ -4,21 +4,21 @@
 //!
 //! Excludes: the halves themselves (`shell::split`).
 
+mod copier;
+
 use super::Disk;
 use crate::api::Kind;
-use crate::format::halves::{COPIES, FrontAreas, FrontId, front_blocks, length};
+use crate::format::halves::{FrontId, front_blocks};
 use crate::message::WriteMode;
-use crate::server::governor::{Access, Chore};
 use crate::server::replica::Incoming;
 use crate::shell::fronts::split::moving::MoveError;
 use crate::shell::fronts::ssd::{Front, Ssd};
+use copier::Copier;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A move copies this many blocks at once, while the log waits: 4 MiB.
-const COPY_BLOCKS: u64 = 1024;
 /// A program probably waits for a group with at most this many blocks.
 const AWAITED_BLOCKS_MAX: usize = 32;
 /// Such groups come from a busy program if they follow each other within this time.
@@ -86,7 +86,17 @@ impl Disk {
 
         let device = &self.device.segmented().raw;
         device.begin_move(front, self.device.limit).await;
-        let copied = self.copy_front(progress).await;
+        let mut copier = Copier::new(self);
+        let copied = tokio::select! {
+            biased;
+            copied = copier.copy_all(progress) => copied,
+            silence = self.silence() => {
+                // Calls that hang hold the move's lock, and a replacement must not wait for them.
+                let device = Arc::clone(device);
+                tokio::spawn(async move { device.abandon_move().await });
+                return Err(silence);
+            }
+        };
 
         let _appending = self.appending.lock().await;
         let _labelling = self.labelling.lock().await;
@@ -97,7 +107,10 @@ impl Disk {
 
         let label = self.with(|core| core.label().clone());
         match device.end_move(&label).await {
-            Ok(()) => Ok(()),
+            Ok(()) => {
+                self.tell_tags_lost(copier.lost_tags);
+                Ok(())
+            }
             Err(MoveError::Abandoned(error)) => Err(error),
             Err(MoveError::Fatal(error)) => {
                 self.fault(&error);
@@ -107,26 +120,18 @@ impl Disk {
         }
     }
 
-    async fn copy_front(&self, progress: MoveProgress<'_>) -> io::Result<()> {
-        let device = &self.device.segmented().raw;
-        let first = self.with(|core| core.label().geometry);
-        let FrontAreas(areas) = FrontAreas::used(&first, self.data_blocks());
-        let total = areas.iter().map(length).sum();
-        let mut done = COPIES;
+    /// Makes a move fail at its next step. Returns false if there is none.
+    pub(crate) async fn cancel_move(&self) -> bool {
+        self.device.segmented().raw.cancel_move().await
+    }
 
-        for area in areas {
-            for at in (area.start.max(COPIES)..area.end).step_by(COPY_BLOCKS as usize) {
-                let _turn = self.governor.turn_for(Chore::Rebuild, Access::Write).await;
-                self.require_working()?;
-                let end = area.end.min(at + COPY_BLOCKS);
-                // The log must never lack space.
-                let may_stay_sparse = at >= first.bitmap_start;
-                device.copy(at..end, may_stay_sparse).await?;
-                done += end - at;
-                progress(done, total);
-            }
+    /// Waits until either half of the disk hangs.
+    async fn silence(&self) -> io::Error {
+        let _ = self.condition().wait_for(|c| c.silent).await;
+        match self.front() {
+            Some(front) if front.ssd().is_silent() => front.ssd().silence(),
+            _ => io::Error::other("the disk has dropped out; see 'pulsar status'"),
         }
-        Ok(())
     }
 
     async fn new_front(&self, ssd: &Arc<Ssd>, id: FrontId) -> io::Result<Front> {

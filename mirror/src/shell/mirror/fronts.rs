@@ -27,6 +27,16 @@ impl Mirror {
         Ok(self.server.open_disk(id)?.front_blocks())
     }
 
+    /// Makes the move of a disk's front fail at its next step. Returns false if there is none.
+    pub fn cancel_move(&self, id: DiskId) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            match self.server.open_disk(id) {
+                Ok(disk) => disk.cancel_move().await,
+                Err(_) => false,
+            }
+        })
+    }
+
     /// Moves a disk's front to a new one on an SSD, or else back to the disk. The disk serves
     /// meanwhile. The caller must await the end, and then remove the unused front from its SSD.
     pub fn move_front<'a>(

@@ -10,24 +10,30 @@
 use super::{SplitDevice, Stamps};
 use crate::api::BlockDevice;
 use crate::format::Label;
-use crate::format::halves::{COPIES, length};
+use crate::format::halves::COPIES;
 use crate::shell::fronts::impatient::ImpatientFront;
 use crate::shell::fronts::ssd::Front;
 use bytes::Bytes;
-use cluster::BLOCK_SIZE;
 use std::io;
-use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use tokio::sync::RwLockWriteGuard;
 
 /// The new place of a front.
 pub(super) struct Target {
     /// `None` if that is the back.
     front: Option<Arc<ImpatientFront>>,
     device: Arc<dyn BlockDevice>,
-    /// Why it has missed a write.
+    /// Why it gets no further writes.
     failure: OnceLock<String>,
+}
+
+/// Both places of a front. No other call reaches them while this value lives.
+pub(crate) struct Places<'a> {
+    pub old: Arc<dyn BlockDevice>,
+    pub new: Arc<dyn BlockDevice>,
+    _alone: RwLockWriteGuard<'a, Option<Target>>,
 }
 
 /// Why a move has not ended.
@@ -99,20 +105,27 @@ impl SplitDevice {
         *self.target.write().await = None;
     }
 
-    /// Copies blocks to the new place. With `may_stay_sparse`, zeros need not take space there.
-    pub(crate) async fn copy(&self, blocks: Range<u64>, may_stay_sparse: bool) -> io::Result<()> {
+    /// Makes the next step fail. Returns false if no front is moving.
+    pub(crate) async fn cancel_move(&self) -> bool {
+        let target = self.target.read().await;
+        if let Some(target) = &*target {
+            let _ = target
+                .failure
+                .set("an administrator has cancelled the move".into());
+        }
+        target.is_some()
+    }
+
+    /// Begins a step in which the caller copies some blocks.
+    pub(crate) async fn lock_places(&self) -> io::Result<Places<'_>> {
         let alone = self.target.write().await;
         let target = alone.as_ref().expect("a move has begun");
         target.require_complete()?;
-
-        let count = length(&blocks);
-        let contents = self.holder().read(blocks.start, count as usize).await?;
-        let is_zero = |block: &[u8]| *block == [0; BLOCK_SIZE];
-        let is_hole = may_stay_sparse && contents.chunks(BLOCK_SIZE).all(is_zero);
-        if is_hole && target.device.zero_quickly(blocks.start, count).await {
-            return Ok(());
-        }
-        target.device.write(blocks.start, vec![contents]).await
+        Ok(Places {
+            old: self.holder(),
+            new: Arc::clone(&target.device),
+            _alone: alone,
+        })
     }
 
     /// Makes the new place count. The caller must keep `label` the disk's newest one meanwhile.
