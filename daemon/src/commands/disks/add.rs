@@ -1,6 +1,7 @@
 //! The daemon's part of `disk add` and `disk replace`. The daemon runs all checks before it changes
 //! anything.
 
+use super::inherit::Predecessor;
 use super::space::in_words;
 use crate::commands::Commands;
 use crate::control::disks::Wanted;
@@ -18,6 +19,15 @@ use node::Device;
 use node::failure::{Context, Failure, Outcome, bail};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+/// A disk that has joined the cluster.
+struct Taken {
+    uuid: [u8; 16],
+    /// Its formatted size, in words.
+    size: String,
+    /// Why it has no front, although its predecessor had one.
+    why_no_front: Option<String>,
+}
 
 /// Finds a disk of a node by its identity, if the cluster uses it.
 fn in_use(config: &Config, node: NodeId, uuid: &[u8; 16]) -> Option<DiskId> {
@@ -67,7 +77,7 @@ impl Commands {
             );
         }
 
-        let (uuid, size) = self.take(wanted, ssd, class, None, tell).await?;
+        let Taken { uuid, size, .. } = self.take(wanted, ssd, class, None, tell).await?;
         let class = self.node.describe_class(&uuid);
         let path = wanted.path.display();
         Ok(format!(
@@ -86,6 +96,7 @@ impl Commands {
     ) -> Outcome<String> {
         backing::refuse_pulsar(&wanted.path).await?;
         let failed = self.node.replaceable(old)?;
+        let predecessor = self.predecessor(old, failed);
         let old_path = self.path_of(&failed).await?;
         let label = labels::read(&wanted.path).await;
         let config = self.node.config();
@@ -107,6 +118,7 @@ impl Commands {
 
         let added = label
             .filter(|label| in_use(&config, self.node.cluster().local(), &label.uuid).is_some());
+        let mut why_no_front = None;
         let uuid = match added {
             Some(label) if ssd.is_some() && label.back().is_none() => bail!(
                 "{} is already a disk of this node; omit --fast, and run 'pulsar disk front' \
@@ -121,7 +133,12 @@ impl Commands {
                 }
                 label.uuid
             }
-            None => self.take(wanted, ssd, class, Some(old), tell).await?.0,
+            None => {
+                let taken = self.take(wanted, ssd, class, Some(&predecessor), tell);
+                let taken = taken.await?;
+                why_no_front = taken.why_no_front;
+                taken.uuid
+            }
         };
 
         self.node.replace_disk(old, &uuid).await?;
@@ -131,21 +148,26 @@ impl Commands {
 
         let path = wanted.path.display();
         let class = self.node.describe_class(&uuid);
+        let front = match in_use(&self.node.config(), self.node.cluster().local(), &uuid) {
+            Some(new) => self.describe_front(new, &predecessor, why_no_front),
+            None => String::new(),
+        };
         Ok(format!(
             "{path} replaces {old} and receives all its copies; 'pulsar status' shows the \
-             progress{class}"
+             progress{class}{front}"
         ))
     }
 
-    /// Adds a disk to the cluster. Returns its identity and its formatted size.
+    /// Checks a disk, formats it, and adds it to the cluster.
     async fn take(
         &self,
         wanted: &Wanted,
         ssd: Option<&Wanted>,
         class: Option<Class>,
-        old: Option<DiskId>,
+        predecessor: Option<&Predecessor>,
         tell: &Tell,
-    ) -> Outcome<([u8; 16], String)> {
+    ) -> Outcome<Taken> {
+        let old = predecessor.map(|old| old.id);
         let what = || format!("disk {}", wanted.path.display());
         self.node.until_member().await?;
         let config = self.node.config();
@@ -172,16 +194,47 @@ impl Commands {
             old,
         )?;
 
-        let halves = self.format(&disk, uuid, ssd, tell).await?;
+        // A new disk that cannot write fails here, before it inherits the old front's place.
+        let named = self.format(&disk, uuid, ssd, old, tell).await?;
+        let mut inherited = Ok(None);
+        if named.is_none()
+            && let Some(predecessor) = predecessor
+        {
+            inherited = self.inherit_front(&disk, uuid, predecessor, tell).await;
+        }
+        let halves = match &inherited {
+            Ok(Some(front)) => Some(front.halves.clone()),
+            Ok(None) => named,
+            Err(_) => self.format(&disk, uuid, None, old, tell).await?,
+        };
 
-        let settings = Settings::load(&self.config)?;
-        self.list_device(&disk.path, uuid)?;
-        let path = disk.path.clone();
-        let blocks = disk.data_blocks();
         let mut size = disk.size();
         if halves.is_some() {
             size = format!("{size}, with a front of {}", in_words(disk.front_blocks()));
         }
+        self.put_in_service(disk, uuid, halves, class, old).await?;
+        Ok(Taken {
+            uuid,
+            size,
+            why_no_front: inherited.err().map(|failure| failure.message),
+        })
+    }
+
+    /// Adds a formatted disk to the settings and to the cluster.
+    async fn put_in_service(
+        &self,
+        disk: Candidate,
+        uuid: [u8; 16],
+        halves: Option<Arc<dyn BlockDevice>>,
+        class: Option<Class>,
+        old: Option<DiskId>,
+    ) -> Outcome<()> {
+        let config = self.node.config();
+        let settings = Settings::load(&self.config)?;
+        self.list_device(&disk.path, uuid)?;
+        let path = disk.path.clone();
+        let blocks = disk.data_blocks();
+        let what = || format!("disk {}", path.display());
         let name = path.display().to_string();
         self.node.disk_forgotten(&name);
 
@@ -205,8 +258,7 @@ impl Commands {
             remove_disk(&self.config, &path)?;
             return Err(e);
         }
-
-        Ok((uuid, size))
+        Ok(())
     }
 
     /// Says what a device would lose if it became an SSD for fronts.
@@ -246,6 +298,7 @@ impl Commands {
         disk: &Candidate,
         uuid: [u8; 16],
         ssd: Option<&Wanted>,
+        old: Option<DiskId>,
         tell: &Tell,
     ) -> Outcome<Option<Arc<dyn BlockDevice>>> {
         let cluster = self.node.config().cluster;
@@ -257,7 +310,9 @@ impl Commands {
             }
             return Ok(None);
         };
-        let checked = self.check_ssd(wanted, disk.front_blocks(), tell).await?;
+        let checked = self
+            .check_ssd(wanted, disk.front_blocks(), old, tell)
+            .await?;
         let ssd = self.take_ssd(checked).await?;
         let halves = disk.label_with_front(&ssd, cluster, uuid, tell).await?;
         Ok(Some(halves))

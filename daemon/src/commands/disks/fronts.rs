@@ -107,7 +107,7 @@ impl Commands {
                 return Ok(format!("{id} already has its front on {shown}"));
             }
 
-            let checked = self.check_ssd(&wanted, blocks, tell).await?;
+            let checked = self.check_ssd(&wanted, blocks, None, tell).await?;
             let ssd = self.take_ssd(checked).await?;
             to = Some((ssd, new_front_id()?));
             text = format!("{id} now has its front ({}) on {shown}", in_words(blocks));
@@ -178,7 +178,7 @@ impl Commands {
             }
             blocks += new_front_blocks(path).await?;
         }
-        let checked = self.check_ssd(&ssd, blocks, tell).await?;
+        let checked = self.check_ssd(&ssd, blocks, None, tell).await?;
         self.take_ssd(checked).await?;
 
         let mut lines = Vec::new();

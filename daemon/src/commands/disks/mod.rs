@@ -3,5 +3,6 @@
 mod add;
 mod adopt;
 mod fronts;
+mod inherit;
 mod listing;
 mod space;

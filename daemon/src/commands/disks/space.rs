@@ -57,11 +57,13 @@ fn require_space(path: &Path, free_blocks: u64, needed_blocks: u64) -> Outcome<(
 }
 
 impl Commands {
-    /// Checks that a device can take fronts with this many blocks.
+    /// Checks that a device can take fronts with this many blocks. They may get the place of the
+    /// front of `old`, the disk that the command replaces.
     pub(super) async fn check_ssd(
         &self,
         wanted: &Wanted,
         blocks: u64,
+        old: Option<DiskId>,
         tell: &Tell,
     ) -> Outcome<Checked> {
         let path = &wanted.path;
@@ -69,7 +71,8 @@ impl Commands {
         backing::refuse_pulsar(path).await?;
         if let Some(label) = labels::read(path).await {
             if let Some(ssd) = self.ssds.find(label.uuid) {
-                self.check_ssd_in_use(&ssd, path, blocks).await?;
+                Self::check_ssd_in_use(&ssd, path)?;
+                self.make_room(&ssd, blocks, old).await?;
                 return Ok(Checked::InUse(ssd));
             }
             if self.node.has_disk(&label.uuid) {
@@ -109,7 +112,7 @@ impl Commands {
         })
     }
 
-    async fn check_ssd_in_use(&self, ssd: &Ssd, path: &Path, blocks: u64) -> Outcome<()> {
+    fn check_ssd_in_use(ssd: &Ssd, path: &Path) -> Outcome<()> {
         let shown = path.display();
         if let Err(error) = ssd.require_answers() {
             bail!("{error}");
@@ -123,8 +126,17 @@ impl Commands {
         if !is_same(path, Path::new(ssd.name())) {
             bail!("{shown} is a copy of the SSD {}; name that one", ssd.name());
         }
+        Ok(())
+    }
 
-        let what = || format!("SSD {shown}");
+    /// Frees the unused fronts of an SSD, and that of `old` if only this gives it enough blocks.
+    pub(super) async fn make_room(
+        &self,
+        ssd: &Ssd,
+        blocks: u64,
+        old: Option<DiskId>,
+    ) -> Outcome<()> {
+        let what = || format!("SSD {}", ssd.name());
         let config = self.node.config();
         for (front, disk) in ssd.fronts() {
             // An interrupted `disk add` leaves such a front.
@@ -133,7 +145,17 @@ impl Commands {
                 ssd.remove_front(front).await.context(what)?;
             }
         }
-        require_space(path, ssd.free_blocks().await.context(what)?, blocks)
+
+        let path = Path::new(ssd.name());
+        let free = ssd.free_blocks().await.context(what)?;
+        match old {
+            Some(old) if free < blocks => {
+                let uuid = self.node.replaceable(old)?;
+                require_space(path, free + ssd.blocks_of_disk(uuid), blocks)?;
+                self.erase_front(ssd, old, uuid).await
+            }
+            _ => require_space(path, free, blocks),
+        }
     }
 
     /// Formats a new SSD, and adds it to the settings.

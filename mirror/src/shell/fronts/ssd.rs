@@ -140,6 +140,13 @@ impl Ssd {
         })
     }
 
+    /// The number of blocks that the fronts of a disk take.
+    pub fn blocks_of_disk(&self, disk: [u8; 16]) -> u64 {
+        let label = self.label.read();
+        let own = label.extents.iter().filter(|extent| extent.disk == disk);
+        own.map(|extent| length(&extent.blocks)).sum()
+    }
+
     /// Sets space aside for the front of a disk that was formatted as `first`.
     pub fn add_front(
         self: &Arc<Self>,

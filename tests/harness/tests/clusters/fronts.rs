@@ -148,6 +148,88 @@ fn one_command_replaces_a_pulled_ssd() {
     succeeds(&offline(&cluster, "fsck.pulsarfs", &["-n", &second, &last]));
 }
 
+/// Restarts n2 without the device of one disk.
+fn lose_back(cluster: &RealCluster, back: &str) {
+    cluster.wait_healthy();
+    std::fs::remove_file(back).expect("a disk");
+    pulsar(cluster, 2, &["restart"]);
+    cluster.wait_status(2, "disk_missing", SOON, |status| {
+        status["problems"].to_string().contains("disk_missing")
+    });
+}
+
+/// The SSD has room for the fronts of two small disks, or for that of a disk of 1 GiB.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_new_disk_inherits_the_ssd() {
+    let cluster = three();
+    let ssd = path(&cluster, "ssd");
+    disk(&cluster, 2, &format!("front d2 {ssd}:90M --sparse"));
+    sh(&cluster.mount(2), "seq 500000 >numbers; sync numbers");
+
+    let named = format!("1G --fast {ssd}");
+    let mut back = cluster.disk(2).display().to_string();
+    for (old, new, result) in [
+        ("d2", "500M", "d4 has its front"),
+        ("d4", "1G", "d5 has its front"),
+        ("d5", &named, "d6 has its front"),
+        ("d6", "2G", "d7 has no front"),
+    ] {
+        lose_back(&cluster, &back);
+        back = path(&cluster, &format!("after-{old}"));
+        let said = disk(&cluster, 2, &format!("replace {old} {back}:{new} --sparse"));
+        assert!(said.contains(result), "{said}");
+        let has_front = disk(&cluster, 2, "list").contains(&ssd);
+        assert_eq!(has_front, old != "d6");
+    }
+
+    cluster.wait_healthy();
+    sh(&cluster.mount(2), "seq 500000 | cmp numbers");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn moves_survive_cancels_and_bad_sectors() {
+    let flash = tempfile::tempdir_in(harness::cluster::base()).expect("a directory");
+    sh(flash.path(), "truncate -s 100M ssd");
+    let bad = BadDisk::serve(&flash.path().join("ssd"));
+    let old = bad.image().display().to_string();
+    let cluster = RealCluster::up(&Options {
+        disk_size: "500M",
+        copies: 3,
+        ..Options::default()
+    });
+    sh(&cluster.mount(2), "seq 500000 >numbers; sync numbers");
+
+    let to_old = format!("front d2 {old} --sparse");
+    disk_refused(&cluster, 2, "front d2 --cancel", "not moving");
+    bad.order("slow 200");
+    std::thread::scope(|scope| {
+        scope.spawn(|| disk_refused(&cluster, 2, &to_old, "cancelled"));
+        soon("the move ends", || {
+            let answer = cluster.pulsar(2, &["disk", "front", "d2", "--cancel"]);
+            answer.expect("an answer").code == 0
+        });
+    });
+    bad.order("well");
+    assert!(!is_in_settings(&cluster, 2, &old));
+
+    // These blocks have the end of the log, the summary, the bitmap and the first tags.
+    disk(&cluster, 2, &to_old);
+    pulsar(&cluster, 2, &["restart"]);
+    bad.order("read EIO 8000-8600");
+    let new = path(&cluster, "new");
+    disk(&cluster, 2, &format!("front d2 {new}:100M --sparse"));
+
+    pulsar(&cluster, 2, &["scrub", "start"]);
+    soon("the scrub ends", || {
+        pulsar(&cluster, 2, &["scrub", "status"]).contains("scrub: done")
+    });
+    sh(&cluster.mount(2), "seq 500000 | cmp numbers");
+    cluster.stop(&[1, 2, 3]);
+    succeeds(&offline(&cluster, "fsck.pulsarfs", &["-n", &new]));
+}
+
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn the_settings_outlast_a_wrong_ssd() {
