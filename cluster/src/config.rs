@@ -80,6 +80,7 @@ pub use rollbacks::{
 pub use safeguards::Safeguards;
 pub use sites::{
     Lacks, Promotion, ReplicaOptions, ReplicaRecord, Role, RoleChanges, SiteCommand, Sites,
+    TargetPlace,
 };
 pub use snapshots::{
     Attempt, HAS_GAPS, Life, Origin, Replica, ReplicaFailure, Run, SLOTS, SNAPSHOTS_MAX, Schedule,

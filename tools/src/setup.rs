@@ -17,6 +17,7 @@ use daemon::disks::prepare::{Candidate, Tell};
 use daemon::disks::{ahead, backing, prepare};
 use daemon::settings::{DiskSetting, PORT, Settings, Timings};
 use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
+use node::report::replicas::fate_of_replications;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -236,6 +237,11 @@ impl<'a> Making<'a> {
         joined.context(|| "cannot join".into())?;
         if let Some(dead) = dead {
             say!("this machine takes the place of node {dead}");
+        }
+        if let Some((config, claim)) = self.config.as_ref().zip(claim) {
+            for line in fate_of_replications(config, claim.node) {
+                say!("{line}");
+            }
         }
         Ok(())
     }

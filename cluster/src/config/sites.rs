@@ -14,7 +14,7 @@ use super::{
     Snapshots, TimeOfDay, refuse,
 };
 use crate::VecMap;
-use crate::ids::FsId;
+use crate::ids::{FsId, NodeId};
 use serde::{Deserialize, Serialize};
 
 /// The role of a file system that is a replica, or has been one.
@@ -70,6 +70,17 @@ pub struct Lacks {
     pub attributes: u64,
     /// The files that differ for another reason.
     pub differences: u64,
+}
+
+/// Where the directory of a target lies. A missing mount makes it an earlier one of these.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum TargetPlace {
+    /// On another kind of file system.
+    Plain,
+    /// Within a file system of Pulsar.
+    Inner,
+    /// At the root of such a file system, as a replica does.
+    Root,
 }
 
 /// The state of one file system.
@@ -130,6 +141,20 @@ pub enum SiteCommand {
     /// Sets the default schedule. Ignored if an administrator's schedule exists, or has left
     /// snapshots.
     DefaultSchedule(Schedule),
+    /// This target has reported where it lies.
+    Place(String, TargetPlace),
+    /// Gives a replication to this node. Ignored while its own node belongs to the cluster.
+    TakeOver(String, NodeId),
+}
+
+impl SiteCommand {
+    fn level(&self) -> Level {
+        match self {
+            Self::PromoteAt(_) | Self::Expect(_) | Self::DefaultSchedule(_) => Level::MACHINES,
+            Self::Place(..) | Self::TakeOver(..) => Level::REVERTS,
+            _ => Level::HOLDS,
+        }
+    }
 }
 
 impl Sites {
@@ -208,19 +233,16 @@ impl Config {
             ));
         }
 
+        if self.level < command.level() {
+            return Err(refuse(
+                "not all nodes have reported a version that knows this yet",
+            ));
+        }
+
         self.filesystem(fs)?;
         let is_paused = self.retention_of(fs).paused.is_some();
         let own = self.snapshots.entry(fs).or_default();
         match command {
-            SiteCommand::PromoteAt(_)
-            | SiteCommand::Expect(_)
-            | SiteCommand::DefaultSchedule(_)
-                if self.level < Level::MACHINES =>
-            {
-                return Err(refuse(
-                    "not all nodes have reported a version that knows this yet",
-                ));
-            }
             SiteCommand::Demote(seen)
                 if *seen != own.sites.changes && own.sites.role != Some(Role::Replica) =>
             {
@@ -257,7 +279,17 @@ impl Config {
             SiteCommand::Lacks(target, lacks) if own.replicas.contains_key(target) => {
                 own.sites.lacks.insert(target.clone(), *lacks);
             }
-            SiteCommand::Lacks(..) => {}
+            SiteCommand::Place(target, place) if own.replicas.contains_key(target) => {
+                own.target_places.insert(target.clone(), *place);
+            }
+            SiteCommand::Lacks(..) | SiteCommand::Place(..) => {}
+            SiteCommand::TakeOver(target, node) => {
+                if let Some(replica) = own.replicas.get_mut(target)
+                    && !self.nodes.contains_key(&replica.node)
+                {
+                    replica.node = *node;
+                }
+            }
             SiteCommand::Keep(number, name) => {
                 let is_free = own.named(name).is_none();
                 if let Some(Snapshot { title, .. }) = own
@@ -395,6 +427,28 @@ mod tests {
             .unwrap();
         let own = change(&mut config, &command);
         assert!(own.schedule.is_none() && !own.as_replica.has_default_schedule);
+    }
+
+    #[test]
+    fn a_place_lasts_with_its_replication() {
+        let place = SiteCommand::Place("b2".into(), TargetPlace::Root);
+        let order = SiteCommand::Replicate("b2".into(), Box::default());
+        let mut config = config();
+        assert!(config.change_sites(FS, &place).is_err());
+        config.level = Level::REVERTS;
+        for command in [&order, &place, &order] {
+            change(&mut config, command);
+        }
+
+        let mut read = Config::default();
+        read.read_sections(&config.append_sections(Vec::new()).unwrap())
+            .unwrap();
+        let places = &read.snapshots_of(FS).target_places;
+        assert_eq!(places.get("b2"), Some(&TargetPlace::Root));
+
+        let removal = SnapshotCommand::Replicate("b2".into(), None);
+        config.change_snapshots(FS, &removal).unwrap();
+        assert!(change(&mut config, &place).target_places.is_empty());
     }
 
     #[test]

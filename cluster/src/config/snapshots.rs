@@ -247,6 +247,9 @@ pub struct Snapshots {
     /// Its further state as a replica. That has a section of its own.
     #[serde(skip)]
     pub as_replica: super::ReplicaRecord,
+    /// Where the targets of its replications lie. They have a section of their own.
+    #[serde(skip)]
+    pub target_places: VecMap<String, super::TargetPlace>,
 }
 
 /// See [`super::PoolCommand::Snapshots`]. Add new ones at the end.
@@ -524,6 +527,7 @@ impl Config {
             SnapshotCommand::Replicate(target, None) => {
                 own.replicas.remove(target);
                 own.sites.forget(target);
+                own.target_places.remove(target);
             }
             SnapshotCommand::Replicate(target, Some(replica)) => {
                 let old = own.replicas.remove(target).unwrap_or_default();

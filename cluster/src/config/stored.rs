@@ -26,6 +26,7 @@ const BACKGROUND: u32 = 14;
 const REPLICAS: u32 = 16;
 const CLASSES: u32 = 18;
 const REVERTS: u32 = 19;
+const TARGET_PLACES: u32 = 24;
 
 /// Decodes the next value, and advances `rest`.
 fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> postcard::Result<T> {
@@ -101,6 +102,15 @@ impl Config {
             if !replicas.is_empty() {
                 tagged.insert(REPLICAS, postcard::to_allocvec(&replicas)?);
             }
+
+            let places = self
+                .snapshots
+                .iter()
+                .map(|(fs, own)| (fs, &own.target_places));
+            let places = Vec::from_iter(places.filter(|(_, own)| !own.is_empty()));
+            if !places.is_empty() {
+                tagged.insert(TARGET_PLACES, postcard::to_allocvec(&places)?);
+            }
             bytes = postcard::to_extend(&(self.level, tagged), bytes)?;
         }
 
@@ -156,6 +166,11 @@ impl Config {
                             postcard::from_bytes::<Vec<(FsId, super::Tenancies)>>(&section)?
                         {
                             self.snapshots.entry(fs).or_default().tenancies = tenancies;
+                        }
+                    }
+                    TARGET_PLACES => {
+                        for (fs, places) in postcard::from_bytes::<Vec<(FsId, _)>>(&section)? {
+                            self.snapshots.entry(fs).or_default().target_places = places;
                         }
                     }
                     REPLICAS => {

@@ -315,6 +315,7 @@ impl Commands {
         let start = wish.start;
         meter.set("asking the target", 0, 0);
         let mut report = link.state().await?;
+        fs.require_mounted(&link.address.to_string(), &report)?;
         let misfit = fs.forget_misfits(&mut report, &dir_of(options)).await?;
         if !reads_steps(&report) && (start == Start::Adopt || !options.exclude.is_empty()) {
             bail!("{NEEDS_STAGING}");

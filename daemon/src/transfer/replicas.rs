@@ -3,6 +3,7 @@
 //! Invariants:
 //! - A token keeps two runs for one target apart, on all nodes.
 //! - A due run that fails or cannot start leaves its reason in the configuration, and an event.
+//! - A new daemon asks each target for its state, because the other site may have taken over.
 
 use super::orders::{DAY_S, dir_of};
 use super::run::{Receipt, RunOptions, Runner, Trigger};
@@ -17,10 +18,12 @@ use fs::transfer::Exclusions;
 use node::Node;
 use node::failure::{Context, Failure, Outcome, bail};
 use node::report::events::Kind;
-use node::report::replicas::{Health, ReplicaState, explain_promotion};
+use node::report::replicas::{
+    Health, ReplicaState, explain_promotion, explain_stranding, is_stranded,
+};
 use node::report::size::human;
 use node::report::status::node_name;
-use node::report::transfer::{Flaws, ReplicaStatus};
+use node::report::transfer::{Flaws, ReplicaStatus, TargetReport};
 use sld::{Mode, ObjectId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,6 +36,16 @@ const LOOK: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(60);
 /// How long a node waits for the token of a target at a time.
 const LOCK_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// A replication in the timetable. A change of any field ends the pause after a failure, and calls
+/// for a new check of the target.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Job {
+    fs: FsId,
+    target: String,
+    added: u64,
+    is_stranded: bool,
+}
 
 /// The time of the next run. `at` is a time of day at which runs are due.
 fn due(replica: &Replica, at: Option<&TimeOfDay>) -> Option<u64> {
@@ -78,21 +91,29 @@ pub(super) fn status(node: &Node) -> Vec<ReplicaStatus> {
     let config = node.config();
     let describe =
         |(id, fs, target, replica, options): (_, &str, &String, &Replica, ReplicaOptions)| {
-            let health = Health::of(config.snapshots_of(id), target, replica, now(node));
+            let health = Health::of(&config, config.snapshots_of(id), target, replica, now(node));
+            let is_stranded = is_stranded(&config, replica);
+            let (sender, failure) = if is_stranded {
+                let (why, advice) = explain_stranding(fs, target);
+                ("(removed)".into(), Some(format!("{why}; {advice}")))
+            } else {
+                (
+                    node_name(&config, replica.node),
+                    replica.failure.stopped_by.clone(),
+                )
+            };
+
             ReplicaStatus {
                 fs: fs.into(),
                 target: target.clone(),
-                node: node_name(&config, replica.node),
+                node: sender,
                 every_s: replica.every,
                 as_of: replica.last.map(|last| last.as_of),
                 next_in_s: due_in(replica, options.at.as_ref(), now(node)),
                 last_bytes: replica.last.map(|last| last.bytes),
                 last_s: replica.last.map(|last| last.seconds),
-                failure: replica
-                    .failure
-                    .stopped_by
-                    .clone()
-                    .or_else(|| health.lacking()),
+                failure: failure.or_else(|| health.lacking()),
+                is_stranded,
                 has_gaps: replica.failure.has_gaps,
                 health,
                 options,
@@ -128,6 +149,46 @@ impl Opened {
             }
             meter.set("waiting for another run", 0, 0);
         }
+    }
+
+    /// Refuses a target whose file system of Pulsar is missing. A run would fill the disk below the
+    /// mount point, and delete the last snapshot that the real copy has.
+    pub(super) fn require_mounted(&self, target: &str, report: &TargetReport) -> Outcome<()> {
+        let known = self.snapshots().target_places.remove(target);
+        if let Some(place) = &report.place
+            && known.is_some_and(|known| place.kind() < known)
+        {
+            bail!("its file system is not mounted there; mount it, and put it into /etc/fstab");
+        }
+        Ok(())
+    }
+
+    /// Stores where a target lies. This node has reached it, so it takes a stranded replication.
+    pub(super) async fn record_contact(&self, target: &str, report: &TargetReport) -> Outcome<()> {
+        let config = self.node.config();
+        if config.level < Level::REVERTS {
+            return Ok(());
+        }
+
+        let all = config.snapshots_of(self.id);
+        if let Some(place) = &report.place
+            && all.target_places.get(target) != Some(&place.kind())
+        {
+            let command = SiteCommand::Place(target.into(), place.kind());
+            self.node.change_sites(self.id, command).await?;
+        }
+
+        if let Some(replica) = all.replicas.get(target)
+            && is_stranded(&config, replica)
+        {
+            let local = self.node.cluster().local();
+            let command = SiteCommand::TakeOver(target.into(), local);
+            self.node.change_sites(self.id, command).await?;
+            let node = node_name(&config, local);
+            let text = format!("{node} copies {} to {target} from now on", self.name);
+            self.node.events().add(Kind::Task, false, text);
+        }
+        Ok(())
     }
 
     /// Stores the counts that a target has reported, if all nodes know counts.
@@ -174,6 +235,10 @@ impl Commands {
         let node = node_name(&self.node.config(), replica.node);
         match route.has_consent(&settings) {
             true if is_own || link.address.is_remote() => {}
+            _ if is_stranded(&self.node.config(), &replica) => {
+                let (why, advice) = explain_stranding(&fs.name, target);
+                bail!("cannot copy {} to {target}: {why}; {advice}", fs.name)
+            }
             _ if is_own => bail!(
                 "the state directory of {node} has lost the order; repeat 'pulsar replicate add' \
                  there"
@@ -254,7 +319,13 @@ impl Commands {
     ) -> Outcome<String> {
         let runner = self.runner(fs, target, trigger, meter)?;
         let mut views = self.node.cluster().view();
-        let before = Health::of(&fs.snapshots(), target, &runner.replica, now(&self.node));
+        let before = Health::of(
+            &self.node.config(),
+            &fs.snapshots(),
+            target,
+            &runner.replica,
+            now(&self.node),
+        );
         let removed = views.wait_for(|view| {
             let snapshots = view.config.snapshots_of(fs.id);
             !snapshots.replicas.contains_key(target)
@@ -362,6 +433,7 @@ impl Commands {
                     .map(drop);
             }
             Err(why) if replica.node == self.node.cluster().local() => why,
+            Err(why) if is_stranded(&self.node.config(), &replica) => return Err(why),
             // A node that may take over has had an interval for its own run, and its failure says
             // more.
             Err(why)
@@ -380,40 +452,99 @@ impl Commands {
         Err(self.record_failure((id, name), target, why).await)
     }
 
-    /// Starts the runs that are due. A replication belongs to its node, and to all others while
-    /// that one is down.
+    /// Asks a target for its state between two runs, and records its refusal. A target that is down
+    /// or not mounted may just be booting, so only a run reports that.
+    async fn check_between_runs(&self, name: &str, target: &str) -> Outcome<()> {
+        let fs = Opened::new(&self.node, name).await?;
+        let meter = Meter::default();
+        let runner = self.runner(&fs, target, Trigger::Timetable, &meter)?;
+        let _lock = fs.wait_for_task_lock(target, &meter).await?;
+        // An administrator may have removed the replication during that wait.
+        fs.replica(target)?;
+
+        let report = runner.fetch_report().await?;
+        if let Err(why) = runner.check_report(&report) {
+            self.record_failure((fs.id, name), target, why).await;
+        }
+        Ok(())
+    }
+
+    /// Carries out a run if that is due, and otherwise a check. Returns whether that has worked,
+    /// after a pause if it has not.
+    async fn work_on(&self, job: &Job, name: &str, every_s: u64, due_in_s: u64) -> bool {
+        let began = tokio::time::Instant::now();
+        let ended = if due_in_s == 0 {
+            Box::pin(self.replicate_if_due(job.fs, name, &job.target)).await
+        } else {
+            Box::pin(self.check_between_runs(name, &job.target)).await
+        };
+        let Err(error) = ended else {
+            return true;
+        };
+
+        tracing::debug!("no run or check of a replication: {error}");
+        let until_run = if due_in_s == 0 {
+            Duration::from_secs(every_s)
+        } else {
+            Duration::from_secs(due_in_s).saturating_sub(began.elapsed())
+        };
+        tokio::time::sleep(RETRY_MAX.min(until_run)).await;
+        false
+    }
+
+    /// Starts the runs that are due, and checks the other targets once. A replication belongs to
+    /// its node, and to all others while that one is down.
     pub(crate) async fn follow_replicas(self: Arc<Self>) {
         self.answer_for_targets();
-        let mut runs = JoinSet::new();
-        let mut busy = BTreeSet::new();
+        let mut tasks = JoinSet::new();
+        let mut busy = BTreeSet::<Job>::new();
+        let mut checked = BTreeSet::new();
+        let mut level = self.node.config().level;
+        let mut since_s = now(&self.node);
         loop {
             tokio::time::sleep(LOOK).await;
-            while let Some(Ok(ended)) = runs.try_join_next() {
-                busy.remove(&ended);
+            while let Some(Ok((job, has_worked))) = tasks.try_join_next() {
+                busy.remove(&job);
+                if has_worked {
+                    checked.insert(job);
+                }
             }
 
             let cluster = self.node.cluster();
             let config = self.node.config();
-            for (id, fs, target, replica, options) in all(&config).filter(|_| cluster.lease_valid())
-            {
+            let now_s = now(&self.node);
+            // The configuration could not keep the places of the targets before an upgrade.
+            if level != config.level {
+                level = config.level;
+                since_s = now_s;
+                checked.clear();
+            }
+
+            let checked_before = std::mem::take(&mut checked);
+            for (id, fs, target, replica, options) in all(&config) {
+                let job = Job {
+                    fs: id,
+                    target: target.clone(),
+                    added: replica.added,
+                    is_stranded: is_stranded(&config, replica),
+                };
+                let recent = replica.added.max(since_s + 1)..=now_s;
+                let has_run = replica.last.is_some_and(|run| recent.contains(&run.as_of));
+                if checked_before.contains(&job) || has_run && !job.is_stranded {
+                    checked.insert(job.clone());
+                }
+
                 let is_own =
                     replica.node == cluster.local() || !config.up().contains(&replica.node);
-
-                // New orders end the pause after a failure.
-                let key = (id, target.clone(), replica.added);
-                if is_own
-                    && due_in(replica, options.at.as_ref(), now(&self.node)) == 0
-                    && busy.insert(key.clone())
-                {
+                let due_in_s = due_in(replica, options.at.as_ref(), now_s);
+                let has_work = due_in_s == 0 || !checked.contains(&job);
+                if is_own && has_work && cluster.lease_valid() && busy.insert(job.clone()) {
                     let this = self.clone();
                     let fs = fs.to_owned();
-                    let pause = RETRY_MAX.min(Duration::from_secs(replica.every));
-                    runs.spawn(async move {
-                        if let Err(error) = Box::pin(this.replicate_if_due(id, &fs, &key.1)).await {
-                            tracing::debug!("no run of a replication: {error}");
-                            tokio::time::sleep(pause).await;
-                        }
-                        key
+                    let every_s = replica.every;
+                    tasks.spawn(async move {
+                        let has_worked = this.work_on(&job, &fs, every_s, due_in_s).await;
+                        (job, has_worked)
                     });
                 }
             }

@@ -188,6 +188,7 @@ pub(super) struct Runner<'a> {
 impl Runner<'_> {
     /// Keeps only those snapshots of a report on which this replication can build.
     async fn accept(&self, mut report: TargetReport) -> Outcome<TargetReport> {
+        self.fs.require_mounted(self.target, &report)?;
         Box::pin(self.fs.forget_misfits(&mut report, &self.options.dir))
             .await
             .map(|_| report)
@@ -195,10 +196,23 @@ impl Runner<'_> {
 
     /// Fails unless the target may take this run.
     pub(super) async fn ask_target(&self) -> Outcome<TargetReport> {
+        let report = self.fetch_report().await?;
+        self.check_report(&report)?;
+        Ok(report)
+    }
+
+    /// Fails unless the target answers, and has its mount.
+    pub(super) async fn fetch_report(&self) -> Outcome<TargetReport> {
         self.meter.set("asking the target", 0, 0);
         let report = self.accept(self.link.state().await?).await?;
+        Box::pin(self.fs.record_contact(self.target, &report)).await?;
+        Ok(report)
+    }
+
+    /// Fails if the target has taken over, or has the copy of another file system.
+    pub(super) fn check_report(&self, report: &TargetReport) -> Outcome<()> {
         // The advice for a promoted target would lead against the site in production.
-        if self.fs.judge(&report, |pair| Ok(pair.is_fed_by_target()))? {
+        if self.fs.judge(report, |pair| Ok(pair.is_fed_by_target()))? {
             bail!(
                 "it is the source of this replica now; end the old direction with 'pulsar \
                  replicate remove {} {}' here",
@@ -206,13 +220,13 @@ impl Runner<'_> {
                 self.target
             );
         }
-        self.fs.judge(&report, |pair| pair.check_role())?;
+        self.fs.judge(report, |pair| pair.check_role())?;
 
         // Somebody may have mounted another disk there.
         if self.trigger != Trigger::Adopt && report.source.is_some() {
-            self.fs.judge(&report, |pair| pair.check_origin())?;
+            self.fs.judge(report, |pair| pair.check_origin())?;
         }
-        Ok(report)
+        Ok(())
     }
 
     async fn begin(&self) -> Outcome<RunProgress> {

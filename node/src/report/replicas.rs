@@ -3,7 +3,9 @@
 //! Invariant: all commands, the page and the metrics take the state from [`Health::of`].
 
 use super::size::duration;
-use cluster::config::{Lacks, Replica, Role, Snapshot, Snapshots};
+use super::status::node_name;
+use cluster::NodeId;
+use cluster::config::{Config, Lacks, Replica, Role, Snapshot, Snapshots, TargetPlace};
 use cluster::ids::hex;
 use serde::{Deserialize, Serialize};
 
@@ -28,7 +30,7 @@ pub enum ReplicaState {
     Degraded,
     /// It has missed several runs.
     Late,
-    /// Its last run has failed, or could not start.
+    /// Its last run has failed or could not start, or no node runs it.
     Failing,
 }
 
@@ -78,10 +80,56 @@ pub(crate) fn lag(replica: &Replica, now: u64) -> u64 {
     now.saturating_sub(replica.last.map_or(replica.added, |run| run.as_of))
 }
 
+/// Whether the node of a replication has left the cluster, and no other one has taken it over.
+#[must_use]
+pub fn is_stranded(config: &Config, replica: &Replica) -> bool {
+    !config.nodes.contains_key(&replica.node)
+}
+
+/// The reason and the advice for such a replication.
+#[must_use]
+pub fn explain_stranding(fs: &str, target: &str) -> (String, String) {
+    let why = "its node was removed or reinstalled, and no other one has taken over";
+    let advice = format!("run 'pulsar replicate add {fs} {target}' on the node that should send");
+    (why.into(), advice)
+}
+
+/// Says what happens to each replication of a node that is removed or reinstalled.
+#[must_use]
+pub fn fate_of_replications(config: &Config, node: NodeId) -> Vec<String> {
+    let name = node_name(config, node);
+    let mut lines = Vec::new();
+    for (id, fs) in &config.filesystems {
+        for (target, replica) in &config.snapshots_of(*id).replicas {
+            if replica.node != node {
+                continue;
+            }
+
+            let fs = &fs.name;
+            let (_, advice) = explain_stranding(fs, target);
+            let fate = if target.starts_with('/') {
+                "that ends, because the path is local. To continue"
+            } else {
+                "another node takes over if it may, and reaches the target. Otherwise"
+            };
+            lines.push(format!(
+                "{name} has copied {fs} to {target}; {fate}, {advice}"
+            ));
+        }
+    }
+    lines
+}
+
 impl Health {
     /// Judges the copy at a target.
     #[must_use]
-    pub fn of(snapshots: &Snapshots, target: &str, replica: &Replica, now: u64) -> Health {
+    pub fn of(
+        config: &Config,
+        snapshots: &Snapshots,
+        target: &str,
+        replica: &Replica,
+        now: u64,
+    ) -> Health {
         let lacks = snapshots
             .sites
             .lacks
@@ -89,6 +137,7 @@ impl Health {
             .copied()
             .unwrap_or_default();
         let state = match replica {
+            _ if is_stranded(config, replica) => ReplicaState::Failing,
             _ if replica.failure.stopped_by.is_some() => ReplicaState::Failing,
             _ if lag(replica, now) > replica.every.saturating_mul(INTERVALS_MAX) => {
                 ReplicaState::Late
@@ -162,6 +211,26 @@ pub fn silence_s(all: &Snapshots, now_s: u64) -> Option<u64> {
     (age_s > patience_s.max(SILENCE_MIN_S)).then_some(age_s)
 }
 
+/// The target to which a demoted source still sends. As far as this site knows, both are read-only.
+pub(crate) fn awaited_successor(all: &Snapshots) -> Option<&str> {
+    if all.sites.role != Some(Role::Replica) || all.has_received_in_this_role() {
+        return None;
+    }
+
+    let mut awaited = None;
+    for (target, replica) in &all.replicas {
+        let failure = replica.failure.stopped_by.as_deref().unwrap_or_default();
+        if failure.contains(PROMOTED) {
+            return None;
+        }
+        let place = all.target_places.get(target);
+        if replica.last.is_some() && place.is_none_or(|place| *place == TargetPlace::Root) {
+            awaited = Some(target.as_str());
+        }
+    }
+    awaited
+}
+
 /// Splits a failure at a promoted target into its reason and an advice. The advice within
 /// [`PROMOTED`] would roll the source back after a drill.
 #[must_use]
@@ -219,6 +288,18 @@ pub struct PlaceReport {
     pub site: Option<SiteReport>,
 }
 
+impl PlaceReport {
+    /// Where the directory lies.
+    #[must_use]
+    pub fn kind(&self) -> TargetPlace {
+        match self.site {
+            None => TargetPlace::Plain,
+            Some(_) if self.is_root => TargetPlace::Root,
+            Some(_) => TargetPlace::Inner,
+        }
+    }
+}
+
 /// A file system as the target of another site. Identities are hexadecimal digits.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -262,14 +343,16 @@ mod tests {
 
     #[test]
     fn the_worst_state_counts() {
+        let config = crate::testing::three();
         let mut all = Snapshots::default();
         let mut replica = Replica {
             every: 60,
             added: 1000,
+            node: NodeId(1),
             ..Replica::default()
         };
         let states = |all: &Snapshots, replica: &Replica| {
-            [1180, 1181].map(|now| Health::of(all, "b2", replica, now).state)
+            [1180, 1181].map(|now| Health::of(&config, all, "b2", replica, now).state)
         };
         assert_eq!(states(&all, &replica), [New, Late]);
 
@@ -292,7 +375,9 @@ mod tests {
         replica.failure.stopped_by = Some("no route".into());
         assert_eq!(states(&all, &replica), [Failing, Failing]);
         assert_eq!(
-            Health::of(&all, "b2", &replica, 0).lacking().unwrap(),
+            Health::of(&config, &all, "b2", &replica, 0)
+                .lacking()
+                .unwrap(),
             "it lacks 1 file, the owners of 20 files"
         );
     }

@@ -277,6 +277,9 @@ pub struct ReplicaStatus {
     /// The options of the replication.
     #[serde(default)]
     pub options: cluster::config::ReplicaOptions,
+    /// Whether its node has left the cluster, and no other one has taken it over.
+    #[serde(default)]
+    pub is_stranded: bool,
     /// Whether the target lacks files that it has refused.
     #[serde(default)]
     pub has_gaps: bool,

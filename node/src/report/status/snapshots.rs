@@ -3,7 +3,8 @@
 use super::{Facts, Level, Problem};
 use crate::report::preview::show_time;
 use crate::report::replicas::{
-    Health, ReplicaState, advise_on_silence, explain_promotion, lag, silence_s,
+    Health, ReplicaState, advise_on_silence, awaited_successor, explain_promotion,
+    explain_stranding, is_stranded, lag, silence_s,
 };
 use crate::report::size::duration;
 use crate::snapshots::schedule;
@@ -53,7 +54,7 @@ pub(super) fn summary(config: &Config, fs: FsId, now: u64) -> SnapshotSummary {
     let replicas = snapshots.replicas.iter().map(|(target, own)| ReplicaLag {
         target: target.clone(),
         lag_s: lag(own, now),
-        health: Health::of(snapshots, target, own, now),
+        health: Health::of(config, snapshots, target, own, now),
     });
     let age_s = snapshots
         .shown()
@@ -78,7 +79,10 @@ pub(super) fn add_problems(config: &Config, facts: &Facts, out: &mut Vec<Problem
         if let Some(problem) = schedule_problem(&info.name, snapshots, facts) {
             out.push(problem);
         }
-        add_replica_problems(&info.name, snapshots, facts.now_s, out);
+        add_replica_problems(config, &info.name, snapshots, facts.now_s, out);
+        if let Some(target) = awaited_successor(snapshots) {
+            out.push(both_read_only(&info.name, target));
+        }
         if let Some(age_s) = silence_s(snapshots, facts.now_s) {
             let name = &info.name;
             out.push(Problem {
@@ -148,9 +152,30 @@ fn schedule_problem(name: &str, snapshots: &Snapshots, facts: &Facts) -> Option<
     })
 }
 
-fn add_replica_problems(name: &str, snapshots: &Snapshots, now_s: u64, out: &mut Vec<Problem>) {
+fn both_read_only(name: &str, target: &str) -> Problem {
+    Problem {
+        code: "replica_silent".into(),
+        level: Level::Warning,
+        what: format!(
+            "both sites may be read-only: {name} is demoted, and its copy at {target} has not \
+             taken over"
+        ),
+        action: format!(
+            "run 'pulsar replicate reverse' THERE to move the programs, or 'pulsar replicate \
+             promote {name}' here to keep them"
+        ),
+    }
+}
+
+fn add_replica_problems(
+    config: &Config,
+    name: &str,
+    snapshots: &Snapshots,
+    now_s: u64,
+    out: &mut Vec<Problem>,
+) {
     for (target, replica) in &snapshots.replicas {
-        let health = Health::of(snapshots, target, replica, now_s);
+        let health = Health::of(config, snapshots, target, replica, now_s);
         let lag = duration(lag(replica, now_s));
         let age = if replica.last.is_some() {
             "is behind by"
@@ -170,14 +195,23 @@ fn add_replica_problems(name: &str, snapshots: &Snapshots, now_s: u64, out: &mut
                 format!("is late, and {age} {lag}"),
                 "check the way to the other site, or choose a longer interval".into(),
             ),
+            ReplicaState::Failing if is_stranded(config, replica) => {
+                let (why, action) = explain_stranding(name, target);
+                (format!("gets no runs, and {age} {lag}: {why}"), action)
+            }
             ReplicaState::Failing => {
                 let why = replica.failure.stopped_by.as_deref().unwrap_or_default();
                 let retry = format!(
                     "check the other site, and the way to it; 'pulsar replicate run {name}' tries \
                      again"
                 );
-                let (why, action) =
-                    explain_promotion(why, name, target).unwrap_or((why.into(), retry));
+                let (why, action) = match explain_promotion(why, name, target) {
+                    Some((why, advice)) if !snapshots.sites.is_read_only() => {
+                        (format!("{why}; both sites accept writes"), advice)
+                    }
+                    Some(explained) => explained,
+                    None => (why.into(), retry),
+                };
                 (format!("{FAILING} {age} {lag}: {why}"), action)
             }
         };
@@ -230,6 +264,7 @@ mod tests {
             Replica {
                 every: 60,
                 added: 1000,
+                node: cluster::NodeId(1),
                 ..Replica::default()
             },
         );
@@ -270,6 +305,7 @@ mod tests {
         let replica = Replica {
             every: 86_400,
             added: 1000,
+            node: cluster::NodeId(1),
             failure,
             ..Replica::default()
         };
@@ -310,6 +346,7 @@ mod tests {
         let replica = Replica {
             every: 60,
             added: 1000,
+            node: cluster::NodeId(1),
             failure: ReplicaFailure {
                 has_gaps: true,
                 stopped_by: None,

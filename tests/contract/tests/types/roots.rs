@@ -54,6 +54,7 @@ pub(crate) const POSTCARD: &[&str] = &[
     "cluster::config::Pool.reserves",
     "cluster::config::Snapshots.as_replica",
     "cluster::config::Snapshots.sites",
+    "cluster::config::Snapshots.target_places",
     "cluster::config::Snapshots.tenancies",
     // Streams, and what their receiver stores.
     "fs::transfer::record::Record",

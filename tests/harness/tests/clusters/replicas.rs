@@ -11,6 +11,7 @@ const PREAMBLE: &str = r#"
 refused() { why=$1; shift; if "$@" >said 2>&1; then exit 1; fi; grep -e "$why" said || { cat said; exit 1; }; }
 pulsar mkfs copy --copies 1; pulsar mount copy copy; trap 'umount -l copy' EXIT
 there="b:$PWD/copy" back="a:$PWD/n1"
+soon() { for try in $(seq 200); do if eval "$1"; then return; fi; sleep 0.2; done; exit 1; }
 "#;
 
 const READ_ONLY: &str = r#"
@@ -152,6 +153,57 @@ refused 'needs about' pulsar snapshot restore small "$(ls small/.snapshots | gre
 refused Read-only touch small/new
 "#;
 
+/// The second site has rebooted without a line in `/etc/fstab`.
+const BARE_MOUNT_POINT: &str = r#"
+echo 1 >n1/file; pulsar replicate add dev "$there" --every 1h --ssh "$PWD/ssh"; pulsar replicate run dev
+soon 'umount copy'; echo 2 >n1/file
+for verb in 'verify --repair' run 'run --force' 'add --adopt'; do refused 'mount it' pulsar replicate $verb dev "$there"; done
+pulsar replicate add dev "$there"; pulsar restart; refused 'mount it' pulsar replicate run dev "$there" --force
+test -z "$(ls -A copy)"
+pulsar mount copy copy; pulsar replicate run dev; grep 2 copy/file
+
+pulsar replicate add dev "$PWD/plain" --every 1h; pulsar replicate run dev; rm -r plain
+pulsar replicate verify dev "$PWD/plain" --repair; grep 2 plain/file
+"#;
+
+/// n1 may take the first replication of n3 over, but not that to a local path.
+const REMOVED_SENDER: &str = r#"
+n3() { pulsar --config state/n3/pulsar.toml "$@"; }
+pulsar fs set copy copies=2; echo 1 >n1/file
+n3 replicate add dev "b:$PWD/far" --every 1h --ssh "$PWD/ssh"; n3 replicate add dev "$PWD/near" --every 1h; n3 replicate run dev
+soon 'pulsar status -x'; pulsar dev --dir . stop 3; soon 'pulsar status | grep node_down'
+pulsar node remove n3 --dry-run >said 2>&1; grep 'far; another node takes over' said; grep 'near; that ends' said
+pulsar node remove n3
+pulsar status --json | grep 'near gets no runs'; refused 'near: failing.*no run will come' pulsar replicate status
+refused 'removed.*replicate add' pulsar replicate run dev "$PWD/near"
+soon 'pulsar replicate status | grep "far: whole.*node n[12]"'
+echo 2 >n1/file; pulsar replicate add dev "$PWD/near"; pulsar replicate run dev; pulsar replicate status; grep 2 near/file
+"#;
+
+/// No run is due, so only the new daemon's question finds the promotion.
+const EQUAL_ROLES: &str = r#"
+says() { pulsar status --json | grep "$1"; }
+pulsar replicate add dev "$there" --every daily --ssh "$PWD/ssh"; pulsar replicate run dev
+mv ssh working; printf '#!/bin/sh\ntouch %s/asked; exit 255\n' "$PWD" >ssh; chmod +x ssh
+pulsar restart; soon 'test -e asked'; pulsar replicate promote copy; pulsar replicate status
+mv working ssh; pulsar restart; soon 'says "both sites accept writes"'; refused failing pulsar replicate status
+
+pulsar replicate demote dev; if says 'both sites'; then exit 1; fi
+pulsar replicate reverse copy "$back" --ssh "$PWD/ssh"; if says replica_; then exit 1; fi
+pulsar replicate demote copy; says 'both sites may be read-only'
+pulsar replicate reverse dev "$there" --ssh "$PWD/ssh"; if says replica_; then exit 1; fi
+"#;
+
+/// Only the first service has a directory on the replica.
+const PREPARED_SERVICES: &str = r#"
+mkdir n1/db; pulsar replicate add dev "$there" --every 1h --ssh "$PWD/ssh"; pulsar replicate run dev
+pulsar ha add db --dir "$PWD/copy/db" -- sleep 999
+pulsar ha add beside --with db -- sleep 999; pulsar ha add app --after db -- sleep 999
+test "$(pulsar ha status | grep -c 'waits for the promotion of copy')" = 3
+pulsar ha status -x; if pulsar status --json | grep service_down; then exit 1; fi
+pulsar replicate promote copy; soon 'test "$(pulsar ha status | grep -c running)" = 3'
+"#;
+
 fn script(nodes: usize, script: &str) {
     crate::sites::run(nodes, &format!("{PREAMBLE}{script}"));
 }
@@ -220,6 +272,30 @@ fn the_way_back_leaves_no_file_behind() {
 #[ignore = "needs root and /dev/fuse"]
 fn a_refused_restore_promotes_no_replica() {
     script(1, REFUSED_RESTORE);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn no_run_fills_a_bare_mount_point() {
+    script(1, BARE_MOUNT_POINT);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_removed_sender_strands_nothing_silently() {
+    script(3, REMOVED_SENDER);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn sites_with_equal_roles_warn() {
+    script(1, EQUAL_ROLES);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn prepared_services_wait_for_the_promotion() {
+    script(1, PREPARED_SERVICES);
 }
 
 #[test]
