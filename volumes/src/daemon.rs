@@ -200,6 +200,9 @@ pub trait Daemon: Send + Sync {
     fn delete_snapshot(&self, fs: &str, name: &str) -> Result<()>;
     /// Begins or ends the hold of a snapshot.
     fn hold_snapshot(&self, fs: &str, name: &str, tag: &str, holds: bool) -> Result<()>;
+    /// Keeps the schedule and the expiry from deleting a snapshot during some work. The hold also
+    /// ends with this process.
+    fn while_holding(&self, fs: &str, name: &str, work: &dyn Fn() -> Result<()>) -> Result<()>;
 
     /// The settings that all nodes share. Only root can read them.
     fn settings(&self) -> Result<BTreeMap<String, String>>;

@@ -373,6 +373,11 @@ impl Daemon for Fake {
         Ok(())
     }
 
+    /// This daemon has no schedule and no expiry.
+    fn while_holding(&self, _: &str, _: &str, work: &dyn Fn() -> Result<()>) -> Result<()> {
+        work()
+    }
+
     fn settings(&self) -> Result<BTreeMap<String, String>> {
         Ok(self.ask()?.settings.clone())
     }

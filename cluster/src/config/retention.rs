@@ -52,6 +52,8 @@ pub enum Work {
     Diff,
     /// It serves a mount of the snapshot.
     Mount,
+    /// A client copies a volume out of the snapshot. This needs [`Level::REVERTS`].
+    Clone,
 }
 
 /// How long the snapshots of one file system stay.

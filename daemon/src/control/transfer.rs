@@ -161,6 +161,13 @@ pub enum Order {
         /// The file system.
         fs: String,
     },
+    /// Hold a snapshot for a clone, until the socket that comes with this request closes.
+    Hold {
+        /// The file system.
+        fs: String,
+        /// The snapshot's name.
+        snapshot: String,
+    },
 }
 
 /// The arguments of `pulsar replicate add`. An omitted option stays as it is.

@@ -332,6 +332,13 @@ impl Commands {
                 let changes = fs.changes_since(&fs.named(snapshot)?, dir, meter).await?;
                 report(TransferReport::Changes(changes))
             }
+            Order::Hold { fs, snapshot } => {
+                open(fs)
+                    .await?
+                    .hold_for_clone(snapshot, socket(fd)?)
+                    .await?;
+                Ok(Answer::done(""))
+            }
             Order::LastRevert { fs } => {
                 let revert = open(fs).await?.fs.disk().last_revert();
                 report(TransferReport::LastRevert(revert.epoch))

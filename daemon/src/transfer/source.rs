@@ -2,7 +2,7 @@
 
 use super::{Meter, Opened};
 use crate::control::transfer::READER_GONE;
-use cluster::config::{Origin, Snapshot, Work};
+use cluster::config::{Level, Origin, Snapshot, Work};
 use fs::transfer::record::{Path, Subject, Version};
 use fs::transfer::step::Header;
 use fs::transfer::{Difference, Request, Scope};
@@ -14,7 +14,8 @@ use node::report::size::human;
 use node::report::transfer::{Change, DifferenceLine};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::io::{AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 
 /// The number of batches that wait for the reader.
@@ -92,6 +93,23 @@ impl Opened {
                 .await
             }
         }
+    }
+
+    /// Holds a snapshot until the client closes its end of the socket, or dies.
+    pub(super) async fn hold_for_clone(&self, name: &str, mut socket: UnixStream) -> Outcome<()> {
+        // An older node would stop at a kind of work that it does not know.
+        let work = if self.node.config().level >= Level::REVERTS {
+            Work::Clone
+        } else {
+            Work::Send
+        };
+
+        let hold = self.hold(&self.named(name)?, work).await;
+        self.node.spawn(async move {
+            let _ = socket.read_u8().await;
+            drop(hold);
+        });
+        Ok(())
     }
 
     /// The type of a path in a snapshot, or in the present.

@@ -29,6 +29,7 @@ fn word(work: Work) -> &'static str {
         Work::Restore => "restore",
         Work::Diff => "diff",
         Work::Mount => "mount",
+        Work::Clone => "clone",
     }
 }
 

@@ -428,7 +428,10 @@ impl Volumes {
         };
         match from.map(|from| (from, from.snapshot())) {
             None => data.sync().context(what)?,
-            Some((from, Some(snapshot))) => copy(from, snapshot)?,
+            Some((from, Some(snapshot))) => {
+                self.daemon
+                    .while_holding(from.fs(), snapshot, &|| copy(from, snapshot))?;
+            }
             Some((from, None)) => {
                 let note = |mut file: File| {
                     file.write_all(from.fs().as_bytes())

@@ -447,3 +447,20 @@ fn snapshots_bring_removed_claims_back() {
     on("volume restore first one");
     assert_eq!(inside("first", "ls"), "first\n");
 }
+
+/// A signal keeps the clone in the middle of its copy.
+const HELD_SOURCE: &str = r#"
+soon() { for try in $(seq 300); do if eval "$1"; then return; fi; sleep 0.1; done; exit 1; }
+is_held() { pulsar snapshot list pulsar.volumes | grep clone; }
+pulsar volume create db; data=$(pulsar volume path db); (cd "$data"; seq 4000 | xargs touch)
+pulsar snapshot create pulsar.volumes one
+pulsar volume clone db@one copy & clone=$!; trap 'kill -KILL $clone || true' EXIT
+soon 'ls "$data"/../../.new*/data | grep -q .'; kill -STOP $clone
+is_held; kill -KILL $clone; soon '! is_held'
+"#;
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_clone_holds_its_snapshot() {
+    crate::sites::run(1, HELD_SOURCE);
+}

@@ -503,6 +503,10 @@ impl Daemon for Link {
         )
     }
 
+    fn while_holding(&self, fs: &str, name: &str, work: &dyn Fn() -> Result<()>) -> Result<()> {
+        super::hold::during(&self.client, fs, name, work)
+    }
+
     fn settings(&self) -> Result<BTreeMap<String, String>> {
         match self.order(VolumeOrder::Settings)? {
             Answer::Volumes(VolumeAnswer::Settings(Secret(settings))) => Ok(settings),

@@ -2,6 +2,7 @@
 
 mod driver;
 mod gone;
+mod hold;
 mod link;
 mod removed;
 
