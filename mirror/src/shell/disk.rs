@@ -19,6 +19,7 @@ mod elevator;
 pub(crate) mod front;
 mod growth;
 pub(crate) mod open;
+mod probes;
 mod queue;
 pub(crate) mod reader;
 mod reads;
@@ -147,6 +148,7 @@ pub(crate) struct Disk {
     pub is_held_out: AtomicBool,
     claims: discards::Claims,
     awaited: Mutex<front::Awaited>,
+    probes: Mutex<probes::Probes>,
     /// Held during a growth, and while the front moves.
     growing: tokio::sync::Mutex<()>,
     pub rounds: super::mirror::config_sync::Rounds,
@@ -232,6 +234,7 @@ impl Disk {
             is_held_out: AtomicBool::new(false),
             claims: discards::Claims::default(),
             awaited: Mutex::default(),
+            probes: Mutex::default(),
             growing: tokio::sync::Mutex::new(()),
             rounds: super::mirror::config_sync::Rounds::default(),
         });
@@ -494,6 +497,7 @@ impl Disk {
 
     /// Makes a batch durable, and then visible. Returns [`Plan::rest`].
     async fn log_writes(&self, writes: Vec<Incoming>) -> io::Result<Vec<Incoming>> {
+        self.require_back_for(&writes).await?;
         let _claim = self.after_discards(&writes).await;
         let mut plan = self.plan(writes).await?;
         let rest = std::mem::take(&mut plan.rest);

@@ -175,6 +175,7 @@ impl Server {
             .fetch_max(disk.with(|c| c.clock()), Ordering::AcqRel);
         let mut state = self.state.lock();
         state.disks.insert(id, Arc::clone(&disk));
+        disk.adopt(&state.view.config);
         disk.governor
             .set_priority(state.view.config.background.priority);
         self.progress.forget(id);
@@ -276,6 +277,7 @@ impl Server {
 
             self.links.set_priority(new.config.background.priority);
             for disk in state.disks.values() {
+                disk.adopt(&new.config);
                 disk.governor.set_priority(new.config.background.priority);
             }
 

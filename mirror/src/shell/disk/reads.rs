@@ -58,7 +58,7 @@ impl Disk {
     }
 
     /// Tests the disk: writes the current label over the older copy, and reads it.
-    async fn try_out(&self) -> io::Result<()> {
+    pub(super) async fn try_out(&self) -> io::Result<()> {
         let labelling = Arc::clone(&self.labelling).lock_owned().await;
         let device = Arc::clone(&self.device);
         let label = self.with(|c| c.label().clone());

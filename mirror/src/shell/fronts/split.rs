@@ -116,6 +116,10 @@ impl SplitDevice {
         self.flush().await
     }
 
+    pub(crate) fn back(&self) -> &Arc<WatchedDevice> {
+        &self.back
+    }
+
     pub(crate) fn front(&self) -> Option<Arc<Front>> {
         self.front.lock().clone()
     }

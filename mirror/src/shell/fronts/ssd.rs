@@ -124,11 +124,41 @@ impl Ssd {
         Ok(())
     }
 
-    pub(super) fn silence(&self) -> io::Error {
+    pub(crate) fn silence(&self) -> io::Error {
         io::Error::other(format!(
-            "the SSD {} does not respond; check the kernel's log, or name another SSD",
+            "the SSD {} does not respond; see the kernel's log and 'pulsar status'",
             self.name
         ))
+    }
+
+    /// The number of blocks that its fronts take.
+    pub fn used_blocks(&self) -> u64 {
+        let label = self.label.read();
+        label
+            .extents
+            .iter()
+            .map(|extent| length(&extent.blocks))
+            .sum()
+    }
+
+    /// Reads a label. If that proves nothing, the SSD must take new labels and return one, or fail.
+    pub(crate) async fn probe(&self) -> io::Result<()> {
+        if !self.device.is_buffered() && self.read_any_label().await.is_ok() {
+            return Ok(());
+        }
+
+        let _one_at_a_time = self.labelling.lock().await;
+        let label = self.label.read().clone();
+        self.write_label(label).await?;
+        let read = self.read_any_label().await;
+        read.inspect_err(|error| self.fail(error))
+    }
+
+    async fn read_any_label(&self) -> io::Result<()> {
+        if self.device.read(0, 1).await.is_err() {
+            self.device.read(1, 1).await?;
+        }
+        Ok(())
     }
 
     /// The number of blocks that further fronts can have, also if the device was enlarged.
