@@ -256,7 +256,7 @@ impl Services {
 
     /// Describes one service, or all of them.
     async fn summaries(self: &Arc<Self>, name: Option<Name>) -> Outcome<Answer> {
-        let world = self.look().await?;
+        let world = Box::pin(self.look_with_live_owners()).await?;
         let chosen = match name {
             Some(name) => vec![find(&world.catalog, &name)?],
             None => world.catalog.wholes().collect(),

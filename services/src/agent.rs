@@ -702,7 +702,7 @@ impl Services {
                 .map(|error| Overview::unknown(&error.message))
         };
         world
-            .map(|world| world.overview())
+            .map(|world| world.without_dead_owners(&self.node.config()).overview())
             .or_else(unread)
             .unwrap_or_default()
     }

@@ -82,6 +82,7 @@ reasons! {
         NoMajority = "waits for a majority of its members",
     }
     begun {
+        AwaitsPromotion = "waits for the promotion of ",
         WaitsFor = "waits for ",
         Follows = "follows ",
         NoNode = "has no eligible node: ",

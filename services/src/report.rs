@@ -134,6 +134,10 @@ impl World {
 
     fn problem(&self, service: &Service) -> Option<Problem> {
         let status = self.status_of(service);
+        if status.awaits_promotion {
+            return None;
+        }
+
         match service.kind() {
             // A program is stuck too while no node can restore the first service of its group.
             GroupKind::Program | GroupKind::Kept => self
@@ -188,9 +192,14 @@ mod tests {
             ["service_down"],
             "the same node has crashed, and waits in its next term"
         );
+        assert_eq!(world.overview().services[0].node, None);
 
         world.holders.insert(a, (NodeId(1), Term(1)));
         assert!(codes(&world).is_empty());
+        let mut later = (*world.config).clone();
+        later.nodes.remove(&NodeId(1));
+        assert_eq!(codes(&world.without_dead_owners(&later)), ["service_down"]);
+
         world.offers.retain(|node, _| node.0 == 1);
         assert_eq!(codes(&world), ["no_standby_node"]);
 

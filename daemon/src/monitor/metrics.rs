@@ -300,7 +300,8 @@ fn of_service(out: &mut Metrics, cluster: Label<'_>, service: &ServiceStatus) {
         );
     }
 
-    let is_wanted = !matches!(service.state, ServiceState::Stopped | ServiceState::Done);
+    let is_wanted = !matches!(service.state, ServiceState::Stopped | ServiceState::Done)
+        && !service.awaits_promotion;
     out.gauge(
         "seat_wanted",
         "Whether the service should run.",

@@ -73,8 +73,8 @@ function fit() {
 }
 
 function servicesAnswer(services) {
-  const down = services.filter(({ state }) => !["running", "stopped", "done"].includes(state));
-  if (!down.length) return { level: "ok", text: services.some(({ state }) => state === "stopped") ? "all that should" : "yes" };
+  const down = services.filter((service) => !isUnwanted(service) && !["running", "done"].includes(service.state));
+  if (!down.length) return { level: "ok", text: services.some(isUnwanted) ? "all that should" : "yes" };
   const level = down.every(({ state }) => state === "starting") ? "warning" : "bad";
   const named = down.slice(0, NAMES_MAX).map(({ name, state }) => `${name} is ${state}`);
   return { level, text: `no: ${named.join(", ")}${down.length > NAMES_MAX ? `, and ${down.length - NAMES_MAX} more` : ""}` };
@@ -188,13 +188,15 @@ function sites({ replicas, role, received_s }) {
 }
 const used = (fs) => (fs.used_bytes === null ? "unknown" : space(fs.used_bytes, fs.size_bytes));
 const fsRow = (fs) => [fs.name, copies(fs), choice(fs), used(fs), snapshots(fs.snapshots), sites(fs.snapshots)];
-const serviceState = (text) => (text === "stopped" ? text : state({ running: "ok", done: "ok", starting: "warning" }[text] ?? "bad", text));
+const isUnwanted = (service) => service.state === "stopped" || service.awaits_promotion;
+const serviceLevel = (text) => ({ running: "ok", done: "ok", starting: "warning" })[text] ?? "bad";
+const serviceState = (service) => (isUnwanted(service) ? service.state : state(serviceLevel(service.state), service.state));
 function serviceRow({ name, kind, node, seat, addresses, listen, partitions, members, checkpoint_at, starts, reason, ...service }) {
   const nodes = partitions ? [...new Set(partitions.map((part) => part.node).filter(Boolean))].join(" ") : (node ?? "");
   const checkpoint = checkpoint_at ? `checkpoint of ${utc(1000 * checkpoint_at)} UTC` : "";
   const roster = members?.map((member) => `${member.node ?? "no node"}: ${member.state}`).join(", ");
   const detail = reason || roster || (partitions ? space(sum(partitions, "bytes"), sum(partitions, "max_bytes")) : checkpoint);
-  return [name, kind, serviceState(service.state), nodes, seat === name ? "" : seat, listen ?? addresses.join(" "), starts, detail];
+  return [name, kind, serviceState(service), nodes, seat === name ? "" : seat, listen ?? addresses.join(" "), starts, detail];
 }
 const eventRow = ({ time_ms, bad, text }) => [dim(utc(time_ms)), bad ? state("warning", text) : text];
 

@@ -8,6 +8,7 @@
 //!   that has outlasted its term.
 //! - `resource_group` runs one term under the group's `lock`. `builtin` does that for a group
 //!   without a supervisor. `reverts` says when a term has outlived its files.
+//! - `owners` makes sure that the owners in a report are alive.
 //! - `edit` changes the catalog for a command, and `wait` watches the owners act on the change.
 //!   `admit` refuses a change that would do harm, and `terms` keeps the term of a service from
 //!   falling.
@@ -23,6 +24,7 @@ pub mod handover;
 pub(crate) mod hooks;
 pub(crate) mod lack;
 pub(crate) mod lock;
+mod owners;
 pub(crate) mod place;
 pub(crate) mod rehearsal;
 mod report;

@@ -2,12 +2,14 @@
 
 use super::catalog::{Home, Service};
 use super::lack::{Effect, Lack};
-use super::world::World;
+use super::world::{Record, World};
 use crate::Name;
 use crate::messages::ServiceState;
 use crate::reason::Reason;
 use cluster::NodeId;
+use cluster::config::Role;
 use node::report::status::{Level, Problem, ServiceStatus, node_name};
+use std::collections::BTreeMap;
 
 impl World {
     /// Says why each node cannot take a service.
@@ -67,6 +69,13 @@ impl World {
     pub(crate) fn status_of(&self, service: &Service) -> ServiceStatus {
         let record = self.records.get(&service.group);
         let (state, reason) = self.state_of(service);
+        let awaits_promotion = matches!(reason, Reason::AwaitsPromotion(_));
+        // The next owner has the lock before its term begins, and its term before it acts.
+        let owner = self
+            .live(&service.group)
+            .and_then(Record::node)
+            .filter(|_| state != ServiceState::Stopped && reason != Reason::NoOwner);
+
         let trouble = self
             .trouble(service)
             .filter(|_| state == ServiceState::Running);
@@ -81,9 +90,6 @@ impl World {
         } else {
             state
         };
-        let holder = self
-            .holder(&service.group)
-            .filter(|_| state != ServiceState::Stopped);
         let fs_name = |home: &Home| Some(self.config.filesystems.get(&home.fs)?.name.clone());
         let dirs = service.places().filter_map(|(fs, path)| {
             let fs = &self.config.filesystems.get(&fs)?.name;
@@ -93,11 +99,12 @@ impl World {
         ServiceStatus {
             name: service.name.to_string(),
             state,
-            node: holder.map(|node| node_name(&self.config, node)),
+            node: owner.map(|node| node_name(&self.config, node)),
             term: record.map_or(0, |record| {
                 u64::from(record.term.0) + u64::from(self.catalog.terms.lead(&service.name))
             }),
             reason,
+            awaits_promotion,
             group: service.group.to_string(),
             addresses: service.spec.ip.iter().map(ToString::to_string).collect(),
             starts: self.starts(service),
@@ -147,6 +154,39 @@ impl World {
             .map(|other| &other.name)
     }
 
+    /// The replica on which a service has a directory, or another one that must start before it.
+    fn awaited_replica(&self, service: &Service) -> Option<&str> {
+        let replica_of = |home: &Home| {
+            let fs = self.config.filesystems.get(&home.fs)?;
+            let role = self.config.snapshots_of(home.fs).sites.role;
+            (role == Some(Role::Replica)).then_some(fs.name.as_str())
+        };
+
+        // The catalog has the order of the starts.
+        let mut by_service = BTreeMap::new();
+        let mut by_group = BTreeMap::new();
+        for own in &self.catalog.services {
+            let mut homes = own.home.iter().chain(&own.more_homes);
+            let mut earlier = own.spec.after.iter();
+            let awaited = homes
+                .find_map(replica_of)
+                .or_else(|| by_group.get(&own.group).copied())
+                .or_else(|| earlier.find_map(|name| by_service.get(name).copied()));
+            if own.name == service.name {
+                return awaited;
+            }
+            if let Some(fs) = awaited {
+                by_service.insert(&own.name, fs);
+                by_group.insert(&own.group, fs);
+            }
+        }
+        None
+    }
+
+    pub(crate) fn awaits_promotion(&self, service: &Service) -> bool {
+        matches!(self.state_of(service).1, Reason::AwaitsPromotion(_))
+    }
+
     /// The state of a service, and its reason.
     pub(crate) fn state_of(&self, service: &Service) -> (ServiceState, Reason) {
         let member = self
@@ -155,11 +195,17 @@ impl World {
         let is_retiring = [&service.name, &service.group]
             .iter()
             .any(|name| self.catalog.retiring.contains(*name));
-        match (
-            member,
-            self.failure_of(service),
-            self.stopped_before(service),
-        ) {
+        let stopped = self.stopped_before(service);
+        let is_idle = member.is_none_or(|member| member.runs.is_none());
+        if is_idle
+            && stopped.is_none()
+            && !is_retiring
+            && let Some(fs) = self.awaited_replica(service)
+        {
+            return (ServiceState::Waiting, Reason::AwaitsPromotion(fs.into()));
+        }
+
+        match (member, self.failure_of(service), stopped) {
             (Some(member), ..)
                 if member.runs.is_some() && member.state != ServiceState::Starting =>
             {

@@ -2,7 +2,7 @@
 
 use super::catalog::{Catalog, Edition, Service, Term};
 use super::handover::Mark;
-use super::lack::Effect;
+use super::lack::{Effect, Lack};
 use super::world::World;
 use crate::admin::{Answers, find};
 use crate::kind::GroupKind;
@@ -52,6 +52,7 @@ impl World {
                 .map(|node| node_name(&self.config, node)),
         );
         let line = match (self.status_of(service).state, self.trouble(service)) {
+            _ if self.awaits_promotion(service) => self.describe_prepared(service),
             _ if self.catalog.maintained.contains(&service.group) => {
                 format!("{} is in maintenance on {}", service.name, nodes.join(", "))
             }
@@ -67,6 +68,22 @@ impl World {
             _ => format!("{} runs on {}", service.name, nodes.join(", ")),
         };
         (service.name.index() == 0).then_some(line)
+    }
+
+    /// Nothing reports the lacks of such a service until the promotion, so the command names them.
+    fn describe_prepared(&self, service: &Service) -> String {
+        let name = &service.name;
+        let line = format!("{name} {}", self.state_of(service).1);
+        let is_prepared = |node: &NodeId| {
+            let lack = self.why_not(*node, service);
+            matches!(lack, None | Some(Lack::Mount(_) | Lack::After(_)))
+        };
+
+        if self.offers.keys().any(is_prepared) {
+            return line;
+        }
+        let why = self.refusals(service).join(", ");
+        format!("{line}\nwarning: no node could start it then: {why}")
     }
 
     /// Whether a service is ready, and will stay where it is.
@@ -210,7 +227,7 @@ impl Services {
             let awaited: Vec<&Service> = services
                 .iter()
                 .copied()
-                .filter(|service| !world.has_arrived(service))
+                .filter(|service| !world.has_arrived(service) && !world.awaits_promotion(service))
                 .collect();
 
             let Some(&first) = awaited.first() else {

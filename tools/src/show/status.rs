@@ -296,6 +296,7 @@ fn service_line(service: &ServiceStatus, layout: Layout) -> String {
         .iter()
         .all(|member| member.state == Standing::Current);
     let level = match service.state {
+        _ if service.awaits_promotion => Level::Ok,
         ServiceState::Running if !service.reason.is_empty() || !are_all_current => Level::Warning,
         ServiceState::Running | ServiceState::Done => Level::Ok,
         ServiceState::Starting | ServiceState::Stopped => Level::Warning,
@@ -303,6 +304,9 @@ fn service_line(service: &ServiceStatus, layout: Layout) -> String {
     };
 
     let mut facts = vec![colour(level, &service.state.to_string())];
+    if service.awaits_promotion {
+        facts.push("until the promotion".into());
+    }
     facts.extend_from_slice(&service.addresses);
     if let Some(address) = &service.listen {
         facts.push(format!("a {} at {address}", service.kind));

@@ -72,6 +72,9 @@ pub struct ServiceStatus {
     pub term: u64,
     /// Why it is not running, as the end of a sentence about the service.
     pub reason: String,
+    /// Whether it waits for the promotion of a replica. That is no problem.
+    #[serde(default)]
+    pub awaits_promotion: bool,
     /// The first service of its group.
     #[serde(rename = "seat")]
     pub group: String,

@@ -1074,3 +1074,34 @@ fn only_services_get_huge_pages() {
         setting_of("self")
     );
 }
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn no_dead_owner_is_called_running() {
+    let cluster = RealCluster::up(&Options::default());
+    let starts = cluster.dir().join("state/starts");
+    let script = format!(
+        "echo $PULSAR_NODE $PULSAR_TERM >{}; exec sleep 999",
+        starts.display()
+    );
+    add(&cluster, "a --on n3,n2", "sh", &script);
+    let (dead, term) = owner_after(&cluster, 1, "a", 0);
+    // The first report after the death then comes from the cache.
+    service(&cluster, 1, "a");
+    crate::blocking::crash_at_once(&cluster, dead);
+
+    soon("the next node runs it", || {
+        let seen = service(&cluster, 1, "a");
+        let Some(node) = seen["node"].as_str() else {
+            return false;
+        };
+        assert!(seen["term"].as_u64() > Some(term), "{seen}");
+        if seen["state"] != "running" {
+            return false;
+        }
+
+        let started = std::fs::read_to_string(&starts).expect("a start");
+        assert_eq!(started, format!("{node} {}\n", seen["term"]));
+        true
+    });
+}
