@@ -282,6 +282,12 @@ pub trait Machine: Send + Sync {
         Box::pin(std::future::ready(BTreeMap::new()))
     }
 
+    /// Whether a process of a resource group has an open file, a mapping or its working directory
+    /// in the file system with this name.
+    fn uses(&self, _group: &Name, _fs: &str) -> BoxFuture<'_, bool> {
+        Box::pin(std::future::ready(false))
+    }
+
     /// Asks the neighbours for these addresses. Returns those that have an owner, each with its
     /// Ethernet address.
     fn probe(&self, _addresses: Vec<Address>) -> BoxFuture<'_, Vec<(IpAddr, String)>> {

@@ -263,9 +263,16 @@ impl ResourceGroup<'_> {
             let lost = match occupant {
                 Occupant::Supervisor(Ok(link)) => {
                     let mut checkpointers = Checkpointers::new();
-                    let directed = self
-                        .direct(tenure, link, &word, storeds, &mut checkpointers)
-                        .await;
+                    let searched = watch::Sender::new(self.epoch);
+                    let directing =
+                        self.direct(tenure, link, &word, storeds, &searched, &mut checkpointers);
+                    // The search can wait for a process, and the service leases must not.
+                    let reverted = self.services.until_files_revert(self.name, &searched);
+                    let directed = tokio::select! {
+                        biased;
+                        directed = directing => directed,
+                        () = reverted => Err(self.abandon()),
+                    };
                     checkpointers.end().await;
                     directed.err()
                 }
@@ -346,6 +353,7 @@ impl ResourceGroup<'_> {
         mut link: Link,
         word: &watch::Sender<Word>,
         mut stored: watch::Receiver<Option<Marking>>,
+        searched: &watch::Sender<Epoch>,
         checkpointers: &mut Checkpointers,
     ) -> Result<(), Reason> {
         let services = self.services;
@@ -388,7 +396,7 @@ impl ResourceGroup<'_> {
                 let marking = *stored.borrow_and_update();
                 let mut service_lease =
                     tenure.service_lease(until, is_calm, plan.restarts, marking);
-                service_lease.epoch = Some(epoch);
+                service_lease.epoch = Some(epoch.min(*searched.borrow()));
                 let directive = Directive {
                     service_lease,
                     orders: new.orders.clone(),
@@ -459,11 +467,15 @@ impl ResourceGroup<'_> {
         };
 
         if has_reverted(&config, world.catalog.services_in(self.name), since) {
-            // A program that ends in order would save what it has in memory.
-            self.services.machine.strike(self.name);
-            return Err(Reason::Reverted);
+            return Err(self.abandon());
         }
         Ok(since.max(config.epoch))
+    }
+
+    /// Kills the programs after a revert. One that ends in order would save what it has in memory.
+    fn abandon(&self) -> Reason {
+        self.services.machine.strike(self.name);
+        Reason::Reverted
     }
 
     /// Finds the orders that the supervisor lacks, and lets the checkpointers follow the catalog.

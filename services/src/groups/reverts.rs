@@ -9,8 +9,9 @@
 use super::catalog::Service;
 use crate::kind::GroupKind;
 use crate::store::{FS_NAME, JOURNALS_NAME};
+use crate::{Name, Services};
 use cluster::config::Revert;
-use cluster::{Config, Epoch};
+use cluster::{Config, Epoch, watch};
 
 fn revert_of(config: &Config, name: &str) -> Revert {
     match config.fs_named(name) {
@@ -44,4 +45,28 @@ pub(super) fn has_reverted<'a>(
     }
 
     of_catalog(config).abandons(since)
+}
+
+impl Services {
+    /// Returns when a file system reverts that the programs of a group use, even if no description
+    /// names it. `searched` is the epoch up to which none has.
+    pub(super) async fn until_files_revert(&self, group: &Name, searched: &watch::Sender<Epoch>) {
+        let mut views = self.node.cluster().view();
+        loop {
+            let config = views.borrow_and_update().config.clone();
+            let since = *searched.borrow();
+            for (id, fs) in &config.filesystems {
+                if config.last_revert(*id).abandons(since)
+                    && self.machine.uses(group, &fs.name).await
+                {
+                    return;
+                }
+            }
+            searched.send_replace(since.max(config.epoch));
+
+            if views.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+        }
+    }
 }

@@ -299,6 +299,17 @@ impl Machine for Linux {
         })
     }
 
+    fn uses(&self, group: &Name, fs: &str) -> BoxFuture<'_, bool> {
+        let supervisors = self.site.supervisors.clone();
+        let group = group.clone();
+        let fs = fs.to_owned();
+        let search = move || {
+            let processes = supervisors.processes(&group);
+            processes.into_iter().any(|pid| writers::uses(pid, &fs))
+        };
+        Box::pin(async move { spawn_blocking(search).await.unwrap_or(false) })
+    }
+
     fn probe(&self, wanted: Vec<Address>) -> BoxFuture<'_, Vec<(IpAddr, String)>> {
         let own = self.site.address;
         Box::pin(async move {

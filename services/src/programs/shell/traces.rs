@@ -200,6 +200,19 @@ impl Supervisors {
             .collect()
     }
 
+    /// The processes of a resource group's programs, units and jobs.
+    pub(crate) fn processes(&self, group: &Name) -> Vec<u32> {
+        let Some(traces) = self.load(group) else {
+            return Vec::new();
+        };
+
+        let mut processes = traces.programs().processes();
+        let units = traces.units.iter().map(|unit| &unit.cgroup);
+        processes.extend(units.chain(traces.scopes()).flat_map(Cgroup::processes));
+        processes.extend(traces.escapes.values().flat_map(Escapes::processes));
+        processes
+    }
+
     /// The services whose command runs outside their control group, each with a sentence about it.
     pub(super) fn escapes(&self) -> BTreeMap<Name, String> {
         let mut found = BTreeMap::new();

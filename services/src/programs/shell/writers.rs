@@ -98,6 +98,39 @@ impl Dirs {
     }
 }
 
+/// The device in a line of `/proc/PID/maps`.
+fn mapped_device(line: &[u8]) -> Option<Device> {
+    let (major, minor) = procfs::words(line).nth(3)?.split_once(':')?;
+    let number = |digits| u32::from_str_radix(digits, 16).ok();
+    Some(Device(number(major)?, number(minor)?))
+}
+
+/// See [`crate::Machine::uses`]. This blocks.
+pub(crate) fn uses(pid: u32, fs: &str) -> bool {
+    // The links lead from this process's root, but a unit may have further mounts of its own.
+    let mut mounts = mounts::all().unwrap_or_default();
+    if procfs::link(pid, "root").is_some_and(|root| root == Path::new("/")) {
+        mounts.extend(mounts::of(pid).unwrap_or_default());
+    }
+    let is_meant = |device: Device| {
+        let mut same = mounts.iter().filter(|mount| mount.device == device);
+        same.any(|mount| mount.is_pulsar() && mount.name() == fs)
+    };
+
+    let mut paths = Vec::from_iter(procfs::link(pid, "cwd"));
+    for descriptor in procfs::descriptors_of(pid) {
+        paths.extend(procfs::link(pid, &format!("fd/{descriptor}")));
+    }
+    let Dirs(open) = Dirs::on(&mounts, &paths);
+    if open.iter().any(|(device, _)| is_meant(*device)) {
+        return true;
+    }
+
+    let maps = procfs::read(pid, "maps").unwrap_or_default();
+    let lines = maps.split(|byte| *byte == b'\n');
+    lines.filter_map(mapped_device).any(is_meant)
+}
+
 fn describe(pid: u32) -> Option<String> {
     let name = procfs::name(pid)?;
     Some(format!(

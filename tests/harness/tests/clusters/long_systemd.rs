@@ -91,6 +91,12 @@ fn shutdowns_and_removals_end_descriptor_keepers() {
 }
 
 #[test]
+#[ignore = "long: needs systemd"]
+fn units_restart_after_a_revert() {
+    script("long_reverts.sh", &[], &[SYSTEMD], LIMIT);
+}
+
+#[test]
 #[ignore = "long: needs systemd, logind and Debian's PostgreSQL"]
 fn no_slip_runs_a_service_twice() {
     script(

@@ -266,6 +266,37 @@ fn services_restart_with_their_file_systems() {
     assert_eq!(troupe("add 4"), "109");
 }
 
+/// No description names the file system. The last program has only a mapping of its own file.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn services_restart_with_their_open_files() {
+    let cluster = with_three_copies(RealCluster::up(&Options::default()));
+    let mount = cluster.mount(2);
+    sh(&mount, "echo old >file; cp /bin/sleep .; sync file sleep .");
+    let mount = mount.display();
+    let users = [
+        ("reads", format!("exec sleep 999 <{mount}/file")),
+        ("stands", format!("cd {mount} && exec sleep 999")),
+        ("maps", format!("exec {mount}/sleep 999")),
+    ];
+    for (name, script) in &users {
+        add(&cluster, &format!("{name} --on n2"), "sh", script);
+    }
+    add(&cluster, "plain --on n2", "sh", "exec sleep 999");
+    diverge(&cluster, || {
+        write_synced(&cluster.mount(1).join("file"), b"later")
+    });
+
+    let term = |name| owner_after(&cluster, 2, name, 0).1;
+    let terms = users.map(|(name, _)| (name, term(name)));
+    let plain = term("plain");
+    keep_later(&cluster, "dev");
+    for (name, before) in terms {
+        owner_after(&cluster, 2, name, before);
+    }
+    assert_eq!(term("plain"), plain);
+}
+
 #[test]
 #[ignore = "needs root, /dev/fuse and the history"]
 fn an_upgrade_repeats_no_earlier_revert() {
@@ -294,4 +325,24 @@ fn an_upgrade_repeats_no_earlier_revert() {
     keep_later(&cluster, "dev");
     let error = std::io::read_to_string(second).unwrap_err();
     assert_eq!(error.raw_os_error(), Some(ESTALE));
+}
+
+#[test]
+#[ignore = "needs root, /dev/fuse and the history"]
+fn status_notes_each_outdated_node() {
+    let Some(previous) = release(WITHOUT_RECORDS) else {
+        return;
+    };
+    let (installed, cluster) = running(&previous);
+    let install = format!("rm pulsar; cp '{}' pulsar", cluster.program().display());
+    sh(installed.path(), &install);
+
+    for node in 1..=3 {
+        on(&cluster, node, "restart");
+        cluster.wait_status(1, "each old node has a note", SOON, |status| {
+            let notes = status["notes"].as_array().into_iter().flatten();
+            let outdated = notes.filter(|note| note["code"] == "node_outdated");
+            outdated.count() == 3 - node && status["problems"][0].is_null()
+        });
+    }
 }
