@@ -101,6 +101,12 @@ fn aged_file_systems_keep_streams_fast() {
 
 #[test]
 #[ignore = "long: alone, because the processors must keep up with the disks"]
+fn fronts_keep_streams_fast() {
+    rotating("targets front-stream --slowdown 4");
+}
+
+#[test]
+#[ignore = "long: alone, because the processors must keep up with the disks"]
 fn scattered_writes_stall_no_neighbour() {
     rotating("targets fsync");
 }

@@ -71,6 +71,8 @@ enum Job {
     Stream,
     /// The same on an aged file system
     Aged,
+    /// The same with and without fronts on SSDs
+    FrontStream,
     /// Call fsync beside a guest that scatters its writes
     Fsync,
     /// List a large directory with cold caches
@@ -106,6 +108,7 @@ impl Job {
         match self {
             Job::Stream => programs::stream(report, effort),
             Job::Aged => programs::aged(report, effort.slowdown),
+            Job::FrontStream => programs::front_stream(report, effort.slowdown),
             Job::Fsync => programs::fsync(report),
             Job::Listing => programs::listing(report),
             Job::Idle => background::idle(report, effort),

@@ -2,9 +2,10 @@
 
 use crate::Effort;
 use crate::report::{Report, detail, ratio};
-use crate::site::{GIB, LONG_REST, MIB, PAGE, Site, join, reserve, scribble, write_stream};
+use crate::site::{GIB, LONG_REST, MIB, NODES, PAGE, Site, join, reserve, scribble, write_stream};
 use cluster::testing::Rng;
 use harness::cluster::{clock, sh};
+use harness::rotating::Disk;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::FileExt;
@@ -12,6 +13,9 @@ use std::time::Duration;
 
 const COPIES: u64 = 2;
 const TIMED_WRITES: u32 = 24;
+const COMPARED_STREAM_BYTES: u64 = 512 * MIB;
+/// Two runs of one stream differ by a few percent.
+const SAME_RATE: f64 = 0.95;
 const AGEING_ROUNDS: u32 = 4;
 const AGED_FILL_PERCENT: u64 = 80;
 const GUEST_IMAGES: u64 = 8;
@@ -27,6 +31,27 @@ pub(crate) fn stream(report: &mut Report, effort: Effort) -> io::Result<()> {
     let [written, read] = stream_rates(&site, effort.gib * GIB, effort.slowdown)?;
     report.at_least("stream, written: MB/s of each disk", written, 160.0);
     report.at_least("stream, read: MB/s of each disk", read, 160.0);
+    Ok(())
+}
+
+pub(crate) fn front_stream(report: &mut Report, slowdown: u32) -> io::Result<()> {
+    let without = stream_rates(&Site::up("16G")?, COMPARED_STREAM_BYTES, slowdown)?;
+
+    let site = Site::up("16G")?;
+    for node in NODES {
+        let ssd = site.cluster.disk(node).with_file_name("fronts.img");
+        Disk::flash(&ssd)?;
+        let line = format!("disk front d{node} '{}:1G' --sparse", ssd.display());
+        site.on(node, &line)?;
+    }
+    let with = stream_rates(&site, COMPARED_STREAM_BYTES, slowdown)?;
+
+    for (index, how) in ["written", "read"].into_iter().enumerate() {
+        let rates = format!("{:.0}; {:.0}", with[index], without[index]);
+        detail("MB/s with a front; without", rates);
+        let what = format!("stream with a front, {how}: times the rate without");
+        report.at_least(&what, with[index] / without[index], SAME_RATE);
+    }
     Ok(())
 }
 
