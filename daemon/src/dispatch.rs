@@ -282,6 +282,9 @@ impl Commands {
             Request::RenewConsent => confirm(self.renew_consent()),
             Request::Sync => confirm(node.sync().await),
             Request::FlushIfPossible => confirm(self.flush_if_possible().await),
+            Request::ProbeDisks(scope) => Ok(Answer::Probed {
+                doubts: self.node.probe_disks(&scope).await?,
+            }),
             Request::WaitForAbsent => Ok(self.wait_for_absent(answers).await),
             Request::Restart => self.restart_in_turn().await,
             Request::Resumed => self.report_restart().await,

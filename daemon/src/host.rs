@@ -72,6 +72,15 @@ impl Host for Machine {
         Box::pin(async { tokio::time::timeout(LOOK_TIME_MAX, guess).await.ok()?.ok() })
     }
 
+    fn is_asleep(&self, path: &str) -> BoxFuture<'static, bool> {
+        let path = PathBuf::from(path);
+        let answer = tokio::task::spawn_blocking(move || power::is_asleep(&path));
+        Box::pin(async {
+            let answer = tokio::time::timeout(LOOK_TIME_MAX, answer).await;
+            matches!(answer, Ok(Ok(true)))
+        })
+    }
+
     fn boot(&self) -> u64 {
         static BOOT: OnceLock<u64> = OnceLock::new();
         let hash = || blake3::hash(linux::boot_id().as_bytes());

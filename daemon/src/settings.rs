@@ -184,6 +184,11 @@ pub const HOLD_S: u32 = 60;
 /// sweep.
 pub const GC_AFTER_S: u32 = 600;
 
+/// The default of `probe_ssd_s`.
+pub const PROBE_SSD_S: u32 = node::ProbeIntervals::DEFAULT.ssd.as_secs() as u32;
+/// The default of `probe_hdd_s`.
+pub const PROBE_HDD_S: u32 = node::ProbeIntervals::DEFAULT.hdd.as_secs() as u32;
+
 /// The default of `scrub_days`.
 pub const SCRUB_DAYS: u32 = 30;
 

@@ -87,6 +87,7 @@ impl Node {
             .seal(),
             Question::Services(_) => ServicesReply::default().seal(),
             Question::Target(_) => crate::questions::TargetReply::default().seal(),
+            Question::Probe(_) => ProbeReply::default().seal(),
             Question::SnapshotPoint(_) => SnapshotReply::default().seal(),
             Question::DeadDirectories(id) => {
                 let fs = self.open.lock().get(&id).and_then(|fs| fs.get().cloned());
@@ -128,8 +129,10 @@ impl Node {
             scrub_paused: d.scrub.is_paused,
             errors: Some(d.errors),
             buffered: d.buffered,
+            idle_s: self.idle_s(d.disk),
         };
         let level = self.host.level();
+        let inventory = self.inventory.lock().told_by(self.cluster.local(), &config);
 
         NodeFacts {
             level,
@@ -166,6 +169,7 @@ impl Node {
                 narrow_paths: self.cluster.transport().narrow_paths(),
                 ..self.hardware.lock().clone()
             },
+            inventory,
             downtimes: self.downtimes.lock().clone(),
             loss_marks: Some(self.losses.marks()),
             mounts: self.own_mounts(),
@@ -275,8 +279,10 @@ impl Node {
             if let Some(marks) = &known.loss_marks {
                 self.hear_of_losses(marks);
             }
+            self.hear_of_devices(node, &known.inventory);
             add_node(&mut facts, node, known);
         }
+        facts.inventory = self.inventory.lock().clone();
 
         Box::pin(self.name_databases(&mut facts.database_waits, PEERS_TIME_MAX)).await;
         facts.name = self.name.get().cloned();
@@ -367,6 +373,7 @@ impl Node {
 
 /// Adds the facts of one node to those of the cluster.
 fn add_node(facts: &mut Facts, node: NodeId, known: NodeFacts) {
+    facts.levels.insert(node, known.level());
     facts.resync.extend(known.resync);
     facts.stalls.extend(known.progress.stalls);
     facts.lost_block = facts.lost_block.or(known.lost_block);

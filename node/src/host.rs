@@ -49,6 +49,11 @@ pub trait Host: Send + Sync {
         Box::pin(std::future::ready(None))
     }
 
+    /// Whether a drive below the disk at a path says that it has spun down.
+    fn is_asleep(&self, _path: &str) -> BoxFuture<'static, bool> {
+        Box::pin(std::future::ready(false))
+    }
+
     /// A number that changes with each boot of the machine.
     fn boot(&self) -> u64;
 

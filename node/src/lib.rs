@@ -39,6 +39,9 @@ mod witnesses;
 
 pub use collector::Collector;
 pub use disks::Device;
+pub use disks::idle::ProbeIntervals;
+pub use disks::inventory::Inventory;
+pub use disks::probes::PROBE_TIME_MAX;
 pub use failure;
 pub use host::Host;
 pub use loss_record::RECORD_FILE;

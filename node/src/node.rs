@@ -4,6 +4,8 @@
 //! Invariant: every task that the node starts ends when the node shuts down.
 
 use crate::collector::Collector;
+use crate::disks::idle::Activities;
+use crate::disks::inventory::Inventory;
 use crate::failure::{Context, Failure, Outcome};
 use crate::host::Host;
 use crate::loss_record::LossRecord;
@@ -66,6 +68,8 @@ pub struct Node {
     pub(crate) losses: LossRecord,
     pub(crate) stalls: Stalls,
     pub(crate) hardware: Mutex<status::Hardware>,
+    pub(crate) inventory: Mutex<Inventory>,
+    pub(crate) activities: Mutex<Activities>,
     pub(crate) downtimes: Mutex<Vec<Downtime>>,
     /// The last incarnation of each other node that has announced a restart.
     pub(crate) restarting: Mutex<VecMap<NodeId, cluster::Incarnation>>,

@@ -7,7 +7,7 @@
 //! Excludes: the questions and their replies (`questions`).
 
 use crate::questions::{
-    Envelope, Question, Reply, ServicesReply, SnapshotReply, SnapshotStep, TargetReply,
+    Envelope, ProbeReply, Question, Reply, ServicesReply, SnapshotReply, SnapshotStep, TargetReply,
 };
 use bytes::Bytes;
 use cluster::calls::Calls;
@@ -24,7 +24,7 @@ use tokio::time::Instant;
 
 /// The maximum number of questions in flight.
 const WAITING_MAX: usize = 256;
-/// The maximum number of questions that the services answer at a time.
+/// The maximum number of slow questions of one kind that a node answers at a time.
 const ANSWERING_MAX: usize = 16;
 /// The maximum number of steps for snapshots at a time.
 const STEPS_MAX: usize = 64;
@@ -45,6 +45,10 @@ pub type ServicesAnswerer = Arc<dyn Fn(Value) -> BoxFuture<'static, Option<Value
 /// Takes a step for a snapshot.
 pub(crate) type Stepper =
     Arc<dyn Fn(SnapshotStep) -> Option<BoxFuture<'static, SnapshotReply>> + Send + Sync>;
+
+/// Reads some disks of this node.
+pub(crate) type Prober =
+    Arc<dyn Fn(Vec<DiskId>) -> Option<BoxFuture<'static, ProbeReply>> + Send + Sync>;
 
 /// A function that answers questions, with a limit on its concurrent answers.
 struct Limited<F> {
@@ -79,6 +83,7 @@ pub(crate) struct Peers {
     /// Runs the answers that take time. Each kind has permits of its own.
     runtime: Handle,
     steps: Limited<Stepper>,
+    probes: Limited<Prober>,
     services: OnceLock<Limited<ServicesAnswerer>>,
     targets: OnceLock<Limited<ServicesAnswerer>>,
 }
@@ -91,7 +96,12 @@ fn encode(wire: &Wire) -> Message {
 
 impl Peers {
     /// Starts to answer questions.
-    pub(crate) fn start(cluster: &dyn Cluster, answer: Answerer, step: Stepper) -> Arc<Peers> {
+    pub(crate) fn start(
+        cluster: &dyn Cluster,
+        answer: Answerer,
+        step: Stepper,
+        probe: Prober,
+    ) -> Arc<Peers> {
         let transport = cluster.transport();
         let peers = Arc::new(Peers {
             transport: transport.clone(),
@@ -99,6 +109,7 @@ impl Peers {
             answer,
             runtime: Handle::current(),
             steps: Limited::new(step, STEPS_MAX),
+            probes: Limited::new(probe, ANSWERING_MAX),
             services: OnceLock::new(),
             targets: OnceLock::new(),
         });
@@ -156,6 +167,12 @@ impl Peers {
                     let target = answer.await;
                     TargetReply { target }.seal()
                 });
+                Some(SlowAnswer { permit, facts })
+            }
+            Question::Probe(disks) => {
+                let permit = self.probes.permit()?;
+                let reply = (self.probes.answer)(disks.clone())?;
+                let facts = Box::pin(async { reply.await.seal() });
                 Some(SlowAnswer { permit, facts })
             }
             &Question::SnapshotPoint(step) => {

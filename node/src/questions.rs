@@ -3,13 +3,14 @@
 //! The encoding is JSON, as on the control socket. There are few messages, and daemons of two
 //! versions may meet.
 
+use crate::disks::inventory::Inventory;
 use crate::report::answer::{TaskAction, TaskReport};
 use crate::report::locks::{DatabaseWait, LockReport};
 use crate::report::losses::{Loss, Marks};
 use crate::report::status::{BlockedStatus, Build, DiskFacts, MountInfo, Resync};
 use crate::stalls::Progress;
 use cluster::config::{Attempt, Level};
-use cluster::{FsId, MirrorId, NodeId, VecSet};
+use cluster::{DiskId, FsId, MirrorId, NodeId, VecSet};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -68,6 +69,7 @@ replies! {
     SnapshotReply(about: SnapshotStep) => SnapshotPoint(about),
     TargetReply(about: Value) => Target(about),
     DeadReply(about: FsId) => DeadDirectories(about),
+    ProbeReply(about: Vec<DiskId>) => Probe(about),
 }
 
 /// A question to a daemon.
@@ -106,6 +108,8 @@ pub(crate) enum Question {
     Target(Value),
     /// List the removed directories that this node's kernel still holds.
     DeadDirectories(FsId),
+    /// Read these disks, and reply after that. It needs [`Level::REVERTS`].
+    Probe(Vec<DiskId>),
 }
 
 /// A node's part in making or deleting a snapshot.
@@ -131,6 +135,12 @@ pub(crate) struct SnapshotReply {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct DeadReply {
     pub dead: Vec<fs::Ino>,
+}
+
+/// The disks that have passed their probes.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct ProbeReply {
+    pub working: Vec<DiskId>,
 }
 
 /// Facts that only the node itself knows.
@@ -188,6 +198,9 @@ pub(crate) struct NodeFacts {
     /// Its findings about its machine.
     #[serde(default)]
     pub hardware: crate::report::status::Hardware,
+    /// The drives of its disks, and of those that are out of reach.
+    #[serde(default)]
+    pub inventory: Inventory,
     /// Its records of the nodes that are down.
     #[serde(default)]
     pub downtimes: Vec<crate::report::downtimes::Downtime>,

@@ -92,6 +92,9 @@ pub(crate) async fn ask_others(node: Weak<Node>) {
         };
         let (facts, holders) = tokio::join!(node.ask::<NodeFacts>(&up, ()), holders);
         let now = node.cluster().now();
+        for (other, told) in &facts {
+            node.hear_of_devices(*other, &told.inventory);
+        }
 
         {
             let mut known = node.stalls.0.lock();

@@ -1,12 +1,14 @@
 //! Composes the layers into a node, and starts its background work.
 
+use crate::disks::idle::{self, ProbeIntervals};
+use crate::disks::inventory::Inventory;
 use crate::disks::{Device, disk_id};
 use crate::failure::{Context, Outcome};
 use crate::host::Host;
 use crate::loss_record::LossRecord;
 use crate::node::{Deciders, Node};
 use crate::notice::Notice;
-use crate::peers::Peers;
+use crate::peers::{Peers, Prober};
 use crate::report::downtimes;
 use crate::report::events::EventLog;
 use crate::stalls::Stalls;
@@ -64,6 +66,8 @@ pub struct Upkeep {
     pub scrub_days: u32,
     /// How long no node must have come or gone before the collector runs.
     pub collect_after: Duration,
+    /// When the node reads its idle devices.
+    pub probes: ProbeIntervals,
 }
 
 /// The settings of a shared disk with a block cache of this size.
@@ -134,6 +138,8 @@ impl Node {
             notices,
             events: Arc::new(EventLog::new(Arc::new(move || clock.wall_ns()))),
             deciders,
+            inventory: Mutex::new(Inventory::load(&*host)),
+            activities: Mutex::default(),
             host,
             started: cluster.now(),
             was_member: AtomicBool::new(false),
@@ -209,7 +215,11 @@ impl Node {
         });
         let weak = Arc::downgrade(self);
         let step = Arc::new(move |step| weak.upgrade().map(|node| node.take_step(step)));
-        let _ = self.peers.set(Peers::start(&*self.cluster, answer, step));
+        let weak = Arc::downgrade(self);
+        let probe: Prober =
+            Arc::new(move |disks| Some(Box::pin(weak.upgrade()?.answer_probe(disks))));
+        let peers = Peers::start(&*self.cluster, answer, step, probe);
+        let _ = self.peers.set(peers);
 
         self.sld.keep_across_absences(
             self.locks.clone(),
@@ -238,6 +248,7 @@ impl Node {
             self.spawn(sweep::run(self.clone(), upkeep.collect_after));
         }
 
+        self.spawn(idle::run(Arc::downgrade(self), upkeep.probes));
         self.spawn(self.clone().raise_level_soon());
         self.spawn(self.clone().follow_plans());
         self.spawn(self.clone().trim_regularly());

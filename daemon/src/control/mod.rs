@@ -14,7 +14,7 @@ pub mod server;
 pub mod transfer;
 
 use cluster::config::{Choice, Class};
-use node::report::answer::{Answer, DrainTarget, FsSetting, TaskAction};
+use node::report::answer::{Answer, DrainTarget, FsSetting, ProbeScope, TaskAction};
 use node::report::quotas::QuotaOrder;
 use node::report::snapshots::SnapshotOrder;
 use node::report::status::SCHEMA_VERSION;
@@ -311,6 +311,8 @@ pub enum Request {
     FlushIfPossible,
     /// Wait a limited time for the absent nodes that a restart would cost their unwritten changes.
     WaitForAbsent,
+    /// Let the running nodes read some of their disks.
+    ProbeDisks(ProbeScope),
     /// Restart the daemon, and keep its mounts alive. On success the connection closes without an
     /// answer.
     Restart,

@@ -78,7 +78,7 @@ fn is_ram_disk(device: &Device) -> bool {
 }
 
 /// All devices that a path depends on. Follows partitions, volumes, RAIDs and loop devices.
-fn devices_below(path: &Path) -> BTreeSet<Device> {
+pub(super) fn devices_below(path: &Path) -> BTreeSet<Device> {
     let mut found = BTreeSet::new();
     let mut pending = Vec::from_iter(device_of(path));
     while let Some(device) = pending.pop() {

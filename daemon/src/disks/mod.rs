@@ -4,8 +4,11 @@
 pub mod ahead;
 pub mod backing;
 pub mod contents;
+mod drives;
+pub(crate) mod inventory;
 pub mod judge;
 pub mod labels;
 pub(crate) mod open;
+pub(crate) mod power;
 pub mod prepare;
 pub(crate) mod ssds;

@@ -24,7 +24,7 @@ use consensus::shell::state::{self, StateDir};
 use fs::ops::Opens;
 use node::failure::{Context, Outcome, bail};
 use node::report::events::Kind;
-use node::{Node, Parts, Upkeep};
+use node::{Node, Parts, ProbeIntervals, Upkeep};
 use services::Services;
 use services::shell::Linux;
 use sld::{ObjectId, SavedLocks};
@@ -305,7 +305,12 @@ fn keep_up(node: &Arc<Node>, settings: &Settings, running: &Running, ssds: Arc<S
     node.keep_up(Upkeep {
         scrub_days: settings.scrub_days,
         collect_after: Duration::from_secs(settings.gc_after_s.into()),
+        probes: ProbeIntervals {
+            ssd: Duration::from_secs(settings.probe_ssd_s.into()),
+            hdd: Duration::from_secs(settings.probe_hdd_s.into()),
+        },
     });
+    node.spawn(crate::disks::inventory::follow(Arc::downgrade(node)));
     let hardware = crate::hardware::follow(Arc::downgrade(node), settings.state_dir.clone(), ssds);
     node.spawn(async {
         hardware.await;

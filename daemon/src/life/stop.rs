@@ -14,6 +14,7 @@ use node::{RECORD_FILE, Written};
 use sd_notify::NotifyState;
 use std::path::Path;
 use std::time::Duration;
+use tokio::sync::Notify;
 
 /// How long a clean shutdown may take after its last write. Acknowledged data is safe in any case.
 const END_IDLE_MAX: Duration = Duration::from_secs(16);
@@ -35,11 +36,20 @@ impl Daemon {
         self.commands.services.close().await;
 
         let written = node.written();
+        // The writes must not wait for the probes, because the other nodes may be stopping too.
+        let probed = Notify::new();
+        let stands_still = async {
+            if matches!(cause, Cause::Asked) {
+                node.probe_before_stop().await;
+            }
+            probed.notify_one();
+            node.changes_stand_still(&written, END_IDLE_MAX).await;
+        };
         tokio::select! {
             biased;
-            () = self.flush_and_close(&written) => {}
+            () = self.flush_and_close(&written, &probed) => {}
             () = self.ask_for_time() => {}
-            () = node.changes_stand_still(&written, END_IDLE_MAX) => {
+            () = stands_still => {
                 tracing::warn!(
                     "the clean shutdown took too long, and pulsard stops without finishing it; \
                      acknowledged data is safe"
@@ -109,7 +119,7 @@ impl Daemon {
     }
 
     /// Ends the mounts, writes their data, and closes the disks.
-    async fn flush_and_close(&self, written: &Written) {
+    async fn flush_and_close(&self, written: &Written, probed: &Notify) {
         let node = &self.commands.node;
         node.begin_end();
         tokio::select! {
@@ -119,6 +129,9 @@ impl Daemon {
         }
         self.commands.mounts.stop().await;
         node.take_leave().await;
+
+        // After `flush` this node manages no tokens, so a later wait would stall the other nodes.
+        probed.notified().await;
         tokio::select! {
             biased;
             () = node.flush() => {}

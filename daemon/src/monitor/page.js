@@ -95,12 +95,13 @@ function answers(status) {
   ];
 }
 
+const drive = ({ model, serial }) => [model, serial && `serial ${serial}`].filter(Boolean).join(", ");
 const hasErrors = ({ errors }) => errors && Object.values(errors).some(Boolean);
 
 function problems(status, accounts) {
   const worn = status.disks.filter((disk) => disk.state === "ok" && hasErrors(disk)).map((disk) => ({
     level: "warning",
-    what: `disk d${disk.id} on node ${disk.node} has had errors`,
+    what: `disk d${disk.id} on node ${disk.node} has had errors${drive(disk) && ` (${drive(disk)})`}`,
     action: "run 'pulsar scrub start'; if the numbers keep growing, replace the disk",
   }));
   const full = accounts.filter((account) => fullness(account) > QUOTA_WARNING).map((account) => ({
@@ -147,7 +148,17 @@ function diskRow(disk, current) {
   const counts = Object.entries(disk.errors ?? {}).map(([kind, count]) => `${count} ${kind}`);
   const errors = hasErrors(disk) ? state("warning", counts.join(", ")) : dim(disk.errors ? "none" : "unknown");
   const health = state(levelOf(disk.state === "ok", current), disk.state + plans(disk));
-  return [`d${disk.id}`, disk.node, disk.class ?? "", health, errors, space(disk.used_bytes, disk.size_bytes), disk.path ?? dim("unknown")];
+  const devices = [disk.path ?? dim("unknown"), disk.model ?? "", disk.serial ?? "", disk.front ?? disk.ssd?.path ?? ""];
+  return [`d${disk.id}`, disk.node, disk.class ?? "", health, errors, space(disk.used_bytes, disk.size_bytes), ...devices];
+}
+
+function ssds(disks) {
+  const sharing = ({ node, ssd }) => disks.filter((disk) => disk.node === node && disk.ssd?.path === ssd.path);
+  // Fronts do not grow with use, so a full SSD gets no warning.
+  const taken = ({ used_bytes, size_bytes }) => bar(used_bytes, size_bytes, `${size(used_bytes)} of ${size(size_bytes)}`);
+  const row = ({ node, ssd }) =>
+    [ssd.path, node, sharing({ node, ssd }).map(({ id }) => `d${id}`).join(", "), taken(ssd), ssd.model ?? "", ssd.serial ?? ""];
+  return table(["SSD", "Node", "Fronts of", "In use", "Model", "Serial"], disks.filter((disk) => disk.ssd && sharing(disk)[0] === disk).map(row));
 }
 
 // One class alone would only repeat the total.
@@ -281,7 +292,9 @@ function draw({ status, rates, tasks, events, quotas, owners }) {
     space: spaceByClass(status),
     volumes: volumes(status.volumes),
     quotas: quotaTable(accounts),
-    disks: table(["Disk", "Node", "Class", "State", "Errors", "Allocated", "Path"], status.disks.map((d) => diskRow(d, status.current))),
+    disks: table(["Disk", "Node", "Class", "State", "Errors", "Allocated", "Path", "Model", "Serial", "Front"],
+      status.disks.map((disk) => diskRow(disk, status.current))),
+    ssds: ssds(status.disks),
     work: work(rates),
     events: table(["Time (UTC)", "Event"], events.map(eventRow)),
   };

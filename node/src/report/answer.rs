@@ -94,6 +94,11 @@ pub enum Answer {
         /// The number of the child of its hidden root, if it has one.
         child: Option<u64>,
     },
+    /// The result of a check of disks.
+    Probed {
+        /// The disks that have not proved to work. A note has the level `ok`.
+        doubts: Vec<super::status::Problem>,
+    },
 }
 
 impl Answer {
@@ -212,6 +217,18 @@ pub enum DrainTarget {
     Node(String),
     /// The disk with this id.
     Disk(u32),
+}
+
+/// The disks that a check reads.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ProbeScope {
+    /// All disks in service.
+    All,
+    /// Those that have the only copies of some data while this node is down.
+    Stop,
+    /// Those that have the other copies of a node's or a disk's data.
+    Drain(DrainTarget),
 }
 
 /// A property of a file system.

@@ -4,6 +4,7 @@
 pub mod answer;
 pub mod check;
 pub mod downtimes;
+pub mod drives;
 pub mod events;
 pub mod locks;
 pub mod losses;

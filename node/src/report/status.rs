@@ -9,6 +9,7 @@ mod agreement;
 mod answers;
 mod blocked;
 pub(crate) mod classes;
+pub(crate) mod drives;
 mod hardware;
 mod lists;
 mod lost;
@@ -20,6 +21,7 @@ mod services;
 mod snapshots;
 mod split;
 pub mod stalls;
+mod versions;
 
 pub use super::states::{CopyState, DiskState, ServiceState, Standing};
 pub use blocked::BlockedStatus;
@@ -29,6 +31,7 @@ pub use services::{MemberStatus, PartitionStatus, ServiceKind, ServiceStatus};
 pub use snapshots::{ReplicaLag, SnapshotSummary};
 
 use crate::report::downtimes::Downtime;
+use crate::report::drives::{Drive, SsdStatus};
 use crate::report::locks::DatabaseWait;
 use answers::{can_heal_node, can_lose_domain, can_lose_node, data_safe, writes_accepted};
 use cluster::config::{Class, Config, MemberState, MirrorInfo};
@@ -97,10 +100,14 @@ pub struct Facts {
     pub findings: VecMap<NodeId, cluster::node::Findings>,
     /// Each node's findings about its machine.
     pub hardware: VecMap<NodeId, Hardware>,
+    /// The drives of all disks.
+    pub inventory: crate::Inventory,
     /// What all nodes know of those that are down.
     pub downtimes: Vec<Downtime>,
     /// The program of each node that has answered.
     pub builds: VecMap<NodeId, Build>,
+    /// The feature level that each of these programs knows.
+    pub levels: VecMap<NodeId, cluster::config::Level>,
     /// What the cluster could not heal, if this node knows that.
     pub healing: Option<Healing>,
     /// Seconds since the daemon started.
@@ -141,6 +148,9 @@ pub struct DiskFacts {
     /// Whether it uses the page cache, because its storage refuses direct I/O.
     #[serde(default)]
     pub buffered: bool,
+    /// The time since its own device has last answered a call.
+    #[serde(default)]
+    pub idle_s: Option<u64>,
 }
 
 /// Space of a file system.
@@ -336,6 +346,12 @@ pub struct DiskStatus {
     /// Its class; `None` until all nodes know classes, and its node has reported one.
     #[serde(default)]
     pub class: Option<Class>,
+    /// The drive below it, as its node has last seen it.
+    #[serde(flatten)]
+    pub drive: Drive,
+    /// The SSD with its front, likewise.
+    #[serde(default)]
+    pub ssd: Option<SsdStatus>,
     /// Its path and its errors.
     #[serde(flatten)]
     pub facts: DiskFacts,
@@ -670,10 +686,12 @@ fn add_problems(status: &mut Status, view: &View, facts: &Facts, lost: &[MirrorI
     stalls::report(status, &facts.stalls);
     snapshots::add_problems(config, facts, &mut status.problems);
     snapshots::add_notes(config, &mut status.notes);
+    versions::add_notes(config, facts, &mut status.notes);
     reverted::add_problems(config, facts, &mut status.problems);
 
     outside::drop_unfinished(status);
     outside::drop_outdated(status);
+    drives::describe(status, config, &facts.inventory);
     status
         .problems
         .sort_by_key(|problem| std::cmp::Reverse(problem.level));

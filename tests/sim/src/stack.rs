@@ -136,6 +136,7 @@ impl Stack {
         // The other workloads run a collector of their own, much more often.
         node.keep_up(Upkeep {
             scrub_days: 30,
+            probes: node::ProbeIntervals::DEFAULT,
             collect_after: Duration::from_secs(if has_defaults { 20 } else { 0 }),
         });
         if bay.all().iter().any(|device| device.ssd.is_some()) {

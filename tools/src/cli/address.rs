@@ -70,7 +70,9 @@ pub(super) fn run(place: &Place, args: &AddressArgs) -> Outcome<u8> {
         Switch::Restart => {
             restart::replace_daemon(place, &client)?;
         }
-        Switch::Stop => stopped = cluster::stop(place, false),
+        Switch::Stop => {
+            stopped = cluster::stop(place, false, super::consent::Consent { yes: true })
+        }
     }
     unit::start(&file, place.in_netns.as_deref(), false)?;
     if daemon_address(&client)? != listen.to_string() {
@@ -88,7 +90,7 @@ pub(super) fn run(place: &Place, args: &AddressArgs) -> Outcome<u8> {
         client.call(request, QUICK)?;
     }
     if switch == Switch::Restart && moves.is_empty() {
-        client.call(Request::Resumed, cluster::CHANGE)?;
+        client.call(Request::Resumed, restart::RESUME_TIME_MAX)?;
     }
     if report_entry(&client, &settings)? {
         start::wait_for_mounts(place, &settings);

@@ -1,6 +1,7 @@
 //! `init`, `join`, `token`, `stop`, `disk add`: creating and growing a cluster.
 
 use super::Place;
+use super::consent::Consent;
 use crate::setup::Making;
 use crate::show::progress::Bar;
 use crate::{daemons, setup, unit};
@@ -14,7 +15,7 @@ use daemon::disks::labels;
 use daemon::settings::{STATE_DIR, Settings, Timings};
 use daemon::{mounts, process};
 use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
-use node::report::answer::Answer;
+use node::report::answer::{Answer, ProbeScope};
 use node::report::size::Size;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -363,7 +364,7 @@ pub(super) fn warn_of_setup(place: &Place) {
     }
 }
 
-pub(super) fn stop(place: &Place, unmount: bool) -> Outcome<u8> {
+pub(super) fn stop(place: &Place, unmount: bool, consent: Consent) -> Outcome<u8> {
     let settings = Settings::load(&place.config_file())?;
     // An ordinary user cannot see the daemon, and would hear that it is not running.
     let is_hidden = |file| {
@@ -373,6 +374,8 @@ pub(super) fn stop(place: &Place, unmount: bool) -> Outcome<u8> {
     if process::pid_files(&settings).into_iter().any(is_hidden) {
         bail!("this command needs root; try with sudo");
     }
+
+    super::probes::check(&Client::of(&settings), ProbeScope::Stop, consent)?;
 
     let losses = || daemon::mounts::keep::loss_notes::stored(&settings);
     let earlier: Vec<u64> = losses().iter().map(|loss| loss.time_ms).collect();

@@ -8,7 +8,7 @@ use crate::show::terminal::Stream;
 use clap::Args;
 use daemon::control::Request;
 use node::failure::{Context, EXIT_USAGE, Failure, Outcome};
-use node::report::answer::{Answer, DrainTarget, FsSetting};
+use node::report::answer::{Answer, DrainTarget, FsSetting, ProbeScope};
 use std::io::{BufRead, IsTerminal, Write};
 use std::path::Path;
 
@@ -32,6 +32,10 @@ pub(super) struct HowToDrain {
     /// End the drain, finished or not. The node or disk then takes copies again
     #[arg(long, conflicts_with = "dry_run")]
     pub cancel: bool,
+    /// Do not ask if a disk with the other copies fails its test. The command asks only on a
+    /// terminal
+    #[arg(long, short)]
+    pub yes: bool,
 }
 
 /// Sends the request to the daemon, and shows its consequences and its progress.
@@ -68,8 +72,17 @@ pub(super) fn watch(place: &Place, request: Request) -> Outcome<u8> {
 pub(super) fn drain(
     place: &Place,
     target: DrainTarget,
-    HowToDrain { dry_run, cancel }: HowToDrain,
+    HowToDrain {
+        dry_run,
+        cancel,
+        yes,
+    }: HowToDrain,
 ) -> Outcome<u8> {
+    if !dry_run && !cancel {
+        let scope = ProbeScope::Drain(target.clone());
+        super::probes::check(&place.client()?, scope, Consent { yes })?;
+    }
+
     watch(
         place,
         Request::Drain {

@@ -25,6 +25,7 @@ mod losses;
 mod mkfs;
 mod mount;
 mod preview;
+mod probes;
 mod quota;
 mod receive;
 mod recover;
@@ -223,6 +224,10 @@ enum Command {
         /// Also unmount its file systems. Programs then see the directories underneath
         #[arg(long)]
         unmount: bool,
+        /// Do not ask if a disk with the other copies fails its test. The command asks only on a
+        /// terminal
+        #[arg(long, short)]
+        yes: bool,
     },
     /// Show the state of the cluster: is the data safe, can a node be lost now, are writes accepted
     Status(status::StatusArgs),
@@ -683,7 +688,7 @@ fn pulsar(mut cli: Cli) -> Outcome<u8> {
         Command::Token(args) => token::run(place, args),
         Command::Start => start::run(place),
         Command::Restart => restart::run(place),
-        Command::Stop { unmount } => cluster::stop(place, unmount),
+        Command::Stop { unmount, yes } => cluster::stop(place, unmount, consent::Consent { yes }),
         Command::Status(args) => status::run(place, &args),
         Command::Top(args) => top::run(place, &args),
         Command::Locks(Format { json }) => locks::run(place, json),

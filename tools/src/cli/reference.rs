@@ -133,7 +133,7 @@ fn commands_page() -> String {
 }
 
 /// Each key with its default and its meaning, in the order of [`Settings`].
-fn setting_rows() -> [(&'static str, String, &'static str); 17] {
+fn setting_rows() -> [(&'static str, String, &'static str); 20] {
     let default: Settings = toml::from_str("name = ''\nlisten = ''").unwrap();
     let value = |value: &dyn std::fmt::Debug| format!("`{value:?}`");
     let ports = settings::HTTP_PORTS;

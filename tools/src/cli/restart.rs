@@ -1,27 +1,31 @@
 //! `pulsar restart`.
 
-use super::cluster::{CHANGE, say_done, unexpected, warn_of_setup};
-use super::{Place, start};
+use super::cluster::{say_done, unexpected, warn_of_setup};
+use super::consent::Consent;
+use super::{Place, probes, start};
 use daemon::control::Request;
 use daemon::control::client::{Client, NoAnswer, QUICK};
 use daemon::process::log_file;
 use daemon::settings::Settings;
 use node::failure::{Cause, Failure, Outcome, bail};
-use node::report::answer::Answer;
+use node::report::answer::{Answer, ProbeScope};
 use std::time::Duration;
 
 const POLL: Duration = Duration::from_millis(20);
+/// The new daemon may wait for other nodes that restart, and then for the proof of its locks.
+pub(super) const RESUME_TIME_MAX: Duration = Duration::from_secs(150);
 
 pub(super) fn run(place: &Place) -> Outcome<u8> {
     let client = place.client()?;
     if !replace_daemon(place, &client)? {
         return start::run(place);
     }
-    say_done(client.call(Request::Resumed, CHANGE)?).inspect(|_| warn_of_setup(place))
+    say_done(client.call(Request::Resumed, RESUME_TIME_MAX)?).inspect(|_| warn_of_setup(place))
 }
 
 /// Lets the daemon hand over, and waits until the next one answers. Returns false if none runs.
 pub(super) fn replace_daemon(place: &Place, client: &Client) -> Outcome<bool> {
+    probes::check(client, ProbeScope::Stop, Consent { yes: true })?;
     wait_for_absent(client);
     match client.try_call(Request::Restart, daemon::STOP_TIME_MAX) {
         Err(NoAnswer::Broken(_)) => {}

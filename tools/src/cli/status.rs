@@ -1,5 +1,5 @@
-//! `pulsar status` and the lists: prints the report as text. They answer within two seconds, even
-//! if the daemon is down or this node is cut off.
+//! `pulsar status` and the lists: prints the report as text. Without `--probe`, they answer within
+//! two seconds, even if the daemon is down or this node is cut off.
 
 use super::cluster::unexpected;
 use super::{BECOME_NODE, NO_NODE, ONLY_DEV, Place};
@@ -12,9 +12,9 @@ use daemon::control::client::{Client, NoAnswer, QUICK};
 use daemon::disks::labels;
 use daemon::settings::{CONFIG_FILE, CONTROL_SOCKET, Settings};
 use node::failure::{Failure, Outcome};
-use node::report::answer::Answer as Reply;
+use node::report::answer::{Answer as Reply, ProbeScope};
 use node::report::size::human;
-use node::report::status::{Answer, Level, Problem, SCHEMA_VERSION, Status};
+use node::report::status::{Answer, DiskStatus, Level, Problem, SCHEMA_VERSION, Status};
 use serde::Serialize;
 use std::path::Path;
 
@@ -27,6 +27,9 @@ pub(super) struct StatusArgs {
     /// or written
     #[arg(short = 'x')]
     problems_only: bool,
+    /// First read each disk, even one that sleeps. This needs root, and takes up to 45 s
+    #[arg(long)]
+    probe: bool,
 }
 
 /// The report if the daemon does not reply.
@@ -107,8 +110,28 @@ fn fetch(place: &Place) -> Outcome<Result<Status, NoAnswer>> {
     }
 }
 
+fn probe_and_fetch(place: &Place) -> Outcome<Result<Status, NoAnswer>> {
+    let doubts = super::probes::doubts(&place.client()?, ProbeScope::All)?;
+    let mut fetched = fetch(place)?;
+    if let Ok(status) = &mut fetched {
+        if !doubts.is_empty() && status.can_lose_node.level == Level::Ok {
+            status.can_lose_node = Answer {
+                level: Level::Warning,
+                text: "perhaps not: a disk has not passed its test".into(),
+            };
+        }
+        status.problems.extend(doubts);
+    }
+    Ok(fetched)
+}
+
 pub(super) fn run(place: &Place, args: &StatusArgs) -> Outcome<u8> {
-    let (text, level) = match fetch(place)? {
+    let mut fetched = fetch(place)?;
+    if args.probe && fetched.as_ref().is_ok_and(|status| status.current) {
+        fetched = probe_and_fetch(place)?;
+    }
+
+    let (text, level) = match fetched {
         Ok(status) => {
             if args.json {
                 json(&status)?;
@@ -253,13 +276,29 @@ pub(super) fn nodes(place: &Place, as_json: bool) -> Outcome<u8> {
     )
 }
 
+fn or_dash(cell: Option<String>) -> String {
+    cell.unwrap_or_else(|| "-".into())
+}
+
+/// The path, the use and the drive of the SSD with a disk's front.
+fn front_cells(disk: &DiskStatus) -> [String; 3] {
+    let Some(ssd) = &disk.ssd else {
+        return [disk.facts.front.clone(), None, None].map(or_dash);
+    };
+    let used = format!("{} of {}", human(ssd.used_bytes), human(ssd.size_bytes));
+    [ssd.path.clone(), used, or_dash(ssd.drive.describe())]
+}
+
 pub(super) fn disks(place: &Place, as_json: bool) -> Outcome<u8> {
     let status = fetched(place)?;
     // No daemon reports the path of a missing disk, but its node has a record.
     let places = Settings::load(&place.config_file())
         .map(|settings| labels::places(&settings.state_dir))
         .unwrap_or_default();
-    let has_fronts = status.disks.iter().any(|disk| disk.facts.front.is_some());
+    let has_fronts = status
+        .disks
+        .iter()
+        .any(|disk| disk.facts.front.is_some() || disk.ssd.is_some());
     let rows = status.disks.iter().map(|d| {
         let recorded = || {
             places
@@ -282,8 +321,10 @@ pub(super) fn disks(place: &Place, as_json: bool) -> Outcome<u8> {
             d.class.map_or("-".into(), |class| class.to_string()),
         ];
         if has_fronts {
-            row.push(d.facts.front.clone().unwrap_or_else(|| "-".into()));
+            row.extend(front_cells(d));
         }
+        row.push(or_dash(d.drive.serial.clone()));
+        row.push(or_dash(d.drive.model.clone()));
         row
     });
 
@@ -299,8 +340,9 @@ pub(super) fn disks(place: &Place, as_json: bool) -> Outcome<u8> {
         "CLASS",
     ];
     if has_fronts {
-        heads.push("FRONT");
+        heads.extend(["FRONT", "SSD-USED", "SSD-DRIVE"]);
     }
+    heads.extend(["SERIAL", "MODEL"]);
     listed(&status, &status.disks, as_json, &heads, rows.collect())
 }
 

@@ -5,6 +5,7 @@ use super::{
     node_name,
 };
 use crate::report::downtimes;
+use crate::report::drives::SsdStatus;
 use cluster::config::{Config, DiskHealth, Drainee, Member, MemberState, MirrorInfo, Purpose};
 use cluster::ids::hex;
 use cluster::{DiskId, MirrorId, NodeId, VecMap};
@@ -72,9 +73,23 @@ pub(super) fn disks(config: &Config, facts: &Facts) -> Vec<DiskStatus> {
         drain: config
             .is_drained(*id)
             .then(|| drain_state(config, Drainee::Disk(*id))),
+        drive: facts
+            .inventory
+            .get(&d.uuid)
+            .map(|devices| devices.drive.clone())
+            .unwrap_or_default(),
+        ssd: ssd_of(*id, &d.uuid, facts),
         facts: facts.disks.get(&id.0).cloned().unwrap_or_default(),
     };
     config.disks.iter().map(one).collect()
+}
+
+/// The inventory lags a moment behind a front that has moved.
+fn ssd_of(disk: DiskId, uuid: &[u8; 16], facts: &Facts) -> Option<SsdStatus> {
+    let ssd = facts.inventory.get(uuid)?.ssd.clone()?;
+    let reported = facts.disks.get(&disk.0);
+    let has_moved = reported.is_some_and(|now| now.front.as_ref() != Some(&ssd.path));
+    (!has_moved).then_some(ssd)
 }
 
 pub(super) fn mirrors(config: &Config) -> Vec<MirrorStatus> {

@@ -114,6 +114,7 @@ pub(crate) const TEXT: &[&str] = &[
     "node::questions::LossesReply",
     "node::questions::NodeFacts",
     "node::questions::PauseReply",
+    "node::questions::ProbeReply",
     "node::questions::PromiseReply",
     "node::questions::ScrubReply",
     "node::questions::ServicesReply",

@@ -52,6 +52,7 @@ mod pointers;
 mod pool;
 mod posix;
 mod power_cuts;
+mod probes;
 mod programs;
 mod promises;
 mod proofs;

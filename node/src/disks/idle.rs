@@ -1,0 +1,156 @@
+//! Probes this node's idle devices, so that none dies unseen.
+//!
+//! Invariant: this schedule wakes no drive that says that it sleeps.
+//!
+//! Excludes: the probes that a command asks for (`probes`).
+
+use crate::node::Node;
+use cluster::config::Class;
+use cluster::{DiskId, Instant};
+use mirror::DiskPart;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+/// The interval between two looks at the devices' counters.
+const LOOK: Duration = Duration::from_secs(1);
+
+/// How long a device may be idle before the node reads it. Zero means for ever.
+#[derive(Clone, Copy, Debug)]
+pub struct ProbeIntervals {
+    /// For disks of the class `ssd`, and for SSDs with fronts.
+    pub ssd: Duration,
+    /// For all other disks.
+    pub hdd: Duration,
+}
+
+impl ProbeIntervals {
+    /// What a node has without a setting.
+    pub const DEFAULT: ProbeIntervals = ProbeIntervals {
+        ssd: Duration::from_secs(60),
+        hdd: Duration::from_secs(3600),
+    };
+}
+
+/// The activity of each device in service.
+pub(crate) type Activities = BTreeMap<(DiskId, DiskPart), Activity>;
+
+/// What the node has seen of one device.
+pub(crate) struct Activity {
+    answers: u64,
+    last_answer: Instant,
+    /// The last answer, or the last probe that was due after it.
+    interval_began: Instant,
+}
+
+impl Activity {
+    fn new(answers: u64, now: Instant) -> Activity {
+        Activity {
+            answers,
+            last_answer: now,
+            interval_began: now,
+        }
+    }
+
+    /// Takes the device's counter. Returns true once in each interval without an answer.
+    fn take_turn(&mut self, answers: u64, now: Instant, interval: Duration) -> bool {
+        if answers != self.answers {
+            *self = Activity::new(answers, now);
+        }
+
+        let is_due = !interval.is_zero() && now.since(self.interval_began) >= interval;
+        if is_due {
+            self.interval_began = now;
+        }
+        is_due
+    }
+}
+
+/// Runs until the node stops.
+pub(crate) async fn run(node: Weak<Node>, intervals: ProbeIntervals) {
+    while let Some(node) = node.upgrade() {
+        node.probe_idle(intervals);
+        drop(node);
+        tokio::time::sleep(LOOK).await;
+    }
+}
+
+impl Node {
+    /// The seconds since a disk's own device has last answered.
+    pub(crate) fn idle_s(&self, disk: DiskId) -> Option<u64> {
+        let last_answer = self
+            .activities
+            .lock()
+            .get(&(disk, DiskPart::Back))?
+            .last_answer;
+        Some(self.cluster.now().since(last_answer).as_secs())
+    }
+
+    fn probe_idle(self: &Arc<Self>, intervals: ProbeIntervals) {
+        let config = self.config();
+        self.activities
+            .lock()
+            .retain(|(disk, _), _| config.serves(*disk));
+
+        for (id, disk) in &config.disks {
+            if disk.node != self.cluster.local() || !config.serves(*id) {
+                continue;
+            }
+
+            for part in [DiskPart::Back, DiskPart::Front] {
+                let is_flash = part == DiskPart::Front || config.class_of(*id) == Some(Class::Ssd);
+                if is_flash && self.take_probe_turn(*id, part, intervals.ssd) {
+                    self.mirror.begin_probe(*id, part);
+                } else if !is_flash && self.take_probe_turn(*id, part, intervals.hdd) {
+                    self.probe_unless_asleep(*id, &disk.uuid);
+                }
+            }
+        }
+    }
+
+    fn take_probe_turn(&self, disk: DiskId, part: DiskPart, interval: Duration) -> bool {
+        let Some(answers) = self.mirror.answers_of(disk, part) else {
+            return false;
+        };
+        let now = self.cluster.now();
+        let mut activities = self.activities.lock();
+        let activity = activities
+            .entry((disk, part))
+            .or_insert(Activity::new(answers, now));
+        activity.take_turn(answers, now, interval)
+    }
+
+    fn probe_unless_asleep(self: &Arc<Self>, disk: DiskId, uuid: &[u8; 16]) {
+        let path = self.paths.lock().get(uuid).cloned().unwrap_or_default();
+        let is_asleep = self.host.is_asleep(&path);
+        let node = Arc::downgrade(self);
+        self.spawn(async move {
+            if !is_asleep.await
+                && let Some(node) = node.upgrade()
+            {
+                node.mirror.begin_probe(disk, DiskPart::Back);
+            }
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The seconds at which probes are due, if the device works for the first 100.
+    fn turns(interval: Duration) -> Vec<u64> {
+        let mut activity = Activity::new(0, Instant(0));
+        let is_due = |second: &u64| {
+            let now = Instant(0) + Duration::from_secs(*second);
+            activity.take_turn(100.min(*second), now, interval)
+        };
+        (0..250).filter(is_due).collect()
+    }
+
+    #[test]
+    fn each_idle_interval_has_one_probe() {
+        assert_eq!(turns(ProbeIntervals::DEFAULT.ssd), [160, 220]);
+        assert!(turns(Duration::ZERO).is_empty());
+    }
+}

@@ -1,0 +1,184 @@
+//! Lets the nodes read their disks before the cluster relies on these alone.
+//!
+//! Invariants:
+//! - A check reports a disk as failed only when the configuration has it out of service. The copies
+//!   of a node that stops afterwards therefore stay current.
+//! - A check ends within [`PROBE_TIME_MAX`], and waits for no node that is down or too old.
+
+use crate::admin::find_node;
+use crate::failure::Outcome;
+use crate::node::Node;
+use crate::questions::{NodeFacts, ProbeReply};
+use crate::report::answer::{DrainTarget, ProbeScope};
+use crate::report::events::Kind;
+use crate::report::status::Problem;
+use crate::report::status::drives::{Doubt, doubt_about};
+use cluster::config::{Drainee, Level, MemberState};
+use cluster::{Config, DiskId, NodeId, VecMap, VecSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+/// The longest check.
+pub const PROBE_TIME_MAX: Duration = Duration::from_secs(45);
+/// How long a node waits for its disks. In this time a drive spins up, or exceeds the default of
+/// `disk_timeout_s`.
+const ANSWER_TIME_MAX: Duration = Duration::from_secs(40);
+/// The interval between two looks at the configuration and the lease.
+const POLL: Duration = Duration::from_millis(50);
+
+/// The disks that have the other current copies of a node's or a disk's data.
+fn relied_on_without(config: &Config, absent: Drainee) -> VecSet<DiskId> {
+    let mut disks = VecSet::new();
+    for mirror in config.mirrors.values() {
+        let copies = mirror.members.iter();
+        let current = copies.filter(|copy| copy.state == MemberState::InSync);
+        let (going, staying): (Vec<_>, Vec<_>) = current
+            .map(|copy| copy.disk)
+            .partition(|disk| config.covers(absent, *disk));
+        if !going.is_empty() {
+            disks.extend(staying);
+        }
+    }
+    disks
+}
+
+impl Node {
+    /// Reads disks of the running nodes, and describes each one that has not proved to work.
+    pub async fn probe_disks(self: &Arc<Self>, scope: &ProbeScope) -> Outcome<Vec<Problem>> {
+        let config = self.config();
+        let without = |absent| relied_on_without(&config, absent);
+        let disks = match scope {
+            ProbeScope::All => config.disks.keys().copied().collect(),
+            ProbeScope::Stop => without(Drainee::Node(self.cluster.local())),
+            ProbeScope::Drain(DrainTarget::Disk(disk)) => without(Drainee::Disk(DiskId(*disk))),
+            ProbeScope::Drain(DrainTarget::Node(name)) => {
+                without(Drainee::Node(find_node(&config, name)?.0))
+            }
+        };
+
+        let mut by_node = VecMap::<NodeId, Vec<DiskId>>::new();
+        for disk in disks {
+            if config.serves(disk) {
+                let node = config.disks[&disk].node;
+                by_node.entry(node).or_default().push(disk);
+            }
+        }
+
+        let mut checks = JoinSet::new();
+        for (node, disks) in by_node {
+            checks.spawn(self.clone().doubts_on(node, disks));
+        }
+        let mut doubts = checks.join_all().await.concat();
+        doubts.sort_by_key(|(disk, _)| *disk);
+        if *scope != ProbeScope::All {
+            // The other nodes may be stopping too, which says nothing about their disks.
+            doubts.retain(|(disk, _)| self.reaches(config.disks[disk].node));
+        }
+
+        let inventory = self.inventory.lock();
+        let describe = |(disk, doubt)| doubt_about(disk, doubt, &config, &inventory);
+        Ok(doubts.into_iter().map(describe).collect())
+    }
+
+    /// The check for a stop or a restart that nobody can decline. Its findings become events.
+    pub async fn probe_before_stop(self: &Arc<Self>) {
+        let doubts = self.probe_disks(&ProbeScope::Stop).await;
+        for doubt in doubts.unwrap_or_default() {
+            let is_bad = doubt.level != crate::report::status::Level::Ok;
+            self.events.add(Kind::Daemon, is_bad, doubt.what);
+        }
+    }
+
+    async fn doubts_on(
+        self: Arc<Self>,
+        node: NodeId,
+        mut disks: Vec<DiskId>,
+    ) -> Vec<(DiskId, Doubt)> {
+        let check = async {
+            if self.is_too_old_for_probes(node).await {
+                return Doubt::OldNode;
+            }
+
+            // A failed disk stays in the list until this node's configuration knows of the failure.
+            loop {
+                let mut replies = self
+                    .ask_within::<ProbeReply>(&[node], disks.clone(), PROBE_TIME_MAX)
+                    .await;
+                let reply = replies.remove(&node).unwrap_or_default();
+                disks.retain(|disk| !reply.working.contains(disk));
+                if disks.iter().all(|disk| self.is_out(*disk)) {
+                    return Doubt::Failed;
+                }
+                sleep(POLL).await;
+            }
+        };
+        let doubt = tokio::select! {
+            biased;
+            () = until(|| !self.reaches(node)) => Doubt::Unanswered,
+            doubt = timeout(PROBE_TIME_MAX, check) => doubt.unwrap_or(Doubt::Unanswered),
+        };
+
+        let judge = |disk| {
+            (
+                disk,
+                if self.is_out(disk) {
+                    Doubt::Failed
+                } else {
+                    doubt
+                },
+            )
+        };
+        disks.into_iter().map(judge).collect()
+    }
+
+    /// An older daemon would not reply to the question at all.
+    async fn is_too_old_for_probes(&self, node: NodeId) -> bool {
+        while self.config().level < Level::REVERTS {
+            if let Some(facts) = self.ask::<NodeFacts>(&[node], ()).await.remove(&node) {
+                return facts.level() < Level::REVERTS;
+            }
+            sleep(POLL).await;
+        }
+        false
+    }
+
+    fn reaches(&self, node: NodeId) -> bool {
+        self.is_in_majority() && self.config().up().contains(&node)
+    }
+
+    fn is_out(&self, disk: DiskId) -> bool {
+        self.config()
+            .disks
+            .get(&disk)
+            .is_none_or(|disk| disk.is_out())
+    }
+
+    /// Reads those of these disks that this node has, all at once.
+    pub(crate) async fn answer_probe(self: Arc<Self>, disks: Vec<DiskId>) -> ProbeReply {
+        let mut probes = JoinSet::new();
+        for (id, disk) in &self.config().disks {
+            if disk.node == self.cluster.local() && disks.contains(id) {
+                probes.spawn(self.clone().if_working(*id));
+            }
+        }
+        let working = probes.join_all().await.into_iter().flatten().collect();
+        ProbeReply { working }
+    }
+
+    async fn if_working(self: Arc<Self>, disk: DiskId) -> Option<DiskId> {
+        let works = self.mirror.probe_fully(disk);
+        tokio::select! {
+            biased;
+            () = until(|| self.is_out(disk)) => None,
+            works = timeout(ANSWER_TIME_MAX, works) => works.ok()?.then_some(disk),
+        }
+    }
+}
+
+async fn until(holds: impl Fn() -> bool) {
+    while !holds() {
+        sleep(POLL).await;
+    }
+}
