@@ -66,7 +66,7 @@ impl Commands {
         };
 
         let turn = self.ssds.turn().await?;
-        self.make_room(ssd, disk.front_blocks(), Some(old.id))
+        self.make_space(ssd, disk.front_blocks(), Some(old.id))
             .await?;
         let cluster = self.node.config().cluster;
         let halves = disk.label_with_front(ssd, cluster, uuid, tell).await?;

@@ -72,7 +72,7 @@ impl Commands {
         if let Some(label) = labels::read(path).await {
             if let Some(ssd) = self.ssds.find(label.uuid) {
                 Self::check_ssd_in_use(&ssd, path)?;
-                self.make_room(&ssd, blocks, old).await?;
+                self.make_space(&ssd, blocks, old).await?;
                 return Ok(Checked::InUse(ssd));
             }
             if self.node.has_disk(&label.uuid) {
@@ -130,7 +130,7 @@ impl Commands {
     }
 
     /// Frees the unused fronts of an SSD, and that of `old` if only this gives it enough blocks.
-    pub(super) async fn make_room(
+    pub(super) async fn make_space(
         &self,
         ssd: &Ssd,
         blocks: u64,

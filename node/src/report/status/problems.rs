@@ -23,6 +23,7 @@ pub(super) fn problems(view: &View, facts: &Facts, lost: &[MirrorId], out: &mut 
     };
     of_nodes(view, facts, add);
     of_disks(config, facts, add);
+    of_unopened_disks(config, facts, add);
     of_full_places(config, facts, add);
     of_copies(config, facts, add);
     of_lost_mirrors(config, facts, lost, add);
@@ -160,7 +161,9 @@ fn of_disks(config: &Config, facts: &Facts, add: Add<'_>) {
             );
         }
     }
+}
 
+fn of_unopened_disks(config: &Config, facts: &Facts, add: Add<'_>) {
     for (node, path, why) in &facts.disk_errors {
         let what = format!(
             "node {} cannot use disk {path}: {why}",

@@ -158,7 +158,7 @@ fn lose_back(cluster: &RealCluster, back: &str) {
     });
 }
 
-/// The SSD has room for the fronts of two small disks, or for that of a disk of 1 GiB.
+/// The SSD has space for the fronts of two small disks, or for that of a disk of 1 GiB.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn a_new_disk_inherits_the_ssd() {
