@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 mod config_sync;
+mod deaths;
 mod discards;
 mod disk;
 mod enlarged;
