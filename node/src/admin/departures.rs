@@ -7,7 +7,7 @@ use crate::failure::{Failure, Outcome, bail};
 use crate::node::Node;
 use crate::report::status::node_name;
 use cluster::config::{Command, Config, Drainee, Need, NeededCopy, PoolCommand};
-use cluster::{DiskId, NodeId};
+use cluster::{DiskId, FsId, NodeId};
 
 impl Node {
     /// Refuses a command that would give up writes, or would wait for ever to move them.
@@ -103,6 +103,23 @@ fn require_sides_apart(config: &Config, adopted: DiskId, node: NodeId) -> Outcom
     Ok(())
 }
 
+/// An adopted copy may prove to be ahead only afterwards, so a node can still get both sides.
+pub(super) fn require_one_side(config: &Config, fs: FsId, node: NodeId) -> Outcome<()> {
+    let is_there = |disk: &DiskId| config.node_of(*disk) == Some(node);
+    for (mirror, ahead) in config.copies_ahead(fs) {
+        if is_there(&ahead) && config.in_sync_disks(mirror).iter().any(is_there) {
+            bail!(
+                "{} has both sides, and its disk {ahead} has the writes that the restored copies \
+                 lack. First take {ahead} out. To keep those writes, run 'pulsar disk adopt' for \
+                 it on another node, and keep that node's side. To give them up, run 'pulsar disk \
+                 remove {ahead} --accept-loss'",
+                node_name(config, node)
+            );
+        }
+    }
+    Ok(())
+}
+
 /// Says why a disk must stay, and what to do.
 pub fn refusal(config: &Config, copy: NeededCopy) -> Failure {
     let disk = copy.disk;
@@ -166,6 +183,19 @@ mod tests {
                 assert!(refusal.message.contains("disk remove d1 --accept-loss"));
             }
         }
+    }
+
+    #[test]
+    fn a_choice_names_only_one_side() {
+        let mut config = with_missing_disk(Some(HeldCopy::Ahead));
+        let fs = config.mirrors[&MirrorId(1)].fs;
+        for node in [NodeId(1), NodeId(2)] {
+            assert!(require_one_side(&config, fs, node).is_ok());
+        }
+
+        let node = NodeId(2);
+        config.disks.get_mut(&DISK).unwrap().node = node;
+        assert!(require_one_side(&config, fs, node).is_err());
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! `fs resolve`: an administrator chooses between copies that have diverged.
 
 use super::change::find_node;
+use super::departures::require_one_side;
 use crate::failure::{Outcome, bail};
 use crate::node::{Node, find_fs};
 use crate::report::status::reverted::Sides;
@@ -12,7 +13,7 @@ impl Node {
     /// what is lost by that, and the costs for programs and snapshots.
     ///
     /// # Errors
-    /// If the node has no diverged copy of the file system.
+    /// If the node has no diverged copy of the file system, or has both sides.
     pub async fn fs_resolve(
         self: &Arc<Self>,
         name: &str,
@@ -30,6 +31,7 @@ impl Node {
         let Some(sides) = Sides::of(&before, fs) else {
             bail!("the copies of {name} have not diverged, so nothing needs a choice");
         };
+        require_one_side(&before, fs, node)?;
 
         let command = Command::Pool(PoolCommand::Rollbacks(RollbackCommand::Keep(fs, node)));
         let mut after = Config::clone(&before);
