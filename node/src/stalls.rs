@@ -51,11 +51,18 @@ struct Known {
     held_up: VecMap<FsId, Duration>,
     missed_tokens: Vec<ObjectId>,
     holders: Vec<(ObjectId, NodeId)>,
+    /// The last node that was down when this one needed its proof, with that time.
+    witness: Option<(NodeId, Instant)>,
     /// The last answer of each node that is up, with its time.
     others: VecMap<NodeId, (Instant, Progress)>,
 }
 
 impl Stalls {
+    /// Notes that this node's programs wait for the proof of a node that is down.
+    pub(crate) fn note_witness(&self, node: NodeId, now: Instant) {
+        self.0.lock().witness = Some((node, now));
+    }
+
     /// The last report of another node, unless it is outdated.
     pub(crate) fn heard(&self, node: NodeId, now: Instant) -> Option<Progress> {
         self.0
@@ -191,12 +198,24 @@ impl Node {
             now,
             current.filter_map(|(_, progress)| progress.slow_for).max(),
         );
-        let progress = Progress {
+        let mut progress = Progress {
             slow_for: watch.slow_for(now),
             strides,
             cleared,
             ..self.describe(&stalls, &known.holders)
         };
+
+        // The calls do not know this cause, and their advice to restart would cost their changes.
+        let is_call = |stall: &Stall| matches!(stall.waiter, Waiter::Call(..));
+        if let Some((witness, at)) = known.witness
+            && now.since(at) < ASK_EVERY
+            && stalls.iter().any(is_call)
+        {
+            let others = Vec::from_iter(stalls.iter().copied().filter(|stall| !is_call(stall)));
+            progress.stalls = self.describe(&others, &known.holders).stalls;
+            progress.stalls.insert(0, self.wait_for_witness(witness));
+        }
+
         let was_stalled = known
             .own
             .as_ref()

@@ -6,7 +6,7 @@
 use crate::node::Node;
 use crate::questions::{GrantsReply, Reply, UsedReply};
 use crate::report::events::Kind;
-use crate::report::status::node_name;
+use crate::report::status::{Level, Problem, node_name};
 use cluster::{BoxFuture, Config, Epoch, NodeId, VecMap};
 use sld::absence::{COURTESY_TIME, Used, UsedAfter};
 use sld::{Claim, Grant, Granted, ObjectId, Return};
@@ -74,9 +74,12 @@ impl Node {
 
             let (up, down): (Vec<NodeId>, Vec<NodeId>) =
                 missing.into_iter().partition(|node| config.nodes[node].up);
-            if !has_told && let Some(node) = down.first() {
-                self.tell_of_wait(&node_name(&config, *node));
-                has_told = true;
+            if let Some(&node) = down.first() {
+                self.stalls.note_witness(node, self.cluster.now());
+                if !std::mem::replace(&mut has_told, true) {
+                    self.events()
+                        .add(Kind::LetIn, false, self.wait_for_witness(node).what);
+                }
             }
             if round > 0 {
                 tokio::time::sleep(PAUSE).await;
@@ -90,12 +93,21 @@ impl Node {
         true
     }
 
-    fn tell_of_wait(&self, witness: &str) {
-        let text = format!(
-            "programs wait up to {} s for node {witness}, which may have used their locks or files",
-            COURTESY_TIME.as_secs()
-        );
-        self.events().add(Kind::LetIn, false, text);
+    /// Explains the stall of this node's programs while a witness is down.
+    pub(crate) fn wait_for_witness(&self, witness: NodeId) -> Problem {
+        let config = self.config();
+        let me = node_name(&config, self.cluster.local());
+        let witness = node_name(&config, witness);
+        Problem {
+            code: "stalled".into(),
+            level: Level::Bad,
+            what: format!(
+                "programs on node {me} wait up to {} s for node {witness}, which may have used \
+                 their locks or files",
+                COURTESY_TIME.as_secs()
+            ),
+            action: format!("bring node {witness} back, and restart no daemon meanwhile"),
+        }
     }
 
     /// Returns when this node has waited long enough for its witnesses. Time counts only in the

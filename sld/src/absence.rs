@@ -17,7 +17,8 @@ pub(crate) use record::GrantRecord;
 pub use record::{GrantStore, MemoryGrants};
 
 use crate::api::ObjectId;
-use cluster::{Config, Epoch, NodeId};
+use cluster::node::Predecessor;
+use cluster::{Config, Epoch, Incarnation, NodeId};
 use mirror::Completion;
 use serde::{Deserialize, Serialize};
 
@@ -48,4 +49,18 @@ pub struct Used {
 /// The number of nodes that have left the cluster for good. No node can ask these any more.
 pub(crate) fn removed_nodes(config: &Config) -> u64 {
     u64::from(config.next.node).saturating_sub(config.nodes.len() as u64)
+}
+
+/// The epoch with which a new daemon's tables begin. A node that has never been a member has used
+/// nothing, so it can also answer for the time before it has joined.
+pub(crate) fn first_known(first: Epoch, predecessor: Option<Predecessor>) -> Epoch {
+    let nobody = Predecessor {
+        incarnation: Incarnation(0),
+        recovered: Epoch(0),
+    };
+    if predecessor == Some(nobody) {
+        Epoch(1)
+    } else {
+        first
+    }
 }

@@ -246,8 +246,8 @@ impl Loss {
         if self.is_unproved {
             return format!(
                 "Pulsar cannot tell whether another node has had the locks on {files} of {fs}, so \
-                 it bars their programs: {why}, and a second node was down or has forgotten. No \
-                 write is undone"
+                 it bars their programs: while this node was away, a second one has failed or left. \
+                 No write is undone"
             );
         }
         if self.of_locks {

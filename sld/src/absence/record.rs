@@ -8,7 +8,7 @@
 //! Excludes: where the log lies (the daemon), and the uses of objects, which end with the daemon.
 
 use super::grants::{Grant, Grants};
-use super::removed_nodes;
+use super::{first_known, removed_nodes};
 use cluster::node::Predecessor;
 use cluster::{Epoch, Incarnation, View};
 use parking_lot::Mutex;
@@ -107,6 +107,8 @@ pub(crate) struct GrantRecord {
     grants: Grants,
     /// `None` until this daemon is a member.
     last: Option<LastMembership>,
+    /// Whether this process has returned from the past. Its predecessor proves nothing then.
+    has_forgotten: bool,
     /// The number of bytes that the log may gain before its next compaction.
     spare_bytes: usize,
 }
@@ -117,6 +119,7 @@ impl GrantRecord {
             store,
             grants: Grants::default(),
             last: None,
+            has_forgotten: false,
             spare_bytes: 0,
         }
     }
@@ -125,6 +128,7 @@ impl GrantRecord {
     pub(crate) fn check_memory(&mut self, own_since: Incarnation) {
         if self.last.is_some_and(|last| last.incarnation < own_since) {
             self.last = None;
+            self.has_forgotten = true;
             self.grants = Grants::default();
             self.store.replace(&[]);
         }
@@ -134,7 +138,10 @@ impl GrantRecord {
     pub(crate) fn follow(&mut self, view: &View, predecessor: Option<Predecessor>) {
         let is_first = self.last.is_none();
         if is_first {
+            let predecessor = predecessor.filter(|_| !self.has_forgotten);
             self.inherit(view.epoch(), predecessor);
+            self.grants
+                .begin_epoch(first_known(view.epoch(), predecessor));
             self.grants.begin_epoch(view.epoch());
         }
 
@@ -305,6 +312,20 @@ mod tests {
             let record = next_daemon(&store, &view(20, 3), predecessor);
             assert_eq!(record.after(Epoch(18)), None, "{predecessor:?}");
         }
+    }
+
+    #[test]
+    fn a_new_node_has_granted_nothing() {
+        let nobody = Predecessor {
+            incarnation: Incarnation(0),
+            recovered: Epoch(0),
+        };
+        let mut record = next_daemon(&MemoryGrants::default(), &view(20, 1), nobody);
+        assert_eq!(record.after(Epoch(5)), Some(Vec::new()));
+
+        record.check_memory(Incarnation(2));
+        record.follow(&view(30, 2), Some(nobody));
+        assert_eq!(record.after(Epoch(5)), None);
     }
 
     #[test]

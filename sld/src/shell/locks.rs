@@ -162,6 +162,8 @@ struct State {
     grants: GrantRecord,
     /// The objects whose locks this node has lost only for lack of proof, until their report.
     unproved: BTreeSet<ObjectId>,
+    /// The targets and owners of [`Locks::set_withheld`].
+    withheld: BTreeSet<(LockTarget, u64)>,
     /// How often other nodes have asked for the grants.
     questions: u64,
     waiters: BTreeMap<u64, Waiter>,
@@ -227,6 +229,7 @@ impl Locks {
                 deferred: Deferred::new(EARLY_MAX),
                 grants: GrantRecord::new(store),
                 unproved: BTreeSet::new(),
+                withheld: BTreeSet::new(),
                 questions: 0,
                 waiters: BTreeMap::new(),
                 polled: BTreeMap::new(),
@@ -459,9 +462,24 @@ impl Locks {
     /// This node's locks, for its next daemon.
     pub fn save_locks(&self) -> SavedLocks {
         let state = self.node.state.lock();
+        let mut locks = state.client.save_locks();
+        locks.retain(|(target, lock)| !state.withheld.contains(&(*target, lock.owner.id)));
         SavedLocks {
             epoch: state.epoch_of_locks(),
-            locks: state.client.save_locks(),
+            locks,
+        }
+    }
+
+    /// Keeps locks out of `save_locks` while no mount has them. If their program ended, the next
+    /// daemon would never release them.
+    pub fn set_withheld(&self, claims: &[Claim], is_withheld: bool) {
+        let withheld = &mut self.node.state.lock().withheld;
+        for claim in claims {
+            if is_withheld {
+                withheld.insert((claim.target, claim.owner));
+            } else {
+                withheld.remove(&(claim.target, claim.owner));
+            }
         }
     }
 
@@ -839,6 +857,7 @@ impl Node {
     }
 
     fn note_grant(&self, state: &mut State, grant: Grant) {
+        state.unproved.remove(&grant.target.object);
         if self.planted.is(Bug::StoresNoGrants) {
             state.grants.note_without_store(grant);
         } else {

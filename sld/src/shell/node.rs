@@ -410,6 +410,16 @@ impl Node {
             .tidy(now, &|life| self.cluster.has_exited(life)))
     }
 
+    /// Dates the further uses and leases with this epoch.
+    fn begin_histories(&self, epoch: cluster::Epoch) {
+        let first = crate::absence::first_known(epoch, self.cluster.predecessor());
+        for history in [&self.uses, &self.leases] {
+            let mut history = history.lock();
+            history.begin_epoch(first);
+            history.begin_epoch(epoch);
+        }
+    }
+
     /// All open disks.
     pub(super) fn disks(&self) -> Vec<Arc<DiskShared>> {
         self.disks.lock().values().cloned().collect()
@@ -579,8 +589,7 @@ impl Node {
                 }
                 self.step_state(|s, now, step| {
                     if v.member {
-                        self.uses.lock().begin_epoch(v.epoch());
-                        self.leases.lock().begin_epoch(v.epoch());
+                        self.begin_histories(v.epoch());
                     }
                     s.view(now, &v, step);
                     for disk in &disks {

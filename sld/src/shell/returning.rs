@@ -35,6 +35,8 @@ use std::time::Duration;
 const IDLE_MAX: Duration = Duration::from_secs(10);
 /// The interval between two looks at the progress.
 const LOOK: Duration = Duration::from_millis(250);
+/// How long a node that has nothing to keep for its programs still waits for its witnesses.
+const UPKEEP_WAIT: Duration = Duration::from_secs(1);
 /// The number of tokens that the return asks for at a time.
 const TOKENS_AHEAD: usize = 1024;
 /// The number of objects in one question.
@@ -208,12 +210,37 @@ impl Returning<'_> {
         *self.idle.lock() = Some(Duration::ZERO);
     }
 
-    /// Runs a wait for witnesses, which is no stall.
-    async fn patiently<T>(&self, wait: BoxFuture<'_, T>) -> T {
+    /// Runs a wait for witnesses, which is no stall. Each program and service of this node shares
+    /// that wait, so it ends with `None` if no program can gain from it.
+    async fn patiently<T>(&self, wait: BoxFuture<'_, T>) -> Option<T> {
+        let becomes_useless = async {
+            tokio::time::sleep(UPKEEP_WAIT).await;
+            while self.has_anything_to_keep() {
+                tokio::time::sleep(UPKEEP_WAIT).await;
+            }
+        };
+
         *self.idle.lock() = None;
-        let result = wait.await;
+        let result = tokio::select! {
+            biased;
+            result = wait => Some(result),
+            () = becomes_useless => None,
+        };
         self.step();
         result
+    }
+
+    /// Whether a program still holds a parked lock, or would miss a change. A service loses its
+    /// changes in any case.
+    fn has_anything_to_keep(&self) -> bool {
+        let has_changes = |disk: &Arc<DiskShared>| {
+            let state = disk.state.lock();
+            let missed = disk.missed(&state);
+            missed.iter().any(|object| !state.wb.is_of_service(*object))
+        };
+        let parked = self.locks.parked();
+        parked.is_some_and(|parked| !parked.claims.is_empty())
+            || self.node.disks().iter().any(has_changes)
     }
 
     /// Time counts only while this node can work, so a second outage costs nothing.
@@ -255,12 +282,8 @@ impl Returning<'_> {
 
         let mut candidates = self.candidates(before, &broken_locks, proof).await?;
 
-        // Each program of this node shares the wait, so the node does not wait for mere upkeep. The
-        // question about its locks has waited already.
-        let has_changes = candidates
-            .iter()
-            .any(|(disk, _)| !disk.missed(&disk.state.lock()).is_empty());
-        if has_changes && self.departed_locks().is_none() {
+        // The question about the locks has waited already.
+        if !candidates.is_empty() && self.departed_locks().is_none() {
             self.patiently(self.witnesses.wait_for_silent(before.epoch))
                 .await;
         }
@@ -308,9 +331,8 @@ impl Returning<'_> {
             self.step();
         }
 
-        let granted = self
-            .patiently(self.witnesses.grants_after(parked.epoch))
-            .await;
+        let question = self.witnesses.grants_after(parked.epoch);
+        let granted = self.patiently(question).await.unwrap_or_default();
         lost.extend(granted.conflicts(parked.departed.iter().copied()));
         if !lost.is_empty() {
             proof.why.push((Forfeit::Lock, None));

@@ -168,8 +168,8 @@ impl Mounts {
             ),
             Ok(Revived::Losing(files)) => {
                 let text = format!(
-                    "{files} open file(s) in {dir} lost data or locks in a crash, and return EIO \
-                     (in mappings: SIGBUS) until reopened"
+                    "after a crash, {files} open file(s) in {dir} return EIO (in mappings: SIGBUS) \
+                     until reopened; 'pulsar losses' says why"
                 );
                 self.events().add(Kind::Lost, true, text);
             }

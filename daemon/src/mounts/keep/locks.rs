@@ -32,6 +32,7 @@ impl<'a> Reclaimed<'a> {
     ) -> io::Result<Reclaimed<'a>> {
         let inherited = InheritedMount::read(mount_state)?;
         let claims = inherited.claims(fs, mount_state).await;
+        node.locks().0.set_withheld(&claims, true);
         let lost = node.reclaim_locks(claims.clone(), inherited.epoch()).await;
         Ok(Reclaimed { node, claims, lost })
     }
@@ -42,13 +43,16 @@ impl<'a> Reclaimed<'a> {
         let (locks, _) = self.node.locks();
         let held: HashSet<Claim> = held.iter().copied().collect();
         let mut lost = BTreeSet::new();
-        for claim in std::mem::take(&mut self.claims) {
-            if !held.contains(&claim) {
+        for claim in &self.claims {
+            if !held.contains(claim) {
                 let _ = locks.unlock(claim.target, claim.owner, claim.range).await;
             } else if self.lost.contains(&claim.target.object) {
                 lost.insert(claim.target.object);
             }
         }
+
+        locks.set_withheld(&self.claims, false);
+        self.claims.clear();
         lost
     }
 }
@@ -59,19 +63,13 @@ impl Drop for Reclaimed<'_> {
         for claim in &self.claims {
             locks.give_up(*claim);
         }
+        locks.set_withheld(&self.claims, false);
     }
 }
 
 impl Mounts {
-    /// Takes the locks of a restart again, unless they have passed to this daemon without a break.
+    /// Takes the locks of a restart again, after the cluster has continued without this node.
     pub(in crate::mounts) async fn reclaim_handed(&self, handed: &[Handed]) {
-        if handed.is_empty() || self.until_recovered().await.is_err() {
-            return;
-        }
-        if self.node.locks().0.has_inherited() {
-            return;
-        }
-
         // The mounts share their wait for a node that is down.
         let mut reclaiming = JoinSet::new();
         for Handed { mounted, session } in handed {

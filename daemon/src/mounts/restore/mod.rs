@@ -68,6 +68,52 @@ impl Mounts {
             .await
     }
 
+    async fn resume_in_turn(
+        self: &Arc<Self>,
+        handed: Vec<Handed>,
+        mut opens: BTreeMap<String, Opens>,
+    ) {
+        for mount in handed {
+            let dir = mount.mounted.dir.clone();
+            let opens = opens.remove(mount.mounted.source().fs);
+            let fd_keeper = mount.session.fd_keeper.as_ref().map(FdKeeper::process);
+            if let Err(e) = self.resume(mount, opens).await {
+                if let Some(fd_keeper) = fd_keeper {
+                    self.fd_keepers.retire(fd_keeper);
+                }
+                self.note_failed_handover(format!(
+                    "cannot take over the mount on {}: {e}",
+                    dir.display()
+                ));
+            }
+        }
+    }
+
+    /// Continues the mounts of a restart, with their locks.
+    async fn resume_all(self: &Arc<Self>, handed: Vec<Handed>, mut opens: BTreeMap<String, Opens>) {
+        let is_member = !handed.is_empty() && self.until_recovered().await.is_ok();
+        if !is_member || self.node.locks().0.has_inherited() {
+            return self.resume_in_turn(handed, opens).await;
+        }
+
+        // The locks of one file system can wait a minute for their proof. Others need not wait.
+        let mut by_fs: BTreeMap<String, Vec<Handed>> = BTreeMap::new();
+        for mount in handed {
+            let fs = mount.mounted.source().fs.to_owned();
+            by_fs.entry(fs).or_default().push(mount);
+        }
+        let mut resuming = tokio::task::JoinSet::new();
+        for (fs, handed) in by_fs {
+            let this = self.clone();
+            let opens = BTreeMap::from_iter(opens.remove_entry(&fs));
+            resuming.spawn(async move {
+                this.reclaim_handed(&handed).await;
+                this.resume_in_turn(handed, opens).await;
+            });
+        }
+        resuming.join_all().await;
+    }
+
     /// Notes whether descriptor keepers have all that the previous daemon has left. Call this
     /// before any wait for the cluster.
     pub(crate) fn note_fd_keepers(&self, handed: &[Handed], held: &[Held]) {
@@ -93,7 +139,7 @@ impl Mounts {
     pub(crate) async fn restore(
         self: &Arc<Self>,
         handed: Vec<Handed>,
-        mut opens: BTreeMap<String, Opens>,
+        opens: BTreeMap<String, Opens>,
         held: Vec<Held>,
     ) {
         let record = Record::read(&self.file).unwrap_or_default();
@@ -101,21 +147,7 @@ impl Mounts {
         self.state.lock().nested = record.nested;
         self.state.lock().further = record.further;
 
-        self.reclaim_handed(&handed).await;
-        for mount in handed {
-            let dir = mount.mounted.dir.clone();
-            let opens = opens.remove(mount.mounted.source().fs);
-            let fd_keeper = mount.session.fd_keeper.as_ref().map(FdKeeper::process);
-            if let Err(e) = self.resume(mount, opens).await {
-                if let Some(fd_keeper) = fd_keeper {
-                    self.fd_keepers.retire(fd_keeper);
-                }
-                self.note_failed_handover(format!(
-                    "cannot take over the mount on {}: {e}",
-                    dir.display()
-                ));
-            }
-        }
+        self.resume_all(handed, opens).await;
 
         // An administrator may have acknowledged a loss while the blocked programs were on their
         // way to this daemon.

@@ -2,9 +2,9 @@
 //! happened to their daemons.
 
 use crate::blocking::{daemon, worker};
-use crate::common::{SOON, pulsar, soon};
+use crate::common::{Joined, SOON, free_address, pulsar, soon};
 use crate::ordinary::keeps_files_in_crashes;
-use harness::cluster::{Options, RealCluster, sh};
+use harness::cluster::{Options, RealCluster, clock, sh};
 use harness::locker::{Worker, ok};
 use nix::libc::EIO;
 use nix::sys::signal::{Signal, kill};
@@ -71,6 +71,78 @@ fn a_rebooted_node_cannot_tell() {
         pulsar(&cluster, 1, &["losses", "ack"]);
         cluster.wait_healthy();
     }
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_new_node_costs_no_lock() {
+    let cluster = RealCluster::up(&Options::default());
+    let mut holder = holder(&cluster, "file");
+    pause_first(&cluster);
+    let _new = Joined::new(&cluster, 2, "new", &free_address());
+    cluster.verb("resume", &[1]);
+    assert_eq!(holder.ask("write 0 kept"), ok());
+}
+
+/// Each node has all blocks, so only the proof of a lock needs the third node.
+fn three_copies() -> RealCluster {
+    RealCluster::up(&Options {
+        copies: 3,
+        ..Options::default()
+    })
+}
+
+fn wait_for_the_wait(cluster: &RealCluster) {
+    cluster.wait_status(1, "it waits for the third node", SOON, |status| {
+        status["problems"]
+            .to_string()
+            .contains("wait up to 60 s for node n3")
+    });
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn the_wait_ends_with_the_last_lock() {
+    let cluster = three_copies();
+    let mut holder = holder(&cluster, "file");
+    pause_first(&cluster);
+    cluster.kill(&[3]);
+    cluster.verb("resume", &[1]);
+
+    let mount = cluster.mount(1);
+    let bystander = std::thread::spawn(move || sh(&mount, "touch other"));
+    wait_for_the_wait(&cluster);
+    assert_eq!(holder.ask("fcntl 0 un 0 1"), ok());
+    let released = clock();
+    bystander.join().expect("no panic");
+    assert!(
+        (clock() - released).as_secs() < 25,
+        "the node has waited its minute"
+    );
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_restart_leaks_no_unproved_lock() {
+    let cluster = three_copies();
+    sh(cluster.dir(), "mkdir second");
+    pulsar(&cluster, 1, &["mkfs", "second", "--copies", "3"]);
+    let second = cluster.dir().join("second");
+    pulsar(
+        &cluster,
+        1,
+        &["mount", "second", &second.display().to_string()],
+    );
+    let holder = holder(&cluster, "file");
+    cluster.stop(&[1]);
+    sh(&cluster.mount(3), "touch later; sync later");
+    cluster.stop(&[3]);
+
+    pulsar(&cluster, 1, &["start"]);
+    wait_for_the_wait(&cluster);
+    drop(holder);
+    pulsar(&cluster, 1, &["restart"]);
+    sh(cluster.dir(), "umount second; flock -w 20 n2/file true");
 }
 
 #[test]
