@@ -115,22 +115,6 @@ impl Node {
             .lock()
             .clone()
             .map(|why| ("the state directory".to_owned(), why));
-        let path = |disk: &cluster::DiskId| {
-            self.paths
-                .lock()
-                .get(&config.disks.get(disk)?.uuid)
-                .cloned()
-        };
-        let facts_of = |d: &mirror::DiskStatus| DiskFacts {
-            path: path(&d.disk),
-            front: self.ssd_of(d.disk),
-            scrub_age_s: self.scrub_age_s(d),
-            scrub_overdue: self.is_scrub_overdue(d),
-            scrub_paused: d.scrub.is_paused,
-            errors: Some(d.errors),
-            buffered: d.buffered,
-            idle_s: self.idle_s(d.disk),
-        };
         let level = self.host.level();
         let inventory = self.inventory.lock().told_by(self.cluster.local(), &config);
 
@@ -151,7 +135,7 @@ impl Node {
             disks: status
                 .disks
                 .iter()
-                .map(|d| (d.disk.0, facts_of(d)))
+                .map(|d| (d.disk.0, self.disk_facts(d, &config)))
                 .collect(),
             disk_errors: self.disk_errors.lock().clone(),
             silent: status
@@ -165,13 +149,11 @@ impl Node {
             blocked: self.local_blocked(),
             database_waits: self.local_database_waits(),
             findings: self.cluster.findings(),
-            hardware: Hardware {
-                narrow_paths: self.cluster.transport().narrow_paths(),
-                ..self.hardware.lock().clone()
-            },
+            hardware: self.current_hardware(&config),
             inventory,
             downtimes: self.downtimes.lock().clone(),
             loss_marks: Some(self.losses.marks()),
+            contacts: Some(self.contacts.lock().clone()),
             mounts: self.own_mounts(),
             waits: self
                 .sld
@@ -184,12 +166,45 @@ impl Node {
         }
     }
 
+    fn disk_facts(&self, status: &mirror::DiskStatus, config: &Config) -> DiskFacts {
+        let disk = config.disks.get(&status.disk);
+        let path = disk.and_then(|disk| self.paths.lock().get(&disk.uuid).cloned());
+        DiskFacts {
+            path,
+            front: self.ssd_of(status.disk),
+            scrub_age_s: self.scrub_age_s(status),
+            scrub_overdue: self.is_scrub_overdue(status),
+            scrub_paused: status.scrub.is_paused,
+            errors: Some(status.errors),
+            buffered: status.buffered,
+            idle_s: self.idle_s(status.disk),
+        }
+    }
+
     /// The identities and the paths of this node's disks that belong to the cluster.
     pub fn disk_paths(&self) -> BTreeMap<[u8; 16], String> {
         let config = self.config();
         let mut paths = self.paths.lock().clone();
         paths.retain(|uuid, _| config.disks.values().any(|disk| disk.uuid == *uuid));
         paths
+    }
+
+    fn current_hardware(&self, config: &Config) -> Hardware {
+        let mut hardware = self.hardware.lock().clone();
+        hardware.narrow_paths = self.cluster.transport().narrow_paths();
+
+        // The daemon's findings lag, and `status` would meanwhile blame the disks of a lost SSD.
+        for disk in config.disks.keys() {
+            if let Some(front) = self.mirror.front_of(*disk)
+                && (front.ssd().has_failed() || front.ssd().is_silent())
+            {
+                let lost = (*disk, front.ssd().name().to_owned());
+                if !hardware.lost_fronts.contains(&lost) {
+                    hardware.lost_fronts.push(lost);
+                }
+            }
+        }
+        hardware
     }
 
     /// Takes the daemon's newest findings about the machine.
