@@ -41,7 +41,7 @@ pub(crate) fn doubt_about(
         Doubt::Failed => (
             Level::Warning,
             "has failed a test",
-            "repair or replace it before you stop another node; 'pulsar status' says how",
+            "stop no other node yet; 'pulsar status' says which device to repair or replace",
         ),
         Doubt::Unanswered => (
             Level::Warning,

@@ -129,7 +129,9 @@ fn commands_read_the_other_copies_first() {
     // Worn flash still reads.
     site.ssd.order("write EIO");
     let checked = site.cluster.pulsar(3, &["status", "-x", "--probe"]);
-    assert_eq!(checked.expect("an answer").code, 1);
+    let checked = checked.expect("an answer");
+    assert_eq!(checked.code, 1);
+    assert!(checked.text.contains("[ssd_failed]"), "{}", checked.text);
     site.ssd.order("well");
     revive();
 
