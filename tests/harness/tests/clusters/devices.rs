@@ -574,8 +574,9 @@ fn delete_on_loop_device(storage: Storage) -> (Machines, u64) {
     }
     machines.add(1, Some(&device));
     if storage == Storage::ThinWithoutDiscards {
+        machines.pulsar(1, &["stop"]);
         sh(&machines.dir, "sed -i '1i discard = false' n1.toml");
-        machines.pulsar(1, &["restart"]);
+        machines.pulsar(1, &["start"]);
     }
 
     machines.pulsar(1, &["mkfs", "data", "--copies", "1"]);
