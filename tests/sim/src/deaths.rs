@@ -279,7 +279,7 @@ async fn suffer(
     files.check(&restarted).await
 }
 
-/// Lets so many devices die, one after the other. Consecutive seeds go through all roles and deaths.
+/// Lets so many devices die in turn. Consecutive seeds go through all roles and deaths.
 pub(super) async fn run(
     world: &mut World,
     seed: u64,
