@@ -10,6 +10,7 @@
 
 pub mod admin;
 mod collector;
+mod contacts;
 mod disks;
 mod facts;
 mod features;

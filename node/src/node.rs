@@ -4,6 +4,7 @@
 //! Invariant: every task that the node starts ends when the node shuts down.
 
 use crate::collector::Collector;
+use crate::contacts::Targets;
 use crate::disks::idle::Activities;
 use crate::disks::inventory::Inventory;
 use crate::failure::{Context, Failure, Outcome};
@@ -71,6 +72,7 @@ pub struct Node {
     pub(crate) inventory: Mutex<Inventory>,
     pub(crate) activities: Mutex<Activities>,
     pub(crate) downtimes: Mutex<Vec<Downtime>>,
+    pub(crate) contacts: Mutex<Targets>,
     /// The last incarnation of each other node that has announced a restart.
     pub(crate) restarting: Mutex<VecMap<NodeId, cluster::Incarnation>>,
     pub(crate) holds: Arc<Holds>,

@@ -204,6 +204,9 @@ pub(crate) struct NodeFacts {
     /// Its records of the nodes that are down.
     #[serde(default)]
     pub downtimes: Vec<crate::report::downtimes::Downtime>,
+    /// The targets that have answered its daemon. `None` from an older version.
+    #[serde(default)]
+    pub contacts: Option<crate::contacts::Targets>,
     /// Its stalls, and its slow work.
     #[serde(default)]
     pub progress: Progress,

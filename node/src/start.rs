@@ -154,6 +154,7 @@ impl Node {
             stalls: Stalls::default(),
             hardware: Mutex::default(),
             downtimes: Mutex::default(),
+            contacts: Mutex::default(),
             restarting: Mutex::default(),
             holds: Arc::default(),
             outlook: Arc::default(),

@@ -366,11 +366,9 @@ impl Commands {
                     .await
                     .map(Answer::done)
             }
-            Order::Status => self
-                .node
-                .until_member()
-                .await
-                .and_then(|()| report(TransferReport::Replicas(replicas::status(&self.node)))),
+            Order::Status => report(TransferReport::Replicas(
+                replicas::status(&self.node).await?,
+            )),
         }
     }
 }

@@ -19,7 +19,7 @@ use node::Node;
 use node::failure::{Context, Failure, Outcome, bail};
 use node::report::events::Kind;
 use node::report::replicas::{
-    Health, ReplicaState, explain_promotion, explain_stranding, is_stranded,
+    Health, NOT_MOUNTED, ReplicaState, explain_promotion, explain_stranding, is_stranded,
 };
 use node::report::size::human;
 use node::report::status::node_name;
@@ -87,7 +87,9 @@ fn all(config: &Config) -> impl Iterator<Item = (FsId, &str, &String, &Replica, 
     })
 }
 
-pub(super) fn status(node: &Node) -> Vec<ReplicaStatus> {
+pub(super) async fn status(node: &Node) -> Outcome<Vec<ReplicaStatus>> {
+    node.until_member().await?;
+    let unchecked = node.unchecked_targets().await;
     let config = node.config();
     let describe =
         |(id, fs, target, replica, options): (_, &str, &String, &Replica, ReplicaOptions)| {
@@ -114,12 +116,13 @@ pub(super) fn status(node: &Node) -> Vec<ReplicaStatus> {
                 last_s: replica.last.map(|last| last.seconds),
                 failure: failure.or_else(|| health.lacking()),
                 is_stranded,
+                is_unchecked: unchecked.contains(&(id, target.clone())),
                 has_gaps: replica.failure.has_gaps,
                 health,
                 options,
             }
         };
-    all(&config).map(describe).collect()
+    Ok(all(&config).map(describe).collect())
 }
 
 impl Opened {
@@ -158,13 +161,14 @@ impl Opened {
         if let Some(place) = &report.place
             && known.is_some_and(|known| place.kind() < known)
         {
-            bail!("its file system is not mounted there; mount it, and put it into /etc/fstab");
+            bail!("{NOT_MOUNTED}");
         }
         Ok(())
     }
 
     /// Stores where a target lies. This node has reached it, so it takes a stranded replication.
     pub(super) async fn record_contact(&self, target: &str, report: &TargetReport) -> Outcome<()> {
+        self.node.note_contact(self.id, target);
         let config = self.node.config();
         if config.level < Level::REVERTS {
             return Ok(());
@@ -460,11 +464,18 @@ impl Commands {
         let runner = self.runner(&fs, target, Trigger::Timetable, &meter)?;
         let _lock = fs.wait_for_task_lock(target, &meter).await?;
         // An administrator may have removed the replication during that wait.
-        fs.replica(target)?;
+        let (replica, _) = fs.replica(target)?;
 
         let report = runner.fetch_report().await?;
         if let Err(why) = runner.check_report(&report) {
-            self.record_failure((fs.id, name), target, why).await;
+            return Err(self.record_failure((fs.id, name), target, why).await);
+        }
+
+        // A drill has ended, and only a run ends the warning of two writable sites.
+        let failure = replica.failure.stopped_by.unwrap_or_default();
+        if explain_promotion(&failure, name, target).is_some() {
+            self.replicate(&fs, target, Trigger::Timetable, &meter)
+                .await?;
         }
         Ok(())
     }

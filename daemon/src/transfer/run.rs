@@ -7,7 +7,7 @@ use super::link::{Link, converse, read_report};
 use super::pace::Paced;
 use super::source::Stream;
 use super::{Meter, Opened};
-use cluster::config::{Origin, Replica, Run, Snapshot, SnapshotCommand, Snapshots};
+use cluster::config::{Origin, Replica, Run, Snapshot, SnapshotCommand, Snapshots, TargetPlace};
 use cluster::ids::hex;
 use fs::transfer::step::{Comparison, Header, Lacks, Purpose, Wants};
 use fs::transfer::{Exclusions, Request, Scope};
@@ -323,6 +323,15 @@ impl Runner<'_> {
         }
         if course.report.knows_previews {
             options.extend(["--every-s", &every_s]);
+        }
+        if let Some(place) = &course.report.place
+            && place.checks_mount
+        {
+            match place.kind() {
+                TargetPlace::Plain => {}
+                TargetPlace::Inner => options.extend(["--expect", "inner"]),
+                TargetPlace::Root => options.extend(["--expect", "root"]),
+            }
         }
 
         let receiver = self.link.receiver(&options);

@@ -269,6 +269,10 @@ pub fn describe_role(role: Role, received_s: Option<u64>) -> String {
     }
 }
 
+/// The refusal of a target that lay on Pulsar, and is a bare mount point now.
+pub const NOT_MOUNTED: &str =
+    "its file system is not mounted there; mount it, and put it into /etc/fstab";
+
 /// The facts about a target that decide whether a replication can begin. The daemon of another site
 /// reads them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -286,6 +290,8 @@ pub struct PlaceReport {
     pub dir: Option<String>,
     /// The file system, if it is one of Pulsar.
     pub site: Option<SiteReport>,
+    /// Whether the receiver takes `--expect`.
+    pub checks_mount: bool,
 }
 
 impl PlaceReport {

@@ -280,6 +280,9 @@ pub struct ReplicaStatus {
     /// Whether its node has left the cluster, and no other one has taken it over.
     #[serde(default)]
     pub is_stranded: bool,
+    /// Whether the target has answered none of the running daemons. It may have taken over.
+    #[serde(default)]
+    pub is_unchecked: bool,
     /// Whether the target lacks files that it has refused.
     #[serde(default)]
     pub has_gaps: bool,

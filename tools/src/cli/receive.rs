@@ -5,7 +5,8 @@ use super::consent::Consent;
 use super::restore::{Present, Site, warn_of};
 use super::{Place, preview};
 use crate::show::json;
-use clap::Args;
+use clap::{Args, ValueEnum};
+use cluster::config::TargetPlace;
 use cluster::ids::hex;
 use daemon::control::transfer::RoleOrder;
 use daemon::transfer::without_rescued;
@@ -16,6 +17,7 @@ use fs::transfer::step::{Note, Purpose, Step, Wants};
 use nix::poll::{PollFd, PollFlags, poll};
 use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
 use node::report::names::show_name;
+use node::report::replicas::NOT_MOUNTED;
 use node::report::size::human;
 use node::report::status::SCHEMA_VERSION;
 use node::report::transfer::{FlawedFile, Flaws, PartialStream, SnapshotId, TargetReport};
@@ -56,6 +58,13 @@ impl<F: AsFd> Read for Impatient<'_, F> {
     }
 }
 
+/// Where the source has found the directory in a file system of Pulsar.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Expected {
+    Inner,
+    Root,
+}
+
 #[derive(Clone, Debug, Args)]
 pub(super) struct ReceiveArgs {
     /// The directory, on any file system. The first stream needs an empty or a new one
@@ -88,6 +97,9 @@ pub(super) struct ReceiveArgs {
     /// Let a replica expect a stream at this interval
     #[arg(long, hide = true, value_name = "SECONDS")]
     every_s: Option<u64>,
+    /// Refuse the stream unless the directory still lies on Pulsar
+    #[arg(long, hide = true, value_name = "PLACE")]
+    expect: Option<Expected>,
     /// Only print, as JSON, what a forced stream would overwrite
     #[arg(long, hide = true, conflicts_with_all = ["state", "drop", "force", "lacks", "empty_aside"])]
     preview: bool,
@@ -547,6 +559,19 @@ fn is_broken(state: &TargetState) -> bool {
     state.is_torn || state.is_in_place() && !state.has_arrived()
 }
 
+/// Fails if the directory has lost its mount since the source has asked for its state.
+fn require_mounted(place: &Place, args: &ReceiveArgs) -> Outcome<()> {
+    let expected = match args.expect {
+        None => return Ok(()),
+        Some(Expected::Inner) => TargetPlace::Inner,
+        Some(Expected::Root) => TargetPlace::Root,
+    };
+    if super::role::describe(place, args)?.kind() < expected {
+        bail!("{NOT_MOUNTED}");
+    }
+    Ok(())
+}
+
 /// Returns the name of the snapshot, and the size of the stream.
 fn receive(
     place: &Place,
@@ -572,6 +597,7 @@ fn receive(
         *purpose = Purpose::InPlace;
     }
 
+    require_mounted(place, args)?;
     if subject.from.is_none()
         && !dir.exists()
         && !matches!(purpose, Purpose::Compare(how) if !how.mends)
@@ -587,6 +613,8 @@ fn receive(
 
     super::role::admit(place, args, Some(&subject))?;
     with_target(place, dir, |site, target| {
+        // The directory is open now, so no later unmount can divert the stream.
+        require_mounted(place, args)?;
         target.may_skip = *force;
         take(site, target, &mut stream, &beginning).map(|name| (name, stream.bytes))
     })

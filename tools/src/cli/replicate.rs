@@ -304,6 +304,7 @@ fn line(replica: &ReplicaStatus) -> String {
         humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(time.min(TIME_MAX)))
     };
     let how = match health.state {
+        ReplicaState::Whole if !replica.has_gaps && replica.is_unchecked => "unchecked, ",
         ReplicaState::Whole if !replica.has_gaps => "current ",
         _ if replica.has_gaps || health.lacking().is_some() => "incomplete ",
         _ => "",
@@ -334,8 +335,13 @@ fn line(replica: &ReplicaStatus) -> String {
             Some((why, advice)) => format!("FAILED: {why}\n  {advice}"),
             None => format!("FAILED: {why}"),
         });
+    let is_doubtful = replica.is_unchecked && health.state == ReplicaState::Whole;
+    let doubt = is_doubtful.then(|| {
+        format!("no running daemon has reached the copy yet; 'pulsar replicate run {fs}' tries now")
+    });
     let details = [
         describe_options(&replica.options),
+        doubt,
         health.lacking(),
         failure,
     ];

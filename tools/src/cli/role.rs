@@ -174,6 +174,7 @@ pub(super) fn describe(place: &Place, args: &ReceiveArgs) -> Outcome<PlaceReport
         is_root,
         dir: inner,
         site,
+        checks_mount: true,
     })
 }
 

@@ -166,6 +166,29 @@ pulsar replicate add dev "$PWD/plain" --every 1h; pulsar replicate run dev; rm -
 pulsar replicate verify dev "$PWD/plain" --repair; grep 2 plain/file
 "#;
 
+/// The mount goes between the question of the first run and its stream.
+const LATE_UNMOUNT: &str = r#"
+cp ssh working; sed -i "2i case \"\$*\" in *'receive --json'*) umount -l '$PWD/copy';; esac" ssh
+echo 1 >n1/file; pulsar replicate add dev "$there" --every 1h --ssh "$PWD/ssh"
+refused 'mount it' pulsar replicate run dev; test -z "$(ls -A copy)"
+mv working ssh; pulsar mount copy copy; pulsar replicate run dev; grep 1 copy/file
+"#;
+
+/// n2 does not send, so it must ask n1 whether the target has answered.
+const SILENT_TARGET: &str = r#"
+says() { pulsar --config state/n2/pulsar.toml replicate status | grep "$1"; }
+pulsar replicate add dev "$there" --every daily --ssh "$PWD/ssh"; pulsar replicate run dev; says 'whole, current'
+mv ssh working; pulsar restart; says 'whole, unchecked'
+mv working ssh; pulsar restart; soon 'says "whole, current"'
+"#;
+
+/// No run is due after the drill.
+const ENDED_DRILL: &str = r#"
+pulsar replicate add dev "$there" --every daily --ssh "$PWD/ssh"; pulsar replicate run dev
+pulsar replicate promote copy; pulsar restart; soon 'pulsar status --json | grep "both sites accept writes"'
+pulsar replicate demote copy; pulsar restart; soon 'pulsar replicate status | grep "whole, current"'
+"#;
+
 /// n1 may take the first replication of n3 over, but not that to a local path.
 const REMOVED_SENDER: &str = r#"
 n3() { pulsar --config state/n3/pulsar.toml "$@"; }
@@ -278,6 +301,24 @@ fn a_refused_restore_promotes_no_replica() {
 #[ignore = "needs root and /dev/fuse"]
 fn no_run_fills_a_bare_mount_point() {
     script(1, BARE_MOUNT_POINT);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_late_unmount_diverts_no_stream() {
+    script(1, LATE_UNMOUNT);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_silent_target_is_not_current() {
+    script(2, SILENT_TARGET);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn the_warning_ends_with_the_drill() {
+    script(1, ENDED_DRILL);
 }
 
 #[test]

@@ -1,0 +1,46 @@
+//! Remembers which targets of replications have answered since this daemon's start.
+//!
+//! The configuration has only the last run. The other site may have taken over since, while this
+//! one was down.
+
+use crate::node::Node;
+use crate::questions::NodeFacts;
+use cluster::FsId;
+use std::collections::BTreeSet;
+
+/// Replications, each by its file system and its target.
+pub(crate) type Targets = BTreeSet<(FsId, String)>;
+
+impl Node {
+    /// Notes that a target has reported its state.
+    pub fn note_contact(&self, fs: FsId, target: &str) {
+        let config = self.config();
+        let mut contacts = self.contacts.lock();
+        contacts.retain(|(fs, target)| config.snapshots_of(*fs).replicas.contains_key(target));
+        contacts.insert((fs, target.into()));
+    }
+
+    /// The replications whose target has answered none of the running daemons.
+    pub async fn unchecked_targets(&self) -> Targets {
+        let config = self.config();
+        let mut unchecked = Targets::new();
+        for fs in config.filesystems.keys() {
+            let targets = config.snapshots_of(*fs).replicas.keys();
+            unchecked.extend(targets.map(|target| (*fs, target.clone())));
+        }
+        unchecked.retain(|one| !self.contacts.lock().contains(one));
+        if unchecked.is_empty() {
+            return unchecked;
+        }
+
+        let up = Vec::from_iter(config.up());
+        for (node, facts) in self.ask::<NodeFacts>(&up, ()).await {
+            unchecked.retain(|one @ (fs, target)| match &facts.contacts {
+                Some(contacts) => !contacts.contains(one),
+                // An older daemon does not tell, so its last run counts.
+                None => config.snapshots_of(*fs).replicas[target].node != node,
+            });
+        }
+        unchecked
+    }
+}
