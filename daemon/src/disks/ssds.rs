@@ -11,7 +11,7 @@ use mirror::format::halves::{BackLabel, FrontId};
 use node::Node;
 use node::failure::{Context, Failure, Outcome};
 use parking_lot::Mutex;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::MutexGuard;
 use tokio::time::timeout;
@@ -35,6 +35,8 @@ pub(crate) struct Ssds {
     missing: Mutex<Vec<Missing>>,
     /// Held while a front may exist that its disk does not use yet.
     changing: tokio::sync::Mutex<()>,
+    /// The disks of the `disk front` commands, including those that wait or still check their SSD.
+    moves: Mutex<Vec<Weak<DiskId>>>,
 }
 
 impl Ssds {
@@ -78,6 +80,20 @@ impl Ssds {
         ssds.retain(|ssd| missing.iter().all(|one| one.label.ssd != *ssd));
         ssds.retain(|ssd| self.find(*ssd).is_none());
         [disks, ssds].concat()
+    }
+
+    /// Records a command that moves a disk's front, until the caller drops the result.
+    pub(crate) fn announce_move(&self, disk: DiskId) -> Arc<DiskId> {
+        let announced = Arc::new(disk);
+        let mut moves = self.moves.lock();
+        moves.retain(|other| other.strong_count() > 0);
+        moves.push(Arc::downgrade(&announced));
+        announced
+    }
+
+    pub(crate) fn has_move(&self, disk: DiskId) -> bool {
+        let moves = self.moves.lock();
+        moves.iter().filter_map(Weak::upgrade).any(|id| *id == disk)
     }
 
     /// Waits until no other command changes fronts.

@@ -19,6 +19,10 @@ use node::failure::{Context, Outcome, bail};
 use node::report::events::Kind;
 use node::report::status::node_name;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// The interval at which `--cancel` looks whether a move has begun or ended.
+const CANCEL_LOOK: Duration = Duration::from_millis(20);
 
 /// The back of a disk that is out of service.
 struct Stranded {
@@ -43,10 +47,11 @@ impl Commands {
         answers: &Answers,
     ) -> Outcome<String> {
         self.node.require(Level::MACHINES).await?;
-        if let FrontOrder::Cancel { disk } = order {
-            // The move has the turn until it ends.
-            self.cancel_move(DiskId(disk)).await?;
-        }
+        let _announced = match order {
+            FrontOrder::Cancel { disk } => return self.cancel_move(DiskId(disk)).await,
+            FrontOrder::Move { disk, .. } => Some(self.ssds.announce_move(DiskId(disk))),
+            _ => None,
+        };
 
         let _turn = self.ssds.turn().await?;
         let outcome = match order {
@@ -67,7 +72,7 @@ impl Commands {
             }
             FrontOrder::Move { disk, ssd } => self.move_front(DiskId(disk), ssd, tell).await,
             FrontOrder::ReplaceSsd { disk, ssd } => self.replace_ssd(DiskId(disk), ssd, tell).await,
-            FrontOrder::Cancel { disk } => Ok(format!("the front of d{disk} stays where it was")),
+            FrontOrder::Cancel { .. } => unreachable!("a cancel takes no turn"),
         };
         self.free_fronts().await;
         outcome
@@ -122,12 +127,19 @@ impl Commands {
         Ok(text)
     }
 
-    async fn cancel_move(&self, id: DiskId) -> Outcome<()> {
-        if !self.node.mirror().cancel_move(id).await {
+    /// Cancels a move as soon as it has begun, and waits until its command has freed the new front.
+    async fn cancel_move(&self, id: DiskId) -> Outcome<String> {
+        let mut has_cancelled = false;
+        while self.ssds.has_move(id) {
+            has_cancelled |= self.node.mirror().cancel_move(id).await;
+            tokio::time::sleep(CANCEL_LOOK).await;
+        }
+
+        if !has_cancelled {
             self.require_served_here(id)?;
             bail!("the front of {id} is not moving; 'pulsar disk list' shows its place");
         }
-        Ok(())
+        Ok(format!("the front of {id} stays where it was"))
     }
 
     /// Finds the backs of this node's disks that are out of service.

@@ -187,6 +187,52 @@ fn a_new_disk_inherits_the_ssd() {
     sh(&cluster.mount(2), "seq 500000 | cmp numbers");
 }
 
+/// The SSD's image lacks the old front, like an SSD after a crash in `disk replace`.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn replace_remembers_an_erased_front() {
+    let cluster = three();
+    let [ssd, back, new] = ["ssd", "back", "new"].map(|name| path(&cluster, name));
+    disk(&cluster, 2, &format!("front d2 {ssd}:100M --sparse"));
+    sh(cluster.dir(), "cp --sparse=always ssd image");
+    disk(
+        &cluster,
+        2,
+        &format!("add {back}:500M --sparse --fast {ssd}"),
+    );
+    soon("the list has the SSD's use for both disks", || {
+        disk(&cluster, 1, "list").matches("MiB of").count() == 2
+    });
+
+    sh(cluster.dir(), "mv image ssd");
+    lose_back(&cluster, &back);
+    let said = disk(&cluster, 2, &format!("replace d4 {new}:500M --sparse"));
+    assert!(said.contains("d5 has its front"), "{said}");
+    cluster.wait_healthy();
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_cancel_may_precede_the_copying() {
+    let flash = tempfile::tempdir_in(harness::cluster::base()).expect("a directory");
+    sh(flash.path(), "truncate -s 100M ssd");
+    let bad = BadDisk::serve(&flash.path().join("ssd"));
+    let ssd = bad.image().display().to_string();
+    let cluster = three();
+    let descriptors = "ls -l /proc/$(cut -d' ' -f1 state/n2/data/pulsard.pid)/fd || true";
+
+    bad.order("slow 200");
+    let front = format!("front d2 {ssd} --sparse");
+    std::thread::scope(|scope| {
+        scope.spawn(|| disk_refused(&cluster, 2, &front, "cancelled"));
+        soon("the daemon examines the SSD", || {
+            sh(cluster.dir(), descriptors).contains(&ssd)
+        });
+        disk(&cluster, 2, "front d2 --cancel");
+    });
+    assert!(!is_in_settings(&cluster, 2, &ssd));
+}
+
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn moves_survive_cancels_and_bad_sectors() {
