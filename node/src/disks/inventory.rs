@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - Only a disk's own node changes its entry. The other nodes only fill gaps.
-//! - Nothing but reports depends on the entries.
+//! - No data depends on the entries. They serve reports, and the choice of a new disk's SSD.
 
 use crate::node::Node;
 use crate::report::drives::DiskDevices;
@@ -30,6 +30,10 @@ impl Inventory {
 
     pub(crate) fn get(&self, uuid: &[u8; 16]) -> Option<&DiskDevices> {
         self.disks.get(&hex(uuid))
+    }
+
+    pub(crate) fn ssd_of(&self, uuid: &[u8; 16]) -> Option<&String> {
+        Some(&self.get(uuid)?.ssd.as_ref()?.path)
     }
 
     pub(crate) fn set(&mut self, uuid: &[u8; 16], devices: DiskDevices) {
@@ -69,6 +73,11 @@ impl Node {
     /// Records the devices of one of this node's disks.
     pub fn set_devices(&self, uuid: &[u8; 16], devices: DiskDevices) {
         self.inventory.lock().set(uuid, devices);
+    }
+
+    /// The path of the SSD that had a disk's front when that disk last worked.
+    pub fn last_ssd_of(&self, uuid: &[u8; 16]) -> Option<String> {
+        self.inventory.lock().ssd_of(uuid).cloned()
     }
 
     pub(crate) fn hear_of_devices(&self, from: NodeId, told: &Inventory) {

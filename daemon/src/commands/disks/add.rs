@@ -42,10 +42,16 @@ fn in_use(config: &Config, node: NodeId, uuid: &[u8; 16]) -> Option<DiskId> {
 fn ask(config: &Config, add: &Command, old: Option<DiskId>) -> Outcome<()> {
     let mut config = config.clone();
     let mut answer = config.apply(add);
-    if let Applied::Disk(new) = &answer
+    if let Applied::Disk(new) = answer
         && let Some(old) = old
     {
-        answer = config.apply(&Command::DiskReplace { old, new: *new });
+        answer = config.apply(&Command::DiskReplace { old, new });
+        // Only this trial has given the disk a name.
+        if let Applied::Refused(why) = &answer
+            && let Some(fault) = why.strip_prefix(&format!("{new} "))
+        {
+            bail!("the new disk {fault}");
+        }
     }
     match answer {
         Applied::Refused(why) => Err(Failure::new(why)),

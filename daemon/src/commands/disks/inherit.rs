@@ -17,7 +17,7 @@ use tokio::sync::MutexGuard;
 /// The SSD on which a failed disk has had its front.
 pub(super) enum FormerSsd {
     Working(Arc<Ssd>),
-    /// The SSD with this name has failed, or is missing.
+    /// The SSD with this name has failed, is missing, or has left the settings.
     Lost(String),
 }
 
@@ -45,9 +45,19 @@ impl Commands {
         } else {
             let mut open = self.ssds.all().into_iter();
             let found = open.find(|ssd| ssd.blocks_of_disk(uuid) > 0);
-            found.map(FormerSsd::Working)
+            found
+                .map(FormerSsd::Working)
+                .or_else(|| self.remembered_ssd(uuid))
         };
         Predecessor { id, ssd }
+    }
+
+    /// No label names the SSD if both halves are missing, or if an interrupted command has erased
+    /// the old front.
+    fn remembered_ssd(&self, uuid: [u8; 16]) -> Option<FormerSsd> {
+        let name = self.node.last_ssd_of(&uuid)?;
+        let open = self.ssds.all().into_iter().find(|ssd| ssd.name() == name);
+        Some(open.map_or(FormerSsd::Lost(name), FormerSsd::Working))
     }
 
     /// Formats a new disk with a front, if its predecessor has had one. After a failure, the caller
@@ -61,7 +71,7 @@ impl Commands {
     ) -> Outcome<Option<Inherited<'_>>> {
         let ssd = match &old.ssd {
             None => return Ok(None),
-            Some(FormerSsd::Lost(name)) => bail!("the SSD {name} has failed or is missing"),
+            Some(FormerSsd::Lost(name)) => bail!("the SSD {name} is out of service"),
             Some(FormerSsd::Working(ssd)) => ssd,
         };
 

@@ -177,6 +177,10 @@ fn a_new_disk_inherits_the_ssd() {
     ] {
         lose_back(&cluster, &back);
         back = path(&cluster, &format!("after-{old}"));
+        if old == "d2" {
+            let tiny = format!("replace d2 {back}-tiny:90M --sparse");
+            disk_refused(&cluster, 2, &tiny, "the new disk is too small");
+        }
         let said = disk(&cluster, 2, &format!("replace {old} {back}:{new} --sparse"));
         assert!(said.contains(result), "{said}");
         let has_front = disk(&cluster, 2, "list").contains(&ssd);
