@@ -28,7 +28,8 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(40);
 /// The interval between two looks at the configuration and the lease.
 const POLL: Duration = Duration::from_millis(50);
 
-/// The disks that have the other current copies of a node's or a disk's data.
+/// The disks that have the other current copies of a node's or a disk's data. Where there is no
+/// such copy, these are the failed disks that should have had one.
 fn relied_on_without(config: &Config, absent: Drainee) -> VecSet<DiskId> {
     let mut disks = VecSet::new();
     for mirror in config.mirrors.values() {
@@ -37,11 +38,22 @@ fn relied_on_without(config: &Config, absent: Drainee) -> VecSet<DiskId> {
         let (going, staying): (Vec<_>, Vec<_>) = current
             .map(|copy| copy.disk)
             .partition(|disk| config.covers(absent, *disk));
-        if !going.is_empty() {
-            disks.extend(staying);
+        if going.is_empty() {
+            continue;
         }
+
+        if staying.is_empty() {
+            let all = mirror.members.iter().map(|copy| copy.disk);
+            let others = all.filter(|disk| !config.covers(absent, *disk));
+            disks.extend(others.filter(|disk| has_dropped_out(config, *disk)));
+        }
+        disks.extend(staying);
     }
     disks
+}
+
+fn has_dropped_out(config: &Config, disk: DiskId) -> bool {
+    config.disks.get(&disk).is_some_and(|disk| disk.is_out())
 }
 
 impl Node {
@@ -58,11 +70,14 @@ impl Node {
             }
         };
 
+        let mut doubts = Vec::new();
         let mut by_node = VecMap::<NodeId, Vec<DiskId>>::new();
         for disk in disks {
             if config.serves(disk) {
                 let node = config.disks[&disk].node;
                 by_node.entry(node).or_default().push(disk);
+            } else if *scope != ProbeScope::All && has_dropped_out(&config, disk) {
+                doubts.push((disk, Doubt::AlreadyOut));
             }
         }
 
@@ -70,7 +85,7 @@ impl Node {
         for (node, disks) in by_node {
             checks.spawn(self.clone().doubts_on(node, disks));
         }
-        let mut doubts = checks.join_all().await.concat();
+        doubts.extend(checks.join_all().await.concat());
         doubts.sort_by_key(|(disk, _)| *disk);
         if *scope != ProbeScope::All {
             // The other nodes may be stopping too, which says nothing about their disks.

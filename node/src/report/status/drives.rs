@@ -24,6 +24,8 @@ const DRIVES_MAX: usize = 8;
 pub(crate) enum Doubt {
     /// The disk is now out of service.
     Failed,
+    /// The disk was out of service before the check.
+    AlreadyOut,
     /// The disk or its node has not answered in time.
     Unanswered,
     /// The disk's node has a version without probes.
@@ -42,6 +44,11 @@ pub(crate) fn doubt_about(
             Level::Warning,
             "has failed a test",
             "stop no other node yet; 'pulsar status' says which device to repair or replace",
+        ),
+        Doubt::AlreadyOut => (
+            Level::Warning,
+            "is out of service",
+            "first repair or replace it, as 'pulsar status' says",
         ),
         Doubt::Unanswered => (
             Level::Warning,

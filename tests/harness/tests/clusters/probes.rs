@@ -123,6 +123,8 @@ fn commands_read_the_other_copies_first() {
         let said = site.decline(line);
         assert!(said.contains("d4 on node n2 has failed"), "{line}: {said}");
         assert!(said.contains("nothing was changed"), "{line}: {said}");
+        let again = site.decline(line);
+        assert!(again.contains("nothing was changed"), "{line}: {again}");
         revive();
     }
 
