@@ -66,12 +66,12 @@ fn of_nodes(view: &View, facts: &Facts, add: Add<'_>) {
 
 /// One SSD takes several disks with it, so they share a problem.
 fn of_ssds(config: &Config, facts: &Facts, add: Add<'_>) {
-    let mut ssds = std::collections::BTreeMap::<_, Vec<String>>::new();
+    let mut ssds = BTreeMap::<_, Vec<DiskId>>::new();
     for (node, hardware) in &facts.hardware {
         for (id, ssd) in &hardware.lost_fronts {
             let disk = config.disks.get(id);
             if disk.is_some_and(|disk| disk.is_out() && disk.node == *node) {
-                ssds.entry((*node, ssd)).or_default().push(id.to_string());
+                ssds.entry((*node, ssd)).or_default().push(*id);
             }
         }
     }
@@ -80,12 +80,12 @@ fn of_ssds(config: &Config, facts: &Facts, add: Add<'_>) {
         let node = node_name(config, node);
         let what = format!(
             "the SSD {ssd} of node {node} has failed, hangs or is missing, and with it {}",
-            disks.join(", ")
+            list(disks.iter().map(ToString::to_string))
         );
         let action = format!(
             "if only its connection was at fault, repair that, and run 'pulsar restart' on {node}; \
-             otherwise insert a new SSD, and run 'pulsar disk replace-ssd {} PATH' there",
-            disks[0]
+             otherwise insert a new SSD, and run {}",
+            way_to_replace_ssd(config, &disks)
         );
         add("ssd_failed", Level::Warning, what, action);
     }
@@ -183,12 +183,9 @@ fn of_unopened_disks(config: &Config, facts: &Facts, add: Add<'_>) {
 
 /// Corrects the advice to `replace` a lost disk, if that command would refuse.
 fn way_to_replace(config: &Config, facts: &Facts, disk: DiskId, replace: String) -> String {
-    let when = if config.level < cluster::config::Level::REVERTS {
-        " (once all nodes are upgraded)"
-    } else {
-        ""
-    };
+    let when = when_disks_can_be_given_up(config);
     let front = facts.disks.get(&disk.0).and_then(|own| own.front.as_ref());
+    let front = front.or_else(|| facts.inventory.ssd_of(&config.disks[&disk].uuid));
     let fast = front.map_or_else(String::new, |ssd| format!(" --fast {ssd}"));
 
     match config.most_needed(disk).map(|copy| copy.need) {
@@ -198,6 +195,34 @@ fn way_to_replace(config: &Config, facts: &Facts, disk: DiskId, replace: String)
             "'pulsar disk remove {disk} --accept-loss'{when}, which gives up the writes that only \
              {disk} has, and then 'pulsar disk add PATH{fast}'"
         ),
+    }
+}
+
+/// `replace-ssd` refuses while the cluster needs a copy on any of the SSD's disks.
+fn way_to_replace_ssd(config: &Config, disks: &[DiskId]) -> String {
+    let replace = format!("'pulsar disk replace-ssd {} PATH' there", disks[0]);
+    let needed = disks.iter().filter_map(|disk| config.most_needed(*disk));
+    let Some(copy) = needed.max_by_key(|copy| copy.need) else {
+        return replace;
+    };
+    if matches!(copy.need, Need::Fallback | Need::Irreplaceable) {
+        return format!("{replace} (after you have solved no_current_copy)");
+    }
+
+    let disk = copy.disk;
+    let when = when_disks_can_be_given_up(config);
+    format!(
+        "'pulsar disk remove {disk} --accept-loss'{when}, which gives up the writes that only \
+         {disk} has; then run 'pulsar disk add PATH --overwrite --fast SSD' there with the device \
+         of {disk}, and see 'pulsar status' again"
+    )
+}
+
+fn when_disks_can_be_given_up(config: &Config) -> &'static str {
+    if config.level < cluster::config::Level::REVERTS {
+        " (once all nodes are upgraded)"
+    } else {
+        ""
     }
 }
 
@@ -579,6 +604,22 @@ mod tests {
         let advice = way_to_replace(&config, &facts, DiskId(1), String::new());
         assert!(advice.contains("once all nodes are upgraded"), "{advice}");
         assert!(advice.ends_with("PATH --fast /dev/nvme0n1'"), "{advice}");
+    }
+
+    #[test]
+    fn advice_for_an_ssd_respects_last_copies() {
+        let mut config = three();
+        config.apply(&Command::DiskMissing { disk: DiskId(2) });
+        let advice = way_to_replace_ssd(&config, &[DiskId(2)]);
+        assert!(advice.ends_with("replace-ssd d2 PATH' there"), "{advice}");
+
+        config.apply(&Command::DiskMissing { disk: DiskId(1) });
+        let advice = way_to_replace_ssd(&config, &[DiskId(2)]);
+        assert!(advice.contains("no_current_copy"), "{advice}");
+
+        config.apply(&Command::DiskFound { disk: DiskId(2) });
+        let advice = way_to_replace_ssd(&config, &[DiskId(1)]);
+        assert!(advice.contains("remove d1 --accept-loss"), "{advice}");
     }
 
     #[test]
