@@ -935,7 +935,8 @@ impl fuser::Filesystem for Fuse {
         let first = start;
         let last = end;
         operation!(self, request, LOCK, |cx, start, thread| {
-            cx.get_lock((ino, handle), owner, first, last, typ, reply).await
+            cx.get_lock((ino, handle), owner, first, last, typ, reply)
+                .await
         });
     }
 
