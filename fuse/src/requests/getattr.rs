@@ -94,7 +94,7 @@ impl Context {
             // Our own threads use no name, and a thread at the name barrier may wait for them.
             None if attributes.kind == FileKind::Directory && !is_ours => {
                 self.renames.walked(thread);
-                if let Some(retry) = self.displaced.take_retry(thread, ino) {
+                for retry in self.displaced.take_retries(thread, ino) {
                     Box::pin(self.follow_move(retry)).await;
                 }
                 if self.cache.names().is_shut(ino.0) {

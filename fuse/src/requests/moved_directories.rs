@@ -55,7 +55,7 @@ pub(crate) struct Displaced {
     /// The kernel does not say whether a look-up or a listing has moved its entry. So only the
     /// daemon's own look-up takes a directory off this list.
     nodes: Mutex<LruCache<u64, ()>>,
-    /// Each thread has one at most.
+    /// A thread has one for each displaced directory on its paths.
     retries: Mutex<Vec<Retry>>,
 }
 
@@ -84,12 +84,16 @@ impl Displaced {
         retries.iter().any(|retry| retry.parent.0 == directory)
     }
 
-    /// Takes the retry for which a thread may have asked for a directory's attributes.
-    pub(super) fn take_retry(&self, thread: u32, directory: INodeNo) -> Option<Retry> {
+    fn expect(&self, retry: Retry) {
         let mut retries = self.retries.lock();
-        let is_wanted = |retry: &Retry| retry.thread == thread && retry.parent == directory;
-        let index = retries.iter().position(is_wanted)?;
-        Some(retries.swap_remove(index))
+        retries.retain(|other| other.thread != retry.thread || other.node != retry.node);
+        retries.push(retry);
+    }
+
+    /// Takes the retries for which a thread may have asked for a directory's attributes.
+    pub(super) fn take_retries(&self, thread: u32, directory: INodeNo) -> Vec<Retry> {
+        let is_wanted = |retry: &mut Retry| retry.thread == thread && retry.parent == directory;
+        self.retries.lock().extract_if(.., is_wanted).collect()
     }
 
     /// Records that a thread's earlier look-ups need no retry.
@@ -163,8 +167,7 @@ impl Context {
             return;
         }
 
-        self.displaced.end(thread);
-        self.displaced.retries.lock().push(Retry {
+        self.displaced.expect(Retry {
             thread,
             since: Instant::now(),
             parent,

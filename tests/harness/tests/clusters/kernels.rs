@@ -116,10 +116,14 @@ fn workers_share_a_queue_of_directories() {
 fn directories_move_on_after_a_restart() {
     let cluster = two_nodes();
     let near = cluster.mount(1);
-    sh(&near, "mkdir -p new/job work done");
+    sh(&near, "mkdir -p new/job new/next work cached done");
     crate::common::pulsar(&cluster, 1, &["restart"]);
-    sh(&cluster.mount(2), "mv new/job work");
+    sh(&cluster.mount(2), "mv new/job work; mv new/next cached");
     fs::rename(near.join("work/job"), near.join("done/job")).expect("the job moves on");
+
+    // Only the retry of this rename looks the parent up, whose place the daemon doubts too.
+    assert!(near.join("cached").exists());
+    fs::rename(near.join("cached/next"), near.join("done/next")).expect("the next moves on");
 }
 
 #[test]
