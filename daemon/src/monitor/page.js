@@ -95,7 +95,7 @@ function answers(status) {
   ];
 }
 
-const drive = ({ model, serial }) => [model, serial && `serial ${serial}`].filter(Boolean).join(", ");
+const drive = ({ drive: { model, serial } }) => [model, serial && `serial ${serial}`].filter(Boolean).join(", ");
 const hasErrors = ({ errors }) => errors && Object.values(errors).some(Boolean);
 
 function problems(status, accounts) {
@@ -148,7 +148,7 @@ function diskRow(disk, current) {
   const counts = Object.entries(disk.errors ?? {}).map(([kind, count]) => `${count} ${kind}`);
   const errors = hasErrors(disk) ? state("warning", counts.join(", ")) : dim(disk.errors ? "none" : "unknown");
   const health = state(levelOf(disk.state === "ok", current), disk.state + plans(disk));
-  const devices = [disk.path ?? dim("unknown"), disk.model ?? "", disk.serial ?? "", disk.front ?? disk.ssd?.path ?? ""];
+  const devices = [disk.path ?? dim("unknown"), disk.drive.model ?? "", disk.drive.serial ?? "", disk.front ?? disk.ssd?.path ?? ""];
   return [`d${disk.id}`, disk.node, disk.class ?? "", health, errors, space(disk.used_bytes, disk.size_bytes), ...devices];
 }
 
@@ -157,7 +157,7 @@ function ssds(disks) {
   // Fronts do not grow with use, so a full SSD gets no warning.
   const taken = ({ used_bytes, size_bytes }) => bar(used_bytes, size_bytes, `${size(used_bytes)} of ${size(size_bytes)}`);
   const row = ({ node, ssd }) =>
-    [ssd.path, node, sharing({ node, ssd }).map(({ id }) => `d${id}`).join(", "), taken(ssd), ssd.model ?? "", ssd.serial ?? ""];
+    [ssd.path, node, sharing({ node, ssd }).map(({ id }) => `d${id}`).join(", "), taken(ssd), ssd.drive.model ?? "", ssd.drive.serial ?? ""];
   return table(["SSD", "Node", "Fronts of", "In use", "Model", "Serial"], disks.filter((disk) => disk.ssd && sharing(disk)[0] === disk).map(row));
 }
 

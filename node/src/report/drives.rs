@@ -29,7 +29,6 @@ pub struct SsdStatus {
     /// The device or file on its node.
     pub path: String,
     /// The drive below it.
-    #[serde(flatten)]
     pub drive: Drive,
     /// Its space for fronts.
     pub size_bytes: u64,

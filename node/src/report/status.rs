@@ -347,7 +347,7 @@ pub struct DiskStatus {
     #[serde(default)]
     pub class: Option<Class>,
     /// The drive below it, as its node has last seen it.
-    #[serde(flatten)]
+    #[serde(default)]
     pub drive: Drive,
     /// The SSD with its front, likewise.
     #[serde(default)]

@@ -214,9 +214,9 @@ fn drives_outlive_their_node() {
         3,
         &["disk", "front", "d3", &format!("{ssd}:900M"), "--sparse"],
     );
-    let devices = |node| -> [Value; 3] {
+    let devices = |node| -> [Value; 2] {
         let status = cluster.status(node).expect("a status");
-        ["ssd", "model", "serial"].map(|key| status["disks"][2][key].clone())
+        ["ssd", "drive"].map(|key| status["disks"][2][key].clone())
     };
     soon("n1 stores the front", || {
         let stored = std::fs::read_to_string(cluster.dir().join("state/n1/data/drives.json"));
