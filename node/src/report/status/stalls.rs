@@ -374,6 +374,9 @@ pub struct Names<'a> {
 
 const CHECK_PATH: &str =
     "check the network between these nodes, and the disk ('pulsar top' and the kernel log there)";
+const CHECK_SOURCE: &str = "solve no_current_copy first, if it is listed; otherwise check the \
+                            network between these nodes, and the disk ('pulsar top' and the \
+                            kernel log there)";
 const AWAIT_SPACE: &str = "mend the other problems first; if there is none, wait until copies \
                            have vacated the space, or remove files";
 const FOLLOW_CHAIN: &str = "mend the other problems first; if there is none, save the report of \
@@ -436,7 +439,7 @@ impl Names<'_> {
                 Level::Bad,
                 self.advice_for_call(stall.on),
             ),
-            Waiter::Resync => ("the resync".into(), Level::Warning, CHECK_PATH),
+            Waiter::Resync => ("the resync".into(), Level::Warning, CHECK_SOURCE),
             Waiter::Zeroing => (
                 "the zeroing of vacated space".into(),
                 Level::Warning,
