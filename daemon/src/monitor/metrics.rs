@@ -676,6 +676,7 @@ mod tests {
             "b2".into(),
             cluster::config::Replica {
                 every: u64::MAX,
+                node: cluster::NodeId(1),
                 ..Default::default()
             },
         );
