@@ -16,7 +16,7 @@ done
 
 at 80 'disk list'; for word in $(pulsar disk list | tail -n 1); do grep -F -e "$word" said; done
 at 300 'disk list'; pulsar disk list | cmp - said
-at 20 'disk list --json'; pulsar disk list --json | cmp - said
+at 20 'disk list --json'; pulsar disk list --json | diff -I '^ *"idle_s": [0-9]*$' - said
 at 80 status; lacks 'epoch|mirrors|layers'; grep version said
 pulsar status >said; grep 'epoch.*all layers recovered; reported by n1' said; grep '^  n1           127' said
 "#;
