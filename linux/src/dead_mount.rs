@@ -40,7 +40,7 @@ impl Default for How {
     }
 }
 
-/// What has become of the dead mount.
+/// The state in which a replacement leaves the dead mount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
     /// It has left the directory.

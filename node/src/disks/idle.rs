@@ -25,7 +25,7 @@ pub struct ProbeIntervals {
 }
 
 impl ProbeIntervals {
-    /// What a node has without a setting.
+    /// A node uses these intervals unless a setting changes them.
     pub const DEFAULT: ProbeIntervals = ProbeIntervals {
         ssd: Duration::from_secs(60),
         hdd: Duration::from_secs(3600),
@@ -35,7 +35,7 @@ impl ProbeIntervals {
 /// The activity of each device in service.
 pub(crate) type Activities = BTreeMap<(DiskId, DiskPart), Activity>;
 
-/// What the node has seen of one device.
+/// The activity that the node has seen on one device.
 pub(crate) struct Activity {
     answers: u64,
     last_answer: Instant,

@@ -27,7 +27,7 @@ const SILENT_POLL: Duration = Duration::from_millis(100);
 /// One call zeroes at most 256 MiB, because a longer one could pass for a silence.
 const ZERO_BLOCKS_MAX: u64 = 65_536;
 
-/// What the watch has found.
+/// The state in which the watch has found its device.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Health {
     /// Whether a call has exceeded the limit.

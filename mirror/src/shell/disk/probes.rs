@@ -22,7 +22,7 @@ const STRIDE_BLOCKS: u64 = 2_654_435_761;
 /// The writes of a last copy make the back seek at most once in this time.
 const SEEK_EVERY: Duration = Duration::from_secs(1);
 
-/// What the probes of one disk remember.
+/// The state that a disk keeps between its probes.
 #[derive(Default)]
 pub(super) struct Probes {
     /// The configuration that the server has adopted.
