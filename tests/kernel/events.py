@@ -212,6 +212,16 @@ def busy_log():
     assert len(events) < 200 and events[-2:] == ["MODIFY ./log", "CLOSE_WRITE ./log"], (len(events), events[-2:])
 
 
+def marker():
+    """A late watcher hears of a file before its marker, although the writer has rewritten the file since."""
+    begin(": >data")
+    watch = Watch(far)
+    with stopped_echo():
+        sh("for step in $(seq 40); do mkdir $step; sleep 0.05; done; echo a >data; mkdir ready; echo b >data; sleep 1.1")
+    watch.expect("CLOSE_WRITE ./data", "CREATE,ISDIR ./ready")
+    assert watch.events.index("CLOSE_WRITE ./data") < watch.events.index("CREATE,ISDIR ./ready"), watch.events[-6:]
+
+
 def expect_new_file(written, watched):
     watch = Watch(watched)
     (written / "new").write_text("text")

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 const BACKLOG_MAX: usize = 16;
 /// The changes of one call of the echo. A crash can repeat their events.
 const BATCH_MAX: usize = 128;
-/// An older change leaves its events to an equal one that follows.
+/// An older change leaves its events to the equal ones before and after it.
 const LATE: Duration = Duration::from_secs(1);
 /// `status` notes a batch that takes longer.
 const STALL: Duration = Duration::from_secs(10);

@@ -27,7 +27,7 @@ fn other_nodes_get_the_same_events() {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn late_events_of_a_log_merge() {
-    check(2, &["busy_log"]);
+    check(2, &["busy_log", "marker"]);
 }
 
 #[test]
