@@ -81,9 +81,13 @@ def dev(*words):
     return subprocess.check_output([pulsar, "dev", "--dir", cluster, *map(str, words)], text=True).strip()
 
 
+def status():
+    command = subprocess.run([pulsar, "dev", "--dir", cluster, "on", "2", "status", "--json"], stdout=subprocess.PIPE)
+    return json.loads(command.stdout)
+
+
 def gaps(key="gaps"):
-    status = subprocess.run([pulsar, "dev", "--dir", cluster, "on", "2", "status", "--json"], stdout=subprocess.PIPE)
-    return json.loads(status.stdout)["mounts"][0]["events"][key]
+    return status()["mounts"][0]["events"][key]
 
 
 def settle():
@@ -220,6 +224,18 @@ def marker():
         sh("for step in $(seq 40); do mkdir $step; sleep 0.05; done; echo a >data; mkdir ready; echo b >data; sleep 1.1")
     watch.expect("CLOSE_WRITE ./data", "CREATE,ISDIR ./ready")
     assert watch.events.index("CLOSE_WRITE ./data") < watch.events.index("CREATE,ISDIR ./ready"), watch.events[-6:]
+
+
+def delay():
+    """`status` tells of events that have come late."""
+    begin()
+    watch = Watch(far)
+    with stopped_echo():
+        sh("mkdir late; sleep 11")
+    watch.expect("CREATE,ISDIR ./late")
+    settle()
+    notes = [note["code"] for note in status().get("notes", [])]
+    assert "events_late" in notes, notes
 
 
 def expect_new_file(written, watched):

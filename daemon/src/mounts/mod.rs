@@ -146,6 +146,7 @@ impl Mounts {
             events: served.events().map(|report| MountEvents {
                 gaps: report.gaps,
                 last_gap_at: report.last_gap_at,
+                last_late_at: report.last_late_at,
                 obstacle: report.obstacle,
             }),
         };

@@ -4,6 +4,9 @@ use cluster::shell::clock::unix_seconds;
 use parking_lot::Mutex;
 use std::time::Duration;
 
+/// `status` notes an event that comes later after its change.
+const DELAY_NOTED: Duration = Duration::from_secs(10);
+
 /// The troubles of a mount's events under this daemon.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EventReport {
@@ -11,6 +14,8 @@ pub struct EventReport {
     pub gaps: u64,
     /// The time of the last gap, in seconds since 1970.
     pub last_gap_at: Option<u64>,
+    /// When an event last came over ten seconds late, in seconds since 1970.
+    pub last_late_at: Option<u64>,
     /// Why the mount raises no events, although the setting is on.
     pub obstacle: Option<String>,
 }
@@ -23,6 +28,9 @@ impl EventCounters {
     /// Counts an event that has come so long after its change.
     pub(crate) fn echoed(&self, delay: Duration) {
         sld::meters::events::RAISE.ended(delay);
+        if delay > DELAY_NOTED {
+            self.0.lock().last_late_at = Some(unix_seconds());
+        }
     }
 
     pub(crate) fn gap(&self) {

@@ -232,6 +232,8 @@ pub struct MountEvents {
     pub gaps: u64,
     /// The time of the last gap, in seconds since 1970.
     pub last_gap_at: Option<u64>,
+    /// When an event last came over ten seconds late, in seconds since 1970.
+    pub last_late_at: Option<u64>,
     /// Why the mount raises no events.
     pub obstacle: Option<String>,
 }

@@ -1,10 +1,12 @@
-//! Notes the mounts of this node whose watchers miss the changes of other nodes, despite
-//! `events=on`.
+//! Notes the mounts of this node whose watchers miss the changes of other nodes, or hear of them
+//! late, despite `events=on`.
 
 use node::report::status::{Level, Problem, Status};
 
 /// A gap stays in the notes for this long.
 const GAP_NOTED_S: u64 = 3600;
+/// A late event stays in the notes for this long.
+const DELAY_NOTED_S: u64 = 60;
 
 /// Adds the notes. `now_s` counts from 1970.
 pub(crate) fn add_to(status: &mut Status, now_s: u64) {
@@ -35,6 +37,16 @@ pub(crate) fn add_to(status: &mut Status, now_s: u64) {
                 action: "let the programs that watch there scan their directories again".into(),
             });
         }
+
+        let is_current = |at: u64| now_s.saturating_sub(at) < DELAY_NOTED_S;
+        if events.last_late_at.is_some_and(is_current) {
+            status.notes.push(Problem {
+                code: "events_late".into(),
+                level: Level::Ok,
+                what: format!("{dir} has raised events over 10 s after their changes"),
+                action: "if that lasts, let the programs there watch fewer busy directories".into(),
+            });
+        }
     }
 }
 
@@ -45,7 +57,7 @@ mod tests {
     use node::testing::{facts, three, view};
 
     #[test]
-    fn the_note_of_a_gap_expires() {
+    fn notes_of_gaps_and_delays_expire() {
         let codes = |now_s| {
             let mut status = assess(&view(three()), &facts());
             status.notes.clear();
@@ -53,6 +65,7 @@ mod tests {
                 events: Some(MountEvents {
                     gaps: 1,
                     last_gap_at: Some(0),
+                    last_late_at: Some(0),
                     obstacle: Some("it is read-only".into()),
                 }),
                 ..MountInfo::default()
@@ -60,7 +73,11 @@ mod tests {
             add_to(&mut status, now_s);
             Vec::from_iter(status.notes.into_iter().map(|note| note.code))
         };
-        assert_eq!(codes(1), ["events_not_raised", "events_missed"]);
+        assert_eq!(
+            codes(1),
+            ["events_not_raised", "events_missed", "events_late"]
+        );
+        assert_eq!(codes(DELAY_NOTED_S), ["events_not_raised", "events_missed"]);
         assert_eq!(codes(GAP_NOTED_S), ["events_not_raised"]);
     }
 }

@@ -32,6 +32,12 @@ fn late_events_of_a_log_merge() {
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
+fn status_notes_late_events() {
+    check(2, &["delay"]);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
 fn binds_and_volumes_get_events() {
     check(2, &["read_only", "other_mounts", "volumes"]);
 }
