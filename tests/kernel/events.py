@@ -344,6 +344,20 @@ def writer_crashes():
     here.expect("MODIFY,ISDIR ./")
 
 
+def busy_repair():
+    """The corrections come, although the third node's log keeps the watchers behind."""
+    begin(": >log")
+    watches = [Watch(top, [".", "log"]) for top in (near, far)]
+    appends = "while :; do echo line >>log; done"
+    with subprocess.Popen(["sh", "-c", appends], cwd=cluster / "n3" / near.name) as writer:
+        try:
+            for watch in watches:
+                watch.expect("CLOSE_WRITE ./log")
+            writer_crashes()
+        finally:
+            writer.kill()
+
+
 def writer_returns():
     """The repair costs an absent writer nothing, and reports no loss that has not happened."""
     begin()

@@ -231,7 +231,7 @@ impl Relay {
 
         self.report(&batch, watches).await;
         if let Some(oldest) = last_changes.into_iter().min() {
-            self.repair.note_delay(oldest.elapsed());
+            self.repair.note_progress(oldest);
         }
     }
 

@@ -1,9 +1,9 @@
 //! Decides when the watchers get their corrections.
 //!
-//! The truth can be ahead of the records. So a result waits for the records that were on their way,
-//! and nothing happens while the mount is behind.
+//! The truth can be ahead of the records. So a gap and a result each wait for the records that were
+//! on their way. They wait for no later ones, because a busy mount may never catch up.
 //!
-//! Nothing happens either while an absent node may return with its changes. A watcher that answers
+//! Nothing happens while an absent node may return with its changes. A watcher that answers
 //! a correction with a listing would cost the node these changes.
 
 use super::inspect::{self, STEP_MAX, Seen, Sweep};
@@ -62,6 +62,10 @@ pub(super) struct Repair {
     sweeps_since: Option<Time>,
     /// At most one. It has a task of its own, because it can wait for tokens.
     step: JoinSet<Step>,
+    /// The result of the last step, while it waits.
+    result: Option<Step>,
+    /// The repair waits for the records that writers have made before this time.
+    awaits_records_until: Option<Instant>,
     waits_until: Option<Instant>,
     /// That of the gaps which are neither swept nor noted yet.
     concern: Concern,
@@ -103,15 +107,16 @@ impl Repair {
         }
     }
 
-    /// The latest record of a writer had this age when its events came.
-    pub(super) fn note_delay(&mut self, age: Duration) {
-        if age > SETTLE {
-            self.postpone();
+    /// A writer's records have had their events, up to one that it has made at this time.
+    pub(super) fn note_progress(&mut self, made: Instant) {
+        if made.elapsed() > SETTLE && Some(made) < self.awaits_records_until {
+            self.waits_until = Some(Instant::now() + SETTLE);
         }
     }
 
     pub(super) fn postpone(&mut self) {
         self.waits_until = Some(Instant::now() + SETTLE);
+        self.awaits_records_until = self.waits_until;
     }
 
     /// The start of the earliest gap whose events are still missing.
@@ -121,18 +126,23 @@ impl Repair {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.step.is_empty() && self.unswept().is_none()
+        self.step.is_empty() && self.result.is_none() && self.unswept().is_none()
     }
 
     /// Returns the corrections that are due, or begins to look for some.
     pub(super) fn advance(&mut self, cx: &Arc<Context>, scans: &Scans) -> Vec<Report> {
+        if let Some(Ok(result)) = self.step.try_join_next() {
+            self.result = Some(result);
+            self.postpone();
+        }
         if self.waits_until > Some(Instant::now()) || cx.fs.disk().expects_return() {
             return Vec::new();
         }
-        if self.step.is_empty() {
-            self.begin_step(cx, scans);
-        }
-        let Some(Ok((seen, sweep))) = self.step.try_join_next() else {
+
+        let Some((seen, sweep)) = self.result.take() else {
+            if self.step.is_empty() {
+                self.begin_step(cx, scans);
+            }
             return Vec::new();
         };
 
@@ -180,7 +190,6 @@ impl Repair {
                 sweep.step(&cx, &mut seen).await;
             }
             find_open_files(&cx, &mut seen, sweep.as_ref().map(|sweep| &sweep.gap)).await;
-            tokio::time::sleep(SETTLE).await;
             (seen, sweep)
         });
     }

@@ -62,6 +62,12 @@ fn false_events_get_corrected() {
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
+fn a_busy_log_blocks_no_correction() {
+    check(3, &["busy_repair"]);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
 fn an_absent_watcher_catches_up() {
     check(
         3,
