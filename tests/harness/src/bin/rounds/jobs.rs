@@ -539,7 +539,14 @@ impl<'a> Jobs<'a> {
         let other = self.cluster.mount(self.node(turn + 1));
         let path = other.join("watcher").join(&name);
         File::create(&path)?;
-        watcher.wait_for(&name)?;
+        if let Err(error) = watcher.wait_for(&name) {
+            // The notes tell a late event from a missing one.
+            let status = self.cluster.status(node).unwrap_or_default();
+            return Err(Trouble::Failed(format!(
+                "{error}; notes: {}",
+                status["notes"]
+            )));
+        }
         Ok(fs::remove_file(path)?)
     }
 

@@ -715,6 +715,11 @@ fn run(args: &Args) -> Result<u64, String> {
         )));
     }
 
+    if result.is_err() || found > 0 {
+        let kept = harness::cluster::keep_logs(rounds.cluster.dir());
+        eprintln!("rounds: the logs of the cluster are in {}", kept.display());
+    }
+
     match result {
         Err(why) if found == 0 => Err(why),
         result => {
