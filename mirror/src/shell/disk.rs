@@ -152,6 +152,8 @@ pub(crate) struct Disk {
     claims: discards::Claims,
     awaited: Mutex<front::Awaited>,
     probes: Mutex<probes::Probes>,
+    /// The last epoch in which `can_be_source` has probed the devices.
+    probed_in: tokio::sync::Mutex<Epoch>,
     /// Held during a growth, and while the front moves.
     growing: tokio::sync::Mutex<()>,
     pub rounds: super::mirror::config_sync::Rounds,
@@ -238,6 +240,7 @@ impl Disk {
             claims: discards::Claims::default(),
             awaited: Mutex::default(),
             probes: Mutex::default(),
+            probed_in: tokio::sync::Mutex::default(),
             growing: tokio::sync::Mutex::new(()),
             rounds: super::mirror::config_sync::Rounds::default(),
         });

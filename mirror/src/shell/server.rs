@@ -710,6 +710,11 @@ impl Server {
             return Err(Reply::Faulted);
         }
 
+        let epoch = self.view().epoch();
+        if !copy.is_syncing() && !copy.disk.can_be_source(mirror, epoch).await {
+            return Err(Reply::Faulted);
+        }
+
         let (found, more) = copy
             .disk
             .uncertain(mirror, after, UNCERTAIN_BYTES)

@@ -6,6 +6,7 @@ use crate::client::{ClientCore, Output, Target};
 use crate::format::digest;
 use crate::message::{Reply, Request, WriteHead};
 use crate::shell::client::facts;
+use crate::testing::Fault;
 use cluster::{Cluster, Epoch};
 use std::sync::atomic::Ordering;
 use tokio::sync::oneshot;
@@ -161,5 +162,34 @@ async fn copy(disk: &crate::shell::disk::Disk, addr: u64) -> Bytes {
     match disk.read(&[addr]).await.unwrap().remove(0) {
         crate::shell::disk::Got::Block(_, data) => data.unwrap_or_else(|| block(0)),
         crate::shell::disk::Got::Damaged(damage) => panic!("{damage:?}"),
+    }
+}
+
+/// Node 1 does not know yet that its disk is dead, and has the second group in memory.
+#[tokio::test(start_paused = true)]
+async fn dead_disks_spoil_no_outdated_copy() {
+    for seed in 0..20 {
+        let mut world = World::new(seed, 3, 2).await;
+        let old = group(vec![write(1, 6)]);
+        within(60, world.at(3).submit(M, old)).await.unwrap();
+        world.crash(2, 1);
+        world.group.down(NodeId(2));
+        until(|| world.group.recovered() >= Layer::Mirror).await;
+
+        let sends = sends(&world, 1, &[(1, 7)]);
+        assert_eq!(deliver(&world, 1, &sends[0]).await, Reply::Written);
+        world.disks[&1].inject(Fault::Gone);
+
+        // The question of node 2 must overtake the next write of node 1.
+        world
+            .net
+            .set_options(|options| options.delay_us = 100..20_000);
+        world.up(2).await;
+        until(|| world.group.config().disks[&DiskId(1)].is_out()).await;
+        until(|| world.group.recovered() >= Layer::Mirror).await;
+
+        let disk = world.nodes[&2].1.disk(DiskId(2));
+        let base = world.group.config().mirrors[&M].members[1].base;
+        assert_eq!(value(&copy(&disk, base + 1).await), 6, "seed {seed}");
     }
 }

@@ -3,6 +3,7 @@
 //! Invariants:
 //! - One bad sector fails no device.
 //! - A front confirms a write as the last copy only if its back has answered since that write came.
+//! - The last copy gives others its uncertain groups only if its disk has answered in that epoch.
 //!
 //! Excludes: the schedule (`node`), and devices that hang (`devices::watched`).
 
@@ -11,8 +12,8 @@ use crate::api::BlockDevice;
 use crate::format::log::RecordKind;
 use crate::message::WriteMode;
 use crate::server::replica::Incoming;
-use cluster::DiskId;
 use cluster::config::{Class, Config, MemberState};
+use cluster::{DiskId, Epoch, MirrorId};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,12 +35,12 @@ pub(super) struct Probes {
 impl Probes {
     fn is_last_copy(&self, write: &Incoming) -> bool {
         let is_awaited = write.kind == RecordKind::Write && write.head.mode == WriteMode::Normal;
-        if !is_awaited || write.is_syncing {
-            return false;
-        }
+        is_awaited && !write.is_syncing && self.has_one_current_copy(write.head.mirror)
+    }
 
+    fn has_one_current_copy(&self, mirror: MirrorId) -> bool {
         let config = self.config.as_ref();
-        let Some(mirror) = config.and_then(|config| config.mirrors.get(&write.head.mirror)) else {
+        let Some(mirror) = config.and_then(|config| config.mirrors.get(&mirror)) else {
             return false;
         };
         let copies = mirror.members.iter();
@@ -90,6 +91,11 @@ impl Disk {
     pub(crate) async fn probe_fully(&self) -> io::Result<()> {
         self.probe_front().await?;
         self.probe_back().await?;
+        self.probe_by_writing().await
+    }
+
+    /// Writes the current label over the older copy, unless the disk is full.
+    async fn probe_by_writing(&self) -> io::Result<()> {
         if self.condition().borrow().no_space.is_some() {
             return Ok(());
         }
@@ -100,6 +106,30 @@ impl Disk {
         let older = (label.generation + 1) % 2;
         self.device.write(older, vec![label.encode()]).await?;
         self.device.flush().await
+    }
+
+    /// Whether outdated copies may recover from this disk's current copy of a mirror.
+    ///
+    /// A dead disk still answers from memory. Its groups would damage the copy that a rescue keeps,
+    /// because that lacks the writes before them. So a last copy probes its disk once in an epoch.
+    pub(crate) async fn can_be_source(self: &Arc<Self>, mirror: MirrorId, epoch: Epoch) -> bool {
+        if !self.probes.lock().has_one_current_copy(mirror) {
+            return true;
+        }
+
+        // This runs in a task of its own, as in `relabel`.
+        let disk = Arc::clone(self);
+        let probing = tokio::spawn(async move {
+            let mut probed_in = disk.probed_in.lock().await;
+            if *probed_in >= epoch || disk.is_faulted() {
+                return;
+            }
+            match disk.probe_by_writing().await {
+                Ok(()) => *probed_in = epoch,
+                Err(error) => disk.fault(&error),
+            }
+        });
+        probing.await.is_ok() && !self.is_faulted()
     }
 
     /// Fails if only the front of a dead back would keep some of these writes.
