@@ -1,10 +1,12 @@
-//! SSDs shrink and hang. The simulator's mode `deaths` has all deaths in whole clusters.
+//! Devices shrink, hang and die. The simulator's mode `deaths` has all deaths in whole clusters.
 
 use super::fronts::{CLUSTER, SSD, check_run, format_with_front, open, open_ssd, write_run};
 use super::*;
 use crate::format::halves::FrontId;
-use crate::shell::disk::Outcome;
+use crate::shell::disk::{Disk, Outcome};
+use crate::shell::tasks::Tasks;
 use crate::testing::Fault;
+use cluster::Epoch;
 use tokio::time::sleep;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -105,4 +107,72 @@ async fn a_hung_half_ends_the_move() {
 
     disk.move_front(None, &|_, _| {}).await.unwrap();
     check_run(&disk, 100).await;
+}
+
+/// A disk with a front. It has a current copy of `M`, and another copy has just returned.
+struct Source {
+    back: SimDisk,
+    flash: SimDisk,
+    disk: Arc<Disk>,
+    _tasks: Tasks,
+}
+
+impl Source {
+    async fn new(copies: u32) -> Source {
+        let back = SimDisk::new(DISK, 1);
+        let flash = SimDisk::new(SSD, 2);
+        let ssd = open_ssd(&flash).await;
+        format_with_front(&back, &ssd, 1).await;
+        let (disk, tasks) = open(&back, &ssd).await;
+        assert!(disk.note_epoch(Epoch(1), 1).await);
+
+        let mut config = test_config(3, copies, BLOCKS);
+        let members = &mut config.mirrors.get_mut(&M).unwrap().members;
+        members[1].state = MemberState::Syncing { since: Epoch(1) };
+        disk.adopt(DiskId(1), &Arc::new(config));
+
+        Source {
+            back,
+            flash,
+            disk,
+            _tasks: tasks,
+        }
+    }
+
+    async fn serves(&self) -> bool {
+        within(5, self.disk.can_be_source(M, Epoch(2))).await
+    }
+}
+
+/// Two current copies can die together, so it does not matter how many there are.
+#[tokio::test(start_paused = true)]
+async fn a_source_needs_both_halves() {
+    for copies in [2, 3] {
+        let source = Source::new(copies).await;
+        source.back.inject(Fault::Gone);
+        assert!(!source.serves().await, "{copies} copies");
+
+        let source = Source::new(copies).await;
+        source.flash.inject(Fault::Gone);
+        assert!(!source.serves().await, "{copies} copies");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unwritable_back_is_still_a_source() {
+    let source = Source::new(2).await;
+    source.back.inject(Fault::WriteError);
+    assert!(source.serves().await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_source_answers_at_once() {
+    let source = Source::new(2).await;
+    // Only a whole disk waits for space after a flush; an SSD fails.
+    source.disk.move_front(None, &|_, _| {}).await.unwrap();
+    for _ in 0..1000 {
+        source.back.inject(Fault::FlushNoSpace);
+    }
+    assert!(source.serves().await);
+    assert!(source.disk.condition().borrow().no_space.is_some());
 }

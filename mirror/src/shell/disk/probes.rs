@@ -3,7 +3,8 @@
 //! Invariants:
 //! - One bad sector fails no device.
 //! - A front confirms a write as the last copy only if its back has answered since that write came.
-//! - The last copy gives others its uncertain groups only if its disk has answered in that epoch.
+//! - A copy that has returned gets uncertain groups only from a disk that has answered in that
+//!   epoch, or that is full.
 //!
 //! Excludes: the schedule (`node`), and devices that hang (`devices::watched`).
 
@@ -33,19 +34,28 @@ pub(super) struct Probes {
 }
 
 impl Probes {
-    fn is_last_copy(&self, write: &Incoming) -> bool {
-        let is_awaited = write.kind == RecordKind::Write && write.head.mode == WriteMode::Normal;
-        is_awaited && !write.is_syncing && self.has_one_current_copy(write.head.mirror)
+    fn states_of(&self, mirror: MirrorId) -> impl Iterator<Item = MemberState> {
+        let config = self.config.as_ref();
+        let mirror = config.and_then(|config| config.mirrors.get(&mirror));
+        let copies = mirror.into_iter().flat_map(|mirror| &mirror.members);
+        copies.map(|copy| copy.state)
     }
 
-    fn has_one_current_copy(&self, mirror: MirrorId) -> bool {
-        let config = self.config.as_ref();
-        let Some(mirror) = config.and_then(|config| config.mirrors.get(&mirror)) else {
+    fn is_last_copy(&self, write: &Incoming) -> bool {
+        let is_awaited = write.kind == RecordKind::Write && write.head.mode == WriteMode::Normal;
+        if !is_awaited || write.is_syncing {
             return false;
-        };
-        let copies = mirror.members.iter();
-        let current = copies.filter(|copy| copy.state == MemberState::InSync);
+        }
+
+        let states = self.states_of(write.head.mirror);
+        let current = states.filter(|state| *state == MemberState::InSync);
         current.count() == 1
+    }
+
+    /// Whether a copy catches up that a rescue could keep. It cannot keep one that was never whole.
+    fn has_returned_copy(&self, mirror: MirrorId) -> bool {
+        let mut states = self.states_of(mirror);
+        states.any(|state| matches!(state, MemberState::Syncing { since } if since > Epoch(0)))
     }
 }
 
@@ -91,45 +101,77 @@ impl Disk {
     pub(crate) async fn probe_fully(&self) -> io::Result<()> {
         self.probe_front().await?;
         self.probe_back().await?;
-        self.probe_by_writing().await
-    }
-
-    /// Writes the current label over the older copy, unless the disk is full.
-    async fn probe_by_writing(&self) -> io::Result<()> {
         if self.condition().borrow().no_space.is_some() {
             return Ok(());
         }
 
-        let _labelling = self.labelling.lock().await;
         self.device.segmented().raw.try_back().await?;
+        self.rewrite_label().await.map(drop)
+    }
+
+    /// Tests the disk: writes to both devices, and reads the label that it has written.
+    pub(super) async fn try_out(&self) -> io::Result<()> {
+        self.device.segmented().raw.try_back().await?;
+        let at = self.rewrite_label().await?;
+        self.device.read(at, 1).await.map(drop)
+    }
+
+    /// Writes the current label over the older copy, and returns that block.
+    async fn rewrite_label(&self) -> io::Result<u64> {
+        let labelling = Arc::clone(&self.labelling).lock_owned().await;
+        let device = Arc::clone(&self.device);
         let label = self.with(|core| core.label().clone());
-        let older = (label.generation + 1) % 2;
-        self.device.write(older, vec![label.encode()]).await?;
-        self.device.flush().await
+
+        // This runs in a task of its own, as in `relabel`.
+        let writing = tokio::spawn(async move {
+            let _labelling = labelling;
+            let older = (label.generation + 1) % 2;
+            device.write(older, vec![label.encode()]).await?;
+            device.flush().await?;
+            Ok(older)
+        });
+        writing.await.map_err(io::Error::other)?
     }
 
     /// Whether outdated copies may recover from this disk's current copy of a mirror.
     ///
     /// A dead disk still answers from memory. Its groups would damage the copy that a rescue keeps,
-    /// because that lacks the writes before them. So a last copy probes its disk once in an epoch.
+    /// because that lacks the writes before them. So a source probes its disk once in an epoch.
     pub(crate) async fn can_be_source(self: &Arc<Self>, mirror: MirrorId, epoch: Epoch) -> bool {
-        if !self.probes.lock().has_one_current_copy(mirror) {
+        if !self.probes.lock().has_returned_copy(mirror) {
             return true;
         }
 
-        // This runs in a task of its own, as in `relabel`.
+        // This runs in a task of its own, because the probe of a slow disk may outlast the request.
         let disk = Arc::clone(self);
         let probing = tokio::spawn(async move {
             let mut probed_in = disk.probed_in.lock().await;
             if *probed_in >= epoch || disk.is_faulted() {
                 return;
             }
-            match disk.probe_by_writing().await {
+
+            let mut condition = disk.condition();
+            let probed = tokio::select! {
+                biased;
+                // A full disk still serves reads, but the probe would wait for space.
+                _ = condition.wait_for(|now| now.no_space.is_some()) => Ok(()),
+                probed = disk.probe_source() => probed,
+            };
+            match probed {
                 Ok(()) => *probed_in = epoch,
                 Err(error) => disk.fault(&error),
             }
         });
         probing.await.is_ok() && !self.is_faulted()
+    }
+
+    /// Tests only what a source must do: it writes its label in each epoch, and it reads the data.
+    /// A write would fail a back from which a resync can still save the last copy.
+    async fn probe_source(&self) -> io::Result<()> {
+        if self.has_front() {
+            self.probe_back().await?;
+        }
+        self.rewrite_label().await.map(drop)
     }
 
     /// Fails if only the front of a dead back would keep some of these writes.

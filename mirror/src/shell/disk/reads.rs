@@ -14,7 +14,6 @@ use cluster::{BLOCK_SIZE, BoxFuture};
 use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
-use std::sync::Arc;
 
 /// Number of parallel reads for one request.
 const READ_PARALLEL: usize = 8;
@@ -55,23 +54,6 @@ impl Disk {
             self.fault(&e);
         }
         self.device.read(at, 1).await
-    }
-
-    /// Tests the disk: writes the current label over the older copy, and reads it.
-    pub(super) async fn try_out(&self) -> io::Result<()> {
-        let labelling = Arc::clone(&self.labelling).lock_owned().await;
-        let device = Arc::clone(&self.device);
-        let label = self.with(|c| c.label().clone());
-        // This runs in a task of its own, as in `relabel`.
-        let tried = tokio::spawn(async move {
-            let _labelling = labelling;
-            let at = (label.generation + 1) % 2;
-            device.segmented().raw.try_back().await?;
-            device.write(at, vec![label.encode()]).await?;
-            device.flush().await?;
-            device.read(at, 1).await.map(drop)
-        });
-        tried.await.unwrap_or_else(|e| Err(io::Error::other(e)))
     }
 
     /// Like `load_tags`. A hard disk seeks for each read of tags, so a stream reads those of its
