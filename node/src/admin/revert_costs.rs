@@ -1,4 +1,4 @@
-//! Says what a revert costs programs and snapshots, before an administrator agrees to it.
+//! Says what a revert costs files, programs and snapshots, before an administrator agrees to it.
 //!
 //! Invariant: no mount and no silent node makes a command fail. Stuck programs cannot unmount.
 //!
@@ -24,12 +24,23 @@ impl Node {
         let answered = self.ask(&Vec::from_iter(before.up()), ()).await;
         let mut lines = Vec::new();
         for fs in reverting {
+            lines.push(of_files(after, fs));
             lines.extend(of_mounts(after, fs, &answered));
             lines.extend(of_snapshots(after, fs));
         }
         lines.extend(of_nodes(after, &answered));
         lines
     }
+}
+
+/// A file spans mirrors that revert to different moments, and a resync overwrites a copy in place.
+/// The configuration does not tell whether one had begun, so each revert has this cost.
+fn of_files(config: &Config, fs: FsId) -> String {
+    format!(
+        "the files of {} that lose changes can mix old and new blocks; check them afterwards, or \
+         restore them from a backup",
+        config.filesystems[&fs].name
+    )
 }
 
 fn of_mounts(config: &Config, fs: FsId, answered: &Answered) -> Option<String> {

@@ -7,6 +7,8 @@ use rustix::fs::{FlockOperation, flock};
 use std::fs::File;
 use std::io::Write;
 
+const MIXED: &str = "can mix old and new blocks";
+
 /// n2 and n3 serve from a restored disk, and n1 has the later copies.
 fn diverged() -> RealCluster {
     let cluster = RealCluster::up(&Options::default());
@@ -46,12 +48,12 @@ fn a_choice_names_mounts_and_snapshots() {
 
     let said = resolve("n2", "--dry-run");
     assert!(
-        !said.contains("mounted") && !said.contains("safety"),
+        !said.contains("mounted") && !said.contains("safety") && !said.contains(MIXED),
         "{said}"
     );
     for how in ["--dry-run", "--yes"] {
         let said = resolve("n1", how);
-        for cost in ["mounted on n1, n2, n3:", "restart them", "safety"] {
+        for cost in ["mounted on n1, n2, n3:", "restart them", "safety", MIXED] {
             assert!(said.contains(cost), "{said}");
         }
         assert!(!said.contains("warning"), "{said}");
@@ -122,7 +124,7 @@ fn a_removal_names_costs_and_losses() {
     unwritten.write_all(b"two").unwrap();
 
     let said = pulsar(&cluster, 2, &["node", "remove", "n1", "--accept-loss"]);
-    for cost in ["mounted on n2", "restart them", "safety"] {
+    for cost in ["mounted on n2", "restart them", "safety", MIXED] {
         assert!(said.contains(cost), "{said}");
     }
 
