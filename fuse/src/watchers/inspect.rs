@@ -99,7 +99,7 @@ pub(super) async fn is_open_elsewhere(cx: &Context, file: File) -> bool {
 }
 
 /// The kernel's inodes that `is_wanted` picks by their numbers. It knows only which of them are
-/// regular files.
+/// regular files. Those of snapshots stay out, because the live tree would call them removed.
 fn kernel_inodes(cx: &Context, is_wanted: impl Fn(u64) -> bool) -> Vec<File> {
     let root = cx.identity.root_node().0;
     let mut files = Vec::new();
@@ -111,7 +111,8 @@ fn kernel_inodes(cx: &Context, is_wanted: impl Fn(u64) -> bool) -> Vec<File> {
         });
     }
     for (_, known) in cx.mount_state.known() {
-        if known.node != root && is_wanted(known.node) {
+        let is_live = !cx.is_past(INodeNo(known.node));
+        if is_live && known.node != root && is_wanted(known.node) {
             let kind = if known.is_file {
                 FileKind::File
             } else {
@@ -132,7 +133,8 @@ async fn change_of(cx: &Context, file: File, since: Time) -> Option<Seen> {
     match reader(cx, file.ino).attributes(file.ino).await {
         Ok(found) if found.ctime < since => None,
         Ok(found) if found.nlink > 0 => Some(Seen::Changed(file_of(&found))),
-        Ok(_) | Err(FsError::Stale | FsError::NotFound) => Some(Seen::Gone(file)),
+        Ok(found) => Some(Seen::Gone(file_of(&found))),
+        Err(FsError::Stale | FsError::NotFound) => Some(Seen::Gone(file)),
         Err(error) => {
             tracing::debug!(%error, "cannot check a watched inode");
             None
