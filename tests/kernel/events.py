@@ -295,16 +295,21 @@ def watcher_returns():
     assert watch.events.count("DELETE ./pause") == 1, watch.events
 
 
-def overrun():
-    """Records with long names fill the ring while the watcher is away."""
-    begin("mkdir grows rests flood; touch file gone grows/old rests/old flood/a flood/b; sync -f .; sleep 3")
-    watch = Watch(far, ["grows", "rests", "file", "gone"])
-    dev("stop", 2)
-    sh("echo text >grows/new; echo text >file; rm gone")
+def flood():
+    """Fills the ring with records that have long names."""
     for name, number in itertools.product("ab", range(6)):
         os.link(near / "flood" / name, near / "flood" / f"{name * 250}{number}")
     for name in "ab" * 3500:
         os.utime(near / "flood" / name)
+
+
+def overrun():
+    """The ring overflows while the watcher is away."""
+    begin("mkdir grows rests flood; touch file gone grows/old rests/old flood/a flood/b; sync -f .; sleep 3")
+    watch = Watch(far, ["grows", "rests", "file", "gone"])
+    dev("stop", 2)
+    sh("echo text >grows/new; echo text >file; rm gone")
+    flood()
 
     dev("start", 2)
     watch.expect("MODIFY,ISDIR grows/", "CREATE grows/new", "CLOSE_WRITE grows/new", "MODIFY file/", "ATTRIB gone/")
@@ -313,6 +318,46 @@ def overrun():
     watch.expect("DELETE_SELF gone/")
     assert not any("rests" in event or "old" in event for event in watch.events), watch.events
     assert gaps() > 0
+
+
+def long_repair():
+    """A new change overtakes the thousands of corrections after a gap."""
+    begin("mkdir other flood; touch flood/a flood/b")
+    watch = Watch(far, [".", "other"])
+    dev("stop", 2)
+    sh("seq 2000 | xargs touch")
+    flood()
+
+    with ThreadPoolExecutor() as threads:
+        start = threads.submit(dev, "start", 2)
+        watch.expect("MODIFY,ISDIR ./")
+        with stopped_echo():
+            early = len(watch.read())
+            sh("mkdir other/marker; sleep 2")
+    start.result()
+    assert early < 2000, "TIME LIMIT: the echo has stopped too late"
+
+    marker = "CREATE,ISDIR other/marker"
+    watch.expect(marker, *(f"CREATE ./{number + 1}" for number in range(2000)))
+    creations = [event for event in watch.events if event.startswith("CREATE")]
+    assert creations[-1] != marker, "the marker has waited for all corrections"
+
+
+def snapshots():
+    """The sweep after a gap leaves the inodes of a snapshot alone, although the live tree lacks them."""
+    begin("mkdir flood; touch flood/a flood/b; echo text >file")
+    dev("on", 1, "snapshot", "create", "dev@backup")
+    past = cluster / "n2/.snapshots/backup" / near.name
+    live, watch = Watch(far), Watch(past, [".", "file"])
+    with open(past / "file") as file:
+        dev("stop", 2)
+        sh("mkdir new")
+        flood()
+        dev("start", 2)
+        live.expect("CREATE,ISDIR ./new")
+        settle()
+        assert file.read() == "text\n"
+    assert not watch.read(), watch.events
 
 
 def unseen_write():

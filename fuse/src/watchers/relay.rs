@@ -24,6 +24,8 @@ const BACKLOG_MAX: usize = 16;
 const BATCH_MAX: usize = 128;
 /// An older change leaves its events to the equal ones before and after it.
 const LATE: Duration = Duration::from_secs(1);
+/// The corrections give way to new records after this time.
+const CORRECTING_MAX: Duration = Duration::from_millis(500);
 /// `status` notes a batch that takes longer.
 const STALL: Duration = Duration::from_secs(10);
 /// The time between two ticks while no write waits and no repair runs.
@@ -388,11 +390,12 @@ impl Relay {
         }
         self.save().await;
 
-        if self.can_echo {
-            let corrections = self.repair.advance(&self.cx, &self.scans);
-            for batch in corrections.chunks(BATCH_MAX) {
-                self.report(batch, &watches).await;
-            }
+        let began = Instant::now();
+        while self.can_echo
+            && began.elapsed() < CORRECTING_MAX
+            && let Some(corrections) = self.repair.advance(&self.cx, &self.scans)
+        {
+            self.report(&corrections, &watches).await;
         }
         self.ticked = Instant::now();
     }

@@ -14,7 +14,7 @@ use crate::requests::context::Context;
 use cluster::NodeId;
 use fs::Time;
 use fs::feed::{Change, Name};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -24,6 +24,8 @@ use tokio::time::Instant;
 const SETTLE: Duration = Duration::from_millis(500);
 /// A sweep waits this long for the next daemon of a writer, which knows its open files again.
 const RETURN_MAX: Duration = Duration::from_secs(10);
+/// So many results get their corrections together. New records can pass between two such batches.
+const RESULTS_MAX: usize = 32;
 
 /// The results of one inspection, and the sweep that it has continued.
 type Step = (Vec<Seen>, Option<Sweep>);
@@ -64,6 +66,10 @@ pub(super) struct Repair {
     step: JoinSet<Step>,
     /// The result of the last step, while it waits.
     result: Option<Step>,
+    /// The results that have waited, and still need their corrections.
+    due: VecDeque<Seen>,
+    /// The gap whose sweep has found them.
+    due_gap: Option<Gap>,
     /// The repair waits for the records that writers have made before this time.
     awaits_records_until: Option<Instant>,
     waits_until: Option<Instant>,
@@ -126,27 +132,38 @@ impl Repair {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.step.is_empty() && self.result.is_none() && self.unswept().is_none()
+        let has_results = self.result.is_some() || !self.due.is_empty();
+        self.step.is_empty() && !has_results && self.unswept().is_none()
     }
 
-    /// Returns the corrections that are due, or begins to look for some.
-    pub(super) fn advance(&mut self, cx: &Arc<Context>, scans: &Scans) -> Vec<Report> {
+    /// Returns the next batch of corrections, or begins to look for some.
+    pub(super) fn advance(&mut self, cx: &Arc<Context>, scans: &Scans) -> Option<Vec<Report>> {
         if let Some(Ok(result)) = self.step.try_join_next() {
             self.result = Some(result);
             self.postpone();
         }
         if self.waits_until > Some(Instant::now()) || cx.fs.disk().expects_return() {
-            return Vec::new();
+            return None;
         }
 
-        let Some((seen, sweep)) = self.result.take() else {
+        if let Some(result) = self.result.take() {
+            self.accept(cx, scans, result);
+        }
+        if self.due.is_empty() {
             if self.step.is_empty() {
                 self.begin_step(cx, scans);
             }
-            return Vec::new();
-        };
+            return None;
+        }
 
-        let reports = corrections(cx, &seen, sweep.as_ref().map(|sweep| &sweep.gap));
+        let count = self.due.len().min(RESULTS_MAX);
+        let seen = Vec::from_iter(self.due.drain(..count));
+        Some(corrections(cx, &seen, self.due_gap.as_ref()))
+    }
+
+    /// Makes a result due, and tells `status` of a gap that may leave a watcher wrong.
+    fn accept(&mut self, cx: &Context, scans: &Scans, (seen, sweep): Step) {
+        self.due_gap = sweep.as_ref().map(|sweep| sweep.gap.clone());
         if let Some(sweep) = sweep {
             let is_missed = match self.concern {
                 Concern::Nobody => false,
@@ -161,7 +178,7 @@ impl Repair {
             }
             self.sweep = Some(sweep).filter(|sweep| !sweep.is_done());
         }
-        reports
+        self.due = seen.into();
     }
 
     fn begin_step(&mut self, cx: &Arc<Context>, scans: &Scans) {

@@ -68,6 +68,18 @@ fn a_busy_log_blocks_no_correction() {
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
+fn corrections_block_no_new_event() {
+    check(3, &["long_repair"]);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_sweep_leaves_snapshots_alone() {
+    check(3, &["snapshots"]);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
 fn an_absent_watcher_catches_up() {
     check(
         3,
