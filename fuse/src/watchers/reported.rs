@@ -97,6 +97,8 @@ struct Entry {
     /// The latest time of its directory among the records of this name.
     changed: Time,
     changed_here: Option<Instant>,
+    /// The first reported change of its contents or attributes.
+    first_write: Option<Instant>,
     /// The last write that no close has followed.
     open_write: Option<(NodeId, Instant)>,
 }
@@ -189,6 +191,7 @@ impl Reported {
 
         for (directory, name, doubt) in names_written(&report.change) {
             let entry = self.entry(directory, name);
+            entry.first_write.get_or_insert(report.at);
             match doubt {
                 Doubt::Writes => entry.open_write = write.or(entry.open_write),
                 Doubt::Close => entry.open_write = None,
@@ -276,11 +279,12 @@ impl Reported {
         };
         let known = self.known(finding.dir.ino, &finding.name);
         let entry = known.unwrap_or_default();
+        let was_written = entry.first_write.is_some_and(|at| at < finding.at);
         let is_new = match entry.last {
             Some((_, at)) if at >= finding.at => return Vec::new(),
             Some((last, _)) => !last.leads_to(file),
             // An old file has moved here, unless a known write explains its time.
-            None => born >= gap.since || known.is_none() && !finding.is_written_here,
+            None => born >= gap.since || !was_written && !finding.is_written_here,
         };
         let lacks_close = match entry.open_write {
             Some((writer, at)) => gap.writers.contains(&writer) && at <= gap.noticed,

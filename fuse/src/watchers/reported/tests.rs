@@ -185,6 +185,25 @@ fn a_sweep_reports_each_file_once() {
 }
 
 #[test]
+fn a_later_write_hides_no_move() {
+    let mut play = Play::new();
+    let born = Time::from_nanos(1);
+    let gap = Gap {
+        since: Time::from_nanos(2),
+        writers: [WRITER].into(),
+        noticed: play.tick(),
+    };
+    let before = play.find(Some(FILE));
+    play.echo(close(), Some(WRITER));
+    let after = play.find(Some(FILE));
+
+    let changes = play.reported.sweep(&gap, born, &after);
+    assert_eq!(play.correct(changes), ["Modify"]);
+    let changes = play.reported.sweep(&gap, born, &before);
+    assert_eq!(play.correct(changes), NEW_FILE);
+}
+
+#[test]
 fn a_sweep_closes_no_other_writers_file() {
     let mut play = Play::new();
     play.echo(create(1), Some(OTHER));
