@@ -360,6 +360,50 @@ def snapshots():
     assert not watch.read(), watch.events
 
 
+def removed_pipe():
+    """The sweep knows the kind of an inode that only the kernel still has."""
+    begin("mkdir flood; touch flood/a flood/b; mkfifo pipe")
+    watch = Watch(far, ["pipe"])
+    dev("stop", 2)
+    sh("rm pipe")
+    flood()
+    dev("start", 2)
+    watch.expect("ATTRIB pipe/")
+
+
+def reuse(number):
+    """Makes files until one has this freed number. Returns its name, if the allocator has obliged."""
+    for name in map(str, range(100)):
+        sh(f"sync -f .; echo text >{name}")
+        if (near / name).stat().st_ino == number:
+            return name
+    return None
+
+
+def reused_number():
+    """A file takes the number of a directory whose events still wait."""
+    for _ in range(10):
+        begin("mkdir dir; touch old; sync -f .")
+        watch, number = Watch(far, [".", "dir"]), (far / "dir").stat().st_ino
+        # The events pile up, so that the echo stops amid a batch.
+        with stopped_echo():
+            for link in range(1000):
+                os.link(near / "old", near / f"dir/{link}")
+        watch.expect("CREATE dir/200")
+        with stopped_echo():
+            sh("rm -r dir")
+            name = reuse(number)
+            if not name:
+                continue
+            file = open(far / name)
+
+        with file:
+            watch.expect(f"CLOSE_WRITE ./{name}")
+            assert file.read() == "text\n"
+        return
+    raise AssertionError("no file has reused a number")
+
+
 def unseen_write():
     """No sweep finds a write to an old file, so `status` must tell of the gap."""
     begin("touch old; sync -f .; sleep 3")

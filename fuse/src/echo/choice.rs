@@ -66,8 +66,9 @@ impl Batch<'_> {
 
     /// The entry of a place, if the kernel has its directory.
     fn entry(&self, place: &Place) -> Option<Entry> {
-        let directory = self.view.cached_directory(place.directory)?;
-        Some(Entry::missing(directory, &place.name))
+        let directory = self.view.node(place.directory);
+        let is_cached = self.view.is_cached(directory);
+        is_cached.then(|| Entry::missing(directory, &place.name))
     }
 
     fn watched_entry(&self, place: &Place, events: Mask) -> Option<Entry> {
@@ -169,8 +170,11 @@ impl Batch<'_> {
             return None;
         }
 
-        if self.entry(to).is_none() && to.directory != Ino::default() {
-            let parent = self.view.current(to.directory).await?;
+        let parent = self.view.node(to.directory);
+        if !self.view.is_cached(parent)
+            && !self.view.is_number_taken(parent)
+            && let Ok(Some(_)) = self.view.attributes(parent).await
+        {
             self.connect(parent).await;
         }
         Some([source, self.entry(to)?])

@@ -1,13 +1,11 @@
 //! The changes that an echo can repeat.
 
-use fs::Ino;
 pub(crate) use fs::feed::File as Inode;
 
-/// A name in the generation of a directory that the kernel has. The number 0 stands for a
-/// directory of another generation.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+/// A name in a directory. Any other inode can take that number while the event waits.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Place {
-    pub(crate) directory: Ino,
+    pub(crate) directory: Inode,
     pub(crate) name: Vec<u8>,
 }
 

@@ -80,14 +80,6 @@ impl View {
         !node.is_stand_in() && self.0.identity.hidden(INodeNo(node.number)).is_none()
     }
 
-    /// The directory that the kernel has with this number.
-    pub(super) fn cached_directory(&self, ino: Ino) -> Option<Node> {
-        if ino == self.0.fs.root() {
-            return Some(self.root());
-        }
-        Some(Node::directory(ino.0, self.0.cache.generation(ino.0)?))
-    }
-
     pub(super) fn is_cached(&self, node: Node) -> bool {
         node == self.root() || self.0.cache.generation(node.number) == Some(node.generation)
     }
@@ -120,10 +112,14 @@ impl View {
     }
 
     /// The true attributes, or `None` if the inode is freed.
+    ///
+    /// # Errors
+    /// Also if the inode has another kind. Invented attributes would make the kernel give it up.
     pub(super) async fn attributes(&self, node: Node) -> Result<Option<Attributes>, FsError> {
         match self.fs().attributes(self.ino(node)).await {
-            Ok(found) => Ok((self.node_with(&found) == node).then_some(found)),
-            Err(FsError::Stale) => Ok(None),
+            Ok(found) if self.node_with(&found) == node => Ok(Some(found)),
+            Ok(found) if found.generation == node.generation => Err(FsError::NotDirectory),
+            Ok(_) | Err(FsError::Stale) => Ok(None),
             Err(error) => Err(error),
         }
     }
@@ -132,11 +128,6 @@ impl View {
     pub(super) async fn is_removed(&self, node: Node) -> bool {
         let found = self.attributes(node).await;
         found.is_ok_and(|found| found.is_none_or(|found| found.nlink == 0))
-    }
-
-    /// The inode that has this number now.
-    pub(super) async fn current(&self, ino: Ino) -> Option<Node> {
-        Some(self.node_with(&self.fs().attributes(ino).await.ok()?))
     }
 
     /// The inode to which a name truly leads.

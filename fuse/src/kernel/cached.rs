@@ -55,7 +55,7 @@ pub(crate) use super::replies::{Data, Reach};
 use super::replies::{Kind, RepliesInFlight};
 use crate::outlive::mount_state::{MountState, Slot};
 use foldhash::{HashMap, HashSet};
-use fs::Attributes;
+use fs::{Attributes, FileKind};
 use parking_lot::Mutex;
 use sizes::Sizes;
 use std::mem::take;
@@ -89,6 +89,8 @@ pub(crate) struct Answer {
     /// The user and the group.
     pub(crate) owner: (u32, u32),
     pub(crate) is_directory: bool,
+    /// `None` for the inodes of snapshots.
+    pub(crate) kind: Option<FileKind>,
     /// Another mount on this node can change the inode, and does not wait until this kernel has
     /// instantiated it.
     pub(crate) has_siblings: bool,
@@ -173,6 +175,7 @@ struct Inode {
     /// This mount has made the inode, and nobody else has had its token.
     is_private: bool,
     is_file: bool,
+    kind: Option<FileKind>,
     /// The kernel has definitely applied a reply since the last revocation. (For a file: a probe
     /// confirmed the attributes.)
     settled: bool,
@@ -654,6 +657,7 @@ impl KernelCache {
 
         inode.lookups = inode.lookups.saturating_add(u32::from(answer.looked_up));
         inode.is_file = answer.version.is_some();
+        inode.kind = answer.kind;
         if answer.looked_up {
             inode.found_at = self.stamp();
         } else {
@@ -1089,6 +1093,17 @@ impl KernelCache {
             .lock()
             .get(&ino)
             .map(|inode| inode.generation)
+    }
+
+    /// Like `generation`, unless the inode is known to be no directory.
+    pub(crate) fn directory_generation(&self, ino: u64) -> Option<u64> {
+        let shard = self.shard(ino).lock();
+        let inode = shard.inodes.get(&ino)?;
+        let is_directory = match inode.kind {
+            Some(kind) => kind == FileKind::Directory,
+            None => !inode.is_file,
+        };
+        is_directory.then_some(inode.generation)
     }
 
     /// The name under which the kernel last received an inode.

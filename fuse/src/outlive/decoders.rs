@@ -29,6 +29,7 @@ fn sample() -> Vec<u8> {
         generation: 1,
         lookups: 1,
         is_file: true,
+        kind: None,
         has_pages: true,
     };
     state.know(&mut None, inode);

@@ -28,7 +28,7 @@ use crate::watchers::Concern;
 use cluster::config::SnapshotPoint;
 use cluster::{Epoch, FsId, NodeId};
 use foldhash::HashMap;
-use fs::Ino;
+use fs::{FileKind, Ino};
 use fuser::FileHandle;
 use linux::Device;
 use parking_lot::Mutex;
@@ -205,6 +205,8 @@ pub(crate) struct Known {
     pub(crate) generation: u64,
     pub(crate) lookups: u32,
     pub(crate) is_file: bool,
+    /// `None` for the inodes of snapshots, and for those that 1.0.0-rc.2 has noted.
+    pub(crate) kind: Option<FileKind>,
     pub(crate) has_pages: bool,
 }
 
@@ -840,7 +842,8 @@ impl MountState {
 
     /// Notes an inode in its slot. Gives it a slot if it has none.
     pub(crate) fn know(&self, slot: &mut Option<Slot>, inode: Known) {
-        let flags = u64::from(inode.is_file) | u64::from(inode.has_pages) << 1;
+        let kind = inode.kind.map_or(0, |kind| kind as u64);
+        let flags = u64::from(inode.is_file) | u64::from(inode.has_pages) << 1 | kind << 8;
         let words = [
             KNOWN,
             inode.node,
@@ -868,6 +871,7 @@ impl MountState {
                     generation,
                     lookups: lookups as u32,
                     is_file: flags & 1 != 0,
+                    kind: FileKind::from_number((flags >> 8) as u8),
                     has_pages: flags & 2 != 0,
                 },
             )
@@ -1126,6 +1130,7 @@ mod tests {
             generation: u64::MAX,
             lookups: 2,
             is_file: false,
+            kind: None,
             has_pages: true,
         };
         mount_state.know(

@@ -89,6 +89,7 @@ impl OldTables {
                     generation,
                     lookups,
                     is_file,
+                    kind: None,
                     has_pages,
                 },
             );

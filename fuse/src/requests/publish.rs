@@ -126,6 +126,7 @@ impl Context {
             generation,
             owner: (attributes.uid, attributes.gid),
             is_directory,
+            kind: Some(attributes.kind),
             has_siblings: self.siblings.has_others(),
             version: data.map(|data| data.version),
             size: attributes.size,

@@ -199,6 +199,7 @@ impl Context {
         let answer = Answer {
             thread,
             generation: generation_of(entry),
+            kind: Some(entry.kind),
             looked_up: true,
             found: Some(Found::new(directory.0, &entry.name)),
             ..Answer::default()

@@ -3,9 +3,9 @@
 //! Invariant: no read counts as a use, not even a listing. So it costs an absent node none of its
 //! unwritten changes.
 
-use super::reported::{Finding, Gap, Suspect};
+use super::reported::{Finding, Gap, Place, Suspect};
+use super::select::{self, NO_DIRECTORY};
 use crate::caller::Watches;
-use crate::echo::Place;
 use crate::requests::context::Context;
 use fs::feed::File;
 use fs::ops::{AFTER_DOTS, Detail};
@@ -49,15 +49,10 @@ fn reader(cx: &Context, ino: Ino) -> FileSystem {
     request.fs.for_purpose(Purpose::Events)
 }
 
-fn finding(cx: &Context, place: Place, file: Option<File>, at: Instant) -> Finding {
-    let generation = cx.cache.generation(cx.identity.node(place.directory));
+fn finding(cx: &Context, dir: File, name: Vec<u8>, file: Option<File>, at: Instant) -> Finding {
     Finding {
-        dir: File {
-            ino: place.directory,
-            generation: generation.unwrap_or(0),
-            kind: FileKind::Directory,
-        },
-        name: place.name,
+        dir,
+        name,
         file,
         is_written_here: file.is_some_and(|file| cx.cache.sizes(file.ino.0, |_| ()).is_some()),
         is_open_elsewhere: false,
@@ -78,7 +73,14 @@ pub(super) async fn recheck(cx: &Context, suspects: Vec<(Place, Suspect)>) -> Ve
                 continue;
             }
         };
-        seen.push(Seen::Suspect(suspect, finding(cx, place, file, at)));
+
+        let cached = select::directory(cx, place.directory);
+        let dir = suspect.dir.or(cached).unwrap_or(File {
+            ino: place.directory,
+            ..NO_DIRECTORY
+        });
+        let finding = finding(cx, dir, place.name, file, at);
+        seen.push(Seen::Suspect(suspect, finding));
     }
     seen
 }
@@ -98,8 +100,8 @@ pub(super) async fn is_open_elsewhere(cx: &Context, file: File) -> bool {
     true
 }
 
-/// The kernel's inodes that `is_wanted` picks by their numbers. It knows only which of them are
-/// regular files. Those of snapshots stay out, because the live tree would call them removed.
+/// The kernel's inodes that `is_wanted` picks by their numbers. Those of snapshots stay out,
+/// because the live tree would call them removed.
 fn kernel_inodes(cx: &Context, is_wanted: impl Fn(u64) -> bool) -> Vec<File> {
     let root = cx.identity.root_node().0;
     let mut files = Vec::new();
@@ -116,7 +118,7 @@ fn kernel_inodes(cx: &Context, is_wanted: impl Fn(u64) -> bool) -> Vec<File> {
             let kind = if known.is_file {
                 FileKind::File
             } else {
-                FileKind::Directory
+                known.kind.unwrap_or(FileKind::Directory)
             };
             files.push(File {
                 ino: Ino(known.node),
@@ -158,7 +160,7 @@ pub(super) struct Sweep {
     pub(super) gap: Gap,
     watched: Vec<File>,
     /// A changed directory, and the cookie at which its listing continues.
-    listing: Option<(Ino, u64)>,
+    listing: Option<(File, u64)>,
 }
 
 impl Sweep {
@@ -188,25 +190,22 @@ impl Sweep {
             if let Some(Seen::Changed(file)) = change
                 && file.kind == FileKind::Directory
             {
-                self.listing = Some((file.ino, AFTER_DOTS));
+                self.listing = Some((file, AFTER_DOTS));
             }
             seen.extend(change);
         }
     }
 
-    async fn list(&mut self, cx: &Context, directory: Ino, cookie: u64, seen: &mut Vec<Seen>) {
+    async fn list(&mut self, cx: &Context, directory: File, cookie: u64, seen: &mut Vec<Seen>) {
         let at = Instant::now();
         let mut take = |entry: DirEntry| {
             if let Some(found) = entry.attributes
                 && found.ctime >= self.gap.since
             {
-                let place = Place {
-                    directory,
-                    name: entry.name.to_vec(),
-                };
+                let name = entry.name.to_vec();
                 seen.push(Seen::Newer {
                     born: found.btime,
-                    finding: finding(cx, place, Some(file_of(&found)), at),
+                    finding: finding(cx, directory, name, Some(file_of(&found)), at),
                 });
             }
 
@@ -215,8 +214,9 @@ impl Sweep {
             !is_full
         };
 
-        let fs = reader(cx, directory);
-        let listing = fs.read_directory_unnoticed(directory, cookie, &mut take, Detail::Attributes);
+        let fs = reader(cx, directory.ino);
+        let listing =
+            fs.read_directory_unnoticed(directory.ino, cookie, &mut take, Detail::Attributes);
         if let Err(error) = listing.await {
             tracing::debug!(%error, "cannot list a watched directory");
         }

@@ -9,7 +9,6 @@
 #[cfg(test)]
 mod tests;
 
-use crate::echo::Place;
 use cluster::NodeId;
 use foldhash::quality::RandomState;
 use fs::feed::{Change, File, Link, Name};
@@ -24,6 +23,13 @@ use tokio::time::Instant;
 const NAMES_MAX: usize = 1 << 16;
 /// The age of a record lacks its time in the network.
 const TRANSIT_MAX: Duration = Duration::from_secs(5);
+
+/// A name in any generation of a directory.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Place {
+    pub(super) directory: Ino,
+    pub(super) name: Vec<u8>,
+}
 
 /// A change on its way to the watchers.
 #[derive(Clone, Debug)]
@@ -56,6 +62,8 @@ enum Doubt {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Suspect {
+    /// The directory of the doubtful change. The record of a write has only its number.
+    pub(super) dir: Option<File>,
     /// The file that the name had after the doubtful change.
     file: Option<File>,
     doubt: Doubt,
@@ -185,7 +193,7 @@ impl Reported {
                 entry.open_write = file.and(open_write);
             }
             if has_crossed || is_overtaken || is_forgotten {
-                self.suspect(name.dir.ino, &name.name, file, Doubt::Name);
+                self.suspect_name(name, file);
             }
         }
 
@@ -203,14 +211,28 @@ impl Reported {
     /// A loss may have undone a change after its events.
     pub(super) fn doubt(&mut self, change: &Change) {
         for (name, file) in names_after(change) {
-            self.suspect(name.dir.ino, &name.name, file, Doubt::Name);
+            self.suspect_name(name, file);
         }
         for (directory, name, doubt) in names_written(change) {
-            self.suspect(directory, name, Some(change.file()), doubt);
+            let suspect = Suspect {
+                dir: None,
+                file: Some(change.file()),
+                doubt,
+            };
+            self.suspect(directory, name, suspect);
         }
     }
 
-    fn suspect(&mut self, directory: Ino, name: &[u8], file: Option<File>, doubt: Doubt) {
+    fn suspect_name(&mut self, name: &Name, file: Option<File>) {
+        let suspect = Suspect {
+            dir: Some(name.dir),
+            file,
+            doubt: Doubt::Name,
+        };
+        self.suspect(name.dir.ino, &name.name, suspect);
+    }
+
+    fn suspect(&mut self, directory: Ino, name: &[u8], mut suspect: Suspect) {
         if self.suspects.len() >= NAMES_MAX
             && let Some((oldest, _)) = self.suspects.pop_lru()
         {
@@ -221,9 +243,10 @@ impl Reported {
             directory,
             name: name.to_vec(),
         };
-        let earlier = self.suspects.peek(&place);
-        let doubt = earlier.map_or(doubt, |earlier| doubt.max(earlier.doubt));
-        self.suspects.put(place, Suspect { file, doubt });
+        if let Some(earlier) = self.suspects.peek(&place) {
+            suspect.doubt = suspect.doubt.max(earlier.doubt);
+        }
+        self.suspects.put(place, suspect);
     }
 
     /// The latest come first, so the files of an undone directory go before it.

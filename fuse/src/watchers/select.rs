@@ -28,13 +28,18 @@ fn node(cx: &Context, file: File) -> Option<u64> {
     is_known.then_some(node)
 }
 
-/// The echo opens the kernel's generation of a number, so it must not get that of another one.
-fn directory(cx: &Context, dir: File) -> Ino {
-    if node(cx, dir) == any_node(cx, dir.ino) {
-        dir.ino
+/// The directory that the kernel has with a number. A link does not tell the generation.
+pub(super) fn directory(cx: &Context, ino: Ino) -> Option<File> {
+    let generation = if ino == cx.fs.root() {
+        0
     } else {
-        NO_DIRECTORY.ino
-    }
+        cx.cache.directory_generation(ino.0)?
+    };
+    Some(File {
+        ino,
+        generation,
+        kind: FileKind::Directory,
+    })
 }
 
 /// The kernel's inodes whose watches would report a change.
@@ -93,7 +98,7 @@ pub(super) async fn find_names(cx: &Context, watches: &Watches, change: &mut Cha
 pub(super) fn events(cx: &Context, watches: &Watches, change: &Change) -> Vec<Event> {
     let inode = change.file();
     let place = |at: &Name| Place {
-        directory: directory(cx, at.dir),
+        directory: at.dir,
         name: at.name.clone(),
     };
     let moved = |inode, from, to, replaced| Event::Move {
@@ -139,9 +144,8 @@ pub(super) fn events(cx: &Context, watches: &Watches, change: &Change) -> Vec<Ev
 /// event. Without one, the inode itself gets it once.
 fn places(cx: &Context, watches: &Watches, links: &[Link]) -> Vec<Option<Place>> {
     let place = |link: &Link| {
-        any_node(cx, link.dir)?;
         Some(Place {
-            directory: link.dir,
+            directory: directory(cx, link.dir)?,
             name: link.name.clone()?,
         })
     };

@@ -26,6 +26,7 @@ impl KernelCache {
             generation,
             lookups,
             is_file,
+            kind,
             ..
         } = *inode;
         let has_pages = inode.has_pages || inode.purging > 0;
@@ -36,6 +37,7 @@ impl KernelCache {
                 generation,
                 lookups,
                 is_file,
+                kind,
                 has_pages,
             },
         );
@@ -51,6 +53,7 @@ impl KernelCache {
                 generation,
                 lookups,
                 is_file,
+                kind,
                 has_pages,
             },
         ) in self.mount_state.known()
@@ -59,6 +62,7 @@ impl KernelCache {
                 generation,
                 lookups,
                 is_file,
+                kind,
                 has_pages,
                 slot: Some(slot),
                 attributes,

@@ -74,8 +74,8 @@ fn corrections_block_no_new_event() {
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
-fn a_sweep_leaves_snapshots_alone() {
-    check(3, &["snapshots"]);
+fn no_echo_mistakes_an_inode() {
+    check(3, &["reused_number", "snapshots", "removed_pipe"]);
 }
 
 #[test]

@@ -222,12 +222,18 @@ fn the_mount_state_keeps_its_words() {
         lines.push(format!("fact: {name} = {:x?}", fact.encode()));
     }
 
-    for (name, is_file) in [("a file", true), ("pages", false)] {
+    let inodes = [
+        ("a file", true, None),
+        ("pages", false, None),
+        ("a symlink", false, Some(fs::FileKind::Symlink)),
+    ];
+    for (name, is_file, kind) in inodes {
         let inode = Known {
             node: 0xa1,
             generation: 0xa2,
             lookups: 0xa3,
             is_file,
+            kind,
             has_pages: !is_file,
         };
         let slots = slots_after(|state| state.know(&mut None, inode));
