@@ -3,8 +3,8 @@
 //! Invariants:
 //! - One bad sector fails no device.
 //! - A front confirms a write as the last copy only if its back has answered since that write came.
-//! - A copy that has returned gets uncertain groups only from a disk that has answered in that
-//!   epoch, or that is full.
+//! - A current copy gives a returned one its uncertain groups only if its disk has answered in
+//!   that epoch, or was full in it.
 //!
 //! Excludes: the schedule (`node`), and devices that hang (`devices::watched`).
 
@@ -166,7 +166,8 @@ impl Disk {
     }
 
     /// Tests only what a source must do: it writes its label in each epoch, and it reads the data.
-    /// A write would fail a back from which a resync can still save the last copy.
+    /// A write would fail a back from which a resync can still save the last copy. So `probe_back`
+    /// writes only if a read fails, or if the back uses the page cache.
     async fn probe_source(&self) -> io::Result<()> {
         if self.has_front() {
             self.probe_back().await?;
