@@ -168,6 +168,13 @@ impl Config {
         copies
     }
 
+    /// Whether each copy of a mirror is in sync, and can be read.
+    #[must_use]
+    pub fn has_all_copies(&self, mirror: MirrorId) -> bool {
+        let mut copies = self.members_of(mirror).iter();
+        copies.all(|copy| copy.state == MemberState::InSync && self.serves(copy.disk))
+    }
+
     /// The disks with the in-sync copies of a mirror.
     #[must_use]
     pub fn in_sync_disks(&self, mirror: MirrorId) -> Vec<DiskId> {

@@ -14,7 +14,7 @@ use crate::collector::TASK;
 use crate::failure::{Context, Outcome};
 use crate::node::Node;
 use crate::report::events::Kind;
-use cluster::config::{Config, MemberState};
+use cluster::config::Config;
 use cluster::shell::pace::{Pace, Share};
 use cluster::{BlockNo, Epoch, FsId, Incarnation, NodeId, VecMap};
 use fs::upkeep::gc::{GcOptions, GcReport};
@@ -117,12 +117,8 @@ pub(super) fn lives_of(config: &Config) -> Lives {
 }
 
 fn has_all_copies(config: &Config, fs: FsId) -> bool {
-    let mut copies = config
-        .mirrors
-        .values()
-        .filter(|mirror| mirror.fs == fs)
-        .flat_map(|mirror| &mirror.members);
-    copies.all(|copy| copy.state == MemberState::InSync && config.serves(copy.disk))
+    let mut mirrors = config.mirrors.iter().filter(|(_, mirror)| mirror.fs == fs);
+    mirrors.all(|(id, _)| config.has_all_copies(*id))
 }
 
 /// The first block at or after `from` that a node must sweep.

@@ -178,11 +178,17 @@ impl DiskShared {
         self.node.calls.done(began);
 
         for Fetch { object, blocks, id } in request {
-            let results: Results = blocks
-                .blocks()
-                .zip(&mut reads)
-                .map(|(block, read)| owned(object, block, read?))
-                .collect();
+            let mut results = Vec::with_capacity(blocks.len as usize);
+            for (block, read) in blocks.blocks().zip(&mut reads) {
+                results.push(match read {
+                    Ok(read) => owned(object, block, read),
+                    Err(DiskError::Corrupt(_)) if self.has_left(object, block).await => {
+                        Err(DiskError::NoSuchBlock(block))
+                    }
+                    Err(error) => Err(error),
+                });
+            }
+            let results = Results::from(results);
             let good: Vec<_> = results
                 .iter()
                 .map_while(|result| result.as_ref().ok().cloned())
@@ -200,6 +206,30 @@ impl DiskShared {
                 drop(waiter.send(results.clone()));
             }
         }
+    }
+
+    /// Whether the tags of all copies show that an inode is no longer in its own block. Damage of
+    /// that block then concerns another owner, and no repair may put the inode back there.
+    async fn has_left(&self, object: ObjectId, block: BlockNo) -> bool {
+        if object != ObjectId::Inode(block.pack()) || self.is_superblock(block) {
+            return false;
+        }
+
+        let mirrors = &self.node.mirrors;
+        let agree = mirrors.compare(block, 1).await == Ok(true);
+        // An absent copy may still have the inode.
+        if !agree || !self.config().has_all_copies(block.mirror) {
+            return false;
+        }
+        match mirrors.tags(block, 1).await.as_deref() {
+            Ok([(tag, _)]) => !matches!(tag.kind, Kind::Inode | Kind::Removed),
+            _ => false,
+        }
+    }
+
+    fn is_superblock(&self, block: BlockNo) -> bool {
+        let first = self.mirrors().into_iter().map(|(mirror, _)| mirror).min();
+        block.index == 0 && first == Some(block.mirror)
     }
 
     async fn read_stored(&self, blocks: Vec<BlockNo>) -> Vec<Result<BlockRead, DiskError>> {

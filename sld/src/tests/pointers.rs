@@ -239,3 +239,40 @@ async fn only_repairs_allocate_in_suspect_mirrors() {
         suspect
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn tags_tell_gone_inodes_from_damaged_ones() {
+    let world = World::new(2, REGION, 1).await;
+    let (file, data, _) = two_files(&world.disk(1)).await;
+    let free = world.disk(1).alloc(Use::Meta, None, 1).await.unwrap().start;
+    world.disk(1).flush(ALL).await.unwrap();
+
+    let disk = world.disk(2);
+    for (owner, block, error) in [
+        (file, file, DiskError::Corrupt(file)),
+        (file, data, DiskError::Corrupt(data)),
+        (data, data, DiskError::NoSuchBlock(data)),
+        (free, free, DiskError::NoSuchBlock(free)),
+    ] {
+        world.store.damage(block);
+        let _tokens = disk.acquire(&[(inode(owner), Mode::Shared)]).await.unwrap();
+        assert_eq!(disk.read(inode(owner), block).await, Err(error));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_absent_copy_may_have_the_inode() {
+    let mut world = World::new(3, REGION, 1).await;
+    // Nodes 2 and 3 have the copies of this mirror.
+    let block = BlockNo::new(MirrorId(2), 5);
+    world.store.damage(block);
+    world.down(3);
+    world.recovered().await;
+
+    let disk = world.disk(2);
+    let _tokens = disk.acquire(&[(inode(block), Mode::Shared)]).await.unwrap();
+    assert_eq!(
+        disk.read(inode(block), block).await,
+        Err(DiskError::Corrupt(block))
+    );
+}

@@ -33,6 +33,8 @@ type Queued = (u64, u64, WriteGroup);
 
 struct Store {
     blocks: BTreeMap<BlockNo, Stored>,
+    /// The blocks whose contents no copy has. Their tags are intact.
+    damaged: BTreeSet<BlockNo>,
     sizes: VecMap<MirrorId, u32>,
     queues: BTreeMap<(NodeId, u64, MirrorId), VecDeque<Queued>>,
     clocks: VecMap<NodeId, u64>,
@@ -65,6 +67,7 @@ impl FakeStore {
     pub(crate) fn new(mirrors: u32, blocks: u32, seed: u64, delay_us: u64) -> Self {
         FakeStore(Arc::new(Mutex::new(Store {
             blocks: BTreeMap::new(),
+            damaged: BTreeSet::new(),
             sizes: (1..=mirrors).map(|m| (MirrorId(m), blocks)).collect(),
             queues: BTreeMap::new(),
             clocks: VecMap::new(),
@@ -128,6 +131,10 @@ impl FakeStore {
         }
         drop(s);
         self.kill(node);
+    }
+
+    pub(crate) fn damage(&self, block: BlockNo) {
+        self.0.lock().damaged.insert(block);
     }
 
     pub(crate) fn show_completion(&self, witness: NodeId, completion: Completion) {
@@ -405,6 +412,9 @@ impl Mirrors for FakeMirrors {
             for block in blocks {
                 if s.sizes.get(&block.mirror).is_none_or(|n| block.index >= *n) {
                     return Err(MirrorError::NoSuchBlock { block });
+                }
+                if s.damaged.contains(&block) {
+                    return Err(MirrorError::Corrupt { block });
                 }
                 let b = s.blocks.get(&block).unwrap_or(&none).clone();
                 out.push(BlockRead {
