@@ -163,7 +163,7 @@ impl Deref for FileSystem {
 
 /// The state that all clones of a [`FileSystem`] share.
 pub struct State {
-    whole: ObjectId,
+    first_block: BlockNo,
     superblock: Superblock,
     pub(crate) hash: NameHash,
     clock: Clock,
@@ -315,7 +315,7 @@ impl FileSystem {
                 }
                 read => read?,
             };
-            Ok(FileSystem::new(disk, object, superblock, clock))
+            Ok(FileSystem::new(disk, block, superblock, clock))
         })
     }
 
@@ -350,19 +350,19 @@ impl FileSystem {
                 root,
                 ..Superblock::default()
             });
-            FileSystem::new(disk, object, superblock, clock)
+            FileSystem::new(disk, block, superblock, clock)
         })
     }
 
     fn new(
         disk: Arc<dyn Disk>,
-        whole: ObjectId,
+        first_block: BlockNo,
         superblock: Superblock,
         clock: Clock,
     ) -> FileSystem {
         let state = State {
             hash: NameHash::new(&superblock.hash_key),
-            whole,
+            first_block,
             superblock,
             clock,
             generation: AtomicU64::new(0),
@@ -404,7 +404,7 @@ impl FileSystem {
     pub(crate) fn on(&self, disk: impl Disk) -> FileSystem {
         FileSystem::new(
             Arc::new(disk),
-            self.whole,
+            self.first_block,
             self.superblock.clone(),
             self.clock.clone(),
         )
@@ -438,7 +438,12 @@ impl FileSystem {
     /// The object that stands for the file system as a whole in notices to other nodes. It is that
     /// of the superblock.
     pub fn whole(&self) -> ObjectId {
-        self.whole
+        ObjectId::Inode(self.first_block.pack())
+    }
+
+    /// The place of the superblock.
+    pub(crate) fn first_block(&self) -> BlockNo {
+        self.first_block
     }
 
     /// The superblock that this file system was opened with.

@@ -152,7 +152,7 @@ impl FileSystem {
             for block in owners_in(&batch) {
                 examiner.inode(Ino(block.pack()), &mut tell).await?;
             }
-            for (owner, blocks) in by_owner(&batch) {
+            for (owner, blocks) in by_owner(&batch, self.first_block()) {
                 examiner.blocks(Ino(owner), &blocks).await?;
             }
             done += batch.len() as u64;

@@ -5,9 +5,12 @@
 //! that is wrong.
 
 use crate::error::Result;
+use crate::store::inode::Ino;
 use cluster::{BlockNo, MirrorId, VecMap};
 use sld::{Disk, DiskError, Extent, Kind, Tag};
 
+/// The owner in the tag of a superblock. No mirror has its block.
+pub(crate) const NO_OWNER: Ino = Ino(0);
 /// Maximum number of tags that are read together.
 pub(crate) const TAGS_MAX: u32 = 4096;
 /// Maximum number of tags after a batch with many inodes. Each inode takes time and memory.
@@ -179,14 +182,19 @@ impl Sweep {
     }
 }
 
-/// Sorts the blocks of a batch by their owners, without the inodes themselves.
-pub(crate) fn by_owner(batch: &[(BlockNo, Tag)]) -> VecMap<u64, Vec<(BlockNo, Tag)>> {
+/// Sorts the blocks of a batch by their owners, without the inodes and the superblock.
+///
+/// A restored disk can show a former mirror's superblock in the place of a newer mirror. That one
+/// belongs to [`NO_OWNER`], and so counts as leaked.
+pub(crate) fn by_owner(
+    batch: &[(BlockNo, Tag)],
+    superblock: BlockNo,
+) -> VecMap<u64, Vec<(BlockNo, Tag)>> {
     let mut owned: VecMap<_, Vec<_>> = VecMap::new();
-    for (block, tag) in batch
-        .iter()
-        .filter(|(_, tag)| !matches!(tag.kind, Kind::Inode | Kind::Removed | Kind::Super))
-    {
-        owned.entry(tag.owner).or_default().push((*block, *tag));
+    for (block, tag) in batch {
+        if *block != superblock && !matches!(tag.kind, Kind::Inode | Kind::Removed) {
+            owned.entry(tag.owner).or_default().push((*block, *tag));
+        }
     }
     owned
 }

@@ -96,7 +96,8 @@ impl<'a> Survey<'a> {
     ) -> Result<()> {
         report.blocks_used += batch.len() as u64;
         self.disk.preload(&owners_in(batch)).await;
-        for (block, tag) in batch.iter().filter(|(_, tag)| tag.kind != Kind::Super) {
+        let superblock = self.fs.first_block();
+        for (block, tag) in batch.iter().filter(|(block, _)| *block != superblock) {
             if !matches!(tag.kind, Kind::Inode | Kind::Removed) {
                 self.accounts
                     .add(Ino(tag.owner), hash((*block, claim(*tag))).wrapping_neg());

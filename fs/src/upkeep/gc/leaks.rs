@@ -18,6 +18,7 @@ use crate::store::history::{History, Record};
 use crate::store::inode::{Body, FileKind, Ino, Inode, MENDED, Parent};
 use crate::store::transaction::{Duty, Source};
 use crate::store::{btree, extent};
+use crate::upkeep::sweep::NO_OWNER;
 use cluster::BlockNo;
 use sld::{DiskError, Extent, FlushTarget, Kind, Mode, Tag, TokenSet};
 use std::collections::BTreeMap;
@@ -68,6 +69,9 @@ impl FileSystem {
 
     /// Reads the owner of some blocks; `None` if it is gone.
     async fn owner(&self, ino: Ino) -> Result<Option<Inode>> {
+        if ino == NO_OWNER {
+            return Ok(None);
+        }
         match self.load_owner(ino).await {
             Ok(inode) if inode.age.until.is_some() && planted::is(Bug::RemovedOwnsNothing) => {
                 Ok(None)
@@ -119,8 +123,10 @@ impl FileSystem {
             return Ok(leaks.len() as u64);
         };
 
-        self.require_current(owner).await?;
-        self.require_whole(owner, 1).await?;
+        if owner != NO_OWNER {
+            self.require_current(owner).await?;
+            self.require_whole(owner, 1).await?;
+        }
 
         // An outdated tag would name a former owner. Writes to other blocks of the span also count
         // as disagreements.
@@ -142,6 +148,10 @@ impl FileSystem {
         }
 
         tx.commit().await?;
+        if owner == NO_OWNER {
+            // All file systems share this token, and its revocation would flush only one of them.
+            self.show_in_tags(owner).await?;
+        }
         tracing::info!(%owner, blocks = leaks.len(), "the collector has freed leaked blocks");
         Ok(leaks.len() as u64)
     }

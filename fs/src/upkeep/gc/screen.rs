@@ -40,7 +40,8 @@ impl FileSystem {
             }
         }
 
-        for some in Vec::from_iter(by_owner(batch)).chunks(REQUEST_INODES) {
+        let owned = Vec::from_iter(by_owner(batch, self.first_block()));
+        for some in owned.chunks(REQUEST_INODES) {
             stored
                 .preload(&Vec::from_iter(
                     some.iter().map(|(owner, _)| Ino(*owner).block()),

@@ -256,6 +256,21 @@ async fn a_rebuilt_root_reads_its_leaves() {
     assert_eq!(p.fs.attributes(p.file).await.unwrap().nlink, 61);
 }
 
+/// A restored disk can have a former mirror's blocks in the place of a newer one.
+#[tokio::test]
+async fn the_collector_frees_a_stray_superblock() {
+    let p = planted().await;
+    let before = p.fs.memory().image();
+    let (tag, bytes) = before[&BlockNo::new(MirrorId(1), 0)].clone();
+    let stray = BlockNo::new(MirrorId(1), 4000);
+    p.fs.memory().overwrite(stray, tag, bytes);
+    p.fs.memory().damage(stray);
+
+    assert_eq!(p.fs.report().await.blocks_leaked, 1);
+    assert_eq!(p.collect(false).await.leaked, 1);
+    assert!(p.fs.memory().image() == before);
+}
+
 #[tokio::test]
 async fn intact_leaves_keep_their_holes() {
     let p = planted().await;
