@@ -88,7 +88,6 @@ pub(crate) struct Answer {
     pub(crate) generation: u64,
     /// The user and the group.
     pub(crate) owner: (u32, u32),
-    pub(crate) is_directory: bool,
     /// `None` for the inodes of snapshots.
     pub(crate) kind: Option<FileKind>,
     /// Another mount on this node can change the inode, and does not wait until this kernel has
@@ -628,7 +627,7 @@ impl KernelCache {
         ttl: Duration,
     ) -> Duration {
         // The lock of the names comes before that of a shard.
-        let is_shut = answer.is_directory && self.names().is_shut(ino);
+        let is_shut = answer.kind == Some(FileKind::Directory) && self.names().is_shut(ino);
         let mut shard = self.shard(ino).lock();
         let was_known = shard.inodes.contains_key(&ino);
         let revoked = shard.revoked;

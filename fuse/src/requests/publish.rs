@@ -125,7 +125,6 @@ impl Context {
             thread,
             generation,
             owner: (attributes.uid, attributes.gid),
-            is_directory,
             kind: Some(attributes.kind),
             has_siblings: self.siblings.has_others(),
             version: data.map(|data| data.version),
