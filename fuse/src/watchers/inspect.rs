@@ -79,6 +79,9 @@ pub(super) async fn recheck(cx: &Context, suspects: Vec<(Place, Suspect)>) -> Ve
             ino: place.directory,
             ..NO_DIRECTORY
         });
+        // The look-up may have read a later directory with the same number.
+        let is_same = dir.ino == cx.fs.root() || cached.is_none_or(|cached| cached == dir);
+        let file = file.filter(|_| is_same);
         let finding = finding(cx, dir, place.name, file, at);
         seen.push(Seen::Suspect(suspect, finding));
     }

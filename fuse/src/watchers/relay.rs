@@ -253,7 +253,8 @@ impl Relay {
             writer: Some(record.position.writer),
             change: record.change,
         };
-        select::find_names(&self.cx, watches, &mut report.change).await;
+        let changed = before(self.cx.fs.now(), report.at.elapsed());
+        select::find_names(&self.cx, watches, &mut report.change, changed).await;
 
         if self.can_wait(&report.change, watches) {
             self.unsure.hold(report);

@@ -6,7 +6,7 @@ use crate::caller::Watches;
 use crate::echo::{Event, Place};
 use crate::requests::context::Context;
 use fs::feed::{Change, File, Link, Name};
-use fs::{FileKind, Ino};
+use fs::{FileKind, Ino, Time};
 
 /// A directory that no kernel has.
 pub(super) const NO_DIRECTORY: File = File {
@@ -79,8 +79,20 @@ fn is_link_watched(cx: &Context, watches: &Watches, link: &Link) -> bool {
     any_node(cx, link.dir).is_some_and(|node| watches.is_watched(node))
 }
 
-/// Looks up the watched names that a changed inode has not kept.
-pub(super) async fn find_names(cx: &Context, watches: &Watches, change: &mut Change) {
+/// Whether the kernel's directory may have got a link's number only after the file's change.
+/// Generations are times of birth, but the clocks of the nodes can differ.
+fn may_be_successor(cx: &Context, link: &Link, file: File, changed: Time) -> bool {
+    let latest = file.generation.max(changed.as_nanos());
+    directory(cx, link.dir).is_some_and(|directory| directory.generation > latest)
+}
+
+/// Looks up the watched names that a changed inode has not kept, or whose directories are in doubt.
+pub(super) async fn find_names(
+    cx: &Context,
+    watches: &Watches,
+    change: &mut Change,
+    changed: Time,
+) {
     let (Change::Modify { file, links }
     | Change::Attrib { file, links }
     | Change::Close { file, links }) = change
@@ -88,8 +100,12 @@ pub(super) async fn find_names(cx: &Context, watches: &Watches, change: &mut Cha
         return;
     };
     for link in links {
-        if link.name.is_none() && is_link_watched(cx, watches, link) {
-            link.name = cx.fs.linked_name(*file, link).await.ok().flatten();
+        let is_sure = link.name.is_some() && !may_be_successor(cx, link, *file, changed);
+        if !is_sure
+            && is_link_watched(cx, watches, link)
+            && let Ok(name) = cx.fs.linked_name(*file, link).await
+        {
+            link.name = name;
         }
     }
 }
