@@ -84,6 +84,7 @@ impl Repair {
         let gap = self.gap.get_or_insert(Gap {
             since,
             writers: BTreeSet::new(),
+            first_noticed: noticed,
             noticed,
         });
         gap.since = gap.since.min(since);

@@ -48,6 +48,9 @@ pub(super) struct Gap {
     pub(super) since: Time,
     /// The nodes that may have closed files in it.
     pub(super) writers: BTreeSet<NodeId>,
+    /// When the mount has noticed its first part. Earlier events are those of earlier changes.
+    pub(super) first_noticed: Instant,
+    /// When the mount has noticed its last part.
     pub(super) noticed: Instant,
 }
 
@@ -105,8 +108,8 @@ struct Entry {
     /// The latest time of its directory among the records of this name.
     changed: Time,
     changed_here: Option<Instant>,
-    /// The first reported change of its contents or attributes.
-    first_write: Option<Instant>,
+    /// The last file with an event for its contents or attributes, and its first such event.
+    first_write: Option<(File, Instant)>,
     /// The last write that no close has followed.
     open_write: Option<(NodeId, Instant)>,
 }
@@ -199,7 +202,10 @@ impl Reported {
 
         for (directory, name, doubt) in names_written(&report.change) {
             let entry = self.entry(directory, name);
-            entry.first_write.get_or_insert(report.at);
+            let file = report.change.file();
+            if entry.first_write.is_none_or(|(written, _)| written != file) {
+                entry.first_write = Some((file, now));
+            }
             match doubt {
                 Doubt::Writes => entry.open_write = write.or(entry.open_write),
                 Doubt::Close => entry.open_write = None,
@@ -245,6 +251,9 @@ impl Reported {
         };
         if let Some(earlier) = self.suspects.peek(&place) {
             suspect.doubt = suspect.doubt.max(earlier.doubt);
+            if suspect.file == earlier.file {
+                suspect.dir = suspect.dir.or(earlier.dir);
+            }
         }
         self.suspects.put(place, suspect);
     }
@@ -302,12 +311,14 @@ impl Reported {
         };
         let known = self.known(finding.dir.ino, &finding.name);
         let entry = known.unwrap_or_default();
-        let was_written = entry.first_write.is_some_and(|at| at < finding.at);
+        let was_here = entry
+            .first_write
+            .is_some_and(|(written, at)| written == file && at < gap.first_noticed);
         let is_new = match entry.last {
             Some((_, at)) if at >= finding.at => return Vec::new(),
             Some((last, _)) => !last.leads_to(file),
-            // An old file has moved here, unless a known write explains its time.
-            None => born >= gap.since || !was_written && !finding.is_written_here,
+            // An old file may have moved here. A write after the gap does not disprove that.
+            None => born >= gap.since || !was_here && !finding.is_written_here,
         };
         let lacks_close = match entry.open_write {
             Some((writer, at)) => gap.writers.contains(&writer) && at <= gap.noticed,

@@ -110,12 +110,18 @@ impl Play {
         kinds
     }
 
-    fn sweep(&mut self) -> Vec<String> {
-        let gap = Gap {
+    fn gap(&mut self) -> Gap {
+        let noticed = self.tick();
+        Gap {
             since: Time::from_nanos(1),
             writers: [WRITER].into(),
-            noticed: self.tick(),
-        };
+            first_noticed: noticed,
+            noticed,
+        }
+    }
+
+    fn sweep(&mut self) -> Vec<String> {
+        let gap = self.gap();
         let finding = self.find(Some(FILE));
         self.correct(self.reported.sweep(&gap, gap.since, &finding))
     }
@@ -185,22 +191,33 @@ fn a_sweep_reports_each_file_once() {
 }
 
 #[test]
-fn a_later_write_hides_no_move() {
+fn only_earlier_writes_disprove_a_move() {
     let mut play = Play::new();
-    let born = Time::from_nanos(1);
-    let gap = Gap {
-        since: Time::from_nanos(2),
-        writers: [WRITER].into(),
-        noticed: play.tick(),
-    };
-    let before = play.find(Some(FILE));
+    let before_write = play.gap();
     play.echo(close(), Some(WRITER));
-    let after = play.find(Some(FILE));
+    let after_write = play.gap();
 
-    let changes = play.reported.sweep(&gap, born, &after);
-    assert_eq!(play.correct(changes), ["Modify"]);
-    let changes = play.reported.sweep(&gap, born, &before);
-    assert_eq!(play.correct(changes), NEW_FILE);
+    let mut is_new = |gap, file| {
+        let finding = play.find(Some(file));
+        let changes = play.reported.sweep(gap, Time::default(), &finding);
+        matches!(changes[..], [Change::Create { .. }, ..])
+    };
+    let replacement = File {
+        generation: 5,
+        ..FILE
+    };
+    assert!(!is_new(&after_write, FILE));
+    assert!(is_new(&after_write, replacement));
+    assert!(is_new(&before_write, FILE));
+}
+
+#[test]
+fn a_doubtful_write_keeps_the_directory() {
+    let mut play = Play::new();
+    play.reported.doubt(&create(1));
+    play.reported.doubt(&close());
+    let (_, suspect) = play.reported.take_suspects(1).remove(0);
+    assert_eq!(suspect.dir, Some(DIR));
 }
 
 #[test]
