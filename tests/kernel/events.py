@@ -136,6 +136,17 @@ def stopped_echo():
     os.kill(process, signal.SIGCONT)
 
 
+@contextmanager
+def behind():
+    """The second node waits for its echo, and takes no further records."""
+    watch = Watch(cluster / "n2/marks", mask=NAMES)
+    with watch.file, stopped_echo():
+        for _ in range(4):
+            tempfile.mkdtemp(dir=cluster / "n1/marks")
+            time.sleep(0.4)
+        yield
+
+
 # The files at the start, the watches, and the changes.
 SCENES = [
     (":", ".", "echo a >file; mkdir dir; ln -s file link; mkfifo pipe; rm file link pipe; rmdir dir"),
@@ -320,6 +331,22 @@ def overrun():
     assert gaps() > 0
 
 
+def hidden_moves():
+    """Old files move in a gap. Neither a later write hides that, nor one to the file that had the name before."""
+    begin("mkdir in out out/dir flood; touch in/replaced out/replaced out/file flood/a flood/b; sync -f .; sleep 3")
+    # The next daemon knows no event of these names.
+    dev("on", 2, "restart")
+    settle()
+    watch = Watch(far, ["in"])
+    sh("echo text >in/replaced")
+    watch.expect("CLOSE_WRITE in/replaced")
+    with behind():
+        sh("mv out/* in")
+        flood()
+        sh("chmod 750 in/file in/dir")
+    watch.expect("CREATE in/replaced", "CREATE in/file", "CLOSE_WRITE in/file", "CREATE,ISDIR in/dir")
+
+
 def long_repair():
     """A new change overtakes the thousands of corrections after a gap."""
     begin("mkdir other flood; touch flood/a flood/b")
@@ -371,10 +398,10 @@ def removed_pipe():
     watch.expect("ATTRIB pipe/")
 
 
-def reuse(number):
-    """Makes files until one has this freed number. Returns its name, if the allocator has obliged."""
+def reuse(number, make="echo text >"):
+    """Makes inodes until one has this freed number. Returns its name, if the allocator has obliged."""
     for name in map(str, range(100)):
-        sh(f"sync -f .; echo text >{name}")
+        sh(f"sync -f .; {make} {name}")
         if (near / name).stat().st_ino == number:
             return name
     return None
@@ -402,6 +429,47 @@ def reused_number():
             assert file.read() == "text\n"
         return
     raise AssertionError("no file has reused a number")
+
+
+def write_before_reuse():
+    """A new directory gets no events of the removed one whose number it has."""
+    for _ in range(10):
+        begin("mkdir dir; sync -f .")
+        number = (near / "dir").stat().st_ino
+        with behind():
+            sh("echo text >dir/file; sleep 1; rm -r dir")
+            name = reuse(number, "mkdir")
+            if not name:
+                continue
+            watch = Watch(far, [name])
+
+        settle()
+        assert not any("file" in event for event in watch.read()), watch.events
+        return
+    raise AssertionError("no directory has reused a number")
+
+
+def move_after_reuse():
+    """A file moves into a directory whose number the watcher's kernel still has for a removed one."""
+    for _ in range(10):
+        begin("mkdir dir; touch file; sync -f .")
+        removed = os.open(far / "dir", os.O_PATH)
+        number = os.fstat(removed).st_ino
+        sh("rmdir dir")
+        name = reuse(number, "mkdir")
+        if not name:
+            continue
+
+        watch = Watch(far, ["file"])
+        sh(f"mv file {name}")
+        watch.expect("MOVE_SELF file/")
+        sh(f"echo text >{name}/file")
+        watch.expect("CLOSE_WRITE file/")
+        assert (far / name / "file").read_text() == "text\n"
+        sh(f"rm {name}/file")
+        watch.expect("DELETE_SELF file/")
+        return
+    raise AssertionError("no directory has reused a number")
 
 
 def unseen_write():

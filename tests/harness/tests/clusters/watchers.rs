@@ -80,6 +80,18 @@ fn no_echo_mistakes_an_inode() {
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
+fn reused_numbers_misdirect_no_event() {
+    check(2, &["write_before_reuse", "move_after_reuse"]);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn no_write_hides_a_move() {
+    check(3, &["hidden_moves"]);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
 fn an_absent_watcher_catches_up() {
     check(
         3,
