@@ -3,7 +3,7 @@
 //! Invariant: no read counts as a use, not even a listing. So it costs an absent node none of its
 //! unwritten changes.
 
-use super::reported::{Finding, Gap, Place, Suspect};
+use super::reported::{Finding, Gap, NameKey, Suspect};
 use super::select::{self, NO_DIRECTORY};
 use crate::caller::Watches;
 use crate::requests::context::Context;
@@ -60,12 +60,12 @@ fn finding(cx: &Context, dir: File, name: Vec<u8>, file: Option<File>, at: Insta
     }
 }
 
-pub(super) async fn recheck(cx: &Context, suspects: Vec<(Place, Suspect)>) -> Vec<Seen> {
+pub(super) async fn recheck(cx: &Context, suspects: Vec<(NameKey, Suspect)>) -> Vec<Seen> {
     let mut seen = Vec::new();
-    for (place, suspect) in suspects {
+    for (key, suspect) in suspects {
         let at = Instant::now();
-        let fs = reader(cx, place.directory);
-        let file = match fs.lookup(place.directory, &place.name).await {
+        let fs = reader(cx, key.directory);
+        let file = match fs.lookup(key.directory, &key.name).await {
             Ok(found) => Some(file_of(&found)),
             Err(FsError::NotFound | FsError::NotDirectory | FsError::Stale) => None,
             Err(error) => {
@@ -74,15 +74,15 @@ pub(super) async fn recheck(cx: &Context, suspects: Vec<(Place, Suspect)>) -> Ve
             }
         };
 
-        let cached = select::directory(cx, place.directory);
+        let cached = select::directory(cx, key.directory);
         let dir = suspect.dir.or(cached).unwrap_or(File {
-            ino: place.directory,
+            ino: key.directory,
             ..NO_DIRECTORY
         });
         // The look-up may have read a later directory with the same number.
         let is_same = dir.ino == cx.fs.root() || cached.is_none_or(|cached| cached == dir);
         let file = file.filter(|_| is_same);
-        let finding = finding(cx, dir, place.name, file, at);
+        let finding = finding(cx, dir, key.name, file, at);
         seen.push(Seen::Suspect(suspect, finding));
     }
     seen

@@ -26,7 +26,7 @@ const TRANSIT_MAX: Duration = Duration::from_secs(5);
 
 /// A name in any generation of a directory.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Place {
+pub(super) struct NameKey {
     pub(super) directory: Ino,
     pub(super) name: Vec<u8>,
 }
@@ -121,7 +121,7 @@ pub(crate) struct Reported {
     hasher: RandomState,
     /// The table may lack this mount's own changes up to this time.
     forgotten: Instant,
-    suspects: LruCache<Place, Suspect>,
+    suspects: LruCache<NameKey, Suspect>,
     /// The inodes with false events whose names are unknown.
     misreported: BTreeSet<Ino>,
 }
@@ -245,21 +245,21 @@ impl Reported {
             self.undone_here([oldest.directory]);
         }
 
-        let place = Place {
+        let key = NameKey {
             directory,
             name: name.to_vec(),
         };
-        if let Some(earlier) = self.suspects.peek(&place) {
+        if let Some(earlier) = self.suspects.peek(&key) {
             suspect.doubt = suspect.doubt.max(earlier.doubt);
             if suspect.file == earlier.file {
                 suspect.dir = suspect.dir.or(earlier.dir);
             }
         }
-        self.suspects.put(place, suspect);
+        self.suspects.put(key, suspect);
     }
 
     /// The latest come first, so the files of an undone directory go before it.
-    pub(super) fn take_suspects(&mut self, count: usize) -> Vec<(Place, Suspect)> {
+    pub(super) fn take_suspects(&mut self, count: usize) -> Vec<(NameKey, Suspect)> {
         std::iter::from_fn(|| self.suspects.pop_mru())
             .take(count)
             .collect()
