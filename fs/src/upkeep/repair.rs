@@ -128,6 +128,11 @@ impl FileSystem {
                         Change::QuotaFile
                     }
                     Problem::NoRoot if self.superblock().hash_key != [0; 16] => Change::Root,
+                    Problem::DamagedEntry(name)
+                        if self.is_tagged_otherwise(name.entry.ino).await =>
+                    {
+                        Change::Remove(name.clone())
+                    }
                     Problem::DamagedEntry(name) => Change::Child(name.clone()),
                     Problem::Inode(_)
                         if *ino != self.root()

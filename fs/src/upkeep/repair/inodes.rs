@@ -79,6 +79,13 @@ impl FileSystem {
         work.commit().await.map(drop)
     }
 
+    /// Whether the tag of an inode's block says that it holds no inode. No repair writes one there.
+    pub(super) async fn is_tagged_otherwise(&self, ino: Ino) -> bool {
+        let tags = self.disk().tags(ino.block(), 1).await.unwrap_or_default();
+        tags.iter()
+            .any(|tag| !matches!(tag.kind, Kind::Inode | Kind::Removed))
+    }
+
     /// Replaces a damaged inode by an empty one that belongs to root. The next round fills it. A
     /// directory keeps its name. A file loses it, because its size is unknown, and programs must
     /// not take the rest for the original.

@@ -256,6 +256,19 @@ async fn a_rebuilt_root_reads_its_leaves() {
     assert_eq!(p.fs.attributes(p.file).await.unwrap().nlink, 61);
 }
 
+#[tokio::test]
+async fn entries_to_damaged_data_get_removed() {
+    let p = planted().await;
+    let data = p.block_of(Kind::Data, p.file);
+    let tag = p.tag(data);
+    p.change_entry(|entry| entry.ino = Ino(data.pack()));
+    p.fs.memory().damage(data);
+
+    let left = p.fs.repair_all().await.unwrap();
+    assert!(left.is_clean(), "{:?}", left.issues);
+    assert_eq!(p.tag(data), tag);
+}
+
 /// A restored disk can have a former mirror's blocks in the place of a newer one.
 #[tokio::test]
 async fn the_collector_frees_a_stray_superblock() {
