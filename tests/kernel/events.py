@@ -398,6 +398,10 @@ def removed_pipe():
     watch.expect("ATTRIB pipe/")
 
 
+# Only the parts of a Maildir begin near their parents, as files do.
+MKDIR_NEARBY = "mkdir new; mv new"
+
+
 def reuse(number, make="echo text >"):
     """Makes inodes until one has this freed number. Returns its name, if the allocator has obliged."""
     for name in map(str, range(100)):
@@ -434,40 +438,17 @@ def reused_number():
 def write_before_reuse():
     """A new directory gets no events of the removed one whose number it has."""
     for _ in range(10):
-        begin("mkdir dir; sync -f .")
+        begin(f"{MKDIR_NEARBY} dir; sync -f .")
         number = (near / "dir").stat().st_ino
         with behind():
             sh("echo text >dir/file; sleep 1; rm -r dir")
-            name = reuse(number, "mkdir")
+            name = reuse(number, MKDIR_NEARBY)
             if not name:
                 continue
             watch = Watch(far, [name])
 
         settle()
         assert not any("file" in event for event in watch.read()), watch.events
-        return
-    raise AssertionError("no directory has reused a number")
-
-
-def move_after_reuse():
-    """A file moves into a directory whose number the watcher's kernel still has for a removed one."""
-    for _ in range(10):
-        begin("mkdir dir; touch file; sync -f .")
-        removed = os.open(far / "dir", os.O_PATH)
-        number = os.fstat(removed).st_ino
-        sh("rmdir dir")
-        name = reuse(number, "mkdir")
-        if not name:
-            continue
-
-        watch = Watch(far, ["file"])
-        sh(f"mv file {name}")
-        watch.expect("MOVE_SELF file/")
-        sh(f"echo text >{name}/file")
-        watch.expect("CLOSE_WRITE file/")
-        assert (far / name / "file").read_text() == "text\n"
-        sh(f"rm {name}/file")
-        watch.expect("DELETE_SELF file/")
         return
     raise AssertionError("no directory has reused a number")
 

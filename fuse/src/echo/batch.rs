@@ -247,7 +247,8 @@ impl<'a> Batch<'a> {
     /// Gives the kernel the true path of a directory. A watch keeps only the inode there.
     pub(super) async fn connect(&mut self, directory: Node) {
         if self.view.is_removed(directory).await {
-            let entry = Entry::nowhere_for(directory);
+            let name = format!("{}.{}", directory.number, directory.generation);
+            let entry = Entry::missing(Node::NOWHERE, name.as_bytes());
             let _ = self.run(&Call::LookUp(entry.with(directory))).await;
             return;
         }

@@ -91,12 +91,6 @@ impl Entry {
         Entry::missing(Node::NOWHERE, b"-")
     }
 
-    /// Like `nowhere`, but only this inode gets the name.
-    pub(super) fn nowhere_for(node: Node) -> Entry {
-        let name = format!("{}.{}", node.number, node.generation);
-        Entry::missing(Node::NOWHERE, name.as_bytes())
-    }
-
     pub(super) fn with(&self, target: impl Into<Option<Node>>) -> Entry {
         Entry {
             target: target.into(),

@@ -177,12 +177,7 @@ impl Batch<'_> {
         {
             self.connect(parent).await;
         }
-        match self.entry(to) {
-            Some(target) => Some([source, target]),
-            // The inode's programs would get a false path. Only a file is known to have none.
-            None if node.kind != FileKind::File || self.view.is_open(node) => None,
-            None => Some([source, Entry::nowhere_for(node)]),
-        }
+        Some([source, self.entry(to)?])
     }
 
     /// Tells the directories of a rename. Returns whether the call has replaced `ended`.

@@ -81,7 +81,7 @@ fn no_echo_mistakes_an_inode() {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn reused_numbers_misdirect_no_event() {
-    check(2, &["write_before_reuse", "move_after_reuse"]);
+    check(3, &["write_before_reuse"]);
 }
 
 #[test]
