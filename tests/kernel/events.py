@@ -453,6 +453,25 @@ def write_before_reuse():
     raise AssertionError("no directory has reused a number")
 
 
+def fast_clock():
+    """A directory from a node whose clock is ahead does not pass for the successor of another."""
+    begin()
+    dev("stop", 3)
+    library = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"))
+    ahead = dict(os.environ, LD_PRELOAD=library, FAKETIME="+50", FAKETIME_DONT_FAKE_MONOTONIC="1")
+    subprocess.run([pulsar, "dev", "--dir", cluster, "start", "3"], env=ahead, check=True)
+    before = time.time()
+    (cluster / "n3" / near.name / "dir").mkdir()
+    assert (near / "dir").stat().st_mtime > before + 49, "the third node's clock is not ahead"
+
+    settle()
+    watch = Watch(far, ["dir"])
+    with behind():
+        sh("echo text >dir/part; sleep 1; mv dir/part dir/whole")
+    settle()
+    assert {"MODIFY dir/part", "CLOSE_WRITE dir/part"} <= set(watch.read()), watch.events
+
+
 def unseen_write():
     """No sweep finds a write to an old file, so `status` must tell of the gap."""
     begin("touch old; sync -f .; sleep 3")

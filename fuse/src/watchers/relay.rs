@@ -1,5 +1,6 @@
 //! Passes the news of the feed on to the echo, while the setting is on.
 
+use super::births::Births;
 use super::pace::{PERIOD, Pace};
 use super::progress::Progress;
 use super::repair::{Concern, Repair};
@@ -54,6 +55,7 @@ pub(super) struct Relay {
     cx: Arc<Context>,
     backlog: VecDeque<Waiting>,
     scans: Scans,
+    births: Births,
     unsure: Unsure,
     pace: Pace,
     echo: Option<Echo>,
@@ -77,6 +79,7 @@ impl Relay {
         Relay {
             backlog: VecDeque::new(),
             scans: Scans::start(cx.invalidator.probe()),
+            births: Births::default(),
             unsure: Unsure::default(),
             pace: Pace::default(),
             echo: None,
@@ -245,16 +248,20 @@ impl Relay {
         watches: &Watches,
         batch: &mut Vec<Report>,
     ) {
+        let writer = record.position.writer;
+        self.births.note(writer, &record.change);
         if !select::is_watched(&self.cx, watches, &record.change) {
             return;
         }
+
         let mut report = Report {
             at: time_of(&record, arrived),
-            writer: Some(record.position.writer),
+            writer: Some(writer),
             change: record.change,
         };
         let changed = before(self.cx.fs.now(), report.at.elapsed());
-        select::find_names(&self.cx, watches, &mut report.change, changed).await;
+        let latest_birth = self.births.latest(writer, report.change.file(), changed);
+        select::find_names(&self.cx, watches, &mut report.change, latest_birth).await;
 
         if self.can_wait(&report.change, watches) {
             self.unsure.hold(report);

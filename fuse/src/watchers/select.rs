@@ -6,7 +6,7 @@ use crate::caller::Watches;
 use crate::echo::{Event, Place};
 use crate::requests::context::Context;
 use fs::feed::{Change, File, Link, Name};
-use fs::{FileKind, Ino, Time};
+use fs::{FileKind, Ino};
 
 /// A directory that no kernel has.
 pub(super) const NO_DIRECTORY: File = File {
@@ -80,10 +80,8 @@ fn is_link_watched(cx: &Context, watches: &Watches, link: &Link) -> bool {
 }
 
 /// Whether the kernel's directory may have got a link's number only after the file's change.
-/// Generations are times of birth, but the clocks of the nodes can differ.
-fn may_be_successor(cx: &Context, link: &Link, file: File, changed: Time) -> bool {
-    let latest = file.generation.max(changed.as_nanos());
-    directory(cx, link.dir).is_some_and(|directory| directory.generation > latest)
+fn may_be_successor(cx: &Context, link: &Link, latest_birth: u64) -> bool {
+    directory(cx, link.dir).is_some_and(|directory| directory.generation > latest_birth)
 }
 
 /// Looks up the watched names that a changed inode has not kept, or whose directories are in doubt.
@@ -91,7 +89,7 @@ pub(super) async fn find_names(
     cx: &Context,
     watches: &Watches,
     change: &mut Change,
-    changed: Time,
+    latest_birth: u64,
 ) {
     let (Change::Modify { file, links }
     | Change::Attrib { file, links }
@@ -100,7 +98,7 @@ pub(super) async fn find_names(
         return;
     };
     for link in links {
-        let is_sure = link.name.is_some() && !may_be_successor(cx, link, *file, changed);
+        let is_sure = link.name.is_some() && !may_be_successor(cx, link, latest_birth);
         if !is_sure
             && is_link_watched(cx, watches, link)
             && let Ok(name) = cx.fs.linked_name(*file, link).await

@@ -85,6 +85,12 @@ fn reused_numbers_misdirect_no_event() {
 }
 
 #[test]
+#[ignore = "needs root, /dev/fuse and libfaketime"]
+fn a_fast_clock_costs_no_event() {
+    check(3, &["fast_clock"]);
+}
+
+#[test]
 #[ignore = "needs root and /dev/fuse"]
 fn no_write_hides_a_move() {
     check(3, &["hidden_moves"]);
