@@ -242,14 +242,21 @@ async fn only_repairs_allocate_in_suspect_mirrors() {
 
 #[tokio::test(start_paused = true)]
 async fn tags_tell_gone_inodes_from_damaged_ones() {
-    let world = World::new(2, REGION, 1).await;
-    let (file, data, _) = two_files(&world.disk(1)).await;
+    let mut world = World::new(2, REGION, 1).await;
+    let (file, data, other) = two_files(&world.disk(1)).await;
     let free = world.disk(1).alloc(Use::Meta, None, 1).await.unwrap().start;
     world.disk(1).flush(ALL).await.unwrap();
+
+    // Otherwise a hand-over would carry the intact inodes from the first node's cache.
+    world.down(1);
+    world.up(1);
+    world.recovered().await;
+    world.synced().await;
 
     let disk = world.disk(2);
     for (owner, block, error) in [
         (file, file, DiskError::Corrupt(file)),
+        (other, other, DiskError::Corrupt(other)),
         (file, data, DiskError::Corrupt(data)),
         (data, data, DiskError::NoSuchBlock(data)),
         (free, free, DiskError::NoSuchBlock(free)),
