@@ -51,7 +51,10 @@ MARKS = {
     "†": "The system skipped flushes, so its writes were not durable.",
     "‡": "A cache served over a tenth of the reads.",
     "§": f"The processors were over {BUSY_SHARE_MAX * 100:.0f} % busy.",
+    "¶": "This client had only one request in flight, so a ratio would show the depth of the queue and not the speed of Ceph.",
 }
+# Each thread of these jobs has one request in flight. All other jobs need asynchronous direct I/O, which libfuse 2 lacks.
+SYNCHRONOUS_JOBS = {"reads-threads", "log"}
 
 
 def say(text):
@@ -155,7 +158,7 @@ ALL = [
     Pulsar("pulsar", "Pulsar"),
     # Its snapshots are those of LVM's thin volumes, which these bricks lack.
     System("glusterfs", "GlusterFS"),
-    CephFS("cephfs", "CephFS"),
+    CephFS("cephfs", "ceph-fuse 16"),
     MooseFS("moosefs", "MooseFS"),
     Bare("bare", "one bare disk"),
 ]
@@ -296,6 +299,8 @@ def row(args, disk, name):
         cell += "".join(mark for mark in MARKS if 2 * found.count(mark) >= args.rounds)
         if system.name == "pulsar":
             pulsar_rate = middle
+        elif system.title.startswith("ceph-fuse") and name not in SYNCHRONOUS_JOBS:
+            cell += "¶"
         elif pulsar_rate:
             cell += f" ({pulsar_rate / middle:.2f} ×)"
         cells.append(cell)
