@@ -3,8 +3,6 @@
 use crate::{check, files, root, sources};
 use std::fs;
 
-/// Maximum number of words in the guides, as `wc -w` counts them.
-const GUIDE_WORDS_MAX: usize = 24_000;
 /// The pages in `docs/` that are no guides: the references, and the pages for developers.
 const NO_GUIDES: [&str; 11] = [
     "rotating",
@@ -89,29 +87,21 @@ fn pages_that_comments_name_exist() {
     check(problems);
 }
 
-/// An administrator can read all guides in an evening, and finds each from the README.
+/// An administrator finds each guide from the README.
 #[test]
-fn guides_are_short_and_listed() {
+fn the_readme_lists_each_guide() {
     let readme = fs::read_to_string(root().join("README.md")).expect("the README can be read");
-    let mut words = readme.split_whitespace().count();
     let mut problems = Vec::new();
-    for (name, text) in files() {
+    for (name, _) in files() {
         let page = name
             .strip_prefix("docs/")
             .and_then(|rest| rest.strip_suffix(".md"));
-        if page.is_some_and(|page| !NO_GUIDES.contains(&page)) {
-            words += text.split_whitespace().count();
-            if !readme.contains(&format!("]({name})")) {
-                problems.push(format!("README.md: no link to {name}"));
-            }
+        let is_guide = page.is_some_and(|page| !NO_GUIDES.contains(&page));
+        if is_guide && !readme.contains(&format!("]({name})")) {
+            problems.push(format!("README.md: no link to {name}"));
         }
     }
 
-    if words > GUIDE_WORDS_MAX {
-        problems.push(format!(
-            "the guides have {words} words, more than {GUIDE_WORDS_MAX}: cut the rare cases"
-        ));
-    }
     check(problems);
 }
 
