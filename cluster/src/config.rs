@@ -36,6 +36,7 @@ mod disks;
 mod drain;
 mod events;
 mod filesystems;
+mod holes;
 mod invariants;
 mod labels;
 mod level;
@@ -165,6 +166,9 @@ pub struct Config {
     /// See [`Config::event_period`].
     #[serde(skip)]
     pub events: VecMap<FsId, EventPeriod>,
+    /// See [`Config::may_have_holes`].
+    #[serde(skip)]
+    pub unchecked_mirrors: VecSet<MirrorId>,
 }
 
 /// The limits on the use of a join token.

@@ -53,6 +53,7 @@ impl Node {
                 Level::TENANCIES => "a version that knows volumes",
                 Level::MACHINES => "version 1.0.0-rc.2 or newer",
                 Level::REVERTS => "version 1.0.0-rc.3 or newer",
+                Level::SECTORS => "a version newer than 1.0.0-rc.3",
                 _ => "a version that knows reserves",
             };
 

@@ -41,8 +41,11 @@ impl Level {
     /// Nodes drop all that they have of a file system when it reverts, and can tell each other
     /// their changes.
     pub const REVERTS: Level = Level(13);
+    /// Nodes tell a damaged block from one that was never written, and the cluster remembers the
+    /// blocks that it has lost.
+    pub const SECTORS: Level = Level(14);
     /// The level of this program.
-    pub const OWN: Level = Level::REVERTS;
+    pub const OWN: Level = Level::SECTORS;
 
     /// The level after this one.
     #[must_use]
@@ -62,6 +65,7 @@ impl Config {
             Level::SAFEGUARDS => PoolCommand::EnableSafeguards(nodes),
             Level::MACHINES => PoolCommand::EnableMachines(nodes),
             Level::REVERTS => PoolCommand::EnableReverts(nodes),
+            Level::SECTORS => PoolCommand::EnableSectors(nodes),
             level => PoolCommand::Raise(level, nodes),
         })
     }

@@ -480,6 +480,7 @@ impl Config {
         let mut left = Vec::new();
         for id in mirrors {
             self.forget_reverted(id);
+            self.unchecked_mirrors.remove(&id);
             let Some(mirror) = self.mirrors.remove(&id) else {
                 continue;
             };

@@ -145,6 +145,12 @@ pub enum PoolCommand {
     GiveUpDisk(DiskId),
     /// Switches the events for the changes of other nodes on or off. It needs [`Level::REVERTS`].
     SetEvents(FsId, bool),
+    /// These nodes know [`Level::SECTORS`]. The cluster has it from now on, unless it has other
+    /// nodes.
+    EnableSectors(VecSet<NodeId>),
+    /// A node has compared the copies of these mirrors, and has filled their holes. See
+    /// [`Config::may_have_holes`].
+    HolesFilled(VecSet<MirrorId>),
 }
 
 /// The number of regions that fit if each needs `copies` different nodes.
@@ -353,7 +359,12 @@ impl Config {
                 self.keep_unrecorded_reverts();
                 self.level = self.level.max(Level::REVERTS);
             }
+            PoolCommand::EnableSectors(nodes) if self.nodes.keys().eq(nodes) => {
+                self.suspect_holes();
+                self.level = self.level.max(Level::SECTORS);
+            }
             PoolCommand::Raise(..)
+            | PoolCommand::EnableSectors(_)
             | PoolCommand::EnableMachines(_)
             | PoolCommand::EnableReverts(_) => {}
             PoolCommand::Steps(revision, steps) => return self.take_steps(*revision, steps),
@@ -380,6 +391,7 @@ impl Config {
             PoolCommand::Rollbacks(command) => self.change_rollbacks(command)?,
             PoolCommand::GiveUpDisk(disk) => self.give_up_disk(*disk)?,
             PoolCommand::SetEvents(fs, is_on) => self.set_events(*fs, *is_on)?,
+            PoolCommand::HolesFilled(mirrors) => self.note_holes_filled(mirrors),
         }
         Ok(Applied::Ok)
     }

@@ -136,11 +136,13 @@ impl Rollbacks {
         self.held.contains_key(&(mirror, disk))
     }
 
-    fn is_filled(&self, mirror: MirrorId, disk: DiskId) -> bool {
+    /// Whether a copy has ever had all blocks of its mirror.
+    #[must_use]
+    pub fn is_filled(&self, mirror: MirrorId, disk: DiskId) -> bool {
         self.filled.get(&(mirror, disk)) != Some(&None)
     }
 
-    fn has_synced_after(&self, disk: DiskId, epoch: Epoch) -> bool {
+    pub(super) fn has_synced_after(&self, disk: DiskId, epoch: Epoch) -> bool {
         self.synced.get(&disk).is_some_and(|last| *last > epoch)
     }
 }

@@ -28,6 +28,7 @@ const CLASSES: u32 = 18;
 const REVERTS: u32 = 19;
 const TARGET_PLACES: u32 = 24;
 const EVENTS: u32 = 25;
+const UNCHECKED_MIRRORS: u32 = 26;
 
 /// Decodes the next value, and advances `rest`.
 fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> postcard::Result<T> {
@@ -54,71 +55,86 @@ impl Config {
             bytes = postcard::to_extend(&self.safeguards, bytes)?;
         }
         if self.level >= Level::PLANNER {
-            let mut tagged = VecMap::from([
-                (LABELS, postcard::to_allocvec(&self.placement.labels)?),
-                (SPREADS, postcard::to_allocvec(&self.placement.spreads)?),
-                (MOVES, postcard::to_allocvec(&self.placement.moves)?),
-            ]);
-            if self.level >= Level::REVISIONS {
-                tagged.insert(REVISIONS, postcard::to_allocvec(&self.revisions)?);
-                tagged.insert(RESERVES, postcard::to_allocvec(&self.pool.reserves)?);
-            }
-
-            if self.level >= Level::SNAPSHOTS {
-                tagged.insert(SNAPSHOTS, postcard::to_allocvec(&self.snapshots)?);
-            }
-            if self.level >= Level::MACHINES {
-                tagged.insert(ROLLBACKS, postcard::to_allocvec(&self.rollbacks)?);
-            }
-            if !self.reverts.is_empty() {
-                tagged.insert(REVERTS, postcard::to_allocvec(&self.reverts)?);
-            }
-            if !self.events.is_empty() {
-                tagged.insert(EVENTS, postcard::to_allocvec(&self.events)?);
-            }
-            if self.background != super::Background::default() {
-                tagged.insert(BACKGROUND, postcard::to_allocvec(&self.background)?);
-            }
-            if !self.retention.is_empty() {
-                tagged.insert(RETENTION, postcard::to_allocvec(&self.retention)?);
-            }
-
-            if self.classes != super::Classes::default() {
-                tagged.insert(CLASSES, postcard::to_allocvec(&self.classes)?);
-            }
-            if let Some(change) = &self.timing_change {
-                tagged.insert(TIMINGS, postcard::to_allocvec(change)?);
-            }
-            if self.level >= Level::HOLDS {
-                let sites = Vec::from_iter(self.snapshots.iter().map(|(fs, own)| (fs, &own.sites)));
-                tagged.insert(SITES, postcard::to_allocvec(&sites)?);
-            }
-
-            let tenancies = self.snapshots.iter().map(|(fs, own)| (fs, &own.tenancies));
-            let tenancies = Vec::from_iter(tenancies.filter(|(_, own)| !own.is_empty()));
-            if !tenancies.is_empty() {
-                tagged.insert(TENANCIES, postcard::to_allocvec(&tenancies)?);
-            }
-
-            let mut replicas =
-                Vec::from_iter(self.snapshots.iter().map(|(fs, own)| (fs, own.as_replica)));
-            replicas.retain(|(_, record)| *record != ReplicaRecord::default());
-            if !replicas.is_empty() {
-                tagged.insert(REPLICAS, postcard::to_allocvec(&replicas)?);
-            }
-
-            let places = self
-                .snapshots
-                .iter()
-                .map(|(fs, own)| (fs, &own.target_places));
-            let places = Vec::from_iter(places.filter(|(_, own)| !own.is_empty()));
-            if !places.is_empty() {
-                tagged.insert(TARGET_PLACES, postcard::to_allocvec(&places)?);
-            }
+            let mut tagged = self.tagged_sections()?;
+            self.add_snapshot_sections(&mut tagged)?;
             bytes = postcard::to_extend(&(self.level, tagged), bytes)?;
         }
 
         Ok(bytes)
+    }
+
+    fn tagged_sections(&self) -> postcard::Result<VecMap<u32, Vec<u8>>> {
+        let mut tagged = VecMap::from([
+            (LABELS, postcard::to_allocvec(&self.placement.labels)?),
+            (SPREADS, postcard::to_allocvec(&self.placement.spreads)?),
+            (MOVES, postcard::to_allocvec(&self.placement.moves)?),
+        ]);
+        if self.level >= Level::REVISIONS {
+            tagged.insert(REVISIONS, postcard::to_allocvec(&self.revisions)?);
+            tagged.insert(RESERVES, postcard::to_allocvec(&self.pool.reserves)?);
+        }
+
+        if self.level >= Level::SNAPSHOTS {
+            tagged.insert(SNAPSHOTS, postcard::to_allocvec(&self.snapshots)?);
+        }
+        if self.level >= Level::MACHINES {
+            tagged.insert(ROLLBACKS, postcard::to_allocvec(&self.rollbacks)?);
+        }
+        if !self.reverts.is_empty() {
+            tagged.insert(REVERTS, postcard::to_allocvec(&self.reverts)?);
+        }
+        if !self.events.is_empty() {
+            tagged.insert(EVENTS, postcard::to_allocvec(&self.events)?);
+        }
+        if !self.unchecked_mirrors.is_empty() {
+            let mirrors = postcard::to_allocvec(&self.unchecked_mirrors)?;
+            tagged.insert(UNCHECKED_MIRRORS, mirrors);
+        }
+        if self.background != super::Background::default() {
+            tagged.insert(BACKGROUND, postcard::to_allocvec(&self.background)?);
+        }
+        if !self.retention.is_empty() {
+            tagged.insert(RETENTION, postcard::to_allocvec(&self.retention)?);
+        }
+
+        if self.classes != super::Classes::default() {
+            tagged.insert(CLASSES, postcard::to_allocvec(&self.classes)?);
+        }
+        if let Some(change) = &self.timing_change {
+            tagged.insert(TIMINGS, postcard::to_allocvec(change)?);
+        }
+        Ok(tagged)
+    }
+
+    /// Adds the fields that `Snapshots` has gained after its encoding was released.
+    fn add_snapshot_sections(&self, tagged: &mut VecMap<u32, Vec<u8>>) -> postcard::Result<()> {
+        if self.level >= Level::HOLDS {
+            let sites = Vec::from_iter(self.snapshots.iter().map(|(fs, own)| (fs, &own.sites)));
+            tagged.insert(SITES, postcard::to_allocvec(&sites)?);
+        }
+
+        let tenancies = self.snapshots.iter().map(|(fs, own)| (fs, &own.tenancies));
+        let tenancies = Vec::from_iter(tenancies.filter(|(_, own)| !own.is_empty()));
+        if !tenancies.is_empty() {
+            tagged.insert(TENANCIES, postcard::to_allocvec(&tenancies)?);
+        }
+
+        let mut replicas =
+            Vec::from_iter(self.snapshots.iter().map(|(fs, own)| (fs, own.as_replica)));
+        replicas.retain(|(_, record)| *record != ReplicaRecord::default());
+        if !replicas.is_empty() {
+            tagged.insert(REPLICAS, postcard::to_allocvec(&replicas)?);
+        }
+
+        let places = self
+            .snapshots
+            .iter()
+            .map(|(fs, own)| (fs, &own.target_places));
+        let places = Vec::from_iter(places.filter(|(_, own)| !own.is_empty()));
+        if !places.is_empty() {
+            tagged.insert(TARGET_PLACES, postcard::to_allocvec(&places)?);
+        }
+        Ok(())
     }
 
     /// Decodes what `append_sections` has appended.
@@ -155,6 +171,7 @@ impl Config {
                     ROLLBACKS => self.rollbacks = postcard::from_bytes(&section)?,
                     REVERTS => self.reverts = postcard::from_bytes(&section)?,
                     EVENTS => self.events = postcard::from_bytes(&section)?,
+                    UNCHECKED_MIRRORS => self.unchecked_mirrors = postcard::from_bytes(&section)?,
                     BACKGROUND => self.background = postcard::from_bytes(&section)?,
                     CLASSES => self.classes = postcard::from_bytes(&section)?,
                     RETENTION => self.retention = postcard::from_bytes(&section)?,
