@@ -794,9 +794,9 @@ pub struct TagEntry {
     /// Whether the block has contents. Without them it reads as zeros.
     pub has_data: bool,
     /// Whether the contents of this version are lost, so that the block is damaged. It counts as
-    /// allocated. If its kind is `Free`, the tag is lost as well.
+    /// allocated.
     pub lost: bool,
-    /// Checksum over contents, place, version and tag; zeros if the contents are lost.
+    /// Checksum over contents, place, version and tag; zeros if a lost block keeps nothing.
     pub checksum: Checksum,
 }
 
@@ -804,6 +804,17 @@ impl TagEntry {
     /// Whether the block is in use. A lost block counts as in use.
     pub fn is_allocated(&self) -> bool {
         self.lost || self.tag.kind != Kind::Free
+    }
+
+    /// Whether the block is lost together with its tag, so that its owner is unknown.
+    pub(crate) fn has_lost_tag(&self) -> bool {
+        self.lost && (self.tag.kind == Kind::Free || self.version.counter() == 0)
+    }
+
+    /// Whether a lost block keeps the tag and the contents of an older version, with a valid
+    /// checksum. No read returns them until an administrator accepts them.
+    pub(crate) fn has_older_version(&self) -> bool {
+        self.lost && self.checksum != Checksum::default()
     }
 
     /// Encodes the entry for data block `addr` of a disk.
@@ -838,6 +849,11 @@ impl TagEntry {
     /// Whether an encoded entry claims a kind other than `Free`. This does not check the entry.
     pub(crate) fn has_kind(b: &[u8]) -> bool {
         b[44] != Kind::Free as u8
+    }
+
+    /// Like `is_allocated`, for an encoded entry. This does not check the entry.
+    pub(crate) fn looks_allocated(b: &[u8]) -> bool {
+        Self::has_kind(b) || b[45] & 2 != 0
     }
 
     /// Whether an encoded entry claims to be in use by this owner. This does not check the entry.

@@ -42,5 +42,7 @@ pub use shell::fronts::ssd::{Front, Ssd};
 pub use shell::meters;
 pub use shell::mirror::backlog::Backlog;
 pub use shell::mirror::growth::DiskSize;
+pub use shell::mirror::health::BlockHealth;
 pub use shell::mirror::probes::DiskPart;
 pub use shell::mirror::{Mirror, MirrorOptions, OpenDisk, StartError};
+pub use shell::repairs::cross_check::CrossCheck;

@@ -6,7 +6,7 @@
 //! Invariant: the receiver checks counts against limits, and parts against slots, before it uses
 //! either.
 
-use crate::api::{Kind, Ownership, Space, Tag, Version, WriteGroup};
+use crate::api::{Ownership, Space, Tag, Version, WriteGroup};
 use crate::contents::count_blocks;
 use crate::format::{Addr, Checksum, Digest, TagEntry, seal, tag_block_of};
 use crate::repairs::positions::{NodeReport, Positions};
@@ -249,6 +249,29 @@ pub(crate) enum Request {
     },
     /// Like `Knows`, but only the disks of the class `ssd` count. It needs `Level::MACHINES`.
     KnowsOnFlash(MirrorId, Option<u64>),
+    /// Reads blocks that were [`Found::Unread`] one by one, because no other copy has them. It
+    /// needs `Level::SECTORS`. Reply: `Blocks`, which says which versions are uncertain.
+    Reread { mirror: MirrorId, blocks: Vec<u32> },
+    /// Reads the older versions that lost blocks keep. It needs `Level::SECTORS`. Reply: `Blocks`,
+    /// in which all other blocks are damaged.
+    ReadOlder { mirror: MirrorId, blocks: Vec<u32> },
+    /// Checks a region on the disk itself. It needs `Level::SECTORS`. Reply: `Inspected`.
+    Inspect {
+        mirror: MirrorId,
+        region: u32,
+        depth: InspectionDepth,
+    },
+}
+
+/// How much of a region a server reads for [`Request::Inspect`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum InspectionDepth {
+    /// The tags, but only if the summary lacks their fingerprint, and at the priority of a scrub.
+    Summary,
+    /// The tags, at the priority of a move.
+    Tags,
+    /// The tags and the contents, at the priority of a move.
+    Contents,
 }
 
 /// A block as a server has it. The message's parts hold its contents, if any.
@@ -267,6 +290,9 @@ pub(crate) enum Found {
     },
     /// The tag is damaged, or the contents are lost or cannot be read.
     Damaged(Damage),
+    /// The disk has failed or stalled near this block, and has not tried the block alone. Another
+    /// copy is quicker. Servers give this answer from `Level::SECTORS` on.
+    Unread(Damage),
 }
 
 /// Information about a damaged block.
@@ -279,12 +305,17 @@ pub(crate) struct Damage {
 }
 
 impl Damage {
+    /// The tag itself is damaged, so nothing is known about the block.
+    pub(crate) const OF_TAG: Damage = Damage {
+        version: Version(0),
+        tag: None,
+    };
+
     /// Describes a damaged block whose entry in the tag table is intact.
     pub(crate) fn of(entry: &TagEntry) -> Damage {
-        // If a lost block has no kind, its tag is lost as well.
         Damage {
             version: entry.version,
-            tag: Some(entry.tag).filter(|t| !entry.lost || t.kind != Kind::Free),
+            tag: (!entry.has_lost_tag()).then_some(entry.tag),
         }
     }
 
@@ -306,9 +337,41 @@ pub(crate) struct FoundTag {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Change {
     pub index: u32,
-    /// 0 if the tag is damaged.
-    pub version: Version,
-    pub checksum: Checksum,
+    version: Version,
+    checksum: Checksum,
+}
+
+/// What a copy's tag says about a block that is not blank.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TagState {
+    Written(Version, Checksum),
+    /// The tag is damaged, or it marks the block as lost.
+    Damaged,
+}
+
+impl Change {
+    /// The checksum that stands for damage. Version 1.0.0-rc.3 compares it with that of its own
+    /// tag, so it must differ from the zeros of a blank one.
+    const DAMAGED: Checksum = [0xff; 16];
+
+    /// Describes an entry of the tag table. `None` stands for a damaged one.
+    pub(crate) fn of(index: u32, entry: Option<TagEntry>) -> Change {
+        let intact = entry.filter(|entry| !entry.lost);
+        Change {
+            index,
+            version: intact.map_or(Version(0), |entry| entry.version),
+            checksum: intact.map_or(Change::DAMAGED, |entry| entry.checksum),
+        }
+    }
+
+    /// No server lists a blank block. So what looks blank is damage, as 1.0.0-rc.3 reports it.
+    pub(crate) fn state(&self) -> TagState {
+        if self.version == Version(0) || self.checksum == Checksum::default() {
+            TagState::Damaged
+        } else {
+            TagState::Written(self.version, self.checksum)
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -368,6 +431,12 @@ pub(crate) enum Reply {
     },
     /// The fingerprints of the first of the regions, in order. An unknown one is `None`.
     Fingerprints(Vec<Option<u64>>),
+    Inspected {
+        /// `None` if a tag is damaged, or marks its block as lost.
+        fingerprint: Option<u64>,
+        /// The blocks whose contents do not match their tags.
+        damaged: Vec<u32>,
+    },
 }
 
 /// A request or a reply, as it is sent.

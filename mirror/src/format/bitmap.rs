@@ -29,6 +29,9 @@ pub(crate) struct Bitmap {
     dirty: BTreeSet<u32>,
     /// The pieces that have lost their last block since `take_emptied`.
     emptied: Pieces,
+    /// The first blocks of the regions whose tags have confirmed their bits. The stored bitmap has
+    /// no checksum, so this begins empty.
+    pub confirmed: BTreeSet<Addr>,
 }
 
 fn count_ones(words: &[u64]) -> u32 {
@@ -48,6 +51,7 @@ impl Bitmap {
             words,
             dirty: BTreeSet::new(),
             emptied: Pieces::new(),
+            confirmed: BTreeSet::new(),
         }
     }
 

@@ -16,7 +16,7 @@ mod zones;
 pub use table::Seal;
 pub use zones::Zones;
 
-use crate::api::{Kind, REGION_BLOCKS, Version};
+use crate::api::{REGION_BLOCKS, Version};
 use crate::format::{Addr, Label, TAG_BYTES, TagEntry, get_u64};
 use bytes::Bytes;
 use cluster::Epoch;
@@ -88,9 +88,9 @@ impl Region {
         self.toggle(&entry.checksum);
 
         if entry.lost {
-            // A lost block has no checksum. Without a kind, it may have been a tracked one.
+            // No comparison may skip a lost block. Without a tag, it may have been a tracked one.
             self.fingerprint = None;
-            if entry.tag.kind == Kind::Free {
+            if entry.has_lost_tag() {
                 self.counter = u64::MAX;
             }
         }

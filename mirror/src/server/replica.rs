@@ -317,6 +317,11 @@ pub(crate) struct DiskCore {
     /// A planted bug: hasty records do not say so.
     #[cfg(test)]
     pub hides_haste: bool,
+    /// A planted bug: a damaged tag looks as if its block was never written.
+    pub hides_damaged_tags: bool,
+    /// For each mirror, the lowest counter of the groups that were uncertain when its copy began to
+    /// sync. The other copies may rightly lack these writes.
+    abandoned_from: VecMap<MirrorId, u64>,
     /// See `MirrorOptions::is_offline`.
     pub is_offline: bool,
     /// See `MirrorOptions::may_discard`.
@@ -379,6 +384,8 @@ impl DiskCore {
             has_torn_record: false,
             #[cfg(test)]
             hides_haste: false,
+            hides_damaged_tags: false,
+            abandoned_from: VecMap::new(),
             is_offline: false,
             may_discard: true,
             conflicts: 0,
@@ -529,12 +536,18 @@ impl DiskCore {
             self.tags.get(&block)?;
         }
         let (_, tags) = self.tags.peek_mru()?;
-        let entry = tags
-            .bytes
-            .get(tag_bytes_of(addr))
-            .and_then(|b| TagEntry::decode(b, addr));
-        // If an allocated block counts as "never written", its tag was lost.
-        Some(entry.filter(|e| e.version != Version(0) || !self.is_allocated(addr)))
+        Some(self.decode_entry(&tags.bytes[tag_bytes_of(addr)], addr))
+    }
+
+    /// `None` if the tag is damaged. That includes a blank or free tag of an allocated block, which
+    /// is what a sector with zeros or old contents leaves.
+    fn decode_entry(&self, bytes: &[u8], addr: Addr) -> Option<TagEntry> {
+        let entry = TagEntry::decode(bytes, addr);
+        let entry = entry.filter(|entry| entry.is_allocated() || !self.is_allocated(addr));
+        if cfg!(debug_assertions) && self.hides_damaged_tags {
+            return Some(entry.unwrap_or_default());
+        }
+        entry
     }
 
     /// The tag block in memory, which is newer than the one on the disk.
@@ -545,9 +558,8 @@ impl DiskCore {
     /// Decodes an entry that was read around the cache. `None` if the tag is damaged, or if this
     /// copy never got an intact one.
     pub(crate) fn entry_from(&self, bytes: &[u8], addr: Addr) -> Option<TagEntry> {
-        let entry = TagEntry::decode(bytes, addr)
-            .filter(|e| e.version != Version(0) || !self.is_allocated(addr))?;
-        (!entry.lost || entry.tag.kind != Kind::Free).then_some(entry)
+        self.decode_entry(bytes, addr)
+            .filter(|entry| !entry.has_lost_tag())
     }
 
     /// Changes a block's tag, whose tag block must be in memory. `plan` pins it for a commit, and
@@ -574,7 +586,7 @@ impl DiskCore {
     pub(crate) fn mend_bitmap(&mut self, first: Addr, tags: &[u8]) {
         let mut missed = 0;
         for (addr, entry) in (first..self.geometry.data_blocks).zip(tags.chunks_exact(TAG_BYTES)) {
-            if TagEntry::has_kind(entry)
+            if TagEntry::looks_allocated(entry)
                 && !self.bitmap.get(addr)
                 && TagEntry::decode(entry, addr).is_some()
             {
@@ -590,14 +602,47 @@ impl DiskCore {
         }
     }
 
-    /// Corrects the summary by the current tags from `first` on, if they fill a region.
+    /// Checks the summary and the bitmap against the current tags from `first` on, if they fill a
+    /// region. `mend_bitmap` must come first.
     pub(crate) fn mend_summary(&mut self, first: Addr, tags: &[u8]) {
-        let is_region = first.is_multiple_of(REGION) && tags.len() == REGION as usize * TAG_BYTES;
-        if is_region && !self.summary.expects(first, tags) {
+        if !first.is_multiple_of(REGION) || tags.len() != REGION as usize * TAG_BYTES {
+            return;
+        }
+
+        // The fingerprints of unreadable entries cancel each other out.
+        if self.summary.expects(first, tags) && !has_lost(tags) {
+            self.clear_surplus_bits(first, tags);
+        } else {
             let tags = tags.chunks_exact(TAG_BYTES).zip(first..);
             let entries = Vec::from_iter(tags.map(|(tag, addr)| self.entry_from(tag, addr)));
             self.summary.learn(first, &entries);
         }
+    }
+
+    /// Frees the blocks that only the bitmap calls allocated. The summary must have confirmed that
+    /// none of these tags is lost or outdated.
+    fn clear_surplus_bits(&mut self, first: Addr, tags: &[u8]) {
+        let mut surplus = 0;
+        for (entry, addr) in tags.chunks_exact(TAG_BYTES).zip(first..) {
+            if !TagEntry::has_kind(entry)
+                && self.bitmap.get(addr)
+                && TagEntry::decode(entry, addr).is_some_and(|entry| !entry.is_allocated())
+            {
+                self.bitmap.set(addr, false);
+                surplus += 1;
+            }
+        }
+
+        if surplus > 0 {
+            tracing::error!("the disk's bitmap had {surplus} unused blocks; they are free again");
+        }
+    }
+
+    /// Whether the bitmap surely has each used block of an area within one region: the region was
+    /// never written, or its tags have confirmed the bitmap since the disk was opened.
+    pub(crate) fn is_bitmap_confirmed(&self, area: Range<Addr>) -> bool {
+        self.bitmap.confirmed.contains(&area.start)
+            || self.summary.skip_unwritten(area.clone()) == area.end
     }
 
     /// A repair replaces tags that the summary may never have counted. So does a replay, because
@@ -622,11 +667,22 @@ impl DiskCore {
     pub(crate) fn lookup(&mut self, addr: Addr) -> Lookup {
         match self.entry(addr) {
             None => Lookup::NeedTags(tag_block_of(addr)),
-            Some(None) => Lookup::Damaged(Damage::default()),
+            Some(None) => Lookup::Damaged(Damage::OF_TAG),
             Some(Some(entry)) if entry.lost => Lookup::Damaged(Damage::of(&entry)),
             Some(Some(entry)) => {
                 Lookup::Entry(entry, self.overlay.get(&addr).map(|p| p.data.clone()))
             }
+        }
+    }
+
+    /// Like `lookup`, but finds the older version that a lost block keeps.
+    pub(crate) fn lookup_older(&mut self, addr: Addr) -> Lookup {
+        match self.entry(addr) {
+            None => Lookup::NeedTags(tag_block_of(addr)),
+            Some(Some(entry)) if entry.has_older_version() => {
+                Lookup::Entry(entry, self.overlay.get(&addr).map(|p| p.data.clone()))
+            }
+            Some(_) => Lookup::Damaged(Damage::OF_TAG),
         }
     }
 
@@ -670,9 +726,9 @@ impl DiskCore {
             _ => {}
         }
 
-        // No source has the contents. If this copy has the same write, it is the only intact one.
-        if slot.lost && !now.lost && counter(now.version) == counter(slot.version) {
-            return false;
+        // The contents of a write beat the marker of their loss, whichever comes first.
+        if slot.lost != now.lost && counter(now.version) == counter(slot.version) {
+            return now.lost;
         }
 
         // While this copy is being synced, a write replaces contents of older epochs, whatever the
@@ -1034,7 +1090,11 @@ impl DiskCore {
     /// Makes groups of a mirror certain. If `writer` is `None`, this covers all writers.
     pub(crate) fn forget(&mut self, mirror: MirrorId, writer: Option<Writer>) {
         let Some(writer) = writer else {
-            self.uncertain.remove(&mirror);
+            let groups = self.uncertain.remove(&mirror).unwrap_or_default();
+            for slot in groups.values().flat_map(|group| &group.head.slots) {
+                let lowest = self.abandoned_from.entry(mirror).or_insert(u64::MAX);
+                *lowest = counter(slot.version).min(*lowest);
+            }
             self.completed.retain(|(other, _), _| *other != mirror);
             return;
         };
@@ -1043,6 +1103,12 @@ impl DiskCore {
             groups.retain(|(other, _), _| *other != writer);
         }
         self.completed.remove(&(mirror, writer));
+    }
+
+    /// Whether a version on a syncing copy may belong to a group that reached no other copy.
+    pub(crate) fn may_be_abandoned(&self, mirror: MirrorId, version: Version) -> bool {
+        let lowest = self.abandoned_from.get(&mirror);
+        lowest.is_some_and(|lowest| counter(version) >= *lowest)
     }
 
     /// Writers with uncertain groups in a mirror.

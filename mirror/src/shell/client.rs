@@ -6,6 +6,8 @@
 //! Excludes: the work of the servers, and reads (`fetch`).
 
 pub(crate) mod fetch;
+pub(crate) mod inquiry;
+mod lost;
 pub(crate) mod newer;
 pub(crate) mod owners;
 mod queues;

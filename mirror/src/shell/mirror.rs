@@ -8,6 +8,7 @@ pub(crate) mod backlog;
 pub(crate) mod config_sync;
 mod fronts;
 pub(crate) mod growth;
+pub(crate) mod health;
 pub(crate) mod probes;
 
 use crate::api::{BlockDevice, Mirrors, Tag, Version};

@@ -9,6 +9,8 @@
 
 pub(crate) mod admission;
 mod answers;
+mod free_space;
+mod inspection;
 pub(crate) mod replies;
 
 use crate::contents::Contents;
@@ -26,6 +28,7 @@ use crate::shell::governor::Governor;
 use crate::shell::mirror::config_sync::{self, Carriers};
 use crate::shell::mirror::growth::missed_growth;
 use crate::shell::repairs::progress::{Job, Progress};
+use crate::shell::repairs::resync::source_damage::SourceDamage;
 use bytes::Bytes;
 use cluster::config::{Config, DiskHealth, Level, MemberState, Waste};
 use cluster::{Cluster, Command, DiskId, Epoch, Layer, MirrorId, VecMap, View};
@@ -62,6 +65,8 @@ pub(crate) struct Server {
     pub links: Arc<Governor>,
     /// The resyncs of the copies here.
     pub progress: Progress,
+    /// The damage that these resyncs have met at their sources.
+    pub source_damage: SourceDamage,
     /// No other lock is taken under this one.
     pub completions: Mutex<Completions>,
     /// How far all disks have got, as far as this node has heard. No other lock is taken under
@@ -97,6 +102,13 @@ impl Copy {
             c.summary
                 .are_older(start..start + u64::from(count), since.max(Epoch(1)))
         })
+    }
+
+    /// Whether a write is a repair that replaces an allocated block with "never written".
+    fn would_blank_used_block(&self, head: &WriteHead) -> bool {
+        let mut blank = head.slots.iter().filter(|slot| slot.version.0 == 0);
+        matches!(head.mode, WriteMode::Repair { .. })
+            && blank.any(|slot| self.disk.with(|c| c.is_allocated(slot.addr(self.base))))
     }
 
     /// The end of a block's region within the copy.
@@ -164,6 +176,7 @@ impl Server {
             activity: AtomicU64::new(0),
             links: Governor::new(),
             progress: Progress::default(),
+            source_damage: SourceDamage::default(),
             completions: Mutex::default(),
             heard: Arc::default(),
         }
@@ -416,6 +429,11 @@ impl Server {
             return Err(Reply::Refused);
         }
 
+        // An older node repairs a damaged tag from any copy, even from a hole.
+        if state.view.config.may_have_holes(head.mirror) && copy.would_blank_used_block(&head) {
+            return Err(Reply::Refused);
+        }
+
         self.completions
             .lock()
             .note(head.writer, head.mirror, head.completed_upto);
@@ -633,6 +651,20 @@ impl Server {
                 }
                 return answers::read(&copy(mirror)?, mirror, blocks, uncertain).await;
             }
+            Request::Reread { mirror, blocks } => {
+                return answers::read(&copy(mirror)?, mirror, blocks, true).await;
+            }
+            Request::ReadOlder { mirror, blocks } => {
+                return super::repairs::older::answer(&copy(mirror)?, &blocks).await;
+            }
+            Request::Inspect {
+                mirror,
+                region,
+                depth,
+            } => {
+                let inspected = copy(mirror)?.inspect(mirror, region, depth).await;
+                inspected.map_err(|Faulted| Reply::Faulted)?
+            }
             Request::Uncertain { mirror, after } => {
                 return self.uncertain(&copy(mirror)?, mirror, after).await;
             }
@@ -647,11 +679,13 @@ impl Server {
                 count,
                 since,
             } => answers::changed(&copy(mirror)?, first, count, since).await?,
-            Request::RegionFree { mirror, region } => self.region_free(&copy(mirror)?, region)?,
+            Request::RegionFree { mirror, region } => {
+                self.region_free(&copy(mirror)?, mirror, region).await?
+            }
             Request::Space { mirror } => answers::space(&copy(mirror)?),
             Request::CountFree(copies) => self.count_free(copies)?,
             Request::Same { mirror, blocks } => answers::same(&copy(mirror)?, blocks).await?,
-            Request::SkipEmpty { mirror, first } => answers::skip_empty(&copy(mirror)?, first),
+            Request::SkipEmpty { mirror, first } => self.skip_empty(&copy(mirror)?, mirror, first),
             Request::Newer {
                 mirror,
                 first,
@@ -727,20 +761,6 @@ impl Server {
             groups.push(head);
         }
         Ok((Reply::Uncertain { groups, more }, parts))
-    }
-
-    /// Reports the free blocks of a region. The clock is read after the bitmap, so it covers the
-    /// writes that freed them.
-    fn region_free(&self, copy: &Copy, region: u32) -> Result<Reply, Reply> {
-        if region >= copy.blocks.div_ceil(crate::api::REGION_BLOCKS) {
-            return Err(Reply::Refused);
-        }
-
-        let words = copy
-            .disk
-            .with(|c| c.bitmap.region_free(copy.base, region, copy.blocks));
-        let clock = self.clock.load(Ordering::Acquire);
-        Ok(Reply::Free { words, clock })
     }
 
     /// Counts the free blocks of each copy. Refuses if one of them is not on a working disk here.

@@ -3,6 +3,7 @@
 use super::*;
 use crate::events::MirrorEvent;
 use crate::message::{Reply, Request, WriteHead, WriteMode, Writer};
+use crate::shell::client::inquiry::{Reader, Replacement};
 use crate::shell::client::sources;
 use crate::shell::mirror::StartError;
 use crate::testing::Fault;
@@ -523,27 +524,20 @@ async fn unreadable_tags_are_repaired() {
     }
 }
 
-/// While a write is in flight, one copy has the new version and the other the old one.
 #[tokio::test(start_paused = true)]
-async fn a_repair_never_replaces_newer_versions() {
+async fn late_repairs_never_replace_newer_versions() {
     let world = World::new(33, 3, 2).await;
     let a = world.at(1);
     a.submit(M, group(vec![write(1, 7)])).await.unwrap();
-    let old = a.read(vec![BlockNo::new(M, 1)]).await.unwrap().remove(0);
-    let new = a.submit(M, group(vec![write(1, 8)])).await.unwrap();
     let client = world.nodes[&1].1.client();
     let view = client.server.view();
-    let copies = sources(&view, M)
-        .into_iter()
-        .map(|source| (source, new))
-        .collect();
+    let inquiry = client.inquiry(&view, M);
+    let found = inquiry.read(Reader::Scrub, &sources(&view, M), [1]).await;
+    a.submit(M, group(vec![write(1, 8)])).await.unwrap();
 
-    assert_eq!(
-        client
-            .repair(view.epoch(), M, 1, &old, Some(([0; 16], true)), copies)
-            .await,
-        0
-    );
+    let old = found[0].current().unwrap();
+    let late = found[0].states().map(|copy| Replacement::of(copy, old));
+    inquiry.repair(late.collect()).await;
     assert_eq!(read(&a, 1).await, 8);
     world.copies_agree().await;
 }
@@ -557,36 +551,25 @@ async fn a_repair_ends_with_its_epoch() {
         .await
         .unwrap();
 
-    let read = world
-        .at(1)
-        .read(vec![BlockNo::new(M, 1)])
-        .await
-        .unwrap()
-        .remove(0);
+    let client = world.nodes[&1].1.client();
+    let view = client.server.view();
+    let inquiry = client.inquiry(&view, M);
+    let found = inquiry.read(Reader::Scrub, &sources(&view, M), [1]).await;
 
     // The disk accepts the repair, but never replies.
     world.disks[&2].freeze();
-    let client = world.nodes[&1].1.client();
-    let view = client.server.view();
-    let source = sources(&view, M)
-        .into_iter()
-        .find(|s| s.disk == DiskId(2))
-        .unwrap();
-    let repair = client.repair(
-        view.epoch(),
-        M,
-        1,
-        &read,
-        Some(([0; 16], true)),
-        vec![(source, Version(0))],
-    );
+    let repair = inquiry.repair(vec![Replacement {
+        disk: DiskId(2),
+        bad: Version(0),
+        block: found[0].current().unwrap().clone(),
+    }]);
 
     let change = async {
         tokio::time::sleep(Duration::from_millis(100)).await;
         world.group.change(|_| {});
     };
     let (repaired, ()) = within(60, async { tokio::join!(repair, change) }).await;
-    assert_eq!(repaired, 0);
+    assert!(repaired.is_empty());
     world.disks[&2].thaw();
 }
 

@@ -1,5 +1,6 @@
 use super::table::PAGE_REGIONS;
 use super::*;
+use crate::api::Kind;
 use crate::api::Tag;
 use crate::format::Geometry;
 use std::collections::BTreeMap;

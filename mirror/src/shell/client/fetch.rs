@@ -3,23 +3,18 @@
 //! Invariant: a read returns data only while the node lease is valid and the node is a member.
 
 use crate::api::{BlockRead, Kind, MirrorError, Mirrors, Tag, Version};
-use crate::contents::singles;
-use crate::events::{MirrorEvent, show};
-use crate::format::{Checksum, Digest, seal};
-use crate::message::{
-    Damage, Found, FoundTag, READ_BLOCKS_MAX, Reply, Request, Slot, TAGS_MAX, WriteHead, WriteMode,
-    Writer,
-};
+use crate::message::{FoundTag, READ_BLOCKS_MAX, Reply, Request, TAGS_MAX};
+use crate::repairs::verdict::{Evidence, StoredBlock, Verdict};
 use crate::server::replica::counter;
+use crate::shell::client::inquiry::{Reader, Replacement};
 use crate::shell::client::queues::{Queued, SMALL_READ_BLOCKS};
-use crate::shell::client::{Client, Source, digests_of};
+use crate::shell::client::{Client, Source};
 use crate::shell::tasks::parallel;
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, Epoch, MirrorId, View};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tokio::sync::oneshot;
 
 /// Number of times that a read retries if a damaged copy of a block is newer than the good one. The
 /// good copy may be about to get the newer version.
@@ -136,198 +131,46 @@ impl Client {
         view: Arc<View>,
         mirror: MirrorId,
         stretch: u32,
-        mut wanted: Vec<(usize, u32)>,
+        wanted: Vec<(usize, u32)>,
         patient: bool,
     ) -> Piece {
-        let mut good = Vec::with_capacity(wanted.len());
-        // Bad copies found so far, with the version of each.
-        let mut bad: BTreeMap<u32, Vec<(Source, Version)>> = BTreeMap::new();
-        let mut owners: BTreeMap<u32, u64> = BTreeMap::new();
-        let mut older = false;
-        let mut all_answered = true;
         let (sources, _queued) = self.sources_of_read(&view, mirror, stretch, wanted.len());
-        for source in sources {
-            if wanted.is_empty() {
-                break;
-            }
+        let inquiry = self.inquiry(&view, mirror);
+        let indexes = wanted.iter().map(|(_, index)| *index);
+        let all = inquiry.read(Reader::Program, &sources, indexes).await;
 
-            let indices = wanted.iter().map(|(_, index)| *index).collect();
-            let request = Request::Read {
-                mirror,
-                blocks: indices,
-                uncertain: false,
-            };
-            let Some((Reply::Blocks(found), parts)) = self
-                .ask(view.epoch(), source.node, source.disk, request)
-                .await
-            else {
-                all_answered = false;
-                continue;
-            };
+        let repairs = repairs_of_read(&all, view.epoch());
+        if !repairs.is_empty() {
+            Box::pin(inquiry.repair(repairs)).await;
+        }
 
-            if found.len() != wanted.len() {
-                all_answered = false;
-                continue;
-            }
-
-            let mut parts = with_digests(parts);
-            let mut rest = Vec::new();
-            for ((i, index), found) in std::mem::take(&mut wanted).into_iter().zip(found) {
-                let is_outdated = |read: &BlockRead| {
-                    let mut copies = bad.get(&index).into_iter().flatten();
-                    copies.any(|(_, damaged)| counter(*damaged) > counter(read.version))
-                };
-                match check_found(mirror, index, found, &mut parts) {
-                    Ok((read, _)) if is_outdated(&read) => {
-                        older = true;
-                        bad.entry(index).or_default().push((source, read.version));
-                        rest.push((i, index));
-                    }
-                    Ok((read, checksum)) => {
-                        if let Some(copies) = bad.remove(&index) {
-                            self.repair(view.epoch(), mirror, index, &read, checksum, copies)
-                                .await;
-                        }
-                        self.server
-                            .clock
-                            .fetch_max(counter(read.version), Ordering::AcqRel);
-                        good.push((i, read));
-                    }
-                    Err(damage) => {
-                        let owner = owners.entry(index).or_default();
-                        *owner = damage.owner().max(*owner);
-                        bad.entry(index).or_default().push((source, damage.version));
-                        rest.push((i, index));
-                    }
+        let mut good = Vec::with_capacity(wanted.len());
+        let mut first_lost = None;
+        for ((i, index), evidence) in wanted.into_iter().zip(all) {
+            match evidence.verdict() {
+                Verdict::Intact(_) | Verdict::NeverWritten => {
+                    let newest = evidence.newest.map(|(_, block)| block);
+                    let read = as_read(newest.unwrap_or_else(|| StoredBlock::blank(index)));
+                    self.witness(read.version.counter());
+                    good.push((i, read));
+                }
+                Verdict::Unknown => {}
+                Verdict::Lost(_) if patient && evidence.newest.is_some() => {}
+                Verdict::Lost(damage) => {
+                    let block = BlockNo::new(mirror, index);
+                    self.report_lost(block, damage.owner());
+                    first_lost.get_or_insert(block);
                 }
             }
-
-            wanted = rest;
         }
 
-        if all_answered
-            && !(older && patient)
-            && let Some((_, index)) = wanted.first()
-            && bad.contains_key(index)
-        {
-            let owner = owners.get(index).copied().unwrap_or(0);
-            return Err(self.report_corrupt(BlockNo::new(mirror, *index), owner));
-        }
-
-        Ok(good)
-    }
-
-    /// Reports that no copy has a block intact, and returns the error for the reader.
-    fn report_corrupt(&self, block: BlockNo, owner: u64) -> MirrorError {
+        let Some(block) = first_lost else {
+            return Ok(good);
+        };
         let error = MirrorError::Corrupt { block };
         self.corrupt.fetch_add(1, Ordering::Relaxed);
         tracing::error!("{error}");
-        let _ = self.events.send(MirrorEvent::Corrupt { block, owner });
-        error
-    }
-
-    /// Overwrites bad copies of a block with a good one, and returns how many it has repaired.
-    /// Stops when a newer epoch begins. Never replaces a newer version, even if that one is
-    /// damaged: a read must find out that the newest contents are lost.
-    pub(crate) async fn repair(
-        &self,
-        epoch: Epoch,
-        mirror: MirrorId,
-        index: u32,
-        read: &BlockRead,
-        checksum: Option<(Checksum, bool)>,
-        copies: Vec<(Source, Version)>,
-    ) -> u64 {
-        let (checksum, has_data) = checksum.unwrap_or_default();
-        let slot = Slot {
-            index,
-            len: 1,
-            tag: read.tag,
-            version: read.version,
-            has_data,
-            lost: false,
-            checksum,
-        };
-
-        let mut repaired = 0;
-        let mut views = self.cluster.view();
-        for (source, bad) in copies {
-            if counter(bad) > counter(read.version)
-                || (read.version == Version(0) && bad != Version(0))
-            {
-                continue;
-            }
-
-            let head = WriteHead {
-                mirror,
-                mode: WriteMode::Repair { bad },
-                writer: Writer::default(),
-                wseq: 0,
-                completed_upto: 0,
-                clock: 0,
-                fresh_data: false,
-                slots: vec![slot],
-            };
-
-            let data = if has_data {
-                vec![read.data.clone()]
-            } else {
-                Vec::new()
-            };
-            let rx = self.send_repair(epoch, source, head, data);
-
-            let reply = tokio::select! {
-                biased;
-                reply = rx => reply,
-                _ = views.wait_for(|v| v.epoch() > epoch) => return repaired,
-            };
-            if reply == Ok(Reply::Written) {
-                repaired += 1;
-                self.repaired.fetch_add(1, Ordering::Relaxed);
-                let block = BlockNo::new(mirror, index);
-                let what = format!(
-                    "version {} was damaged, replaced by {}",
-                    show(bad),
-                    show(read.version)
-                );
-
-                tracing::warn!("repaired block {block} on {}: {what}", source.disk);
-                let _ = self.events.send(MirrorEvent::Repaired {
-                    block,
-                    disk: source.disk,
-                    what,
-                });
-            }
-        }
-
-        repaired
-    }
-
-    /// Sends a repair to a copy, here or on another node. Returns the receiver of the reply.
-    fn send_repair(
-        &self,
-        epoch: Epoch,
-        to: Source,
-        head: WriteHead,
-        data: Vec<Bytes>,
-    ) -> oneshot::Receiver<Reply> {
-        let (tx, rx) = oneshot::channel();
-        if to.node == self.me {
-            let respond = Box::new(move |reply| {
-                let _ = tx.send(reply);
-            });
-            self.server.write(epoch, to.disk, head, data, respond);
-        } else {
-            let on_reply = Box::new(move |reply: Option<(Reply, Vec<Bytes>)>| {
-                if let Some((reply, _)) = reply {
-                    let _ = tx.send(reply);
-                }
-            });
-            let request = Request::Write(head);
-            self.rpc
-                .ask(to.node, epoch, to.disk, request, data, on_reply);
-        }
-        rx
+        Err(error)
     }
 
     pub(in crate::shell) async fn tags_of(
@@ -368,86 +211,48 @@ impl Client {
             .unwrap_or_default();
         self.server.clock.fetch_max(newest, Ordering::AcqRel);
 
-        let damaged = found
-            .iter()
-            .zip(first.index..)
-            .filter(|(f, _)| f.tag.is_none());
-        let damaged: Vec<BlockNo> = damaged
-            .map(|(_, index)| BlockNo::new(mirror, index))
-            .collect();
-
         // Reading a block repairs its tag.
-        let mut repaired = if damaged.is_empty() {
-            Vec::new()
-        } else {
-            self.read_blocks(damaged).await?
+        let mut damaged = Vec::new();
+        for (found, index) in found.iter().zip(first.index..) {
+            if found.tag.is_none() {
+                damaged.push(BlockNo::new(mirror, index));
+            }
         }
-        .into_iter();
-        Ok(found
-            .into_iter()
-            .map(|f| match f.tag {
-                Some(tag) => (tag, f.version),
-                None => repaired
-                    .next()
-                    .map_or((Tag::default(), Version(0)), |r| (r.tag, r.version)),
-            })
-            .collect())
+        let mut repaired = self.read_blocks(damaged).await?.into_iter();
+
+        let mut tags = Vec::with_capacity(found.len());
+        for FoundTag { tag, version } in found {
+            if let Some(tag) = tag {
+                tags.push((tag, version));
+            } else {
+                let read = repaired.next().expect("a read returns each of its blocks");
+                tags.push((read.tag, read.version));
+            }
+        }
+        Ok(tags)
     }
 }
 
-/// Prepares the contents in a reply for `check_found`.
-pub(crate) fn with_digests(parts: Vec<Bytes>) -> impl Iterator<Item = (Bytes, Digest)> {
-    let digests = digests_of(&parts);
-    singles(parts).zip(digests)
+/// The repairs that a read may make at once. A copy that only lacks a write of this epoch may be
+/// about to get it from its writer, together with the rest of its group.
+fn repairs_of_read(all: &[Evidence], epoch: Epoch) -> Vec<Replacement> {
+    let mut repairs = Vec::new();
+    for (block, wrong) in all.iter().filter_map(Evidence::repairs) {
+        for (disk, state) in wrong {
+            if !state.is_readable() || block.slot.version.epoch() < epoch {
+                repairs.push(Replacement::of((disk, state), &block));
+            }
+        }
+    }
+    repairs
 }
 
-/// Checks a block that was read, and returns it. Also returns its checksum and whether it has
-/// contents, unless the block was never written.
-#[allow(clippy::type_complexity, reason = "one private use")]
-pub(crate) fn check_found(
-    mirror: MirrorId,
-    index: u32,
-    found: Found,
-    parts: &mut impl Iterator<Item = (Bytes, Digest)>,
-) -> Result<(BlockRead, Option<(Checksum, bool)>), Damage> {
-    match found {
-        Found::Damaged(damage) => Err(damage),
-        Found::Block {
-            tag,
-            version,
-            has_data,
-            checksum,
-            ..
-        } => {
-            let damage = Damage {
-                version,
-                tag: Some(tag),
-            };
-            let (data, digest) = has_data
-                .then(|| parts.next().ok_or(damage))
-                .transpose()?
-                .unzip();
-            if version == Version(0) {
-                return Ok((
-                    BlockRead {
-                        data: zeros(),
-                        tag: Tag::default(),
-                        version,
-                    },
-                    None,
-                ));
-            }
-
-            if seal(mirror, index, version, &tag, digest.as_ref()) != checksum {
-                return Err(damage);
-            }
-
-            let data = match data {
-                Some(data) if tag.kind != Kind::Free => data,
-                _ => zeros(),
-            };
-            Ok((BlockRead { data, tag, version }, Some((checksum, has_data))))
-        }
+fn as_read(StoredBlock { slot, data }: StoredBlock) -> BlockRead {
+    let data = data.filter(|_| slot.tag.kind != Kind::Free);
+    BlockRead {
+        data: data.unwrap_or_else(zeros),
+        tag: slot.tag,
+        version: slot.version,
     }
 }
 

@@ -27,6 +27,13 @@ impl Mirror {
         }
     }
 
+    /// Plants a bug: the open disks take damaged tags for blank ones. It needs debug assertions.
+    pub fn plant_blank_damage(&self) {
+        for (_, disk) in self.server.disks() {
+            disk.with(|core| core.hides_damaged_tags = true);
+        }
+    }
+
     /// Plants a bug: the summaries miss all further writes. It needs debug assertions.
     pub fn plant_lagging_summaries(&self) {
         for (_, disk) in self.server.disks() {

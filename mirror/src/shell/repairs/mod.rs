@@ -2,7 +2,9 @@
 
 pub(crate) mod clear;
 pub(crate) mod compare;
+pub(crate) mod cross_check;
 pub(crate) mod fingerprints;
+pub(crate) mod older;
 pub(crate) mod progress;
 pub(crate) mod recovery;
 pub(crate) mod resync;

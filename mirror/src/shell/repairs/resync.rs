@@ -8,6 +8,7 @@
 //! Invariants:
 //! - Resync never overwrites a block that was written since the copy came back with a source's
 //!   older contents.
+//! - It never destroys an intact block in favour of one that no source can read (`unreadable`).
 //! - A copy is reported as in sync only after everything that was found is durable here.
 //! - Resync copies no version that is still uncertain. The copy gets such a version from its
 //!   writer, like all others.
@@ -19,16 +20,18 @@
 mod blocks;
 mod differences;
 mod pipeline;
+pub(crate) mod source_damage;
+mod unreadable;
 
 use crate::events::MirrorEvent;
 use crate::message::{Reply, Request};
 use crate::server::governor::Chore;
+use crate::shell::client::inquiry::Inquiry;
 use crate::shell::client::{Client, Source};
 use crate::shell::repairs::progress::Job;
 use crate::shell::server::Copy;
 use crate::shell::server::admission::resync_chore;
 use crate::shell::tasks::parallel;
-use bytes::Bytes;
 use cluster::config::MemberState;
 use cluster::{BoxFuture, Command, DiskId, Epoch, Layer, MirrorId, VecMap, View};
 use parking_lot::Mutex;
@@ -97,11 +100,8 @@ impl<'a> Work<'a> {
         })
     }
 
-    async fn ask(&self, source: &Source, request: Request) -> Option<(Reply, Vec<Bytes>)> {
-        let epoch = self.view.epoch();
-        self.client
-            .ask(epoch, source.node, source.disk, request)
-            .await
+    fn inquiry(&self) -> Inquiry<'a> {
+        self.client.inquiry(self.view, self.mirror)
     }
 
     fn scanned(&self) -> u32 {
@@ -123,7 +123,7 @@ impl<'a> Work<'a> {
         let request = Request::Space {
             mirror: self.mirror,
         };
-        let Some((Reply::Space(theirs), _)) = self.ask(source, request).await else {
+        let Some((Reply::Space(theirs), _)) = self.inquiry().ask(source.disk, request).await else {
             return;
         };
 
@@ -160,6 +160,11 @@ struct Shared {
 /// Resyncs all copies here that need it, on all disks at once. The caller drops this future when a
 /// newer epoch begins.
 pub(crate) async fn resync(client: &Client, view: &Arc<View>) {
+    let mend_sources = client.server.source_damage.mend(client, view);
+    tokio::join!(resync_copies(client, view), mend_sources);
+}
+
+async fn resync_copies(client: &Client, view: &Arc<View>) {
     client.server.adopt();
     let mut queues = VecMap::<DiskId, Vec<Work<'_>>>::new();
     for (mirror, disk, copy) in client.server.copies() {

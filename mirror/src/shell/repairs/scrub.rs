@@ -5,27 +5,23 @@
 
 pub(crate) mod walk;
 
-use crate::api::{BlockRead, MirrorError};
-use crate::events::{MirrorEvent, ScrubReport};
-use crate::format::Checksum;
-use crate::message::{Damage, Found, READ_BLOCKS_MAX, Reply, Request};
-use crate::server::replica::counter;
-use crate::shell::client::fetch::{check_found, with_digests};
-use crate::shell::client::{Client, Source, sources};
+use crate::api::MirrorError;
+use crate::events::ScrubReport;
+use crate::message::{READ_BLOCKS_MAX, Reply, Request, TagState};
+use crate::repairs::verdict::{CopyState, Evidence, StoredBlock, Verdict};
+use crate::shell::client::Client;
+use crate::shell::client::inquiry::{Inquiry, Reader, Replacement};
 use cluster::config::MemberState;
-use cluster::{BlockNo, DiskId, MirrorId, View};
+use cluster::{BlockNo, DiskId, Epoch, MirrorId};
 use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::Duration;
 
 /// Number of comparisons before a difference in versions counts as damage. Until then, writes may
 /// be in flight.
 const TRIES: u32 = 5;
 const RETRY: Duration = Duration::from_millis(50);
-
-/// The reply of one copy for one block.
-type Answer = Result<(BlockRead, Option<(Checksum, bool)>), Damage>;
 
 /// Checks all copies of the blocks in an area of one of this node's disks, and repairs damaged
 /// ones. Leaves copies that are being synced to resync.
@@ -79,179 +75,198 @@ async fn compare_tags(
     report: &Mutex<ScrubReport>,
 ) -> Result<bool, MirrorError> {
     let view = client.ready().await?;
-    let BlockNo {
-        mirror,
-        index: first,
-    } = first;
-    let mut copies = Vec::new();
-    for source in client.sources(&view, mirror, 0) {
-        match client
-            .ask(
-                view.epoch(),
-                source.node,
-                source.disk,
-                Request::Tags {
-                    mirror,
-                    first,
-                    count,
-                },
-            )
-            .await
-        {
-            Some((Reply::Tags(tags), _)) if tags.len() == count as usize => copies.push(tags),
-            _ => return Ok(false),
-        }
-    }
-
-    let Some((one, others)) = copies.split_first() else {
+    let inquiry = client.inquiry(&view, first.mirror);
+    let Some(suspects) = inquiry.compare_tags(first.index, count).await else {
         return Ok(false);
     };
 
-    let differs = |n: &u32| {
-        others
-            .iter()
-            .any(|other| other[*n as usize] != one[*n as usize])
-    };
-    let blocks: Vec<u32> = (0..count).filter(differs).map(|n| first + n).collect();
-    for some in blocks.chunks(READ_BLOCKS_MAX) {
-        stretch(client, mirror, some.to_vec(), report).await;
-    }
-    Ok(blocks.is_empty())
+    stretch(
+        client,
+        first.mirror,
+        Vec::from_iter(suspects.differing.clone()),
+        report,
+    )
+    .await;
+    Ok(suspects.differing.is_empty())
 }
 
+/// The result of a comparison of the tags on all current copies.
+#[derive(Default)]
+pub(crate) struct TagSuspects {
+    /// The blocks on which the copies disagree.
+    pub differing: BTreeSet<u32>,
+    /// The blocks that some copy knows to be damaged or lost.
+    pub damaged: BTreeSet<u32>,
+}
+
+/// The result of a comparison of the contents on all current copies.
+#[derive(Default)]
+pub(crate) struct Mending {
+    /// The last evidence on each block, in no order.
+    pub evidence: Vec<Evidence>,
+    /// The number of copies of blocks that are repaired.
+    pub repaired: u64,
+    /// The disk of each copy of a block that still needs its repair.
+    pub unrepaired: Vec<DiskId>,
+}
+
+impl Mending {
+    /// Reports the lost blocks, and returns their number.
+    pub(crate) fn report_lost(&self, client: &Client, mirror: MirrorId) -> u64 {
+        let mut count = 0;
+        for evidence in &self.evidence {
+            if let Verdict::Lost(damage) = evidence.verdict() {
+                client.report_lost(BlockNo::new(mirror, evidence.index), damage.owner());
+                count += 1;
+            }
+        }
+        count
+    }
+}
+
+/// Repairs the copies of some blocks, and reports the lost ones. A block that a copy has not
+/// answered for counts as unrepaired, because nothing has verified it.
 pub(crate) async fn stretch(
     client: &Client,
     mirror: MirrorId,
-    mut blocks: Vec<u32>,
+    blocks: Vec<u32>,
     report: &Mutex<ScrubReport>,
 ) {
-    for attempt in 1..=TRIES {
+    for some in blocks.chunks(READ_BLOCKS_MAX) {
         let Ok(view) = client.ready().await else {
-            return;
+            report.lock().unrepaired += some.len() as u64;
+            continue;
         };
+        let mending = client.inquiry(&view, mirror).mend(some).await;
+        mending.report_lost(client, mirror);
 
-        let copies: Vec<Source> = sources(&view, mirror)
-            .into_iter()
-            .filter(|s| s.state == MemberState::InSync)
-            .collect();
-        let mut answers: Vec<Vec<(Source, Answer)>> = blocks.iter().map(|_| Vec::new()).collect();
-        let mut uncertain = vec![false; blocks.len()];
-        for source in &copies {
-            let request = Request::Read {
-                mirror,
-                blocks: blocks.clone(),
-                uncertain: true,
+        let mut report = report.lock();
+        report.repaired += mending.repaired;
+        report.unrepaired += mending.unrepaired.len() as u64;
+        for evidence in &mending.evidence {
+            report.unrepaired += match evidence.verdict() {
+                Verdict::Lost(_) => evidence.others.len() as u64,
+                Verdict::Unknown => 1,
+                Verdict::Intact(_) | Verdict::NeverWritten => evidence.is_incomplete.into(),
             };
-            let reply = client
-                .ask(view.epoch(), source.node, source.disk, request)
-                .await;
-            let Some((Reply::Blocks(found), parts)) =
-                reply.filter(|(r, _)| matches!(r, Reply::Blocks(f) if f.len() == blocks.len()))
-            else {
-                continue;
-            };
-
-            let mut parts = with_digests(parts);
-            for (i, found) in found.into_iter().enumerate() {
-                uncertain[i] |= matches!(
-                    found,
-                    Found::Block {
-                        uncertain: true,
-                        ..
-                    }
-                );
-                answers[i].push((*source, check_found(mirror, blocks[i], found, &mut parts)));
-            }
         }
-
-        let mut again = Vec::new();
-        for (i, answers) in answers.into_iter().enumerate() {
-            if !settle(
-                client,
-                &view,
-                mirror,
-                blocks[i],
-                answers,
-                uncertain[i] || attempt < TRIES,
-                report,
-            )
-            .await
-            {
-                again.push(blocks[i]);
-            }
-        }
-
-        if again.is_empty() {
-            return;
-        }
-
-        blocks = again;
-        tokio::time::sleep(RETRY).await;
     }
 }
 
-/// Compares the copies of a block, and repairs bad ones. Returns false if the caller must check
-/// again later.
-async fn settle(
-    client: &Client,
-    view: &Arc<View>,
-    mirror: MirrorId,
-    index: u32,
-    answers: Vec<(Source, Answer)>,
-    moving: bool,
-    report: &Mutex<ScrubReport>,
-) -> bool {
-    let newest = answers
-        .iter()
-        .filter_map(|(_, a)| a.as_ref().ok())
-        .max_by_key(|(r, _)| (counter(r.version), r.version));
-    let Some((read, sum)) = newest.cloned() else {
-        report.lock().unrepaired += answers.len() as u64;
-        let owner = answers
-            .iter()
-            .filter_map(|(_, answer)| answer.as_ref().err())
-            .map(Damage::owner)
-            .max();
-        if let Some(owner) =
-            owner.filter(|_| answers.len() == client.sources(view, mirror, 0).len())
-        {
-            let _ = client.events.send(MirrorEvent::Corrupt {
-                block: BlockNo::new(mirror, index),
-                owner,
-            });
+impl Inquiry<'_> {
+    /// The tags of a range from the epoch `since` on, and the damaged ones. `None` if the disk does
+    /// not answer.
+    pub(crate) async fn changes(
+        &self,
+        disk: DiskId,
+        blocks: Range<u32>,
+        since: Epoch,
+    ) -> Option<BTreeMap<u32, TagState>> {
+        let request = Request::Changed {
+            mirror: self.mirror,
+            first: blocks.start,
+            count: blocks.len() as u32,
+            since,
+        };
+        let (Reply::Changed(changes), _) = self.ask(disk, request).await? else {
+            return None;
+        };
+        Some(changes.iter().map(|c| (c.index, c.state())).collect())
+    }
+
+    /// Compares the tags of a range on all current copies. `None` if one does not answer.
+    pub(crate) async fn compare_tags(&self, first: u32, count: u32) -> Option<TagSuspects> {
+        let mut copies = Vec::new();
+        for source in self.client.sources(self.view, self.mirror, 0) {
+            let blocks = first..first.saturating_add(count);
+            copies.push(self.changes(source.disk, blocks, Epoch(0)).await?);
         }
 
-        return true;
-    };
-
-    let mut bad = Vec::new();
-    for (source, answer) in answers {
-        match answer {
-            // The good copy may still get the version that the damaged one has.
-            Err(damage) if moving && counter(damage.version) > counter(read.version) => {
-                return false;
+        let mut suspects = TagSuspects::default();
+        for (index, state) in copies.iter().flatten() {
+            if *state == TagState::Damaged {
+                suspects.damaged.insert(*index);
             }
-            Err(damage) => bad.push((source, damage.version)),
-            // This copy has missed a write. A write that is in flight looks the same.
-            Ok((theirs, _)) if theirs.version != read.version => {
-                if moving {
-                    return false;
+            if copies.iter().any(|other| other.get(index) != Some(state)) {
+                suspects.differing.insert(*index);
+            }
+        }
+        (!copies.is_empty()).then_some(suspects)
+    }
+
+    /// Reads all current copies of some blocks, and repairs those that are damaged or outdated.
+    pub(crate) async fn mend(&self, blocks: &[u32]) -> Mending {
+        let sources = self.client.reachable(self.view, self.mirror, 0);
+        let is_copy_away = sources.len() < self.view.config.in_sync_disks(self.mirror).len();
+        let mut mending = Mending::default();
+        let mut blocks = blocks.to_vec();
+
+        for attempt in 1..=TRIES {
+            let mut repairs = Vec::new();
+            let mut markers = Vec::new();
+            let asked = std::mem::take(&mut blocks);
+            for mut evidence in self.read(Reader::Scrub, &sources, asked).await {
+                evidence.is_incomplete |= is_copy_away;
+                let may_be_moving = self.may_be_moving(&evidence);
+                if may_be_moving && attempt < TRIES {
+                    blocks.push(evidence.index);
+                    continue;
                 }
-                bad.push((source, theirs.version));
+
+                // The writer of a version in flight brings it to all copies itself.
+                if !may_be_moving || evidence.in_flight.is_none() {
+                    if let Some((block, wrong)) = evidence.repairs() {
+                        repairs.extend(wrong.iter().map(|copy| Replacement::of(*copy, &block)));
+                    }
+                    markers.extend(self.markers_for(&evidence));
+                }
+                mending.evidence.push(evidence);
             }
-            Ok(_) => {}
+
+            self.write_repairs(repairs, markers, &mut mending).await;
+            if blocks.is_empty() {
+                break;
+            }
+            tokio::time::sleep(RETRY).await;
         }
+        mending
     }
 
-    if !bad.is_empty() {
-        let wanted = bad.len() as u64;
-        let repaired = client
-            .repair(view.epoch(), mirror, index, &read, sum, bad)
-            .await;
-        let mut report = report.lock();
-        report.repaired += repaired;
-        report.unrepaired += wanted - repaired;
+    /// Whether a write in flight could explain why a healthy copy differs from another one.
+    fn may_be_moving(&self, evidence: &Evidence) -> bool {
+        let states = || evidence.states().map(|(_, state)| state);
+        let newest = states().map(CopyState::version).max().unwrap_or_default();
+        let lags = |state: CopyState| state.is_readable() && state.version() != newest;
+        newest.epoch() >= self.view.epoch() && states().any(lags)
     }
 
-    true
+    /// Marks a lost block on the copies that would hide the loss if they were the only ones.
+    fn markers_for(&self, evidence: &Evidence) -> Vec<Replacement> {
+        let Verdict::Lost(damage) = evidence.verdict() else {
+            return Vec::new();
+        };
+        let older = evidence.newest.as_ref().map(|(_, block)| block);
+        let epoch = self.view.epoch();
+        let marker = StoredBlock::marker(self.mirror, evidence.index, damage, epoch, older);
+        let hiding = evidence.states().filter(|(_, state)| state.is_readable());
+        hiding.map(|copy| Replacement::of(copy, &marker)).collect()
+    }
+
+    async fn write_repairs(
+        &self,
+        repairs: Vec<Replacement>,
+        markers: Vec<Replacement>,
+        mending: &mut Mending,
+    ) {
+        let place = |one: &Replacement| (one.disk, one.block.slot.index);
+        let mut left = BTreeSet::from_iter(repairs.iter().chain(&markers).map(place));
+        let repaired = self.repair(repairs).await;
+        let marked = self.replace(markers).await;
+        for one in repaired.iter().chain(&marked) {
+            left.remove(&place(one));
+        }
+
+        mending.repaired += repaired.len() as u64;
+        mending.unrepaired.extend(left.iter().map(|(disk, _)| disk));
+    }
 }

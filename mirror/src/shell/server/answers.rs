@@ -66,8 +66,8 @@ pub(super) async fn tags(copy: &Copy, first: u32, count: u32) -> Result<Reply, R
     Ok(Reply::Tags(found.collect()))
 }
 
-/// Reports the blocks of a range that were written from epoch `since` on. A block with a damaged
-/// tag may be one of them, so it is reported with version 0.
+/// Reports the blocks of a range that were written from epoch `since` on. A damaged block may be
+/// one of them, so it is reported too.
 pub(super) async fn changed(
     copy: &Copy,
     first: u32,
@@ -81,20 +81,9 @@ pub(super) async fn changed(
 
     let entries = entries(copy, first, count).await?;
     for (entry, index) in entries.into_iter().zip(first..) {
-        match entry {
-            Some(entry) if entry.version > Version(0) && entry.version.epoch() >= since => {
-                changes.push(Change {
-                    index,
-                    version: entry.version,
-                    checksum: entry.checksum,
-                });
-            }
-            Some(_) => {}
-            None => changes.push(Change {
-                index,
-                version: Version(0),
-                checksum: [0; 16],
-            }),
+        let is_recent = |version: Version| version > Version(0) && version.epoch() >= since;
+        if entry.is_none_or(|entry| entry.lost || is_recent(entry.version)) {
+            changes.push(Change::of(index, entry));
         }
     }
     Ok(Reply::Changed(changes))
@@ -116,6 +105,11 @@ pub(super) async fn same(copy: &Copy, blocks: Vec<(u32, Option<Digest>)>) -> Res
 
     let mut same = Vec::with_capacity(blocks.len());
     for (index, theirs) in blocks {
+        if theirs.is_none() {
+            same.push(!copy.disk.with(|core| core.is_allocated(copy.addr(index))));
+            continue;
+        }
+
         let ours = copy
             .disk
             .contents(copy.addr(index))
@@ -124,13 +118,6 @@ pub(super) async fn same(copy: &Copy, blocks: Vec<(u32, Option<Digest>)>) -> Res
         same.push(ours == Some(theirs));
     }
     Ok(Reply::Same(same))
-}
-
-/// Reports the first block from `first` on that may be in use.
-pub(super) fn skip_empty(copy: &Copy, first: u32) -> Reply {
-    let rest = copy.addr(first.min(copy.blocks))..copy.addr(copy.blocks);
-    let next = copy.disk.with(|core| core.bitmap.skip_empty(rest));
-    Reply::Index((next - copy.base) as u32)
 }
 
 /// Reads the tag entries of a range. A damaged one is `None`.

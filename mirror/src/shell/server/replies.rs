@@ -158,7 +158,9 @@ impl Replies {
 /// Estimates the size of the reply to a request.
 fn reply_bytes(request: &Request) -> usize {
     match request {
-        Request::Read { blocks, .. } => blocks.len() * BLOCK_SIZE,
+        Request::Read { blocks, .. }
+        | Request::Reread { blocks, .. }
+        | Request::ReadOlder { blocks, .. } => blocks.len() * BLOCK_SIZE,
         Request::Tags { count, .. } | Request::Changed { count, .. } => {
             *count as usize * ENTRY_BYTES
         }

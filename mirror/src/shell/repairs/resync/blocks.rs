@@ -1,20 +1,18 @@
-//! Fetches blocks from a copy's sources, and writes them. Also settles those that no source can
-//! supply. Each call returns `None` if the resync must try again.
+//! Fetches blocks from a copy's sources, and writes them. Each call returns `None` if the resync
+//! must try again.
 
 use super::Work;
 use crate::api::Version;
-use crate::events::MirrorEvent;
 use crate::format::log::RecordKind;
-use crate::format::{block_checksum, digest};
-use crate::message::{Damage, Found, Reply, Request, Slot, WriteHead, WriteMode, Writer};
+use crate::message::{Slot, WriteHead, WriteMode, Writer};
+use crate::repairs::verdict::{StoredBlock, Verdict};
 use crate::server::governor::Access;
-use crate::server::replica::{Incoming, counter};
-use crate::shell::client::fetch::{check_found, with_digests};
-use crate::shell::disk::{Got, Outcome};
+use crate::server::replica::Incoming;
+use crate::shell::client::inquiry::Reader;
+use crate::shell::disk::Outcome;
 use crate::shell::tasks::parallel;
 use bytes::Bytes;
-use cluster::{BlockNo, BoxFuture, MirrorId};
-use std::collections::BTreeMap;
+use cluster::{BlockNo, BoxFuture};
 use std::time::Duration;
 
 /// Interval between checks for writes that are in flight.
@@ -30,145 +28,58 @@ pub(super) struct Blocks {
     data: Vec<Option<Bytes>>,
 }
 
-/// The blocks that `fetch` has not copied so far.
-pub(super) struct Uncopied {
-    /// The blocks to read from the next source.
-    wanted: Vec<u32>,
-    /// The blocks that no source had intact so far, each with its newest damage.
-    damaged: BTreeMap<u32, Damage>,
-    /// The versions of uncertain groups. The copy gets these from their writers.
-    under_way: Vec<(u32, Version)>,
-}
-
-impl Uncopied {
-    /// Takes a source's reply for the wanted blocks. Adds the intact ones to `blocks`.
-    fn take_reply(
-        &mut self,
-        mirror: MirrorId,
-        found: Vec<Found>,
-        parts: Vec<Bytes>,
-        blocks: &mut Blocks,
-    ) {
-        let mut parts = with_digests(parts);
-        for (index, found) in std::mem::take(&mut self.wanted).into_iter().zip(found) {
-            if let Found::Block {
-                uncertain: true,
-                version,
-                has_data,
-                ..
-            } = found
-            {
-                if has_data {
-                    parts.next();
-                }
-                self.damaged.remove(&index);
-                self.under_way.push((index, version));
-                continue;
-            }
-
-            // An intact version does not count if another source has a newer, damaged one.
-            let newest = self.damaged.get(&index).map_or(0, |d| counter(d.version));
-            match check_found(mirror, index, found, &mut parts) {
-                Ok((read, sum)) if counter(read.version) >= newest => {
-                    let (checksum, has_data) = sum.unwrap_or_default();
-                    blocks.slots.push(Slot {
-                        index,
-                        len: 1,
-                        tag: read.tag,
-                        version: read.version,
-                        has_data,
-                        lost: false,
-                        checksum,
-                    });
-                    blocks.data.push(has_data.then_some(read.data));
-                    self.damaged.remove(&index);
-                }
-                Ok(_) => self.wanted.push(index),
-                Err(damage) => {
-                    if counter(damage.version) >= newest {
-                        self.damaged.insert(index, damage);
-                    }
-                    self.wanted.push(index);
-                }
-            }
-        }
+impl Blocks {
+    fn push(&mut self, block: StoredBlock) {
+        self.slots.push(block.slot);
+        self.data.push(block.data);
     }
 }
 
 impl Work<'_> {
-    /// Reads blocks from the sources. The caller must `write` them, and `settle` the rest.
-    pub(super) async fn fetch(&self, wanted: Vec<u32>) -> Option<(Blocks, Uncopied)> {
-        let mut left = Uncopied {
-            wanted,
-            damaged: BTreeMap::new(),
-            under_way: Vec::new(),
-        };
+    /// Reads blocks from the sources. Returns what the caller must `write`, and the versions in
+    /// flight, whose `arrival` it must await.
+    pub(super) async fn fetch(&self, wanted: Vec<u32>) -> Option<(Blocks, Vec<(u32, Version)>)> {
+        let all = self
+            .inquiry()
+            .read(Reader::Resync, &self.sources, wanted)
+            .await;
+        let may_have_holes = self.view.config.may_have_holes(self.mirror);
         let mut blocks = Blocks::default();
-        let mut all_answered = true;
-        for source in &self.sources {
-            if left.wanted.is_empty() {
-                break;
+        let mut in_flight = Vec::new();
+        let mut unreadable = Vec::new();
+
+        for evidence in all {
+            let index = evidence.index;
+            if let Some(version) = evidence.in_flight {
+                in_flight.push((index, version));
+                continue;
             }
 
-            let request = Request::Read {
-                mirror: self.mirror,
-                blocks: left.wanted.clone(),
-                uncertain: true,
-            };
-            match self.ask(source, request).await {
-                Some((Reply::Blocks(found), parts)) if found.len() == left.wanted.len() => {
-                    left.take_reply(self.mirror, found, parts, &mut blocks);
-                }
-                _ => all_answered = false,
+            if evidence.repairs().is_some() {
+                self.note_source_damage(index);
+            }
+            match evidence.verdict() {
+                Verdict::Intact(block) => blocks.push(block.clone()),
+                Verdict::NeverWritten if !may_have_holes => blocks.push(StoredBlock::blank(index)),
+                Verdict::NeverWritten | Verdict::Lost(_) => unreadable.push(evidence),
+                Verdict::Unknown => return None,
             }
         }
 
-        (all_answered || left.wanted.is_empty()).then_some((blocks, left))
-    }
-
-    /// Settles the blocks that are uncertain or damaged at the sources.
-    pub(super) async fn settle(&self, mut left: Uncopied) -> Option<()> {
-        self.arrival(left.under_way).await?;
-        self.keep_equal(&mut left.damaged).await?;
-        self.mark_lost(left.damaged).await
-    }
-
-    /// Marks blocks as lost whose contents no source has. From now on the copy must say so, because
-    /// its own contents are older.
-    async fn mark_lost(&self, damaged: BTreeMap<u32, Damage>) -> Option<()> {
-        let lost = |(index, damage): (&u32, &Damage)| {
-            let known = damage.version != Version(0);
-            let version = if known {
-                damage.version
-            } else {
-                Version::new(self.view.epoch(), 0)
-            };
-            Slot {
-                index: *index,
-                len: 1,
-                tag: damage.tag.unwrap_or_default(),
-                version,
-                has_data: false,
-                lost: true,
-                checksum: [0; 16],
-            }
-        };
-
-        let slots: Vec<Slot> = damaged.iter().map(lost).collect();
-        let data = vec![None; slots.len()];
-        self.write(vec![Blocks { slots, data }]).await?;
-        for (index, damage) in damaged {
-            let _ = self.client.events.send(MirrorEvent::Corrupt {
-                block: BlockNo::new(self.mirror, index),
-                owner: damage.owner(),
-            });
+        for block in self.settle_unreadable(&unreadable).await? {
+            blocks.push(block);
         }
-        Some(())
+        Some((blocks, in_flight))
+    }
+
+    pub(super) fn note_source_damage(&self, index: u32) {
+        let block = BlockNo::new(self.mirror, index);
+        self.client.server.source_damage.note(block);
     }
 
     /// Waits until the copy has received versions from their writers. If it copied them from the
     /// source, and both the source and the writer died, the other copies might never have them.
-    async fn arrival(&self, mut versions: Vec<(u32, Version)>) -> Option<()> {
+    pub(super) async fn arrival(&self, mut versions: Vec<(u32, Version)>) -> Option<()> {
         for _ in 0..ARRIVAL_TRIES {
             let mut missing = Vec::new();
             for (index, version) in versions {
@@ -190,60 +101,6 @@ impl Work<'_> {
             tokio::time::sleep(ARRIVAL_POLL).await;
         }
         None
-    }
-
-    /// If a source has lost only the tag of a block, its contents show whether the copy's block is
-    /// current. Removes current blocks from `damaged`. Returns `None` if the disk has failed or the
-    /// epoch has ended.
-    async fn keep_equal(&self, damaged: &mut BTreeMap<u32, Damage>) -> Option<()> {
-        let suspects: Vec<u32> = damaged
-            .iter()
-            .filter(|(_, d)| d.version == Version(0))
-            .map(|(index, _)| *index)
-            .collect();
-        if suspects.is_empty() {
-            return Some(());
-        }
-
-        let places: Vec<_> = suspects
-            .iter()
-            .map(|index| self.copy.addr(*index))
-            .collect();
-        let mut ours = Vec::new();
-        for (index, got) in suspects
-            .into_iter()
-            .zip(self.copy.disk.read(&places).await.ok()?)
-        {
-            if let Got::Block(entry, data) = got
-                && (entry.version == Version(0)
-                    || block_checksum(
-                        self.mirror,
-                        index,
-                        entry.version,
-                        &entry.tag,
-                        data.as_deref(),
-                    ) == entry.checksum)
-            {
-                ours.push((index, data.as_deref().map(digest)));
-            }
-        }
-
-        for source in &self.sources {
-            let request = Request::Same {
-                mirror: self.mirror,
-                blocks: ours.clone(),
-            };
-            match self.ask(source, request).await?.0 {
-                Reply::Same(same) => {
-                    for ((index, _), _) in ours.iter().zip(same).filter(|(_, same)| *same) {
-                        damaged.remove(index);
-                    }
-                }
-                _ => return None,
-            }
-        }
-
-        Some(())
     }
 
     /// Makes groups of blocks durable. It queues all at once, so that they share one flush.

@@ -2,9 +2,8 @@
 
 use super::Work;
 use crate::api::Version;
-use crate::format::{TagEntry, block_checksum};
-use crate::message::{Change, Reply, Request};
-use crate::shell::disk::Got;
+use crate::format::TagEntry;
+use crate::message::TagState;
 use cluster::Epoch;
 use std::collections::BTreeMap;
 
@@ -44,8 +43,9 @@ impl Work<'_> {
         for (ours, index) in ours.into_iter().zip(first..) {
             let theirs = theirs.remove(&index);
             let differs = match (ours, theirs) {
-                (None, _) => true,
-                (Some(o), Some(t)) => o.version != t.version || o.checksum != t.checksum,
+                (None, _) | (_, Some(TagState::Damaged)) => true,
+                (Some(o), _) if o.lost => true,
+                (Some(o), Some(theirs)) => theirs != TagState::Written(o.version, o.checksum),
                 (Some(o), None) => o.version > Version(0) && o.version.epoch() >= since,
             };
             if differs {
@@ -58,47 +58,14 @@ impl Work<'_> {
         Some(findings)
     }
 
-    async fn changes_at_source(&self, first: u32, count: u32) -> Option<BTreeMap<u32, Change>> {
+    async fn changes_at_source(&self, first: u32, count: u32) -> Option<BTreeMap<u32, TagState>> {
+        let inquiry = self.inquiry();
         for source in &self.sources {
-            let request = Request::Changed {
-                mirror: self.mirror,
-                first,
-                count,
-                since: self.since,
-            };
-            if let Some((Reply::Changed(changes), _)) = self.ask(source, request).await {
-                return Some(changes.into_iter().map(|c| (c.index, c)).collect());
+            let changes = inquiry.changes(source.disk, first..first + count, self.since);
+            if let Some(changes) = changes.await {
+                return Some(changes);
             }
         }
         None
-    }
-
-    /// Finds the blocks of the copy whose contents do not match their tags.
-    pub(super) async fn damaged(&self, blocks: &[u32]) -> Option<Vec<u32>> {
-        let places = Vec::from_iter(blocks.iter().map(|index| self.copy.addr(*index)));
-        if places.is_empty() {
-            return Some(Vec::new());
-        }
-
-        let read = {
-            let disk = &self.copy.disk;
-            let _turn = disk.governor.turn(self.chore).await;
-            disk.read(&places).await.ok()?
-        };
-
-        let is_whole = |index: u32, got: &Got| match got {
-            Got::Block(e, data) => {
-                block_checksum(self.mirror, index, e.version, &e.tag, data.as_deref()) == e.checksum
-            }
-            Got::Damaged(_) => false,
-        };
-        Some(
-            blocks
-                .iter()
-                .zip(read)
-                .filter(|(index, got)| !is_whole(**index, got))
-                .map(|(index, _)| *index)
-                .collect(),
-        )
     }
 }

@@ -8,10 +8,10 @@
 //! - The parts reach the disk in the order of their blocks.
 //! - The resync's place passes a block only when that block is durable here.
 
-use super::blocks::{Blocks, Uncopied};
+use super::blocks::Blocks;
 use super::differences::Finding;
 use super::{Shared, Work};
-use crate::api::Kind;
+use crate::api::{Kind, Version};
 use crate::events::MirrorEvent;
 use crate::message::{READ_BLOCKS_MAX, TAGS_MAX};
 use crate::shell::repairs::fingerprints::skip_equal;
@@ -40,7 +40,8 @@ const TELL_EVERY: Duration = Duration::from_secs(2);
 /// A part that has arrived.
 struct Part {
     blocks: Blocks,
-    left: Uncopied,
+    /// The versions that the copy gets from their writers.
+    in_flight: Vec<(u32, Version)>,
     /// Whether the copy has one of these blocks with the right tag, but damaged.
     mends_damage: bool,
     cost: usize,
@@ -145,14 +146,20 @@ impl Pipeline<'_> {
     /// Fetches the last findings below `end`.
     async fn fetch(&self, findings: Vec<(u32, Finding)>, cost: usize, end: u32) -> Option<Part> {
         let doubtful = blocks_with(Finding::Doubtful, &findings);
-        let mut wanted = self.work.damaged(&doubtful).await?;
+        let Work {
+            copy,
+            mirror,
+            chore,
+            ..
+        } = self.work;
+        let mut wanted = copy.find_damaged(*mirror, &doubtful, *chore).await.ok()?;
         let mends_damage = !wanted.is_empty();
         self.attempt.found(wanted.len());
         wanted.extend(blocks_with(Finding::Differs, &findings));
         wanted.sort_unstable();
 
         let settled = wanted.len() as u64;
-        let (blocks, left) = self.work.fetch(wanted).await?;
+        let (blocks, in_flight) = self.work.fetch(wanted).await?;
         let in_use = blocks
             .slots
             .iter()
@@ -165,7 +172,7 @@ impl Pipeline<'_> {
         };
         Some(Part {
             blocks,
-            left,
+            in_flight,
             mends_damage,
             cost,
             step,
@@ -192,7 +199,7 @@ impl Pipeline<'_> {
             self.work.write(groups).await?;
 
             for part in piece {
-                self.work.settle(part.left).await?;
+                self.work.arrival(part.in_flight).await?;
                 self.attempt.advance(part.step);
                 self.window.add_permits(part.cost);
                 end = part.step.end;

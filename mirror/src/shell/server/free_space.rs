@@ -1,0 +1,76 @@
+//! Tells allocators and sweeps which blocks of a copy are free.
+//!
+//! Invariant: a bitmap never decides alone, because it has no checksum. The client combines the
+//! answers of all current copies, and the only current copy first checks its tags.
+
+use super::{Copy, Server};
+use crate::api::REGION_BLOCKS;
+use crate::message::Reply;
+use crate::shell::disk::Faulted;
+use cluster::MirrorId;
+use std::sync::atomic::Ordering;
+
+impl Server {
+    fn has_one_current_copy(&self, mirror: MirrorId) -> bool {
+        self.view().config.in_sync_disks(mirror).len() < 2
+    }
+
+    /// Reports the free blocks of a region. The clock is read after the bitmap, so it covers the
+    /// writes that freed them.
+    pub(super) async fn region_free(
+        &self,
+        copy: &Copy,
+        mirror: MirrorId,
+        region: u32,
+    ) -> Result<Reply, Reply> {
+        if region >= copy.blocks.div_ceil(REGION_BLOCKS) {
+            return Err(Reply::Refused);
+        }
+
+        let mut unconfirmed = Vec::new();
+        if self.has_one_current_copy(mirror) {
+            let checked = copy.confirm_bitmap(region * REGION_BLOCKS).await;
+            unconfirmed = checked.map_err(|Faulted| Reply::Faulted)?;
+        }
+
+        let mut words = copy
+            .disk
+            .with(|c| c.bitmap.region_free(copy.base, region, copy.blocks));
+        for bit in unconfirmed {
+            words[bit / 64] &= !(1 << (bit % 64));
+        }
+        let clock = self.clock.load(Ordering::Acquire);
+        Ok(Reply::Free { words, clock })
+    }
+
+    /// Reports the first block from `first` on that may be in use.
+    pub(super) fn skip_empty(&self, copy: &Copy, mirror: MirrorId, first: u32) -> Reply {
+        let rest = copy.addr(first.min(copy.blocks))..copy.addr(copy.blocks);
+        let mut next = copy.disk.with(|core| core.bitmap.skip_empty(rest.clone()));
+        if self.has_one_current_copy(mirror) {
+            let skipped = rest.start..next;
+            next = copy.disk.with(|core| core.summary.skip_unwritten(skipped));
+        }
+        Reply::Index((next - copy.base) as u32)
+    }
+}
+
+impl Copy {
+    /// Lets the tags of the region at `first` correct its bits. Returns the positions within the
+    /// region whose tags are damaged, and so confirm nothing.
+    async fn confirm_bitmap(&self, first: u32) -> Result<Vec<usize>, Faulted> {
+        let end = self.region_end(first);
+        let area = self.addr(first)..self.addr(end);
+        if self.disk.with(|core| core.is_bitmap_confirmed(area)) {
+            return Ok(Vec::new());
+        }
+
+        let tags = self.disk.tags(self.addr(first), end - first).await?;
+        let damaged = Vec::from_iter((0..tags.len()).filter(|at| tags[*at].is_none()));
+        if damaged.is_empty() {
+            self.disk
+                .with(|core| core.bitmap.confirmed.insert(self.addr(first)));
+        }
+        Ok(damaged)
+    }
+}

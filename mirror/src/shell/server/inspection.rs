@@ -1,0 +1,82 @@
+//! Checks a copy on its own node, so that only the findings cross the network.
+
+use super::Copy;
+use crate::api::REGION_BLOCKS;
+use crate::format::block_checksum;
+use crate::format::summary::fingerprint_of;
+use crate::message::{InspectionDepth, Reply};
+use crate::server::governor::Chore;
+use crate::shell::disk::{Faulted, Got};
+use crate::shell::repairs::fingerprints;
+use cluster::MirrorId;
+
+/// The most blocks that one turn at the disk reads: 4 MiB.
+const TURN_BLOCKS_MAX: usize = 1024;
+
+impl Copy {
+    /// Answers `Request::Inspect`.
+    pub(super) async fn inspect(
+        &self,
+        mirror: MirrorId,
+        region: u32,
+        depth: InspectionDepth,
+    ) -> Result<Reply, Faulted> {
+        let Some(mut fingerprint) = fingerprints::of_copy(self, region, 1).pop() else {
+            return Ok(Reply::Refused);
+        };
+        let chore = match depth {
+            InspectionDepth::Summary => Chore::Scrub,
+            InspectionDepth::Tags | InspectionDepth::Contents => Chore::Rebuild,
+        };
+
+        let first = region * REGION_BLOCKS;
+        let mut with_data = Vec::new();
+        if depth != InspectionDepth::Summary || fingerprint.is_none() {
+            let _turn = self.disk.governor.turn(chore).await;
+            let count = self.region_end(first) - first;
+            let tags = self.disk.tags(self.addr(first), count).await?;
+            fingerprint = fingerprint_of(&tags);
+            for (tag, index) in tags.iter().zip(first..) {
+                if depth == InspectionDepth::Contents && tag.is_some_and(|tag| tag.has_data) {
+                    with_data.push(index);
+                }
+            }
+        }
+
+        Ok(Reply::Inspected {
+            fingerprint,
+            damaged: self.find_damaged(mirror, &with_data, chore).await?,
+        })
+    }
+
+    /// Finds those of the blocks whose contents do not match their tags.
+    pub(crate) async fn find_damaged(
+        &self,
+        mirror: MirrorId,
+        blocks: &[u32],
+        chore: Chore,
+    ) -> Result<Vec<u32>, Faulted> {
+        let mut damaged = Vec::new();
+        for some in blocks.chunks(TURN_BLOCKS_MAX) {
+            let places = Vec::from_iter(some.iter().map(|index| self.addr(*index)));
+            let turn = self.disk.governor.turn(chore).await;
+            let reads = self.disk.read(&places).await?;
+            drop(turn);
+
+            for (index, got) in some.iter().zip(reads) {
+                if !is_intact(mirror, *index, &got) {
+                    damaged.push(*index);
+                }
+            }
+        }
+        Ok(damaged)
+    }
+}
+
+fn is_intact(mirror: MirrorId, index: u32, got: &Got) -> bool {
+    let Got::Block(entry, data) = got else {
+        return false;
+    };
+    let checksum = block_checksum(mirror, index, entry.version, &entry.tag, data.as_deref());
+    !entry.is_allocated() || checksum == entry.checksum
+}
