@@ -146,6 +146,7 @@ impl Node {
                 .collect(),
             no_space: full_disks.chain(full_state).collect(),
             repair_errors: Vec::from_iter(self.repair_errors.lock().clone()),
+            pending_drops: self.pending_drops.lock().clone(),
             blocked: self.local_blocked(),
             database_waits: self.local_database_waits(),
             findings: self.cluster.findings(),
@@ -394,6 +395,7 @@ fn add_node(facts: &mut Facts, node: NodeId, known: NodeFacts) {
     facts.stalls.extend(known.progress.stalls);
     facts.lost_block = facts.lost_block.or(known.lost_block);
     facts.repair_errors.extend(known.repair_errors);
+    facts.pending_drops.extend(known.pending_drops);
     facts.database_waits.extend(known.database_waits);
     facts.blocked.extend(known.blocked);
     facts.disks.extend(known.disks);

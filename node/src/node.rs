@@ -60,6 +60,8 @@ pub struct Node {
     pub(crate) state_lacks_space: Mutex<Option<String>>,
     /// The last error of each automatic repair that has failed repeatedly on this node.
     pub(crate) repair_errors: Mutex<VecMap<FsId, String>>,
+    /// The copies that this node wants to drop, while it is the leader.
+    pub(crate) pending_drops: Mutex<Vec<status::PendingDrop>>,
     /// Whether this node is shutting down while programs may still write to its mounts.
     pub(crate) ending: watch::Sender<bool>,
     /// File systems that are open or being opened. Opening one waits until all blocks that it needs

@@ -182,6 +182,9 @@ pub(crate) struct NodeFacts {
     /// The last error of each automatic repair that has failed repeatedly there.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub repair_errors: Vec<(FsId, String)>,
+    /// The copies that it wants to drop, if it is the leader.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pending_drops: Vec<crate::report::status::PendingDrop>,
     /// Its marks of the losses of all nodes; `None` if its version keeps no record.
     #[serde(default)]
     pub loss_marks: Option<Marks>,

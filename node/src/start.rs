@@ -146,6 +146,7 @@ impl Node {
             disk_errors: Mutex::default(),
             state_lacks_space: Mutex::default(),
             repair_errors: Mutex::default(),
+            pending_drops: Mutex::default(),
             ending: watch::Sender::new(false),
             open: Mutex::default(),
             collector: Arc::default(),

@@ -10,7 +10,7 @@ use crate::node::{Answers, Node, in_full};
 use crate::questions::NodeFacts;
 use crate::report::answer::Answer;
 use crate::report::losses::Cause;
-use crate::report::status::MountInfo;
+use crate::report::status::{MountInfo, PendingDrop, drops};
 use cluster::config::{Command, Config, Drainee, MemberState, NodeInfo};
 use cluster::planner::{self, Preview};
 use cluster::{DiskId, MirrorId, NodeId, VecSet};
@@ -70,6 +70,28 @@ fn current(config: &Config, mirrors: &VecSet<MirrorId>) -> BTreeSet<Copy> {
         .filter(|(_, copy)| copy.state == MemberState::InSync)
         .map(|(id, copy)| (id, copy.disk))
         .collect()
+}
+
+/// The progress of a change that makes no copies, and only compares those that stay.
+#[derive(Default)]
+struct ComparisonProgress {
+    total_bytes: u64,
+}
+
+impl ComparisonProgress {
+    fn update(&mut self, pending: &[PendingDrop]) -> Answer {
+        let regions: u64 = pending
+            .iter()
+            .map(|drop| u64::from(drop.unchecked_regions))
+            .sum();
+        let rest = regions * u64::from(mirror::REGION_BLOCKS) * cluster::BLOCK_SIZE as u64;
+        self.total_bytes = self.total_bytes.max(rest);
+        Answer::Progress {
+            text: "checking the copies that stay".into(),
+            done: self.total_bytes - rest,
+            total: self.total_bytes,
+        }
+    }
 }
 
 impl Node {
@@ -189,6 +211,8 @@ impl Node {
         let mut known = None::<(Arc<Config>, Config)>;
         let mut all = BTreeMap::<Copy, u64>::new();
         let mut done = 0;
+        let mut told = BTreeSet::new();
+        let mut comparing = ComparisonProgress::default();
         while !answers.is_closed() {
             let config = views.borrow_and_update().config.clone();
             known.take_if(|(of, _)| *of != config);
@@ -203,12 +227,24 @@ impl Node {
 
             let left: BTreeSet<Copy> = &current(end, mirrors) - &current(&config, mirrors);
             let size_of = |mirror: &MirrorId| end.mirrors.get(mirror).map_or(0, size);
-            let facts = self.ask_all::<NodeFacts>(()).await;
-            let resyncs = facts
-                .into_iter()
-                .filter_map(|(_, facts)| facts)
-                .flat_map(|facts| facts.resync);
+            let mut resyncs = Vec::new();
+            let mut pending = Vec::new();
+            for (_, facts) in self.ask_all::<NodeFacts>(()).await {
+                let Some(facts) = facts else { continue };
+                resyncs.extend(facts.resync);
+                pending.extend(facts.pending_drops);
+            }
+
+            pending.retain(|drop| mirrors.contains(&drop.mirror));
+            if let Some(problem) = drops::waiting(&config, &pending) {
+                let text = format!("{}: {}", problem.what, problem.action);
+                if told.insert(text.clone()) {
+                    let _ = answers.send(Answer::Note { text }).await;
+                }
+            }
+
             let of_these = resyncs
+                .iter()
                 .filter(|resync| left.contains(&(MirrorId(resync.mirror), DiskId(resync.disk))));
             let compared: u64 = of_these.map(|resync| resync.scanned_bytes).sum();
             let rest = left
@@ -230,13 +266,15 @@ impl Node {
             } else {
                 "making copies"
             };
-            let _ = answers
-                .send(Answer::Progress {
-                    text: text.into(),
-                    done,
-                    total,
-                })
-                .await;
+            let mut progress = Answer::Progress {
+                text: text.into(),
+                done,
+                total,
+            };
+            if total == 0 && !pending.is_empty() {
+                progress = comparing.update(&pending);
+            }
+            let _ = answers.send(progress).await;
             let _ = tokio::time::timeout(LOOK, views.wait_for(|view| view.config != config)).await;
         }
     }

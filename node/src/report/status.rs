@@ -10,6 +10,7 @@ mod answers;
 mod blocked;
 pub(crate) mod classes;
 pub(crate) mod drives;
+pub(crate) mod drops;
 mod hardware;
 mod lists;
 mod lost;
@@ -26,6 +27,7 @@ mod versions;
 pub use super::states::{CopyState, DiskState, ServiceState, Standing};
 pub use blocked::BlockedStatus;
 pub use classes::ClassStatus;
+pub use drops::PendingDrop;
 pub use hardware::{Hardware, SystemDisk};
 pub use services::{MemberStatus, PartitionStatus, ServiceKind, ServiceStatus};
 pub use snapshots::{ReplicaLag, SnapshotSummary};
@@ -84,6 +86,8 @@ pub struct Facts {
     pub lost_block: Option<cluster::BlockNo>,
     /// The last error of each automatic repair that has failed repeatedly.
     pub repair_errors: BTreeMap<FsId, String>,
+    /// The copies that the leader wants to drop.
+    pub pending_drops: Vec<PendingDrop>,
     /// The last loss of each node, unless it is acknowledged.
     pub losses: Vec<crate::report::losses::Loss>,
     /// The programs that the nodes' mounts refuse after a loss.
@@ -697,6 +701,8 @@ fn add_problems(status: &mut Status, view: &View, facts: &Facts, lost: &[MirrorI
     problems(view, facts, lost, &mut status.problems);
     agreement::describe(status, view, facts);
     scrubs::describe(status);
+    let waiting_drops = drops::waiting(config, &facts.pending_drops);
+    status.problems.extend(waiting_drops);
     classes::describe(status, config, facts);
     hardware::describe(status, config, facts);
     for wait in &facts.database_waits {

@@ -1,5 +1,6 @@
 //! The work that keeps a cluster in order: plans, checks, repairs, scrubs, sweeps and trims.
 
+mod cross_checks;
 pub(crate) mod damage;
 mod fsck;
 mod plans;

@@ -1,7 +1,8 @@
 //! Runs the planner on the leader, and proposes its steps.
 
+use super::cross_checks::CrossChecks;
 use crate::node::Node;
-use cluster::{Config, Layer, planner};
+use cluster::{Command, Config, Layer, planner};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,25 +14,40 @@ impl Node {
     /// that was rolled back.
     pub(crate) async fn follow_plans(self: Arc<Self>) {
         let mut views = self.cluster.view();
-        let mut at_rest = None::<Arc<Config>>;
+        let mut checks = CrossChecks::default();
+        let mut planned = None::<(Arc<Config>, Option<Command>)>;
         loop {
             let view = views.borrow_and_update().clone();
-            let is_due =
-                view.member && view.recovered == Layer::Fs && (self.deciders)().0 == Some(view.me);
-            if is_due && at_rest.as_ref() != Some(&view.config) {
-                match planner::next_change(&view.config) {
-                    Some(change) => drop(
-                        self.cluster
-                            .propose(change)
-                            .await
-                            .inspect_err(|why| tracing::debug!("a plan must wait: {why}")),
-                    ),
-                    None => at_rest = Some(view.config.clone()),
-                }
+            let config = &view.config;
+            checks.note_fresh_copies(config);
+
+            let mut command = None;
+            if !view.member || (self.deciders)().0 != Some(view.me) {
+                checks.cancel();
+            } else if view.recovered == Layer::Fs {
+                planned.take_if(|(basis, _)| basis != config);
+                let (_, plan) =
+                    planned.get_or_insert_with(|| (config.clone(), planner::next_change(config)));
+                checks.update(&self.mirror, config, plan.as_ref());
+                let steps = plan.as_ref().and_then(|plan| checks.allowed(config, plan));
+                command = steps.or_else(|| checks.holes_filled(config));
+            }
+            *self.pending_drops.lock() = checks.pending_drops(config);
+
+            if let Some(command) = command
+                && let Err(why) = self.cluster.propose(command).await
+            {
+                tracing::debug!("a plan must wait: {why}");
             }
 
-            if let Ok(Err(_)) = tokio::time::timeout(LOOK, views.changed()).await {
-                return;
+            tokio::select! {
+                biased;
+                () = checks.next_result() => {}
+                changed = tokio::time::timeout(LOOK, views.changed()) => {
+                    if let Ok(Err(_)) = changed {
+                        return;
+                    }
+                }
             }
         }
     }

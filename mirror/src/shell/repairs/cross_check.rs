@@ -38,7 +38,8 @@ pub enum CrossCheck {
 }
 
 impl CrossCheck {
-    fn going(&self) -> &[DiskId] {
+    /// The disks of the copies that go.
+    pub fn going(&self) -> &[DiskId] {
         match self {
             CrossCheck::ForHoles => &[],
             CrossCheck::BeforeDrop { going, .. } => going,

@@ -1,0 +1,54 @@
+//! Reports the copies that should go, but stay for the sake of lost blocks.
+
+use super::{Level, Problem, list, node_name};
+use cluster::{Config, DiskId, MirrorId, VecSet};
+use serde::{Deserialize, Serialize};
+
+/// Copies of a mirror that the planner wants to drop.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PendingDrop {
+    /// Their mirror.
+    pub mirror: MirrorId,
+    /// Their disks.
+    pub going: Vec<DiskId>,
+    /// The number of regions in which the copies must still be compared.
+    pub unchecked_regions: u32,
+    /// The disks with outdated copies that may have blocks which all current copies have lost.
+    pub awaited: Vec<DiskId>,
+}
+
+/// Says which of these copies wait for an absent disk, and how to end that.
+pub(crate) fn waiting(config: &Config, drops: &[PendingDrop]) -> Option<Problem> {
+    let mut going = VecSet::<DiskId>::new();
+    let mut absent = VecSet::new();
+    for drop in drops {
+        for disk in drop.awaited.iter().filter(|disk| !config.serves(**disk)) {
+            going.extend(drop.going.iter().copied());
+            absent.extend(config.node_of(*disk).map(|node| (*disk, node)));
+        }
+    }
+
+    let &(disk, node) = absent.first()?;
+    let name = node_name(config, node);
+    let action = if config.up().contains(&node) {
+        format!(
+            "bring {disk} back; if it is lost for good, give it up with 'pulsar disk replace \
+             {disk} PATH' or 'pulsar disk remove {disk}'"
+        )
+    } else {
+        format!("start {name}; if it is lost for good, give it up with 'pulsar node remove {name}'")
+    };
+
+    let going = list(going.iter().map(DiskId::to_string));
+    let places = absent.iter();
+    let absent = list(places.map(|(disk, node)| format!("{disk} on {}", node_name(config, *node))));
+    Some(Problem {
+        code: "move_waits".into(),
+        level: Level::Warning,
+        what: format!(
+            "copies stay on {going} for now, because some blocks are damaged on all current \
+             copies, and the absent {absent} may still have them"
+        ),
+        action,
+    })
+}

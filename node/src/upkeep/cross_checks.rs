@@ -1,0 +1,307 @@
+//! Lets the leader compare the copies of a mirror before the planner drops one of them, and once
+//! after the upgrade from a release that could leave holes.
+//!
+//! Invariants:
+//! - A readable copy goes only after the staying ones have got each of its intact blocks.
+//! - If blocks are lost, no readable copy goes while an absent one may have them. The going copy's
+//!   contents can prove that the absent copy's blocks are unchanged.
+//! - A result holds only while the mirror's copies keep their states. A new leader begins again.
+//!
+//! Excludes: the comparison itself (`mirror`).
+
+use crate::report::status::PendingDrop;
+use cluster::config::{DiskHealth, Member, MemberState, MirrorInfo, PoolCommand, Step};
+use cluster::{Command, Config, DiskId, MirrorId, VecMap, VecSet};
+use mirror::{CrossCheck, Mirror, REGION_BLOCKS};
+use std::mem::discriminant;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::Instant;
+
+/// A finished check waits this long for the others, because each drop begins an epoch.
+const GATHER_MAX: Duration = Duration::from_secs(5);
+/// A drop that waits is checked again after this time, because its lost files may be gone.
+const CHECK_AGAIN_AFTER: Duration = Duration::from_secs(3600);
+
+enum Stage {
+    Queued,
+    Running(AbortHandle),
+    Finished { at: Instant, lost_blocks: u64 },
+}
+
+/// The check of one mirror.
+struct Job {
+    reason: CrossCheck,
+    /// The mirror as it was when the check began.
+    info: MirrorInfo,
+    checked_regions: Arc<AtomicU32>,
+    stage: Stage,
+}
+
+impl Job {
+    fn regions(&self) -> u32 {
+        self.info.blocks.div_ceil(REGION_BLOCKS)
+    }
+
+    /// Whether two checks of the same priority would make one disk seek between them.
+    fn competes_with(&self, other: &Job) -> bool {
+        let theirs = staying(&other.info, other.reason.going());
+        let ours = staying(&self.info, self.reason.going());
+        discriminant(&self.reason) == discriminant(&other.reason)
+            && ours.iter().any(|disk| theirs.contains(disk))
+    }
+
+    /// The absent disks that may have the blocks which the check has found lost.
+    fn awaited(&self, config: &Config, mirror: MirrorId) -> Vec<DiskId> {
+        if !matches!(
+            self.stage,
+            Stage::Finished {
+                lost_blocks: 1..,
+                ..
+            }
+        ) {
+            return Vec::new();
+        }
+        let copies = self.info.members.iter();
+        let absent = copies.filter(|copy| copy.state != MemberState::InSync);
+        let disks = absent.map(|copy| copy.disk);
+        disks
+            .filter(|disk| may_have_blocks(config, mirror, *disk))
+            .collect()
+    }
+
+    /// Whether its result lets the cluster go on.
+    fn has_passed(&self, config: &Config, mirror: MirrorId) -> bool {
+        let is_enough = match self.reason {
+            CrossCheck::ForHoles => config.has_all_copies(mirror),
+            CrossCheck::BeforeDrop { .. } => self.awaited(config, mirror).is_empty(),
+        };
+        is_enough && matches!(self.stage, Stage::Finished { .. })
+    }
+
+    fn has_finished_for(&self, time: Duration) -> bool {
+        matches!(self.stage, Stage::Finished { at, .. } if at.elapsed() >= time)
+    }
+}
+
+impl Drop for Job {
+    fn drop(&mut self) {
+        if let Stage::Running(task) = &self.stage {
+            task.abort();
+        }
+    }
+}
+
+/// Whether a copy was ever filled, and lies on a disk that nobody has given up.
+fn may_have_blocks(config: &Config, mirror: MirrorId, disk: DiskId) -> bool {
+    let is_dead = config.disks.get(&disk).is_none_or(|info| {
+        info.health == DiskHealth::Failed || (info.is_out() && !config.stays(disk))
+    });
+    !is_dead && config.rollbacks.is_filled(mirror, disk)
+}
+
+/// The disks with the current copies that a mirror keeps.
+fn staying(info: &MirrorInfo, going: &[DiskId]) -> Vec<DiskId> {
+    let stays = |copy: &&Member| copy.state == MemberState::InSync && !going.contains(&copy.disk);
+    info.members
+        .iter()
+        .filter(stays)
+        .map(|copy| copy.disk)
+        .collect()
+}
+
+/// The checks that the leader's plan needs.
+#[derive(Default)]
+pub(super) struct CrossChecks {
+    jobs: VecMap<MirrorId, Job>,
+    /// Each task returns the number of lost blocks, or `None` if its mirror is gone.
+    tasks: JoinSet<Option<u64>>,
+    /// The copies that a resync has filled from scratch for a move that has not ended yet.
+    fresh: VecSet<(MirrorId, DiskId)>,
+}
+
+impl CrossChecks {
+    /// Keeps track of the fresh copies. Each node does that, because it may become the leader.
+    pub(super) fn note_fresh_copies(&mut self, config: &Config) {
+        let before = std::mem::take(&mut self.fresh);
+        for (id, info) in &config.mirrors {
+            let fs = config.filesystems.get(&info.fs);
+            if fs.is_some_and(|fs| info.members.len() <= fs.copies.into()) {
+                continue;
+            }
+            for copy in &info.members {
+                if config.background.is_new(*id, copy.disk) || before.contains(&(*id, copy.disk)) {
+                    self.fresh.insert((*id, copy.disk));
+                }
+            }
+        }
+    }
+
+    /// Ends all checks, because another node leads.
+    pub(super) fn cancel(&mut self) {
+        self.jobs.clear();
+    }
+
+    /// Starts the checks that a plan needs, and ends those that are outdated.
+    pub(super) fn update(&mut self, mirror: &Arc<Mirror>, config: &Config, plan: Option<&Command>) {
+        let wanted = self.wanted(config, plan);
+        self.jobs.retain(|id, job| {
+            let is_old =
+                job.reason != CrossCheck::ForHoles && job.has_finished_for(CHECK_AGAIN_AFTER);
+            !is_old && wanted.get(id) == Some(&job.reason) && config.mirrors[id] == job.info
+        });
+
+        for (id, reason) in wanted {
+            self.jobs.entry(id).or_insert_with(|| Job {
+                reason,
+                info: config.mirrors[&id].clone(),
+                checked_regions: Arc::default(),
+                stage: Stage::Queued,
+            });
+        }
+
+        let mut running = self.mirrors_with(|_, job| matches!(job.stage, Stage::Running(_)));
+        for id in self.mirrors_with(|_, job| matches!(job.stage, Stage::Queued)) {
+            let competes = |other| self.jobs[&id].competes_with(&self.jobs[other]);
+            if !running.iter().any(competes) {
+                self.start(Arc::clone(mirror), id);
+                running.insert(id);
+            }
+        }
+    }
+
+    fn mirrors_with(&self, is_meant: impl Fn(MirrorId, &Job) -> bool) -> VecSet<MirrorId> {
+        let jobs = self.jobs.iter().filter(|(id, job)| is_meant(**id, job));
+        jobs.map(|(id, _)| *id).collect()
+    }
+
+    fn wanted(&self, config: &Config, plan: Option<&Command>) -> VecMap<MirrorId, CrossCheck> {
+        let mut drops = VecMap::<MirrorId, Vec<DiskId>>::new();
+        if let Some(Command::Pool(PoolCommand::Steps(_, steps))) = plan {
+            for step in steps {
+                if let Step::DropCopy(mirror, disk) = *step
+                    && may_have_blocks(config, mirror, disk)
+                {
+                    drops.entry(mirror).or_default().push(disk);
+                }
+            }
+        }
+
+        let unchecked = config.unchecked_mirrors.iter();
+        let mut wanted = VecMap::from_iter(unchecked.map(|id| (*id, CrossCheck::ForHoles)));
+        for (id, going) in drops {
+            // One bad sector on a last copy costs a file. A resync has just checked the contents of
+            // a fresh copy, but nothing has read those of the survivor of `copies=1`.
+            let reads_contents = match staying(&config.mirrors[&id], &going)[..] {
+                [last] => !self.fresh.contains(&(id, last)),
+                _ => false,
+            };
+            wanted.insert(
+                id,
+                CrossCheck::BeforeDrop {
+                    going,
+                    reads_contents,
+                },
+            );
+        }
+
+        // A check that waits for an absent disk would hold up the others.
+        wanted.retain(|id, _| {
+            let disks = config.in_sync_disks(*id);
+            !disks.is_empty() && disks.iter().all(|disk| config.serves(*disk))
+        });
+        wanted
+    }
+
+    fn start(&mut self, mirror: Arc<Mirror>, id: MirrorId) {
+        let Some(job) = self.jobs.get_mut(&id) else {
+            return;
+        };
+        let reason = job.reason.clone();
+        let regions = job.regions();
+        let checked = Arc::clone(&job.checked_regions);
+        job.stage = Stage::Running(self.tasks.spawn(async move {
+            let mut lost_blocks = 0;
+            for region in 0..regions {
+                lost_blocks += mirror.cross_check(id, region, &reason).await.ok()?;
+                checked.store(region + 1, Ordering::Relaxed);
+                tokio::task::yield_now().await;
+            }
+            Some(lost_blocks)
+        }));
+    }
+
+    /// Waits until a check has finished.
+    pub(super) async fn next_result(&mut self) {
+        while let Some(ended) = self.tasks.join_next_with_id().await {
+            let Ok((task, Some(lost_blocks))) = ended else {
+                continue;
+            };
+            for job in self.jobs.values_mut() {
+                if matches!(&job.stage, Stage::Running(own) if own.id() == task) {
+                    let at = Instant::now();
+                    job.stage = Stage::Finished { at, lost_blocks };
+                    return;
+                }
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// The mirrors whose checks of one kind have passed, once no further result is worth the wait.
+    fn passed(&self, config: &Config, is_kind: fn(&CrossCheck) -> bool) -> VecSet<MirrorId> {
+        let passed =
+            self.mirrors_with(|id, job| is_kind(&job.reason) && job.has_passed(config, id));
+        let is_due = passed
+            .iter()
+            .any(|id| self.jobs[id].has_finished_for(GATHER_MAX));
+        let is_running = |job: &Job| is_kind(&job.reason) && matches!(job.stage, Stage::Running(_));
+        if !is_due && self.jobs.values().any(is_running) {
+            return VecSet::new();
+        }
+        passed
+    }
+
+    /// The part of a plan that the cluster may carry out now.
+    pub(super) fn allowed(&self, config: &Config, plan: &Command) -> Option<Command> {
+        let Command::Pool(PoolCommand::Steps(revision, all)) = plan else {
+            return Some(plan.clone());
+        };
+
+        let passed = self.passed(config, |reason| *reason != CrossCheck::ForHoles);
+        let mut steps = all.clone();
+        steps.retain(|step| match *step {
+            Step::DropCopy(id, disk) => passed.contains(&id) || !may_have_blocks(config, id, disk),
+            _ => true,
+        });
+        if steps.len() < all.len() {
+            // The plan's moves count on its drops. The copies that mirrors lack do not.
+            steps.retain(|step| !matches!(step, Step::AddCopy { from: Some(_), .. }));
+        }
+        (!steps.is_empty()).then_some(Command::Pool(PoolCommand::Steps(*revision, steps)))
+    }
+
+    /// The command that records the mirrors without holes, if there are new ones.
+    pub(super) fn holes_filled(&self, config: &Config) -> Option<Command> {
+        let passed = self.passed(config, |reason| *reason == CrossCheck::ForHoles);
+        (!passed.is_empty()).then_some(Command::Pool(PoolCommand::HolesFilled(passed)))
+    }
+
+    /// Describes the drops that wait, for commands and for `status`.
+    pub(super) fn pending_drops(&self, config: &Config) -> Vec<PendingDrop> {
+        let mut pending = Vec::new();
+        for (id, job) in &self.jobs {
+            if let CrossCheck::BeforeDrop { going, .. } = &job.reason {
+                pending.push(PendingDrop {
+                    mirror: *id,
+                    going: going.clone(),
+                    unchecked_regions: job.regions() - job.checked_regions.load(Ordering::Relaxed),
+                    awaited: job.awaited(config, *id),
+                });
+            }
+        }
+        pending
+    }
+}
