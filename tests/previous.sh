@@ -3,7 +3,7 @@
 # nothing without the history. The commit `last` is the last release. PULSAR_PREVIOUS names another directory for these files.
 set -eu
 commit=$1
-[ "$commit" != last ] || commit=5ea97d53d41c40b77e4e39474232c62d35f912cd
+[ "$commit" != last ] || commit=9588966290e431d679b979b9ea4b4c8f4d0fea57
 cd "$(dirname "$0")/.."
 target=${CARGO_TARGET_DIR:-$PWD/target}
 previous=${PULSAR_PREVIOUS:-$target/previous}

@@ -1,7 +1,7 @@
 //! The setting `events`: its switch, the changes that no program of a node makes, and its costs.
 
 use crate::common::*;
-use crate::upgrades::{release, running};
+use crate::upgrades::{SECOND_CANDIDATE, release, running};
 use harness::LATE;
 use harness::cluster::{Options, RealCluster, clock, sh};
 use harness::costs::Counts;
@@ -128,9 +128,9 @@ fn the_setting_switches_running_mounts() {
 }
 
 #[test]
-#[ignore = "needs root, /dev/fuse and the history"]
+#[ignore = "long: needs root, /dev/fuse and the history"]
 fn events_wait_for_the_last_upgrade() {
-    let Some(previous) = release("last") else {
+    let Some(previous) = release(SECOND_CANDIDATE) else {
         return;
     };
     let (installed, cluster) = running(&previous);

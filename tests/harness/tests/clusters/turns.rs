@@ -3,7 +3,7 @@
 use crate::blocking::worker;
 use crate::common::*;
 use crate::mounting::Tree;
-use crate::upgrades::{release, running};
+use crate::upgrades::{SECOND_CANDIDATE, release, running};
 use harness::cluster::{Options, RealCluster, sh};
 use harness::locker::{Answer, Worker, ok};
 use nix::libc;
@@ -286,9 +286,9 @@ fn waiters_outlive_crashes_of_both_daemons() {
 }
 
 #[test]
-#[ignore = "needs root, /dev/fuse and the history"]
+#[ignore = "long: needs root, /dev/fuse and the history"]
 fn upgraded_nodes_wait_for_old_ones() {
-    let Some(previous) = release("last") else {
+    let Some(previous) = release(SECOND_CANDIDATE) else {
         return;
     };
     let (installed, cluster) = running(&previous);

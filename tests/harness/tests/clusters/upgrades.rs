@@ -12,6 +12,8 @@ const VERSION_0_2: &str = "0b7413b37f1bcb85f2173c956f9fbd32b6a2eff3";
 const WITH_PREFIX: &str = "661ac2ecad61f37126675c1d65257e794bcfedd5";
 /// Version 1.0.0-rc.1.
 const FIRST_CANDIDATE: &str = "ca0d527b45eda47323b3187089b7f3bd16fea2e9";
+/// Version 1.0.0-rc.2.
+pub(crate) const SECOND_CANDIDATE: &str = "5ea97d53d41c40b77e4e39474232c62d35f912cd";
 
 /// The path of a release's program. `None` if this checkout lacks the history.
 pub(crate) fn release(commit: &str) -> Option<String> {
