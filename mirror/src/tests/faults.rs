@@ -4,7 +4,7 @@ use super::*;
 use crate::testing::Fault;
 
 /// Position of a block of mirror 1 on the disk of node 1 or 2. These nodes have its copies.
-fn home_of(world: &World, n: u32, index: u32) -> u64 {
+pub(super) fn home_of(world: &World, n: u32, index: u32) -> u64 {
     world.nodes[&n]
         .1
         .disk(DiskId(n))
@@ -13,7 +13,11 @@ fn home_of(world: &World, n: u32, index: u32) -> u64 {
 }
 
 /// Reads blocks through a node; `None` stands for a damaged one.
-async fn read_all(world: &World, n: u32, blocks: std::ops::Range<u32>) -> Vec<Option<u64>> {
+pub(super) async fn read_all(
+    world: &World,
+    n: u32,
+    blocks: std::ops::Range<u32>,
+) -> Vec<Option<u64>> {
     let mirrors = world.at(n);
     let mut all = Vec::new();
     for index in blocks {
@@ -29,7 +33,7 @@ async fn read_all(world: &World, n: u32, blocks: std::ops::Range<u32>) -> Vec<Op
 }
 
 /// Writes 1000 to blocks 0 to 99. Then node 2 is away while the even blocks become 2000.
-async fn half_changed(seed: u64) -> World {
+pub(super) async fn half_changed(seed: u64) -> World {
     let mut world = World::new(seed, 3, 2).await;
     let a = world.at(1);
     a.submit(M, group((0..100).map(|i| write(i, 1000)).collect()))
@@ -51,14 +55,14 @@ async fn half_changed(seed: u64) -> World {
 }
 
 /// Waits until a node's disk has everything at home, and nothing in its log to replay.
-async fn settle(world: &World, n: u32) {
+pub(super) async fn settle(world: &World, n: u32) {
     let disk = world.nodes[&n].1.disk(DiskId(n));
     tokio::time::sleep(Duration::from_secs(1)).await;
     disk.checkpoint_once().await.unwrap();
     assert_eq!(disk.with(|c| c.log().used()), 0);
 }
 
-fn now(index: u32) -> u64 {
+pub(super) fn now(index: u32) -> u64 {
     if index.is_multiple_of(2) { 2000 } else { 1000 }
 }
 

@@ -25,6 +25,7 @@ mod fronts;
 mod governor;
 mod growth;
 mod held_up;
+mod older;
 mod owners;
 mod pace;
 mod partial;

@@ -34,7 +34,7 @@ fn look(image: &Path, mut at_block: impl FnMut(u64, &[u8])) {
 }
 
 /// Finds blocks by their contents on a disk image. Returns the offsets of each.
-fn find_blocks(image: &Path, wanted: &[&[u8]]) -> BTreeMap<usize, Vec<u64>> {
+pub(crate) fn find_blocks(image: &Path, wanted: &[&[u8]]) -> BTreeMap<usize, Vec<u64>> {
     let index: BTreeMap<u64, usize> = wanted
         .iter()
         .enumerate()

@@ -15,6 +15,7 @@ mod common;
 mod containers;
 mod crashes;
 mod damage;
+mod damaged_moves;
 mod deaths;
 mod deep_queues;
 mod devices;
