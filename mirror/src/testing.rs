@@ -19,8 +19,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 pub mod copies;
+mod decay;
 pub mod decoders;
 pub mod rotating;
+
+use decay::BadSectors;
+pub use decay::Decay;
 
 /// The behaviour of a disk.
 #[derive(Clone, Debug)]
@@ -183,7 +187,7 @@ struct State {
     flushed: usize,
     /// The newest contents of the blocks in `pending`, for reads.
     newest: BTreeMap<u64, Bytes>,
-    bad: BTreeSet<u64>,
+    bad: BadSectors,
     faults: Vec<Fault>,
     lying: bool,
     gone: bool,
@@ -217,7 +221,7 @@ impl SimDisk {
             pending: Vec::new(),
             flushed: 0,
             newest: BTreeMap::new(),
-            bad: BTreeSet::new(),
+            bad: BadSectors::default(),
             faults: Vec::new(),
             lying: false,
             gone: false,
@@ -290,9 +294,7 @@ impl SimDisk {
     pub fn inject(&self, fault: Fault) {
         let mut state = self.shared.state.lock();
         match fault {
-            Fault::ReadError(block) => {
-                state.bad.insert(block);
-            }
+            Fault::ReadError(block) => state.bad.insert(block, Decay::Error),
             Fault::LyingFlush => state.lying = true,
             Fault::Gone => state.gone = true,
             Fault::Vanished => {
@@ -465,6 +467,12 @@ impl SimDisk {
 impl State {
     /// Books a call that begins now, and returns the time to its end.
     fn duration_of(&mut self, call: Call) -> Duration {
+        let mut retry = Duration::ZERO;
+        if let Call::Read { at, count } = call {
+            self.bad.count_read(at..at + count);
+            retry = self.bad.retry_time(at..at + count);
+        }
+
         let (booked, range_us) = match call {
             Call::Read { at, count } => (self.move_head(at, count), &self.options.read_us),
             Call::Write { at, count } => (self.move_head(at, count), &self.options.write_us),
@@ -473,11 +481,11 @@ impl State {
         };
         self.counts.booked += booked;
         if !self.options.is_rotating {
-            return Duration::from_micros(self.rng.range(range_us.clone()));
+            return retry + Duration::from_micros(self.rng.range(range_us.clone()));
         }
 
         let now = Instant::now();
-        let end = self.busy_until.unwrap_or(now).max(now) + booked;
+        let end = self.busy_until.unwrap_or(now).max(now) + booked + retry;
         self.busy_until = Some(end);
         end - now
     }
@@ -559,7 +567,7 @@ impl State {
     }
 
     fn put(&mut self, block: u64, data: Bytes) {
-        self.bad.remove(&block);
+        self.before_write(block, &data);
         let data = if data[..] == ZEROS[..BLOCK_SIZE] {
             zero()
         } else {
@@ -603,7 +611,7 @@ impl BlockDevice for SimDisk {
             state.counts.reads += 1;
             state.counts.bytes_read += (count * BLOCK_SIZE) as u64;
             let end = at + count as u64;
-            if state.gone || state.ends_before(end) || state.bad.range(at..end).next().is_some() {
+            if state.gone || state.ends_before(end) || state.bad.fail_read(at..end) {
                 return Err(eio("read error"));
             }
 
