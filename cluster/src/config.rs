@@ -43,6 +43,7 @@ mod level;
 mod moves;
 mod needs;
 mod nodes;
+mod older_copies;
 mod pool;
 mod rejoin;
 mod release;
@@ -69,6 +70,7 @@ pub use events::EventPeriod;
 pub use labels::Placement;
 pub use level::Level;
 pub use needs::{Need, NeededCopy};
+pub use older_copies::OlderCopies;
 pub use pool::{Drains, Pool, PoolCommand};
 pub(crate) use pool::{REGION, capacity};
 pub use rejoin::UsedNumbers;
@@ -142,6 +144,9 @@ pub struct Config {
     /// The disks that were rolled back, and the copies that may be ahead of them.
     #[serde(skip)]
     pub rollbacks: Rollbacks,
+    /// See [`Config::age_of_older_copy`].
+    #[serde(skip)]
+    pub older_copies: OlderCopies,
     /// The priority of background work, and the copies that it fills.
     #[serde(skip)]
     pub background: Background,

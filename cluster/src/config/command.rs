@@ -1,5 +1,6 @@
 //! The commands that the replicated log holds, and the entry to their effects.
 
+use super::older_copies::Fallback;
 use super::{
     Config, DiskHealth, JoinTokenInfo, NextIds, NodeInfo, PoolCommand, Succession, UsedNumbers,
     Waste, check_name, refuse,
@@ -320,6 +321,7 @@ impl Config {
         self.forget_ended_moves();
         self.settle_rollbacks();
         self.settle_new_copies();
+        self.settle_older_copies();
         self.settle_classes();
         self.forget_removed_tenants();
         applied
@@ -405,7 +407,14 @@ impl Config {
             }
             Command::MembersSynced { copies, epoch } => self.members_synced(copies, *epoch),
             Command::DiskReplace { old, new } => self.disk_replace(*old, *new),
-            Command::NodeRemove { node, accept_loss } => self.node_remove(*node, *accept_loss),
+            Command::NodeRemove { node, accept_loss } => {
+                let fallback = if *accept_loss {
+                    Fallback::TrustedCopies
+                } else {
+                    Fallback::Forbidden
+                };
+                self.node_remove(*node, fallback)
+            }
             Command::NodeLeave { node, leave } => self.node_leave(*node, *leave),
             Command::DiskLeave { disk, leave } => self.disk_leave(*disk, *leave),
             Command::Heal => Ok(self.heal_all(self.lacking().collect())),

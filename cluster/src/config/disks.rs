@@ -195,18 +195,8 @@ impl Config {
             )));
         }
 
-        // The disk's record of its contents cannot be trusted, so its copies need a full resync. A
-        // last in-sync copy stays in sync, because there is no better one.
-        let copies = self
-            .mirrors
-            .values_mut()
-            .flat_map(|m| &mut m.members)
-            .filter(|m| m.disk == id);
-        for copy in copies.filter(|m| m.state != MemberState::InSync) {
-            copy.state = MemberState::Stale { since: Epoch(0) };
-        }
-
         disk.health = DiskHealth::Missing;
+        self.distrust_copies_on(id);
         self.disk_found(id)
     }
 
@@ -414,6 +404,7 @@ impl Config {
 
         let mut changed = false;
         let mut synced = Vec::new();
+        let mut outdated = Vec::new();
         let out: VecSet<DiskId> = self
             .disks
             .iter()
@@ -457,11 +448,15 @@ impl Config {
                     .filter(|m| m.state == MemberState::InSync && out.contains(&m.disk))
                 {
                     member.state = MemberState::Stale { since: Epoch(0) };
+                    outdated.push((*mirror, member.disk));
                     changed = true;
                 }
             }
         }
 
+        for (mirror, disk) in outdated {
+            self.note_age(mirror, disk, self.epoch);
+        }
         for (mirror, disk) in synced {
             self.note_synced(mirror, disk);
         }

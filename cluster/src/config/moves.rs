@@ -3,6 +3,7 @@
 //! These commands only record the wish. The planner then moves the copies, and the last step
 //! retires the empty disk.
 
+use super::older_copies::Fallback;
 use super::replay::layout;
 use super::{Applied, Config, DiskHealth, Level, Member, MemberState, MirrorInfo, Waste, refuse};
 use crate::VecSet;
@@ -158,7 +159,7 @@ impl Config {
     pub(super) fn node_remove(
         &mut self,
         id: NodeId,
-        accept_loss: bool,
+        fallback: Fallback,
     ) -> Result<Applied, Applied> {
         let node = self
             .nodes
@@ -182,7 +183,7 @@ impl Config {
             .filter(|(_, d)| d.node == id)
             .map(|(disk, _)| *disk)
             .collect();
-        self.drop_disks(&name, &disks, accept_loss)?;
+        self.drop_disks(&name, &disks, fallback)?;
 
         self.nodes.remove(&id);
         self.returns.remove(&id);
@@ -194,7 +195,7 @@ impl Config {
         Ok(Applied::Ok)
     }
 
-    pub(super) fn give_up_disk(&mut self, id: DiskId) -> Result<(), Applied> {
+    pub(super) fn give_up_disk(&mut self, id: DiskId, fallback: Fallback) -> Result<(), Applied> {
         if self.level < Level::REVERTS {
             return Err(refuse(
                 "not all nodes have reported a version that can give up a disk yet",
@@ -206,7 +207,7 @@ impl Config {
 
         // A node repeats a command whose reply got lost.
         if self.disks.contains_key(&id) {
-            self.drop_disks(&id.to_string(), &VecSet::from([id]), true)?;
+            self.drop_disks(&id.to_string(), &VecSet::from([id]), fallback)?;
             self.epoch = self.epoch.next();
         }
         Ok(())
@@ -218,9 +219,9 @@ impl Config {
         &mut self,
         name: &str,
         disks: &VecSet<DiskId>,
-        accept_loss: bool,
+        fallback: Fallback,
     ) -> Result<(), Applied> {
-        for (mirror, disk) in self.successors(name, disks, accept_loss)? {
+        for (mirror, disk) in self.successors(name, disks, fallback)? {
             self.promote(mirror, disk);
         }
 
@@ -233,35 +234,18 @@ impl Config {
         Ok(())
     }
 
-    /// The working disk whose outdated copy was in sync most recently, among those that stay.
-    pub(super) fn best_older_copy(
-        &self,
-        mirror: MirrorId,
-        goes: impl Fn(DiskId) -> bool,
-    ) -> Option<DiskId> {
-        let since = |m: &Member| match m.state {
-            MemberState::Stale { since } | MemberState::Syncing { since } => since,
-            MemberState::InSync => Epoch(0),
-        };
-        let works = |disk| self.disks.get(&disk).is_some_and(|d| !d.is_out());
-
-        let members = self.mirrors.get(&mirror)?.members.iter();
-        let others = members.filter(|m| !goes(m.disk) && works(m.disk) && since(m) > Epoch(0));
-        let best = others.max_by_key(|m| (since(m), self.serves(m.disk), m.disk))?;
-        Some(best.disk)
-    }
-
     /// Chooses an older copy for each mirror whose current copies are all on `disks`. Refuses if
     /// there is none, or if the loss is not accepted.
     fn successors(
         &self,
         name: &str,
         disks: &VecSet<DiskId>,
-        accept_loss: bool,
+        fallback: Fallback,
     ) -> Result<Vec<(MirrorId, DiskId)>, Applied> {
         let mut promoted = Vec::new();
         for (mirror, fs) in self.only_on(|disk| disks.contains(&disk)) {
-            let Some(best) = self.best_older_copy(mirror, |disk| disks.contains(&disk)) else {
+            let Some(best) = self.best_older_copy(mirror, fallback, |disk| disks.contains(&disk))
+            else {
                 let text = format!(
                     "{name} has the only copy of a part of file system {fs}: bring it back, or \
                      delete that file system ('pulsar fs delete {fs}')"
@@ -269,7 +253,7 @@ impl Config {
                 return Err(refuse(text));
             };
 
-            if !accept_loss {
+            if fallback == Fallback::Forbidden {
                 let text = format!(
                     "{name} has the only current copy of a part of file system {fs}: bring it \
                      back. If it is gone for good, '--accept-loss' continues with an older copy"
@@ -285,6 +269,7 @@ impl Config {
     pub(super) fn promote(&mut self, mirror: MirrorId, disk: DiskId) {
         self.note_revert(mirror, self.epoch.next());
         self.note_suspect(mirror);
+        self.note_promotion(mirror, disk);
         let Some(info) = self.mirrors.get_mut(&mirror) else {
             return;
         };
@@ -399,16 +384,7 @@ impl Config {
         }
 
         if failed {
-            // A failed disk cannot be trusted, so its copies are compared in full. A last current
-            // copy stays in sync, because there is no other.
-            let copies = self
-                .mirrors
-                .values_mut()
-                .flat_map(|m| &mut m.members)
-                .filter(|m| m.disk == id);
-            for m in copies.filter(|m| m.state != MemberState::InSync) {
-                m.state = MemberState::Stale { since: Epoch(0) };
-            }
+            self.distrust_copies_on(id);
         }
 
         self.disk_found(id)?;

@@ -5,6 +5,7 @@
 //!
 //! Excludes: the space for new copies (`planner`), and the words of a refusal (`node`).
 
+use super::older_copies::Fallback;
 use super::{Config, Drainee, HeldCopy, Member, MemberState};
 use crate::ids::{DiskId, FsId, MirrorId};
 use std::cmp::Reverse;
@@ -68,7 +69,10 @@ impl Config {
             None
         } else if !in_sync.is_empty() || copy.state != MemberState::InSync {
             Some(Need::Fallback)
-        } else if self.best_older_copy(mirror, goes).is_some() {
+        } else if self
+            .best_older_copy(mirror, Fallback::WholeCopies, goes)
+            .is_some()
+        {
             Some(Need::LastCurrent)
         } else {
             Some(Need::Irreplaceable)

@@ -8,6 +8,7 @@
 //! Excludes: when to grow (`sld` asks when it finds no free region), where copies go (`planner`),
 //! shrinking (`release`).
 
+use super::older_copies::Fallback;
 use super::replay::layout;
 use super::{
     Applied, Config, DiskHealth, Drainee, FsInfo, Level, RetentionCommand, SnapshotCommand, Step,
@@ -151,6 +152,9 @@ pub enum PoolCommand {
     /// A node has compared the copies of these mirrors, and has filled their holes. See
     /// [`Config::may_have_holes`].
     HolesFilled(VecSet<MirrorId>),
+    /// Like `GiveUpDisk`, or `NodeRemove` with an accepted loss. But a copy that needs a full
+    /// resync can take over too, if it was ever filled. It needs [`Level::SECTORS`].
+    AcceptLoss(Drainee),
 }
 
 /// The number of regions that fit if each needs `copies` different nodes.
@@ -389,7 +393,8 @@ impl Config {
                 is_clear,
             } => self.disk_grow(*disk, *blocks, *is_clear)?,
             PoolCommand::Rollbacks(command) => self.change_rollbacks(command)?,
-            PoolCommand::GiveUpDisk(disk) => self.give_up_disk(*disk)?,
+            PoolCommand::GiveUpDisk(disk) => self.give_up_disk(*disk, Fallback::TrustedCopies)?,
+            PoolCommand::AcceptLoss(lost) => self.accept_loss(*lost)?,
             PoolCommand::SetEvents(fs, is_on) => self.set_events(*fs, *is_on)?,
             PoolCommand::HolesFilled(mirrors) => self.note_holes_filled(mirrors),
         }

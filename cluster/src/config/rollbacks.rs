@@ -193,7 +193,7 @@ impl Config {
         in_sync.any(|disk| !self.rollbacks.is_filled(mirror, disk))
     }
 
-    fn members_of(&self, mirror: MirrorId) -> &[Member] {
+    pub(super) fn members_of(&self, mirror: MirrorId) -> &[Member] {
         self.mirrors.get(&mirror).map_or(&[], |info| &info.members)
     }
 
@@ -392,7 +392,7 @@ impl Config {
         }
     }
 
-    fn set_state(&mut self, mirror: MirrorId, disk: DiskId, state: MemberState) {
+    pub(super) fn set_state(&mut self, mirror: MirrorId, disk: DiskId, state: MemberState) {
         if let Some(info) = self.mirrors.get_mut(&mirror)
             && let Some(copy) = info.members.iter_mut().find(|copy| copy.disk == disk)
         {

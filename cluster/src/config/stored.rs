@@ -29,6 +29,7 @@ const REVERTS: u32 = 19;
 const TARGET_PLACES: u32 = 24;
 const EVENTS: u32 = 25;
 const UNCHECKED_MIRRORS: u32 = 26;
+const OLDER_COPIES: u32 = 30;
 
 /// Decodes the next value, and advances `rest`.
 fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> postcard::Result<T> {
@@ -89,6 +90,9 @@ impl Config {
         if !self.unchecked_mirrors.is_empty() {
             let mirrors = postcard::to_allocvec(&self.unchecked_mirrors)?;
             tagged.insert(UNCHECKED_MIRRORS, mirrors);
+        }
+        if self.older_copies != super::OlderCopies::default() {
+            tagged.insert(OLDER_COPIES, postcard::to_allocvec(&self.older_copies)?);
         }
         if self.background != super::Background::default() {
             tagged.insert(BACKGROUND, postcard::to_allocvec(&self.background)?);
@@ -172,6 +176,7 @@ impl Config {
                     REVERTS => self.reverts = postcard::from_bytes(&section)?,
                     EVENTS => self.events = postcard::from_bytes(&section)?,
                     UNCHECKED_MIRRORS => self.unchecked_mirrors = postcard::from_bytes(&section)?,
+                    OLDER_COPIES => self.older_copies = postcard::from_bytes(&section)?,
                     BACKGROUND => self.background = postcard::from_bytes(&section)?,
                     CLASSES => self.classes = postcard::from_bytes(&section)?,
                     RETENTION => self.retention = postcard::from_bytes(&section)?,

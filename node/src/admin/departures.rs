@@ -24,7 +24,9 @@ impl Node {
                 require_movable(config, Drainee::Disk(disk))
             }
             Command::Pool(PoolCommand::Drain(drainee, true)) => require_movable(config, drainee),
-            Command::Pool(PoolCommand::GiveUpDisk(disk)) => require_older_copies(config, disk),
+            Command::Pool(
+                PoolCommand::GiveUpDisk(disk) | PoolCommand::AcceptLoss(Drainee::Disk(disk)),
+            ) => require_older_copies(config, disk),
             Command::DiskAdopt { disk, node } => require_sides_apart(config, disk, node),
             _ => Ok(()),
         }

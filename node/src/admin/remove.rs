@@ -5,7 +5,7 @@ use crate::failure::{Outcome, bail};
 use crate::node::{Answers, Node};
 use crate::questions::NodeFacts;
 use crate::report::answer::Answer;
-use cluster::config::{Command, Config, Drainee, Level, PoolCommand};
+use cluster::config::{Command, Config, Drainee, Level};
 use cluster::{DiskId, MirrorId, VecSet};
 use std::sync::Arc;
 
@@ -70,9 +70,13 @@ impl Node {
         let _ = answers.send(Answer::Note { text }).await;
 
         if !info.up {
-            let command = Command::NodeRemove {
-                node: id,
-                accept_loss: how.accept_loss,
+            let command = if how.accept_loss {
+                config.command_to_give_up(Drainee::Node(id))
+            } else {
+                Command::NodeRemove {
+                    node: id,
+                    accept_loss: false,
+                }
             };
             let Some(made) = self.change(command, how, answers).await? else {
                 return Ok("nothing was changed".into());
@@ -214,7 +218,7 @@ impl Node {
             );
         }
 
-        let command = Command::Pool(PoolCommand::GiveUpDisk(disk));
+        let command = self.config().command_to_give_up(Drainee::Disk(disk));
         let Some(made) = self.change(command, how, answers).await? else {
             return Ok("nothing was changed".into());
         };

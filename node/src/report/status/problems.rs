@@ -1,7 +1,7 @@
 //! Finds the problems of nodes, disks, copies and file systems, each with what to do.
 
 use super::{BLOCK, Facts, Level, Problem, list, node_name, wanted_copies};
-use cluster::config::{Applied, Command, Config, DiskHealth, Drainee, MemberState, Need};
+use cluster::config::{Applied, Config, DiskHealth, Drainee, MemberState, Need};
 use cluster::{DiskId, MirrorId, NodeId, VecSet, View};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -337,10 +337,7 @@ fn bring_back(config: &Config, nodes: &[NodeId]) -> String {
         return action;
     };
 
-    let removal = Command::NodeRemove {
-        node,
-        accept_loss: true,
-    };
+    let removal = config.command_to_give_up(Drainee::Node(node));
     let way_out = match config.clone().apply(&removal) {
         Applied::Refused(_) => NO_OLDER_COPY.into(),
         _ => format!("'pulsar node remove {names} --accept-loss' continues with older data"),
@@ -589,6 +586,7 @@ fn lacking(config: &Config) -> BTreeMap<String, VecSet<NodeId>> {
 mod tests {
     use super::*;
     use crate::testing::three;
+    use cluster::Command;
     use cluster::Epoch;
 
     #[test]
