@@ -40,6 +40,7 @@ mod holes;
 mod invariants;
 mod labels;
 mod level;
+mod lost_blocks;
 mod moves;
 mod needs;
 mod nodes;
@@ -69,6 +70,7 @@ pub use drain::Drainee;
 pub use events::EventPeriod;
 pub use labels::Placement;
 pub use level::Level;
+pub use lost_blocks::{BlockSpan, LostBlockChange, LostBlocks, LostRun};
 pub use needs::{Need, NeededCopy};
 pub use older_copies::OlderCopies;
 pub use pool::{Drains, Pool, PoolCommand};
@@ -174,6 +176,9 @@ pub struct Config {
     /// See [`Config::may_have_holes`].
     #[serde(skip)]
     pub unchecked_mirrors: VecSet<MirrorId>,
+    /// The blocks that no current copy has intact.
+    #[serde(skip)]
+    pub lost_blocks: LostBlocks,
 }
 
 /// The limits on the use of a join token.

@@ -323,6 +323,7 @@ impl Config {
         self.settle_new_copies();
         self.settle_older_copies();
         self.settle_classes();
+        self.settle_lost_blocks();
         self.forget_removed_tenants();
         applied
     }

@@ -155,6 +155,8 @@ pub enum PoolCommand {
     /// Like `GiveUpDisk`, or `NodeRemove` with an accepted loss. But a copy that needs a full
     /// resync can take over too, if it was ever filled. It needs [`Level::SECTORS`].
     AcceptLoss(Drainee),
+    /// Changes the list of lost blocks. It needs [`Level::SECTORS`].
+    LostBlocks(Vec<super::LostBlockChange>),
 }
 
 /// The number of regions that fit if each needs `copies` different nodes.
@@ -397,6 +399,7 @@ impl Config {
             PoolCommand::AcceptLoss(lost) => self.accept_loss(*lost)?,
             PoolCommand::SetEvents(fs, is_on) => self.set_events(*fs, *is_on)?,
             PoolCommand::HolesFilled(mirrors) => self.note_holes_filled(mirrors),
+            PoolCommand::LostBlocks(changes) => self.change_lost_blocks(changes)?,
         }
         Ok(Applied::Ok)
     }

@@ -30,6 +30,7 @@ const TARGET_PLACES: u32 = 24;
 const EVENTS: u32 = 25;
 const UNCHECKED_MIRRORS: u32 = 26;
 const OLDER_COPIES: u32 = 30;
+const LOST_BLOCKS: u32 = 31;
 
 /// Decodes the next value, and advances `rest`.
 fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> postcard::Result<T> {
@@ -93,6 +94,9 @@ impl Config {
         }
         if self.older_copies != super::OlderCopies::default() {
             tagged.insert(OLDER_COPIES, postcard::to_allocvec(&self.older_copies)?);
+        }
+        if !self.lost_blocks.is_empty() {
+            tagged.insert(LOST_BLOCKS, postcard::to_allocvec(&self.lost_blocks)?);
         }
         if self.background != super::Background::default() {
             tagged.insert(BACKGROUND, postcard::to_allocvec(&self.background)?);
@@ -177,6 +181,7 @@ impl Config {
                     EVENTS => self.events = postcard::from_bytes(&section)?,
                     UNCHECKED_MIRRORS => self.unchecked_mirrors = postcard::from_bytes(&section)?,
                     OLDER_COPIES => self.older_copies = postcard::from_bytes(&section)?,
+                    LOST_BLOCKS => self.lost_blocks = postcard::from_bytes(&section)?,
                     BACKGROUND => self.background = postcard::from_bytes(&section)?,
                     CLASSES => self.classes = postcard::from_bytes(&section)?,
                     RETENTION => self.retention = postcard::from_bytes(&section)?,
