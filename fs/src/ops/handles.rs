@@ -387,6 +387,7 @@ impl FileSystem {
     /// `Disk(Lost)`, once, if any of it was lost; those of the disk.
     pub fn fsync(&self, ino: Ino, data_only: bool) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
+            let began = self.disk.epoch();
             // Data that other nodes have written becomes durable when they give up the token.
             drop(self.tokens(&[(ino.object(), Mode::Shared)]).await?);
 
@@ -401,13 +402,18 @@ impl FileSystem {
             };
             let (file_flushed, names_flushed) =
                 tokio::join!(self.disk.flush(&file), self.disk.flush(&blocks));
-            let result = match file_flushed {
+            let mut result = match file_flushed {
                 Ok(()) => {
                     let names_flushed = names_flushed.map_err(Into::into);
                     self.confirm_names(ino, &blocks, names_flushed).await
                 }
                 Err(error) => Err(error.into()),
             };
+
+            // A revert also takes changes that were on the disks already, and no flush misses those.
+            if result.is_ok() && self.disk.last_revert().abandons(began) {
+                result = Err(DiskError::Lost.into());
+            }
 
             // A loss is reported once, so the report ends the doubt too.
             let mut remembered = self.names_now();

@@ -748,6 +748,22 @@ async fn losses_are_reported_to_the_writers() {
 }
 
 #[tokio::test]
+async fn fsync_confirms_nothing_across_a_revert() {
+    let fs = fresh(&[4096]).await;
+    let root = fs.root();
+    let wants = [(root.object(), sld::Mode::Exclusive)];
+    let held = fs.tokens(&wants).await.unwrap();
+    let revert = async {
+        fs.memory().revert();
+        drop(held);
+    };
+
+    let (synced, ()) = tokio::join!(fs.fsync(root, false), revert);
+    assert_eq!(synced, Err(FsError::Disk(sld::DiskError::Lost)));
+    assert_eq!(fs.fsync(root, false).await, Ok(()));
+}
+
+#[tokio::test]
 async fn fsync_reports_each_lost_name() {
     let fs = fresh(&[4096]).await;
     let root = fs.root();
