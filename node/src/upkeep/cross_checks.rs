@@ -53,34 +53,6 @@ impl Job {
             && ours.iter().any(|disk| theirs.contains(disk))
     }
 
-    /// The absent disks that may have the blocks which the check has found lost.
-    fn awaited(&self, config: &Config, mirror: MirrorId) -> Vec<DiskId> {
-        if !matches!(
-            self.stage,
-            Stage::Finished {
-                lost_blocks: 1..,
-                ..
-            }
-        ) {
-            return Vec::new();
-        }
-        let copies = self.info.members.iter();
-        let absent = copies.filter(|copy| copy.state != MemberState::InSync);
-        let disks = absent.map(|copy| copy.disk);
-        disks
-            .filter(|disk| may_have_blocks(config, mirror, *disk))
-            .collect()
-    }
-
-    /// Whether its result lets the cluster go on.
-    fn has_passed(&self, config: &Config, mirror: MirrorId) -> bool {
-        let is_enough = match self.reason {
-            CrossCheck::ForHoles => config.has_all_copies(mirror),
-            CrossCheck::BeforeDrop { .. } => self.awaited(config, mirror).is_empty(),
-        };
-        is_enough && matches!(self.stage, Stage::Finished { .. })
-    }
-
     fn has_finished_for(&self, time: Duration) -> bool {
         matches!(self.stage, Stage::Finished { at, .. } if at.elapsed() >= time)
     }
@@ -92,14 +64,6 @@ impl Drop for Job {
             task.abort();
         }
     }
-}
-
-/// Whether a copy was ever filled, and lies on a disk that nobody has given up.
-fn may_have_blocks(config: &Config, mirror: MirrorId, disk: DiskId) -> bool {
-    let is_dead = config.disks.get(&disk).is_none_or(|info| {
-        info.health == DiskHealth::Failed || (info.is_out() && !config.stays(disk))
-    });
-    !is_dead && config.rollbacks.is_filled(mirror, disk)
 }
 
 /// The disks with the current copies that a mirror keeps.
@@ -120,11 +84,20 @@ pub(super) struct CrossChecks {
     tasks: JoinSet<Option<u64>>,
     /// The copies that a resync has filled from scratch for a move that has not ended yet.
     fresh: VecSet<(MirrorId, DiskId)>,
+    /// The disks that have served since their removal or drain began. An ailing disk often drops
+    /// out for a while, and the administrator has not given these up as dead.
+    leaving_alive: VecSet<DiskId>,
 }
 
 impl CrossChecks {
-    /// Keeps track of the fresh copies. Each node does that, because it may become the leader.
-    pub(super) fn note_fresh_copies(&mut self, config: &Config) {
+    /// Remembers what later configurations no longer show. Each node does that, because it may
+    /// become the leader.
+    pub(super) fn observe(&mut self, config: &Config) {
+        let mut alive = VecSet::from_iter(config.disks.keys().copied());
+        alive.retain(|disk| config.serves(*disk) || self.leaving_alive.contains(disk));
+        alive.retain(|disk| !config.stays(*disk));
+        self.leaving_alive = alive;
+
         let before = std::mem::take(&mut self.fresh);
         for (id, info) in &config.mirrors {
             let fs = config.filesystems.get(&info.fs);
@@ -137,6 +110,42 @@ impl CrossChecks {
                 }
             }
         }
+    }
+
+    /// Whether a copy was ever filled, and lies on a disk that nobody has given up.
+    fn may_have_blocks(&self, config: &Config, mirror: MirrorId, disk: DiskId) -> bool {
+        let may_return = match config.disks.get(&disk).map(|info| info.health) {
+            Some(DiskHealth::Good) => true,
+            Some(DiskHealth::Missing) => config.stays(disk) || self.leaving_alive.contains(&disk),
+            Some(DiskHealth::Failed) | None => false,
+        };
+        may_return && config.rollbacks.is_filled(mirror, disk)
+    }
+
+    /// The disks whose outdated copies may have the blocks that a mirror's check has found lost.
+    fn awaited(&self, config: &Config, mirror: MirrorId) -> Vec<DiskId> {
+        let job = &self.jobs[&mirror];
+        let mut disks = Vec::new();
+        if let Stage::Finished { lost_blocks, .. } = job.stage
+            && lost_blocks > 0
+        {
+            for &Member { disk, state, .. } in &job.info.members {
+                if state != MemberState::InSync && self.may_have_blocks(config, mirror, disk) {
+                    disks.push(disk);
+                }
+            }
+        }
+        disks
+    }
+
+    /// Whether the result of a mirror's check lets the cluster go on.
+    fn has_passed(&self, config: &Config, mirror: MirrorId) -> bool {
+        let job = &self.jobs[&mirror];
+        let is_enough = match job.reason {
+            CrossCheck::ForHoles => config.has_all_copies(mirror),
+            CrossCheck::BeforeDrop { .. } => self.awaited(config, mirror).is_empty(),
+        };
+        is_enough && matches!(job.stage, Stage::Finished { .. })
     }
 
     /// Ends all checks, because another node leads.
@@ -182,7 +191,7 @@ impl CrossChecks {
         if let Some(Command::Pool(PoolCommand::Steps(_, steps))) = plan {
             for step in steps {
                 if let Step::DropCopy(mirror, disk) = *step
-                    && may_have_blocks(config, mirror, disk)
+                    && self.may_have_blocks(config, mirror, disk)
                 {
                     drops.entry(mirror).or_default().push(disk);
                 }
@@ -253,7 +262,7 @@ impl CrossChecks {
     /// The mirrors whose checks of one kind have passed, once no further result is worth the wait.
     fn passed(&self, config: &Config, is_kind: fn(&CrossCheck) -> bool) -> VecSet<MirrorId> {
         let passed =
-            self.mirrors_with(|id, job| is_kind(&job.reason) && job.has_passed(config, id));
+            self.mirrors_with(|id, job| is_kind(&job.reason) && self.has_passed(config, id));
         let is_due = passed
             .iter()
             .any(|id| self.jobs[id].has_finished_for(GATHER_MAX));
@@ -273,7 +282,9 @@ impl CrossChecks {
         let passed = self.passed(config, |reason| *reason != CrossCheck::ForHoles);
         let mut steps = all.clone();
         steps.retain(|step| match *step {
-            Step::DropCopy(id, disk) => passed.contains(&id) || !may_have_blocks(config, id, disk),
+            Step::DropCopy(id, disk) => {
+                passed.contains(&id) || !self.may_have_blocks(config, id, disk)
+            }
             _ => true,
         });
         if steps.len() < all.len() {
@@ -298,10 +309,51 @@ impl CrossChecks {
                     mirror: *id,
                     going: going.clone(),
                     unchecked_regions: job.regions() - job.checked_regions.load(Ordering::Relaxed),
-                    awaited: job.awaited(config, *id),
+                    awaited: self.awaited(config, *id),
                 });
             }
         }
         pending
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cluster::config::Level;
+    use cluster::planner;
+    use cluster::testing::test_config;
+
+    const DISK: DiskId = DiskId(1);
+    const DROPS_OUT: Command = Command::DiskMissing { disk: DISK };
+    const FAILS: Command = Command::DiskFault { disk: DISK };
+    const LEAVES: Command = Command::DiskLeave {
+        disk: DISK,
+        leave: true,
+    };
+
+    /// Whether the disk loses a copy after these commands, before any check has run.
+    fn drops_unchecked(commands: [Command; 2]) -> bool {
+        let mut config = test_config(3, 2, REGION_BLOCKS);
+        config.level = Level::OWN;
+        let mut checks = CrossChecks::default();
+        for command in commands {
+            config.apply(&command);
+            checks.observe(&config);
+        }
+
+        let plan = planner::next_change(&config).unwrap();
+        let Some(Command::Pool(PoolCommand::Steps(_, steps))) = checks.allowed(&config, &plan)
+        else {
+            return false;
+        };
+        steps.iter().any(|step| matches!(step, Step::DropCopy(..)))
+    }
+
+    #[test]
+    fn only_dead_disks_lose_copies_unchecked() {
+        assert!(drops_unchecked([DROPS_OUT, LEAVES]));
+        assert!(drops_unchecked([LEAVES, FAILS]));
+        assert!(!drops_unchecked([LEAVES, DROPS_OUT]));
     }
 }

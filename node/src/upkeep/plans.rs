@@ -19,7 +19,7 @@ impl Node {
         loop {
             let view = views.borrow_and_update().clone();
             let config = &view.config;
-            checks.note_fresh_copies(config);
+            checks.observe(config);
 
             let mut command = None;
             if !view.member || (self.deciders)().0 != Some(view.me) {

@@ -30,13 +30,18 @@ pub(crate) fn waiting(config: &Config, drops: &[PendingDrop]) -> Option<Problem>
 
     let &(disk, node) = absent.first()?;
     let name = node_name(config, node);
-    let action = if config.up().contains(&node) {
+    let action = if !config.up().contains(&node) {
+        format!("start {name}; if it is lost for good, give it up with 'pulsar node remove {name}'")
+    } else if config.stays(disk) {
         format!(
             "bring {disk} back; if it is lost for good, give it up with 'pulsar disk replace \
              {disk} PATH' or 'pulsar disk remove {disk}'"
         )
     } else {
-        format!("start {name}; if it is lost for good, give it up with 'pulsar node remove {name}'")
+        format!(
+            "bring {disk} back; if it is lost for good, end its removal or drain with --cancel, \
+             and then give it up with 'pulsar disk remove {disk}'"
+        )
     };
 
     let going = list(going.iter().map(DiskId::to_string));
