@@ -1,7 +1,7 @@
 //! Decides which copies a mirror keeps, and drops the others as soon as that is safe.
 
 use super::draft::{Draft, regions_of};
-use crate::config::{Drainee, Member, MemberState, MirrorInfo, Need, Step};
+use crate::config::{Drainee, Member, MemberState, Need, Step};
 use crate::ids::{DiskId, Epoch, MirrorId, NodeId};
 use crate::{VecMap, VecSet};
 use std::cmp::Reverse;
@@ -84,7 +84,7 @@ impl Draft {
             extras.sort_by_key(|copy| (self.config.stays(copy.disk), age(copy)));
 
             for extra in extras {
-                if self.can_drop(&self.config.mirrors[&id], &extra, kept.len()) {
+                if self.can_drop(id, &extra, kept.len()) {
                     *free_space
                         .entry(self.config.disks[&extra.disk].node)
                         .or_default() += size;
@@ -99,8 +99,9 @@ impl Draft {
         need.is_some_and(Need::has_own_writes)
     }
 
-    fn can_drop(&self, mirror: &MirrorInfo, extra: &Member, kept: usize) -> bool {
+    fn can_drop(&self, id: MirrorId, extra: &Member, kept: usize) -> bool {
         let config = &self.config;
+        let mirror = &config.mirrors[&id];
         let wanted = self.config.wanted(mirror);
         let current: Vec<DiskId> = mirror
             .members
@@ -123,7 +124,7 @@ impl Draft {
 
         // An outdated copy catches up quickly, and `--accept-loss` can fall back to it.
         let is_useless = config.disks[&extra.disk].is_out() && !config.stays(extra.disk)
-            || age(extra) == Epoch(0) && kept >= wanted;
+            || config.age_of_older_copy(id, extra).is_none() && kept >= wanted;
         self.nodes_of(&current).len() >= wanted || is_useless && !current.is_empty()
     }
 }
