@@ -76,6 +76,8 @@ impl Kind {
 pub struct Newer {
     /// The blocks, in order.
     pub blocks: Vec<(BlockNo, Tag)>,
+    /// The blocks whose tags no copy has. Each of them may be a newer one.
+    pub lost: Vec<BlockNo>,
     /// The index at which the search must continue in this mirror.
     pub next: u32,
 }
@@ -378,6 +380,7 @@ pub trait Mirrors: Send + Sync + 'static {
                 blocks: newer
                     .map(|(index, (tag, _))| (BlockNo::new(first.mirror, index), tag))
                     .collect(),
+                lost: Vec::new(),
                 next,
             })
         })
@@ -470,6 +473,10 @@ pub trait BlockDevice: Send + Sync + 'static {
     fn discard(&self, _at: u64, _count: u64) -> BoxFuture<'_, bool> {
         Box::pin(std::future::ready(false))
     }
+
+    /// Releases a device that has failed for good, so that LUKS or LVM can remove it. Later calls
+    /// may fail. This does not wait for the calls in flight.
+    fn close(&self) {}
 
     /// Whether reads and writes go through the page cache, because the storage refuses direct I/O.
     fn is_buffered(&self) -> bool {

@@ -27,13 +27,6 @@ pub enum MirrorEvent {
         /// The text of the read error.
         why: String,
     },
-    /// No good copy of a block can be reached.
-    Corrupt {
-        /// The damaged block.
-        block: BlockNo,
-        /// The inode that owns the block, according to its tag; 0 if the tag is damaged as well.
-        owner: u64,
-    },
     /// The disks have refused to overwrite or free blocks, because these do not belong to the
     /// writer.
     WrongPointer {
@@ -127,7 +120,7 @@ pub struct ScrubReport {
     pub checked: u64,
     /// Number of copies that were repaired.
     pub repaired: u64,
-    /// Number of damaged copies that could not be repaired.
+    /// Number of copies that could not be repaired, or not be verified.
     pub unrepaired: u64,
 }
 

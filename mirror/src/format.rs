@@ -27,6 +27,7 @@ pub(crate) mod bitmap;
 pub(crate) mod digests;
 pub mod halves;
 pub(crate) mod log;
+pub(crate) mod log_note;
 pub(crate) mod salt;
 pub(crate) mod scrub;
 pub(crate) mod segments;
@@ -34,6 +35,8 @@ pub(crate) mod summary;
 
 use crate::api::{BlockDevice, Kind, Tag, Version};
 use crate::format::halves::Half;
+use crate::format::log_note::LOG_NOTE_BYTES;
+pub use crate::format::log_note::LogNote;
 pub use crate::format::salt::Salt;
 use crate::format::scrub::{RECORD_BYTES, ScrubRecord};
 use crate::format::segments::GROWTH_BYTES;
@@ -330,6 +333,8 @@ pub struct Label {
     pub timeline: Timeline,
     /// The positions of all disks, as far as this one has heard. A replay adds the rest.
     pub heard: Positions,
+    /// What is known about the end of the log, and about damage to it.
+    pub log_note: LogNote,
 }
 
 fn get<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
@@ -390,6 +395,7 @@ const LABEL_SEAL_AT: usize = LABEL_SCRUB_AT + RECORD_BYTES;
 const LABEL_TIMELINE_AT: usize = LABEL_ZONES_AT - TIMELINE_BYTES;
 const LABEL_HEARD_AT: usize = LABEL_SUM_AT - POSITIONS_BYTES;
 const LABEL_SALT_AT: usize = LABEL_TIMELINE_AT - 8;
+const LABEL_LOG_NOTE_AT: usize = LABEL_SALT_AT - LOG_NOTE_BYTES;
 /// The growth takes the place of the last zones, which say nothing on a disk that has grown.
 const LABEL_GROWTH_AT: usize = LABEL_HEARD_AT - GROWTH_BYTES;
 pub(crate) const LABEL_SUM_AT: usize = BLOCK_SIZE - 32;
@@ -475,6 +481,7 @@ impl Label {
         }
         put(&mut b, LABEL_TIMELINE_AT, &self.timeline.encode());
         put(&mut b, LABEL_HEARD_AT, &self.heard.encode());
+        put(&mut b, LABEL_LOG_NOTE_AT, &self.log_note.encode());
         put(&mut b, LABEL_SALT_AT, &self.salt.0.to_le_bytes());
         if self.features & FEATURE_GROWN != 0 {
             put(&mut b, LABEL_GROWTH_AT, &self.growth.encode());
@@ -564,6 +571,7 @@ impl Label {
             timeline: Timeline::decode(&b[LABEL_TIMELINE_AT..LABEL_ZONES_AT])
                 .ok_or(OpenError::LabelDamaged)?,
             heard: Positions::decode(&b[LABEL_HEARD_AT..]),
+            log_note: LogNote::decode(&get(b, LABEL_LOG_NOTE_AT)),
         };
 
         // The limit leaves space for sequence and generation to grow forever.
@@ -628,6 +636,7 @@ pub fn format_disk(
             newest: MirrorId(0),
             timeline: Timeline::default(),
             heard: Positions::default(),
+            log_note: LogNote::default(),
             summary: Stored::Zones(Zones::empty()),
             scrub: ScrubRecord::default(),
         };
@@ -691,14 +700,17 @@ pub(crate) async fn begin_tags(
     uuid: &[u8; 16],
     at: u64,
 ) -> io::Result<Salt> {
-    let salt = Salt::after(uuid, &device.read(at, 1).await?);
+    // The old contents only vary the salt, and the write below replaces a bad sector.
+    let old = device.read(at, 1).await.unwrap_or_default();
+    let salt = Salt::after(uuid, &old);
     let mut block = vec![0; BLOCK_SIZE];
     salt.apply(&mut block);
     device.write(at, vec![block.into()]).await?;
     Ok(salt)
 }
 
-async fn read_copy(device: &dyn BlockDevice, at: u64) -> Result<Label, OpenError> {
+/// Reads one of the two copies of a label.
+pub(crate) async fn read_label_copy(device: &dyn BlockDevice, at: u64) -> Result<Label, OpenError> {
     Label::decode(&device.read(at, 1).await?)
 }
 
@@ -713,8 +725,8 @@ pub fn read_label(device: &dyn BlockDevice) -> BoxFuture<'_, Result<Label, OpenE
         }
 
         // The copies are read separately, so that an unreadable one does not hide the other.
-        let first = read_copy(device, 0).await;
-        let second = read_copy(device, 1).await;
+        let first = read_label_copy(device, 0).await;
+        let second = read_label_copy(device, 1).await;
         let label = match (first, second) {
             (Ok(a), Ok(b)) => {
                 if a.generation >= b.generation {
@@ -957,6 +969,7 @@ mod tests {
             newest: MirrorId(5),
             timeline: Timeline::default(),
             heard: Positions::default(),
+            log_note: LogNote::default(),
             summary: Stored::Zones(Zones::empty()),
             scrub: ScrubRecord::default(),
         }

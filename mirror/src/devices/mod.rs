@@ -1,4 +1,6 @@
-//! The cores that judge a device: its speed, and the time that it stays out after a dropout.
+//! The cores that judge a device: its speed, its bad sectors, and the time that it stays out after
+//! a dropout.
 
 pub(crate) mod probation;
 pub(crate) mod speed;
+pub(crate) mod suspects;

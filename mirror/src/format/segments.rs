@@ -256,6 +256,23 @@ impl Segments {
         Segments(segments.zip(salts.copied()).collect())
     }
 
+    /// The logical number of a block of the device.
+    pub(crate) fn logical(&self, at: u64) -> u64 {
+        for (segment, _) in &self.0 {
+            let areas = [
+                (segment.bitmap, BITMAP_START),
+                (segment.tags, TAGS_START),
+                (segment.data, self.0[0].0.data.start),
+            ];
+            for (extent, area_start) in areas {
+                if (extent.start..extent.end()).contains(&at) {
+                    return area_start + extent.before + (at - extent.start);
+                }
+            }
+        }
+        at
+    }
+
     /// Finds a logical block. `None` if no segment has it.
     pub(crate) fn locate(&self, at: u64) -> Option<Place> {
         let mut segments = self.0.iter();

@@ -10,8 +10,8 @@
 //!   still takes writes.
 //! - A checkpoint has at most `CHECKPOINT_PARALLEL` calls in flight, so that the log waits for no
 //!   more than these. Flash gets more calls if they are small.
-//! - Only the committer appends to the log. Only the checkpointer writes tags, bitmap and logged
-//!   contents home. Labels are written only under `labelling`.
+//! - Only the committer appends to the log. Tags, bitmap and logged contents go home only under
+//!   `checkpointing`. Labels are written only under `labelling`.
 
 mod batches;
 mod cold_reads;
@@ -19,18 +19,20 @@ mod discards;
 mod elevator;
 pub(crate) mod front;
 mod growth;
+mod mend;
 pub(crate) mod open;
 mod probes;
 mod queue;
 pub(crate) mod reader;
 mod reads;
 pub(super) mod summary;
+mod suspects;
 
 use crate::api::BlockDevice;
 use crate::events::DiskErrors;
 use crate::format::log::RecordKind;
 use crate::format::scrub::ScrubRecord;
-use crate::format::{Addr, Label, OpenError, TagEntry, first_in_tag_block, upgrade_labels};
+use crate::format::{Addr, Label, OpenError, TagEntry, first_in_tag_block};
 use crate::message::{Damage, WriteHead, WriteMode, Writer};
 use crate::server::replica::{Checkpoint, DiskCore, Incoming, Plan, has_lost};
 use crate::shell::devices::patient::{Condition, PatientDevice};
@@ -45,6 +47,7 @@ use elevator::Elevator;
 use parking_lot::Mutex;
 use queue::{Batch, Queue, Work, is_crowded};
 use reads::Streaming;
+pub(crate) use reads::{ReadEffort, Unread};
 use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
@@ -140,6 +143,8 @@ pub(crate) struct Disk {
     pub scrub: watch::Sender<ScrubRecord>,
     /// Signalled when `scrub` has a change that must not wait for the next regular save.
     pub save_due: Notify,
+    /// Held by the repair of suspect blocks, and by a scrub that wants to count its own findings.
+    pub repairing: tokio::sync::Mutex<()>,
     /// Held from the creation of a label until it is written.
     labelling: Arc<tokio::sync::Mutex<()>>,
     /// Held while a stream's tags are read ahead.
@@ -179,26 +184,7 @@ impl Disk {
         expected: Expected,
         tags_max: usize,
     ) -> Result<DiskCore, OpenError> {
-        let replay = async {
-            let mut core = open_core(device, expected, tags_max).await?;
-            device.segmented().raw.resize(core.geometry.blocks).await?;
-            // A daemon that has crashed may have left its last records in a cache. They count as
-            // durable from now on, also for the other nodes.
-            device.flush().await?;
-            upgrade_labels(&**device, core.label()).await?;
-            if core.is_doubtful {
-                doubt(device, &mut core).await?;
-            }
-
-            if core.has_torn_record {
-                let at = core.geometry.log_start + core.log().head().pos;
-                let zeros = Bytes::from(vec![0; BLOCK_SIZE]);
-                device.write_and_flush(at, vec![zeros]).await?;
-            }
-
-            Ok::<_, OpenError>(core)
-        };
-
+        let replay = Disk::replay_patiently(device, expected, tags_max);
         let mut condition = device.condition();
         tokio::select! {
             biased;
@@ -209,6 +195,21 @@ impl Disk {
             }
             () = device.look_after() => unreachable!("it never ends"),
         }
+    }
+
+    /// Replays the log of a disk, however long its reads take.
+    pub(crate) async fn replay_patiently(
+        device: &Arc<PatientDevice>,
+        expected: Expected,
+        tags_max: usize,
+    ) -> Result<DiskCore, OpenError> {
+        let mut core = open_core(device, expected, tags_max).await?;
+        device.segmented().raw.resize(core.geometry.blocks).await?;
+        // A daemon that has crashed may have left its last records in a cache. They count as
+        // durable from now on, also for the other nodes.
+        device.flush().await?;
+        mend::after_replay(device, &mut core).await?;
+        Ok(core)
     }
 
     /// Starts the tasks of a disk.
@@ -223,6 +224,7 @@ impl Disk {
             device,
             scrub: watch::Sender::new(core.label().scrub),
             save_due: Notify::new(),
+            repairing: tokio::sync::Mutex::new(()),
             appending: Arc::default(),
             core: Mutex::new(core),
             queue: Mutex::new(Queue::default()),
@@ -290,7 +292,10 @@ impl Disk {
     }
 
     pub(crate) fn errors(&self) -> DiskErrors {
-        *self.device.errors.lock()
+        DiskErrors {
+            read: self.device.segmented().reader.errors(),
+            ..*self.device.errors.lock()
+        }
     }
 
     /// See `PatientDevice::lacks_space_for_long`.
@@ -324,6 +329,9 @@ impl Disk {
         }
 
         tracing::error!("disk failed: {why}");
+        // An SSD may serve other disks, so only its own failure closes it.
+        self.device.segmented().raw.back().close();
+
         let waiting = {
             let mut queue = self.queue.lock();
             queue.closed = true;
@@ -502,11 +510,12 @@ impl Disk {
     }
 
     /// Makes a batch durable, and then visible. Returns [`Plan::rest`].
-    async fn log_writes(&self, writes: Vec<Incoming>) -> io::Result<Vec<Incoming>> {
+    async fn log_writes(&self, mut writes: Vec<Incoming>) -> io::Result<Vec<Incoming>> {
         self.require_back_for(&writes).await?;
-        let _claim = self.after_discards(&writes).await;
+        let _claim = self.avoid_discards(&mut writes);
         let mut plan = self.plan(writes).await?;
         let rest = std::mem::take(&mut plan.rest);
+        self.protect_older_label(&plan).await?;
         self.write_fresh(&plan).await?;
         let began = Instant::now();
         self.append_records(&plan).await?;
@@ -552,7 +561,8 @@ impl Disk {
                 (true, false) => Streaming::Perhaps,
                 (true, true) => Streaming::Surely,
             };
-            self.load_tags_for(streaming, missing).await;
+            self.load_tags_for(streaming, missing, ReadEffort::Thorough)
+                .await;
             if self.is_faulted() {
                 return Err(io::Error::other("the disk has failed"));
             }
@@ -683,6 +693,7 @@ impl Disk {
 
     /// Writes a slice home, and frees its part of the log.
     async fn write_slice(&self, checkpoint: &Checkpoint) -> io::Result<()> {
+        self.after_discard_of(checkpoint).await;
         let began = Instant::now();
         self.with(|core| core.speed.begin_slice());
         let geometry = self.with(|core| core.geometry);
@@ -700,7 +711,8 @@ impl Disk {
             if has_lost(bytes)
                 && let Ok(old) = self
                     .device
-                    .read(geometry.tags_start + u64::from(*block), 1)
+                    .segmented()
+                    .read_again(geometry.tags_start + u64::from(*block))
                     .await
             {
                 *bytes = self.with(|c| c.find_again(*block, &old, bytes));
@@ -870,7 +882,6 @@ impl Disk {
                 self.read(&addrs).await?
             };
 
-            let mut unreadable = Vec::new();
             for (i, got) in lack.into_iter().zip(got) {
                 match got {
                     Got::Block(entry, contents) => {
@@ -881,14 +892,8 @@ impl Disk {
                         slot.checksum = entry.checksum;
                         data[i] = contents;
                     }
-                    Got::Damaged(_) => unreadable.push(i),
+                    Got::Damaged(_) => head.slots[i] = head.slots[i].without_contents(),
                 }
-            }
-
-            // Remove from the back, so that the other positions stay valid.
-            for i in unreadable.into_iter().rev() {
-                head.slots.remove(i);
-                data.remove(i);
             }
 
             head.mode = WriteMode::Normal;
@@ -933,6 +938,7 @@ impl Disk {
             return;
         }
         self.checkpoint_detached().await;
+        self.note_closed().await;
     }
 
     pub(crate) fn counts(&self) -> Counts {
@@ -943,34 +949,6 @@ impl Disk {
             conflicts: core.conflicts,
         })
     }
-}
-
-/// Records that the disk may be missing writes. Everything on it must then be compared with other
-/// copies, if there are any.
-async fn doubt(device: &PatientDevice, core: &mut DiskCore) -> io::Result<()> {
-    core.summary.forget(core.geometry.data_blocks);
-    summary::write_at_open(device, core).await?;
-    let mut label = Label {
-        generation: core.label().generation + 1,
-        epoch: Epoch(1),
-        summary: core.summary.seal(),
-        ..core.label().clone()
-    };
-
-    let halves = &device.segmented().raw;
-    if halves.is_out_of_step() {
-        // Equal tags prove nothing now. So a resync must read the contents, and a scrub those that
-        // have no other copy.
-        label.copies = 0;
-        label.scrub.begin_again();
-    }
-    write_label(device, &label).await?;
-    core.relabel(label);
-
-    if halves.is_out_of_step() {
-        halves.bring_in_step().await?;
-    }
-    Ok(())
 }
 
 /// Makes a label durable. Generations alternate between two blocks, so a torn write leaves the

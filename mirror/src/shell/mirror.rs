@@ -25,7 +25,7 @@ use crate::shell::disk::open::Expected;
 use crate::shell::disk::{Disk, Got, News, OnNews};
 use crate::shell::mirror::growth::DiskSize;
 use crate::shell::repairs::progress::Job;
-use crate::shell::repairs::{clear, recovery, resync, scrub};
+use crate::shell::repairs::{bad_sectors, clear, recovery, resync, scrub};
 use crate::shell::server::Server;
 use crate::shell::server::replies::{Question, Replies};
 use crate::shell::tasks::Tasks;
@@ -126,6 +126,24 @@ impl OpenDisk {
                 }
                 core => Ok(OpenDisk { device, core }),
             }
+        })
+    }
+
+    /// Like `open`, but waits however long the disk takes. A drive may retry a bad sector in the
+    /// log or in the tables for longer than the time limit, and would do so in each new attempt.
+    pub fn open_patiently(
+        device: Arc<dyn BlockDevice>,
+        cluster: [u8; 16],
+        options: MirrorOptions,
+    ) -> BoxFuture<'static, OpenDisk> {
+        Box::pin(async move {
+            let device = PatientDevice::new(device, options.silence_max);
+            let expected = Expected {
+                cluster: Some(cluster),
+                uuid: None,
+            };
+            let core = Disk::replay_patiently(&device, expected, options.tag_blocks_max).await;
+            OpenDisk { device, core }
         })
     }
 }
@@ -421,6 +439,7 @@ impl Mirror {
         });
         if !self.options.is_offline {
             let client = Arc::clone(&self.client);
+            tasks.spawn(bad_sectors::follow(client.clone(), id, disk.clone()));
             tasks.spawn(scrub::walk::run(client, id, Arc::clone(&disk)));
         }
 
@@ -475,7 +494,7 @@ impl Mirror {
                     let client = client.clone();
                     tasks.spawn(async move {
                         if let Some(client) = client.upgrade() {
-                            scrub::repair_area(&client, id, blocks).await;
+                            bad_sectors::repair_places(&client, id, &Vec::from_iter(blocks)).await;
                         }
                     });
                 }
@@ -526,6 +545,7 @@ impl Mirror {
         self.server
             .disks()
             .into_iter()
+            .filter(|(_, disk)| !disk.is_faulted())
             .map(|(_, disk)| disk.device())
             .collect()
     }

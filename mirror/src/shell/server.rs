@@ -23,8 +23,9 @@ use crate::repairs::positions::Positions;
 use crate::server::completions::Completions;
 use crate::server::replica::{Incoming, counter};
 use crate::shell::devices::patient::Condition;
-use crate::shell::disk::{Disk, Faulted, Outcome};
+use crate::shell::disk::{Disk, Faulted, Outcome, ReadEffort};
 use crate::shell::governor::Governor;
+use crate::shell::lost_news::LostNews;
 use crate::shell::mirror::config_sync::{self, Carriers};
 use crate::shell::mirror::growth::missed_growth;
 use crate::shell::repairs::progress::{Job, Progress};
@@ -67,6 +68,7 @@ pub(crate) struct Server {
     pub progress: Progress,
     /// The damage that these resyncs have met at their sources.
     pub source_damage: SourceDamage,
+    pub lost_news: Arc<LostNews>,
     /// No other lock is taken under this one.
     pub completions: Mutex<Completions>,
     /// How far all disks have got, as far as this node has heard. No other lock is taken under
@@ -177,6 +179,7 @@ impl Server {
             links: Governor::new(),
             progress: Progress::default(),
             source_damage: SourceDamage::default(),
+            lost_news: Arc::default(),
             completions: Mutex::default(),
             heard: Arc::default(),
         }
@@ -257,6 +260,11 @@ impl Server {
         let mut views = self.cluster.view();
         let _ = views.wait_for(|view| view.epoch() > epoch).await;
         views.borrow().epoch()
+    }
+
+    /// The copy of a mirror on an open disk here.
+    pub(crate) fn copy(&self, mirror: MirrorId, disk: DiskId) -> Option<Copy> {
+        self.state.lock().copy(mirror, disk)
     }
 
     /// All copies on open disks here.
@@ -359,6 +367,8 @@ impl Server {
             }
         };
         self.pass_on_positions(&disk, epoch);
+        let listed = &state.view.config.lost_blocks;
+        let respond = self.lost_news.watch_write(listed, &incoming.head, respond);
 
         let may_pace =
             incoming.head.mode == WriteMode::Normal && state.view.config.level >= Level::MACHINES;
@@ -637,6 +647,17 @@ impl Server {
         state.copy(mirror, disk).ok_or(Reply::Refused)
     }
 
+    fn effort_of_first_read(&self, is_background: bool) -> ReadEffort {
+        if self.state.lock().view.config.level < Level::SECTORS {
+            // An older node does not know `Found::Unread`.
+            ReadEffort::Thorough
+        } else if is_background {
+            ReadEffort::Sparing
+        } else {
+            ReadEffort::Quick
+        }
+    }
+
     async fn answer(&self, disk: DiskId, request: Request) -> Result<(Reply, Vec<Bytes>), Reply> {
         let copy = |mirror| self.working_copy(mirror, disk);
         let reply = match request {
@@ -649,10 +670,12 @@ impl Server {
                 if !uncertain {
                     self.activity.fetch_add(1, Ordering::Relaxed);
                 }
-                return answers::read(&copy(mirror)?, mirror, blocks, uncertain).await;
+                let effort = self.effort_of_first_read(uncertain);
+                return answers::read(&copy(mirror)?, mirror, blocks, uncertain, effort).await;
             }
             Request::Reread { mirror, blocks } => {
-                return answers::read(&copy(mirror)?, mirror, blocks, true).await;
+                let effort = ReadEffort::Thorough;
+                return answers::read(&copy(mirror)?, mirror, blocks, true, effort).await;
             }
             Request::ReadOlder { mirror, blocks } => {
                 return super::repairs::older::answer(&copy(mirror)?, &blocks).await;
@@ -742,6 +765,11 @@ impl Server {
         // reported.
         if !copy.disk.barrier().await {
             return Err(Reply::Faulted);
+        }
+
+        // The peer asks again until the next epoch begins.
+        if super::repairs::recovery::withholds_groups(&self.view(), mirror, copy) {
+            return Err(Reply::Refused);
         }
 
         let epoch = self.view().epoch();

@@ -117,3 +117,21 @@ async fn discards_never_destroy_a_write() {
     }
     assert!(device.counts().discards > 30);
 }
+
+#[tokio::test(start_paused = true)]
+async fn no_write_waits_for_a_discard() {
+    let (device, disk, _tasks) = used_disk().await;
+    fill(&disk, 2, 0..1, 0).await;
+    device.inject(crate::testing::Fault::Slow(Duration::from_secs(5)));
+    disk.read(&[0, 64, 128, 192]).await.unwrap();
+
+    let write = async {
+        sleep(Duration::from_secs(1)).await;
+        device.clear_faults();
+        within(1, disk.write_wait(incoming(3, 3, true, &[(0, 9)]))).await;
+        disk.checkpoint_once().await.unwrap();
+    };
+    tokio::join!(disk.discard(0..256), write).0.unwrap();
+    assert_eq!(device.counts().discards, 1);
+    assert_eq!(kept(&device, &disk).len(), 40);
+}

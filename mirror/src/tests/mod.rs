@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 mod config_sync;
+mod damaged_logs;
 mod deaths;
 mod discards;
 mod disk;
@@ -36,6 +37,7 @@ mod rollbacks;
 mod rotating;
 mod scrub;
 mod slices;
+mod slow_sectors;
 mod stories;
 mod summary;
 

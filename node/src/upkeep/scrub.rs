@@ -191,7 +191,7 @@ fn scrub_report(nodes: impl Iterator<Item = (String, Option<ScrubFacts>)>) -> Ta
         }
         report.lines.push(format!(
             "{name}: {state}; {} of {} blocks of its copies scanned, {} of them in use and read; \
-             {} copies repaired, {} damaged beyond repair",
+             {} copies repaired, {} damaged or not verified",
             s.looked, s.blocks, s.checked, s.repaired, s.unrepaired
         ));
     }

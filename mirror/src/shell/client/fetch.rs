@@ -3,8 +3,8 @@
 //! Invariant: a read returns data only while the node lease is valid and the node is a member.
 
 use crate::api::{BlockRead, Kind, MirrorError, Mirrors, Tag, Version};
-use crate::message::{FoundTag, READ_BLOCKS_MAX, Reply, Request, TAGS_MAX};
-use crate::repairs::verdict::{Evidence, StoredBlock, Verdict};
+use crate::message::{Damage, FoundTag, READ_BLOCKS_MAX, Reply, Request, TAGS_MAX};
+use crate::repairs::verdict::{CopyState, Evidence, StoredBlock, Verdict};
 use crate::server::replica::counter;
 use crate::shell::client::inquiry::{Reader, Replacement};
 use crate::shell::client::queues::{Queued, SMALL_READ_BLOCKS};
@@ -239,6 +239,10 @@ fn repairs_of_read(all: &[Evidence], epoch: Epoch) -> Vec<Replacement> {
     let mut repairs = Vec::new();
     for (block, wrong) in all.iter().filter_map(Evidence::repairs) {
         for (disk, state) in wrong {
+            // The write would wait for these tags, so their disk repairs them by itself.
+            if state == CopyState::Unread(Damage::OF_TAG) {
+                continue;
+            }
             if !state.is_readable() || block.slot.version.epoch() < epoch {
                 repairs.push(Replacement::of((disk, state), &block));
             }

@@ -20,12 +20,13 @@ use cluster::unflushed::is_no_space;
 use cluster::{BLOCK_SIZE, BoxFuture};
 use nix::fcntl::{Flock, FlockArg};
 use std::fs::{File, OpenOptions};
-use std::io::{self, IoSlice, Seek};
+use std::io::{self, IoSlice};
 use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
+use storage::Medium;
 use tokio::sync::{Semaphore, oneshot};
 
 /// Maximum number of small reads in flight: the usual depth of a guest's queue.
@@ -50,6 +51,7 @@ const CLOSE_TIME_MAX: Duration = Duration::from_secs(1);
 type Job = Box<dyn FnOnce(&File) + Send>;
 
 /// The threads of a device for one kind of call.
+#[derive(Clone)]
 struct Lane {
     /// Sending never blocks. `free` limits the number of jobs in the channel.
     jobs: mpsc::Sender<Job>,
@@ -105,17 +107,18 @@ pub struct FileDevice {
     /// See [`BlockDevice::rely_on`].
     needed_blocks: AtomicU64,
     presence: storage::Presence,
+    medium: Medium,
+    is_writable: bool,
     direct: bool,
     sector_bytes: Option<usize>,
-    /// Two lanes for reads, and one for writes and flushes. `None` only while the device is being
-    /// dropped.
-    lanes: Option<[Lane; 3]>,
+    /// Two lanes for reads, and one for writes and flushes. `None` once the device is closed.
+    lanes: parking_lot::RwLock<Option<[Lane; 3]>>,
     /// Whether a flush has failed permanently. The kernel reports a loss only once, so every later
     /// flush must report it again.
     has_lost: Arc<AtomicBool>,
     /// Disconnected once all threads have closed the file.
     closed: Mutex<mpsc::Receiver<()>>,
-    _lock: Option<Flock<File>>,
+    lock: parking_lot::Mutex<Option<Flock<File>>>,
 }
 
 impl FileDevice {
@@ -210,7 +213,12 @@ impl FileDevice {
             None
         };
 
-        let blocks = size_in_blocks(&file)?;
+        let medium = if kind.is_file() {
+            Medium::File
+        } else {
+            Medium::BlockDevice
+        };
+        let blocks = medium.size_in_blocks(&file)?;
         let presence = storage::Presence::of(&file);
         let sector_bytes = storage::sector_bytes(&file);
         let file = Arc::new(file);
@@ -227,12 +235,14 @@ impl FileDevice {
             blocks: AtomicU64::new(blocks),
             needed_blocks: AtomicU64::new(blocks),
             presence,
+            medium,
+            is_writable: write,
             direct: is_direct,
             sector_bytes,
-            lanes: Some(lanes),
+            lanes: Some(lanes).into(),
             has_lost: Arc::default(),
             closed,
-            _lock: lock,
+            lock: lock.into(),
         })
     }
 
@@ -263,16 +273,10 @@ impl FileDevice {
         prepare: impl FnOnce() -> J + Send + 'static,
     ) -> BoxFuture<'_, io::Result<T>> {
         Box::pin(async move {
-            let ended = || io::Error::other("the disk's threads have ended");
-            let lane = self
-                .lanes
-                .as_ref()
-                .map(|lanes| &lanes[lane])
-                .ok_or_else(ended)?;
-            let place = Arc::clone(&lane.free)
-                .acquire_owned()
-                .await
-                .map_err(|_| ended())?;
+            let ended = || io::Error::other("the device was closed after a failure");
+            let lane = self.lanes.read().as_ref().map(|lanes| lanes[lane].clone());
+            let Lane { jobs, free } = lane.ok_or_else(ended)?;
+            let place = free.acquire_owned().await.map_err(|_| ended())?;
             let job = prepare();
             let (tx, rx) = oneshot::channel();
             let job: Job = Box::new(move |file| {
@@ -282,7 +286,7 @@ impl FileDevice {
                 drop(place);
                 let _ = tx.send(done);
             });
-            lane.jobs.send(job).map_err(|_| ended())?;
+            jobs.send(job).map_err(|_| ended())?;
             let done = rx.await.map_err(|_| ended())?;
             done.map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", self.path.display())))
         })
@@ -319,12 +323,13 @@ impl FileDevice {
     fn flushing(&self) -> impl FnOnce(&File) -> io::Result<()> + Send + use<> {
         let has_lost = Arc::clone(&self.has_lost);
         let needed = self.needed_blocks.load(Ordering::Acquire);
+        let medium = self.medium;
         move |file| {
             if has_lost.load(Ordering::Acquire) {
                 return Err(io::Error::other("an earlier flush has failed"));
             }
             let _running = meters::FLUSH.begin();
-            let done = file.sync_data().and_then(|()| whole(file, needed));
+            let done = file.sync_data().and_then(|()| whole(file, medium, needed));
             if done.as_ref().is_err_and(|e| !is_no_space(e)) {
                 has_lost.store(true, Ordering::Release);
             }
@@ -351,7 +356,7 @@ impl Drop for FileDevice {
     /// Waits until the file is closed. Only then can a block device be opened again, even by this
     /// process.
     fn drop(&mut self) {
-        self.lanes = None;
+        *self.lanes.get_mut() = None;
         if let Ok(closed) = self.closed.lock() {
             // No thread sends on this channel: the wait ends when all threads have exited.
             let _ = closed.recv_timeout(CLOSE_TIME_MAX);
@@ -418,18 +423,20 @@ fn in_use(path: &Path) -> io::Error {
 
 /// Returns an error if a file has shrunk. A write past the end of a truncated file succeeds and
 /// would hide the loss.
-fn whole(file: &File, needed_blocks: u64) -> io::Result<()> {
-    require_size(size_in_blocks(file)?, needed_blocks)
+fn whole(file: &File, medium: Medium, needed_blocks: u64) -> io::Result<()> {
+    require_size(medium.size_in_blocks(file)?, needed_blocks)
 }
 
-fn size_in_blocks(mut file: &File) -> io::Result<u64> {
-    // After a `stat`, the next write would have to store a new time in the file's inode.
-    Ok(file.seek(io::SeekFrom::End(0))? / BLOCK_SIZE as u64)
-}
-
-/// Whether direct reads work. Some file systems accept the flag, but refuse the read.
+/// Whether direct reads work. Some file systems accept the flag, but refuse the read. The error of
+/// a bad sector is no such refusal.
 fn works(file: &File) -> bool {
-    file.read_at(&mut Buffer::dirty(BLOCK_SIZE), 0).is_ok()
+    match file.read_at(&mut Buffer::dirty(BLOCK_SIZE), 0) {
+        Ok(_) => true,
+        Err(error) => matches!(
+            error.raw_os_error(),
+            Some(nix::libc::EIO | nix::libc::ENODATA | nix::libc::EILSEQ)
+        ),
+    }
 }
 
 impl BlockDevice for FileDevice {
@@ -441,7 +448,8 @@ impl BlockDevice for FileDevice {
         if self.presence.has_vanished() {
             return Box::pin(std::future::ready(Ok(0)));
         }
-        self.run(READ, size_in_blocks)
+        let medium = self.medium;
+        self.run(READ, move |file| medium.size_in_blocks(file))
     }
 
     fn rely_on(&self, blocks: u64) {
@@ -505,6 +513,22 @@ impl BlockDevice for FileDevice {
             storage::discard(file, used, offset?, length)
         });
         Box::pin(async { done.await.unwrap_or(false) })
+    }
+
+    fn close(&self) {
+        // A salvage still reads what is left of a failed device.
+        if !self.is_writable {
+            return;
+        }
+
+        // The last thread closes the file when it ends.
+        for lane in self.lanes.write().take().into_iter().flatten() {
+            lane.free.close();
+        }
+        if let Some(lock) = self.lock.lock().take() {
+            // The file's own storage may hang.
+            let _ = std::thread::Builder::new().spawn(move || drop(lock));
+        }
     }
 
     fn is_buffered(&self) -> bool {

@@ -4,4 +4,5 @@ pub(crate) mod file;
 pub(crate) mod full;
 pub(crate) mod patient;
 pub(crate) mod segmented;
+pub(crate) mod wary;
 pub(crate) mod watched;

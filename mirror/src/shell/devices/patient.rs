@@ -13,7 +13,7 @@
 
 use crate::api::BlockDevice;
 use crate::events::DiskErrors;
-use crate::shell::devices::segmented::SegmentedDevice;
+use crate::shell::devices::segmented::{SegmentedDevice, blocks_in};
 use crate::shell::devices::watched::WatchedDevice;
 use bytes::Bytes;
 use cluster::unflushed::{Unflushed, is_no_space};
@@ -48,6 +48,7 @@ pub(crate) struct PatientDevice {
     flushing: tokio::sync::Mutex<()>,
     unflushed: Mutex<Unflushed>,
     changes: AtomicU64,
+    /// The reader below counts the failed reads.
     pub errors: Mutex<DiskErrors>,
     condition: watch::Sender<Condition>,
     /// The first failure of a real device, or of a write or a flush, whoever has called it.
@@ -59,7 +60,7 @@ pub(crate) struct PatientDevice {
 impl PatientDevice {
     pub(crate) fn new(device: Arc<dyn BlockDevice>, limit: Duration) -> Arc<Self> {
         Arc::new(PatientDevice {
-            device: SegmentedDevice::new(device),
+            device: SegmentedDevice::new(device, limit),
             limit,
             order: RwLock::new(()),
             flushing: tokio::sync::Mutex::new(()),
@@ -220,7 +221,9 @@ impl PatientDevice {
     /// Writes durably to the log of a disk with a front, and waits for no flush of its back. An SSD
     /// never asks for a repetition, so this flush need not take its turn.
     pub(crate) async fn write_to_front(&self, at: u64, parts: Vec<Bytes>) -> io::Result<()> {
-        self.change(self.device.raw.write_durably(at, parts)).await
+        let count = blocks_in(&parts);
+        let write = self.change(self.device.raw.write_durably(at, parts));
+        self.device.reader.overwrite(at, count, write).await
     }
 
     async fn repeat_writes(&self) -> io::Result<()> {
@@ -250,8 +253,7 @@ impl BlockDevice for PatientDevice {
     }
 
     fn read(&self, at: u64, count: usize) -> BoxFuture<'_, io::Result<Bytes>> {
-        let read = self.device.read(at, count);
-        Box::pin(async { read.await.inspect_err(|_| self.errors.lock().read += 1) })
+        self.device.read(at, count)
     }
 
     fn write(&self, at: u64, parts: Vec<Bytes>) -> BoxFuture<'_, io::Result<()>> {

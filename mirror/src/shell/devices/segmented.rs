@@ -3,8 +3,10 @@
 //! Excludes: the places (`segments`), and the rules of the salt (`salt`).
 
 use crate::api::BlockDevice;
+use crate::devices::suspects::ReadAttempt;
 use crate::format::Label;
 use crate::format::segments::{Place, Segments};
+use crate::shell::devices::wary::WaryReader;
 use crate::shell::fronts::split::SplitDevice;
 use bytes::Bytes;
 use cluster::buffer::Buffer;
@@ -12,9 +14,11 @@ use cluster::{BLOCK_SIZE, BoxFuture};
 use parking_lot::RwLock;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 pub(crate) struct SegmentedDevice {
     pub raw: Arc<SplitDevice>,
+    pub reader: WaryReader,
     segments: RwLock<Segments>,
 }
 
@@ -24,10 +28,12 @@ pub(crate) fn blocks_in(parts: &[Bytes]) -> u64 {
 
 impl SegmentedDevice {
     /// Wraps a device. It has neither a bitmap nor tags until `adopt`.
-    pub(crate) fn new(raw: Arc<dyn BlockDevice>) -> SegmentedDevice {
+    pub(crate) fn new(raw: Arc<dyn BlockDevice>, limit: Duration) -> SegmentedDevice {
         let split = Arc::clone(&raw).into_split();
+        let raw = split.unwrap_or_else(|| Arc::new(SplitDevice::whole(raw)));
         SegmentedDevice {
-            raw: split.unwrap_or_else(|| Arc::new(SplitDevice::whole(raw))),
+            reader: WaryReader::new(Arc::clone(&raw), limit),
+            raw,
             segments: RwLock::default(),
         }
     }
@@ -36,6 +42,38 @@ impl SegmentedDevice {
     pub(crate) fn adopt(&self, label: &Label) {
         self.raw.adopt(&label.geometry);
         *self.segments.write() = Segments::of(label);
+    }
+
+    /// Whether a read of this block, or of a run around it, has stalled the device.
+    pub(crate) fn is_suspect(&self, at: u64) -> bool {
+        let place = self.segments.read().locate(at);
+        place.is_some_and(|place| self.reader.suspects().contains(place.at))
+    }
+
+    /// Whether even `read_again` would refuse this block.
+    pub(crate) fn has_failed_twice(&self, at: u64) -> bool {
+        let place = self.segments.read().locate(at);
+        place.is_some_and(|place| self.reader.suspects().has_failed_twice(place.at))
+    }
+
+    /// Asks for the examination of a block whose error the caller does not handle.
+    pub(crate) fn suspect(&self, at: u64) {
+        if let Some(place) = self.segments.read().locate(at) {
+            self.reader.suspects().add(place.at..place.at + 1);
+            self.reader.news().notify_one();
+        }
+    }
+
+    /// The blocks that have become suspects since the last call.
+    pub(crate) fn take_new_suspects(&self) -> Vec<u64> {
+        let places = self.reader.suspects().take_new();
+        let segments = self.segments.read();
+        places.into_iter().map(|at| segments.logical(at)).collect()
+    }
+
+    /// Reads a block in its second attempt.
+    pub(crate) async fn read_again(&self, at: u64) -> io::Result<Bytes> {
+        self.read_places(at, 1, ReadAttempt::Second).await
     }
 
     /// The place of blocks that can go to the device as they are. That holds for most calls.
@@ -61,11 +99,13 @@ impl SegmentedDevice {
         Ok(places)
     }
 
-    async fn read_places(&self, at: u64, count: usize) -> io::Result<Bytes> {
+    async fn read_places(&self, at: u64, count: usize, attempt: ReadAttempt) -> io::Result<Bytes> {
         let mut all = Vec::with_capacity(count * BLOCK_SIZE);
         for place in self.places(at, count as u64)? {
             let start = all.len();
-            all.extend_from_slice(&self.raw.read(place.at, place.blocks as usize).await?);
+            let count = place.blocks as usize;
+            let read = self.reader.read(self.raw.clone(), place.at, count, attempt);
+            all.extend_from_slice(&read.await?);
             if let Some((salt, first)) = place.salted {
                 salt.remove(&mut all[start..], first);
             }
@@ -88,7 +128,8 @@ impl SegmentedDevice {
         let mut rest = all.freeze();
         for place in places {
             let part = rest.split_to(place.blocks as usize * BLOCK_SIZE);
-            self.raw.write(place.at, vec![part]).await?;
+            let write = self.raw.write(place.at, vec![part]);
+            self.reader.overwrite(place.at, place.blocks, write).await?;
         }
         Ok(())
     }
@@ -100,22 +141,28 @@ impl BlockDevice for SegmentedDevice {
     }
 
     fn read(&self, at: u64, count: usize) -> BoxFuture<'_, io::Result<Bytes>> {
+        let attempt = ReadAttempt::First;
         match self.plain(at, count as u64) {
-            Some(at) => self.raw.read(at, count),
-            None => Box::pin(self.read_places(at, count)),
+            Some(at) => Box::pin(self.reader.read(self.raw.clone(), at, count, attempt)),
+            None => Box::pin(self.read_places(at, count, attempt)),
         }
     }
 
     fn write(&self, at: u64, parts: Vec<Bytes>) -> BoxFuture<'_, io::Result<()>> {
-        match self.plain(at, blocks_in(&parts)) {
-            Some(at) => self.raw.write(at, parts),
+        let count = blocks_in(&parts);
+        match self.plain(at, count) {
+            Some(at) => Box::pin(self.reader.overwrite(at, count, self.raw.write(at, parts))),
             None => Box::pin(self.write_places(at, parts)),
         }
     }
 
     fn write_and_flush(&self, at: u64, parts: Vec<Bytes>) -> BoxFuture<'_, io::Result<()>> {
-        match self.plain(at, blocks_in(&parts)) {
-            Some(at) => self.raw.write_and_flush(at, parts),
+        let count = blocks_in(&parts);
+        match self.plain(at, count) {
+            Some(at) => {
+                let write = self.raw.write_and_flush(at, parts);
+                Box::pin(self.reader.overwrite(at, count, write))
+            }
             None => Box::pin(async move {
                 self.write_places(at, parts).await?;
                 self.raw.flush().await

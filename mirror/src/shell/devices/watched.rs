@@ -4,7 +4,7 @@
 //! Invariants:
 //! - A device has failed if it is smaller than the part in use. Linux gives a pulled disk the size
 //!   0, and answers its writes with "no space". Thin storage that is full keeps its size.
-//! - A failure is final. The device then gets no write and no flush.
+//! - A failure is final. The device is then closed, and gets no write and no flush.
 //! - A silence ends only after each call from before it has ended.
 //! - The watch reads nothing from a device that answers, so a drive can sleep.
 //!
@@ -113,6 +113,7 @@ impl WatchedDevice {
         self.health.send_modify(|health| {
             health.failure.get_or_insert_with(|| why.to_string());
         });
+        self.close();
     }
 
     pub(crate) fn require_working(&self) -> io::Result<()> {
@@ -270,6 +271,10 @@ impl BlockDevice for WatchedDevice {
 
     fn discard(&self, at: u64, count: u64) -> BoxFuture<'_, bool> {
         Box::pin(self.call(self.device.discard(at, count)))
+    }
+
+    fn close(&self) {
+        self.device.close();
     }
 
     fn is_buffered(&self) -> bool {

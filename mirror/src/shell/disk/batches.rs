@@ -5,7 +5,7 @@
 
 use super::Disk;
 use super::queue::{Batch, Lane};
-use super::reads::Streaming;
+use super::reads::{ReadEffort, Streaming};
 use crate::shell::tasks::Tasks;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -100,7 +100,8 @@ impl Batches {
 }
 
 async fn load(disk: Arc<Disk>, lane: Lane, blocks: BTreeSet<u32>) {
-    disk.load_tags_for(Streaming::No, blocks).await;
+    disk.load_tags_for(Streaming::No, blocks, ReadEffort::Thorough)
+        .await;
     disk.queue.lock().loaded(lane);
     disk.wake.notify_one();
 }

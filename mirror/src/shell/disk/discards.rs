@@ -4,14 +4,14 @@
 //! - A discard covers only blocks that both the bitmap and their tags call free. The bitmap has no
 //!   checksum, so it must not decide alone.
 //! - A batch and a discard never work on the same block at once. Each first claims its blocks. A
-//!   batch then waits for a discard in its way, and a discard gives up.
+//!   discard then gives up, and a batch keeps its contents in the log. Only the checkpoint waits.
 
 use super::Disk;
 use crate::api::{BlockDevice, REGION_BLOCKS};
 use crate::format::bitmap::{ALL_PIECES, Pieces};
 use crate::format::{Addr, TagEntry};
 use crate::server::governor::Chore;
-use crate::server::replica::Incoming;
+use crate::server::replica::{Checkpoint, Incoming};
 use cluster::watch;
 use parking_lot::Mutex;
 use std::ops::Range;
@@ -68,23 +68,36 @@ fn overlap(spans: &[Range<Addr>], blocks: &Range<Addr>) -> bool {
 }
 
 impl Disk {
-    /// Claims the blocks of a batch, and waits for a discard that could destroy them.
-    pub(super) async fn after_discards(&self, writes: &[Incoming]) -> Claim<'_> {
+    /// Claims the blocks of a batch. Contents that a running discard could destroy at home go
+    /// through the log, so that no `fsync` waits for it.
+    pub(super) fn avoid_discards(&self, writes: &mut [Incoming]) -> Claim<'_> {
         let claim = Claim {
             claims: &self.claims,
             spans: writes.iter().flat_map(Incoming::spans).collect(),
         };
         self.claims.batches.lock().push(Arc::clone(&claim.spans));
 
-        let is_clear = |discard: &Option<Range<Addr>>| {
-            discard
-                .as_ref()
-                .is_none_or(|blocks| !overlap(&claim.spans, blocks))
+        let discard = self.claims.discard.borrow().clone();
+        if let Some(blocks) = discard {
+            for write in writes {
+                if overlap(&Vec::from_iter(write.spans()), &blocks) {
+                    write.head.fresh_data = false;
+                }
+            }
+        }
+        claim
+    }
+
+    /// Waits for a discard that could destroy the contents of a slice. A later one can cover only
+    /// blocks that have been freed since.
+    pub(super) async fn after_discard_of(&self, slice: &Checkpoint) {
+        let is_clear = |discard: &Option<Range<Addr>>| match discard {
+            Some(blocks) => !slice.home.iter().any(|(addr, ..)| blocks.contains(addr)),
+            None => true,
         };
         if !is_clear(&self.claims.discard.borrow()) {
             let _ = self.claims.discard.subscribe().wait_for(is_clear).await;
         }
-        claim
     }
 
     pub(super) async fn run_discarder(self: Arc<Self>) {

@@ -8,7 +8,8 @@ mod copier;
 
 use super::Disk;
 use crate::api::Kind;
-use crate::format::halves::{FrontId, front_blocks};
+use crate::format::halves::{COPIES, FrontId, front_blocks};
+use crate::format::segments::Area;
 use crate::message::WriteMode;
 use crate::server::replica::Incoming;
 use crate::shell::fronts::split::moving::MoveError;
@@ -108,6 +109,12 @@ impl Disk {
         let label = self.with(|core| core.label().clone());
         match device.end_move(&label).await {
             Ok(()) => {
+                // The bad sectors have stayed at the old place.
+                let reader = &self.device.segmented().reader;
+                reader.suspects().forget(0..COPIES);
+                for area in Area::all(&label) {
+                    reader.suspects().forget(area.blocks);
+                }
                 self.tell_tags_lost(copier.lost_tags);
                 Ok(())
             }
@@ -130,7 +137,9 @@ impl Disk {
         let _ = self.condition().wait_for(|c| c.silent).await;
         match self.front() {
             Some(front) if front.ssd().is_silent() => front.ssd().silence(),
-            _ => io::Error::other("the disk has dropped out; see 'pulsar status'"),
+            _ => io::Error::other(
+                "the disk has dropped out; see 'pulsar status', and try again when it is back",
+            ),
         }
     }
 

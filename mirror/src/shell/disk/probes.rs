@@ -54,8 +54,15 @@ impl Probes {
 
     /// Whether a copy catches up that a rescue could keep. It cannot keep one that was never whole.
     fn has_returned_copy(&self, mirror: MirrorId) -> bool {
-        let mut states = self.states_of(mirror);
-        states.any(|state| matches!(state, MemberState::Syncing { since } if since > Epoch(0)))
+        let Some(config) = &self.config else {
+            return false;
+        };
+        let info = config.mirrors.get(&mirror);
+        let mut copies = info.into_iter().flat_map(|info| &info.members);
+        copies.any(|copy| {
+            matches!(copy.state, MemberState::Syncing { .. })
+                && config.age_of_older_copy(mirror, copy).is_some()
+        })
     }
 }
 
@@ -113,7 +120,7 @@ impl Disk {
     pub(super) async fn try_out(&self) -> io::Result<()> {
         self.device.segmented().raw.try_back().await?;
         let at = self.rewrite_label().await?;
-        self.device.read(at, 1).await.map(drop)
+        self.device.segmented().read_again(at).await.map(drop)
     }
 
     /// Writes the current label over the older copy, and returns that block.

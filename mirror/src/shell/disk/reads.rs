@@ -11,6 +11,7 @@ use crate::shell::disk::open::read_scattered;
 use crate::shell::tasks::parallel;
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BoxFuture};
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
@@ -42,23 +43,72 @@ pub(super) enum Streaming {
     SurelyReading,
 }
 
+/// How much of the disk's time a read may spend on bad sectors.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReadEffort {
+    /// A program waits. The first error leaves its whole run unread, and so do suspect tags.
+    Quick,
+    /// Background work narrows quick errors down, but leaves suspect contents unread.
+    Sparing,
+    /// Each block is tried alone, so that its damage is definite.
+    Thorough,
+}
+
+/// A block that the disk has not really tried to read. It may well be intact.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Unread(pub Damage);
+
+/// The result of reading a block's home.
+#[derive(Clone)]
+enum Home {
+    Contents(Bytes),
+    Unreadable,
+    Unread,
+}
+
+impl Home {
+    fn with(self, entry: TagEntry) -> Result<Got, Unread> {
+        match self {
+            Home::Contents(data) => Ok(Got::Block(entry, Some(data))),
+            Home::Unreadable => Ok(Got::Damaged(Damage::of(&entry))),
+            Home::Unread => Err(Unread(Damage::of(&entry))),
+        }
+    }
+}
+
 impl Disk {
     /// Reads one block. If the read fails, tests whether only this sector is bad or the whole disk
     /// has dropped out, and reads again. A disk that fails the test is faulted, so the caller must
     /// check for that.
     async fn read_one(&self, at: u64) -> io::Result<Bytes> {
-        if let Ok(data) = self.device.read(at, 1).await {
-            return Ok(data);
+        let device = self.device.segmented();
+        let first = device.read(at, 1).await;
+        if first.is_ok() || device.has_failed_twice(at) {
+            return first;
         }
-        if let Err(e) = self.try_out().await {
-            self.fault(&e);
+        self.fault_if_dead().await;
+        device.read_again(at).await
+    }
+
+    async fn fault_if_dead(&self) {
+        if let Err(error) = self.try_out().await {
+            self.fault(&error);
         }
-        self.device.read(at, 1).await
+    }
+
+    /// Whether a read leaves this block of the tag table to the repair in the background.
+    fn avoids_tags_at(&self, at: u64, effort: ReadEffort) -> bool {
+        effort == ReadEffort::Quick && self.device.segmented().is_suspect(at)
     }
 
     /// Like `load_tags`. A hard disk seeks for each read of tags, so a stream reads those of its
     /// next blocks as well.
-    pub(super) async fn load_tags_for(&self, streaming: Streaming, mut blocks: BTreeSet<u32>) {
+    pub(super) async fn load_tags_for(
+        &self,
+        streaming: Streaming,
+        mut blocks: BTreeSet<u32>,
+        effort: ReadEffort,
+    ) {
         if streaming != Streaming::No
             && let Some(first) = blocks
                 .iter()
@@ -74,7 +124,7 @@ impl Disk {
 
             self.with(|core| blocks.retain(|block| !core.has_tags(*block)));
         }
-        self.load_tags(blocks).await;
+        self.load_tags(blocks, effort).await;
     }
 
     /// Loads tag blocks that requests may need soon. It ignores a failure, because only a block
@@ -91,13 +141,20 @@ impl Disk {
     }
 
     /// Loads tag blocks. If a tag block cannot be read, all its tags count as damaged.
-    async fn load_tags(&self, blocks: BTreeSet<u32>) {
+    pub(super) async fn load_tags(&self, blocks: BTreeSet<u32>, effort: ReadEffort) {
         for piece in Vec::from_iter(blocks).chunks(LOAD_BLOCKS_MAX) {
             let (start, generation) = self.with(|c| (c.geometry.tags_start, c.generation()));
-            let read = read_scattered(&*self.device, start, piece, |at| {
+            let avoided = Mutex::new(Vec::new());
+            let read_one = |at| -> BoxFuture<'_, io::Result<Bytes>> {
+                if self.avoids_tags_at(at, effort) {
+                    avoided.lock().push((at - start) as u32);
+                    return Box::pin(std::future::ready(Err(io::ErrorKind::WouldBlock.into())));
+                }
                 Box::pin(self.read_one(at))
-            })
-            .await;
+            };
+            let mut read = read_scattered(&*self.device, start, piece, read_one).await;
+            read.retain(|(block, _)| !avoided.lock().contains(block));
+
             if self.is_faulted() {
                 return;
             }
@@ -125,13 +182,24 @@ impl Disk {
         self.tell_tags_lost(lost);
     }
 
-    /// Reads data blocks, in order.
+    /// Reads data blocks thoroughly, in order.
     pub(crate) async fn read(&self, addrs: &[Addr]) -> Result<Vec<Got>, Faulted> {
+        let reads = self.read_with(addrs, ReadEffort::Thorough).await?;
+        let tried = |read: Result<Got, Unread>| read.expect("a thorough read tries each block");
+        Ok(reads.into_iter().map(tried).collect())
+    }
+
+    /// Reads data blocks, in order.
+    pub(crate) async fn read_with(
+        &self,
+        addrs: &[Addr],
+        effort: ReadEffort,
+    ) -> Result<Vec<Result<Got, Unread>>, Faulted> {
         if let Some(got) = self.read_with_cold_tags(addrs).await {
-            return Ok(got);
+            return Ok(got.into_iter().map(Ok).collect());
         }
 
-        let mut got: Vec<Option<Got>> = vec![None; addrs.len()];
+        let mut got = vec![None; addrs.len()];
         loop {
             if self.is_faulted() {
                 return Err(Faulted);
@@ -147,16 +215,21 @@ impl Disk {
                     }
                     match core.lookup(*addr) {
                         Lookup::NeedTags(block) => {
-                            missing.insert(block);
+                            let at = core.geometry.tags_start + u64::from(block);
+                            if !missing.contains(&block) && self.avoids_tags_at(at, effort) {
+                                got[i] = Some(Err(Unread(Damage::OF_TAG)));
+                            } else {
+                                missing.insert(block);
+                            }
                         }
-                        Lookup::Damaged(damage) => got[i] = Some(Got::Damaged(damage)),
+                        Lookup::Damaged(damage) => got[i] = Some(Ok(Got::Damaged(damage))),
                         Lookup::Entry(entry, Some(data)) => {
-                            got[i] = Some(Got::Block(entry, Some(data)))
+                            got[i] = Some(Ok(Got::Block(entry, Some(data))))
                         }
                         Lookup::Entry(entry, None) if entry.has_data => {
                             home.push((i, *addr, entry))
                         }
-                        Lookup::Entry(entry, None) => got[i] = Some(Got::Block(entry, None)),
+                        Lookup::Entry(entry, None) => got[i] = Some(Ok(Got::Block(entry, None))),
                     }
                 }
 
@@ -164,20 +237,7 @@ impl Disk {
             };
 
             if !missing.is_empty() {
-                let is_stream = addrs.len() >= STREAM_BLOCKS
-                    && addrs[addrs.len() - 1].abs_diff(addrs[0]) < 2 * addrs.len() as u64;
-                let streaming = match (is_stream, self.elevator.has_stream()) {
-                    (false, _) => Streaming::No,
-                    (true, false) if self.elevator.is_slow() => Streaming::PerhapsSlowly,
-                    (true, false) => Streaming::Perhaps,
-                    (true, true) => Streaming::SurelyReading,
-                };
-                let _turn = if is_stream && !self.has_front() {
-                    self.elevator.turn_for_tags().await
-                } else {
-                    None
-                };
-                self.load_tags_for(streaming, missing).await;
+                self.load_tags_to_read(addrs, missing, effort).await;
                 continue;
             }
 
@@ -185,7 +245,7 @@ impl Disk {
                 break;
             }
 
-            let contents = self.read_home(start, &home).await;
+            let contents = self.read_home(start, &home, effort).await;
             if self.is_faulted() {
                 return Err(Faulted);
             }
@@ -195,9 +255,7 @@ impl Disk {
                 // If the block was overwritten in the meantime, the data may mix both versions. The
                 // loop then reads it again.
                 if core.changes() == changes || core.lookup(addr) == Lookup::Entry(entry, None) {
-                    got[i] = Some(data.map_or(Got::Damaged(Damage::of(&entry)), |d| {
-                        Got::Block(entry, Some(d))
-                    }));
+                    got[i] = Some(data.with(entry));
                 }
             }
 
@@ -208,6 +266,24 @@ impl Disk {
 
         self.with(DiskCore::evict_tags);
         Ok(got.into_iter().flatten().collect())
+    }
+
+    /// Loads the tag blocks that a read of `addrs` lacks.
+    async fn load_tags_to_read(&self, addrs: &[Addr], missing: BTreeSet<u32>, effort: ReadEffort) {
+        let is_stream = addrs.len() >= STREAM_BLOCKS
+            && addrs[addrs.len() - 1].abs_diff(addrs[0]) < 2 * addrs.len() as u64;
+        let streaming = match (is_stream, self.elevator.has_stream()) {
+            (false, _) => Streaming::No,
+            (true, false) if self.elevator.is_slow() => Streaming::PerhapsSlowly,
+            (true, false) => Streaming::Perhaps,
+            (true, true) => Streaming::SurelyReading,
+        };
+        let _turn = if is_stream && !self.has_front() {
+            self.elevator.turn_for_tags().await
+        } else {
+            None
+        };
+        self.load_tags_for(streaming, missing, effort).await;
     }
 
     /// Returns those of the blocks whose tags do not name the given owners, each with whether its
@@ -237,8 +313,8 @@ impl Disk {
                 return Ok(others);
             }
 
-            self.load_tags(blocks.iter().map(|(addr, _)| tag_block_of(*addr)).collect())
-                .await;
+            let missing = blocks.iter().map(|(addr, _)| tag_block_of(*addr)).collect();
+            self.load_tags(missing, ReadEffort::Thorough).await;
         }
 
         Err(Faulted)
@@ -259,12 +335,13 @@ impl Disk {
         }
     }
 
-    /// Reads contents from their homes. `None` stands for blocks that the device cannot read.
+    /// Reads contents from their homes.
     async fn read_home(
         &self,
         start: u64,
         blocks: &[(usize, Addr, TagEntry)],
-    ) -> Vec<Option<Bytes>> {
+        effort: ReadEffort,
+    ) -> Vec<Home> {
         let mut runs: Vec<(Addr, usize)> = Vec::new();
         for (_, addr, _) in blocks {
             match runs.last_mut() {
@@ -277,36 +354,56 @@ impl Disk {
 
         self.elevator
             .set_flash(self.with(|core| !core.speed.may_rotate()));
-        let reads: Vec<BoxFuture<'_, Vec<Option<Bytes>>>> = runs
-            .into_iter()
-            .map(|(first, len)| -> BoxFuture<'_, Vec<Option<Bytes>>> {
-                Box::pin(async move {
-                    let at = start + first;
-                    let _turn = self.elevator.turn(at, len).await;
-                    match self.device.read(at, len).await {
-                        Ok(all) if all.len() == len * BLOCK_SIZE => (0..len)
-                            .map(|i| Some(all.slice(i * BLOCK_SIZE..(i + 1) * BLOCK_SIZE)))
-                            .collect(),
-                        _ => {
-                            // Read the blocks one by one, so that a bad sector does not hide its
-                            // neighbours.
-                            let mut each = Vec::with_capacity(len);
-                            for i in 0..len as u64 {
-                                let one = self.read_one(at + i).await.ok();
-                                each.push(one.filter(|b| b.len() == BLOCK_SIZE));
-                            }
-                            each
-                        }
-                    }
-                })
-            })
-            .collect();
+        let mut reads: Vec<BoxFuture<'_, Vec<Home>>> = Vec::with_capacity(runs.len());
+        for (first, len) in runs {
+            reads.push(Box::pin(self.read_run(start + first, len, effort)));
+        }
 
         parallel(READ_PARALLEL, reads)
             .await
             .into_iter()
             .flatten()
             .collect()
+    }
+
+    async fn read_run(&self, first: u64, len: usize, effort: ReadEffort) -> Vec<Home> {
+        let _turn = self.elevator.turn(first, len).await;
+        match self.device.read(first, len).await {
+            Ok(all) if all.len() == len * BLOCK_SIZE => {
+                let blocks = all.chunks(BLOCK_SIZE);
+                blocks
+                    .map(|block| Home::Contents(all.slice_ref(block)))
+                    .collect()
+            }
+            _ => Box::pin(self.read_failed_run(first, len, effort)).await,
+        }
+    }
+
+    /// Reads the blocks one by one as far as the effort allows, so that a bad sector does not hide
+    /// its neighbours.
+    async fn read_failed_run(&self, first: u64, len: usize, effort: ReadEffort) -> Vec<Home> {
+        if effort != ReadEffort::Thorough {
+            self.fault_if_dead().await;
+        }
+
+        let mut each = Vec::with_capacity(len);
+        for at in first..first + len as u64 {
+            let is_tried = match effort {
+                ReadEffort::Quick => false,
+                ReadEffort::Sparing => !self.device.segmented().is_suspect(at),
+                ReadEffort::Thorough => true,
+            };
+            if !is_tried {
+                each.push(Home::Unread);
+                continue;
+            }
+
+            each.push(match self.read_one(at).await {
+                Ok(data) if data.len() == BLOCK_SIZE => Home::Contents(data),
+                _ => Home::Unreadable,
+            });
+        }
+        each
     }
 
     /// Returns the tag entries of consecutive data blocks; `None` for damaged ones. Bypasses the
@@ -338,6 +435,21 @@ impl Disk {
         Ok(out)
     }
 
+    /// Loads the tag blocks of a failed run. The bad sector may also lie below a block that is in
+    /// memory, so each of these becomes a suspect.
+    async fn load_failed_tags(&self, blocks: Range<u32>) {
+        let start = self.with(|core| core.geometry.tags_start);
+        let mut missing = BTreeSet::new();
+        for block in blocks {
+            if self.with(|core| core.has_tags(block)) {
+                self.device.segmented().suspect(start + u64::from(block));
+            } else {
+                missing.insert(block);
+            }
+        }
+        self.load_tags(missing, ReadEffort::Thorough).await;
+    }
+
     /// Returns the current contents of tag blocks: from memory if they are there, otherwise from
     /// the disk.
     async fn tag_run(&self, block: u32, blocks: u32) -> Result<Vec<u8>, Faulted> {
@@ -357,14 +469,8 @@ impl Disk {
                     .await
                 {
                     Ok(bytes) => bytes.to_vec(),
-                    // Load the blocks one by one. Those that cannot be read count as damaged.
                     Err(_) => {
-                        let missing = self.with(|c| {
-                            (block..block + blocks)
-                                .filter(|b| !c.has_tags(*b))
-                                .collect()
-                        });
-                        self.load_tags(missing).await;
+                        self.load_failed_tags(block..block + blocks).await;
                         continue;
                     }
                 }

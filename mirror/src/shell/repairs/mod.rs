@@ -1,5 +1,6 @@
 //! The work that makes copies agree: the recovery, the resync and the scrub.
 
+pub(crate) mod bad_sectors;
 pub(crate) mod clear;
 pub(crate) mod compare;
 pub(crate) mod cross_check;

@@ -11,7 +11,6 @@ use crate::message::{READ_BLOCKS_MAX, Reply, Request, TagState};
 use crate::repairs::verdict::{CopyState, Evidence, StoredBlock, Verdict};
 use crate::shell::client::Client;
 use crate::shell::client::inquiry::{Inquiry, Reader, Replacement};
-use cluster::config::MemberState;
 use cluster::{BlockNo, DiskId, Epoch, MirrorId};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,42 +21,6 @@ use std::time::Duration;
 /// be in flight.
 const TRIES: u32 = 5;
 const RETRY: Duration = Duration::from_millis(50);
-
-/// Checks all copies of the blocks in an area of one of this node's disks, and repairs damaged
-/// ones. Leaves copies that are being synced to resync.
-pub(crate) async fn repair_area(client: &Client, disk: DiskId, area: Range<u64>) {
-    if client.ready().await.is_err() {
-        return;
-    }
-
-    let report = Mutex::new(ScrubReport::default());
-    let copies = client
-        .server
-        .copies()
-        .into_iter()
-        .filter(|(_, d, c)| *d == disk && c.state == MemberState::InSync);
-    for (mirror, _, copy) in copies {
-        let first = area.start.max(copy.base);
-        let end = area.end.min(copy.addr(copy.blocks));
-        if first < end {
-            stretch(
-                client,
-                mirror,
-                (first..end).map(|addr| (addr - copy.base) as u32).collect(),
-                &report,
-            )
-            .await;
-        }
-    }
-
-    let left = report.lock().unrepaired;
-    if left > 0 {
-        tracing::error!(
-            "{disk}: {left} damaged blocks could not be repaired yet; the next read or scrub will \
-             retry"
-        );
-    }
-}
 
 /// See `Mirrors::compare`. A copy that does not reply counts as a disagreement.
 pub(crate) async fn compare(

@@ -8,7 +8,7 @@ use super::Copy;
 use crate::api::{Space, Version};
 use crate::format::{Digest, TagEntry};
 use crate::message::{Change, Found, FoundTag, READ_BLOCKS_MAX, Reply, TAGS_MAX};
-use crate::shell::disk::{Disk, Faulted, Got};
+use crate::shell::disk::{Disk, Faulted, Got, ReadEffort, Unread};
 use bytes::Bytes;
 use cluster::{Epoch, MirrorId};
 
@@ -18,6 +18,7 @@ pub(super) async fn read(
     mirror: MirrorId,
     blocks: Vec<u32>,
     marks_uncertain: bool,
+    effort: ReadEffort,
 ) -> Result<(Reply, Vec<Bytes>), Reply> {
     if blocks.len() > READ_BLOCKS_MAX || blocks.iter().any(|index| *index >= copy.blocks) {
         return Err(Reply::Refused);
@@ -26,7 +27,7 @@ pub(super) async fn read(
     let addrs = Vec::from_iter(blocks.iter().map(|index| copy.addr(*index)));
     let got = copy
         .disk
-        .read(&addrs)
+        .read_with(&addrs, effort)
         .await
         .map_err(|Faulted| Reply::Faulted)?;
 
@@ -34,8 +35,9 @@ pub(super) async fn read(
     let mut found = Vec::with_capacity(got.len());
     for (got, index) in got.into_iter().zip(blocks) {
         match got {
-            Got::Damaged(damage) => found.push(Found::Damaged(damage)),
-            Got::Block(entry, data) => {
+            Err(Unread(damage)) => found.push(Found::Unread(damage)),
+            Ok(Got::Damaged(damage)) => found.push(Found::Damaged(damage)),
+            Ok(Got::Block(entry, data)) => {
                 let uncertain = marks_uncertain
                     && copy
                         .disk

@@ -6,7 +6,7 @@ use crate::format::block_checksum;
 use crate::format::summary::fingerprint_of;
 use crate::message::{InspectionDepth, Reply};
 use crate::server::governor::Chore;
-use crate::shell::disk::{Faulted, Got};
+use crate::shell::disk::{Faulted, Got, ReadEffort};
 use crate::shell::repairs::fingerprints;
 use cluster::MirrorId;
 
@@ -49,7 +49,7 @@ impl Copy {
         })
     }
 
-    /// Finds those of the blocks whose contents do not match their tags.
+    /// Finds those of the blocks whose contents do not match their tags, or would stall the disk.
     pub(crate) async fn find_damaged(
         &self,
         mirror: MirrorId,
@@ -60,11 +60,11 @@ impl Copy {
         for some in blocks.chunks(TURN_BLOCKS_MAX) {
             let places = Vec::from_iter(some.iter().map(|index| self.addr(*index)));
             let turn = self.disk.governor.turn(chore).await;
-            let reads = self.disk.read(&places).await?;
+            let reads = self.disk.read_with(&places, ReadEffort::Sparing).await?;
             drop(turn);
 
             for (index, got) in some.iter().zip(reads) {
-                if !is_intact(mirror, *index, &got) {
+                if !got.is_ok_and(|got| is_intact(mirror, *index, &got)) {
                     damaged.push(*index);
                 }
             }

@@ -4,6 +4,7 @@ use crate::common::{Load, SOON, check, pulsar, soon};
 use harness::baddisk::BadDisk;
 use harness::cluster::{Options, RealCluster, sh};
 use serde_json::Value;
+use std::path::Path;
 use tempfile::TempDir;
 
 /// An empty device that fails on demand. Drop it after the cluster.
@@ -23,6 +24,18 @@ impl Faulty {
             disk,
             _dir: dir,
         }
+    }
+
+    /// Whether any process has the device open.
+    fn is_open(&self) -> bool {
+        let entries = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten();
+        let processes = entries(Path::new("/proc"));
+        let mut descriptors = processes.flat_map(|process| entries(&process.path().join("fd")));
+        descriptors.any(|fd| {
+            fd.path()
+                .read_link()
+                .is_ok_and(|to| to == self.disk.image())
+        })
     }
 }
 
@@ -72,11 +85,14 @@ fn vanished_devices_have_failed() {
     wait_for_problem(&cluster, "disk_faulted", "d5");
     let events = on_second(&cluster, "events");
     assert!(events.contains("it has 0 bytes, but needs"), "{events}");
+    soon("both are closed", || !whole.is_open() && !back.is_open());
+    assert!(ssd.is_open(), "the SSD still serves another disk");
 
     let load = Load::start(cluster.mount(1).join("load"));
     ssd.disk.order("vanish");
     wait_for_problem(&cluster, "ssd_failed", "d2");
     let files = load.stop();
+    soon("the SSD is closed", || !ssd.is_open());
 
     for device in [&whole, &back, &ssd] {
         device.disk.order("well");

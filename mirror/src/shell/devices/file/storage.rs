@@ -1,4 +1,4 @@
-//! Talks to the storage below a disk: asks for its presence and its sector size, reserves space,
+//! Talks to the storage below a disk: asks for its presence and its sizes, reserves space,
 //! and gives it back.
 
 use nix::fcntl::{FallocateFlags, fallocate};
@@ -6,7 +6,7 @@ use nix::sys::stat::{major, minor};
 use nix::sys::statvfs::fstatvfs;
 use nix::unistd::{Whence, lseek};
 use std::fs::{File, Metadata};
-use std::io;
+use std::io::{self, Seek};
 use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -16,6 +16,11 @@ mod ioctl {
         sector_size,
         nix::request_code_none!(0x12, 104),
         nix::libc::c_int
+    );
+    nix::ioctl_read_bad!(
+        size,
+        nix::request_code_read!(0x12, 114, size_of::<usize>()),
+        u64
     );
     nix::ioctl_write_ptr_bad!(discard, nix::request_code_none!(0x12, 119), [u64; 2]);
 }
@@ -43,6 +48,29 @@ impl Presence {
         };
         let read = attribute.read_at(&mut [0], 0);
         read.is_err_and(|error| error.raw_os_error() == Some(nix::libc::ENODEV))
+    }
+}
+
+/// What holds a disk's blocks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Medium {
+    File,
+    BlockDevice,
+}
+
+impl Medium {
+    /// Each flush asks for the size, so this must be cheap.
+    pub(super) fn size_in_blocks(self, mut file: &File) -> io::Result<u64> {
+        let mut bytes = 0;
+        if self == Medium::File {
+            // After a `stat`, the next write would have to store a new time in the file's inode.
+            bytes = file.seek(io::SeekFrom::End(0))?;
+        } else {
+            // On a device, `lseek` would wait for the lock that a running discard holds.
+            // SAFETY: BLKGETSIZE64 writes one `u64`, and `bytes` is one.
+            unsafe { ioctl::size(file.as_raw_fd(), &raw mut bytes) }?;
+        }
+        Ok(bytes / cluster::BLOCK_SIZE as u64)
     }
 }
 

@@ -10,6 +10,7 @@
 
 use super::{Disk, MoveProgress};
 use crate::api::BlockDevice;
+use crate::devices::suspects::ReadAttempt;
 use crate::format::halves::length;
 use crate::format::segments::{Area, Part};
 use crate::format::{Addr, BITS_PER_BLOCK, Salt, first_in_tag_block, write_zeros};
@@ -19,6 +20,7 @@ use bytes::Bytes;
 use cluster::BLOCK_SIZE;
 use std::io;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// A move copies this many blocks at once, while the log waits: 4 MiB.
@@ -81,9 +83,12 @@ impl<'a> Copier<'a> {
             return clear_tags(&*places.new, blocks, salt, first).await;
         }
 
-        let contents = match places.old.read(blocks.start, count as usize).await {
+        let reader = &disk.device.segmented().reader;
+        let old = Arc::clone(&places.old);
+        let read = reader.read(old, blocks.start, count as usize, ReadAttempt::First);
+        let contents = match read.await {
             Ok(contents) => contents,
-            Err(_) => self.read_singly(&*places.old, area, blocks.clone()).await?,
+            Err(_) => self.read_singly(&places.old, area, blocks.clone()).await?,
         };
         // The log must never lack space, so it gets no hole.
         let is_hole = area.part != Part::Log && is_zero(&contents);
@@ -96,16 +101,23 @@ impl<'a> Copier<'a> {
     /// Reads blocks one by one, so that a bad sector does not hide its neighbours.
     async fn read_singly(
         &mut self,
-        old: &dyn BlockDevice,
+        old: &Arc<dyn BlockDevice>,
         area: &Area,
         blocks: Range<u64>,
     ) -> io::Result<Bytes> {
+        let reader = &self.disk.device.segmented().reader;
+        // Only tags are worth a second stall of the disk. The other parts have safe substitutes.
+        let retry = match area.part {
+            Part::Tags(_) => ReadAttempt::Second,
+            Part::Log | Part::Bitmap => ReadAttempt::First,
+        };
+
         let mut contents = Vec::new();
         for at in blocks {
-            let mut read = old.read(at, 1).await;
+            let mut read = reader.read(old.clone(), at, 1, ReadAttempt::First).await;
             if read.is_err() {
-                require_a_label(old).await?;
-                read = old.read(at, 1).await;
+                require_a_label(&**old).await?;
+                read = reader.read(old.clone(), at, 1, retry).await;
             }
 
             match read {

@@ -6,26 +6,25 @@
 //! - A resync has checked all blocks of a new copy, so the scrub skips one that is being filled.
 //! - It also skips an outdated copy that cannot catch up, which would keep it from all later ones.
 //!
-//! Excludes: the repair (`super`), and the schedule (`crate::format::scrub`).
+//! Excludes: the repair (`bad_sectors`), and the schedule (`crate::format::scrub`).
 
-use super::{compare_tags, stretch};
+use super::compare_tags;
 use crate::api::REGION_BLOCKS;
 use crate::events::{MirrorEvent, ScrubReport};
 use crate::format::digests::digests;
 use crate::format::scrub::{Phase, ScrubRecord};
 use crate::format::summary::{Fingerprint, fingerprint_of};
-use crate::format::{Addr, TagEntry, block_checksum, seal};
-use crate::message::READ_BLOCKS_MAX;
+use crate::format::{Addr, TagEntry, seal};
 use crate::server::governor::Chore;
 use crate::shell::client::Client;
-use crate::shell::disk::{Disk, Got};
+use crate::shell::disk::Disk;
+use crate::shell::repairs::bad_sectors::{OwnCopy, RETRY};
 use crate::shell::repairs::fingerprints;
 use crate::shell::server::{Copy, Server};
 use cluster::config::MemberState;
-use cluster::{BLOCK_SIZE, BlockNo, DiskId, Epoch, MirrorId};
+use cluster::{BLOCK_SIZE, BlockNo, DiskId, MirrorId};
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::time::Duration;
 
 /// The blocks of one turn at the disk: 16 MiB.
 const PIECE_BLOCKS: usize = 4096;
@@ -33,8 +32,6 @@ const PIECE_BLOCKS: usize = 4096;
 const READ_BLOCKS: u32 = 1024;
 /// A hard disk reads this many unused blocks faster than it waits for the next request.
 const GAP_BLOCKS_MAX: u32 = 32;
-/// The pause while a copy is not in sync.
-const RETRY: Duration = Duration::from_millis(500);
 
 /// Runs the scrubs that a disk's record asks for, until the disk fails or the node stops.
 pub(crate) async fn run(client: Arc<Client>, id: DiskId, disk: Arc<Disk>) {
@@ -46,6 +43,7 @@ pub(crate) async fn run(client: Arc<Client>, id: DiskId, disk: Arc<Disk>) {
             disk: &disk,
             number: disk.scrub.borrow().number,
         };
+        disk.retry_bad_sectors();
         tokio::select! {
             biased;
             _ = records.wait_for(|record| !walk.may_continue(record)) => {}
@@ -144,7 +142,7 @@ impl Walk<'_> {
                 core.bitmap.skip_empty(rest.start..written)
             });
 
-            if next == end || self.skips(mirror, &copy) {
+            if next == end || self.own(mirror).stays_outdated(copy.state) {
                 self.advance(end, ScrubReport::default());
             } else if copy.state == MemberState::InSync {
                 self.check_region(mirror, &copy, (next - copy.base) as u32)
@@ -166,15 +164,11 @@ impl Walk<'_> {
         Some(())
     }
 
-    fn skips(&self, mirror: MirrorId, copy: &Copy) -> bool {
-        let view = self.client.server.view();
-        match copy.state {
-            MemberState::InSync => false,
-            MemberState::Syncing { since } => {
-                since == Epoch(0) || self.client.reachable(&view, mirror, 0).is_empty()
-            }
-            // The copies of a disk that has dropped out catch up when it returns.
-            MemberState::Stale { .. } => view.config.serves(self.id),
+    fn own(&self, mirror: MirrorId) -> OwnCopy<'_> {
+        OwnCopy {
+            client: self.client,
+            disk: self.id,
+            mirror,
         }
     }
 
@@ -195,13 +189,17 @@ impl Walk<'_> {
         let tags = self.disk.tags(copy.addr(first), count).await.ok()?;
         drop(turn);
 
+        // Slow tags may have made the disk drop out, and the comparison would then leave it out.
+        let own = self.own(mirror);
+        own.until_back().await?;
         let region = BlockNo::new(mirror, first);
         let found = self.compare(region, count, fingerprint_of(&tags)).await?;
         self.advance(copy.addr(next), found);
 
         for piece in tags[(next - first) as usize..].chunks(PIECE_BLOCKS) {
+            let _repairing = self.disk.repairing.lock().await;
             let suspects = self.find_suspects(mirror, copy, next, piece).await;
-            let mut found = self.repair(mirror, copy, &suspects).await?;
+            let mut found = own.repair(copy, &suspects, Chore::Scrub).await?;
             let is_used = |tag: &&Option<TagEntry>| tag.is_none_or(|tag| tag.is_allocated());
             found.checked = piece.iter().filter(is_used).count() as u64;
 
@@ -262,6 +260,7 @@ impl Walk<'_> {
         let mut stored = Vec::new();
         for (tag, index) in tags.iter().zip(first..) {
             match tag {
+                Some(tag) if tag.lost => suspects.push(index),
                 Some(tag) if !tag.is_allocated() => {}
                 Some(tag) if tag.has_data => stored.push((index, tag)),
                 Some(tag) if seal(mirror, index, tag.version, &tag.tag, None) == tag.checksum => {}
@@ -283,6 +282,7 @@ impl Walk<'_> {
             let start = run[0].0;
             let blocks = (run[run.len() - 1].0 - start + 1) as usize;
             let read = device.read(data_start + copy.addr(start), blocks).await;
+            // No tag matches empty contents, so a failed read makes its whole run suspect.
             reads.push((run, read.unwrap_or_default()));
         }
         drop(turn);
@@ -293,47 +293,6 @@ impl Walk<'_> {
             tokio::task::yield_now().await;
         }
         suspects
-    }
-
-    /// Repairs those of the suspects that are damaged.
-    async fn repair(&self, mirror: MirrorId, copy: &Copy, suspects: &[u32]) -> Option<ScrubReport> {
-        let mut total = ScrubReport::default();
-        for some in suspects.chunks(READ_BLOCKS_MAX) {
-            let damaged = self.find_damaged(mirror, copy, some).await?;
-            if damaged.is_empty() {
-                continue;
-            }
-
-            // A new epoch or a stop ends a repair early, and no other scrub reads this copy.
-            loop {
-                let epoch = self.client.ready().await.ok()?.epoch();
-                let found = Mutex::default();
-                stretch(self.client, mirror, damaged.clone(), &found).await;
-                let found = found.into_inner();
-                total.repaired += found.repaired;
-                if self.client.ready().await.ok()?.epoch() == epoch {
-                    total.unrepaired += found.unrepaired;
-                    break;
-                }
-            }
-        }
-        Some(total)
-    }
-
-    /// Reads suspects as a program would.
-    async fn find_damaged(&self, mirror: MirrorId, copy: &Copy, some: &[u32]) -> Option<Vec<u32>> {
-        let places = Vec::from_iter(some.iter().map(|index| copy.addr(*index)));
-        let turn = self.disk.governor.turn(Chore::Scrub).await;
-        let reads = self.disk.read(&places).await.ok()?;
-        drop(turn);
-
-        let mut damaged = Vec::new();
-        for (index, got) in some.iter().zip(reads) {
-            if !is_intact(mirror, *index, &got) {
-                damaged.push(*index);
-            }
-        }
-        Some(damaged)
     }
 }
 
@@ -352,12 +311,4 @@ fn mismatches(mirror: MirrorId, run: &[(u32, &TagEntry)], bytes: &[u8]) -> Vec<u
         }
     }
     found
-}
-
-fn is_intact(mirror: MirrorId, index: u32, got: &Got) -> bool {
-    let Got::Block(entry, data) = got else {
-        return false;
-    };
-    let checksum = block_checksum(mirror, index, entry.version, &entry.tag, data.as_deref());
-    !entry.is_allocated() || checksum == entry.checksum
 }
