@@ -141,6 +141,14 @@ impl Node {
         Ok(id)
     }
 
+    /// Serves a disk that was too slow for the daemon's start. As at the start, a disk that has
+    /// failed earlier gets another chance.
+    pub async fn add_late_device(&self, device: Device) -> Outcome<()> {
+        self.add_device(device).await?;
+        self.take_back(true).await;
+        Ok(())
+    }
+
     /// The name of the SSD that has a disk's front.
     pub(crate) fn ssd_of(&self, disk: DiskId) -> Option<String> {
         Some(self.mirror.front_of(disk)?.ssd().name().to_owned())

@@ -215,7 +215,7 @@ pub(crate) async fn open_soon(
         Ok(opened) => opened.map_err(io::Error::other)?,
         Err(_) => Err(io::Error::new(
             io::ErrorKind::TimedOut,
-            "it does not respond; check the device, then restart pulsard",
+            "it does not respond; check the device and the kernel's log",
         )),
     }
 }

@@ -8,6 +8,7 @@ mod drives;
 pub(crate) mod inventory;
 pub mod judge;
 pub mod labels;
+pub(crate) mod late;
 pub(crate) mod open;
 pub(crate) mod power;
 pub mod prepare;

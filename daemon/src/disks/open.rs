@@ -1,19 +1,23 @@
 //! Opens this node's disks when the daemon starts. If a disk is not at its configured path, the
 //! daemon searches for its label.
+//!
+//! Excludes: disks that answer too slowly for the start (`late`).
 
 use super::labels::{self, Labels};
+use super::late::LateDevice;
 use super::ssds::{Missing, Ssds};
 use crate::settings::Settings;
 use cluster::config::Config;
 use consensus::raft::lost::OnDisks;
 use mirror::format::halves::{BackLabel, Half};
-use mirror::format::read_label;
+use mirror::format::{OpenError, read_label};
 use mirror::{BlockDevice, FileDevice, MirrorOptions, OpenDisk, SplitDevice, Ssd, config_copy};
 use node::Device;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::{Instant, timeout};
 
 /// How long devices may take to appear if systemd starts the daemon, because then no user waits for
 /// it.
@@ -29,8 +33,36 @@ const POLL: Duration = Duration::from_millis(250);
 /// The daemon scans all devices only once in this many polls, because links appear shortly after
 /// their device.
 const SEARCH_EACH: u32 = 4;
-/// How long an SSD may take to show a front.
-const FRONT_TIME_MAX: Duration = Duration::from_secs(10);
+/// How long a device may take to show its label, or an SSD to show a front.
+const LABEL_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// Why the daemon starts without a device.
+enum Unusable {
+    /// It has not answered in time at this path, but it may only be retrying a bad sector.
+    Slow(PathBuf),
+    /// The same for the SSD with this name, which has its front.
+    SlowSsd {
+        place: PathBuf,
+        ssd: String,
+    },
+    Refused(String),
+}
+
+impl Unusable {
+    fn of(error: &io::Error, place: &Path) -> Unusable {
+        if error.kind() == ErrorKind::TimedOut {
+            Unusable::Slow(place.into())
+        } else {
+            Unusable::Refused(error.to_string())
+        }
+    }
+}
+
+impl<T: std::fmt::Display> From<T> for Unusable {
+    fn from(why: T) -> Unusable {
+        Unusable::Refused(why.to_string())
+    }
+}
 
 /// A device with its label read.
 struct Found {
@@ -56,6 +88,8 @@ pub(crate) struct Opened {
     pub ssds: Arc<Ssds>,
     /// Disks that cannot be used, and why.
     pub unusable: Vec<(String, String)>,
+    /// Those of them that may still answer.
+    pub late: Vec<LateDevice>,
     /// Messages about disks that were found elsewhere.
     pub moved: Vec<String>,
     /// Messages about disks that work, but not as they should.
@@ -64,7 +98,20 @@ pub(crate) struct Opened {
     pub on_disks: OnDisks,
 }
 
-/// Opens the disks. A disk that is not opened here is missing until the next start. So this waits a
+impl Opened {
+    fn leave_out(&mut self, name: String, why: Unusable) {
+        let (place, culprit) = match why {
+            Unusable::Refused(why) => return self.unusable.push((name, why)),
+            Unusable::Slow(place) => (place, "it".to_owned()),
+            Unusable::SlowSsd { place, ssd } => (place, format!("its SSD {ssd}")),
+        };
+        let why = format!("{culprit} does not respond; the daemon keeps trying to open it");
+        self.unusable.push((name.clone(), why));
+        self.late.push(LateDevice { name, place });
+    }
+}
+
+/// Opens the disks. A disk that is not found here is missing until the next start. So this waits a
 /// while: when the machine starts, devices may appear late, and other programs may open them for a
 /// moment.
 pub(crate) async fn open_all(
@@ -100,7 +147,7 @@ pub(crate) async fn open_all(
                 labels.set(path, device.uuid);
                 found.push(device);
             }
-            Err(why) => opened.unusable.push((path.display().to_string(), why)),
+            Err(why) => opened.leave_out(path.display().to_string(), why),
         }
     }
 
@@ -132,7 +179,7 @@ pub(crate) async fn open_all(
         .collect();
 
     for (name, replay) in replays {
-        match replay.await.unwrap_or_else(|e| Err(e.to_string())) {
+        match replay.await.unwrap_or_else(|e| Err(e.into())) {
             Ok((device, config)) => {
                 opened.on_disks.add(
                     device.uuid,
@@ -142,7 +189,7 @@ pub(crate) async fn open_all(
                 );
                 opened.devices.push(device);
             }
-            Err(why) => opened.unusable.push((name, why)),
+            Err(why) => opened.leave_out(name, why),
         }
     }
 
@@ -182,18 +229,24 @@ async fn join_halves(found: Vec<Found>, state_dir: &Path, opened: &mut Opened) -
     let mut whole = Vec::new();
     for (mut disk, back) in disks {
         if let Some(label) = back
-            && let Err(why) = join(&mut disk, label, opened).await
+            && let Err(mut why) = join(&mut disk, label, opened).await
         {
             let uuid = cluster::ids::hex(&label.ssd);
             let listed = labels::places(state_dir).remove(&uuid);
             let is_ssd_listed = listed.is_some();
             let ssd_name = listed.map_or(uuid, |path| path.display().to_string());
+            if opened.late.iter().any(|late| late.name == ssd_name) {
+                why = Unusable::SlowSsd {
+                    place: disk.place.into(),
+                    ssd: ssd_name.clone(),
+                };
+            }
             opened.ssds.note_missing(Missing {
                 label,
                 ssd_name,
                 is_ssd_listed,
             });
-            opened.unusable.push((disk.name, why));
+            opened.leave_out(disk.name, why);
             continue;
         }
         whole.push(disk);
@@ -201,20 +254,23 @@ async fn join_halves(found: Vec<Found>, state_dir: &Path, opened: &mut Opened) -
     whole
 }
 
-async fn join(disk: &mut Whole, label: BackLabel, opened: &mut Opened) -> Result<(), String> {
+async fn join(disk: &mut Whole, label: BackLabel, opened: &mut Opened) -> Result<(), Unusable> {
     let Some(ssd) = opened.ssds.find(label.ssd) else {
         return Err(
             "its log and tags lie on an SSD that is missing, or not in the settings".into(),
         );
     };
-    ssd.require_working().map_err(|e| e.to_string())?;
+    ssd.require_working()?;
 
     let halves = SplitDevice::open(disk.device.clone(), label, &ssd);
-    let Ok(halves) = tokio::time::timeout(FRONT_TIME_MAX, halves).await else {
-        return Err(format!("its SSD {} does not respond", ssd.name()));
+    let Ok(halves) = timeout(LABEL_TIME_MAX, halves).await else {
+        return Err(Unusable::SlowSsd {
+            place: disk.place.clone().into(),
+            ssd: ssd.name().into(),
+        });
     };
 
-    let halves = halves.map_err(|e| e.to_string())?;
+    let halves = halves?;
     if halves.is_out_of_step() {
         opened.warnings.push(out_of_step(&disk.name, &ssd));
     }
@@ -248,19 +304,29 @@ async fn replay(
     Whole { place, device, .. }: Whole,
     cluster: [u8; 16],
     options: MirrorOptions,
-) -> Result<(Device, Option<Config>), String> {
-    let label = read_label(&*device).await.map_err(|e| e.to_string())?;
+) -> Result<(Device, Option<Config>), Unusable> {
+    let slow = |_| Unusable::Slow(place.clone().into());
+    let limit = options.silence_max;
+    let label = timeout(limit, read_label(&*device)).await.map_err(slow)??;
     let uuid = label.uuid;
     let blocks = label.logical_geometry().data_blocks;
-    let config = config_copy::read(&*device)
+
+    let carried = timeout(limit, config_copy::read(&*device))
         .await
-        .ok()
-        .flatten()
+        .map_err(slow)?;
+    let carried = carried.unwrap_or_else(|error| {
+        // The label's epoch still reveals a Raft state that is too old.
+        tracing::warn!("disk {place}: its copy of the configuration is unreadable: {error}");
+        None
+    });
+    let config = carried
         .map(|(_, config)| config)
         .filter(|config| config.cluster == cluster);
-    let disk = OpenDisk::open(device, cluster, options)
-        .await
-        .map_err(|e| e.to_string())?;
+
+    let disk = match OpenDisk::open(device, cluster, options).await {
+        Err(OpenError::Io(error)) => return Err(Unusable::of(&error, place.as_ref())),
+        opened => opened?,
+    };
     Ok((
         Device {
             name: place,
@@ -278,17 +344,18 @@ async fn open(
     cluster: [u8; 16],
     known: &Labels,
     patience: &mut Duration,
-) -> Result<(Found, PathBuf), String> {
+) -> Result<(Found, PathBuf), Unusable> {
     // The names of files do not change, so only devices are searched by label.
     let expected = known.of(path).filter(|_| !path.is_file());
     let mut looks = 0;
-    let mut waited = Duration::ZERO;
+    let began = Instant::now();
     loop {
-        let here = labels::read(path)
-            .await
-            .map(|label| (label.cluster, label.uuid));
-        let is_here = expected.is_none_or(|uuid| here == Some((cluster, uuid)));
-        let last = patience.is_zero() || waited >= FOR_COMMANDS && path.exists();
+        let mut is_here = true;
+        if let Some(uuid) = expected {
+            let here = labels::read(path).await;
+            is_here = here.is_some_and(|label| (label.cluster, label.uuid) == (cluster, uuid));
+        }
+        let last = patience.is_zero() || began.elapsed() >= FOR_COMMANDS && path.exists();
         looks += 1;
 
         let mut places = Vec::new();
@@ -307,7 +374,7 @@ async fn open(
         for place in places {
             match labels::open_soon(&place, FileDevice::open).await {
                 Ok(device) => devices.push((device, place)),
-                Err(e) => failed = Some(e),
+                Err(e) => failed = Some((e, place)),
             }
         }
 
@@ -319,7 +386,8 @@ async fn open(
             return Err(format!(
                 "{} have the same label; remove the copy",
                 places.join(" and ")
-            ));
+            )
+            .into());
         }
 
         if let Some((device, place)) = devices.pop() {
@@ -330,42 +398,50 @@ async fn open(
 
         let may_come = failed
             .as_ref()
-            .is_none_or(|e| matches!(e.kind(), ErrorKind::NotFound | ErrorKind::ResourceBusy));
+            .is_none_or(|(e, _)| matches!(e.kind(), ErrorKind::NotFound | ErrorKind::ResourceBusy));
         if last || !may_come {
             return match failed {
-                Some(e) => Err(e.to_string()),
+                Some((e, place)) => Err(Unusable::of(&e, &place)),
                 None => open_other(path, cluster, known).await,
             };
         }
 
         tokio::time::sleep(POLL).await;
-        waited += POLL;
         *patience = patience.saturating_sub(POLL);
     }
 }
 
 /// Opens the disk that is now at another disk's path, if it belongs to the cluster and is no other
-/// known disk of this node.
+/// known disk of this node. It may also be the expected disk, if the search gave its label too
+/// little time.
 async fn open_other(
     path: &Path,
     cluster: [u8; 16],
     known: &Labels,
-) -> Result<(Found, PathBuf), String> {
-    let gone =
-        |what: &str| format!("{what}, and no device of this machine has the label of this disk");
-    let device = FileDevice::open(path).map_err(|e| gone(&e.to_string()))?;
-    let device = check_label(path, device, cluster)
-        .await
-        .map_err(|_| gone("another disk is at this path"))?;
-    if known.has(&device.uuid) {
-        return Err(gone("another disk of this node is at this path"));
+) -> Result<(Found, PathBuf), Unusable> {
+    let gone = |why| match why {
+        Unusable::Refused(what) => Unusable::Refused(format!(
+            "{what}, and no device of this machine has the label of this disk"
+        )),
+        slow => slow,
+    };
+    let device = labels::open_soon(path, FileDevice::open).await;
+    let device = device.map_err(|e| gone(Unusable::of(&e, path)))?;
+    let device = check_label(path, device, cluster).await.map_err(gone)?;
+    if known.has(&device.uuid) && known.of(path) != Some(device.uuid) {
+        return Err(gone("another disk of this node is at this path".into()));
     }
     Ok((device, path.into()))
 }
 
 /// Reads the label of an open disk. `path` is the one in the settings.
-async fn check_label(path: &Path, device: FileDevice, cluster: [u8; 16]) -> Result<Found, String> {
-    let label = labels::identify(&device).await.map_err(|e| e.to_string())?;
+async fn check_label(
+    path: &Path,
+    device: FileDevice,
+    cluster: [u8; 16],
+) -> Result<Found, Unusable> {
+    let label = timeout(LABEL_TIME_MAX, labels::identify(&device)).await;
+    let label = label.map_err(|_| Unusable::Slow(device.path().into()))??;
     if label.cluster != cluster {
         return Err("it belongs to another cluster".into());
     }

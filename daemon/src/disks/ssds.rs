@@ -60,6 +60,18 @@ impl Ssds {
         self.missing.lock().push(missing);
     }
 
+    /// Whether a disk lacks its front, because its SSD is not open.
+    pub(super) fn is_awaited_by(&self, disk: [u8; 16]) -> bool {
+        let missing = self.missing.lock();
+        missing
+            .iter()
+            .any(|one| one.label.disk == disk && self.find(one.label.ssd).is_none())
+    }
+
+    pub(super) fn note_found(&self, disk: [u8; 16]) {
+        self.missing.lock().retain(|one| one.label.disk != disk);
+    }
+
     /// Whether a disk may wait for a front at this SSD's path, which has an old image or the wrong
     /// SSD for now.
     pub(crate) fn is_missed(&self, ssd: [u8; 16]) -> bool {

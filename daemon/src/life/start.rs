@@ -288,6 +288,7 @@ async fn start_node(
     for (path, why) in opened.unusable {
         node.disk_failed(path, why);
     }
+    crate::disks::late::open_in_background(opened.late, &node, settings, &opened.ssds);
 
     for text in opened.moved {
         node.events().add(Kind::Daemon, false, text);

@@ -143,11 +143,8 @@ impl WritableDisks {
             .iter()
             .filter(|(disk, _)| copies.clone().any(|copy| copy.disk == **disk))
         {
-            let what = || format!("disk {}", path.display());
             let device = ssds.open_writable(path, disks.ssd_paths.get(path)).await?;
-            let opened = OpenDisk::open(device, config.cluster, options)
-                .await
-                .context(what)?;
+            let opened = OpenDisk::open_patiently(device, config.cluster, options).await;
             epochs.insert(*disk, opened.epoch());
             open.push((*disk, opened));
         }

@@ -75,9 +75,7 @@ impl Commands {
         let options = settings.mirror_options();
         let opened = self.open_halves(path, &label, ssd_path.as_deref()).await;
         let (device, new_ssd) = opened.context(what)?;
-        let disk = OpenDisk::open(device, config.cluster, options)
-            .await
-            .context(what)?;
+        let disk = OpenDisk::open_patiently(device, config.cluster, options).await;
 
         if let Some((path, ssd)) = ssd_path.as_ref().zip(new_ssd.as_ref()) {
             self.list_ssd(path, ssd)?;

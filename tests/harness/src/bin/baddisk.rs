@@ -9,6 +9,7 @@
 //! | `write ERROR BLOCK…` | the same for writes |
 //! | `flush ERROR` | `fsync` fails, and the data that it should have made durable is lost |
 //! | `sector BLOCK` | reads of this block fail with EIO until a write replaces it |
+//! | `retry MS` | a read of such a block holds up the disk for this many milliseconds before it fails |
 //! | `die` | all calls fail with EIO, and the size stays |
 //! | `vanish` | as a pulled disk in Linux: the size is 0, reads return nothing, writes fail with ENOSPC and `fsync` with EIO |
 //! | `slow MS` | each call takes this many milliseconds, one after the other |
@@ -68,6 +69,7 @@ struct Orders {
     flush: Failing,
     bad_sectors: BTreeSet<u64>,
     has_vanished: bool,
+    retry: Duration,
     slow: Duration,
     hang: bool,
     forget: bool,
@@ -102,6 +104,7 @@ impl Orders {
                 self.write = everywhere(Errno::ENOSPC);
                 self.flush = everywhere(Errno::EIO);
             }
+            "retry" => self.retry = Duration::from_millis(words.next()?.parse().ok()?),
             "slow" => self.slow = Duration::from_millis(words.next()?.parse().ok()?),
             "read" | "write" | "flush" => {
                 let error = match words.next()? {
@@ -352,6 +355,7 @@ impl Filesystem for Server {
                 return reply.data(&[]);
             }
             if blocks_of(offset, size).any(|block| orders.bad_sectors.contains(&block)) {
+                std::thread::sleep(orders.retry);
                 return reply.error(Errno::EIO);
             }
             match fails(&orders.read, offset, size)

@@ -182,6 +182,28 @@ fn a_full_disk_waits_for_space() {
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
+fn disks_open_despite_slow_bad_sectors() {
+    let (disk, cluster) = cluster_with_bad_disk();
+    write_all(cluster.mount(1), "a")
+        .join()
+        .expect("all writes succeed");
+    cluster.stop(&[2]);
+
+    let mut label = [0; 4096];
+    let read = File::open(disk.image()).and_then(|file| file.read_exact_at(&mut label, 0));
+    read.expect("the first block");
+    let geometry = mirror::format::Label::decode(&label)
+        .expect("a label")
+        .geometry;
+    disk.order(&format!("retry 4200\nsector {}", geometry.bitmap_start));
+
+    cluster.start(&[2]);
+    cluster.wait_healthy();
+    check_all(&cluster, "a");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
 fn the_cluster_drops_hung_disks() {
     let (disk, cluster) = cluster_with_bad_disk();
     disk.order("hang");
