@@ -159,9 +159,7 @@ impl LateOpening {
         label: BackLabel,
     ) -> Outcome<Arc<SplitDevice>> {
         let Some(ssd) = self.ssds.find(label.ssd) else {
-            bail!(
-                "its log and tags lie on an SSD that is not open; repair it, and run 'pulsar restart'"
-            );
+            bail!("the SSD with its front is not open; repair it, and run 'pulsar restart'");
         };
 
         let what = || "cannot open its front".into();
