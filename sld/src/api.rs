@@ -16,7 +16,7 @@ mod stored;
 
 pub use order::in_disk_order;
 pub(crate) use order::in_even_pieces;
-pub use stored::{StoredBlocks, newer_by_tags};
+pub use stored::{StoredBlocks, each_dated_tag, each_tag, newer_by_tags};
 
 use bytes::Bytes;
 use cluster::config::{Life, Revert, Snapshots};
@@ -502,8 +502,8 @@ pub trait Disk: StoredBlocks + LossReports + Any {
     fn adopt(&self, object: ObjectId) -> TokenSet;
 
     /// Reads the newest version of a block, from the cache if it is there. The caller must hold the
-    /// object's token. Returns `Corrupt` if the block belongs to another object. Returns
-    /// `NoSuchBlock` if the block is the object's own one, and the object no longer exists.
+    /// object's token. Returns `Corrupt` if the block is free, or belongs to another object. If
+    /// the object no longer exists, its own block reads as zeros, or fails with `NoSuchBlock`.
     fn read(&self, object: ObjectId, block: BlockNo) -> BoxFuture<'_, Result<Block, DiskError>>;
 
     /// Like `read`, but returns `None` if the block is not in memory.

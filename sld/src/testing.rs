@@ -90,6 +90,7 @@ struct State {
     early: (u64, std::time::Duration),
     refused: u32,
     damaged: BTreeSet<BlockNo>,
+    lost_tags: BTreeSet<BlockNo>,
     /// Versions that only another copy has.
     newer: Image,
     recorded: Option<Vec<Operation>>,
@@ -361,6 +362,20 @@ impl MemoryDisk {
         self.shared.state.lock().damaged.insert(block);
     }
 
+    /// Like `damage`, but the block loses its tag too.
+    pub fn lose_tag(&self, block: BlockNo) {
+        self.damage(block);
+        self.shared.state.lock().lost_tags.insert(block);
+    }
+
+    fn require_tags(&self, blocks: Extent) -> Result<(), DiskError> {
+        let state = self.shared.state.lock();
+        match state.lost_tags.range(blocks.start..blocks.end()).next() {
+            Some(block) => Err(DiskError::Corrupt(*block)),
+            None => Ok(()),
+        }
+    }
+
     /// Replaces the contents of a block directly, to simulate damage.
     pub fn overwrite(&self, block: BlockNo, tag: Tag, data: Block) {
         let mut state = self.shared.state.lock();
@@ -490,6 +505,7 @@ impl State {
     /// Applies a write of one block. Panics if the file system has broken a rule of the disk.
     fn apply(&mut self, write: &Write) {
         self.damaged.remove(&write.block);
+        self.lost_tags.remove(&write.block);
         self.newer.remove(&write.block);
         if self.timeline.snapshots.made.0 > 0 {
             self.timeline.write(write.block);
@@ -891,6 +907,10 @@ impl StoredBlocks for MemoryDisk {
 
     fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'_, Result<Vec<Tag>, DiskError>> {
         Box::pin(async move {
+            self.require_tags(Extent {
+                start: first,
+                len: count,
+            })?;
             let state = self.shared.state.lock();
             let Some(space) = state
                 .mirrors
@@ -911,7 +931,10 @@ impl StoredBlocks for MemoryDisk {
     }
 
     fn dated_tags(&self, blocks: Extent) -> BoxFuture<'_, Result<Vec<(Tag, u64)>, DiskError>> {
-        Box::pin(async move { Ok(blocks.blocks().map(|block| self.dated(block)).collect()) })
+        Box::pin(async move {
+            self.require_tags(blocks)?;
+            Ok(blocks.blocks().map(|block| self.dated(block)).collect())
+        })
     }
 
     fn compare(&self, blocks: Extent) -> BoxFuture<'_, Result<bool, DiskError>> {

@@ -150,3 +150,12 @@ async fn holes_never_erase_a_returning_copy() {
     world.copies_agree().await;
     assert_eq!(read_all(&world, 1, 0..100).await, [Some(1000); 100]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn searches_list_blocks_without_tags() {
+    let world = with_older_versions().await;
+    for node in 1..=2 {
+        let newer = world.at(node).newer(BlockNo::new(M, 0), 0).await.unwrap();
+        assert!(newer.lost.contains(&BlockNo::new(M, 4)), "node {node}");
+    }
+}

@@ -43,6 +43,51 @@ pub trait StoredBlocks: Send + Sync {
     }
 }
 
+/// Like [`StoredBlocks::tags`], but a lost tag is `None`, and does not fail its neighbours.
+pub fn each_tag(store: &dyn StoredBlocks, blocks: Extent) -> TagsRead<'_, Option<Tag>> {
+    Box::pin(around_lost_tags(blocks, |part| {
+        store.tags(part.start, part.len)
+    }))
+}
+
+/// Like [`each_tag`], with the counter of each version.
+pub fn each_dated_tag(
+    store: &dyn StoredBlocks,
+    blocks: Extent,
+) -> TagsRead<'_, Option<(Tag, u64)>> {
+    Box::pin(around_lost_tags(blocks, |part| store.dated_tags(part)))
+}
+
+type TagsRead<'a, T> = BoxFuture<'a, Result<Vec<T>, DiskError>>;
+
+/// Halves each request that fails, until the lost tags stand alone.
+async fn around_lost_tags<'a, T>(
+    blocks: Extent,
+    read: impl Fn(Extent) -> TagsRead<'a, T>,
+) -> Result<Vec<Option<T>>, DiskError> {
+    let mut all = Vec::new();
+    let mut parts = vec![blocks];
+    while let Some(part) = parts.pop() {
+        match read(part).await {
+            Ok(tags) => all.extend(tags.into_iter().map(Some)),
+            Err(DiskError::Corrupt(_)) if part.len > 1 => {
+                let lower = Extent {
+                    len: part.len / 2,
+                    ..part
+                };
+                let upper = Extent {
+                    start: lower.end(),
+                    len: part.len - lower.len,
+                };
+                parts.extend([upper, lower]);
+            }
+            Err(DiskError::Corrupt(_)) => all.push(None),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(all)
+}
+
 /// Answers [`StoredBlocks::newer`] for a store that has no faster way. It reads the tags of at most
 /// one region.
 pub fn newer_by_tags(
@@ -61,9 +106,14 @@ pub fn newer_by_tags(
             len: mirror_blocks.saturating_sub(first.index).min(REGION_BLOCKS),
         };
 
-        let tags = store.dated_tags(span).await?;
+        let tags = each_dated_tag(store, span).await?;
         let mut blocks = Vec::new();
-        for (block, (tag, written_at)) in span.blocks().zip(tags) {
+        let mut lost = Vec::new();
+        for (block, dated) in span.blocks().zip(tags) {
+            let Some((tag, written_at)) = dated else {
+                lost.push(block);
+                continue;
+            };
             if tag.kind.is_tracked() && written_at > counter {
                 blocks.push((block, tag));
             }
@@ -71,6 +121,7 @@ pub fn newer_by_tags(
 
         Ok(Newer {
             blocks,
+            lost,
             next: span.end().index,
         })
     })

@@ -49,20 +49,20 @@ pub(super) fn disk_error(error: MirrorError) -> DiskError {
 }
 
 /// Returns a block that was read for an object, if its tag names that object as the owner. A wrong
-/// pointer must not expose data of other objects. (A free block has no owner.)
+/// pointer must neither expose data of other objects, nor pass a free block off as zeros.
 fn owned(object: ObjectId, block: BlockNo, read: BlockRead) -> Result<BlockRead, DiskError> {
-    match object {
-        ObjectId::Inode(number)
-            if !matches!(read.tag.kind, Kind::Free | Kind::Super) && read.tag.owner != number =>
-        {
-            // The block held the object itself, which no longer exists.
-            Err(if block.pack() == number {
-                DiskError::NoSuchBlock(block)
-            } else {
-                DiskError::Corrupt(block)
-            })
-        }
-        _ => Ok(read),
+    let ObjectId::Inode(number) = object else {
+        return Ok(read);
+    };
+    let is_inode = block.pack() == number;
+    match read.tag.kind {
+        Kind::Super => Ok(read),
+        Kind::Free if is_inode => Ok(read),
+        Kind::Free => Err(DiskError::Corrupt(block)),
+        _ if read.tag.owner == number => Ok(read),
+        // The block held the object itself, which no longer exists.
+        _ if is_inode => Err(DiskError::NoSuchBlock(block)),
+        _ => Err(DiskError::Corrupt(block)),
     }
 }
 

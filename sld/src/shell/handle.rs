@@ -565,8 +565,8 @@ impl StoredBlocks for PulsarDisk {
             self.check_history()?;
             match newer {
                 Err(_) if self.shared.is_released(first.mirror) => Ok(Newer {
-                    blocks: Vec::new(),
                     next: u32::MAX,
+                    ..Newer::default()
                 }),
                 newer => newer.map_err(super::fetch::disk_error),
             }

@@ -62,6 +62,18 @@ async fn two_files(disk: &PulsarDisk) -> (BlockNo, BlockNo, BlockNo) {
 }
 
 #[tokio::test(start_paused = true)]
+async fn pointers_to_blank_blocks_fail() {
+    let world = World::new(2, REGION, 1).await;
+    let disk = world.disk(1);
+    let file = inode(create(&disk, 1).await);
+    let blank = disk.alloc(Use::Data, None, 1).await.unwrap().start;
+
+    let _tokens = disk.acquire(&[(file, Mode::Shared)]).await.unwrap();
+    let read = disk.read(file, blank).await;
+    assert_eq!(read.err(), Some(DiskError::Corrupt(blank)));
+}
+
+#[tokio::test(start_paused = true)]
 async fn wrong_pointers_destroy_nothing() {
     for (content, len) in [
         (Content::Data(page(8)), 1),

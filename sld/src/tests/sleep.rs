@@ -146,10 +146,16 @@ async fn changed_structures_come_before_their_read() {
                 .unwrap(),
         );
         sleep(Duration::from_millis(100)).await;
-        assert_eq!(
-            file.read(&world.disk(1)).await,
-            if has_free { (14, 7) } else { (16, 0) }
-        );
+        let disk = world.disk(1);
+        if !has_free {
+            assert_eq!(file.read(&disk).await, (16, 0));
+            continue;
+        }
+
+        assert_eq!(File(file.0[..7].to_vec()).read(&disk).await, (14, 6));
+        let object = inode(file.0[0]);
+        let _token = disk.acquire(&[(object, Mode::Shared)]).await.unwrap();
+        assert!(disk.read(object, file.0[7]).await.is_err(), "it is free");
     }
 }
 

@@ -8,16 +8,11 @@ use crate::shell::server::Copy;
 use cluster::BlockNo;
 
 pub(in crate::shell) async fn answer(copy: &Copy, first: u32, counter: u64) -> Reply {
-    let mut area = copy.addr(first.min(copy.blocks))..copy.addr(copy.blocks);
-    let start = copy.disk.with(|core| {
-        loop {
-            let used = core.bitmap.skip_empty(area.clone());
-            area.start = core.summary.skip_up_to(used..area.end, counter);
-            if area.start == used {
-                return used;
-            }
-        }
-    });
+    let area = copy.addr(first.min(copy.blocks))..copy.addr(copy.blocks);
+    // The bitmap has no checksum, so only the summary may skip a region.
+    let start = copy
+        .disk
+        .with(|core| core.summary.skip_up_to(area, counter));
     let first = (start - copy.base) as u32;
     let next = copy.region_end(first);
 
@@ -58,6 +53,7 @@ impl Client {
             .ask_any(first.mirror, Client::sources, request, accept)
             .await?;
         let mut blocks = Vec::with_capacity(found.len());
+        let mut lost = Vec::new();
 
         for (index, tag) in found {
             let block = BlockNo::new(first.mirror, index);
@@ -71,12 +67,12 @@ impl Client {
                         });
                         blocks.extend(newer.map(|read| (block, read.tag)));
                     }
-                    Err(MirrorError::Corrupt { .. }) => {}
+                    Err(MirrorError::Corrupt { .. }) => lost.push(block),
                     Err(error) => return Err(error),
                 },
             }
         }
 
-        Ok(Newer { blocks, next })
+        Ok(Newer { blocks, lost, next })
     }
 }
