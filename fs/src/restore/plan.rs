@@ -627,6 +627,7 @@ impl FileSystem {
                 let changed = changed.insert(BTreeSet::new());
                 while let Some(batch) = all.next(self.disk()).await? {
                     changed.extend(batch.iter().map(|(_, tag)| Ino(tag.owner)));
+                    changed.extend(all.lost.iter().map(|block| Ino(block.pack())));
                     let (done, total) = all.progress();
                     progress("searching for changes", done, total);
                 }

@@ -24,7 +24,7 @@ use cluster::BlockNo;
 use cluster::config::{SnapshotPoint, Snapshots};
 use sld::{
     After, Block, Content, DiskError, Extent, Kind, ObjectId, Operation, Tag, Write, WriteClass,
-    WriteId,
+    WriteId, each_dated_tag,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -527,20 +527,19 @@ impl Transaction<'_> {
         blocks: Extent,
         snapshots: &Snapshots,
     ) -> Result<()> {
-        let tags = match self.disk().dated_tags(blocks).await.map_err(FsError::from) {
-            // A block that stays in vain only waits for its snapshots.
-            Err(error) if error.is_damage() => {
-                let tag = Tag {
-                    kind: Kind::Data,
-                    owner: plan.inode.ino.0,
-                    ..Tag::default()
-                };
-                (0..blocks.len).map(|n| (tag.nth(n), 0)).collect()
-            }
+        let tags = match each_dated_tag(self.disk(), blocks).await {
+            Err(DiskError::NoSuchBlock(_)) => vec![None; blocks.len as usize],
             tags => tags?,
         };
+        let unknown = Tag {
+            kind: Kind::Data,
+            owner: plan.inode.ino.0,
+            ..Tag::default()
+        };
 
-        for (block, dated) in blocks.blocks().zip(tags) {
+        for ((block, n), dated) in blocks.blocks().zip(0..).zip(tags) {
+            // A block without a tag counts as old. If it stays in vain, it goes with its snapshots.
+            let dated = dated.unwrap_or((unknown.nth(n), 0));
             let Some(record) = plan.record(snapshots, block, dated, Place::Stays) else {
                 continue;
             };

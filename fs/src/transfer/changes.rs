@@ -17,6 +17,7 @@ use crate::store::history::{Place, Record};
 use crate::store::inode::{Age, Body, FileKind, Ino, Inode};
 use crate::store::transaction::{Source, read_each};
 use crate::upkeep::check::Progress;
+use crate::upkeep::check::hurt::{Hurt, Unreadable};
 use crate::upkeep::frozen::Frozen;
 use crate::upkeep::sweep::Changed;
 use bytes::Bytes;
@@ -563,7 +564,9 @@ impl<'a> Pair<'a> {
         let disk = self.live.disk();
         let mut found = BTreeSet::new();
         let mut changed = Changed::after(disk, self.snapshots.0.counter);
+        let mut untagged = Vec::new();
         while let Some(batch) = changed.next(disk).await? {
+            untagged.append(&mut changed.lost);
             let (mut inodes, others): (Vec<_>, Vec<_>) = batch
                 .into_iter()
                 .partition(|(block, tag)| tag.kind == Kind::Inode && block.pack() == tag.owner);
@@ -586,6 +589,10 @@ impl<'a> Pair<'a> {
             progress("searching for changes", done, total);
         }
 
+        // Only the directories know which of these blocks were inodes.
+        let untagged = Unreadable::untagged(untagged);
+        let hurt = Hurt::search(self.live.shared_disk(), &untagged, progress).await?;
+        found.extend(hurt.lost_inodes);
         Ok(found)
     }
 

@@ -11,6 +11,7 @@
 //! Excludes: the contents of files (the scrub of `mirror`), repairs (`repair`).
 
 mod examine;
+pub mod hurt;
 mod issue;
 mod survey;
 mod walk;
@@ -46,6 +47,8 @@ pub struct Report {
     pub issues: Vec<Issue>,
     /// Number of issues that are damage.
     pub damage: u64,
+    /// Number of those that are only a [`Problem::LostTag`].
+    pub lost_tags: u64,
     /// Number of leftovers of crashes.
     pub leftovers: u64,
     /// Number of inodes that have lost their names.
@@ -70,6 +73,11 @@ impl Report {
         self.damage == 0
     }
 
+    /// Whether the damage, if there is any, concerns only the contents of files.
+    pub fn has_sound_structures(&self) -> bool {
+        self.damage == self.lost_tags
+    }
+
     /// Whether there is nothing to report at all.
     pub fn is_clean(&self) -> bool {
         self.issues.is_empty()
@@ -77,13 +85,22 @@ impl Report {
 
     fn add(&mut self, ino: Ino, problem: Problem) {
         let issue = Issue { ino, problem };
-        let count = match &issue {
-            issue if issue.is_leftover() => &mut self.leftovers,
-            issue if issue.is_damage() => &mut self.damage,
-            _ => &mut self.unnamed,
+        let count = if matches!(issue.problem, Problem::LostTag(_)) {
+            self.damage += 1;
+            self.lost_tags += 1;
+            self.lost_tags
+        } else if issue.is_damage() {
+            // No repair removes lost tags, so they must not crowd out the other damage.
+            self.damage += 1;
+            self.damage - self.lost_tags
+        } else if issue.is_leftover() {
+            self.leftovers += 1;
+            self.leftovers
+        } else {
+            self.unnamed += 1;
+            self.unnamed
         };
-        *count += 1;
-        if *count <= ISSUES_MAX as u64 {
+        if count <= ISSUES_MAX as u64 {
             tracing::debug!(?issue, "fsck");
             self.issues.push(issue);
         }
@@ -173,7 +190,7 @@ impl FileSystem {
         Examiner::new(self, &Accounts::new(1), &mut report)
             .pointers(&inode, blocks)
             .await?;
-        if report.is_sound() {
+        if report.has_sound_structures() {
             Ok(())
         } else {
             Err(FsError::corrupt(ino.block(), "the inode needs a repair"))
@@ -191,6 +208,11 @@ impl FileSystem {
         }
         if damage(self.require_root().await)?.is_err() {
             report.add(self.root(), Problem::NoRoot);
+        }
+        if let Some(quota_file) = self.disk().snapshots().quota_file {
+            Examiner::new(self, &Accounts::new(1), report)
+                .untagged_inode(Ino(quota_file))
+                .await?;
         }
         Ok(self.superblock().hash_key != [0; 16] || report.is_sound())
     }

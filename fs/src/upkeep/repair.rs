@@ -184,13 +184,10 @@ impl FileSystem {
                     // A copy may have missed the first request. Other nodes may have cached an
                     // outdated version.
                     self.disk().compare(blocks).await?;
-                    let tags = self
-                        .disk()
-                        .tags(blocks.start, blocks.len)
-                        .await
-                        .unwrap_or_default();
+                    let tags = sld::each_tag(self.disk(), blocks).await?;
                     let owners: BTreeSet<Ino> = tags
                         .iter()
+                        .flatten()
                         .map(|tag| Ino(tag.owner))
                         .filter(|ino| sizes.contain(ino.block(), 1))
                         .collect();
@@ -247,11 +244,26 @@ impl FileSystem {
         is_whole: IsWhole<'a>,
         progress: Progress<'a>,
     ) -> BoxFuture<'a, Result<(Vec<Tried>, Report)>> {
+        self.repair_except(BTreeSet::new(), found, is_whole, progress)
+    }
+
+    /// Like `repair`, but leaves some inodes as they are.
+    pub fn repair_except<'a>(
+        &'a self,
+        spared: BTreeSet<Ino>,
+        found: Report,
+        is_whole: IsWhole<'a>,
+        progress: Progress<'a>,
+    ) -> BoxFuture<'a, Result<(Vec<Tried>, Report)>> {
         Box::pin(async move {
             let mut found = self.take_from_copies(found, progress).await?;
             let mut tried = Vec::<Tried>::new();
             for _ in 0..ROUNDS_MAX {
                 let mut plan = self.plan_repair(&found).await;
+                plan.retain(|(ino, change)| match change {
+                    Change::Child(name) => !spared.contains(&name.entry.ino),
+                    _ => !spared.contains(ino),
+                });
                 plan.retain(|(ino, change)| {
                     !tried
                         .iter()
@@ -303,6 +315,7 @@ impl FileSystem {
             self.lost_names(&dirs, progress).await?
         };
         let mut files = self.search_extents(&files, progress).await?;
+        let births = self.search_births(all(Change::Inode), progress).await?;
         let replaced = |(ino, change): &(Ino, Change)| match change {
             Change::Child(name) => Some(name.entry.ino),
             change => matches!(change, Change::Root | Change::Inode).then_some(*ino),
@@ -320,13 +333,18 @@ impl FileSystem {
                     self.replace_inode(
                         name.entry.ino,
                         Some((ino, name)),
+                        None,
                         past(name.entry.ino),
                         is_whole,
                     )
                     .await
                 }
                 Change::Root => self.replace_root(past(ino), is_whole).await,
-                Change::Inode => self.replace_inode(ino, None, past(ino), is_whole).await,
+                Change::Inode => {
+                    let birth = births.get(&ino).copied();
+                    self.replace_inode(ino, None, birth, past(ino), is_whole)
+                        .await
+                }
                 Change::Fields => self.mend_fields(ino, is_whole).await,
                 Change::Counter(seq) => self.raise_counter(ino, *seq, is_whole).await,
                 Change::Remove(name) => self.remove_entry(ino, name, is_whole).await,

@@ -7,7 +7,7 @@
 use crate::error::Result;
 use crate::store::inode::Ino;
 use cluster::{BlockNo, MirrorId, VecMap};
-use sld::{Disk, DiskError, Extent, Kind, Tag};
+use sld::{Disk, DiskError, Extent, Kind, Tag, each_tag};
 
 /// The owner in the tag of a superblock. No mirror has its block.
 pub(crate) const NO_OWNER: Ino = Ino(0);
@@ -24,6 +24,8 @@ pub(crate) struct Changed {
     position: BlockNo,
     counter: u64,
     passed: u64,
+    /// The blocks of the last batch whose tags are lost. Each may be an inode that has changed.
+    pub(crate) lost: Vec<BlockNo>,
 }
 
 impl Changed {
@@ -33,6 +35,7 @@ impl Changed {
             position: BlockNo::default(),
             counter,
             passed: 0,
+            lost: Vec::new(),
         }
     }
 
@@ -47,6 +50,7 @@ impl Changed {
             newer.next.clamp(rest.start.index + 1, rest.end().index),
         );
         self.passed += u64::from(self.position.index - rest.start.index);
+        self.lost = newer.lost;
         Ok(Some(newer.blocks))
     }
 
@@ -67,6 +71,10 @@ impl Sizes {
 
     pub(crate) fn blocks(&self) -> u64 {
         self.0.values().map(|blocks| u64::from(*blocks)).sum()
+    }
+
+    pub(crate) fn leave_out(&mut self, mirror: MirrorId) {
+        self.0.remove(&mirror);
     }
 
     /// Whether `len` blocks from `start` on are part of the file system.
@@ -118,19 +126,10 @@ impl Sweep {
             return Ok(None);
         };
 
-        let tags = loop {
-            match disk.tags(batch.start, batch.len).await {
-                Err(DiskError::Corrupt(_)) if batch.len > 1 => batch.len /= 2,
-                Err(DiskError::Corrupt(_)) => {
-                    self.lost += 1;
-                    break Vec::new();
-                }
-                tags => break tags?,
-            }
-        };
+        let mut tags = each_tag(disk, batch).await?;
         let inodes: Vec<u32> = (0..)
             .zip(&tags)
-            .filter(|(_, tag)| tag.kind == Kind::Inode)
+            .filter(|(_, tag)| tag.is_some_and(|tag| tag.kind == Kind::Inode))
             .map(|(n, _)| n)
             .collect();
         batch.len = inodes
@@ -143,11 +142,15 @@ impl Sweep {
             TAGS_MAX
         };
 
-        let used: Vec<_> = batch
-            .blocks()
-            .zip(tags)
-            .filter(|(_, tag)| tag.kind != Kind::Free)
-            .collect();
+        tags.truncate(batch.len as usize);
+        let mut used = Vec::new();
+        for (block, tag) in batch.blocks().zip(tags) {
+            match tag {
+                None => self.lost += 1,
+                Some(tag) if tag.kind == Kind::Free => {}
+                Some(tag) => used.push((block, tag)),
+            }
+        }
         self.position = if used.is_empty() {
             disk.skip_empty(batch.end()).await
         } else {
@@ -179,6 +182,15 @@ impl Sweep {
             }
         }
         Ok(Some(joined))
+    }
+}
+
+/// Whether no copy has the tag of a block.
+pub(crate) async fn has_lost_tag(disk: &dyn Disk, block: BlockNo) -> Result<bool> {
+    match disk.tags(block, 1).await {
+        Err(DiskError::Corrupt(_)) => Ok(true),
+        Ok(_) | Err(DiskError::NoSuchBlock(_)) => Ok(false),
+        Err(error) => Err(error.into()),
     }
 }
 

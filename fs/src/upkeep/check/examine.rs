@@ -12,10 +12,17 @@ use crate::store::directory::{Entry, Listed};
 use crate::store::inode::{FileKind, Ino, Inode, Parent};
 use crate::store::transaction::Source;
 use crate::store::{directory, parents};
-use crate::upkeep::sweep::{Sizes, TAGS_MAX};
+use crate::upkeep::sweep::{Sizes, TAGS_MAX, has_lost_tag};
 use cluster::BlockNo;
-use sld::{Extent, Mode, Tag, TokenSet, Want};
+use sld::{DiskError, Extent, Kind, Mode, Tag, TokenSet, Want, each_tag};
 use std::collections::BTreeSet;
+
+/// The blocks of a pointer that their tags do not confirm.
+#[derive(Default)]
+struct Unconfirmed {
+    wrong: Vec<BlockNo>,
+    untagged: Vec<BlockNo>,
+}
 
 pub(super) struct Examiner<'a> {
     fs: &'a FileSystem,
@@ -60,12 +67,32 @@ impl<'a> Examiner<'a> {
 
     /// Examines blocks whose tags name this owner.
     pub(super) async fn blocks(&mut self, owner: Ino, blocks: &[(BlockNo, Tag)]) -> Result<()> {
-        if self.suspects.is_suspect(owner) {
-            // Damage of the owner has an issue of its own.
-            for (block, _) in damage(self.fs.leaks(owner, blocks).await)?.unwrap_or_default() {
-                self.report.blocks_leaked += 1;
-                self.report.add(owner, Problem::Leaked(block));
+        if !self.suspects.is_suspect(owner) {
+            return Ok(());
+        }
+
+        match damage(self.fs.leaks(owner, blocks).await)? {
+            Ok(leaks) => {
+                for (block, _) in leaks {
+                    self.report.blocks_leaked += 1;
+                    self.report.add(owner, Problem::Leaked(block));
+                }
             }
+            Err(_) if blocks.iter().any(|(_, tag)| tag.kind == Kind::Data) => {
+                self.untagged_inode(owner).await?;
+            }
+            // Damage of the owner has an issue of its own.
+            Err(_) => {}
+        }
+        Ok(())
+    }
+
+    /// Reports an inode if its tag is lost, because no sweep comes to such a one.
+    pub(super) async fn untagged_inode(&mut self, ino: Ino) -> Result<()> {
+        let is_reported = self.report.issues.iter().any(|issue| issue.ino == ino);
+        if !is_reported && has_lost_tag(self.fs.disk(), ino.block()).await? {
+            let error = DiskError::Corrupt(ino.block());
+            self.report.add(ino, Problem::Inode(error.into()));
         }
         Ok(())
     }
@@ -135,24 +162,23 @@ impl<'a> Examiner<'a> {
         Ok(())
     }
 
-    /// The blocks of a pointer whose tags disagree with it. The pointer has at most `TAGS_MAX`
-    /// blocks.
-    async fn mismatches(&self, Pointer { blocks, tag }: Pointer) -> Result<Vec<BlockNo>> {
+    /// Reads the tags of a pointer that has at most `TAGS_MAX` blocks.
+    async fn unconfirmed(&self, Pointer { blocks, tag }: Pointer) -> Result<Unconfirmed> {
         let tags = if self.exist(blocks.start, blocks.len) {
-            let read = self.fs.disk().tags(blocks.start, blocks.len).await;
-            damage(read.map_err(FsError::from))?.unwrap_or_default()
+            each_tag(self.fs.disk(), blocks).await?
         } else {
             Vec::new()
         };
-        let differs = |(_, n): &(BlockNo, u32)| {
-            tags.get(*n as usize).copied().map(claim) != Some(claim(tag.nth(*n)))
-        };
-        Ok(blocks
-            .blocks()
-            .zip(0..)
-            .filter(differs)
-            .map(|(block, _)| block)
-            .collect())
+
+        let mut found = Unconfirmed::default();
+        for (block, n) in blocks.blocks().zip(0..) {
+            match tags.get(n as usize) {
+                Some(Some(stored)) if claim(*stored) == claim(tag.nth(n)) => {}
+                Some(None) => found.untagged.push(block),
+                _ => found.wrong.push(block),
+            }
+        }
+        Ok(found)
     }
 
     /// Compares a pointer with the tags, and reports its first wrong block.
@@ -167,7 +193,11 @@ impl<'a> Examiner<'a> {
                 blocks,
                 tag: pointer.tag.nth(n),
             };
-            if self.mismatches(piece).await?.is_empty() {
+            let found = self.unconfirmed(piece).await?;
+            if let Some(block) = found.untagged.first() {
+                self.report.add(ino, Problem::LostTag(*block));
+            }
+            if found.wrong.is_empty() {
                 continue;
             }
 
@@ -185,7 +215,8 @@ impl<'a> Examiner<'a> {
                     .iter()
                     .any(|now| now.claim_on(*block) == piece.claim_on(*block))
             };
-            if let Some(block) = self.mismatches(piece).await?.into_iter().find(is_current) {
+            let wrong = self.unconfirmed(piece).await?.wrong;
+            if let Some(block) = wrong.into_iter().find(is_current) {
                 let in_history =
                     Problem::History(FsError::corrupt(block, "it does not belong there"));
                 self.report.add(

@@ -46,6 +46,9 @@ pub enum Problem {
     /// The inode points to a block that does not exist, or whose tag names another owner, kind or
     /// offset.
     WrongPointer(BlockNo),
+    /// The inode points to a block that is lost together with its tag. The pointer must stay, so
+    /// that reads fail.
+    LostTag(BlockNo),
     /// An entry leads to a damaged inode.
     DamagedEntry(Name),
     /// An unflagged entry leads to no inode with the matching parent record.
@@ -127,6 +130,9 @@ impl fmt::Display for Problem {
             }
             Problem::WrongPointer(block) => {
                 write!(f, "it uses block {block}, which does not belong there")
+            }
+            Problem::LostTag(block) => {
+                write!(f, "the tag of block {block} is damaged on every copy")
             }
             Problem::DamagedEntry(name) => {
                 write!(f, "{name} leads to a damaged inode ({})", name.entry.ino)

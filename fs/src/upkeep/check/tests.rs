@@ -2,6 +2,8 @@
 //! leftovers.
 
 mod damage;
+mod hurt_files;
+mod lost_tags;
 mod random_damage;
 
 use super::*;

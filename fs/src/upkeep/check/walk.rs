@@ -66,6 +66,8 @@ pub(super) struct Part {
     pub(super) place: Place,
     pub(super) records: Vec<Parent>,
     pub(super) pointers: Vec<Pointer>,
+    /// The records of a history's leaf. `pointers` has their blocks too.
+    pub(super) kept: Vec<Record>,
     pub(super) names: Vec<Listed>,
     pub(super) problems: Vec<Problem>,
     next: Option<u64>,
@@ -209,6 +211,7 @@ impl Part {
                 .value(index)
                 .and_then(|value| Record::decode(leaf.key(index), &value));
             let record = record.ok_or(FsError::corrupt(history.home(), "a record is damaged"))?;
+            self.kept.push(record);
             self.pointers.extend(
                 record
                     .owned(inode.ino)

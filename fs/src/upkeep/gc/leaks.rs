@@ -16,11 +16,11 @@ use crate::store::btree::Rooted;
 use crate::store::extent::Run;
 use crate::store::history::{History, Record};
 use crate::store::inode::{Body, FileKind, Ino, Inode, MENDED, Parent};
-use crate::store::transaction::{Duty, Source};
+use crate::store::transaction::{Duty, Source, read_each};
 use crate::store::{btree, extent};
 use crate::upkeep::sweep::NO_OWNER;
 use cluster::BlockNo;
-use sld::{DiskError, Extent, FlushTarget, Kind, Mode, Tag, TokenSet};
+use sld::{DiskError, Extent, FlushTarget, Kind, Mode, Tag, TokenSet, each_tag};
 use std::collections::BTreeMap;
 
 /// Maximum number of searches in an owner's tree while its token is held.
@@ -55,9 +55,10 @@ impl FileSystem {
         if matches!(loaded, Err(FsError::Stale)) {
             // A flush would end the freed inode's token. Tag and contents of one read always belong
             // together.
-            let stored = self.disk().stored(&[ino.block()]).await.unwrap_or_default();
+            let stored = read_each(self.disk(), &[ino.block()]).await?;
             let mut inodes = stored
                 .iter()
+                .flatten()
                 .filter(|read| matches!(read.tag.kind, Kind::Inode | Kind::Removed));
             if inodes.any(|read| !Inode::looks_like_one(&read.data)) {
                 return Err(FsError::corrupt(ino.block(), "the block holds no inode"));
@@ -175,9 +176,9 @@ impl FileSystem {
         };
 
         self.show_in_tags(owner).await?;
-        let tags = self.disk().tags(span.start, span.len).await?;
+        let tags = each_tag(self.disk(), span).await?;
         let is_unchanged = |(block, tag): &(BlockNo, Tag)| {
-            tags.get((block.index - span.start.index) as usize) == Some(tag)
+            tags.get((block.index - span.start.index) as usize) == Some(&Some(*tag))
         };
         let mut leaks: BTreeMap<BlockNo, Tag> =
             suspects.iter().copied().filter(is_unchanged).collect();

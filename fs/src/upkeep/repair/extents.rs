@@ -16,9 +16,9 @@ use crate::store::inode::{EMPTIED, FileKind, Ino, Inode, MENDED, RETURNED};
 use crate::store::transaction::Source;
 use crate::store::{btree, extent};
 use crate::upkeep::check::{Progress, damage};
-use crate::upkeep::sweep::{Sweep, TAGS_MAX};
+use crate::upkeep::sweep::{Sizes, Sweep, TAGS_MAX};
 use cluster::{BLOCK_SIZE, BlockNo};
-use sld::{Kind, Mode, Tag};
+use sld::{Kind, Mode, Tag, each_dated_tag, each_tag};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Number of runs that one operation adds to a tree.
@@ -134,10 +134,15 @@ impl FileSystem {
             } else {
                 let mut dated = Vec::new();
                 for part in parts {
-                    dated.push((part, self.disk().dated_tags(part.extent()).await?));
+                    let tags = each_dated_tag(self.disk(), part.extent()).await?;
+                    // A block without a tag comes from the old tree, so it beats all leaked ones.
+                    let counters = tags
+                        .iter()
+                        .map(|tag| tag.map_or(u64::MAX, |(_, counter)| counter));
+                    dated.push((part, Vec::from_iter(counters)));
                 }
                 for (n, at) in (at..end).enumerate() {
-                    let counter = |tags: &[(Tag, u64)]| tags.get(n).map(|(_, counter)| *counter);
+                    let counter = |counters: &[u64]| counters.get(n).copied();
                     let latest = dated.iter().filter_map(|(_, tags)| counter(tags)).max();
                     let winners = dated.iter().filter(|(_, tags)| counter(tags) == latest);
                     for block in winners.filter_map(|(part, _)| part.clip(at, at + 1)) {
@@ -179,6 +184,28 @@ impl FileSystem {
         }
 
         Ok(records)
+    }
+
+    /// The blocks of the old tree whose tags are lost. They must stay, or they would read as zeros.
+    async fn untagged_runs(&self, records: &[Known]) -> Result<Vec<Run>> {
+        let sizes = Sizes::of(self.disk());
+        let mut untagged = Vec::new();
+        for run in records.iter().filter_map(|(_, run)| *run) {
+            if !sizes.contain(run.start, run.len) {
+                continue;
+            }
+            let mut from = run.at;
+            while let Some(part) = run.clip(from, from + u64::from(TAGS_MAX)) {
+                let tags = each_tag(self.disk(), part.extent()).await?;
+                for (tag, at) in tags.iter().zip(from..) {
+                    if tag.is_none() {
+                        untagged.extend(part.clip(at, at + 1));
+                    }
+                }
+                from = part.end();
+            }
+        }
+        Ok(untagged)
     }
 
     async fn kept_in_place(&self, ino: Ino) -> Result<BTreeMap<BlockNo, BlockNo>> {
@@ -282,19 +309,21 @@ impl FileSystem {
     ) -> Result<()> {
         let Found {
             before,
-            runs,
+            mut runs,
             is_partial,
             ..
         } = found.ok_or(FsError::Stale)?;
         let has_tree = before.flags & EMPTIED == 0;
-        let runs = combine(
-            &if has_tree {
-                self.old_records(&before).await?
-            } else {
-                vec![(0, None)]
-            },
-            &runs,
-        );
+        let records = if has_tree {
+            self.old_records(&before).await?
+        } else {
+            vec![(0, None)]
+        };
+        if is_partial {
+            runs.extend(self.untagged_runs(&records).await?);
+            runs.sort_by_key(|run| run.start);
+        }
+        let runs = combine(&records, &runs);
 
         // A restore points back at older blocks, so their age proves nothing.
         let runs = if before.flags & RETURNED == 0 {
@@ -303,12 +332,12 @@ impl FileSystem {
             runs
         };
         let (work, mut inode) = self.edit_again(&before).await?;
-        if has_tree && (is_partial || runs.windows(2).any(|pair| pair[0].end() > pair[1].at)) {
+        if has_tree && runs.windows(2).any(|pair| pair[0].end() > pair[1].at) {
             inode.flags &= !MENDED;
             store(work, &inode, &|| true).await?;
             return Err(FsError::corrupt(
                 ino.block(),
-                "the tags of the file's blocks are lost or ambiguous",
+                "the tags of the file's blocks are ambiguous",
             ));
         }
 

@@ -13,7 +13,7 @@ use crate::store::transaction::{Duty, Source, Transaction, read_each};
 use crate::upkeep::check::{Progress, claim, damage};
 use crate::upkeep::sweep::Changed;
 use cluster::BlockNo;
-use sld::{After, Block, Kind, Mode, Tag};
+use sld::{After, Block, Extent, Kind, Mode, Tag, each_tag};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The history of a damaged inode. Of several, the greatest is the right one.
@@ -153,17 +153,7 @@ impl FileSystem {
         let values = btree::range(tx.source(), &history, from, PORTION).await?;
         for (key, value) in &values {
             let is_sound = match Record::decode(*key, value).map(|record| record.owned(inode.ino)) {
-                Some(Some((blocks, tag))) => damage(
-                    self.disk()
-                        .tags(blocks.start, blocks.len)
-                        .await
-                        .map_err(FsError::from),
-                )?
-                .is_ok_and(|tags| {
-                    tags.into_iter()
-                        .map(claim)
-                        .eq((0..blocks.len).map(|n| claim(tag.nth(n))))
-                }),
+                Some(Some((blocks, tag))) => self.may_have_tags(blocks, tag).await?,
                 decoded => decoded.is_some(),
             };
             if !is_sound {
@@ -172,6 +162,17 @@ impl FileSystem {
         }
 
         Ok(values.last().and_then(|(key, _)| key.checked_add(1)))
+    }
+
+    /// Whether no tag contradicts a record. A lost one must not cost the record's other blocks.
+    async fn may_have_tags(&self, blocks: Extent, first: Tag) -> Result<bool> {
+        let read = each_tag(self.disk(), blocks).await;
+        let Ok(tags) = damage(read.map_err(FsError::from))? else {
+            return Ok(false);
+        };
+        let fits =
+            |(tag, n): (&Option<Tag>, u32)| tag.is_none_or(|tag| claim(tag) == claim(first.nth(n)));
+        Ok(tags.len() == blocks.len as usize && tags.iter().zip(0..).all(fits))
     }
 
     /// Empties a removed inode whose own structures are damaged. Its snapshots then find no version

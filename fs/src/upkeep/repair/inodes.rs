@@ -8,13 +8,14 @@ use crate::ops::{FileSystem, Locks, Work, first_block, xattr};
 use crate::store::inode::{
     Age, Body, EMPTIED, FileKind, HAS_ACCESS_ACL, Ino, Inode, MENDED, Parent,
 };
-use crate::store::transaction::Duty;
+use crate::store::transaction::{Duty, read_each};
 use crate::store::{btree, directory, parents};
-use crate::upkeep::check::{Name, damage, possible_size};
-use crate::upkeep::sweep::Sweep;
+use crate::upkeep::check::{Name, Progress, damage, possible_size};
+use crate::upkeep::sweep::{Sweep, has_lost_tag};
 use bytes::Bytes;
 use cluster::BlockNo;
 use sld::{After, Kind, Mode, Tag};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A record that makes an inode its own parent, like the root. The collector moves other inodes
 /// with only this record to `lost+found`.
@@ -86,6 +87,41 @@ impl FileSystem {
             .any(|tag| !matches!(tag.kind, Kind::Inode | Kind::Removed))
     }
 
+    /// Finds the births of inodes that have lost their tags, in the tags of their data.
+    pub(super) async fn search_births(
+        &self,
+        inodes: BTreeSet<Ino>,
+        progress: Progress<'_>,
+    ) -> Result<BTreeMap<Ino, u32>> {
+        let mut counts = BTreeMap::<Ino, BTreeMap<u32, u64>>::new();
+        for ino in inodes {
+            if has_lost_tag(self.disk(), ino.block()).await? {
+                counts.insert(ino, BTreeMap::new());
+            }
+        }
+
+        let mut sweep = Sweep::new(self.disk());
+        while !counts.is_empty()
+            && let Some(batch) = sweep.next(self.disk()).await?
+        {
+            for (_, tag) in batch.iter().filter(|(_, tag)| tag.kind == Kind::Data) {
+                if let Some(births) = counts.get_mut(&Ino(tag.owner)) {
+                    *births.entry(tag.birth).or_default() += 1;
+                }
+            }
+            progress("searching for blocks", sweep.swept, sweep.sizes.blocks());
+        }
+
+        // A crash may have leaked some blocks of an earlier inode in the same place.
+        let mut commonest = BTreeMap::new();
+        for (ino, births) in counts {
+            if let Some((birth, _)) = births.into_iter().max_by_key(|(_, count)| *count) {
+                commonest.insert(ino, birth);
+            }
+        }
+        Ok(commonest)
+    }
+
     /// Replaces a damaged inode by an empty one that belongs to root. The next round fills it. A
     /// directory keeps its name. A file loses it, because its size is unknown, and programs must
     /// not take the rest for the original.
@@ -93,6 +129,7 @@ impl FileSystem {
         &self,
         ino: Ino,
         name: Option<(Ino, &Name)>,
+        birth: Option<u32>,
         past: Option<Past>,
         is_whole: IsWhole<'_>,
     ) -> Result<()> {
@@ -148,7 +185,8 @@ impl FileSystem {
         // place.
         let generation = name
             .map(|(_, name)| name.entry.generation)
-            .or(tags.first().map(|tag| tag.birth.into()));
+            .or(tags.first().map(|tag| tag.birth.into()))
+            .or(birth.map(u64::from));
         let mut inode = new(FileKind::File, generation.ok_or(error)?, 0o600);
         inode.flags |= EMPTIED;
         match name {
@@ -234,9 +272,11 @@ impl FileSystem {
                 .into_iter()
                 .filter(|(_, tag)| (tag.kind, tag.owner) == (Kind::Directory, dir.0))
             {
-                let stored = self.disk().stored(&[block]).await.unwrap_or_default();
+                let stored = read_each(self.disk(), &[block]).await?;
                 if let Some(generation) = stored
-                    .first()
+                    .iter()
+                    .flatten()
+                    .next()
                     .and_then(|read| btree::generation_of(&read.data, block))
                 {
                     return Ok(Some(generation));
