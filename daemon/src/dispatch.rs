@@ -15,6 +15,7 @@ use linux::socket::Peer;
 use node::admin::{How, Space};
 use node::failure::{Context, Failure, Outcome, bail};
 use node::report::answer::{Answer, TaskAction};
+use node::report::hurt::OlderVersions;
 use node::{Answers, Collector, in_full};
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
@@ -269,7 +270,9 @@ impl Commands {
             Request::Fsck {
                 fs, repair: false, ..
             } => node.fsck(&fs, answers).await.map(Answer::Task),
-            Request::Fsck { fs, dry_run, .. } => self.repair_in_full(fs, dry_run, answers).await,
+            Request::Fsck {
+                fs, dry_run, older, ..
+            } => self.repair_in_full(fs, dry_run, older, answers).await,
             Request::Priority(new) => say(Box::pin(node.priority(new)).await),
 
             Request::Services(order) => Box::pin(self.services.carry_out(order, answers)).await,
@@ -328,11 +331,13 @@ impl Commands {
         &self,
         fs: String,
         dry_run: bool,
+        older: Option<OlderVersions>,
         answers: &Answers,
     ) -> Outcome<Answer> {
         let node = self.node.clone();
         let answers = answers.clone();
-        let report = in_full(async move { node.repair(&fs, dry_run, &answers).await }).await?;
+        let report =
+            in_full(async move { node.repair(&fs, dry_run, older, &answers).await }).await?;
         Ok(Answer::Task(report))
     }
 

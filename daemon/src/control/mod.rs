@@ -15,6 +15,7 @@ pub mod transfer;
 
 use cluster::config::{Choice, Class};
 use node::report::answer::{Answer, DrainTarget, FsSetting, ProbeScope, TaskAction};
+use node::report::hurt::OlderVersions;
 use node::report::quotas::QuotaOrder;
 use node::report::snapshots::SnapshotOrder;
 use node::report::status::SCHEMA_VERSION;
@@ -285,6 +286,9 @@ pub enum Request {
         /// Only report the repairs.
         #[serde(default)]
         dry_run: bool,
+        /// Without a choice, a repair refuses to destroy older versions of lost metadata.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        older: Option<OlderVersions>,
     },
     /// Report what this node has done since its daemon started.
     Work,

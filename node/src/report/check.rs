@@ -77,7 +77,7 @@ pub async fn report_of(name: &str, fs: &FileSystem, found: &Report) -> TaskRepor
         ));
     }
 
-    if !found.is_sound() {
+    if !found.has_sound_structures() {
         lines.push(format!(
             "{name}: 'pulsar fsck {name} --repair' repairs what it can; add --dry-run to see its \
              changes first"

@@ -3,19 +3,23 @@
 //!
 //! Invariants:
 //! - It replaces nothing while a copy is missing, since that copy may still be good.
+//! - It destroys no older version of lost metadata, unless the administrator has chosen that.
 //! - It changes things within one epoch only. Moves of copies start epochs, so it waits for them.
 
-use super::repair;
+use super::hurt::MirrorsAway;
+use super::repair::{self, RepairLog, repair_into};
 use crate::collector::Collector;
 use crate::failure::{Context, Failure, Outcome, bail};
 use crate::node::{Answers, Node, tell};
 use crate::report::answer::{Answer, TaskReport};
 use crate::report::check::report_of;
+use crate::report::hurt::{HurtReport, OlderVersions};
 use crate::report::status::node_name;
 use crate::waits::Wait;
 use cluster::config::{Config, Member, MemberState};
-use cluster::{Epoch, FsId};
-use fs::FsError;
+use cluster::{BoxFuture, Epoch, FsId};
+use fs::upkeep::check::Report;
+use fs::{FileSystem, FsError};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,16 +27,88 @@ use std::time::Duration;
 /// The interval between checks of the moves that a repair waits for.
 const LOOK: Duration = Duration::from_millis(500);
 
+/// The findings of a check that has reached all mirrors.
+struct Checked {
+    id: FsId,
+    fs: Arc<FileSystem>,
+    /// The epoch at the start of the check.
+    began: Epoch,
+    found: Report,
+    hurt: HurtReport,
+}
+
+impl Checked {
+    async fn report(&self) -> TaskReport {
+        let mut found = self.found.clone();
+        self.hurt.drop_repeats(&mut found);
+        let mut report = report_of(&self.hurt.name, &self.fs, &found).await;
+        self.hurt.add_to(&mut report);
+        report
+    }
+
+    /// The same, after the changes that a repair would make.
+    async fn preview(&self, older: Option<OlderVersions>) -> TaskReport {
+        let mut plan = match older {
+            Some(OlderVersions::Accept) => self.hurt.acceptances("would"),
+            Some(OlderVersions::Discard) => Vec::new(),
+            None => Vec::from_iter(self.hurt.open_choice()),
+        };
+        // Nobody knows what remains to be rebuilt once the older metadata is back.
+        if older != Some(OlderVersions::Accept) || self.hurt.open_choice().is_none() {
+            plan.extend(repair::plan(&self.hurt.name, &self.fs, &self.found).await);
+        }
+
+        let mut report = self.report().await;
+        report.lines.splice(..0, plan);
+        report
+    }
+}
+
+fn failed_repair(name: &str, error: FsError) -> Failure {
+    let why = match error {
+        FsError::Again => "the cluster has changed meanwhile; run it again".into(),
+        error => error.to_string(),
+    };
+    Failure::new(format!("cannot repair {name}: {why}"))
+}
+
 impl Node {
     /// Checks a file system in use, without changing anything.
     pub async fn fsck(&self, name: &str, answers: &Answers) -> Outcome<TaskReport> {
+        let check = async { Ok(self.check_fully(name, answers).await?.report().await) };
+        self.or_check_partly(name, answers, Box::pin(check)).await
+    }
+
+    async fn check_fully(&self, name: &str, answers: &Answers) -> Outcome<Checked> {
+        let (id, fs) = self.filesystem_until_revert(name).await?;
+        let began = self.config().epoch;
+        let found = fs
+            .check(&mut tell(answers))
+            .await
+            .context(|| format!("cannot check {name}"))?;
+        // This comes second, because the check may find further lost blocks.
+        let hurt = self.hurt_files(id, name, &fs, answers).await?;
+        Ok(Checked {
+            id,
+            fs,
+            began,
+            found,
+            hurt,
+        })
+    }
+
+    /// Runs a full check, or an incomplete one if mirrors are out of reach.
+    async fn or_check_partly(
+        &self,
+        name: &str,
+        answers: &Answers,
+        full: BoxFuture<'_, Outcome<TaskReport>>,
+    ) -> Outcome<TaskReport> {
         let check = async {
-            let (_, fs) = self.filesystem_until_revert(name).await?;
-            let found = fs
-                .check(&mut tell(answers))
-                .await
-                .context(|| format!("cannot check {name}"))?;
-            Ok(report_of(name, &fs, &found).await)
+            match self.while_in_reach(name, &MirrorsAway::new(), full).await {
+                Ok(report) => report,
+                Err(away) => self.check_partly(name, away, answers).await,
+            }
         };
         self.explaining(answers, |wait| matches!(wait, Wait::Majority), check)
             .await
@@ -43,24 +119,33 @@ impl Node {
         self: &Arc<Self>,
         name: &str,
         dry_run: bool,
+        older: Option<OlderVersions>,
         answers: &Answers,
     ) -> Outcome<TaskReport> {
-        let what = || format!("cannot repair {name}");
-        let (id, fs) = self.filesystem_until_revert(name).await?;
-        let began = self.config().epoch;
-        let found = fs.check(&mut tell(answers)).await.context(what)?;
-        if dry_run || (found.is_clean() && Copies::of(&self.config(), id) != Copies::Ready) {
-            let mut report = report_of(name, &fs, &found).await;
-            report
-                .lines
-                .splice(..0, repair::plan(name, &fs, &found).await);
-            return Ok(report);
+        let check = Box::pin(self.check_fully(name, answers));
+        if dry_run {
+            let preview = async { Ok(check.await?.preview(older).await) };
+            return self.or_check_partly(name, answers, Box::pin(preview)).await;
+        }
+
+        let Ok(checked) = self.while_in_reach(name, &MirrorsAway::new(), check).await else {
+            bail!(
+                "cannot repair {name}: a part of it is out of reach. 'pulsar status' names the \
+                 missing disks, and 'pulsar fsck {name}' the files"
+            );
+        };
+        let checked = checked?;
+        let id = checked.id;
+        let has_work =
+            !checked.found.is_clean() || older.is_some() || !checked.hurt.hurt.unmatched.is_empty();
+        if !has_work && Copies::of(&self.config(), id) != Copies::Ready {
+            return Ok(checked.report().await);
         }
 
         let (epoch, _lock) = loop {
             let epoch = self.until_copies_rest(id, name, answers).await?;
             // The collector would mistake inodes without an entry for lost ones.
-            match Collector::task_lock(&fs, id, name).await {
+            match Collector::task_lock(&checked.fs, id, name).await {
                 Err(_) if !self.config().suspects(id).is_empty() => {
                     tell(answers)("waiting for the automatic repair", 0, 1)
                 }
@@ -69,25 +154,79 @@ impl Node {
             tokio::time::sleep(LOOK).await;
         };
 
+        Box::pin(self.repair_in_epoch(epoch, name, checked, older, answers)).await
+    }
+
+    /// The caller must hold the collector's lock.
+    async fn repair_in_epoch(
+        &self,
+        epoch: Epoch,
+        name: &str,
+        checked: Checked,
+        older: Option<OlderVersions>,
+        answers: &Answers,
+    ) -> Outcome<TaskReport> {
+        let Checked {
+            id,
+            fs,
+            began,
+            mut found,
+            mut hurt,
+        } = checked;
         let fs = fs.for_purpose(sld::Purpose::Repair);
-        match repair::repair(
-            name,
-            &fs,
-            found,
-            &|| self.config().epoch == epoch,
-            &mut tell(answers),
-        )
-        .await
-        {
-            Ok(report) if report.found == 0 => {
-                self.confirm_repair(id, &fs, began).await.map(|()| report)
-            }
-            Err(FsError::Again) => Err(Failure::new(format!(
-                "{}: the cluster has changed meanwhile; run it again",
-                what()
-            ))),
-            done => done.context(what),
+        let failed = |error| failed_repair(name, error);
+        let is_whole = || self.config().epoch == epoch;
+        let progress = &mut tell(answers);
+        let mut log = RepairLog::default();
+
+        // A copy that has returned since the check may have brought older versions.
+        if began != epoch {
+            hurt = self.hurt_files(id, name, &fs, answers).await?;
         }
+        if hurt.is_uncertain {
+            return Err(failed(FsError::Again));
+        }
+        if older == Some(OlderVersions::Accept) {
+            log.lines = self.accept_older(&fs, &hurt).await?;
+            log.repaired = log.lines.len() as u64;
+            found = fs.check(progress).await.map_err(failed)?;
+        } else if older.is_none()
+            && let Some(choice) = hurt.open_choice()
+        {
+            bail!("{choice}. Nothing was changed");
+        }
+
+        for may_free in [true, false] {
+            found = repair_into(&mut log, name, &fs, found, &is_whole, progress)
+                .await
+                .map_err(failed)?;
+            hurt = self.hurt_files(id, name, &fs, answers).await?;
+            if !may_free || !is_whole() {
+                break;
+            }
+            let freed = self
+                .free_untagged(&fs, &hurt, answers)
+                .await
+                .map_err(failed)?;
+            if freed == 0 {
+                break;
+            }
+
+            // If one of them was an inode, its other blocks are leftovers now.
+            log.lines.push(format!(
+                "{name}: {freed} lost blocks that nothing uses were freed"
+            ));
+            log.repaired += freed;
+            found = fs.check(progress).await.map_err(failed)?;
+        }
+
+        if found.has_sound_structures() {
+            self.confirm_repair(id, &fs, began).await?;
+        }
+        hurt.drop_repeats(&mut found);
+        let mut report = log.report(name, &fs, &found).await;
+        hurt.add_to(&mut report);
+        Ok(report)
     }
 
     /// Waits for moves of copies, and returns the epoch after them. Refuses if the file system

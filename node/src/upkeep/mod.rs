@@ -3,6 +3,7 @@
 mod cross_checks;
 pub(crate) mod damage;
 mod fsck;
+mod hurt;
 mod plans;
 pub mod repair;
 mod reverts;

@@ -40,6 +40,23 @@ pub async fn plan(name: &str, fs: &FileSystem, found: &Report) -> Vec<String> {
     lines
 }
 
+/// The steps of a repair so far.
+#[derive(Default)]
+pub(super) struct RepairLog {
+    pub(super) lines: Vec<String>,
+    pub(super) repaired: u64,
+}
+
+impl RepairLog {
+    /// Ends with the result of the last check.
+    pub(super) async fn report(self, name: &str, fs: &FileSystem, found: &Report) -> TaskReport {
+        let mut report = report_of(name, fs, found).await;
+        report.lines.splice(..0, self.lines);
+        report.repaired = self.repaired;
+        report
+    }
+}
+
 /// Repairs what a check has found, runs the collector, and checks again. No other collector may run
 /// meanwhile.
 pub async fn repair(
@@ -49,6 +66,20 @@ pub async fn repair(
     is_whole: IsWhole<'_>,
     progress: Progress<'_>,
 ) -> Result<TaskReport, FsError> {
+    let mut log = RepairLog::default();
+    let found = repair_into(&mut log, name, fs, found, is_whole, progress).await?;
+    Ok(log.report(name, fs, &found).await)
+}
+
+/// Like `repair`, for a caller that has further steps. Returns the result of the last check.
+pub(super) async fn repair_into(
+    log: &mut RepairLog,
+    name: &str,
+    fs: &FileSystem,
+    found: Report,
+    is_whole: IsWhole<'_>,
+    progress: Progress<'_>,
+) -> Result<Report, FsError> {
     // Beside writers, the leftovers include removals in progress, which end by themselves.
     let damage = |found: &Report| {
         found
@@ -59,10 +90,10 @@ pub async fn repair(
     };
     let before = damage(&found);
     let (tried, mut found) = fs.repair(found, is_whole, progress).await?;
-    let mut repaired = before
+    log.repaired += before
         .saturating_sub(damage(&found))
         .max(tried.iter().filter(|tried| tried.2.is_ok()).count()) as u64;
-    let mut lines = Vec::new();
+    let lines = &mut log.lines;
 
     for (ino, change, result) in tried {
         let outcome = result.map_or_else(
@@ -95,15 +126,9 @@ pub async fn repair(
             ));
         }
 
-        repaired += changes;
+        log.repaired += changes;
         lines.extend(text);
     }
 
-    let mut report = report_of(name, fs, &found).await;
-    lines.append(&mut report.lines);
-    Ok(TaskReport {
-        repaired,
-        lines,
-        ..report
-    })
+    Ok(found)
 }

@@ -22,8 +22,8 @@ use crate::report::losses::Cause;
 use crate::report::status::reverted::{awaited, cause_of};
 use cluster::config::{Command, Config, Level, PoolCommand, SnapshotCommand};
 use cluster::{Epoch, FsId, Layer, VecMap};
-use fs::FileSystem;
 use fs::upkeep::check::{Problem, Report, cause};
+use fs::{FileSystem, Ino};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,7 +49,7 @@ fn may_dangle(found: &Report) -> bool {
         .iter()
         .filter(|issue| issue.is_damage() && is_harmless(&issue.problem))
         .count() as u64
-        != found.damage
+        != found.damage - found.lost_tags
 }
 
 impl Node {
@@ -161,8 +161,9 @@ impl Node {
             lives_of(&now) == lives_of(config) && awaited(&now, id).is_empty()
         };
         let found = fs.check(&mut |_, _, _| {}).await.context(what)?;
+        let spared = self.spare_older_metadata(id, name, &fs).await?;
         let (tried, found) = fs
-            .repair(found, &is_whole, &mut |_, _, _| {})
+            .repair_except(spared, found, &is_whole, &mut |_, _, _| {})
             .await
             .context(what)?;
         for (number, (ino, change, result)) in tried.iter().enumerate() {
@@ -204,6 +205,26 @@ impl Node {
         );
         self.events().add(Kind::Task, false, text);
         Ok(())
+    }
+
+    /// Reports and returns the inodes whose older versions only an administrator may give up.
+    async fn spare_older_metadata(
+        &self,
+        id: FsId,
+        name: &str,
+        fs: &FileSystem,
+    ) -> Outcome<BTreeSet<Ino>> {
+        let (unheard, _) = tokio::sync::mpsc::channel(1);
+        let report = self.hurt_files(id, name, fs, &unheard).await?;
+        if report.is_uncertain {
+            return Err(Failure::new(format!(
+                "the automatic repair of {name} cannot reach all copies of its lost blocks"
+            )));
+        }
+        if let Some(choice) = report.open_choice() {
+            self.events().add(Kind::Lost, true, choice);
+        }
+        Ok(report.hurt.with_older_metadata)
     }
 
     /// Calls for a count. Switches the quotas off if the file system has gone back to a time

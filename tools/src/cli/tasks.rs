@@ -1,5 +1,6 @@
 //! `gc`, `scrub`, `fsck` (in use), `sync`: work that the daemon does.
 
+use super::consent::Consent;
 use super::{Place, Verb};
 use crate::offline::exit;
 use crate::show::json;
@@ -7,7 +8,8 @@ use crate::show::progress::Bar;
 use clap::{Args, ValueEnum};
 use daemon::control::Request;
 use node::failure::{Failure, Outcome};
-use node::report::answer::{Answer, TaskAction, TaskReport};
+use node::report::answer::{Answer, TaskAction, TaskReport, TaskState};
+use node::report::hurt::OlderVersions;
 use std::time::Duration;
 
 /// The idle timeout during a long task.
@@ -60,6 +62,14 @@ pub(super) struct OnlineFsckArgs {
     /// Repair damaged directories and files, and remove what crashes left behind
     #[arg(long)]
     repair: bool,
+    /// First replace lost blocks by the older versions that a returning disk has kept
+    #[arg(long, requires = "repair")]
+    accept_older: bool,
+    /// Rebuild lost metadata even if that destroys its older versions
+    #[arg(long, requires = "repair", conflicts_with = "accept_older")]
+    discard_older: bool,
+    #[command(flatten)]
+    consent: Consent,
     /// Only show the repairs
     #[arg(long, requires = "repair")]
     dry_run: bool,
@@ -134,16 +144,43 @@ pub(super) fn scrub(place: &Place, args: &ScrubArgs) -> Outcome<u8> {
 }
 
 pub(super) fn fsck(place: &Place, args: &OnlineFsckArgs) -> Outcome<u8> {
-    let answer = watch(
-        place,
-        Request::Fsck {
+    let older = if args.accept_older {
+        Some(OlderVersions::Accept)
+    } else {
+        args.discard_older.then_some(OlderVersions::Discard)
+    };
+    let run = |dry_run| {
+        let request = Request::Fsck {
             fs: args.fs.clone(),
             repair: args.repair,
-            dry_run: args.dry_run,
-        },
-    )
-    .map_err(|e| Failure::code(e, exit::OPERATIONAL))?;
-    Ok(exit::of(&report(answer, args.json)?))
+            dry_run,
+            older,
+        };
+        watch(place, request).map_err(|e| Failure::code(e, exit::OPERATIONAL))
+    };
+
+    // A preview also runs with --yes. Its names remain if the repair is interrupted.
+    if let Some(older) = older
+        && !args.dry_run
+    {
+        let mut preview = expect_answer!(run(true)?, Answer::Task(report) => report);
+        if preview.found > 0 && preview.state == TaskState::Done {
+            preview.lines.push(warning(older).into());
+            args.consent
+                .obtain(&preview.lines)
+                .map_err(|e| e.code(exit::CANCELLED))?;
+        }
+    }
+    Ok(exit::of(&report(run(args.dry_run)?, args.json)?))
+}
+
+fn warning(older: OlderVersions) -> &'static str {
+    match older {
+        OlderVersions::Accept => {
+            "Files that take older versions can mix old and new blocks, also in their snapshots."
+        }
+        OlderVersions::Discard => "The repair destroys the older versions of the lost metadata.",
+    }
 }
 
 pub(super) fn sync(place: &Place) -> Outcome<u8> {

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::time::Duration;
 
 /// Visits all blocks of a disk image, with their offsets.
-fn look(image: &Path, mut at_block: impl FnMut(u64, &[u8])) {
+pub(crate) fn look(image: &Path, mut at_block: impl FnMut(u64, &[u8])) {
     let mut file = File::open(image).expect("the disk's file");
     let len = file.metadata().expect("the disk's file").len();
     let mut at = 0;

@@ -1,5 +1,7 @@
 //! Copies come and go while a disk has a bad sector that nothing has read yet.
 
+mod lost_blocks;
+
 use crate::common::*;
 use crate::damage::find_blocks;
 use crate::upgrades::{release, running};
@@ -15,13 +17,13 @@ const FILE_BLOCKS: usize = 1024;
 const ALL: [usize; 3] = [1, 2, 3];
 
 /// A cluster with one file. Its copies lie on d1 and d2, and n3 has no disk.
-struct Pair {
-    cluster: RealCluster,
-    contents: Vec<u8>,
+pub(crate) struct Pair {
+    pub(crate) cluster: RealCluster,
+    pub(crate) contents: Vec<u8>,
 }
 
 impl Pair {
-    fn new() -> Pair {
+    pub(crate) fn new() -> Pair {
         Pair::of(RealCluster::up(&Options::default()))
     }
 
@@ -32,7 +34,7 @@ impl Pair {
         Pair { cluster, contents }
     }
 
-    fn geometry(&self, node: usize) -> Geometry {
+    pub(crate) fn geometry(&self, node: usize) -> Geometry {
         let mut label = [0; BLOCK_BYTES];
         let disk = File::open(self.cluster.disk(node)).unwrap();
         disk.read_exact_at(&mut label, 0).unwrap();
@@ -40,20 +42,20 @@ impl Pair {
     }
 
     /// The sector of a stopped node's disk that holds a block of the file.
-    fn data_sector(&self, node: usize, block: usize) -> u64 {
+    pub(crate) fn data_sector(&self, node: usize, block: usize) -> u64 {
         let wanted = &self.contents[block * BLOCK_BYTES..][..BLOCK_BYTES];
         let places = find_blocks(&self.cluster.disk(node), &[wanted]);
         places[&0].last().unwrap() / BLOCK_BYTES as u64
     }
 
     /// The sector that holds the tag of that block.
-    fn tag_sector(&self, node: usize, block: usize) -> u64 {
+    pub(crate) fn tag_sector(&self, node: usize, block: usize) -> u64 {
         let geometry = self.geometry(node);
         let addr = self.data_sector(node, block) - geometry.data_start;
         geometry.tags_start + addr / u64::from(TAGS_PER_BLOCK)
     }
 
-    fn zero(&self, node: usize, sector: u64) {
+    pub(crate) fn zero(&self, node: usize, sector: u64) {
         let disk = File::options().write(true).open(self.cluster.disk(node));
         let at = sector * BLOCK_BYTES as u64;
         disk.unwrap().write_all_at(&[0; BLOCK_BYTES], at).unwrap();
@@ -64,14 +66,14 @@ impl Pair {
         pulsar(&self.cluster, node, &["disk", "add", &path, "--sparse"]);
     }
 
-    fn restart(&self) {
+    pub(crate) fn restart(&self) {
         self.cluster.stop(&ALL);
         self.cluster.start(&ALL);
         self.cluster.wait_healthy();
     }
 
     /// Each node reads its own copy first.
-    fn check_file(&self, nodes: &[usize]) {
+    pub(crate) fn check_file(&self, nodes: &[usize]) {
         for node in nodes {
             let read = fs::read(self.cluster.mount(*node).join("file"));
             let read = read.unwrap_or_else(|error| panic!("n{node}: {error}"));

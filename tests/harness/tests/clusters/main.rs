@@ -34,6 +34,7 @@ mod guests;
 mod handover;
 mod hardware;
 mod hiccups;
+mod hurt_files;
 mod identity;
 mod images;
 mod install;

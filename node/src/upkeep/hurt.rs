@@ -1,0 +1,219 @@
+//! The part of `pulsar fsck` that deals with blocks which are lost or out of reach.
+//!
+//! Invariant: no read fails because its mirror is away. The check instead abandons the work that
+//! waits. So a repair, the collector and the count of quotas never mistake an outage for damage.
+
+use crate::failure::{Context, Outcome, bail};
+use crate::node::{Answers, Node, tell};
+use crate::report::answer::TaskReport;
+use crate::report::hurt::HurtReport;
+use cluster::config::Config;
+use cluster::{FsId, MirrorId};
+use fs::FileSystem;
+use fs::upkeep::check::hurt::{Hurt, LostBlock, Unreadable};
+use mirror::BlockHealth;
+use sld::Disk;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+/// The interval between two looks at the mirrors. The check gives up on a mirror that is away at
+/// both, so that a short restart does not end it.
+const AWAY_TIME: Duration = Duration::from_secs(3);
+/// How long a search waits for the changes of other nodes. Without them it may name a file that a
+/// program has just removed.
+const FLUSH_TIME_MAX: Duration = Duration::from_secs(10);
+
+pub(super) type MirrorsAway = BTreeSet<MirrorId>;
+
+/// The mirrors of a file system whose reads wait.
+fn mirrors_away(config: &Config, name: &str) -> MirrorsAway {
+    let mut away = MirrorsAway::new();
+    let Some((_, info)) = config.fs_named(name) else {
+        return away;
+    };
+    for mirror in &info.mirrors {
+        let disks = config.in_sync_disks(*mirror);
+        if disks.is_empty() || !disks.iter().all(|disk| config.serves(*disk)) {
+            away.insert(*mirror);
+        }
+    }
+    away
+}
+
+impl Node {
+    /// Runs work that changes nothing. Abandons it if further mirrors than the `known` ones stay
+    /// away, and returns those.
+    pub(super) async fn while_in_reach<T>(
+        &self,
+        name: &str,
+        known: &MirrorsAway,
+        work: impl Future<Output = T>,
+    ) -> Result<T, MirrorsAway> {
+        let further = || &mirrors_away(&self.config(), name) - known;
+        let outage = async {
+            loop {
+                let before = further();
+                sleep(AWAY_TIME).await;
+                let now = further();
+                if !now.is_disjoint(&before) {
+                    return now;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            done = work => Ok(done),
+            away = outage => Err(away),
+        }
+    }
+
+    /// Names the files that need mirrors which are away. Begins again if further ones go.
+    pub(super) async fn check_partly(
+        &self,
+        name: &str,
+        mut away: MirrorsAway,
+        answers: &Answers,
+    ) -> Outcome<TaskReport> {
+        let id = crate::node::find_fs(&self.config(), name)?;
+        let hurt = loop {
+            let search = Box::pin(self.search_hurt(id, name, &away, answers));
+            match self.while_in_reach(name, &away, search).await {
+                Ok(hurt) => break hurt?,
+                Err(further) => away.extend(further),
+            }
+        };
+
+        let mut done = 0;
+        let mut total = 0;
+        for (mirror, info) in self
+            .config()
+            .mirrors
+            .iter()
+            .filter(|(_, info)| info.fs == id)
+        {
+            total += u64::from(info.blocks);
+            if !away.contains(mirror) {
+                done += u64::from(info.blocks);
+            }
+        }
+        Ok(hurt.incomplete(done, total))
+    }
+
+    /// Finds the files with lost blocks, in a file system that is within reach.
+    pub(super) async fn hurt_files(
+        &self,
+        id: FsId,
+        name: &str,
+        fs: &FileSystem,
+        answers: &Answers,
+    ) -> Outcome<HurtReport> {
+        let listed = self.all_lost_blocks().await;
+        if !listed.runs_of(&self.config(), id).is_empty() {
+            let _ = timeout(FLUSH_TIME_MAX, self.write_back_everywhere()).await;
+        }
+        let mut report = Box::pin(self.search_hurt(id, name, &MirrorsAway::new(), answers)).await?;
+
+        // A removed file has a path only in its snapshots.
+        for (ino, file) in &mut report.hurt.files {
+            if file.path.is_none()
+                && let Some(&number) = file.snapshots.last().or(file.possible_snapshots.last())
+                && let Some(snapshot) = report.snapshots.first_in(number..=number)
+            {
+                file.path = fs.as_of(snapshot).likely_path_of(*ino).await;
+            }
+        }
+        Ok(report)
+    }
+
+    async fn search_hurt(
+        &self,
+        id: FsId,
+        name: &str,
+        away: &MirrorsAway,
+        answers: &Answers,
+    ) -> Outcome<HurtReport> {
+        let mut unreadable = Unreadable {
+            away: away.clone(),
+            ..Unreadable::default()
+        };
+        let mut is_uncertain = false;
+        for (block, health) in self.recheck_lost_blocks(id, answers).await {
+            let lost = match health {
+                BlockHealth::Lost { tag, has_older } => LostBlock { tag, has_older },
+                BlockHealth::Unknown => LostBlock::default(),
+                BlockHealth::Intact => continue,
+            };
+            is_uncertain |= health == BlockHealth::Unknown;
+            if !away.contains(&block.mirror) {
+                unreadable.lost.insert(block, lost);
+            }
+        }
+
+        let disk = Arc::new(self.sld().disk(id));
+        let snapshots = disk.snapshots();
+        let hurt = Hurt::search(disk, &unreadable, &mut tell(answers))
+            .await
+            .context(|| format!("cannot check {name}"))?;
+        Ok(HurtReport {
+            name: name.into(),
+            snapshots,
+            unreadable,
+            hurt,
+            is_uncertain,
+        })
+    }
+
+    /// Makes the older versions of lost blocks readable. Returns a line for each file.
+    pub(super) async fn accept_older(
+        &self,
+        fs: &FileSystem,
+        hurt: &HurtReport,
+    ) -> Outcome<Vec<String>> {
+        let name = &hurt.name;
+        let older = hurt.unreadable.with_older();
+        let accepted = self.mirror().accept_older(older.clone()).await;
+        fs.forget_newer(&accepted)
+            .await
+            .context(|| format!("cannot repair {name}"))?;
+        if accepted.len() < older.len() {
+            bail!(
+                "cannot repair {name}: only {} of {} blocks have taken their older versions, \
+                 because the files or the cluster have changed meanwhile; run it again",
+                accepted.len(),
+                older.len()
+            );
+        }
+        Ok(hurt.acceptances("done:"))
+    }
+
+    /// Frees the lost blocks that have neither a tag nor a user. Returns their number.
+    pub(super) async fn free_untagged(
+        &self,
+        fs: &FileSystem,
+        hurt: &HurtReport,
+        answers: &Answers,
+    ) -> fs::Result<u64> {
+        let mut untagged = Vec::new();
+        for (block, lost) in &hurt.unreadable.lost {
+            if lost.tag.is_none() {
+                untagged.push(*block);
+            }
+        }
+
+        // The proof takes the token of each inode, so it must be worth its time.
+        let has_unused = untagged
+            .iter()
+            .any(|block| hurt.hurt.unmatched.contains(block));
+        if hurt.is_uncertain || !has_unused {
+            return Ok(0);
+        }
+        fs.free_untagged(
+            untagged,
+            &|| Box::pin(self.write_back_everywhere()),
+            &mut tell(answers),
+        )
+        .await
+    }
+}
