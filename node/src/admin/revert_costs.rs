@@ -37,8 +37,10 @@ impl Node {
 /// The configuration does not tell whether one had begun, so each revert has this cost.
 fn of_files(config: &Config, fs: FsId) -> String {
     format!(
-        "the files of {} that lose changes can mix old and new blocks; check them afterwards, or \
-         restore them from a backup",
+        "the files of {} that lose changes can mix old and new blocks; if the older copy had \
+         begun its resync, files that changed during its absence can lose both their old and \
+         their new version, or vanish, and 'pulsar losses' does not list them all; check them \
+         afterwards, or restore them from a backup",
         config.filesystems[&fs].name
     )
 }
@@ -120,6 +122,12 @@ mod tests {
             mounts: vec![mount],
             ..NodeFacts::default()
         }
+    }
+
+    #[test]
+    fn the_question_warns_about_both_versions() {
+        let line = of_files(&three(), FsId(1));
+        assert!(line.contains("lose both their old and their new version"));
     }
 
     #[test]
