@@ -15,7 +15,7 @@
 //! Excludes: when a node writes it (`config_sync`), and everything else on the disk (`format`).
 
 use crate::BlockDevice;
-use crate::format::{LOG_START, read_label};
+use crate::format::{LOG_START, OpenError, read_label};
 use bytes::Bytes;
 use cluster::config::Config;
 use cluster::config::stored::Config2;
@@ -176,15 +176,37 @@ pub(crate) struct Carried {
     free_space: u64,
     number: u64,
     pub config: Option<Config>,
+    /// Whether both copies have that configuration.
+    pub is_redundant: bool,
 }
 
 impl Carried {
+    /// Fails only if the label cannot be read either. Copies in bad sectors count as missing, so
+    /// that the next write repairs them.
     pub(crate) async fn read(device: &dyn BlockDevice) -> io::Result<Carried> {
-        let (number, config) = read(device).await?.unzip();
+        let log_start = match read_label(device).await {
+            Ok(label) => label.geometry.log_start,
+            Err(OpenError::Io(error)) => return Err(error),
+            Err(_) => LOG_START,
+        };
+        let free_space = (log_start - FIRST) / 2;
+
+        let mut found = Vec::new();
+        for place in [FIRST, FIRST + free_space] {
+            match read_copy(device, place, free_space).await {
+                Ok(copy) => found.extend(copy),
+                Err(e) => tracing::warn!("a disk's copy of the configuration is damaged: {e}"),
+            }
+        }
+
+        let is_redundant = matches!(&found[..], [(_, first), (_, second)] if first == second);
+        let newest = found.into_iter().max_by_key(|(number, _)| *number);
+        let (number, config) = newest.unzip();
         Ok(Carried {
-            free_space: free_space(device).await,
+            free_space,
             number: number.unwrap_or(0),
             config,
+            is_redundant,
         })
     }
 
@@ -209,6 +231,7 @@ impl Carried {
         }
 
         self.config = Some(config.clone());
+        self.is_redundant = true;
         Ok(())
     }
 }

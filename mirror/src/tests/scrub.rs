@@ -42,9 +42,26 @@ async fn scrubs_read_their_own_copies_once() {
     let bytes = end_of_scrub(&world, 1).await.checked * BLOCK_SIZE as u64;
 
     let counts = world.disks[&1].counts();
-    assert_eq!((bytes, counts.bytes_read), (64 << 20, 65 << 20));
+    let labels_and_configurations = 4 * BLOCK_SIZE as u64;
+    let of_copies = counts.bytes_read - labels_and_configurations;
+    assert_eq!((bytes, of_copies), (64 << 20, 65 << 20));
     assert!(counts.mb_per_s(bytes) >= 160.0, "{counts:?}");
     assert_eq!(world.disks[&2].counts().reads, 0);
+}
+
+/// The node has just written these tags, so its cache has them.
+#[tokio::test(start_paused = true)]
+async fn scrubs_heal_sectors_below_cached_tags() {
+    let world = filled(256).await;
+    let disk = &world.disks[&1];
+    let label = crate::format::read_label(disk).await.unwrap();
+    let sector = label.geometry.tags_start + 1;
+    let tags = disk.peek(sector);
+    disk.spoil(sector, crate::testing::Decay::Garbage);
+
+    order(&world, 1, ScrubOrder::Start);
+    end_of_scrub(&world, 1).await;
+    assert!(disk.peek_durable(sector) == tags);
 }
 
 #[tokio::test(start_paused = true)]

@@ -135,7 +135,17 @@ pub(crate) fn follow(
         let disk = &running.0;
         let mut last = None;
         let mut carried = None;
+        let mut scrubs = disk.scrub.subscribe();
+        let mut last_scrub = scrubs.borrow().number;
         loop {
+            // Each scrub reads the copies again, because a quiet cluster never rewrites them.
+            let scrub = scrubs.borrow().number;
+            if scrub != last_scrub {
+                last_scrub = scrub;
+                last = None;
+                carried = None;
+            }
+
             let callers = *asked.borrow_and_update();
             let view = views.borrow_and_update().clone();
             let wanted = Some((view.member, view.config.clone()));
@@ -160,6 +170,7 @@ pub(crate) fn follow(
             tokio::select! {
                 biased;
                 _ = asked.changed() => {}
+                _ = scrubs.wait_for(|record| record.number != last_scrub) => {}
                 changed = changed => if changed.is_err() { return },
             }
         }
@@ -183,7 +194,8 @@ async fn store(
     let is_needed = match &carried.config {
         Some(kept) if config.forgotten_time(id, kept).is_some() => false,
         Some(kept) if kept.cluster == config.cluster => {
-            *kept != **config && (*member || kept.rank() < config.rank())
+            let differs = *kept != **config || !carried.is_redundant;
+            differs && (*member || kept.rank() < config.rank())
         }
         _ => config.epoch.0 > 0,
     };
