@@ -80,6 +80,16 @@ impl Slot {
         }
     }
 
+    /// The marker which says that the contents of this version are lost.
+    pub(crate) fn without_contents(self) -> Slot {
+        Slot {
+            has_data: false,
+            lost: true,
+            checksum: [0; 16],
+            ..self
+        }
+    }
+
     pub(crate) fn is_run(&self) -> bool {
         self.len > 1
     }

@@ -233,6 +233,11 @@ impl Record {
         (head <= blocks && blocks <= head + slots).then_some((head, blocks))
     }
 
+    /// Whether a block claims to begin the record at a mark. This checks no checksum.
+    pub(crate) fn begins_at(first: &[u8], mark: Mark) -> bool {
+        get_u64(first, 8) == mark.sequence && get_16(first, 16) == mark.chain
+    }
+
     /// Checks and decodes a head, whose length `measure` gives. Returns the record, its chain field
     /// and its own checksum.
     pub(crate) fn decode(b: &[u8], uuid: &[u8; 16]) -> Option<(Record, Checksum, Checksum)> {

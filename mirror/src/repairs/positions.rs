@@ -288,6 +288,59 @@ fn missed_epoch(config: &Config, disk: DiskId, own: &DiskReport) -> Option<Rollb
     })
 }
 
+/// The finding for a disk whose log has lost records since its recovery of an epoch. `None` if the
+/// cluster has dealt with a gap of that disk since.
+///
+/// Nobody knows which blocks these records had. So the cluster treats the disk like one that was
+/// rolled back, although it may have its later writes.
+pub(crate) fn lost_records(
+    config: &Config,
+    disk: DiskId,
+    recovered: Epoch,
+    timeline: &Timeline,
+) -> Option<Rollback> {
+    let mut known_gaps = config.rollbacks.gaps.get(&disk).into_iter().flatten();
+    if known_gaps.any(|gap| gap.until > recovered) {
+        return None;
+    }
+
+    let last = timeline.last().unwrap_or_default();
+    Some(Rollback {
+        gap: Gap {
+            after: last,
+            until: config.epoch,
+        },
+        lost: recovered.next(),
+        recovered,
+        witnesses: partners_current_in(config, disk, last.epoch),
+    })
+}
+
+/// The disks whose outdated copies beside those of `disk` were all still current in an epoch. A
+/// half-filled copy never takes over, so it does not count.
+fn partners_current_in(config: &Config, disk: DiskId, epoch: Epoch) -> VecSet<DiskId> {
+    let mut current = VecSet::new();
+    let mut older = VecSet::new();
+    for (id, mirror) in &config.mirrors {
+        if config.in_sync_disks(*id) != [disk] {
+            continue;
+        }
+        for copy in &mirror.members {
+            let (MemberState::Stale { since } | MemberState::Syncing { since }) = copy.state else {
+                continue;
+            };
+            // Without a position, the time of the disk's last write is unknown.
+            if epoch > Epoch(0) && since >= epoch {
+                current.insert(copy.disk);
+            } else if config.rollbacks.is_filled(*id, copy.disk) {
+                older.insert(copy.disk);
+            }
+        }
+    }
+    current.retain(|partner| !older.contains(partner));
+    current
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

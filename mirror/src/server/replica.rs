@@ -30,6 +30,7 @@ use crate::format::bitmap::Bitmap;
 use crate::format::log::{
     BATCH_BLOCKS_MAX, LogSlot, LogState, Mark, Record, RecordKind, SKIPPED_MAX, Skipped,
 };
+use crate::format::log_note::LogDamage;
 use crate::format::summary::{REGION, Summary};
 use crate::format::{
     Addr, Checksum, FEATURE_ONE_FLUSH, FEATURE_POSITIONS, Geometry, Label, TAG_BYTES, TagEntry,
@@ -310,7 +311,10 @@ pub(crate) struct DiskCore {
     pub heard: Positions,
     /// Set on open if part of the log cannot be read. The disk may then lack acknowledged writes.
     pub is_doubtful: bool,
-    /// Set on open if an intact record at the end of the log lacks its contents at home. The caller
+    pub log_damage: LogDamage,
+    /// The number of free blocks before the tail that a replay from the older label would need.
+    pub older_label_blocks: u64,
+    /// Set on open if the record behind the end of the log lacks some of its contents. The caller
     /// must erase it before any write. Otherwise the same contents could arrive later, and revive
     /// it.
     pub has_torn_record: bool,
@@ -381,6 +385,8 @@ impl DiskCore {
             heard: label.heard.clone(),
             label,
             is_doubtful: false,
+            log_damage: LogDamage::default(),
+            older_label_blocks: 0,
             has_torn_record: false,
             #[cfg(test)]
             hides_haste: false,
@@ -422,6 +428,11 @@ impl DiskCore {
 
     pub(crate) fn has_tags(&self, block: u32) -> bool {
         self.tags.contains(&block)
+    }
+
+    /// Whether a tag block is in memory, and the device should have the same.
+    pub(crate) fn has_clean_tags(&self, block: u32) -> bool {
+        self.tags.peek(&block).is_some_and(|tags| tags.dirty == 0)
     }
 
     /// Whether the cache can take so many more tag blocks, and evict none.
@@ -541,7 +552,7 @@ impl DiskCore {
 
     /// `None` if the tag is damaged. That includes a blank or free tag of an allocated block, which
     /// is what a sector with zeros or old contents leaves.
-    fn decode_entry(&self, bytes: &[u8], addr: Addr) -> Option<TagEntry> {
+    pub(crate) fn decode_entry(&self, bytes: &[u8], addr: Addr) -> Option<TagEntry> {
         let entry = TagEntry::decode(bytes, addr);
         let entry = entry.filter(|entry| entry.is_allocated() || !self.is_allocated(addr));
         if cfg!(debug_assertions) && self.hides_damaged_tags {
@@ -718,6 +729,13 @@ impl DiskCore {
 
     /// Whether `slot` replaces the block's current version.
     fn replaces(&mut self, write: &Incoming, slot: &Slot, now: Option<TagEntry>) -> bool {
+        // A recovery's marker of loss must not destroy the older version on a returning copy, nor a
+        // tag that may become readable again.
+        let is_marker = slot.lost && write.head.mode == WriteMode::Recover;
+        if is_marker && (write.is_syncing || now.is_none()) {
+            return false;
+        }
+
         let Some(now) = now else { return true };
         match write.head.mode {
             WriteMode::Repair { bad } => return now.version == bad,
@@ -1283,6 +1301,7 @@ impl DiskCore {
         label.summary = self.summary.seal();
         label.timeline.clone_from(&self.timeline);
         label.heard.clone_from(&self.heard);
+        label.log_note = label.log_note.advanced_to(self.durable);
         Some(label)
     }
 
@@ -1295,7 +1314,9 @@ impl DiskCore {
         };
         self.marks
             .drain(..(mark.sequence - self.log.tail().sequence) as usize);
+        let used = self.log.used();
         self.log.release(mark);
+        self.older_label_blocks = used - self.log.used();
         self.label = label;
     }
 
@@ -1311,6 +1332,7 @@ impl DiskCore {
             copies,
             timeline: self.timeline.clone(),
             heard: self.heard.clone(),
+            log_note: self.label.log_note.after_recovery(self.durable),
             ..self.label.clone()
         })
     }
@@ -1329,6 +1351,7 @@ impl DiskCore {
     pub(crate) fn relabel(&mut self, label: Label) {
         self.geometry = label.logical_geometry();
         self.bitmap.grow(self.geometry.bitmap_blocks);
+        self.older_label_blocks = 0;
         self.label = label;
     }
 
@@ -1338,7 +1361,9 @@ impl DiskCore {
     pub(crate) fn skip(&mut self, to: Mark) {
         // `marks` needs one entry for each sequence number.
         let passed = to.sequence - self.log.head().sequence;
-        self.marks.extend((0..passed).map(|_| to));
+        self.marks.push_back(self.log.head());
+        self.marks.extend((1..passed).map(|_| to));
+        self.log_damage.skip(self.log.head().sequence..to.sequence);
         self.log.skip(to);
     }
 

@@ -289,6 +289,7 @@ fn empty() -> DiskCore {
         newest: MirrorId(0),
         timeline: crate::format::Timeline::default(),
         heard: crate::format::Positions::default(),
+        log_note: crate::format::LogNote::default(),
         summary: crate::format::Stored::Zones(crate::format::Zones::empty()),
         scrub: crate::ScrubRecord::default(),
     };

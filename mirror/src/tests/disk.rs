@@ -636,6 +636,9 @@ async fn labels_are_checked() {
     let (disk, tasks) = open(&device).await;
     assert_eq!(contents(&disk, 4).await[&3], 3);
     drop((disk, tasks));
+
+    // That start has repaired the first copy.
+    device.flip_bit(0, 9999);
     device.flip_bit(1, 9999);
     assert!(matches!(
         check(&device, Expected::default()).await,

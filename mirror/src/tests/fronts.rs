@@ -214,6 +214,25 @@ async fn one_old_half_makes_a_disk_doubtful() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn one_damaged_stamp_raises_no_doubt() {
+    // The SSD begins with its two labels, and the front with its two stamps.
+    let on_back = [(true, 0), (true, 1)];
+    for (is_on_back, at) in on_back.into_iter().chain((0..4).map(|at| (false, at))) {
+        let (back, flash) = new_halves(&PowerSwitch::default()).await;
+        let (disk, tasks) = open(&back, &open_ssd(&flash).await).await;
+        write_run(&disk, 2, 200).await;
+        drop((disk, tasks));
+
+        let damaged = if is_on_back { &back } else { &flash };
+        damaged.spoil(at, crate::testing::Decay::Garbage);
+        let (disk, _tasks) = open(&back, &open_ssd(&flash).await).await;
+        assert!(!disk.with(|core| core.is_doubtful), "block {at}");
+        write_run(&disk, 4, 400).await;
+        assert!(!damaged.is_spoiled(at), "block {at}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn disks_share_an_ssd_and_its_failure() {
     let flash = SimDisk::new(SSD, 1);
     let ssd = open_ssd(&flash).await;

@@ -4,6 +4,8 @@
 //! Invariant: an unreadable sector loses only its own data. In the log that is the contents of
 //! blocks, or one record; later records still count. A bitmap block is rebuilt from the tags, and a
 //! tag block leaves its blocks damaged.
+//!
+//! Excludes: the writes that record and repair such damage (`mend`).
 
 use crate::api::BlockDevice;
 use crate::format::log::{BATCH_BLOCKS_MAX, LogState, Mark, RECORD_BLOCKS_MAX, Record};
@@ -11,7 +13,6 @@ use crate::format::{
     BITS_PER_BLOCK, Checksum, Geometry, Label, OpenError, TAG_BYTES, TAGS_PER_BLOCK, TagEntry,
     block_checksum, read_label,
 };
-use crate::message::Slot;
 use crate::server::replica::DiskCore;
 use crate::shell::devices::patient::PatientDevice;
 use crate::shell::disk::summary::load_summary;
@@ -19,6 +20,7 @@ use crate::shell::tasks::parallel;
 use bytes::{Bytes, BytesMut};
 use cluster::ids::hex;
 use cluster::{BLOCK_SIZE, BoxFuture, VecSet};
+use std::collections::BTreeSet;
 use std::io;
 
 /// Maximum number of blocks per read.
@@ -39,7 +41,7 @@ struct LogReader<'a> {
     /// The last chunk: (position, contents).
     chunk: (u64, Bytes),
     /// Positions that could not be read.
-    unreadable: VecSet<u64>,
+    unreadable: BTreeSet<u64>,
 }
 
 /// A record that was read: (record, its chain field, its checksum, its payload).
@@ -52,7 +54,7 @@ impl<'a> LogReader<'a> {
             start: core.geometry.log_start,
             blocks: core.log().blocks(),
             chunk: (0, Bytes::new()),
-            unreadable: VecSet::new(),
+            unreadable: BTreeSet::new(),
         }
     }
 
@@ -68,21 +70,49 @@ impl<'a> LogReader<'a> {
             return block;
         }
 
-        let count = CHUNK.min(self.blocks - pos);
-        let read = match self.device.read(self.start + pos, count as usize).await {
-            Ok(read) => Ok(read),
-            Err(_) => self.device.read(self.start + pos, 1).await,
-        };
-        let contents = read.unwrap_or_else(|e| {
-            if self.unreadable.insert(pos) {
-                tracing::warn!(
-                    "block {pos} of the disk's log cannot be read ({e}) and counts as empty"
-                );
-            }
-            Bytes::from(vec![0; BLOCK_SIZE])
-        });
-        self.chunk = (pos, contents);
+        self.chunk = (pos, self.read_chunk(pos).await);
         within(&self.chunk).unwrap_or_else(|| Bytes::from(vec![0; BLOCK_SIZE]))
+    }
+
+    /// Reads the blocks from `first` on. It avoids known bad sectors, because a drive may retry
+    /// each for seconds.
+    async fn read_chunk(&mut self, first: u64) -> Bytes {
+        let next_bad = self.unreadable.range(first..).next().copied();
+        let count = CHUNK.min(next_bad.unwrap_or(self.blocks) - first);
+        if count == 0 {
+            return Bytes::from(vec![0; BLOCK_SIZE]);
+        }
+        if let Ok(read) = self.device.read(self.start + first, count as usize).await {
+            return read;
+        }
+
+        let mut chunk = BytesMut::new();
+        for pos in first..first + count {
+            match self.device.read(self.start + pos, 1).await {
+                Ok(read) => chunk.extend_from_slice(&read),
+                Err(e) => {
+                    tracing::warn!("block {pos} of the disk's log cannot be read ({e})");
+                    self.unreadable.insert(pos);
+                    chunk.extend_from_slice(&[0; BLOCK_SIZE]);
+                }
+            }
+        }
+        chunk.freeze()
+    }
+
+    /// Whether a read error may hide the record at a mark, or a part of it. The replay must have
+    /// tried that record.
+    async fn may_hide_record(&mut self, mark: Mark) -> bool {
+        if self.unreadable.is_empty() {
+            return false;
+        }
+
+        let first = self.block(mark.pos).await;
+        let blocks = match Record::measure(&first) {
+            Some((_, blocks)) if Record::begins_at(&first, mark) => blocks as u64,
+            _ => 1,
+        };
+        (mark.pos..mark.pos + blocks).any(|pos| self.unreadable.contains(&(pos % self.blocks)))
     }
 
     async fn run(&mut self, pos: u64, count: usize) -> Bytes {
@@ -237,13 +267,31 @@ async fn replay_log(device: &dyn BlockDevice, core: &mut DiskCore) {
         }
     }
 
-    // A record that cannot be read may follow the apparent end of the log.
-    let end = core.log().head().pos;
-    let blocks = core.log().blocks();
-    core.is_doubtful |= log
-        .unreadable
-        .iter()
-        .any(|pos| (pos + blocks - end) % blocks < LOOK_AHEAD);
+    judge_end(&mut log, core).await;
+}
+
+/// Decides whether acknowledged records may have followed the end that the replay has found. An
+/// ordinary power failure leaves old or new contents there, but no read error.
+async fn judge_end(log: &mut LogReader<'_>, core: &mut DiskCore) {
+    let end = core.log().head();
+    let note = &core.label().log_note;
+    let was_durable = end.sequence <= note.durable;
+    let is_clean_end = note.is_closed && note.durable == end.sequence - 1;
+    if was_durable || (!is_clean_end && log.may_hide_record(end).await) {
+        tracing::error!(
+            "the end of the disk's log is damaged: any records from {} on are lost",
+            end.sequence
+        );
+        core.is_doubtful = true;
+        core.has_torn_record = true;
+        core.log_damage.has_lost_end = true;
+    }
+
+    for pos in &log.unreadable {
+        if (pos + log.blocks - end.pos) % log.blocks <= core.log().free() {
+            core.log_damage.bad_free_blocks.push(*pos);
+        }
+    }
 }
 
 /// Reads the records that follow those that the core has replayed. Stops after about
@@ -275,7 +323,7 @@ async fn read_stretch(log: &mut LogReader<'_>, core: &mut DiskCore) -> Stretch {
                 }
             }
             damaged => {
-                let Some(later) = later_record(log, &state, &uuid).await else {
+                let Some(later) = later_record(log, &state, core.label()).await else {
                     break true;
                 };
                 if !records.is_empty() {
@@ -337,36 +385,24 @@ async fn first_torn(
     core: &mut DiskCore,
     records: &[&Record],
 ) -> Option<usize> {
-    let durable = records.last()?.durable;
+    let durable = records.last()?.durable.max(core.label().log_note.durable);
     for (at, record) in records
         .iter()
         .enumerate()
         .filter(|(_, record)| record.is_hasty && record.sequence > durable)
     {
-        let slots: Vec<&Slot> = record.direct().collect();
-        for run in slots.chunk_by(|a, b| a.index + 1 == b.index) {
-            let Ok(home) = device
-                .read(
-                    core.geometry.data_start + run[0].addr(record.base),
-                    run.len(),
-                )
-                .await
-            else {
-                // The batch may have been acknowledged.
+        let slots = Vec::from_iter(record.direct());
+        let indexes = Vec::from_iter(slots.iter().map(|slot| slot.index));
+        let start = core.geometry.data_start + record.base;
+        let homes = read_scattered(device, start, &indexes, |at| device.read(at, 1)).await;
+        for (slot, (index, home)) in slots.into_iter().zip(homes) {
+            let Ok(data) = home else {
+                // The batch may have been acknowledged, so it counts, and this block is damaged.
                 core.is_doubtful = true;
-                return Some(at);
+                continue;
             };
-
-            let is_right = |(slot, data): (&&Slot, &[u8])| {
-                block_checksum(
-                    record.mirror,
-                    slot.index,
-                    slot.version,
-                    &slot.tag,
-                    Some(data),
-                ) == slot.checksum
-            };
-            if !run.iter().zip(home.chunks(BLOCK_SIZE)).all(is_right) {
+            let found = block_checksum(record.mirror, index, slot.version, &slot.tag, Some(&data));
+            if found != slot.checksum {
                 return Some(at);
             }
         }
@@ -415,12 +451,7 @@ fn without_damaged(mut record: Record, payload: &Bytes) -> (Record, Bytes) {
             kept.extend_from_slice(&data);
         } else {
             s.in_log = false;
-            s.slot = Slot {
-                has_data: false,
-                lost: true,
-                checksum: [0; 16],
-                ..s.slot
-            };
+            s.slot = s.slot.without_contents();
         }
     }
 
@@ -506,20 +537,28 @@ pub(crate) async fn read_scattered<'a>(
 
 /// Decides whether an invalid record is the end of the log. The log may end in records that were
 /// being written when the power failed. But if a record of a later batch follows, the invalid one
-/// was durable once. Then it is damage, and this returns where the log continues.
-async fn later_record(log: &mut LogReader<'_>, state: &LogState, uuid: &[u8; 16]) -> Option<Mark> {
+/// was durable once. Then it is damage, and this returns where the log continues. The label can
+/// give the same proof.
+async fn later_record(log: &mut LogReader<'_>, state: &LogState, label: &Label) -> Option<Mark> {
     let head = state.head();
     let mut next = None;
-    let look = LOOK_AHEAD.min(state.free());
-    for i in 0..look {
+    let mut readable = 0;
+    for i in 0..state.free() {
         let pos = (head.pos + i) % state.blocks();
         let first = log.block(pos).await;
+        // A run of bad sectors may be longer than any batch.
+        if !log.unreadable.contains(&pos) {
+            readable += 1;
+        }
+        if readable > LOOK_AHEAD {
+            break;
+        }
         let Some((blocks, _)) = Record::measure(&first) else {
             continue;
         };
 
         let bytes = log.run(pos, blocks).await;
-        if let Some((record, chain, _)) = Record::decode(&bytes, uuid)
+        if let Some((record, chain, _)) = Record::decode(&bytes, &label.uuid)
             && record.sequence > head.sequence
             && record.sequence - head.sequence <= state.blocks()
         {
@@ -528,7 +567,7 @@ async fn later_record(log: &mut LogReader<'_>, state: &LogState, uuid: &[u8; 16]
                 sequence: record.sequence,
                 chain,
             });
-            if record.durable >= head.sequence {
+            if record.durable >= head.sequence || record.sequence <= label.log_note.durable {
                 return Some(next);
             }
         }

@@ -8,13 +8,14 @@
 use crate::api::{BlockDevice, Kind, Tag, Version};
 use crate::events::show;
 use crate::format::log::{LogSlot, Record};
+use crate::format::log_note::Doubt;
 use crate::format::{
-    Addr, Checksum, Label, OpenError, TAG_BYTES, TagEntry, block_checksum, first_in_tag_block,
-    tag_block_of, tag_bytes_of,
+    Addr, Checksum, Label, OpenError, TagEntry, block_checksum, first_in_tag_block, tag_block_of,
+    tag_bytes_of,
 };
 use crate::server::replica::{DiskCore, Lookup};
 use crate::shell::devices::patient::PatientDevice;
-use crate::shell::disk::open::{Expected, load_tags, open_core, read_records};
+use crate::shell::disk::open::{Expected, load_tags, open_core, read_records, read_scattered};
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BoxFuture, MirrorId};
 use std::io;
@@ -84,7 +85,7 @@ impl DiskReader {
 
     /// Whether the log is damaged, so that the disk may lack acknowledged writes.
     pub fn is_doubtful(&self) -> bool {
-        self.core.is_doubtful
+        self.core.is_doubtful || self.label().log_note.doubt == Doubt::LostRecords
     }
 
     /// Describes the records in the log, line by line.
@@ -135,7 +136,7 @@ impl DiskReader {
     /// area. `None` stands for a damaged tag.
     ///
     /// # Errors
-    /// If the disk cannot be read, or the place is not on it.
+    /// If the place is not on the disk.
     pub fn tags(
         &mut self,
         base: Addr,
@@ -145,42 +146,27 @@ impl DiskReader {
         Box::pin(async move {
             let Range { start, end } = self.place(base, first, count)?;
             let mut out = Vec::with_capacity(count as usize);
-            let mut at = start;
-            while at < end {
-                let block = tag_block_of(at);
-                let blocks = (tag_block_of(end - 1) - block + 1).min(256);
-                let read = self
-                    .device
-                    .read(
-                        self.core.geometry.tags_start + u64::from(block),
-                        blocks as usize,
-                    )
-                    .await?;
-                for addr in at..end.min(first_in_tag_block(block + blocks)) {
-                    let entry = self.entry(&read, block, addr);
-                    out.push(entry.map(|e| (e.tag, e.version)));
-                }
+            if count == 0 {
+                return Ok(out);
+            }
 
-                at = first_in_tag_block(block + blocks);
+            let device = &*self.device;
+            let table = self.core.geometry.tags_start;
+            let blocks = Vec::from_iter(tag_block_of(start)..=tag_block_of(end - 1));
+            let reads = read_scattered(device, table, &blocks, |at| device.read(at, 1)).await;
+            for (block, read) in reads {
+                // A tag block that the replay has loaded is newer than the stored one.
+                let tags = self.core.tag_block(block).or(read.as_deref().ok());
+                let first = start.max(first_in_tag_block(block));
+                for addr in first..end.min(first_in_tag_block(block + 1)) {
+                    let bytes = tags.and_then(|tags| tags.get(tag_bytes_of(addr)));
+                    let entry = bytes.and_then(|bytes| self.core.entry_from(bytes, addr));
+                    out.push(entry.map(|entry| (entry.tag, entry.version)));
+                }
             }
 
             Ok(out)
         })
-    }
-
-    /// Returns a tag entry. If the replay has loaded its tag block, it comes from there, otherwise
-    /// from `read`, which begins with tag block `first`.
-    fn entry(&self, read: &[u8], first: u32, addr: Addr) -> Option<TagEntry> {
-        let block = tag_block_of(addr);
-        let within = tag_bytes_of(addr).start;
-        let bytes = match self.core.tag_block(block) {
-            Some(bytes) => bytes.get(within..within + TAG_BYTES),
-            None => {
-                let at = (block - first) as usize * BLOCK_SIZE + within;
-                read.get(at..at + TAG_BYTES)
-            }
-        };
-        self.core.entry_from(bytes?, addr)
     }
 
     /// Reads neighbouring blocks of a copy, with one read if possible. `mirror` is needed for the

@@ -14,7 +14,7 @@ use crate::api::BlockDevice;
 use crate::format::halves::{BackLabel, COPIES, FrontAreas};
 use crate::format::{Geometry, OpenError};
 use crate::shell::devices::watched::WatchedDevice;
-use crate::shell::fronts::ssd::{Front, Ssd};
+use crate::shell::fronts::ssd::{Front, Ssd, has_both_labels};
 use bytes::Bytes;
 use cluster::BoxFuture;
 use moving::Target;
@@ -95,8 +95,18 @@ impl SplitDevice {
     ) -> BoxFuture<'_, Result<Arc<SplitDevice>, OpenError>> {
         Box::pin(async move {
             let front = ssd.open_front(label.front, label.disk).await?;
-            let of_front = front.read_stamp().await;
-            let agreed = of_front.filter(|stamp| (*stamp..=*stamp + 1).contains(&label.stamp));
+            let stamps = front.read_stamps().await;
+            let of_front = stamps.iter().copied().max();
+
+            // A damaged copy may have had the next stamp. The next flush then rewrites it.
+            let front_slack = COPIES - stamps.len() as u64;
+            let back_slack = u64::from(!has_both_labels(&*back).await);
+            let is_in_step = |stamp: &u64| {
+                *stamp <= label.stamp + back_slack && label.stamp <= stamp + 1 + front_slack
+            };
+            let agreed = of_front
+                .filter(is_in_step)
+                .map(|stamp| stamp.min(label.stamp));
 
             let highest = label.stamp.max(of_front.unwrap_or(0));
             let mut device = SplitDevice::with_front(back, front, agreed.unwrap_or(highest));

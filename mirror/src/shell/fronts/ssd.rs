@@ -10,10 +10,10 @@
 
 use crate::api::BlockDevice;
 use crate::format::halves::{
-    BackLabel, COPIES, Extent, FrontAreas, FrontId, SsdLabel, decode_stamp, encode_stamp,
+    BackLabel, COPIES, Extent, FrontAreas, FrontId, Half, SsdLabel, decode_stamp, encode_stamp,
     front_blocks, length,
 };
-use crate::format::{Geometry, OpenError, read_label, write_zeros};
+use crate::format::{Geometry, Label, OpenError, read_label, read_label_copy, write_zeros};
 use crate::shell::devices::segmented::blocks_in;
 use crate::shell::devices::watched::{WatchedDevice, require_size};
 use bytes::Bytes;
@@ -27,6 +27,15 @@ use std::sync::Arc;
 use tokio::sync::Mutex;
 
 const MIB_BLOCKS: u64 = (1 << 20) / BLOCK_SIZE as u64;
+
+/// Whether both labels of an SSD or a back are intact.
+pub(super) async fn has_both_labels(device: &dyn BlockDevice) -> bool {
+    let Ok(labels) = device.read(0, COPIES as usize).await else {
+        return false;
+    };
+    let mut labels = labels.chunks(BLOCK_SIZE).map(Label::decode);
+    labels.all(|label| matches!(label, Err(OpenError::Half(_))))
+}
 
 /// An open SSD. A device must have only one at a time.
 pub struct Ssd {
@@ -141,9 +150,10 @@ impl Ssd {
             .sum()
     }
 
-    /// Reads a label. If that proves nothing, the SSD must take new labels and return one, or fail.
+    /// Reads the labels. If one is damaged, or the reads prove nothing, the SSD must take new
+    /// labels and return one, or fail.
     pub(crate) async fn probe(&self) -> io::Result<()> {
-        if !self.device.is_buffered() && self.read_any_label().await.is_ok() {
+        if !self.device.is_buffered() && has_both_labels(&*self.device).await {
             return Ok(());
         }
 
@@ -152,6 +162,24 @@ impl Ssd {
         self.write_label(label).await?;
         let read = self.read_any_label().await;
         read.inspect_err(|error| self.fail(error))
+    }
+
+    /// Rewrites the labels if one is damaged, or lists other fronts than the open one.
+    pub(crate) async fn mend_labels(&self) -> io::Result<()> {
+        let _one_at_a_time = self.labelling.lock().await;
+        let label = self.label.read().clone();
+        for at in 0..COPIES {
+            if let Err(OpenError::Half(half)) = read_label_copy(&*self.device, at).await
+                && let Half::Ssd(copy) = *half
+                && copy.extents == label.extents
+            {
+                continue;
+            }
+
+            tracing::warn!("a label of the SSD {} is damaged; rewriting it", self.name);
+            return self.write_label(label).await;
+        }
+        Ok(())
     }
 
     async fn read_any_label(&self) -> io::Result<()> {
@@ -365,16 +393,17 @@ impl Front {
         ssd.write_label(label).await
     }
 
-    /// The higher of the valid stamps.
-    pub(crate) async fn read_stamp(&self) -> Option<u64> {
-        let mut newest = None;
+    /// The valid ones of the two stamps.
+    pub(crate) async fn read_stamps(&self) -> Vec<u64> {
+        let mut stamps = Vec::new();
         for at in 0..COPIES {
-            let pieces = self.locate(at, 1).ok()?;
-            if let Ok(block) = self.read_pieces(pieces).await {
-                newest = newest.max(decode_stamp(self.id, &block));
+            if let Ok(pieces) = self.locate(at, 1)
+                && let Ok(block) = self.read_pieces(pieces).await
+            {
+                stamps.extend(decode_stamp(self.id, &block));
             }
         }
-        newest
+        stamps
     }
 
     /// Writes one of the two stamps. The caller must flush.

@@ -4,10 +4,12 @@
 //! - No copy takes a write of an epoch before its node has compared all disks that serve in it.
 //! - A node replaces what it has heard of a disk only after a comparison that has found nothing.
 //!   So no interruption destroys the proof of a rollback.
+//! - No recovery ends before the cluster knows of each gap in the log of a disk that serves.
 //!
 //! Excludes: the comparison itself (`positions`).
 
 use crate::events::MirrorEvent;
+use crate::format::log_note::Doubt;
 use crate::message::{Reply, Request};
 use crate::repairs::positions::{self, DiskReport, NodeReport};
 use crate::shell::client::Client;
@@ -35,7 +37,10 @@ pub(crate) async fn compare_disks(client: &Client, view: &View) {
     }
     let reports = parallel(usize::MAX, asks).await;
 
-    let comparison = positions::compare(&view.config, &reports);
+    let mut comparison = positions::compare(&view.config, &reports);
+    if comparison.forgotten.is_empty() {
+        add_lost_records(&client.server, view, &mut comparison);
+    }
     if comparison != Comparison::default() {
         return propose(client, view, comparison).await;
     }
@@ -45,6 +50,24 @@ pub(crate) async fn compare_disks(client: &Client, view: &View) {
         // A disk that was not compared must keep what it knows.
         if reports.iter().any(|report| report.disks.contains_key(&id)) {
             disk.with(|core| core.heard.adopt(&view.config, &reports));
+        }
+    }
+}
+
+/// Adds the disks here whose logs have lost records. Only this node knows of them. If the proposal
+/// of another node comes first, the next epoch finds them again.
+fn add_lost_records(server: &Server, view: &View, comparison: &mut Comparison) {
+    for (id, disk) in server.disks() {
+        if !view.config.serves(id) || view.config.node_of(id) != Some(view.me) {
+            continue;
+        }
+
+        let note = disk.with(|core| core.label().log_note.clone());
+        let timeline = disk.with(|core| core.timeline().clone());
+        if note.doubt == Doubt::LostRecords
+            && let Some(gap) = positions::lost_records(&view.config, id, note.doubted_in, &timeline)
+        {
+            comparison.rollbacks.entry(id).or_insert(gap);
         }
     }
 }
@@ -105,7 +128,7 @@ pub(crate) async fn answer(server: &Server) -> Reply {
             let carried = config_sync::at_start(&disk).await;
             let forgotten = carried.and_then(|carried| view.config.forgotten_time(id, carried));
             let known = disk.with(|core| DiskReport {
-                recovered: core.label().epoch,
+                recovered: core.label().last_recovery(),
                 timeline: core.timeline().clone(),
                 heard: core.heard.clone(),
                 forgotten,

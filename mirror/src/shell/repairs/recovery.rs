@@ -31,6 +31,7 @@
 use crate::api::Version;
 use crate::events::MirrorEvent;
 use crate::format::log::RecordKind;
+use crate::format::log_note::Doubt;
 use crate::format::{block_checksum, digest, seal};
 use crate::message::{Reply, Request, UNCERTAIN_BYTES, WriteHead, WriteMode, Writer};
 use crate::server::replica::{DiskCore, Incoming, counter};
@@ -110,7 +111,12 @@ pub(crate) async fn recover(client: &Client, view: &Arc<View>, has_old_memory: b
         .filter(|(id, _)| view.config.serves(*id))
     {
         let copies = places(&view.config, id, |state| *state == MemberState::InSync);
+        let last_recovery = disk.with(|core| core.label().epoch);
+        let needs_scrub = view.config.older_copies.needs_scrub(id, last_recovery);
         let note = async {
+            if needs_scrub && !disk.restart_scrub().await {
+                return false;
+            }
             disk.note_epoch(view.epoch(), copies).await
                 && disk.note_cleared(view.config.cleared_on(id)).await
         };
@@ -201,6 +207,18 @@ fn behind(client: &Client, view: &View, has_old_memory: bool) -> Vec<(DiskId, Ep
         .collect()
 }
 
+/// Whether this recovery is about to outdate a copy here, because its log was damaged. No other
+/// copy may take its uncertain groups, since these may depend on one that it has lost.
+pub(crate) fn withholds_groups(view: &View, mirror: MirrorId, copy: &Copy) -> bool {
+    let Some(node) = view.config.nodes.get(&view.me) else {
+        return false;
+    };
+    let is_doubted = copy.disk.with(|core| {
+        core.label().log_note.doubt != Doubt::None && core.label().epoch < node.recovered
+    });
+    is_doubted && copy.state == MemberState::InSync && view.config.in_sync_disks(mirror).len() > 1
+}
+
 /// Reports to the cluster that a disk is behind. If the cluster accepts the report, a newer epoch
 /// begins, and this call never returns.
 async fn report_behind(client: &Client, disk: DiskId, epoch: Epoch, since: Epoch) {
@@ -223,7 +241,7 @@ async fn report_behind(client: &Client, disk: DiskId, epoch: Epoch, since: Epoch
             Ok(_) => std::future::pending().await,
             Err(ProposeError::Refused(why)) => {
                 // The disk has the last current copy of a mirror, or the cluster knows already that
-                // it is behind. If it had lost a write, `compare_disks` would have reported that.
+                // it is behind. `compare_disks` has reported each write that is known to be lost.
                 if client
                     .server
                     .copies()
@@ -399,24 +417,46 @@ async fn collect_from(
     }
 }
 
-/// Removes duplicates among the versions of one group.
+/// Removes duplicates among the versions of one group. Damaged versions count only if no copy has
+/// an intact one.
 fn distinct(
     mut versions: Vec<(WriteHead, Vec<Option<Bytes>>)>,
 ) -> Vec<(WriteHead, Vec<Option<Bytes>>)> {
+    for (head, data) in &mut versions {
+        mark_damaged(head, data);
+    }
+    let is_intact = |head: &WriteHead| head.slots.iter().all(|slot| !slot.lost);
+    if versions.iter().any(|(head, _)| is_intact(head)) {
+        versions.retain(|(head, _)| is_intact(head));
+    }
+
     let mut seen = BTreeSet::new();
     versions.retain(|(head, _)| {
         seen.insert(
             head.slots
                 .iter()
-                .map(|s| (s.index, counter(s.version)))
+                .map(|s| (s.index, counter(s.version), s.lost))
                 .collect::<Vec<_>>(),
         )
     });
     versions
 }
 
-/// Turns a group into a write of this epoch to a mirror of `blocks` blocks. Leaves out blocks whose
-/// contents do not match their checksums. The caller must set the copy's place and state.
+/// Replaces contents that do not match their checksums with markers of their loss. A copy that took
+/// the group without these blocks would serve their old contents as current.
+fn mark_damaged(head: &mut WriteHead, data: &mut [Option<Bytes>]) {
+    for (slot, data) in head.slots.iter_mut().zip(data) {
+        let contents = data.as_deref();
+        let found = block_checksum(head.mirror, slot.index, slot.version, &slot.tag, contents);
+        if slot.has_data != contents.is_some() || found != slot.checksum {
+            *slot = slot.without_contents();
+            *data = None;
+        }
+    }
+}
+
+/// Turns a checked group into a write of this epoch to a mirror of `blocks` blocks. A marker of
+/// loss keeps the version of the damaged block. The caller must set the copy's place and state.
 pub(crate) fn renew(
     epoch: Epoch,
     mut head: WriteHead,
@@ -427,11 +467,10 @@ pub(crate) fn renew(
     let mut kept = Vec::new();
     let mut contents = Vec::new();
     for (mut slot, data) in std::mem::take(&mut head.slots).into_iter().zip(data) {
-        let right = slot.has_data == data.is_some()
-            && slot.fits(blocks)
-            && block_checksum(mirror, slot.index, slot.version, &slot.tag, data.as_deref())
-                == slot.checksum;
-        if right {
+        if !slot.fits(blocks) {
+            continue;
+        }
+        if !slot.lost {
             slot.version = Version::new(epoch, counter(slot.version));
             slot.checksum = seal(
                 mirror,
@@ -440,9 +479,9 @@ pub(crate) fn renew(
                 &slot.tag,
                 data.as_deref().map(digest).as_ref(),
             );
-            kept.push(slot);
-            contents.push(data);
         }
+        kept.push(slot);
+        contents.push(data);
     }
 
     head.slots = kept;
