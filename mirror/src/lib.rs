@@ -39,6 +39,7 @@ pub use shell::disk::front::MoveProgress;
 pub use shell::disk::reader::{DiskReader, OfflineBlock};
 pub use shell::fronts::split::SplitDevice;
 pub use shell::fronts::ssd::{Front, Ssd};
+pub use shell::lost_news::LostNews;
 pub use shell::meters;
 pub use shell::mirror::backlog::Backlog;
 pub use shell::mirror::growth::DiskSize;

@@ -117,6 +117,7 @@ impl Node {
             .map(|why| ("the state directory".to_owned(), why));
         let level = self.host.level();
         let inventory = self.inventory.lock().told_by(self.cluster.local(), &config);
+        let unrecorded = self.mirror.lost_news().findings();
 
         NodeFacts {
             level,
@@ -162,7 +163,8 @@ impl Node {
                 .into_iter()
                 .map(|(waits, held, times)| (waits.0, held.0, times))
                 .collect(),
-            lost_block: self.lost_blocks.first(),
+            lost_block: unrecorded.runs().first().map(|run| run.span.first()),
+            unrecorded_blocks: unrecorded.runs().to_vec(),
             progress: self.progress(),
         }
     }
@@ -391,9 +393,9 @@ impl Node {
 /// Adds the facts of one node to those of the cluster.
 fn add_node(facts: &mut Facts, node: NodeId, known: NodeFacts) {
     facts.levels.insert(node, known.level());
+    known.add_lost_blocks_to(&mut facts.unrecorded_blocks);
     facts.resync.extend(known.resync);
     facts.stalls.extend(known.progress.stalls);
-    facts.lost_block = facts.lost_block.or(known.lost_block);
     facts.repair_errors.extend(known.repair_errors);
     facts.pending_drops.extend(known.pending_drops);
     facts.database_waits.extend(known.database_waits);

@@ -376,6 +376,8 @@ impl Node {
         }
 
         report.items.sort();
+        let lost_blocks = self.all_lost_blocks().await;
+        report.damaged = self.damaged_files(lost_blocks.runs()).await;
         report
     }
 
@@ -384,23 +386,31 @@ impl Node {
     pub async fn acknowledge_losses(&self) -> Outcome<String> {
         self.until_member().await?;
         let has_reverted = self.acknowledge_reverts().await?;
+        let mut lines = self.acknowledge_record().await?;
+        if lines.is_empty() && has_reverted {
+            lines.push("acknowledged the accepted loss".into());
+        }
+        lines.extend(self.acknowledge_lost_blocks().await?.map(String::from));
+
+        if !lines.is_empty() {
+            Ok(lines.join("\n"))
+        } else if self.is_in_majority() {
+            Ok("there are no losses to acknowledge".into())
+        } else {
+            Ok(
+                "this node knows no losses, but it is outside the majority; ask another node"
+                    .into(),
+            )
+        }
+    }
+
+    /// Acknowledges the losses in the nodes' records. Returns one line for each node.
+    async fn acknowledge_record(&self) -> Outcome<Vec<String>> {
         self.share_losses().await;
         let acknowledged = self.losses.change(Record::acknowledge);
         self.losses.unblock_programs();
-        if acknowledged.is_empty() && !self.is_in_majority() {
-            return Ok(
-                "this node knows no losses, but it is outside the majority; ask another node"
-                    .into(),
-            );
-        }
-
         if acknowledged.is_empty() {
-            return Ok(if has_reverted {
-                "acknowledged the accepted loss"
-            } else {
-                "there are no losses to acknowledge"
-            }
-            .into());
+            return Ok(Vec::new());
         }
 
         self.events().add(
@@ -414,6 +424,6 @@ impl Node {
         let lines = acknowledged
             .iter()
             .map(|loss| format!("acknowledged, with all earlier losses of that node: {loss}"));
-        Ok(lines.collect::<Vec<_>>().join("\n"))
+        Ok(lines.collect())
     }
 }

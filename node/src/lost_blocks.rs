@@ -1,70 +1,146 @@
-//! Remembers blocks without a good copy for `pulsar status`, until they are rewritten, freed or
-//! readable again.
+//! Enters this node's findings into the cluster's list of lost blocks, and acknowledges that list.
 //!
-//! The status only needs to know whether there are any. So the daemon watches one block at a time.
+//! Invariants:
+//! - A finding stays in memory, and `status` reports it from there, until the list has it. Below
+//!   [`Level::SECTORS`] that lasts until the upgrade ends.
+//! - Only a block that is new to the list raises an event.
+//!
+//! Excludes: how blocks leave the list (`rechecks`), and the names of their files (`names`).
 
-use cluster::{BlockNo, Cluster};
-use mirror::{MirrorError, Mirrors};
-use parking_lot::Mutex;
-use std::collections::BTreeSet;
+mod names;
+mod rechecks;
+
+use crate::failure::Outcome;
+use crate::node::Node;
+use crate::questions::NodeFacts;
+use crate::report::events::Kind;
+use cluster::config::{
+    BlockSpan, Command, Level, LostBlockChange, LostBlocks, LostRun, PoolCommand,
+};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-const BLOCKS_MAX: usize = 100_000;
-const POLL: Duration = Duration::from_secs(1);
-/// Interval between reads of a block that has not changed. Its sector may work again.
-const READ_EVERY: Duration = Duration::from_secs(3600);
+/// How long the findings of one bad sector may gather, so that they share an event and a command.
+const GATHER: Duration = Duration::from_millis(100);
+/// The pause between two changes of the list, because every disk writes each of them.
+const PAUSE: Duration = Duration::from_secs(1);
+/// How long a change of the list may wait for a majority and for the disks.
+const CHANGE_TIME_MAX: Duration = Duration::from_secs(10);
 
-#[derive(Default)]
-pub(crate) struct LostBlocks {
-    blocks: Mutex<BTreeSet<BlockNo>>,
-    added: Notify,
+impl NodeFacts {
+    /// Adds the lost blocks that only this node knows. An older daemon reports just one of them.
+    pub(crate) fn add_lost_blocks_to(&self, list: &mut LostBlocks) {
+        for run in &self.unrecorded_blocks {
+            list.add(*run);
+        }
+        if let Some(block) = self.lost_block {
+            list.add(LostRun::new(BlockSpan::new(block, 1), None));
+        }
+    }
 }
 
-impl LostBlocks {
-    pub(crate) fn add(&self, block: BlockNo) {
-        let mut blocks = self.blocks.lock();
-        if blocks.len() < BLOCKS_MAX && blocks.insert(block) {
-            self.added.notify_one();
-        }
-    }
-
-    pub(crate) fn first(&self) -> Option<BlockNo> {
-        self.blocks.lock().first().copied()
-    }
-
-    pub(crate) async fn watch(
-        self: Arc<Self>,
-        cluster: Arc<dyn Cluster>,
-        mirrors: Arc<dyn Mirrors>,
-    ) {
+impl Node {
+    /// Records this node's findings until the node stops.
+    pub(crate) async fn record_lost_blocks(self: Arc<Self>) {
+        let news = self.mirror.lost_news();
+        let mut announced = LostBlocks::default();
         loop {
-            let Some(block) = self.first() else {
-                self.added.notified().await;
-                continue;
-            };
-
-            // Each failed read causes an event, so the next one waits for a new tag or a new epoch.
-            let epoch = || cluster.view().borrow().epoch();
-            let before = (epoch(), mirrors.tags(block, 1).await.ok());
-            if matches!(
-                mirrors.read(vec![block]).await,
-                Ok(_) | Err(MirrorError::NoSuchBlock { .. })
-            ) {
-                self.blocks.lock().remove(&block);
-                continue;
+            if news.unrecorded(&self.config()).is_empty() {
+                announced = LostBlocks::default();
+                news.until_finding().await;
+                sleep(GATHER).await;
             }
 
-            let changed = async {
-                while before.0 == epoch()
-                    && (before.1.is_none() || before.1 == mirrors.tags(block, 1).await.ok())
-                {
-                    sleep(POLL).await;
-                }
-            };
-            let _ = timeout(READ_EVERY, changed).await;
+            let found = news.unrecorded(&self.config());
+            let runs = found.runs().iter().copied();
+            let fresh = Vec::from_iter(runs.clone().flat_map(|run| announced.news_in(run)));
+            if !fresh.is_empty() {
+                self.spawn(self.clone().announce_lost_blocks(fresh.clone()));
+            }
+
+            // A write may have healed a block before the servers knew that they must watch it.
+            let changes = runs.map(LostBlockChange::Found).collect();
+            let is_recorded = self.change_lost_blocks(changes).await;
+            let to_recheck = if is_recorded { found.runs() } else { &fresh };
+            for run in to_recheck {
+                news.ask_for_recheck(run.span);
+            }
+
+            announced = found;
+            sleep(PAUSE).await;
         }
+    }
+
+    /// Returns whether the cluster's list has the changes. If not, the caller must try again.
+    async fn change_lost_blocks(&self, changes: Vec<LostBlockChange>) -> bool {
+        if self.config().level < Level::SECTORS {
+            return false;
+        }
+        if changes.is_empty() {
+            return true;
+        }
+        let proposal = self.propose(Command::Pool(PoolCommand::LostBlocks(changes)));
+        matches!(timeout(CHANGE_TIME_MAX, proposal).await, Ok(Ok(_)))
+    }
+
+    /// The cluster's list, and this node's findings that it lacks.
+    fn known_lost_blocks(&self) -> LostBlocks {
+        let unrecorded = self.mirror.lost_news().findings();
+        let mut list = self.config().lost_blocks.clone();
+        for run in unrecorded.runs() {
+            list.add(*run);
+        }
+        list
+    }
+
+    /// The cluster's list, and the findings that it lacks of all nodes within reach.
+    pub async fn all_lost_blocks(&self) -> LostBlocks {
+        let mut up = Vec::new();
+        if self.cluster.lease_valid() {
+            up.extend(self.config().up());
+        }
+        let answers = self.ask::<NodeFacts>(&up, ()).await;
+
+        let mut list = self.known_lost_blocks();
+        for facts in answers.values() {
+            facts.add_lost_blocks_to(&mut list);
+        }
+        list
+    }
+
+    /// Acknowledges the blocks that are lost now. Returns the text for the administrator, if there
+    /// were any.
+    pub(crate) async fn acknowledge_lost_blocks(&self) -> Outcome<Option<&'static str>> {
+        let mut changes = Vec::new();
+        let all = self.all_lost_blocks().await;
+        let config = self.config();
+        for run in all.runs().iter().filter(|run| !run.is_acknowledged) {
+            let unrecorded = config.lost_blocks.news_in(*run);
+            changes.extend(unrecorded.into_iter().map(LostBlockChange::Found));
+            changes.push(LostBlockChange::Acknowledged(run.span));
+        }
+        if changes.is_empty() {
+            return Ok(None);
+        }
+        if config.level < Level::SECTORS {
+            return Ok(Some(
+                "the lost blocks stay reported: upgrade all nodes, and then acknowledge them",
+            ));
+        }
+        if !self.is_in_majority() {
+            return Ok(Some(
+                "the lost blocks stay reported: this node is outside the majority; ask another node",
+            ));
+        }
+
+        let command = Command::Pool(PoolCommand::LostBlocks(changes));
+        self.propose(command).await?;
+        let text = "an administrator has acknowledged the lost blocks";
+        self.events().add(Kind::Daemon, false, text);
+        Ok(Some(
+            "acknowledged the lost blocks; they stay unreadable, and 'pulsar fsck NAME' still \
+             names their files",
+        ))
     }
 }

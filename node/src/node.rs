@@ -10,7 +10,6 @@ use crate::disks::inventory::Inventory;
 use crate::failure::{Context, Failure, Outcome};
 use crate::host::Host;
 use crate::loss_record::LossRecord;
-use crate::lost_blocks::LostBlocks;
 use crate::outlook::Outlook;
 use crate::peers::{Peers, ServicesAnswerer};
 use crate::questions::{Reply, ServicesReply};
@@ -68,7 +67,6 @@ pub struct Node {
     /// can be reached.
     pub(crate) open: Mutex<VecMap<FsId, Arc<OnceCell<Arc<FileSystem>>>>>,
     pub(crate) collector: Arc<Collector>,
-    pub(crate) lost_blocks: Arc<LostBlocks>,
     pub(crate) losses: LossRecord,
     pub(crate) stalls: Stalls,
     pub(crate) hardware: Mutex<status::Hardware>,

@@ -176,7 +176,10 @@ pub(crate) struct NodeFacts {
     #[serde(default)]
     #[serde(rename = "no_room")]
     pub no_space: Vec<(String, String)>,
-    /// A block for which the node has found no good copy.
+    /// The lost blocks that it has found, and that the cluster's list still lacks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unrecorded_blocks: Vec<cluster::config::LostRun>,
+    /// The first of them. Older daemons know only this one.
     #[serde(default)]
     pub lost_block: Option<cluster::BlockNo>,
     /// The last error of each automatic repair that has failed repeatedly there.

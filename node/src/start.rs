@@ -150,7 +150,6 @@ impl Node {
             ending: watch::Sender::new(false),
             open: Mutex::default(),
             collector: Arc::default(),
-            lost_blocks: Arc::default(),
             losses: LossRecord::default(),
             stalls: Stalls::default(),
             hardware: Mutex::default(),
@@ -228,11 +227,6 @@ impl Node {
             between.witnesses(Box::new(Witnesses(Arc::downgrade(self)))),
         );
         self.spawn(follow_view(self.cluster.view(), Arc::downgrade(self)));
-        self.spawn(
-            self.lost_blocks
-                .clone()
-                .watch(self.cluster.clone(), self.mirror.mirrors()),
-        );
         self.spawn(self.feeds.clone().serve());
         self.spawn(stalls::sample(Arc::downgrade(self)));
         self.spawn(stalls::ask_others(Arc::downgrade(self)));
@@ -256,6 +250,9 @@ impl Node {
         self.spawn(self.clone().follow_plans());
         self.spawn(self.clone().trim_regularly());
         self.spawn(self.clone().repair_reverted());
+        self.spawn(self.clone().record_lost_blocks());
+        self.spawn(self.clone().watch_lost_blocks());
+        self.spawn(self.clone().recheck_returned_copies());
         self.spawn(self.clone().tend_snapshots());
         self.spawn(self.clone().follow_holds());
         self.spawn(self.clone().follow_tenancies());

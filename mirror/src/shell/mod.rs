@@ -7,6 +7,7 @@ pub(crate) mod devices;
 pub(crate) mod disk;
 pub(crate) mod fronts;
 pub(crate) mod governor;
+pub(crate) mod lost_news;
 pub mod meters;
 pub(crate) mod mirror;
 pub(crate) mod repairs;

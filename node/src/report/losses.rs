@@ -156,6 +156,9 @@ pub struct LossReport {
     /// Whether the node that reports is in the majority. Otherwise it may not know all losses.
     #[serde(default)]
     pub current: bool,
+    /// The files with blocks that are damaged on every copy. Acknowledged ones stay in this list.
+    #[serde(default)]
+    pub damaged: Vec<super::lost_blocks::DamagedFile>,
 }
 
 impl Loss {
@@ -236,7 +239,8 @@ impl Loss {
             }
             Cause::RolledBack => {
                 return format!(
-                    "{fs} may lack its newest data: disks were restored from older images"
+                    "{fs} may lack its newest data: disks were restored from older images, or \
+                     have lost a part of their log"
                 );
             }
             Cause::Unknown => {

@@ -14,6 +14,7 @@ pub(crate) mod drops;
 mod hardware;
 mod lists;
 mod lost;
+mod lost_blocks;
 mod outside;
 mod problems;
 pub(crate) mod reverted;
@@ -82,8 +83,8 @@ pub struct Facts {
     pub disks: BTreeMap<u32, DiskFacts>,
     /// Disks that do not answer.
     pub silent: BTreeSet<u32>,
-    /// A block for which some node has found no good copy.
-    pub lost_block: Option<cluster::BlockNo>,
+    /// The lost blocks that the nodes have found, and that the cluster's list still lacks.
+    pub unrecorded_blocks: cluster::config::LostBlocks,
     /// The last error of each automatic repair that has failed repeatedly.
     pub repair_errors: BTreeMap<FsId, String>,
     /// The copies that the leader wants to drop.
@@ -679,11 +680,7 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
 /// or remove the problems of earlier ones.
 fn add_problems(status: &mut Status, view: &View, facts: &Facts, lost: &[MirrorId]) {
     let config = &*view.config;
-    if let Some(block) = facts.lost_block
-        && let Some(mirror) = config.mirrors.get(&block.mirror)
-        && let Some(fs) = config.filesystems.get(&mirror.fs)
-    {
-        let problem = blocks_lost(&fs.name);
+    for problem in lost_blocks::problems(config, facts) {
         if lost.is_empty() {
             status.data_safe = answer(Level::Bad, format!("not all of it: {}", problem.what));
         }
@@ -715,6 +712,7 @@ fn add_problems(status: &mut Status, view: &View, facts: &Facts, lost: &[MirrorI
     stalls::report(status, &facts.stalls);
     snapshots::add_problems(config, facts, &mut status.problems);
     snapshots::add_notes(config, &mut status.notes);
+    lost_blocks::add_notes(config, &mut status.notes);
     versions::add_notes(config, facts, &mut status.notes);
     reverted::add_problems(config, facts, &mut status.problems);
 
@@ -724,17 +722,6 @@ fn add_problems(status: &mut Status, view: &View, facts: &Facts, lost: &[MirrorI
     status
         .problems
         .sort_by_key(|problem| std::cmp::Reverse(problem.level));
-}
-
-fn blocks_lost(fs: &str) -> Problem {
-    Problem {
-        code: "blocks_lost".into(),
-        level: Level::Bad,
-        what: format!("{fs} has blocks that are damaged on every copy within reach"),
-        action: format!(
-            "'pulsar events' names the files; restore or remove them, and run 'pulsar fsck {fs}'"
-        ),
-    }
 }
 
 fn wanted_copies(config: &Config, mirror: &MirrorInfo) -> usize {

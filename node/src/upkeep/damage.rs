@@ -1,16 +1,13 @@
 //! Turns reports of the mirror layer into events for administrators. Thousands of damaged blocks
-//! may be reported at once. So the reports of about a second become one event for each disk or
-//! file. Files are named by their paths.
+//! may be reported at once. So the reports of about a second become one event for each disk.
+//!
+//! Excludes: blocks without a good copy (`lost_blocks`).
 
 use crate::node::Node;
-use crate::report::events::{EventLog, Kind, News, space_text};
-use crate::report::names::show_path;
+use crate::report::events::{Kind, News, space_text};
 use crate::report::resyncs::Resyncs;
-use cluster::config::Config;
 use cluster::{BlockNo, DiskId, VecMap};
-use fs::Ino;
 use mirror::MirrorEvent;
-use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::Duration;
 use tokio::sync::broadcast::Receiver;
@@ -18,20 +15,12 @@ use tokio::sync::broadcast::error::RecvError;
 
 /// How long reports of damage are collected.
 const BURST: Duration = Duration::from_secs(1);
-/// The maximum number of files that one burst lists. It only counts the rest.
-const NAMED_MAX: usize = 100;
-/// The maximum number of blocks that the event of one file lists.
-const BLOCKS_NAMED_MAX: usize = 8;
-/// The timeout for resolving a file's path. A directory may be damaged or unreachable.
-const PATHS_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// One burst of damage reports.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Burst {
     /// For each disk: how many blocks were repaired there, and the first of them.
     repaired: VecMap<DiskId, (u64, BlockNo, String)>,
-    /// Blocks without a good copy, by the inode that owns them; 0 if the owner is unknown.
-    lost: BTreeMap<Ino, Vec<BlockNo>>,
 }
 
 impl Burst {
@@ -41,19 +30,13 @@ impl Burst {
             MirrorEvent::Repaired { block, disk, what } => {
                 self.repaired.entry(disk).or_insert((0, block, what)).0 += 1
             }
-            MirrorEvent::Corrupt { block, owner } => {
-                let blocks = self.lost.entry(Ino(owner)).or_default();
-                if !blocks.contains(&block) {
-                    blocks.push(block);
-                }
-            }
             other => return Some(other),
         }
         None
     }
 
     fn is_empty(&self) -> bool {
-        self.repaired.is_empty() && self.lost.is_empty()
+        self.repaired.is_empty()
     }
 
     fn repairs(&self) -> Vec<News> {
@@ -86,9 +69,10 @@ pub(crate) async fn follow(node: Weak<Node>, mut reports: Receiver<MirrorEvent>)
         let Some(node) = node.upgrade() else { return };
         match next {
             Ok(Ok(report)) => {
-                // The watcher reads the block once more, and that report must fall into this burst.
-                if let MirrorEvent::Corrupt { block, .. } = report {
-                    node.lost_blocks.add(block);
+                if let MirrorEvent::ScrubFinished { report } = &report
+                    && report.unrepaired == 0
+                {
+                    node.recheck_own_copies();
                 }
                 let resync = resyncs.add(&report, &node.config(), node.cluster().now());
                 if let Some((kind, bad, text)) = burst
@@ -110,13 +94,6 @@ pub(crate) async fn follow(node: Weak<Node>, mut reports: Receiver<MirrorEvent>)
                 let burst = std::mem::take(&mut burst);
                 for (kind, bad, text) in burst.repairs() {
                     node.events().add(kind, bad, text);
-                }
-                if !burst.lost.is_empty() {
-                    for block in burst.lost.values().flatten() {
-                        node.lost_blocks.add(*block);
-                    }
-                    let weak = std::sync::Arc::downgrade(&node);
-                    node.spawn(tell_lost(weak, burst.lost));
                 }
             }
         }
@@ -142,87 +119,10 @@ async fn collect(
         .map_err(|_| BurstIsOver)
 }
 
-/// Reports the files with blocks that no copy can supply.
-async fn tell_lost(node: Weak<Node>, lost: BTreeMap<Ino, Vec<BlockNo>>) {
-    let files = lost.len();
-    let mut patience = PATHS_TIME_MAX;
-    for (ino, blocks) in lost.into_iter().take(NAMED_MAX) {
-        let Some(node) = node.upgrade() else { return };
-        let Some(fs) = blocks
-            .first()
-            .and_then(|block| fs_of(&node.config(), *block))
-        else {
-            continue;
-        };
-
-        let path = async {
-            let (_, fs) = node.filesystem(&fs).await.ok()?;
-            fs.path_of(ino).await.ok()?
-        };
-        let path = if ino == Ino(0) {
-            Ok(None)
-        } else {
-            tokio::time::timeout(patience, path).await
-        };
-        if path.is_err() {
-            // The next lookup would block for the same reason.
-            patience = Duration::ZERO;
-        }
-
-        say_lost(
-            node.events(),
-            &fs,
-            ino,
-            &blocks,
-            path.ok().flatten().as_deref(),
-        );
-    }
-
-    if files > NAMED_MAX
-        && let Some(node) = node.upgrade()
-    {
-        let more = files - NAMED_MAX;
-        let text = format!("{more} more files have blocks that are damaged on every copy");
-        node.events().add(Kind::Lost, true, text);
-    }
-}
-
-fn fs_of(config: &Config, block: BlockNo) -> Option<String> {
-    let mirror = config.mirrors.get(&block.mirror)?;
-    let fs = config.filesystems.get(&mirror.fs)?;
-    Some(fs.name.clone())
-}
-
-fn say_lost(events: &EventLog, fs: &str, ino: Ino, blocks: &[BlockNo], path: Option<&[u8]>) {
-    let what = match (path, ino) {
-        (Some(path), _) => format!("{} (inode {})", show_path(path), ino.0),
-        (None, Ino(0)) => "an unknown file".into(),
-        (None, _) => format!("inode {} (path unknown)", ino.0),
-    };
-    let some: Vec<String> = blocks
-        .iter()
-        .take(BLOCKS_NAMED_MAX)
-        .map(BlockNo::to_string)
-        .collect();
-    let more = if blocks.len() > some.len() {
-        ", …"
-    } else {
-        ""
-    };
-    let text = format!(
-        "{fs}: {} block(s) of {what} are damaged on every copy that can be reached, and reading \
-         them fails with EIO: {}{more}",
-        blocks.len(),
-        some.join(", ")
-    );
-    events.add(Kind::Lost, true, text);
-}
-
 /// Makes an event from any report that is not about damage or a resync.
 fn tell(report: &MirrorEvent) -> Option<News> {
     match report {
         MirrorEvent::Repaired { .. }
-        | MirrorEvent::Corrupt { .. }
         | MirrorEvent::ResyncStarted { .. }
         | MirrorEvent::ResyncProgress { .. }
         | MirrorEvent::ResyncFinished { .. } => None,
@@ -276,7 +176,7 @@ fn tell(report: &MirrorEvent) -> Option<News> {
         MirrorEvent::ScrubFinished { report } => {
             let text = format!(
                 "scrub of this node's disks: {} blocks read, {} copies repaired, {} damaged \
-                 beyond repair",
+                 or not verified",
                 report.checked, report.repaired, report.unrepaired
             );
             Some((Kind::Task, report.unrepaired > 0, text))
@@ -308,16 +208,5 @@ mod tests {
             "{texts:?}"
         );
         assert!(texts[1].contains("on disk d2 was damaged"));
-    }
-
-    #[test]
-    fn lost_blocks_are_reported_once() {
-        let mut burst = Burst::default();
-        let lost = |index| MirrorEvent::Corrupt {
-            block: BlockNo::new(MirrorId(1), index),
-            owner: 9,
-        };
-        assert!([3, 4, 3].into_iter().all(|i| burst.add(lost(i)).is_none()));
-        assert_eq!(burst.lost[&Ino(9)].len(), 2);
     }
 }

@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use daemon::control::Request;
 use node::failure::Outcome;
 use node::report::answer::Answer;
-use node::report::losses::{BlockedProgram, Loss};
+use node::report::losses::{BlockedProgram, Loss, LossReport};
 use std::time::Duration;
 
 /// The daemon waits for its admission to the cluster, and for the other nodes.
@@ -43,22 +43,35 @@ pub(super) fn run(place: &Place, args: &LossesArgs) -> Outcome<u8> {
     match answer {
         Answer::Done { text } => say!("{text}"),
         Answer::Losses(report) if args.json => json(&report)?,
-        Answer::Losses(report) if report.items.is_empty() => say!("no losses"),
-        Answer::Losses(report) => {
-            for loss in &report.items {
-                say!("{}", describe(loss));
-            }
-            for node in &report.silent {
-                tell!(
-                    "the list lacks the files and the earlier losses of node {node}: it does not \
-                     answer"
-                );
-            }
-        }
+        Answer::Losses(report) => print(&report),
         other => return Err(unexpected(&other)),
     }
 
     Ok(0)
+}
+
+fn print(report: &LossReport) {
+    let damaged = Vec::from_iter(report.damaged.iter().filter(|file| !file.is_acknowledged));
+    if report.items.is_empty() && damaged.is_empty() {
+        say!("no losses");
+    }
+    for loss in &report.items {
+        say!("{}", describe(loss));
+    }
+    for file in &damaged {
+        say!("{file}");
+    }
+
+    for node in &report.silent {
+        tell!("the list lacks the files and the earlier losses of node {node}: it does not answer");
+    }
+    for files in report.damaged.chunk_by(|a, b| a.fs == b.fs) {
+        let fs = &files[0].fs;
+        if files.iter().any(|file| file.is_acknowledged) {
+            tell!("{fs} still has lost blocks that an administrator has acknowledged");
+        }
+        tell!("'pulsar fsck {fs}' names all files and snapshots with lost blocks");
+    }
 }
 
 /// A loss with its files and programs, one on each line.

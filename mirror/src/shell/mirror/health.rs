@@ -6,6 +6,7 @@ use crate::message::READ_BLOCKS_MAX;
 use crate::repairs::verdict::Verdict;
 use crate::shell::client::Client;
 use crate::shell::client::inquiry::Inquiry;
+use crate::shell::lost_news::LostNews;
 use crate::shell::repairs::cross_check::{self, CrossCheck};
 use cluster::{BlockNo, BoxFuture, MirrorId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,6 +41,11 @@ fn requests(blocks: &[BlockNo]) -> Vec<(MirrorId, Vec<u32>)> {
 }
 
 impl Mirror {
+    /// This node's news for the cluster's list of lost blocks.
+    pub fn lost_news(&self) -> &LostNews {
+        &self.server.lost_news
+    }
+
     /// Reads all current copies of some blocks, and repairs the bad ones. Unlike a read, it neither
     /// reports lost blocks nor waits for absent copies. The results have the order of the blocks.
     pub fn recheck(&self, blocks: Vec<BlockNo>) -> BoxFuture<'_, Vec<BlockHealth>> {
