@@ -127,7 +127,12 @@ fn checks_beside_programs_find_no_damage() {
 }
 
 /// The number that follows `before` in the output of `debug dump` for a node's disk.
-fn dumped(cluster: &RealCluster, node: usize, options: &[&str], before: &str) -> Option<u64> {
+pub(crate) fn dumped(
+    cluster: &RealCluster,
+    node: usize,
+    options: &[&str],
+    before: &str,
+) -> Option<u64> {
     let disk = cluster.disk(node).display().to_string();
     let dump = cluster
         .pulsar(1, &[&["debug", "dump", &disk], options].concat())
