@@ -154,6 +154,11 @@ async fn holes_never_erase_a_returning_copy() {
 #[tokio::test(start_paused = true)]
 async fn searches_list_blocks_without_tags() {
     let world = with_older_versions().await;
+    // Without an inode, the summary would prove that the region has nothing to list.
+    let mut inode = write(200, 1);
+    inode.tag.kind = Kind::Inode;
+    world.at(3).submit(M, group(vec![inode])).await.unwrap();
+
     for node in 1..=2 {
         let newer = world.at(node).newer(BlockNo::new(M, 0), 0).await.unwrap();
         assert!(newer.lost.contains(&BlockNo::new(M, 4)), "node {node}");
