@@ -21,6 +21,7 @@ use tokio::time::Instant;
 pub mod copies;
 mod decay;
 pub mod decoders;
+pub mod layout;
 pub mod rotating;
 
 use decay::BadSectors;
@@ -400,6 +401,7 @@ impl SimDisk {
             new.durable.clone_from(&state.durable);
             new.pending.clone_from(&state.pending);
             new.newest.clone_from(&state.newest);
+            new.bad.old_contents.clone_from(&state.bad.old_contents);
         }
         copy
     }

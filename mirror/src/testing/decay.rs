@@ -33,7 +33,7 @@ pub(super) struct BadSectors {
     /// The number of reads that have touched one.
     reads: u64,
     /// The contents of each block before its last change, if a test has asked for them.
-    old_contents: Option<BTreeMap<u64, Bytes>>,
+    pub(super) old_contents: Option<BTreeMap<u64, Bytes>>,
 }
 
 impl BadSectors {
@@ -113,6 +113,19 @@ impl SimDisk {
     #[must_use]
     pub fn reads_of_bad_sectors(&self) -> u64 {
         self.shared.state.lock().bad.reads
+    }
+
+    /// Like [`SimDisk::fork`], but the unreadable sectors stay unreadable. They fail at once there.
+    #[must_use]
+    pub fn fork_with_errors(&self) -> SimDisk {
+        let copy = self.fork();
+        let bad = &self.shared.state.lock().bad;
+        for block in bad.all.keys() {
+            if bad.fail_read(*block..block + 1) {
+                copy.spoil(*block, Decay::Error);
+            }
+        }
+        copy
     }
 
     fn garbage(&self) -> Bytes {

@@ -56,7 +56,7 @@ const FIXED: [(&str, u64, [u64; 3]); 32] = [
 
 /// Single runs. A seed plays another history after each change of the messages, so none of these
 /// guards against a certain bug.
-const SHORT: [&str; 17] = [
+const SHORT: [&str; 18] = [
     "--seed 301301 --mode concurrent --steps 40",
     "--seed 201674 --mode exact",
     "--seed 840233 --mode exact",
@@ -74,6 +74,7 @@ const SHORT: [&str; 17] = [
     "--seed 2256 --steps 1 --mode absences",
     "--seed 803203 --nodes 5 --steps 1 --mode rollbacks",
     "--sweep 1 --before return --after 163",
+    "--sectors sample",
 ];
 
 /// Like `FIXED`. The first seed is added to that of the commit.
@@ -83,7 +84,7 @@ const FRESH: [(&str, u64, [u64; 3]); 2] = [
 ];
 
 /// These take long.
-const LONG: [&str; 11] = [
+const LONG: [&str; 19] = [
     "--seed 162 --mode concurrent",
     "--seed 199401378 --steps 150 --mode concurrent",
     "--seed 5012 --mode concurrent",
@@ -94,6 +95,14 @@ const LONG: [&str; 11] = [
     "--sweep 1 --nodes 1 --before slices",
     "--sweep 1 --nodes 1 --before growth",
     "--sweep 1 --nodes 1 --before upgrade",
+    "--sectors label",
+    "--sectors log",
+    "--sectors tags",
+    "--sectors bitmap",
+    "--sectors summary",
+    "--sectors data",
+    "--sectors config",
+    "--sectors front",
     "--costs --nodes 100",
 ];
 

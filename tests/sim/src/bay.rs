@@ -170,9 +170,7 @@ impl Device {
     pub(super) async fn open(&self, is_alive: &Arc<AtomicBool>) -> Result<node::Device, String> {
         let plugged = self.joined(is_alive).await;
         let plugged = plugged.map_err(|e| format!("a disk lacks its front: {e}"))?;
-        let disk = OpenDisk::open(plugged, CLUSTER, options())
-            .await
-            .map_err(|e| format!("a disk does not open: {e}"))?;
+        let disk = OpenDisk::open_patiently(plugged, CLUSTER, options()).await;
         Ok(node::Device {
             name: format!("{:02x?}", &self.uuid[..2]),
             uuid: self.uuid,

@@ -175,7 +175,7 @@ pub(super) async fn administer(node: Arc<Node>, bay: Arc<Bay>, is_alive: Arc<Ato
     }
 }
 
-async fn move_front(
+pub(super) async fn move_front(
     node: &Node,
     device: &Device,
     is_alive: &Arc<AtomicBool>,

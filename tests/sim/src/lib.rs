@@ -31,6 +31,7 @@ pub mod registers;
 pub mod resource_groups;
 mod reverts;
 mod rollbacks;
+pub mod sectors;
 #[cfg(test)]
 mod seeks;
 mod segments;
@@ -114,6 +115,8 @@ pub enum Mode {
     Deaths,
     /// Two nodes keep many reads and writes of one file in flight, beside snapshots.
     Queues,
+    /// One sector goes bad. The seed also chooses the cell of the sweep `--sectors`.
+    Sectors,
 }
 
 /// A bug that is planted on purpose.
@@ -218,6 +221,8 @@ pub enum Planted {
     ForgottenHolds,
     /// A removal does not wait for its program's earlier renames and links.
     HastyRemovals,
+    /// A disk reports a damaged tag as never written.
+    BlankDamage,
 }
 
 impl Planted {
@@ -274,6 +279,7 @@ impl Planted {
             Planted::AbandonedChanges | Planted::ForgottenHolds => Mode::Reverts,
             Planted::OutdatedFetches => Mode::Queues,
             Planted::HastyRemovals => Mode::Successors,
+            Planted::BlankDamage => Mode::Sectors,
             _ => mode,
         };
 
@@ -286,7 +292,7 @@ impl Planted {
             Mode::Absences | Mode::Tenancies | Mode::Successors => 4,
             Mode::Rollbacks | Mode::Queues => 2,
             Mode::Deaths => 3,
-            Mode::Reverts => 1,
+            Mode::Reverts | Mode::Sectors => 1,
             Mode::Concurrent
             | Mode::Linear
             | Mode::Lasting
@@ -298,6 +304,8 @@ impl Planted {
         // These seeds have fronts, also in the run without the bug.
         let seed = if self.needs_fronts() {
             65 * seed + 10
+        } else if mode == Mode::Sectors {
+            sectors::seed_for_move_beside_bad_tags(seed)
         } else {
             seed
         };
@@ -393,6 +401,10 @@ fn has_structures_apart(plan: &Plan) -> bool {
 /// # Errors
 /// If a check fails. The message describes the problem.
 pub fn run(plan: &Plan) -> Result<Report, String> {
+    if plan.mode == Mode::Sectors {
+        return sectors::run_plan(plan);
+    }
+
     in_virtual_time(async {
         let mut options = WorldOptions::new(plan.seed, plan.nodes);
         options.planted = plan.planted;
@@ -514,6 +526,7 @@ async fn drive(world: &mut World, plan: &Plan) -> Result<(), String> {
         Mode::Successors => successors::run(world, plan.steps, faults).await?,
         Mode::Queues => queues::run(world, plan.steps, faults).await?,
         Mode::Deaths => deaths::run(world, plan.seed, plan.steps, faults).await?,
+        Mode::Sectors => unreachable!("each cell makes a cluster of its own"),
         Mode::Linear => linear::run(world, plan.steps, faults).await?,
         Mode::Lasting => lasting::run(world, faults).await?,
         // This run ends with a lost node, and the other modes check the layers below.

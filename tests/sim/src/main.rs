@@ -2,6 +2,7 @@
 //! `sim --planted` proves that planted bugs are found.
 
 use clap::{Parser, ValueEnum};
+use sim::sectors::{Cell, SectorSweep, Tally};
 use sim::sweep::Before;
 use sim::{Faults, Mode, Plan, Planted, Report, crash_point, run};
 use std::process::ExitCode;
@@ -58,6 +59,10 @@ struct Args {
     /// In a sweep, cut the power only after this many events.
     #[arg(long)]
     after: Option<u64>,
+    /// Let a sector go bad in each of these cells: `all`, `sample`, a name such as
+    /// `tags/zeros/before/move/2`, or some of its parts, such as `tags,data/move`.
+    #[arg(long, value_name = "CELLS")]
+    sectors: Option<String>,
     /// Compare the messages and flushes of file operations on three nodes and on `--nodes` nodes.
     #[arg(long)]
     costs: bool,
@@ -93,22 +98,26 @@ fn used() -> Duration {
 }
 
 fn guarded(plan: &Plan) -> Result<Report, String> {
+    guard(format!("seed {}", plan.seed), || run(plan))
+}
+
+/// Turns a panic of a run into its error, and ends the program if the run never ends.
+fn guard<T>(name: String, run: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
     let (sender, receiver) = std::sync::mpsc::channel::<()>();
-    let seed = plan.seed;
     let until = used() + TIME_MAX;
     let watch = std::thread::spawn(move || {
         while receiver.recv_timeout(Duration::from_secs(1))
             == Err(std::sync::mpsc::RecvTimeoutError::Timeout)
         {
             if used() > until {
-                println!("seed {seed} FAILED: still running after {TIME_MAX:?} of CPU time");
+                println!("{name} FAILED: still running after {TIME_MAX:?} of CPU time");
                 std::process::exit(1);
             }
         }
     });
 
     // A failed assertion in the product is a finding like any other.
-    let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| run(plan)));
+    let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(run));
     drop(sender);
     let _ = watch.join();
     result.unwrap_or_else(|panic| {
@@ -343,6 +352,42 @@ fn crash_guarded(
     })
 }
 
+/// Runs cells of the sweep of bad sectors, each with each seed.
+fn sectors(args: &Args, cells: &[Cell]) -> bool {
+    let seed = args.seed.unwrap_or(1);
+    let (from, to) = args.seeds.unwrap_or((seed, seed + 1));
+    let mut tally = Tally::default();
+    let mut runs = 0;
+    let mut failed = 0;
+    'seeds: for seed in from..to {
+        let mut sweep = SectorSweep::new(seed, args.plant);
+        for &cell in cells {
+            runs += 1;
+            match guard(cell.to_string(), || sweep.run(cell)) {
+                Ok(outcome) => tally.add(cell, &outcome),
+                Err(what) => {
+                    println!("{cell} FAILED: {}", what.trim_end());
+                    println!("replay: sim --sectors {cell} --seed {seed}");
+                    failed += 1;
+                    if !args.keep_going {
+                        break 'seeds;
+                    }
+                }
+            }
+        }
+    }
+
+    println!(
+        "{runs} cells in {:.1?} of CPU time, {failed} failed\n{tally}",
+        used()
+    );
+    if let Err(why) = tally.require_encounters() {
+        println!("FAILED: {why}");
+        return false;
+    }
+    failed == 0
+}
+
 fn costs(nodes: usize) -> Result<(), String> {
     let small = sim::costs::run(3)?;
     let large = sim::costs::run(nodes)?;
@@ -410,6 +455,14 @@ fn main() -> ExitCode {
         costs(args.nodes.max(3))
             .inspect_err(|what| println!("FAILED: {what}"))
             .is_ok()
+    } else if let Some(filter) = &args.sectors {
+        match Cell::select(filter) {
+            Ok(cells) => sectors(&args, &cells),
+            Err(why) => {
+                println!("{why}");
+                return ExitCode::from(EXIT_USAGE);
+            }
+        }
     } else if let Some(every) = args.sweep {
         sweep(&args, every.max(1))
     } else {

@@ -110,7 +110,9 @@ impl Planted {
     pub fn require_built_in(self) -> Result<(), &'static str> {
         match bug_of_disk(self) {
             Some(bug) if sld::planted::Planted::new(bug).is_none() => Err(NEEDS_ASSERTIONS),
-            None if self == Planted::LaggingSummaries && !cfg!(debug_assertions) => {
+            None if matches!(self, Planted::LaggingSummaries | Planted::BlankDamage)
+                && !cfg!(debug_assertions) =>
+            {
                 Err(NEEDS_ASSERTIONS)
             }
             _ => Ok(()),

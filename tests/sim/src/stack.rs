@@ -84,7 +84,12 @@ impl Stack {
                 .id(&newest)
                 .is_none_or(|id| newest.node_of(id) == Some(cluster.local()))
             {
-                devices.push(device.open(&is_alive).await?);
+                // The node starts without a silent disk, and `bay::administer` brings it later.
+                let opening = device.open(&is_alive);
+                if let Ok(opened) = tokio::time::timeout(bay::options().silence_max, opening).await
+                {
+                    devices.push(opened?);
+                }
             }
         }
 
@@ -129,6 +134,9 @@ impl Stack {
         let node = Node::start(parts).await.map_err(|e| e.message)?;
         if planted == Some(Planted::LaggingSummaries) {
             node.mirror().plant_lagging_summaries();
+        }
+        if planted == Some(Planted::BlankDamage) {
+            node.mirror().plant_blank_damage();
         }
         node.keep_losses(&name, Vec::new(), Box::pin(async {}))
             .await;
@@ -182,6 +190,11 @@ impl Stack {
             () = written.is_stuck() => {}
         }
         self.node.close_disks().await;
+    }
+
+    /// Runs `disk front`: a disk loses its front if it has one, and otherwise gets one.
+    pub(super) async fn move_front(&self, device: &bay::Device) -> Result<(), mirror::OpenError> {
+        super::fronts::move_front(&self.node, device, &self.is_alive).await
     }
 
     /// The file system, if it is mounted.

@@ -60,6 +60,8 @@ pub struct WorldOptions {
     pub rotating_percent: u64,
     /// Whether each new disk has a front on an SSD.
     pub has_fronts: bool,
+    /// Whether half of these fronts move after each start of their node.
+    pub moves_fronts: bool,
     /// The bug to plant.
     pub planted: Option<Planted>,
     /// Whether the file system draws its space from the pool.
@@ -96,6 +98,7 @@ impl WorldOptions {
             },
             rotating_percent: 0,
             has_fronts: false,
+            moves_fronts: true,
             planted: None,
             pooled: false,
             // This leaves space for the copies of a leaving node.
@@ -154,6 +157,7 @@ pub struct World {
     disk: DiskOptions,
     rotating_percent: u64,
     has_fronts: bool,
+    moves_fronts: bool,
     /// Whether the faults include changes of classes.
     pub(super) has_classes: bool,
     /// Whether any command could have moved copies.
@@ -184,30 +188,7 @@ impl World {
     /// # Errors
     /// If that fails. The message says why.
     pub async fn new(options: &WorldOptions) -> Result<World, String> {
-        let mut rng = Rng::new(options.seed);
-        let net = SimNet::with_options(rng.next_u64(), options.net.clone());
-        let mut world = World {
-            net,
-            rng,
-            coverage: BTreeMap::new(),
-            power_switch: options.net.power_switch.clone(),
-            nodes: Vec::new(),
-            fs: FsId(1),
-            planted: options.planted,
-            taps: Arc::default(),
-            has_defaults: options.has_defaults,
-            slowdown: options.slowdown,
-            disk_blocks: options.disk_blocks,
-            enlargements: 0,
-            disk: options.disk.clone(),
-            rotating_percent: options.rotating_percent,
-            has_fronts: options.has_fronts,
-            has_classes: false,
-            has_moved: false,
-            has_rolled_back: false,
-            has_lost_root: false,
-            last_known: Arc::default(),
-        };
+        let mut world = World::without_machines(options);
         for node in 0..options.nodes {
             let machine = world.machine(NodeId(node as u32 + 1)).await?;
             if node + options.diskless >= options.nodes {
@@ -225,6 +206,35 @@ impl World {
         *world.nodes[0].host.level.lock() = options.level;
         world.bootstrap(options).await?;
         Ok(world)
+    }
+
+    fn without_machines(options: &WorldOptions) -> World {
+        let mut rng = Rng::new(options.seed);
+        let net = SimNet::with_options(rng.next_u64(), options.net.clone());
+        World {
+            net,
+            rng,
+            coverage: BTreeMap::new(),
+            power_switch: options.net.power_switch.clone(),
+            nodes: Vec::new(),
+            fs: FsId(1),
+            planted: options.planted,
+            taps: Arc::default(),
+            has_defaults: options.has_defaults,
+            slowdown: options.slowdown,
+            disk_blocks: options.disk_blocks,
+            enlargements: 0,
+            disk: options.disk.clone(),
+            rotating_percent: options.rotating_percent,
+            has_fronts: options.has_fronts,
+            // A front that moves would hide which half has lost the writes of a planted bug.
+            moves_fronts: options.moves_fronts && options.planted.is_none(),
+            has_classes: false,
+            has_moved: false,
+            has_rolled_back: false,
+            has_lost_root: false,
+            last_known: Arc::default(),
+        }
     }
 
     async fn bootstrap(&mut self, options: &WorldOptions) -> Result<(), String> {
@@ -353,7 +363,8 @@ impl World {
         Ok(())
     }
 
-    fn newest(&self) -> Arc<Config> {
+    /// The newest configuration, also while all nodes are down.
+    pub(super) fn newest(&self) -> Arc<Config> {
         self.config()
             .filter(|config| config.revision() >= self.last_known.revision())
             .unwrap_or_else(|| self.last_known.clone())
@@ -452,8 +463,8 @@ impl World {
             *self.coverage.entry("disk with a front").or_default() += 1;
             let flash = SimDisk::with_options(SSD_BLOCKS, self.rng.next_u64(), self.disk.clone());
             let mut uuid = self.new_uuid();
-            if self.planted.is_some() {
-                // A front that moves would hide which half has lost the writes.
+            if !self.moves_fronts {
+                // See `Device::keeps_its_front`.
                 uuid[0] &= !1;
             }
             let made = Device::with_front(disk, flash, uuid).await;
@@ -769,6 +780,18 @@ impl World {
             tokio::time::sleep(Duration::from_millis(late)).await;
         }
         self.start_stack(node).await
+    }
+
+    /// Starts nodes at the same time, so that none has to catch up with the others.
+    pub(super) async fn start_together(&mut self, nodes: &[usize]) -> Result<(), String> {
+        for node in nodes {
+            tracing::info!("fault: start n{}", node + 1);
+            self.start_cluster(*node)?;
+        }
+        for node in nodes {
+            self.start_stack(*node).await?;
+        }
+        Ok(())
     }
 
     /// Replaces the store of a node that is down by a backup, if its disks reveal that. Otherwise

@@ -1,7 +1,7 @@
 //! Backups of whole machines, as a hypervisor takes them: the store, the state directory and the
 //! disks of one moment, without the memory.
 
-use super::World;
+use super::{Machine, World, WorldOptions};
 use crate::bay::Device;
 use cluster::member_list::MemberList;
 use cluster::{Cluster, Config, Incarnation};
@@ -33,6 +33,27 @@ impl World {
             files: machine.host.files.lock().clone(),
             devices,
         })
+    }
+
+    /// Creates an independent copy of a cluster whose machines are all off. It can run in another
+    /// runtime, and takes its random numbers from the seed in `options`.
+    pub(crate) fn fork(&self, options: &WorldOptions) -> Result<World, String> {
+        assert!(self.up().is_empty(), "a running node cannot be copied");
+        let mut world = World::without_machines(options);
+        world.last_known = self.last_known.clone();
+        for old in &self.nodes {
+            let mut new = Machine::new(old.id, Arc::default(), &mut world.rng);
+            let saved = old.store.load().map_err(|error| error.to_string())?;
+            new.store = Arc::new(MemoryStore::with(saved));
+            new.lives = old.lives;
+            *new.host.boots.lock() = *old.host.boots.lock();
+            new.host.files.lock().clone_from(&old.host.files.lock());
+            for device in old.bay.all() {
+                new.bay.put(device.fork());
+            }
+            world.nodes.push(new);
+        }
+        Ok(world)
     }
 
     /// Switches a machine off, and returns it to an image.
