@@ -413,13 +413,25 @@ impl Disk {
         first: Addr,
         count: u32,
     ) -> Result<Vec<Option<TagEntry>>, Faulted> {
+        self.tags_verifying(first, count, &mut BTreeSet::new())
+            .await
+    }
+
+    /// Like `tags`. It also reads the cached tag blocks in `unverified`, and removes those that the
+    /// device confirms.
+    pub(super) async fn tags_verifying(
+        &self,
+        first: Addr,
+        count: u32,
+        unverified: &mut BTreeSet<u32>,
+    ) -> Result<Vec<Option<TagEntry>>, Faulted> {
         let mut out = Vec::with_capacity(count as usize);
         let mut at = first;
         let end = first.saturating_add(count.into());
         while at < end {
             let block = tag_block_of(at);
             let blocks = (tag_block_of(end - 1) - block + 1).min(RUN_BLOCKS_MAX as u32);
-            let bytes = self.tag_run(block, blocks).await?;
+            let bytes = self.tag_run(block, blocks, unverified).await?;
             let core = self.core.lock();
             while at < end && tag_block_of(at) < block + blocks {
                 let offset = (at - first_in_tag_block(block)) as usize * TAG_BYTES;
@@ -452,14 +464,21 @@ impl Disk {
 
     /// Returns the current contents of tag blocks: from memory if they are there, otherwise from
     /// the disk.
-    async fn tag_run(&self, block: u32, blocks: u32) -> Result<Vec<u8>, Faulted> {
+    async fn tag_run(
+        &self,
+        block: u32,
+        blocks: u32,
+        unverified: &mut BTreeSet<u32>,
+    ) -> Result<Vec<u8>, Faulted> {
+        let mut must_read = !unverified.is_empty();
         loop {
             if self.is_faulted() {
                 return Err(Faulted);
             }
 
             let (start, generation) = self.with(|c| (c.geometry.tags_start, c.generation()));
-            let all_here = self.with(|c| (block..block + blocks).all(|b| c.has_tags(b)));
+            let all_here =
+                !must_read && self.with(|c| (block..block + blocks).all(|b| c.has_tags(b)));
             let mut bytes = if all_here {
                 vec![0; blocks as usize * BLOCK_SIZE]
             } else {
@@ -470,6 +489,7 @@ impl Disk {
                 {
                     Ok(bytes) => bytes.to_vec(),
                     Err(_) => {
+                        must_read = false;
                         self.load_failed_tags(block..block + blocks).await;
                         continue;
                     }
@@ -485,6 +505,9 @@ impl Disk {
 
             for (b, to) in (block..block + blocks).zip(bytes.chunks_exact_mut(BLOCK_SIZE)) {
                 if let Some(from) = core.tag_block(b) {
+                    if must_read && *to == *from {
+                        unverified.remove(&b);
+                    }
                     to.copy_from_slice(from);
                 }
             }

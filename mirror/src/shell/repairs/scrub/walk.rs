@@ -18,6 +18,7 @@ use crate::format::{Addr, TagEntry, seal};
 use crate::server::governor::Chore;
 use crate::shell::client::Client;
 use crate::shell::disk::Disk;
+use crate::shell::disk::cached_tags::CachedTags;
 use crate::shell::repairs::bad_sectors::{OwnCopy, RETRY};
 use crate::shell::repairs::fingerprints;
 use crate::shell::server::{Copy, Server};
@@ -186,7 +187,10 @@ impl Walk<'_> {
         let first = next - next % REGION_BLOCKS;
         let count = copy.region_end(first) - first;
         let turn = self.disk.governor.turn(Chore::Scrub).await;
-        let tags = self.disk.tags(copy.addr(first), count).await.ok()?;
+        let reading = copy
+            .disk
+            .verified_tags(copy.addr(first), count, CachedTags::Clean);
+        let tags = reading.await.ok()?;
         drop(turn);
 
         // Slow tags may have made the disk drop out, and the comparison would then leave it out.
