@@ -20,6 +20,7 @@ use crate::api::{REGION_BLOCKS, Version};
 use crate::format::{Addr, Label, TAG_BYTES, TagEntry, get_u64};
 use bytes::Bytes;
 use cluster::Epoch;
+use std::collections::BTreeSet;
 use std::ops::Range;
 use table::Table;
 
@@ -88,9 +89,10 @@ impl Region {
         self.toggle(&entry.checksum);
 
         if entry.lost {
-            // No comparison may skip a lost block. Without a tag, it may have been a tracked one.
+            // No comparison may skip a lost block. Without a tag, it may have any age and kind.
             self.fingerprint = None;
             if entry.has_lost_tag() {
+                self.epoch = Region::ANY_EPOCH;
                 self.counter = u64::MAX;
             }
         }
@@ -136,6 +138,9 @@ pub(crate) struct Summary {
     table: Table,
     /// The number of regions in a zone.
     zone_regions: usize,
+    /// The regions whose tags have contradicted their known fingerprints. A sector of these tags
+    /// may have its old contents, which only the blocks below it can show.
+    contradicted: BTreeSet<usize>,
     /// A planted bug: it misses writes.
     pub lags: bool,
 }
@@ -152,6 +157,7 @@ impl Summary {
             regions,
             table: Table::default(),
             zone_regions,
+            contradicted: BTreeSet::new(),
             lags: false,
         }
     }
@@ -210,11 +216,32 @@ impl Summary {
 
     /// Takes all current tags of the region at `first`. A damaged one is `None`.
     pub(crate) fn learn(&mut self, first: Addr, entries: &[Option<TagEntry>]) {
-        let before = self.get((first / REGION) as usize);
-        let found = Region::of(entries, before);
+        let number = (first / REGION) as usize;
+        let before = self.get(number);
+        let mut found = Region::of(entries, before);
+
+        let was_known = before.fingerprint.is_some() && before != Region::UNWRITTEN;
+        if was_known && found.fingerprint != before.fingerprint {
+            self.contradicted.insert(number);
+        }
+        if self.contradicted.contains(&number) {
+            found.epoch = found.epoch.max(before.epoch);
+            found.counter = found.counter.max(before.counter);
+        }
+
         if found != before {
             *self.change(first) = found;
         }
+    }
+
+    /// Whether a tag in the region of a block may be outdated, although it looks intact.
+    pub(crate) fn is_contradicted(&self, addr: Addr) -> bool {
+        self.contradicted.contains(&((addr / REGION) as usize))
+    }
+
+    /// Records that the tags of a block's region have been checked against their contents.
+    pub(crate) fn end_contradiction(&mut self, addr: Addr) {
+        self.contradicted.remove(&((addr / REGION) as usize));
     }
 
     // --- questions ---
@@ -253,6 +280,9 @@ impl Summary {
     pub(crate) fn fingerprint(&self, blocks: Range<Addr>) -> Option<Fingerprint> {
         let mut joint = 0;
         for number in regions_of(&blocks) {
+            if self.contradicted.contains(&number) {
+                return None;
+            }
             joint ^= self.get(number).fingerprint?;
         }
         Some(joint)

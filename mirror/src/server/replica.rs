@@ -289,6 +289,8 @@ pub(crate) struct DiskCore {
     tags_dirty: usize,
     /// Unreadable tag blocks that were not reported yet, with the error.
     tags_lost: Vec<(u32, String)>,
+    /// The blocks whose tags look intact, but are older than their contents.
+    outdated_tags: BTreeSet<Addr>,
     changes: u64,
     /// Grows when a tag block leaves the cache that was written in this generation. Only then can
     /// a read of the tag table be outdated without the cache knowing better.
@@ -335,6 +337,8 @@ pub(crate) struct DiskCore {
     pub conflicts: u64,
 }
 
+/// Further outdated tags count as intact ones above damaged contents.
+const OUTDATED_TAGS_MAX: usize = 1 << 20;
 /// The smallest cache of tag blocks.
 const TAG_BLOCKS_MIN: usize = 64;
 
@@ -369,6 +373,7 @@ impl DiskCore {
             tags_max: tags_max.max(TAG_BLOCKS_MIN),
             tags_dirty: 0,
             tags_lost: Vec::new(),
+            outdated_tags: BTreeSet::new(),
             changes: 0,
             generation: 0,
             overlay: BTreeMap::new(),
@@ -553,7 +558,7 @@ impl DiskCore {
     /// `None` if the tag is damaged. That includes a blank or free tag of an allocated block, which
     /// is what a sector with zeros or old contents leaves.
     pub(crate) fn decode_entry(&self, bytes: &[u8], addr: Addr) -> Option<TagEntry> {
-        let entry = TagEntry::decode(bytes, addr);
+        let entry = TagEntry::decode(bytes, addr).filter(|_| !self.outdated_tags.contains(&addr));
         let entry = entry.filter(|entry| entry.is_allocated() || !self.is_allocated(addr));
         if cfg!(debug_assertions) && self.hides_damaged_tags {
             return Some(entry.unwrap_or_default());
@@ -590,6 +595,16 @@ impl DiskCore {
         tags.dirty = self.changes;
 
         self.bitmap.set(addr, entry.is_allocated());
+        self.outdated_tags.remove(&addr);
+    }
+
+    /// Lets a block's tag count as damaged until the next write, unless it has changed meanwhile.
+    pub(crate) fn distrust_tag(&mut self, addr: Addr, outdated: TagEntry) {
+        if self.outdated_tags.len() < OUTDATED_TAGS_MAX && self.entry(addr) == Some(Some(outdated))
+        {
+            self.outdated_tags.insert(addr);
+            self.summary.forget_fingerprints(addr..addr + 1);
+        }
     }
 
     /// Marks the blocks from `first` on that are in use according to their current tags.
@@ -745,7 +760,9 @@ impl DiskCore {
         }
 
         // The contents of a write beat the marker of their loss, whichever comes first.
-        if slot.lost != now.lost && counter(now.version) == counter(slot.version) {
+        let is_same_write =
+            counter(now.version) == counter(slot.version) && !slot.entry().has_lost_tag();
+        if slot.lost != now.lost && is_same_write {
             return now.lost;
         }
 

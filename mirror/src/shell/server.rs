@@ -11,6 +11,7 @@ pub(crate) mod admission;
 mod answers;
 mod free_space;
 mod inspection;
+mod outdated_tags;
 pub(crate) mod replies;
 
 use crate::contents::Contents;
@@ -701,7 +702,7 @@ impl Server {
                 first,
                 count,
                 since,
-            } => answers::changed(&copy(mirror)?, first, count, since).await?,
+            } => answers::changed(&copy(mirror)?, mirror, first, count, since).await?,
             Request::RegionFree { mirror, region } => {
                 self.region_free(&copy(mirror)?, mirror, region).await?
             }

@@ -10,6 +10,7 @@ const PAGE: Addr = PAGE_REGIONS as Addr * REGION;
 
 fn with_regions(regions: Vec<Region>) -> Summary {
     Summary {
+        contradicted: BTreeSet::new(),
         regions,
         table: Table::default(),
         zone_regions: 1,

@@ -61,6 +61,7 @@ pub(super) async fn read(
 /// Reports the tags of a range.
 pub(super) async fn tags(copy: &Copy, first: u32, count: u32) -> Result<Reply, Reply> {
     let entries = entries(copy, first, count).await?;
+    copy.note_tags_read(first, &entries);
     let found = entries.into_iter().map(|entry| FoundTag {
         tag: entry.map(|entry| entry.tag),
         version: entry.map_or(Version(0), |entry| entry.version),
@@ -72,6 +73,7 @@ pub(super) async fn tags(copy: &Copy, first: u32, count: u32) -> Result<Reply, R
 /// one of them, so it is reported too.
 pub(super) async fn changed(
     copy: &Copy,
+    mirror: MirrorId,
     first: u32,
     count: u32,
     since: Epoch,
@@ -81,8 +83,13 @@ pub(super) async fn changed(
         return Ok(Reply::Changed(changes));
     }
 
-    let entries = entries(copy, first, count).await?;
-    for (entry, index) in entries.into_iter().zip(first..) {
+    let mut tags = entries(copy, first, count).await?;
+    let exposed = copy.expose_outdated_tags(mirror, first).await;
+    if exposed.map_err(|Faulted| Reply::Faulted)? {
+        tags = entries(copy, first, count).await?;
+    }
+
+    for (entry, index) in tags.into_iter().zip(first..) {
         let is_recent = |version: Version| version > Version(0) && version.epoch() >= since;
         if entry.is_none_or(|entry| entry.lost || is_recent(entry.version)) {
             changes.push(Change::of(index, entry));

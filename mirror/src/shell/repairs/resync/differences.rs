@@ -20,7 +20,7 @@ impl Work<'_> {
     /// Finds the blocks of a range that may differ from those of a source, in ascending order.
     pub(super) async fn compare(&self, first: u32, count: u32) -> Option<Vec<(u32, Finding)>> {
         let since = self.since;
-        let mut theirs = self.changes_at_source(first, count).await?;
+        let mut theirs = self.changes_at_sources(first, count).await?;
         let is_unchanged = self.copy.is_unchanged(first, count, since);
         if theirs.is_empty() && is_unchanged {
             return Some(Vec::new());
@@ -58,14 +58,28 @@ impl Work<'_> {
         Some(findings)
     }
 
-    async fn changes_at_source(&self, first: u32, count: u32) -> Option<BTreeMap<u32, TagState>> {
+    /// A returning copy asks all sources, because one with an outdated tag would call a changed
+    /// block unchanged. A new copy reads each block, and so notices such a tag by itself.
+    async fn changes_at_sources(&self, first: u32, count: u32) -> Option<BTreeMap<u32, TagState>> {
         let inquiry = self.inquiry();
+        let is_new = self.view.config.background.is_new(self.mirror, self.disk);
+        let mut united = None::<BTreeMap<u32, TagState>>;
         for source in &self.sources {
             let changes = inquiry.changes(source.disk, first..first + count, self.since);
-            if let Some(changes) = changes.await {
+            let Some(changes) = changes.await else {
+                continue;
+            };
+            if is_new {
                 return Some(changes);
             }
+
+            let united = united.get_or_insert_default();
+            for (index, state) in changes {
+                if *united.entry(index).or_insert(state) != state {
+                    united.insert(index, TagState::Damaged);
+                }
+            }
         }
-        None
+        united
     }
 }
