@@ -818,9 +818,10 @@ impl TagEntry {
         self.lost || self.tag.kind != Kind::Free
     }
 
-    /// Whether the block is lost together with its tag, so that its owner is unknown.
+    /// Whether the block is lost together with its tag, so that its owner is unknown. No
+    /// write has the epoch 0, so that stands for the tag and the counter of an older version.
     pub(crate) fn has_lost_tag(&self) -> bool {
-        self.lost && (self.tag.kind == Kind::Free || self.version.counter() == 0)
+        self.lost && (self.tag.kind == Kind::Free || self.version.epoch() == Epoch(0))
     }
 
     /// Whether a lost block keeps the tag and the contents of an older version, with a valid

@@ -49,7 +49,12 @@ impl StoredBlock {
             known => known,
         };
         if let Some(older) = older.filter(|older| may_precede(older.slot.tag, damage.tag)) {
-            marker = older.with_version(mirror, marker.slot.version);
+            // Snapshots date a block by its counter, so an accepted version must get a true one.
+            let version = match damage.tag {
+                Some(_) => damage.version,
+                None => Version::new(Epoch(0), older.slot.version.counter()),
+            };
+            marker = older.with_version(mirror, version);
         }
         marker.slot.lost = true;
         marker

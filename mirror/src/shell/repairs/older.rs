@@ -17,9 +17,6 @@ use bytes::Bytes;
 use cluster::DiskId;
 use cluster::config::Level;
 
-/// The counter of an accepted block whose own one is lost. Each later write has a higher one.
-const UNKNOWN_COUNTER: u64 = 1;
-
 /// Answers `Request::ReadOlder`.
 pub(in crate::shell) async fn answer(
     copy: &Copy,
@@ -154,7 +151,7 @@ impl Inquiry<'_> {
         let mut writes = Vec::new();
         for older in self.older_versions(&all).await? {
             // The present epoch lets the resync of an absent copy find the block.
-            let counter = older.damage.version.counter().max(UNKNOWN_COUNTER);
+            let counter = older.damage.version.counter();
             let version = Version::new(self.view.epoch(), counter);
             let block = older.block.with_version(self.mirror, version);
             for copy in older.copies {

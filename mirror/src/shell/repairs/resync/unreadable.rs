@@ -67,7 +67,8 @@ impl Work<'_> {
                 // The copy gets each write of this epoch from its writer.
                 let is_later = version.epoch() >= self.view.epoch()
                     && version.counter() > damage.version.counter();
-                is_later || version.counter() == damage.version.counter()
+                let is_same = damage.tag.is_some() && version.counter() == damage.version.counter();
+                is_later || is_same
             }
             (Verdict::Intact(own), Verdict::NeverWritten) => self.fills_hole(own),
             _ => false,
@@ -103,7 +104,7 @@ impl Work<'_> {
                 if let Some(own) = ours.current()
                     && let Some(data) = &own.data
                     && let Verdict::Lost(newest) = theirs.verdict()
-                    && newest.version.counter() < own.slot.version.counter()
+                    && newest.version.counter() <= own.slot.version.counter()
                     && theirs.state_on(source.disk).is_some_and(may_have_contents)
                 {
                     questions.push((theirs.index, Some(digest(data))));
