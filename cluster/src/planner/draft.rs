@@ -39,6 +39,11 @@ impl Draft {
     /// Plans all that safety and the classes ask for.
     pub(super) fn repair(&mut self) {
         self.drop_needless();
+        self.add_copies();
+    }
+
+    /// The part of `repair` that makes and moves copies.
+    pub(super) fn add_copies(&mut self) {
         let homeless = self.heal();
         self.make_space(&homeless);
         self.spread();

@@ -57,6 +57,13 @@ pub fn next_change(config: &Config) -> Option<Command> {
     })
 }
 
+/// The repairs that can go on while all needless copies must stay.
+pub fn repair_without_drops(config: &Config) -> Option<Command> {
+    let mut draft = Draft::of(config);
+    draft.add_copies();
+    draft.command()
+}
+
 /// Like [`next_change`], without the balancing.
 fn next_repair(config: &Config) -> Option<Command> {
     if !config.is_planned() {

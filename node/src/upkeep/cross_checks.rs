@@ -10,8 +10,10 @@
 //! Excludes: the comparison itself (`mirror`).
 
 use crate::report::status::PendingDrop;
-use cluster::config::{DiskHealth, Member, MemberState, MirrorInfo, PoolCommand, Step};
-use cluster::{Command, Config, DiskId, MirrorId, VecMap, VecSet};
+use cluster::config::{
+    BlockSpan, DiskHealth, Level, Member, MemberState, MirrorInfo, PoolCommand, Step,
+};
+use cluster::{BlockNo, Command, Config, DiskId, MirrorId, VecMap, VecSet};
 use mirror::{CrossCheck, Mirror, REGION_BLOCKS};
 use std::mem::discriminant;
 use std::sync::Arc;
@@ -22,8 +24,9 @@ use tokio::time::Instant;
 
 /// A finished check waits this long for the others, because each drop begins an epoch.
 const GATHER_MAX: Duration = Duration::from_secs(5);
-/// A drop that waits is checked again after this time, because its lost files may be gone.
-const CHECK_AGAIN_AFTER: Duration = Duration::from_secs(3600);
+/// A drop that waits is checked again once its mirror has left the list of lost blocks, but not
+/// within this time. New findings take a moment to get there.
+const CHECK_AGAIN_AFTER: Duration = Duration::from_secs(10);
 
 enum Stage {
     Queued,
@@ -51,6 +54,15 @@ impl Job {
         let ours = staying(&self.info, self.reason.going());
         discriminant(&self.reason) == discriminant(&other.reason)
             && ours.iter().any(|disk| theirs.contains(disk))
+    }
+
+    /// Whether the files with the lost blocks that it has found are restored or removed by now.
+    fn has_outlived_its_losses(&self, config: &Config, mirror: MirrorId) -> bool {
+        let whole = BlockSpan::new(BlockNo::new(mirror, 0), self.info.blocks);
+        matches!(self.stage, Stage::Finished { lost_blocks, .. } if lost_blocks > 0)
+            && self.has_finished_for(CHECK_AGAIN_AFTER)
+            && config.level >= Level::SECTORS
+            && config.lost_blocks.overlapping(whole).next().is_none()
     }
 
     fn has_finished_for(&self, time: Duration) -> bool {
@@ -125,14 +137,20 @@ impl CrossChecks {
     /// The disks whose outdated copies may have the blocks that a mirror's check has found lost.
     fn awaited(&self, config: &Config, mirror: MirrorId) -> Vec<DiskId> {
         let job = &self.jobs[&mirror];
+        let Stage::Finished { lost_blocks, .. } = job.stage else {
+            return Vec::new();
+        };
+
         let mut disks = Vec::new();
-        if let Stage::Finished { lost_blocks, .. } = job.stage
-            && lost_blocks > 0
-        {
-            for &Member { disk, state, .. } in &job.info.members {
-                if state != MemberState::InSync && self.may_have_blocks(config, mirror, disk) {
-                    disks.push(disk);
-                }
+        for &Member { disk, state, .. } in &job.info.members {
+            let is_needed = match state {
+                MemberState::InSync => false,
+                MemberState::Stale { .. } => lost_blocks > 0,
+                // Only its own resync can find a hole that all current copies share.
+                MemberState::Syncing { .. } => lost_blocks > 0 || config.may_have_holes(mirror),
+            };
+            if is_needed && self.may_have_blocks(config, mirror, disk) {
+                disks.push(disk);
             }
         }
         disks
@@ -157,9 +175,8 @@ impl CrossChecks {
     pub(super) fn update(&mut self, mirror: &Arc<Mirror>, config: &Config, plan: Option<&Command>) {
         let wanted = self.wanted(config, plan);
         self.jobs.retain(|id, job| {
-            let is_old =
-                job.reason != CrossCheck::ForHoles && job.has_finished_for(CHECK_AGAIN_AFTER);
-            !is_old && wanted.get(id) == Some(&job.reason) && config.mirrors[id] == job.info
+            let is_same = wanted.get(id) == Some(&job.reason) && config.mirrors[id] == job.info;
+            is_same && !job.has_outlived_its_losses(config, *id)
         });
 
         for (id, reason) in wanted {
@@ -294,6 +311,12 @@ impl CrossChecks {
         (!steps.is_empty()).then_some(Command::Pool(PoolCommand::Steps(*revision, steps)))
     }
 
+    /// Whether there are drops, and all of them wait for outdated copies. That can take weeks.
+    pub(super) fn all_drops_wait(&self, config: &Config) -> bool {
+        let drops = self.pending_drops(config);
+        !drops.is_empty() && drops.iter().all(|drop| !drop.awaited.is_empty())
+    }
+
     /// The command that records the mirrors without holes, if there are new ones.
     pub(super) fn holes_filled(&self, config: &Config) -> Option<Command> {
         let passed = self.passed(config, |reason| *reason == CrossCheck::ForHoles);
@@ -320,7 +343,6 @@ impl CrossChecks {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use cluster::config::Level;
     use cluster::planner;
     use cluster::testing::test_config;
 

@@ -313,6 +313,12 @@ impl Copies {
 /// Whether the balancing has another step. Between two moves, it pauses until the disks have
 /// cleared the vacated space.
 fn will_balance(config: &Config) -> bool {
+    // Nothing balances beside an absent copy, and the planner's next drop may wait for its return.
+    let mut copies = config.mirrors.values().flat_map(|mirror| &mirror.members);
+    if copies.any(|copy| matches!(copy.state, MemberState::Stale { .. })) {
+        return false;
+    }
+
     let mut cleared = config.clone();
     for disk in cleared.disks.values_mut() {
         disk.waste.clear();

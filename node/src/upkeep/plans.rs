@@ -16,6 +16,7 @@ impl Node {
         let mut views = self.cluster.view();
         let mut checks = CrossChecks::default();
         let mut planned = None::<(Arc<Config>, Option<Command>)>;
+        let mut stuck_at = None::<Arc<Config>>;
         loop {
             let view = views.borrow_and_update().clone();
             let config = &view.config;
@@ -31,6 +32,14 @@ impl Node {
                 checks.update(&self.mirror, config, plan.as_ref());
                 let steps = plan.as_ref().and_then(|plan| checks.allowed(config, plan));
                 command = steps.or_else(|| checks.holes_filled(config));
+
+                if command.is_none()
+                    && checks.all_drops_wait(config)
+                    && stuck_at.as_ref() != Some(config)
+                {
+                    command = planner::repair_without_drops(config);
+                    stuck_at = command.is_none().then(|| config.clone());
+                }
             }
             *self.pending_drops.lock() = checks.pending_drops(config);
 
