@@ -42,6 +42,23 @@ async fn scrubs_yield_to_programs() {
     );
 }
 
+/// A trim reads the tags of a single copy, and then expects to skip the whole mirror.
+#[tokio::test(start_paused = true)]
+async fn tags_prove_a_single_copy_empty() {
+    let size = 2 * REGION_BLOCKS;
+    let world = World::with_size(1, 1, 1, size).await;
+    let mirrors = world.at(1);
+    for change in [write(7, 1), free(7)] {
+        mirrors.submit(M, group(vec![change])).await.unwrap();
+    }
+
+    let first = BlockNo::new(M, 0);
+    for (count, next) in [(REGION_BLOCKS - 1, 0), (REGION_BLOCKS, size)] {
+        mirrors.tags(first, count).await.unwrap();
+        assert_eq!(mirrors.skip_empty(first).await.index, next);
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn empty_space_costs_no_reads() {
     let mut costs = Vec::new();

@@ -5,6 +5,7 @@
 
 use super::{Copy, Server};
 use crate::api::REGION_BLOCKS;
+use crate::format::{Addr, TagEntry};
 use crate::message::Reply;
 use crate::shell::disk::Faulted;
 use cluster::MirrorId;
@@ -48,29 +49,48 @@ impl Server {
         let rest = copy.addr(first.min(copy.blocks))..copy.addr(copy.blocks);
         let mut next = copy.disk.with(|core| core.bitmap.skip_empty(rest.clone()));
         if self.has_one_current_copy(mirror) {
-            let skipped = rest.start..next;
-            next = copy.disk.with(|core| core.summary.skip_unwritten(skipped));
+            next = copy.skip_confirmed(first, next);
         }
         Reply::Index((next - copy.base) as u32)
     }
 }
 
 impl Copy {
-    /// Lets the tags of the region at `first` correct its bits. Returns the positions within the
-    /// region whose tags are damaged, and so confirm nothing.
-    async fn confirm_bitmap(&self, first: u32) -> Result<Vec<usize>, Faulted> {
-        let end = self.region_end(first);
-        let area = self.addr(first)..self.addr(end);
-        if self.disk.with(|core| core.is_bitmap_confirmed(area)) {
-            return Ok(Vec::new());
+    /// Skips the regions from block `first` on whose bits are confirmed, at most up to `end`.
+    fn skip_confirmed(&self, mut first: u32, end: Addr) -> Addr {
+        while self.addr(first) < end && self.is_confirmed(first) {
+            first = self.region_end(first);
         }
+        self.addr(first).min(end)
+    }
 
-        let tags = self.disk.tags(self.addr(first), end - first).await?;
-        let damaged = Vec::from_iter((0..tags.len()).filter(|at| tags[*at].is_none()));
-        if damaged.is_empty() {
+    /// Whether the bitmap surely has each used block in the region of this one.
+    fn is_confirmed(&self, index: u32) -> bool {
+        let first = index - index % REGION_BLOCKS;
+        let area = self.addr(first)..self.addr(self.region_end(first));
+        self.disk.with(|core| core.is_bitmap_confirmed(area))
+    }
+
+    /// Remembers that a read of tags has confirmed the bits of a region, if it has covered one.
+    pub(super) fn note_tags_read(&self, first: u32, tags: &[Option<TagEntry>]) {
+        let end = first + tags.len() as u32;
+        let is_region = first.is_multiple_of(REGION_BLOCKS) && end == self.region_end(first);
+        if is_region && !tags.is_empty() && tags.iter().all(Option::is_some) {
             self.disk
                 .with(|core| core.bitmap.confirmed.insert(self.addr(first)));
         }
-        Ok(damaged)
+    }
+
+    /// Lets the tags of the region at `first` correct its bits. Returns the positions within the
+    /// region whose tags are damaged, and so confirm nothing.
+    async fn confirm_bitmap(&self, first: u32) -> Result<Vec<usize>, Faulted> {
+        if self.is_confirmed(first) {
+            return Ok(Vec::new());
+        }
+
+        let end = self.region_end(first);
+        let tags = self.disk.tags(self.addr(first), end - first).await?;
+        self.note_tags_read(first, &tags);
+        Ok((0..tags.len()).filter(|at| tags[*at].is_none()).collect())
     }
 }
