@@ -135,10 +135,11 @@ pub(super) fn run_plan(plan: &Plan) -> Result<Report, String> {
     }
 }
 
-/// The `n`th seed of that mode whose cell moves a copy beside damaged tags.
+/// The `n`th seed of that mode whose cell moves the only copy beside damaged tags. With a second
+/// copy, the comparison before the drop would fill the holes that a planted bug leaves.
 pub(super) fn seed_for_move_beside_bad_tags(n: u64) -> u64 {
     let suits = |(_, cell): &(u64, Cell)| {
-        cell.area == Area::Tags && cell.operation == Operation::Move && cell.copies > 1
+        cell.area == Area::Tags && cell.operation == Operation::Move && cell.copies == 1
     };
     let seeds = (0..).zip(Cell::all().into_iter().cycle());
     seeds
