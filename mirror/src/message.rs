@@ -374,6 +374,11 @@ impl Change {
         }
     }
 
+    /// Whether this reports damage as only the servers that know `Level::SECTORS` do.
+    pub(crate) fn is_explicit_damage(&self) -> bool {
+        self.checksum == Change::DAMAGED
+    }
+
     /// No server lists a blank block. So what looks blank is damage, as 1.0.0-rc.3 reports it.
     pub(crate) fn state(&self) -> TagState {
         if self.version == Version(0) || self.checksum == Checksum::default() {
