@@ -410,7 +410,7 @@ impl FileSystem {
                 Err(error) => Err(error.into()),
             };
 
-            // A revert also takes changes that were on the disks already, and no flush misses those.
+            // A revert also takes changes that were durable already, and no flush misses those.
             if result.is_ok() && self.disk.last_revert().abandons(began) {
                 result = Err(DiskError::Lost.into());
             }

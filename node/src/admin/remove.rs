@@ -87,21 +87,7 @@ impl Node {
             ));
         }
 
-        let mounted = self.mounted(|node, _| node == name).await?;
-        if !mounted.is_empty() {
-            let places = mounted.join(", ");
-            if how.accept_loss {
-                // Programs that wait for the lost copies keep these mounts busy.
-                bail!(
-                    "{name} is up, and has file systems mounted: {places}; '--accept-loss' \
-                     applies only to a node that is down; if only a disk is lost, run 'pulsar \
-                     disk remove DISK --accept-loss'; otherwise run 'pulsar stop' on {name}, and \
-                     repeat this command on another node"
-                );
-            }
-            bail!("{name} has file systems mounted: unmount {places} first");
-        }
-
+        self.require_no_mounts_on(&name, how).await?;
         if self
             .change(
                 Command::NodeLeave {
@@ -134,6 +120,24 @@ impl Node {
         Ok(format!(
             "{name} is empty and no longer a node of this cluster; its daemon has stopped"
         ))
+    }
+
+    async fn require_no_mounts_on(&self, name: &str, how: How) -> Outcome<()> {
+        let mounted = self.mounted(|node, _| node == name).await?;
+        if !mounted.is_empty() {
+            let places = mounted.join(", ");
+            if how.accept_loss {
+                // Programs that wait for the lost copies keep these mounts busy.
+                bail!(
+                    "{name} is up, and has file systems mounted: {places}; '--accept-loss' \
+                     applies only to a node that is down; if only a disk is lost, run 'pulsar \
+                     disk remove DISK --accept-loss'; otherwise run 'pulsar stop' on {name}, and \
+                     repeat this command on another node"
+                );
+            }
+            bail!("{name} has file systems mounted: unmount {places} first");
+        }
+        Ok(())
     }
 
     /// Tells the user which device a number stands for, while `--cancel` can still keep it.
