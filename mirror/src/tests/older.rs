@@ -29,13 +29,7 @@ async fn zero_tags(world: &mut World, leaves_hole: bool) {
 async fn has_older(world: &World, index: u32) -> bool {
     let blocks = vec![BlockNo::new(M, index)];
     let health = within(60, world.nodes[&3].1.recheck(blocks)).await;
-    matches!(
-        health[..],
-        [BlockHealth::Lost {
-            has_older: true,
-            ..
-        }]
-    )
+    matches!(health[..], [BlockHealth::Lost { older: Some(_), .. }])
 }
 
 async fn accept(world: &World, index: u32) -> bool {
@@ -72,6 +66,10 @@ async fn older_versions_serve_only_once_accepted() {
         );
     }
 
+    // One group has written both blocks, so the same snapshots must see them.
+    let tags = world.at(3).tags(BlockNo::new(M, 4), 2).await.unwrap();
+    assert_eq!(tags[0].1.counter(), tags[1].1.counter());
+
     let newer = group(vec![write(4, 3000), write(6, 3000)]);
     world.at(3).submit(M, newer).await.unwrap();
     assert!(!accept(&world, 6).await);
@@ -79,6 +77,13 @@ async fn older_versions_serve_only_once_accepted() {
         read_all(&world, 2, 4..7).await,
         [Some(3000), Some(1000), Some(3000)]
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn older_versions_show_amid_an_upgrade() {
+    let world = with_older_versions().await;
+    world.group.change(|config| config.level = Level::REVERTS);
+    assert!(has_older(&world, 4).await);
 }
 
 #[tokio::test(start_paused = true)]

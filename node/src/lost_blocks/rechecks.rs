@@ -44,8 +44,9 @@ impl Recheck {
         match health {
             BlockHealth::Intact => return self.add_healed(run, span),
             BlockHealth::Unknown => self.unknown.add(LostRun::new(span, None)),
-            BlockHealth::Lost { has_older, .. } if has_older == run.has_older => {}
-            BlockHealth::Lost { has_older, .. } => {
+            BlockHealth::Lost { older, .. } if older.is_some() == run.has_older => {}
+            BlockHealth::Lost { older, .. } => {
+                let has_older = older.is_some();
                 if !run.is_coarse {
                     self.changes
                         .push(LostBlockChange::HasOlder(span, has_older));
@@ -265,7 +266,7 @@ mod tests {
             let health = match block.index {
                 2 => BlockHealth::Lost {
                     tag: None,
-                    has_older: true,
+                    older: Some(sld::Tag::default()),
                 },
                 3 => BlockHealth::Unknown,
                 _ => BlockHealth::Intact,

@@ -7,6 +7,7 @@ use crate::failure::{Context, Outcome, bail};
 use crate::node::{Answers, Node, tell};
 use crate::report::answer::TaskReport;
 use crate::report::hurt::HurtReport;
+use crate::report::outdated_copies;
 use cluster::config::Config;
 use cluster::{FsId, MirrorId};
 use fs::FileSystem;
@@ -141,7 +142,7 @@ impl Node {
         let mut is_uncertain = false;
         for (block, health) in self.recheck_lost_blocks(id, answers).await {
             let lost = match health {
-                BlockHealth::Lost { tag, has_older } => LostBlock { tag, has_older },
+                BlockHealth::Lost { tag, older } => LostBlock { tag, older },
                 BlockHealth::Unknown => LostBlock::default(),
                 BlockHealth::Intact => continue,
             };
@@ -156,7 +157,11 @@ impl Node {
         let hurt = Hurt::search(disk, &unreadable, &mut tell(answers))
             .await
             .context(|| format!("cannot check {name}"))?;
+        unreadable.forget_older(&hurt.reused);
+
+        let mirrors = BTreeSet::from_iter(unreadable.lost.keys().map(|block| block.mirror));
         Ok(HurtReport {
+            first_step: outdated_copies::advice(&self.config(), mirrors.into_iter()),
             name: name.into(),
             snapshots,
             unreadable,

@@ -36,8 +36,8 @@ const FREES_MAX: usize = 256;
 pub struct LostBlock {
     /// Its tag, unless that is lost too.
     pub tag: Option<Tag>,
-    /// Whether a copy keeps an older version, which an administrator can accept.
-    pub has_older: bool,
+    /// The tag of the older version that a copy keeps, which an administrator can accept.
+    pub older: Option<Tag>,
 }
 
 /// The blocks of a file system that cannot be read.
@@ -64,9 +64,18 @@ impl Unreadable {
         self.away.contains(&block.mirror) || self.lost.contains_key(&block)
     }
 
+    /// Stops offering the older versions of some blocks.
+    pub fn forget_older(&mut self, blocks: &BTreeSet<BlockNo>) {
+        for block in blocks {
+            if let Some(lost) = self.lost.get_mut(block) {
+                lost.older = None;
+            }
+        }
+    }
+
     /// The lost blocks that have an older version.
     pub fn with_older(&self) -> Vec<BlockNo> {
-        let older = self.lost.iter().filter(|(_, lost)| lost.has_older);
+        let older = self.lost.iter().filter(|(_, lost)| lost.older.is_some());
         older.map(|(block, _)| *block).collect()
     }
 }
@@ -88,6 +97,8 @@ pub struct HurtFile {
     pub lacks_metadata: bool,
     /// Whether the present file is hurt. Otherwise only snapshots are.
     pub is_live: bool,
+    /// Whether it was removed, and exists only until programs close it.
+    pub is_orphan: bool,
     /// The snapshots that need one of the blocks.
     pub snapshots: BTreeSet<SnapshotPoint>,
     /// The snapshots that may need a block whose age is unknown.
@@ -105,6 +116,8 @@ pub struct Hurt {
     pub lost_inodes: BTreeSet<Ino>,
     /// The lost blocks to which no readable pointer leads.
     pub unmatched: BTreeSet<BlockNo>,
+    /// The lost blocks whose older versions belonged to another file, or to another offset.
+    pub reused: BTreeSet<BlockNo>,
     /// The inodes whose repair would destroy an older version of their metadata. Each unmatched
     /// block counts as an inode.
     pub with_older_metadata: BTreeSet<Ino>,

@@ -20,8 +20,8 @@ pub enum BlockHealth {
     Lost {
         /// Its tag, unless that is lost too.
         tag: Option<Tag>,
-        /// Whether [`Mirror::accept_older`] can bring an older version back.
-        has_older: bool,
+        /// The tag of the older version that [`Mirror::accept_older`] can bring back, if any.
+        older: Option<Tag>,
     },
     /// A current copy is out of reach.
     Unknown,
@@ -113,10 +113,13 @@ impl Inquiry<'_> {
         for evidence in all {
             let health = match (evidence.verdict(), &older) {
                 (Verdict::Intact(_) | Verdict::NeverWritten, _) => BlockHealth::Intact,
-                (Verdict::Lost(damage), Some(older)) => BlockHealth::Lost {
-                    tag: damage.tag,
-                    has_older: older.iter().any(|o| o.block.slot.index == evidence.index),
-                },
+                (Verdict::Lost(damage), Some(older)) => {
+                    let kept = older.iter().find(|o| o.block.slot.index == evidence.index);
+                    BlockHealth::Lost {
+                        tag: damage.tag,
+                        older: kept.map(|kept| kept.block.slot.tag),
+                    }
+                }
                 (Verdict::Lost(_) | Verdict::Unknown, _) => BlockHealth::Unknown,
             };
             found.push((BlockNo::new(self.mirror, evidence.index), health));

@@ -5,7 +5,7 @@ use crate::error::{FsError, Result};
 use crate::ops::FileSystem;
 use crate::store::inode::{FileKind, Ino, Inode, RETURNED};
 use crate::upkeep::check::walk::{Part, Place, Walk, peek};
-use crate::upkeep::check::{Problem, Progress, damage};
+use crate::upkeep::check::{Problem, Progress, claim, damage};
 use crate::upkeep::sweep::{Sweep, owners_in};
 use bytes::Bytes;
 use cluster::BlockNo;
@@ -119,10 +119,12 @@ impl<'a> Search<'a> {
 
         let mut file = HurtFile {
             is_directory: inode.is_directory(),
+            is_orphan: inode.is_orphan() && !inode.is_quota_file(),
             ..HurtFile::default()
         };
         let mut walk = Walk::new(&inode, self.fs.hash);
         while let Some(part) = walk.next(disk).await? {
+            self.note_reused(&inode, &part);
             self.match_entries(ino, &part);
             self.match_pointers(&inode, &part, &mut file).await?;
             if let Place::Leaf(1..) | Place::History(1..) = part.place {
@@ -142,6 +144,25 @@ impl<'a> Search<'a> {
             self.list(ino, file);
         }
         Ok(())
+    }
+
+    /// Notes the older versions that do not fit the pointers to their blocks. Once a block's tag is
+    /// lost, only its pointer can reveal that the block was freed and used again.
+    fn note_reused(&mut self, inode: &Inode, part: &Part) {
+        // A restore changes the births in a file's tags.
+        let is_restored = inode.flags & RETURNED != 0;
+        for pointer in &part.pointers {
+            let blocks = pointer.blocks.start..pointer.blocks.end();
+            for (block, lost) in self.unreadable.lost.range(blocks) {
+                let Some(older) = lost.older else { continue };
+                let is_of_former_inode = older.kind == Kind::Data
+                    && older.birth != inode.generation as u32
+                    && !is_restored;
+                if is_of_former_inode || pointer.claim_on(*block) != Some(claim(older)) {
+                    self.hurt.reused.insert(*block);
+                }
+            }
+        }
     }
 
     fn match_entries(&mut self, dir: Ino, part: &Part) {
@@ -214,8 +235,14 @@ impl<'a> Search<'a> {
             is_hurt = true;
             self.hurt.unmatched.remove(block);
             file.blocks_lost += 1;
-            file.blocks_with_older += u64::from(lost.has_older);
-            if lost.has_older && is_metadata {
+
+            // The walk has no pointer for metadata that it cannot read.
+            if lost.older.is_some_and(|older| older.owner != ino.0) {
+                self.hurt.reused.insert(*block);
+            }
+            let has_older = lost.older.is_some() && !self.hurt.reused.contains(block);
+            file.blocks_with_older += u64::from(has_older);
+            if has_older && is_metadata {
                 self.hurt.with_older_metadata.insert(ino);
             }
         }

@@ -14,8 +14,9 @@ impl Planted {
     fn lose(&self, block: BlockNo, has_older: bool) -> Unreadable {
         self.fs.memory().damage(block);
         let tag = Some(self.tag(block));
+        let older = tag.filter(|_| has_older);
         Unreadable {
-            lost: [(block, LostBlock { tag, has_older })].into(),
+            lost: [(block, LostBlock { tag, older })].into(),
             ..Unreadable::default()
         }
     }
@@ -92,6 +93,27 @@ async fn only_provably_unused_blocks_are_freed() {
 
     p.fs.memory().damage(p.file.block());
     assert_eq!(p.free_untagged(&blocks[..2]).await, 0);
+}
+
+#[tokio::test]
+async fn reused_blocks_have_no_older_version() {
+    let p = planted().await;
+    let block = p.data_block(1);
+    let own = p.tag(block);
+    let mut of_other_file = own;
+    of_other_file.owner += 1;
+    let mut of_former_inode = own;
+    of_former_inode.birth ^= 1;
+
+    for tag in [own, own.nth(1), of_other_file, of_former_inode] {
+        let mut unreadable = Unreadable::untagged(vec![block]);
+        unreadable.lost.get_mut(&block).unwrap().older = Some(tag);
+        let hurt = p.search(&unreadable).await;
+        assert_eq!(hurt.files[&p.file].blocks_with_older, u64::from(tag == own));
+
+        unreadable.forget_older(&hurt.reused);
+        assert_eq!(unreadable.with_older().contains(&block), tag == own);
+    }
 }
 
 #[tokio::test]
