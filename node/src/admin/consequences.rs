@@ -1,5 +1,6 @@
 //! Describes what a change of the configuration means for the data.
 
+use crate::report::outdated_copies;
 use crate::report::replicas::fate_of_replications;
 use crate::report::size::human;
 use crate::report::status::node_name;
@@ -107,6 +108,7 @@ impl<'a> Affected<'a> {
 pub(crate) fn consequences(before: &Config, after: &Config) -> Vec<String> {
     let mut lines = dangers(before, after);
     lines.extend(lost_held_copies(before, after));
+    lines.extend(outdated_copies::given_up(before, after));
     let affected = Affected::count(before, after);
 
     if !affected.made.is_empty() {

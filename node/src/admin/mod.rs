@@ -2,7 +2,7 @@
 
 mod change;
 mod classes;
-mod consequences;
+pub(crate) mod consequences;
 pub mod departures;
 mod drain;
 mod events;

@@ -34,6 +34,8 @@ pub(crate) struct HurtReport {
     pub(crate) hurt: Hurt,
     /// Whether some copy has not answered for a lost block, and so may still have it.
     pub(crate) is_uncertain: bool,
+    /// What to try first, if an outdated copy may have the lost blocks.
+    pub(crate) first_step: Option<String>,
 }
 
 fn size(blocks: u64) -> String {
@@ -43,6 +45,27 @@ fn size(blocks: u64) -> String {
 fn place(ino: Ino, file: &HurtFile) -> String {
     let path = file.path.as_deref();
     path.map_or_else(|| ino.to_string(), show_path)
+}
+
+/// Lists some snapshots by their names. `None` if none of them exists any more.
+pub(super) fn snapshot_names(
+    snapshots: &Snapshots,
+    numbers: &BTreeSet<SnapshotPoint>,
+) -> Option<String> {
+    let mut names = Vec::new();
+    for snapshot in &snapshots.all {
+        if numbers.contains(&snapshot.number) && snapshot.passing_for().is_none() {
+            names.push(snapshot.title.name.as_str());
+        }
+    }
+    match names[..] {
+        [] => None,
+        [only] => Some(format!("the snapshot {only}")),
+        [first, .., last] if names.len() > SNAPSHOTS_MAX => {
+            Some(format!("{} snapshots, from {first} to {last}", names.len()))
+        }
+        _ => Some(format!("the snapshots {}", names.join(", "))),
+    }
 }
 
 impl HurtReport {
@@ -137,11 +160,13 @@ impl HurtReport {
         };
         if !file.is_live {
             text += ", only in snapshots";
+        } else if file.is_orphan {
+            text += "; it is already removed, and goes when the last program closes it";
         }
-        if let Some(names) = self.snapshot_names(&file.snapshots) {
+        if let Some(names) = snapshot_names(&self.snapshots, &file.snapshots) {
             text += &format!("; hurts {names}");
         }
-        if let Some(names) = self.snapshot_names(&file.possible_snapshots) {
+        if let Some(names) = snapshot_names(&self.snapshots, &file.possible_snapshots) {
             text += &format!("; may hurt {names}");
         }
         if file.blocks_with_older > 0 {
@@ -153,26 +178,25 @@ impl HurtReport {
         text
     }
 
-    fn snapshot_names(&self, numbers: &BTreeSet<SnapshotPoint>) -> Option<String> {
-        let mut names = Vec::new();
-        for snapshot in &self.snapshots.all {
-            if numbers.contains(&snapshot.number) && snapshot.passing_for().is_none() {
-                names.push(snapshot.title.name.as_str());
-            }
-        }
-        match names[..] {
-            [] => None,
-            [only] => Some(format!("the snapshot {only}")),
-            [first, .., last] if names.len() > SNAPSHOTS_MAX => {
-                Some(format!("{} snapshots, from {first} to {last}", names.len()))
-            }
-            _ => Some(format!("the snapshots {}", names.join(", "))),
-        }
-    }
-
     fn advice(&self) -> Vec<String> {
         let name = &self.name;
         let mut lines = Vec::new();
+        if let Some(step) = &self.first_step {
+            lines.push(format!(
+                "{name}: {step}; remove no file and no snapshot before that"
+            ));
+        }
+        if self
+            .hurt
+            .files
+            .values()
+            .any(|file| file.is_directory && file.is_live)
+        {
+            lines.push(format!(
+                "{name}: files that are lost together with their directory cannot be named; \
+                 compare these directories with a backup after the repair"
+            ));
+        }
         if self.hurt.files.values().any(|file| !file.lacks_metadata) {
             lines.push(format!(
                 "{name}: no repair rebuilds lost data; restore or remove these files, and delete \

@@ -128,8 +128,8 @@ fn tell(report: &MirrorEvent) -> Option<News> {
         | MirrorEvent::ResyncFinished { .. } => None,
         MirrorEvent::TagsLost { disk, blocks, why } => {
             let text = format!(
-                "disk {disk}: the tags of {blocks} blocks cannot be read ({why}); they are \
-                 repaired from other copies"
+                "disk {disk}: the tags of {blocks} blocks cannot be read ({why}); the cluster \
+                 repairs them if another copy has them"
             );
             Some((Kind::Repair, true, text))
         }

@@ -1,6 +1,7 @@
 //! The problem `blocks_lost`. It names no file, because every user can read the status.
 
 use super::{Facts, Level, Problem};
+use crate::report::outdated_copies;
 use cluster::config::{Config, LostRun};
 
 /// One problem for each file system with lost blocks that nobody has acknowledged.
@@ -15,7 +16,7 @@ pub(super) fn problems(config: &Config, facts: &Facts) -> Vec<Problem> {
         let mut runs = list.runs_of(config, *id);
         runs.retain(|run| !run.is_acknowledged);
         if !runs.is_empty() {
-            problems.push(problem(&fs.name, &runs));
+            problems.push(problem(config, &fs.name, &runs));
         }
     }
     problems
@@ -37,7 +38,11 @@ pub(super) fn add_notes(config: &Config, notes: &mut Vec<Problem>) {
     }
 }
 
-fn problem(fs: &str, runs: &[LostRun]) -> Problem {
+fn problem(config: &Config, fs: &str, runs: &[LostRun]) -> Problem {
+    let first = match outdated_copies::advice(config, runs.iter().map(|run| run.span.mirror)) {
+        Some(advice) => format!("{advice}. If the problem stays, "),
+        None => String::new(),
+    };
     let older = if runs.iter().any(|run| run.has_older) {
         format!(", take their older versions with 'pulsar fsck {fs} --repair --accept-older'")
     } else {
@@ -48,8 +53,8 @@ fn problem(fs: &str, runs: &[LostRun]) -> Problem {
         level: Level::Bad,
         what: format!("{fs} has blocks that are damaged on every copy within reach"),
         action: format!(
-            "'pulsar fsck {fs}' names the files and the snapshots; restore or remove them{older}, \
-             or acknowledge the loss with 'pulsar losses ack'"
+            "{first}'pulsar fsck {fs}' names the files and the snapshots; restore or remove \
+             them{older}, or acknowledge the loss with 'pulsar losses ack'"
         ),
     }
 }

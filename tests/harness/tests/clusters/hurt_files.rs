@@ -142,3 +142,20 @@ fn older_versions_wait_for_the_administrator() {
     );
     assert_eq!(fs::read(&note).unwrap(), b"the first draft");
 }
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn the_check_names_the_next_step() {
+    let pair = Pair::new();
+    let cluster = &pair.cluster;
+    cluster.stop(&[2]);
+    cluster.stop(&[1, 3]);
+    pair.zero(1, pair.tag_sector(1, 200));
+    cluster.start(&[1, 3]);
+    fsck(cluster, &[], 4, "first try to bring back d2 on n2");
+
+    let path = cluster.mount(3).join("file");
+    let _held = fs::File::open(&path).unwrap();
+    fs::remove_file(&path).unwrap();
+    fsck(cluster, &[], 4, "goes when the last program closes it");
+}

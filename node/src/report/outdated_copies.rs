@@ -1,0 +1,111 @@
+//! Tells when an outdated copy matters, because the current ones have lost blocks or are away.
+//! Otherwise an administrator would give up files that the return of a disk could save.
+
+use super::status::node_name;
+use cluster::config::{Config, Drainee, MemberState, Need, NeededCopy};
+use cluster::{DiskId, MirrorId, VecSet};
+
+/// The disks with copies of these mirrors that were once complete, and that nobody reads now.
+fn holders(config: &Config, mirrors: impl Iterator<Item = MirrorId>) -> VecSet<DiskId> {
+    let mut disks = VecSet::new();
+    for id in mirrors {
+        let Some(mirror) = config.mirrors.get(&id) else {
+            continue;
+        };
+        for copy in &mirror.members {
+            if copy.state != MemberState::InSync && config.rollbacks.is_filled(id, copy.disk) {
+                disks.insert(copy.disk);
+            }
+        }
+    }
+    disks
+}
+
+/// What to try before giving up the lost blocks of these mirrors.
+pub(crate) fn advice(config: &Config, mirrors: impl Iterator<Item = MirrorId>) -> Option<String> {
+    let disks = holders(config, mirrors);
+    if disks.is_empty() {
+        return None;
+    }
+
+    let mut places = Vec::new();
+    for disk in &disks {
+        let node = node_name(config, config.node_of(*disk)?);
+        places.push(format!("{disk} on {node}"));
+    }
+    let places = places.join(", ");
+    let step = if disks.iter().all(|disk| config.serves(*disk)) {
+        "wait for the resync of"
+    } else {
+        "try to bring back"
+    };
+    Some(format!(
+        "first {step} {places}, which may still have the lost blocks"
+    ))
+}
+
+/// Describes the chances of a repair that a change of the configuration gives up.
+pub(crate) fn given_up(before: &Config, after: &Config) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (id, fs) in &before.filesystems {
+        let runs = before.lost_blocks.runs_of(before, *id);
+        for disk in holders(before, runs.iter().map(|run| run.span.mirror)) {
+            if !after.disks.contains_key(&disk) && !before.serves(disk) {
+                lines.push(format!(
+                    "{disk} may still have the lost blocks of file system {}, but the cluster \
+                     will not read it again; if the disk works, keep it, because 'pulsar salvage' \
+                     can copy files out of it",
+                    fs.name
+                ));
+            }
+        }
+    }
+    lines
+}
+
+/// A whole copy on a disk that `--accept-loss` may need, because no current copy is in service.
+pub(crate) fn whole_fallback(config: &Config, disk: DiskId) -> Option<NeededCopy> {
+    let mut needed = config.needs(Drainee::Disk(disk)).into_iter();
+    needed.find(|copy| copy.need == Need::Fallback && config.rollbacks.is_filled(copy.mirror, disk))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::admin::consequences::consequences;
+    use crate::report::status::assess;
+    use crate::testing::{facts, three, view};
+    use cluster::config::{BlockSpan, Command, Config, LostRun};
+    use cluster::{BlockNo, MirrorId, NodeId};
+
+    /// A cluster in which a node is down, and the mirror on n1 and n2 has lost a block.
+    fn without(node: NodeId) -> Config {
+        let mut config = three();
+        let nodes = vec![(node, config.nodes[&node].incarnation)];
+        config.apply(&Command::NodesDown { nodes });
+        let span = BlockSpan::new(BlockNo::new(MirrorId(1), 7), 1);
+        config.lost_blocks.add(LostRun::new(span, None));
+        config
+    }
+
+    #[test]
+    fn the_absent_copy_comes_before_a_restore() {
+        let starts = [(2, "first try to bring back d2 on n2"), (3, "'pulsar fsck")];
+        for (node, start) in starts {
+            let status = assess(&view(without(NodeId(node))), &facts());
+            let action = &status.problems[0].action;
+            assert!(action.starts_with(start), "{action}");
+        }
+    }
+
+    #[test]
+    fn removals_name_the_chance_they_end() {
+        for (node, has_copy) in [(NodeId(2), true), (NodeId(3), false)] {
+            let before = without(node);
+            let mut after = before.clone();
+            let accept_loss = false;
+            after.apply(&Command::NodeRemove { node, accept_loss });
+            let text = consequences(&before, &after).join("\n");
+            assert_eq!(text.contains("lost blocks"), has_copy, "{text}");
+        }
+    }
+}
