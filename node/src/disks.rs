@@ -7,7 +7,7 @@ pub(crate) mod idle;
 pub(crate) mod inventory;
 pub(crate) mod probes;
 
-use crate::admin::departures::require_movable;
+use crate::admin::departures::{require_movable, require_replaceable};
 use crate::failure::{Context, Failure, Outcome, bail};
 use crate::node::{Node, RETRY};
 use crate::report::events::Kind;
@@ -198,7 +198,7 @@ impl Node {
     /// The identity of a disk that can be replaced on this node.
     ///
     /// # Errors
-    /// If it belongs to another node, has not failed, or may have writes that no other disk has.
+    /// If it belongs to another node, has not failed, or has a copy that the cluster may need.
     pub fn replaceable(&self, old: DiskId) -> Outcome<[u8; 16]> {
         let config = self.config();
         let disk = config.disks.get(&old).ok_or_else(|| {
@@ -211,7 +211,7 @@ impl Node {
         if !disk.is_out() {
             bail!("{old} works; only a failed disk can be replaced");
         }
-        require_movable(&config, Drainee::Disk(old))?;
+        require_replaceable(&config, old)?;
         Ok(disk.uuid)
     }
 

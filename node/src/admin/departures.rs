@@ -5,6 +5,7 @@
 
 use crate::failure::{Failure, Outcome, bail};
 use crate::node::Node;
+use crate::report::outdated_copies::whole_fallback;
 use crate::report::status::node_name;
 use cluster::config::{Command, Config, Drainee, Need, NeededCopy, PoolCommand};
 use cluster::{DiskId, FsId, NodeId};
@@ -52,6 +53,19 @@ pub(crate) fn require_movable(config: &Config, going: Drainee) -> Outcome<()> {
         if copy.need == Need::Ahead || is_unreadable && copy.need.has_own_writes() {
             return Err(refusal(config, copy));
         }
+    }
+    Ok(())
+}
+
+/// Checks that a disk may go at once. Unlike a removal, a replacement waits for no resync.
+pub(crate) fn require_replaceable(config: &Config, disk: DiskId) -> Outcome<()> {
+    require_movable(config, Drainee::Disk(disk))?;
+    if let Some(copy) = whole_fallback(config, disk) {
+        bail!(
+            "{}. A new disk could not be filled before that. If the other copy is lost, only \
+             {disk} may still have the files, so try to repair it",
+            refusal(config, copy).message
+        );
     }
     Ok(())
 }
@@ -207,5 +221,16 @@ mod tests {
             |disk, node| require_sides_apart(&config, DiskId(disk), NodeId(node)).is_ok();
         assert!(may_adopt(1, 1) && may_adopt(1, 3) && may_adopt(3, 1));
         assert!(!may_adopt(1, 2) && !may_adopt(2, 1));
+    }
+
+    #[test]
+    fn no_replacement_drops_the_last_fallback() {
+        let mut config = with_missing_disk(None);
+        assert!(require_replaceable(&config, DISK).is_ok());
+
+        config.apply(&Command::DiskMissing { disk: DiskId(2) });
+        assert!(require_movable(&config, Drainee::Disk(DISK)).is_ok());
+        let refusal = require_replaceable(&config, DISK).unwrap_err();
+        assert!(refusal.message.contains("only d1 may still have the files"));
     }
 }

@@ -1,6 +1,7 @@
 //! Finds the problems of nodes, disks, copies and file systems, each with what to do.
 
 use super::{BLOCK, Facts, Level, Problem, list, node_name, wanted_copies};
+use crate::report::outdated_copies::whole_fallback;
 use cluster::config::{Applied, Config, DiskHealth, Drainee, MemberState, Need};
 use cluster::{DiskId, MirrorId, NodeId, VecSet, View};
 use std::collections::{BTreeMap, BTreeSet};
@@ -189,8 +190,11 @@ fn way_to_replace(config: &Config, facts: &Facts, disk: DiskId, replace: String)
     let fast = front.map_or_else(String::new, |ssd| format!(" --fast {ssd}"));
 
     match config.most_needed(disk).map(|copy| copy.need) {
-        None | Some(Need::Fallback) => replace,
-        Some(Need::Irreplaceable) => format!("{replace} (after you have solved no_current_copy)"),
+        None => replace,
+        Some(Need::Fallback) if whole_fallback(config, disk).is_none() => replace,
+        Some(Need::Fallback | Need::Irreplaceable) => {
+            format!("{replace} (after you have solved no_current_copy)")
+        }
         Some(Need::Uncompared | Need::Ahead | Need::LastCurrent) => format!(
             "'pulsar disk remove {disk} --accept-loss'{when}, which gives up the writes that only \
              {disk} has, and then 'pulsar disk add PATH{fast}'"
