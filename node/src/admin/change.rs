@@ -80,11 +80,7 @@ struct ComparisonProgress {
 
 impl ComparisonProgress {
     fn update(&mut self, pending: &[PendingDrop]) -> Answer {
-        let regions: u64 = pending
-            .iter()
-            .map(|drop| u64::from(drop.unchecked_regions))
-            .sum();
-        let rest = regions * u64::from(mirror::REGION_BLOCKS) * cluster::BLOCK_SIZE as u64;
+        let rest = drops::unchecked_bytes(pending);
         self.total_bytes = self.total_bytes.max(rest);
         Answer::Progress {
             text: "checking the copies that stay".into(),

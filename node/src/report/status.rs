@@ -700,6 +700,7 @@ fn add_problems(status: &mut Status, view: &View, facts: &Facts, lost: &[MirrorI
     scrubs::describe(status);
     let waiting_drops = drops::waiting(config, &facts.pending_drops);
     status.problems.extend(waiting_drops);
+    status.notes.extend(drops::checking(&facts.pending_drops));
     classes::describe(status, config, facts);
     hardware::describe(status, config, facts);
     for wait in &facts.database_waits {

@@ -1,7 +1,8 @@
-//! Reports the copies that should go, but stay for the sake of lost blocks.
+//! Reports the copies that should go, but stay for a comparison or for the sake of lost blocks.
 
 use super::{Level, Problem, list, node_name};
-use cluster::{Config, DiskId, MirrorId, VecSet};
+use crate::report::size::human;
+use cluster::{BLOCK_SIZE, Config, DiskId, MirrorId, VecSet};
 use serde::{Deserialize, Serialize};
 
 /// Copies of a mirror that the planner wants to drop.
@@ -15,6 +16,26 @@ pub struct PendingDrop {
     pub unchecked_regions: u32,
     /// The disks with outdated copies that may have blocks which all current copies have lost.
     pub awaited: Vec<DiskId>,
+}
+
+/// The space in which the copies must still be compared.
+pub(crate) fn unchecked_bytes(drops: &[PendingDrop]) -> u64 {
+    let regions = drops.iter().map(|drop| u64::from(drop.unchecked_regions));
+    regions.sum::<u64>() * u64::from(mirror::REGION_BLOCKS) * BLOCK_SIZE as u64
+}
+
+/// Shows the progress of the comparisons, which can take hours.
+pub(super) fn checking(drops: &[PendingDrop]) -> Option<Problem> {
+    let rest = unchecked_bytes(drops);
+    (rest > 0).then(|| Problem {
+        code: "copies_checking".into(),
+        level: Level::Ok,
+        what: format!(
+            "before some copies go, the cluster checks those that stay; {} of space remains",
+            human(rest)
+        ),
+        action: "the cluster finishes this by itself".into(),
+    })
 }
 
 /// Says which of these copies wait for an absent disk, and how to end that.
@@ -56,4 +77,31 @@ pub(crate) fn waiting(config: &Config, drops: &[PendingDrop]) -> Option<Problem>
         ),
         action,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::report::status::assess;
+    use crate::testing::{facts, three, view};
+
+    #[test]
+    fn a_comparison_shows_its_progress() {
+        for unchecked_regions in [3, 0] {
+            let mut facts = facts();
+            facts.pending_drops.push(PendingDrop {
+                mirror: MirrorId(1),
+                going: vec![DiskId(1)],
+                unchecked_regions,
+                awaited: Vec::new(),
+            });
+            let status = assess(&view(three()), &facts);
+            let has_note = status
+                .notes
+                .iter()
+                .any(|note| note.code == "copies_checking");
+            assert_eq!(has_note, unchecked_regions > 0);
+            assert_eq!(status.worst(), Level::Ok);
+        }
+    }
 }
