@@ -181,6 +181,7 @@ async fn restore_randomly(seed: u64) {
 
             let report = scene.fs.report().await;
             assert!(report.is_sound(), "{context}: {:?}", report.issues);
+            assert_eq!(report.snapshot_gaps, [].into(), "{context}");
             if workload.random.below(2) == 0 {
                 scene.collect().await;
             }
@@ -241,6 +242,7 @@ async fn check_crashes(scene: &mut Scene, context: &str, run: impl AsyncFnOnce(&
         scene.verify(&context).await;
         let report = scene.fs.report().await;
         assert!(report.is_sound(), "{context}: {:?}", report.issues);
+        assert_eq!(report.snapshot_gaps, [].into(), "{context}");
 
         if collects {
             scene.collect().await;

@@ -13,6 +13,7 @@
 mod examine;
 pub mod hurt;
 mod issue;
+mod snapshot_gaps;
 mod survey;
 mod walk;
 
@@ -27,9 +28,11 @@ use crate::store::continuity::Continuity;
 use crate::store::format::Superblock;
 use crate::store::inode::Ino;
 use cluster::BoxFuture;
+use cluster::config::SnapshotPoint;
 use cluster::shell::pace::{Pace, Share};
 use examine::Examiner;
 use sld::Disk;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use survey::{Accounts, Survey};
 
@@ -49,6 +52,9 @@ pub struct Report {
     pub damage: u64,
     /// Number of those that are only a [`Problem::LostTag`].
     pub lost_tags: u64,
+    /// The first [`ISSUES_MAX`] inodes that some snapshots cannot read in full, with those
+    /// snapshots. They do not count as damage, because no repair can help.
+    pub snapshot_gaps: BTreeMap<Ino, BTreeSet<SnapshotPoint>>,
     /// Number of leftovers of crashes.
     pub leftovers: u64,
     /// Number of inodes that have lost their names.

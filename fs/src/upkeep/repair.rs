@@ -83,7 +83,11 @@ impl fmt::Display for Change {
                 f,
                 "remove the entry {name}; a file without another name goes to lost+found"
             ),
-            Change::Names => write!(f, "give it its missing names back"),
+            Change::Names => write!(
+                f,
+                "restore the names of its intact files; compare it with a backup, because damaged \
+                 files may be gone"
+            ),
             Change::QuotaFile => {
                 write!(
                     f,

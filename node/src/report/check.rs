@@ -1,11 +1,12 @@
 //! Describes what a check or a collector has found.
 
 use super::answer::{TaskReport, TaskState};
+use super::hurt::snapshot_names;
 use super::names::show_path;
 use super::size::human;
 use super::status::SCHEMA_VERSION;
 use cluster::BLOCK_SIZE;
-use fs::upkeep::check::{Issue, Report};
+use fs::upkeep::check::{ISSUES_MAX, Issue, Report};
 use fs::upkeep::gc::GcReport;
 use fs::{FileSystem, Ino};
 
@@ -18,6 +19,24 @@ pub async fn place_of(fs: &FileSystem, ino: Ino) -> String {
     fs.likely_path_of(ino)
         .await
         .map_or_else(|| ino.to_string(), |path| show_path(&path))
+}
+
+/// One line for each file that some snapshots cannot read in full.
+async fn snapshot_gaps(name: &str, fs: &FileSystem, found: &Report) -> Vec<String> {
+    let snapshots = fs.disk().snapshots();
+    let mut lines = Vec::new();
+    for (ino, numbers) in &found.snapshot_gaps {
+        if let Some(names) = snapshot_names(&snapshots, numbers) {
+            let place = place_of(fs, *ino).await;
+            lines.push(format!(
+                "{name}: earlier damage: {place}: it cannot be restored in full from {names}"
+            ));
+        }
+    }
+    if found.snapshot_gaps.len() == ISSUES_MAX {
+        lines.push(format!("{name}: the snapshots may lack further files"));
+    }
+    lines
 }
 
 /// The result of a check, as text and as JSON.
@@ -47,6 +66,7 @@ pub async fn report_of(name: &str, fs: &FileSystem, found: &Report) -> TaskRepor
     if let more @ 1.. = found.damage + found.unnamed - lines.len() as u64 {
         lines.push(format!("{name}: and {more} more"));
     }
+    lines.extend(snapshot_gaps(name, fs, found).await);
 
     let [used, size] =
         [found.blocks_used, found.blocks].map(|blocks| human(blocks * BLOCK_SIZE as u64));
@@ -63,7 +83,7 @@ pub async fn report_of(name: &str, fs: &FileSystem, found: &Report) -> TaskRepor
     if found.unnamed > 0 {
         lines.push(format!(
             "{name}: {} files and directories have no name; 'pulsar fsck {name} --repair' \
-             restores it, or moves them to lost+found",
+             restores their names, or moves them to lost+found",
             found.unnamed
         ));
     }

@@ -33,6 +33,7 @@ async fn check_state(mut scene: Scene, context: &str) {
     scene.verify(context).await;
     let report = scene.fs.report().await;
     assert!(report.is_sound(), "{context}: {:?}", report.issues);
+    assert_eq!(report.snapshot_gaps, [].into(), "{context}");
     // A block that the crash has leaked then belongs to a removed inode.
     let _ = scene.fs.unlink(&ROOT, scene.fs.root(), b"a").await;
     scene.collect().await;

@@ -5,8 +5,9 @@
 //! does not end at zero makes its inodes suspects. Sharing only adds suspects. A difference stays
 //! unnoticed with a probability of 2⁻⁶⁴.
 
+use super::snapshot_gaps::SnapshotGaps;
 use super::walk::{Walk, claim, peek, way_up};
-use super::{Report, damage};
+use super::{ISSUES_MAX, Report, damage};
 use crate::error::Result;
 use crate::ops::FileSystem;
 use crate::store::inode::{FileKind, Ino, Inode, Parent};
@@ -122,7 +123,11 @@ impl<'a> Survey<'a> {
         let is_live = inode.age.until.is_none() && !inode.is_quota_file();
         let mut is_suspect =
             is_live && (inode.is_orphan() || (inode.is_directory() && inode.links > 1));
+        let mut gaps = SnapshotGaps::new(inode, self.fs.disk().snapshots());
         while let Some(part) = walk.next(&self.disk).await? {
+            for record in &part.kept {
+                gaps.add(record);
+            }
             is_suspect |= !part.problems.is_empty();
             for record in part
                 .records
@@ -163,6 +168,12 @@ impl<'a> Survey<'a> {
             }
         }
 
+        if report.snapshot_gaps.len() < ISSUES_MAX {
+            let snapshots = gaps.confirm(self.fs).await?;
+            if !snapshots.is_empty() {
+                report.snapshot_gaps.insert(ino, snapshots);
+            }
+        }
         if is_suspect || walk.miscount().is_some() {
             self.accounts.suspect(ino);
         }

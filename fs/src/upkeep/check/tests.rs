@@ -5,6 +5,7 @@ mod damage;
 mod hurt_files;
 mod lost_tags;
 mod random_damage;
+mod snapshot_gaps;
 
 use super::*;
 use crate::ops::data::{At, Payload};
