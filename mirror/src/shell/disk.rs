@@ -14,7 +14,7 @@
 //!   `checkpointing`. Labels are written only under `labelling`.
 
 mod batches;
-pub(crate) mod cached_tags;
+mod cached_tags;
 mod cold_reads;
 mod discards;
 mod elevator;

@@ -11,24 +11,6 @@ use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// The cached tag blocks whose sectors must be right afterwards.
-#[derive(Clone, Copy)]
-pub(crate) enum CachedTags {
-    /// The next checkpoint writes the dirty ones anyway.
-    Clean,
-    /// The copy may be the last one before that checkpoint, and a replay builds on the sectors.
-    All,
-}
-
-impl CachedTags {
-    fn include(self, core: &DiskCore, block: u32) -> bool {
-        match self {
-            CachedTags::Clean => core.has_clean_tags(block),
-            CachedTags::All => core.has_tags(block),
-        }
-    }
-}
-
 /// Returns a tag block from memory, unless it has damage. That may stem from one bad read, and must
 /// not replace a good sector.
 fn intact_tags(core: &DiskCore, block: u32) -> Option<Bytes> {
@@ -43,19 +25,19 @@ fn intact_tags(core: &DiskCore, block: u32) -> Option<Bytes> {
 }
 
 impl Disk {
-    /// Like `tags`, but the device then has the same tags as the cache.
+    /// Like `tags`, but the device then has the same tags as the cache. It leaves the dirty ones to
+    /// the next checkpoint.
     pub(crate) async fn verified_tags(
         self: &Arc<Self>,
         first: Addr,
         count: u32,
-        cached: CachedTags,
     ) -> Result<Vec<Option<TagEntry>>, Faulted> {
         let last = first + u64::from(count.saturating_sub(1));
         let mut unverified = BTreeSet::from_iter(tag_block_of(first)..=tag_block_of(last));
-        self.with(|core| unverified.retain(|block| cached.include(core, *block)));
+        self.with(|core| unverified.retain(|block| core.has_clean_tags(*block)));
 
         let tags = self.tags_verifying(first, count, &mut unverified).await?;
-        self.with(|core| unverified.retain(|block| cached.include(core, *block)));
+        self.with(|core| unverified.retain(|block| core.has_clean_tags(*block)));
         if unverified.is_empty() {
             return Ok(tags);
         }

@@ -6,7 +6,6 @@ use crate::format::block_checksum;
 use crate::format::summary::fingerprint_of;
 use crate::message::{InspectionDepth, Reply};
 use crate::server::governor::Chore;
-use crate::shell::disk::cached_tags::CachedTags;
 use crate::shell::disk::{Faulted, Got, ReadEffort};
 use crate::shell::repairs::fingerprints;
 use cluster::MirrorId;
@@ -29,20 +28,18 @@ impl Copy {
             InspectionDepth::Summary => Chore::Scrub,
             InspectionDepth::Tags | InspectionDepth::Contents => Chore::Rebuild,
         };
-        let cached = match depth {
-            InspectionDepth::Summary | InspectionDepth::Tags => CachedTags::Clean,
-            InspectionDepth::Contents => CachedTags::All,
-        };
+
+        // The copy is about to be the last one. No read checks its log, so nothing may rely on it.
+        if depth == InspectionDepth::Contents && !self.disk.checkpoint_detached().await {
+            return Err(Faulted);
+        }
 
         let first = region * REGION_BLOCKS;
         let mut with_data = Vec::new();
         if depth != InspectionDepth::Summary || fingerprint.is_none() {
             let _turn = self.disk.governor.turn(chore).await;
             let count = self.region_end(first) - first;
-            let tags = self
-                .disk
-                .verified_tags(self.addr(first), count, cached)
-                .await?;
+            let tags = self.disk.verified_tags(self.addr(first), count).await?;
             fingerprint = fingerprint_of(&tags);
             for (tag, index) in tags.iter().zip(first..) {
                 if depth == InspectionDepth::Contents && tag.is_some_and(|tag| tag.has_data) {

@@ -18,7 +18,6 @@ use crate::format::{Addr, TagEntry, seal};
 use crate::server::governor::Chore;
 use crate::shell::client::Client;
 use crate::shell::disk::Disk;
-use crate::shell::disk::cached_tags::CachedTags;
 use crate::shell::repairs::bad_sectors::{OwnCopy, RETRY};
 use crate::shell::repairs::fingerprints;
 use crate::shell::server::{Copy, Server};
@@ -187,9 +186,7 @@ impl Walk<'_> {
         let first = next - next % REGION_BLOCKS;
         let count = copy.region_end(first) - first;
         let turn = self.disk.governor.turn(Chore::Scrub).await;
-        let reading = copy
-            .disk
-            .verified_tags(copy.addr(first), count, CachedTags::Clean);
+        let reading = copy.disk.verified_tags(copy.addr(first), count);
         let tags = reading.await.ok()?;
         drop(turn);
 
