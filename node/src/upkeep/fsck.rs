@@ -128,6 +128,7 @@ impl Node {
             return self.or_check_partly(name, answers, Box::pin(preview)).await;
         }
 
+        let check = self.explaining(answers, |wait| matches!(wait, Wait::Majority), check);
         let Ok(checked) = self.while_in_reach(name, &MirrorsAway::new(), check).await else {
             bail!(
                 "cannot repair {name}: a part of it is out of reach. 'pulsar status' names the \

@@ -22,6 +22,9 @@ use tokio::time::{sleep, timeout};
 /// The interval between two looks at the mirrors. The check gives up on a mirror that is away at
 /// both, so that a short restart does not end it.
 const AWAY_TIME: Duration = Duration::from_secs(3);
+/// The same for a mirror that has a current copy in service beside an absent one. The cluster soon
+/// continues without the absent copy.
+const HALF_AWAY_TIME: Duration = Duration::from_secs(30);
 /// How long a search waits for the changes of other nodes. Without them it may name a file that a
 /// program has just removed.
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(10);
@@ -43,6 +46,19 @@ fn mirrors_away(config: &Config, name: &str) -> MirrorsAway {
     away
 }
 
+/// How long the check waits for these mirrors.
+fn time_to_return(config: &Config, away: &MirrorsAway) -> Duration {
+    let has_copy_in_service = |mirror: &MirrorId| {
+        let disks = config.in_sync_disks(*mirror);
+        disks.iter().any(|disk| config.serves(*disk))
+    };
+    if !away.is_empty() && away.iter().all(has_copy_in_service) {
+        HALF_AWAY_TIME
+    } else {
+        AWAY_TIME
+    }
+}
+
 impl Node {
     /// Runs work that changes nothing. Abandons it if further mirrors than the `known` ones stay
     /// away, and returns those.
@@ -56,7 +72,7 @@ impl Node {
         let outage = async {
             loop {
                 let before = further();
-                sleep(AWAY_TIME).await;
+                sleep(time_to_return(&self.config(), &before)).await;
                 let now = further();
                 if !now.is_disjoint(&before) {
                     return now;

@@ -6,6 +6,7 @@ use crate::damaged_moves::Pair;
 use harness::cluster::{RealCluster, sh};
 use std::fs;
 use std::os::unix::fs::FileExt;
+use std::process::Command;
 
 const ALL: [usize; 3] = [1, 2, 3];
 
@@ -158,4 +159,25 @@ fn the_check_names_the_next_step() {
     let _held = fs::File::open(&path).unwrap();
     fs::remove_file(&path).unwrap();
     fsck(cluster, &[], 4, "goes when the last program closes it");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_repair_explains_its_wait() {
+    let pair = Pair::new();
+    let cluster = &pair.cluster;
+    cluster.kill(&[1, 2]);
+
+    let said = cluster.dir().join("said");
+    let output = fs::File::create(&said).unwrap();
+    let mut command = Command::new(harness::cluster::pulsar());
+    command.arg("--config").arg(cluster.config(3));
+    command.args(["fsck", "dev", "--repair"]);
+    command.stdout(output.try_clone().unwrap()).stderr(output);
+
+    let text = "reaches the majority";
+    let mut child = command.spawn().unwrap();
+    soon(text, || fs::read_to_string(&said).unwrap().contains(text));
+    child.kill().unwrap();
+    child.wait().unwrap();
 }
