@@ -294,7 +294,7 @@ impl Commands {
             }),
             Request::WaitForAbsent => Ok(self.wait_for_absent(answers).await),
             Request::Restart => self.restart_in_turn().await,
-            Request::Resumed => self.report_restart().await,
+            Request::Resumed => self.report_restart(answers).await,
             Request::Stop => Ok(self.begin_stop()),
         }
     }
@@ -393,9 +393,20 @@ impl Commands {
     }
 
     /// Waits until this daemon has taken over from the previous one, and says how that went.
-    async fn report_restart(&self) -> Outcome<Answer> {
+    async fn report_restart(&self, answers: &Answers) -> Outcome<Answer> {
         self.node.until_member().await?;
-        let failures = self.mounts.resumed().await;
+        let mut resumed = std::pin::pin!(self.mounts.resumed());
+        let failures = tokio::select! {
+            biased;
+            failures = &mut resumed => failures,
+            () = self.node.until_data_is_away() => {
+                let text = "pulsard runs again, but its mounts wait, and some data is out of \
+                            reach; you can interrupt this command, and follow 'pulsar status'";
+                let _ = answers.send(Answer::Note { text: text.into() }).await;
+                resumed.await
+            }
+        };
+
         if !failures.is_empty() {
             bail!("pulsard has restarted, but {}", failures.join("; "));
         }

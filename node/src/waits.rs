@@ -69,6 +69,21 @@ impl Node {
         let _ = tokio::time::timeout(ABSENCE_TIME_MAX, waiting).await;
     }
 
+    /// Returns once some data has no current copy in service, but not within a command's first
+    /// moments.
+    pub async fn until_data_is_away(&self) {
+        loop {
+            tokio::time::sleep(LOOK).await;
+            let config = self.config();
+            for mirror in config.mirrors.keys() {
+                let disks = config.in_sync_disks(*mirror);
+                if !disks.iter().any(|disk| config.serves(*disk)) {
+                    return;
+                }
+            }
+        }
+    }
+
     /// Runs a command, and sends one note about the first wait that concerns it.
     pub(crate) async fn explaining<T>(
         &self,

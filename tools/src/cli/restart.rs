@@ -20,7 +20,14 @@ pub(super) fn run(place: &Place) -> Outcome<u8> {
     if !replace_daemon(place, &client)? {
         return start::run(place);
     }
-    say_done(client.call(Request::Resumed, RESUME_TIME_MAX)?).inspect(|_| warn_of_setup(place))
+    let answer = client.call_with(Request::Resumed, None, RESUME_TIME_MAX, tell_note)?;
+    say_done(answer).inspect(|_| warn_of_setup(place))
+}
+
+fn tell_note(answer: Answer) {
+    if let Answer::Note { text } = answer {
+        tell!("{text}");
+    }
 }
 
 /// Lets the daemon hand over, and waits until the next one answers. Returns false if none runs.
@@ -57,17 +64,12 @@ pub(super) fn replace_daemon(place: &Place, client: &Client) -> Outcome<bool> {
 
 /// This is a request of its own, so that an administrator who interrupts the wait gets no restart.
 fn wait_for_absent(client: &Client) {
-    let tell = |answer| {
-        if let Answer::Note { text } = answer {
-            tell!("{text}");
-        }
-    };
     // An older daemon does not know the request, and the restart reports each other failure.
     let _ = client.call_with(
         Request::WaitForAbsent,
         None,
         node::ABSENCE_TIME_MAX + QUICK,
-        tell,
+        tell_note,
     );
 }
 
