@@ -19,6 +19,7 @@ mod damaged_moves;
 mod deaths;
 mod deep_queues;
 mod devices;
+mod dirsync;
 mod echoes;
 mod enlarged;
 mod everyday;
