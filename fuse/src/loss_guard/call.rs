@@ -34,17 +34,21 @@ pub(crate) struct Call {
     calm: Option<u64>,
 }
 
+/// The program whose changes of names keep their order. All callers that the daemon cannot see
+/// count as one. The driver of the volumes syncs each step, and must not tie its volumes.
+fn ordered_program(actor: &Actor) -> Option<ProgramId> {
+    (!actor.is_driver).then_some(ProgramId(actor.program.0))
+}
+
 impl Call {
     /// The caller's process. The pages of a mapping have none.
     pub(crate) fn process(&self) -> Option<u32> {
         (!matches!(self.source, Source::Mappings)).then(|| self.actors[0].process)
     }
 
-    /// The program whose changes of names keep their order. All callers that the daemon cannot see
-    /// count as one. The driver of the volumes syncs each step, and must not tie its volumes.
+    /// The program whose changes keep their order.
     pub(crate) fn program(&self) -> Option<ProgramId> {
-        let actor = &self.actors[0];
-        (!actor.is_driver).then_some(ProgramId(actor.program.0))
+        ordered_program(&self.actors[0])
     }
 
     /// Whether the change may be older than the last time that this node was declared dead, and its
@@ -136,6 +140,12 @@ impl Author for Call {
 }
 
 impl LossGuard {
+    /// Like [`Call::program`], for a request that changes nothing.
+    pub(crate) async fn program_of(&self, thread: Thread) -> Option<ProgramId> {
+        let actor = self.actor(thread).await;
+        ordered_program(&actor)
+    }
+
     /// Returns the author of a call that may change a file, or the names in a directory. A call
     /// that changes the file's contents has its `generation`.
     ///

@@ -11,7 +11,7 @@
 //! Excludes: where an operation runs (`drive`), error numbers (`translate`), what the kernel has
 //! cached (`kernel`), and what differs in snapshots (`past`).
 
-use super::change::{AttributeChange, Change};
+use super::change::{AttributeChange, Change, Durability};
 use super::context::{Context, is_list};
 use super::drive::{OnKill, operation};
 use super::entry_reply::EntryReply;
@@ -407,9 +407,14 @@ impl fuser::Filesystem for Fuse {
                 exact_times,
                 checked,
             };
-            let Some(result) = cx.set_attributes(asked).await else {
+            let metadata = cx.change_metadata(Thread(thread), cx.ino(ino));
+            let Some(mut result) = cx.set_attributes(asked).await else {
                 return reply.error(Errno::EIO);
             };
+            // The kernel can send an empty change before a write, which must not cost a flush.
+            if change != SetAttributes::default() {
+                result = metadata.finish(result).await;
+            }
             let result = result.map_err(|error| cx.vanished.note(thread, error));
             cx.attributes_set(start, thread, result, reply);
         });
@@ -444,18 +449,12 @@ impl fuser::Filesystem for Fuse {
         };
 
         let name = name.as_bytes().to_vec();
-        operation!(
-            self,
-            request,
-            MKNOD,
-            changes(parent, reply),
-            |cx, start, thread| {
-                let caller = maker(owner, thread, umask);
-                let mode = mode & PERMISSION_BITS;
-                cx.make(start, caller, (parent, &name), node, mode, reply)
-                    .await;
-            }
-        );
+        operation!(self, request, MKNOD, |cx, start, thread| {
+            let caller = maker(owner, thread, umask);
+            let mode = mode & PERMISSION_BITS;
+            cx.make(start, caller, (parent, &name), node, mode, reply)
+                .await;
+        });
     }
 
     fn mkdir(
@@ -469,19 +468,13 @@ impl fuser::Filesystem for Fuse {
         reply: ReplyEntry,
     ) {
         let name = name.as_bytes().to_vec();
-        operation!(
-            self,
-            request,
-            MKDIR,
-            changes(parent, reply),
-            |cx, start, thread| {
-                let caller = maker(owner, thread, umask);
-                let node = NewNode::Directory;
-                let mode = mode & PERMISSION_BITS;
-                cx.make(start, caller, (parent, &name), node, mode, reply)
-                    .await;
-            }
-        );
+        operation!(self, request, MKDIR, |cx, start, thread| {
+            let caller = maker(owner, thread, umask);
+            let node = NewNode::Directory;
+            let mode = mode & PERMISSION_BITS;
+            cx.make(start, caller, (parent, &name), node, mode, reply)
+                .await;
+        });
     }
 
     fn symlink(
@@ -495,18 +488,12 @@ impl fuser::Filesystem for Fuse {
     ) {
         let name = name.as_bytes().to_vec();
         let target = target.as_os_str().as_bytes().to_vec();
-        operation!(
-            self,
-            request,
-            SYMLINK,
-            changes(parent, reply),
-            |cx, start, thread| {
-                let caller = maker(owner, thread, 0);
-                let node = NewNode::Symlink(&target);
-                cx.make(start, caller, (parent, &name), node, 0o777, reply)
-                    .await;
-            }
-        );
+        operation!(self, request, SYMLINK, |cx, start, thread| {
+            let caller = maker(owner, thread, 0);
+            let node = NewNode::Symlink(&target);
+            cx.make(start, caller, (parent, &name), node, 0o777, reply)
+                .await;
+        });
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -516,12 +503,13 @@ impl fuser::Filesystem for Fuse {
             request,
             UNLINK,
             changes(parent, reply),
-            |cx, start, thread| {
+            |cx, start, thread, change| {
                 let _changing = cx.change_name(parent, &name);
                 let caller = Caller::default();
                 cx.keep_if_held();
                 let removal = cx.fs.unlink(&caller, cx.ino(parent), &name);
                 let result = cx.by_name(thread, removal).await;
+                let result = change.finish(result).await;
                 cx.removed_name(thread, parent, &name, &result);
                 empty(result, reply);
             }
@@ -535,7 +523,7 @@ impl fuser::Filesystem for Fuse {
             request,
             RMDIR,
             changes(parent, reply),
-            |cx, start, thread| {
+            |cx, start, thread, change| {
                 if let Err(error) = cx.spare_snapshot_dir(parent, &name).await {
                     return reply.error(errno(&error));
                 }
@@ -543,6 +531,7 @@ impl fuser::Filesystem for Fuse {
                 let caller = Caller::default();
                 let removal = cx.fs.rmdir(&caller, cx.ino(parent), &name);
                 let result = cx.by_name(thread, removal).await;
+                let result = change.finish(result).await;
                 cx.removed_name(thread, parent, &name, &result);
                 empty(result, reply);
             }
@@ -591,7 +580,7 @@ impl fuser::Filesystem for Fuse {
             request,
             LINK,
             changes(parent, reply),
-            |cx, start, thread| {
+            |cx, start, thread, change| {
                 let _changing = cx.change_name(parent, &name);
                 if cx.is_spoiled_without_name(ino).await {
                     return reply.error(Errno::EIO);
@@ -599,6 +588,7 @@ impl fuser::Filesystem for Fuse {
                 let result = cx
                     .by_name(thread, cx.fs.link(cx.ino(ino), cx.ino(parent), &name))
                     .await;
+                let result = change.finish(result).await;
                 if let Ok(linked) = &result {
                     cx.kept_data(thread, linked);
                 }
@@ -665,7 +655,7 @@ impl fuser::Filesystem for Fuse {
             request,
             CREATE,
             changes(parent, reply),
-            |cx, start, thread| {
+            |cx, start, thread, change| {
                 let _changing = cx.change_name(parent, &name);
                 let actor = cx.loss_guard.actor(Thread(thread)).await;
                 let result = async {
@@ -675,7 +665,8 @@ impl fuser::Filesystem for Fuse {
                     let (made, how) = cx.make_file(&maker, dir, &name, mode, flags).await?;
                     let open_flags = translate::open_flags(flags);
                     if how == ReplyKind::New {
-                        cx.admit_made(thread, &actor, &made, open_flags).await?;
+                        cx.admit_made(change, thread, &actor, &made, open_flags)
+                            .await?;
                         return Ok((made, how));
                     }
 
@@ -708,31 +699,31 @@ impl fuser::Filesystem for Fuse {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        operation!(
-            self,
-            request,
-            TMPFILE,
-            changes(parent, reply),
-            |cx, start, thread| {
-                let actor = cx.loss_guard.actor(Thread(thread)).await;
-                let flags = OpenFlags(flags);
-                let maker = maker(owner, thread, umask);
-                let mode = mode & PERMISSION_BITS;
-                let made = match cx.fs.make_nameless(&maker, cx.ino(parent), mode).await {
-                    Ok(made) => made,
-                    Err(error) => return reply.error(errno(&error)),
-                };
-                let unclaimed = cx.unclaimed(made.ino);
-                match cx.introduce(thread, Ok(made)).await {
-                    Ok(made) => {
-                        unclaimed.claim();
-                        let occasion = Occasion::entry(start, thread, ReplyKind::Forced, None);
-                        cx.created(occasion, &actor, &made, flags, reply);
-                    }
-                    Err(error) => reply.error(errno(&error)),
-                }
+        operation!(self, request, TMPFILE, |cx, start, thread| {
+            // A file without a name need not survive a crash, so no caller waits for the disks.
+            let dir = cx.ino(parent);
+            if let Err(error) = cx.admit(Source::Thread(Thread(thread)), dir).await {
+                return reply.error(errno(&error));
             }
-        );
+
+            let actor = cx.loss_guard.actor(Thread(thread)).await;
+            let flags = OpenFlags(flags);
+            let maker = maker(owner, thread, umask);
+            let mode = mode & PERMISSION_BITS;
+            let made = match cx.fs.make_nameless(&maker, dir, mode).await {
+                Ok(made) => made,
+                Err(error) => return reply.error(errno(&error)),
+            };
+            let unclaimed = cx.unclaimed(made.ino);
+            match cx.introduce(thread, Ok(made)).await {
+                Ok(made) => {
+                    unclaimed.claim();
+                    let occasion = Occasion::entry(start, thread, ReplyKind::Forced, None);
+                    cx.created(occasion, &actor, &made, flags, reply);
+                }
+                Err(error) => reply.error(errno(&error)),
+            }
+        });
     }
 
     fn read(
@@ -1104,7 +1095,7 @@ impl fuser::Filesystem for Fuse {
         reply: ReplyEmpty,
     ) {
         operation!(self, request, FSYNC, |cx, start, thread| {
-            empty(cx.sync(cx.ino(ino), None, false).await, reply);
+            empty(cx.sync_directory(cx.ino(ino), Thread(thread)).await, reply);
         });
     }
 
@@ -1161,7 +1152,7 @@ impl fuser::Filesystem for Fuse {
             request,
             SETXATTR,
             changes(ino, reply),
-            |cx, start, thread| {
+            |cx, start, thread, change| {
                 let permit = |found: &Attributes| {
                     permissions::change_list(&caller, cx.is_checked(checked, found), found)
                 };
@@ -1175,6 +1166,7 @@ impl fuser::Filesystem for Fuse {
                     .fs
                     .set_xattr_with(node, &name, &value, mode, &permit)
                     .await;
+                let result = change.finish(result).await;
                 cx.listed(ino, changing);
                 Peer::changed(&*cx, node.0);
                 empty(result, reply);
@@ -1240,13 +1232,14 @@ impl fuser::Filesystem for Fuse {
             request,
             SETXATTR,
             changes(ino, reply),
-            |cx, start, thread| {
+            |cx, start, thread, change| {
                 let permit = |found: &Attributes| {
                     permissions::change_list(&caller, cx.is_checked(checked, found), found)
                 };
                 let changing = cx.change_list(&name, ino, thread);
                 let node = cx.ino(ino);
                 let result = cx.fs.remove_xattr_with(node, &name, &permit).await;
+                let result = change.finish(result).await;
                 cx.listed(ino, changing);
                 Peer::changed(&*cx, node.0);
                 empty(result, reply);
@@ -1312,7 +1305,11 @@ impl fuser::Filesystem for Fuse {
                 return reply.error(Errno::EOPNOTSUPP);
             };
 
-            let change = Change::of(&caller, (ino, handle), None);
+            let mut change = Change::of(&caller, (ino, handle), None);
+            // NFS counts a reservation and a punched hole among the changes of attributes.
+            if cx.syncs_metadata_of(caller.thread) {
+                change.durability = Durability::All;
+            }
             let result = cx.modify(change, async |terms| {
                 cx.fs
                     .allocate_with(cx.ino(ino), what, offset, length, keep_size, terms)

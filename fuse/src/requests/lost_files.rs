@@ -1,7 +1,8 @@
-//! Reports the lost changes of a file to `fsync`, `close` and `rename`.
+//! Reports the lost changes of a file to `fsync`, `close` and `rename`. A failed write-back of
+//! mapped pages is such a loss, because no program waits for its result.
 //!
 //! Only `fsync` clears a report. Programs often ignore the result of `close`, and the kernel drops
-//! it in `exec` and `exit`.
+//! it in `exec` and `exit`. After a [`StoreFailure`], emptying the file clears the report too.
 //!
 //! - `fsync` fails once for each handle that could write at the time of the loss. It also fails for
 //!   the first caller, unless its service has started afresh.
@@ -18,7 +19,8 @@
 use super::context::Context;
 use super::handles;
 use super::peer::Peer;
-use crate::caller::Actor;
+use crate::caller::{Actor, Thread};
+use crate::loss_guard::{Lost, StoreFailure};
 use crate::outlive::mount_state::Report;
 use fs::{FsError, Ino};
 use fuser::FileHandle;
@@ -45,14 +47,82 @@ impl Context {
         }
     }
 
-    /// Records that the mount has refused mapped pages of a file. No program waits for the error,
-    /// so the file's handles fail.
-    pub(crate) fn drop_stores(&self, ino: Ino) {
+    /// Handles the failed write-back of mapped pages, and returns the error for the kernel. The
+    /// kernel never sends these pages again, and only `msync` or `close` would show that error.
+    pub(super) fn note_failed_stores(
+        &self,
+        ino: Ino,
+        handle: FileHandle,
+        mut error: FsError,
+    ) -> FsError {
+        if self.loss_guard.is_spoiled(ino.0, handle) {
+            let earlier = self.loss_guard.losses().store_failure(ino);
+            if let Some(failure) = earlier {
+                self.fail_stores(ino, failure);
+                // `msync` returns the last error, which should still name the cause.
+                error = failure.error();
+            } else {
+                self.drop_stores(ino);
+            }
+        } else {
+            match &error {
+                // A flag of `chattr` or the role forbids these stores, or their file is gone.
+                FsError::NotPermitted | FsError::ReadOnly | FsError::Stale => {}
+                FsError::NoSpace => self.fail_stores(ino, StoreFailure::NoSpace),
+                FsError::OverQuota => self.fail_stores(ino, StoreFailure::OverQuota),
+                FsError::Refused | FsError::Disk(_) if !error.is_damage() => self.drop_stores(ino),
+                _ => {
+                    tracing::warn!(%ino, %error, "cannot write the pages of a mapping");
+                    self.fail_stores(ino, StoreFailure::Other);
+                }
+            }
+        }
+
+        self.hide_stores(ino);
+        error
+    }
+
+    /// The mount has refused mapped pages of a file, or has lost its disk. That is a loss like
+    /// those of a cut-off.
+    fn drop_stores(&self, ino: Ino) {
         let generation = self.cache.generation(ino.0).unwrap_or(0);
         if self.loss_guard.drop_pages(ino, generation) {
             self.fs.disk().inherit_losses(&[ino.object()]);
         }
-        self.hide_stores(ino);
+    }
+
+    /// A file cannot take its mapped pages. That concerns no other file, so the disk raises no
+    /// alarm for the whole file system.
+    fn fail_stores(&self, ino: Ino, failure: StoreFailure) {
+        let generation = self.cache.generation(ino.0).unwrap_or(0);
+        if !self.loss_guard.fail_stores(ino, generation, failure) {
+            return;
+        }
+
+        self.fs.disk().restore_loss(ino.object());
+        self.note_losses(&[ino].into());
+        if let Some(report) = self.on_loss.get() {
+            report(Lost::Stores {
+                ino,
+                generation: Some(generation).filter(|known| *known != 0),
+                failure,
+            });
+        }
+    }
+
+    /// A program has truncated a file to nothing, so the file lacks no earlier data any more.
+    pub(super) async fn note_emptied(&self, ino: Ino) {
+        let has_lost_stores = self.loss_guard.losses().store_failure(ino).is_some();
+        self.loss_guard.losses().emptied(ino);
+        if !has_lost_stores {
+            return;
+        }
+
+        // This also makes the truncation durable. The box keeps all other futures small.
+        Box::pin(self.forget_loss(ino)).await;
+        if let Some(report) = self.on_loss.get() {
+            report(Lost::Emptied(ino));
+        }
     }
 
     /// Purges the pages of a file that has lost data. The kernel would show them to readers.
@@ -188,6 +258,15 @@ impl Context {
         }
     }
 
+    /// Makes a directory durable, and the earlier renames and links of the thread's program.
+    pub(crate) async fn sync_directory(&self, ino: Ino, thread: Thread) -> Result<(), FsError> {
+        let program = self.loss_guard.program_of(thread).await;
+        if let Some((call, program)) = self.fs.call().zip(program) {
+            call.set_program(program);
+        }
+        self.sync(ino, None, false).await
+    }
+
     /// Makes a file durable, or a directory if there is no handle. Also reports an earlier loss.
     pub(crate) async fn sync(
         &self,
@@ -198,7 +277,10 @@ impl Context {
         // Both marks precede the flush, which need not cover the changes that come during it.
         let began = self.twins.begin();
         let mark = self.fs.disk().last_commit();
-        let synced = self.fs.fsync(ino, data_only).await;
+        let synced = match handle {
+            Some(_) => self.fs.fsync(ino, data_only).await,
+            None => self.fs.fsync_directory(ino).await,
+        };
         if synced.is_ok() {
             self.twins.durable(began, self.identity.node(ino));
             self.loss_guard.synced(ino, mark);
