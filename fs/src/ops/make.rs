@@ -292,6 +292,7 @@ impl FileSystem {
 
         let mut inode = Inode::new(ino, self.next_generation(), mode, caller.uid, gid, now);
         inode.project = dir.project;
+        inode.spare = self.superblock().spare();
         Ok((inode, adopted))
     }
 }

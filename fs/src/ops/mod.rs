@@ -25,7 +25,7 @@
 //! 11. The commit of a rename goes after the displaced inode.
 //! 12. A freed block is reused only when the free is durable (the disk ensures this).
 //! 13. fsync of a file flushes its inode and the entry blocks of its names. fsync of a directory
-//!     flushes its blocks.
+//!     flushes the program's earlier renames and links, and then its own blocks.
 //! 14. Before a token goes to another node, the closure of what it protects is flushed (the disk
 //!     ensures this).
 //! 15. Versions of a block are coalesced only where the order allows it (the disk ensures this).
@@ -35,8 +35,8 @@
 //!     (`Work::rely_on`). These are the inodes of the candidates, the directories above a moved
 //!     directory's target, the blocks of a directory that must be empty, and the leaves that lack
 //!     the entries of a lost inode.
-//! 18. A removal, and a rename that replaces a name, go after the earlier renames and links of the
-//!     same program, and after its first removals since then (`successors`).
+//! 18. Whatever takes a name or bytes away goes after the earlier renames and links of the same
+//!     program, and after its first removals since then (`successors`).
 //!
 //! Excludes: file data and extended attributes (`data`, `xattr`), the kernel (`fuse`).
 
@@ -91,6 +91,7 @@ use crate::store::directory::NameHash;
 use crate::store::format::{FEATURES_KNOWN, Superblock, Time};
 use crate::store::inode::{Attributes, Ino, Inode, Parent, StoredInode};
 use crate::store::transaction::{Source, Transaction};
+use crate::upkeep::spares;
 use bytes::Bytes;
 use cluster::config::SnapshotPoint;
 use cluster::{BlockNo, BoxFuture, Epoch, MirrorId};
@@ -309,9 +310,10 @@ impl FileSystem {
                         %error,
                         "the superblock is damaged; trying its spare in the root directory"
                     );
-                    spare_superblock(&*disk, root_after(block))
-                        .await
-                        .ok_or(error)?
+                    match spare_superblock(&*disk, root_after(block)).await {
+                        Some(spare) => spare,
+                        None => spares::search(&*disk, block).await?.ok_or(error)?,
+                    }
                 }
                 read => read?,
             };

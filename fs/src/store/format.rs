@@ -60,8 +60,7 @@
 //! 152  3 × u32             the numbers of snapshot points before its creation, its last change
 //!                          and its removal (0 while it lives)
 //! 164  u32  project
-//! 168  [24] spare          in the root: the superblock's hash_key and features. Otherwise, and
-//!                          from older programs, zeros
+//! 168  [24] spare          the superblock's hash_key and features, or zeros
 //! 192  [2048] body
 //! 2240 [1856] tail:        parents × (u64 dir, u64 hash, u64 seq), overflow × u64 block,
 //!                          attribute_len bytes, parents × (u8 len, name), as far as they fit
@@ -337,7 +336,7 @@ pub struct Superblock {
 }
 
 impl Superblock {
-    /// The fields that a mount needs. The root inode keeps them as well.
+    /// The fields that a mount needs. Inodes keep them as well.
     pub fn spare(&self) -> [u8; SPARE_LEN] {
         let mut spare = [0; SPARE_LEN];
         spare[..16].copy_from_slice(&self.hash_key);
@@ -345,7 +344,7 @@ impl Superblock {
         spare
     }
 
-    /// Builds a stand-in from the root inode's spare. Returns `None` if the spare is empty, or has
+    /// Builds a stand-in from an inode's spare. Returns `None` if the spare is empty, or has
     /// unknown features.
     pub fn from_spare(root: u64, spare: &[u8; SPARE_LEN]) -> Option<Superblock> {
         let hash_key = *spare.first_chunk()?;

@@ -346,7 +346,7 @@ pub struct Inode {
     pub age: Age,
     /// The project that pays for it. 0 is the whole file system.
     pub project: u32,
-    /// In the root: [`crate::store::format::Superblock::spare`].
+    /// [`crate::store::format::Superblock::spare`], or zeros.
     pub spare: [u8; SPARE_LEN],
     /// Inline extended attributes, at most `attributes_space` bytes when they were set.
     pub attributes_inline: Bytes,

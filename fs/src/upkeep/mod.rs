@@ -6,4 +6,5 @@ pub mod dump;
 pub mod frozen;
 pub mod gc;
 pub mod repair;
+pub(crate) mod spares;
 pub(crate) mod sweep;

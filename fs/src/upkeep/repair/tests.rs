@@ -253,6 +253,20 @@ async fn names_survive_a_lost_superblock() {
     assert!(!report.is_sound() && report.files == 1, "{report:?}");
 }
 
+#[tokio::test]
+async fn names_survive_lost_superblock_and_root() {
+    let fs = fresh(&[4096]).await;
+    let made = fs.make(&ROOT, fs.root(), b"file", NewNode::File, 0o644);
+    let file = made.await.unwrap().ino;
+    fs.memory().damage(fs.first_block());
+    fs.memory().damage(fs.root().block());
+
+    let again = FileSystem::mount(fs.shared_disk(), crate::ops::tests::clock());
+    let again = again.await.unwrap();
+    assert!(again.repair_all().await.unwrap().is_sound());
+    assert_eq!(again.lookup(again.root(), b"file").await.unwrap().ino, file);
+}
+
 /// A crash must not bring the removed entry back beside the new one.
 #[tokio::test]
 async fn a_rescue_follows_the_entrys_removal() {
