@@ -24,6 +24,8 @@ pub(crate) enum Bug {
     MoveIgnoresAncestors,
     RemovalIgnoresLeaves,
     MoveIgnoresLinks,
+    MoveIgnoresRenames,
+    DiscardIgnoresSuccessors,
 }
 
 #[cfg(test)]

@@ -505,9 +505,17 @@ impl FileSystem {
         parents::all(source, &self.load(source, ino).await?).await
     }
 
-    /// Makes a directory's entries durable, with everything that they come after.
+    /// Makes a directory's entries durable, with everything that they come after. The caller's
+    /// earlier renames and links in other directories go first, because the directory may get a
+    /// record that says that they are done (rule 18 in `ops/mod.rs`).
+    ///
+    /// # Errors
+    /// Those of `fsync`. `Disk(Lost)` also if these renames and links are lost during the call.
     pub fn fsync_directory(&self, ino: Ino) -> BoxFuture<'_, Result<()>> {
-        self.fsync(ino, false)
+        Box::pin(async move {
+            self.flush_successors_outside(ino).await?;
+            self.fsync(ino, false).await
+        })
     }
 
     /// Makes everything durable that this node has written. Does not report lost data, since the

@@ -110,8 +110,7 @@ impl FileSystem {
 
             let unlinked = work.spare_unlinked(&resolved).await?;
 
-            let earlier = work.successors_before(&resolved).await?;
-            let after = Vec::from_iter(earlier.edges());
+            let earlier = work.order_removal(&resolved).await?;
 
             // Rule 5: remove all candidates in one block write (rule 10: after their inodes), then
             // the record of each inode.
@@ -121,7 +120,7 @@ impl FileSystem {
             let all: Vec<u64> = bucket.of(name).map(|entry| entry.seq).collect();
             bucket.remove(name, &all);
             let gone = work
-                .put(parent, resolved.hash, &bucket, resolved.counter, &after)
+                .put(parent, resolved.hash, &bucket, resolved.counter, &[])
                 .await?;
             work.after_entry(parent, now, u32::from(directory), gone)?;
             work.record_removal(&resolved);

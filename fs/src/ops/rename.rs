@@ -6,7 +6,7 @@
 //! moved inode swaps that record, it appears under the new name. In the same instant the stand-in
 //! appears under the old one.
 
-use super::successors::{Earlier, Naming};
+use super::successors::Naming;
 use super::time::next_timestamp;
 use super::work::Resolved;
 use super::{Caller, FileSystem, Locks, Work, xattr};
@@ -156,7 +156,7 @@ impl FileSystem {
 
             let naming = displaced.map_or(Naming::Move, |_| Naming::Replacement);
             let rank = work.rank_of(moved, naming)?;
-            let earlier = work.successors_before(&new).await?;
+            let earlier = work.order_rename(&old, &new).await?;
 
             // An exchange can move either inode. Prefer to move a directory, so that it never has
             // two records.
@@ -179,7 +179,7 @@ impl FileSystem {
 
             // Remember the names before the tokens go. The next operation on these inodes must find
             // their entry blocks (rules 9 and 13).
-            let done = work.rename(from, to, stand_in, project, &earlier).await?;
+            let done = work.rename(from, to, stand_in, project).await?;
             work.record_rename(&old, &new, exchange);
             let held = work.commit().await?;
             for (ino, block) in done.names {
@@ -351,8 +351,6 @@ struct Move<'a> {
     now: Time,
     /// The project that the moved inode joins, if it crosses a border.
     project: Option<u32>,
-    /// The renames and links that must be durable first (rule 18).
-    earlier: &'a Earlier,
     is_exchange: bool,
     moves_directory: bool,
     displaces_directory: bool,
@@ -534,7 +532,6 @@ impl Work<'_> {
         new: &Resolved,
         stand_in: StandIn,
         project: Option<u32>,
-        earlier: &Earlier,
     ) -> Result<Renamed> {
         let last_seq = old.counter.max(new.counter);
         let rename = Move {
@@ -543,7 +540,6 @@ impl Work<'_> {
             moved: old.winner().ok_or(FsError::NotFound)?,
             now: self.fs.now(),
             project,
-            earlier,
             is_exchange: matches!(stand_in, StandIn::Other(_)),
             moves_directory: self.leads_to_directory(old)?,
             displaces_directory: self.leads_to_directory(new)?,
@@ -595,7 +591,6 @@ impl Work<'_> {
         let mut after = self.before_entry(new.dir, now, new_gains_subdir)?;
         after.extend(self.before_entry(old.dir, now, old_gains_subdir)?);
         after.extend(self.name_of_dir(new.dir));
-        after.extend(rename.earlier.edges());
 
         buckets.old.flag(&old.name, moved.seq, true);
         if let Some(entry) = stand_in.entry() {

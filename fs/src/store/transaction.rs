@@ -125,6 +125,8 @@ pub struct Transaction<'a> {
     /// Gets `records` at the commit. `None` while the setting `events` is off.
     pub(crate) feed: Option<&'a Feed>,
     records: Vec<Change>,
+    /// The edges of all calls of `come_after`.
+    awaited: Vec<After>,
 }
 
 /// The rules that a commit must follow.
@@ -161,6 +163,7 @@ impl<'a> Transaction<'a> {
             links: None,
             feed: None,
             records: Vec::new(),
+            awaited: Vec::new(),
         }
     }
 
@@ -184,6 +187,11 @@ impl<'a> Transaction<'a> {
 
     pub(crate) fn set_duty(&mut self, duty: Duty) {
         self.duty = duty;
+    }
+
+    /// Makes all writes come after a version of an earlier commit, also those that are added later.
+    pub(crate) fn come_after(&mut self, edge: After) {
+        self.awaited.push(edge);
     }
 
     /// Describes a change of this transaction to the watchers of other mounts, if there can be any.
@@ -412,6 +420,17 @@ impl<'a> Transaction<'a> {
     /// if its early data can no longer be linked. Nothing is applied in these cases.
     pub(crate) async fn commit(mut self) -> Result<()> {
         let mut op = std::mem::take(&mut self.op);
+        for write in &mut op.writes {
+            // A write that follows another one of the operation waits through that one.
+            if !write
+                .after
+                .iter()
+                .any(|edge| matches!(edge, After::Write(_)))
+            {
+                write.after.extend(&self.awaited);
+            }
+        }
+
         while !op.writes.is_empty() {
             let snapshots = self.disk.snapshots();
             let committed = if snapshots.revision == 0 || self.duty == Duty::Bare {

@@ -6,16 +6,70 @@ use super::put::{grow, put, zero_within_block};
 use super::{
     Allocate, BS, CHUNK, FREE_MAX, Fill, RESERVE_CHUNK, Step, Terms, blocks_of, check_file,
 };
+use crate::ops::successors::Means;
 use crate::store::extent::{self, RESIDUE};
 use crate::store::format::FILE_SIZE_MAX;
-use crate::store::inode::{APPEND_ONLY, Body, IMMUTABLE};
-use crate::store::transaction::{Duty, Source};
+use crate::store::inode::{APPEND_ONLY, Body, IMMUTABLE, Inode};
+use crate::store::transaction::{Duty, Source, Transaction};
 use crate::{Attributes, FileSystem, FsError, Ino, Result};
 use bytes::Bytes;
 use cluster::BoxFuture;
 use sld::After;
 
+/// The bytes that a change of a file's size or space discards.
+#[derive(Clone, Copy)]
+enum Discarded {
+    Nothing,
+    /// The blocks within `from..to` leave the file.
+    Freed {
+        from: u64,
+        to: u64,
+    },
+    /// The blocks stay, and get zeros from this byte on.
+    Zeroed {
+        from: u64,
+    },
+}
+
+impl Discarded {
+    /// How the change waits for the program's earlier renames and links. `None` if the file loses
+    /// no byte.
+    ///
+    /// Edges protect only the blocks that leave the file. The discarded bytes in a block that stays
+    /// are overwritten in place, now or by the next append, so such a change needs a flush.
+    fn means(self, inode: &Inode) -> Option<Means> {
+        let splits_block = |at: u64| !at.is_multiple_of(BS) && at / BS < blocks_of(inode.size);
+        let is_in_place = match self {
+            Discarded::Freed { from, to } if from < inode.size => {
+                splits_block(from) || splits_block(to)
+            }
+            Discarded::Zeroed { from } if from < inode.size => true,
+            _ => return None,
+        };
+        if is_in_place && matches!(inode.body, Body::Tree(_)) {
+            Some(Means::Flush)
+        } else {
+            Some(Means::Edges)
+        }
+    }
+}
+
 impl FileSystem {
+    /// Begins the transaction of each truncation, reservation and punch, and updates the inode's
+    /// times. The caller must hold the file's token.
+    async fn begin_resize(
+        &self,
+        inode: &mut Inode,
+        discarded: Discarded,
+    ) -> Result<Transaction<'_>> {
+        let mut tx = self.transaction();
+        if let Some(means) = discarded.means(inode) {
+            self.order_discard(&mut tx, inode, means).await?;
+        }
+        self.changed(&mut tx, inode);
+        Ok(tx)
+    }
+
     /// Sets a file's size.
     ///
     /// # Errors
@@ -72,8 +126,11 @@ impl FileSystem {
         }
 
         terms.apply(&mut inode, IMMUTABLE | APPEND_ONLY)?;
-        let mut tx = self.transaction();
-        self.changed(&mut tx, &mut inode);
+        let discarded = Discarded::Freed {
+            from: size,
+            to: u64::MAX,
+        };
+        let mut tx = self.begin_resize(&mut inode, discarded).await?;
         if size > inode.size {
             let after = grow(&mut tx, &mut inode, size).await?;
             inode.size = size;
@@ -217,11 +274,13 @@ impl FileSystem {
         };
         terms.apply(&mut inode, forbidding)?;
 
-        let mut tx = self.transaction();
-        let after = put(&mut tx, &mut inode, from, to, fill, &[]).await?.after;
-
+        let discarded = match fill {
+            Fill::Reserve => Discarded::Nothing,
+            _ => Discarded::Zeroed { from },
+        };
         // As on other file systems, the times change even if all blocks existed already.
-        self.changed(&mut tx, &mut inode);
+        let mut tx = self.begin_resize(&mut inode, discarded).await?;
+        let after = put(&mut tx, &mut inode, from, to, fill, &[]).await?.after;
         if !keep_size {
             inode.size = inode.size.max(to);
         }
@@ -260,8 +319,11 @@ impl FileSystem {
         let (_tokens, mut inode) = self.load_to_change(ino).await?;
         check_file(&inode)?;
         terms.apply(&mut inode, IMMUTABLE | APPEND_ONLY)?;
-        let mut tx = self.transaction();
-        self.changed(&mut tx, &mut inode);
+        let discarded = Discarded::Freed {
+            from: offset,
+            to: end,
+        };
+        let mut tx = self.begin_resize(&mut inode, discarded).await?;
         if let Body::Inline(bytes) = &inode.body {
             let mut bytes = bytes.to_vec();
             let len = bytes.len() as u64;

@@ -24,6 +24,9 @@ const CREATED_MAX: usize = 16;
 /// After each rename or link, a program's removals in this many directories count as successors.
 /// Without a limit, `rm -r` would need a flush for each directory.
 const ORDERED_DIRECTORIES: usize = 3;
+/// In a series of moves out of one directory, later moves wait only for this many first ones.
+/// Without a limit, `mv * DIR` would need two flushes in series for each file.
+pub(super) const ORDERED_MOVES: usize = 8;
 /// Maximum number of programs without successors that a sweep keeps for their next removals.
 pub(super) const IDLE_PROGRAMS_MAX: usize = 1024;
 /// Minimum number of additions between two sweeps.
@@ -34,6 +37,8 @@ pub(super) const SWEEP_INTERVAL_MIN: usize = 256;
 pub(crate) enum Rank {
     /// Even a rename to a free name waits.
     Link,
+    /// Each original waits, and so does the `fsync` of any directory.
+    Small,
     /// Originals of about this many bytes wait, and larger ones.
     Size(u64),
 }
@@ -56,16 +61,63 @@ pub(super) struct Successor {
     pub(super) mark: CommitMark,
 }
 
+impl Successor {
+    fn key(&self) -> (Rank, BlockNo) {
+        (self.rank, self.block)
+    }
+}
+
 pub(super) type Awaited = SmallVec<[Successor; 2]>;
 
-/// A removal or a rename that is about to commit.
-pub(super) struct Change {
-    /// The mirror of its directory.
-    pub(super) mirror: MirrorId,
-    /// The highest rank that it waits for.
+/// What a change takes away from a file.
+#[derive(Clone, Copy)]
+pub(super) enum Taken {
+    /// The change removes this name, or gives it to another file.
+    Name(Parent),
+    /// The change moves this name into another directory.
+    Place(Parent),
+    /// The change discards bytes. Any one of the file's names identifies the file.
+    Bytes(Option<Parent>),
+}
+
+impl Taken {
+    fn name(self) -> Option<Parent> {
+        match self {
+            Taken::Name(name) | Taken::Place(name) => Some(name),
+            Taken::Bytes(name) => name,
+        }
+    }
+}
+
+/// A file from which a change takes something away.
+#[derive(Clone, Copy)]
+pub(super) struct Original {
+    pub(super) taken: Taken,
+    /// The highest rank that the change waits for because of this file.
     pub(super) reach: Rank,
-    /// The name that it removes or replaces.
-    pub(super) original: Option<Parent>,
+}
+
+/// A change that is about to commit, and that may have to wait for successors.
+pub(super) struct Change {
+    /// The mirror of the directory or file that it changes.
+    pub(super) mirror: MirrorId,
+    /// A rename can have two: the file that it moves, and the file that it replaces.
+    pub(super) originals: SmallVec<[Original; 2]>,
+    /// Whether it waits for all earlier links, as a rename to a free name does.
+    pub(super) follows_links: bool,
+}
+
+impl Change {
+    /// The old name, if the change is a move to a free name in another directory.
+    pub(super) fn moved_name(&self) -> Option<Parent> {
+        let [original] = &self.originals[..] else {
+            return None;
+        };
+        match original.taken {
+            Taken::Place(name) => Some(name),
+            Taken::Name(_) | Taken::Bytes(_) => None,
+        }
+    }
 }
 
 /// The successors that a change must wait for.
@@ -76,12 +128,44 @@ pub(super) struct Order {
     pub(super) needs_flush: bool,
 }
 
+/// The newest successor of each rank and entry block, the lowest ranks first.
+type ByRank = BTreeMap<(Rank, BlockNo), Successor>;
+
+/// Moves successors into another set. Of two in one place, the later one stands for both.
+fn merge(from: ByRank, into: &mut ByRank) {
+    for (key, successor) in from {
+        let known = into.entry(key).or_insert(successor);
+        if known.mark < successor.mark {
+            *known = successor;
+        }
+    }
+}
+
+/// What all moves of a series have in common.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Source {
+    dir: Ino,
+    /// A worker that moves its result and then its input out of one directory makes no series.
+    is_created_by_program: bool,
+}
+
+/// Moves out of one directory, with no other rename, link or removal of the program between them.
+struct Series {
+    source: Source,
+    len: usize,
+    last: Successor,
+    /// The moves after the first `ORDERED_MOVES`. They join the successors when the series ends,
+    /// so they need no order among themselves.
+    unordered: ByRank,
+}
+
 #[derive(Default)]
 struct Program {
-    successors: BTreeMap<(Rank, BlockNo), Successor>,
+    successors: ByRank,
+    series: Option<Series>,
     /// Its last removals. They join the successors when it turns to another directory, so they
     /// need no order among themselves.
-    removals: BTreeMap<(Rank, BlockNo), Successor>,
+    removals: ByRank,
     /// The directory of these removals.
     removes_in: Option<Ino>,
     /// The number of further directories whose removals will count.
@@ -98,7 +182,9 @@ struct Program {
 
 impl Program {
     fn count(&self) -> usize {
-        self.successors.len() + self.removals.len()
+        let series = self.series.as_ref();
+        let unordered = series.map_or(0, |series| series.unordered.len());
+        self.successors.len() + self.removals.len() + unordered
     }
 
     /// Whether no later change of the program can have to wait.
@@ -113,30 +199,92 @@ impl Program {
         }
 
         self.removes_in = None;
-        for (key, removal) in std::mem::take(&mut self.removals) {
-            let known = self.successors.entry(key).or_insert(removal);
-            if known.mark < removal.mark {
-                *known = removal;
+        self.join_removals();
+    }
+
+    fn join_removals(&mut self) {
+        merge(std::mem::take(&mut self.removals), &mut self.successors);
+    }
+
+    fn end_series(&mut self) {
+        if let Some(series) = self.series.take() {
+            merge(series.unordered, &mut self.successors);
+        }
+    }
+
+    /// The commit that has created a name, if that is among the last ones of the program.
+    fn creation_of(&self, name: Parent) -> Option<CommitMark> {
+        let creation = self.created.iter().rfind(|(own, _)| *own == name);
+        creation.map(|(_, mark)| *mark)
+    }
+
+    fn source_of(&self, moved: Parent) -> Source {
+        Source {
+            dir: Ino(moved.dir),
+            is_created_by_program: self.creation_of(moved).is_some(),
+        }
+    }
+
+    /// Adds to the successors those removals and moves that a change must not overtake.
+    fn prepare_for(&mut self, change: &Change, is_durable: impl Fn(&Successor) -> bool) {
+        for original in &change.originals {
+            match original.taken {
+                Taken::Name(name) => self.turn_to(Ino(name.dir)),
+                // These do not use up the directories in which removals count.
+                Taken::Place(_) | Taken::Bytes(_) => self.join_removals(),
             }
+        }
+
+        // After a pause, the next move begins a new series.
+        let source = change.moved_name().map(|name| self.source_of(name));
+        let continues =
+            |series: &Series| Some(series.source) == source && !is_durable(&series.last);
+        if !self.series.as_ref().is_some_and(continues) {
+            self.end_series();
         }
     }
 
     fn candidates(&self, change: &Change) -> Awaited {
-        let mut created = self.created.iter().rev();
-        let creation = created.find(|(name, _)| Some(*name) == change.original);
-        let since = creation.map(|(_, mark)| *mark).unwrap_or_default();
+        // Each bound is the highest rank and the earliest commit that the change waits for.
+        let mut bounds = SmallVec::<[(Rank, CommitMark); 3]>::new();
+        if change.follows_links {
+            bounds.push((Rank::Link, CommitMark::default()));
+        }
+        for original in &change.originals {
+            let name = original.taken.name();
+            let creation = name.and_then(|name| self.creation_of(name));
+            bounds.push((original.reach, creation.unwrap_or_default()));
+        }
 
+        let highest = bounds.iter().map(|(reach, _)| *reach).max();
+        let is_awaited = |successor: &&Successor| {
+            let mut bounds = bounds.iter();
+            bounds.any(|(reach, since)| successor.rank <= *reach && successor.mark >= *since)
+        };
         self.successors
             .values()
-            .take_while(|successor| successor.rank <= change.reach)
-            .filter(|successor| successor.mark >= since)
+            .take_while(|successor| Some(successor.rank) <= highest)
+            .filter(is_awaited)
             .copied()
             .collect()
     }
 
+    /// Forgets the durable ones of these successors, and returns the others.
+    fn pending(&mut self, all: Awaited, is_durable: impl Fn(&Successor) -> bool) -> Awaited {
+        let mut pending = Awaited::new();
+        for successor in all {
+            if is_durable(&successor) {
+                self.forget(&successor);
+            } else {
+                pending.push(successor);
+            }
+        }
+        pending
+    }
+
     /// Forgets a successor, unless another thread has added a later one in its place.
     fn forget(&mut self, successor: &Successor) {
-        let key = (successor.rank, successor.block);
+        let key = successor.key();
         if self.successors.get(&key) == Some(successor) {
             self.successors.remove(&key);
         }
@@ -153,17 +301,46 @@ pub(crate) struct Successors {
 impl Successors {
     /// Adds a rename or a link that comes after `earlier`.
     pub(super) fn add(&mut self, id: ProgramId, successor: Successor, earlier: &[Successor]) {
-        let program = self.programs.entry(id).or_default();
+        let program = self.named_by(id, &successor);
         // Each change that waits for these also waits for the new one.
         for covered in earlier.iter().filter(|other| other.rank >= successor.rank) {
             program.forget(covered);
         }
 
-        let key = (successor.rank, successor.block);
-        program.successors.insert(key, successor);
+        program.end_series();
+        program.successors.insert(successor.key(), successor);
+    }
+
+    /// Adds a move of the name `moved` to a free name in another directory.
+    pub(super) fn add_move(&mut self, id: ProgramId, successor: Successor, moved: Parent) {
+        let program = self.named_by(id, &successor);
+        let source = program.source_of(moved);
+        if program.series.as_ref().map(|series| series.source) != Some(source) {
+            program.end_series();
+        }
+
+        let series = program.series.get_or_insert(Series {
+            source,
+            len: 0,
+            last: successor,
+            unordered: ByRank::new(),
+        });
+        series.len += 1;
+        series.last = successor;
+        if series.len > ORDERED_MOVES {
+            series.unordered.insert(successor.key(), successor);
+        } else {
+            program.successors.insert(successor.key(), successor);
+        }
+    }
+
+    /// Counts a rename or a link, and returns its program.
+    fn named_by(&mut self, id: ProgramId, successor: &Successor) -> &mut Program {
+        self.additions_until_sweep = self.additions_until_sweep.saturating_sub(1);
+        let program = self.programs.entry(id).or_default();
         program.directories_left = ORDERED_DIRECTORIES;
         program.last_naming = successor.mark;
-        self.additions_until_sweep = self.additions_until_sweep.saturating_sub(1);
+        program
     }
 
     /// Adds the removal of a name, if it is among the first ones after a rename or a link.
@@ -172,7 +349,7 @@ impl Successors {
             return;
         };
         // A journal or a temporary file refers to nothing that the program removes next.
-        if program.created.iter().any(|(own, _)| *own == name) {
+        if program.creation_of(name).is_some() {
             return;
         }
 
@@ -187,9 +364,7 @@ impl Successors {
         }
 
         let removal = removal();
-        program
-            .removals
-            .insert((removal.rank, removal.block), removal);
+        program.removals.insert(removal.key(), removal);
         self.additions_until_sweep = self.additions_until_sweep.saturating_sub(1);
     }
 
@@ -214,18 +389,9 @@ impl Successors {
         let Some(program) = self.programs.get_mut(&id) else {
             return Order::default();
         };
-        if let Some(original) = change.original {
-            program.turn_to(Ino(original.dir));
-        }
+        program.prepare_for(change, &is_durable);
 
-        let mut awaited = Awaited::new();
-        for successor in program.candidates(change) {
-            if is_durable(&successor) {
-                program.forget(&successor);
-            } else {
-                awaited.push(successor);
-            }
-        }
+        let awaited = program.pending(program.candidates(change), is_durable);
         if program.is_done() {
             self.programs.remove(&id);
             return Order::default();
@@ -246,6 +412,23 @@ impl Successors {
             needs_flush: awaited.len() > EDGES_MAX || is_hop && program.hops > HOPS_MAX,
             awaited,
         }
+    }
+
+    /// Selects the renames and links that the `fsync` of a directory must make durable.
+    pub(super) fn small_ones(
+        &mut self,
+        id: ProgramId,
+        is_durable: impl Fn(&Successor) -> bool,
+    ) -> Awaited {
+        let Some(program) = self.programs.get_mut(&id) else {
+            return Awaited::new();
+        };
+        program.end_series();
+
+        let all = program.successors.values().copied();
+        let small = all.take_while(|successor| successor.rank <= Rank::Small);
+        let small = small.collect();
+        program.pending(small, is_durable)
     }
 
     /// Forgets successors that the caller has flushed.
@@ -269,6 +452,9 @@ impl Successors {
         for (id, program) in &mut self.programs {
             program.successors.retain(|_, one| !is_durable(one));
             program.removals.retain(|_, one| !is_durable(one));
+            if let Some(series) = &mut program.series {
+                series.unordered.retain(|_, one| !is_durable(one));
+            }
             if program.count() == 0 {
                 idle.push((program.last_naming, *id));
             }

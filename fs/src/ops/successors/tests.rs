@@ -1,9 +1,10 @@
 //! Mounts each state that a crash can leave of a successor and its original, and checks the limits.
 
-use super::table::{EDGES_MAX, HOPS_MAX, IDLE_PROGRAMS_MAX, SWEEP_INTERVAL_MIN};
+use super::table::{EDGES_MAX, HOPS_MAX, IDLE_PROGRAMS_MAX, ORDERED_MOVES, SWEEP_INTERVAL_MIN};
 use super::*;
+use crate::ops::data::{Allocate, At, Payload};
 use crate::testing::crash::Graph;
-use crate::testing::fixture::fixture;
+use crate::testing::fixture::{CutOff, fixture};
 use crate::{Caller, NewNode, RenameFlags};
 use cluster::MirrorId;
 use sld::CommitMark;
@@ -11,7 +12,9 @@ use sld::CommitMark;
 const MIRRORS: [u32; 2] = [512, 512];
 const PROGRAM: ProgramId = ProgramId(1);
 const SETUP: &str = "mkdir ./a; mkdir ./b; mkdir ./c; mkdir b/dir; touch a/tmp; touch a/spare; \
-                     touch b/old; touch b/tmp; touch c/old; touch c/tmp";
+                     touch b/old; touch b/tmp; touch c/old; touch c/tmp; touch b/log; \
+                     append b/log; append b/log; touch b/note; scribble b/note";
+const BLOCK: u64 = 4096;
 
 async fn place<'a>(fs: &FileSystem, path: &'a str) -> (Ino, &'a [u8]) {
     let (dir, name) = path.split_once('/').unwrap();
@@ -43,6 +46,12 @@ async fn run(fs: &FileSystem, script: &str) {
         let (to, new) = place(&fs, words[words.len() - 1]).await;
         let make = |node| fs.make(&caller, dir, name, node, 0o755);
         let rename = |flags| fs.rename(&caller, dir, name, to, new, flags);
+        let file = find(&fs, words[1]).await;
+        let write = |bytes| {
+            let data = Payload::new(0, &vec![1; bytes]);
+            fs.write(file.unwrap(), At::End, data, false)
+        };
+        let allocate = |what, len| fs.allocate(file.unwrap(), what, 0, len, true);
         let done = match words[0] {
             "mkdir" => make(NewNode::Directory).await.map(drop),
             "touch" => make(NewNode::File).await.map(drop),
@@ -50,10 +59,18 @@ async fn run(fs: &FileSystem, script: &str) {
             "exchange" => rename(RenameFlags::Exchange).await,
             "rm" => fs.unlink(&caller, dir, name).await,
             "rmdir" => fs.rmdir(&caller, dir, name).await,
-            "ln" => {
-                let file = find(&fs, words[1]).await.unwrap();
-                fs.link(file, to, new).await.map(drop)
-            }
+            "ln" => fs.link(file.unwrap(), to, new).await.map(drop),
+            "scribble" => write(10).await.map(drop),
+            "append" => write(BLOCK as usize).await.map(drop),
+            "empty" => fs.truncate(file.unwrap(), 0).await.map(drop),
+            "shorten" => fs.truncate(file.unwrap(), BLOCK).await.map(drop),
+            "clip" => fs.truncate(file.unwrap(), 5).await.map(drop),
+            "extend" => fs.truncate(file.unwrap(), 9 * BLOCK).await.map(drop),
+            "punch" => allocate(Allocate::Punch, BLOCK).await,
+            "prick" => allocate(Allocate::Punch, 5).await,
+            "zero" => allocate(Allocate::Zero, BLOCK).await,
+            "reserve" => allocate(Allocate::Reserve, 9 * BLOCK).await,
+            "fsync" => fs.fsync_directory(file.unwrap()).await,
             other => panic!("no command {other}"),
         };
         done.unwrap();
@@ -106,10 +123,80 @@ async fn no_original_goes_before_its_successor() {
     assert!(!can_overtake(young, "a/new").await);
 }
 
+#[test]
+fn no_bytes_go_before_their_successor() {
+    planted::require_found(&[Bug::DiscardIgnoresSuccessors], async || {
+        let discards = [
+            "empty b/log",
+            "shorten b/log",
+            "punch b/log",
+            "clip b/note",
+            "zero b/note",
+        ];
+        for successor in ["mv a/tmp a/new", "ln a/tmp a/new"] {
+            for discard in discards {
+                let script = format!("{successor}; {discard}");
+                assert!(!can_overtake(&script, "a/new").await, "{script}");
+            }
+        }
+    });
+}
+
+#[test]
+fn no_input_moves_before_its_result() {
+    planted::require_found(&[Bug::MoveIgnoresRenames], async || {
+        let scripts = [
+            "mv a/tmp a/new; mv b/old c/done",
+            "mv a/tmp a/new; mv b/dir c/done",
+            "mv b/tmp a/new; mv b/old c/done",
+            "mv c/tmp c/new; touch b/job; mv a/tmp a/new; mv b/job c/done",
+            "ln a/tmp a/new; touch b/young; mv b/young c/done",
+        ];
+        for script in scripts {
+            assert!(!can_overtake(script, "a/new").await, "{script}");
+        }
+    });
+}
+
+/// Whether a script flushes the entries of the directory `a` as those of a successor.
+async fn flushes_successor(script: &str) -> bool {
+    let f = fixture(&MIRRORS).await;
+    run(&f.fs, SETUP).await;
+    let disk = CutOff::new(f.disk.clone());
+    let fs = f.fs.on(disk.clone());
+    run(&fs, script).await;
+
+    let entries = FlushTarget::Block(find(&fs, "./a").await.unwrap().block());
+    disk.flushed.lock().contains(&entries)
+}
+
+#[tokio::test]
+async fn only_discards_in_place_flush_successors() {
+    for discard in ["clip b/log", "prick b/log", "zero b/log"] {
+        let script = format!("mv a/tmp a/new; {discard}");
+        assert!(flushes_successor(&script).await, "{script}");
+    }
+    for other in ["empty b/log", "punch b/log", "clip b/note", "extend b/log"] {
+        let script = format!("mv a/tmp a/new; {other}");
+        assert!(!flushes_successor(&script).await, "{script}");
+    }
+}
+
+#[tokio::test]
+async fn a_directory_fsync_flushes_earlier_names() {
+    for successor in ["mv a/tmp a/new", "mv c/tmp a/spare", "ln c/tmp a/new"] {
+        let script = format!("{successor}; fsync ./b");
+        assert!(flushes_successor(&script).await, "{script}");
+        assert!(!flushes_successor(&format!("other {script}")).await);
+    }
+}
+
 #[tokio::test]
 async fn no_pack_goes_before_its_old_index() {
     let scripts = [
         "mv c/tmp c/new; rm c/old; rm b/old",
+        "mv a/tmp a/new; rm c/old; empty b/log",
+        "mv a/tmp a/new; rm a/spare; rm b/tmp; rm c/tmp; empty b/note; rm c/old; rm b/old",
         "mv a/tmp a/new; rm a/spare; rm b/tmp; rm c/tmp; rm c/old; rm b/old",
     ];
     for script in scripts {
@@ -132,6 +219,15 @@ async fn unrelated_changes_keep_no_order() {
         ("mv a/spare a/own; other mv a/tmp a/new; rm b/old", "a/new"),
         ("mv a/tmp a/new; mv b/tmp b/new", "a/new"),
         ("mv a/tmp a/new; touch b/journal; rm b/journal", "a/new"),
+        ("mv a/tmp a/new; touch b/young; mv b/young c/new", "a/new"),
+        ("other mv a/tmp a/new; empty b/log", "a/new"),
+        ("mv a/tmp a/new; empty b/old", "a/new"),
+        ("mv a/tmp a/new; extend b/log", "a/new"),
+        ("mv a/tmp a/new; reserve b/old", "a/new"),
+        (
+            "mv a/tmp a/new; touch b/own; scribble b/own; empty b/own",
+            "a/new",
+        ),
         ("rm c/old; rm b/old", "c/old"),
         (
             "mv a/tmp a/new; rm b/tmp; rm c/tmp; rm a/spare; rm c/old; rm b/old",
@@ -153,11 +249,58 @@ fn successor(mirror: u32, index: usize) -> Successor {
     }
 }
 
-fn removal(mirror: u32) -> Change {
+const OLD_NAME: Parent = Parent {
+    dir: 1,
+    hash: 1,
+    seq: 1,
+};
+
+fn taking(mirror: u32, taken: Taken) -> Change {
+    let reach = Rank::of_size(0);
     Change {
         mirror: MirrorId(mirror),
-        reach: Rank::of_size(0),
-        original: None,
+        originals: smallvec![Original { taken, reach }],
+        follows_links: false,
+    }
+}
+
+fn removal(mirror: u32) -> Change {
+    taking(mirror, Taken::Name(OLD_NAME))
+}
+
+#[test]
+fn a_long_series_keeps_no_inner_order() {
+    const MOVES: usize = 3 * ORDERED_MOVES;
+    let mut table = Successors::default();
+    let next_move = taking(1, Taken::Place(OLD_NAME));
+    table.add(PROGRAM, successor(1, 0), &[]);
+    for index in 1..=MOVES {
+        let order = table.order(PROGRAM, &next_move, |_| false);
+        assert_eq!(order.awaited.len(), index.min(1 + ORDERED_MOVES));
+        table.add_move(PROGRAM, successor(1, index), OLD_NAME);
+    }
+
+    // After a pause the next move waits for all others, as any other change does.
+    let is_last = |one: &Successor| *one == successor(1, MOVES);
+    let order = table.order(PROGRAM, &next_move, is_last);
+    assert_eq!(order.awaited.len(), MOVES);
+}
+
+#[test]
+fn other_changes_await_a_whole_series() {
+    const MOVES: usize = 3 * ORDERED_MOVES;
+    let elsewhere = Parent { dir: 2, ..OLD_NAME };
+    for taken in [
+        Taken::Name(OLD_NAME),
+        Taken::Place(elsewhere),
+        Taken::Bytes(None),
+    ] {
+        let mut table = Successors::default();
+        for index in 0..MOVES {
+            table.add_move(PROGRAM, successor(1, index), OLD_NAME);
+        }
+        let order = table.order(PROGRAM, &taking(1, taken), |_| false);
+        assert_eq!(order.awaited.len(), MOVES);
     }
 }
 
