@@ -46,9 +46,23 @@ pub fn name(thread: u32) -> Option<Vec<u8>> {
     Some(read(thread, "comm")?.strip_suffix(b"\n")?.to_vec())
 }
 
+/// The subgroup of a control group into which a service's supervisor moves the frozen processes.
+pub const FROZEN_SUBGROUP: &str = "pulsar-frozen";
+
+/// The thread's control groups, one line for each hierarchy. A frozen thread shows in its usual
+/// group, because a freeze must not make it part of another program.
+pub fn control_groups(thread: u32) -> Option<String> {
+    let text = read(thread, "cgroup")?;
+    Some(without_frozen_subgroup(&String::from_utf8_lossy(&text)))
+}
+
+fn without_frozen_subgroup(groups: &str) -> String {
+    groups.replace(&format!("/{FROZEN_SUBGROUP}\n"), "\n")
+}
+
 /// The path of the thread's control group in the unified hierarchy.
 pub fn control_group(thread: u32) -> Option<String> {
-    String::from_utf8_lossy(&read(thread, "cgroup")?)
+    control_groups(thread)?
         .lines()
         .find_map(|line| line.strip_prefix("0::"))
         .map(str::to_owned)
@@ -178,6 +192,13 @@ impl Status {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_freeze_changes_no_control_group() {
+        let frozen = "1:cpu:/\n0::/system.slice/db.service/pulsar-frozen\n";
+        let usual = "1:cpu:/\n0::/system.slice/db.service\n";
+        assert_eq!(without_frozen_subgroup(frozen), usual);
+    }
 
     #[test]
     fn a_name_may_end_inside_a_character() {

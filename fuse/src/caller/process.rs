@@ -81,8 +81,8 @@ impl Thread {
 
     /// The control group that holds the thread's program.
     pub(crate) fn program_group(self) -> Option<String> {
-        let all = procfs::read(self.0, "cgroup").unwrap_or_default();
-        container_in(&String::from_utf8_lossy(&all))
+        let all = procfs::control_groups(self.0).unwrap_or_default();
+        container_in(&all)
             .map(String::from)
             .or_else(|| self.control_group())
     }
@@ -157,7 +157,7 @@ fn id_in(path: &str) -> Option<&str> {
 }
 
 fn group_of(thread: u32) -> Option<String> {
-    group_in(&String::from_utf8_lossy(&procfs::read(thread, "cgroup")?)).map(String::from)
+    group_in(&procfs::control_groups(thread)?).map(String::from)
 }
 
 /// The group that says most about a process. With version 1, the unified hierarchy may know no
