@@ -10,8 +10,11 @@ pub(crate) mod wire;
 
 pub use crate::programs::shell::cgroup::Cgroup;
 pub use crate::programs::shell::guard::{guards, remove_guard};
+pub use crate::programs::shell::systemctl::{
+    ask_systemd, is_shutting_down, is_unanswered, run_question, systemctl,
+};
 pub use crate::programs::shell::traces::Supervisors;
-pub use crate::programs::shell::unit::{Properties, has_systemd, is_shutting_down, systemctl};
+pub use crate::programs::shell::unit::{Properties, has_systemd};
 pub use crate::troupes::shell::call_from_member;
 pub use listeners::{Listeners, Paused};
 
@@ -134,6 +137,14 @@ pub struct Linux {
 impl Linux {
     /// A machine that allows no user yet.
     pub fn new(site: Site, node: &Node, mounts: ListMounts) -> Linux {
+        if unit::has_systemd() {
+            let supervisors = site.supervisors.clone();
+            let assistant = std::thread::Builder::new().spawn(move || supervisors.assist_older());
+            if let Err(error) = assistant {
+                tracing::warn!("a frozen unit of an older version may hold up systemd: {error}");
+            }
+        }
+
         Linux {
             guards: Guards::new(site.clone(), node.events().clone()),
             site,

@@ -1,7 +1,7 @@
 //! Finds out whether this machine has the users and the units of the services.
 
 use crate::checkpoints::shell as shim;
-use crate::programs::shell::unit;
+use crate::programs::shell::{systemctl, unit};
 use crate::spec::Spec;
 use crate::{Survey, Trial, UnitFault};
 use nix::unistd::User;
@@ -35,7 +35,8 @@ pub(super) fn survey(
             fault.filter(|fault| *fault != UnitFault::Active || is_stray(&id))?,
         ))
     });
-    let is_shutting_down = !specs.is_empty() && unit::has_systemd() && unit::is_shutting_down();
+    let is_shutting_down =
+        !specs.is_empty() && unit::has_systemd() && systemctl::is_shutting_down();
     let trial = || {
         shim::criu_verdict().map_or(Trial::Running, |verdict| {
             verdict.map_or_else(Trial::Failed, |()| Trial::Passed)

@@ -2,6 +2,7 @@
 
 use crate::shell::failed;
 use linux::mounts::{self, Mounted};
+use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{AccessFlags, Pid, access};
 use serde::{Deserialize, Serialize};
@@ -31,6 +32,16 @@ pub(crate) fn check() -> io::Result<()> {
     access(&own.0, AccessFlags::W_OK)
         .map_err(io::Error::from)
         .map_err(failed(own.0.display()))
+}
+
+/// Takes the error of a group that no longer exists for an empty result.
+fn unless_gone<T: Default>(result: io::Result<T>) -> io::Result<T> {
+    // The kernel reports `ENODEV` if the group goes between the `open` and the access.
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
+        Err(error) if error.raw_os_error() == Some(Errno::ENODEV as i32) => Ok(T::default()),
+        other => other,
+    }
 }
 
 impl Cgroup {
@@ -77,6 +88,14 @@ impl Cgroup {
             )))
     }
 
+    /// Moves a process into this group, unless the process has ended.
+    pub(super) fn move_in(&self, pid: u32) -> io::Result<()> {
+        match self.set("cgroup.procs", &pid.to_string()) {
+            Err(error) if error.raw_os_error() == Some(Errno::ESRCH as i32) => Ok(()),
+            other => other,
+        }
+    }
+
     fn set(&self, file: &str, value: &str) -> io::Result<()> {
         io::Write::write_all(
             &mut std::fs::File::options()
@@ -86,8 +105,14 @@ impl Cgroup {
         )
     }
 
+    /// Freezes or thaws the group, if it exists.
     pub(super) fn freeze(&self, is_frozen: bool) -> io::Result<()> {
-        self.set("cgroup.freeze", if is_frozen { "1" } else { "0" })
+        unless_gone(self.set("cgroup.freeze", if is_frozen { "1" } else { "0" }))
+    }
+
+    /// Whether somebody has frozen this very group.
+    pub(super) fn is_frozen(&self) -> bool {
+        std::fs::read(self.0.join("cgroup.freeze")).is_ok_and(|state| state == b"1\n")
     }
 
     /// Kills all processes in this group and below it.
@@ -106,17 +131,20 @@ impl Cgroup {
         }
     }
 
-    /// The processes in this group and below it.
-    pub(super) fn processes(&self) -> Vec<u32> {
-        let text = std::fs::read_to_string(self.0.join("cgroup.procs")).unwrap_or_default();
+    /// The processes in this group, without those below it.
+    pub(super) fn members(&self) -> io::Result<Vec<u32>> {
+        let text = unless_gone(std::fs::read_to_string(self.0.join("cgroup.procs")))?;
         // A process of another namespace shows as 0, and a signal would take that for this
         // process's own group.
-        let own = text
-            .lines()
-            .filter_map(|line| line.parse().ok())
-            .filter(|pid| *pid > 0);
-        own.chain(self.children().flat_map(|child| child.processes()))
-            .collect()
+        let pids = text.lines().filter_map(|line| line.parse().ok());
+        Ok(pids.filter(|pid| *pid > 0).collect())
+    }
+
+    /// The processes in this group and below it.
+    pub(super) fn processes(&self) -> Vec<u32> {
+        let mut all = self.members().unwrap_or_default();
+        all.extend(self.children().flat_map(|child| child.processes()));
+        all
     }
 
     /// A number that no later group with the same path has. `None` if the group does not exist.

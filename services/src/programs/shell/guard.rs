@@ -14,7 +14,8 @@
 //! - A node removes only its own guards. One machine can have several nodes.
 
 use super::log;
-use super::unit::{self, Properties, Unit, systemctl};
+use super::systemctl::systemctl;
+use super::unit::{self, Properties, Unit};
 use crate::shell::{Site, failed};
 use crate::{Guarded, Holes, UnitFault};
 use cluster::BoxFuture;
@@ -125,7 +126,10 @@ struct Look {
     units: Vec<Seen>,
 }
 
+#[derive(Clone)]
 struct Seen {
+    /// The unit's name in the catalog, which may be an alias.
+    name: String,
     unit: Unit,
     standing: Standing,
 }
@@ -293,7 +297,7 @@ impl Guards {
         });
     }
 
-    fn is_settled(&self, Seen { unit, standing }: &Seen) -> bool {
+    fn is_settled(&self, Seen { unit, standing, .. }: &Seen) -> bool {
         match standing {
             Standing::Guarded { is_written, .. } => {
                 *is_written == self.path(unit).exists() && (unit.remains || !unit.is_stray())
@@ -308,9 +312,11 @@ impl Guards {
 
         for guarded in all {
             let Ok((unit, found)) = Unit::look(&guarded.unit, guarded.fence) else {
+                units.extend(self.recall(guarded, before, holes));
                 continue;
             };
 
+            let name = guarded.unit.clone();
             let path = self.path(&unit);
             let was = before
                 .iter()
@@ -336,7 +342,11 @@ impl Guards {
                 if is_installed {
                     let is_running = !unit.cgroup.is_empty();
                     let standing = Standing::Own { is_running };
-                    units.push(Seen { unit, standing });
+                    units.push(Seen {
+                        name,
+                        unit,
+                        standing,
+                    });
                 }
                 continue;
             }
@@ -369,7 +379,11 @@ impl Guards {
                 since: facts.guarded_since,
                 killed,
             };
-            units.push(Seen { unit, standing });
+            units.push(Seen {
+                name,
+                unit,
+                standing,
+            });
 
             match added {
                 Ok(is_new) => has_changed |= is_new,
@@ -388,6 +402,23 @@ impl Guards {
             }
         }
         units
+    }
+
+    /// Keeps the last findings about a unit for which systemd gives no answer. Without them, the
+    /// node could take its own instance for a stray.
+    fn recall(&self, guarded: &Guarded, before: &[Seen], holes: &mut Holes) -> Option<Seen> {
+        let service = &guarded.service;
+        let known = self.holes.lock();
+        if let Some(why) = known.unguarded.get(service) {
+            holes.unguarded.insert(service.clone(), why.clone());
+        }
+        if let Some(why) = known.unfenced.get(service) {
+            holes.unfenced.insert(service.clone(), why.clone());
+        }
+        before
+            .iter()
+            .find(|seen| seen.name == guarded.unit)
+            .cloned()
     }
 
     /// Removes the guards of the units that no service has any more. Returns whether it has removed

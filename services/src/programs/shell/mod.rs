@@ -3,6 +3,7 @@
 //! - `process` is the supervisor's main loop, and `program` runs one service in it.
 //! - `cgroup`, `unit` and `addresses` are its tools, and `launch` is the last step before a
 //!   program.
+//! - `systemctl` talks to systemd, and `freezer` freezes a unit without holding systemd up.
 //! - `rehearse` tries the steps of a start in the daemon, without their effects.
 //! - `escapes` finds the processes that have left their control group, and `guard` lets no unit
 //!   run without a supervisor.
@@ -16,6 +17,7 @@ pub(crate) mod cgroup;
 mod descent;
 mod escapes;
 mod forks;
+mod freezer;
 pub(crate) mod guard;
 pub(crate) mod launch;
 pub(crate) mod log;
@@ -23,6 +25,7 @@ mod netlink;
 pub(crate) mod process;
 pub(crate) mod program;
 pub(crate) mod rehearse;
+pub(crate) mod systemctl;
 pub(crate) mod traces;
 pub(crate) mod unit;
 pub(crate) mod writers;

@@ -8,7 +8,9 @@ use super::addresses::Addresses;
 use super::cgroup::Cgroup;
 use super::descent::Descent;
 use super::program::Task;
+use super::systemctl::is_shutting_down;
 use super::traces::Traces;
+use super::unit::Unit;
 use super::{addresses, program};
 use crate::Name;
 use crate::messages::{Directive, Report, Term};
@@ -20,19 +22,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{CString, OsStr};
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::net::UnixListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::spawn_blocking;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 /// The longest time between two steps of the core.
 const TICK: Duration = Duration::from_millis(100);
-/// The number of ticks for which a supervisor that aborts waits for its programs. The next daemon
-/// continues that.
-const ABORT_TICKS: u32 = 100;
+/// How long a supervisor that aborts waits for its programs. The next daemon continues that.
+const ABORT_TIME_MAX: Duration = Duration::from_secs(10);
+/// The pause between two looks for a shutdown during a freeze.
+const SHUTDOWN_LOOK: Duration = Duration::from_secs(1);
+/// A shutdown kills the units only after a freeze of this length. A shorter one may be an election,
+/// after which they can still end in order.
+const SHUTDOWN_PATIENCE: Duration = Duration::from_secs(10);
 
 /// The parts of the supervisor that its services share.
 pub(super) struct Shared {
@@ -43,6 +49,8 @@ pub(super) struct Shared {
     /// These know the processes that have escaped since the last change of the traces.
     pub descents: Mutex<BTreeMap<Name, Arc<Descent>>>,
     is_frozen: AtomicBool,
+    /// The number of freezes so far.
+    freezes: AtomicU64,
     /// Tells the services that the supervisor has frozen them.
     pub has_frozen: Notify,
 }
@@ -63,22 +71,61 @@ impl Shared {
         self.is_frozen.load(Ordering::Relaxed)
     }
 
-    /// Fails if the programs may still run.
+    pub(super) fn freezes(&self) -> u64 {
+        self.freezes.load(Ordering::Relaxed)
+    }
+
+    /// Lets systemd start the commands of a unit in the traces. A freeze leaves that to its thaw.
+    pub(super) fn admit(&self, unit: &Unit) -> io::Result<()> {
+        // With this lock, a freeze that begins now comes after the permit, and removes it.
+        let _traces = self.traces.lock();
+        if self.is_frozen() {
+            return Ok(());
+        }
+        unit.thaw()
+    }
+
+    /// Fails if the programs may still run, or cannot continue.
     fn freeze(&self, is_frozen: bool) -> io::Result<()> {
         let was_frozen = self.is_frozen.swap(is_frozen, Ordering::Relaxed);
         if is_frozen && !was_frozen {
+            self.freezes.fetch_add(1, Ordering::Relaxed);
             self.has_frozen.notify_waiters();
         }
 
         let traces = self.traces.lock();
-        // The group of a unit exists only while the unit has processes.
-        for unit in &traces.units {
-            let _ = unit.cgroup.freeze(is_frozen);
-        }
+        traces.programs().freeze(is_frozen)?;
         for scope in traces.scopes() {
-            let _ = scope.freeze(is_frozen);
+            scope.freeze(is_frozen)?;
         }
-        traces.programs().freeze(is_frozen)
+        for unit in &traces.units {
+            if is_frozen {
+                unit.freeze()?;
+            } else {
+                unit.thaw()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// systemd stops a unit before its supervisor, and would wait for a frozen one until the unit's
+    /// own limit, which is an hour for PostgreSQL. So the supervisor must find the shutdown itself.
+    async fn watch_for_shutdown(self: Arc<Self>) {
+        let mut thawed_at = Instant::now();
+        loop {
+            sleep(SHUTDOWN_LOOK).await;
+            if !self.is_frozen() {
+                thawed_at = Instant::now();
+            }
+
+            let has_units = !self.traces.lock().units.is_empty();
+            if has_units
+                && thawed_at.elapsed() >= SHUTDOWN_PATIENCE
+                && spawn_blocking(is_shutting_down).await.unwrap_or(false)
+            {
+                let _ = self.inputs.send(Input::Leave);
+            }
+        }
     }
 
     fn descendants(&self) -> Vec<u32> {
@@ -95,7 +142,8 @@ impl Shared {
         traces.strike(&traces.programs(), &self.descendants());
 
         let _ = self.addresses.settle();
-        for _ in 0..ABORT_TICKS {
+        let began = Instant::now();
+        while began.elapsed() < ABORT_TIME_MAX {
             if traces.clear_programs(self.descendants()) {
                 // Another supervisor may start a unit now, and the next daemon must leave that
                 // alone.
@@ -149,6 +197,7 @@ pub(crate) fn main(setup: &OsStr) -> io::Result<()> {
         traces: traces.into(),
         descents: Mutex::default(),
         is_frozen: AtomicBool::new(false),
+        freezes: AtomicU64::new(0),
         has_frozen: Notify::new(),
     });
     let renewing = shared.clone();
@@ -206,6 +255,7 @@ impl Process {
         let listener = UnixListener::bind(path)?;
         let mut daemon = None::<Connection>;
         let mut told = None;
+        tokio::spawn(self.shared.clone().watch_for_shutdown());
 
         loop {
             let left = self.core.until().since(self.clock.now());
@@ -245,7 +295,7 @@ impl Process {
                 self.perform(action)?;
             }
             if self.shared.is_frozen() {
-                // systemd may have made the group of a unit or of a job since.
+                // systemd may have started a command, or made the group of a job, since.
                 self.shared.freeze(true)?;
             }
 

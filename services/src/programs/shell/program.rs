@@ -7,8 +7,9 @@ use super::descent::Descent;
 use super::escapes::{self, Tracker};
 use super::launch::Plan;
 use super::process::Shared;
+use super::systemctl::is_shutting_down;
 use super::unit::{Activity, Unit};
-use super::{addresses, launch, log, unit};
+use super::{addresses, launch, log};
 use crate::checkpoints::shell::{Address, Role, Rules};
 use crate::kind::GroupKind;
 use crate::messages::{Edition, Member, Term};
@@ -221,15 +222,19 @@ async fn end(
         is_forced = program.stop_with(line, tasks).await;
     }
     if !is_forced {
-        let _ = program.blocking(Program::ask_to_end).await;
+        let asked = program.blocking(Program::ask_to_end);
+        is_forced = program.heed_kill(asked, tasks).await.is_none();
     }
 
     let mut pause = END_LOOK_MIN;
-    while !program
-        .blocking(move |program| Ok(program.finish(is_forced)))
-        .await
-        .unwrap_or(false)
-    {
+    loop {
+        let finished = program.blocking(move |program| Ok(program.finish(is_forced)));
+        match program.heed_kill(finished, tasks).await {
+            Some(Ok(true)) => return,
+            Some(_) => {}
+            None => is_forced = true,
+        }
+
         match timeout(pause, tasks.recv()).await {
             Ok(Some(Task::Note(text))) => program.note(text).await,
             Ok(Some(Task::Kill)) => is_forced = true,
@@ -245,6 +250,32 @@ impl Program {
     ) -> io::Result<T> {
         let this = self.clone();
         spawn_blocking(move || step(&this)).await?
+    }
+
+    /// Completes a step that can wait for systemd, but obeys a kill at once. `None` after a kill,
+    /// which has outdated the step's result.
+    async fn heed_kill<T>(
+        self: &Arc<Self>,
+        step: impl Future<Output = T>,
+        tasks: &mut mpsc::UnboundedReceiver<Task>,
+    ) -> Option<T> {
+        let mut step = std::pin::pin!(step);
+        loop {
+            tokio::select! {
+                biased;
+                result = &mut step => return Some(result),
+                Some(task) = tasks.recv() => match task {
+                    Task::Note(text) => self.note(text).await,
+                    Task::Kill => break,
+                    _ => {}
+                },
+            }
+        }
+
+        let this = self.clone();
+        let _ = spawn_blocking(move || this.kill()).await;
+        step.await;
+        None
     }
 
     fn output(&self) -> Stdio {
@@ -327,6 +358,8 @@ impl Program {
         }
         if let Some(unit) = &unit {
             unit.prepare(shared.setup.unit.as_deref(), &self.env)?;
+            // Until the drop-in exists, the kill of a stray could remove the permit again.
+            shared.admit(unit)?;
         }
 
         shared.addresses.want(&placed, true);
@@ -404,9 +437,7 @@ impl Program {
         };
 
         if self.member.spec.unit.is_some()
-            && spawn_blocking(unit::is_shutting_down)
-                .await
-                .unwrap_or(false)
+            && spawn_blocking(is_shutting_down).await.unwrap_or(false)
         {
             let _ = self.shared.inputs.send(Input::Leave);
             return;
@@ -625,6 +656,7 @@ impl Program {
                 Err(_) => away = Duration::ZERO,
                 // The upgrade of a package restarts its unit, and a kill would interrupt the
                 // shutdown.
+                Ok(Activity::Restarting) if self.shared.is_frozen() => {}
                 Ok(Activity::Restarting) if away < self.member.spec.stop_time() => {
                     away += UNIT_LOOK
                 }
@@ -639,8 +671,8 @@ impl Program {
         }
     }
 
-    /// Lets systemd start the unit. Fails the service if its server has left the unit's group.
-    async fn start_unit(self: &Arc<Self>, unit: &Unit) -> io::Result<()> {
+    /// Lets systemd start the unit. Returns whether that has succeeded.
+    async fn try_start(&self, unit: &Unit) -> io::Result<bool> {
         let mut command = unit.command("start");
         command
             .stdin(Stdio::null())
@@ -648,14 +680,26 @@ impl Program {
             .stderr(self.output())
             .kill_on_drop(true);
         let mut start = command.spawn()?;
-        let status = loop {
+        loop {
             self.hurry.notify_one();
             if let Ok(status) = timeout(HURRY_PERIOD, start.wait()).await {
-                break status?;
+                return Ok(status?.success());
             }
-        };
-        if !status.success() {
-            return Err(io::Error::other("the start of its unit has failed"));
+        }
+    }
+
+    /// Starts the unit. Fails the service if its server has left the unit's group.
+    async fn start_unit(self: &Arc<Self>, unit: &Unit) -> io::Result<()> {
+        loop {
+            let freezes = self.shared.freezes();
+            if self.shared.is_frozen() {
+                sleep(HURRY_PERIOD).await;
+            } else if self.try_start(unit).await? {
+                break;
+            } else if self.shared.freezes() == freezes {
+                return Err(io::Error::other("the start of its unit has failed"));
+            }
+            // systemd refuses all commands during a freeze, which is no fault of the service.
         }
 
         let unit = unit.clone();

@@ -8,7 +8,8 @@
 
 use super::launch::{self, Plan};
 use super::program::judge;
-use super::unit::{Properties, systemctl};
+use super::systemctl::ask_systemd;
+use super::unit::Properties;
 use super::{addresses, log};
 use crate::shell::{OWN_PROGRAM, Site};
 use crate::spec::Spec;
@@ -305,7 +306,7 @@ fn outline_unit(unit: &str, outline: &mut Outline) -> io::Result<Option<String>>
     );
     if !required.is_empty() {
         let text =
-            systemctl(&[&["show", "--property", "Id,LoadState", "--"], &required[..]].concat())?;
+            ask_systemd(&[&["show", "--property", "Id,LoadState", "--"], &required[..]].concat())?;
         if let Some(other) = text
             .split("\n\n")
             .map(|part| Properties(part.into()))
@@ -329,7 +330,7 @@ fn outline_unit(unit: &str, outline: &mut Outline) -> io::Result<Option<String>>
     }
 
     outline.needs.extend(
-        asserted_paths(found.get("Id"), &systemctl(&["cat", "--", unit])?)
+        asserted_paths(found.get("Id"), &ask_systemd(&["cat", "--", unit])?)
             .into_iter()
             .map(Need::Path),
     );

@@ -8,6 +8,7 @@
 use super::addresses::{self, Placed};
 use super::cgroup::Cgroup;
 use super::escapes::{self, Escapes};
+use super::freezer;
 use super::unit::Unit;
 use crate::Name;
 use crate::checkpoints::shell::Rules;
@@ -21,11 +22,14 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// The pause between two rounds of [`Supervisors::clear_all`].
 const ROUND_PAUSE: Duration = Duration::from_millis(20);
-/// The number of rounds after which that function gives up.
-const ROUNDS_MAX: u32 = 100;
+/// That function begins no round after this time.
+const CLEAR_TIME_MAX: Duration = Duration::from_secs(10);
+/// The pause between two rounds of [`Supervisors::assist_older`].
+const ASSIST_PAUSE: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Traces {
@@ -42,6 +46,9 @@ pub(super) struct Traces {
     descendants: Vec<Descendants>,
     #[serde(default)]
     pub escapes: BTreeMap<Name, Escapes>,
+    /// False for a supervisor up to 1.0.0-rc.3, which freezes the own groups of its units.
+    #[serde(default)]
+    uses_permits: bool,
 }
 
 /// The mark by which a supervisor of version 1.0.0-rc.1 recognizes a service's processes. Anybody
@@ -69,6 +76,7 @@ impl Traces {
             rules: Vec::new(),
             descendants: Vec::new(),
             escapes: BTreeMap::new(),
+            uses_permits: true,
         }
     }
 
@@ -270,6 +278,26 @@ impl Supervisors {
             .filter(|traces: &Traces| traces.boot == linux::boot_id())
     }
 
+    /// Keeps systemd answering beside supervisors of an older version, which outlive an upgrade.
+    /// Returns when the last of them has gone.
+    pub(crate) fn assist_older(&self) {
+        let mut groups = self.groups();
+        while !groups.is_empty() {
+            groups.retain(|group| {
+                let Some(traces) = self.load(group) else {
+                    return self.file(group, "json").exists();
+                };
+                if !traces.uses_permits {
+                    for unit in &traces.units {
+                        freezer::release_systemd(&unit.cgroup);
+                    }
+                }
+                !traces.uses_permits
+            });
+            std::thread::sleep(ASSIST_PAUSE);
+        }
+    }
+
     /// Kills a supervisor together with its programs. It would otherwise start them again.
     pub(crate) fn strike(&self, group: &Name) {
         if let Some(traces) = self.load(group) {
@@ -302,7 +330,8 @@ impl Supervisors {
     /// Ends all supervisors and their programs, while no daemon runs. Returns false if a process
     /// survives.
     pub fn clear_all(&self) -> bool {
-        for _ in 0..ROUNDS_MAX {
+        let began = Instant::now();
+        while began.elapsed() < CLEAR_TIME_MAX {
             if self
                 .groups()
                 .iter()

@@ -1,12 +1,18 @@
 //! Runs services as systemd units, and supervisors too.
 //!
-//! Invariant: a unit that must be killed runs none of its commands for a stop. Those could change
-//! the files of its successor, such as a file with a process id. So its control group stays frozen,
-//! and whatever systemd starts there is killed too.
+//! Invariants:
+//! - systemd starts no command of a fenced unit without the service lease. A command for a stop
+//!   could change the files of the successor, such as a file with a process id. So the unit needs
+//!   its *permit*, an empty file that its drop-in names as `EnvironmentFile=`. systemd reads such a
+//!   file before each command, and refuses the command if the file is missing.
+//! - A unit that must be killed runs none of its commands for a stop either.
+//! - No freeze and no kill waits for systemd. A unit has ended only when systemd says so.
 
 use super::cgroup::Cgroup;
+use super::freezer;
+use super::systemctl::{ask_systemd, is_unanswered, systemctl};
 use crate::programs::fence::{WAIVER, container_fault};
-use crate::shell::{SUPERVISOR, failed, printed_by};
+use crate::shell::{SUPERVISOR, failed};
 use crate::spec::Fence;
 use crate::{Name, UnitFault};
 use serde::{Deserialize, Serialize};
@@ -14,9 +20,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::sync::OnceLock;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
+use tokio::time::Instant;
 
 const RUNTIME_UNITS: &str = "/run/systemd/system";
 /// The file with the settings that a supervisor adds to a unit. The unit's guard asserts that it
@@ -26,10 +33,15 @@ const DROP_IN: &str = "zz-pulsar.conf";
 const NO_STOP_FILE: &str = "zz-pulsar-kill.conf";
 /// The text of that drop-in.
 const NO_STOP_TEXT: &str = "[Service]\nRestart=no\nExecStop=\nExecStopPost=\n";
-/// The pause between two kills of a unit that runs without a supervisor.
-const KILL_PAUSE: Duration = Duration::from_millis(50);
-/// The node kills such a unit at most this many times in a row.
-const KILLS_MAX: u32 = 40;
+/// The directory of the permits. A permit stays after its unit has ended, because systemd can
+/// remember the drop-in until its next reload.
+const PERMITS: &str = "/run/pulsar-permits";
+/// The pause between two kills while systemd ends a unit.
+const KILL_PAUSE: Duration = Duration::from_millis(20);
+/// How long the node waits for the end of a unit that it has killed as a stray.
+const STRAY_TIME_MAX: Duration = Duration::from_secs(5);
+/// A start repeats an unanswered question for this long. `systemctl` itself would wait as long.
+const START_PATIENCE: Duration = Duration::from_secs(90);
 
 /// Whether systemd runs this machine.
 pub fn has_systemd() -> bool {
@@ -44,25 +56,32 @@ pub(super) fn no_stop_file(root: &Path, dir: &std::ffi::OsStr) -> PathBuf {
         .join(NO_STOP_FILE)
 }
 
-/// Whether the machine shuts down. systemd then stops the units before their supervisor.
-pub fn is_shutting_down() -> bool {
-    let output = Command::new("systemctl")
-        .arg("is-system-running")
-        .stdin(Stdio::null())
-        .output();
-    output.is_ok_and(|output| output.stdout == b"stopping\n")
+/// Repeats a question without whose answer a service cannot start.
+fn patiently<T>(ask: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    let began = Instant::now();
+    loop {
+        let answer = ask();
+        if !is_unanswered(&answer) || began.elapsed() >= START_PATIENCE {
+            return answer;
+        }
+    }
 }
 
-/// Runs `systemctl`, and returns its output.
-pub fn systemctl(args: &[&str]) -> io::Result<String> {
-    // systemd would log each report that systemctl sends in the daemon's name.
-    let output = Command::new("systemctl")
-        .args(args)
-        .env_remove("NOTIFY_SOCKET")
-        .stdin(Stdio::null())
-        .output();
-    let output = output.map_err(failed("cannot run systemctl"))?;
-    Ok(String::from_utf8_lossy(&printed_by("systemctl", output)?).into_owned())
+/// Waits for systemd in `talk`, and repeats `kill` meanwhile. systemd may itself be waiting for a
+/// command that it has started in a frozen group, and only a kill ends that wait.
+fn keep_killing<T>(kill: impl Fn() + Sync, talk: impl FnOnce() -> T) -> T {
+    kill();
+    let kill = &kill;
+    std::thread::scope(|scope| {
+        let (_talking, has_ended) = mpsc::channel::<()>();
+        // Without this thread, the question runs into its limit, and the caller kills again.
+        let _ = std::thread::Builder::new().spawn_scoped(scope, move || {
+            while has_ended.recv_timeout(KILL_PAUSE) == Err(RecvTimeoutError::Timeout) {
+                kill();
+            }
+        });
+        talk()
+    })
 }
 
 /// The properties that [`Properties::fault`] needs.
@@ -78,7 +97,7 @@ pub struct Properties(pub String);
 impl Properties {
     /// Asks systemd for the properties with these names, between commas.
     pub fn of(unit: &str, names: &str) -> io::Result<Properties> {
-        systemctl(&["show", "--property", names, "--", unit]).map(Properties)
+        ask_systemd(&["show", "--property", names, "--", unit]).map(Properties)
     }
 
     /// Whether a supervisor runs the unit. This needs the property `DropInPaths`.
@@ -154,7 +173,7 @@ pub(crate) fn faults(units: &[&str]) -> io::Result<Vec<(String, Option<UnitFault
     if units.is_empty() {
         return Ok(Vec::new());
     }
-    let text = systemctl(&[&["show", "--property", FAULT_PROPERTIES, "--"], units].concat())?;
+    let text = ask_systemd(&[&["show", "--property", FAULT_PROPERTIES, "--"], units].concat())?;
     Ok(text
         .split("\n\n")
         .map(|part| Properties(part.into()))
@@ -332,7 +351,7 @@ impl Unit {
 
     /// Checks that Pulsar may run a unit.
     pub(super) fn find(name: &str, fence: Fence) -> io::Result<Unit> {
-        let (unit, found) = Unit::look(name, fence)?;
+        let (unit, found) = patiently(|| Unit::look(name, fence))?;
         let fault = found
             .fault()
             .map(|fault| format!("this node {}", fault.describe(name)));
@@ -363,6 +382,41 @@ impl Unit {
     /// The file that exists while a supervisor runs the unit.
     pub(super) fn supervisors_file(&self) -> PathBuf {
         self.file(DROP_IN)
+    }
+
+    fn permit(&self) -> PathBuf {
+        // systemd takes the path for a pattern, in which a backslash is special.
+        Path::new(PERMITS).join(self.name.replace('\\', "+"))
+    }
+
+    /// Lets systemd start the unit's commands.
+    pub(super) fn allow_commands(&self) -> io::Result<()> {
+        std::fs::create_dir_all(PERMITS)
+            .and_then(|()| std::fs::write(self.permit(), ""))
+            .map_err(failed(format!("cannot write to {PERMITS}")))
+    }
+
+    fn forbid_commands(&self) -> io::Result<()> {
+        match std::fs::remove_file(self.permit()) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed.map_err(failed(format!("cannot write to {PERMITS}"))),
+        }
+    }
+
+    /// Stops the unit's processes, and lets systemd start no others. Fails if any may still run.
+    pub(super) fn freeze(&self) -> io::Result<()> {
+        let forbidden = self.forbid_commands();
+        if freezer::freeze(&self.cgroup).is_err() {
+            // The fence matters more than systemd, which starts nothing here without the permit.
+            self.cgroup.freeze(true)?;
+        }
+        forbidden
+    }
+
+    /// Undoes [`Unit::freeze`] and [`Unit::strike`].
+    pub(super) fn thaw(&self) -> io::Result<()> {
+        freezer::thaw(&self.cgroup)?;
+        self.allow_commands()
     }
 
     /// Whether the unit has processes that no supervisor of this machine has started.
@@ -429,16 +483,19 @@ impl Unit {
         env: &BTreeMap<String, String>,
     ) -> io::Result<()> {
         self.remove_file(NO_STOP_FILE);
+        let mut text = drop_in(supervisor, env);
         // Only a stop could end a unit that remains, and that would run its commands after a kill.
-        let ends = if self.is_checked {
-            "RemainAfterExit=no\n"
-        } else {
-            ""
-        };
-        self.write_file(DROP_IN, &(drop_in(supervisor, env) + ends))?;
+        if self.is_checked {
+            text += "RemainAfterExit=no\n";
+        }
+        // If systemd skipped the stop of an unfenced server, that server would run on unnoticed.
+        if !self.remains {
+            let _ = writeln!(text, "EnvironmentFile={}", self.permit().display());
+        }
+        self.write_file(DROP_IN, &text)?;
 
         // systemd forgets a unit that nothing uses, and then needs no reload.
-        let loaded = Properties::of(&self.name, "NeedDaemonReload,DropInPaths")?;
+        let loaded = patiently(|| Properties::of(&self.name, "NeedDaemonReload,DropInPaths"))?;
         if loaded.get("NeedDaemonReload") == "yes" || !loaded.has_supervisor() {
             systemctl(&["daemon-reload"])?;
         }
@@ -472,12 +529,12 @@ impl Unit {
         let was_empty = self.is_checked && self.cgroup.is_empty();
         let found = Properties::of(&self.name, "ActiveState,Result,Job,MainPID")?;
         let main = found.get("MainPID").parse().ok().filter(|pid| *pid > 0);
+        // A command that systemd has refused during a freeze leaves the result `resources`.
+        let is_sound = matches!(found.get("Result"), "success" | "resources");
         Ok(match found.get("ActiveState") {
             _ if was_empty && self.has_no_process(&found) => Activity::Empty,
             "active" | "reloading" | "refreshing" => Activity::Active(main),
-            _ if found.get("Result") == "success" && !found.get("Job").is_empty() => {
-                Activity::Restarting
-            }
+            _ if is_sound && !found.get("Job").is_empty() => Activity::Restarting,
             _ if found.get("Result") == "success" && self.is_checked => Activity::Empty,
             _ => Activity::Ended(found.get("Result").into()),
         })
@@ -487,8 +544,12 @@ impl Unit {
         let _ = systemctl(&["stop", "--no-block", "--", &self.name]);
     }
 
+    /// Kills the unit's processes. Its group stays frozen, because a stray, or the unit of an older
+    /// supervisor, needs no permit. So the caller must repeat this until the unit has ended.
     pub(super) fn strike(&self) {
         if !self.remains {
+            // Each of the first two steps alone keeps the commands for a stop from running.
+            let _ = self.forbid_commands();
             let _ = self.cgroup.freeze(true);
             self.cgroup.kill();
         }
@@ -501,7 +562,8 @@ impl Unit {
     }
 
     fn tidy(&self) {
-        let _ = self.cgroup.freeze(false);
+        // The next start tries this again, and reports an error.
+        let _ = self.thaw();
         self.remove_file(NO_STOP_FILE);
         let _ = systemctl(&["reset-failed", "--", &self.name]);
     }
@@ -510,10 +572,14 @@ impl Unit {
     pub(super) fn finish(&self) -> bool {
         let has_ended = self.has_ended();
         if has_ended {
-            self.remove_file(DROP_IN);
-            self.tidy();
+            self.release();
         }
         has_ended
+    }
+
+    fn release(&self) {
+        self.remove_file(DROP_IN);
+        self.tidy();
     }
 
     /// Whether only a stop can end the unit now: a start still waits, or systemd keeps it active
@@ -526,16 +592,26 @@ impl Unit {
             && Properties::of(&self.name, "ActiveState,SubState").is_ok_and(lingers)
     }
 
+    /// Whether systemd keeps the unit active without processes, and nobody has checked that its
+    /// server stays in the group. Only the unit's own commands could end such a server.
+    fn may_hide_server(&self) -> bool {
+        !self.is_checked
+            && Properties::of(&self.name, "SubState")
+                .is_ok_and(|found| found.get("SubState") == "exited")
+    }
+
     /// Takes one step towards the unit's end by force. Returns whether it has ended.
     pub(super) fn clear(&self) -> bool {
-        self.strike();
-        if self.finish() {
+        let strike = || self.strike();
+        if keep_killing(strike, || self.has_ended()) {
+            self.release();
             return true;
         }
-        // A stop thaws the group. A reload is no way around that: it waits for the mounts, which
-        // may wait for the next daemon.
-        if self.remains || self.outlives_kills() {
-            let _ = self.cgroup.freeze(false);
+
+        if self.remains || keep_killing(strike, || self.outlives_kills()) {
+            if self.remains || self.may_hide_server() {
+                let _ = self.thaw();
+            }
             self.stop();
         }
         false
@@ -543,24 +619,42 @@ impl Unit {
 
     /// Ends a unit that no supervisor runs. This blocks.
     pub(super) fn kill_stray(&self) {
-        let _ = self.cgroup.freeze(true);
-        let may_stop = self.write_file(NO_STOP_FILE, NO_STOP_TEXT).is_ok()
-            && systemctl(&["daemon-reload"]).is_ok();
-
         // This node's supervisor may start the unit as soon as it has ended.
-        for _ in (0..KILLS_MAX).take_while(|_| !self.supervisors_file().exists()) {
-            self.strike();
+        let strike = || {
+            if !self.supervisors_file().exists() {
+                self.strike();
+            }
+        };
+        let is_written = self.write_file(NO_STOP_FILE, NO_STOP_TEXT).is_ok();
+        let has_ended = keep_killing(strike, || {
+            let may_stop = is_written && systemctl(&["daemon-reload"]).is_ok();
+            self.await_stray(may_stop)
+        });
+
+        if has_ended {
+            self.tidy();
+            // The next stop needs its commands again.
+            let _ = systemctl(&["daemon-reload"]);
+        } else {
+            // From now on, nobody would kill a command that holds up systemd.
+            let _ = self.cgroup.freeze(false);
+        }
+    }
+
+    /// Returns whether a killed stray has ended in time. `may_stop` says whether systemd has
+    /// forgotten its commands for a stop.
+    fn await_stray(&self, may_stop: bool) -> bool {
+        let began = Instant::now();
+        while began.elapsed() < STRAY_TIME_MAX && !self.supervisors_file().exists() {
             if self.has_ended() {
-                self.tidy();
-                // The next stop needs its commands again.
-                let _ = systemctl(&["daemon-reload"]);
-                return;
+                return true;
             }
             if may_stop && self.outlives_kills() {
                 self.stop();
             }
             std::thread::sleep(KILL_PAUSE);
         }
+        false
     }
 }
 
@@ -578,6 +672,22 @@ mod tests {
             ["-.slice", "system-pg.slice"].map(slice_path),
             ["", "/system.slice/system-pg.slice"]
         );
+    }
+
+    /// systemd answers only after the third kill.
+    #[test]
+    fn kills_continue_while_systemd_is_silent() {
+        let (killed, kills) = mpsc::channel();
+        let kill = || killed.send(()).unwrap();
+        assert_eq!(keep_killing(kill, || kills.iter().take(3).count()), 3);
+    }
+
+    #[test]
+    fn a_start_repeats_only_unanswered_questions() {
+        let errors = [io::ErrorKind::TimedOut, io::ErrorKind::Other];
+        let asked = std::cell::Cell::new(0);
+        let answer: io::Result<()> = patiently(|| Err(errors[asked.replace(1)].into()));
+        assert_eq!(answer.unwrap_err().kind(), io::ErrorKind::Other);
     }
 
     #[test]

@@ -19,11 +19,11 @@ set_up() {
     pgbench -q -i -s 2 -h $ADDRESS -U postgres
 }
 
-# Prints the machines whose servers are not frozen.
+# Prints the machines whose servers are not frozen. A freeze moves a server into a subgroup.
 running() {
     local events
     for events in "$group"/*/system.slice/system-postgresql.slice/"$UNIT"/cgroup.events; do
-        grep -qs 'populated 1' "$events" && grep -qs 0 "${events%.*}.freeze" &&
+        grep -qs . "${events%.*}.procs" && grep -qs 0 "${events%.*}.freeze" &&
             grep -qs 0 "${events%/system.slice/*}/cgroup.freeze" && echo "$events"
     done || true
 }
