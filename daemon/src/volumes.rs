@@ -11,7 +11,7 @@ use linux::mounts::Mounted;
 use nix::sys::signal::Signal;
 use node::failure::{Context, Outcome, bail};
 use serde::Deserialize;
-use services::shell::systemctl;
+use services::shell::{ask_systemd, is_unanswered, systemctl};
 use std::io::ErrorKind;
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
@@ -128,14 +128,18 @@ impl Driver {
 
     /// Whether systemd starts it.
     pub(crate) fn has_unit(config: &Path) -> bool {
-        crate::process::is_started_by_systemd()
-            && config == Path::new(CONFIG_FILE)
-            && systemctl(&["cat", UNIT]).is_ok()
+        if !crate::process::is_started_by_systemd() || config != Path::new(CONFIG_FILE) {
+            return false;
+        }
+        // Each installation has the unit, and a driver beside that would keep the real one out.
+        let found = ask_systemd(&["cat", UNIT]);
+        found.is_ok() || is_unanswered(&found)
     }
 
     /// Lets systemd start it at each boot, before the containers, or no longer.
     pub(crate) fn set_at_boot(starts: bool) -> Outcome<()> {
-        if systemctl(&["is-enabled", UNIT]).is_ok() == starts {
+        let enabled = ask_systemd(&["is-enabled", UNIT]);
+        if enabled.is_ok() == starts && !is_unanswered(&enabled) {
             return Ok(());
         }
         let verb = if starts { "enable" } else { "disable" };

@@ -7,9 +7,10 @@
 use crate::daemons;
 use daemon::settings::{CONFIG_FILE, Settings};
 use node::failure::{Context, Failure, Outcome};
+use services::shell::{is_unanswered, run_question};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::Command;
 
 const UNIT: &str = "pulsard.service";
 
@@ -28,12 +29,12 @@ impl Systemd {
         }
     }
 
-    fn systemctl(&self, args: &[&str]) -> std::io::Result<Output> {
+    fn systemctl(&self, args: &[&str]) -> Command {
         let mut command = Command::new("systemctl");
         command
             .args(args)
             .envs(self.path.iter().map(|path| ("PATH", path)));
-        command.output()
+        command
     }
 
     /// Whether systemd is starting the unit, or will do so by itself.
@@ -42,7 +43,7 @@ impl Systemd {
             line == "ActiveState=activating"
                 || line.strip_prefix("Job=").is_some_and(|job| !job.is_empty())
         };
-        let shown = || self.systemctl(&["show", "--property=ActiveState,Job", UNIT]);
+        let shown = || run_question(self.systemctl(&["show", "--property=ActiveState,Job", UNIT]));
         config == Path::new(CONFIG_FILE)
             && self.runs.exists()
             && shown().is_ok_and(|shown| {
@@ -56,8 +57,9 @@ impl Systemd {
     /// is no unit for this daemon.
     fn start(&self, config: &Path, enable: bool) -> Outcome<bool> {
         let has_unit = || {
-            self.systemctl(&["cat", UNIT])
-                .is_ok_and(|output| output.status.success())
+            // A daemon beside the unit would keep that from starting, so silence counts as a yes.
+            let found = run_question(self.systemctl(&["cat", UNIT]));
+            is_unanswered(&found) || found.is_ok_and(|output| output.status.success())
         };
         if config != Path::new(CONFIG_FILE) || !self.runs.exists() || !has_unit() {
             return Ok(false);
@@ -78,6 +80,7 @@ impl Systemd {
 
         let output = self
             .systemctl(args)
+            .output()
             .context(|| "cannot run systemctl".into())?;
         if output.status.success() {
             return Ok(true);

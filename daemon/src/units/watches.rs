@@ -9,7 +9,7 @@
 use super::rules::{self, objection};
 use super::unit_of;
 use crate::settings::UnitPattern;
-use services::shell::{Cgroup, Properties, systemctl};
+use services::shell::{Cgroup, Properties, ask_systemd, is_unanswered, systemctl};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
@@ -63,7 +63,7 @@ pub(super) fn is_active(unit: &str) -> io::Result<bool> {
 
 /// Stops the watches of the units that have ended without a failure.
 fn sweep() -> io::Result<()> {
-    let all = systemctl(&["show", "--property", "Id", "--", &format!("{PREFIX}*")])?;
+    let all = ask_systemd(&["show", "--property", "Id", "--", &format!("{PREFIX}*")])?;
     for id in all.lines().filter_map(|line| line.strip_prefix("Id=")) {
         let Some(stem) = id
             .strip_prefix(PREFIX)
@@ -145,7 +145,11 @@ fn settle(name: &str) -> bool {
         return false;
     }
 
-    start(name).unwrap_or_else(|error| {
+    let started = start(name);
+    if is_unanswered(&started) {
+        return false;
+    }
+    started.unwrap_or_else(|error| {
         tracing::warn!(
             "pulsard cannot watch {name}, so it may not restart it after a loss: {error}"
         );
