@@ -3,19 +3,20 @@
 //! The real layers run on a [`Solo`] cluster. So each change reaches all copies through their logs,
 //! in the usual order.
 //!
-//! Invariant: it writes only if it has all copies, and no daemon can hold any block of them in its
-//! cache.
+//! Invariants:
+//! - It writes only if it has all copies, and no daemon can hold any block of them in its cache.
+//! - It destroys no older version of lost metadata. Only `pulsar fsck` offers that choice.
 
 use super::Disks;
 use super::age::Given;
 use super::halves::Ssds;
 use super::solo::Solo;
-use cluster::config::{Config, DiskHealth, Drainee, MemberState};
-use cluster::{BlockNo, DiskId, Epoch, FsId, Incarnation, VecMap, VecSet};
+use cluster::config::{BlockSpan, Config, DiskHealth, Drainee, MemberState};
+use cluster::{BlockNo, Cluster, DiskId, Epoch, FsId, Incarnation, VecMap, VecSet};
 use daemon::host::wall_ns;
 use fs::FileSystem;
 use fs::upkeep::check::Progress;
-use mirror::{Mirror, MirrorOptions, OpenDisk};
+use mirror::{BlockHealth, Kind, Mirror, MirrorOptions, OpenDisk};
 use node::failure::{Context, Failure, Outcome, bail};
 use node::report::answer::TaskReport;
 use node::report::check::report_of;
@@ -27,6 +28,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const TELL_EVERY: Duration = Duration::from_millis(500);
+/// The number of lost blocks that one step reads again.
+const STEP_BLOCKS: u32 = 256;
 
 /// How far a repair goes.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -180,9 +183,31 @@ impl WritableDisks {
         done
     }
 
+    /// Whether some lost metadata keeps an older version. A check must have read the metadata.
+    async fn has_older_metadata(&self) -> bool {
+        let config = self.cluster.view().borrow().config.clone();
+        let mut runs = config.lost_blocks.runs_of(&config, self.id);
+        runs.extend(self.mirror.lost_news().findings().runs());
+
+        for run in runs {
+            for first in run.span.blocks().step_by(STEP_BLOCKS as usize) {
+                let count = STEP_BLOCKS.min(run.span.end - first.index);
+                let blocks = BlockSpan::new(first, count).blocks().collect();
+                for health in self.mirror.recheck(blocks).await {
+                    if let BlockHealth::Lost { older, .. } = health
+                        && older.is_some_and(|tag| !matches!(tag.kind, Kind::Data | Kind::Kept))
+                    {
+                        return true;
+                    }
+                }
+            }
+        }
+        false
+    }
+
     async fn work(
         &self,
-        depth: Depth,
+        mut depth: Depth,
         bad: BTreeSet<BlockNo>,
         progress: Progress<'_>,
     ) -> Result<TaskReport, fs::FsError> {
@@ -217,6 +242,11 @@ impl WritableDisks {
         let fs =
             FileSystem::mount(Arc::new(sld.disk(self.id)), Arc::new(|| time(wall_ns()))).await?;
         let found = fs.check(progress).await?;
+        let keeps_older = !found.has_sound_structures() && self.has_older_metadata().await;
+        if keeps_older {
+            depth = Depth::Copies;
+        }
+
         let mut report = match depth {
             Depth::Copies => {
                 report_of(
@@ -232,6 +262,15 @@ impl WritableDisks {
         };
 
         sld.shutdown().await?;
+        if keeps_older {
+            let name = &self.name;
+            let line = format!(
+                "{name}: nothing was rebuilt, because that would destroy older versions of lost \
+                 metadata. Start the cluster, and run 'pulsar fsck {name} --repair' with \
+                 --accept-older or --discard-older"
+            );
+            report.lines.insert(0, line);
+        }
         if let copies @ 1.. = self.mirror.status().repaired {
             report.lines.insert(
                 0,

@@ -3,9 +3,10 @@
 use crate::common::*;
 use crate::damage::look;
 use crate::damaged_moves::Pair;
-use harness::cluster::{RealCluster, sh};
+use harness::cluster::{RealCluster, run, sh};
 use std::fs;
 use std::os::unix::fs::FileExt;
+use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 const ALL: [usize; 3] = [1, 2, 3];
@@ -113,9 +114,8 @@ fn repairs_free_unused_blocks_without_tags() {
     fsck(cluster, &[], 0, "dev: clean");
 }
 
-#[test]
-#[ignore = "needs root and /dev/fuse"]
-fn older_versions_wait_for_the_administrator() {
+/// A cluster in which d1 has lost the inode of a note, and d2 has returned with its first draft.
+fn with_older_inode() -> Pair {
     let pair = Pair::new();
     let cluster = &pair.cluster;
     let note = cluster.mount(3).join("note");
@@ -130,6 +130,15 @@ fn older_versions_wait_for_the_administrator() {
         let output = cluster.pulsar(3, &["fsck", "dev", "--repair"]).unwrap();
         output.errors.contains("would destroy older versions")
     });
+    pair
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn older_versions_wait_for_the_administrator() {
+    let pair = with_older_inode();
+    let cluster = &pair.cluster;
+    let note = cluster.mount(3).join("note");
     fsck(cluster, &[], 4, "/note: its metadata; an older version");
     let flags = ["--repair", "--accept-older", "--dry-run"];
     fsck(cluster, &flags, 4, "/note: would take the older version");
@@ -142,6 +151,32 @@ fn older_versions_wait_for_the_administrator() {
         "/note: done: take the older version",
     );
     assert_eq!(fs::read(&note).unwrap(), b"the first draft");
+}
+
+#[test]
+#[ignore = "long: takes much processor time"]
+fn offline_repairs_keep_older_versions() {
+    let pair = with_older_inode();
+    let cluster = &pair.cluster;
+    // The repair must know that the node without a disk has stopped.
+    cluster.stop(&[3]);
+    cluster.stop(&[1, 2]);
+
+    let mut command = Command::new(cluster.program());
+    command.arg0("fsck.pulsarfs").arg("-y");
+    command.args([cluster.disk(1), cluster.disk(2)]);
+    let output = run(command, SOON).unwrap();
+    let said = output.text + &output.errors;
+    assert!(
+        output.code == 4 && said.contains("--accept-older"),
+        "{said}"
+    );
+
+    cluster.start(&ALL);
+    cluster.wait_in_sync();
+    fsck(cluster, &["--repair", "--accept-older"], 1, "/note: done");
+    let note = fs::read(cluster.mount(3).join("note")).unwrap();
+    assert_eq!(note, b"the first draft");
 }
 
 #[test]
