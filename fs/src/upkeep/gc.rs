@@ -31,6 +31,7 @@ mod counts;
 mod leaks;
 mod screen;
 
+use super::check::damage;
 use super::sweep::Sweep;
 use crate::error::{FsError, Result, present};
 use crate::ops::{FileSystem, Locks};
@@ -242,7 +243,7 @@ impl FileSystem {
         if lacks_names && !names.is_empty() && !dry_run {
             self.add_names(ino, names).await?;
         }
-        if self.repair_gives_name(&hidden, &stale).await {
+        if self.repair_gives_name(&hidden, &stale).await? {
             report.skipped += 1;
             return Ok(());
         }
@@ -289,19 +290,19 @@ impl FileSystem {
     }
 
     /// Whether a repair can give one of these records its entry back (`repair`).
-    async fn repair_gives_name(&self, hidden: &[Parent], stale: &[Parent]) -> bool {
+    async fn repair_gives_name(&self, hidden: &[Parent], stale: &[Parent]) -> Result<bool> {
         for record in hidden {
-            if self.inode(Ino(record.dir)).await.is_ok() {
-                return true;
+            if damage(self.inode(Ino(record.dir)).await)?.is_ok() {
+                return Ok(true);
             }
         }
         for record in stale {
-            let dir = self.inode(Ino(record.dir)).await;
+            let dir = damage(self.inode(Ino(record.dir)).await)?;
             if dir.is_ok_and(|dir| dir.flags & MENDED != 0) {
-                return true;
+                return Ok(true);
             }
         }
-        false
+        Ok(false)
     }
 
     /// Frees an inode without records, unless it is open.
