@@ -300,6 +300,20 @@ fn further_programs_survive_power_cuts() {
     compare(&names, 6);
 }
 
+/// dpkg and fdm each have a cluster of their own, because only the first program of a comparison
+/// meets cuts just after its rounds.
+#[test]
+#[ignore = "long: needs further programs"]
+fn dpkg_survives_power_cuts() {
+    compare(&["dpkg"], 4);
+}
+
+#[test]
+#[ignore = "long: needs further programs"]
+fn a_mail_fetcher_survives_power_cuts() {
+    compare(&["fdm"], 4);
+}
+
 /// Each command is a process of its own, and the `sync` takes the last change to the disks at once.
 ///
 /// semantics.md: "No crash takes an original before its successor has its name."
@@ -307,15 +321,20 @@ fn further_programs_survive_power_cuts() {
 #[ignore = "needs root and /dev/fuse"]
 fn a_script_keeps_original_or_successor() {
     let cluster = RealCluster::up(&Options::default());
+    // The `fsync` of a directory would flush the successor by itself, so only the last script has
+    // one.
     let scripts = [
-        "mv a/tmp a/new; rm b/old",
-        "mv a/tmp a/new; mv b/tmp b/old",
-        "ln a/tmp a/new; mv b/tmp b/new",
+        "mv a/tmp a/new; rm b/old; touch b/next; sync b/next",
+        "mv a/tmp a/new; mv b/tmp b/old; sync b/old",
+        "ln a/tmp a/new; mv b/tmp b/new; sync b/new",
+        "mv a/tmp a/new; : >b/old; sync b/old",
+        "mv a/tmp a/new; mv b/old c/old; sync c/old",
+        "mv a/tmp a/new; sync b",
     ];
     for script in scripts {
-        let setup = "rm -rf a b; mkdir a b; echo data | tee a/tmp b/tmp b/old; sync -f .";
+        let setup = "rm -rf a b c; mkdir a b c; echo data | tee a/tmp b/tmp b/old; sync -f .";
         let daemon = first_daemon(&cluster);
-        let line = format!("{setup}; {script}; sync b; cd /; kill -STOP {daemon}");
+        let line = format!("{setup}; {script}; cd /; kill -STOP {daemon}");
         sh(&cluster.mount(1), &line);
         cluster.kill(&[1]);
 
