@@ -16,6 +16,21 @@ fn rows() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
     })
 }
 
+/// Rewrites Markdown for a terminal. A link becomes its text, followed by the page's name.
+fn plain_text(markdown: &str) -> String {
+    let mut text = String::new();
+    let mut rest = markdown;
+    while let Some((before, after)) = rest.split_once("](")
+        && let Some((head, label)) = before.rsplit_once('[')
+        && let Some((page, tail)) = after.split_once(')')
+    {
+        text += &format!("{head}{label} (see docs/{page})");
+        rest = tail;
+    }
+    text += rest;
+    text.replace('`', "'")
+}
+
 pub(super) fn run(code: Option<&str>) -> Outcome<u8> {
     // `pulsar status` prints the code in brackets, and people copy those too.
     let wanted = code.map(|code| {
@@ -25,9 +40,7 @@ pub(super) fn run(code: Option<&str>) -> Outcome<u8> {
     });
     let found: Vec<String> = rows()
         .filter(|(code, ..)| wanted.as_ref().is_none_or(|wanted| wanted == code))
-        .map(|(code, meaning, remedy)| {
-            format!("{code}: {meaning}\n  to do: {remedy}").replace('`', "'")
-        })
+        .map(|(code, meaning, remedy)| plain_text(&format!("{code}: {meaning}\n  to do: {remedy}")))
         .collect();
 
     if found.is_empty() {
@@ -40,4 +53,17 @@ pub(super) fn run(code: Option<&str>) -> Outcome<u8> {
 
     say!("{}", found.join("\n\n"));
     Ok(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn links_become_plain_text() {
+        assert_eq!(
+            plain_text("Run `a [B]`, and [check](c.md#d) or [wait](e.md)."),
+            "Run 'a [B]', and check (see docs/c.md#d) or wait (see docs/e.md)."
+        );
+    }
 }
