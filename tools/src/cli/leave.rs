@@ -40,6 +40,11 @@ pub(super) struct HowToDrain {
 
 /// Sends the request to the daemon, and shows its consequences and its progress.
 pub(super) fn watch(place: &Place, request: Request) -> Outcome<u8> {
+    say_done(follow(place, request)?)
+}
+
+/// Prints a command's notes and its progress, and returns its last answer.
+fn follow(place: &Place, request: Request) -> Outcome<Answer> {
     let mut told = false;
     let mut has_notes = false;
     let previews_moves = matches!(
@@ -66,7 +71,7 @@ pub(super) fn watch(place: &Place, request: Request) -> Outcome<u8> {
         say!("no copy would have to move");
     }
 
-    say_done(answer)
+    Ok(answer)
 }
 
 pub(super) fn drain(
@@ -138,7 +143,8 @@ fn confirm_loss(place: &Place, dry_run: Request, name: &str, consent: Consent) -
     if consent.yes || !std::io::stdin().is_terminal() {
         return Ok(());
     }
-    watch(place, dry_run)?;
+    // The dry run's "nothing was changed" would read like a refusal above the question.
+    follow(place, dry_run)?;
     consent.obtain(&[format!("This gives up all writes that only {name} has.")])
 }
 
