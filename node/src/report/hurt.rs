@@ -107,8 +107,9 @@ impl HurtReport {
             size(total)
         ));
         lines.push(format!(
-            "{name}: programs wait for these files. If the disks are gone for good, stop the \
-             daemons, and copy the rest out with 'pulsar salvage'"
+            "{name}: programs wait for these files. If the disks are gone for good, 'pulsar \
+             status' tells whether the cluster can continue with older copies. If it cannot, stop \
+             the daemons, and copy the rest out with 'pulsar salvage'"
         ));
         lines.push(format!("{name}: incomplete"));
         TaskReport {
@@ -197,10 +198,25 @@ impl HurtReport {
                  compare these directories with a backup after the repair"
             ));
         }
-        if self.hurt.files.values().any(|file| !file.lacks_metadata) {
+        let lacks_data = |file: &HurtFile| file.is_live && !file.lacks_metadata;
+        if self.hurt.files.values().any(lacks_data) {
             lines.push(format!(
-                "{name}: no repair rebuilds lost data; restore or remove these files, and delete \
-                 the snapshots that they hurt"
+                "{name}: no repair rebuilds lost data; restore these files from a backup, or \
+                 remove them"
+            ));
+        }
+        if !self.unreadable.with_older().is_empty() {
+            lines.push(format!(
+                "{name}: before you remove a file that has an older version, consider 'pulsar \
+                 fsck {name} --repair --accept-older', which makes that version readable"
+            ));
+        }
+        let hurts_snapshots =
+            |file: &HurtFile| snapshot_names(&self.snapshots, &file.snapshots).is_some();
+        if self.hurt.files.values().any(hurts_snapshots) {
+            lines.push(format!(
+                "{name}: the hurt snapshots keep their lost blocks; delete them with 'pulsar \
+                 snapshot delete {name}@NAME', or keep them and run 'pulsar losses ack'"
             ));
         }
         if !self.hurt.unmatched.is_empty() {
@@ -208,12 +224,6 @@ impl HurtReport {
                 "{name}: {} of lost blocks belong to no known file; 'pulsar fsck {name} --repair' \
                  frees the unused ones",
                 size(self.hurt.unmatched.len() as u64)
-            ));
-        }
-        if !self.unreadable.with_older().is_empty() {
-            lines.push(format!(
-                "{name}: 'pulsar fsck {name} --repair --accept-older' makes the older versions \
-                 readable"
             ));
         }
         lines
