@@ -154,12 +154,9 @@ impl Collector {
             ));
         }
 
-        node.explaining(
-            answers,
-            |_| true,
-            this.follow_run(node, name, dry_run, answers),
-        )
-        .await
+        let run = Box::pin(this.follow_run(node, name, dry_run, answers));
+        let run = node.explaining_outage(name, answers, run);
+        node.explaining(answers, |_| true, run).await
     }
 
     async fn follow_run(

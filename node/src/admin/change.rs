@@ -11,15 +11,18 @@ use crate::questions::NodeFacts;
 use crate::report::answer::Answer;
 use crate::report::losses::Cause;
 use crate::report::status::{MountInfo, PendingDrop, drops};
-use cluster::config::{Command, Config, Drainee, MemberState, NodeInfo};
+use cluster::config::{Command, Config, Drainee, Member, MemberState, NodeInfo};
 use cluster::planner::{self, Preview};
 use cluster::{DiskId, MirrorId, NodeId, VecSet};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// The interval between progress reports.
 const LOOK: Duration = Duration::from_secs(1);
+/// A command explains its wait once its move has stood still for this long.
+const STANDSTILL: Duration = Duration::from_secs(5);
 /// A daemon learns of an `umount` only after it has returned, and after the echoes that still run.
 const UNMOUNT_LAG: Duration = Duration::from_secs(1);
 
@@ -87,6 +90,46 @@ impl ComparisonProgress {
             done: self.total_bytes - rest,
             total: self.total_bytes,
         }
+    }
+}
+
+/// Tells an administrator which absent disk a command waits for, once for each cause.
+struct WaitNotes {
+    told: BTreeSet<String>,
+    /// When the cluster last made or compared a copy for the command.
+    worked_at: Instant,
+}
+
+impl WaitNotes {
+    fn new() -> WaitNotes {
+        WaitNotes {
+            told: BTreeSet::new(),
+            worked_at: Instant::now(),
+        }
+    }
+
+    fn next(
+        &mut self,
+        config: &Config,
+        mirrors: &VecSet<MirrorId>,
+        pending: &[PendingDrop],
+    ) -> Option<Answer> {
+        let is_filling = |copy: &Member| {
+            matches!(copy.state, MemberState::Syncing { .. }) && config.serves(copy.disk)
+        };
+        let infos = mirrors.iter().filter_map(|id| config.mirrors.get(id));
+        let mut copies = infos.flat_map(|info| &info.members);
+        if !pending.is_empty() || copies.any(is_filling) {
+            self.worked_at = Instant::now();
+        }
+
+        let text = match drops::waiting(config, pending) {
+            Some(problem) => format!("{}: {}", problem.what, problem.action),
+            None if self.worked_at.elapsed() < STANDSTILL => return None,
+            None => drops::absent_target(config, mirrors)?,
+        };
+        let is_new = self.told.insert(text.clone());
+        is_new.then_some(Answer::Note { text })
     }
 }
 
@@ -207,7 +250,7 @@ impl Node {
         let mut known = None::<(Arc<Config>, Config)>;
         let mut all = BTreeMap::<Copy, u64>::new();
         let mut done = 0;
-        let mut told = BTreeSet::new();
+        let mut notes = WaitNotes::new();
         let mut comparing = ComparisonProgress::default();
         while !answers.is_closed() {
             let config = views.borrow_and_update().config.clone();
@@ -232,11 +275,8 @@ impl Node {
             }
 
             pending.retain(|drop| mirrors.contains(&drop.mirror));
-            if let Some(problem) = drops::waiting(&config, &pending) {
-                let text = format!("{}: {}", problem.what, problem.action);
-                if told.insert(text.clone()) {
-                    let _ = answers.send(Answer::Note { text }).await;
-                }
+            if let Some(note) = notes.next(&config, mirrors, &pending) {
+                let _ = answers.send(note).await;
             }
 
             let of_these = resyncs

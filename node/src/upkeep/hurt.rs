@@ -5,7 +5,7 @@
 
 use crate::failure::{Context, Outcome, bail};
 use crate::node::{Answers, Node, tell};
-use crate::report::answer::TaskReport;
+use crate::report::answer::{Answer, TaskReport};
 use crate::report::hurt::HurtReport;
 use crate::report::outdated_copies;
 use cluster::config::Config;
@@ -83,6 +83,30 @@ impl Node {
             biased;
             done = work => Ok(done),
             away = outage => Err(away),
+        }
+    }
+
+    /// Runs a command that needs all of a file system, and says so once a part of that is away.
+    pub(crate) async fn explaining_outage<T>(
+        &self,
+        name: &str,
+        answers: &Answers,
+        command: impl Future<Output = T>,
+    ) -> T {
+        let explain = async {
+            let never = std::future::pending::<()>();
+            let _ = self.while_in_reach(name, &MirrorsAway::new(), never).await;
+            let text = format!(
+                "waiting for a part of {name} that is out of reach; 'pulsar status' names the \
+                 missing disks. You can interrupt this command"
+            );
+            let _ = answers.send(Answer::Note { text }).await;
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            done = command => done,
+            never = explain => never,
         }
     }
 

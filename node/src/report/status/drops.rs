@@ -2,7 +2,7 @@
 
 use super::{Level, Problem, list, node_name};
 use crate::report::size::human;
-use cluster::{BLOCK_SIZE, Config, DiskId, MirrorId, VecSet};
+use cluster::{BLOCK_SIZE, Config, DiskId, MirrorId, NodeId, VecSet};
 use serde::{Deserialize, Serialize};
 
 /// Copies of a mirror that the planner wants to drop.
@@ -38,6 +38,38 @@ pub(super) fn checking(drops: &[PendingDrop]) -> Option<Problem> {
     })
 }
 
+/// Says how to end the wait for an absent disk.
+fn way_out(config: &Config, disk: DiskId, node: NodeId) -> String {
+    let name = node_name(config, node);
+    if !config.up().contains(&node) {
+        format!("start {name}; if it is lost for good, give it up with 'pulsar node remove {name}'")
+    } else if config.stays(disk) {
+        format!(
+            "bring {disk} back; if it is lost for good, give it up with 'pulsar disk replace \
+             {disk} PATH' or 'pulsar disk remove {disk}'"
+        )
+    } else {
+        format!(
+            "bring {disk} back; if it is lost for good, end its removal or drain with --cancel, \
+             and then give it up with 'pulsar disk remove {disk}'"
+        )
+    }
+}
+
+/// Names an absent disk that should get or keep a copy of these mirrors, for a move that stands
+/// still.
+pub(crate) fn absent_target(config: &Config, mirrors: &VecSet<MirrorId>) -> Option<String> {
+    let infos = mirrors.iter().filter_map(|id| config.mirrors.get(id));
+    let mut disks = infos.flat_map(|info| &info.members).map(|copy| copy.disk);
+    let disk = disks.find(|disk| config.stays(*disk) && !config.serves(*disk))?;
+    let node = config.node_of(disk)?;
+    Some(format!(
+        "the move waits for the absent {disk} on {}: {}",
+        node_name(config, node),
+        way_out(config, disk, node)
+    ))
+}
+
 /// Says which of these copies wait for an absent disk, and how to end that.
 pub(crate) fn waiting(config: &Config, drops: &[PendingDrop]) -> Option<Problem> {
     let mut going = VecSet::<DiskId>::new();
@@ -50,21 +82,7 @@ pub(crate) fn waiting(config: &Config, drops: &[PendingDrop]) -> Option<Problem>
     }
 
     let &(disk, node) = absent.first()?;
-    let name = node_name(config, node);
-    let action = if !config.up().contains(&node) {
-        format!("start {name}; if it is lost for good, give it up with 'pulsar node remove {name}'")
-    } else if config.stays(disk) {
-        format!(
-            "bring {disk} back; if it is lost for good, give it up with 'pulsar disk replace \
-             {disk} PATH' or 'pulsar disk remove {disk}'"
-        )
-    } else {
-        format!(
-            "bring {disk} back; if it is lost for good, end its removal or drain with --cancel, \
-             and then give it up with 'pulsar disk remove {disk}'"
-        )
-    };
-
+    let action = way_out(config, disk, node);
     let going = list(going.iter().map(DiskId::to_string));
     let places = absent.iter();
     let absent = list(places.map(|(disk, node)| format!("{disk} on {}", node_name(config, *node))));

@@ -11,6 +11,7 @@ use oracle::op::pattern;
 use serde_json::Value;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
+use std::process::Command;
 
 const BLOCK_BYTES: usize = 4096;
 const FILE_BLOCKS: usize = 1024;
@@ -81,6 +82,21 @@ impl Pair {
         }
     }
 
+    /// Runs a command on n3 until it has printed a text, and then interrupts it.
+    fn interrupt_after(&self, args: &[&str], text: &str) {
+        let said = self.cluster.dir().join("said");
+        let output = File::create(&said).unwrap();
+        let mut command = Command::new(harness::cluster::pulsar());
+        command.arg("--config").arg(self.cluster.config(3));
+        command.args(args);
+        command.stdout(output.try_clone().unwrap()).stderr(output);
+
+        let mut child = command.spawn().unwrap();
+        soon(text, || fs::read_to_string(&said).unwrap().contains(text));
+        child.kill().unwrap();
+        child.wait().unwrap();
+    }
+
     fn wait_for_problem(&self, code: &str) {
         self.cluster.wait_status(3, code, SOON, |status| {
             let mut problems = status["problems"].as_array().into_iter().flatten();
@@ -146,6 +162,27 @@ fn a_removal_waits_for_the_absent_copy() {
     pair.restart();
     pair.cluster.stop(&[2]);
     pair.check_file(&[1]);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn waiting_commands_name_the_absent_disk() {
+    let pair = Pair::new();
+    pair.cluster.stop(&[2]);
+    pair.cluster.stop(&[1, 3]);
+    pair.zero(1, pair.tag_sector(1, 200));
+    pair.cluster.start(&[1, 3]);
+    let one_copy = ["fs", "set", "dev", "copies=1", "--yes"];
+    pair.interrupt_after(&one_copy, "the absent d2 on n2 may still have them");
+
+    // The planner now wants to keep the copy on d2, so no drop is pending.
+    pair.add_disk(3);
+    let removal = ["disk", "remove", "d1"];
+    pair.interrupt_after(&removal, "waits for the absent d2 on n2: start n2");
+
+    File::create(pair.cluster.disk(1)).unwrap();
+    pair.wait_for_problem("no_current_copy");
+    pair.interrupt_after(&["gc", "start", "dev"], "out of reach");
 }
 
 #[test]
