@@ -11,6 +11,7 @@ pub mod dump;
 pub mod exit;
 mod halves;
 mod open;
+mod outdated;
 mod repair;
 pub mod salvage;
 mod solo;
@@ -38,6 +39,8 @@ struct Disks {
     config: Config,
     readers: VecMap<DiskId, Mutex<DiskReader>>,
     given: VecMap<DiskId, age::Given>,
+    /// The given disks that have left the cluster, and still have copies.
+    former: Vec<outdated::FormerDisk>,
     /// The path of the SSD of each disk with a front, by the disk's path.
     ssd_paths: BTreeMap<PathBuf, PathBuf>,
     /// The fault of each disk that is unusable, wholly or in part.
@@ -53,6 +56,8 @@ struct Source {
     /// Blocks with a damaged copy, and whether another current copy is good. At most
     /// `REPAIRABLE_MAX`.
     repairable: parking_lot::Mutex<BTreeMap<BlockNo, bool>>,
+    /// Whether outdated copies may supply lost blocks. For a check, that would hide damage.
+    uses_outdated: bool,
 }
 
 fn failed(message: impl Into<String>) -> Failure {
@@ -159,6 +164,7 @@ impl Source {
             disks: disks.clone(),
             info: info.clone(),
             repairable: parking_lot::Mutex::default(),
+            uses_outdated: false,
         }
     }
 
@@ -171,6 +177,7 @@ impl Source {
 
         let mut best: Vec<Option<(Version, Tag, Bytes)>> = vec![None; count as usize];
         let mut damaged = vec![0; count as usize];
+        let mut lost_versions = vec![Version(0); count as usize];
         for (reader, base) in self.disks.copies(first.mirror) {
             let Ok(found) = reader
                 .lock()
@@ -183,7 +190,7 @@ impl Source {
                 }
                 continue;
             };
-            for ((best, damaged), found) in best.iter_mut().zip(&mut damaged).zip(found) {
+            for (at, (best, found)) in best.iter_mut().zip(found).enumerate() {
                 match found {
                     OfflineBlock::Good { data, tag, version }
                         if best.as_ref().is_none_or(|(v, ..)| *v < version) =>
@@ -191,8 +198,19 @@ impl Source {
                         *best = Some((version, tag, data));
                     }
                     OfflineBlock::Good { .. } => {}
-                    OfflineBlock::Damaged { .. } => *damaged += 1,
+                    OfflineBlock::Damaged { version } => {
+                        damaged[at] += 1;
+                        lost_versions[at] = lost_versions[at].max(version);
+                    }
                 }
+            }
+        }
+
+        for ((best, lost), index) in best.iter_mut().zip(lost_versions).zip(first.index..) {
+            if best.is_none() && self.uses_outdated {
+                let block = BlockNo::new(first.mirror, index);
+                let read = self.disks.read_outdated(block, lost).await;
+                *best = read.map(|read| (read.version, read.tag, read.data));
             }
         }
 

@@ -5,6 +5,7 @@
 
 use super::age::Given;
 use super::halves::{Ssds, back_label};
+use super::outdated::FormerDisk;
 use super::{Disks, failed};
 use bytes::Bytes;
 use cluster::config::{Config, Level};
@@ -39,6 +40,14 @@ impl Carried {
             self.is_certain,
         )
     }
+}
+
+/// A readable disk.
+struct Opened {
+    path: PathBuf,
+    reader: DiskReader,
+    /// The configuration that it carries.
+    own: Option<Config>,
 }
 
 /// The given disks, each with both its halves.
@@ -127,12 +136,10 @@ pub(super) async fn open(paths: &[PathBuf]) -> Outcome<Disks> {
 
         let copies = config_copy::read_both(&*device).await;
         let is_certain = copies.iter().all(Result::is_ok);
-        if let Some((_, config)) = copies
-            .into_iter()
-            .flatten()
-            .flatten()
-            .max_by_key(|(number, _)| *number)
-        {
+        let own = copies.into_iter().flatten().flatten();
+        let own = own.max_by_key(|(number, _)| *number);
+        let own = own.map(|(_, config)| config);
+        if let Some(config) = own.clone() {
             if config.level > Level::OWN {
                 let why =
                     "a newer version of Pulsar has raised its feature level; use that version";
@@ -157,7 +164,7 @@ pub(super) async fn open(paths: &[PathBuf]) -> Outcome<Disks> {
                 .max_by_key(Carried::rank);
         }
 
-        opened.push((path.clone(), reader));
+        opened.push(Opened { path, reader, own });
     }
 
     match newest {
@@ -177,13 +184,13 @@ pub(super) async fn open(paths: &[PathBuf]) -> Outcome<Disks> {
 /// Gives each disk its place in the configuration.
 fn assemble(
     Carried { config, is_certain }: Carried,
-    mut opened: Vec<(PathBuf, DiskReader)>,
+    mut opened: Vec<Opened>,
     ssd_paths: BTreeMap<PathBuf, PathBuf>,
     unusable: Vec<String>,
 ) -> Disks {
     let own = opened
         .iter()
-        .map(|(_, reader)| reader.label())
+        .map(|disk| disk.reader.label())
         .filter(|label| label.cluster == config.cluster);
     let has_unknown_mirror = own
         .clone()
@@ -208,10 +215,11 @@ fn assemble(
     };
 
     // Of two images of one disk, the later one counts.
-    opened.sort_by_key(|(_, reader)| std::cmp::Reverse(reader.label().generation));
+    opened.sort_by_key(|disk| std::cmp::Reverse(disk.reader.label().generation));
     let mut readers = VecMap::new();
     let mut given = VecMap::new();
-    for (path, reader) in opened {
+    let mut former = Vec::new();
+    for Opened { path, reader, own } in opened {
         match config
             .disks
             .iter()
@@ -233,11 +241,7 @@ fn assemble(
                 );
                 readers.insert(*id, Mutex::new(reader));
             }
-            None => tell!(
-                "{} is not (yet) a disk of cluster {}; skipped",
-                path.display(),
-                config.name
-            ),
+            None => former.extend(former_disk(&config.name, &path, reader, own)),
         }
     }
 
@@ -245,10 +249,31 @@ fn assemble(
         config,
         readers,
         given,
+        former,
         ssd_paths,
         unusable,
         config_doubt,
     }
+}
+
+/// Says what becomes of a disk that the newest configuration lacks.
+fn former_disk(
+    cluster: &str,
+    path: &Path,
+    reader: DiskReader,
+    own: Option<Config>,
+) -> Option<FormerDisk> {
+    let disk = own.and_then(|own| FormerDisk::new(reader, &own));
+    let path = path.display();
+    if disk.is_some() {
+        tell!(
+            "{path} has left cluster {cluster}; only 'pulsar salvage' reads it, for blocks that \
+             are damaged on the other disks"
+        );
+    } else {
+        tell!("{path} is not (yet) a disk of cluster {cluster}; skipped");
+    }
+    disk
 }
 
 fn is_mistake(error: &io::Error) -> bool {

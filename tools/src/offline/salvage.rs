@@ -134,7 +134,10 @@ async fn salvage_all(what: &What, tell: &Tell) -> Outcome<bool> {
             made => made.context(|| format!("cannot create {}", top.display()))?,
         }
 
-        let stored = Arc::new(Source::new(&disks, info));
+        let stored = Arc::new(Source {
+            uses_outdated: true,
+            ..Source::new(&disks, info)
+        });
         let source = match snapshot_in(id) {
             Some(snapshot) => Frozen::as_of(Arc::new(Frozen::new(stored)), snapshot),
             None => Frozen::new(stored),
