@@ -4,7 +4,9 @@
 //! node that is down does not count, because the next command could erase that one too.
 
 use super::labels::Identity;
+use cluster::DiskId;
 use cluster::config::Config;
+use node::report::outdated_copies;
 
 /// The decision about a disk that has a Pulsar label.
 #[derive(Debug, PartialEq, Eq)]
@@ -84,6 +86,10 @@ pub fn judge(config: &Config, cluster: [u8; 16], uuid: [u8; 16]) -> Verdict {
     };
 
     match config.most_needed(*id) {
+        None if may_have_wanted_blocks(config, *id) => Verdict::Never(format!(
+            "it is {which}, and may have the blocks that are damaged on all other copies. \
+             {advice}. To give those blocks up, run 'pulsar losses ack' first"
+        )),
         None => Verdict::Warn(format!("It is {which}. {advice}")),
         Some(copy) if copy.need.is_held() => Verdict::Never(format!(
             "it is {which}, and may have writes that a restore has taken from the other disks. \
@@ -95,6 +101,17 @@ pub fn judge(config: &Config, cluster: [u8; 16], uuid: [u8; 16]) -> Verdict {
             config.filesystems.get(&copy.fs).map_or("?", |fs| &fs.name)
         )),
     }
+}
+
+/// Whether a disk may have lost blocks that no administrator has given up yet.
+fn may_have_wanted_blocks(config: &Config, disk: DiskId) -> bool {
+    for fs in outdated_copies::may_be_rescued_by(config, disk) {
+        let runs = config.lost_blocks.runs_of(config, fs);
+        if runs.iter().any(|run| !run.is_acknowledged) {
+            return true;
+        }
+    }
+    false
 }
 
 /// Like [`judge`], on a machine that is a node already. A new machine can be a clone with its own
@@ -115,8 +132,8 @@ pub(crate) fn judge_on_node(config: &Config, cluster: [u8; 16], uuid: [u8; 16]) 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use cluster::config::HeldCopy;
-    use cluster::{DiskId, MirrorId, NodeId};
+    use cluster::config::{BlockSpan, Command, HeldCopy, LostBlockChange, LostRun};
+    use cluster::{BlockNo, MirrorId, NodeId};
 
     fn may_erase_the_third(config: &Config) -> bool {
         !matches!(judge(config, config.cluster, [3; 16]), Verdict::Never(_))
@@ -136,6 +153,21 @@ mod tests {
         let config = node::testing::three();
         let verdict = judge_on_node(&config, config.cluster, [3; 16]);
         assert!(matches!(verdict, Verdict::Never(_)));
+    }
+
+    #[test]
+    fn a_copy_with_lost_blocks_stays() {
+        let mut config = node::testing::three();
+        config.apply(&Command::DiskFault { disk: DiskId(3) });
+        assert!(may_erase_the_third(&config));
+
+        let span = BlockSpan::new(BlockNo::new(MirrorId(3), 7), 1);
+        config.lost_blocks.add(LostRun::new(span, None));
+        assert!(!may_erase_the_third(&config));
+
+        let acknowledged = [LostBlockChange::Acknowledged(span)];
+        config.lost_blocks.apply(&acknowledged);
+        assert!(may_erase_the_third(&config));
     }
 
     #[test]

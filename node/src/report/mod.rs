@@ -11,7 +11,7 @@ pub mod locks;
 pub mod losses;
 pub mod lost_blocks;
 pub mod names;
-pub(crate) mod outdated_copies;
+pub mod outdated_copies;
 pub mod preview;
 pub mod quotas;
 pub mod replicas;

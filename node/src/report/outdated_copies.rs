@@ -3,7 +3,7 @@
 
 use super::status::node_name;
 use cluster::config::{Config, Drainee, MemberState, Need, NeededCopy};
-use cluster::{DiskId, MirrorId, VecSet};
+use cluster::{DiskId, FsId, MirrorId, VecSet};
 
 /// The disks with copies of these mirrors that were once complete, and that nobody reads now.
 fn holders(config: &Config, mirrors: impl Iterator<Item = MirrorId>) -> VecSet<DiskId> {
@@ -44,20 +44,39 @@ pub(crate) fn advice(config: &Config, mirrors: impl Iterator<Item = MirrorId>) -
     ))
 }
 
+/// The file systems whose lost blocks a disk that is out of service may still have.
+pub fn may_be_rescued_by(config: &Config, disk: DiskId) -> Vec<FsId> {
+    let mut rescued = Vec::new();
+    for id in config.filesystems.keys() {
+        let runs = config.lost_blocks.runs_of(config, *id);
+        let mirrors = runs.iter().map(|run| run.span.mirror);
+        if !config.serves(disk) && holders(config, mirrors).contains(&disk) {
+            rescued.push(*id);
+        }
+    }
+    rescued
+}
+
+/// Describes the chances of a repair that end when a disk leaves the cluster.
+pub fn given_up_with(config: &Config, disk: DiskId) -> Vec<String> {
+    let mut lines = Vec::new();
+    for fs in may_be_rescued_by(config, disk) {
+        lines.push(format!(
+            "{disk} may still have the lost blocks of file system {}, but the cluster will not \
+             read it again; if the disk works, keep it, because 'pulsar salvage' can read it \
+             together with the disks of the stopped cluster",
+            config.filesystems[&fs].name
+        ));
+    }
+    lines
+}
+
 /// Describes the chances of a repair that a change of the configuration gives up.
 pub(crate) fn given_up(before: &Config, after: &Config) -> Vec<String> {
     let mut lines = Vec::new();
-    for (id, fs) in &before.filesystems {
-        let runs = before.lost_blocks.runs_of(before, *id);
-        for disk in holders(before, runs.iter().map(|run| run.span.mirror)) {
-            if !after.disks.contains_key(&disk) && !before.serves(disk) {
-                lines.push(format!(
-                    "{disk} may still have the lost blocks of file system {}, but the cluster \
-                     will not read it again; if the disk works, keep it, because 'pulsar salvage' \
-                     can copy files out of it",
-                    fs.name
-                ));
-            }
+    for disk in before.disks.keys() {
+        if !after.disks.contains_key(disk) {
+            lines.extend(given_up_with(before, *disk));
         }
     }
     lines

@@ -17,6 +17,7 @@ use consensus::shell::identity;
 use mirror::{BlockDevice, FileDevice, OpenDisk};
 use node::Device;
 use node::failure::{Context, Failure, Outcome, bail};
+use node::report::outdated_copies;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -150,6 +151,7 @@ impl Commands {
             }
         };
 
+        let warnings = outdated_copies::given_up_with(&self.node.config(), old);
         self.node.replace_disk(old, &uuid).await?;
         if let Some(path) = self.listed_path(&failed)?.or(old_path) {
             self.forget(&path, &failed)?;
@@ -161,10 +163,12 @@ impl Commands {
             Some(id) => self.describe_front(id, &predecessor, why_no_front),
             None => String::new(),
         };
-        Ok(format!(
+        let mut lines = vec![format!(
             "{path} replaces {old} and receives all its copies; 'pulsar status' shows the \
              progress{class}{front}"
-        ))
+        )];
+        lines.extend(warnings);
+        Ok(lines.join("\n"))
     }
 
     /// Checks a disk, formats it, and adds it to the cluster.
