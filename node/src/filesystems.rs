@@ -5,8 +5,8 @@ use crate::node::{NEWS_TIME_MAX, Node, time};
 use crate::notice::Notice;
 use cluster::config::Config;
 use cluster::{FsId, View, watch};
-use fs::FileSystem;
-use sld::FlushTarget;
+use fs::{FileSystem, FsError};
+use sld::{DiskError, FlushTarget};
 use std::sync::Arc;
 
 /// Prefetches for the programs that walk through a file system, as long as that exists.
@@ -78,8 +78,15 @@ impl Node {
             self.spawn(prefetch(fs.clone(), id, self.cluster.view()));
             fs::Result::Ok(fs)
         });
-        let fs = opened.await.context(|| format!("cannot open {name}"))?;
-        Ok((id, fs.clone()))
+        match opened.await {
+            Ok(fs) => Ok((id, fs.clone())),
+            Err(FsError::Disk(DiskError::Corrupt(_))) => bail!(
+                "cannot open {name}: its superblock is damaged on every copy, and has no spare. \
+                 Bring back any absent node or disk. If there is none, stop the daemons, and copy \
+                 the files out with 'pulsar salvage'"
+            ),
+            Err(error) => bail!("cannot open {name}: {error}"),
+        }
     }
 
     /// Repeats a read that a revert has ended. A mount that waits for a lost copy must succeed once
