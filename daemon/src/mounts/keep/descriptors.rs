@@ -1,7 +1,10 @@
 //! Passes named descriptors to the next daemon: across `exec`, or through systemd's descriptor
 //! store.
 
+use crate::process::Process;
+use linux::procfs;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use sd_notify::NotifyState;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd, RawFd};
@@ -37,7 +40,7 @@ pub(crate) fn close_strays() {
         *number > 2 && !info.is_empty() && (!has_heritage || is_in_mount())
     };
 
-    for number in linux::procfs::descriptors()
+    for number in procfs::descriptors()
         .unwrap_or_default()
         .into_iter()
         .filter(is_stray)
@@ -87,6 +90,26 @@ pub(crate) fn store(fds: &Named) -> io::Result<()> {
         sd_notify::notify_with_fds(&state(name), &[fd.as_fd()])?;
     }
     Ok(())
+}
+
+/// Copies the descriptor of /dev/fuse out of a descriptor keeper, which notices nothing. Its own
+/// protocol offers the descriptor only after a crash.
+pub(crate) fn copy_fuse_of(fd_keeper: Process) -> io::Result<OwnedFd> {
+    let id = Pid::from_raw(fd_keeper.pid).ok_or(io::ErrorKind::NotFound)?;
+    let pidfd = pidfd_open(id, PidfdFlags::empty())?;
+    // Another process may have got its id before the call above.
+    if !fd_keeper.alive() {
+        return Err(io::Error::other("it has ended"));
+    }
+
+    let pid = fd_keeper.pid.cast_unsigned();
+    for number in procfs::descriptors_of(pid) {
+        let target = procfs::link(pid, &format!("fd/{number}"));
+        if target.as_deref() == Some(Path::new("/dev/fuse")) {
+            return Ok(pidfd_getfd(&pidfd, number, PidfdGetfdFlags::empty())?);
+        }
+    }
+    Err(io::Error::other("it has no such descriptor"))
 }
 
 /// Takes the descriptors that this process has inherited. Call this only once.

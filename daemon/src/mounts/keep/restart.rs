@@ -250,6 +250,23 @@ fn decode_old(body: &[u8]) -> io::Result<Saved<Tables>> {
     })
 }
 
+/// Replaces a descriptor of /dev/fuse that has not arrived. If SELinux denies systemd that device,
+/// as Fedora's policy does, systemd ignores the descriptor, and the sender gets no error.
+fn recover_fuse(fd_keeper: Option<&FdKeeper>, unanswered: &[Unanswered]) -> io::Result<OwnedFd> {
+    const LOST: &str = "systemd has not kept the descriptor of /dev/fuse";
+    let fd_keeper = fd_keeper.ok_or_else(|| io::Error::other(LOST))?;
+    let fuse = descriptors::copy_fuse_of(fd_keeper.process()).map_err(|error| {
+        io::Error::other(format!("{LOST}, and pulsar-holder gives no copy: {error}"))
+    })?;
+
+    // Only the descriptor's name has said whether the state lists the unanswered requests. If the
+    // list is empty because there are none, the kernel has nothing to send again.
+    if unanswered.is_empty() {
+        let _ = fuse::requeue(&fuse);
+    }
+    Ok(fuse)
+}
+
 /// Joins the tables of the mount with this number to its descriptors.
 fn inherit_session(
     number: usize,
@@ -258,11 +275,15 @@ fn inherit_session(
     fds: &mut Named,
 ) -> io::Result<Session> {
     let names = [format!("mount-{number}"), format!("listed-{number}")];
-    let fuse = require(fds, |name| names.iter().any(|wanted| name == wanted))?;
+    let passed = take(fds, |name| names.iter().any(|wanted| name == wanted));
 
     let prefix = format!("holder-{number}-");
     let fd_keeper = take(fds, |name| name.starts_with(&prefix))
         .and_then(|(name, fd)| FdKeeper::inherit(&name[prefix.len()..], fd));
+    let fuse = match passed {
+        Some((_, fuse)) => fuse,
+        None => recover_fuse(fd_keeper.as_ref(), &unanswered)?,
+    };
 
     let Tables {
         mount_state,

@@ -137,9 +137,20 @@ inside() {
     eventually is_remote
     exec 9>>/data/file
 
-    : Programs keep their files across restarts, even if the next daemon cannot start.
+    : Programs keep their files across restarts.
     systemctl restart pulsard
     echo restart >&9
+
+    : The hand-over is whole even if systemd drops /dev/fuse, as it does under SELinux.
+    configure drop "NotifyAccess=all
+        ExecStartPre=systemd-notify FDSTOREREMOVE=1 FDNAME=listed-0
+        ExecStartPre=systemd-notify FDSTOREREMOVE=1 FDNAME=mount-0"
+    systemctl restart pulsard
+    sync /data/file
+    grep 'cannot take over' /log && exit 1
+    configure drop ''
+
+    : Mistakes in the settings only delay the next daemon.
     cp /etc/pulsar/pulsar.toml /good.toml
     for mistake in 's/^listen = .*/listen = "192.0.2.1"/' 's/^listen/lisen/'; do
         sed -i "$mistake" /etc/pulsar/pulsar.toml
