@@ -8,6 +8,7 @@ pub mod dead_mount;
 pub mod files;
 pub mod mounts;
 pub mod names;
+pub mod nfs;
 pub mod procfs;
 pub mod socket;
 

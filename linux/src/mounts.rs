@@ -115,7 +115,7 @@ impl Mounted {
 }
 
 /// Decodes octal escapes such as `\040`, which the kernel uses for whitespace.
-fn unescape(word: &[u8]) -> Vec<u8> {
+pub(crate) fn unescape(word: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(word.len());
     let mut rest = word;
     while let Some((&byte, tail)) = rest.split_first() {

@@ -5,6 +5,7 @@
 
 mod descriptors;
 pub(super) mod loss_reports;
+mod nfs_server;
 mod occupied;
 pub(super) mod permissions;
 mod polling;

@@ -16,6 +16,9 @@ pub struct MountOptions {
     /// Whether `ro` lasts only until a remount. That would not reach the flags of the mount's
     /// copies in other namespaces.
     pub is_read_only_at_first: bool,
+    /// Whether the list has `dirsync`. Only the daemon gets that option: FUSE ignores the kernel's
+    /// flag, and neither a remount nor a further mount could set it.
+    pub is_dirsync: bool,
 }
 
 /// An unknown mount option.
@@ -48,6 +51,7 @@ impl Default for MountOptions {
             labels: Vec::new(),
             is_for_old_daemon: false,
             is_read_only_at_first: false,
+            is_dirsync: false,
         }
     }
 }
@@ -79,6 +83,7 @@ impl MountOptions {
     pub fn parse(list: &str) -> Result<Self, UnknownOption> {
         let mut flags = MsFlags::empty();
         let mut labels = Vec::new();
+        let mut is_dirsync = false;
         for option in split_options(list) {
             match option {
                 "ro" => flags.insert(MsFlags::MS_RDONLY),
@@ -89,8 +94,8 @@ impl MountOptions {
                 "dev" => flags.remove(MsFlags::MS_NODEV),
                 "noexec" => flags.insert(MsFlags::MS_NOEXEC),
                 "exec" => flags.remove(MsFlags::MS_NOEXEC),
-                // No mount can make every change durable at once, so "sync" and "dirsync" are
-                // refused by name.
+                "dirsync" => is_dirsync = true,
+                // No mount can make every write durable at once, so "sync" is refused.
                 "async" => {}
                 "noatime" => flags.insert(MsFlags::MS_NOATIME),
                 "atime" => flags.remove(MsFlags::MS_NOATIME),
@@ -151,6 +156,7 @@ impl MountOptions {
             labels,
             is_for_old_daemon: false,
             is_read_only_at_first: false,
+            is_dirsync,
         })
     }
 
@@ -302,9 +308,9 @@ mod tests {
         );
         assert_eq!(labelled.flags, MsFlags::MS_RDONLY | NO_SYMFOLLOW);
 
-        for refused in ["sync", "dirsync"] {
-            assert_eq!(MountOptions::parse(refused).unwrap_err().option, refused);
-        }
+        assert_eq!(MountOptions::parse("sync").unwrap_err().option, "sync");
+        assert!(MountOptions::parse("dirsync,async").unwrap().is_dirsync);
+        assert!(!MountOptions::parse("defaults").unwrap().is_dirsync);
 
         let error = MountOptions::parse("rw,frobnicate=3").unwrap_err();
         assert!(error.to_string().contains("frobnicate=3"));

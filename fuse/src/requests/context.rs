@@ -95,6 +95,8 @@ pub(crate) struct Mount {
     pub(crate) is_read_only: bool,
     /// Whether the mount lacks the option `nodev`.
     pub(crate) opens_devices: Arc<AtomicBool>,
+    /// Whether the mount has the option `dirsync`.
+    pub(crate) is_dirsync: Arc<AtomicBool>,
     pub(crate) ahead: Arc<Ahead>,
     pub(crate) enable_flags: EnableFlags,
     /// Notifies other nodes of changes that their kernels would not ask about.

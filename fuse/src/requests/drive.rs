@@ -140,17 +140,15 @@ macro_rules! operation {
             |$cx, $start, $thread| $body
         )
     };
-    // A change passes the loss guard first. `$ino` is the file, or the directory that gets or loses
-    // the name.
+    // A change of names or attributes passes the loss guard first. `$ino` is the file, or the
+    // directory that gets or loses the name. The body must finish `$change` before it replies.
     (
         $self:ident, $request:ident, $meter:ident, changes($ino:ident, $reply:ident),
-        |$cx:ident, $start:ident, $thread:ident| $body:block
+        |$cx:ident, $start:ident, $thread:ident, $change:ident| $body:block
     ) => {
         operation!($self, $request, $meter, |$cx, $start, $thread| {
-            if let Err(error) = $cx
-                .admit(Source::Thread(Thread($thread)), $cx.ino($ino))
-                .await
-            {
+            let $change = $cx.change_metadata(Thread($thread), $cx.ino($ino));
+            if let Err(error) = $change.admit().await {
                 return $reply.error(errno(&error));
             }
             $body

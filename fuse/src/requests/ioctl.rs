@@ -9,7 +9,6 @@ use super::fuse::Fuse;
 use super::peer::Peer;
 use super::translate::errno;
 use crate::caller::{Rights, permissions};
-use crate::loss_guard::Source;
 use fs::ops::Flags;
 use fs::{FsError, Ino, Result, meters};
 use fuser::{Errno, FileHandle, INodeNo, OpenAccMode, OpenFlags, ReplyIoctl, Request};
@@ -163,10 +162,11 @@ impl Context {
             self.announce(node).await;
         }
 
-        self.admit(Source::Thread(caller.thread), ino).await?;
+        let change = self.change_metadata(caller.thread, ino);
+        change.admit().await?;
         self.fs.set_flags(ino, flags).await?;
         Peer::changed(self, ino.0);
-        Ok(())
+        change.finish(Ok(())).await
     }
 }
 

@@ -15,6 +15,7 @@ pub(super) mod linger;
 pub(super) mod lock_limit;
 pub(super) mod locks;
 pub(super) mod lost_files;
+mod metadata;
 pub(super) mod moved_directories;
 mod name_barrier;
 mod naming;

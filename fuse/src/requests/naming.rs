@@ -3,11 +3,11 @@
 use super::context::Context;
 use super::entry_reply::EntryReply;
 use super::publish::Occasion;
+use super::translate::errno;
 use crate::caller::Thread;
 use crate::kernel::cached::naming::Renaming;
 use crate::kernel::cached::{Moment, ReplyKind};
 use crate::kernel::found::Found;
-use crate::loss_guard::Source;
 use fs::{Caller, FsError, Ino, NewNode, RenameFlags};
 use fuser::{INodeNo, ReplyEntry};
 
@@ -36,9 +36,16 @@ impl Context {
     ) {
         let (parent, name) = place;
         let thread = caller.pid;
+        let dir = self.ino(parent);
+        let change = self.change_metadata(Thread(thread), dir);
+        if let Err(error) = change.admit().await {
+            return reply.error(errno(&error));
+        }
+
         let _changing = self.change_name(parent, name);
-        let making = self.fs.make(&caller, self.ino(parent), name, node, mode);
+        let making = self.fs.make(&caller, dir, name, node, mode);
         let result = self.by_name(thread, making).await;
+        let result = change.finish(result).await;
 
         let occasion = Occasion::entry(start, thread, ReplyKind::New, Some(place));
         let reply = EntryReply::new(reply, thread);
@@ -58,7 +65,10 @@ impl Context {
 
         let [(from, name), (to, new_name)] =
             places.map(|(directory, name)| (self.ino(directory), name));
-        self.admit(Source::Thread(Thread(caller.pid)), to).await?;
+        let change = self
+            .change_metadata(Thread(caller.pid), to)
+            .moving_from(from);
+        change.admit().await?;
         self.warn_at_rename(from, name).await?;
 
         let places = places.map(|(directory, name)| (directory.0, name));
@@ -68,7 +78,8 @@ impl Context {
         let renaming = self
             .fs
             .rename_returning(&caller, from, name, to, new_name, flags);
-        let renamed = self.by_name(caller.pid, renaming).await?;
+        let renamed = self.by_name(caller.pid, renaming).await;
+        let renamed = change.finish(renamed).await?;
 
         // The kernel moves its name even if both names have come to lead to one inode.
         let node = |ino: Option<Ino>| ino.map_or(NO_NODE, |ino| self.identity.node(ino));

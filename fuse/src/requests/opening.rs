@@ -4,6 +4,7 @@
 //! come, and a removed file would keep its space until the daemon ends.
 
 use super::context::Context;
+use super::metadata::MetadataChange;
 use crate::caller::Actor;
 use fs::{Attributes, FsError, Ino, OpenFlags};
 
@@ -59,12 +60,14 @@ impl Context {
     /// Prepares the reply about a file that the file system has just made and opened.
     pub(crate) async fn admit_made(
         &self,
+        change: MetadataChange<'_>,
         thread: u32,
         actor: &Actor,
         file: &Attributes,
         flags: OpenFlags,
     ) -> Result<(), FsError> {
         let unclaimed = self.unclaimed(file.ino);
+        change.finish(Ok(())).await?;
         self.retire_other(thread, file.ino, file.generation).await?;
         self.admit_open(actor, file, flags).await?;
         unclaimed.claim();

@@ -112,6 +112,7 @@ impl Mounts {
             pinned: options.pinned,
             is_read_only: options.is_read_only,
             opens_devices: options.opens_devices,
+            is_dirsync: options.is_dirsync,
             ahead: Arc::default(),
             enable_flags: options.enable_flags,
             node: options.locks.as_ref().map_or(cluster::NodeId(0), |l| l.1),

@@ -52,6 +52,9 @@ pub struct ServeOptions {
     pub is_read_only: bool,
     /// Whether the mount lacks the option `nodev`. A remount can change that.
     pub opens_devices: Arc<AtomicBool>,
+    /// Whether each change of names or attributes is durable before its reply. A remount or a
+    /// further mount can turn that on.
+    pub is_dirsync: Arc<AtomicBool>,
     /// The mount calls this before it sets a flag.
     pub enable_flags: EnableFlags,
     /// Tells the processes of services. The node keeps none of their changes across an absence.
@@ -75,6 +78,7 @@ impl Default for ServeOptions {
             pinned: None,
             is_read_only: false,
             opens_devices: Arc::new(AtomicBool::new(true)),
+            is_dirsync: Arc::default(),
             enable_flags: Arc::new(|| Box::pin(std::future::ready(true))),
             is_service: Arc::new(|_| false),
         }
