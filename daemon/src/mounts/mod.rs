@@ -140,6 +140,7 @@ impl Mounts {
             fs: mount.fs.clone(),
             dir: mount.dir.display().to_string(),
             is_outdated: served.is_outdated(),
+            is_dirsync: served.is_dirsync(),
             hides_files_in: Vec::new(),
             dead_binds: state.dead_binds(&mount.dir),
             volumes_by_path: Vec::new(),

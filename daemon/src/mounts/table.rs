@@ -10,6 +10,9 @@ use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+/// The option that makes each change of names or attributes durable before its reply.
+pub const DIRSYNC: &str = "dirsync";
+
 /// The parsed options of a mount.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MountOptions {
@@ -161,9 +164,11 @@ pub fn in_namespace<T: Send>(
 
 /// A mount's present flags, and those of its earlier options that are no flags.
 pub(super) fn options_of(mount: &Mounted, earlier: &[String]) -> Vec<String> {
+    let is_no_flag =
+        |option: &str| option.contains("context=") || ["_netdev", DIRSYNC].contains(&option);
     earlier
         .iter()
-        .filter(|option| option.contains("context=") || *option == "_netdev")
+        .filter(|option| is_no_flag(option))
         .chain(&mount.flags)
         .cloned()
         .collect()

@@ -213,6 +213,9 @@ pub struct MountInfo {
     /// An older version has made the mount, so it lacks features until somebody mounts it again.
     #[serde(default)]
     pub is_outdated: bool,
+    /// Whether it has the mount option `dirsync`, which the kernel's table of mounts does not show.
+    #[serde(default)]
+    pub is_dirsync: bool,
     /// The first mount points, its own and those of its binds, whose directories below have files.
     /// Only the status of its own node has them.
     #[serde(default)]

@@ -477,6 +477,9 @@ fn mount_lines(status: &Status) -> Vec<String> {
     let mut lines = Vec::new();
     for mount in &status.mounts {
         lines.push(format!("mounted here: {} on {}", mount.fs, mount.dir));
+        if mount.is_dirsync {
+            lines.push("  with dirsync: changes of names and attributes wait for the disks".into());
+        }
         if mount.is_outdated {
             let advice = "unmount all its mounts, and mount it again to get all features";
             lines.push(format!("  an older version has made this mount: {advice}"));

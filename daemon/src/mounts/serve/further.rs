@@ -10,7 +10,7 @@
 use super::Served;
 use crate::mounts::record::{ELSEWHERE, file};
 use crate::mounts::restore::binds::{self, Bind, Manner, Namespace};
-use crate::mounts::table::{self, MountOptions};
+use crate::mounts::table::{self, DIRSYNC, MountOptions};
 use crate::mounts::{Mounts, Record, Remembered, State, utab};
 use linux::Device;
 use linux::mounts::Mounted;
@@ -64,6 +64,10 @@ impl Remembered {
     pub(in crate::mounts) fn opens_devices(&self) -> bool {
         MountOptions::parse(&self.options, true).is_ok_and(|options| options.parsed.opens_devices())
     }
+
+    fn has_dirsync(&self) -> bool {
+        MountOptions::parse(&self.options, true).is_ok_and(|options| options.parsed.is_dirsync)
+    }
 }
 
 /// The mounts of this namespace. A table that changes during a look can hide a mount, so this joins
@@ -112,7 +116,8 @@ impl State {
     }
 
     /// Tells a connection of its present mounts.
-    pub(in crate::mounts) fn update_connection(&self, id: u64) {
+    pub(in crate::mounts) fn update_connection(&mut self, id: u64) {
+        self.spread_dirsync(id);
         let Some((first, served)) = self.live.get(&id) else {
             return;
         };
@@ -131,6 +136,30 @@ impl State {
             .opens_devices
             .fetch_or(opens_devices, Ordering::Relaxed);
         served.set_directories(dirs);
+    }
+
+    /// Gives the option `dirsync` to a connection and to all its mounts, if any of them has it.
+    ///
+    /// A request does not say through which mount it has come. As on a local file system, the
+    /// option lasts until the last unmount, because a bind or an open file can outlive the mount
+    /// that has brought it. The next daemon finds it in the record, whichever mounts are left.
+    pub(super) fn spread_dirsync(&mut self, id: u64) {
+        let Some((first, served)) = self.live.get_mut(&id) else {
+            return;
+        };
+        let further = self.further.iter_mut().filter(|own| own.belongs_to(first));
+        let mut mounts = Vec::from_iter(further.map(|own| &mut own.mounted));
+        mounts.push(first);
+        if !served.is_dirsync() && !mounts.iter().any(|mounted| mounted.has_dirsync()) {
+            return;
+        }
+
+        served.is_dirsync.store(true, Ordering::Relaxed);
+        for mounted in mounts {
+            if !mounted.has_dirsync() {
+                mounted.options.push(DIRSYNC.into());
+            }
+        }
     }
 
     /// Removes and returns a further mount that can take the place of the first one.

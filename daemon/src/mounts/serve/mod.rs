@@ -67,6 +67,14 @@ impl Session {
 pub(super) struct Served {
     handle: Option<MountHandle>,
     pub(super) opens_devices: Arc<AtomicBool>,
+    is_dirsync: Arc<AtomicBool>,
+}
+
+impl Served {
+    /// Whether the connection has the option `dirsync`.
+    pub(super) fn is_dirsync(&self) -> bool {
+        self.is_dirsync.load(Ordering::Relaxed)
+    }
 }
 
 impl Deref for Served {
@@ -168,10 +176,12 @@ impl Mounts {
         } = session;
         let for_fd_keeper = fuse.try_clone().context(what)?;
         let opens_devices = serve.opens_devices.clone();
+        let is_dirsync = serve.is_dirsync.clone();
         let (handle, delay) = server.resume(fuse, serve, predecessor).context(what)?;
         let handle = Arc::new(Served {
             handle: Some(handle),
             opens_devices,
+            is_dirsync,
         });
 
         let delay = greet_or_end(fs, dir, &handle, delay, hidden_root.is_some()).await?;
@@ -248,6 +258,7 @@ impl Mounts {
             directory: Some(dir.to_path_buf()),
             access_times: options.access_times(),
             opens_devices: Arc::new(options.opens_devices().into()),
+            is_dirsync: Arc::new(options.is_dirsync.into()),
             lifetime: self.node.lifetime(),
             stuck: Arc::new(move || disk.is_stuck_for()),
             locks: Some(self.node.locks()),
@@ -399,6 +410,7 @@ impl Mounts {
                 Ordering::Relaxed,
             );
             state.live.insert(id, (first, served));
+            state.spread_dirsync(id);
             fs
         };
 

@@ -74,6 +74,8 @@ const SERVED: Duration = Duration::from_secs(60);
 const STARTED: Duration = Duration::from_secs(300);
 /// How often to ask such a daemon.
 const POLL: Duration = Duration::from_millis(250);
+/// The advice for an option that the mount of one directory cannot have.
+const USE_WHOLE_MOUNT: &str = "give it to a mount of the whole file system";
 
 /// mount(8) looks for these helpers if fstab lacks the mount. It derives their names from the types
 /// that the kernel lists.
@@ -89,6 +91,9 @@ pub(super) fn is_remount(args: &[OsString]) -> bool {
 /// Remounts what fstab lacks. The options come from the kernel's table, so most of them are none of
 /// `mount.pulsarfs`.
 pub(super) fn remount_unlisted(place: &Place, args: &MountArgs) -> Outcome<u8> {
+    let advice = "add it to a line for this mount in /etc/fstab, and remount again";
+    refuse_dirsync(&MountOptions::parse(&args.options, true)?, advice)?;
+
     let options = args
         .options
         .iter()
@@ -124,6 +129,16 @@ pub(super) fn remount_unlisted(place: &Place, args: &MountArgs) -> Outcome<u8> {
         .args(std::env::args_os().skip(1))
         .exec();
     Err(Failure::new(format!("cannot run /bin/mount: {error}")).code(EXIT_MOUNT))
+}
+
+/// Fails if the options ask for `dirsync`, which cannot take effect. A read-only mount has no use
+/// for it, and the remount at a shutdown must succeed.
+fn refuse_dirsync(options: &MountOptions, advice: &str) -> Outcome<()> {
+    if options.parsed.is_dirsync && !options.parsed.is_read_only() {
+        let failure = Failure::new(format!("cannot turn on the option dirsync; {advice}"));
+        return Err(failure.code(EXIT_MOUNT));
+    }
+    Ok(())
 }
 
 /// `pulsar mount`. No line of fstab names its mounts, so they always get the prefix.
@@ -438,10 +453,7 @@ fn bind_options(options: &MountOptions) -> Outcome<Vec<String>> {
         .iter()
         .find(|option| option.contains("context="))
     {
-        bail!(
-            "the mount of a directory cannot have the option {label}; give it to a mount of the \
-             whole file system"
-        );
+        bail!("the mount of a directory cannot have the option {label}; {USE_WHOLE_MOUNT}");
     }
     Ok(options
         .kept
@@ -454,6 +466,9 @@ fn bind_options(options: &MountOptions) -> Outcome<Vec<String>> {
 /// Mounts `FS:/PATH`, as a bind mount. So all such mounts of a node share one cache.
 fn mount_directory(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()> {
     let handle = args.name.parse::<volumes::Handle>()?;
+    if !args.sloppy {
+        refuse_dirsync(options, USE_WHOLE_MOUNT)?;
+    }
     let options = bind_options(options)?;
     if args.namespace.is_some() {
         bail!("cannot mount {handle} in another namespace; mount the whole file system there");
@@ -687,10 +702,10 @@ fn remount(
     namespace: Option<&Path>,
 ) -> Outcome<()> {
     if namespace.is_none()
-        && let Ok(options) = bind_options(options)
-        && remount_directory(place, dir, options)?
+        && let Ok(flags) = bind_options(options)
+        && remount_directory(place, dir, flags)?
     {
-        return Ok(());
+        return refuse_dirsync(options, USE_WHOLE_MOUNT);
     }
 
     let is_done = further::remount_read_only(place, dir, options, namespace)?;
@@ -706,7 +721,7 @@ fn remount(
         .ok()
         .filter(|client| client.call(Request::Ping, QUICK).is_ok())
     else {
-        return Ok(());
+        return refuse_dirsync(options, "run 'pulsar start', and remount again");
     };
 
     let kept = options
