@@ -1,7 +1,7 @@
 //! Joins the reports of all parts into the status.
 
 use crate::commands::Commands;
-use crate::mounts::report::{events, hidden, twice};
+use crate::mounts::report::{delegations, events, hidden, twice};
 use crate::timeouts;
 use cluster::shell::clock::unix_seconds;
 use cluster::shell::heap;
@@ -20,6 +20,7 @@ impl Commands {
         events::add_to(&mut status, unix_seconds());
         hidden::add_to(&mut status.mounts).await;
         twice::add_to(&mut status, &self.mounts);
+        delegations::add_to(&mut status);
         services.add_to(&mut status);
         self.report_addresses(&mut status);
         if status.current {

@@ -2,6 +2,7 @@
 
 pub(super) mod blocklist;
 mod broken;
+pub(crate) mod delegations;
 pub(crate) mod events;
 pub(crate) mod hidden;
 pub(crate) mod twice;
