@@ -1,5 +1,5 @@
 #!/bin/bash
-# Gets what only some tests need into a directory of its own: `fetch.sh criu|redis-tests|kv-clients|engines|kernels|arm64 DIR`. It
+# Gets what only some tests need into a directory of its own: `fetch.sh criu|redis-tests|kv-clients|engines|kernels|nfs|systemd|arm64 DIR`. It
 # installs nothing, and uses the mirrors that this machine has.
 #
 #   criu         DIR/bin/criu, with its libraries. The versions before 4.2.1 fail on recent kernels, so it comes from a newer suite
@@ -7,9 +7,11 @@
 #   kv-clients   DIR/kv-clients, the libraries of docs/semantics.md, from PyPI and npm
 #   engines      DIR/engines/bin, with containerd, Docker and BusyBox from Debian, and Kubernetes, Redis and grpcurl from conda-forge. It needs micromamba
 #   kernels      DIR/linux-6.1.deb and DIR/linux-6.12.deb, the newest updates of the kernels of Debian 12 and 13
+#   nfs          DIR/nfs, with the packages that this machine lacks for the kernel's NFS server and client
+#   systemd      DIR/debian-trixie and DIR/debian-forky, the programs for booted machines with Debian 13 and with its testing suite
 #   arm64        DIR/arm64, with BusyBox, SQLite and a kernel for that processor. Its pages have 16 KiB, as on a Raspberry Pi 5
 set -euo pipefail
-[ $# = 2 ] || { echo "usage: $0 criu|redis-tests|kv-clients|engines|kernels|arm64 DIR" >&2; exit 2; }
+[ $# = 2 ] || { echo "usage: $0 criu|redis-tests|kv-clients|engines|kernels|nfs|systemd|arm64 DIR" >&2; exit 2; }
 mkdir -p "$2"
 # A result appears by a rename, so an interruption leaves no half of it.
 dir=$(realpath "$2")
@@ -70,6 +72,23 @@ case $1 in
         for release in bookworm:6.1 trixie:6.12; do
             from deb "${release%:*}" install --no-install-recommends linux-image-amd64
             mv "$work/archives/linux-image-${release#*:}".*.deb "$dir/linux-${release#*:}.deb"
+        done ;;
+    nfs)
+        # The virtual machine runs this machine's programs, so the packages must come from the same suite.
+        mkdir -p "$work/archives/partial" "$work/nfs"
+        apt-get -qq -y -o Dir::Cache::archives="$work/archives" -o APT::Sandbox::User=root -o Debug::NoLocking=true \
+            install --download-only --no-install-recommends nfs-kernel-server >/dev/null
+        find "$work/archives" -name '*.deb' -exec mv -t "$work/nfs" {} +
+        rm -rf "$dir/nfs"
+        mv -T "$work/nfs" "$dir/nfs" ;;
+    systemd)
+        for suite in trixie forky; do
+            rm -f "$work"/archives/*.deb
+            from deb $suite install --no-install-recommends systemd systemd-sysv base-files bash dash coreutils findutils grep iproute2 \
+                mount procps sed util-linux
+            for package in "$work"/archives/*.deb; do dpkg-deb -x "$package" "$work/$suite"; done
+            rm -rf "$dir/debian-$suite"
+            mv -T "$work/$suite" "$dir/debian-$suite"
         done ;;
     arm64)
         architecture=arm64
