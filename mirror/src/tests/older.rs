@@ -87,6 +87,19 @@ async fn older_versions_show_amid_an_upgrade() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_dead_disk_denies_no_older_version() {
+    let world = with_older_versions().await;
+    settle(&world, 2).await;
+    assert!(has_older(&world, 4).await);
+
+    // The tags are in memory, so the read of the older version is the first call that fails.
+    world.disks[&2].inject(Fault::Gone);
+    let blocks = vec![BlockNo::new(M, 4)];
+    let health = within(60, world.nodes[&3].1.recheck(blocks)).await;
+    assert_eq!(health, [BlockHealth::Unknown]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn older_versions_outlive_their_copy() {
     let mut world = with_older_versions().await;
     let check = CrossCheck::BeforeDrop {

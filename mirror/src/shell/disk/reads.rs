@@ -323,15 +323,22 @@ impl Disk {
     /// Returns a digest of the data at a block's home, whatever its tag says. The outer `None`
     /// means that the home cannot be read, the inner one that the block is free.
     pub(crate) async fn contents(&self, addr: Addr) -> Result<Option<Option<Digest>>, Faulted> {
-        let (start, allocated) = self.with(|c| (c.geometry.data_start, c.is_allocated(addr)));
-        if !allocated {
+        if !self.with(|core| core.is_allocated(addr)) {
             return Ok(Some(None));
         }
+        let data = self.read_sector_of(addr).await?;
+        Ok(data.map(|data| Some(digest(&data))))
+    }
+
+    /// Reads a block's home, whatever its tag says. `None` if the disk works, but that sector has
+    /// failed twice.
+    pub(crate) async fn read_sector_of(&self, addr: Addr) -> Result<Option<Bytes>, Faulted> {
+        let start = self.with(|core| core.geometry.data_start);
         let data = self.read_one(start + addr).await;
         if self.is_faulted() {
             Err(Faulted)
         } else {
-            Ok(data.ok().map(|data| Some(digest(&data))))
+            Ok(data.ok())
         }
     }
 

@@ -49,8 +49,7 @@ async fn read_from_disk(copy: &Copy, index: u32) -> Result<(Found, Option<Bytes>
     };
 
     if entry.has_data && data.is_none() {
-        let home = copy.disk.with(|core| core.geometry.data_start) + addr;
-        let Ok(read) = copy.disk.device().read(home, 1).await else {
+        let Some(read) = copy.disk.read_sector_of(addr).await? else {
             return Ok((Found::Damaged(Damage::of(&entry)), None));
         };
         data = Some(read);
