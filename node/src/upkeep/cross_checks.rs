@@ -58,11 +58,10 @@ impl Job {
 
     /// Whether the files with the lost blocks that it has found are restored or removed by now.
     fn has_outlived_its_losses(&self, config: &Config, mirror: MirrorId) -> bool {
-        let whole = BlockSpan::new(BlockNo::new(mirror, 0), self.info.blocks);
         matches!(self.stage, Stage::Finished { lost_blocks, .. } if lost_blocks > 0)
             && self.has_finished_for(CHECK_AGAIN_AFTER)
             && config.level >= Level::SECTORS
-            && config.lost_blocks.overlapping(whole).next().is_none()
+            && !has_listed_losses(config, mirror)
     }
 
     fn has_finished_for(&self, time: Duration) -> bool {
@@ -76,6 +75,12 @@ impl Drop for Job {
             task.abort();
         }
     }
+}
+
+/// Whether the cluster's list of lost blocks has any of a mirror.
+fn has_listed_losses(config: &Config, mirror: MirrorId) -> bool {
+    let whole = BlockSpan::new(BlockNo::new(mirror, 0), u32::MAX);
+    config.lost_blocks.overlapping(whole).next().is_some()
 }
 
 /// The disks with the current copies that a mirror keeps.
@@ -134,20 +139,23 @@ impl CrossChecks {
         may_return && config.rollbacks.is_filled(mirror, disk)
     }
 
-    /// The disks whose outdated copies may have the blocks that a mirror's check has found lost.
+    /// The disks whose outdated copies may have the lost blocks of a mirror that is checked.
     fn awaited(&self, config: &Config, mirror: MirrorId) -> Vec<DiskId> {
         let job = &self.jobs[&mirror];
         let Stage::Finished { lost_blocks, .. } = job.stage else {
             return Vec::new();
         };
 
+        // A check that reads only tags misses the damaged contents that reads have found.
+        let has_losses = lost_blocks > 0 || has_listed_losses(config, mirror);
+
         let mut disks = Vec::new();
         for &Member { disk, state, .. } in &job.info.members {
             let is_needed = match state {
                 MemberState::InSync => false,
-                MemberState::Stale { .. } => lost_blocks > 0,
+                MemberState::Stale { .. } => has_losses,
                 // Only its own resync can find a hole that all current copies share.
-                MemberState::Syncing { .. } => lost_blocks > 0 || config.may_have_holes(mirror),
+                MemberState::Syncing { .. } => has_losses || config.may_have_holes(mirror),
             };
             if is_needed && self.may_have_blocks(config, mirror, disk) {
                 disks.push(disk);
@@ -343,6 +351,7 @@ impl CrossChecks {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use cluster::config::LostRun;
     use cluster::planner;
     use cluster::testing::test_config;
 
@@ -377,5 +386,36 @@ mod tests {
         assert!(drops_unchecked([DROPS_OUT, LEAVES]));
         assert!(drops_unchecked([LEAVES, FAILS]));
         assert!(!drops_unchecked([LEAVES, DROPS_OUT]));
+    }
+
+    #[test]
+    fn listed_losses_keep_the_absent_copy() {
+        let mirror = MirrorId(1);
+        let mut config = test_config(3, 3, REGION_BLOCKS);
+        config.level = Level::OWN;
+        let epoch = config.epoch;
+        config.apply(&Command::Recovered { epoch });
+        config.apply(&DROPS_OUT);
+
+        // Two copies stay, so the check has read only their tags.
+        let job = Job {
+            reason: CrossCheck::BeforeDrop {
+                going: vec![DISK],
+                reads_contents: false,
+            },
+            info: config.mirrors[&mirror].clone(),
+            checked_regions: Arc::default(),
+            stage: Stage::Finished {
+                at: Instant::now(),
+                lost_blocks: 0,
+            },
+        };
+        let mut checks = CrossChecks::default();
+        checks.jobs.insert(mirror, job);
+        assert!(checks.has_passed(&config, mirror));
+
+        let span = BlockSpan::new(BlockNo::new(mirror, 7), 1);
+        config.lost_blocks.add(LostRun::new(span, None));
+        assert_eq!(checks.awaited(&config, mirror), [DISK]);
     }
 }
