@@ -45,18 +45,29 @@ impl Recheck {
             BlockHealth::Intact => return self.add_healed(run, span),
             BlockHealth::Unknown => self.unknown.add(LostRun::new(span, None)),
             BlockHealth::Lost { older, .. } if older.is_some() == run.has_older => {}
-            BlockHealth::Lost { older, .. } => {
-                let has_older = older.is_some();
-                if !run.is_coarse {
-                    self.changes
-                        .push(LostBlockChange::HasOlder(span, has_older));
-                } else if has_older {
-                    self.changes.push(LostBlockChange::HasOlder(run.span, true));
-                }
-            }
+            BlockHealth::Lost { older, .. } => self.add_older(run, span, older.is_some()),
         }
         if self.remaining.len() < CHECKED_MAX {
             self.remaining.push((block, health));
+        }
+    }
+
+    /// Neighbours share one change, because each change splits a run, and every disk writes it.
+    fn add_older(&mut self, run: &LostRun, span: BlockSpan, has_older: bool) {
+        if run.is_coarse {
+            let change = LostBlockChange::HasOlder(run.span, true);
+            if has_older && self.changes.last() != Some(&change) {
+                self.changes.push(change);
+            }
+        } else if let Some(LostBlockChange::HasOlder(last, last_has_older)) =
+            self.changes.last_mut()
+            && *last_has_older == has_older
+            && BlockNo::new(last.mirror, last.end) == span.first()
+        {
+            last.end = span.end;
+        } else {
+            self.changes
+                .push(LostBlockChange::HasOlder(span, has_older));
         }
     }
 
@@ -286,6 +297,27 @@ mod tests {
     #[test]
     fn only_intact_blocks_leave_the_list() {
         assert_eq!(listed_after_recheck(false), [2, 3]);
+    }
+
+    #[test]
+    fn neighbours_with_older_versions_share_one_change() {
+        let span = BlockSpan::new(BlockNo::new(MirrorId(1), 0), 1000);
+        let health = BlockHealth::Lost {
+            tag: None,
+            older: Some(sld::Tag::default()),
+        };
+        for is_coarse in [false, true] {
+            let run = LostRun {
+                is_coarse,
+                ..LostRun::new(span, None)
+            };
+            let mut recheck = Recheck::default();
+            for block in span.blocks() {
+                recheck.add(&run, block, health);
+            }
+            assert_eq!(recheck.changes.len(), 1);
+            assert_eq!(recheck.changes[0], LostBlockChange::HasOlder(span, true));
+        }
     }
 
     #[test]
