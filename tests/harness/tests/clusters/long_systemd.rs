@@ -13,7 +13,7 @@ pub(crate) fn script(name: &str, args: &[&str], needs: &[&str], limit: Duration)
     script_with(&[], name, args, needs, limit);
 }
 
-fn script_with(sizes: &[(&str, u32)], name: &str, args: &[&str], needs: &[&str], limit: Duration) {
+fn script_with(env: &[(&str, String)], name: &str, args: &[&str], needs: &[&str], limit: Duration) {
     if let Some(path) = needs
         .iter()
         .find(|path| !Path::new(path).exists() && std::env::var_os("PULSAR_TEST_ALL").is_none())
@@ -31,11 +31,18 @@ fn script_with(sizes: &[(&str, u32)], name: &str, args: &[&str], needs: &[&str],
         .arg(pulsar())
         .args(args)
         .current_dir(dir.path())
-        .envs(sizes.iter().map(|(name, size)| (name, size.to_string())));
+        .envs(env.iter().cloned());
 
     let output = run(script, limit).expect("the script ends");
     assert_eq!(output.code, 0, "{}{}", output.errors, output.text);
     print!("{}", output.text);
+}
+
+/// Runs a script on machines with the programs of a suite of Debian, which `ci long` has fetched.
+fn script_on(suite: &str, name: &str, args: &[&str]) {
+    let root = env!("CARGO_MANIFEST_DIR");
+    let usr = format!("{root}/../../target/tools/debian-{suite}/usr");
+    script_with(&[("USR", usr.clone())], name, args, &[&usr], LIMIT * 2);
 }
 
 /// The number of faults. The first six have all lengths from 4 to 28 s.
@@ -82,6 +89,30 @@ fn programs_outlive_what_systemd_does() {
 #[ignore = "long: needs systemd and PostgreSQL; alone, because it keeps all processors busy"]
 fn a_unit_outlives_its_machines() {
     script("long_machines.sh", &[], &[SYSTEMD, POSTGRES], LIMIT);
+}
+
+#[test]
+#[ignore = "long: needs systemd"]
+fn frozen_units_leave_systemd_alone() {
+    script("long_units.sh", &[], &[SYSTEMD], LIMIT * 2);
+}
+
+#[test]
+#[ignore = "long: needs the systemd of Debian 13"]
+fn frozen_units_leave_debian_13_alone() {
+    script_on("trixie", "long_units.sh", &[]);
+}
+
+#[test]
+#[ignore = "long: needs the systemd of Debian's testing suite"]
+fn frozen_units_leave_debian_testing_alone() {
+    script_on("forky", "long_units.sh", &[]);
+}
+
+#[test]
+#[ignore = "long: needs the systemd of Debian 13"]
+fn debian_13_runs_no_unit_twice() {
+    script_on("trixie", "long_twice.sh", &["strays", "own", "client"]);
 }
 
 #[test]
@@ -165,8 +196,11 @@ fn kubernetes(parts: &str, limit: Duration) {
     ];
 
     let sizes = [
-        ("ROUNDS", rounds()),
-        ("CLAIM_COUNT", harness::size("PULSAR_CLAIMS", 100)),
+        ("ROUNDS", rounds().to_string()),
+        (
+            "CLAIM_COUNT",
+            harness::size("PULSAR_CLAIMS", 100).to_string(),
+        ),
     ];
     if has_engines() {
         script_with(

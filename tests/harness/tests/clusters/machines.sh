@@ -1,5 +1,6 @@
 # Boots three machines that form a cluster, and mount the file system `data` on /mnt. Each is a container with its own systemd.
 # A script defines the function `all`, and ends with `main "$@"`. Its first argument is the program `pulsar`.
+# The machines run the programs of this computer, or those of the directory $USR, which `tests/fetch.sh systemd` can get.
 set -Eeuo pipefail
 # Only some scripts need PostgreSQL.
 VERSION=$(ls /usr/lib/postgresql 2>/dev/null | tail -n 1) || true
@@ -23,7 +24,7 @@ remove_groups() { groups_of "$1" | while read -r dir; do [ ! -d "$dir" ] || find
 boot() {
     mount --bind "root$1" "root$1"
     cd "root$1"
-    mount -t overlay -o lowerdir=/usr,upperdir=upper,workdir=work none usr
+    mount -t overlay -o lowerdir="${USR:-/usr}",upperdir=upper,workdir=work none usr
     mount -t tmpfs -o mode=755 none dev
     cp -a /dev/{null,zero,full,random,urandom,fuse} dev
     mount -t proc none proc
