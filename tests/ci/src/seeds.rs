@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// The options, the first seed, and the number of seeds in `ci quick`, `ci` and `ci long`.
-const FIXED: [(&str, u64, [u64; 3]); 32] = [
+const FIXED: [(&str, u64, [u64; 3]); 34] = [
     ("", 1, [4, 4, 60]),
     // This seed has rotating disks.
     ("--steps 40", 6, [0, 1, 1]),
@@ -47,6 +47,9 @@ const FIXED: [(&str, u64, [u64; 3]); 32] = [
     ("--mode reverts --steps 1", 1, [1, 8, 200]),
     ("--mode reverts --steps 2 --nodes 5", 1002, [0, 1, 30]),
     ("--mode successors --steps 4", 1, [1, 3, 100]),
+    ("--mode random-programs --steps 6", 1, [0, 2, 60]),
+    // With more steps than events, the power fails at each event.
+    ("--mode random-programs --steps 1000", 101, [0, 0, 3]),
     ("--mode queues --steps 2", 1, [1, 6, 100]),
     ("--mode deaths --steps 3", 1, [1, 5, 100]),
     ("--mode linear", 1, [2, 2, 30]),

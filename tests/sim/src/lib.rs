@@ -27,6 +27,7 @@ mod model;
 mod moves;
 mod planted;
 mod queues;
+mod random_programs;
 pub mod registers;
 pub mod resource_groups;
 mod reverts;
@@ -117,6 +118,9 @@ pub enum Mode {
     Queues,
     /// One sector goes bad. The seed also chooses the cell of the sweep `--sectors`.
     Sectors,
+    /// A random program changes files and names, and the power fails at each of its events. No
+    /// crash may lose synced data that the program has always kept within reach.
+    RandomPrograms,
 }
 
 /// A bug that is planted on purpose.
@@ -223,6 +227,8 @@ pub enum Planted {
     HastyRemovals,
     /// A disk reports a damaged tag as never written.
     BlankDamage,
+    /// A truncation or a punch does not wait for its program's earlier renames and links.
+    HastyTruncations,
 }
 
 impl Planted {
@@ -279,6 +285,7 @@ impl Planted {
             Planted::AbandonedChanges | Planted::ForgottenHolds => Mode::Reverts,
             Planted::OutdatedFetches => Mode::Queues,
             Planted::HastyRemovals => Mode::Successors,
+            Planted::HastyTruncations => Mode::RandomPrograms,
             Planted::BlankDamage => Mode::Sectors,
             _ => mode,
         };
@@ -292,6 +299,7 @@ impl Planted {
             Mode::Absences | Mode::Tenancies | Mode::Successors => 4,
             Mode::Rollbacks | Mode::Queues => 2,
             Mode::Deaths => 3,
+            Mode::RandomPrograms => 16,
             Mode::Reverts | Mode::Sectors => 1,
             Mode::Concurrent
             | Mode::Linear
@@ -524,6 +532,7 @@ async fn drive(world: &mut World, plan: &Plan) -> Result<(), String> {
         Mode::Reverts => reverts::run(world, plan.steps, faults).await?,
         Mode::Rollbacks => return rollbacks::run(world, plan.steps, faults).await,
         Mode::Successors => successors::run(world, plan.steps, faults).await?,
+        Mode::RandomPrograms => random_programs::run(world, plan.steps, faults).await?,
         Mode::Queues => queues::run(world, plan.steps, faults).await?,
         Mode::Deaths => deaths::run(world, plan.seed, plan.steps, faults).await?,
         Mode::Sectors => unreachable!("each cell makes a cluster of its own"),
