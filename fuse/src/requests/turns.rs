@@ -7,6 +7,7 @@
 //! Invariants:
 //! - All programs that hold a database's switch byte use one mount. So they share real memory, and
 //!   they die together.
+//! - SQLite waits for its turn only while it has no lock on the shared memory.
 //! - The next daemon can repeat a call from its start. The call may have left an unnoted lock.
 //!
 //! This file runs the steps of `rule`. Excludes: all other locks (`locks`).
@@ -121,6 +122,7 @@ impl<'a> Turn<'a> {
             Step::Downgrade => self.lock(LockKind::Read, false).await,
             Step::Look | Step::LookAgain => Ok(self.mount_has_byte()),
             Step::Identify | Step::IdentifyAgain => self.is_database().await,
+            Step::CheckOtherLocks => Ok(self.owner_has_locks()),
             Step::CheckTicket | Step::CheckTicketAgain => {
                 Ok(self.table().ticket(self.applicant.handle) == Some(self.locks.epoch()))
             }
@@ -146,6 +148,12 @@ impl<'a> Turn<'a> {
     fn mount_has_byte(&self) -> bool {
         self.table()
             .is_held(self.applicant.node.0, self.call.library)
+    }
+
+    fn owner_has_locks(&self) -> bool {
+        let Applicant { target, owner, .. } = *self.applicant;
+        let claims = self.locks.claims(target.object, owner.0);
+        claims.iter().any(|claim| claim.target == target)
     }
 
     /// Returns whether the master has granted the lock.

@@ -9,6 +9,11 @@
 //! So LMDB's write lock may fail only when its read lock is certain. The refusal therefore leaves
 //! the read lock with the caller.
 //!
+//! A reader of SQLite that cannot write the memory locks a read mark before it asks for the switch
+//! byte. That mark stops all checkpoints, so such a call is refused at once. SQLite then drops the
+//! mark, and its next attempt waits. Pulsar cannot drop the mark for it, because another connection
+//! of the same process may be reading under that lock.
+//!
 //! A database that LMDB is just creating can be unrecognisable. The refusal then leaves a *ticket*,
 //! which has the epoch. While that epoch lasts, no node has died with a part of the memory.
 
@@ -41,6 +46,8 @@ pub(super) enum Step {
     IdentifyAgain,
     /// Unlocks before a wait. Two calls that kept their read locks would wait for each other.
     Withdraw,
+    /// Does the owner have any other lock on the file? It could be in the way of the holder.
+    CheckOtherLocks,
     /// Does the handle have a ticket of the present epoch?
     CheckTicket,
     /// Waits for the write lock. The answer is no if this mount gets the byte first.
@@ -116,7 +123,10 @@ impl Call {
             (Step::IdentifyAgain, false) => Next::End(Verdict::Granted),
 
             (Step::Withdraw, _) if self.waits => Next::Step(Step::CheckTicket),
-            (Step::Withdraw, _) | (Step::CheckTicket, true) => Next::Step(Step::Wait),
+            (Step::Withdraw, _) if is_lmdb => Next::Step(Step::Wait),
+            (Step::Withdraw, _) => Next::Step(Step::CheckOtherLocks),
+            (Step::CheckOtherLocks, true) => Next::End(Verdict::Busy),
+            (Step::CheckOtherLocks, false) | (Step::CheckTicket, true) => Next::Step(Step::Wait),
             (Step::CheckTicket, false) => Next::End(Verdict::Refused),
 
             (Step::Wait, true) if writes => Next::End(Verdict::Granted),

@@ -1,6 +1,8 @@
 """turns.py LIBRARY DIRECTORY: uses a database, and answers each command on its input with one line.
 
 `commit` adds a record, and answers with the number of records. `close` closes the database.
+`read` counts the records of SQLite as a reader without the right to write the shared memory.
+`checkpoint` empties SQLite's log, and answers 1 if a lock is in the way.
 `tick` starts a timer whose signals interrupt system calls, and `ticked` says whether one came.
 """
 import os
@@ -37,11 +39,20 @@ class User:
         self.library = Sqlite if library == "sqlite" else Lmdb
         self.path = os.path.join(directory, library)
         self.database = None
+        self.reader = None
         self.signals = []
 
     def commit(self):
         self.database = self.database or self.library(self.path)
         return self.database.commit()
+
+    def read(self):
+        self.reader = self.reader or sqlite3.connect(f"file:{self.path}?mode=ro&readonly_shm=1", uri=True, timeout=60)
+        return self.reader.execute("select count(*) from t").fetchall()[0][0]
+
+    def checkpoint(self):
+        self.database.db.execute("pragma busy_timeout = 1000")
+        return self.database.db.execute("pragma wal_checkpoint(truncate)").fetchall()[0][0]
 
     def close(self):
         self.database.db.close()

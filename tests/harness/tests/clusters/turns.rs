@@ -20,16 +20,18 @@ const SHARED_FILES: [&str; 3] = ["/sqlite-shm", "/lmdb/lock.mdb", "/lmdb-file-lo
 /// One process for each library, all on one mount.
 struct Users([Worker; 3]);
 
+fn user(library: &str, mount: &Path) -> Worker {
+    // Debian installs the module `lmdb` only for its own Python.
+    let mut command = Command::new("/usr/bin/python3");
+    command
+        .args(["-c", include_str!("turns.py"), library])
+        .arg(mount);
+    Worker::spawn(command)
+}
+
 impl Users {
     fn start(mount: &Path) -> Users {
-        Users(LIBRARIES.map(|library| {
-            // Debian installs the module `lmdb` only for its own Python.
-            let mut command = Command::new("/usr/bin/python3");
-            command
-                .args(["-c", include_str!("turns.py"), library])
-                .arg(mount);
-            Worker::spawn(command)
-        }))
+        Users(LIBRARIES.map(|library| user(library, mount)))
     }
 
     /// Creates the databases with one record, and keeps them open.
@@ -148,6 +150,32 @@ fn second_node_waits_for_the_database() {
     second.close();
     waiters.expect("5");
     assert!(!notes().contains("database_in_use"));
+}
+
+/// A read-only reader that has once had the database to itself locks a read mark before each later
+/// turn. The holder's log would grow for as long as the reader waited with that mark.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_waiting_reader_stops_no_checkpoint() {
+    let cluster = RealCluster::up(&Options::default());
+    let [mut server, mut reader] = [1, 2].map(|node| user("sqlite", &cluster.mount(node)));
+    let see_waiting = |reader: &Worker| {
+        soon("the reader waits", || {
+            let report = pulsar(&cluster, 1, &["locks", "--json"]);
+            let report: serde_json::Value = serde_json::from_str(&report).expect("JSON");
+            let mut locks = report["locks"].as_array().expect("locks").iter();
+            locks.any(|lock| lock["waits"] == true && lock["pid"] == reader.pid())
+        });
+    };
+
+    for records in ["1", "2"] {
+        assert_eq!(server.ask("commit"), Ok(records.into()));
+        reader.tell("read");
+        see_waiting(&reader);
+        assert_eq!(server.ask("checkpoint"), Ok("0".into()));
+        assert_eq!(server.ask("close"), ok());
+        assert_eq!(reader.due_answer(SOON), Some(Ok(records.into())));
+    }
 }
 
 #[test]

@@ -23,6 +23,8 @@ struct Program {
     lock: Option<LockKind>,
     is_noted: bool,
     has_ticket: bool,
+    /// It is a reader of SQLite that has locked a read mark before its call.
+    has_mark: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,11 +33,13 @@ enum Fault {
     StaleMemory,
     Hang,
     Error,
+    WaitsWithMark,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Bug {
     SaysYes(Step),
+    SaysNo(Step),
     UnlocksBeforeForgetting,
 }
 
@@ -80,6 +84,9 @@ impl World {
         if self.bug == Some(Bug::SaysYes(step)) {
             return Some(true);
         }
+        if self.bug == Some(Bug::SaysNo(step)) {
+            return Some(false);
+        }
 
         let node = self.programs[me].node;
         let is_here = self.programs.iter().any(|p| p.node == node && p.is_noted);
@@ -89,6 +96,7 @@ impl World {
             Step::Read | Step::Downgrade => Some(self.try_lock(me, LockKind::Read)),
             Step::Look | Step::LookAgain => Some(is_here),
             Step::Identify | Step::IdentifyAgain => Some(self.is_recognisable),
+            Step::CheckOtherLocks => Some(self.programs[me].has_mark),
             Step::CheckTicket | Step::CheckTicketAgain => Some(self.programs[me].has_ticket),
             Step::Withdraw | Step::Release => Some(self.programs[me].lock.take().is_some()),
             Step::Wait if is_here => Some(false),
@@ -104,7 +112,10 @@ impl World {
                 self.programs[me].has_ticket = true;
                 self.call(LockKind::Read, true)
             }
-            Verdict::Busy if self.library == Library::Sqlite => Phase::Opens,
+            Verdict::Busy if self.library == Library::Sqlite => {
+                self.programs[me].has_mark = false;
+                Phase::Opens
+            }
             Verdict::Busy | Verdict::Refused => {
                 self.has_refused = true;
                 Phase::Closes
@@ -179,6 +190,11 @@ impl World {
             }
         }
 
+        let waits = |p: &Program| matches!(p.phase, Phase::Calls(_, Step::Wait));
+        if self.programs.iter().any(|p| p.has_mark && waits(p)) {
+            return Some(Fault::WaitsWithMark);
+        }
+
         let is_over = self.programs.iter().all(|p| p.phase == Phase::Gone);
         if !is_over && (0..self.programs.len()).all(|me| self.advance(me).is_none()) {
             return Some(Fault::Hang);
@@ -194,6 +210,7 @@ fn program(node: u8, phase: Phase) -> Program {
         lock: None,
         is_noted: false,
         has_ticket: false,
+        has_mark: false,
     }
 }
 
@@ -201,7 +218,10 @@ fn faults(library: Library, is_recognisable: bool, bug: Option<Bug>) -> BTreeSet
     let begin = |nodes: [u8; 3]| World {
         library,
         bug,
-        programs: nodes.map(|node| program(node, Phase::Opens)),
+        programs: nodes.map(|node| Program {
+            has_mark: library == Library::Sqlite && node == 2,
+            ..program(node, Phase::Opens)
+        }),
         is_recognisable,
         is_stale: false,
         has_died: false,
@@ -246,4 +266,7 @@ fn the_model_finds_planted_bugs() {
             "{fault:?}"
         );
     }
+
+    let overlooks_marks = Some(Bug::SaysNo(Step::CheckOtherLocks));
+    assert!(faults(Library::Sqlite, true, overlooks_marks).contains(&Fault::WaitsWithMark));
 }
