@@ -19,7 +19,9 @@ pub(super) struct Losses {
     /// The time of each object's last loss, as a sequence number.
     objects: BTreeMap<ObjectId, u64>,
     blocks: BTreeMap<BlockNo, ObjectId>,
-    /// The newest sequence number. Each lost block takes one.
+    /// The newest sequence number in `objects`.
+    age: u64,
+    /// The number of lost blocks so far.
     last: u64,
     /// The objects of the newest loss, reported or not.
     newest: BTreeSet<ObjectId>,
@@ -41,10 +43,15 @@ impl Losses {
             self.newest.insert(object);
             self.any = true;
             self.last += 1;
-            self.objects.insert(object, self.last);
-            self.blocks.insert(block, object);
+            self.remember(block, object);
         }
         self.bound(OBJECTS_MAX);
+    }
+
+    fn remember(&mut self, block: BlockNo, object: ObjectId) {
+        self.age += 1;
+        self.objects.insert(object, self.age);
+        self.blocks.insert(block, object);
     }
 
     /// Records losses of inodes, without knowing which of their blocks are lost.
@@ -59,12 +66,13 @@ impl Losses {
         self.add(objects.iter().filter_map(own_block));
     }
 
-    /// Like `add_inodes`, for a loss that is no news. A flush of everything does not report it
-    /// again.
+    /// Makes the next flush of an inode report a loss that has undone nothing on this disk. So
+    /// neither a flush of everything nor a call that compares the count hears of it.
     pub(super) fn restore_inode(&mut self, object: ObjectId) {
-        let any = self.any;
-        self.add_inodes(&[object]);
-        self.any = any;
+        if let ObjectId::Inode(ino) = object {
+            self.remember(BlockNo::unpack(ino), object);
+            self.bound(OBJECTS_MAX);
+        }
     }
 
     /// Whether all losses are reported.
@@ -146,6 +154,17 @@ mod tests {
 
     fn o(i: u32) -> ObjectId {
         ObjectId::Inode(b(i).pack())
+    }
+
+    /// A long write to a third file would otherwise fail after two such losses.
+    #[test]
+    fn restored_losses_concern_only_their_inodes() {
+        let mut l = Losses::default();
+        let before = l.count();
+        l.restore_inode(o(1));
+        l.restore_inode(o(2));
+        assert!(!l.has_since(o(3), before) && !l.report(&FlushTarget::All));
+        assert!(l.report(&FlushTarget::Object(o(1))));
     }
 
     #[test]
