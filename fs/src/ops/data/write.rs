@@ -94,6 +94,22 @@ impl FileSystem {
         Box::pin(async move { self.write_parts(ino, at, payload, terms).await.some() })
     }
 
+    /// Like [`FileSystem::write_with`], for a caller that cannot write the rest later. It also
+    /// writes what fits, but then returns the error that has stopped it.
+    pub fn write_all_with<'a>(
+        &'a self,
+        ino: Ino,
+        at: At,
+        payload: &'a Payload,
+        terms: Terms<'a>,
+    ) -> BoxFuture<'a, Result<(u64, u64)>> {
+        Box::pin(async move {
+            let written = self.write_parts(ino, at, payload, terms).await;
+            let whole = (written.offset, written.count);
+            written.rest.map_or(Ok(whole), Err)
+        })
+    }
+
     /// Writes a payload part by part.
     pub(super) async fn write_parts(
         &self,
