@@ -10,10 +10,9 @@
 //!
 //! Excludes: mounts whose device the daemon does not know. They keep their limit.
 
+use super::fusectl;
 use linux::Device;
 use parking_lot::Mutex;
-use rustix::fs::{Mode, OFlags, openat};
-use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 use std::fs::File;
 use std::io::{self, Write};
 use std::time::Duration;
@@ -64,31 +63,10 @@ impl Places {
     }
 }
 
-/// Opens the settings through a private mount, because not every machine has one on
-/// `/sys/fs/fuse/connections`.
-fn open_settings(Device(major, minor): Device) -> io::Result<Vec<File>> {
-    let context = fsopen("fusectl", FsOpenFlags::FSOPEN_CLOEXEC)?;
-    fsconfig_create(&context)?;
-    let root = fsmount(
-        &context,
-        FsMountFlags::FSMOUNT_CLOEXEC,
-        MountAttrFlags::empty(),
-    )?;
-
-    // The directory has the kernel's own form of the device number.
-    let path = |name| format!("{}/{name}", major << 20 | minor);
-    let open = |name| {
-        Ok(openat(
-            &root,
-            path(name),
-            OFlags::WRONLY | OFlags::CLOEXEC,
-            Mode::empty(),
-        )?
-        .into())
-    };
+fn open_settings(device: Device) -> io::Result<Vec<File>> {
     ["congestion_threshold", "max_background"]
         .into_iter()
-        .map(open)
+        .map(|name| fusectl::open(device, name))
         .collect()
 }
 

@@ -6,6 +6,7 @@ pub(super) mod cached;
 mod fingerprints;
 pub(super) mod foreign_changes;
 pub(super) mod found;
+pub(super) mod fusectl;
 pub(super) mod invalidate;
 pub(super) mod missing_names;
 pub(super) mod names;

@@ -8,6 +8,7 @@
 
 use super::detached::{Detached, configure, put};
 use super::{MOUNT_TYPES, MountOptions, beside_link, device_number, labels};
+use crate::kernel::fusectl::connection_in;
 use linux::Device;
 use nix::mount::MsFlags;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -17,9 +18,6 @@ use rustix::mount::{FsPickFlags, fsconfig_reconfigure, fsconfig_set_flag, fspick
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
-
-/// The length of the minor number in the kernel's own form of a device number.
-const MINOR_BITS: u32 = 20;
 
 /// A further mount that is on no directory yet.
 #[derive(Debug)]
@@ -38,10 +36,7 @@ pub fn is_disconnected(fuse: &OwnedFd) -> bool {
 pub(super) fn loop_device(fuse: &OwnedFd) -> Option<PathBuf> {
     let path = format!("/proc/thread-self/fdinfo/{}", fuse.as_raw_fd());
     let facts = std::fs::read_to_string(path).ok()?;
-    let number: u32 = facts
-        .lines()
-        .find_map(|line| line.strip_prefix("fuse_connection:")?.trim().parse().ok())?;
-    let device = Device(number >> MINOR_BITS, number % (1 << MINOR_BITS));
+    let device = connection_in(&facts)?;
     if !device_number::is_loop(device) {
         return None;
     }
