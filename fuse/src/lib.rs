@@ -21,9 +21,10 @@ mod watchers;
 pub use caller::{DRIVER_NAME, IsService};
 pub use echo::program as echo_program;
 pub use kernel::Lifetime;
+pub use kernel::fusectl::{Connection, connection_in};
 pub use kernel::own_fds::{another_descriptor, join_connection};
 pub use kernel::unanswered::Unanswered;
-pub use loss_guard::{BlockReason, BlockedProgram, Lost, LostLock};
+pub use loss_guard::{BlockReason, BlockedProgram, Lost, LostLock, StoreFailure};
 pub use mount::{
     Begun, Child, Detached, MountOptions, SharedMount, TRANSFER_MAX, UnknownOption, Unmount,
     allow_writes, begin, cover, is_disconnected, kernel_lacks, mount, open_fuse, remount,

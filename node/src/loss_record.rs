@@ -8,7 +8,7 @@
 
 use crate::failure::{Context, Outcome};
 use crate::host::Host;
-use crate::losses::find_paths;
+use crate::losses::{end_with_file, find_paths};
 use crate::node::Node;
 use crate::questions::{Heard, LossesReply, NodeFacts};
 use crate::report::events::Kind;
@@ -61,6 +61,11 @@ impl LossRecord {
     /// See [`Record::just_listed`].
     pub(crate) fn just_listed(&self, fs: &str, now_ms: u64) -> BTreeSet<u64> {
         self.record.lock().just_listed(fs, now_ms)
+    }
+
+    /// See [`Record::lost_stores`].
+    pub(crate) fn lost_stores(&self, fs: FsId, inode: u64) -> Vec<Loss> {
+        self.record.lock().lost_stores(fs, inode).cloned().collect()
     }
 
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Record) -> T) -> T {
@@ -178,6 +183,10 @@ impl Node {
         let unnamed: Vec<Loss> = self.losses.record.lock().unnamed().cloned().collect();
         for loss in unnamed {
             self.spawn(find_paths(self.clone(), loss));
+        }
+        let own = Vec::from_iter(self.losses.record.lock().own().cloned());
+        for loss in own.into_iter().filter(|loss| loss.cause.is_of_stores()) {
+            self.spawn(end_with_file(self.clone(), loss));
         }
         self.spawn(self.clone().write_losses());
         self.spawn(self.clone().spread_losses());
@@ -305,7 +314,8 @@ impl Node {
         let mut losses: Vec<Loss> = self.losses.record.lock().own().cloned().collect();
         if let Some(blocklist) = self.losses.blocklist.get().and_then(Weak::upgrade) {
             let mut listed = BTreeSet::new();
-            for loss in losses.iter_mut().rev().filter(|loss| !loss.is_of_mirrors()) {
+            let blocks = |loss: &Loss| !loss.is_of_mirrors() && !loss.cause.is_of_stores();
+            for loss in losses.iter_mut().rev().filter(|loss| blocks(loss)) {
                 loss.blocked = loss
                     .fs
                     .as_ref()

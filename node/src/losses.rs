@@ -10,8 +10,9 @@ use crate::report::events::Kind;
 use crate::report::losses::{Cause, LockHolder, Loss, LostFile};
 use crate::report::names::show_path;
 use crate::report::status::reverted::cause_of;
-use cluster::Layer;
-use fs::{FileSystem, Ino};
+use cluster::{FsId, Layer};
+use fs::{FileSystem, FsError, Ino};
+use sld::FlushTarget;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,6 +21,8 @@ use std::time::Duration;
 const NAMED_MAX: usize = 100;
 /// The timeout for resolving a path.
 const PATH_TIME_MAX: Duration = Duration::from_secs(30);
+/// How often the node looks whether a file with lost stores still exists.
+const LOOK: Duration = Duration::from_secs(2);
 
 /// Records a loss that a mount reports, and returns at once. The names of the files follow as they
 /// are found.
@@ -71,6 +74,107 @@ pub fn tell_locks(node: &Arc<Node>, fs: &str, locks: Vec<(Ino, LockHolder)>) {
     let mut loss = Loss::of_locks(now_ms, cause, fs, locks);
     loss.is_unproved = is_unproved;
     record(node, loss);
+}
+
+/// Like [`tell`], for a file that could not take the stores into its mappings. The report ends when
+/// the file is removed or replaced.
+pub fn tell_stores(node: &Arc<Node>, fs: FsId, ino: Ino, generation: Option<u64>, cause: Cause) {
+    let earlier = node.losses.lost_stores(fs, ino.0);
+    let mut listed = earlier.iter().flat_map(|loss| &loss.files);
+    if listed.any(|file| file.generation == generation) {
+        return;
+    }
+
+    let file = LostFile {
+        inode: ino.0,
+        generation,
+        ..LostFile::default()
+    };
+    let now_ms = node.host.wall_ns() / 1_000_000;
+    let name = name_of(node, fs).unwrap_or_default();
+    let loss = Loss {
+        fs_id: Some(fs),
+        ..Loss::of(now_ms, cause, &name, vec![file])
+    };
+    if let Some(loss) = node.add_loss(loss) {
+        node.spawn(find_paths(node.clone(), loss.clone()));
+        node.spawn(end_with_file(node.clone(), loss));
+    }
+}
+
+/// Ends the report of a file's lost stores, because a program has emptied the file.
+pub fn tell_emptied(node: &Node, fs: FsId, ino: Ino) {
+    for loss in node.losses.lost_stores(fs, ino.0) {
+        end_stores(node, loss.time_ms);
+    }
+}
+
+fn end_stores(node: &Node, time_ms: u64) {
+    let me = node.cluster().local();
+    let Some(loss) = node.losses.change(|record| record.end(me, time_ms)) else {
+        return;
+    };
+
+    let fs = loss.fs.unwrap_or_default();
+    for file in loss.files {
+        let place = file.path.unwrap_or_else(|| format!("inode {}", file.inode));
+        let text = format!("{fs}: {place} was removed or replaced, so the report of its loss ends");
+        node.events().add(Kind::Daemon, false, text);
+    }
+}
+
+/// Ends a loss of stores once its file is gone. Any node can remove the file, so this polls.
+pub(crate) async fn end_with_file(node: Arc<Node>, loss: Loss) {
+    let Some((fs, file)) = loss.fs_id.zip(loss.files.first()) else {
+        return;
+    };
+
+    loop {
+        tokio::time::sleep(LOOK).await;
+        let listed = node.losses.lost_stores(fs, file.inode);
+        if listed.iter().all(|other| other.time_ms != loss.time_ms) {
+            return;
+        }
+        if node.cluster().lease_valid() && is_gone_for_good(&node, fs, file).await {
+            return end_stores(&node, loss.time_ms);
+        }
+    }
+}
+
+/// Whether a file is removed or empty, and no crash can bring its contents back.
+async fn is_gone_for_good(node: &Node, id: FsId, file: &LostFile) -> bool {
+    let Some(name) = name_of(node, id) else {
+        return true;
+    };
+    let fs = match node.filesystem(&name).await {
+        Ok((found, fs)) if found == id => fs,
+        _ => return false,
+    };
+
+    if !is_gone(&fs, file).await {
+        return false;
+    }
+
+    // If the flush has failed and undone the removal, the second look finds the file again.
+    let removal = [FlushTarget::Object(Ino(file.inode).object())];
+    let flushed = fs.disk().flush_quietly(&removal).await;
+    matches!(flushed, Ok(()) | Err(sld::DiskError::Lost)) && is_gone(&fs, file).await
+}
+
+/// The present name of a file system. `None` if it is deleted.
+fn name_of(node: &Node, id: FsId) -> Option<String> {
+    let config = node.config();
+    config.filesystems.get(&id).map(|fs| fs.name.clone())
+}
+
+async fn is_gone(fs: &FileSystem, file: &LostFile) -> bool {
+    match fs.attributes(Ino(file.inode)).await {
+        Ok(found) => {
+            let is_other = file.generation.is_some_and(|lost| lost != found.generation);
+            is_other || found.nlink == 0 || found.size == 0
+        }
+        Err(error) => error == FsError::Stale,
+    }
 }
 
 /// Records a loss of this node's programs.

@@ -8,6 +8,8 @@
 //!     cannot open it for reading until they end, or the file is emptied.
 //!   - Other programs could share memory with a witness. They cannot open it for reading until the
 //!     handles that could also write are closed.
+//! - Stores that their file could not take: as for its contents. But its programs need no restart,
+//!   because they only have to remove that file. So no report calls them blocked.
 //! - A lock: all handles of the file fail, and so does each change by the lock's program, until the
 //!   handle is closed. On a dead mount, only `/proc` shows that. Meanwhile other programs cannot
 //!   open the files for reading that it has mapped (`old_mappings`), or store into those that it
@@ -31,8 +33,8 @@
 //!
 //! Excludes: the clock and `/proc`. The caller passes in what they say.
 
-use super::BlockReason;
 use super::groups::RefusedGroups;
+use super::{BlockReason, StoreFailure};
 use crate::caller::{Actor, Program, SessionId, Ticks};
 use crate::outlive::mount_state::{Fact, Mirrored, MountState, Report, Seen, StrandedLock};
 use crate::requests::handles;
@@ -57,6 +59,9 @@ pub(super) enum Subject {
     Process(u32),
 }
 
+/// Those who would get a refusal, each with an inode and with whether it has got one.
+type Subjects = BTreeMap<(Subject, BlockReason), (Option<Ino>, bool)>;
+
 #[derive(Debug)]
 pub(crate) struct Losses {
     /// By handle: its file, and the program that has opened it, or has last taken a lock through
@@ -68,6 +73,9 @@ pub(crate) struct Losses {
     abandoned: Mirrored<(Ino, u64), ()>,
     /// Each with the time of the loss, and the file's generation or 0.
     witnesses: Mirrored<(Ino, Program), (Ticks, u64)>,
+    /// The files whose last loss is a failed write-back of mapped pages, for as long as they have
+    /// a spoiled handle, a witness or a report.
+    store_failures: Mirrored<Ino, StoreFailure>,
     /// The programs that have lost the locks of these handles.
     locks: Mirrored<(Program, u64), Ino>,
     /// The locks that programs have lost with an earlier mount.
@@ -115,6 +123,10 @@ impl Losses {
                     program,
                     at,
                 }
+            }),
+            store_failures: Mirrored::new(mount_state, |ino, failure| Fact::FailedStores {
+                ino,
+                failure,
             }),
             locks: Mirrored::new(mount_state, |(program, handle), ino| Fact::LostLock {
                 ino,
@@ -184,6 +196,7 @@ impl Losses {
                     program,
                 } => self.locks.insert((program, handle), ino),
                 Fact::Abandoned { ino, handle } => self.abandoned.insert((ino, handle), ()),
+                Fact::FailedStores { ino, failure } => self.store_failures.insert(ino, failure),
                 Fact::StrandedLock(lock) => self.strand(lock),
                 Fact::Blocked { session, at, ino } => {
                     self.sessions.insert(SessionId(session), (Ticks(at), ino))
@@ -304,6 +317,30 @@ impl Losses {
     /// These files have lost contents. Each has its generation, or 0. Returns whether that is news
     /// to a handle that could write.
     pub(super) fn spoil(&mut self, files: &BTreeMap<Ino, u64>, at: Ticks) -> bool {
+        for ino in files.keys() {
+            self.store_failures.remove(ino);
+        }
+        self.spoil_readers(files, at)
+    }
+
+    /// Like `spoil`, for a file that could not take its mapped pages.
+    pub(super) fn fail_stores(
+        &mut self,
+        ino: Ino,
+        generation: u64,
+        failure: StoreFailure,
+        at: Ticks,
+    ) -> bool {
+        self.store_failures.insert(ino, failure);
+        self.spoil_readers(&[(ino, generation)].into(), at)
+    }
+
+    /// Why a file has lost stores, unless it has had another kind of loss since.
+    pub(crate) fn store_failure(&self, ino: Ino) -> Option<StoreFailure> {
+        self.store_failures.get(&ino).copied()
+    }
+
+    fn spoil_readers(&mut self, files: &BTreeMap<Ino, u64>, at: Ticks) -> bool {
         let mut is_news = false;
         for (ino, handle, program) in
             self.handles(|ino, handle| handles::reads(handle) && files.contains_key(&ino))
@@ -331,6 +368,7 @@ impl Losses {
     /// Makes handles fail, although their files have lost no contents.
     pub(super) fn spoil_handles(&mut self, is_wanted: impl Fn(Ino, FileHandle) -> bool) {
         for (ino, handle, _) in self.handles(is_wanted) {
+            self.store_failures.remove(&ino);
             self.spoiled.insert(
                 (ino, handle),
                 self.spoiled.get(&(ino, handle)) == Some(&true),
@@ -418,6 +456,14 @@ impl Losses {
         for key in &ended {
             self.witnesses.remove(key);
         }
+        if self.spoiled_of(ino).next().is_none() {
+            self.store_failures.remove(&ino);
+        }
+    }
+
+    fn has_witness(&self, ino: Ino) -> bool {
+        let all_programs = (ino, Program(0))..=(ino, Program(u64::MAX));
+        self.witnesses.range(all_programs).next().is_some()
     }
 
     pub(super) fn acknowledge(&mut self) {
@@ -448,7 +494,8 @@ impl Losses {
     /// Whether a handle fails. That counts as a refusal.
     pub(super) fn refuses_handle(&mut self, ino: Ino, handle: u64) -> bool {
         let is_spoiled = self.spoiled.contains_key(&(ino, handle));
-        if let Some(&(_, program)) = self.open.get(&handle).filter(|_| is_spoiled) {
+        let needs_restart = is_spoiled && self.store_failure(ino).is_none();
+        if let Some(&(_, program)) = self.open.get(&handle).filter(|_| needs_restart) {
             let reason = if self.locks.contains_key(&(program, handle)) {
                 BlockReason::LostLock
             } else {
@@ -498,7 +545,7 @@ impl Losses {
             );
         }
 
-        if !programs.is_empty() {
+        if !programs.is_empty() && self.store_failure(ino).is_none() {
             self.groups.refuse_actor(actor);
         }
         !programs.is_empty()
@@ -557,12 +604,7 @@ impl Losses {
             return false;
         }
 
-        let has_witness = self
-            .witnesses
-            .range((ino, Program(0))..=(ino, Program(u64::MAX)))
-            .next()
-            .is_some();
-        !has_witness && self.afresh.remove(&(ino, actor.program))
+        !self.has_witness(ino) && self.afresh.remove(&(ino, actor.program))
     }
 
     fn lost_lock(&self, actor: &Actor) -> Option<Program> {
@@ -641,11 +683,23 @@ impl Losses {
                 > 0
     }
 
-    /// All who would get a refusal, each with an inode and with whether it has got one.
-    pub(super) fn subjects(&self) -> BTreeMap<(Subject, BlockReason), (Option<Ino>, bool)> {
+    /// All who would get a refusal.
+    pub(super) fn subjects(&self) -> Subjects {
+        self.subjects_with(|_| true)
+    }
+
+    /// Like `subjects`, without those that only meet a file with failed stores. The daemon and the
+    /// driver of the volumes kill the programs of this list.
+    pub(super) fn subjects_to_restart(&self) -> Subjects {
+        self.subjects_with(|file| self.store_failure(file).is_none())
+    }
+
+    /// `counts` selects among the files that have lost contents.
+    fn subjects_with(&self, counts: impl Fn(Ino) -> bool) -> Subjects {
         let by_files = self
             .witnesses
             .keys()
+            .filter(|(ino, _)| counts(*ino))
             .map(|(ino, program)| (BlockReason::SpoiledFile, *program, *ino));
         let by_locks = self
             .locks
@@ -659,6 +713,7 @@ impl Losses {
             .spoiled
             .iter()
             .filter(|(key, is_shared)| **is_shared || self.abandoned.contains_key(key))
+            .filter(|((ino, _), _)| counts(*ino))
             .filter_map(|((_, handle), _)| self.open.get(handle));
         let programs = by_files
             .chain(by_locks)
@@ -766,6 +821,13 @@ impl Losses {
             .retain(|process, (at, _)| lives(Subject::Process(process), at));
         self.errors
             .retain(|session, _| self.sessions.contains_key(session));
+
+        for ino in Vec::from_iter(self.store_failures.keys().copied()) {
+            let is_spoiled = self.spoiled_of(ino).next().is_some();
+            if !is_spoiled && !self.has_witness(ino) && !self.reports.contains_key(&ino) {
+                self.store_failures.remove(&ino);
+            }
+        }
 
         let subjects = self.subjects();
         self.refused.retain(|(reason, program)| {

@@ -30,7 +30,7 @@ mod survey;
 
 pub(super) use call::Source;
 pub(super) use pending::Pending;
-pub use report::{BlockReason, BlockedProgram, Lost, LostLock};
+pub use report::{BlockReason, BlockedProgram, Lost, LostLock, StoreFailure};
 
 use super::caller::{Actor, Actors, Fate, Program, Thread, Ticks};
 use super::kernel::Lifetime;
@@ -157,6 +157,24 @@ impl LossGuard {
     /// The mount has refused pages of a file. Returns whether that is a new loss.
     pub(super) fn drop_pages(&self, ino: Ino, generation: u64) -> bool {
         self.spoiling(|losses| losses.spoil(&[(ino, generation)].into(), Ticks::now()))
+    }
+
+    /// A file could not take its mapped pages. Returns whether that is a new loss.
+    pub(super) fn fail_stores(&self, ino: Ino, generation: u64, failure: StoreFailure) -> bool {
+        self.spoiling(|losses| losses.fail_stores(ino, generation, failure, Ticks::now()))
+    }
+
+    /// A file has lost its last name. A container that fills and removes files on a full volume
+    /// would otherwise collect witnesses for as long as it runs.
+    pub(super) fn removed(&self, ino: Ino) {
+        if !self.has_spoiled.load(SeqCst) {
+            return;
+        }
+
+        let mut losses = self.losses();
+        if losses.store_failure(ino).is_some() {
+            losses.emptied(ino);
+        }
     }
 
     /// This node has lost all locks on these files. `held` has the handles that had one, each with

@@ -1,7 +1,7 @@
 //! The reports of a mount about its losses, and about the programs that these block.
 
 use crate::caller::Thread;
-use fs::Ino;
+use fs::{FsError, Ino};
 
 /// Why a mount refuses calls of a program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,11 +58,52 @@ impl LostLock {
     }
 }
 
-/// One event in which the programs of this node have lost something.
+/// Why a file could not take what programs have stored through a mapping. The mount state has these
+/// numbers, so none may change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum StoreFailure {
+    /// Any other error, such as a damaged block. The daemon's log names it.
+    Other = 0,
+    /// The file system was full.
+    NoSpace = 1,
+    /// A quota was used up.
+    OverQuota = 2,
+}
+
+impl StoreFailure {
+    pub(crate) fn from_number(number: u64) -> StoreFailure {
+        [StoreFailure::NoSpace, StoreFailure::OverQuota]
+            .into_iter()
+            .find(|failure| *failure as u64 == number)
+            .unwrap_or(StoreFailure::Other)
+    }
+
+    /// The error for the file's further pages.
+    pub(crate) fn error(self) -> FsError {
+        match self {
+            StoreFailure::Other => FsError::Refused,
+            StoreFailure::NoSpace => FsError::NoSpace,
+            StoreFailure::OverQuota => FsError::OverQuota,
+        }
+    }
+}
+
+/// One event in which the programs of this node have lost something, or the end of such a loss.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Lost {
     /// These files and directories have lost changes.
     Data(Vec<Ino>),
     /// Another node may have held these locks meanwhile.
     Locks(Vec<LostLock>),
+    /// A file lacks stores into its mappings. Its programs can still use all other files.
+    Stores {
+        /// The file.
+        ino: Ino,
+        /// Its generation, if the mount knows it.
+        generation: Option<u64>,
+        /// Why the file could not take the stores.
+        failure: StoreFailure,
+    },
+    /// A program has emptied a file that lacked stores.
+    Emptied(Ino),
 }

@@ -100,9 +100,9 @@ impl LossGuard {
         }
     }
 
-    /// The processes whose calls the mount would refuse.
+    /// The processes whose calls the mount would refuse until they start again.
     pub(crate) fn blocked(&self) -> Vec<BlockedProgram> {
-        let subjects = self.losses().subjects();
+        let subjects = self.losses().subjects_to_restart();
         let mut census = Census::default();
         let mut all = Vec::new();
         for ((subject, reason), (ino, was_refused)) in subjects {

@@ -451,6 +451,37 @@ async fn a_free_user_keeps_the_pages() {
 }
 
 #[tokio::test]
+async fn failed_stores_bar_only_their_file() {
+    let first = loss_guard();
+    let program = Running::start();
+    let mapped = first.open(program.thread(), FILE, O_RDWR).await;
+    let fail = || first.fail_stores(FILE, GENERATION, StoreFailure::NoSpace);
+    assert_eq!([fail(), fail()], [true, false]);
+
+    let next = Mount::with(first.mount_state.reopen().unwrap());
+    assert!(next.is_spoiled(FILE.0, mapped));
+    next.close(FILE, mapped);
+    assert!(!next.reads(program.thread()).await);
+    assert!(passes(&next, program.source()).await);
+    assert_eq!(next.reasons(), []);
+
+    next.removed(FILE);
+    assert_eq!(next.losses().store_failure(FILE), None);
+    assert!(next.reads(program.thread()).await);
+}
+
+#[tokio::test]
+async fn failed_stores_hide_no_later_loss() {
+    let loss_guard = loss_guard();
+    let program = Running::start();
+    loss_guard.open(program.thread(), FILE, O_RDWR).await;
+    loss_guard.fail_stores(FILE, GENERATION, StoreFailure::OverQuota);
+    loss_guard.drop_pages(FILE, GENERATION);
+    let blocked = (program.0.id(), BlockReason::SpoiledFile, Some(FILE), false);
+    assert_eq!(loss_guard.reasons(), [blocked]);
+}
+
+#[tokio::test]
 async fn handles_of_a_retired_generation_fail() {
     let loss_guard = loss_guard();
     let nobody = Thread(0);

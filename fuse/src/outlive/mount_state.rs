@@ -23,6 +23,7 @@ use super::last_echo::LastEcho;
 use super::slots::{Slots, Words};
 use crate::caller::{Program, Ticks};
 use crate::kernel::resume::Greeting;
+use crate::loss_guard::StoreFailure;
 use crate::requests::handles;
 use crate::watchers::Concern;
 use cluster::config::SnapshotPoint;
@@ -153,6 +154,8 @@ pub(crate) enum Fact {
     Shows { fs: u64, root: Ino },
     /// A handle from before a revert allows stores into mappings.
     Abandoned { ino: Ino, handle: u64 },
+    /// The last loss of a file is a failed write-back of its mapped pages.
+    FailedStores { ino: Ino, failure: StoreFailure },
     /// The file system keeps a removed file, because the kernel holds it.
     Kept { ino: Ino, generation: u64 },
     /// A node's changes have had their events up to this [`fs::feed::Position`].
@@ -248,6 +251,7 @@ mod kind {
     pub(super) const SHOWS: u64 = 33;
     pub(super) const WATCHED: u64 = 34;
     pub(super) const ABANDONED: u64 = 36;
+    pub(super) const FAILED_STORES: u64 = 37;
     pub(super) const KEPT: u64 = 40;
     pub(super) const ECHO: u64 = 45;
     pub(super) const FOLLOWED: u64 = 50;
@@ -411,6 +415,9 @@ impl Fact {
                 nanos.into(),
             ],
             Fact::Abandoned { ino, handle } => [kind::ABANDONED, ino.0, handle, 0, 0],
+            Fact::FailedStores { ino, failure } => {
+                [kind::FAILED_STORES, ino.0, failure as u64, 0, 0]
+            }
             Fact::Kept { ino, generation } => [kind::KEPT, ino.0, generation, 0, 0],
             Fact::Echo(echo) => [kind::ECHO, echo.process.into(), echo.namespace, 0, 0],
             Fact::Followed { writer, words } => {
@@ -535,6 +542,10 @@ impl Fact {
             kind::ABANDONED => Fact::Abandoned {
                 ino: Ino(a),
                 handle: b,
+            },
+            kind::FAILED_STORES => Fact::FailedStores {
+                ino: Ino(a),
+                failure: StoreFailure::from_number(b),
             },
             kind::ECHO => Fact::Echo(LastEcho {
                 process: a as u32,

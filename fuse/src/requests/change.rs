@@ -181,7 +181,7 @@ impl Context {
             changing.reach(Reach::default());
         }
         match change.size {
-            Some(size) => self.resized(node, size),
+            Some(size) => self.resized(node, size).await,
             None => self.kept_data(thread.0, found),
         }
         if must_announce.into_inner() {
@@ -191,11 +191,11 @@ impl Context {
     }
 
     /// Records that a program has set a file's size.
-    fn resized(&self, file: Ino, size: u64) {
+    async fn resized(&self, file: Ino, size: u64) {
         self.cache.sizes(file.0, |sizes| sizes.set(size));
         self.twins.resized(file.0, size);
         if size == 0 {
-            self.loss_guard.losses().emptied(file);
+            self.note_emptied(file).await;
         }
     }
 
@@ -315,15 +315,15 @@ impl Context {
             Ok(value)
         };
 
-        let result = tokio::select! {
+        let mut result = tokio::select! {
             biased;
             result = result => result,
             () = self.until_pages_are_given_up(caller.thread, ino), if stored => {
                 Err(FsError::Refused)
             }
         };
-        if stored && let Err(error) = &result {
-            self.note_failed_stores(ino, handle, error);
+        if stored {
+            result = result.map_err(|error| self.note_failed_stores(self.ino(ino), handle, error));
         }
 
         if let Some(direct) = direct {
@@ -351,16 +351,6 @@ impl Context {
             biased;
             () = is_abandoned => {}
             _ = refuses_stores.wait_for(|refuses| *refuses) => {}
-        }
-    }
-
-    /// Handles the failed write-back of mapped pages, whose error no program gets.
-    fn note_failed_stores(&self, ino: INodeNo, handle: FileHandle, error: &FsError) {
-        if *error == FsError::Refused || self.loss_guard.is_spoiled(ino.0, handle) {
-            self.drop_stores(self.ino(ino));
-        } else if matches!(error, FsError::NotPermitted | FsError::ReadOnly) {
-            // A flag of `chattr` or the role forbids these stores. No acknowledged data is lost.
-            self.hide_stores(self.ino(ino));
         }
     }
 }

@@ -118,6 +118,7 @@ impl Peer for Context {
     }
 
     fn removed(&self, attributes: &Attributes) {
+        self.loss_guard.removed(attributes.ino);
         self.cache
             .removed(self.identity.node(attributes.ino), attributes);
     }

@@ -163,9 +163,9 @@ impl Context {
             }
         };
 
-        // A short count would lose the rest. The kernel never retries a mapped page, and after an
-        // asynchronous write the kernel returns EIO and truncates the file.
-        if written < length && (stored || !caller.thread.writes().await) {
+        // After a short count for an asynchronous write, the kernel returns EIO and truncates the
+        // file.
+        if written < length && !caller.thread.writes().await {
             // The kernel does not hear of the written part, so it keeps some earlier size.
             self.cache.sizes(ino.0, |sizes| sizes.offer(0));
             return Err(FsError::NoSpace);
@@ -236,7 +236,12 @@ impl Context {
                 is_contested: &is_contested,
                 ..terms
             };
-            let result = self.fs.write_with(node, at, payload, terms).await;
+            let result = if stored {
+                // The kernel never sends the rest of mapped pages again.
+                self.fs.write_all_with(node, at, payload, terms).await
+            } else {
+                self.fs.write_with(node, at, payload, terms).await
+            };
             if is_cached {
                 // The kernel has put the data into its pages, perhaps beside data that other
                 // nodes have changed. So these pages count as old.

@@ -5,6 +5,7 @@ mod record;
 
 pub use record::{Marks, Record};
 
+use cluster::FsId;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::time::{Duration, UNIX_EPOCH};
@@ -30,6 +31,12 @@ pub enum Cause {
     Accepted,
     /// All current copies of some blocks were on disks that were rolled back.
     RolledBack,
+    /// The file system had no space for the stores into a mapping.
+    NoSpace,
+    /// A quota had no space for the stores into a mapping.
+    OverQuota,
+    /// The stores into a mapping have met another error, such as a damaged block.
+    WriteFailed,
     /// The record was damaged, or comes from a later version.
     #[default]
     #[serde(other)]
@@ -40,6 +47,12 @@ impl Cause {
     /// Whether mirrors have returned to older contents.
     pub fn has_reverted(self) -> bool {
         matches!(self, Cause::Accepted | Cause::RolledBack)
+    }
+
+    /// Whether one file could not take the stores into its mappings. Such a loss ends with the
+    /// file.
+    pub fn is_of_stores(self) -> bool {
+        matches!(self, Cause::NoSpace | Cause::OverQuota | Cause::WriteFailed)
     }
 }
 
@@ -74,6 +87,13 @@ pub struct Loss {
     /// knows of no rival, and has undone no call.
     #[serde(default)]
     pub is_unproved: bool,
+    /// The real time of the loss, if `time_ms` is later. A node repeats a loss with a new time when
+    /// its later ones have ended, because the other nodes keep only the newest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub original_time_ms: Option<u64>,
+    /// The file system of a loss of stores. Its name can change while the node follows the file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fs_id: Option<FsId>,
 }
 
 /// A file or directory that lost changes or locks.
@@ -209,6 +229,11 @@ impl Loss {
         }
     }
 
+    /// When the node first learned of the loss.
+    fn first_time_ms(&self) -> u64 {
+        self.original_time_ms.unwrap_or(self.time_ms)
+    }
+
     /// Whether the disks have lost data, and not the programs of one node.
     pub fn is_of_mirrors(&self) -> bool {
         self.cause.has_reverted() && !self.by_revert
@@ -230,6 +255,9 @@ impl Loss {
             Cause::CutOff => "the node was cut off",
             Cause::Stop if self.of_locks => "their mount was stopped",
             Cause::Stop => "pulsard could not flush it before it stopped",
+            Cause::NoSpace => "the file system had no space left",
+            Cause::OverQuota => "its quota was exceeded",
+            Cause::WriteFailed => "the file could not be written, and the daemon's log says why",
             Cause::Accepted if self.fs.is_none() => {
                 return "'--accept-loss' may have given up the newest data of each file system"
                     .into();
@@ -253,6 +281,9 @@ impl Loss {
                  it bars their programs: while this node was away, a second one has failed or left. \
                  No write is undone"
             );
+        }
+        if self.cause.is_of_stores() {
+            return format!("data written through mmap to a file of {fs} is lost: {why}");
         }
         if self.of_locks {
             return format!("programs have lost their locks on {files} of {fs}: {why}");
@@ -285,7 +316,7 @@ impl fmt::Display for BlockReason {
 impl fmt::Display for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let time = humantime::format_rfc3339_seconds(
-            UNIX_EPOCH + Duration::from_millis(self.time_ms.min(TIME_MS_MAX)),
+            UNIX_EPOCH + Duration::from_millis(self.first_time_ms().min(TIME_MS_MAX)),
         );
         write!(f, "on node {} at {time}, {}", self.node, self.what())
     }

@@ -2,12 +2,13 @@
 //! revocations.
 
 use crate::mounts::Mounts;
+use cluster::FsId;
 use cluster::config::Config;
-use fuse::{Lost, LostLock, Server};
+use fuse::{Lost, LostLock, Server, StoreFailure};
 use node::Node;
 use node::failure::{Context, Outcome};
 use node::losses;
-use node::report::losses::LockHolder;
+use node::report::losses::{Cause, LockHolder};
 use node::report::names::show_name;
 use std::sync::Arc;
 use tokio::runtime::Handle;
@@ -39,7 +40,8 @@ impl Mounts {
         server.on_loss(Box::new(move |lost| {
             // Any thread may report a loss.
             let _runtime = runtime.enter();
-            if let Some(blocklist) = &blocklist.upgrade() {
+            let blocks_programs = matches!(lost, Lost::Data(_) | Lost::Locks(_));
+            if blocks_programs && let Some(blocklist) = &blocklist.upgrade() {
                 blocklist.lost();
             }
 
@@ -48,7 +50,7 @@ impl Mounts {
             if let Some(node) = &node.upgrade()
                 && node.config().filesystems.contains_key(&id)
             {
-                tell(node, &name, &lost);
+                tell(node, id, &name, &lost);
             }
         }));
         servers.insert(id, server.clone());
@@ -64,7 +66,7 @@ impl Mounts {
     }
 }
 
-fn tell(node: &Arc<Node>, fs: &str, lost: &Lost) {
+fn tell(node: &Arc<Node>, id: FsId, fs: &str, lost: &Lost) {
     let held = |lock: &LostLock| {
         (
             lock.ino,
@@ -77,5 +79,18 @@ fn tell(node: &Arc<Node>, fs: &str, lost: &Lost) {
     match lost {
         Lost::Data(files) => losses::tell(node, fs, files),
         Lost::Locks(locks) => losses::tell_locks(node, fs, locks.iter().map(held).collect()),
+        Lost::Stores {
+            ino,
+            generation,
+            failure,
+        } => {
+            let cause = match failure {
+                StoreFailure::NoSpace => Cause::NoSpace,
+                StoreFailure::OverQuota => Cause::OverQuota,
+                StoreFailure::Other => Cause::WriteFailed,
+            };
+            losses::tell_stores(node, id, *ino, *generation, cause);
+        }
+        Lost::Emptied(ino) => losses::tell_emptied(node, id, *ino),
     }
 }

@@ -10,14 +10,17 @@
 //! - An acknowledgement covers only the losses that its node knew, and the earlier ones of the same
 //!   nodes.
 //! - The bounds drop details, but never the alarm.
+//! - A loss of stores ends with its file. That never ends or hides another loss.
 
 use super::{Cause, Loss};
-use cluster::{NodeId, VecMap};
+use cluster::{FsId, NodeId, VecMap};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, VecDeque};
 
 /// The maximum number of a node's own losses in its record.
 const LOSSES_MAX: usize = 64;
+/// The maximum number of further losses that concern the stores of one file each.
+const STORE_LOSSES_MAX: usize = 256;
 /// The maximum number of files in all these losses.
 const FILES_MAX: usize = 2000;
 /// The maximum length of a path in bytes. A longer one loses its beginning.
@@ -75,6 +78,10 @@ pub struct Record {
     own: VecDeque<Entry>,
     /// The keys of the last losses, acknowledged or not.
     keys: VecDeque<String>,
+    /// The newest loss of this node that `own` has dropped or never had. Only an administrator can
+    /// end it.
+    #[serde(default)]
+    unlisted: Option<Loss>,
 }
 
 impl Record {
@@ -125,6 +132,7 @@ impl Record {
         self.keys.extend(key);
         self.keys
             .drain(..self.keys.len().saturating_sub(LOSSES_MAX));
+        self.keep_unlisted_mark(me);
         let mark = self.marks.0.entry(me).or_default();
 
         // A clock that has gone back must not make the loss look acknowledged.
@@ -138,7 +146,7 @@ impl Record {
             loss: loss.clone(),
             is_named: loss.files.is_empty(),
         });
-        self.own.drain(..self.own.len().saturating_sub(LOSSES_MAX));
+        self.drop_oldest_like(loss.cause);
 
         let mut free_space = FILES_MAX;
         for Entry { loss, .. } in self.own.iter_mut().rev() {
@@ -146,6 +154,71 @@ impl Record {
             free_space -= loss.files.len();
         }
         Some(loss)
+    }
+
+    /// Keeps the number of losses within its bound. Losses of stores have a bound of their own, so
+    /// that a full volume does not push out the report of a crash.
+    fn drop_oldest_like(&mut self, cause: Cause) {
+        let is_alike = |entry: &Entry| entry.loss.cause.is_of_stores() == cause.is_of_stores();
+        let max = if cause.is_of_stores() {
+            STORE_LOSSES_MAX
+        } else {
+            LOSSES_MAX
+        };
+        if self.own.iter().filter(|entry| is_alike(entry)).count() > max
+            && let Some(oldest) = self.own.iter().position(is_alike)
+            && let Some(Entry { mut loss, .. }) = self.own.remove(oldest)
+        {
+            loss.files.clear();
+            self.unlisted = self.unlisted.take().max(Some(loss));
+        }
+    }
+
+    /// Call this before this node's mark changes. After a loss of its record, the node has that
+    /// mark only from the others.
+    fn keep_unlisted_mark(&mut self, me: NodeId) {
+        let Some(Mark { last, .. }) = self.marks.0.get(&me).filter(|mark| mark.is_open()) else {
+            return;
+        };
+        if self.own().all(|loss| loss.time_ms != last.first_time_ms()) {
+            self.unlisted = self.unlisted.take().max(Some(last.clone()));
+        }
+    }
+
+    /// This node's losses of the stores into the files with an inode number.
+    pub fn lost_stores(&self, fs: FsId, inode: u64) -> impl Iterator<Item = &Loss> {
+        self.own()
+            .filter(move |loss| loss.cause.is_of_stores() && loss.fs_id == Some(fs))
+            .filter(move |loss| loss.files.iter().any(|file| file.inode == inode))
+    }
+
+    /// Ends the loss of stores with this time, because its file is gone. Returns that loss, if the
+    /// record still had it.
+    pub fn end(&mut self, me: NodeId, time_ms: u64) -> Option<Loss> {
+        let is_meant = |loss: &Loss| loss.time_ms == time_ms && loss.cause.is_of_stores();
+        let at = self.own().position(is_meant)?;
+        self.keep_unlisted_mark(me);
+        let ended = self.own.remove(at)?.loss;
+
+        let mark = self.marks.0.entry(me).or_default();
+        let listed = self.own.iter().map(|entry| &entry.loss);
+        let newest = listed
+            .chain(&self.unlisted)
+            .filter(|loss| loss.time_ms > mark.acknowledged_ms)
+            .max_by_key(|loss| loss.first_time_ms());
+        match newest {
+            None => mark.acknowledged_ms = mark.acknowledged_ms.max(mark.last.time_ms),
+            Some(loss) if loss.first_time_ms() == mark.last.first_time_ms() => {}
+            Some(loss) => {
+                mark.last = Loss {
+                    time_ms: mark.last.time_ms.saturating_add(1),
+                    original_time_ms: Some(loss.first_time_ms()),
+                    files: Vec::new(),
+                    ..loss.clone()
+                };
+            }
+        }
+        Some(ended)
     }
 
     /// Gives the files of a loss their paths, in their order.
@@ -168,7 +241,7 @@ impl Record {
         for (node, their) in &theirs.0 {
             let mark = self.marks.0.entry(*node).or_default();
             mark.acknowledged_ms = mark.acknowledged_ms.max(their.acknowledged_ms);
-            if their.last > mark.last {
+            if rank(&their.last) > rank(&mark.last) {
                 mark.last = their.last.clone();
             }
         }
@@ -197,6 +270,12 @@ impl Record {
         self.own.clear();
         open
     }
+}
+
+/// The order of a node's marks. An older daemon returns a new cause as unknown, which must not
+/// replace that cause.
+fn rank(loss: &Loss) -> (u64, bool, &Loss) {
+    (loss.time_ms, loss.cause != Cause::Unknown, loss)
 }
 
 fn shorten(path: String) -> String {
@@ -304,9 +383,83 @@ mod tests {
         assert!(record.just_listed("data", 20).is_empty());
     }
 
+    fn add_stores(record: &mut Record, time_ms: u64) -> u64 {
+        let stores = Loss {
+            cause: Cause::NoSpace,
+            ..loss(time_ms, 1)
+        };
+        record.add(A, "a", stores, None).unwrap().time_ms
+    }
+
+    fn shown(record: &Record) -> Vec<(Cause, u64)> {
+        let open = record.marks().open();
+        Vec::from_iter(open.map(|(_, loss)| (loss.cause, loss.first_time_ms())))
+    }
+
+    #[test]
+    fn ended_stores_uncover_the_earlier_loss() {
+        let mut a = Record::default();
+        let mut b = Record::default();
+        let first = add_stores(&mut a, 10);
+        let second = add_stores(&mut a, 20);
+        b.merge(B, a.marks());
+        a.end(A, second);
+        b.merge(B, a.marks());
+        assert_eq!(shown(&b), [(Cause::NoSpace, 10)]);
+        a.end(A, first);
+        b.merge(B, a.marks());
+        assert_eq!(shown(&b), []);
+
+        a.add(A, "a", loss(30, 1), None);
+        let third = add_stores(&mut a, 40);
+        assert_eq!(a.end(A, 30), None, "a crash does not end by itself");
+        a.end(A, third);
+        b.merge(B, a.marks());
+        assert_eq!(shown(&b), [(Cause::Crash, 30)]);
+
+        b.acknowledge();
+        a.merge(A, b.marks());
+        assert_eq!((shown(&a), a.own().count()), (vec![], 0));
+    }
+
+    #[test]
+    fn ended_stores_acknowledge_no_unlisted_loss() {
+        let mut full = Record::default();
+        let times = Vec::from_iter((0..=STORE_LOSSES_MAX).map(|_| add_stores(&mut full, 10)));
+        for time_ms in times {
+            full.end(A, time_ms);
+        }
+        assert_eq!(shown(&full), [(Cause::NoSpace, 10)]);
+
+        // This node has lost its record, and knows of its crash from another node.
+        let mut before = Record::default();
+        before.add(A, "a", loss(10, 1), None);
+        let mut wiped = Record::default();
+        wiped.merge(A, before.marks());
+        let time_ms = add_stores(&mut wiped, 20);
+        wiped.end(A, time_ms);
+        assert_eq!(shown(&wiped), [(Cause::Crash, 10)]);
+    }
+
+    #[test]
+    fn older_daemons_erase_no_cause() {
+        let mut a = Record::default();
+        add_stores(&mut a, 10);
+        let text = serde_json::to_string(a.marks()).unwrap();
+        let echo: Marks = serde_json::from_str(&text.replace("no_space", "unknown")).unwrap();
+        let mut b = Record::default();
+        b.merge(B, &echo);
+        b.merge(B, a.marks());
+        a.merge(A, &echo);
+        assert_eq!([shown(&a), shown(&b)], [[(Cause::NoSpace, 10)]; 2]);
+    }
+
     #[test]
     fn the_record_fits_into_one_message() {
         let mut record = Record::default();
+        for _ in 0..2 * STORE_LOSSES_MAX {
+            add_stores(&mut record, 0);
+        }
         for n in 0..3 * LOSSES_MAX as u64 {
             let added = record
                 .add(A, "a", loss(n, 1500), Some(n.to_string()))
@@ -321,7 +474,7 @@ mod tests {
 
         assert_eq!(
             (record.own().count(), record.keys.len()),
-            (LOSSES_MAX, LOSSES_MAX)
+            (LOSSES_MAX + STORE_LOSSES_MAX, LOSSES_MAX)
         );
         assert_eq!(
             record

@@ -5,7 +5,10 @@ use crate::report::losses::Loss;
 
 /// The problem that stands for a node's last loss. All users can read it, so it names no file.
 pub(super) fn problem(loss: &Loss) -> Problem {
-    let action = if loss.is_unproved {
+    let action = if loss.cause.is_of_stores() {
+        "'pulsar losses' lists the files; remove or replace them, which ends this problem, or keep \
+         them and run 'pulsar losses ack'"
+    } else if loss.is_unproved {
         "'pulsar losses' lists the barred programs; restart them, and then run 'pulsar losses ack'"
     } else {
         "'pulsar losses' lists the files and the barred programs; check them, and then run 'pulsar \

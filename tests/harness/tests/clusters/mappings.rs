@@ -2,7 +2,8 @@
 //! the fate of stores into them. The tests need root and /dev/fuse. `ci` runs them.
 
 use crate::blocking::pause_at_once;
-use crate::common::{mount_separately, soon, write_synced};
+use crate::common::{mount_separately, pulsar, soon, write_synced};
+use crate::quotas::{account, fill};
 use harness::LATE;
 use harness::baddisk::BadDisk;
 use harness::cluster::{Options, RealCluster, clock};
@@ -898,4 +899,90 @@ fn holes_amid_faults_hide_no_store() {
     let mut stored = [0; 4];
     node.file.read_exact_at(&mut stored, 0).expect("a read");
     assert_eq!(&stored, b"..\0.");
+}
+
+/// Stores into holes of a new file, of which some may fit. Returns the error of `msync`.
+fn store_into_holes(path: &std::path::Path) -> Option<i32> {
+    const BYTES: usize = 4 << 20;
+    let file = sys::open(path, true, 0).expect("it opens");
+    file.set_len(BYTES as u64).expect("a hole");
+    let mut map = Mapping::new(&file, BYTES, true).expect("mmap succeeds");
+
+    // The kernel can write the first pages back before the last store, which then fails.
+    let _ = map.store(0, &vec![7; BYTES]);
+    let error = map.sync().expect_err("the stores do not fit");
+    soon("the mapping raises SIGBUS", || map.load(0, 1).is_err());
+    error.raw_os_error()
+}
+
+/// The cause and the file of each loss, as the second node reports them.
+fn lost_stores(cluster: &RealCluster) -> Vec<String> {
+    let report = pulsar(cluster, 2, &["losses", "--json"]);
+    let report: serde_json::Value = serde_json::from_str(&report).expect("JSON");
+    let describe = |loss: &serde_json::Value| {
+        let cause = loss["cause"].as_str().expect("a cause");
+        let path = loss["files"][0]["path"].as_str().unwrap_or_default();
+        format!("{cause} {path}")
+    };
+    Vec::from_iter(
+        report["items"]
+            .as_array()
+            .expect("items")
+            .iter()
+            .map(describe),
+    )
+}
+
+/// semantics.md: "The report ends by itself when you remove or replace the file."
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn stores_without_space_are_a_reported_loss() {
+    let cluster = RealCluster::up(&Options {
+        nodes: 2,
+        disk_size: "128M",
+        ..Options::default()
+    });
+    let [here, there] = [1, 2].map(|node| cluster.mount(node));
+    let limited = here.join("limited");
+    fs::create_dir(&limited).expect("a directory");
+    for name in ["limited/a", "limited/b", "limited/new", "c"] {
+        write_synced(&here.join(name), b"");
+    }
+    let dir = limited.display().to_string();
+    pulsar(&cluster, 1, &["quota", "set", &dir, "--size", "1M"]);
+    account(&cluster, 1, &limited);
+
+    assert_eq!(store_into_holes(&limited.join("a")), Some(libc::EDQUOT));
+    assert_eq!(store_into_holes(&limited.join("b")), Some(libc::EDQUOT));
+    assert_eq!(fill(&here.join("filler")), Some(libc::ENOSPC));
+    assert_eq!(store_into_holes(&here.join("c")), Some(libc::ENOSPC));
+    let all = [
+        "over_quota /limited/a",
+        "over_quota /limited/b",
+        "no_space /c",
+    ];
+    soon("the losses have their files", || {
+        lost_stores(&cluster) == all
+    });
+
+    // This program cannot read these files, but it can make room, and nothing would restart it.
+    let refused = File::open(here.join("c")).expect_err("the file has lost data");
+    assert_eq!(refused.raw_os_error(), Some(libc::EIO));
+    fs::remove_file(here.join("filler")).expect("a removal");
+    write_synced(&here.join("other"), b"new");
+    fs::write(here.join("c"), b"new").expect("the file is replaced");
+    assert_eq!(fs::read(here.join("c")).expect("a read"), b"new");
+    assert_eq!(lost_stores(&cluster), all[..2]);
+
+    pulsar(&cluster, 1, &["restart"]);
+    File::open(limited.join("a")).expect_err("the next daemon knows the loss");
+    fs::rename(there.join("limited/new"), there.join("limited/b")).expect("the file is replaced");
+    soon("one report is left", || lost_stores(&cluster) == all[..1]);
+    let problems = || cluster.status(2).expect("a status")["problems"].to_string();
+    let left = problems();
+    assert!(left.contains("quota was exceeded"), "{left}");
+    assert!(!left.contains("programs_barred"), "{left}");
+
+    fs::remove_file(limited.join("a")).expect("a removal");
+    soon("the problem ends", || !problems().contains("data_lost"));
 }

@@ -192,6 +192,13 @@ fn samples() -> Vec<(&'static str, Fact)> {
         ("missed", Fact::Missed { at_s: 0xd7 }),
         ("closed", Fact::Closed { handle }),
         ("abandoned", Fact::Abandoned { ino, handle }),
+        (
+            "failed stores",
+            Fact::FailedStores {
+                ino,
+                failure: StoreFailure::OverQuota,
+            },
+        ),
         ("recorded", Fact::Recorded { ino: ino.0 }),
         (
             "stranded lock",
