@@ -3,6 +3,7 @@
 use daemon::control::Request;
 use daemon::control::client::{Client, NoAnswer, QUICK};
 use daemon::mounts::keep::fd_keeper::FdKeepers;
+use daemon::mounts::keep::killed;
 use daemon::process::{daemon_of, log_file, signs_of_life};
 use daemon::settings::Settings;
 use nix::sys::signal::Signal;
@@ -62,7 +63,13 @@ pub(crate) fn runs(settings: &Settings) -> Outcome<bool> {
             "waiting for pulsard (process {}), which is starting or ending",
             process.pid
         );
-        match follow_start(&client, || !process.alive()) {
+        let mut released = Ok(());
+        let start = follow_start(&client, || {
+            released = killed::release(settings, process);
+            released.is_err() || !process.alive()
+        });
+        released?;
+        match start {
             Start::Answers => return Ok(true),
             Start::Ended => return Ok(false),
             Start::Late => {}
@@ -191,20 +198,21 @@ fn end_daemon(settings: &Settings, limit: Duration) -> Outcome<bool> {
 
     process.signal(Signal::SIGTERM)?;
     process.signal(Signal::SIGCONT)?;
+    let wait_gone = |time| killed::wait_gone(settings, process, time);
     let usual = limit.min(Duration::from_secs(20));
-    if !process.wait_gone(usual) && usual < limit {
+    if !wait_gone(usual)? && usual < limit {
         tell!("pulsard is still writing its data; this command waits while that advances");
     }
 
     let mut signs = signs_of_life(settings);
-    while !process.wait_gone(limit - usual) {
+    while !wait_gone(limit - usual)? {
         let earlier = std::mem::replace(&mut signs, signs_of_life(settings));
         if signs != earlier {
             continue;
         }
 
         process.signal(Signal::SIGKILL)?;
-        if !process.wait_gone(Duration::from_secs(10)) {
+        if !wait_gone(Duration::from_secs(10))? {
             bail!(
                 "process {} does not exit, even after SIGKILL; see 'dmesg'",
                 process.pid

@@ -10,11 +10,11 @@ use crate::disks::ssds::Ssds;
 use crate::host::Machine;
 use crate::mounts::keep::descriptors::Named;
 use crate::mounts::keep::fd_keeper::FdKeepers;
-use crate::mounts::keep::loss_notes;
 use crate::mounts::keep::restart::{Handed, Inherited};
 use crate::mounts::keep::state_files::StateFiles;
+use crate::mounts::keep::{killed, loss_notes};
 use crate::mounts::{Held, Mounts};
-use crate::process::{Process, is_started_by_systemd, pid_files};
+use crate::process::{Process, daemon_of, is_started_by_systemd, pid_files};
 use crate::quotas::Quotas;
 use crate::settings::Settings;
 use crate::{hooks, monitor, units, warnings};
@@ -40,6 +40,8 @@ use tokio::task::AbortHandle;
 /// How long this machine's address may be missing if a command starts the daemon. Its user then
 /// sees the error.
 const FOR_COMMANDS: Duration = Duration::from_secs(5);
+/// How long the daemon waits for the last threads of its killed predecessor.
+const PREDECESSOR_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The mounts and services that the previous daemon has left.
 struct Left {
@@ -71,6 +73,9 @@ pub(super) async fn start(
     // The lock of the state directory keeps a second daemon out.
     let state =
         state::open(&settings.state_dir).context(|| "cannot use the state directory".into())?;
+    if handed.is_empty() {
+        tokio::task::block_in_place(|| release_predecessor(&settings));
+    }
     write_pid(&settings);
     let fd_keepers = FdKeepers::of(&settings);
     let found = find_mounts_and_disks(config, &settings, &state, &fd_keepers, &handed);
@@ -173,6 +178,16 @@ fn announce_start(node: &Node, commit: &str) {
     // this message.
     if let Err(e) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
         tracing::warn!("cannot tell systemd that pulsard is ready: {e}");
+    }
+}
+
+/// Lets a killed daemon end that still waits for its own mounts. Its programs would otherwise hang
+/// until this daemon has joined the cluster, and has replaced these mounts.
+fn release_predecessor(settings: &Settings) {
+    if let Some(predecessor) = daemon_of(settings).filter(|found| *found != Process::this())
+        && let Err(failure) = killed::wait_gone(settings, predecessor, PREDECESSOR_TIME_MAX)
+    {
+        tracing::warn!("{failure}");
     }
 }
 

@@ -7,6 +7,7 @@
 
 use super::serve::further::Further;
 use super::{Mounts, Source, table};
+use linux::Device;
 use linux::mounts::Mounted;
 use node::failure::Outcome;
 use serde::{Deserialize, Serialize};
@@ -145,6 +146,21 @@ pub fn recorded(state_dir: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
+/// The devices of the recorded mounts that are still on their directories in this table. A device
+/// number alone proves nothing, because the kernel gives it to other mounts later.
+pub(super) fn devices_in_place(state_dir: &Path, table: &[Mounted]) -> BTreeSet<Device> {
+    let recorded = Record::read(&file(state_dir))
+        .unwrap_or_default()
+        .all_mounts();
+    let is_own = |there: &&Mounted| {
+        recorded
+            .iter()
+            .any(|own| own.dir == there.dir && !own.device.is_empty() && own.is(there))
+    };
+    let own = table.iter().filter(is_own);
+    own.map(|there| there.device).collect()
+}
+
 /// Unmounts everything that a stopped daemon left mounted, so that the next one does not mount it
 /// again. Returns the directories.
 pub fn take_away(state_dir: &Path) -> Outcome<Vec<PathBuf>> {
@@ -193,5 +209,50 @@ impl Mounts {
                  hand"
             );
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reused_device_is_not_ours() {
+        let dir = tempfile::tempdir().unwrap();
+        let remembered = |(dir, device): (&str, &str)| Remembered {
+            fs: "data".into(),
+            dir: dir.into(),
+            options: Vec::new(),
+            device: device.into(),
+            below: None,
+        };
+        let mounts = [
+            ("/a", "0:51"),
+            ("/b", "0:52"),
+            ("/c", "0:53"),
+            ("/d", "0:54"),
+            ("/e", ""),
+        ];
+        let record = Record {
+            boot: boot_id(),
+            mounts: mounts.map(remembered).into(),
+            ..Record::default()
+        };
+        std::fs::write(file(dir.path()), serde_json::to_vec(&record).unwrap()).unwrap();
+
+        let there = |(device, dir, fs): (&str, &str, &str)| {
+            let source = format!("{}{fs}", linux::mounts::SOURCE_PREFIX);
+            let line = format!("2 1 {device} / {dir} rw - fuse.pulsarfs {source} rw");
+            Mounted::parse(line.as_bytes()).unwrap()
+        };
+        let table = [
+            ("0:51", "/a", "data"),
+            ("0:52", "/elsewhere", "data"),
+            ("0:53", "/c", "other"),
+            ("0:64", "/d", "data"),
+            ("0:65", "/e", "data"),
+        ];
+        let devices = devices_in_place(dir.path(), &table.map(there));
+        assert_eq!(devices, [Device(0, 51)].into());
     }
 }

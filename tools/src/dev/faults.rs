@@ -4,6 +4,7 @@ use super::args::{DevVerb, Nodes};
 use super::{Dev, netns};
 use crate::daemons;
 use daemon::mounts::keep::fd_keeper::FdKeepers;
+use daemon::mounts::keep::killed;
 use daemon::mounts::keep::state_files::StateFiles;
 use nix::sys::signal::Signal;
 use node::failure::{EXIT_USAGE, Failure, Outcome, bail};
@@ -69,9 +70,8 @@ impl Dev {
 
         self.signal(nodes, Signal::SIGKILL)?;
         for node in nodes {
-            if let Some(process) = self
-                .process(*node)
-                .filter(|process| !process.wait_gone(Duration::from_secs(10)))
+            if let Some(process) = self.process(*node)
+                && !killed::wait_gone(&self.settings(*node)?, process, Duration::from_secs(10))?
             {
                 bail!(
                     "n{node}: process {} does not exit; see 'dmesg'",

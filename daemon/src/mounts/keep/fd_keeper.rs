@@ -210,6 +210,11 @@ impl FdKeepers {
         entries.filter_map(|entry| Some((entry.path(), named(entry.file_name().to_str()?)?)))
     }
 
+    /// The processes of the descriptor keepers. Some may have ended.
+    pub(super) fn processes(&self) -> impl Iterator<Item = Process> {
+        self.sockets().map(|(_, process)| process)
+    }
+
     /// Connects to the descriptor keepers that a crashed daemon has left. Their mounts wait until
     /// this process takes them, or ends. This process is connected to the `inherited` ones already.
     pub(crate) fn find(&self, inherited: &[Process]) -> Vec<(FdKeeper, MountFds)> {

@@ -8,6 +8,7 @@ pub(super) mod crash;
 pub(crate) mod descriptors;
 pub mod fd_keeper;
 pub(crate) mod holds;
+pub mod killed;
 mod locks;
 pub mod loss_notes;
 pub mod restart;

@@ -2,7 +2,8 @@
 
 use crate::common::*;
 use crate::handover::{cluster, contents, locked, open};
-use harness::cluster::{RealCluster, sh};
+use harness::cluster::{Options, RealCluster, sh};
+use harness::locker::Worker;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::fs;
@@ -197,4 +198,86 @@ fn no_connection_is_served_twice() {
     let events = pulsar(&cluster, 1, &["events"]);
     let latest = events.rsplit("pulsard started").next().expect("a part");
     assert_eq!(latest.matches("is mounted on").count(), 1, "{events}");
+}
+
+/// Stores into two distant pages. At a line of input it sets the file's time, so that the daemon
+/// purges these pages, one after the other.
+const MAPPER: &str = "
+import mmap, os, sys
+os.setsid()
+fd = os.open(sys.argv[1], os.O_RDWR | os.O_CREAT)
+os.ftruncate(fd, 4 << 20)
+os.fsync(fd)
+pages = mmap.mmap(fd, 0)
+pages[0] = pages[-1] = 1
+print('ready', flush=True)
+sys.stdin.readline()
+try:
+    os.utime(fd, (1, 1))
+except OSError:
+    print('failed', flush=True)
+";
+
+/// The name and the state of each thread of a process that has not ended.
+fn living_threads(pid: i32) -> Vec<String> {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter();
+    let describe = |thread: fs::DirEntry| {
+        let stat = fs::read_to_string(thread.path().join("stat")).ok()?;
+        let (name, rest) = stat.split_once('(')?.1.rsplit_once(") ")?;
+        let state = rest.chars().next().filter(|state| !"ZX".contains(*state))?;
+        Some(format!("{name} {state}"))
+    };
+    threads.flatten().flatten().filter_map(describe).collect()
+}
+
+/// The first page waits for a frozen node at the kill. The purge then sends the second one, which
+/// nobody reads.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_daemon_killed_with_its_keeper_ends() {
+    let cluster = RealCluster::up(&Options {
+        timings: "patient",
+        ..Options::default()
+    });
+    let pid_file = cluster.dir().join("state/n1/data/pulsard.pid");
+    let pid = fs::read_to_string(pid_file).expect("a PID file");
+    let (daemon, _) = pid.split_once(' ').expect("two words");
+    let daemon: i32 = daemon.parse().expect("a number");
+
+    let mut command = std::process::Command::new("python3");
+    command.args(["-c", MAPPER]);
+    command.arg(cluster.mount(1).join("mapped"));
+    let mut mapper = Worker::spawn(command);
+    fs::read(cluster.mount(2).join("mapped")).expect("a read");
+    let bystander = open(&cluster.mount(3).join("bystander"));
+    cluster.verb("pause", &[2]);
+    mapper.tell("touch");
+
+    let is_purging = |thread: &String| {
+        let has_name = thread.starts_with("pulsar-purge") || thread.starts_with("pulsar-refresh");
+        has_name && thread.ends_with('D')
+    };
+    let mut looks = 0;
+    soon("a purge keeps waiting", || {
+        let waits = living_threads(daemon).iter().any(is_purging);
+        looks = if waits { looks + 1 } else { 0 };
+        looks == 3
+    });
+    for pid in fd_keepers(&cluster).into_iter().chain([daemon]) {
+        kill(Pid::from_raw(pid), Signal::SIGKILL).expect("a signal");
+    }
+    cluster.verb("resume", &[2]);
+    soon("only the purge is left", || {
+        living_threads(daemon).len() == 1
+    });
+
+    pulsar(&cluster, 1, &["start"]);
+    assert_eq!(living_threads(daemon), [""; 0]);
+    assert_eq!(mapper.due_answer(SOON), Some(Ok("failed".into())));
+    soon("the mount is back", || {
+        cluster.mount(1).join("mapped").exists()
+    });
+    bystander
+        .sync_all()
+        .expect("other mounts keep their connections");
 }

@@ -1,0 +1,150 @@
+//! Lets a daemon end that was killed together with its descriptor keepers.
+//!
+//! A thread that purges the kernel's cache can wait for a page whose request nobody has read yet.
+//! Not even SIGKILL ends that wait. The kernel would fail the request once the last descriptor of
+//! the connection is closed, but the waiting thread has one. After a plain crash the descriptor
+//! keeper answers the request. Without a keeper, another process must abort the connection.
+//!
+//! Invariant: only a connection of this node that nobody can serve is aborted. Whatever `/proc`
+//! does not show counts against an abort.
+//!
+//! Excludes: a daemon in another process namespace. Its successor aborts the connection when it
+//! replaces the mount (`restore`).
+
+use super::fd_keeper::FdKeepers;
+use crate::mounts::{record, table};
+use crate::process::Process;
+use crate::settings::Settings;
+use fuse::Connection;
+use linux::Device;
+use linux::procfs::{self, Stat};
+use node::failure::{Context, Outcome};
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::time::Duration;
+
+/// How often [`wait_gone`] looks at the daemon.
+const STEP: Duration = Duration::from_millis(20);
+/// The descriptors up to this one are the standard streams, which each thread keeps.
+const STANDARD_ERROR: i32 = 2;
+
+/// The descriptor table of one thread.
+#[derive(Debug, Default)]
+struct Descriptors {
+    /// The threads that serve requests have sockets. Those with a table of their own have none.
+    has_socket: bool,
+    has_fuse: bool,
+    /// The connections of the descriptors of /dev/fuse. Older kernels do not show them.
+    connections: BTreeSet<Device>,
+}
+
+impl Descriptors {
+    /// `None` if the table cannot be read completely.
+    fn of(thread: u32) -> Option<Descriptors> {
+        let numbers: Vec<i32> = procfs::numbers(&format!("/proc/{thread}/fd")).ok()?;
+        let mut found = Descriptors::default();
+        for fd in numbers.into_iter().filter(|fd| *fd > STANDARD_ERROR) {
+            let target = procfs::link(thread, &format!("fd/{fd}"))?;
+            found.has_socket |= target.as_os_str().as_bytes().starts_with(b"socket:");
+            if target == Path::new("/dev/fuse") {
+                let info = procfs::read(thread, &format!("fdinfo/{fd}"))?;
+                let connection = fuse::connection_in(&String::from_utf8_lossy(&info));
+                found.has_fuse = true;
+                found.connections.extend(connection);
+            }
+        }
+        Some(found)
+    }
+}
+
+/// The connections that keep a killed process from ending. `None` unless its first thread has
+/// ended, and each other one waits in the kernel with a descriptor table of its own.
+fn awaited_connections(process: Process) -> Option<BTreeSet<Device>> {
+    let pid = process.pid.cast_unsigned();
+    let first = Stat::of(pid)?;
+    if first.started != process.started || first.state != 'Z' || first.threads <= 1 {
+        return None;
+    }
+
+    let threads: Vec<u32> = procfs::numbers(&format!("/proc/{pid}/task")).ok()?;
+    let waiting = Vec::from_iter(threads.into_iter().filter(|thread| *thread != pid));
+    let mut connections = BTreeSet::new();
+    for &thread in &waiting {
+        let descriptors = Descriptors::of(thread)?;
+        if Stat::of(thread)?.state != 'D' || descriptors.has_socket || !descriptors.has_fuse {
+            return None;
+        }
+        connections.extend(descriptors.connections);
+    }
+    (!waiting.is_empty()).then_some(connections)
+}
+
+/// The connections that keep a killed daemon from ending, and that no descriptor keeper has.
+fn dead_connections(settings: &Settings, daemon: Process) -> Option<BTreeSet<Device>> {
+    let mut dead = awaited_connections(daemon)?;
+    if dead.is_empty() {
+        // This kernel does not name them.
+        dead = record::devices_in_place(&settings.state_dir, &table::mounted().ok()?);
+    }
+
+    for keeper in FdKeepers::of(settings).processes() {
+        // A killed keeper can hang in the same way.
+        if !keeper.alive() || awaited_connections(keeper).is_some() {
+            continue;
+        }
+
+        let kept = Descriptors::of(keeper.pid.cast_unsigned())?.connections;
+        if kept.is_empty() {
+            // It may have any of them.
+            return None;
+        }
+        dead.retain(|device| !kept.contains(device));
+    }
+    Some(dead)
+}
+
+/// Aborts the connections that keep this node's killed daemon from ending. Does nothing to a daemon
+/// that runs, or that can end by itself.
+///
+/// # Errors
+/// If the kernel refuses the abort.
+pub fn release(settings: &Settings, daemon: Process) -> Outcome<()> {
+    for device in dead_connections(settings, daemon).unwrap_or_default() {
+        let what = || {
+            format!(
+                "the killed pulsard (process {}) waits for its mount with the device {device}; run \
+                 'umount -f' on that mount, because this command cannot abort it",
+                daemon.pid
+            )
+        };
+        let connection = match Connection::find(device) {
+            Err(error) if error.kind() == ErrorKind::NotFound => continue,
+            found => found.context(what)?,
+        };
+
+        // The daemon may have ended meanwhile, and another mount may have got the number.
+        if dead_connections(settings, daemon).is_some_and(|dead| dead.contains(&device)) {
+            connection.abort().context(what)?;
+        }
+    }
+    Ok(())
+}
+
+/// Waits until this node's daemon has ended, and [`release`]s it if it cannot. Returns false if
+/// that takes too long.
+///
+/// # Errors
+/// Those of [`release`].
+pub fn wait_gone(settings: &Settings, daemon: Process, limit: Duration) -> Outcome<bool> {
+    let mut waited = Duration::ZERO;
+    while !daemon.wait_gone(STEP) {
+        waited += STEP;
+        if waited >= limit {
+            return Ok(false);
+        }
+        release(settings, daemon)?;
+    }
+    Ok(true)
+}
