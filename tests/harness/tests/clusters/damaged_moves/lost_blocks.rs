@@ -4,6 +4,7 @@ use super::{ALL, Pair};
 use crate::collector::dumped;
 use crate::common::*;
 use harness::cluster::sh;
+use mirror::format::TAGS_PER_BLOCK;
 use serde_json::Value;
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -156,4 +157,66 @@ fn a_damaged_inode_raises_one_event() {
     let events = wait_events(&pair.cluster, EVENT);
     assert_eq!(events.len(), 1, "{events:?}");
     assert_eq!(damaged(&pair)[0]["inode"], inode);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_repair_survives_the_first_tags() {
+    let pair = Pair::new();
+    let cluster = &pair.cluster;
+    // These keep the tag of the note away from that of the root.
+    sh(&cluster.mount(3), "touch $(seq 64)");
+    sh(&cluster.mount(3), "echo kept >note; sync -f .");
+
+    // This sector has the tags of both the superblock and the root directory.
+    cluster.stop(&ALL);
+    for node in [1, 2] {
+        let geometry = pair.geometry(node);
+        let root = dumped(cluster, node, &["--block", "m1:1"], " at ").unwrap();
+        let sector = (root - geometry.data_start) / u64::from(TAGS_PER_BLOCK);
+        pair.zero(node, geometry.tags_start + sector);
+    }
+
+    // `dev start` would wait for the mounts, which need the root.
+    std::thread::scope(|scope| {
+        for node in ALL {
+            scope.spawn(move || cluster.pulsar(node, &["start"]).unwrap());
+        }
+    });
+    cluster.wait_in_sync();
+    check_names(&pair, "lost: /: the directory");
+
+    let said = cluster.pulsar(3, &["fsck", "dev", "--repair"]).unwrap();
+    assert_eq!(said.code, 1, "{}{}", said.text, said.errors);
+    pair.restart();
+    let note = fs::read(cluster.mount(1).join("note")).unwrap();
+    assert_eq!(note, b"kept\n");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_replaced_disk_supplies_lost_blocks() {
+    let pair = Pair::new();
+    let cluster = &pair.cluster;
+    cluster.stop(&[2]);
+    cluster.stop(&[1, 3]);
+    fs::rename(cluster.disk(2), cluster.dir().join("pulled.img")).unwrap();
+    File::create(cluster.disk(2)).unwrap();
+    pair.zero(1, pair.data_sector(1, 200));
+    cluster.start(&ALL);
+    assert!(fs::read(cluster.mount(3).join("file")).is_err());
+    soon("the report on n2", || reports_loss(&pair, 2));
+    std::thread::sleep(SETTLE);
+
+    let new = format!("{}/new.img:1G", cluster.dir().display());
+    let said = pulsar(cluster, 2, &["disk", "replace", "d2", &new, "--sparse"]);
+    assert!(said.contains("d2 may still have the lost blocks"), "{said}");
+
+    cluster.wait_in_sync();
+    cluster.stop(&ALL);
+    let program = harness::cluster::pulsar().display().to_string();
+    let line = format!("'{program}' salvage new.img pulled.img --to saved || [ $? = 4 ]");
+    sh(cluster.dir(), &line);
+    let saved = fs::read(cluster.dir().join("saved/dev/file")).unwrap();
+    assert!(saved == pair.contents, "the copy has other bytes");
 }
