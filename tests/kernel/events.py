@@ -171,6 +171,18 @@ def scenes():
         there.follow(here, steps)
 
 
+def exchanges():
+    """The watching node's kernel has the directories, but not the files."""
+    at_cwd, exchange = -100, 2
+    begin("mkdir one two; touch first second one/third")
+    here, there = (Watch(top, [".", "one", "two"]) for top in (near, far))
+    for names in ("first", "second"), ("first", "one/third"), ("one", "two"), ("second", "two"):
+        old, new = (os.fsencode(near / name) for name in names)
+        assert libc.renameat2(at_cwd, old, at_cwd, new, exchange) == 0
+        there.follow(here, names)
+        settle()
+
+
 def random_changes():
     """The calls do not wait for their events. With an odd seed, the watching node looks at the new names first."""
     places = ["a", "b", "c", "a/a", "a/b", "b/a", "b/c", "a/a/c"]
@@ -213,6 +225,21 @@ def last_write():
             log.write(b"line")
             watch.expect("MODIFY log/")
             watch.events.clear()
+
+
+def last_close():
+    """The events of appends merge, but the last close comes after the last line."""
+    begin(": >log")
+    watch, sizes = Watch(far, [".", "log"]), []
+
+    def has_read_all(events):
+        if events[-1:] == ["CLOSE_WRITE log/"]:
+            sizes.append((far / "log").stat().st_size)
+            events.clear()
+        return 100 in sizes
+
+    with subprocess.Popen(["sh", "-c", "for line in $(seq 100); do echo >>log; sleep 0.005; done"], cwd=near):
+        watch.wait(has_read_all, "a close after the last line")
 
 
 def busy_log():
@@ -577,6 +604,39 @@ def planned_restart():
     restart.result()
     watch.expect("MODIFY,ISDIR ./")
     assert gaps() == earlier_gaps
+
+
+def deliver_during(*commands):
+    """Writes files while the third node runs commands."""
+    with ThreadPoolExecutor() as threads:
+        work = threads.submit(lambda: [dev(*command) for command in commands])
+        for number in itertools.takewhile(lambda _: not work.done(), itertools.count()):
+            (near / str(number)).write_text("text")
+            time.sleep(0.2)
+    work.result()
+
+
+def idle_restart():
+    """The third node has changed nothing, so its restart raises no event."""
+    begin()
+    here, there = Watch(near), Watch(far)
+    deliver_during(("on", 3, "restart"))
+    # A sweep would begin two seconds after the node's first answer.
+    time.sleep(4)
+    settle()
+    assert sorted(there.read()) == sorted(here.read()), there.events
+
+
+def idle_crash():
+    """Nobody knows what the third node has changed last. But the sweep leaves no file with a write and no close."""
+    begin()
+    watch = Watch(far)
+    deliver_during(("crash", 3), ("start", 3))
+    watch.expect("MODIFY,ISDIR ./")
+    time.sleep(2)
+    settle()
+    last = {name: kind for kind, name in map(str.split, watch.read()) if name != "./"}
+    assert set(last.values()) == {"CLOSE_WRITE"}, last
 
 
 def short_absence():

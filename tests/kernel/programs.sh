@@ -62,7 +62,7 @@ fi
 # More jobs would delay the looks so much that their rounds would not count.
 check coherence coherence "${mounts[@]}" --rounds 1 --brief --jobs 1 --waiting-jobs 0
 # These come last, because they turn the setting `events` on.
-for name in scenes random_changes saves last_write other_mounts killed_echo watcher_crashes read_only; do
+for name in scenes exchanges random_changes saves last_write other_mounts killed_echo watcher_crashes read_only; do
     check events_$name events.py "$pulsar" "$dir" $name
 done
 exit $failed

@@ -11,14 +11,18 @@ use nix::libc;
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::statfs::{NSFS_MAGIC, fstatfs};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags, open, statx};
+use std::ffi::OsStr;
 use std::fs::File;
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-/// These names, without their directories.
+/// The working directories and mounts on one device.
 #[derive(Debug, Default)]
 pub(crate) struct Occupied {
+    /// An absolute path begins at node 1. A relative one begins at an unknown directory.
+    paths: HashSet<PathBuf>,
+    /// All names on these paths.
     names: HashSet<Vec<u8>>,
     is_complete: bool,
 }
@@ -34,31 +38,33 @@ impl Occupied {
 
         // A table shows only the mounts below the root of its thread. The path of that root says
         // nothing: the kernel's own threads have another "/".
-        let mut tops_by_root: HashMap<Option<Target>, Vec<PathBuf>> = HashMap::default();
+        let mut mounts_by_root: HashMap<Option<Target>, Vec<Mounted>> = HashMap::default();
         let mut pinned = HashMap::default();
         for thread in processes.into_iter().flat_map(threads_apart) {
             let root = Target::of(thread, "root");
             let path = |link| procfs::link(thread, link).unwrap_or_default();
             let is_on_device = |target: Target| target.device == device;
-            if root.is_none() || !tops_by_root.contains_key(&root) {
+            if root.is_none() || !mounts_by_root.contains_key(&root) {
                 let Ok(table) = mounts::of(thread) else {
                     continue;
                 };
-                if root.is_some_and(is_on_device) {
-                    occupied.add(&path("root"));
+                // The table has the root only if that is the top of a mount.
+                if let Some(root) = root.filter(|root| is_on_device(*root))
+                    && root.mount_in(&table).is_none()
+                {
+                    occupied.add(relative(&path("root")));
                 }
                 if root.is_some() {
                     pinned.extend(pinned_namespaces(thread, &table));
                 }
-                tops_by_root.insert(root, occupied.add_mounts(device, &table));
+                occupied.add_mounts(device, &table);
+                let own = table.into_iter().filter(|mount| mount.device == device);
+                mounts_by_root.insert(root, own.collect());
             }
 
-            if Target::of(thread, "cwd").is_some_and(is_on_device) {
+            if let Some(cwd) = Target::of(thread, "cwd").filter(|cwd| is_on_device(*cwd)) {
                 let seen = Path::new("/").join(below(&path("cwd"), &path("root")));
-                let tops = tops_by_root[&root]
-                    .iter()
-                    .filter(|top| seen.starts_with(top));
-                occupied.add(tops.min().map_or(&seen, |top| below(&seen, top)));
+                occupied.add_seen(&seen, cwd.mount_in(&mounts_by_root[&root]));
             }
         }
 
@@ -68,34 +74,48 @@ impl Occupied {
         occupied
     }
 
-    /// Whether a working directory or a mount may lie at or below such a name.
+    /// Whether a working directory or a mount may lie at or below this name in any directory.
     pub(crate) fn contains(&self, name: &[u8]) -> bool {
         !self.is_complete || self.names.contains(name)
     }
 
-    /// Adds the sources of the device's binds, and the mount points on it. Returns where the device
-    /// is mounted.
-    fn add_mounts(&mut self, device: Device, table: &[Mounted]) -> Vec<PathBuf> {
+    /// The paths of the directories in which a name is in use. Returns `None` if processes that the
+    /// daemon cannot see may use it anywhere.
+    pub(crate) fn parents_of(&self, name: &[u8]) -> Option<HashSet<&Path>> {
+        let name = OsStr::from_bytes(name);
+        let ancestors = self.paths.iter().flat_map(|path| path.ancestors());
+        let uses = ancestors.filter(|path| path.file_name() == Some(name));
+        self.is_complete
+            .then(|| uses.filter_map(Path::parent).collect())
+    }
+
+    /// Adds the sources of the device's binds, and the mount points on it.
+    fn add_mounts(&mut self, device: Device, table: &[Mounted]) {
         let by_id = HashMap::from_iter(table.iter().map(|mount| (mount.ids.0, mount)));
-        let mut tops = Vec::new();
         for mount in table {
             if mount.device == device {
                 self.add(&mount.root);
-                tops.push(mount.dir.clone());
             }
-            match by_id.get(&mount.ids.1) {
-                Some(outer) if outer.device == device => self.add(below(&mount.dir, &outer.dir)),
-                Some(_) => {}
-                // The outer mount begins above the root of the process.
-                None => self.add(&mount.dir),
+            // The table lacks an outer mount that begins above the root of the process.
+            let outer = by_id.get(&mount.ids.1).copied();
+            if outer.is_none_or(|outer| outer.device == device) {
+                self.add_seen(&mount.dir, outer);
             }
         }
-        tops
+    }
+
+    /// Adds a path that a process sees, and that leads into a mount of the device.
+    fn add_seen(&mut self, seen: &Path, mount: Option<&Mounted>) {
+        match mount.filter(|mount| seen.starts_with(&mount.dir)) {
+            Some(mount) => self.add(&mount.root.join(below(seen, &mount.dir))),
+            None => self.add(relative(seen)),
+        }
     }
 
     fn add(&mut self, path: &Path) {
         let names = path.iter().map(|name| name.as_bytes().to_vec());
         self.names.extend(names);
+        self.paths.insert(path.to_owned());
     }
 }
 
@@ -128,10 +148,7 @@ fn pinned_namespaces(thread: u32, table: &[Mounted]) -> Vec<(PathBuf, PathBuf)> 
             && !table.iter().any(hides)
         {
             let root = PathBuf::from(format!("/proc/{thread}/root"));
-            pinned.push((
-                bind.root.clone(),
-                root.join(below(&bind.dir, Path::new("/"))),
-            ));
+            pinned.push((bind.root.clone(), root.join(relative(&bind.dir))));
         }
     }
     pinned
@@ -173,6 +190,10 @@ fn below<'a>(path: &'a Path, top: &Path) -> &'a Path {
     path.strip_prefix(top).unwrap_or(path)
 }
 
+fn relative(path: &Path) -> &Path {
+    below(path, Path::new("/"))
+}
+
 /// The directory to which a link of a thread leads.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct Target {
@@ -192,6 +213,12 @@ impl Target {
             ino: found.stx_ino,
         })
     }
+
+    fn mount_in(self, table: &[Mounted]) -> Option<&Mounted> {
+        table
+            .iter()
+            .find(|mount| u64::from(mount.ids.0) == self.mount)
+    }
 }
 
 #[cfg(test)]
@@ -206,6 +233,8 @@ mod tests {
             "4 3 0:8 / /data/jobs/scratch rw - t s rw",
             "5 2 0:7 /volume /box rw - t s rw",
             "6 2 0:9 /other /elsewhere rw - t s rw",
+            "7 5 0:8 / /box/jobs rw - t s rw",
+            "8 99 0:8 / /jail/jobs rw - t s rw",
         ];
         let table = lines.map(|line| Mounted::parse(line.as_bytes()).unwrap());
         let mut occupied = Occupied {
@@ -220,5 +249,8 @@ mod tests {
         for name in ["data", "box", "other", "elsewhere"] {
             assert!(!occupied.contains(name.as_bytes()), "{name}");
         }
+        let parents = HashSet::from_iter(["/", "/volume", "jail"].map(Path::new));
+        assert_eq!(occupied.parents_of(b"jobs"), Some(parents));
+        assert_eq!(Occupied::default().parents_of(b"jobs"), None);
     }
 }

@@ -16,6 +16,8 @@ use super::orders::Failure;
 use super::thread::EchoThread;
 use super::view::View;
 use crate::caller::{Occupied, Watches};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
@@ -171,15 +173,19 @@ impl<'a> Batch<'a> {
         {
             holder = None;
         }
-        if holder.is_none() && !self.is_occupied(entry, None).await {
-            return true;
+        if holder.is_none() {
+            self.update_survey(None).await;
+            if !self.is_used_anywhere(&entry.name) {
+                return true;
+            }
         }
 
         let directory =
             holder.filter(|node| node.is_directory() && self.view.is_cached_at(*node, entry));
         let delay = directory.map_or(Duration::ZERO, |_| ENTERING);
         let since = known.map_or(self.began, |known| self.began.max(known.since + delay));
-        if !self.is_occupied(entry, Some(since)).await {
+        self.update_survey(Some(since)).await;
+        if !self.is_in_use(entry).await {
             self.dropped
                 .extend(directory.map(|node| (entry.clone(), node)));
             return true;
@@ -188,7 +194,10 @@ impl<'a> Batch<'a> {
         let Ok(truth) = self.view.look_up(entry).await else {
             return false;
         };
-        if truth != entry.target && truth.is_some_and(|node| self.view.is_cached(node)) {
+        if let Some(truth) = truth
+            && entry.target != Some(truth)
+            && (holder == Some(truth) || self.may_be_cached_at(truth, entry))
+        {
             return false;
         }
 
@@ -199,33 +208,82 @@ impl<'a> Batch<'a> {
         true
     }
 
-    /// Whether a survey that has begun `since` a time finds a name in use.
-    async fn is_occupied(&mut self, entry: &Entry, since: Option<Instant>) -> bool {
+    /// Whether the kernel may have an inode at a name that `holders` lacks.
+    fn may_be_cached_at(&self, node: Node, entry: &Entry) -> bool {
+        // The event's own inode can have had this name for long, and be known by another link too.
+        let is_old_name = node == self.subject && entry.target.is_some_and(Node::is_stand_in);
+        self.view.is_cached_at(node, entry) || is_old_name && self.view.is_cached(node)
+    }
+
+    /// Reads `/proc`, unless the last survey has begun `since` a time. A failure leaves no survey.
+    async fn update_survey(&mut self, since: Option<Instant>) {
         let replies = self.view.echoes().tables().holders.replies;
         if let Some(survey) = &self.survey
             && replies - survey.replies < HOLDERS_MAX
             && since.is_none_or(|since| since <= survey.began)
         {
-            return survey.occupied.contains(&entry.name);
+            return;
         }
 
+        *self.survey = None;
         if let Some(due) = since.filter(|due| *due > Instant::now()) {
             sleep_until(due).await;
         }
         let Some(device) = self.view.device() else {
-            return true;
+            return;
         };
         let began = Instant::now();
         let reading = tokio::task::spawn_blocking(move || Occupied::read(device));
-        let Ok(occupied) = reading.await else {
-            return true;
-        };
-        let survey = self.survey.insert(Survey {
+        *self.survey = reading.await.ok().map(|occupied| Survey {
             occupied,
             began,
             replies,
         });
-        survey.occupied.contains(&entry.name)
+    }
+
+    /// Whether a working directory or a mount may lie at or below this name in any directory.
+    fn is_used_anywhere(&self, name: &[u8]) -> bool {
+        let survey = self.survey.as_ref();
+        survey.is_none_or(|survey| survey.occupied.contains(name))
+    }
+
+    /// Whether a working directory or a mount may lie at or below this very name.
+    async fn is_in_use(&self, entry: &Entry) -> bool {
+        if !self.is_used_anywhere(&entry.name) {
+            return false;
+        }
+        let Some(survey) = self.survey.as_ref() else {
+            return true;
+        };
+        let Some(parents) = survey.occupied.parents_of(&entry.name) else {
+            return true;
+        };
+
+        for parent in parents {
+            let directory = self.directory_at(parent, survey.began).await;
+            if directory.is_none_or(|directory| directory == entry.directory) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// The directory that the kernel has had at a path `since` a time. Returns `None` if a rename
+    /// on any node leaves that in doubt.
+    async fn directory_at(&self, path: &Path, since: Instant) -> Option<Node> {
+        let mut directory = self.view.root();
+        for name in self.view.below_root(path)? {
+            let entry = Entry::missing(directory, name.as_bytes());
+            directory = self.view.look_up(&entry).await.ok()??;
+
+            let is_unchanged = self
+                .holder(&entry)
+                .is_none_or(|holder| holder.node == directory && holder.since < since);
+            if !is_unchanged || !self.view.is_cached_at(directory, &entry) {
+                return None;
+            }
+        }
+        Some(directory)
     }
 
     /// Makes the kernel look a name up as a program would. Returns its inode.

@@ -55,6 +55,16 @@ impl Node {
         }
     }
 
+    /// The stand-in for the second inode of an exchange. The kernel raises no event if both names
+    /// have the same inode.
+    pub(super) fn second_stand_in(self) -> Node {
+        let mut stand_in = self.stand_in();
+        if !self.is_directory() {
+            stand_in.number += 1;
+        }
+        stand_in
+    }
+
     pub(super) fn is_stand_in(self) -> bool {
         self.number >= FIRST_STAND_IN
     }
@@ -132,13 +142,14 @@ pub(super) enum Call {
     Rename([Entry; 2]),
     Touch(Touch, Entry),
     TouchInode(Touch, Node),
+    Exchange([Entry; 2]),
 }
 
 impl Call {
     pub(super) fn entries(&self) -> &[Entry] {
         match self {
             Call::Nothing | Call::TouchInode(..) => &[],
-            Call::Rename(entries) => entries,
+            Call::Rename(entries) | Call::Exchange(entries) => entries,
             Call::LookUp(entry)
             | Call::Refresh(entry)
             | Call::Unlinked(entry)
@@ -151,7 +162,7 @@ impl Call {
     pub(super) fn entries_mut(&mut self) -> &mut [Entry] {
         match self {
             Call::Nothing | Call::TouchInode(..) => &mut [],
-            Call::Rename(entries) => entries,
+            Call::Rename(entries) | Call::Exchange(entries) => entries,
             Call::LookUp(entry)
             | Call::Refresh(entry)
             | Call::Unlinked(entry)

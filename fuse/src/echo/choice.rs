@@ -4,6 +4,8 @@
 //! to leave it its name in the kernel.
 //!
 //! Invariants:
+//! - A weaker event never says that something is gone. So a rename between two watched names raises
+//!   both its halves or neither: `IN_MOVED_FROM` alone makes a mirror delete its copy.
 //! - An inode's watches end only if its token confirms the removal, which a crash could undo.
 //! - No call removes a real directory. The kernel would keep it dead after a restore or a revert.
 
@@ -12,7 +14,7 @@ use super::batch::Batch;
 use super::call::{Call, Entry, Node, Touch};
 use super::event::{Event, Inode, Place};
 use crate::caller::Mask;
-use fs::{FileKind, Ino};
+use fs::FileKind;
 
 type Outcome<T = ()> = Result<T, Refusal>;
 
@@ -28,11 +30,12 @@ impl Touch {
 
 impl Batch<'_> {
     /// Returns the event's inode if that still exists, and its watchers have got nothing.
-    pub(super) async fn raise(&mut self, event: Event) -> Outcome<Option<Ino>> {
+    pub(super) async fn raise(&mut self, event: Event) -> Outcome<Option<Inode>> {
         let (Event::Create { inode, .. }
         | Event::Link { inode, .. }
         | Event::Delete { inode, .. }
         | Event::Move { inode, .. }
+        | Event::Exchange { inode, .. }
         | Event::Modify { inode, .. }
         | Event::Attrib { inode, .. }
         | Event::Close { inode, .. }) = event;
@@ -50,6 +53,9 @@ impl Batch<'_> {
             Event::Move {
                 from, to, replaced, ..
             } => self.rename(&from, &to, replaced).await?,
+            Event::Exchange {
+                from, to, other, ..
+            } => self.exchange(&from, &to, self.view.node(other)).await?,
             Event::Modify { place, .. } => _ = self.touch(Touch::Modify, place.as_ref()).await?,
             Event::Attrib { place, .. } => _ = self.touch(Touch::Attrib, place.as_ref()).await?,
             Event::Close { place, .. } => self.close(place.as_ref()).await?,
@@ -57,7 +63,7 @@ impl Batch<'_> {
 
         let is_missed =
             self.has_given_up && !self.has_raised && !self.view.is_removed(self.subject).await;
-        Ok(is_missed.then_some(inode.ino))
+        Ok(is_missed.then_some(inode))
     }
 
     fn wants(&self, node: Node, events: Mask) -> bool {
@@ -83,8 +89,8 @@ impl Batch<'_> {
 
     async fn create(&mut self, place: &Place) -> Outcome {
         if let Some(entry) = self.watched_entry(place, Mask::CREATE) {
-            let call = Call::Make(entry.clone(), self.subject.stand_in());
-            self.perform_or_hint(call, &entry).await?;
+            let call = Call::Make(entry, self.subject.stand_in());
+            self.perform_or_hint(call).await?;
         }
         Ok(())
     }
@@ -101,7 +107,7 @@ impl Batch<'_> {
         self.report_lost_link(node).await?;
         if let Some(entry) = self.watched_entry(place, Mask::DELETE) {
             let call = Call::Remove(entry.with(node.stand_in()));
-            self.perform_or_hint(call, &entry).await?;
+            self.perform_or_hint(call).await?;
         }
         Ok(())
     }
@@ -154,19 +160,57 @@ impl Batch<'_> {
         Ok(())
     }
 
-    /// The two names of a rename, if the inode itself must move in the kernel.
-    async fn real_move(&mut self, from: &Place, to: &Place) -> Option<[Entry; 2]> {
+    async fn exchange(&mut self, from: &Place, to: &Place, other: Node) -> Outcome {
         let node = self.subject;
-        let source = self.entry(from).unwrap_or_else(Entry::nowhere);
-        let is_there = self.view.is_cached_at(node, &source);
-        let must_move = if node.is_directory() {
+        let Some((first, second)) = self.entry(from).zip(self.entry(to)) else {
+            // The kernel lacks a directory, so watchers see one inode leave, and the other come.
+            self.rename(from, to, None).await?;
+            self.subject = other;
+            return self.rename(to, from, None).await;
+        };
+
+        let mut sides = [
+            first.with(node.stand_in()),
+            second.with(other.second_stand_in()),
+        ];
+        let mut unmoved = Vec::new();
+        for (side, inode) in sides.iter_mut().zip([node, other]) {
+            if self.must_move(inode, side).await {
+                side.target = Some(inode);
+            } else {
+                unmoved.push(inode);
+            }
+        }
+
+        let is_wanted = |side: &Entry| self.wants(side.directory, Mask::MOVE);
+        let is_needed = unmoved.len() < sides.len() || sides.iter().any(is_wanted);
+        if is_needed && !self.perform_or_hint(Call::Exchange(sides)).await? {
+            unmoved = vec![node, other];
+        }
+        for inode in unmoved {
+            self.touch_inode(Touch::Attrib, inode).await?;
+        }
+        Ok(())
+    }
+
+    /// Whether an inode itself must leave its old name in the kernel, and not just a stand-in.
+    async fn must_move(&self, node: Node, source: &Entry) -> bool {
+        let is_there = self.view.is_cached_at(node, source);
+        let is_needed = if node.is_directory() {
             is_there
         } else {
             self.wants(node, Mask::all()) || is_there && self.view.is_open(node)
         };
 
         // An inode that is back at its old name must keep that.
-        if !must_move || self.view.look_up(&source).await.ok()? == Some(node) {
+        let has_left = |truth: Option<Node>| truth != Some(node);
+        is_needed && self.view.look_up(source).await.is_ok_and(has_left)
+    }
+
+    /// The two names of a rename, if the inode itself must move in the kernel.
+    async fn real_move(&mut self, from: &Place, to: &Place) -> Option<[Entry; 2]> {
+        let source = self.entry(from).unwrap_or_else(Entry::nowhere);
+        if !self.must_move(self.subject, &source).await {
             return None;
         }
 
@@ -187,44 +231,46 @@ impl Batch<'_> {
         to: &Place,
         ended: Option<Node>,
     ) -> Outcome<bool> {
-        let stand_in = self.subject.stand_in();
         let source = self.watched_entry(from, Mask::MOVED_FROM);
-        let target = match ended {
-            Some(_) => self.entry(to),
-            None => self.watched_entry(to, Mask::MOVED_TO),
-        };
+        let is_source_watched = source.is_some();
+        let source = source
+            .unwrap_or_else(Entry::nowhere)
+            .with(self.subject.stand_in());
 
-        let rename = |source: &Entry, target: Entry| Call::Rename([source.with(stand_in), target]);
-        let nowhere = Entry::nowhere();
-        if let Some(target) = &target {
-            let source = source.as_ref().unwrap_or(&nowhere);
-            if ended.is_some() && self.perform(rename(source, target.with(ended))).await? {
+        if ended.is_some()
+            && let Some(target) = self.entry(to)
+        {
+            let call = Call::Rename([source.clone(), target.with(ended)]);
+            if self.perform(call).await? {
                 return Ok(true);
             }
-            if self.perform(rename(source, target.clone())).await? {
-                return Ok(false);
-            }
         }
 
-        // A name that must stay does not cost the other one its event.
-        if let Some(source) = source {
-            self.perform_or_hint(rename(&source, nowhere.clone()), &source)
-                .await?;
-        }
-        if let Some(target) = target {
-            self.perform_or_hint(rename(&nowhere, target.clone()), &target)
-                .await?;
+        let target = self.watched_entry(to, Mask::MOVED_TO);
+        if is_source_watched || target.is_some() {
+            let target = target.unwrap_or_else(Entry::nowhere);
+            self.perform_or_hint(Call::Rename([source, target])).await?;
         }
         Ok(false)
     }
 
-    /// If a name must stay, it gets `IN_ATTRIB` instead, and its directory gets `IN_MODIFY`.
-    async fn perform_or_hint(&mut self, call: Call, entry: &Entry) -> Outcome {
-        if !self.perform(call).await? {
-            self.touch_present(Touch::Attrib, entry).await?;
+    /// Makes a call that changes names, and returns whether it has worked. If one of them must
+    /// stay, each gets `IN_ATTRIB` instead, its directory gets `IN_MODIFY`, and `status` notes it.
+    async fn perform_or_hint(&mut self, call: Call) -> Outcome<bool> {
+        if self.perform(call.clone()).await? {
+            return Ok(true);
+        }
+
+        let mut entries = call.entries().to_vec();
+        entries.retain(|entry| self.wants(entry.directory, Mask::all()));
+        if !entries.is_empty() {
+            self.view.note_missed_event();
+        }
+        for entry in entries {
+            self.touch_present(Touch::Attrib, &entry).await?;
             self.touch_inode(Touch::Modify, entry.directory).await?;
         }
-        Ok(())
+        Ok(false)
     }
 
     async fn close(&mut self, place: Option<&Place>) -> Outcome {

@@ -30,6 +30,13 @@ pub(crate) enum Event {
         to: Place,
         replaced: Option<Inode>,
     },
+    /// `inode` has moved, and `other` has moved the opposite way.
+    Exchange {
+        inode: Inode,
+        from: Place,
+        to: Place,
+        other: Inode,
+    },
     Modify {
         inode: Inode,
         place: Option<Place>,

@@ -36,7 +36,7 @@ use crate::caller::Watches;
 use crate::requests::context::Context;
 use batch::{Batch, Survey};
 use call::Call;
-use fs::Ino;
+use event::Inode;
 use serde::{Deserialize, Serialize};
 use std::sync::{Arc, Weak};
 use thread::EchoThread;
@@ -90,7 +90,7 @@ impl Echo {
         &mut self,
         events: Vec<Event>,
         watches: &Watches,
-    ) -> Result<Vec<Ino>, Refusal> {
+    ) -> Result<Vec<Inode>, Refusal> {
         let view = View::of(self.mount.upgrade().ok_or(Refusal::Ended)?);
         let mut batch = Batch::new(view, &self.thread, watches, &mut self.survey);
         if events.is_empty() || !self.is_recognised {

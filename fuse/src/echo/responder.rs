@@ -99,16 +99,25 @@ impl Responder {
     }
 
     pub(crate) fn rename(self, reply: ReplyEmpty) {
-        let Some(Call::Rename(entries)) = self.call_with_names() else {
-            return reply.error(Errno::ESTALE);
+        let (entries, back) = match self.call_with_names() {
+            Some(Call::Rename(entries)) => (entries, None),
+            Some(Call::Exchange([from, to])) => {
+                let back = to.target;
+                ([from, to], back)
+            }
+            _ => return reply.error(Errno::ESTALE),
         };
 
-        let [from, to] = &entries;
-        if let Some(node) = from.target.filter(|node| !node.is_stand_in()) {
-            self.0.record_move(node, &entries);
+        let moved = [entries[0].target, back].map(|node| node.filter(|node| !node.is_stand_in()));
+        if moved != [None; 2] {
+            self.0.record_move(moved, &entries);
             let mut tables = self.0.echoes().tables();
-            tables.holders.remove(from.place());
-            tables.holders.note(to.place(), node);
+            for (entry, arrived) in entries.iter().rev().zip(moved) {
+                match arrived {
+                    Some(node) => tables.holders.note(entry.place(), node),
+                    None => tables.holders.remove(entry.place()),
+                }
+            }
         }
         reply.ok();
     }

@@ -9,7 +9,8 @@ use super::orders::{Answer, Failure, Order, Socket};
 use crate::kernel::probe::open_inode;
 use crate::mount::private::Superblock;
 use rustix::fs::{
-    self as sys, AtFlags, CWD, FileType, Mode, OFlags, StatxFlags, Timespec, Timestamps,
+    self as sys, AtFlags, CWD, FileType, Mode, OFlags, RenameFlags, StatxFlags, Timespec,
+    Timestamps,
 };
 use rustix::io::Errno;
 use rustix::process::{chdir, fchdir};
@@ -78,11 +79,8 @@ impl<'a> PrivateMount<'a> {
                 );
                 sys::unlinkat(self.open(entry.directory)?, &entry.name[..], flags)?;
             }
-            Call::Rename([from, to]) => {
-                let old_parent = self.open(from.directory)?;
-                let new_parent = self.open(to.directory)?;
-                sys::renameat(old_parent, &from.name[..], new_parent, &to.name[..])?;
-            }
+            Call::Rename(entries) => self.rename(entries, RenameFlags::empty())?,
+            Call::Exchange(entries) => self.rename(entries, RenameFlags::EXCHANGE)?,
             Call::Touch(how, entry) => self.touch(*how, &self.find(entry)?)?,
             Call::TouchInode(how, node) => {
                 let inode = self.open(*node)?;
@@ -92,6 +90,13 @@ impl<'a> PrivateMount<'a> {
                 self.touch(*how, &inode)?;
             }
         }
+        Ok(())
+    }
+
+    fn rename(&self, [from, to]: &[Entry; 2], flags: RenameFlags) -> Result<(), Failure> {
+        let old_parent = self.open(from.directory)?;
+        let new_parent = self.open(to.directory)?;
+        sys::renameat_with(old_parent, &from.name[..], new_parent, &to.name[..], flags)?;
         Ok(())
     }
 

@@ -7,11 +7,13 @@ use super::event::Inode;
 use super::state::Echoes;
 use crate::kernel::cached::{Moment, ReplyKind};
 use crate::requests::context::Context;
+use crate::requests::hidden_root::{CHILD, OLD_CHILD};
 use crate::requests::publish::Occasion;
 use fs::{Attributes, FileSystem, FsError, Ino};
 use fuser::{FileAttr, INodeNo};
 use linux::Device;
 use sld::Purpose;
+use std::path::Path;
 use std::sync::Arc;
 use tokio::runtime::Handle;
 
@@ -95,6 +97,22 @@ impl View {
     pub(super) fn is_cached_at(&self, node: Node, entry: &Entry) -> bool {
         let last = self.0.cache.name_of(node.number);
         self.is_cached(node) && last.is_none_or(|last| last == entry.place())
+    }
+
+    /// Turns a path that begins at node 1 into one that is relative to the file system's root.
+    pub(super) fn below_root<'a>(&self, path: &'a Path) -> Option<&'a Path> {
+        let path = path.strip_prefix("/").ok()?;
+        if self.0.identity.hidden(INodeNo::ROOT).is_none() {
+            return Some(path);
+        }
+        path.strip_prefix(CHILD)
+            .or(path.strip_prefix(OLD_CHILD))
+            .ok()
+    }
+
+    /// Tells `status` that a watcher has got only hints in place of an event.
+    pub(super) fn note_missed_event(&self) {
+        self.0.event_counters.gap();
     }
 
     /// Whether the kernel may use a name without a look-up.
@@ -208,13 +226,18 @@ impl View {
         self.0.cache.processed(node.number, self.echoes().thread());
     }
 
-    /// Records that the kernel is about to move the name of a real inode.
-    pub(super) fn record_move(&self, node: Node, entries: &[Entry; 2]) {
+    /// Records that the kernel is about to move the names of real inodes. `moved` has those that
+    /// leave each of the entries.
+    pub(super) fn record_move(&self, moved: [Option<Node>; 2], entries: &[Entry; 2]) {
         let cache = &self.0.cache;
-        cache.moved(node.number, entries[1].place());
+        for (node, to) in moved.iter().zip(entries.iter().rev()) {
+            if let Some(node) = node {
+                cache.moved(node.number, to.place());
+            }
+        }
 
-        // The new name may be false. If it gets a lifetime, the name barrier must judge it.
-        let moved = [Some(Node::NOWHERE.number), None];
+        // A new name may be false. If it gets a lifetime, the name barrier must judge it.
+        let moved = moved.map(|node| node.map(|_| Node::NOWHERE.number));
         let places = entries
             .each_ref()
             .map(|entry| (entry.directory.number, &entry.name[..]));

@@ -29,7 +29,11 @@ pub(super) enum Seen {
         finding: Finding,
     },
     /// A watched inode has changed.
-    Changed(File),
+    Changed {
+        file: File,
+        /// See [`Finding::is_open`].
+        is_open: bool,
+    },
     /// A watched inode no longer exists.
     Gone(File),
 }
@@ -49,13 +53,19 @@ fn reader(cx: &Context, ino: Ino) -> FileSystem {
     request.fs.for_purpose(Purpose::Events)
 }
 
+/// Whether a program has a file open for writing through this mount.
+fn is_written_here(cx: &Context, file: File) -> bool {
+    cx.cache.sizes(file.ino.0, |_| ()).is_some()
+}
+
 fn finding(cx: &Context, dir: File, name: Vec<u8>, file: Option<File>, at: Instant) -> Finding {
+    let is_written_here = file.is_some_and(|file| is_written_here(cx, file));
     Finding {
         dir,
         name,
         file,
-        is_written_here: file.is_some_and(|file| cx.cache.sizes(file.ino.0, |_| ()).is_some()),
-        is_open_elsewhere: false,
+        is_written_here,
+        is_open: is_written_here,
         at,
     }
 }
@@ -137,7 +147,10 @@ fn kernel_inodes(cx: &Context, is_wanted: impl Fn(u64) -> bool) -> Vec<File> {
 async fn change_of(cx: &Context, file: File, since: Time) -> Option<Seen> {
     match reader(cx, file.ino).attributes(file.ino).await {
         Ok(found) if found.ctime < since => None,
-        Ok(found) if found.nlink > 0 => Some(Seen::Changed(file_of(&found))),
+        Ok(found) if found.nlink > 0 => Some(Seen::Changed {
+            file: file_of(&found),
+            is_open: is_written_here(cx, file),
+        }),
         Ok(found) => Some(Seen::Gone(file_of(&found))),
         Err(FsError::Stale | FsError::NotFound) => Some(Seen::Gone(file)),
         Err(error) => {
@@ -190,7 +203,7 @@ impl Sweep {
                 return;
             };
             let change = change_of(cx, file, self.gap.since).await;
-            if let Some(Seen::Changed(file)) = change
+            if let Some(Seen::Changed { file, .. }) = change
                 && file.kind == FileKind::Directory
             {
                 self.listing = Some((file, AFTER_DOTS));

@@ -1,9 +1,9 @@
 //! Brings the changes of other nodes to the programs that watch a mount with `inotify`.
 //!
 //! One task for each mount follows the feed of changes (`relay`). It picks those that programs
-//! watch (`scans`, `select`, `births`), merges repeated writes (`pace`, `repeats`), and has `echo`
-//! raise their events. `reported` remembers the last event of each name. After a loss, a gap or a
-//! race, `inspect` reads the truth, and `reported` finds the events that correct the watchers.
+//! watch (`scans`, `select`, `births`), merges repeated events (`pace`), and has `echo` raise them.
+//! `reported` remembers the last event of each name. After a loss, a gap or a race, `inspect` reads
+//! the truth, and `reported` finds the events that correct the watchers.
 //!
 //! Invariants:
 //! - While the setting is off, the task sleeps, and nothing else of this module runs.
@@ -17,7 +17,6 @@ mod pace;
 mod progress;
 mod relay;
 mod repair;
-mod repeats;
 mod reported;
 mod scans;
 mod select;

@@ -1,19 +1,20 @@
 //! Passes the news of the feed on to the echo, while the setting is on.
 
 use super::births::Births;
-use super::pace::{PERIOD, Pace};
+use super::pace::{self, PERIOD, Pace};
 use super::progress::Progress;
 use super::repair::{Concern, Repair};
 use super::reported::{Report, Reported};
 use super::scans::Scans;
+use super::select;
 use super::unsure::Unsure;
-use super::{repeats, select};
 use crate::caller::Watches;
 use crate::echo::{Echo, Event, Refusal};
 use crate::requests::context::Context;
 use cluster::NodeId;
-use fs::feed::{Change, Follower, GapCause, News, Position, Record};
-use fs::{Ino, Time};
+use foldhash::HashSet;
+use fs::Time;
+use fs::feed::{Change, File, Follower, GapCause, News, Position, Record};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,8 +24,6 @@ use tokio::time::{Instant, sleep_until, timeout};
 const BACKLOG_MAX: usize = 16;
 /// The changes of one call of the echo. A crash can repeat their events.
 const BATCH_MAX: usize = 128;
-/// An older change leaves its events to the equal ones before and after it.
-const LATE: Duration = Duration::from_secs(1);
 /// The corrections give way to new records after this time.
 const CORRECTING_MAX: Duration = Duration::from_millis(500);
 /// `status` notes a batch that takes longer.
@@ -58,6 +57,8 @@ pub(super) struct Relay {
     births: Births,
     unsure: Unsure,
     pace: Pace,
+    /// The events that wait in `pace` are due at this time.
+    period_ends: Instant,
     echo: Option<Echo>,
     /// Whether the last call of the echo has succeeded.
     can_echo: bool,
@@ -82,6 +83,7 @@ impl Relay {
             births: Births::default(),
             unsure: Unsure::default(),
             pace: Pace::default(),
+            period_ends: Instant::now(),
             echo: None,
             can_echo: false,
             repair,
@@ -181,7 +183,7 @@ impl Relay {
                 self.cx.reported.lock().forget_names();
                 self.repair.add_gap(since, Some(writer), Concern::Some);
             }
-            GapCause::Shutdown => self.repair.add_departure(since, writer, Concern::Nobody),
+            GapCause::Shutdown => self.repair.add_shutdown(since, writer),
             GapCause::Departure if was_behind => {
                 self.repair.add_departure(since, writer, Concern::All)
             }
@@ -217,16 +219,12 @@ impl Relay {
         let mut last_changes = Vec::new();
         for (records, end, arrived) in answers {
             last_changes.extend(records.last().map(|record| time_of(record, arrived)));
-            let are_repeated = repeats::find(records.iter().map(|record| &record.change));
-            for (record, is_repeated) in records.into_iter().zip(are_repeated) {
+            for record in records {
                 self.progress.advance(record.position);
-                if is_repeated && time_of(&record, arrived).elapsed() > LATE {
-                    continue;
-                }
-
                 self.admit(record, arrived, watches, &mut batch).await;
                 if batch.len() >= BATCH_MAX {
                     self.report(&std::mem::take(&mut batch), watches).await;
+                    self.raise_waiting().await;
                     self.save().await;
                 }
             }
@@ -253,6 +251,7 @@ impl Relay {
         if !select::is_watched(&self.cx, watches, &record.change) {
             return;
         }
+        self.repair.note_change(writer);
 
         let mut report = Report {
             at: time_of(&record, arrived),
@@ -279,7 +278,8 @@ impl Relay {
             && !select::nodes(&self.cx, change).into_iter().any(is_known)
     }
 
-    /// Raises the events of some changes. A failed write comes again, and a sweep finds the rest.
+    /// Raises the events of some changes. Paced ones come again if they fail, and a sweep finds the
+    /// rest.
     async fn report(&mut self, reports: &[Report], watches: &Watches) {
         let Some(first) = reports.first() else { return };
         let mut due = Vec::new();
@@ -300,8 +300,8 @@ impl Relay {
         let now = Instant::now();
         for report in reports {
             // A failed correction causes no further sweep, which might never end.
-            if report.writer.is_some() && missed.contains(&report.change.file().ino) {
-                if !matches!(report.change, Change::Modify { .. }) {
+            if report.writer.is_some() && missed.contains(&report.change.file()) {
+                if !pace::is_paced(&report.change) {
                     self.repair.add_gap(since, report.writer, Concern::All);
                 }
                 continue;
@@ -312,7 +312,7 @@ impl Relay {
     }
 
     /// Returns the inodes whose events have failed, or `None` if the echo does not work.
-    async fn raise(&mut self, events: Vec<Event>, watches: &Watches) -> Option<Vec<Ino>> {
+    async fn raise(&mut self, events: Vec<Event>, watches: &Watches) -> Option<Vec<File>> {
         let mut result = self.try_raise(events.clone(), watches).await;
         if let Err(Refusal::NoProcess(_)) = result {
             // Only a call shows that somebody has killed the process.
@@ -328,11 +328,8 @@ impl Relay {
         self.cx.event_counters.set_obstacle(obstacle);
 
         let missed = result.ok()?;
-        for event in events {
-            if let Event::Modify { inode, .. } = event
-                && missed.contains(&inode.ino)
-                && !self.pace.repeat(inode, event)
-            {
+        for file in HashSet::from_iter(&missed) {
+            if !self.pace.repeat(*file, &events) {
                 self.cx.event_counters.gap();
             }
         }
@@ -343,7 +340,7 @@ impl Relay {
         &mut self,
         events: Vec<Event>,
         watches: &Watches,
-    ) -> Result<Vec<Ino>, Refusal> {
+    ) -> Result<Vec<File>, Refusal> {
         let echo = match &mut self.echo {
             Some(echo) => echo,
             none => none.insert(Echo::start(&self.cx)?),
@@ -386,15 +383,10 @@ impl Relay {
             self.report(&writes, &watches).await;
         }
 
+        self.raise_waiting().await;
         let watches = self.scans.outdated();
-        let writes = self.pace.next_period();
-        let has_writes = !writes.is_empty();
-        if has_writes || !self.can_echo {
-            let missed = self.raise(writes, &watches).await;
-            if has_writes && missed.is_none() {
-                self.repair
-                    .add_gap(before(self.cx.fs.now(), CLOCK_SKEW), None, Concern::All);
-            }
+        if !self.can_echo {
+            self.raise(Vec::new(), &watches).await;
         }
         self.save().await;
 
@@ -406,6 +398,22 @@ impl Relay {
             self.report(&corrections, &watches).await;
         }
         self.ticked = Instant::now();
+    }
+
+    /// Raises the events that have waited for the end of the period, if that has come.
+    async fn raise_waiting(&mut self) {
+        let began = Instant::now();
+        if began < self.period_ends {
+            return;
+        }
+
+        let events = self.pace.next_period();
+        let watches = self.scans.outdated();
+        if !events.is_empty() && self.raise(events, &watches).await.is_none() {
+            let since = before(self.cx.fs.now(), CLOCK_SKEW);
+            self.repair.add_gap(since, None, Concern::All);
+        }
+        self.period_ends = Instant::now() + pace::period_after(began.elapsed());
     }
 
     async fn save(&mut self) {

@@ -7,7 +7,7 @@
 //! a correction with a listing would cost the node these changes.
 
 use super::inspect::{self, STEP_MAX, Seen, Sweep};
-use super::reported::{Gap, Report, Reported};
+use super::reported::{Finding, Gap, Report, Reported};
 use super::scans::Scans;
 use super::select::NO_DIRECTORY;
 use crate::requests::context::Context;
@@ -24,6 +24,8 @@ use tokio::time::Instant;
 const SETTLE: Duration = Duration::from_millis(500);
 /// A sweep waits this long for the next daemon of a writer, which knows its open files again.
 const RETURN_MAX: Duration = Duration::from_secs(10);
+/// A writer counts as idle if it has changed nothing that is watched for this long.
+const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// So many results get their corrections together. New records can pass between two such batches.
 const RESULTS_MAX: usize = 32;
 
@@ -58,6 +60,8 @@ pub(super) struct Repair {
     gap: Option<Gap>,
     /// The writers that have not answered since their departure.
     departed: BTreeMap<NodeId, Instant>,
+    /// When the mount has got each writer's last change of a watched inode.
+    last_changes: BTreeMap<NodeId, Instant>,
     /// A sweep between two steps.
     sweep: Option<Sweep>,
     /// The start of the gap whose sweep has begun.
@@ -98,6 +102,20 @@ impl Repair {
     pub(super) fn add_departure(&mut self, since: Time, writer: NodeId, concern: Concern) {
         self.add_gap(since, None, concern);
         self.departed.entry(writer).or_insert_with(Instant::now);
+    }
+
+    /// A writer's daemon has ended after its final answer. Only work that was under way can lack
+    /// its record, such as a close that the kernel had not passed on. So an idle one leaves no gap.
+    pub(super) fn add_shutdown(&mut self, since: Time, writer: NodeId) {
+        let last_change = self.last_changes.get(&writer);
+        if last_change.is_some_and(|at| at.elapsed() < IDLE_AFTER) {
+            self.add_departure(since, writer, Concern::Nobody);
+        }
+    }
+
+    /// A writer has changed a watched inode.
+    pub(super) fn note_change(&mut self, writer: NodeId) {
+        self.last_changes.insert(writer, Instant::now());
     }
 
     /// A writer has a new position. The departure itself brings one too.
@@ -217,7 +235,7 @@ impl Repair {
 fn concerns_watcher(cx: &Context, all: &[Seen], scans: &Scans) -> bool {
     let watches = scans.outdated();
     all.iter().any(|seen| match seen {
-        Seen::Changed(file) | Seen::Gone(file) => {
+        Seen::Changed { file, .. } | Seen::Gone(file) => {
             watches.is_surely_watched(cx.identity.node(file.ino))
         }
         Seen::Suspect(..) | Seen::Newer { .. } => false,
@@ -228,30 +246,27 @@ fn concerns_watcher(cx: &Context, all: &[Seen], scans: &Scans) -> bool {
 async fn find_open_files(cx: &Context, all: &mut [Seen], gap: Option<&Gap>) {
     for seen in all {
         let last = changes(&cx.reported.lock(), seen, gap).pop();
-        if let Some(Change::Close { file, .. }) = last
-            && let Seen::Suspect(_, finding) | Seen::Newer { finding, .. } = seen
+        let Some(Change::Close { file, .. }) = last else {
+            continue;
+        };
+        if let Seen::Suspect(_, Finding { is_open, .. })
+        | Seen::Newer {
+            finding: Finding { is_open, .. },
+            ..
+        }
+        | Seen::Changed { is_open, .. } = seen
         {
-            finding.is_open_elsewhere = inspect::is_open_elsewhere(cx, file).await;
+            *is_open = inspect::is_open_elsewhere(cx, file).await;
         }
     }
 }
 
 fn changes(reported: &Reported, seen: &Seen, gap: Option<&Gap>) -> Vec<Change> {
-    let links = Vec::new;
     match (seen, gap) {
         (Seen::Suspect(suspect, finding), _) => reported.recheck(*suspect, finding),
         (Seen::Newer { born, finding }, Some(gap)) => reported.sweep(gap, *born, finding),
         (Seen::Newer { .. }, None) => Vec::new(),
-        (&Seen::Changed(file), _) => vec![
-            Change::Modify {
-                file,
-                links: links(),
-            },
-            Change::Attrib {
-                file,
-                links: links(),
-            },
-        ],
+        (&Seen::Changed { file, is_open }, _) => reported.changed_inode(file, is_open),
         (&Seen::Gone(file), _) => {
             let at = Name {
                 dir: NO_DIRECTORY,

@@ -3,8 +3,11 @@
 //! A name is a *suspect* if its last event may be false. A crash can undo the change, the records
 //! of two writers can cross, and a change through this mount can overtake an echo.
 //!
-//! Invariant: a name that has had an event since it was looked up gets no correction. That event
-//! makes it a suspect again if it is out of order.
+//! Invariants:
+//! - A name that has had an event since it was looked up gets no correction. That event makes it a
+//!   suspect again if it is out of order.
+//! - A file whose last event was its close gets `IN_MODIFY` only together with a further close. A
+//!   consumer would otherwise take it for unfinished, and wait for ever.
 
 #[cfg(test)]
 mod tests;
@@ -80,8 +83,8 @@ pub(super) struct Finding {
     pub(super) file: Option<File>,
     /// Whether a program has the file open for writing through this mount.
     pub(super) is_written_here: bool,
-    /// Whether a program of another node has it open. That may be its writer.
-    pub(super) is_open_elsewhere: bool,
+    /// Whether that is so, or a program of another node has it open, which may be its writer.
+    pub(super) is_open: bool,
     /// When the look-up began.
     pub(super) at: Instant,
 }
@@ -110,8 +113,14 @@ struct Entry {
     changed_here: Option<Instant>,
     /// The last file with an event for its contents or attributes, and its first such event.
     first_write: Option<(File, Instant)>,
-    /// The last write that no close has followed.
-    open_write: Option<(NodeId, Instant)>,
+}
+
+/// The last event for the contents of a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Contents {
+    /// A node has created or written the file, and the event has come at this time.
+    Written(NodeId, Instant),
+    Closed,
 }
 
 #[derive(Debug)]
@@ -119,6 +128,7 @@ pub(crate) struct Reported {
     /// By a hash of the directory and the name.
     names: LruCache<u64, Entry>,
     hasher: RandomState,
+    contents: LruCache<File, Contents>,
     /// The table may lack this mount's own changes up to this time.
     forgotten: Instant,
     suspects: LruCache<NameKey, Suspect>,
@@ -131,6 +141,7 @@ impl Reported {
         Reported {
             names: LruCache::unbounded(),
             hasher: RandomState::default(),
+            contents: LruCache::unbounded(),
             forgotten: now,
             suspects: LruCache::unbounded(),
             misreported: BTreeSet::new(),
@@ -164,7 +175,6 @@ impl Reported {
         let entry = self.entry(directory, name);
         entry.last = Some((Last::Own { generation }, now));
         entry.changed_here = Some(now);
-        entry.open_write = None;
     }
 
     /// This node has lost its own changes of these inodes.
@@ -175,12 +185,7 @@ impl Reported {
 
     /// The kernel has raised the events of a change.
     pub(super) fn echoed(&mut self, report: &Report, now: Instant) {
-        let write = report.writer.map(|writer| (writer, now));
-        let open_write = match &report.change {
-            Change::Create { file, .. } if file.kind == FileKind::File => write,
-            Change::Move { from, .. } => self.entry(from.dir.ino, &from.name).open_write,
-            _ => None,
-        };
+        self.note_contents(report, now);
 
         for (name, file) in names_after(&report.change) {
             let is_forgotten = report.at < self.forgotten;
@@ -193,24 +198,39 @@ impl Reported {
             entry.last = Some((Last::Echo(file), now));
             if !has_crossed {
                 entry.changed = name.changed;
-                entry.open_write = file.and(open_write);
             }
             if has_crossed || is_overtaken || is_forgotten {
                 self.suspect_name(name, file);
             }
         }
 
-        for (directory, name, doubt) in names_written(&report.change) {
+        for (directory, name, _) in names_written(&report.change) {
             let entry = self.entry(directory, name);
             let file = report.change.file();
             if entry.first_write.is_none_or(|(written, _)| written != file) {
                 entry.first_write = Some((file, now));
             }
-            match doubt {
-                Doubt::Writes => entry.open_write = write.or(entry.open_write),
-                Doubt::Close => entry.open_write = None,
-                Doubt::Name | Doubt::Attributes => {}
+        }
+    }
+
+    fn note_contents(&mut self, report: &Report, now: Instant) {
+        let file = report.change.file();
+        let contents = match (&report.change, report.writer) {
+            _ if file.kind != FileKind::File => return,
+            (Change::Close { .. }, _) => Contents::Closed,
+            (Change::Create { .. } | Change::Modify { .. }, Some(writer)) => {
+                Contents::Written(writer, now)
             }
+            (Change::Delete { .. }, _) => {
+                self.contents.pop(&file);
+                return;
+            }
+            _ => return,
+        };
+
+        self.contents.put(file, contents);
+        if self.contents.len() > NAMES_MAX {
+            self.contents.pop_lru();
         }
     }
 
@@ -272,6 +292,7 @@ impl Reported {
     /// The file system has reverted, so no earlier event says anything about it.
     pub(super) fn forget_names(&mut self) {
         self.names.clear();
+        self.contents.clear();
     }
 
     /// The changes that lead from the last event of a suspect to the truth.
@@ -296,10 +317,11 @@ impl Reported {
         }
 
         // A writer that has the file open will report its own close.
-        if entry.open_write.is_some() {
+        let contents = finding.file.and_then(|file| self.contents.peek(&file));
+        if let Some(Contents::Written(..)) = contents {
             doubt = doubt.min(Doubt::Writes);
         }
-        changes.extend(finding.writes(doubt));
+        changes.extend(self.touches(finding, doubt));
         changes
     }
 
@@ -320,9 +342,11 @@ impl Reported {
             // An old file may have moved here. A write after the gap does not disprove that.
             None => born >= gap.since || !was_here && !finding.is_written_here,
         };
-        let lacks_close = match entry.open_write {
-            Some((writer, at)) => gap.writers.contains(&writer) && at <= gap.noticed,
-            None => is_new,
+        let needs_close = match self.contents.peek(&file) {
+            Some(Contents::Written(writer, at)) => {
+                gap.writers.contains(writer) && *at <= gap.noticed
+            }
+            Some(Contents::Closed) | None => true,
         };
 
         let mut changes = Vec::new();
@@ -330,12 +354,59 @@ impl Reported {
             let at = finding.name_at(entry.changed);
             changes.push(Change::Create { file, at });
         }
-        let doubt = if lacks_close {
+        let doubt = if needs_close {
             Doubt::Close
         } else {
             Doubt::Writes
         };
-        changes.extend(finding.writes(doubt));
+        changes.extend(self.touches(finding, doubt));
+        changes
+    }
+
+    /// The changes for the own watches of an inode that has changed in an unknown way.
+    pub(super) fn changed_inode(&self, file: File, is_open: bool) -> Vec<Change> {
+        let links = Vec::new();
+        let mut changes = vec![Change::Attrib { file, links }];
+        changes.extend(self.writes(file, Vec::new(), Doubt::Writes, is_open));
+        changes
+    }
+
+    /// The changes that settle a doubt about the file at a name.
+    fn touches(&self, finding: &Finding, doubt: Doubt) -> Vec<Change> {
+        let Some(file) = finding.file else {
+            return Vec::new();
+        };
+        // Only a link without a name needs its hash.
+        let links = vec![Link {
+            dir: finding.dir.ino,
+            hash: 0,
+            name: Some(finding.name.clone()),
+        }];
+
+        match (doubt, file.kind) {
+            (Doubt::Attributes, _) => vec![Change::Attrib { file, links }],
+            (Doubt::Writes | Doubt::Close, FileKind::File) => {
+                self.writes(file, links, doubt, finding.is_open)
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// The changes that make a watcher read a file again. An open one gets no close.
+    fn writes(&self, file: File, links: Vec<Link>, doubt: Doubt, is_open: bool) -> Vec<Change> {
+        let is_finished = self.contents.peek(&file) == Some(&Contents::Closed);
+        // The program may be a reader, whose close raises nothing.
+        if is_finished && is_open {
+            return Vec::new();
+        }
+
+        let mut changes = vec![Change::Modify {
+            file,
+            links: links.clone(),
+        }];
+        if !is_open && (is_finished || doubt == Doubt::Close) {
+            changes.push(Change::Close { file, links });
+        }
         changes
     }
 }
@@ -346,34 +417,6 @@ impl Finding {
             dir: self.dir,
             name: self.name.clone(),
             changed,
-        }
-    }
-
-    /// The changes that make a watcher read the file again.
-    fn writes(&self, doubt: Doubt) -> Vec<Change> {
-        let Some(file) = self.file else {
-            return Vec::new();
-        };
-        // Only a link without a name needs its hash.
-        let links = vec![Link {
-            dir: self.dir.ino,
-            hash: 0,
-            name: Some(self.name.clone()),
-        }];
-
-        match (doubt, file.kind) {
-            (Doubt::Attributes, _) => vec![Change::Attrib { file, links }],
-            (Doubt::Close, FileKind::File) if !self.is_written_here && !self.is_open_elsewhere => {
-                vec![
-                    Change::Modify {
-                        file,
-                        links: links.clone(),
-                    },
-                    Change::Close { file, links },
-                ]
-            }
-            (Doubt::Writes | Doubt::Close, FileKind::File) => vec![Change::Modify { file, links }],
-            _ => Vec::new(),
         }
     }
 }

@@ -115,12 +115,6 @@ pub(super) fn events(cx: &Context, watches: &Watches, change: &Change) -> Vec<Ev
         directory: at.dir,
         name: at.name.clone(),
     };
-    let moved = |inode, from, to, replaced| Event::Move {
-        inode,
-        from: place(from),
-        to: place(to),
-        replaced,
-    };
     let places = |links| places(cx, watches, links).into_iter();
 
     match change {
@@ -138,10 +132,20 @@ pub(super) fn events(cx: &Context, watches: &Watches, change: &Change) -> Vec<Ev
         }],
         Change::Move {
             from, to, replaced, ..
-        } => vec![moved(inode, from, to, *replaced)],
+        } => vec![Event::Move {
+            inode,
+            from: place(from),
+            to: place(to),
+            replaced: *replaced,
+        }],
         Change::Exchange {
             from, to, other, ..
-        } => vec![moved(inode, from, to, None), moved(*other, to, from, None)],
+        } => vec![Event::Exchange {
+            inode,
+            from: place(from),
+            to: place(to),
+            other: *other,
+        }],
         Change::Modify { links, .. } => places(links)
             .map(|place| Event::Modify { inode, place })
             .collect(),

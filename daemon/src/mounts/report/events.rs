@@ -31,8 +31,8 @@ pub(crate) fn add_to(status: &mut Status, now_s: u64) {
                 code: "events_missed".into(),
                 level: Level::Ok,
                 what: format!(
-                    "{dir} may have missed changes of other nodes within the last hour; such \
-                     removals and writes raise no event"
+                    "{dir} may have missed changes of other nodes within the last hour, or has \
+                     raised only hints for them"
                 ),
                 action: "let the programs that watch there scan their directories again".into(),
             });

@@ -15,6 +15,7 @@ const FILE: File = File {
 const WRITER: NodeId = NodeId(1);
 const OTHER: NodeId = NodeId(2);
 const NOTHING: [&str; 0] = [];
+const REWRITTEN: [&str; 2] = ["Modify", "Close"];
 const NEW_FILE: [&str; 3] = ["Create", "Modify", "Close"];
 
 fn name(changed: u64) -> Name {
@@ -86,7 +87,7 @@ impl Play {
             name: b"a".to_vec(),
             file,
             is_written_here: false,
-            is_open_elsewhere: false,
+            is_open: false,
             at: self.tick(),
         }
     }
@@ -182,10 +183,10 @@ fn a_later_event_outdates_a_finding() {
 fn a_sweep_reports_each_file_once() {
     let mut play = Play::new();
     assert_eq!(play.sweep(), NEW_FILE);
-    assert_eq!(play.sweep(), ["Modify"]);
+    assert_eq!(play.sweep(), REWRITTEN);
 
     play.change_here(Some(FILE.generation));
-    assert_eq!(play.sweep(), ["Modify"]);
+    assert_eq!(play.sweep(), REWRITTEN);
     play.change_here(None);
     assert_eq!(play.sweep(), NEW_FILE);
 }
@@ -225,11 +226,26 @@ fn a_sweep_closes_no_other_writers_file() {
     let mut play = Play::new();
     play.echo(create(1), Some(OTHER));
     assert_eq!(play.sweep(), ["Modify"]);
-    play.echo(close(), Some(OTHER));
-    assert_eq!(play.sweep(), ["Modify"]);
 
     play.echo(create(2), Some(WRITER));
-    assert_eq!(play.sweep(), ["Modify", "Close"]);
+    assert_eq!(play.sweep(), REWRITTEN);
+}
+
+#[test]
+fn no_correction_leaves_a_finished_file_unfinished() {
+    let mut play = Play::new();
+    play.echo(create(1), Some(OTHER));
+    play.echo(close(), Some(OTHER));
+    assert_eq!(play.sweep(), REWRITTEN);
+    let own = play.reported.changed_inode(FILE, false);
+    assert_eq!(play.correct(own), ["Attrib", "Modify", "Close"]);
+
+    let gap = play.gap();
+    let mut read_elsewhere = play.find(Some(FILE));
+    read_elsewhere.is_open = true;
+    assert_eq!(play.reported.sweep(&gap, gap.since, &read_elsewhere), []);
+    let own = play.reported.changed_inode(FILE, true);
+    assert_eq!(play.correct(own), ["Attrib"]);
 }
 
 #[test]
@@ -240,11 +256,16 @@ fn full_tables_fall_back_to_directories() {
             name: number.to_le_bytes().to_vec(),
             ..name(1)
         };
-        let change = Change::Create { file: FILE, at };
+        let file = File {
+            generation: number as u64,
+            ..FILE
+        };
+        let change = Change::Create { file, at };
         play.reported.doubt(&change);
         play.echo(change, Some(WRITER));
     }
     assert_eq!(play.reported.names.len(), NAMES_MAX);
     assert_eq!(play.reported.suspects.len(), NAMES_MAX);
+    assert_eq!(play.reported.contents.len(), NAMES_MAX);
     assert_eq!(play.reported.take_misreported(), [DIR.ino].into());
 }

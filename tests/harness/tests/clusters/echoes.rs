@@ -92,6 +92,12 @@ impl Scene {
         events
     }
 
+    /// Whether `status` on node 2 tells of missed events.
+    fn notes_missed_events(&self) -> bool {
+        let status = self.cluster.status(2).expect("a status");
+        status["notes"].to_string().contains("events_missed")
+    }
+
     /// Returns when new events arrive.
     fn await_echoes(&self) {
         self.queued_events();
@@ -529,12 +535,13 @@ fn late_echoes_spare_mounts_and_working_directories() {
     sh(here, "mountpoint mounted/inner");
     for (kind, name) in [
         (ReadFlags::ATTRIB, "mounted"),
-        (ReadFlags::MOVED_FROM, "made"),
         (ReadFlags::ATTRIB, "entered"),
         (ReadFlags::CREATE, "opened"),
     ] {
         assert!(has(&events, kind, name), "{kind:?} {name}: {events:?}");
     }
+    assert!(!has(&events, ReadFlags::MOVED_FROM, "made"), "{events:?}");
+    assert!(scene.notes_missed_events());
 
     // The kernel has never had the new parent.
     sh(there, "mv entered ../outside");
@@ -546,11 +553,74 @@ fn late_echoes_spare_mounts_and_working_directories() {
     program.wait().unwrap();
 }
 
+/// Programs use the new names in other directories, and one moves with its folder.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn renames_keep_both_halves_beside_equal_names() {
+    let scene = Scene::new("mkdir -p new alice/photos inbox/album db; touch db/config saved");
+    let Scene { here, there, .. } = &scene;
+    scene.watch("inbox");
+    let bind = scene.cluster.dir().join("bind");
+    let _unmount = AtEnd(|| _ = sys::unmount(&bind));
+    sh(
+        scene.cluster.dir(),
+        "touch bind; mount --bind n2/in/db/config bind",
+    );
+    let mut programs = ["alice/photos", "inbox/album"].map(|name| {
+        let mut program = Command::new("cat");
+        program.current_dir(here.join(name)).stdin(Stdio::piped());
+        program.spawn().unwrap()
+    });
+    let _reader = File::open(here.join("saved")).unwrap();
+
+    scene.before_echoes(|| {
+        sh(there, "mkdir first; mv new photos");
+        sh(here, "test -d photos");
+    });
+    let mut events = scene.events();
+    sh(there, "mv saved config; mv inbox/album .");
+    events.extend(scene.events());
+
+    for (old, new) in [("new", "photos"), ("saved", "config"), ("album", "album")] {
+        assert!(has(&events, ReadFlags::MOVED_FROM, old), "{events:?}");
+        assert!(has(&events, ReadFlags::MOVED_TO, new), "{events:?}");
+    }
+    assert!(!scene.notes_missed_events());
+    for (program, path) in programs.iter_mut().zip(["alice/photos", "album"]) {
+        let cwd = fs::read_link(format!("/proc/{}/cwd", program.id()));
+        assert_eq!(cwd.unwrap(), here.join(path));
+        program.wait().unwrap();
+    }
+}
+
+/// The kernel has last found the file under its other name.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn echoes_spare_mounts_on_hard_links() {
+    let scene = Scene::new("touch covered; ln covered ../link");
+    let Scene { here, there, .. } = &scene;
+    let _unmount = AtEnd(|| _ = sys::unmount(&here.join("covered")));
+    sh(here, "mount --bind /dev/null covered; test -f ../link");
+    // The next daemon does not know under which names the kernel has the file.
+    pulsar(&scene.cluster, 2, &["restart"]);
+    sh(here, "test -f ../link");
+
+    sh(there, "echo text >covered");
+    assert!(has(&scene.events(), ReadFlags::CLOSE_WRITE, "covered"));
+    sh(here, "test -c covered");
+}
+
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn working_directories_follow_an_exchange() {
-    let scene = Scene::new("mkdir a b");
+    let scene = Scene::new("mkdir -p a b/inner");
     let Scene { here, there, .. } = &scene;
+    let _unmount = AtEnd(|| {
+        for path in ["a/inner", "b/inner"] {
+            let _ = sys::unmount(&here.join(path));
+        }
+    });
+    sh(here, "mount -t tmpfs none b/inner");
     let mut programs = ["a", "b"].map(|name| {
         let mut program = Command::new("cat");
         program.current_dir(here.join(name)).stdin(Stdio::piped());
@@ -562,7 +632,11 @@ fn working_directories_follow_an_exchange() {
         sh(there, "mv b a/b");
     });
 
-    scene.events();
+    let events = scene.events();
+    for name in ["a", "b"] {
+        assert!(has(&events, ReadFlags::MOVED_TO, name), "{events:?}");
+    }
+    sh(here, "mountpoint a/inner");
     for (program, path) in programs.iter_mut().zip(["a/b", "a"]) {
         let cwd = fs::read_link(format!("/proc/{}/cwd", program.id()));
         assert_eq!(cwd.unwrap(), here.join(path));

@@ -265,6 +265,30 @@ fn a_flood_leaves_the_memory_level() {
     assert!(given_up < 20, "the writer has waited for the watcher");
 }
 
+/// The open descriptor keeps the file in the watcher's kernel, so its echoes need the token.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn an_appender_rarely_loses_its_token() {
+    const LINES: u64 = 1000;
+    let cluster = with_events();
+    sh(&cluster.mount(1), "touch log");
+    let _reader = File::open(cluster.mount(2).join("log")).unwrap();
+    let monitor = Monitor::start(&cluster.mount(2));
+
+    let counted = Counts::read(&cluster);
+    let appends = format!("for line in $(seq {LINES}); do echo $line >>log; done");
+    sh(&cluster.mount(1), &appends);
+    let counts = Counts::read(&cluster).since(&counted);
+    let given_up = counts.meter("tokens", "give up a token");
+    println!("{given_up} tokens for {LINES} lines");
+    assert!(given_up < LINES / 4, "{given_up} tokens");
+
+    // A rename raises all events that still wait.
+    sh(&cluster.mount(1), "mv log old");
+    let events = monitor.until("MOVED_TO old");
+    assert!(events.contains(&"CLOSE_WRITE log".to_owned()), "{events:?}");
+}
+
 #[test]
 #[ignore = "long: measures times, alone"]
 fn events_follow_their_changes_soon() {

@@ -2,7 +2,7 @@
 //! `tests/kernel/events.py`, so that they also run under other kernels.
 
 use crate::kernels::{LIMIT, source, succeeds};
-use harness::cluster::{Options, RealCluster};
+use harness::cluster::{Options, RealCluster, pulsar};
 use std::process::Command;
 
 fn check(nodes: usize, checks: &[&str]) {
@@ -21,7 +21,34 @@ fn check(nodes: usize, checks: &[&str]) {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn other_nodes_get_the_same_events() {
-    check(2, &["scenes", "random_changes", "saves", "last_write"]);
+    let checks = [
+        "scenes",
+        "exchanges",
+        "random_changes",
+        "saves",
+        "last_write",
+        "last_close",
+    ];
+    check(2, &checks);
+}
+
+/// Such a daemon cannot see all working directories. The cluster ends with the namespaces.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn daemons_in_containers_raise_whole_renames() {
+    let script = r#""$0" dev --dir cluster up --nodes 2 --copies 2; "$1" "$0" cluster scenes"#;
+    let mut command = Command::new("unshare");
+    command.args(["--net", "--pid", "--mount-proc", "--kill-child"]);
+    command.args(["--propagation", "slave", "sh", "-ec"]);
+    command.arg(format!("ip link set lo up; {script}"));
+    command.arg(pulsar()).arg(source("tests/kernel/events.py"));
+    succeeds(command, LIMIT);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn an_idle_node_disturbs_no_consumer() {
+    check(3, &["idle_restart", "idle_crash"]);
 }
 
 #[test]
