@@ -234,7 +234,7 @@ fn living_threads(pid: i32) -> Vec<String> {
 /// nobody reads.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
-fn a_daemon_killed_with_its_keeper_ends() {
+fn killed_daemons_end_without_their_fd_keepers() {
     let cluster = RealCluster::up(&Options {
         timings: "patient",
         ..Options::default()

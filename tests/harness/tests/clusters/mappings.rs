@@ -965,7 +965,7 @@ fn stores_without_space_are_a_reported_loss() {
         lost_stores(&cluster) == all
     });
 
-    // This program cannot read these files, but it can make room, and nothing would restart it.
+    // This program cannot read these files, but it can free space, and nothing would restart it.
     let refused = File::open(here.join("c")).expect_err("the file has lost data");
     assert_eq!(refused.raw_os_error(), Some(libc::EIO));
     fs::remove_file(here.join("filler")).expect("a removal");
