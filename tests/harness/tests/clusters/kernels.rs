@@ -78,6 +78,19 @@ fn programs_work_on(series: &str) {
     emulate(series, 1, "tests/kernel/programs.sh", &programs);
 }
 
+/// Runs a script under Linux 6.1, with the programs of the kernel's NFS server and client.
+fn emulate_with_nfs(processors: usize, script: &str) {
+    let mut files = vec![source("tests/kernel/changes.py")];
+    match fs::read_dir(source("target/tools/nfs")) {
+        Ok(packages) => files.extend(packages.map(|entry| entry.expect("a package").path())),
+        Err(error) if std::env::var_os("PULSAR_TEST_ALL").is_some() => panic!("no NFS: {error}"),
+        Err(_) => {
+            return harness::skip("NFS is missing; 'tests/fetch.sh nfs target/tools' gets it");
+        }
+    }
+    emulate("6.1", processors, script, &files);
+}
+
 /// semantics.md: "A mapping shows a write of its own node as soon as that call has ended."
 #[test]
 #[ignore = "needs root and /dev/fuse"]
@@ -151,4 +164,16 @@ fn programs_work_on_linux_6_1() {
 #[ignore = "long: needs QEMU and an old kernel; alone, because delayed rounds do not count"]
 fn programs_work_on_linux_6_12() {
     programs_work_on("6.12");
+}
+
+#[test]
+#[ignore = "long: needs QEMU and an old kernel"]
+fn nfs_replies_only_after_the_flush() {
+    emulate_with_nfs(1, "tests/kernel/nfs_crash.sh");
+}
+
+#[test]
+#[ignore = "long: needs QEMU and an old kernel; alone, because it emulates three machines"]
+fn nfs_clients_continue_after_a_failover() {
+    emulate_with_nfs(2, "tests/kernel/nfs.sh");
 }
