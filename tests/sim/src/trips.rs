@@ -44,18 +44,21 @@ fn with_slowed_cluster(
     disk: DiskOptions,
     test: impl AsyncFnOnce(&World, [Fs; 3]) -> fs::Result<()>,
 ) {
+    let options = WorldOptions {
+        pooled: true,
+        regions: None,
+        has_defaults: true,
+        slowdown,
+        disk,
+        disk_blocks: 1 << 20,
+        ..WorldOptions::new(1, 3)
+    };
+    with_options(&options, test);
+}
+
+fn with_options(options: &WorldOptions, test: impl AsyncFnOnce(&World, [Fs; 3]) -> fs::Result<()>) {
     let ran = in_virtual_time(async {
-        let usual = WorldOptions::new(1, 3);
-        let options = WorldOptions {
-            pooled: true,
-            regions: None,
-            has_defaults: true,
-            slowdown,
-            disk,
-            disk_blocks: 1 << 20,
-            ..usual
-        };
-        let world = World::new(&options).await?;
+        let world = World::new(options).await?;
         let one_way = ROUND_TRIP.as_micros() as u64 / 2;
 
         world.net.set_options(|net| {

@@ -1,7 +1,7 @@
 //! The cost of the order of a program's renames and removals.
 
-use super::{Cost, Fs, SLACK, cost, make, with_cluster, write};
-use crate::world::World;
+use super::{Cost, Fs, SLACK, cost, make, with_cluster, with_options, write};
+use crate::world::{World, WorldOptions};
 use fs::ops::data::At;
 use fs::{Caller, Ino, NewNode, ProgramId, RenameFlags};
 use std::sync::Arc;
@@ -12,9 +12,12 @@ const UPLOAD_BYTES: usize = 1 << 20;
 #[derive(Clone, Copy, Debug)]
 enum Job {
     SqliteCommit,
+    /// A commit with `journal_mode=TRUNCATE`.
+    SqliteTruncate,
     SaveByRename,
     UnsyncedSave,
     MaildirDelivery,
+    MaildirDeliveryByRename,
 }
 
 fn as_program(fs: &Fs) -> Fs {
@@ -29,10 +32,15 @@ async fn file(fs: &Fs, dir: Ino, name: &str, bytes: usize) -> fs::Result<Ino> {
     Ok(file)
 }
 
-async fn publish(fs: &Fs, dir: Ino) -> fs::Result<()> {
+async fn move_name(fs: &Fs, (from, old): (Ino, &str), (to, new): (Ino, &str)) -> fs::Result<()> {
     let caller = Caller::default();
-    fs.rename(&caller, dir, b"draft", dir, b"text", RenameFlags::Replace)
+    let flags = RenameFlags::Replace;
+    fs.rename(&caller, from, old.as_bytes(), to, new.as_bytes(), flags)
         .await
+}
+
+async fn publish(fs: &Fs, dir: Ino) -> fs::Result<()> {
+    move_name(fs, (dir, "draft"), (dir, "text")).await
 }
 
 async fn cost_of(world: &World, fs: &Fs, job: Job) -> fs::Result<Cost> {
@@ -41,17 +49,30 @@ async fn cost_of(world: &World, fs: &Fs, job: Job) -> fs::Result<Cost> {
     let tmp = make(fs, top, "tmp", NewNode::Directory).await?;
     let new = make(fs, top, "new", NewNode::Directory).await?;
     let database = file(fs, tmp, "database", 8192).await?;
+    let journal = make(fs, tmp, "journal", NewNode::File).await?;
     fs.sync().await?;
 
     let steps = async {
         for step in 0..STEPS {
-            let draft = file(fs, tmp, "draft", 4096).await?;
+            let draft = match job {
+                Job::SqliteTruncate => journal,
+                _ => make(fs, tmp, "draft", NewNode::File).await?,
+            };
+            write(fs, draft, At::End, 4096).await?;
             match job {
                 Job::SqliteCommit => {
                     fs.fsync(draft, true).await?;
                     write(fs, database, At::Offset(0), 4096).await?;
                     fs.fsync(database, true).await?;
                     fs.unlink(&caller, tmp, b"draft").await?;
+                }
+                Job::SqliteTruncate => {
+                    fs.fsync(journal, true).await?;
+                    fs.fsync_directory(tmp).await?;
+                    write(fs, database, At::Offset(0), 4096).await?;
+                    fs.fsync(database, true).await?;
+                    fs.truncate(journal, 0).await?;
+                    fs.fsync(journal, true).await?;
                 }
                 Job::SaveByRename => {
                     fs.fsync(draft, false).await?;
@@ -62,6 +83,11 @@ async fn cost_of(world: &World, fs: &Fs, job: Job) -> fs::Result<Cost> {
                     fs.fsync(draft, false).await?;
                     fs.link(draft, new, step.to_string().as_bytes()).await?;
                     fs.unlink(&caller, tmp, b"draft").await?;
+                    fs.fsync_directory(new).await?;
+                }
+                Job::MaildirDeliveryByRename => {
+                    fs.fsync(draft, false).await?;
+                    move_name(fs, (tmp, "draft"), (new, &step.to_string())).await?;
                     fs.fsync_directory(new).await?;
                 }
             }
@@ -76,9 +102,11 @@ async fn cost_of(world: &World, fs: &Fs, job: Job) -> fs::Result<Cost> {
 fn the_order_costs_everyday_jobs_nothing() {
     let jobs = [
         Job::SqliteCommit,
+        Job::SqliteTruncate,
         Job::SaveByRename,
         Job::UnsyncedSave,
         Job::MaildirDelivery,
+        Job::MaildirDeliveryByRename,
     ];
     let [plain, ordered] = [Fs::clone, as_program].map(|caller: fn(&Fs) -> Fs| {
         let mut costs = Vec::new();
@@ -120,4 +148,100 @@ fn only_large_originals_await_an_unsynced_upload() {
         assert_eq!(fs.disk().dirty_bytes_of(upload.object()), 0);
         Ok(())
     });
+}
+
+/// Runs a test with two directories in different mirrors, where an order costs round trips.
+fn with_distant_directories(test: impl AsyncFnOnce(&World, Fs, [Ino; 2]) -> fs::Result<()>) {
+    // A file system with reserved space has all its mirrors from the start.
+    let options = WorldOptions {
+        has_defaults: true,
+        ..WorldOptions::new(1, 3)
+    };
+    with_options(&options, async |world, [fs, ..]| {
+        let first = make(&fs, fs.root(), "first", NewNode::Directory).await?;
+        for number in 0..100 {
+            let second = make(&fs, fs.root(), number, NewNode::Directory).await?;
+            if second.block().mirror != first.block().mirror {
+                return test(world, fs, [first, second]).await;
+            }
+            // The node may still be waiting for a region in another mirror.
+            fs.sync().await?;
+        }
+        panic!("all directories are in one mirror");
+    });
+}
+
+/// A server renames a file, and its database then empties a journal. That must cost no more than
+/// if the server had synced the rename itself.
+#[test]
+fn a_truncation_pays_only_for_the_rename() {
+    let [by_order, by_fsync] = [false, true].map(|syncs_rename| {
+        let mut trips = 0.0;
+        with_distant_directories(async |world, fs, [uploads, dir]| {
+            let fs = as_program(&fs);
+            let journal = file(&fs, dir, "journal", 4096).await?;
+            fs.sync().await?;
+
+            let upload = file(&fs, uploads, "draft", 4096).await?;
+            publish(&fs, uploads).await?;
+            let commit = async {
+                if syncs_rename {
+                    fs.fsync_directory(uploads).await?;
+                }
+                fs.truncate(journal, 0).await?;
+                fs.fsync(journal, true).await
+            };
+            trips = cost(world, 1, commit).await?.trips;
+            assert_eq!(fs.disk().dirty_bytes_of(upload.object()), 0);
+            Ok(())
+        });
+        trips
+    });
+    println!("trips of the commit: {by_order:.2}, and {by_fsync:.2} with an fsync of the rename");
+    assert!(by_order <= SLACK * by_fsync);
+}
+
+/// Removals wait for such an upload, because it has replaced a name.
+#[test]
+fn directory_fsyncs_skip_large_uploads_elsewhere() {
+    with_distant_directories(async |_, fs, [uploads, dir]| {
+        let fs = as_program(&fs);
+        file(&fs, uploads, "text", 4096).await?;
+        fs.sync().await?;
+
+        let upload = file(&fs, uploads, "draft", UPLOAD_BYTES).await?;
+        publish(&fs, uploads).await?;
+        fs.fsync_directory(dir).await?;
+        assert!(fs.disk().dirty_bytes_of(upload.object()) >= UPLOAD_BYTES as u64);
+        Ok(())
+    });
+}
+
+/// If each move waited for the one before it, each file would cost two round trips.
+#[test]
+fn moving_many_files_stays_cheap() {
+    const FILES: u32 = 1000;
+    let [plain, ordered] = [Fs::clone, as_program].map(|caller: fn(&Fs) -> Fs| {
+        let mut trips = 0.0;
+        with_distant_directories(async |world, fs, [from, to]| {
+            let names = Vec::from_iter((0..FILES).map(|number| format!("{number:0>200}")));
+            for name in &names {
+                make(&fs, from, name, NewNode::File).await?;
+            }
+            fs.sync().await?;
+
+            let fs = caller(&fs);
+            let moves = async {
+                for name in &names {
+                    move_name(&fs, (from, name), (to, name)).await?;
+                }
+                fs.sync().await
+            };
+            trips = cost(world, FILES, moves).await?.trips;
+            Ok(())
+        });
+        trips
+    });
+    println!("trips for each move: {ordered:.3}, and {plain:.3} without an order");
+    assert!(ordered <= SLACK * plain + 0.1);
 }
