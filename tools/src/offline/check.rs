@@ -169,6 +169,14 @@ async fn check_one(disks: &Arc<Disks>, id: FsId, info: &FsInfo, args: &FsckArgs)
 
     bar.clear();
     add_doubts(&mut report, name, disks.doubts(info), depth.is_some());
+    if !disks
+        .config
+        .lost_blocks
+        .runs_of(&disks.config, id)
+        .is_empty()
+    {
+        add_known_losses(&mut report, name);
+    }
     print(&report, args.json)?;
     if let Some(advice) = advice.filter(|_| exit::of(&report) != exit::CORRECTED) {
         tell!("fsck.pulsarfs: {name}: {advice}");
@@ -207,6 +215,18 @@ fn add_doubts(report: &mut TaskReport, name: &str, doubts: Vec<String>, is_repai
     report
         .lines
         .push(format!("{name}: this state may be OLD or INCOMPLETE"));
+}
+
+/// Adds that the cluster knows of lost blocks. This check reads no contents of files, so it would
+/// not find them. The exit code stays, because a repair may have ended these losses since.
+fn add_known_losses(report: &mut TaskReport, name: &str) {
+    report
+        .lines
+        .retain(|line| *line != format!("{name}: clean"));
+    report.lines.push(format!(
+        "{name}: some blocks were damaged on every copy when the cluster last ran. Start it, and \
+         run 'pulsar fsck {name}', which names their files"
+    ));
 }
 
 fn print(report: &TaskReport, as_json: bool) -> Outcome<()> {

@@ -3,11 +3,13 @@
 use super::{ALL, Pair};
 use crate::collector::dumped;
 use crate::common::*;
-use harness::cluster::sh;
+use harness::cluster::{run, sh};
 use mirror::format::TAGS_PER_BLOCK;
 use serde_json::Value;
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
 use std::time::Duration;
 
 const EVENT: &str = "damaged on every copy";
@@ -49,6 +51,14 @@ fn damaged(pair: &Pair) -> Value {
     serde_json::from_str::<Value>(&report).unwrap()["damaged"].take()
 }
 
+/// What `fsck.pulsarfs` says about the disk of n1.
+fn check_offline(pair: &Pair) -> String {
+    let mut command = Command::new(pair.cluster.program());
+    command.arg0("fsck.pulsarfs").arg(pair.cluster.disk(1));
+    let output = run(command, SOON).unwrap();
+    output.text + &output.errors
+}
+
 #[track_caller]
 fn check_names(pair: &Pair, name: &str) {
     let said = pair.cluster.pulsar(3, &["fsck", "dev"]).unwrap();
@@ -71,6 +81,8 @@ fn a_loss_stays_known_until_restored() {
     // n2 has found the loss, and stays away.
     cluster.stop(&[2]);
     cluster.stop(&[1, 3]);
+    let said = check_offline(&pair);
+    assert!(said.contains(EVENT) && !said.contains("clean"), "{said}");
     cluster.start(&[1, 3]);
     assert!(reports_loss(&pair, 1) && reports_loss(&pair, 3));
     assert!(pulsar(cluster, 3, &["losses"]).contains("/file "));
