@@ -15,8 +15,9 @@ use std::time::Duration;
 pub(super) const SOCKET: &str = "/run/docker.sock";
 /// The error of a `Mount` during an outage begins with this.
 pub(super) const OUTAGE: &str = "Pulsar is not ready";
-/// Docker's own error has this address if the plugin has not answered.
-const NO_ANSWER: &str = "pulsar.sock/VolumeDriver.Mount";
+/// Docker's own error has this path if a plugin has not answered. The host before it is the same
+/// for all plugins since Docker 24.0.5.
+const NO_ANSWER: &str = "/VolumeDriver.Mount";
 const ANSWER_BYTES_MAX: u64 = 64 << 20;
 const SILENCE_MAX: Duration = Duration::from_secs(150);
 
@@ -48,11 +49,19 @@ fn call(socket: &Path, request: &str) -> Result<Value> {
     ))
 }
 
-fn waits_for_cluster(details: &Value) -> bool {
+/// Whether a container has a volume of the plugin at this socket, which gives the plugin its name.
+fn uses_plugin(details: &Value, plugin: &Path) -> bool {
+    let name = plugin.file_stem().unwrap_or_default().to_string_lossy();
+    let mut mounts = details["Mounts"].as_array().into_iter().flatten();
+    mounts.any(|mount| mount["Driver"] == *name)
+}
+
+fn waits_for_cluster(details: &Value, plugin: &Path) -> bool {
     let policy = &details["HostConfig"]["RestartPolicy"]["Name"];
     let error = details["State"]["Error"].as_str().unwrap_or_default();
     let is_wanted = policy == "always" || policy == "unless-stopped";
-    is_wanted && (error.contains(OUTAGE) || error.contains(NO_ANSWER))
+    let got_no_answer = error.contains(NO_ANSWER) && uses_plugin(details, plugin);
+    is_wanted && (error.contains(OUTAGE) || got_no_answer)
 }
 
 /// Whether two containers run the same program on the same volume. Each repetition of a failed
@@ -93,7 +102,8 @@ pub(super) fn start_waiting(volumes: &Volumes, socket: &Path) -> Result<()> {
             continue;
         }
         let details = if_found(call(socket, &format!("GET /containers/{id}/json")))?;
-        if !details.as_ref().is_some_and(waits_for_cluster) {
+        let plugin = &volumes.site.docker_socket;
+        if !details.is_some_and(|details| waits_for_cluster(&details, plugin)) {
             continue;
         }
 

@@ -78,6 +78,7 @@ pub(crate) fn start(volumes: &Arc<Volumes>, _: &str) -> Result<Box<dyn Part>> {
         lookups: Slots::default(),
     });
     let running = Running(plugin.clone());
+    plugin.note_missed_mounts();
 
     let follower = plugin.clone();
     std::thread::Builder::new()
@@ -243,6 +244,9 @@ impl Plugin {
             return Err(Error::new(Kind::Busy, text));
         };
         match path {
+            "/VolumeDriver.Mount" if body.is_null() => {
+                return Err(self.refuse_repeated_mount(caller));
+            }
             "/VolumeDriver.Mount" => {
                 let name = name()?;
                 let path = self.mount(&name, &user(&name), caller)?;

@@ -17,6 +17,8 @@ const REFRESH: Duration = Duration::from_secs(3);
 impl Plugin {
     /// `caller` is the process id of the engine.
     pub(super) fn mount(self: &Arc<Self>, name: &Name, user: &str, caller: u32) -> Result<PathBuf> {
+        // If the driver ends during this call, only the next one can note the failure.
+        self.note(&self.engine_file(), caller);
         let began = clock::now();
         let lent = self.lend(name, user);
         let is_outage = lent
@@ -25,9 +27,7 @@ impl Plugin {
 
         // The engine may have given up a call that has succeeded late.
         if is_outage || clock::now() > began + MOUNT_WAIT {
-            let note = format!("{caller} {}", clock::now().as_nanos());
-            let _one = self.noting_failure.lock();
-            let _ = std::fs::write(self.failure_file(), note);
+            self.note(&self.failure_file(), caller);
         }
         match lent {
             Err(error) if is_outage => Err(Error::new(
@@ -35,6 +35,34 @@ impl Plugin {
                 format!("{}: {error}", engine::OUTAGE),
             )),
             other => other,
+        }
+    }
+
+    /// Answers a `Mount` without a body. Docker sends that when it repeats a call whose connection
+    /// has broken, because its first attempt has used the body up.
+    pub(super) fn refuse_repeated_mount(&self, caller: u32) -> Error {
+        self.note(&self.failure_file(), caller);
+        let text = format!(
+            "{}: its driver has restarted during this call",
+            engine::OUTAGE
+        );
+        Error::new(Kind::Unavailable, text)
+    }
+
+    /// Writes the process id of the engine, and the time. A container may start even if that fails.
+    fn note(&self, file: &Path, caller: u32) {
+        let note = format!("{caller} {}", clock::now().as_nanos());
+        let _one = self.noting_failure.lock();
+        let _ = std::fs::write(file, note);
+    }
+
+    /// Notes a failure for the calls that the previous driver has left without an answer, and for
+    /// those that have found no driver.
+    pub(super) fn note_missed_mounts(&self) {
+        let _one = self.noting_failure.lock();
+        if !self.failure_file().exists() {
+            // The file is missing if Docker has not mounted a volume since the boot.
+            let _ = std::fs::copy(self.engine_file(), self.failure_file());
         }
     }
 
@@ -63,6 +91,11 @@ impl Plugin {
     /// so memory would not do.
     fn failure_file(&self) -> PathBuf {
         self.volumes.site.run_dir.join("docker-failure")
+    }
+
+    /// Has the caller and the time of the last `Mount`, whatever its result.
+    fn engine_file(&self) -> PathBuf {
+        self.volumes.site.run_dir.join("docker-engine")
     }
 
     pub(super) fn follow_cluster(&self) {

@@ -247,12 +247,39 @@ fn a_second_site_creates_no_namesake() {
     assert!(fake.state().tenancies.is_empty());
 }
 
-/// Plays Docker's API for containers with an id, a state, a policy and an error.
+/// Docker repeats a broken call without its body.
+#[test]
+fn a_repeated_mount_counts_as_an_outage() {
+    let fake = Fake::new();
+    // The driver clears the note as soon as the cluster answers.
+    fake.state().is_down = true;
+    let one = Engine::new(&fake, "n1");
+    let answer = one.send(b"POST /VolumeDriver.Mount HTTP/1.1\r\nContent-Length: 0\r\n\r\n");
+    assert!(answer.unwrap_err().starts_with(engine::OUTAGE));
+    assert!(one.0.site.run_dir.join("docker-failure").exists());
+}
+
+/// Docker gives up a call that has waited for 30 s, so the next driver never hears of it.
+#[test]
+fn a_new_driver_looks_for_failed_starts() {
+    let (fake, one, _two) = engines();
+    one.on("Mount", "a").unwrap();
+    drop(one);
+
+    fake.state().is_down = true;
+    let next = Engine::new(&fake, "n1");
+    let note = std::fs::read_to_string(next.0.site.run_dir.join("docker-failure")).unwrap();
+    assert!(note.starts_with(&format!("{} ", std::process::id())));
+}
+
+/// Plays Docker's API for containers with an id, a state, a policy and an error. All but the one
+/// named `foreign` have a volume of the plugin under test.
 fn serve_containers(listener: &UnixListener, containers: &[[&str; 4]]) {
     for mut stream in listener.incoming().flatten() {
         let (path, _) = read_request(&mut stream).unwrap();
         let body = match containers.iter().find(|[id, ..]| path.contains(id)) {
-            Some([.., policy, error]) => json!({
+            Some([id, _, policy, error]) => json!({
+                "Mounts": [{"Driver": if *id == "foreign" { "other" } else { "docker" }}],
                 "HostConfig": {"RestartPolicy": {"Name": policy}},
                 "State": {"Error": error},
             }),
@@ -262,6 +289,25 @@ fn serve_containers(listener: &UnixListener, containers: &[[&str; 4]]) {
         };
         write!(stream, "HTTP/1.0 200 OK\r\n\r\n{body}").unwrap();
     }
+}
+
+#[test]
+fn an_unanswered_mount_is_repeated() {
+    let error = r#"error while mounting volume '': Post "http://plugin.moby.localhost/VolumeDriver.Mount": EOF"#;
+    let refusal = "error while mounting volume '': VolumeDriver.Mount: there is no volume db";
+    let containers = [
+        ["victim", "exited", "always", error],
+        ["foreign", "exited", "always", error],
+        ["refused", "exited", "always", refusal],
+    ];
+    let fake = Fake::new();
+    let socket = fake.dir("engine.sock");
+    let listener = UnixListener::bind(&socket).unwrap();
+    std::thread::spawn(move || serve_containers(&listener, &containers));
+
+    engine::start_waiting(&fake.node("n1"), &socket).unwrap();
+    let event = "started the container victim, which has waited for its volume";
+    assert_eq!(fake.state().events, [event]);
 }
 
 #[test]
