@@ -43,6 +43,10 @@ pub(super) const END_HEADERS: u8 = 4;
 pub(super) const PADDED: u8 = 8;
 const PRIORITY: u8 = 0x20;
 
+/// Tells the client that the replies use no table of HPACK. A client that has lowered
+/// `SETTINGS_HEADER_TABLE_SIZE` must get such an update before the next headers (RFC 9113, 4.3.1).
+const EMPTY_TABLE: u8 = 0x20;
+
 const MAX_CONCURRENT_STREAMS: u8 = 3;
 const INITIAL_WINDOW_SIZE: u8 = 4;
 const REFUSED_STREAM: u32 = 7;
@@ -166,6 +170,7 @@ impl Connection {
         };
 
         let start = [
+            vec![EMPTY_TABLE],
             header(":status", "200"),
             header("content-type", "application/grpc"),
         ]
@@ -451,7 +456,7 @@ impl Connection {
                 HEADERS,
                 END_HEADERS | END_STREAM,
                 *id,
-                &header("grpc-status", "0"),
+                &[vec![EMPTY_TABLE], header("grpc-status", "0")].concat(),
             ));
             false
         });
@@ -637,9 +642,26 @@ mod tests {
             sent(&mut connection),
             [
                 (DATA, b"eply".into()),
-                (HEADERS, header("grpc-status", "0"))
+                (
+                    HEADERS,
+                    [vec![EMPTY_TABLE], header("grpc-status", "0")].concat()
+                )
             ]
         );
+    }
+
+    /// The client may change that setting at any time, also between a reply and its trailer.
+    #[test]
+    fn all_headers_begin_with_the_table_size() {
+        let mut connection = opened();
+        connection.receive(&[call(1), call(3)].concat()).unwrap();
+        connection.answer(1, Ok(Vec::new()));
+        connection.answer(3, Err(Status(Code::NotFound, "no".into())));
+
+        let mut frames = sent(&mut connection);
+        frames.retain(|(kind, _)| *kind == HEADERS);
+        let first_bytes = Vec::from_iter(frames.iter().map(|(_, block)| block[0]));
+        assert_eq!(first_bytes, [0x20; 3]);
     }
 
     #[test]
