@@ -311,7 +311,12 @@ impl Node {
 
     /// This node's losses. The last one of each file system lists the blocked programs.
     pub(crate) fn local_losses(&self) -> Vec<Loss> {
-        let mut losses: Vec<Loss> = self.losses.record.lock().own().cloned().collect();
+        let me = self.cluster().local();
+        let record = self.losses.record.lock();
+        let unlisted = record.unlisted_stores(me).into_iter();
+        let mut losses: Vec<Loss> = unlisted.chain(record.own()).cloned().collect();
+        drop(record);
+
         if let Some(blocklist) = self.losses.blocklist.get().and_then(Weak::upgrade) {
             let mut listed = BTreeSet::new();
             let blocks = |loss: &Loss| !loss.is_of_mirrors() && !loss.cause.is_of_stores();

@@ -283,7 +283,7 @@ impl Loss {
             );
         }
         if self.cause.is_of_stores() {
-            return format!("data written through mmap to a file of {fs} is lost: {why}");
+            return format!("data written through mmap to {files} of {fs} is lost: {why}");
         }
         if self.of_locks {
             return format!("programs have lost their locks on {files} of {fs}: {why}");

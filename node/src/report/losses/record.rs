@@ -146,7 +146,7 @@ impl Record {
             loss: loss.clone(),
             is_named: loss.files.is_empty(),
         });
-        self.drop_oldest_like(loss.cause);
+        self.drop_oldest_like(me, loss.cause);
 
         let mut free_space = FILES_MAX;
         for Entry { loss, .. } in self.own.iter_mut().rev() {
@@ -158,7 +158,7 @@ impl Record {
 
     /// Keeps the number of losses within its bound. Losses of stores have a bound of their own, so
     /// that a full volume does not push out the report of a crash.
-    fn drop_oldest_like(&mut self, cause: Cause) {
+    fn drop_oldest_like(&mut self, me: NodeId, cause: Cause) {
         let is_alike = |entry: &Entry| entry.loss.cause.is_of_stores() == cause.is_of_stores();
         let max = if cause.is_of_stores() {
             STORE_LOSSES_MAX
@@ -170,8 +170,22 @@ impl Record {
             && let Some(Entry { mut loss, .. }) = self.own.remove(oldest)
         {
             loss.files.clear();
+            if cause.is_of_stores()
+                && let Some(earlier) = self.unlisted_stores(me)
+            {
+                loss.file_count = earlier.file_count.map(|count| count + 1);
+                loss.fs.take_if(|fs| Some(&*fs) != earlier.fs.as_ref());
+            }
             self.unlisted = self.unlisted.take().max(Some(loss));
         }
+    }
+
+    /// One loss that counts the files with lost stores for which the record has had no room, unless
+    /// it is acknowledged.
+    pub fn unlisted_stores(&self, me: NodeId) -> Option<&Loss> {
+        let acknowledged_ms = self.marks.0.get(&me)?.acknowledged_ms;
+        let unlisted = self.unlisted.as_ref()?;
+        (unlisted.cause.is_of_stores() && unlisted.time_ms > acknowledged_ms).then_some(unlisted)
     }
 
     /// Call this before this node's mark changes. After a loss of its record, the node has that

@@ -5,9 +5,13 @@ use crate::report::losses::Loss;
 
 /// The problem that stands for a node's last loss. All users can read it, so it names no file.
 pub(super) fn problem(loss: &Loss) -> Problem {
-    let action = if loss.cause.is_of_stores() {
-        "'pulsar losses' lists the files; remove or replace them, which ends this problem, or keep \
-         them and run 'pulsar losses ack'"
+    // The removal of a file that a new run is using, such as SQLite's `-shm`, could do harm.
+    let action = if loss.cause.is_of_stores() && loss.file_count == Some(1) {
+        "'pulsar losses' lists the files; stop their programs and remove them, which ends this \
+         problem, or keep them and run 'pulsar losses ack'"
+    } else if loss.cause.is_of_stores() {
+        "these files were too many to list; check what programs were writing at that time, and \
+         then run 'pulsar losses ack'"
     } else if loss.is_unproved {
         "'pulsar losses' lists the barred programs; restart them, and then run 'pulsar losses ack'"
     } else {
