@@ -141,7 +141,8 @@ pub(crate) async fn end_with_file(node: Arc<Node>, loss: Loss) {
     }
 }
 
-/// Whether a file is removed or empty, and no crash can bring its contents back.
+/// Whether a file is removed, and no crash can bring it back. A truncation by another node does not
+/// count: this node's mounts still refuse the file, and only the report explains why.
 async fn is_gone_for_good(node: &Node, id: FsId, file: &LostFile) -> bool {
     let Some(name) = name_of(node, id) else {
         return true;
@@ -171,7 +172,7 @@ async fn is_gone(fs: &FileSystem, file: &LostFile) -> bool {
     match fs.attributes(Ino(file.inode)).await {
         Ok(found) => {
             let is_other = file.generation.is_some_and(|lost| lost != found.generation);
-            is_other || found.nlink == 0 || found.size == 0
+            is_other || found.nlink == 0
         }
         Err(error) => error == FsError::Stale,
     }

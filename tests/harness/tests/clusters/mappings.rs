@@ -986,3 +986,70 @@ fn stores_without_space_are_a_reported_loss() {
     fs::remove_file(limited.join("a")).expect("a removal");
     soon("the problem ends", || !problems().contains("data_lost"));
 }
+
+/// Two nodes, and the first one's path of a directory whose quota is 2 MiB.
+fn cluster_with_quota() -> (RealCluster, PathBuf) {
+    let cluster = RealCluster::up(&Options {
+        nodes: 2,
+        ..Options::default()
+    });
+    let limited = cluster.mount(1).join("limited");
+    fs::create_dir(&limited).expect("a directory");
+    let dir = limited.display().to_string();
+    pulsar(&cluster, 1, &["quota", "set", &dir, "--size", "2M"]);
+    account(&cluster, 1, &limited);
+    (cluster, limited)
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_refused_file_keeps_its_report() {
+    let (cluster, limited) = cluster_with_quota();
+    let [emptied, removed] = ["emptied", "removed"].map(|name| limited.join(name));
+    write_synced(&emptied, b"");
+    write_synced(&removed, b"");
+    assert_eq!(store_into_holes(&emptied), Some(libc::EDQUOT));
+    let there = cluster.mount(2).join("limited");
+    write_synced(&there.join("emptied"), b"");
+
+    // When a later report has ended, the node has also looked at the first file.
+    assert_eq!(store_into_holes(&removed), Some(libc::EDQUOT));
+    fs::remove_file(&removed).expect("a removal");
+    soon("the later report ends", || {
+        let losses = lost_stores(&cluster);
+        losses.iter().all(|loss| loss.ends_with("emptied"))
+    });
+
+    File::open(&emptied).expect_err("the mount has not seen the truncation");
+    assert_eq!(lost_stores(&cluster), ["over_quota /limited/emptied"]);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn losses_count_the_files_beyond_their_list() {
+    const LISTED: usize = 256;
+    const BYTES: usize = 16 * PAGE;
+    let (cluster, limited) = cluster_with_quota();
+    let paths = Vec::from_iter((0..LISTED + 3).map(|number| limited.join(number.to_string())));
+    for path in &paths {
+        let file = File::create(path).expect("a file");
+        file.set_len(BYTES as u64).expect("a hole");
+    }
+    assert_eq!(fill(&limited.join("filler")), Some(libc::EDQUOT));
+
+    for path in &paths {
+        let file = sys::open(path, true, 0).expect("it opens");
+        let mut map = Mapping::new(&file, BYTES, true).expect("mmap succeeds");
+        // The kernel can write the first pages back before the last store, which then fails.
+        let _ = map.store(0, &[7; BYTES]);
+        map.sync().expect_err("the stores do not fit");
+    }
+    let count = "3 file(s) are not listed";
+    assert!(pulsar(&cluster, 2, &["losses"]).contains(count));
+
+    fs::remove_dir_all(&limited).expect("a removal");
+    soon("the listed losses end", || lost_stores(&cluster).len() == 1);
+    assert!(pulsar(&cluster, 2, &["losses"]).contains(count));
+    pulsar(&cluster, 2, &["losses", "ack"]);
+    assert!(lost_stores(&cluster).is_empty());
+}
