@@ -81,6 +81,11 @@ fn awaited_connections(process: Process) -> Option<BTreeSet<Device>> {
     (!waiting.is_empty()).then_some(connections)
 }
 
+/// Whether a process has been killed, and only its waits for a mount keep it from ending.
+pub(crate) fn is_stuck(process: Process) -> bool {
+    awaited_connections(process).is_some()
+}
+
 /// The connections that keep a killed daemon from ending, and that no descriptor keeper has.
 fn dead_connections(settings: &Settings, daemon: Process) -> Option<BTreeSet<Device>> {
     let mut dead = awaited_connections(daemon)?;
@@ -91,7 +96,7 @@ fn dead_connections(settings: &Settings, daemon: Process) -> Option<BTreeSet<Dev
 
     for keeper in FdKeepers::of(settings).processes() {
         // A killed keeper can hang in the same way.
-        if !keeper.alive() || awaited_connections(keeper).is_some() {
+        if !keeper.alive() || is_stuck(keeper) {
             continue;
         }
 

@@ -271,6 +271,10 @@ fn killed_daemons_end_without_their_fd_keepers() {
         living_threads(daemon).len() == 1
     });
 
+    // Nothing would ever come of a wait for this daemon.
+    let status = cluster.pulsar(1, &["status"]).expect("a report").text;
+    assert!(status.contains("daemon_down"), "{status}");
+
     pulsar(&cluster, 1, &["start"]);
     assert_eq!(living_threads(daemon), [""; 0]);
     assert_eq!(mapper.due_answer(SOON), Some(Ok("failed".into())));
