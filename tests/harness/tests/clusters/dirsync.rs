@@ -4,8 +4,12 @@
 use crate::blocking::{Session, crash_at_once};
 use crate::common::{SOON, pulsar, refused, soon};
 use crate::kernels::source;
+use crate::upgrades::{release, running};
 use harness::cluster::{Options, RealCluster, sh, within};
 use std::fs;
+
+/// Version 1.0.0-rc.3, the last one without the option.
+const THIRD_CANDIDATE: &str = "9588966290e431d679b979b9ea4b4c8f4d0fea57";
 
 fn one_node() -> RealCluster {
     RealCluster::up(&Options {
@@ -97,6 +101,31 @@ fn dirsync_outlives_remounts_and_daemons() {
     pulsar(&cluster, 1, &["start"]);
     soon("the mount is back", shows_dirsync);
     assert!(survives_a_crash("after-kill"));
+}
+
+/// The new program is installed, but nobody has restarted the daemon yet.
+#[test]
+#[ignore = "needs root, /dev/fuse and the history"]
+fn dirsync_warns_of_an_older_daemon() {
+    let Some(previous) = release(THIRD_CANDIDATE) else {
+        return;
+    };
+    let (installed, cluster) = running(&previous);
+    let install = format!("rm pulsar; cp '{}' pulsar", cluster.program().display());
+    sh(installed.path(), &install);
+
+    let dir = path_in(&cluster, "n1");
+    let warns = || {
+        let remount = ["mount", "dev", &dir, "-o", "remount,dirsync"];
+        let output = cluster.pulsar(1, &remount).expect("the command ends");
+        assert_eq!(output.code, 0, "{}", output.errors);
+        output.errors.contains("after 'pulsar restart'")
+    };
+    assert!(warns());
+
+    pulsar(&cluster, 1, &["restart"]);
+    assert!(pulsar(&cluster, 1, &["status"]).contains("with dirsync"));
+    assert!(!warns());
 }
 
 /// The node is cut off while a change waits for the disks, and another node then changes the

@@ -131,14 +131,32 @@ pub(super) fn remount_unlisted(place: &Place, args: &MountArgs) -> Outcome<u8> {
     Err(Failure::new(format!("cannot run /bin/mount: {error}")).code(EXIT_MOUNT))
 }
 
-/// Fails if the options ask for `dirsync`, which cannot take effect. A read-only mount has no use
-/// for it, and the remount at a shutdown must succeed.
+/// A read-only mount has no use for `dirsync`, and the remount at a shutdown must succeed.
+fn wants_dirsync(options: &MountOptions) -> bool {
+    options.parsed.is_dirsync && !options.parsed.is_read_only()
+}
+
+/// Fails if the options ask for `dirsync`, which cannot take effect.
 fn refuse_dirsync(options: &MountOptions, advice: &str) -> Outcome<()> {
-    if options.parsed.is_dirsync && !options.parsed.is_read_only() {
+    if wants_dirsync(options) {
         let failure = Failure::new(format!("cannot turn on the option dirsync; {advice}"));
         return Err(failure.code(EXIT_MOUNT));
     }
     Ok(())
+}
+
+/// Warns if a mount has asked for `dirsync` in vain. After an upgrade, the previous daemon runs
+/// until its restart, and only records that option for its successor.
+fn warn_of_late_dirsync(client: &Client, options: &MountOptions) {
+    if wants_dirsync(options)
+        && let Ok(Answer::Status(status)) = client.call(Request::Status, QUICK)
+        && !status.mounts.iter().any(|mount| mount.is_dirsync)
+    {
+        tell!(
+            "mount.pulsarfs: the running pulsard is too old for the option dirsync; it takes \
+             effect after 'pulsar restart'"
+        );
+    }
 }
 
 /// `pulsar mount`. No line of fstab names its mounts, so they always get the prefix.
@@ -303,7 +321,7 @@ fn mount_filesystem(
     }
 
     args.trace("pulsard serves it");
-    tell_limits(namespace, &dir)
+    tell_limits(&client, &options, namespace, &dir)
 }
 
 /// Shares the connection of an earlier mount, or else makes a new one.
@@ -428,7 +446,13 @@ fn mount_and_wait(
 }
 
 /// Tells the user what the new mount cannot do on this machine.
-fn tell_limits(namespace: Option<&Path>, dir: &Path) -> Outcome<()> {
+fn tell_limits(
+    client: &Client,
+    options: &MountOptions,
+    namespace: Option<&Path>,
+    dir: &Path,
+) -> Outcome<()> {
+    warn_of_late_dirsync(client, options);
     for lack in &kernel_lacks() {
         say!("mount.pulsarfs: on this kernel, {lack}");
     }
@@ -730,9 +754,9 @@ fn remount(
         .filter(|option| *option != "remount")
         .cloned()
         .collect();
-    client
-        .call(Request::Remount { dir, options: kept }, QUICK)
-        .map(drop)
+    client.call(Request::Remount { dir, options: kept }, QUICK)?;
+    warn_of_late_dirsync(&client, options);
+    Ok(())
 }
 
 #[cfg(test)]
