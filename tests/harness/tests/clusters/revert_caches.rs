@@ -8,7 +8,7 @@ use crate::rollbacks::{back_up, restore};
 use crate::services::{add, on, owner_after, with_network};
 use crate::stores::Caller;
 use crate::troupes;
-use crate::upgrades::{release, running};
+use crate::upgrades::{SECOND_CANDIDATE, release, running};
 use harness::cluster::{Options, RealCluster, sh};
 use nix::libc::{EDQUOT, ESTALE};
 use std::fs;
@@ -17,7 +17,7 @@ use std::process::{Child, Command, Stdio};
 
 const MIB: u64 = 1 << 20;
 /// The last release that records no reverts.
-const WITHOUT_RECORDS: &str = "5ea97d53d41c40b77e4e39474232c62d35f912cd";
+const WITHOUT_RECORDS: &str = SECOND_CANDIDATE;
 
 fn with_three_copies(cluster: RealCluster) -> RealCluster {
     on(&cluster, 1, "fs set dev copies=3");
@@ -298,7 +298,7 @@ fn services_restart_with_their_open_files() {
 }
 
 #[test]
-#[ignore = "needs root, /dev/fuse and the history"]
+#[ignore = "long: builds an old release"]
 fn an_upgrade_repeats_no_earlier_revert() {
     let Some(previous) = release(WITHOUT_RECORDS) else {
         return;
@@ -328,7 +328,7 @@ fn an_upgrade_repeats_no_earlier_revert() {
 }
 
 #[test]
-#[ignore = "needs root, /dev/fuse and the history"]
+#[ignore = "long: builds an old release"]
 fn status_notes_each_outdated_node() {
     let Some(previous) = release(WITHOUT_RECORDS) else {
         return;
