@@ -23,6 +23,8 @@ const NAMED_MAX: usize = 100;
 const PATH_TIME_MAX: Duration = Duration::from_secs(30);
 /// How often the node looks whether a file with lost stores still exists.
 const LOOK: Duration = Duration::from_secs(2);
+/// It checks that file's path less often, because this takes the tokens of all directories above.
+const LOOKS_PER_PATH: u64 = 5;
 
 /// Records a loss that a mount reports, and returns at once. The names of the files follow as they
 /// are found.
@@ -123,22 +125,50 @@ fn end_stores(node: &Node, time_ms: u64) {
     }
 }
 
-/// Ends a loss of stores once its file is gone. Any node can remove the file, so this polls.
+/// Ends a loss of stores once its file is gone, and keeps its path current until then. Any node can
+/// remove or rename the file, so this polls.
 pub(crate) async fn end_with_file(node: Arc<Node>, loss: Loss) {
     let Some((fs, file)) = loss.fs_id.zip(loss.files.first()) else {
         return;
     };
 
-    loop {
+    let mut recorded_path = None;
+    for look in 1u64.. {
         tokio::time::sleep(LOOK).await;
         let listed = node.losses.lost_stores(fs, file.inode);
         if listed.iter().all(|other| other.time_ms != loss.time_ms) {
             return;
         }
-        if node.cluster().lease_valid() && is_gone_for_good(&node, fs, file).await {
+        if !node.cluster().lease_valid() {
+            continue;
+        }
+        if is_gone_for_good(&node, fs, file).await {
             return end_stores(&node, loss.time_ms);
         }
+
+        // Administrators remove what the report names, and the old name may be a sound file's now.
+        if look.is_multiple_of(LOOKS_PER_PATH)
+            && let Some(path) = present_path(&node, fs, file).await
+            && recorded_path.as_ref() != Some(&path)
+        {
+            recorded_path = Some(path.clone());
+            node.losses
+                .change(|record| record.name(loss.time_ms, vec![Some(path)]));
+        }
     }
+}
+
+/// The printable path of a file. `None` if it has none, or if the search takes too long.
+async fn present_path(node: &Node, id: FsId, file: &LostFile) -> Option<String> {
+    let name = name_of(node, id)?;
+    let fs = match node.filesystem(&name).await {
+        Ok((found, fs)) if found == id => fs,
+        _ => return None,
+    };
+
+    let search = tokio::time::timeout(PATH_TIME_MAX, path_of(&fs, file));
+    let path = search.await.ok().flatten()?;
+    Some(show_path(&path))
 }
 
 /// Whether a file is removed, and no crash can bring it back. A truncation by another node does not

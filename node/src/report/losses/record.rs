@@ -180,7 +180,7 @@ impl Record {
         }
     }
 
-    /// One loss that counts the files with lost stores for which the record has had no room, unless
+    /// One loss that counts the files with lost stores for which the record has had no slot, unless
     /// it is acknowledged.
     pub fn unlisted_stores(&self, me: NodeId) -> Option<&Loss> {
         let acknowledged_ms = self.marks.0.get(&me)?.acknowledged_ms;

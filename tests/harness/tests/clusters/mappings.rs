@@ -1024,6 +1024,25 @@ fn a_refused_file_keeps_its_report() {
     assert_eq!(lost_stores(&cluster), ["over_quota /limited/emptied"]);
 }
 
+/// A download moves to its final place, and a sound file takes its old name.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn the_report_follows_a_renamed_file() {
+    let (cluster, limited) = cluster_with_quota();
+    write_synced(&limited.join("sound"), b"");
+    assert_eq!(store_into_holes(&limited.join("part")), Some(libc::EDQUOT));
+    soon("the loss has its file", || {
+        lost_stores(&cluster) == ["over_quota /limited/part"]
+    });
+
+    let there = cluster.mount(2).join("limited");
+    fs::rename(there.join("part"), there.join("done")).expect("a rename");
+    fs::rename(there.join("sound"), there.join("part")).expect("a rename");
+    soon("the loss has the new path", || {
+        lost_stores(&cluster) == ["over_quota /limited/done"]
+    });
+}
+
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn losses_count_the_files_beyond_their_list() {
