@@ -21,9 +21,15 @@ impl Disk {
         self.with(|core| core.geometry.data_blocks)
     }
 
-    /// The number of data blocks for which its device has space now.
+    /// The number of data blocks for which its device has space now. The device of a failed disk is
+    /// closed, so its last known size counts.
     pub(crate) async fn capacity(&self) -> io::Result<u64> {
-        let device_blocks = self.device.segmented().raw.measure().await?;
+        let device = &self.device.segmented().raw;
+        let device_blocks = if self.is_faulted() {
+            device.blocks()
+        } else {
+            device.measure().await?
+        };
         let first = self.with(|core| core.label().geometry);
         Ok(data_blocks_on(&first, device_blocks).max(self.data_blocks()))
     }
