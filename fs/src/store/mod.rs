@@ -13,4 +13,5 @@ mod keep;
 pub mod parents;
 pub mod receivers;
 pub(crate) mod shares;
+pub(crate) mod sweep;
 pub mod transaction;

@@ -21,12 +21,12 @@ pub use issue::{Issue, Name, Problem, cause};
 pub(crate) use walk::{claim, possible_size};
 
 use super::frozen::Frozen;
-use super::sweep::{Sweep, by_owner, owners_in};
 use crate::error::{FsError, Result, present};
 use crate::ops::{FileSystem, first_block};
 use crate::store::continuity::Continuity;
 use crate::store::format::Superblock;
 use crate::store::inode::Ino;
+use crate::store::sweep::{Sweep, by_owner, owners_in};
 use cluster::BoxFuture;
 use cluster::config::SnapshotPoint;
 use cluster::shell::pace::{Pace, Share};

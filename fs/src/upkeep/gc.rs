@@ -32,12 +32,12 @@ mod leaks;
 mod screen;
 
 use super::check::damage;
-use super::sweep::Sweep;
 use crate::error::{FsError, Result, present};
 use crate::ops::{FileSystem, Locks};
 use crate::store::directory::Listed;
 use crate::store::extent::RESIDUE;
 use crate::store::inode::{Ino, Inode, MENDED, Parent};
+use crate::store::sweep::Sweep;
 use crate::store::transaction::{Duty, Source};
 use crate::store::{directory, parents};
 use bytes::Bytes;

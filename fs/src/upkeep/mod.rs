@@ -6,5 +6,3 @@ pub mod dump;
 pub mod frozen;
 pub mod gc;
 pub mod repair;
-pub(crate) mod spares;
-pub(crate) mod sweep;

@@ -15,10 +15,10 @@ mod histories;
 mod inodes;
 
 use super::check::{Issue, Name, Problem, Progress, Report, damage};
-use super::sweep::{Sizes, TAGS_MAX};
 use crate::error::{FsError, Result};
 use crate::ops::FileSystem;
 use crate::store::inode::{FileKind, Ino};
+use crate::store::sweep::{Sizes, TAGS_MAX};
 use cluster::{BlockNo, BoxFuture};
 use std::collections::BTreeSet;
 use std::fmt;

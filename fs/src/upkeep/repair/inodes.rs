@@ -8,10 +8,10 @@ use crate::ops::{FileSystem, Locks, Work, first_block, xattr};
 use crate::store::inode::{
     Age, Body, EMPTIED, FileKind, HAS_ACCESS_ACL, Ino, Inode, MENDED, Parent,
 };
+use crate::store::sweep::{Sweep, has_lost_tag};
 use crate::store::transaction::{Duty, read_each};
 use crate::store::{btree, directory, parents};
 use crate::upkeep::check::{Name, Progress, damage, possible_size};
-use crate::upkeep::sweep::{Sweep, has_lost_tag};
 use bytes::Bytes;
 use cluster::BlockNo;
 use sld::{After, Kind, Mode, Tag};

@@ -3,12 +3,12 @@
 //! Those two are neighbours, so one bad sector of tags takes both. Without the key no name could
 //! be looked up, and no repair could run. That is why each new inode gets a spare too.
 
-use super::sweep::Sweep;
+use super::root_after;
 use crate::error::Result;
-use crate::ops::root_after;
 use crate::store::directory::NameHash;
 use crate::store::format::Superblock;
 use crate::store::inode::{Ino, Inode};
+use crate::store::sweep::Sweep;
 use crate::store::transaction::read_each;
 use cluster::BlockNo;
 use sld::{Disk, Kind};
@@ -17,7 +17,7 @@ use sld::{Disk, Kind};
 ///
 /// It finds none while the superblock or the root is readable. A newer program may have added a
 /// feature there, which the spares of older inodes do not show.
-pub(crate) async fn search(disk: &dyn Disk, first: BlockNo) -> Result<Option<Superblock>> {
+pub(super) async fn search(disk: &dyn Disk, first: BlockNo) -> Result<Option<Superblock>> {
     let root = root_after(first);
     let top = read_each(disk, &[first, root.block()]).await?;
     if top.iter().any(|read| read.is_ok()) {
