@@ -32,6 +32,7 @@ mod quotas;
 pub mod rates;
 pub mod settings;
 mod status;
+mod stuck;
 mod timeouts;
 pub mod transfer;
 mod units;

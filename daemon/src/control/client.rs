@@ -3,9 +3,9 @@
 
 use super::transfer::READER_GONE;
 use super::{AnswerLine, NOT_UNDERSTOOD, Request, RequestLine, public_socket};
-use crate::mounts::keep::killed;
 use crate::process::{self, Process};
 use crate::settings::Settings;
+use crate::stuck::is_stuck;
 use node::failure::{Cause, Failure, Outcome};
 use node::report::answer::Answer;
 use std::io::{BufRead, BufReader};
@@ -159,7 +159,7 @@ impl Client {
                 return;
             };
             let starts = matches!(error, NoAnswer::NotRunning(..))
-                && Process::named_by(&pid_files).is_some_and(|daemon| !killed::is_stuck(daemon));
+                && Process::named_by(&pid_files).is_some_and(|daemon| !is_stuck(daemon));
             let _ = sender.send(Err(if starts { NoAnswer::Starting } else { error }));
         });
         receiver

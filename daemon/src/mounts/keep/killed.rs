@@ -15,76 +15,16 @@ use super::fd_keeper::FdKeepers;
 use crate::mounts::{record, table};
 use crate::process::Process;
 use crate::settings::Settings;
+use crate::stuck::{awaited_connections, connections_of, is_stuck};
 use fuse::Connection;
 use linux::Device;
-use linux::procfs::{self, Stat};
 use node::failure::{Context, Outcome};
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
-use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
 use std::time::Duration;
 
 /// How often [`wait_gone`] looks at the daemon.
 const STEP: Duration = Duration::from_millis(20);
-/// The descriptors up to this one are the standard streams, which each thread keeps.
-const STANDARD_ERROR: i32 = 2;
-
-/// The descriptor table of one thread.
-#[derive(Debug, Default)]
-struct Descriptors {
-    /// The threads that serve requests have sockets. Those with a table of their own have none.
-    has_socket: bool,
-    has_fuse: bool,
-    /// The connections of the descriptors of /dev/fuse. Older kernels do not show them.
-    connections: BTreeSet<Device>,
-}
-
-impl Descriptors {
-    /// `None` if the table cannot be read completely.
-    fn of(thread: u32) -> Option<Descriptors> {
-        let numbers: Vec<i32> = procfs::numbers(&format!("/proc/{thread}/fd")).ok()?;
-        let mut found = Descriptors::default();
-        for fd in numbers.into_iter().filter(|fd| *fd > STANDARD_ERROR) {
-            let target = procfs::link(thread, &format!("fd/{fd}"))?;
-            found.has_socket |= target.as_os_str().as_bytes().starts_with(b"socket:");
-            if target == Path::new("/dev/fuse") {
-                let info = procfs::read(thread, &format!("fdinfo/{fd}"))?;
-                let connection = fuse::connection_in(&String::from_utf8_lossy(&info));
-                found.has_fuse = true;
-                found.connections.extend(connection);
-            }
-        }
-        Some(found)
-    }
-}
-
-/// The connections that keep a killed process from ending. `None` unless its first thread has
-/// ended, and each other one waits in the kernel with a descriptor table of its own.
-fn awaited_connections(process: Process) -> Option<BTreeSet<Device>> {
-    let pid = process.pid.cast_unsigned();
-    let first = Stat::of(pid)?;
-    if first.started != process.started || first.state != 'Z' || first.threads <= 1 {
-        return None;
-    }
-
-    let threads: Vec<u32> = procfs::numbers(&format!("/proc/{pid}/task")).ok()?;
-    let waiting = Vec::from_iter(threads.into_iter().filter(|thread| *thread != pid));
-    let mut connections = BTreeSet::new();
-    for &thread in &waiting {
-        let descriptors = Descriptors::of(thread)?;
-        if Stat::of(thread)?.state != 'D' || descriptors.has_socket || !descriptors.has_fuse {
-            return None;
-        }
-        connections.extend(descriptors.connections);
-    }
-    (!waiting.is_empty()).then_some(connections)
-}
-
-/// Whether a process has been killed, and only its waits for a mount keep it from ending.
-pub(crate) fn is_stuck(process: Process) -> bool {
-    awaited_connections(process).is_some()
-}
 
 /// The connections that keep a killed daemon from ending, and that no descriptor keeper has.
 fn dead_connections(settings: &Settings, daemon: Process) -> Option<BTreeSet<Device>> {
@@ -100,7 +40,7 @@ fn dead_connections(settings: &Settings, daemon: Process) -> Option<BTreeSet<Dev
             continue;
         }
 
-        let kept = Descriptors::of(keeper.pid.cast_unsigned())?.connections;
+        let kept = connections_of(keeper)?;
         if kept.is_empty() {
             // It may have any of them.
             return None;
