@@ -91,6 +91,21 @@ pub fn remove_guard(path: &Path) -> io::Result<()> {
     std::fs::remove_file(path).map(|()| _ = std::fs::remove_dir(path.with_file_name("")))
 }
 
+/// Why no fence would stop the server of a unit, if that is so.
+fn why_unfenced(unit: &Unit, found: &Properties) -> Option<String> {
+    let without_process = || unit.has_no_process(found).then(|| found.without_process());
+    found.unfenceable().or_else(without_process)
+}
+
+/// Notes the present time as the beginning of each guard that has none yet.
+fn date_new_guards(units: &mut [Seen]) {
+    for seen in units {
+        if let Standing::Guarded { since, .. } = &mut seen.standing {
+            since.get_or_insert_with(now);
+        }
+    }
+}
+
 fn reload_if(has_changed: bool) {
     if has_changed && let Err(error) = systemctl(&["daemon-reload"]) {
         tracing::warn!("systemd has not read the guards of the units: {error}");
@@ -351,11 +366,8 @@ impl Guards {
                 continue;
             }
 
-            let hole = found
-                .unfenceable()
-                .or_else(|| unit.has_no_process(&found).then(|| found.without_process()));
             if guarded.is_selected
-                && let Some(why) = hole
+                && let Some(why) = why_unfenced(&unit, &found)
             {
                 holes.unfenced.insert(guarded.service.clone(), why);
             }
@@ -396,11 +408,7 @@ impl Guards {
         }
 
         reload_if(has_changed);
-        for seen in &mut units {
-            if let Standing::Guarded { since, .. } = &mut seen.standing {
-                since.get_or_insert_with(now);
-            }
-        }
+        date_new_guards(&mut units);
         units
     }
 
