@@ -62,8 +62,8 @@ mod tests {
     #[test]
     fn links_become_plain_text() {
         assert_eq!(
-            plain_text("Run `a [B]`, and [check](c.md#d) or [wait](e.md)."),
-            "Run 'a [B]', and check (see docs/c.md#d) or wait (see docs/e.md)."
+            plain_text("Run `a [B]`, and [check](disks.md#d) or [wait](slow.md)."),
+            "Run 'a [B]', and check (see docs/disks.md#d) or wait (see docs/slow.md)."
         );
     }
 }

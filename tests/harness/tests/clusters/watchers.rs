@@ -17,7 +17,7 @@ fn check(nodes: usize, checks: &[&str]) {
     cluster.fsck(1);
 }
 
-/// semantics.md: "One node's events keep their order."
+/// semantics.md: "One node's events keep their order, except for the merged ones below."
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn other_nodes_get_the_same_events() {
