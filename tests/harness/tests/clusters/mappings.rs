@@ -1029,6 +1029,7 @@ fn a_refused_file_keeps_its_report() {
 #[ignore = "needs root and /dev/fuse"]
 fn the_report_follows_a_renamed_file() {
     let (cluster, limited) = cluster_with_quota();
+    write_synced(&limited.join("part"), b"");
     write_synced(&limited.join("sound"), b"");
     assert_eq!(store_into_holes(&limited.join("part")), Some(libc::EDQUOT));
     soon("the loss has its file", || {
