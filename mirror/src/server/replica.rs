@@ -1033,6 +1033,7 @@ impl DiskCore {
             }
             RecordKind::Write | RecordKind::Carry if record.wseq != 0 => {
                 self.complete(record.mirror, record.writer, record.completed_upto);
+                self.reopen_renewed(record);
                 self.note_uncertain(record, data, live);
             }
             RecordKind::Write | RecordKind::Carry => {}
@@ -1062,6 +1063,19 @@ impl DiskCore {
             } else {
                 self.overlay.remove(&addr);
             }
+        }
+    }
+
+    /// Takes back the completion of a group that a recovery has written again. If that recovery
+    /// ends early, the next one must find the group, because only some copies have its new
+    /// versions. The writer announces its complete groups again after each recovery.
+    fn reopen_renewed(&mut self, record: &Record) {
+        // The records of a recovery call no group complete.
+        if record.kind == RecordKind::Write
+            && record.completed_upto == 0
+            && let Some(upto) = self.completed.get_mut(&(record.mirror, record.writer))
+        {
+            *upto = record.wseq.saturating_sub(1).min(*upto);
         }
     }
 
