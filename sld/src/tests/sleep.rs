@@ -95,13 +95,20 @@ async fn only_changed_blocks_are_read_again() {
     )
     .await;
 
-    assert_eq!(file.read(&world.disk(1)).await, (11, 3));
+    let disk = world.disk(1);
+    let mut rest = File(file.0.clone());
+    let freed = rest.0.remove(3);
+    let object = inode(file.0[0]);
+    let is_freed_unreadable = async || {
+        let _token = disk.acquire(&[(object, Mode::Shared)]).await.unwrap();
+        disk.try_read(object, freed).is_none() && disk.read(object, freed).await.is_err()
+    };
+
+    assert_eq!(rest.read(&disk).await, (11, 2));
+    assert!(is_freed_unreadable().await);
     file.change(&world.disk(3), 4, 100).await;
-    assert_eq!(
-        file.read(&world.disk(1)).await,
-        (111, 2),
-        "a free block never sleeps"
-    );
+    assert_eq!(rest.read(&disk).await, (111, 1));
+    assert!(is_freed_unreadable().await, "a free block never sleeps");
     world.check();
 }
 
