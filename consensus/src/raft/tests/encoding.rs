@@ -58,7 +58,7 @@ fn states_open_with_and_without_drains() {
 #[test]
 fn each_level_keeps_its_encoding() {
     let pool = [1, 1, 1, 7, 1, 1, 2, 5];
-    let golden: [&[u8]; 14] = [
+    let golden: [&[u8]; 15] = [
         &[],
         &pool,
         &[1, 2, 1, 3],
@@ -105,6 +105,12 @@ fn each_level_keeps_its_encoding() {
             9, 1, 3, 8, 5, 3, 1, 1, 6, 6, 12, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 8, 7, 1, 1, 0, 0,
             0, 0, 0, 9, 13, 1, 1, 1, 5, 1, 2, 7, 1, b'u', 1, 0, 9, 0, 10, 5, 0, 0, 0, 0, 0, 19, 4,
             1, 1, 6, 0,
+        ],
+        &[
+            14, 11, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2, 4, 4,
+            9, 1, 3, 8, 5, 3, 1, 1, 6, 6, 12, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 8, 7, 1, 1, 0, 0,
+            0, 0, 0, 9, 13, 1, 1, 1, 5, 1, 2, 7, 1, b'u', 1, 0, 9, 0, 10, 5, 0, 0, 0, 0, 0, 19, 4,
+            1, 1, 6, 0, 26, 2, 1, 4,
         ],
     ];
 
@@ -163,6 +169,7 @@ fn each_level_keeps_its_encoding() {
                     .grant(5, tenancy);
             }
             13 => config.reverts.entry(FS).or_default().epoch = Epoch(6),
+            14 => config.unchecked_mirrors = [MirrorId(4)].into(),
             _ => {}
         }
 
