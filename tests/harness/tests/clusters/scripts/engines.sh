@@ -25,7 +25,7 @@ await() {
 says() {
     local text
     text=$("${@:2}" 2>&1) || true
-    grep -qE -- "$1" <<<"$text" || { echo "'${*:2}' does not say '$1', but: ${text: -2000}" >&2; return 1; }
+    grep -qE -- "$1" <<<"$text" || { echo "'${*:2}' does not say '$1', but: $(tail -c 2000 <<<"$text")" >&2; return 1; }
 }
 # Unlike `!`, this ends a script under `set -e`.
 fails() { ! "$@" 2>/dev/null; }
