@@ -75,7 +75,10 @@ control_plane_up() {
     run_unit 4 controllers kube-controller-manager --kubeconfig /etc/admin.conf --leader-elect=false --secure-port 0 \
         --service-account-private-key-file /etc/server.key --root-ca-file /etc/ca.crt --flex-volume-plugin-dir /run/flex \
         --kube-api-qps 200 --kube-api-burst 200
-    run_unit 4 scheduler kube-scheduler --kubeconfig /etc/admin.conf --leader-elect=false --secure-port 0
+    # The scheduler can try a pod again before its own cache has the bound claim, and then waits for an event that has already passed
+    # (https://github.com/kubernetes/kubernetes/issues/93552). By default it looks again only after five minutes, when a test has failed.
+    run_unit 4 scheduler kube-scheduler --kubeconfig /etc/admin.conf --leader-elect=false --secure-port 0 \
+        --pod-max-in-unschedulable-pods-duration 5s
     await 120 api /api/v1/namespaces/default/serviceaccounts/default
 }
 
