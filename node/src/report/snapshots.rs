@@ -1,6 +1,8 @@
 //! The orders and the reports of `pulsar snapshot`.
 
-use cluster::config::{Schedule, ScopedSchedule, SnapshotPoint, Snapshots, TimeOfDay};
+use cluster::config::{
+    Schedule, ScopedSchedule, Snapshot, SnapshotPoint, SnapshotScope, Snapshots, TimeOfDay,
+};
 use cluster::{FsId, VecSet};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -168,6 +170,13 @@ pub(crate) fn names_of(snapshots: &Snapshots, numbers: &VecSet<SnapshotPoint>) -
     Vec::from_iter(chosen.map(|snapshot| &*snapshot.title.name)).join(", ")
 }
 
+/// Whether a range with this end takes in a snapshot. One with a directory that the end lacks may
+/// have the last copy of that directory.
+fn belongs_with(scope: &SnapshotScope, end: &SnapshotScope) -> bool {
+    let lacks = |path| scope.left_out.contains(path);
+    scope.wanted_paths() == end.wanted_paths() && end.left_out.iter().all(lacks)
+}
+
 /// Finds the snapshots that names and ranges mean. A range includes its ends, and may lack one of
 /// them. It has only snapshots of the same directories as an end, because the histories of other
 /// directories are interleaved with it.
@@ -196,16 +205,10 @@ pub(crate) fn select(
             ));
         }
 
-        let scopes = Vec::from_iter(
-            first
-                .into_iter()
-                .chain(last)
-                .map(|end| end.scope.wanted_paths()),
-        );
+        let ends = Vec::from_iter(first.into_iter().chain(last));
         for snapshot in snapshots.shown() {
-            if (from..=to).contains(&snapshot.number)
-                && scopes.contains(&snapshot.scope.wanted_paths())
-            {
+            let is_like = |end: &&Snapshot| belongs_with(&snapshot.scope, &end.scope);
+            if (from..=to).contains(&snapshot.number) && ends.iter().any(is_like) {
                 selected.insert(snapshot.number);
             }
         }
