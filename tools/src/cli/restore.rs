@@ -9,6 +9,7 @@ use super::send::{ask, ask_text, inner_path};
 use super::{DaemonChoice, inner_paths, preview, snapshot_names};
 use crate::show::json;
 use clap::Args;
+use cluster::config::is_within;
 use daemon::control::Request;
 use daemon::control::client::Client;
 use daemon::control::transfer::{Order, RestoreOrder};
@@ -433,7 +434,10 @@ pub(super) fn diff(
             only: None,
         },
     };
-    print(&site.diff((Some(from), to))?, json)
+    let differences = site.diff((Some(from.clone()), to.clone()))?;
+    let sides = Vec::from_iter([from].into_iter().chain(to));
+    warn_of_left_out(place, &site.fs, &sides, &site.scope.dir.0)?;
+    print(&differences, json)
 }
 
 fn print_result(what: &str, snapshot: &str, report: &RestoreReport) {
@@ -583,6 +587,29 @@ fn covered(place: &DaemonChoice, fs: &str, snapshot: &str) -> Outcome<Vec<String
     Ok(found.map(|own| own.paths).unwrap_or_default())
 }
 
+/// Names the directories within `dir` that a schedule has left out of these snapshots. The output
+/// would otherwise look as if they were unchanged, or restored too.
+fn warn_of_left_out(place: &DaemonChoice, fs: &str, names: &[String], dir: &[u8]) -> Outcome<()> {
+    let all = super::snapshot::list(place, fs.into(), false)?.snapshots;
+    for (at, snapshot) in all.iter().enumerate() {
+        if !names.contains(&snapshot.name) {
+            continue;
+        }
+        for path in &snapshot.left_out {
+            if !is_within(path.as_bytes(), dir) {
+                continue;
+            }
+            let advice = match all[..at].iter().rfind(|own| own.paths.contains(path)) {
+                Some(last) => format!("the earlier snapshot {} has it", last.name),
+                None => format!("see 'pulsar snapshot list {fs}'"),
+            };
+            let name = &snapshot.name;
+            tell!("warning: {name} lacks {path}, so this command leaves it out; {advice}");
+        }
+    }
+    Ok(())
+}
+
 /// Warns if the present of a scoped snapshot's directory has needed a whole snapshot. The same
 /// command with that snapshot would not just undo the restore, but return all files.
 fn warn_if_saved_whole(place: &DaemonChoice, fs: &str, snapshot: &str, saved: &str, path: &str) {
@@ -609,6 +636,7 @@ fn targets(
     let mut paths = Vec::from_iter(path);
     if paths.is_empty() {
         paths.extend(covered(place, fs, snapshot)?.into_iter().map(PathBuf::from));
+        warn_of_left_out(place, fs, &[snapshot.into()], b"/")?;
         // These paths begin at the root of the file system, even if a mount has the same one.
         dirs.clear();
     }
