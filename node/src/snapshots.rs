@@ -140,8 +140,9 @@ impl Node {
         let mut thinned = VecSet::new();
         for (paths, periods) in schedule::running(config, fs) {
             let taken = schedule::taken(config.snapshots_of(fs), paths);
-            let last = schedule::last_ones(config.snapshots_of(fs), paths);
-            thinned.extend(&periods.thinned(&taken, date, waited_s) - &last);
+            let surplus = periods.thinned(&taken, date, waited_s);
+            let gaps = schedule::gaps(config.snapshots_of(fs), paths);
+            thinned.extend(&surplus - &schedule::last_before_gaps(&gaps, &surplus));
         }
         thinned
     }
@@ -322,13 +323,15 @@ impl Node {
         }
     }
 
-    /// Whether this is a scheduled snapshot whose period already has one. The command that sets a
-    /// schedule races with the daemon that follows it.
+    /// Whether this is a scheduled snapshot whose period already has one of all its directories.
+    /// The command that sets a schedule races with the daemon that follows it.
     fn is_redundant(&self, config: &Config, fs: FsId, wanted: &Wanted) -> bool {
-        let paths = wanted.paths();
+        let scope = wanted.planned_scope();
+        let paths = scope.wanted_paths();
         wanted.title.origin == Origin::Schedule
             && schedule::Periods::with_paths(config, fs, &paths).is_some()
             && !self.is_snapshot_due(config, fs, &paths)
+            && !schedule::has_left_out(config.snapshots_of(fs), &paths, &scope.paths())
     }
 
     /// Only the configuration tells whether the attempt has made the snapshot.

@@ -120,14 +120,38 @@ pub(crate) fn own<'a>(
     })
 }
 
-/// The newest snapshot of the schedule with these paths, and the newest that has each of its
-/// directories. These always stay, so a directory that has gone keeps its last snapshot.
-pub(crate) fn last_ones(snapshots: &Snapshots, paths: &[String]) -> VecSet<SnapshotPoint> {
-    let mut last = Vec::from_iter(own(snapshots, paths).next_back());
-    for path in paths {
-        last.extend(own(snapshots, paths).rfind(|own| !own.scope.left_out.contains(path)));
+/// The numbers of those snapshots, each with the directories that it has left out.
+pub(crate) fn gaps<'a>(
+    snapshots: &'a Snapshots,
+    paths: &[String],
+) -> Vec<(SnapshotPoint, &'a [String])> {
+    own(snapshots, paths)
+        .map(|snapshot| (snapshot.number, &snapshot.scope.left_out[..]))
+        .collect()
+}
+
+/// The last snapshots that directories had before they went missing. `gaps` has the snapshots of a
+/// schedule, oldest first, each with the directories that it has left out.
+///
+/// Such a snapshot stays until all later ones that lack the directory are in `surplus`. So a new,
+/// empty directory of the same name does not displace it at once.
+pub(crate) fn last_before_gaps(
+    gaps: &[(SnapshotPoint, &[String])],
+    surplus: &VecSet<SnapshotPoint>,
+) -> VecSet<SnapshotPoint> {
+    let mut last_ones = VecSet::new();
+    for (at, (number, left_out)) in gaps.iter().enumerate() {
+        // The next snapshot probably lacks the same directories as the newest one.
+        let is_newest = at + 1 == gaps.len();
+        if surplus.contains(number) && !is_newest {
+            continue;
+        }
+        for path in *left_out {
+            let last = gaps[..at].iter().rfind(|(_, own)| !own.contains(path));
+            last_ones.extend(last.map(|(number, _)| *number));
+        }
     }
-    last.into_iter().map(|snapshot| snapshot.number).collect()
+    last_ones
 }
 
 /// The directories that the newest snapshot of the schedule with these paths has left out.
@@ -138,7 +162,13 @@ pub(crate) fn left_out<'a>(snapshots: &'a Snapshots, paths: &[String]) -> &'a [S
     }
 }
 
-/// The numbers of those snapshots, each with its time.
+/// Whether the newest snapshot of the schedule with these paths has left out one of `dirs`.
+pub(crate) fn has_left_out(snapshots: &Snapshots, paths: &[String], dirs: &[String]) -> bool {
+    let left_out = left_out(snapshots, paths);
+    dirs.iter().any(|dir| left_out.contains(dir))
+}
+
+/// The numbers of the snapshots of the schedule with these paths, each with its time.
 pub(crate) fn taken(snapshots: &Snapshots, paths: &[String]) -> Vec<(SnapshotPoint, u64)> {
     own(snapshots, paths)
         .map(|snapshot| (snapshot.number, snapshot.title.taken))
@@ -368,18 +398,21 @@ impl Periods {
         thinned.extend(extra.into_iter().take(excess));
     }
 
-    /// The snapshots that a change to these periods costs now. The old ones would keep them.
+    /// The snapshots that a change to these periods costs now. The old ones would keep them. `gaps`
+    /// has the same snapshots as `taken`, each with the directories that it has left out.
     pub fn cost(
         &self,
         old: Option<&Periods>,
         taken: &[(SnapshotPoint, u64)],
+        gaps: &[(SnapshotPoint, &[String])],
         now: u64,
     ) -> VecSet<SnapshotPoint> {
         let next = |periods: &Periods| {
             let due = periods
                 .is_due(taken, &Now::at(now))
                 .then_some((SnapshotPoint(u32::MAX), now));
-            periods.surplus(&Vec::from_iter(taken.iter().copied().chain(due)), now)
+            let surplus = periods.surplus(&Vec::from_iter(taken.iter().copied().chain(due)), now);
+            &surplus - &last_before_gaps(gaps, &surplus)
         };
         &next(self) - &old.map(next).unwrap_or_default()
     }
@@ -451,7 +484,7 @@ mod tests {
     fn a_missing_directory_keeps_its_last_snapshot() {
         let paths = ["/a", "/b"].map(String::from);
         let mut snapshots = Snapshots::default();
-        for present in [2, 2, 1, 1] {
+        for present in [2, 2, 1, 1, 2, 1] {
             let origin = Origin::Schedule;
             let title = Title {
                 origin,
@@ -463,11 +496,22 @@ mod tests {
             scope.left_out = paths[present..].to_vec();
         }
 
-        assert_eq!(taken(&snapshots, &paths).len(), 4);
+        assert_eq!(taken(&snapshots, &paths).len(), 6);
         assert_eq!(taken(&snapshots, &paths[..1]), []);
         assert_eq!(left_out(&snapshots, &paths), ["/b"]);
-        let last = [2, 4].map(SnapshotPoint);
-        assert_eq!(last_ones(&snapshots, &paths), last.into());
+
+        let gaps = gaps(&snapshots, &paths);
+        let last_ones = |count: usize, expired: u32| {
+            let surplus = VecSet::from_iter((1..=expired).map(SnapshotPoint));
+            let last_ones = last_before_gaps(&gaps[..count], &surplus);
+            Vec::from_iter(last_ones.iter().map(|number| number.0))
+        };
+        assert_eq!(last_ones(4, 3), [2]);
+
+        // The fifth snapshot has a new directory of that name.
+        assert_eq!(last_ones(5, 3), [2]);
+        assert!(last_ones(5, 4).is_empty());
+        assert_eq!(last_ones(6, 3), [2, 5]);
     }
 
     fn run(snapshots: &mut Snapshots, times: impl Iterator<Item = u64>) {
@@ -597,7 +641,7 @@ mod tests {
         let taken = [1, 2, 3].map(|day| (SnapshotPoint(day), u64::from(day) * DAY));
         let cost = |daily, day| {
             keeping(daily)
-                .cost(Some(&keeping(3)), &taken, day * DAY)
+                .cost(Some(&keeping(3)), &taken, &[], day * DAY)
                 .to_vec()
         };
         assert_eq!([cost(3, 3), cost(3, 4), cost(9, 4)], [[]; 3]);

@@ -402,12 +402,12 @@ impl Node {
 }
 
 impl Wanted {
-    /// The directories that the snapshot's maker has asked for. A whole one has none.
-    pub(super) fn paths(&self) -> Vec<String> {
-        let scope = self.scope.as_ref();
-        scope
-            .map(|own| own.scope.wanted_paths())
-            .unwrap_or_default()
+    /// The scope that the snapshot is to have.
+    pub(super) fn planned_scope(&self) -> SnapshotScope {
+        match &self.scope {
+            Some(prepared) => prepared.scope.clone(),
+            None => SnapshotScope::default(),
+        }
     }
 }
 

@@ -267,14 +267,20 @@ impl Node {
 
         self.delete_snapshots(id, self.thinned(&config, id)).await?;
         self.make_space(name, 0).await?;
-        let is_due = self.is_snapshot_due(&config, id, paths);
+        let mut is_due = self.is_snapshot_due(&config, id, paths);
         let may_delete = periods.schedule.deletes_when_full;
 
-        // The status names the directories that the last snapshot lacks, until they are back.
+        // The status names the directories that the last snapshot lacks. One that is back gets its
+        // snapshot at once, because it may be away again whenever a period begins.
         let left_out = schedule::left_out(config.snapshots_of(id), paths);
+        let mut returned = Vec::new();
         if !is_due && !left_out.is_empty() {
             let sorted = sort_paths(&fs, name, left_out).await?;
-            self.note_refusal(id, paths, &sorted.unfit, sorted.why.as_ref());
+            returned = sorted.fit;
+            is_due = !returned.is_empty();
+            if !is_due {
+                self.note_refusal(id, paths, &sorted.unfit, sorted.why.as_ref());
+            }
         }
 
         // A snapshot point could meet a replica in the middle of a stream, and its source could
@@ -291,7 +297,7 @@ impl Node {
         let lack = SpaceUse::of(usage).lack();
         if lack == 0 {
             if is_due {
-                self.take_due_snapshot(id, name, paths).await?;
+                self.take_due_snapshot(id, name, paths, &returned).await?;
             }
             return Ok(());
         }
@@ -301,9 +307,11 @@ impl Node {
             return Ok(());
         }
 
-        let last = schedule::last_ones(snapshots, paths);
-        let own = schedule::own(snapshots, paths).map(|snapshot| snapshot.number);
-        let older = own.filter(|number| !last.contains(number));
+        // The newest snapshot always stays, and so does the last one of a missing directory.
+        let gaps = schedule::gaps(snapshots, paths);
+        let last_ones = schedule::last_before_gaps(&gaps, &VecSet::new());
+        let older = gaps.iter().rev().skip(1).map(|(number, _)| *number);
+        let older = older.filter(|number| !last_ones.contains(number));
         let candidates =
             VecSet::from_iter(older.filter(|number| !config.retention_of(id).holds(*number)));
         if !may_delete || usage.is_partial || candidates.is_empty() {
@@ -422,11 +430,13 @@ impl Node {
         all.clone()
     }
 
+    /// Takes the snapshot of a new period, or one for the directories that have `returned`.
     async fn take_due_snapshot(
         self: &Arc<Self>,
         id: FsId,
         name: &str,
         paths: &[String],
+        returned: &[String],
     ) -> Outcome<()> {
         let take = async {
             if paths.is_empty() {
@@ -464,7 +474,9 @@ impl Node {
         };
 
         // The command that sets a schedule follows it too, and may have come first.
-        if self.is_snapshot_due(&self.config(), id, paths) {
+        let config = self.config();
+        let is_incomplete = schedule::has_left_out(config.snapshots_of(id), paths, returned);
+        if is_incomplete || self.is_snapshot_due(&config, id, paths) {
             Err(why)
         } else {
             Ok(())

@@ -149,21 +149,11 @@ fn doomed<'a>(list: &'a SnapshotList, new: &Periods, now: u64) -> Vec<&'a str> {
             .zip(&list.snapshots)
             .filter(|(_, snapshot)| snapshot.is_scheduled)
     };
-    let cost = new.cost(
-        present(list).as_ref(),
-        &Vec::from_iter(own().map(|(number, own)| (number, own.taken))),
-        now,
-    );
-    // The last snapshot of a directory that has gone always stays.
-    let mut last_ones = Vec::new();
-    let newest = own().last();
-    for path in newest.iter().flat_map(|(_, snapshot)| &snapshot.left_out) {
-        let holders = own().filter(|(_, snapshot)| snapshot.paths.contains(path));
-        last_ones.extend(holders.last().map(|(number, _)| number));
-    }
+    let taken = Vec::from_iter(own().map(|(number, own)| (number, own.taken)));
+    let gaps = Vec::from_iter(own().map(|(number, own)| (number, &own.left_out[..])));
+    let cost = new.cost(present(list).as_ref(), &taken, &gaps, now);
     own()
         .filter(|(number, own)| cost.contains(number) && own.holds.is_empty())
-        .filter(|(number, _)| !last_ones.contains(number))
         .map(|(_, own)| own.name.as_str())
         .collect()
 }
@@ -370,5 +360,34 @@ mod tests {
             ..Periods::default()
         };
         assert_eq!(doomed(&list, &new, 9 * 86_400), ["3", "4"]);
+    }
+
+    /// The first snapshot has stayed only because of the second, which lacks a directory.
+    #[test]
+    fn a_change_counts_snapshots_before_gaps() {
+        let taken = |day: u64| SnapshotStatus {
+            name: day.to_string(),
+            taken: day * 86_400,
+            is_scheduled: true,
+            ..Default::default()
+        };
+        let daily = |daily| Schedule {
+            daily,
+            ..Schedule::default()
+        };
+        let mut list = SnapshotList {
+            snapshots: (1..=3).map(taken).collect(),
+            schedule: Some(daily(2)),
+            ..SnapshotList::default()
+        };
+        list.snapshots[1].left_out.push("/gone".into());
+
+        let new = Periods {
+            schedule: daily(1),
+            ..Periods::default()
+        };
+        assert_eq!(doomed(&list, &new, 3 * 86_400), ["1", "2"]);
+        list.snapshots[2].left_out.push("/gone".into());
+        assert_eq!(doomed(&list, &new, 3 * 86_400), ["2"]);
     }
 }

@@ -84,7 +84,19 @@ soon 'ls n1/.snapshots | grep ^stays-'
 soon 'pulsar status --json | grep "no scheduled snapshots of /goes: "'
 pulsar snapshot schedule dev --path /stays --path /goes --monthly 4
 test "$(list dev '[own["paths"] for own in all["snapshots"] if own["left_out"] == ["/goes"]]')" = "[['/stays']]"
-mkdir n1/goes; pulsar quota set n1/goes; soon 'test -z "$(pulsar status --json | grep snapshots_paused)"'
+
+: A directory that is back gets its snapshot at once.
+mkdir n1/new; echo kept >n1/new/file; pulsar quota set n1/new; mv n1/stays n1/away; mv n1/new n1/goes
+soon 'ls n1/.snapshots | grep ^goes-'; partial=$(ls n1/.snapshots | grep ^goes-); grep kept "n1/.snapshots/$partial/goes/file"
+soon 'pulsar status --json | grep "no scheduled snapshots of /stays: "'
+
+: No command takes a directory that a snapshot lacks for covered.
+earlier=$(ls n1/.snapshots | grep ^stays-)
+pulsar snapshot diff dev "$partial" 2>said; grep "lacks /stays.* $earlier has it" said
+pulsar snapshot restore dev "$partial" --dry-run 2>said; grep "lacks /stays.* $earlier has it" said
+pulsar snapshot delete dev "..$partial" --dry-run | grep "would delete $partial, and"
+mv n1/away n1/stays; soon 'ls n1/.snapshots | grep ^goes+stays-'
+test -z "$(pulsar status --json | grep snapshots_paused)"
 pulsar replicate demote dev --yes; pulsar snapshot schedule dev --path "$dir" --on | grep 'takes none'
 "#;
 
