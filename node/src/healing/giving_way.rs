@@ -6,6 +6,7 @@
 
 use super::storage::Backing;
 use crate::node::Node;
+use cluster::config::{PoolCommand, StandInCommand};
 use cluster::{BLOCK_SIZE, Command, Config, DiskId, VecMap, planner};
 use sld::Disk;
 use std::time::Duration;
@@ -64,7 +65,11 @@ impl Node {
         }
 
         for (disk, file) in &short {
-            if is_vacating(config, *disk) {
+            if let Some(command) = reclaim_unfinished(config, *disk) {
+                tracing::warn!("the storage below {disk} runs short, so its healing ends");
+                self.propose_reclaim(command).await;
+                reliefs.insert(file.device, Instant::now());
+            } else if is_vacating(config, *disk) {
                 reliefs.insert(file.device, Instant::now());
             }
         }
@@ -88,6 +93,18 @@ impl Node {
             tracing::debug!("cannot reclaim stand-ins yet: {why}");
         }
     }
+}
+
+/// The command that reclaims all unfinished stand-ins of a disk. They would otherwise fill the rest
+/// of its storage while the node waits for discards.
+fn reclaim_unfinished(config: &Config, disk: DiskId) -> Option<Command> {
+    let mut copies = config.stand_ins.all() - config.stand_ins.reclaimed();
+    copies.retain(|&(mirror, own)| own == disk && !config.rollbacks.is_filled(mirror, disk));
+    if copies.is_empty() {
+        return None;
+    }
+    let command = StandInCommand::Reclaim(copies);
+    Some(Command::Pool(PoolCommand::StandIns(command)))
 }
 
 /// Whether a disk is about to drop stand-ins, or clears the areas of former copies.

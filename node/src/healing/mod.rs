@@ -41,7 +41,7 @@ const GIVE_WAY_EVERY: Duration = Duration::from_secs(3);
 #[derive(Default)]
 pub(crate) struct Healer {
     absences: Mutex<Absences>,
-    /// The storage below this node's disks, while a disk of the cluster is absent.
+    /// The storage below this node's disks, while the cluster has absent disks or stand-ins.
     storages: Mutex<Option<Vec<StorageFacts>>>,
     /// The number of running `disk replace` commands.
     replacements: AtomicU32,
@@ -120,7 +120,10 @@ impl Node {
         loop {
             let view = views.borrow_and_update().clone();
             let config = &view.config;
-            if !view.member || config.disks.keys().all(|disk| config.serves(*disk)) {
+            // Stand-ins outlast an absence, until the returned or the new disk has caught up.
+            let has_absences = config.disks.keys().any(|disk| !config.serves(*disk));
+            let has_work = has_absences || !config.stand_ins.all().is_empty();
+            if !view.member || !has_work {
                 *self.healer.storages.lock() = None;
                 exchanged_at = None;
                 if views.changed().await.is_err() {
