@@ -46,4 +46,4 @@ pub use shell::mirror::growth::DiskSize;
 pub use shell::mirror::health::BlockHealth;
 pub use shell::mirror::probes::DiskPart;
 pub use shell::mirror::{Mirror, MirrorOptions, OpenDisk, StartError};
-pub use shell::repairs::cross_check::CrossCheck;
+pub use shell::repairs::cross_check::{CrossCheck, CrossCheckDamage};

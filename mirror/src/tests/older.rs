@@ -106,8 +106,8 @@ async fn older_versions_outlive_their_copy() {
         going: vec![DiskId(2)],
         reads_contents: false,
     };
-    let lost = within(60, world.nodes[&3].1.cross_check(M, 0, &check)).await;
-    assert_eq!(lost, Ok(32));
+    let damage = within(60, world.nodes[&3].1.cross_check(M, 0, &check)).await;
+    assert_eq!(damage.map(|damage| damage.lost_blocks), Ok(32));
 
     world.crash(2, 2);
     world.group.down(NodeId(2));

@@ -408,11 +408,9 @@ pub(super) fn add_news(was: &Config, config: &Config, news: &mut Vec<News>) {
     let ended = before.all() - now.all();
     let reclaimed = &ended & before.reclaimed();
     if !reclaimed.is_empty() {
-        let size = human(reclaimed.iter().map(|(id, _)| bytes_of(was, *id)).sum());
-        let text = format!(
-            "{size} of absent copies have lost their stand-ins, because programs need the space"
-        );
-        add(true, text);
+        for text in describe_reclaimed(was, config, &reclaimed) {
+            add(true, text);
+        }
     } else if !ended.is_empty() && now.all().is_empty() {
         add(false, "the cluster has no stand-ins any more".into());
     }
@@ -431,6 +429,39 @@ pub(super) fn add_news(was: &Config, config: &Config, news: &mut Vec<News>) {
         let size = human(now.all().iter().map(|(id, _)| bytes_of(config, *id)).sum());
         add(false, format!("the stand-ins are filled; they take {size}"));
     }
+}
+
+/// Says what has become of some reclaimed stand-ins that are none any more.
+fn describe_reclaimed(
+    was: &Config,
+    config: &Config,
+    reclaimed: &VecSet<(MirrorId, DiskId)>,
+) -> Vec<String> {
+    let describe = |copies: &VecSet<(MirrorId, DiskId)>| {
+        let size = human(copies.iter().map(|(id, _)| bytes_of(was, *id)).sum());
+        let names = names_of(&copies.iter().map(|(_, disk)| *disk).collect());
+        (size, names)
+    };
+    let mut kept = reclaimed.clone();
+    kept.retain(|&(id, disk)| config.regular_copies(id).any(|copy| copy.disk == disk));
+    let dropped = reclaimed - &kept;
+
+    let mut texts = Vec::new();
+    if !dropped.is_empty() {
+        let (size, names) = describe(&dropped);
+        texts.push(format!(
+            "{size} of absent copies have lost their stand-ins on {names}, because programs need \
+             the space, in the pool or below a sparse disk file"
+        ));
+    }
+    if !kept.is_empty() {
+        let (size, names) = describe(&kept);
+        texts.push(format!(
+            "{size} of stand-ins on {names} cannot give way, and have become regular copies, \
+             because the other copies have bad sectors or are leaving"
+        ));
+    }
+    texts
 }
 
 fn names_of(disks: &VecSet<DiskId>) -> String {

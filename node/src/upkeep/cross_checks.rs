@@ -5,6 +5,7 @@
 //! - A readable copy goes only after the staying ones have got each of its intact blocks.
 //! - If blocks are lost, no readable copy goes while an absent one may have them. The going copy's
 //!   contents can prove that the absent copy's blocks are unchanged.
+//! - A stand-in becomes a regular copy if the staying one cannot read a block after its repair.
 //! - A result holds only while the mirror's copies keep their states. A new leader begins again.
 //!
 //! Excludes: the comparison itself (`mirror`).
@@ -14,7 +15,7 @@ use cluster::config::{
     BlockSpan, DiskHealth, Level, Member, MemberState, MirrorInfo, PlanStep, PoolCommand,
 };
 use cluster::{BlockNo, Command, Config, DiskId, MirrorId, VecMap, VecSet};
-use mirror::{CrossCheck, Mirror, REGION_BLOCKS};
+use mirror::{CrossCheck, CrossCheckDamage, Mirror, REGION_BLOCKS};
 use std::mem::discriminant;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -31,7 +32,10 @@ const CHECK_AGAIN_AFTER: Duration = Duration::from_secs(10);
 enum Stage {
     Queued,
     Running(AbortHandle),
-    Finished { at: Instant, lost_blocks: u64 },
+    Finished {
+        at: Instant,
+        damage: CrossCheckDamage,
+    },
 }
 
 /// The check of one mirror.
@@ -58,10 +62,15 @@ impl Job {
 
     /// Whether the files with the lost blocks that it has found are restored or removed by now.
     fn has_outlived_its_losses(&self, config: &Config, mirror: MirrorId) -> bool {
-        matches!(self.stage, Stage::Finished { lost_blocks, .. } if lost_blocks > 0)
+        matches!(self.stage, Stage::Finished { damage, .. } if damage.lost_blocks > 0)
             && self.has_finished_for(CHECK_AGAIN_AFTER)
             && config.level >= Level::SECTORS
             && !has_listed_losses(config, mirror)
+    }
+
+    /// Whether only the going copies can deliver some block.
+    fn has_unreadable_blocks(&self) -> bool {
+        matches!(self.stage, Stage::Finished { damage, .. } if damage.unreadable_blocks > 0)
     }
 
     fn has_finished_for(&self, time: Duration) -> bool {
@@ -97,8 +106,8 @@ fn staying(info: &MirrorInfo, going: &[DiskId]) -> Vec<DiskId> {
 #[derive(Default)]
 pub(super) struct CrossChecks {
     jobs: VecMap<MirrorId, Job>,
-    /// Each task returns the number of lost blocks, or `None` if its mirror is gone.
-    tasks: JoinSet<Option<u64>>,
+    /// Each task returns the damage that remains, or `None` if its mirror is gone.
+    tasks: JoinSet<Option<CrossCheckDamage>>,
     /// The copies that a resync has filled from scratch for a move that has not ended yet.
     fresh: VecSet<(MirrorId, DiskId)>,
     /// The disks that have served since their removal or drain began. An ailing disk often drops
@@ -151,12 +160,12 @@ impl CrossChecks {
     /// The disks whose outdated copies may have the lost blocks of a mirror that is checked.
     fn awaited(&self, config: &Config, mirror: MirrorId) -> Vec<DiskId> {
         let job = &self.jobs[&mirror];
-        let Stage::Finished { lost_blocks, .. } = job.stage else {
+        let Stage::Finished { damage, .. } = job.stage else {
             return Vec::new();
         };
 
         // A check that reads only tags misses the damaged contents that reads have found.
-        let has_losses = lost_blocks > 0 || has_listed_losses(config, mirror);
+        let has_losses = damage.lost_blocks > 0 || has_listed_losses(config, mirror);
 
         let mut disks = Vec::new();
         for &Member { disk, state, .. } in &job.info.members {
@@ -268,29 +277,36 @@ impl CrossChecks {
         let checked = Arc::clone(&job.checked_regions);
         let progress = Arc::clone(&self.progress);
         job.stage = Stage::Running(self.tasks.spawn(async move {
-            let mut lost_blocks = 0;
+            let mut sum = CrossCheckDamage::default();
             for region in 0..regions {
-                lost_blocks += mirror.cross_check(id, region, &reason).await.ok()?;
+                let damage = mirror.cross_check(id, region, &reason).await.ok()?;
+                sum.lost_blocks += damage.lost_blocks;
+                sum.unreadable_blocks += damage.unreadable_blocks;
                 checked.store(region + 1, Ordering::Relaxed);
                 if reason != CrossCheck::ForHoles {
                     progress.fetch_add(1, Ordering::Relaxed);
                 }
                 tokio::task::yield_now().await;
             }
-            Some(lost_blocks)
+
+            if sum.unreadable_blocks > 0 {
+                let count = sum.unreadable_blocks;
+                tracing::warn!("the staying copy of {id} cannot read {count} rewritten blocks");
+            }
+            Some(sum)
         }));
     }
 
     /// Waits until a check has finished.
     pub(super) async fn next_result(&mut self) {
         while let Some(ended) = self.tasks.join_next_with_id().await {
-            let Ok((task, Some(lost_blocks))) = ended else {
+            let Ok((task, Some(damage))) = ended else {
                 continue;
             };
             for job in self.jobs.values_mut() {
                 if matches!(&job.stage, Stage::Running(own) if own.id() == task) {
                     let at = Instant::now();
-                    job.stage = Stage::Finished { at, lost_blocks };
+                    job.stage = Stage::Finished { at, damage };
                     return;
                 }
             }
@@ -329,6 +345,17 @@ impl CrossChecks {
         if steps.len() < all.len() {
             // The plan's moves count on its drops. The copies that mirrors lack do not.
             steps.retain(|step| !matches!(step, PlanStep::AddCopy { from: Some(_), .. }));
+        }
+
+        // Writers wait for a reclaimed stand-in. As a regular copy, it no longer counts as space.
+        for step in &mut steps {
+            if let PlanStep::DropCopy(id, disk) = *step
+                && config.stand_ins.contains(id, disk)
+                && config.in_sync_disks(id).contains(&disk)
+                && self.jobs.get(&id).is_some_and(Job::has_unreadable_blocks)
+            {
+                *step = PlanStep::KeepStandIn(id, disk);
+            }
         }
         (!steps.is_empty()).then_some(Command::Pool(PoolCommand::Steps(*revision, steps)))
     }
@@ -423,7 +450,7 @@ mod tests {
             checked_regions: Arc::default(),
             stage: Stage::Finished {
                 at: Instant::now(),
-                lost_blocks: 0,
+                damage: CrossCheckDamage::default(),
             },
         };
         let mut checks = CrossChecks::default();

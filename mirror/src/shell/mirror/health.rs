@@ -7,7 +7,7 @@ use crate::repairs::verdict::Verdict;
 use crate::shell::client::Client;
 use crate::shell::client::inquiry::Inquiry;
 use crate::shell::lost_news::LostNews;
-use crate::shell::repairs::cross_check::{self, CrossCheck};
+use crate::shell::repairs::cross_check::{self, CrossCheck, CrossCheckDamage};
 use cluster::{BlockNo, BoxFuture, MirrorId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -82,7 +82,7 @@ impl Mirror {
     }
 
     /// Gives each current copy of a region the intact blocks of the others. Reports the blocks that
-    /// none of them has, and returns their number. Waits while one of these copies is out of reach.
+    /// none of them has, and returns what remains damaged. Waits while a copy is out of reach.
     ///
     /// # Errors
     /// If the mirror is gone, or the node stops.
@@ -91,7 +91,7 @@ impl Mirror {
         mirror: MirrorId,
         region: u32,
         check: &'a CrossCheck,
-    ) -> BoxFuture<'a, Result<u64, MirrorError>> {
+    ) -> BoxFuture<'a, Result<CrossCheckDamage, MirrorError>> {
         Box::pin(cross_check::run(&self.client, mirror, region, check))
     }
 }

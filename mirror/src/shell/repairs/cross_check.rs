@@ -58,37 +58,73 @@ impl CrossCheck {
     }
 }
 
+/// The damage that a cross-check could not repair.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CrossCheckDamage {
+    /// The number of blocks that no current copy has.
+    pub lost_blocks: u64,
+    /// The number of blocks that a staying copy cannot read although they were rewritten. Only a
+    /// check that reads the contents finds them.
+    pub unreadable_blocks: u64,
+}
+
+/// What one pass over a region has found.
+#[derive(Default)]
+struct Pass {
+    lost_blocks: u64,
+    /// The blocks that were damaged on a staying copy, and that it has got from another one.
+    rewritten: BTreeSet<u32>,
+}
+
 /// See `Mirror::cross_check`.
 pub(crate) async fn run(
     client: &Client,
     mirror: MirrorId,
     region: u32,
     check: &CrossCheck,
-) -> Result<u64, MirrorError> {
+) -> Result<CrossCheckDamage, MirrorError> {
     let first = BlockNo::new(mirror, region.saturating_mul(REGION_BLOCKS));
     loop {
         let view = client.ready().await?;
         Client::check_block(&view, first)?;
-        if let Some(lost) = client
+        if let Some(damage) = client
             .inquiry(&view, mirror)
             .cross_check(region, check)
             .await
         {
-            return Ok(lost);
+            return Ok(damage);
         }
         let _ = tokio::time::timeout(RETRY, client.server.epoch_after(view.epoch())).await;
     }
 }
 
 impl Inquiry<'_> {
-    /// Returns the number of lost blocks in a region, or `None` if the caller must try again.
-    async fn cross_check(&self, region: u32, check: &CrossCheck) -> Option<u64> {
+    /// Checks a region. `None` if the caller must try again.
+    async fn cross_check(&self, region: u32, check: &CrossCheck) -> Option<CrossCheckDamage> {
+        let first = self.mend_region(region, check).await?;
+        if first.rewritten.is_empty() || check.depth() != InspectionDepth::Contents {
+            return Some(CrossCheckDamage {
+                lost_blocks: first.lost_blocks,
+                unreadable_blocks: 0,
+            });
+        }
+
+        // A worn disk can accept the write to a bad sector, and still fail to read it.
+        let second = self.mend_region(region, check).await?;
+        Some(CrossCheckDamage {
+            lost_blocks: second.lost_blocks,
+            unreadable_blocks: first.rewritten.intersection(&second.rewritten).count() as u64,
+        })
+    }
+
+    /// Repairs the copies of a region. `None` if the caller must try again.
+    async fn mend_region(&self, region: u32, check: &CrossCheck) -> Option<Pass> {
         let going = check.going();
         let suspects = Vec::from_iter(self.find_suspects(region, check).await?);
-        let mut lost = 0;
+        let mut pass = Pass::default();
         for some in suspects.chunks(READ_BLOCKS_MAX) {
             let mending = self.mend(some).await;
-            lost += mending.report_lost(self.client, self.mirror);
+            pass.lost_blocks += mending.report_lost(self.client, self.mirror);
 
             let is_open =
                 |block: &Evidence| block.is_incomplete || block.verdict() == Verdict::Unknown;
@@ -98,8 +134,15 @@ impl Inquiry<'_> {
                 return None;
             }
             self.pass_on_older(&mending.evidence, going).await?;
+
+            for block in &mending.evidence {
+                let mut staying = block.states().filter(|(disk, _)| !going.contains(disk));
+                if block.current().is_some() && staying.any(|(_, state)| !state.is_readable()) {
+                    pass.rewritten.insert(block.index);
+                }
+            }
         }
-        Some(lost)
+        Some(pass)
     }
 
     /// Finds the blocks of a region that some copy may lack.

@@ -1,8 +1,12 @@
 //! Other disks stand in for absent copies, and a file system of a single copy blocks no rebuild.
 
+use super::sectors::{places, unreadable, write_files};
 use crate::common::{Load, SOON, check, pulsar, refused, soon, wait_events, wait_whole};
+use harness::baddisk::BadDisk;
 use harness::cluster::{Options, RealCluster, sh};
 use serde_json::Value;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 
 #[track_caller]
 fn on(cluster: &RealCluster, node: usize, line: &str) -> String {
@@ -57,8 +61,7 @@ fn replace_disk(cluster: &RealCluster, node: usize, size: &str) -> String {
 }
 
 fn available_mib(cluster: &RealCluster) -> u64 {
-    let text = sh(&cluster.mount(1), "df --output=avail -m . | tail -n 1");
-    text.trim().parse().expect("a number")
+    free_mib(&cluster.mount(1))
 }
 
 #[test]
@@ -131,33 +134,141 @@ fn stand_ins_yield_before_writers_wait() {
 
 #[test]
 #[ignore = "long: needs root and /dev/fuse"]
-fn stand_ins_yield_to_their_storage() {
-    const MARGIN_MIB: u64 = 60;
-
+fn stand_ins_outlast_incurable_sectors() {
     let cluster = cluster_of(3, "1G");
     on(&cluster, 1, "balance stop");
-    let fill = "for n in 1 2 3; do mkdir n$n/$n; seq 6000000 >n$n/$n/old; sync n$n/$n/old; done";
-    sh(cluster.dir(), fill);
+    write_files(&cluster.mount(2));
+    sh(&cluster.mount(2), "sync -f .");
+    cluster.stop(&[1, 2, 3]);
+    let found = [1, 2, 3].map(|node| places(&cluster.disk(node)));
+    let block = (0, 0);
+    let holders = Vec::from_iter((1..=3).filter(|node| found[node - 1].contains_key(&block)));
+    let [worn, dead] = holders[..] else {
+        panic!("the block lies on the nodes {holders:?}");
+    };
+    let place = found[worn - 1][&block];
+    let disk = BadDisk::below(&cluster, worn);
+    cluster.start(&[1, 2, 3]);
+    cluster.wait_healthy();
+
+    kill_disk(&cluster, dead);
+    on(&cluster, 1, "heal --after 5s");
+    wait_healed(&cluster);
+    disk.order(&format!("read EIO {place}"));
+    let fill = "n=0; while fallocate -l 16M bulk$n; do n=$((n + 1)); done; rm bulk*";
+    sh(&cluster.mount(1), fill);
+
+    // Only a new daemon has none of the files in its cache.
+    cluster.stop(&[dead]);
+    cluster.start(&[dead]);
+    assert_eq!(unreadable(&cluster.mount(dead)), BTreeSet::new());
+    let events = on(&cluster, worn, "events");
+    assert!(events.contains("have become regular copies"), "{events}");
+    drop(cluster);
+}
+
+/// The space that stand-ins leave free below the disk of `add_sparse_disk`.
+const MARGIN_MIB: u64 = 60;
+
+/// Gives n2 the disk d4, which is larger than its file system. Returns the path of that.
+fn add_sparse_disk(cluster: &RealCluster) -> PathBuf {
     let mount = format!("mount -t tmpfs -o size={}M none below", 10 * MARGIN_MIB);
     sh(cluster.dir(), &format!("mkdir below; {mount}"));
     let below = cluster.dir().join("below");
     let line = format!("disk add {}/disk.img:2G --sparse", below.display());
-    on(&cluster, 2, &line);
+    on(cluster, 2, &line);
+    below
+}
+
+fn free_mib(dir: &Path) -> u64 {
+    let text = sh(dir, "df --output=avail -m . | tail -n 1");
+    text.trim().parse().expect("a number")
+}
+
+fn fill_margin(below: &Path) {
+    let ballast = free_mib(below) - MARGIN_MIB * 3 / 4;
+    sh(below, &format!("fallocate -l {ballast}M ballast"));
+}
+
+/// Takes the margin below d4 while slow disks fill its stand-ins. They must all go at once.
+fn run_short_while_healing(is_replaced: bool) {
+    let cluster = cluster_of(3, "1G");
+    on(&cluster, 1, "balance stop");
+    let fill = "for d in n1/a n1/b n2/c n2/d n3/e n3/f; do mkdir $d; seq 3000000 >$d/old; done";
+    sh(cluster.dir(), fill);
+    cluster.stop(&[1, 2, 3]);
+    let sources = [1, 3].map(|node| BadDisk::below(&cluster, node));
+    cluster.start(&[1, 2, 3]);
+    cluster.wait_healthy();
+    let below = add_sparse_disk(&cluster);
+
+    kill_disk(&cluster, 2);
+    for source in &sources {
+        source.order("slow 500");
+    }
+    on(&cluster, 1, "heal --after 5s");
+    cluster.wait_status(1, "d4 has stand-ins", SOON, |status| {
+        stand_in_mib(status, 4) > 0
+    });
+
+    let after = std::thread::scope(|scope| {
+        if is_replaced {
+            scope.spawn(|| replace_disk(&cluster, 2, "1G"));
+            cluster.wait_status(1, "no disk is absent", SOON, |status| {
+                list(&status["disks"]).iter().all(|d| d["state"] == "ok")
+            });
+        }
+        fill_margin(&below);
+        wait_events(&cluster, "lost their stand-ins");
+        let after = cluster.status(1).expect("a status");
+        for source in &sources {
+            source.order("well");
+        }
+        after
+    });
+    for own in list(&after["healing"]["stand_ins"]) {
+        let is_filled = own["size_bytes"] == own["current_bytes"];
+        assert!(own["id"] != 4 || is_filled, "{own}");
+    }
+
+    sh(&below, "rm ballast");
+    wait_healed(&cluster);
+    let compare = "for d in a b c d e f; do seq 3000000 | cmp - $d/old; done";
+    sh(&cluster.mount(2), compare);
+    sh(cluster.dir(), "umount -l below");
+    drop(cluster);
+}
+
+#[test]
+#[ignore = "long: needs root and /dev/fuse"]
+fn short_storage_ends_unfinished_stand_ins() {
+    run_short_while_healing(false);
+}
+
+#[test]
+#[ignore = "long: needs root and /dev/fuse"]
+fn stand_ins_yield_during_a_replacement() {
+    run_short_while_healing(true);
+}
+
+#[test]
+#[ignore = "long: needs root and /dev/fuse"]
+fn stand_ins_yield_to_their_storage() {
+    let cluster = cluster_of(3, "1G");
+    on(&cluster, 1, "balance stop");
+    let fill = "for n in 1 2 3; do mkdir n$n/$n; seq 6000000 >n$n/$n/old; sync n$n/$n/old; done";
+    sh(cluster.dir(), fill);
+    let below = add_sparse_disk(&cluster);
 
     kill_disk(&cluster, 2);
     on(&cluster, 1, "heal --after 5s");
     wait_healed(&cluster);
     assert!(stand_in_mib(&cluster.status(1).expect("a status"), 4) > 0);
 
-    let free_mib = || {
-        let text = sh(&below, "df --output=avail -m . | tail -n 1");
-        text.trim().parse::<u64>().expect("a number")
-    };
-    let ballast = free_mib() - MARGIN_MIB * 3 / 4;
-    sh(&below, &format!("fallocate -l {ballast}M ballast"));
+    fill_margin(&below);
     // Each stand-in that goes takes half a minute, because of the discards.
     cluster.wait_status(1, "the storage has its margin", 3 * SOON, |_| {
-        free_mib() >= MARGIN_MIB
+        free_mib(&below) >= MARGIN_MIB
     });
 
     wait_healed(&cluster);

@@ -19,8 +19,17 @@ fn contents(file: u64, block: u64) -> Vec<u8> {
     mark.repeat(BLOCK / mark.len())
 }
 
+pub(super) fn write_files(mount: &Path) {
+    for number in 0..FILES {
+        let data: Vec<u8> = (0..BLOCKS)
+            .flat_map(|block| contents(number, block))
+            .collect();
+        fs::write(mount.join(format!("file{number}")), data).expect("a file is written");
+    }
+}
+
 /// Finds the blocks of the files on a disk.
-fn places(image: &Path) -> BTreeMap<(u64, u64), u64> {
+pub(super) fn places(image: &Path) -> BTreeMap<(u64, u64), u64> {
     let file = File::open(image).expect("an image");
     let mut found = BTreeMap::new();
     let mut data = vec![0; BLOCK];
@@ -36,7 +45,7 @@ fn places(image: &Path) -> BTreeMap<(u64, u64), u64> {
 }
 
 /// Reads all files block by block. Returns the blocks with a read error, and checks all others.
-fn unreadable(mount: &Path) -> BTreeSet<(u64, u64)> {
+pub(super) fn unreadable(mount: &Path) -> BTreeSet<(u64, u64)> {
     let mut bad = BTreeSet::new();
     for number in 0..FILES {
         let file = File::open(mount.join(format!("file{number}"))).expect("the file is there");
@@ -66,12 +75,7 @@ fn new_disks_get_all_readable_blocks() {
         disk_size: "512M",
         ..Options::default()
     });
-    for number in 0..FILES {
-        let data: Vec<u8> = (0..BLOCKS)
-            .flat_map(|block| contents(number, block))
-            .collect();
-        fs::write(cluster.mount(3).join(format!("file{number}")), data).expect("a file is written");
-    }
+    write_files(&cluster.mount(3));
 
     // Choose two nodes with common blocks. One loses its disk, and the other one 50 sectors.
     cluster.stop(&[1, 2, 3]);
