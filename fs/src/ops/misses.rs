@@ -1,6 +1,7 @@
 //! Tells `visits` which files the operations wait for, and which ones they change.
 //!
-//! Invariant: all of this is a hint, so it waits for no token, and trusts any inode in memory.
+//! Invariant: all of this is a hint, so it adds no wait for a token, and trusts any inode in
+//! memory.
 //!
 //! Excludes: the choice of what to prefetch (`visits`), and the fetches (`prefetch`).
 
@@ -10,6 +11,7 @@ use super::{FileSystem, Work};
 use crate::store::directory::{self, Entry};
 use crate::store::inode::Attributes;
 use crate::store::inode::{FileKind, Ino, Inode, StoredInode};
+use cluster::BoxFuture;
 use sld::Mode;
 use std::pin::pin;
 
@@ -103,6 +105,7 @@ impl FileSystem {
         let wants = [(ino.object(), Mode::Exclusive)];
         let lacks_token = self.look_up.try_acquire(&wants).is_none();
         if lacks_token {
+            self.visits.missed_directory_change(ino);
             self.missed_change(ino, lacks_token);
         }
         step.await
@@ -110,6 +113,9 @@ impl FileSystem {
 
     /// Notes that a program changes an inode.
     pub(super) fn note_change(&self, inode: &Inode) {
+        if inode.is_directory() {
+            return self.visits.changed_directory(inode.ino);
+        }
         for parent in &inode.parents {
             let dir = Ino(parent.dir);
             self.visits.used(dir, inode.ino, Mode::Exclusive);
@@ -119,19 +125,38 @@ impl FileSystem {
     /// Call this if the change of a file waits for other nodes although its token is here. Passes
     /// those files to `each` that the program will probably change next, and whose exclusive tokens
     /// are here too. `each` runs under the file's token, so it must return at once.
-    pub fn expect_more_changes(&self, changed: Ino, mut each: impl FnMut(&Attributes)) {
-        let Some(dir) = self.missed_change(changed, false) else {
-            return;
-        };
-        for ino in self.visits.unchanged_in(dir) {
-            let wants = [(ino.object(), Mode::Exclusive)];
-            if let Some(_token) = self.look_up.try_acquire(&wants)
-                && let Some(inode) = self.in_memory(ino)
-                && !inode.is_orphan()
-            {
-                each(&inode.attributes());
+    ///
+    /// `waiting` is the change's own wait. Tokens that are on their way may arrive until it ends.
+    pub fn expect_more_changes<'a>(
+        &'a self,
+        changed: Ino,
+        waiting: impl Future<Output = ()> + Send + 'a,
+        mut each: impl FnMut(&Attributes) + Send + 'a,
+    ) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let Some(dir) = self.missed_change(changed, false) else {
+                return;
+            };
+            tokio::select! {
+                biased;
+                () = self.visits.until_answered() => {}
+                () = waiting => {}
             }
-        }
+
+            // The program is about to wait for these files, and this token comes in the meantime.
+            if self.visits.claim_directory(dir) {
+                self.look_up.ask_ahead(&[(dir.object(), Mode::Exclusive)]);
+            }
+            for ino in self.visits.unchanged_in(dir) {
+                let wants = [(ino.object(), Mode::Exclusive)];
+                if let Some(_token) = self.look_up.try_acquire(&wants)
+                    && let Some(inode) = self.in_memory(ino)
+                    && !inode.is_orphan()
+                {
+                    each(&inode.attributes());
+                }
+            }
+        })
     }
 
     fn in_memory(&self, ino: Ino) -> Option<StoredInode> {

@@ -15,6 +15,9 @@
 //! A node that takes a prefetched token back before its use has waited for nothing. So the prefetch
 //! then *rests* for some misses, and for twice as many each time that this happens again.
 //!
+//! `chown -R` changes each directory after its files. Each such change earns the token of the next
+//! directory that the program enters.
+//!
 //! `rsync` and `git status` look up the files of one directory after another, and list none. Their
 //! credit also pays for the siblings of a directory that they must wait for.
 //!
@@ -25,6 +28,7 @@
 use super::bulk::NAMES_PER_BLOCK;
 use crate::store::directory::Entry;
 use crate::store::inode::Ino;
+use cluster::watch;
 use lru::LruCache;
 use parking_lot::Mutex;
 use sld::Mode;
@@ -219,6 +223,8 @@ struct Visit {
     at_ns: u64,
     files: Option<Files>,
     progress: ByMode<Progress>,
+    /// Whether the directory's own exclusive token was prefetched, and is not used yet.
+    is_prefetched: bool,
 }
 
 impl Visit {
@@ -274,6 +280,11 @@ struct Credit {
     rest_left: usize,
     last_rest: usize,
     hits: usize,
+    /// Whether a program has changed a directory after its files, and so has earned the next one.
+    has_directory: bool,
+    /// The number of such changes that earn nothing, because another node has taken a prefetched
+    /// directory back.
+    directory_rest_left: usize,
 }
 
 impl Credit {
@@ -329,11 +340,13 @@ impl Table {
 }
 
 /// The visits on this node.
-#[derive(Debug)]
 pub(crate) struct Visits {
     table: Mutex<Table>,
     /// Wakes `prefetch_visits`.
     is_due: ByMode<Notify>,
+    /// Whether the prefetch has yet to answer a miss of an exclusive token. It changes only under
+    /// the lock of the table.
+    owes_exclusive: watch::Sender<bool>,
 }
 
 impl Default for Visits {
@@ -345,6 +358,7 @@ impl Default for Visits {
                 subdirectories: None,
             }),
             is_due: ByMode::default(),
+            owes_exclusive: watch::Sender::new(false),
         }
     }
 }
@@ -384,7 +398,58 @@ impl Visits {
         }
         progress.is_due = true;
         credit.earn(progress.use_file(miss.file, visit.files.as_ref()));
+        if miss.mode == Mode::Exclusive {
+            self.owes_exclusive.send_replace(true);
+        }
         self.is_due.of(miss.mode).notify_one();
+    }
+
+    /// Waits until the exclusive tokens that the misses so far have earned are here.
+    pub(super) async fn until_answered(&self) {
+        let mut owes = self.owes_exclusive.subscribe();
+        // The wait fails only without a sender, and `self` has that.
+        let _ = owes.wait_for(|owes| !owes).await;
+    }
+
+    /// Whether the program that changes the files in `dir` has earned the exclusive token of `dir`
+    /// itself. The caller must then ask for it.
+    pub(super) fn claim_directory(&self, dir: Ino) -> bool {
+        let table = &mut *self.table.lock();
+        let credit = &mut table.credit.exclusive;
+        let Some(visit) = table.visits.peek_mut(&dir) else {
+            return false;
+        };
+        // In a larger directory, the program would not need that token for long.
+        let is_near = visit.files.is_some() && visit.file_count() <= CREDIT_MAX;
+        if !credit.has_directory || credit.is_resting() || !is_near || visit.is_prefetched {
+            return false;
+        }
+
+        credit.has_directory = false;
+        visit.is_prefetched = true;
+        true
+    }
+
+    /// Notes that the change of a directory's attributes must wait for its token.
+    pub(super) fn missed_directory_change(&self, dir: Ino) {
+        let table = &mut *self.table.lock();
+        let visit = table.visits.peek(&dir);
+        if visit.is_some_and(|visit| visit.is_prefetched) {
+            table.credit.exclusive.directory_rest_left = REST_MIN;
+        }
+    }
+
+    /// Notes that a program changes the attributes of a directory, with or without a wait.
+    pub(super) fn changed_directory(&self, dir: Ino) {
+        let table = &mut *self.table.lock();
+        let credit = &mut table.credit.exclusive;
+        if let Some(visit) = table.visits.peek_mut(&dir)
+            && !visit.progress.exclusive.used.is_empty()
+        {
+            visit.is_prefetched = false;
+            credit.has_directory = credit.directory_rest_left == 0;
+            credit.directory_rest_left = credit.directory_rest_left.saturating_sub(1);
+        }
     }
 
     /// Notes that a program has used a file, with or without a wait.
@@ -486,6 +551,9 @@ impl Visits {
         let mut visits = table.visits.iter_mut();
         let step = visits.find_map(|(dir, visit)| visit.step(*dir, mode, credit));
         credit.is_fetching = matches!(step, Some(VisitStep::Fetch(_)));
+        if mode == Mode::Exclusive && step.is_none() {
+            self.owes_exclusive.send_replace(false);
+        }
         step
     }
 
@@ -624,6 +692,30 @@ mod tests {
         node.now_ns += 2 * PAUSE_NS;
         node.change(10, 20, 0..1);
         assert!(node.spared.is_empty());
+    }
+
+    #[test]
+    fn each_changed_directory_earns_the_next() {
+        let mut node = Node::default();
+        let mut claims = |dir: u64, changes_it: bool, is_taken_back: bool| {
+            node.change_all(dir..dir + 1);
+            let is_claimed = node.visits.claim_directory(Ino(dir));
+            if is_taken_back {
+                node.visits.missed_directory_change(Ino(dir));
+            }
+            if changes_it {
+                node.visits.changed_directory(Ino(dir));
+            }
+            is_claimed
+        };
+
+        assert!(!claims(1, true, false));
+        assert!(claims(2, false, false));
+        assert!(!claims(3, true, false), "the program has left 2 alone");
+        assert!(claims(4, true, true));
+
+        let rest = (5..100).take_while(|dir| !claims(*dir, true, false));
+        assert_eq!(rest.count(), REST_MIN);
     }
 
     #[test]

@@ -7,6 +7,7 @@ pub mod baddisk;
 pub mod callgrind;
 pub mod cluster;
 pub mod costs;
+pub mod delay;
 pub mod driver;
 pub mod load;
 pub mod locker;

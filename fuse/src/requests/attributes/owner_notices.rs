@@ -55,18 +55,19 @@ impl OwnerNotices {
         })
     }
 
-    /// Chooses the files that the program will probably change after this one. The result sends
-    /// their notices, and waits for them.
-    pub(crate) fn send_ahead(
+    /// Sends the notices of the files that the program will probably change after this one, and
+    /// waits for them. `own_notice` ends when all nodes have acted on the notice of `changed`.
+    pub(crate) async fn send_ahead(
         &self,
         fs: &FileSystem,
-        notices: Arc<Notices>,
+        notices: &Arc<Notices>,
         changed: Ino,
-    ) -> impl Future<Output = ()> + use<> {
+        own_notice: impl Future<Output = ()> + Send,
+    ) {
         let epoch = fs.disk().epoch();
         let is_heeded = Arc::new(AtomicBool::new(false));
         let mut files = Vec::new();
-        fs.expect_more_changes(changed, |file| {
+        let choose = |file: &Attributes| {
             let mut early = self.early.lock();
             let is_current =
                 |known: &EarlyNotice| (known.generation, known.epoch) == (file.generation, epoch);
@@ -82,22 +83,21 @@ impl OwnerNotices {
             };
             early.put(file.ino, notice);
             files.push(file.ino);
-        });
+        };
+        fs.expect_more_changes(changed, own_notice, choose).await;
 
-        async move {
-            let mut sent = JoinSet::new();
-            for file in files {
-                let notices = notices.clone();
-                sent.spawn(async move { notices.tell(file.object()).await });
-            }
-            while let Some(told) = sent.join_next().await {
-                // The daemon is stopping. These files keep their need of a notice.
-                if told.is_err() {
-                    return;
-                }
-            }
-            is_heeded.store(true, Ordering::SeqCst);
+        let mut sent = JoinSet::new();
+        for file in files {
+            let notices = notices.clone();
+            sent.spawn(async move { notices.tell(file.object()).await });
         }
+        while let Some(told) = sent.join_next().await {
+            // The daemon is stopping. These files keep their need of a notice.
+            if told.is_err() {
+                return;
+            }
+        }
+        is_heeded.store(true, Ordering::SeqCst);
     }
 
     /// Call this before a file's exclusive token leaves, or the file is freed.

@@ -9,10 +9,12 @@ use crate::requests::names::publish::Occasion;
 use crate::requests::threads::drive::{OnKill, operation};
 use crate::requests::translate::{self, errno};
 use fs::ops::data::Terms;
-use fs::{Attributes, FsError, Ino, SetAttributes, meters};
+use fs::{Attributes, FileKind, FileSystem, FsError, Ino, SetAttributes, meters};
 use fuser::{Errno, FileHandle, INodeNo, ReplyAttr, Request, TimeOrNow};
+use sld::{FlushTarget, Notices};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::SystemTime;
+use tokio::sync::oneshot;
 
 /// The set-user-id, set-group-id and sticky bits.
 const SPECIAL_BITS: u32 = 0o7000;
@@ -39,6 +41,28 @@ fn changes_cached_rights(found: &Attributes, set: &SetAttributes) -> bool {
         || set
             .mode
             .is_some_and(|mode| (mode ^ found.mode) & SPECIAL_BITS != 0)
+}
+
+/// Sends the notice of a directory. Each node whose kernel knows it will ask for the token, which
+/// leaves only when the change is durable. So the flush begins while the notice travels.
+async fn tell_of_directory(fs: FileSystem, notices: &Notices, dir: Ino) {
+    let mut told = notices.tell(dir.object());
+    tokio::select! {
+        biased;
+        // There is no other node.
+        () = &mut told => return,
+        () = std::future::ready(()) => {}
+    }
+
+    // The call does not wait for this task, because perhaps no node will ask.
+    tokio::spawn(async move {
+        let change = [FlushTarget::Object(dir.object())];
+        // A quiet flush leaves the report of a loss to the programs that it concerns.
+        if let Err(error) = fs.disk().flush_quietly(&change).await {
+            tracing::debug!(%dir, %error, "cannot flush a directory's new owner early");
+        }
+    });
+    told.await;
 }
 
 impl Fuse {
@@ -243,24 +267,34 @@ impl Context {
         }
 
         let _waiting = (!is_out_of_reach).then(|| sld::meters::NOTICE.begin());
+        let (notice_ends, has_notice_ended) = oneshot::channel::<()>();
         let mut ahead = None;
         if changed.is_some() && !is_unknown_elsewhere {
-            let sending = self
-                .owner_notices
-                .send_ahead(&self.fs, notices.clone(), inode);
-            ahead = Some(self.runtime.spawn(sending));
+            let mount = self.mount.clone();
+            let fs = self.fs.for_call(None);
+            let notices = notices.clone();
+            ahead = Some(self.runtime.spawn(async move {
+                let own_notice = async { drop(has_notice_ended.await) };
+                let early = &mount.owner_notices;
+                early.send_ahead(&fs, &notices, inode, own_notice).await;
+            }));
         }
 
         // A separate task does this, because the change stands even if the caller is killed.
         let siblings = self.siblings.others(self.id);
+        let is_directory = changed.is_some_and(|inode| inode.kind == FileKind::Directory);
+        let fs = self.fs.for_call(None);
         let sent = self.runtime.spawn(async move {
             // This mount gives its kernel the owner in the reply.
             for sibling in siblings {
                 sibling.given(inode.0).await;
             }
-            if !is_out_of_reach {
+            if is_directory {
+                tell_of_directory(fs, &notices, inode).await;
+            } else if !is_out_of_reach {
                 notices.tell(inode.object()).await;
             }
+            drop(notice_ends);
         });
         let _ = sent.await;
 

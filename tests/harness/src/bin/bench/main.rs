@@ -11,7 +11,6 @@
 
 mod awake;
 mod calls;
-mod delay;
 mod deployments;
 mod jobs;
 mod meters;
@@ -215,7 +214,7 @@ fn run(args: &Args) -> Result<ExitCode, String> {
         .switch
         .as_deref()
         .zip(args.delay)
-        .map(|(switch, ms)| delay::Switch::start(switch, ms))
+        .map(|(switch, ms)| harness::delay::Switch::start(switch, ms))
         .transpose()?;
     let null = args.null.then(null::Server::start).transpose()?;
     let mut places = args.places.clone();

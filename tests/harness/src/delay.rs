@@ -3,7 +3,7 @@
 //! It takes the place of the bridge in the namespace of a `pulsar dev up --netns` cluster, until it
 //! is dropped.
 
-use harness::cluster::clock;
+use crate::cluster::clock;
 use nix::libc;
 use nix::poll::{PollFd, PollFlags, ppoll};
 use nix::sched::{CloneFlags, setns};
@@ -31,13 +31,18 @@ const IDLE: Duration = Duration::from_millis(100);
 const PACKET_VNET_HDR: libc::c_int = 15;
 const PACKET_IGNORE_OUTGOING: libc::c_int = 23;
 
-pub(crate) struct Switch {
+/// Delays the frames between the nodes while it exists.
+pub struct Switch {
     is_stopped: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Switch {
-    pub(crate) fn start(namespace: &Path, round_trip_ms: f64) -> Result<Switch, String> {
+    /// Takes over the bridge in a network namespace.
+    ///
+    /// # Errors
+    /// If the delay is out of range, or the namespace has no such bridge.
+    pub fn start(namespace: &Path, round_trip_ms: f64) -> Result<Switch, String> {
         if !(0.0..=100.0).contains(&round_trip_ms) {
             return Err("--delay takes a number from 0 to 100".into());
         }
