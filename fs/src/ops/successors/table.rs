@@ -23,6 +23,8 @@ pub(super) const PROXY_EDGES_MIN: usize = 4;
 pub(super) const HOPS_MAX: usize = 64;
 /// Maximum number of created names that the table keeps for a program. The others count as old.
 const CREATED_MAX: usize = 16;
+/// The number of a program's last successors that the table finds without a search.
+const RECENT_MAX: usize = 8;
 /// After each rename or link, a program's removals in this many directories count as successors.
 /// Without a limit, `rm -r` would need a flush for each directory.
 const ORDERED_DIRECTORIES: usize = 3;
@@ -133,13 +135,67 @@ pub(super) struct Order {
 /// The newest successor of each rank and entry block, the lowest ranks first.
 type ByRank = BTreeMap<(Rank, BlockNo), Successor>;
 
-/// Moves successors into another set. Of two in one place, the later one stands for both.
-fn merge(from: ByRank, into: &mut ByRank) {
-    for (key, successor) in from {
-        let known = into.entry(key).or_insert(successor);
-        if known.mark < successor.mark {
-            *known = successor;
+/// Each bound is the highest rank and the earliest commit that a change waits for.
+type Bounds = SmallVec<[(Rank, CommitMark); 3]>;
+
+/// The successors that a program's changes may have to wait for.
+#[derive(Default)]
+struct SuccessorSet {
+    by_rank: ByRank,
+    /// The last additions, the newest at the end. Some of them may be gone from `by_rank`.
+    recent: VecDeque<Successor>,
+    /// The latest commit among all earlier additions.
+    older_until: CommitMark,
+    additions: u64,
+}
+
+impl SuccessorSet {
+    fn insert(&mut self, successor: Successor) {
+        self.by_rank.insert(successor.key(), successor);
+        self.additions += 1;
+        if self.recent.len() == RECENT_MAX
+            && let Some(oldest) = self.recent.pop_front()
+        {
+            self.older_until = self.older_until.max(oldest.mark);
         }
+        self.recent.push_back(successor);
+    }
+
+    /// Adds successors. Of two in one place, the later one stands for both.
+    fn merge(&mut self, others: ByRank) {
+        for (key, successor) in others {
+            let known = self.by_rank.get(&key);
+            if known.is_none_or(|known| known.mark < successor.mark) {
+                self.insert(successor);
+            }
+        }
+    }
+
+    fn has(&self, successor: &Successor) -> bool {
+        self.by_rank.get(&successor.key()) == Some(successor)
+    }
+
+    /// The successors within any of the bounds, the lowest ranks first.
+    fn within(&self, bounds: &Bounds) -> Awaited {
+        let is_awaited = |successor: &Successor| {
+            let mut bounds = bounds.iter();
+            bounds.any(|(reach, since)| successor.rank <= *reach && successor.mark >= *since)
+        };
+
+        // git removes a temporary file after each link, while hundreds of older links are pending.
+        if bounds.iter().all(|(_, since)| *since > self.older_until) {
+            let recent = self.recent.iter().copied().filter(is_awaited);
+            let mut found = Awaited::from_iter(recent.filter(|successor| self.has(successor)));
+            found.sort_unstable_by_key(Successor::key);
+            found.dedup();
+            return found;
+        }
+
+        let highest = bounds.iter().map(|(reach, _)| *reach).max();
+        let all = self.by_rank.values().copied();
+        all.take_while(|successor| Some(successor.rank) <= highest)
+            .filter(is_awaited)
+            .collect()
     }
 }
 
@@ -168,12 +224,15 @@ struct Proxy {
     /// not do: the disk drops its versions if further removals free it before it was ever written.
     removal: Successor,
     successors: Awaited,
+    /// The number of additions and the bounds with which a search has last found these successors.
+    /// While both stay the same, another search could find no further one.
+    confirmed: Option<(u64, Bounds)>,
 }
 
 #[derive(Default)]
 struct Program {
     proxy: Option<Proxy>,
-    successors: ByRank,
+    successors: SuccessorSet,
     series: Option<Series>,
     /// Its last removals. They join the successors when it turns to another directory, so they
     /// need no order among themselves.
@@ -196,7 +255,7 @@ impl Program {
     fn count(&self) -> usize {
         let series = self.series.as_ref();
         let unordered = series.map_or(0, |series| series.unordered.len());
-        self.successors.len() + self.removals.len() + unordered
+        self.successors.by_rank.len() + self.removals.len() + unordered
     }
 
     /// Whether no later change of the program can have to wait.
@@ -215,12 +274,12 @@ impl Program {
     }
 
     fn join_removals(&mut self) {
-        merge(std::mem::take(&mut self.removals), &mut self.successors);
+        self.successors.merge(std::mem::take(&mut self.removals));
     }
 
     fn end_series(&mut self) {
         if let Some(series) = self.series.take() {
-            merge(series.unordered, &mut self.successors);
+            self.successors.merge(series.unordered);
         }
     }
 
@@ -256,9 +315,8 @@ impl Program {
         }
     }
 
-    fn candidates(&self, change: &Change) -> Awaited {
-        // Each bound is the highest rank and the earliest commit that the change waits for.
-        let mut bounds = SmallVec::<[(Rank, CommitMark); 3]>::new();
+    fn bounds_of(&self, change: &Change) -> Bounds {
+        let mut bounds = Bounds::new();
         if change.follows_links {
             bounds.push((Rank::Link, CommitMark::default()));
         }
@@ -267,31 +325,30 @@ impl Program {
             let creation = name.and_then(|name| self.creation_of(name));
             bounds.push((original.reach, creation.unwrap_or_default()));
         }
-
-        let highest = bounds.iter().map(|(reach, _)| *reach).max();
-        let is_awaited = |successor: &&Successor| {
-            let mut bounds = bounds.iter();
-            bounds.any(|(reach, since)| successor.rank <= *reach && successor.mark >= *since)
-        };
-        self.successors
-            .values()
-            .take_while(|successor| Some(successor.rank) <= highest)
-            .filter(is_awaited)
-            .copied()
-            .collect()
+        bounds
     }
 
-    /// The removal that is the proxy of the candidates of a change, if there is one.
-    fn proxy_for(&self, change: &Change, candidates: &[Successor]) -> Option<Successor> {
-        let proxy = self.proxy.as_ref()?;
+    /// The removal that is the proxy of all that a change must wait for, if there is one.
+    fn proxy_for(&mut self, change: &Change, bounds: &Bounds) -> Option<Successor> {
+        let proxy = self.proxy.as_mut()?;
         let [original] = &change.originals[..] else {
             return None;
         };
         let Taken::Name(name) = original.taken else {
             return None;
         };
-        let fits = Ino(name.dir) == proxy.removal.dir && proxy.successors[..] == *candidates;
-        fits.then_some(proxy.removal)
+        if Ino(name.dir) != proxy.removal.dir {
+            return None;
+        }
+
+        let search = Some((self.successors.additions, bounds.clone()));
+        if proxy.confirmed != search {
+            if proxy.successors != self.successors.within(bounds) {
+                return None;
+            }
+            proxy.confirmed = search;
+        }
+        Some(proxy.removal)
     }
 
     /// Forgets the durable ones of these successors, and returns the others.
@@ -309,9 +366,8 @@ impl Program {
 
     /// Forgets a successor, unless another thread has added a later one in its place.
     fn forget(&mut self, successor: &Successor) {
-        let key = successor.key();
-        if self.successors.get(&key) == Some(successor) {
-            self.successors.remove(&key);
+        if self.successors.has(successor) {
+            self.successors.by_rank.remove(&successor.key());
         }
     }
 }
@@ -333,7 +389,7 @@ impl Successors {
         }
 
         program.end_series();
-        program.successors.insert(successor.key(), successor);
+        program.successors.insert(successor);
     }
 
     /// Adds a move of the name `moved` to a free name in another directory.
@@ -355,7 +411,7 @@ impl Successors {
         if series.len > ORDERED_MOVES {
             series.unordered.insert(successor.key(), successor);
         } else {
-            program.successors.insert(successor.key(), successor);
+            program.successors.insert(successor);
         }
     }
 
@@ -410,6 +466,7 @@ impl Successors {
                     ..removal
                 },
                 successors: Awaited::from_slice(earlier),
+                confirmed: None,
             });
         }
     }
@@ -437,16 +494,16 @@ impl Successors {
         };
         program.prepare_for(change, &is_durable);
 
-        let candidates = program.candidates(change);
-        let awaited = match program.proxy_for(change, &candidates) {
+        let bounds = program.bounds_of(change);
+        let awaited = match program.proxy_for(change, &bounds) {
             Some(removal) if !is_durable(&removal) => smallvec![removal],
-            _ => program.pending(candidates, is_durable),
+            _ => program.pending(program.successors.within(&bounds), is_durable),
         };
         if program.is_done() {
             self.programs.remove(&id);
             return Order::default();
         }
-        if program.successors.is_empty() {
+        if program.successors.by_rank.is_empty() {
             program.hops = 0;
         }
 
@@ -475,7 +532,7 @@ impl Successors {
         };
         program.end_series();
 
-        let all = program.successors.values().copied();
+        let all = program.successors.by_rank.values().copied();
         let small = all.take_while(|successor| successor.rank <= Rank::Small);
         let small = small.collect();
         program.pending(small, is_durable)
@@ -500,7 +557,7 @@ impl Successors {
 
         let mut idle = Vec::new();
         for (id, program) in &mut self.programs {
-            program.successors.retain(|_, one| !is_durable(one));
+            program.successors.by_rank.retain(|_, one| !is_durable(one));
             program.removals.retain(|_, one| !is_durable(one));
             if let Some(series) = &mut program.series {
                 series.unordered.retain(|_, one| !is_durable(one));
@@ -526,5 +583,35 @@ impl Successors {
     #[cfg(test)]
     pub(super) fn programs(&self) -> usize {
         self.programs.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The additions come out of order, replace each other, and are partly forgotten.
+    #[test]
+    fn recent_successors_equal_a_full_search() {
+        let mut set = SuccessorSet::default();
+        for step in 1..200 {
+            let mark = step - step % 3 * (step % 11).min(step / 3);
+            let successor = Successor {
+                rank: [Rank::Link, Rank::Small][usize::from(step % 5 == 0)],
+                dir: Ino(1),
+                block: Ino(step * step % 13).block(),
+                mark: CommitMark(mark),
+            };
+            set.merge(ByRank::from([(successor.key(), successor)]));
+            if step % 7 == 0 {
+                set.by_rank.remove(&successor.key());
+            }
+
+            for since in (0..=step).map(CommitMark) {
+                let all = set.by_rank.values().copied();
+                let expected = Awaited::from_iter(all.filter(|one| one.mark >= since));
+                assert_eq!(set.within(&smallvec![(Rank::Small, since)]), expected);
+            }
+        }
     }
 }

@@ -11,7 +11,7 @@ use harness::costs::{Costs, Counts};
 use harness::trees::{SourceTree, outwait_lifetimes};
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Enough for a directory with a tree of leaves. The first five parts of a `SourceTree` have as
 /// many.
@@ -105,6 +105,10 @@ const JOBS: [Job; 7] = [
     },
 ];
 
+/// The limits for a rename and a removal in `remove_after_renames`. A slow run looks the new
+/// names up again.
+const RENAME_AND_REMOVAL: Costs = costs([5.0, 157.0, 40.0, 4.0, 9.0, 0.2, 0.04]);
+
 /// Programs on a source tree, with their limits for each of its files.
 const PROGRAMS: [(&str, Costs); 5] = [
     (
@@ -131,6 +135,22 @@ const PROGRAMS: [(&str, Costs); 5] = [
 fn read(dir: &Path, i: usize) -> io::Result<()> {
     let mut contents = [0; CONTENTS.len()];
     File::open(dir.join(format!("c{i}")))?.read_exact(&mut contents)
+}
+
+/// With such names, a directory has as many blocks as with 2,000 short ones.
+fn long_name(dir: &Path, prefix: char, i: usize) -> PathBuf {
+    dir.join(format!("{prefix}{i:0>200}"))
+}
+
+/// No sync comes between the two passes, so each removal must come after the renames in all blocks
+/// of the directory.
+fn remove_after_renames(dir: &Path) {
+    for i in 0..FILES {
+        fs::rename(long_name(dir, 'a', i), long_name(dir, 'b', i)).expect("a rename");
+    }
+    for i in 0..FILES {
+        fs::remove_file(long_name(dir, 'b', i)).expect("a removal");
+    }
 }
 
 impl Job {
@@ -182,13 +202,22 @@ fn everyday_jobs_stay_cheap() {
     }
     let source = SourceTree::new().expect("a source tree");
     fs::copy(source.archive(), cluster.dir().join("tree.tar")).expect("the archive");
-    sh(&cluster.mount(1), "mkdir calls programs");
+    sh(&cluster.mount(1), "mkdir calls renamed programs");
 
     let mut are_cheap = true;
     let dir = cluster.mount(1).join("calls");
     for job in &JOBS {
         are_cheap &= is_cheap(&cluster, job.name, job.limits, || job.run(&dir));
     }
+
+    let dir = cluster.mount(1).join("renamed");
+    for i in 0..FILES {
+        File::create_new(long_name(&dir, 'a', i)).expect("a file");
+    }
+    sh(&dir, "sync -f .");
+    let job = || remove_after_renames(&dir);
+    are_cheap &= is_cheap(&cluster, "removal after renames", RENAME_AND_REMOVAL, job);
+
     let dir = cluster.mount(1).join("programs");
     for (line, limits) in PROGRAMS {
         are_cheap &= is_cheap(&cluster, line, limits, || drop(sh(&dir, line)));
