@@ -8,6 +8,7 @@ use linux::mounts::Mounted;
 use node::{CACHE_BYTES_MIN, Memory, Node};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{OnceLock, Weak};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -20,6 +21,13 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 const POOL_TRIMS: usize = 1536;
 
 static RELEASE: OnceLock<fn()> = OnceLock::new();
+static IS_FITTING: AtomicBool = AtomicBool::new(false);
+
+/// Whether the caches are adapting to the memory. What they free meanwhile is meant for other
+/// programs, so the allocator should not keep it.
+pub fn is_fitting_caches() -> bool {
+    IS_FITTING.load(Ordering::Relaxed)
+}
 
 /// Sets the function that makes the program's allocator return its free memory to the kernel.
 pub fn set_release(release: fn()) {
@@ -60,9 +68,11 @@ pub(crate) async fn follow(node: Weak<Node>) {
             match measure(&mut hierarchies) {
                 Ok(memory) => {
                     has_warned = false;
+                    IS_FITTING.store(true, Ordering::Relaxed);
                     if node.fit_caches(memory).await {
                         release();
                     }
+                    IS_FITTING.store(false, Ordering::Relaxed);
                 }
                 Err(error) if !has_warned => {
                     has_warned = true;

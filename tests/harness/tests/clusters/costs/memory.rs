@@ -61,6 +61,8 @@ const GROUP_BYTES: u64 = 400 * MIB;
 const DATABASE_BYTES: u64 = 192 * MIB;
 /// The program would not fit into the group beside the whole cache.
 const PROGRAM_MIB: u64 = 280;
+/// Of the bytes that the cache gives up, the kernel gets at least this share.
+const RETURNED_PERCENT_MIN: u64 = 85;
 
 /// Writes a database, and reads it twice in pieces of 128 KiB, so that the daemon caches all of it.
 const READER: &str = "import os, sys
@@ -79,6 +81,14 @@ while len(held) < mib:
     if limit - int(open(usage).read()) > 16 << 20: held.append(bytearray(b'x') * (1 << 20))
     elif time.monotonic() > until: sys.exit(f'TIME LIMIT: only {len(held)} MiB are free')
     time.sleep(0.01)";
+
+/// The memory that the kernel can take from a process only by swapping it out.
+fn anonymous_bytes(process: i32) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{process}/status")).expect("a process");
+    let line = status.lines().find(|line| line.starts_with("RssAnon:"));
+    let kib = line.and_then(|line| line.split_whitespace().nth(1)?.parse::<u64>().ok());
+    kib.expect("a size") << 10
+}
 
 /// A control group with a limit for its memory.
 struct MemoryGroup {
@@ -144,6 +154,7 @@ fn the_cache_gives_way_to_a_program() {
     let status = cluster.status(1).expect("a status");
     let cached = bytes_of(&status, "cached_bytes");
     assert!(cached + PROGRAM_MIB * MIB > GROUP_BYTES, "{cached}");
+    let resident = anonymous_bytes(daemons[0]);
 
     let hog = format!(
         "echo $$ >{}; exec python3 hog.py {GROUP_BYTES} {PROGRAM_MIB} {}",
@@ -152,6 +163,12 @@ fn the_cache_gives_way_to_a_program() {
     );
     sh(cluster.dir(), &hog);
     assert_eq!(cluster.daemons(), daemons);
+
+    let status = cluster.status(1).expect("a status");
+    let dropped = cached - bytes_of(&status, "cached_bytes");
+    let returned = resident.saturating_sub(anonymous_bytes(daemons[0]));
+    println!("the cache has dropped {dropped} bytes, and the kernel has got {returned}");
+    assert!(returned * 100 >= dropped * RETURNED_PERCENT_MIN);
     cluster.wait_status(1, "the cache may grow again", SOON, |status| {
         bytes_of(status, "cache_limit_bytes") > GROUP_BYTES - PROGRAM_MIB * MIB
     });
