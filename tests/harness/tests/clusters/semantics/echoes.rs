@@ -92,10 +92,10 @@ impl Scene {
         events
     }
 
-    /// Whether `status` on node 2 tells of missed events.
-    fn notes_missed_events(&self) -> bool {
+    /// Whether `status` on node 2 has a note with this code.
+    fn has_note(&self, code: &str) -> bool {
         let status = self.cluster.status(2).expect("a status");
-        status["notes"].to_string().contains("events_missed")
+        status["notes"].to_string().contains(code)
     }
 
     /// Returns when new events arrive.
@@ -541,7 +541,7 @@ fn late_echoes_spare_mounts_and_working_directories() {
         assert!(has(&events, kind, name), "{kind:?} {name}: {events:?}");
     }
     assert!(!has(&events, ReadFlags::MOVED_FROM, "made"), "{events:?}");
-    assert!(scene.notes_missed_events());
+    assert!(scene.has_note("events_missed"));
 
     // The kernel has never had the new parent.
     sh(there, "mv entered ../outside");
@@ -585,7 +585,7 @@ fn renames_keep_both_halves_beside_equal_names() {
         assert!(has(&events, ReadFlags::MOVED_FROM, old), "{events:?}");
         assert!(has(&events, ReadFlags::MOVED_TO, new), "{events:?}");
     }
-    assert!(!scene.notes_missed_events());
+    assert!(!scene.has_note("events_missed"));
     for (program, path) in programs.iter_mut().zip(["alice/photos", "album"]) {
         let cwd = fs::read_link(format!("/proc/{}/cwd", program.id()));
         assert_eq!(cwd.unwrap(), here.join(path));
@@ -798,9 +798,16 @@ fn echoes_cost_absent_writers_nothing() {
     let cluster = &scene.cluster;
     let _idle = File::open(scene.here.join("log")).unwrap();
     let hold = cluster.hold_write_behind(1);
-    // The long run of echoes lets node 2 fetch the write's record before it asks for the token.
-    let line = "cd ../marks; mkdir first; sleep 1; mkdir $(seq 500); echo b >>../in/log";
-    scene.before_echoes(|| sh(&scene.there, line));
+    scene.before_echoes(|| {
+        // Once node 2 notes the stall, node 1 has long answered its last question. So all later
+        // records come in one answer, and the event of the first proves that the write's is there.
+        sh(&scene.there, "mkdir ../marks/first");
+        soon("the echo stalls", || scene.has_note("events_not_raised"));
+
+        // These echoes give the test the time to stop node 1 before node 2 asks for the token.
+        let line = "cd ../marks; mkdir $(seq 500); echo b >>../in/log";
+        sh(&scene.there, line);
+    });
     let mut events = Events::new();
     let mut await_event = |kind, name| {
         soon(name, || {
