@@ -31,18 +31,21 @@
 //!   revision.
 //!
 //! Excludes: special places (`wishes`), the turns of a large file between mirrors (`streams`), the
-//! holes for long files (`holes`), the blocks for removals (`floor`), separate mirrors for
-//! structures (`apart`), requests for leases (the shell), the freeing of blocks (`writeback`).
+//! order of the homes (`spread`), the holes for long files (`holes`), the blocks for removals
+//! (`floor`), separate mirrors for structures (`apart`), requests for leases (the shell), the
+//! freeing of blocks (`writeback`).
 
 mod apart;
 mod floor;
 mod holes;
 mod pending;
+mod spread;
 mod streams;
 mod wishes;
 
 pub use floor::{floor_of, has_floor};
 pub use holes::{HOLE_BLOCKS, has_run};
+pub use spread::Disks;
 pub use streams::{Peers, STRIDE};
 
 use crate::api::{Extent, Mode, ReserveLeft, Use};
@@ -514,6 +517,7 @@ impl Allocator {
         };
         if got_none {
             self.homes.retain(|home| *home != mirror);
+            self.spread_homes();
         }
     }
 

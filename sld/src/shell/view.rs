@@ -1,7 +1,7 @@
 //! Follows the configuration: the mirrors of a file system, and which of them this node can use.
 
 use super::disk::DiskShared;
-use crate::blocks::allocator::Peers;
+use crate::blocks::allocator::{Disks, Peers};
 use crate::blocks::search::Search;
 use cluster::config::{Level, MemberState, Part, Purpose};
 use cluster::{Config, DiskId, FsId, MirrorId, VecMap, VecSet};
@@ -25,6 +25,26 @@ fn is_in_its_class(config: &Config, mirror: MirrorId) -> bool {
         let mut copies = info.members.iter();
         copies.all(|copy| config.is_in_class(copy.disk, class))
     })
+}
+
+/// The disks of the homes that a stream stripes over. Those are the homes on SSDs, because stripes
+/// would make HDDs seek between several streams.
+fn striped_disks(config: &Config, homes: &VecMap<MirrorId, Peers>) -> VecMap<MirrorId, Disks> {
+    let mut striped = VecMap::<MirrorId, Disks>::new();
+    for home in homes.keys() {
+        if config.is_on_flash(*home) {
+            let copies = config.mirrors[home].members.iter();
+            striped.insert(*home, copies.map(|copy| copy.disk).collect());
+        }
+    }
+
+    // With one disk in each node, the peers say all about the disks.
+    let disks: Disks = striped.values().flatten().copied().collect();
+    let nodes = disks.iter().filter_map(|disk| config.node_of(*disk));
+    if VecSet::from_iter(nodes).len() == disks.len() {
+        striped.clear();
+    }
+    striped
 }
 
 /// The mirrors of a file system that a search covers.
@@ -154,6 +174,7 @@ impl DiskShared {
         let (peers, _) = self.homes(config);
         let (mut structure_peers, _) = self.homes_for(config, Purpose::Structures);
         structure_peers.retain(|mirror, _| is_in_its_class(config, *mirror));
+        let striped = striped_disks(config, &peers);
 
         // Nodes begin with different mirrors.
         let mut homes = Vec::new();
@@ -170,6 +191,7 @@ impl DiskShared {
         state.wb.set_can_mix(config.level >= Level::SHORTCUTS);
         state.allocator.set_mirrors(&away | &suspects, &homes);
         state.allocator.set_peers(peers);
+        state.allocator.set_striped_disks(striped);
         state
             .allocator
             .set_structures(is_apart.then_some(structures));

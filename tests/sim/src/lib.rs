@@ -49,6 +49,8 @@ pub mod stack;
 pub mod stores;
 #[cfg(test)]
 mod streams;
+#[cfg(test)]
+mod stripes;
 mod successors;
 mod supervisors;
 pub mod sweep;

@@ -1,8 +1,9 @@
-//! Lets a large file alternate between mirrors with different peers, so that it uses the links to
-//! all of them.
+//! Lets a large file alternate between mirrors with different peers and disks, so that it uses the
+//! links to all peers, and several SSDs of each node.
 //!
 //! A *stream* is a file that keeps growing. After each [`STRIDE`] it continues in the home whose
-//! peers have got the least data from this node. So two streams that already use different peers
+//! peers have got the least data from this node. Among equal ones, it takes the home whose SSDs
+//! have rested longest. So with one disk in each node, two streams that already use different peers
 //! stay where they are.
 //!
 //! Invariant: a stream that returns to a mirror continues where it has left it. So each disk has
@@ -11,14 +12,15 @@
 //! Excludes: the blocks that stay free behind a file's end (`Growing`), and requests for regions
 //! (`shell::placing`).
 
+use super::spread::{Candidate, Disks};
 use super::{Allocator, GROWING_MAX, LARGE, LOW, RUN_MIN, Region, RegionId, join, split};
 use crate::api::{Extent, RUN_MAX, Use};
-use cluster::{BlockNo, MirrorId, NodeId, VecMap, VecSet};
+use cluster::{BlockNo, DiskId, MirrorId, NodeId, VecMap, VecSet};
 use mirror::REGION_BLOCKS;
 use std::collections::VecDeque;
 
-/// The number of blocks after which a stream may change its mirror: 4 MiB. A lone stream changes it
-/// every second time.
+/// The number of blocks after which a stream may change its mirror: 4 MiB. With one disk in each
+/// node, a lone stream changes it every second time.
 pub const STRIDE: u32 = 1024;
 /// The same on slow disks: 256 MiB. Two mirrors may share a disk, which then seeks at each change.
 const SLOW_STRIDE: u32 = 64 * STRIDE;
@@ -46,6 +48,12 @@ struct Stream {
 pub(super) struct Streams {
     /// The homes that have peers.
     homes: VecMap<MirrorId, Peers>,
+    /// The disks of the homes that streams stripe over.
+    disks: VecMap<MirrorId, Disks>,
+    /// The number of allocations for streams so far.
+    count: u64,
+    /// That number at the last allocation on each disk.
+    last_used: VecMap<DiskId, u64>,
     /// The mirrors with a slow disk.
     slow: VecSet<MirrorId>,
     /// The blocks for each peer. Only their differences count.
@@ -68,7 +76,34 @@ impl Streams {
         peers.iter().map(|peer| self.sent_to(*peer)).sum::<u64>() / peers.len() as u64
     }
 
+    pub(super) fn set_disks(&mut self, disks: VecMap<MirrorId, Disks>) {
+        let is_known = |disk: &DiskId| disks.values().any(|of_home| of_home.contains(disk));
+        self.last_used.retain(|disk, _| is_known(disk));
+        self.disks = disks;
+    }
+
+    /// Returns `None` for a home that streams do not stripe over.
+    pub(super) fn candidate(&self, mirror: MirrorId) -> Option<Candidate<'_>> {
+        Some(Candidate {
+            mirror,
+            peers: self.homes.get(&mirror)?,
+            disks: self.disks.get(&mirror)?,
+        })
+    }
+
+    /// When a stream has last used any disk of a home. A write waits for the busiest of them.
+    fn last_use_of(&self, home: MirrorId) -> u64 {
+        let disks = self.disks.get(&home).into_iter().flatten();
+        let uses = disks.filter_map(|disk| self.last_used.get(disk));
+        uses.copied().max().unwrap_or(0)
+    }
+
     fn extend(&mut self, mut stream: Stream, extent: Extent) {
+        self.count += 1;
+        for disk in self.disks.get(&extent.start.mirror).into_iter().flatten() {
+            self.last_used.insert(*disk, self.count);
+        }
+
         let peers = self.homes.get(&extent.start.mirror).into_iter().flatten();
         let sent =
             Vec::from_iter(peers.map(|peer| (*peer, self.sent_to(*peer) + u64::from(extent.len))));
@@ -132,6 +167,7 @@ impl Streams {
     pub(super) fn reset(self) -> Streams {
         Streams {
             homes: self.homes,
+            disks: self.disks,
             ..Streams::default()
         }
     }
@@ -277,6 +313,7 @@ impl Allocator {
             (
                 stays && home != stream.end.mirror,
                 self.streams.load_of(peers),
+                self.streams.last_use_of(home),
                 home != stream.end.mirror,
                 end_in(home).is_none(),
                 home,
