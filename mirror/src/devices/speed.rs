@@ -27,6 +27,8 @@ const APPEND_SLOW: Duration = Duration::from_millis(6);
 const APPEND_QUICK: Duration = Duration::from_millis(2);
 /// This many slow appends are proof, and one quick append refutes as many.
 const EVIDENCE: u32 = 4;
+/// The flush of a batch with more bytes may take long on any disk, because it waits for that data.
+const SMALL_BATCH_BYTES: usize = 256 << 10;
 
 /// The time for a stretch on a rotating disk. It counts until slices have measured one.
 const STRETCH_ROTATING: Duration = Duration::from_millis(8);
@@ -46,6 +48,8 @@ const FLUSH_SLOW: Duration = Duration::from_millis(10);
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Speed {
     slow_appends: u32,
+    /// The recent appends of small batches that were not slow. A slow one refutes several.
+    prompt_appends: u32,
     /// The time in which a checkpoint writes one stretch.
     stretch: Duration,
     /// Whether the disk has the class `ssd`.
@@ -77,8 +81,23 @@ impl Speed {
         !self.is_flash || self.has_seeks
     }
 
-    /// Notes the time of an append to the log, with its flush.
-    pub(crate) fn note_append(&mut self, time: Duration) {
+    /// Notes the time of an append to the log, with its flush, for a batch of so many bytes.
+    pub(crate) fn note_batch(&mut self, time: Duration, bytes: usize) {
+        let is_slow = time >= APPEND_SLOW;
+        if bytes > SMALL_BATCH_BYTES {
+            // A stream would otherwise turn each virtual disk that claims to rotate into a slow one.
+            if is_slow && self.prompt_appends >= EVIDENCE {
+                return;
+            }
+        } else if is_slow {
+            self.prompt_appends = self.prompt_appends.saturating_sub(EVIDENCE);
+        } else if self.prompt_appends < 4 * EVIDENCE {
+            self.prompt_appends += 1;
+        }
+        self.note_append(time);
+    }
+
+    fn note_append(&mut self, time: Duration) {
         if time < APPEND_QUICK {
             self.slow_appends = self.slow_appends.saturating_sub(EVIDENCE);
         } else if time >= APPEND_SLOW && self.slow_appends < 4 * EVIDENCE {
@@ -180,6 +199,20 @@ mod tests {
         slow_to_flush.note_slice(125, 125, Duration::from_millis(20));
         slow_to_flush.note_append(Duration::from_millis(9));
         assert!(!slow_to_flush.is_slow());
+    }
+
+    #[test]
+    fn streams_make_no_prompt_disk_slow() {
+        for (small_ms, is_slow) in [(3, false), (9, true)] {
+            let mut speed = Speed::default();
+            for _ in 0..EVIDENCE {
+                speed.note_batch(Duration::from_millis(small_ms), 4096);
+            }
+            for _ in 0..100 {
+                speed.note_batch(Duration::from_millis(20), 8 << 20);
+            }
+            assert_eq!(speed.is_slow(), is_slow);
+        }
     }
 
     /// A stream leaves only small slices, and most virtual disks claim to rotate.

@@ -526,7 +526,7 @@ impl Disk {
         if self.has_front() {
             core.speed.note_append_to_front();
         } else {
-            core.speed.note_append(began.elapsed());
+            core.speed.note_batch(began.elapsed(), plan.bytes());
         }
         core.commit(plan);
         core.evict_tags();

@@ -28,6 +28,14 @@ pub(crate) struct Plan {
     pub rest: Vec<Incoming>,
 }
 
+impl Plan {
+    /// All bytes that the batch writes, to their places and to the log.
+    pub(crate) fn bytes(&self) -> usize {
+        let fresh = self.home.iter().map(|(_, data)| data);
+        fresh.chain(&self.parts).map(Bytes::len).sum()
+    }
+}
+
 /// Whether no block occurs twice in a batch.
 fn are_apart(writes: &[Incoming]) -> bool {
     let mut spans = Vec::from_iter(writes.iter().flat_map(Incoming::spans));
