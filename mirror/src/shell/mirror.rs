@@ -384,6 +384,12 @@ impl Mirror {
         }
     }
 
+    /// See [`MirrorOptions::may_discard`].
+    #[must_use]
+    pub fn may_discard(&self) -> bool {
+        self.options.may_discard
+    }
+
     /// Hands a disk to the server, and starts the tasks that look after it.
     fn start_disk(&self, id: DiskId, device: Arc<PatientDevice>, mut core: DiskCore) {
         core.is_offline = self.options.is_offline;

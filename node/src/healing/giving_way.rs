@@ -75,6 +75,11 @@ impl Node {
         }
         reliefs.retain(|_, at| at.elapsed() < DISCARD_TIME);
 
+        // Without discards, the drop of a filled stand-in would give the storage nothing back.
+        if !self.mirror.may_discard() {
+            return;
+        }
+
         for (disk, file) in short {
             let blocks = file.lacking_bytes().div_ceil(BLOCK_SIZE as u64);
             if !reliefs.contains_key(&file.device)
