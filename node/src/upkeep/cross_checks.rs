@@ -5,7 +5,8 @@
 //! - A readable copy goes only after the staying ones have got each of its intact blocks.
 //! - If blocks are lost, no readable copy goes while an absent one may have them. The going copy's
 //!   contents can prove that the absent copy's blocks are unchanged.
-//! - A stand-in becomes a regular copy if the staying one cannot read a block after its repair.
+//! - No copy goes if the staying one cannot read a block after its repair. A stand-in then becomes
+//!   a regular copy.
 //! - A result holds only while the mirror's copies keep their states. A new leader begins again.
 //!
 //! Excludes: the comparison itself (`mirror`).
@@ -28,6 +29,8 @@ const GATHER_MAX: Duration = Duration::from_secs(5);
 /// A drop that waits is checked again once its mirror has left the list of lost blocks, but not
 /// within this time. New findings take a moment to get there.
 const CHECK_AGAIN_AFTER: Duration = Duration::from_secs(10);
+/// A copy with unreadable blocks is read again after this time. Their files may be gone by then.
+const RETRY_WORN_AFTER: Duration = Duration::from_secs(3600);
 
 enum Stage {
     Queued,
@@ -71,6 +74,25 @@ impl Job {
     /// Whether only the going copies can deliver some block.
     fn has_unreadable_blocks(&self) -> bool {
         matches!(self.stage, Stage::Finished { damage, .. } if damage.unreadable_blocks > 0)
+    }
+
+    /// The staying disk, if its unreadable blocks hold up the drop of a regular copy.
+    fn worn_disks(&self, config: &Config, mirror: MirrorId) -> Vec<DiskId> {
+        let CrossCheck::BeforeDrop { going, .. } = &self.reason else {
+            return Vec::new();
+        };
+        let is_stand_in = |disk: &DiskId| config.stand_ins.contains(mirror, *disk);
+        if !self.has_unreadable_blocks() || going.iter().all(is_stand_in) {
+            return Vec::new();
+        }
+        staying(&self.info, going)
+    }
+
+    /// Whether the result may no longer hold, although the copies are the same.
+    fn is_outdated(&self, config: &Config, mirror: MirrorId) -> bool {
+        let may_read_again =
+            self.has_unreadable_blocks() && self.has_finished_for(RETRY_WORN_AFTER);
+        may_read_again || self.has_outlived_its_losses(config, mirror)
     }
 
     fn has_finished_for(&self, time: Duration) -> bool {
@@ -187,7 +209,9 @@ impl CrossChecks {
         let job = &self.jobs[&mirror];
         let is_enough = match job.reason {
             CrossCheck::ForHoles => config.has_all_copies(mirror),
-            CrossCheck::BeforeDrop { .. } => self.awaited(config, mirror).is_empty(),
+            CrossCheck::BeforeDrop { .. } => {
+                self.awaited(config, mirror).is_empty() && job.worn_disks(config, mirror).is_empty()
+            }
         };
         is_enough && matches!(job.stage, Stage::Finished { .. })
     }
@@ -202,7 +226,7 @@ impl CrossChecks {
         let wanted = self.wanted(config, plan);
         self.jobs.retain(|id, job| {
             let is_same = wanted.get(id) == Some(&job.reason) && config.mirrors[id] == job.info;
-            is_same && !job.has_outlived_its_losses(config, *id)
+            is_same && !job.is_outdated(config, *id)
         });
 
         for (id, reason) in wanted {
@@ -360,10 +384,11 @@ impl CrossChecks {
         (!steps.is_empty()).then_some(Command::Pool(PoolCommand::Steps(*revision, steps)))
     }
 
-    /// Whether there are drops, and all of them wait for outdated copies. That can take weeks.
+    /// Whether there are drops, and all of them wait for absent or worn disks. That can take weeks.
     pub(super) fn all_drops_wait(&self, config: &Config) -> bool {
         let drops = self.pending_drops(config);
-        !drops.is_empty() && drops.iter().all(|drop| !drop.awaited.is_empty())
+        let waits = |drop: &PendingDrop| !drop.awaited.is_empty() || !drop.worn.is_empty();
+        !drops.is_empty() && drops.iter().all(waits)
     }
 
     /// The command that records the mirrors without holes, if there are new ones.
@@ -382,6 +407,7 @@ impl CrossChecks {
                     going: going.clone(),
                     unchecked_regions: job.regions() - job.checked_regions.load(Ordering::Relaxed),
                     awaited: self.awaited(config, *id),
+                    worn: job.worn_disks(config, *id),
                 });
             }
         }

@@ -18,6 +18,8 @@ pub struct PendingDrop {
     pub unchecked_regions: u32,
     /// The disks with outdated copies that may have blocks which all current copies have lost.
     pub awaited: Vec<DiskId>,
+    /// The disks whose copies should stay, but cannot read some blocks even after a repair.
+    pub worn: Vec<DiskId>,
 }
 
 /// The space in which the copies must still be compared.
@@ -79,8 +81,35 @@ pub(crate) fn absent_target(config: &Config, mirrors: &VecSet<MirrorId>) -> Opti
     ))
 }
 
-/// Says which of these copies wait for an absent disk, and how to end that.
+/// Says which of these copies cannot go, and how to end that.
 pub(crate) fn waiting(config: &Config, drops: &[PendingDrop]) -> Option<Problem> {
+    waiting_for_absent_disks(config, drops).or_else(|| waiting_for_worn_disks(drops))
+}
+
+fn waiting_for_worn_disks(drops: &[PendingDrop]) -> Option<Problem> {
+    let mut going = VecSet::<DiskId>::new();
+    let mut worn = VecSet::<DiskId>::new();
+    for drop in drops.iter().filter(|drop| !drop.worn.is_empty()) {
+        going.extend(drop.going.iter().copied());
+        worn.extend(drop.worn.iter().copied());
+    }
+
+    let first = *worn.first()?;
+    let what = format!(
+        "copies stay on {} for now, because {} cannot read some blocks even after a repair, and \
+         would have their only copy",
+        list(going.iter().map(DiskId::to_string)),
+        list(worn.iter().map(DiskId::to_string)),
+    );
+    let action = format!(
+        "replace the worn disk with 'pulsar disk replace {first} PATH' on its node, or remove it \
+         with 'pulsar disk remove {first}'"
+    );
+    let problem = Problem::new(ProblemCode::MoveWaits, what, action);
+    Some(problem.naming_disks(&going | &worn))
+}
+
+fn waiting_for_absent_disks(config: &Config, drops: &[PendingDrop]) -> Option<Problem> {
     let mut going = VecSet::<DiskId>::new();
     let mut absent = VecSet::new();
     for drop in drops {
@@ -141,6 +170,7 @@ pub(crate) fn foreseen_wait(before: &Config, after: &Config) -> Option<String> {
                 going,
                 unchecked_regions: 0,
                 awaited,
+                worn: Vec::new(),
             });
         }
     }
@@ -176,6 +206,7 @@ mod tests {
                 going: vec![DiskId(1)],
                 unchecked_regions,
                 awaited: Vec::new(),
+                worn: Vec::new(),
             });
             let status = assess(&view(three()), &facts);
             let has_note = status

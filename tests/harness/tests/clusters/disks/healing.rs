@@ -167,6 +167,39 @@ fn stand_ins_outlast_incurable_sectors() {
     drop(cluster);
 }
 
+#[test]
+#[ignore = "long: needs root and /dev/fuse"]
+fn no_worn_disk_gets_the_only_copy() {
+    let cluster = cluster_of(3, "1G");
+    on(&cluster, 1, "balance stop");
+    write_files(&cluster.mount(2));
+    sh(&cluster.mount(2), "sync -f .");
+    cluster.stop(&[1, 2, 3]);
+    let found = [1, 2, 3].map(|node| places(&cluster.disk(node)));
+    let holders = Vec::from_iter((1..=3).filter(|node| found[node - 1].contains_key(&(0, 0))));
+    let disks = Vec::from_iter(holders.iter().map(|node| BadDisk::below(&cluster, *node)));
+    cluster.start(&[1, 2, 3]);
+    cluster.wait_healthy();
+
+    // Each copy lacks another block, so neither may stay alone.
+    for (block, (node, disk)) in (0..).zip(holders.iter().zip(&disks)) {
+        disk.order(&format!("read EIO {}", found[node - 1][&(0, block)]));
+    }
+    std::thread::scope(|scope| {
+        scope.spawn(|| cluster.pulsar(1, &["fs", "set", "dev", "copies=1", "--yes"]));
+        cluster.wait_status(1, "the drop waits", SOON, |status| {
+            let problems = status["problems"].to_string();
+            problems.contains("move_waits") && problems.contains("even after a repair")
+        });
+
+        // Only a new daemon has none of the files in its cache.
+        cluster.stop(&[1, 2, 3]);
+    });
+    cluster.start(&[1, 2, 3]);
+    assert_eq!(unreadable(&cluster.mount(1)), BTreeSet::new());
+    drop(cluster);
+}
+
 /// The space that stand-ins leave free below the disk of `add_sparse_disk`.
 const MARGIN_MIB: u64 = 60;
 
