@@ -4,6 +4,7 @@
 # Usage: long_packages.sh FILE [EARLIER], as root in an empty directory
 #
 # FILE is a Debian package, an RPM, a tarball or a program. With EARLIER, the cluster begins with that file of an earlier release.
+# A cluster of 1.0.0-rc.3 also gets a copy with a hidden hole, which the upgrade must heal.
 TESTS=$(realpath "$(dirname "$0")/../../../..")
 . "$(dirname "$0")/machines.sh"
 # Earlier releases lack the usual options.
@@ -89,6 +90,42 @@ judge_writers() {
         rm "told$node"
     done
     writers=()
+}
+
+# Runs a command of `hidden_hole.py` on the disks of the three machines.
+hole() { python3 "$TESTS/harness/tests/clusters/scripts/hidden_hole.py" "$1" root{1,2,3}/var/tmp/disk; }
+stop_all() { for node in 1 2 3; do on $node pulsar stop; done >/dev/null; }
+start_all() {
+    for node in 1 2 3; do on $node systemctl start --no-block pulsard; done
+    for node in 1 2 3; do soon on $node test -d /mnt/kept; soon is_well $node; done
+}
+
+# Version 1.0.0-rc.3 leaves a hole in a new copy wherever its source has lost a sector of tags, and reports nothing.
+hide_hole() {
+    on 1 sh -ec 'mkfs.pulsarfs holed; mkdir /holed; mount -t pulsarfs holed /holed' >/dev/null
+    # Small writes would leave the blocks in the logs.
+    hole write | on 1 sh -ec 'dd of=/holed/file bs=4M iflag=fullblock status=none; sync /holed/file /holed; umount /holed'
+    # The logs must no longer have the file's tags, because their replay would repair the damage.
+    stop_all; start_all; stop_all
+    hole damage
+    start_all
+    on 1 pulsar fs set holed copies=3 >/dev/null
+    for node in 1 2 3; do soon is_well $node; done
+    stop_all
+    hole lacking >lacking
+    start_all
+    (($(<lacking) > 0))
+}
+
+has_no_hole() { [ "$(hole lacking)" = 0 ]; }
+
+# Nothing reads the file before the disks have all its blocks, because a read would repair it too.
+judge_hole() {
+    soon has_no_hole
+    for node in 1 2 3; do
+        on $node sh -ec 'mkdir -p /holed; mount -t pulsarfs holed /holed >&2; cat /holed/file; umount /holed' | cmp - <(hole write)
+    done
+    on 1 pulsar fsck holed >/dev/null
 }
 
 is_well() { on "$1" pulsar status -x; }
@@ -180,11 +217,15 @@ uninstall() {
 all() {
     fill
     compare
+    local has_hole=false
+    [[ $(on 1 pulsar --version) != *' 1.0.0-rc.3'* ]] || has_hole=true
+    if $has_hole; then hide_hole; fi
     if on 1 pulsar recover --help >/dev/null 2>&1; then
         for node in 1 2 3; do soon is_well $node; upgrade $node; done
     else
         upgrade_together
     fi
+    if $has_hole; then judge_hole; fi
     compare
     grep -q pulsarfs root1/etc/updatedb.conf
     [ "$(on 2 pulsar status | grep -cF "version $(on 2 pulsar --version | cut -d' ' -f2-)")" = 3 ]
