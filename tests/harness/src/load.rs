@@ -103,6 +103,8 @@ struct Node {
     mount: PathBuf,
     /// Errors of calls that began before this time are excused. In nanoseconds of the clock.
     excused: AtomicU64,
+    /// Whether the node's threads pause, and no other thread uses its mount.
+    is_away: AtomicBool,
     /// Numbers of the acknowledged files, by slot.
     files: Mutex<BTreeMap<u64, u64>>,
     /// The number of the newest acknowledged file.
@@ -220,6 +222,7 @@ impl Load {
         let node = |mount| Node {
             mount,
             excused: AtomicU64::new(0),
+            is_away: AtomicBool::new(false),
             files: Mutex::default(),
             newest: AtomicU64::new(0),
             trees: Mutex::default(),
@@ -271,7 +274,7 @@ impl Load {
                 load.spawn(
                     format!("the builder of trees on n{node}"),
                     move |shared, name| {
-                        shared.repeat_writing(name, pace.small * 4, |number| {
+                        shared.write_on(node, name, pace.small * 4, |number| {
                             shared.turn_trees(node, number)
                         });
                     },
@@ -280,7 +283,7 @@ impl Load {
 
             if kinds.contains(&Kind::Locks) {
                 load.spawn(format!("the counter on n{node}"), move |shared, name| {
-                    shared.repeat_writing(name, pace.small * 2, |_| shared.count(node));
+                    shared.write_on(node, name, pace.small * 2, |_| shared.count(node));
                 });
             }
         }
@@ -307,6 +310,14 @@ impl Load {
         self.shared.nodes[node - 1]
             .excused
             .store(u64::MAX, Ordering::SeqCst);
+    }
+
+    /// Lets the load do without a node, or use it again. The steps that have begun there end before
+    /// the next `settle` does. The other nodes still verify the node's files.
+    pub fn set_away(&self, node: usize, is_away: bool) {
+        self.shared.nodes[node - 1]
+            .is_away
+            .store(is_away, Ordering::SeqCst);
     }
 
     /// Waits until every thread has succeeded with a step that began after this call. From then on,
@@ -418,7 +429,8 @@ impl Load {
     ) -> u64 {
         self.shared.rests.store(true, Ordering::SeqCst);
         std::thread::scope(|scope| {
-            for reader in 1..=self.shared.nodes.len() {
+            let readers = 1..=self.shared.nodes.len();
+            for reader in readers.filter(|node| !self.shared.is_away(*node)) {
                 let reads = &reads;
                 scope.spawn(move || {
                     stay_apart();
@@ -563,6 +575,26 @@ impl Shared {
         });
     }
 
+    /// Like `repeat_writing`, for a step that also pauses while its node is away.
+    fn write_on(
+        &self,
+        node: usize,
+        name: &str,
+        pause: Duration,
+        mut step: impl FnMut(u64) -> io::Result<()>,
+    ) {
+        self.repeat_writing(name, pause, |count| {
+            if self.is_away(node) {
+                return Ok(());
+            }
+            step(count)
+        });
+    }
+
+    fn is_away(&self, node: usize) -> bool {
+        self.nodes[node - 1].is_away.load(Ordering::SeqCst)
+    }
+
     /// A number for a large write that no other one has.
     fn next_write(&self) -> u32 {
         self.next.fetch_add(1, Ordering::SeqCst) as u32
@@ -570,13 +602,15 @@ impl Shared {
 
     fn overwrite(&self, name: &str, node: usize) {
         let mut rng = Prng::new(node as u64);
-        self.repeat_writing(name, self.pace.large, |_| self.scatter(node, &mut rng));
+        self.write_on(node, name, self.pace.large, |_| {
+            self.scatter(node, &mut rng)
+        });
     }
 
     fn write_files(&self, name: &str, node: usize) {
         let own = &self.nodes[node - 1];
         let dir = dir(&own.mount, node);
-        self.repeat_writing(name, self.pace.small, |number| {
+        self.write_on(node, name, self.pace.small, |number| {
             let new = dir.join("new");
             let file = self.call(node, "create", || File::create(&new))?;
             self.call(node, "write", || {
@@ -600,6 +634,9 @@ impl Shared {
             .filter(|other| *other != node || self.nodes.len() == 1)
             .collect();
         self.repeat(name, self.pace.small, |count| {
+            if self.is_away(node) {
+                return Ok(());
+            }
             let writer = others[count as usize % others.len()];
             match self.nodes[writer - 1].newest.load(Ordering::SeqCst) {
                 0 => Ok(()),
@@ -668,6 +705,11 @@ impl Shared {
         let mut held: BTreeMap<usize, File> = BTreeMap::new();
         let mut unsynced_since: BTreeMap<usize, Duration> = BTreeMap::new();
         self.repeat(name, self.pace.small, |count| {
+            if self.is_away(node) {
+                held.clear();
+                return Ok(());
+            }
+
             let at = count as usize % self.registers.len();
             let register = &self.registers[at];
             let path = self.nodes[node - 1]

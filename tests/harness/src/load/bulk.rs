@@ -110,8 +110,13 @@ pub(super) struct Pool {
 }
 
 impl Shared {
+    /// The next node in turn that is not away.
     pub(super) fn next_node(&self, node: usize) -> usize {
-        node % self.nodes.len() + 1
+        let count = self.nodes.len();
+        let mut following = (node..node + count).map(|before| before % count + 1);
+        following
+            .find(|next| !self.is_away(*next))
+            .expect("the load has a node")
     }
 
     /// Reads pieces of a file on a node, and compares each with the writes that it may come from.
