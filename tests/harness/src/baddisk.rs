@@ -24,10 +24,16 @@ impl BadDisk {
     #[must_use]
     #[track_caller]
     pub fn serve(image: &Path) -> BadDisk {
+        Self::serve_with(image, &[])
+    }
+
+    #[track_caller]
+    fn serve_with(image: &Path, options: &[&str]) -> BadDisk {
         let dir = image.with_extension("bad");
         fs::create_dir_all(&dir).expect("a directory to mount at");
         let program = crate::cluster::program("baddisk");
         let child = Command::new(program)
+            .args(options)
             .arg(image)
             .arg(&dir)
             .spawn()
@@ -58,11 +64,21 @@ impl BadDisk {
     #[must_use]
     #[track_caller]
     pub fn below(cluster: &RealCluster, node: usize) -> BadDisk {
+        Self::below_with(cluster, node, &[])
+    }
+
+    /// Like `below`, with options for `baddisk`.
+    ///
+    /// # Panics
+    /// Like `serve`.
+    #[must_use]
+    #[track_caller]
+    pub fn below_with(cluster: &RealCluster, node: usize, options: &[&str]) -> BadDisk {
         let path = cluster.disk(node);
         // The cluster removes its own directory, so the image goes beside it.
         let image = PathBuf::from(format!("{}-disk-{node}.img", cluster.dir().display()));
         fs::rename(&path, &image).expect("the disk can be moved");
-        let mut disk = BadDisk::serve(&image);
+        let mut disk = BadDisk::serve_with(&image, options);
         std::os::unix::fs::symlink(disk.image(), &path).expect("a link in the disk's place");
         disk.image = Some(image);
         disk
@@ -72,6 +88,22 @@ impl BadDisk {
     #[must_use]
     pub fn image(&self) -> PathBuf {
         self.dir.join("disk.img")
+    }
+
+    /// The file that holds the disk's contents. No command makes its reads fail.
+    #[must_use]
+    pub fn contents(&self) -> PathBuf {
+        self.dir.with_extension("img")
+    }
+
+    /// The active commands, and the bad sectors that reads have met.
+    ///
+    /// # Panics
+    /// If the program has ended.
+    #[must_use]
+    #[track_caller]
+    pub fn report(&self) -> String {
+        fs::read_to_string(self.dir.join("control")).expect("baddisk answers")
     }
 
     /// Sends a command to `baddisk`.

@@ -1,7 +1,8 @@
 //! A disk that fails on demand. `baddisk IMAGE DIR` serves the file IMAGE as `DIR/disk.img`, and
 //! takes commands through `DIR/control`.
 //!
-//! A command is one line (`echo hang > DIR/control`). Reading the file shows the active commands:
+//! A command is one line (`echo hang > DIR/control`). Reading the file shows the active commands,
+//! and a line `met BLOCK` for each bad sector that has failed a read since the last `well`.
 //!
 //! | command | effect |
 //! |---|---|
@@ -68,6 +69,8 @@ struct Orders {
     write: Failing,
     flush: Failing,
     bad_sectors: BTreeSet<u64>,
+    /// The bad sectors that have failed a read, even if a write has replaced them since.
+    met_sectors: BTreeSet<u64>,
     has_vanished: bool,
     retry: Duration,
     slow: Duration,
@@ -93,6 +96,7 @@ impl Orders {
             "forget" => self.forget = true,
             "sector" => {
                 self.bad_sectors.insert(words.next()?.parse().ok()?);
+                return Some(());
             }
             "die" => {
                 self.read = everywhere(Errno::EIO);
@@ -266,13 +270,11 @@ impl Server {
     }
 
     fn control(&self) -> String {
-        self.orders
-            .0
-            .lock()
-            .text
-            .iter()
-            .map(|line| format!("{line}\n"))
-            .collect()
+        let orders = self.orders.0.lock();
+        let mut lines = orders.text.clone();
+        lines.extend(orders.bad_sectors.iter().map(|at| format!("sector {at}")));
+        lines.extend(orders.met_sectors.iter().map(|at| format!("met {at}")));
+        lines.into_iter().map(|line| line + "\n").collect()
     }
 
     fn queue(&self, job: impl FnOnce(&mut Disk, &mut Orders) + Send + 'static) {
@@ -354,7 +356,8 @@ impl Filesystem for Server {
             if orders.has_vanished {
                 return reply.data(&[]);
             }
-            if blocks_of(offset, size).any(|block| orders.bad_sectors.contains(&block)) {
+            if let Some(block) = orders.bad_sectors.range(blocks_of(offset, size)).next() {
+                orders.met_sectors.insert(*block);
                 std::thread::sleep(orders.retry);
                 return reply.error(Errno::EIO);
             }
