@@ -9,15 +9,15 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 #[track_caller]
-fn on(cluster: &RealCluster, node: usize, line: &str) -> String {
+pub(crate) fn on(cluster: &RealCluster, node: usize, line: &str) -> String {
     pulsar(cluster, node, &Vec::from_iter(line.split(' ')))
 }
 
-fn list(value: &Value) -> &[Value] {
+pub(crate) fn list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
-fn has_problem(status: &Value, code: &str) -> bool {
+pub(crate) fn has_problem(status: &Value, code: &str) -> bool {
     list(&status["problems"])
         .iter()
         .any(|one| one["code"] == code)

@@ -14,7 +14,7 @@ const BLOCKS: u64 = 100;
 const BLOCK: usize = 4096;
 
 /// The contents of a block, which identify its place.
-fn contents(file: u64, block: u64) -> Vec<u8> {
+pub(crate) fn contents(file: u64, block: u64) -> Vec<u8> {
     let mark = (0xb10c_0000_0000_0000 | file << 32 | block).to_le_bytes();
     mark.repeat(BLOCK / mark.len())
 }

@@ -7,9 +7,13 @@ use serde_json::Value;
 
 const DAY_S: i64 = 24 * 3600;
 const YEAR_S: i64 = 365 * DAY_S;
+/// With these variables, a command in the cluster's directory starts daemons whose clocks follow
+/// `set_clock`.
+pub(crate) const WRONG_CLOCK: &str = "LD_PRELOAD=$(ls /usr/lib/*/faketime/libfaketimeMT.so.1) FAKETIME_CACHE_DURATION=1 \
+     FAKETIME_TIMESTAMP_FILE=$PWD/clock FAKETIME_DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1";
 
-/// Sets the clock of the node that `boot` has started ahead by some seconds.
-fn set_clock(cluster: &RealCluster, ahead_s: i64) {
+/// Sets the wrong clocks ahead by some seconds.
+pub(crate) fn set_clock(cluster: &RealCluster, ahead_s: i64) {
     sh(
         cluster.dir(),
         &format!("echo {ahead_s:+} >clock.new; mv clock.new clock"),
@@ -20,9 +24,7 @@ fn set_clock(cluster: &RealCluster, ahead_s: i64) {
 fn boot(cluster: &RealCluster, ahead_s: i64) {
     set_clock(cluster, ahead_s);
     let line = format!(
-        "LD_PRELOAD=$(ls /usr/lib/*/faketime/libfaketimeMT.so.1) FAKETIME_CACHE_DURATION=1 \
-         FAKETIME_TIMESTAMP_FILE=$PWD/clock FAKETIME_DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1 \
-         '{}' dev --dir . start 1",
+        "{WRONG_CLOCK} '{}' dev --dir . start 1",
         cluster.program().display()
     );
     sh(cluster.dir(), &line);

@@ -15,3 +15,4 @@ mod rounds;
 mod shortages;
 mod stalls;
 mod system_disks;
+mod year;

@@ -4,7 +4,7 @@
 use harness::cluster::{Options, RealCluster, sh};
 
 /// `own_disk` moves the state directory of n2 to a small ext4. Its daemon logs there too.
-const PREAMBLE: &str = r#"
+pub(crate) const PREAMBLE: &str = r#"
 on() { node=$1; shift; "$program" --config "state/n$node/pulsar.toml" "$@"; }
 soon() { for try in $(seq 200); do if eval "$1"; then return; fi; sleep 0.2; done; echo "TIME LIMIT: $*" >&2; on 1 status; exit 1; }
 says() { on 1 status | grep -e "$1"; }
