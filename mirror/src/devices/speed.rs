@@ -29,6 +29,10 @@ const APPEND_QUICK: Duration = Duration::from_millis(2);
 const EVIDENCE: u32 = 4;
 /// The flush of a batch with more bytes may take long on any disk, because it waits for that data.
 const SMALL_BATCH_BYTES: usize = 256 << 10;
+/// A small batch seldom takes less on a rotating disk, because this is half a rotation.
+const APPEND_PROMPT: Duration = Duration::from_millis(4);
+/// This many prompt appends refute all slow ones of large batches.
+const PROMPT_EVIDENCE: u32 = 2;
 
 /// The time for a stretch on a rotating disk. It counts until slices have measured one.
 const STRETCH_ROTATING: Duration = Duration::from_millis(8);
@@ -48,7 +52,9 @@ const FLUSH_SLOW: Duration = Duration::from_millis(10);
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Speed {
     slow_appends: u32,
-    /// The recent appends of small batches that were not slow. A slow one refutes several.
+    /// How many of those belong to large batches.
+    slow_large_appends: u32,
+    /// The recent prompt appends of small batches. A slow one refutes several.
     prompt_appends: u32,
     /// The time in which a checkpoint writes one stretch.
     stretch: Duration,
@@ -68,6 +74,7 @@ impl Speed {
         if self.is_flash != is_flash {
             self.is_flash = is_flash;
             self.slow_appends = 0;
+            self.slow_large_appends = 0;
         }
     }
 
@@ -83,23 +90,37 @@ impl Speed {
 
     /// Notes the time of an append to the log, with its flush, for a batch of so many bytes.
     pub(crate) fn note_batch(&mut self, time: Duration, bytes: usize) {
-        let is_slow = time >= APPEND_SLOW;
         if bytes > SMALL_BATCH_BYTES {
-            // A stream would otherwise turn each virtual disk that claims to rotate into a slow one.
-            if is_slow && self.prompt_appends >= EVIDENCE {
-                return;
-            }
-        } else if is_slow {
+            self.note_large_batch(time);
+            return;
+        }
+
+        if time >= APPEND_SLOW {
             self.prompt_appends = self.prompt_appends.saturating_sub(EVIDENCE);
-        } else if self.prompt_appends < 4 * EVIDENCE {
+        } else if time < APPEND_PROMPT && self.prompt_appends < 2 * EVIDENCE {
             self.prompt_appends += 1;
         }
+        if self.prompt_appends >= PROMPT_EVIDENCE {
+            self.slow_appends -= std::mem::take(&mut self.slow_large_appends);
+        }
         self.note_append(time);
+    }
+
+    /// A stream must not make a virtual SSD count as slow, although most of them claim to rotate.
+    /// So its appends count only as long as no small ones contradict them.
+    fn note_large_batch(&mut self, time: Duration) {
+        if time >= APPEND_SLOW && self.prompt_appends >= PROMPT_EVIDENCE {
+            return;
+        }
+        let before = self.slow_appends;
+        self.note_append(time);
+        self.slow_large_appends += self.slow_appends.saturating_sub(before);
     }
 
     fn note_append(&mut self, time: Duration) {
         if time < APPEND_QUICK {
             self.slow_appends = self.slow_appends.saturating_sub(EVIDENCE);
+            self.slow_large_appends = self.slow_large_appends.min(self.slow_appends);
         } else if time >= APPEND_SLOW && self.slow_appends < 4 * EVIDENCE {
             self.slow_appends += 1;
             if self.slow_appends == EVIDENCE && self.may_rotate() {
@@ -203,14 +224,21 @@ mod tests {
 
     #[test]
     fn streams_make_no_prompt_disk_slow() {
-        for (small_ms, is_slow) in [(3, false), (9, true)] {
-            let mut speed = Speed::default();
-            for _ in 0..EVIDENCE {
-                speed.note_batch(Duration::from_millis(small_ms), 4096);
-            }
+        let stream = |speed: &mut Speed| {
             for _ in 0..100 {
                 speed.note_batch(Duration::from_millis(20), 8 << 20);
             }
+        };
+        for (small_ms, is_slow) in [(3, false), (5, true), (9, true)] {
+            let mut speed = Speed::default();
+            stream(&mut speed);
+            assert!(speed.is_slow(), "nothing contradicts the stream yet");
+
+            for _ in 0..PROMPT_EVIDENCE {
+                speed.note_batch(Duration::from_millis(small_ms), 4096);
+            }
+            assert_eq!(speed.is_slow(), is_slow);
+            stream(&mut speed);
             assert_eq!(speed.is_slow(), is_slow);
         }
     }
