@@ -151,7 +151,8 @@ impl Process {
     }
 }
 
-/// A daemon's PID files. The daemon uses the second one if the state directory is full.
+/// A daemon's PID files. The second one lets `pulsar stop` find the daemon if the system disk is
+/// full or broken.
 pub fn pid_files(settings: &Settings) -> [PathBuf; 2] {
     [
         settings.state_dir.join("pulsard.pid"),

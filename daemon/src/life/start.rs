@@ -232,9 +232,8 @@ fn release_predecessor(settings: &Settings) {
 
 fn write_pid(settings: &Settings) {
     for file in pid_files(settings) {
-        match linux::look::patiently(|| Process::this()?.write(&file)) {
-            Ok(()) => break,
-            Err(e) => tracing::warn!("cannot write the process ID to {}: {e}", file.display()),
+        if let Err(e) = linux::look::patiently(|| Process::this()?.write(&file)) {
+            tracing::warn!("cannot write the process ID to {}: {e}", file.display());
         }
     }
 }

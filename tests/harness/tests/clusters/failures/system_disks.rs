@@ -72,10 +72,11 @@ soon 'on 1 status -x'
 
 /// The file system of n2 is shut down, as XFS is after an error. It then returns `EIO`.
 const SHUT_DOWN: &str = r#"
-own_disk
+own_disk; read -r daemon started < $state/pulsard.pid
 python3 -c "import fcntl, os; EXT4_IOC_SHUTDOWN = 0x8004587d
 fcntl.ioctl(os.open('$state', os.O_RDONLY), EXT4_IOC_SHUTDOWN, bytes(4))"
 on 2 restart 2>&1 | grep 'Input/output error.*could not start'
+on 2 stop; test -z "$(cat /proc/$daemon/cmdline)"
 "#;
 
 /// Each unmount writes the record of the mounts, and the daemon has one worker for each processor.
