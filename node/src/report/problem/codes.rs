@@ -437,9 +437,10 @@ problem_codes! {
         names_drives: false,
         meaning: "A removal, a drain, a move or a lower `copies` cannot drop a copy yet. Some \
             blocks are damaged on all current copies, and an absent disk may still have them \
-            intact.",
-        remedy: "Bring that disk or its node back. If it is lost for good, remove the node, or \
-            replace or remove the disk. The work then ends by itself.",
+            intact. Or the only staying copy has bad sectors that a rewrite does not cure.",
+        remedy: "Bring the absent disk or its node back. If it is lost for good, remove the node, \
+            or replace or remove the disk. Replace or remove a disk with such sectors. The work \
+            then ends by itself.",
     }
     CopiesChecking = "copies_checking" {
         topic: ProblemTopic::Redundancy,
