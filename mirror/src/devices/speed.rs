@@ -31,7 +31,7 @@ const EVIDENCE: u32 = 4;
 const SMALL_BATCH_BYTES: usize = 256 << 10;
 /// A small batch seldom takes less on a rotating disk, because this is half a rotation.
 const APPEND_PROMPT: Duration = Duration::from_millis(4);
-/// This many prompt appends refute all slow ones of large batches.
+/// This many prompt writes refute all slow appends of large batches.
 const PROMPT_EVIDENCE: u32 = 2;
 
 /// The time for a stretch on a rotating disk. It counts until slices have measured one.
@@ -54,8 +54,8 @@ pub(crate) struct Speed {
     slow_appends: u32,
     /// How many of those belong to large batches.
     slow_large_appends: u32,
-    /// The recent prompt appends of small batches. A slow one refutes several.
-    prompt_appends: u32,
+    /// The recent small writes that were prompt. A slow one refutes several.
+    prompt_writes: u32,
     /// The time in which a checkpoint writes one stretch.
     stretch: Duration,
     /// Whether the disk has the class `ssd`.
@@ -95,21 +95,31 @@ impl Speed {
             return;
         }
 
+        self.note_small_write(time, APPEND_PROMPT);
+        self.note_append(time);
+    }
+
+    /// Notes the time of a label, with its flush. A new disk may have made no other small write.
+    /// The head of a rotating disk is often there already, so the limit is lower.
+    pub(crate) fn note_label(&mut self, time: Duration) {
+        self.note_small_write(time, APPEND_QUICK);
+    }
+
+    fn note_small_write(&mut self, time: Duration, prompt_time: Duration) {
         if time >= APPEND_SLOW {
-            self.prompt_appends = self.prompt_appends.saturating_sub(EVIDENCE);
-        } else if time < APPEND_PROMPT && self.prompt_appends < 2 * EVIDENCE {
-            self.prompt_appends += 1;
+            self.prompt_writes = self.prompt_writes.saturating_sub(EVIDENCE);
+        } else if time < prompt_time && self.prompt_writes < 2 * EVIDENCE {
+            self.prompt_writes += 1;
         }
-        if self.prompt_appends >= PROMPT_EVIDENCE {
+        if self.prompt_writes >= PROMPT_EVIDENCE {
             self.slow_appends -= std::mem::take(&mut self.slow_large_appends);
         }
-        self.note_append(time);
     }
 
     /// A stream must not make a virtual SSD count as slow, although most of them claim to rotate.
     /// So its appends count only as long as no small ones contradict them.
     fn note_large_batch(&mut self, time: Duration) {
-        if time >= APPEND_SLOW && self.prompt_appends >= PROMPT_EVIDENCE {
+        if time >= APPEND_SLOW && self.prompt_writes >= PROMPT_EVIDENCE {
             return;
         }
         let before = self.slow_appends;
@@ -239,6 +249,20 @@ mod tests {
             }
             assert_eq!(speed.is_slow(), is_slow);
             stream(&mut speed);
+            assert_eq!(speed.is_slow(), is_slow);
+        }
+    }
+
+    #[test]
+    fn quick_labels_contradict_a_stream() {
+        for (label_ms, is_slow) in [(1, false), (3, true)] {
+            let mut speed = Speed::default();
+            for _ in 0..PROMPT_EVIDENCE {
+                speed.note_label(Duration::from_millis(label_ms));
+            }
+            for _ in 0..EVIDENCE {
+                speed.note_batch(Duration::from_millis(20), 8 << 20);
+            }
             assert_eq!(speed.is_slow(), is_slow);
         }
     }

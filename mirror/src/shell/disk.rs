@@ -735,6 +735,14 @@ impl Disk {
         self.release(checkpoint).await
     }
 
+    /// Makes a label durable, and learns the disk's speed from it.
+    async fn write_timed_label(&self, label: &Label) -> io::Result<()> {
+        let began = Instant::now();
+        write_label(&*self.device, label).await?;
+        self.with(|core| core.speed.note_label(began.elapsed()));
+        Ok(())
+    }
+
     /// Moves the log's tail behind a durable slice.
     async fn release(&self, checkpoint: &Checkpoint) -> io::Result<()> {
         let labelling = self.labelling.lock().await;
@@ -743,7 +751,7 @@ impl Disk {
         if let Some(label) = label {
             // A replay starts at the tail in the label. So new records may overwrite the old tail
             // only once the new label is durable.
-            write_label(&*self.device, &label).await?;
+            self.write_timed_label(&label).await?;
             let mut core = self.core.lock();
             let used = core.log().used();
             core.release(label);
@@ -800,7 +808,7 @@ impl Disk {
                 return;
             };
 
-            match write_label(&*disk.device, &label).await {
+            match disk.write_timed_label(&label).await {
                 Ok(()) => disk.with(|c| c.relabel(label)),
                 Err(e) => disk.fault(&e),
             }
