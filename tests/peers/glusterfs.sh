@@ -13,8 +13,9 @@ private=(unshare --mount sh -ec '
     for path in var/lib var/log run; do mount -n --bind "$0/$path" "/$path"; done
     exec "$@"')
 
-cli() { on 1 "${private[@]}" "$dir/root1" gluster --mode=script "$@"; }
-has_peers() { [ "$(cli peer status | grep -c 'Peer in Cluster (Connected)')" = 2 ]; }
+cli_on() { on "$1" "${private[@]}" "$dir/root$1" gluster --mode=script "${@:2}"; }
+cli() { cli_on 1 "$@"; }
+has_peers() { [ "$(cli_on "$1" peer status | grep -c 'Peer in Cluster (Connected)')" = 2 ]; }
 has_bricks() { [ "$(cli volume status bench detail | grep -c '^Online *: Y')" = 3 ]; }
 
 up() {
@@ -28,7 +29,8 @@ up() {
         bricks+=("10.77.0.$node:$dir/disk$node/brick")
     done
     for node in 2 3; do within 60 cli peer probe "10.77.0.$node"; done
-    within 60 has_peers
+    # Each node checks the new volume, and refuses it while it lacks a connection to another.
+    for node in 1 2 3; do within 60 has_peers "$node"; done
     # Without `force`, bricks on the root file system are refused.
     cli volume create bench replica 3 arbiter 1 "${bricks[@]}" force
     if [ "$GUESTS" ]; then
