@@ -90,8 +90,8 @@ impl Alert {
         {
             let last = book.told(destination, &problem.id());
             let is_new = last.is_none_or(|last| last.has_ended);
-            let is_covered = has_speaker && is_new && problem.is(ProblemCode::CutOff);
-            if is_covered || is_muted(&problem.id()) {
+            let is_covered = problem.is_detail || has_speaker && problem.is(ProblemCode::CutOff);
+            if is_new && is_covered || is_muted(&problem.id()) {
                 continue;
             }
 
@@ -288,6 +288,20 @@ mod tests {
         assert_eq!(site.pass_with(600, &[n1, n2.clone()]), [[1, 0, 0]]);
         let only_n2 = [own_report("n1", None), n2];
         assert_eq!(site.pass_with(600, &only_n2), [[0, 0, 1], [1, 0, 0]]);
+    }
+
+    #[test]
+    fn a_detail_causes_no_second_alert() {
+        let mut site = Site::default();
+        let mut status = report(&[ProblemCode::DiskFaulted]);
+        let reports = [status.clone(), status.clone()];
+        assert_eq!(site.pass_with(600, &reports), [[1, 0, 0]]);
+
+        let mut detail = Problem::new(ProblemCode::DiskNotOpened, "what", "action");
+        detail.is_detail = true;
+        status.raise(detail);
+        assert!(site.pass_with(600, &[status.clone(), status]).is_empty());
+        assert_eq!(site.pass(600, WELL), [[0, 0, 1]]);
     }
 
     #[test]

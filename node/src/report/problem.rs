@@ -104,6 +104,9 @@ pub struct Problem {
     /// Replaces `action` there.
     #[serde(skip)]
     pub(crate) public_action: Option<String>,
+    /// Whether it only adds a detail to another problem of the same report, whose alert is enough.
+    #[serde(skip)]
+    pub is_detail: bool,
 }
 
 impl Problem {
@@ -124,6 +127,7 @@ impl Problem {
             devices: Vec::new(),
             public_what: None,
             public_action: None,
+            is_detail: false,
         }
     }
 

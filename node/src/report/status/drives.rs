@@ -178,6 +178,35 @@ mod tests {
     }
 
     #[test]
+    fn a_failed_disks_path_is_a_detail() {
+        let mut config = three();
+        let mut facts = facts();
+        let devices = DiskDevices {
+            path: "/dev/sdb".into(),
+            drive: Drive {
+                model: None,
+                serial: None,
+            },
+            ssd: None,
+        };
+        facts.inventory.set(&config.disks[&DiskId(2)].uuid, devices);
+        config.apply(&Command::DiskFault { disk: DiskId(2) });
+        for (node, path) in [(2, "/dev/sdb"), (2, "/dev/sdc"), (3, "/dev/sdb")] {
+            let why = mirror::OpenError::NotPulsar.to_string();
+            facts.disk_errors.push((NodeId(node), path.into(), why));
+        }
+
+        let mut problems = assess(&view(config), &facts).problems;
+        problems.retain(|problem| problem.is(ProblemCode::DiskNotOpened));
+        assert_eq!(problems.len(), 3);
+        for problem in problems {
+            let is_known = problem.what.starts_with("node n2 cannot use disk /dev/sdb");
+            assert_eq!(problem.is_detail, is_known, "{problem:?}");
+            assert_eq!(problem.what.contains("disk add"), !is_known, "{problem:?}");
+        }
+    }
+
+    #[test]
     fn an_old_answer_is_a_note() {
         let mut facts = facts();
         facts.disks.entry(2).or_default().idle_s = Some(2 * IDLE_S_MAX);

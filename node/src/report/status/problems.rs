@@ -161,24 +161,51 @@ fn of_absent_disk(config: &Config, facts: &Facts, id: DiskId) -> Problem {
     }
 }
 
+/// The disk that had this path when it last worked, if `of_disks` reports it.
+fn absent_disk_at(config: &Config, facts: &Facts, node: NodeId, path: &str) -> Option<DiskId> {
+    for (id, disk) in &config.disks {
+        let devices = facts.inventory.get(&disk.uuid);
+        let had_path = disk.node == node && devices.is_some_and(|devices| devices.path == path);
+        if had_path && disk.is_out() && !config.seems_replaced(*id) {
+            return Some(*id);
+        }
+    }
+    None
+}
+
 fn of_unopened_disks(config: &Config, facts: &Facts, out: &mut Vec<Problem>) {
     for (node, path, why) in &facts.disk_errors {
         let name = node_name(config, *node);
-        let why = Sentence::quoting(why);
+        let absent_disk = absent_disk_at(config, facts, *node, path);
+        // The error advises `disk add`, which is wrong for a disk that the cluster already has.
+        let why = match absent_disk {
+            Some(disk) if *why == mirror::OpenError::NotPulsar.to_string() => {
+                Sentence::from(format!("disk {disk} was there, but now no label is found"))
+            }
+            _ => Sentence::quoting(why),
+        };
         let what = Sentence::worded(|wording| {
             format!("node {name} cannot use disk {path}: {}", why.text(wording))
         });
+
         let hardware = facts.hardware.get(node);
         let mut lost_fronts = hardware.into_iter().flat_map(|found| &found.lost_fronts);
-        let action = if lost_fronts.any(|(_, ssd)| ssd == path) {
+        let had_fronts = lost_fronts.any(|(_, ssd)| ssd == path);
+        let check = "check the device and its path in the configuration file, then restart pulsard \
+                     there; if you have replaced or removed the device, delete its entry first";
+        let action: Sentence = if had_fronts {
             "this path had the SSD with the fronts, so do not add it as a disk; see ssd_failed"
+                .into()
+        } else if let Some(disk) = absent_disk {
+            let plain = format!("repair or replace disk {disk}, as the problem of that disk says");
+            Sentence::new(check, plain)
         } else {
-            "check the device and its path in the configuration file, then restart pulsard there; \
-             if you have replaced or removed the device, delete its entry first"
+            check.into()
         };
-        out.push(
-            Problem::new(ProblemCode::DiskNotOpened, what, action).of_device(config, *node, path),
-        );
+
+        let mut problem = Problem::new(ProblemCode::DiskNotOpened, what, action);
+        problem.is_detail = had_fronts || absent_disk.is_some();
+        out.push(problem.of_device(config, *node, path));
     }
 }
 

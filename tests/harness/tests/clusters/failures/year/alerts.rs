@@ -9,8 +9,6 @@ use std::time::Duration;
 
 /// The file in the cluster's directory to which `sendmail` appends.
 pub(super) const MAILS: &str = "mails";
-/// After a reboot, a node reports its dead disk a second time under this code.
-pub(super) const NOT_OPENED: &str = "disk_not_opened";
 /// An alert comes at most this long after its cause: a delay of 30 s, 30 s for the problems that
 /// follow it, and the pauses between the looks of the daemons.
 const DELAY_MAX: Duration = Duration::from_secs(75);
@@ -89,8 +87,7 @@ impl Inbox {
     }
 
     fn has_only_lasting_troubles(&self) -> bool {
-        let causes = self.open.iter().filter(|open| open.code != NOT_OPENED);
-        let subjects = causes.map(|trouble| &trouble.subject);
+        let subjects = self.open.iter().map(|trouble| &trouble.subject);
         self.lasting.iter().eq(BTreeSet::from_iter(subjects))
     }
 }

@@ -1,6 +1,6 @@
 //! The troubles of the year, each with the alerts that it may cause.
 
-use super::alerts::{NOT_OPENED, Trouble};
+use super::alerts::Trouble;
 use super::machines::{self, CRAMPED_NODE};
 use super::sectors::Retry;
 use super::{NODES, PATIENCE, Year, now_s};
@@ -141,9 +141,6 @@ impl Year {
     fn reboot(&self, node: usize, retry: Retry) {
         self.load.set_away(node, true);
         let has_disk = self.disks.lock().contains(&node);
-        if !has_disk {
-            self.allow(NOT_OPENED, &format!("node n{node} "));
-        }
         let mut damage = has_disk.then(|| self.aim_at(node, retry));
         self.settle();
         self.wait_healed();
