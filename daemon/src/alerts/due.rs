@@ -9,7 +9,9 @@
 //!   If the problem is that of one node, this node must be among them.
 
 use super::book::{AlertBook, Told, problem_key};
-use node::report::problem::{LastingProblem, ProblemCode, ProblemId, ProblemWatch, Severity};
+use node::report::problem::{
+    LastingProblem, Problem, ProblemCode, ProblemId, ProblemWatch, Severity,
+};
 use std::collections::BTreeSet;
 
 /// A problem that lasts is repeated at this interval.
@@ -56,6 +58,42 @@ impl Elsewhere {
     }
 }
 
+/// The problems that a destination has been told, and that speak for others with the same cause.
+struct Speakers {
+    /// Of the nodes that lack a quorum and reach each other, the first speaks for all.
+    has_cut_off: bool,
+    /// One slow disk holds up the work of all nodes, so a stall speaks for those that are no worse.
+    worst_stall: Option<Severity>,
+}
+
+impl Speakers {
+    fn among(open: &[&Told], watch: &ProblemWatch, elsewhere: &Elsewhere) -> Speakers {
+        let mut speakers = Speakers {
+            has_cut_off: false,
+            worst_stall: None,
+        };
+        for told in open {
+            let problem = &told.problem;
+            if problem.is(ProblemCode::CutOff) && elsewhere.suspects(&problem.id()) {
+                speakers.has_cut_off = true;
+            }
+            if problem.is(ProblemCode::Stalled) && watch.is_in_sight(&problem.id()) {
+                speakers.worst_stall = speakers.worst_stall.max(Some(problem.level));
+            }
+        }
+        speakers
+    }
+
+    /// Whether a new problem needs no alert of its own.
+    fn speak_for(&self, problem: &Problem) -> bool {
+        match problem.code() {
+            Some(ProblemCode::CutOff) => self.has_cut_off,
+            Some(ProblemCode::Stalled) => self.worst_stall >= Some(problem.level),
+            _ => problem.is_detail,
+        }
+    }
+}
+
 impl Told {
     pub(super) fn is_flapping(&self) -> bool {
         self.returns >= FLAPPING_RETURNS
@@ -75,12 +113,10 @@ impl Alert {
         // A clock may also jump back.
         let age_s = |told: &Told| now_s.abs_diff(told.told_s);
 
-        // Of the nodes that lack a quorum and reach each other, the first speaks for all.
         let open = book.open(destination);
-        let has_speaker = open.iter().any(|told| {
-            let id = told.problem.id();
-            told.problem.is(ProblemCode::CutOff) && elsewhere.suspects(&id) && !is_muted(&id)
-        });
+        let mut unmuted = open.clone();
+        unmuted.retain(|told| !is_muted(&told.problem.id()));
+        let speakers = Speakers::among(&unmuted, watch, elsewhere);
 
         let mut alert = Alert::default();
         let mut needs_repetition = false;
@@ -90,8 +126,7 @@ impl Alert {
         {
             let last = book.told(destination, &problem.id());
             let is_new = last.is_none_or(|last| last.has_ended);
-            let is_covered = problem.is_detail || has_speaker && problem.is(ProblemCode::CutOff);
-            if is_new && is_covered || is_muted(&problem.id()) {
+            if is_new && speakers.speak_for(problem) || is_muted(&problem.id()) {
                 continue;
             }
 
@@ -123,6 +158,7 @@ impl Alert {
             }
         }
 
+        alert.keep_one_new_stall();
         let can_wait = |word: &Told| {
             word.problem.level < Severity::Bad && now_s.abs_diff(word.began_s) < GATHER_S
         };
@@ -155,6 +191,18 @@ impl Alert {
         has_news.then_some(alert)
     }
 
+    /// Keeps the worst of the new stalls. One that names a disk is nearest to their cause.
+    fn keep_one_new_stall(&mut self) {
+        let problems = self.began.iter().map(|word| &word.problem);
+        let stalls = problems.filter(|problem| problem.is(ProblemCode::Stalled));
+        let best = stalls.max_by_key(|stall| (stall.level, !stall.disks.is_empty()));
+        let Some(speaker) = best.map(Problem::id) else {
+            return;
+        };
+        self.began
+            .retain(|word| !word.problem.is(ProblemCode::Stalled) || word.problem.id() == speaker);
+    }
+
     /// The entries that the book records after the delivery.
     pub(super) fn news(&self) -> impl Iterator<Item = &Told> {
         self.began.iter().chain(&self.repeated).chain(&self.ended)
@@ -165,7 +213,7 @@ impl Alert {
 mod tests {
     use super::*;
     use node::report::alerts::MutePattern;
-    use node::report::status::{Problem, Status, assess};
+    use node::report::status::{Status, assess};
     use node::testing::{facts, three, view};
     use std::time::Duration;
 
@@ -302,6 +350,36 @@ mod tests {
         status.raise(detail);
         assert!(site.pass_with(600, &[status.clone(), status]).is_empty());
         assert_eq!(site.pass(600, WELL), [[0, 0, 1]]);
+    }
+
+    /// The reports of both nodes while the work of these nodes has stalled.
+    fn stalls_on(nodes: &[&str]) -> [Status; 2] {
+        let mut status = own_report("n1", None);
+        for node in nodes {
+            status.raise(Problem::new(ProblemCode::Stalled, "what", "action").of_node(node));
+        }
+        [status.clone(), status]
+    }
+
+    #[test]
+    fn one_stall_speaks_for_all_nodes() {
+        let mut site = Site::default();
+        assert_eq!(site.pass_with(20, &stalls_on(&["n2", "n3"])), [[1, 0, 0]]);
+        let all = stalls_on(&["n1", "n2", "n3"]);
+        assert!(site.pass_with(60, &all).is_empty());
+        assert!(site.pass_with(10, &stalls_on(&["n1"])).is_empty());
+        assert_eq!(site.pass_with(600, &stalls_on(&[])), [[0, 0, 1]]);
+    }
+
+    #[test]
+    fn a_dead_nodes_stall_hides_no_other() {
+        let mut site = Site::default();
+        assert_eq!(site.pass_with(60, &stalls_on(&["n3"])), [[1, 0, 0]]);
+        let mut reports = stalls_on(&["n2"]);
+        for status in &mut reports {
+            status.nodes[2].up = false;
+        }
+        assert_eq!(site.pass_with(60, &reports), [[1, 0, 0]]);
     }
 
     #[test]

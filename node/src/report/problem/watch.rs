@@ -400,6 +400,13 @@ impl ProblemWatch {
         all.filter(|(_, one)| one.may_last()).map(|(id, _)| id)
     }
 
+    /// Whether the reports show a problem, or have only just stopped showing it. That is false if
+    /// they cannot tell, for example because its node is down.
+    pub fn is_in_sight(&self, id: &ProblemId) -> bool {
+        let tracked = self.tracked.get(id);
+        tracked.is_some_and(|one| one.may_last() && one.last != Sighting::Unknown)
+    }
+
     /// Whether this node can vouch that a problem is over, which it may know only from another
     /// node.
     pub fn rules_out(&self, id: &ProblemId) -> bool {

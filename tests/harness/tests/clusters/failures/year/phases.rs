@@ -99,9 +99,7 @@ impl Year {
         self.spoil_running(4, Retry::Slow);
 
         // A drive that holds up all programs for half a minute deserves a look.
-        for node in NODES {
-            self.allow("stalled", &format!("on node n{node}, "));
-        }
+        self.allow("stalled", "on node");
         self.allow("disk_silent", "d5");
         self.spoil_running(5, Retry::Endless);
     }
