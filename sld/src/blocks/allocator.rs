@@ -32,10 +32,11 @@
 //!
 //! Excludes: special places (`wishes`), the turns of a large file between mirrors (`streams`), the
 //! order of the homes (`spread`), the holes for long files (`holes`), the blocks for removals
-//! (`floor`), separate mirrors for structures (`apart`), requests for leases (the shell), the
-//! freeing of blocks (`writeback`).
+//! (`floor`), separate mirrors for structures (`apart`), mirrors that should become empty
+//! (`excess`), requests for leases (the shell), the freeing of blocks (`writeback`).
 
 mod apart;
+mod excess;
 mod floor;
 mod holes;
 mod pending;
@@ -247,6 +248,8 @@ pub struct Allocator {
     /// Mirrors that may go back to the pool at the end of this revision. The allocator skips their
     /// blocks.
     withheld: VecSet<MirrorId>,
+    /// Mirrors that should become empty. The node asks for their regions last.
+    excess: VecSet<MirrorId>,
     /// Mirrors with a copy on this node, or all if there is none. New directories and large files
     /// rotate between the first ones (`HOMES_MAX`).
     homes: Vec<MirrorId>,
@@ -387,6 +390,12 @@ impl Allocator {
         })
     }
 
+    /// Whether an allocation is for a large file of a compact file system.
+    pub fn is_for_large_file(&self, use_: Use, near: Option<BlockNo>, count: u32) -> bool {
+        let blocks = count.max(self.streams.len_at(near));
+        self.size_of(use_, near, blocks) == Some(Size::Large)
+    }
+
     fn has_small(&self, id: RegionId) -> bool {
         self.regions.get(&id).is_some_and(|r| r.has_small)
     }
@@ -406,7 +415,7 @@ impl Allocator {
                 .filter(|(id, r)| r.use_ == use_ && self.is_usable(**id, r));
             let mut used: Vec<MirrorId> = usable.map(|(id, _)| id.0).collect();
             used.dedup();
-            used.retain(|mirror| self.belongs_in(use_, *mirror));
+            used.retain(|mirror| self.belongs_in(use_, *mirror) && !self.is_excess(*mirror));
             if used.len() >= HOMES_MAX {
                 return used;
             }
@@ -959,6 +968,7 @@ impl Allocator {
                 if *free > known {
                     let leased = self.regions.contains_key(&id);
                     all.push((
+                        self.excess_rank(*mirror),
                         Some(*mirror) != near && near.is_some(),
                         leased,
                         (!self.streams.lead_into(id, *free), !mine(id)),
@@ -970,7 +980,7 @@ impl Allocator {
         }
 
         all.sort();
-        all.into_iter().map(|a| a.4).collect()
+        all.into_iter().map(|(.., id)| id).collect()
     }
 
     /// Whether this node has a region, and knows that it can allocate none of its blocks.
@@ -1057,6 +1067,7 @@ impl Allocator {
             away,
             revision,
             withheld,
+            excess,
             homes,
             streams,
             apart,
@@ -1070,6 +1081,7 @@ impl Allocator {
             away,
             revision,
             withheld,
+            excess,
             homes,
             streams,
             apart,

@@ -4,7 +4,8 @@
 //! A *round* has these steps. The shell tries the node's own regions after each of them.
 //! 1. Regions that no node leases, and then the blocks that this node has just freed.
 //! 2. New mirrors from the pool.
-//! 3. The node's regions for the other use, and then the regions of other nodes.
+//! 3. The node's regions for the other use, and then the regions of other nodes. A large file first
+//!    takes the regions that other nodes lease without using them.
 //! 4. A fresh count of the free blocks.
 //! 5. The files that other nodes have removed, but not freed yet. Another round follows.
 //! 6. The space of stand-ins for absent copies. The search then waits for the pool.
@@ -34,6 +35,11 @@ use cluster::{Revision, VecMap};
 const SPARE_MAX: u64 = 2 << 20;
 /// It never takes more than one part in this many of the pool's space.
 const SPARE_SHARE: u64 = 8;
+
+/// The number of free blocks up to which a file system grows for wishes.
+pub fn spare_for_wishes(pool_blocks: u64) -> u64 {
+    SPARE_MAX.min(pool_blocks / SPARE_SHARE)
+}
 
 /// The reason for a search.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -91,7 +97,7 @@ pub enum Next {
     FlushFrees,
     /// Ask the pool for mirrors.
     Grow,
-    /// Let structures and data share this node's regions.
+    /// Let structures and data share this node's regions, unless a large file gets an unused one.
     Share,
     /// Take a region from another node.
     Steal,
@@ -330,7 +336,7 @@ impl Search {
             (None, _) => Next::AwaitLock,
             (Some(Next::AwaitLock), _) | (Some(Next::Grow), SearchResult::Something) => Next::Lease,
             (_, SearchResult::Scraps(free))
-                if may_grow && free < SPARE_MAX.min(now.free_space / SPARE_SHARE) =>
+                if may_grow && free < spare_for_wishes(now.free_space) =>
             {
                 Next::Grow
             }

@@ -5,10 +5,10 @@ use super::handover::Revoked;
 use super::view::is_within_reach;
 use crate::api::{DiskError, ObjectId, Use};
 use crate::blocks::allocator::RegionId;
-use crate::blocks::search::{Search, SearchResult};
+use crate::blocks::search::{Goal, Search, SearchResult};
 use crate::calls::Cause;
 use cluster::MirrorId;
-use mirror::Space;
+use mirror::{REGION_BLOCKS, Space};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -114,7 +114,10 @@ impl DiskShared {
             return Ok(lease);
         }
 
-        let (spaces, late) = self.open_spaces(search).await?;
+        let (mut spaces, late) = self.open_spaces(search).await?;
+        if search.goal() == Goal::Wish {
+            spaces.retain(|(mirror, _)| !self.is_excess(*mirror));
+        }
         let lease = self
             .lease_among(&spaces, use_, near, asking, search)
             .await?;
@@ -122,6 +125,29 @@ impl DiskShared {
             Some(late) if lease.found != SearchResult::Something => Ok(Lease::from(late)),
             _ => Ok(lease),
         }
+    }
+
+    /// Takes a region for data in which no block is in use, even if another node leases it. The
+    /// region is in use afterwards, so two nodes do not keep taking it from each other.
+    pub(super) async fn steal_unused(
+        self: &Arc<Self>,
+        search: &mut Search,
+    ) -> Result<Lease, DiskError> {
+        let unused = Space::of(REGION_BLOCKS, vec![REGION_BLOCKS]);
+        let unused = self.seen_by(search, |allocator| allocator.above_floor(unused));
+        let (mut spaces, _) = self.open_spaces(search).await?;
+        for (_, space) in &mut spaces {
+            space
+                .offers
+                .retain(|(_, free)| u64::from(*free) == unused.free);
+        }
+        self.lease_among(&spaces, Use::Data, None, Asking::Rudely, search)
+            .await
+    }
+
+    /// Whether new blocks should avoid a mirror. A wish then does without it.
+    pub(super) fn is_excess(&self, mirror: MirrorId) -> bool {
+        self.state.lock().allocator.is_excess(mirror)
     }
 
     /// The regions to ask for, the best one first.

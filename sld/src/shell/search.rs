@@ -4,6 +4,7 @@ use super::disk::DiskShared;
 use super::holes::Hole;
 use super::lease::{Asking, Lease, PATIENCE, offers};
 use super::view::{Scope, is_within_reach};
+use crate::absence::Courtesy;
 use crate::api::{DiskError, Extent, FlushTarget, InWindow, Use};
 use crate::blocks::allocator::Allocator;
 use crate::blocks::search::{Goal, Next, Search, SearchResult, Situation};
@@ -144,7 +145,7 @@ impl DiskShared {
                     Next::Steal => return self.lease(wanted, Asking::Rudely, &mut search).await,
                     Next::FlushFrees => self.flush_freed().await?,
                     Next::Grow => return Ok(self.extend(&config, scope).await.into()),
-                    Next::Share => self.state.lock().allocator.share(),
+                    Next::Share => return self.share(wanted, &mut search).await,
                     Next::Count => return self.count(&search).await.map(Lease::from),
                     Next::Spill | Next::EnterSuspects => {}
                     Next::OutOfReach => return Err(DiskError::OutOfReach),
@@ -230,6 +231,35 @@ impl DiskShared {
             Wanted::Hole(hole) => self.lease_for_hole(hole, search).await,
             Wanted::OtherPeers(mirror) => self.lease_for_stream(mirror, search).await,
         }
+    }
+
+    /// Lets structures and data share this node's regions, unless a large file gets an unused one.
+    /// That file would otherwise fill the region of the small files. Those would take the next one
+    /// in another mirror, lose it in turn, and so leave an inode in each mirror.
+    async fn share(
+        self: &Arc<Self>,
+        wanted: Wanted,
+        search: &mut Search,
+    ) -> Result<Lease, DiskError> {
+        // The regions of an absent node look unused, because its changes are unwritten.
+        let must_spare_others = self.node.courtesy(Courtesy::is_due);
+        if !must_spare_others && self.is_for_large_file(wanted) {
+            let lease = self.steal_unused(search).await?;
+            if lease.found == SearchResult::Something {
+                return Ok(lease);
+            }
+        }
+
+        self.state.lock().allocator.share();
+        Ok(SearchResult::Nothing.into())
+    }
+
+    fn is_for_large_file(&self, wanted: Wanted) -> bool {
+        let Wanted::Blocks { use_, near, count } = wanted else {
+            return false;
+        };
+        let state = self.state.lock();
+        state.allocator.is_for_large_file(use_, near, count)
     }
 
     /// The facts that follow from the configuration alone. During a zeroing they cost a run of the

@@ -32,10 +32,9 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 const NODES: [usize; 5] = [1, 2, 3, 4, 5];
+/// In the end, each of the last two disks must hold all mirrors. So the file system must give most
+/// of the pool back after it has been full.
 const DISK_SIZE: &str = "3500M";
-/// In the end, each of the last two disks must hold all mirrors. Without a limit, the full file
-/// system would take all five, and keep each mirror in which the load has left a block.
-const LIMIT: &str = "2G";
 /// The size of each large file of the load.
 const LARGE_MIB: u64 = 32;
 const PACE: Pace = Pace {
@@ -106,7 +105,6 @@ impl Year {
         });
         journal.say(&format!("the cluster is in {}", cluster.dir().display()));
 
-        on(&cluster, 1, &format!("fs set dev limit={LIMIT}"));
         sectors::write_old_files(&cluster);
         let schedule = Schedule::with_past(&cluster, length);
         cluster.stop(&NODES);
