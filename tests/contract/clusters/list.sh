@@ -100,3 +100,10 @@ pulsar status --json | pick filesystems name class structures
 echo "== media"
 mountpoint -q media || pulsar mount media media
 manifest media
+
+# Up to 1.0.0-rc.3, each snapshot covers a whole file system.
+[ -d n1/project ] || exit 0
+
+echo "== snapshot part"
+ls -A n2/.snapshots/part
+manifest n2/.snapshots/part/project

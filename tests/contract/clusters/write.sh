@@ -145,6 +145,20 @@ replicate() {
     rm n1/sent/removed
 }
 
+# The snapshot `part` covers one directory. Its schedule is paused, so that the list of snapshots stays as it is.
+take_scoped_snapshot() {
+    mkdir n1/project
+    pulsar quota set "$dir/n1/project" --size 5M
+    echo old >n1/project/changed
+    echo left >n1/project/moved
+    pulsar snapshot create dev part --path /project
+    echo new >n2/project/changed
+    mv n3/project/moved n3/moved
+
+    pulsar snapshot schedule dev --path /project --daily 3
+    pulsar snapshot schedule dev --path /project --off
+}
+
 # Only the logs will have these changes.
 change_last() {
     echo last >n3/files/last
@@ -177,6 +191,11 @@ if has disk front; then
 fi
 if [[ $(pulsar fs set --help) = *events=on* ]]; then
     pulsar fs set media events=on
+fi
+if has heal; then
+    take_scoped_snapshot
+    pulsar heal --after 8h
+    pulsar alert mute fs_filling media
 fi
 change_last
 

@@ -145,6 +145,26 @@ fn the_cluster_with_events_opens() {
     });
 }
 
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn the_cluster_with_scoped_snapshots_opens() {
+    let cluster = open("1.0.0-rc.4");
+    cluster.wait_healthy();
+    compare_listing(&cluster, "1.0.0-rc.4");
+    cluster.fsck(1);
+    use_cluster(&cluster);
+
+    assert!(pulsar(&cluster, 2, &["heal"]).contains("8 h"));
+    assert!(pulsar(&cluster, 2, &["alert", "list"]).contains("fs_filling"));
+    assert!(pulsar(&cluster, 2, &["snapshot", "schedule", "dev"]).contains("/project"));
+
+    let restore = ["snapshot", "restore", "dev", "part", "--yes"];
+    pulsar(&cluster, 1, &restore);
+    let files = sh(&cluster.mount(3), "cat project/changed project/moved moved");
+    assert_eq!(files, "old\nleft\nleft\n");
+    cluster.fsck(3);
+}
+
 fn use_hold_and_replica(cluster: &RealCluster) {
     refused(cluster, 1, &["snapshot", "delete", "dev", "first"], "audit");
 
