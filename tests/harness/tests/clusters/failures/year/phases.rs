@@ -4,17 +4,23 @@ use super::alerts::Trouble;
 use super::machines::{self, CRAMPED_NODE};
 use super::sectors::Retry;
 use super::{NODES, PATIENCE, Year, now_s};
-use crate::disks::healing::has_problem;
+use crate::disks::healing::{has_problem, list};
 use crate::failures::system_disks::PREAMBLE;
 use clap::ValueEnum;
 use harness::cluster::sh;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 /// Noon of 1 January 2000, in seconds since 1970.
 const YEAR_2000_S: i64 = 946_728_000;
 /// This node follows the schedule and sends to the second site, so its clock matters most.
 const NODE_WITHOUT_BATTERY: usize = 1;
 const LOST_NODE: usize = 5;
+/// The mirrors that fit on one disk, if the healing leaves the file system its room to grow.
+const ALLOCATED_MAX: u64 = 2700 << 20;
+/// The small files that the load has made in the full pool keep their mirrors, until it replaces
+/// them. That takes it about ten minutes.
+const POOL_PATIENCE: Duration = Duration::from_secs(900);
 
 /// A runaway program takes all space. It keeps taking what others free, until `enough` exists.
 const FILL: &str = "
@@ -49,7 +55,10 @@ impl Year {
             Phase::FullFileSystem => self.fill_file_system(),
             Phase::FullSystemDisk => self.fill_system_disk(),
             Phase::BadSectors => self.spoil_sectors(),
-            Phase::VanishedDisk => self.lose_disk(3, "vanish"),
+            Phase::VanishedDisk => {
+                self.wait_for_pool();
+                self.lose_disk(3, "vanish");
+            }
             Phase::DeadDisk => self.lose_disk(4, "die"),
             Phase::LostNode => self.lose_node(),
             Phase::Reboots => self.reboot_all(),
@@ -79,6 +88,18 @@ impl Year {
         sh(self.cluster.dir(), EMPTY);
         self.wait_for_end_of("fs_full");
         self.settle();
+    }
+
+    /// Waits until the emptied file system has given back so many mirrors that one disk can hold
+    /// the rest. A mirror cannot go back once one of its disks has died.
+    fn wait_for_pool(&self) {
+        let what = "the file system has given the pool back";
+        self.cluster.wait_status(1, what, POOL_PATIENCE, |status| {
+            let mirrors = list(&status["mirrors"]).iter();
+            let sizes = mirrors.map(|mirror| mirror["size_bytes"].as_u64().expect("a size"));
+            (1..=ALLOCATED_MAX).contains(&sizes.sum())
+        });
+        self.journal.say(what);
     }
 
     /// No program may notice this.
