@@ -32,9 +32,10 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 const NODES: [usize; 5] = [1, 2, 3, 4, 5];
-/// In the end, each of the last two disks must hold all mirrors. So the file system must give most
-/// of the pool back after it has been full.
-const DISK_SIZE: &str = "3500M";
+const DISK_SIZE: &str = "3000M";
+/// In the end, each of the last two disks must hold all mirrors. With this size, the file system must
+/// give back half of the pool after it has been full.
+const LAST_DISK_SIZE: &str = "5500M";
 /// The size of each large file of the load.
 const LARGE_MIB: u64 = 32;
 const PACE: Pace = Pace {
@@ -106,6 +107,11 @@ impl Year {
         journal.say(&format!("the cluster is in {}", cluster.dir().display()));
 
         sectors::write_old_files(&cluster);
+        for node in [1, 2] {
+            let grow = format!("truncate -s {LAST_DISK_SIZE} state/n{node}/disk.img");
+            sh(cluster.dir(), &grow);
+            on(&cluster, node, &format!("disk grow d{node}"));
+        }
         let schedule = Schedule::with_past(&cluster, length);
         cluster.stop(&NODES);
         machines.install(&cluster);

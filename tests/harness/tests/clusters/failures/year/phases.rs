@@ -9,7 +9,6 @@ use crate::failures::system_disks::PREAMBLE;
 use clap::ValueEnum;
 use harness::cluster::sh;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 /// Noon of 1 January 2000, in seconds since 1970.
 const YEAR_2000_S: i64 = 946_728_000;
@@ -17,10 +16,7 @@ const YEAR_2000_S: i64 = 946_728_000;
 const NODE_WITHOUT_BATTERY: usize = 1;
 const LOST_NODE: usize = 5;
 /// The mirrors that fit on one disk, if the healing leaves the file system its room to grow.
-const ALLOCATED_MAX: u64 = 2700 << 20;
-/// The small files that the load has made in the full pool keep their mirrors, until it replaces
-/// them. That takes it about ten minutes.
-const POOL_PATIENCE: Duration = Duration::from_secs(900);
+const ALLOCATED_MAX: u64 = 4400 << 20;
 
 /// A runaway program takes all space. It keeps taking what others free, until `enough` exists.
 const FILL: &str = "
@@ -94,7 +90,7 @@ impl Year {
     /// the rest. A mirror cannot go back once one of its disks has died.
     fn wait_for_pool(&self) {
         let what = "the file system has given the pool back";
-        self.cluster.wait_status(1, what, POOL_PATIENCE, |status| {
+        self.cluster.wait_status(1, what, PATIENCE, |status| {
             let mirrors = list(&status["mirrors"]).iter();
             let sizes = mirrors.map(|mirror| mirror["size_bytes"].as_u64().expect("a size"));
             (1..=ALLOCATED_MAX).contains(&sizes.sum())
