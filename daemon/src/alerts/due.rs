@@ -77,8 +77,10 @@ impl Speakers {
             if problem.is(ProblemCode::CutOff) && elsewhere.suspects(&problem.id()) {
                 speakers.has_cut_off = true;
             }
-            if problem.is(ProblemCode::Stalled) && watch.is_in_sight(&problem.id()) {
-                speakers.worst_stall = speakers.worst_stall.max(Some(problem.level));
+            if problem.is(ProblemCode::Stalled) {
+                // A stall that has eased since its alert no longer explains a worse one.
+                let level = watch.level_in_sight(&problem.id()).min(Some(problem.level));
+                speakers.worst_stall = speakers.worst_stall.max(level);
             }
         }
         speakers
@@ -378,6 +380,31 @@ mod tests {
         let mut reports = stalls_on(&["n2"]);
         for status in &mut reports {
             status.nodes[2].up = false;
+        }
+        assert_eq!(site.pass_with(60, &reports), [[1, 0, 0]]);
+    }
+
+    #[test]
+    fn a_recurring_stall_hides_no_other() {
+        let mut site = Site::default();
+        let mut sent = Vec::new();
+        for _ in 0..5 {
+            sent.extend(site.pass_with(5, &stalls_on(&["n3"])));
+            sent.extend(site.pass_with(120, &stalls_on(&[])));
+        }
+        assert_eq!(sent, [[1, 0, 0]]);
+        assert_eq!(site.pass_with(60, &stalls_on(&["n2"])), [[1, 0, 0]]);
+    }
+
+    #[test]
+    fn an_eased_stall_hides_no_worse_one() {
+        let mut site = Site::default();
+        assert_eq!(site.pass_with(60, &stalls_on(&["n3"])), [[1, 0, 0]]);
+
+        let mut reports = stalls_on(&["n2"]);
+        for status in &mut reports {
+            let stall = Problem::new(ProblemCode::Stalled, "what", "action");
+            status.raise(stall.with_severity(Severity::Warning).of_node("n3"));
         }
         assert_eq!(site.pass_with(60, &reports), [[1, 0, 0]]);
     }

@@ -400,11 +400,17 @@ impl ProblemWatch {
         all.filter(|(_, one)| one.may_last()).map(|(id, _)| id)
     }
 
-    /// Whether the reports show a problem, or have only just stopped showing it. That is false if
-    /// they cannot tell, for example because its node is down.
-    pub fn is_in_sight(&self, id: &ProblemId) -> bool {
-        let tracked = self.tracked.get(id);
-        tracked.is_some_and(|one| one.may_last() && one.last != Sighting::Unknown)
+    /// The latest level of a problem that the reports show, or have only just stopped showing.
+    /// There is none between the spells of a recurring problem, or if the reports cannot tell, for
+    /// example because its node is down.
+    pub fn level_in_sight(&self, id: &ProblemId) -> Option<Severity> {
+        let tracked = self.tracked.get(id)?;
+        let is_in_sight = match tracked.last {
+            Sighting::Present => true,
+            Sighting::Absent => tracked.evidence < ENDS_AFTER,
+            Sighting::Unknown => false,
+        };
+        is_in_sight.then_some(tracked.lasting.problem.level)
     }
 
     /// Whether this node can vouch that a problem is over, which it may know only from another
