@@ -1,5 +1,5 @@
-//! Decides which mirrors a file system needs, how many empty ones it keeps, and when its growth
-//! should wait for cleared space.
+//! Decides how many empty mirrors a file system keeps, and when its growth should wait for cleared
+//! space.
 
 use crate::VecSet;
 use crate::config::{Applied, Config, Move, Part, Purpose, REGION};
@@ -8,8 +8,6 @@ use std::borrow::Cow;
 
 /// With space for this many extensions, the next one can choose its places freely.
 const AMPLE: u64 = 2;
-/// A part needs at least this multiple of its used space, because removals leave short holes.
-const SIZE_PER_USED: u64 = 2;
 
 impl Config {
     /// Like [`Config::space_for`], once the moves in progress have ended, the reclaimed
@@ -92,34 +90,6 @@ impl Config {
         super::growth(self, part).is_some_and(|growth| {
             extended.apply(&growth) == Applied::Ok && reach(&extended) < reach(self)
         })
-    }
-
-    /// The young mirrors that a part would not have if it had only ever grown to its `used` blocks,
-    /// and to `spare` free ones. Writers avoid them, so that they become empty.
-    ///
-    /// The part needs a mirror for each disk, however large those are, so that all disks share the
-    /// work. A reserved file system needs all its mirrors.
-    pub fn excess_mirrors(&self, part: Part, used: u64, spare: u64) -> VecSet<MirrorId> {
-        let (disks, regions) = self.extension(part, used);
-        let grown = used + spare + disks * regions * REGION;
-        let needed = grown
-            .max(SIZE_PER_USED * used)
-            .max(self.reserve_of(part.fs));
-
-        let mut excess = VecSet::new();
-        let mut older_count = 0;
-        let mut older_blocks = 0;
-        for (id, mirror) in &self.mirrors {
-            if self.part_of(*id) != Some(part) {
-                continue;
-            }
-            if older_count >= disks && older_blocks >= needed {
-                excess.insert(*id);
-            }
-            older_count += 1;
-            older_blocks += u64::from(mirror.blocks);
-        }
-        excess
     }
 
     /// Selects the empty mirrors that a file system gives back by itself.

@@ -32,11 +32,10 @@
 //!
 //! Excludes: special places (`wishes`), the turns of a large file between mirrors (`streams`), the
 //! order of the homes (`spread`), the holes for long files (`holes`), the blocks for removals
-//! (`floor`), separate mirrors for structures (`apart`), mirrors that should become empty
-//! (`excess`), requests for leases (the shell), the freeing of blocks (`writeback`).
+//! (`floor`), separate mirrors for structures (`apart`), requests for leases (the shell), the
+//! freeing of blocks (`writeback`).
 
 mod apart;
-mod excess;
 mod floor;
 mod holes;
 mod pending;
@@ -248,8 +247,6 @@ pub struct Allocator {
     /// Mirrors that may go back to the pool at the end of this revision. The allocator skips their
     /// blocks.
     withheld: VecSet<MirrorId>,
-    /// Mirrors that should become empty. The node asks for their regions last.
-    excess: VecSet<MirrorId>,
     /// Mirrors with a copy on this node, or all if there is none. New directories and large files
     /// rotate between the first ones (`HOMES_MAX`).
     homes: Vec<MirrorId>,
@@ -415,7 +412,7 @@ impl Allocator {
                 .filter(|(id, r)| r.use_ == use_ && self.is_usable(**id, r));
             let mut used: Vec<MirrorId> = usable.map(|(id, _)| id.0).collect();
             used.dedup();
-            used.retain(|mirror| self.belongs_in(use_, *mirror) && !self.is_excess(*mirror));
+            used.retain(|mirror| self.belongs_in(use_, *mirror));
             if used.len() >= HOMES_MAX {
                 return used;
             }
@@ -968,7 +965,6 @@ impl Allocator {
                 if *free > known {
                     let leased = self.regions.contains_key(&id);
                     all.push((
-                        self.excess_rank(*mirror),
                         Some(*mirror) != near && near.is_some(),
                         leased,
                         (!self.streams.lead_into(id, *free), !mine(id)),
@@ -980,7 +976,7 @@ impl Allocator {
         }
 
         all.sort();
-        all.into_iter().map(|(.., id)| id).collect()
+        all.into_iter().map(|a| a.4).collect()
     }
 
     /// Whether this node has a region, and knows that it can allocate none of its blocks.
@@ -1067,7 +1063,6 @@ impl Allocator {
             away,
             revision,
             withheld,
-            excess,
             homes,
             streams,
             apart,
@@ -1081,7 +1076,6 @@ impl Allocator {
             away,
             revision,
             withheld,
-            excess,
             homes,
             streams,
             apart,

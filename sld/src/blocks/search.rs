@@ -36,11 +36,6 @@ const SPARE_MAX: u64 = 2 << 20;
 /// It never takes more than one part in this many of the pool's space.
 const SPARE_SHARE: u64 = 8;
 
-/// The number of free blocks up to which a file system grows for wishes.
-pub fn spare_for_wishes(pool_blocks: u64) -> u64 {
-    SPARE_MAX.min(pool_blocks / SPARE_SHARE)
-}
-
 /// The reason for a search.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Goal {
@@ -336,7 +331,7 @@ impl Search {
             (None, _) => Next::AwaitLock,
             (Some(Next::AwaitLock), _) | (Some(Next::Grow), SearchResult::Something) => Next::Lease,
             (_, SearchResult::Scraps(free))
-                if may_grow && free < spare_for_wishes(now.free_space) =>
+                if may_grow && free < SPARE_MAX.min(now.free_space / SPARE_SHARE) =>
             {
                 Next::Grow
             }

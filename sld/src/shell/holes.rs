@@ -109,9 +109,6 @@ impl DiskShared {
             regions.retain(|(id, _)| homes.contains_key(&id.0));
         }
         regions.sort_by_key(|(id, free)| (Reverse(*free), !homes.contains_key(&id.0), *id));
-        self.seen_by(search, |allocator| {
-            regions.sort_by_key(|(id, _)| allocator.excess_rank(id.0));
-        });
         regions.truncate(BITMAPS_MAX);
 
         for ((mirror, region), free) in regions {

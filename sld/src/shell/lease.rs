@@ -5,7 +5,7 @@ use super::handover::Revoked;
 use super::view::is_within_reach;
 use crate::api::{DiskError, ObjectId, Use};
 use crate::blocks::allocator::RegionId;
-use crate::blocks::search::{Goal, Search, SearchResult};
+use crate::blocks::search::{Search, SearchResult};
 use crate::calls::Cause;
 use cluster::MirrorId;
 use mirror::{REGION_BLOCKS, Space};
@@ -114,10 +114,7 @@ impl DiskShared {
             return Ok(lease);
         }
 
-        let (mut spaces, late) = self.open_spaces(search).await?;
-        if search.goal() == Goal::Wish {
-            spaces.retain(|(mirror, _)| !self.is_excess(*mirror));
-        }
+        let (spaces, late) = self.open_spaces(search).await?;
         let lease = self
             .lease_among(&spaces, use_, near, asking, search)
             .await?;
@@ -143,11 +140,6 @@ impl DiskShared {
         }
         self.lease_among(&spaces, Use::Data, None, Asking::Rudely, search)
             .await
-    }
-
-    /// Whether new blocks should avoid a mirror. A wish then does without it.
-    pub(super) fn is_excess(&self, mirror: MirrorId) -> bool {
-        self.state.lock().allocator.is_excess(mirror)
     }
 
     /// The regions to ask for, the best one first.

@@ -150,10 +150,6 @@ impl DiskShared {
         mirror: MirrorId,
         search: &mut Search,
     ) -> Result<Lease, DiskError> {
-        if self.is_excess(mirror) {
-            return Ok(SearchResult::Nothing.into());
-        }
-
         let space = self.node.mirrors.space(mirror).await.map_err(disk_error)?;
         let space = self.seen_by(search, |allocator| allocator.above_floor(space));
         self.lease_among(&[(mirror, space)], use_, None, Asking::Ahead, search)
@@ -171,7 +167,6 @@ impl DiskShared {
         let (mut others, are_here) = self.homes(&config);
         let own = others.get(&mirror).cloned();
         others.retain(|_, peers| !peers.is_empty() && Some(&*peers) != own.as_ref());
-        others.retain(|home, _| !self.is_excess(*home));
 
         let would_help = || {
             let Some(Command::Pool(PoolCommand::Steps(_, steps))) =

@@ -1,16 +1,15 @@
-//! Asks the mirrors for their free blocks, and adds them up for `df`. The sums also tell the
-//! allocator which mirrors the file system no longer needs.
+//! Asks the mirrors for their free blocks, and adds them up for `df`.
 
 use super::disk::DiskShared;
 use super::fetch::disk_error;
-use super::lease::{PATIENCE, object};
+use super::lease::PATIENCE;
 use super::view::{Scope, is_within_reach};
 use crate::api::{DiskError, Usage};
 use crate::blocks::allocator::{floor_of, has_floor};
-use crate::blocks::search::{Search, SearchResult, spare_for_wishes};
+use crate::blocks::search::{Search, SearchResult};
 use crate::calls::{Cause, waiting_for};
 use cluster::config::Purpose;
-use cluster::{Config, MirrorId, VecSet};
+use cluster::{Config, MirrorId};
 use mirror::Space;
 use std::pin::pin;
 use std::sync::Arc;
@@ -138,36 +137,6 @@ impl DiskShared {
         ))
     }
 
-    /// Makes the writers leave the excess mirrors. The daemon asks for the usage every few seconds,
-    /// because it watches its own status.
-    fn leave_excess(&self, config: &Config, free_counts: &[(MirrorId, u64)]) {
-        let mut excess = VecSet::<MirrorId>::new();
-        for part in config.parts_of(self.fs) {
-            let mut used = config.size_of_part(part);
-            for (mirror, free) in free_counts {
-                if config.part_of(*mirror) == Some(part) {
-                    used = used.saturating_sub(*free);
-                }
-            }
-            // Without the spare, a wish would make the file system grow beside its excess mirrors.
-            let spare = spare_for_wishes(config.space_for(part));
-            excess.extend(config.excess_mirrors(part, used, spare));
-        }
-
-        let mut state = self.state.lock();
-        // A node that returns needs its former regions, until it has sorted its changes out.
-        if state.parked.is_some() {
-            return;
-        }
-        let regions = state.allocator.set_excess(excess);
-        drop(state);
-
-        for region in regions {
-            self.node
-                .step(|t, now, step| t.with(now, step, |h, out| h.give_up(object(region), out)));
-        }
-    }
-
     pub(super) async fn usage(self: &Arc<Self>) -> Result<Usage, DiskError> {
         let now = self.node.cluster.now();
         {
@@ -183,10 +152,6 @@ impl DiskShared {
         let pooled_away = config.space_away_for(self.fs);
         let may_data_spill = self.may_data_spill(&config, pooled + pooled_away);
         let (spaces, is_all) = self.free_counts(&config).await?;
-        if is_all {
-            self.leave_excess(&config, &spaces);
-        }
-
         let mut state = self.state.lock();
         let state = &mut *state;
         state.last_free.extend(spaces.iter().copied());

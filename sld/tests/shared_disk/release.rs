@@ -1,10 +1,10 @@
-//! Mirrors that should become empty, promises, and mirrors that have gone back to the pool.
+//! Mirrors that should stay empty, promises, and mirrors that have gone back to the pool.
 
 use crate::world::{REGION, World, create, inode, number, one, write};
 use cluster::config::{Applied, Command, PoolCommand};
 use cluster::{BlockNo, FsId, MirrorId, Revision, VecSet};
 use sld::calls::Cause;
-use sld::{Disk, DiskError, Extent, FlushTarget, Mode, Promise, StoredBlocks, Use};
+use sld::{Disk, Extent, FlushTarget, Mode, Promise, StoredBlocks, Use};
 use std::future::poll_fn;
 use std::pin::pin;
 use std::time::Duration;
@@ -51,32 +51,6 @@ async fn release_all(world: &World) {
     assert_eq!(world.disk(1).mirrors().len(), 1);
 }
 
-/// Like `pooled`, with nine mirrors of one region each.
-async fn swollen() -> World {
-    let world = pooled().await;
-    for id in 4..=9 {
-        world.store.add_mirror(MirrorId(id), REGION);
-    }
-    world.group.change(|config| {
-        for disk in config.disks.values_mut() {
-            disk.blocks *= 3;
-        }
-        for id in 4..=9 {
-            let mut mirror = config.mirrors[&MirrorId(id - 3)].clone();
-            for copy in &mut mirror.members {
-                copy.base += u64::from(2 * REGION);
-            }
-            config.mirrors.insert(MirrorId(id), mirror);
-            let fs = config.filesystems.get_mut(&FS).unwrap();
-            fs.mirrors.push(MirrorId(id));
-        }
-        config.next.mirror = 10;
-    });
-    sleep(Duration::from_secs(1)).await;
-    world.recovered().await;
-    world
-}
-
 #[tokio::test(start_paused = true)]
 async fn large_files_take_unused_regions_first() {
     let world = pooled().await;
@@ -90,35 +64,6 @@ async fn large_files_take_unused_regions_first() {
         let large = disk.alloc(Use::Data, None, REGION).await.unwrap();
         assert_eq!(large.start.mirror == small.mirror, is_last);
     }
-    world.check();
-}
-
-#[tokio::test(start_paused = true)]
-async fn writers_leave_the_excess_mirrors() {
-    let world = swollen().await;
-    let disk = world.disk(1);
-    let near = Some(BlockNo::new(MirrorId(9), 0));
-    let before = disk.alloc(Use::Meta, near, 1).await.unwrap();
-    assert_eq!(before.start.mirror, MirrorId(9));
-
-    sleep(Duration::from_secs(1)).await;
-    disk.usage().await.unwrap();
-    sleep(Duration::from_secs(1)).await;
-    for use_ in [Use::Meta, Use::Data] {
-        let after = disk.alloc(use_, near, 1).await.unwrap();
-        assert!(after.start.mirror <= MirrorId(3), "{after:?}");
-    }
-
-    // They still give all their space to a file that needs it.
-    let mut blocks = 3;
-    loop {
-        match disk.alloc(Use::Data, None, REGION).await {
-            Ok(extent) => blocks += extent.len,
-            Err(DiskError::NoSpace) => break,
-            Err(error) => panic!("{error}"),
-        }
-    }
-    assert_eq!(blocks, 9 * REGION);
     world.check();
 }
 

@@ -55,16 +55,16 @@ impl Allocator {
         regions.any(|(id, region)| self.is_usable(*id, region) && self.admits(use_, id.0))
     }
 
-    /// The homes that a use belongs in, without the excess mirrors.
+    /// The homes that a use belongs in.
     pub(super) fn homes_of(&self, use_: Use) -> impl Iterator<Item = MirrorId> {
         let homes = self.homes.iter().copied();
-        homes.filter(move |home| self.belongs_in(use_, *home) && !self.is_excess(*home))
+        homes.filter(move |home| self.belongs_in(use_, *home))
     }
 
     /// The mirror in which a use should first ask for a region. A file's first block wants to be
-    /// near its inode, which may lie in a mirror without data, or in an excess one.
+    /// near its inode, which may lie in a mirror without data.
     pub fn mirror_near(&self, use_: Use, near: MirrorId) -> Option<MirrorId> {
-        if self.belongs_in(use_, near) && !self.is_excess(near) {
+        if self.belongs_in(use_, near) {
             return Some(near);
         }
         self.homes_of(use_).next()

@@ -333,25 +333,6 @@ fn directories_stay_in_few_mirrors() {
 }
 
 #[test]
-fn excess_mirrors_come_last() {
-    let mut allocator = Allocator::default();
-    let mirrors = [1, 2, 3].map(MirrorId);
-    allocator.set_mirrors(VecSet::new(), &mirrors);
-    lease_empty(&mut allocator, 1, Use::Meta);
-    lease_empty(&mut allocator, 3, Use::Data);
-
-    let excess = VecSet::from([MirrorId(2), MirrorId(3)]);
-    assert_eq!(allocator.set_excess(excess.clone()), [(MirrorId(3), 0)]);
-    assert!(allocator.set_excess(excess).is_empty());
-    assert_eq!(Vec::from_iter(allocator.homes_of(Use::Data)), [MirrorId(1)]);
-
-    let space = |free| Space::of(2 * REGION_BLOCKS, vec![0, free]);
-    let spaces = [1, 2, 3].map(|id| (MirrorId(id), space(100 * id)));
-    let candidates = allocator.candidates(&spaces, Some(MirrorId(3)), |_| true);
-    assert_eq!(candidates, mirrors.map(|mirror| (mirror, 1)));
-}
-
-#[test]
 fn only_removals_pass_the_floor() {
     use crate::api::InWindow;
     use crate::blocks::search::Goal;

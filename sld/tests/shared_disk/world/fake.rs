@@ -86,10 +86,6 @@ impl FakeStore {
         })))
     }
 
-    pub(crate) fn add_mirror(&self, mirror: MirrorId, blocks: u32) {
-        self.0.lock().sizes.insert(mirror, blocks);
-    }
-
     /// Starts a new incarnation of a node.
     pub(crate) fn node(&self, node: NodeId) -> Arc<FakeMirrors> {
         let mut s = self.0.lock();

@@ -159,19 +159,3 @@ fn a_failed_disk_frees_the_spares() {
     assert!(!empty.is_empty());
     assert_eq!(config.dispensable(FS, empty.clone()), empty);
 }
-
-#[test]
-fn only_unneeded_young_mirrors_are_excess() {
-    let mut config = shrinkable(&[4000; 3]);
-    assert!(config.excess_mirrors(FS.into(), 0, 0).is_empty());
-
-    fill(&mut config);
-    let size = config.size_of(FS);
-    assert!(config.excess_mirrors(FS.into(), size / 2, 0).is_empty());
-    assert!(config.excess_mirrors(FS.into(), 0, size).is_empty());
-
-    let excess = config.excess_mirrors(FS.into(), size / 10, 0);
-    let needed = &all(&config) - &excess;
-    assert!(needed.last() < excess.first());
-    assert!((size / 5..size / 2).contains(&config.blocks_in(&needed)));
-}

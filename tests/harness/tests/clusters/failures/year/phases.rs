@@ -117,8 +117,9 @@ impl Year {
 
         // A drive that holds up all programs for half a minute deserves a look.
         self.allow("stalled", "on node");
-        self.allow("disk_silent", "d5");
-        self.spoil_running(5, Retry::Endless);
+        self.allow("disk_silent", "d2");
+        // The balancing may have moved all old files to the large disks.
+        self.spoil_running(2, Retry::Endless);
     }
 
     fn lose_disk(&self, node: usize, order: &str) {
