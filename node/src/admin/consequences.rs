@@ -101,7 +101,14 @@ impl<'a> Affected<'a> {
 /// Describes what a change of the configuration means for the data.
 pub(crate) fn consequences(before: &Config, after: &Config) -> Vec<String> {
     let mut lines = dangers(before, after);
-    lines.extend(lost_held_copies(before, after));
+    lines.extend(effects_on_copies(before, after));
+    lines
+}
+
+/// Describes the copies that a change makes, lacks or gives up. Unlike `consequences`, this also
+/// suits a configuration in which the new copies are already complete.
+pub(super) fn effects_on_copies(before: &Config, after: &Config) -> Vec<String> {
+    let mut lines = Vec::from_iter(lost_held_copies(before, after));
     lines.extend(outdated_copies::given_up(before, after));
     let affected = Affected::count(before, after);
 

@@ -1,7 +1,7 @@
 //! `fs set`, `fs rename`, `fs grow`, `fs delete` and `balance`.
 
 use super::change::How;
-use super::consequences::consequences;
+use super::consequences::effects_on_copies;
 use crate::failure::{Failure, Outcome, bail};
 use crate::node::{Answers, Node, find_fs, in_full};
 use crate::report::answer::{Answer, FsSetting, TaskAction};
@@ -360,9 +360,35 @@ pub fn describe_balance(mut config: Config) -> String {
     };
     [
         vec![state.into()],
-        consequences(&config, &balanced),
+        effects_on_copies(&config, &balanced),
         changing_disks(&config, &balanced),
     ]
     .concat()
     .join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::three;
+    use cluster::DiskId;
+
+    #[test]
+    fn balancing_announces_no_revert() {
+        let mut config = three();
+        for (id, mirror) in &mut config.mirrors {
+            for (copy, disk) in mirror.members.iter_mut().zip([DiskId(1), DiskId(2)]) {
+                copy.disk = disk;
+                copy.base = u64::from((id.0 - 1) * mirror.blocks);
+            }
+        }
+        config.apply(&Command::Pool(PoolCommand::Enable(
+            config.nodes.keys().copied().collect(),
+        )));
+        config.pool.is_stopped = true;
+
+        let text = describe_balance(config);
+        assert!(text.contains("new copies on n3"), "{text}");
+        assert!(!text.contains("reverts"), "{text}");
+    }
 }
