@@ -32,10 +32,10 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 const NODES: [usize; 5] = [1, 2, 3, 4, 5];
-const DISK_SIZE: &str = "3000M";
-/// In the end, each of the last two disks must hold all mirrors. With this size, the file system must
-/// give back half of the pool after it has been full.
-const LAST_DISK_SIZE: &str = "5500M";
+const DISK_SIZE: &str = "3500M";
+/// In the end, each of the last two disks must hold all mirrors. Without a limit, the full file
+/// system would take all five, and keep about half of that, because the load goes on using it.
+const LIMIT: &str = "2G";
 /// The size of each large file of the load.
 const LARGE_MIB: u64 = 32;
 const PACE: Pace = Pace {
@@ -106,12 +106,8 @@ impl Year {
         });
         journal.say(&format!("the cluster is in {}", cluster.dir().display()));
 
+        on(&cluster, 1, &format!("fs set dev limit={LIMIT}"));
         sectors::write_old_files(&cluster);
-        for node in [1, 2] {
-            let grow = format!("truncate -s {LAST_DISK_SIZE} state/n{node}/disk.img");
-            sh(cluster.dir(), &grow);
-            on(&cluster, node, &format!("disk grow d{node}"));
-        }
         let schedule = Schedule::with_past(&cluster, length);
         cluster.stop(&NODES);
         machines.install(&cluster);

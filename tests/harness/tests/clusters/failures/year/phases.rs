@@ -4,7 +4,7 @@ use super::alerts::Trouble;
 use super::machines::{self, CRAMPED_NODE};
 use super::sectors::Retry;
 use super::{NODES, PATIENCE, Year, now_s};
-use crate::disks::healing::{has_problem, list};
+use crate::disks::healing::has_problem;
 use crate::failures::system_disks::PREAMBLE;
 use clap::ValueEnum;
 use harness::cluster::sh;
@@ -15,8 +15,6 @@ const YEAR_2000_S: i64 = 946_728_000;
 /// This node follows the schedule and sends to the second site, so its clock matters most.
 const NODE_WITHOUT_BATTERY: usize = 1;
 const LOST_NODE: usize = 5;
-/// The mirrors that fit on one disk, if the healing leaves the file system its room to grow.
-const ALLOCATED_MAX: u64 = 4400 << 20;
 
 /// A runaway program takes all space. It keeps taking what others free, until `enough` exists.
 const FILL: &str = "
@@ -51,10 +49,7 @@ impl Year {
             Phase::FullFileSystem => self.fill_file_system(),
             Phase::FullSystemDisk => self.fill_system_disk(),
             Phase::BadSectors => self.spoil_sectors(),
-            Phase::VanishedDisk => {
-                self.wait_for_pool();
-                self.lose_disk(3, "vanish");
-            }
+            Phase::VanishedDisk => self.lose_disk(3, "vanish"),
             Phase::DeadDisk => self.lose_disk(4, "die"),
             Phase::LostNode => self.lose_node(),
             Phase::Reboots => self.reboot_all(),
@@ -86,18 +81,6 @@ impl Year {
         self.settle();
     }
 
-    /// Waits until the emptied file system has given back so many mirrors that one disk can hold
-    /// the rest. A mirror cannot go back once one of its disks has died.
-    fn wait_for_pool(&self) {
-        let what = "the file system has given the pool back";
-        self.cluster.wait_status(1, what, PATIENCE, |status| {
-            let mirrors = list(&status["mirrors"]).iter();
-            let sizes = mirrors.map(|mirror| mirror["size_bytes"].as_u64().expect("a size"));
-            (1..=ALLOCATED_MAX).contains(&sizes.sum())
-        });
-        self.journal.say(what);
-    }
-
     /// No program may notice this.
     fn fill_system_disk(&self) {
         let system = self.machines.system_disk();
@@ -117,9 +100,8 @@ impl Year {
 
         // A drive that holds up all programs for half a minute deserves a look.
         self.allow("stalled", "on node");
-        self.allow("disk_silent", "d2");
-        // The balancing may have moved all old files to the large disks.
-        self.spoil_running(2, Retry::Endless);
+        self.allow("disk_silent", "d5");
+        self.spoil_running(5, Retry::Endless);
     }
 
     fn lose_disk(&self, node: usize, order: &str) {
