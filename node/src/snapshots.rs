@@ -281,6 +281,7 @@ impl Node {
         let is_own =
             |made: &&Snapshot| (&made.title.name, made.title.uuid) == (&title.name, title.uuid);
         let mut attempts = 0;
+        let mut first_epoch = Some(self.config().epoch);
         loop {
             while self.sld.awaited().is_some() {
                 sleep(PAUSE).await;
@@ -304,6 +305,15 @@ impl Node {
                 // A program on another node may look for it as soon as the command returns.
                 self.spread_revision(&config, fs).await;
                 return Ok(made.clone());
+            }
+
+            // A new epoch often ends what has held the attempt up, such as a disk that hangs. So
+            // the first one renews the time.
+            if first_epoch
+                .take_if(|epoch| *epoch != config.epoch)
+                .is_some()
+            {
+                began = Instant::now();
             }
 
             // One long drain may use up the time, and another snapshot point may then come first.

@@ -123,6 +123,33 @@ fn status_names_the_chain_of_a_stall() {
     assert!(pulsar(&cluster, 1, &["events"]).contains("advances again"));
 }
 
+/// The cluster gives the disk up after 30 s, which is longer than a snapshot usually keeps trying.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_snapshot_outlasts_a_hanging_disk() {
+    // This disk must outlive the cluster.
+    let slow_disk;
+    let (disk, cluster) = cluster_with_bad_disk();
+    cluster.stop(&[3]);
+    slow_disk = BadDisk::below(&cluster, 3);
+    cluster.start(&[3]);
+    cluster.wait_healthy();
+
+    // The snapshot notices the recovery that follows only if that takes a while.
+    let calls = sync_and_stat(&cluster, 1, || disk.order("hang"));
+    slow_disk.order("slow 200");
+    pulsar(&cluster, 1, &["snapshot", "create", "dev", "during"]);
+
+    slow_disk.order("well");
+    disk.order("well");
+    finish(calls);
+    let kept = fs::metadata(cluster.mount(3).join(".snapshots/during/file"));
+    assert_eq!(
+        kept.expect("the snapshot has the file").len(),
+        1 + (1 << 20)
+    );
+}
+
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn slow_disks_and_locks_are_no_stalls() {
