@@ -265,12 +265,21 @@ fn killed_daemons_end_without_their_fd_keepers() {
         looks = if waits { looks + 1 } else { 0 };
         looks == 3
     });
+
+    // Some builds of Linux 7.3 let a kill end this wait, and then no thread is left.
+    let stacks = sh(
+        cluster.dir(),
+        &format!("cat /proc/{daemon}/task/*/stack || true"),
+    );
+    let is_killable = stacks.contains("fuse_launder_folio_killable");
+    let survivors = usize::from(!is_killable);
+
     for pid in fd_keepers(&cluster).into_iter().chain([daemon]) {
         kill(Pid::from_raw(pid), Signal::SIGKILL).expect("a signal");
     }
     cluster.verb("resume", &[2]);
-    soon("only the purge is left", || {
-        living_threads(daemon).len() == 1
+    soon("only an unkillable purge is left", || {
+        living_threads(daemon).len() == survivors
     });
 
     // Nothing would ever come of a wait for this daemon.
