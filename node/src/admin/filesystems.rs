@@ -371,7 +371,6 @@ pub fn describe_balance(mut config: Config) -> String {
 mod tests {
     use super::*;
     use crate::testing::three;
-    use cluster::DiskId;
 
     #[test]
     fn balancing_announces_no_revert() {
@@ -382,9 +381,8 @@ mod tests {
                 copy.base = u64::from((id.0 - 1) * mirror.blocks);
             }
         }
-        config.apply(&Command::Pool(PoolCommand::Enable(
-            config.nodes.keys().copied().collect(),
-        )));
+        config.level = Level::PLANNER;
+        config.pool.limits.insert(FsId(1), None);
         config.pool.is_stopped = true;
 
         let text = describe_balance(config);
