@@ -7,6 +7,7 @@
 //! - An alert calls a problem current only if this node's last report has confirmed it.
 //! - An end follows only a beginning, and only if no node that answers still suspects the problem.
 //!   If the problem is that of one node, this node must be among them.
+//! - Another problem can keep a new one from being sent, but never one that is already open.
 
 use super::book::{AlertBook, Told, problem_key};
 use node::report::problem::{
@@ -60,7 +61,7 @@ impl Elsewhere {
 
 /// The problems that a destination has been told, and that speak for others with the same cause.
 struct Speakers {
-    /// Of the nodes that lack a quorum and reach each other, the first speaks for all.
+    /// If several nodes lack a quorum and reach each other, one alert covers all of them.
     has_cut_off: bool,
     /// One slow disk holds up the work of all nodes, so a stall speaks for those that are no worse.
     worst_stall: Option<Severity>,
