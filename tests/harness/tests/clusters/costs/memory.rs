@@ -1,9 +1,11 @@
 //! The daemons give back the memory that they no longer need.
 
 use crate::common::{SOON, pulsar};
+use harness::baddisk::BadDisk;
 use harness::cluster::{Options, RealCluster, sh};
 use serde_json::Value;
 use std::fs;
+use std::os::unix::fs::chown;
 use std::path::PathBuf;
 
 const MIB: u64 = 1 << 20;
@@ -172,4 +174,40 @@ fn the_cache_gives_way_to_a_program() {
     cluster.wait_status(1, "the cache may grow again", SOON, |status| {
         bytes_of(status, "cache_limit_bytes") > GROUP_BYTES - PROGRAM_MIB * MIB
     });
+}
+
+/// Each change of a directory's owner can begin a flush that no call waits for.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn new_owners_pile_up_no_flushes() {
+    const CHANGES: u32 = 5000;
+    const GROWTH_BYTES_MAX: u64 = 32 * MIB;
+
+    // This disk must outlive the cluster.
+    let disk;
+    let cluster = RealCluster::up(&Options {
+        copies: 3,
+        ..Options::default()
+    });
+    sh(&cluster.mount(1), "mkdir dir && sync -f .");
+
+    // The new daemon of n1 cannot tell that no other node knows the directory, so it sends notices.
+    cluster.stop(&[1, 2]);
+    disk = BadDisk::below(&cluster, 2);
+    cluster.start(&[1, 2]);
+    cluster.wait_healthy();
+    let dir = cluster.mount(1).join("dir");
+    let give = |user| chown(&dir, Some(user), None).expect("a new owner");
+    give(CHANGES);
+
+    let daemons = cluster.daemons();
+    let resident = || -> u64 { daemons.iter().copied().map(anonymous_bytes).sum() };
+    let before = resident();
+    disk.order("hang");
+    for user in 0..CHANGES {
+        give(user);
+    }
+    let growth = resident().saturating_sub(before);
+    disk.order("well");
+    assert!(growth <= GROWTH_BYTES_MAX, "{growth} bytes");
 }
