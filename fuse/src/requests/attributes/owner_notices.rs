@@ -19,9 +19,13 @@ use sld::Notices;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 
 const FILES_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
+/// Maximum number of directories' changes that are flushed early at a time. No call waits for these
+/// flushes, so they would otherwise pile up behind a slow disk.
+const EARLY_FLUSHES_MAX: usize = 16;
 
 /// A notice that has left before the change of its file.
 struct EarlyNotice {
@@ -34,12 +38,14 @@ struct EarlyNotice {
 /// The early notices of a mount whose tokens have stayed.
 pub(crate) struct OwnerNotices {
     early: Mutex<LruCache<Ino, EarlyNotice>>,
+    early_flushes: Arc<Semaphore>,
 }
 
 impl Default for OwnerNotices {
     fn default() -> Self {
         OwnerNotices {
             early: Mutex::new(LruCache::sparse(FILES_MAX)),
+            early_flushes: Arc::new(Semaphore::new(EARLY_FLUSHES_MAX)),
         }
     }
 }
@@ -98,6 +104,11 @@ impl OwnerNotices {
             }
         }
         is_heeded.store(true, Ordering::SeqCst);
+    }
+
+    /// Allows one early flush of a directory's change, unless too many are running.
+    pub(crate) fn admit_early_flush(&self) -> Option<OwnedSemaphorePermit> {
+        self.early_flushes.clone().try_acquire_owned().ok()
     }
 
     /// Call this before a file's exclusive token leaves, or the file is freed.

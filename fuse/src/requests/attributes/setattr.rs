@@ -14,7 +14,7 @@ use fuser::{Errno, FileHandle, INodeNo, ReplyAttr, Request, TimeOrNow};
 use sld::{FlushTarget, Notices};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::SystemTime;
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 /// The set-user-id, set-group-id and sticky bits.
 const SPECIAL_BITS: u32 = 0o7000;
@@ -45,7 +45,12 @@ fn changes_cached_rights(found: &Attributes, set: &SetAttributes) -> bool {
 
 /// Sends the notice of a directory. Each node whose kernel knows it will ask for the token, which
 /// leaves only when the change is durable. So the flush begins while the notice travels.
-async fn tell_of_directory(fs: FileSystem, notices: &Notices, dir: Ino) {
+async fn tell_of_directory(
+    fs: FileSystem,
+    notices: &Notices,
+    dir: Ino,
+    permit: OwnedSemaphorePermit,
+) {
     let mut told = notices.tell(dir.object());
     tokio::select! {
         biased;
@@ -61,6 +66,7 @@ async fn tell_of_directory(fs: FileSystem, notices: &Notices, dir: Ino) {
         if let Err(error) = fs.disk().flush_quietly(&change).await {
             tracing::debug!(%dir, %error, "cannot flush a directory's new owner early");
         }
+        drop(permit);
     });
     told.await;
 }
@@ -282,15 +288,16 @@ impl Context {
 
         // A separate task does this, because the change stands even if the caller is killed.
         let siblings = self.siblings.others(self.id);
-        let is_directory = changed.is_some_and(|inode| inode.kind == FileKind::Directory);
+        let directory = changed.filter(|inode| inode.kind == FileKind::Directory);
+        let early_flush = directory.and_then(|_| self.owner_notices.admit_early_flush());
         let fs = self.fs.for_call(None);
         let sent = self.runtime.spawn(async move {
             // This mount gives its kernel the owner in the reply.
             for sibling in siblings {
                 sibling.given(inode.0).await;
             }
-            if is_directory {
-                tell_of_directory(fs, &notices, inode).await;
+            if let Some(permit) = early_flush {
+                tell_of_directory(fs, &notices, inode, permit).await;
             } else if !is_out_of_reach {
                 notices.tell(inode.object()).await;
             }
