@@ -150,6 +150,36 @@ fn a_snapshot_outlasts_a_hanging_disk() {
     );
 }
 
+/// A command that has waited for its own node must not take the work of the meantime for its state.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_returning_node_takes_no_late_snapshot() {
+    /// A snapshot keeps trying for 15 s.
+    const ABSENCE: Duration = Duration::from_secs(17);
+
+    let cluster = RealCluster::up(&Options::default());
+    // The first snapshot switches the feature on, which would wait for n3 too.
+    pulsar(&cluster, 1, &["snapshot", "create", "dev", "first"]);
+
+    // The attempt waits for n3 until n1 has frozen.
+    cluster.verb("pause", &[3]);
+    let output = std::thread::scope(|scope| {
+        let command = scope.spawn(|| cluster.pulsar(1, &["snapshot", "create", "dev", "late"]));
+        sleep(Duration::from_millis(1500));
+        cluster.verb("pause", &[1]);
+        cluster.verb("resume", &[3]);
+
+        sleep(ABSENCE);
+        sh(&cluster.mount(2), "touch later && sync -f .");
+        cluster.verb("resume", &[1]);
+        command.join().expect("the thread ends").expect("it runs")
+    });
+    assert_ne!(output.code, 0, "{}", output.text);
+
+    cluster.wait_healthy();
+    assert!(!pulsar(&cluster, 2, &["snapshot", "list", "dev"]).contains("late"));
+}
+
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn slow_disks_and_locks_are_no_stalls() {
