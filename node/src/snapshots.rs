@@ -7,6 +7,8 @@
 //! - A slow node fails a snapshot point before any writer stops.
 //! - No snapshot point begins in the first minute of a node's absence, because it would cost that
 //!   node its unwritten changes.
+//! - A coordinator whose time is over takes no snapshot if it was declared dead meanwhile, or if
+//!   the file system has reverted.
 //! - No sweep begins before each node has flushed what it had prepared for the deleted snapshots.
 //!
 //! Excludes: the commit barrier (`sld`), the kept blocks (`fs`), and the work that needs no command
@@ -25,10 +27,10 @@ use crate::questions::{SnapshotReply, SnapshotStep};
 use crate::report::answer::Answer;
 use crate::report::status::node_name;
 use cluster::config::{
-    Attempt, Command, Config, Expiry, Level, MemberState, MirrorInfo, Origin, PoolCommand,
+    Attempt, Command, Config, Expiry, Level, Life, MemberState, MirrorInfo, Origin, PoolCommand,
     RetentionCommand, Snapshot, SnapshotCommand, SnapshotPoint, SnapshotScope, Title,
 };
-use cluster::{BoxFuture, FsId, Layer, VecSet, View};
+use cluster::{BoxFuture, Epoch, FsId, Layer, VecSet, View};
 use expiry::Expiries;
 use fs::upkeep::check::Progress;
 use fs::{FileSystem, Ino};
@@ -91,6 +93,30 @@ struct Wanted {
     expiry: Option<Expiry>,
     /// The directories that it covers, unless it covers all.
     scope: Option<scopes::PreparedScope>,
+}
+
+/// The moment whose state a caller wants to keep.
+struct Start {
+    at: Instant,
+    epoch: Epoch,
+    /// The coordinator's incarnation.
+    life: Life,
+}
+
+impl Start {
+    /// Says why a snapshot would now show another state than the caller expects. That of a received
+    /// stream would carry the identity of its source nevertheless.
+    fn why_outdated(&self, config: &Config, fs: FsId) -> Option<&'static str> {
+        if self.at.elapsed() <= TRYING_MAX {
+            None
+        } else if config.has_ended(self.life) {
+            Some("this node was cut off meanwhile")
+        } else if config.last_revert(fs).abandons(self.epoch) {
+            Some("the file system has reverted meanwhile")
+        } else {
+            None
+        }
+    }
 }
 
 /// Says why the cluster cannot take a snapshot now.
@@ -281,7 +307,12 @@ impl Node {
         let is_own =
             |made: &&Snapshot| (&made.title.name, made.title.uuid) == (&title.name, title.uuid);
         let mut attempts = 0;
-        let mut first_epoch = Some(self.config().epoch);
+        let start = Start {
+            at: began,
+            epoch: self.config().epoch,
+            life: self.config().life_of(self.cluster.local()),
+        };
+        let mut first_epoch = Some(start.epoch);
         loop {
             while self.sld.awaited().is_some() {
                 sleep(PAUSE).await;
@@ -299,12 +330,15 @@ impl Node {
             self.config()
                 .admit_snapshot(fs, title, wanted.expiry)
                 .map_err(Failure::new)?;
-            let tried = self.try_snapshot(fs, wanted).await;
+            let tried = self.try_snapshot(fs, wanted, &start).await;
             let config = self.config();
             if let Some(made) = config.snapshots_of(fs).all.iter().find(is_own) {
                 // A program on another node may look for it as soon as the command returns.
                 self.spread_revision(&config, fs).await;
                 return Ok(made.clone());
+            }
+            if let Some(why) = start.why_outdated(&config, fs) {
+                bail!("no snapshot was taken: {why}; see 'pulsar status', and try again");
             }
 
             // A new epoch often ends what has held the attempt up, such as a disk that hangs. So
@@ -345,7 +379,7 @@ impl Node {
     }
 
     /// Only the configuration tells whether the attempt has made the snapshot.
-    async fn try_snapshot(&self, fs: FsId, wanted: &Wanted) -> Outcome<()> {
+    async fn try_snapshot(&self, fs: FsId, wanted: &Wanted, start: &Start) -> Outcome<()> {
         let ready = || {
             let view = self.cluster.view().borrow().clone();
             obstacle(&view, fs)
@@ -370,8 +404,8 @@ impl Node {
             return Ok(());
         }
 
-        // A rival that this configuration does not show yet ends the attempt.
-        if self.is_redundant(&config, fs, wanted) {
+        // A rival or an epoch that this configuration does not show yet ends the attempt.
+        if self.is_redundant(&config, fs, wanted) || start.why_outdated(&config, fs).is_some() {
             return Ok(());
         }
 
