@@ -61,6 +61,22 @@ pub(crate) fn guess_class(path: &Path) -> Class {
     }
 }
 
+/// Whether the processor reports a hypervisor. Only x86 has such a flag.
+pub(crate) fn is_in_virtual_machine() -> bool {
+    match linux::look::patiently(|| std::fs::read_to_string("/proc/cpuinfo")) {
+        Ok(processors) => has_hypervisor(&processors),
+        Err(error) => {
+            tracing::warn!(%error, "cannot read /proc/cpuinfo, so this machine counts as physical");
+            false
+        }
+    }
+}
+
+fn has_hypervisor(processors: &str) -> bool {
+    let flags = processors.lines().find(|line| line.starts_with("flags"));
+    flags.is_some_and(|flags| flags.split_whitespace().any(|flag| flag == "hypervisor"))
+}
+
 /// Finds out whether a disk is a sparse file, or a loop device on one.
 pub(crate) fn of_disk(path: &Path) -> std::io::Result<Backing> {
     let about = path.metadata()?;
@@ -149,4 +165,20 @@ fn device_of(path: &Path) -> Option<Device> {
     } else {
         file.dev()
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::has_hypervisor;
+
+    #[test]
+    fn only_the_flag_shows_a_hypervisor() {
+        assert!(has_hypervisor(
+            "processor\t: 0\nflags\t\t: fpu hypervisor lahf_lm\n"
+        ));
+        assert!(!has_hypervisor(
+            "model name\t: hypervisor\nflags\t\t: fpu vmx\n"
+        ));
+        assert!(!has_hypervisor("processor\t: 0\nFeatures\t: fp asimd\n"));
+    }
 }

@@ -7,6 +7,7 @@ use crate::alerts::Alerts;
 use crate::charts::Charts;
 use crate::commands::{Commands, Volumes, consent};
 use crate::control::server::Server;
+use crate::disks::backing;
 use crate::disks::open::{Opened, open_all};
 use crate::disks::ssds::Ssds;
 use crate::fullness::SnapshotSpace;
@@ -335,7 +336,10 @@ async fn start_node(
             commit,
         }),
         mirror_options: settings.mirror_options(),
-        sld_options: node::cache_of(settings.cache_bytes()),
+        sld_options: sld::Options {
+            doubts_rotation: backing::is_in_virtual_machine(),
+            ..node::cache_of(settings.cache_bytes())
+        },
         between: Box::new(()),
         inherited,
     })

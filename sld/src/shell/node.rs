@@ -66,6 +66,10 @@ pub struct Options {
     /// How long an operation first waits for tokens out of their order. Only a deadlock or a slow
     /// node takes longer.
     pub patience: Duration,
+    /// Whether a disk that confirms writes quickly counts as an SSD, although its kernel says that
+    /// it rotates. That suits virtual machines, where most disks make that claim. Elsewhere such a
+    /// disk is more likely an HDD behind the write cache of a RAID controller.
+    pub doubts_rotation: bool,
     #[doc(hidden)]
     pub planted: Planted,
 }
@@ -81,6 +85,7 @@ impl Default for Options {
             read_ahead_blocks: 16_384,
             time_slices: SliceTimes::default(),
             patience: Duration::from_millis(100),
+            doubts_rotation: false,
             planted: Planted::default(),
         }
     }

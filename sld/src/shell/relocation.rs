@@ -102,7 +102,7 @@ impl DiskShared {
     }
 
     /// Whether a copy of a mirror may lie on an HDD, where each fragment would cost every later
-    /// reader a seek. Most virtual disks claim to rotate, so their measured speed beats that guess.
+    /// reader a seek.
     fn may_seek(&self, config: &Config, mirror: MirrorId) -> bool {
         if config.is_on_flash(mirror) {
             return false;
@@ -111,7 +111,8 @@ impl DiskShared {
         let info = config.mirrors.get(&mirror);
         let copies = info.into_iter().flat_map(|info| &info.members);
         let mut classes = copies.filter_map(|copy| config.classes.disks.get(&copy.disk));
-        classes.any(|known| known.class == Class::Hdd && !known.is_guess)
+        let trusts_guess = !self.node.options.doubts_rotation;
+        classes.any(|known| known.class == Class::Hdd && (trusts_guess || !known.is_guess))
             || self.node.mirrors.scatter_pause(mirror).is_some()
     }
 }

@@ -152,23 +152,34 @@ fn logs_and_reservations_stay_in_place() {
     });
 }
 
-/// The first cluster knows its HDDs only by their speed, and the second one only by their class.
+/// The only sign by which a cluster can recognise its HDDs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum HddSign {
+    Speed,
+    Administrator,
+    /// The write cache of a RAID controller hides the speed.
+    Kernel,
+}
+
 #[test]
 fn images_on_hdds_stay_in_order() {
     const MIBS: usize = 12;
-    for rotating_percent in [100, 0] {
+    for sign in [HddSign::Speed, HddSign::Administrator, HddSign::Kernel] {
         let options = WorldOptions {
-            rotating_percent,
+            rotating_percent: if sign == HddSign::Speed { 100 } else { 0 },
             ..usual_options()
         };
         with_world(&options, async |world| {
-            if rotating_percent == 0 {
-                for disk in world.newest().disks.keys() {
-                    let class = PoolCommand::Classes(ClassCommand::SetDisk(*disk, Class::Hdd));
-                    let set = world.propose(Command::Pool(class)).await;
-                    set.expect("a class");
-                }
+            for disk in world.newest().disks.keys() {
+                let class = match sign {
+                    HddSign::Speed => continue,
+                    HddSign::Administrator => ClassCommand::SetDisk(*disk, Class::Hdd),
+                    HddSign::Kernel => ClassCommand::Guess(*disk, Class::Hdd),
+                };
+                let command = Command::Pool(PoolCommand::Classes(class));
+                world.propose(command).await.expect("a class");
             }
+
             let fs = fs_of(world, 0);
             let image = make(&fs, "image").await?;
             for mib in 0..MIBS {
@@ -181,7 +192,7 @@ fn images_on_hdds_stay_in_order() {
                 write(&fs, image, step * 5 % MIBS * MIB, MIB, 2).await?;
             }
             fs.sync().await?;
-            assert!(places(&fs, image).await? == before, "{rotating_percent}");
+            assert!(places(&fs, image).await? == before, "{sign:?}");
             Ok(())
         });
     }
