@@ -198,6 +198,34 @@ fn images_on_hdds_stay_in_order() {
     }
 }
 
+/// If the stale copies took over, a relocated block would be in neither of its places.
+#[test]
+fn stale_copies_keep_overwrites_in_place() {
+    const MIBS: usize = 12;
+    with_world(&usual_options(), async |world| {
+        let fs = fs_of(world, 0);
+        let image = make(&fs, "image").await?;
+        fill(&fs, image, MIBS, 1).await?;
+        let before = places(&fs, image).await?;
+
+        world.stop(2).await.expect("a stop");
+        let left = world.until("a copy is stale", |world| !world.in_sync());
+        left.await.expect("a stale copy");
+        world.settled().await.expect("a cluster");
+        fill(&fs, image, MIBS, 2).await?;
+        assert!(places(&fs, image).await? == before);
+
+        world.start(2).await.expect("a start");
+        let resync = world.until("all copies are current", World::in_sync);
+        resync.await.expect("a resync");
+        world.settled().await.expect("a cluster");
+        sleep(CHECKPOINT_TIME).await;
+        fill(&fs, image, MIBS, 3).await?;
+        assert!(places(&fs, image).await? != before, "it relocates again");
+        Ok(())
+    });
+}
+
 #[test]
 fn a_full_file_system_takes_overwrites() {
     const MIBS: usize = 4;
