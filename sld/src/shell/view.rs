@@ -189,6 +189,7 @@ impl DiskShared {
         state.known_mirrors.extend(mirrors);
         state.wb.set_away(away.clone());
         state.wb.set_can_mix(config.level >= Level::SHORTCUTS);
+        state.relocations.note_copies(config, self.fs);
         state.allocator.set_mirrors(&away | &suspects, &homes);
         state.allocator.set_peers(peers);
         state.allocator.set_striped_disks(striped);
