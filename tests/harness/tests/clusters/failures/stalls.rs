@@ -180,6 +180,27 @@ fn a_returning_node_takes_no_late_snapshot() {
     assert!(!pulsar(&cluster, 2, &["snapshot", "list", "dev"]).contains("late"));
 }
 
+/// The death of a node begins a recovery, which then waits for the disk too.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_snapshot_outlasts_a_stalled_recovery() {
+    let (disk, cluster) = cluster_with_bad_disk();
+    let mut file = File::create(cluster.mount(1).join("file")).expect("a file");
+    disk.order("hang");
+    file.write_all(&vec![1; 1 << 20]).expect("it is cached");
+    let syncing = spawn(move || file.sync_all().expect("it is durable"));
+
+    // The write must reach the disk before the recovery does.
+    sleep(Duration::from_secs(1));
+    cluster.kill(&[3]);
+    pulsar(&cluster, 1, &["snapshot", "create", "dev", "during"]);
+
+    disk.order("well");
+    syncing.join().expect("the call succeeds");
+    let kept = fs::metadata(cluster.mount(2).join(".snapshots/during/file"));
+    assert_eq!(kept.expect("the snapshot has the file").len(), 1 << 20);
+}
+
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn slow_disks_and_locks_are_no_stalls() {
