@@ -350,6 +350,15 @@ impl Node {
                 began = Instant::now();
             }
 
+            // A recovery waits for a hanging disk as a flush does, so it gets as much time.
+            let is_recovering = {
+                let view = self.cluster.view().borrow().clone();
+                view.member && view.recovered != Layer::Fs
+            };
+            if is_recovering && start.at.elapsed() < DRAIN_MAX && is_wanted() {
+                began = Instant::now();
+            }
+
             // One long drain may use up the time, and another snapshot point may then come first.
             attempts += 1;
             if began.elapsed() > TRYING_MAX
