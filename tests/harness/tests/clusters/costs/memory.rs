@@ -211,3 +211,29 @@ fn new_owners_pile_up_no_flushes() {
     disk.order("well");
     assert!(growth <= GROWTH_BYTES_MAX, "{growth} bytes");
 }
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_cache_beyond_its_group_gets_reported() {
+    let Some(group) = MemoryGroup::new() else {
+        return harness::skip("cannot make a control group with a limit for memory");
+    };
+    let cluster = RealCluster::up(&Options {
+        nodes: 1,
+        copies: 1,
+        ..Options::default()
+    });
+    cluster.stop(&[1]);
+
+    let start = format!(
+        "sed -i '/^cache_mib/d' {config}; sed -i '1i cache_mib = 512' {config}
+        echo $$ >{members}; exec {program} dev --dir {dir} start 1",
+        config = cluster.config(1).display(),
+        members = group.dir.join("cgroup.procs").display(),
+        program = cluster.program().display(),
+        dir = cluster.dir().display(),
+    );
+    sh(cluster.dir(), &start);
+    let events = pulsar(&cluster, 1, &["events"]);
+    assert!(events.contains("daemon's control group"), "{events}");
+}
