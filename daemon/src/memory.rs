@@ -5,6 +5,7 @@
 
 use linux::look;
 use linux::mounts::Mounted;
+use node::report::size::human;
 use node::{CACHE_BYTES_MIN, Memory, Node};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -88,6 +89,26 @@ pub(crate) async fn follow(node: Weak<Node>) {
         drop(node);
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Describes a `cache_mib` that fits into the machine, but not into the daemon's control groups.
+/// Only the daemon can tell that, because a command runs in other groups.
+pub(crate) fn warning(config: &Path, cache_mib: Option<u32>) -> Option<String> {
+    let cache_mib = cache_mib?;
+    let cache_bytes = u64::from(cache_mib) << 20;
+    // Without these figures there is nothing to compare, and the daemon works all the same.
+    let meminfo = read(Path::new("/proc/meminfo")).ok()?;
+    let machine_bytes = of_machine(&meminfo).ok()?.total_bytes as u64;
+    let group_bytes = measure(&mut None).ok()?.total_bytes as u64;
+
+    (group_bytes < cache_bytes && cache_bytes <= machine_bytes).then(|| {
+        format!(
+            "cache_mib = {cache_mib} exceeds the {} that the daemon's control group allows, so the \
+             kernel can kill the daemon; lower it in {}",
+            human(group_bytes),
+            config.display()
+        )
+    })
 }
 
 /// Hands the memory of dropped blocks to the kernel. The pool of buffers and the allocator would

@@ -362,6 +362,7 @@ async fn start_node(
     }
     for text in warnings::find(config, settings)
         .into_iter()
+        .chain(crate::memory::warning(config, settings.cache_mib))
         .chain(opened.warnings)
     {
         node.events().add(Kind::Daemon, true, text);
