@@ -312,7 +312,6 @@ impl Node {
             epoch: self.config().epoch,
             life: self.config().life_of(self.cluster.local()),
         };
-        let mut first_epoch = Some(start.epoch);
         loop {
             while self.sld.awaited().is_some() {
                 sleep(PAUSE).await;
@@ -330,6 +329,7 @@ impl Node {
             self.config()
                 .admit_snapshot(fs, title, wanted.expiry)
                 .map_err(Failure::new)?;
+            let epoch = self.config().epoch;
             let tried = self.try_snapshot(fs, wanted, &start).await;
             let config = self.config();
             if let Some(made) = config.snapshots_of(fs).all.iter().find(is_own) {
@@ -341,21 +341,11 @@ impl Node {
                 bail!("no snapshot was taken: {why}; see 'pulsar status', and try again");
             }
 
-            // A new epoch often ends what has held the attempt up, such as a disk that hangs. So
-            // the first one renews the time.
-            if first_epoch
-                .take_if(|epoch| *epoch != config.epoch)
-                .is_some()
-            {
-                began = Instant::now();
-            }
-
-            // A recovery waits for a hanging disk as a flush does, so it gets as much time.
-            let is_recovering = {
-                let view = self.cluster.view().borrow().clone();
-                view.member && view.recovered != Layer::Fs
-            };
-            if is_recovering && start.at.elapsed() < DRAIN_MAX && is_wanted() {
+            // A hanging disk holds up each flush and each recovery, until a new epoch leaves it
+            // out. So a change of the cluster renews the time, for as long as a flush may take.
+            let view = self.cluster.view().borrow().clone();
+            let is_changing = view.config.epoch != epoch || view.recovered != Layer::Fs;
+            if view.member && is_changing && start.at.elapsed() < DRAIN_MAX && is_wanted() {
                 began = Instant::now();
             }
 
