@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 /// The interval between two measurements of the memory.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The same while the caches have nothing to give back.
+/// The same while the caches and the unwritten changes have nothing to give back.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// This many calls of `cluster::buffer::trim` empty even a full pool of the smallest buffers.
 const POOL_TRIMS: usize = 1536;
@@ -63,8 +63,8 @@ pub(crate) async fn follow(node: Weak<Node>) {
     let mut has_warned = false;
 
     while let Some(node) = node.upgrade() {
-        let cached: usize = node.sld().cache_sizes().iter().sum();
-        if cached >= CACHE_BYTES_MIN / 2 || Instant::now() >= next_idle_poll {
+        let is_idle = node.sld().block_bytes() < CACHE_BYTES_MIN / 2;
+        if !is_idle || Instant::now() >= next_idle_poll {
             next_idle_poll = Instant::now() + IDLE_POLL_INTERVAL;
             match measure(&mut hierarchies) {
                 Ok(memory) => {

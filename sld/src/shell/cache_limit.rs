@@ -3,12 +3,16 @@
 //! Excludes: the choice of that limit (the caller, which knows the machine's memory).
 
 use super::disk::DiskShared;
-use super::node::Sld;
+use super::node::{Node, Sld};
 use cluster::BoxFuture;
 use std::sync::atomic::Ordering;
 
 /// A cache shrinks by this much under one hold of its disk's lock, so that calls pass in between.
 const PORTION_BYTES: usize = 4 << 20;
+/// No lack of memory lowers the limit of the dirty blocks further, because streams would stall.
+const DIRTY_BYTES_MIN: usize = 16 << 20;
+/// Beside a cache that has shrunk, the dirty blocks take at most one part in this many of its limit.
+const DIRTY_PARTS: usize = 4;
 
 impl Sld {
     /// The memory of each file system's cache, in bytes.
@@ -18,6 +22,16 @@ impl Sld {
             sizes.push(disk.state.lock().cache.bytes());
         }
         sizes
+    }
+
+    /// The memory of all caches and dirty blocks, in bytes. A lower limit could free some of it.
+    pub fn block_bytes(&self) -> usize {
+        let mut bytes = 0;
+        for disk in self.node.disks() {
+            let state = disk.state.lock();
+            bytes += state.cache.bytes() + state.wb.dirty_bytes();
+        }
+        bytes
     }
 
     /// The limit of each cache at the node's start, in bytes.
@@ -31,7 +45,7 @@ impl Sld {
     }
 
     /// Sets the limit of each file system's cache, and waits until all have shrunk to it. The
-    /// limit of the dirty blocks stays as it is.
+    /// limit of the dirty blocks shrinks with it, but never grows beyond its usual size.
     pub fn limit_caches(&self, bytes_max: usize) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             self.node.cache_limit.store(bytes_max, Ordering::Relaxed);
@@ -41,6 +55,18 @@ impl Sld {
                 }
             }
         })
+    }
+}
+
+impl Node {
+    /// The current limit of each file system's dirty blocks, in bytes.
+    pub(super) fn dirty_limit(&self) -> usize {
+        let usual_bytes = self.options.dirty_bytes;
+        let cache_bytes = self.cache_limit.load(Ordering::Relaxed);
+        if cache_bytes >= self.options.cache_bytes {
+            return usual_bytes;
+        }
+        usual_bytes.min(DIRTY_BYTES_MIN.max(cache_bytes / DIRTY_PARTS))
     }
 }
 

@@ -178,7 +178,7 @@ impl DiskShared {
                 let max = state
                     .commit_barrier
                     .narrowing
-                    .limit(self.node.options.dirty_bytes, self.node.cluster.now());
+                    .limit(self.node.dirty_limit(), self.node.cluster.now());
                 let is_full = |file: &ObjectId| {
                     state.wb.bytes_of(*file) >= WATCHED_BYTES
                         && state.handovers.is_watched(*file, self.node.cluster.now())
@@ -282,7 +282,7 @@ impl DiskShared {
             }
         }
 
-        let dirty_bytes_max = self.node.options.dirty_bytes;
+        let dirty_bytes_max = self.node.dirty_limit();
         let has_burst = state.wb.want_burst_before(now, &operation, dirty_bytes_max);
         state.note_pace(now, &operation, &pauses);
         state.relocations.note_writes(&operation);

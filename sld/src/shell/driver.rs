@@ -129,6 +129,7 @@ impl DiskShared {
     fn age(&self) {
         let now = self.node.cluster.now();
         let options = &self.node.options;
+        let dirty_limit = self.node.dirty_limit();
         if hold::is_on() {
             return;
         }
@@ -144,9 +145,9 @@ impl DiskShared {
             usize::MAX,
         );
         if wb.has_slow_stream() {
-            wb.want_burst(now, options.dirty_bytes);
+            wb.want_burst(now, dirty_limit);
         } else {
-            wb.want_old(now - options.age_start, AGE_BYTES, options.dirty_bytes / 4);
+            wb.want_old(now - options.age_start, AGE_BYTES, dirty_limit / 4);
         }
         wb.want_old(now - options.age_max, usize::MAX, usize::MAX);
     }

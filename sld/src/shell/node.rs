@@ -51,7 +51,8 @@ pub struct Options {
     /// Maximum memory of the clean blocks and their bookkeeping, in bytes, until
     /// [`Sld::limit_caches`] changes it.
     pub cache_bytes: usize,
-    /// `Disk::throttle` waits while there are more bytes than this in dirty blocks.
+    /// `Disk::throttle` waits while there are more bytes than this in dirty blocks. A
+    /// shrinking cache lowers this limit.
     pub dirty_bytes: usize,
     /// Maximum number of unused tokens to keep, over all file systems.
     pub tokens: usize,

@@ -1,4 +1,5 @@
-//! Counts what a database reads from the disks, while the memory of its machine is idle or short.
+//! Counts what a database reads from the disks, and what a writer keeps in memory, while the memory
+//! of their machine is idle or short.
 
 use super::in_virtual_time;
 use super::world::{World, WorldOptions};
@@ -8,6 +9,7 @@ use fs::ops::{Caller, NewNode};
 use fs::{FileSystem, Ino};
 use node::Memory;
 
+const MIB: usize = 1 << 20;
 const PIECE_BYTES: usize = 128 << 10;
 /// The database is 16 times as large as the simulator's usual cache.
 const PIECES: usize = 128;
@@ -64,6 +66,53 @@ async fn read_with_and_without_memory(world: &World) -> fs::Result<()> {
     let read = third_pass(world, file).await?;
     assert!(read > DATABASE_BYTES / 2, "{read}");
     Ok(())
+}
+
+/// Writes a large file without any `fsync`. Returns the most bytes that were dirty at a time.
+async fn dirty_peak(fs: &FileSystem, name: &str) -> fs::Result<usize> {
+    let caller = Caller::default();
+    let made = fs.make(&caller, fs.root(), name.as_bytes(), NewNode::File, 0o644);
+    let file = made.await?.ino;
+
+    let mut peak = 0;
+    for _ in 0..64 {
+        let piece = Payload::new(0, &vec![1; MIB]);
+        fs.write(file, At::End, piece, false).await?;
+        peak = peak.max(fs.disk().dirty_bytes_of(file.object()));
+    }
+    fs.sync().await?;
+    Ok(peak as usize)
+}
+
+async fn write_with_and_without_memory(world: &World) -> fs::Result<()> {
+    let fs = world.fs(0).expect("a node");
+    let peak = dirty_peak(&fs, "idle").await?;
+    assert!(peak > 32 * MIB, "{peak}");
+
+    let short = Memory {
+        total_bytes: 400 * MIB,
+        available_bytes: 0,
+    };
+    world.node(0).expect("a node").fit_caches(short).await;
+    let peak = dirty_peak(&fs, "short").await?;
+    assert!(peak <= 18 * MIB, "{peak}");
+    Ok(())
+}
+
+#[test]
+fn unwritten_changes_give_way_to_programs() {
+    let options = WorldOptions {
+        regions: Some(4),
+        has_defaults: true,
+        disk_blocks: 2 << 20,
+        ..WorldOptions::new(1, 1)
+    };
+    let ran = in_virtual_time(async {
+        let world = World::new(&options).await?;
+        let written = write_with_and_without_memory(&world).await;
+        written.map_err(|error| error.to_string())
+    });
+    ran.expect("a run");
 }
 
 #[test]
