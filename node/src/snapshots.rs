@@ -119,6 +119,11 @@ impl Start {
     }
 }
 
+/// Whether this node is a member of an epoch that has not recovered yet.
+fn is_recovering(view: &View) -> bool {
+    view.member && view.recovered != Layer::Fs
+}
+
 /// Says why the cluster cannot take a snapshot now.
 fn obstacle(view: &View, fs: FsId) -> Option<&'static str> {
     let config = &view.config;
@@ -198,9 +203,16 @@ impl Node {
                 tell(answers)(&text, 0, 0);
 
                 let alone = (!self.is_in_majority()).then_some("this node has no majority");
-                match alone.or_else(|| obstacle(&self.cluster.view().borrow(), id)) {
+                let view = self.cluster.view().borrow().clone();
+                // A recovery waits for a hanging disk as a flush does, so it gets as much time.
+                let patience = if alone.is_none() && is_recovering(&view) {
+                    DRAIN_MAX
+                } else {
+                    OUTAGE_MAX
+                };
+                match alone.or_else(|| obstacle(&view, id)) {
                     None => served = Instant::now(),
-                    Some(why) if served.elapsed() > OUTAGE_MAX => return why,
+                    Some(why) if served.elapsed() > patience => return why,
                     Some(_) => {}
                 }
             }
@@ -344,8 +356,8 @@ impl Node {
             // A hanging disk holds up each flush and each recovery, until a new epoch leaves it
             // out. So a change of the cluster renews the time, for as long as a flush may take.
             let view = self.cluster.view().borrow().clone();
-            let is_changing = view.config.epoch != epoch || view.recovered != Layer::Fs;
-            if view.member && is_changing && start.at.elapsed() < DRAIN_MAX && is_wanted() {
+            let is_changing = view.config.epoch != epoch || is_recovering(&view);
+            if is_changing && start.at.elapsed() < DRAIN_MAX && is_wanted() {
                 began = Instant::now();
             }
 
