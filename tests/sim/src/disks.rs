@@ -198,11 +198,13 @@ pub(super) async fn replace(world: &mut World, node: usize) -> Result<(), String
     let owner = world.id(node);
     let uuid = device.uuid;
     let blocks = device.data_blocks;
+    // A disk that is being removed can leave the cluster between any two of these commands.
+    let has_left = |world: &World| {
+        let config = world.config();
+        config.is_some_and(|config| !config.disks.contains_key(&id))
+    };
     if let Err(error) = world.propose(Command::DiskMissing { disk: id }).await {
-        let has_left = world
-            .config()
-            .is_some_and(|config| !config.disks.contains_key(&id));
-        return if has_left { Ok(()) } else { Err(error) };
+        return if has_left(world) { Ok(()) } else { Err(error) };
     }
 
     let Applied::Disk(new) = world
@@ -216,7 +218,11 @@ pub(super) async fn replace(world: &mut World, node: usize) -> Result<(), String
         return Err("the new disk was not added".into());
     };
 
-    world.propose(Command::DiskReplace { old: id, new }).await?;
+    if let Err(error) = world.propose(Command::DiskReplace { old: id, new }).await
+        && !has_left(world)
+    {
+        return Err(error);
+    }
     world.bay(node).take(|device| device.uuid == old);
     world.bay(node).put(device);
     Ok(())
