@@ -22,7 +22,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// How long the programs run under the fault.
 const DURATION: Duration = Duration::from_secs(70);
@@ -30,6 +30,8 @@ const DURATION: Duration = Duration::from_secs(70);
 const CALL_MAX: Duration = Duration::from_secs(50);
 /// How long `status` may lag.
 const NEWS_MAX: Duration = Duration::from_secs(15);
+/// The interval between two looks at the programs and the status.
+const ROUND: Duration = Duration::from_secs(3);
 const PROGRAMS: usize = 2;
 /// A slow disk takes this long for each call, like a busy hard disk.
 const SLOW: DiskFault = DiskFault::Slow(Duration::from_millis(30));
@@ -335,10 +337,13 @@ async fn watch(
     // For each node, the last moment at which it was outside the majority.
     let mut outside = vec![began; world.len()];
     while began.elapsed() < DURATION {
-        sleep(Duration::from_secs(3)).await;
+        let round_end = Instant::now() + ROUND;
         if fault == Fault::Restless {
+            until_amid_resync(world, round_end).await;
             check_places(world).await?;
         }
+        sleep_until(round_end).await;
+
         for (index, node) in (0..world.len()).filter_map(|index| Some((index, world.node(index)?)))
         {
             let calls = || {
@@ -405,19 +410,27 @@ async fn watch(
 /// How far the resync of each copy has come.
 type Resyncs = VecMap<(DiskId, MirrorId), u64>;
 
+fn resyncs_of(world: &World) -> Resyncs {
+    let disks = (0..world.len())
+        .filter_map(|node| world.node(node))
+        .flat_map(|node| node.mirror().status().disks);
+    let copies = disks.flat_map(|disk| disk.copies.into_iter().map(move |copy| (disk.disk, copy)));
+    copies
+        .filter_map(|(disk, copy)| Some(((disk, copy.mirror), copy.resync?.scanned)))
+        .collect()
+}
+
+/// Waits until a resync has a place to lose, but not beyond `end`. A whole drain can be over within
+/// one round.
+async fn until_amid_resync(world: &World, end: Instant) {
+    while Instant::now() < end && resyncs_of(world).values().all(|scanned| *scanned == 0) {
+        sleep(Duration::from_millis(20)).await;
+    }
+}
+
 /// Begins an epoch that changes nothing, and checks that no resync loses its place.
 async fn check_places(world: &World) -> Result<(), String> {
-    let look = || -> Resyncs {
-        let disks = (0..world.len())
-            .filter_map(|node| world.node(node))
-            .flat_map(|node| node.mirror().status().disks);
-        let copies =
-            disks.flat_map(|disk| disk.copies.into_iter().map(move |copy| (disk.disk, copy)));
-        copies
-            .filter_map(|(disk, copy)| Some(((disk, copy.mirror), copy.resync?.scanned)))
-            .collect()
-    };
-    let before = look();
+    let before = resyncs_of(world);
     world
         .propose(Command::Pool(PoolCommand::SetCopies(
             world.fs,
@@ -426,7 +439,7 @@ async fn check_places(world: &World) -> Result<(), String> {
         .await?;
     sleep(Duration::from_millis(20)).await;
 
-    match look()
+    match resyncs_of(world)
         .into_iter()
         .find(|(copy, now)| before.get(copy).is_some_and(|before| now < before))
     {
