@@ -396,8 +396,9 @@ fn costs(nodes: usize) -> Result<(), String> {
     for (small, large) in small.into_iter().zip(large) {
         println!("3 nodes: {small:.1?}; {nodes} nodes: {large:.1?}");
         // With three nodes, a copy or a token's master is often local, which saves its messages.
-        has_grown |=
-            large.messages > 3.0 * small.messages || large.flushes > 1.2 * small.flushes + 0.5;
+        // A read then needs almost none. A remote copy adds a request and its reply to it.
+        let messages_max = (3.0 * small.messages).max(small.messages + 2.5);
+        has_grown |= large.messages > messages_max || large.flushes > 1.2 * small.flushes + 0.5;
     }
 
     if has_grown {
