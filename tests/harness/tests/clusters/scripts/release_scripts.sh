@@ -102,7 +102,13 @@ publication() {
     refuses 'lacks pulsarfs_7.0.0.rc.1-1_arm64.deb' publish "$out"
     [ ! -e ../published ]
 
+    # The tag moves to a fix, so the files of the first processor are out of date.
+    git commit -qm fix --allow-empty
+    git tag -fam release v7.0.0-rc.1
     packaging release arm64
+    refuses 'lacks pulsarfs_7.0.0.rc.1-1_amd64.deb' publish "$out"
+    packaging release x86_64
+
     echo signature >../bundle
     packaging publish "$out" ../bundle
     for line in v7.0.0-rc.1 --verify-tag --prerelease 'It [heals](https://forge.invalid/o/r/blob/v7.0.0-rc.1/docs/healing.md).'; do
