@@ -18,6 +18,23 @@ require() { command -v "$1" >/dev/null || fail "$1 is missing; run 'apt install 
 
 source_version() { sed -n '/^\[workspace.package\]/,/^$/s/^version = "\(.*\)"$/\1/p' "$tree/Cargo.toml"; }
 
+# Sets `commit`, its time, and its `tags`. In a source archive, `git archive` has written them into the file `origin`.
+# The current directory must be the top of the source.
+identify_source() {
+    if [ -e .git ]; then
+        require git git
+        commit=$(git rev-parse HEAD) SOURCE_DATE_EPOCH=$(git log -1 --format=%ct) tags=$(git tag --points-at HEAD | xargs)
+        return
+    fi
+
+    commit=$(sed -n 's/^commit \([0-9a-f]*\)$/\1/p' "$packaging/origin")
+    if [ -n "$commit" ]; then
+        SOURCE_DATE_EPOCH=$(sed -n 's/^time //p' "$packaging/origin") tags=$(sed -n 's/^tag //p' "$packaging/origin")
+    else
+        commit=unknown SOURCE_DATE_EPOCH=$(date -r Cargo.toml +%s) tags=
+    fi
+}
+
 # Sets the names of a processor: `cpu` as in Linux, `architecture` as in Debian and in images, and `triple` as in Rust. `cross` is
 # the prefix of its compiler and its binutils, and is empty for this machine's own processor.
 choose_cpu() {

@@ -95,7 +95,12 @@ archives() {
 publication() {
     ln -s "$(type -P git)" bin
     for program in dpkg-shlibdeps rpmbuild qemu-{x86_64,aarch64}; do double "bin/$program" :; done
-    double bin/gh 'if [ $1 = repo ]; then echo https://forge.invalid/o/r; else printf "%s\n" "$@" >$TOP/published; fi'
+    double bin/gh 'case $1 in
+        api) cat $TOP/pushed ;;
+        repo) echo https://forge.invalid/$3 ;;
+        *) printf "%s\n" "$@" >$TOP/published ;;
+        esac'
+    export GH_REPO=o/r
     cd project
 
     out=$(packaging release x86_64)
@@ -108,6 +113,17 @@ publication() {
     packaging release arm64
     refuses 'lacks pulsarfs_7.0.0.rc.1-1_amd64.deb' publish "$out"
     packaging release x86_64
+
+    refuses 'is it pushed' publish "$out"
+    git rev-parse HEAD^ >../pushed
+    refuses 'but the files are from' publish "$out"
+    # The workflow gets only the packages from its other jobs.
+    mkdir ../downloaded
+    cp "$out"/pulsar* ../downloaded
+    refuses 'but the files are from' publish ../downloaded
+    [ ! -e ../published ]
+    git rev-parse HEAD >../pushed
+    packaging publish ../downloaded
 
     echo signature >../bundle
     packaging publish "$out" ../bundle
