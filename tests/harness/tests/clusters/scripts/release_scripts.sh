@@ -125,6 +125,10 @@ publication() {
     git rev-parse HEAD >../pushed
     packaging publish ../downloaded
 
+    truncate -s 3 "$out"/*aarch64.tar.gz
+    refuses 'differ from their SHA256SUMS' publish "$out"
+    cp ../downloaded/*aarch64.tar.gz "$out"
+
     echo signature >../bundle
     packaging publish "$out" ../bundle
     for line in v7.0.0-rc.1 --verify-tag --prerelease 'It [heals](https://forge.invalid/o/r/blob/v7.0.0-rc.1/docs/healing.md).'; do
