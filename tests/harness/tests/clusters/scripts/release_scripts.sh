@@ -65,6 +65,9 @@ kinds() {
     [ "$(ls "$out" | grep -c pulsar)" = 1 ]
     [ "$(grep -c crt-static ../builds)/$(wc -l <../builds)" = 1/1 ]
 
+    [[ $(packaging release --profile trial tarball "$cpu") = "$out"-trial-* ]]
+    sed -i '$d' ../builds
+
     double ../bin/dpkg-shlibdeps :
     packaging release deb deb "$cpu" "$cpu" 2>../said
     grep -q '^\[2/2, .* packing the Debian package' ../said
