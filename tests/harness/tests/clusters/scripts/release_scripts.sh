@@ -25,6 +25,7 @@ make_project() {
     double bin/cargo 'echo "$PULSAR_COMMIT $SOURCE_DATE_EPOCH ${*##* -- }" >>$TOP/builds
         case $* in *aarch64*) echo aarch64 ;; *x86_64*) echo x86_64 ;; *) uname -m ;; esac >$TOP/cpu'
     double bin/rustc 'echo /'
+    double bin/dpkg-query :
     for prefix in '' {x86_64,aarch64}-linux-gnu-; do double "bin/${prefix}gcc" 'echo $0'; done
 
     cp -r "$source"/{packaging,.gitattributes} project
@@ -72,8 +73,13 @@ kinds() {
     packaging release deb deb "$cpu" "$cpu" 2>../said
     grep -q '^\[2/2, .* packing the Debian package' ../said
     [ "$(grep -c crt-static ../builds)/$(wc -l <../builds)" = 1/2 ]
-    cd "$out"
-    [ "$(sha256sum --check SHA256SUMS | grep -c '^[^~]*: OK$')" = 2 ]
+    [ "$(cd "$out"; sha256sum --check SHA256SUMS | grep -c '^[^~]*: OK$')" = 2 ]
+
+    rm ../bin/dpkg-query
+    refuses 'needs Debian or Ubuntu' release tarball "$cpu"
+    git commit -qm later --allow-empty
+    git tag v7.0.0
+    refuses 'has the tag v7.0.0, but Cargo.toml has the version 7.0.0-rc.1' release deb "$cpu"
 }
 
 archives() {
