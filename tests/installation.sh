@@ -1,6 +1,6 @@
 #!/bin/bash
 # installation.sh DIRECTORY: tests the files that `packaging/release` has built there for this machine's processor. It builds nothing,
-# and needs root or sudo. On Debian and Ubuntu it installs the programs that it calls.
+# and needs root or sudo. On Debian and Ubuntu it installs the programs that it calls, except Docker, which an image needs.
 #
 # Three booted machines install, upgrade and remove each package and the tarball. The tarball alone must also run the manual's trial.
 set -euo pipefail
@@ -16,6 +16,8 @@ sha256sum --check --quiet SHA256SUMS
 cpu=$(uname -m)
 files=("$PWD"/pulsarfs_*_"$(dpkg --print-architecture)".deb "$PWD"/pulsar*"$cpu".{rpm,tar.gz,oci.tar})
 [ ${#files[@]} -gt 0 ] || { echo "$0: $1 has no files for $cpu" >&2; exit 1; }
+# The image comes last, so a missing Docker would show only after all other tests.
+[[ ${files[-1]} != *.oci.tar ]] || docker info >/dev/null || { echo "$0: the test of the image needs a running Docker" >&2; exit 1; }
 need curl getfattr:attr ip:iproute2 pgrep:procps python3 setfacl:acl /etc/protocols:netbase /usr/lib/systemd/systemd:systemd
 
 # in_empty_directory COMMAND…: the directory stays after a failure, with its logs.
