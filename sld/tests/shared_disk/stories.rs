@@ -442,6 +442,44 @@ async fn dirty_blocks_are_bounded() {
     disk.check_invariants();
 }
 
+/// Behind a silent mirror no write ends, so nothing but the higher limit can free the writer.
+#[tokio::test(start_paused = true)]
+async fn a_rising_limit_frees_waiting_writers() {
+    const CACHE_BYTES: usize = 512 << 20;
+    let (_cluster, store, _mirrors, sld, disk, _) = alone(Options {
+        cache_bytes: CACHE_BYTES,
+        dirty_bytes: CACHE_BYTES / 4,
+        ..Options::default()
+    });
+    let file = create(&disk, 1).await;
+    let mut extents = Vec::new();
+    for _ in 0..80 {
+        extents.push(disk.alloc(Use::Data, Some(file), 64).await.unwrap());
+    }
+
+    let wanted = [(inode(file), Mode::Exclusive)];
+    let _token = disk.acquire(&wanted).await.unwrap();
+    store.silence(Some(file.mirror));
+    for extent in extents {
+        let mut operation = Operation::new();
+        for block in extent.blocks() {
+            operation.push(Write {
+                class: WriteClass::FreshData,
+                ..write(inode(file), block, 2, vec![])
+            });
+        }
+        disk.commit(operation).unwrap();
+    }
+
+    sld.limit_caches(CACHE_BYTES / 16).await;
+    let mut writer = disk.throttle();
+    let early = tokio::time::timeout(Duration::from_secs(10), &mut writer).await;
+    assert!(early.is_err(), "{:?}", disk.status());
+
+    sld.limit_caches(CACHE_BYTES).await;
+    soon(writer).await.unwrap();
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_shutdown_leaves_nothing_behind() {
     let w = World::new(2, REGION, 5).await;
