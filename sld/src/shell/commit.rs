@@ -5,6 +5,7 @@
 //! their generation.
 
 use super::disk::{DiskShared, State};
+use super::driver::AGE_TICK;
 use crate::api::{CommitMark, Content, DiskError, Extent, ObjectId, Operation, Write, WriteClass};
 use crate::blocks::allocator::Outcome;
 use crate::calls::{self, Cause, waiting_for};
@@ -13,7 +14,9 @@ use crate::tokens::holder::Holder;
 use cluster::{BlockNo, Incarnation, Instant};
 use smallvec::SmallVec;
 use std::any::Any;
+use std::pin::pin;
 use std::sync::Arc;
+use tokio::time::timeout;
 
 /// Minimum number of bytes that a commit asks to write when too many are dirty. Each batch costs
 /// the disks a flush.
@@ -173,7 +176,7 @@ impl DiskShared {
             let cache_space = self.cache_space.notified();
             tokio::pin!(cache_space);
             cache_space.as_mut().enable();
-            {
+            let is_lowered = {
                 let mut state = self.state.lock();
                 let max = state
                     .commit_barrier
@@ -190,11 +193,18 @@ impl DiskShared {
                     None if state.wb.has_slow_stream() && state.wb.unwanted_bytes() < max / 2 => {}
                     None => state.wb.want_old(Instant(0), 0, max / 8),
                 }
-            }
+                max < self.node.options.dirty_bytes
+            };
 
             // The task `drive` in `driver.rs` writes, and its `settle` signals the new space.
             self.wake_driver.notify_one();
-            waiting_for(Cause::Writes, cache_space).await;
+            if is_lowered {
+                // The limit rises again without a signal, and writes to a mirror that is out of
+                // reach never settle.
+                let _ = waiting_for(Cause::Writes, pin!(timeout(AGE_TICK, cache_space))).await;
+            } else {
+                waiting_for(Cause::Writes, cache_space).await;
+            }
         }
     }
 
