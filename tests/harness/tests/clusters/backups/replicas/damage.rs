@@ -4,7 +4,7 @@ use crate::common::{SOON, pulsar, refused, soon};
 use crate::disks::damage::find_blocks;
 use crate::disks::damaged_moves::Pair;
 use crate::recovery::collector::dumped;
-use harness::cluster::{RealCluster, sh};
+use harness::cluster::{Options, RealCluster, sh};
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -251,4 +251,58 @@ fn an_accepted_loss_overwrites_no_copy_unasked() {
     sh(cluster.dir(), "cmp good small/file");
     pulsar(cluster, 3, &[&repair(&small)[..], &["--discard"]].concat());
     sh(cluster.dir(), "cmp n3/file small/file");
+}
+
+/// The revert undoes the data of a stream that has arrived, but can spare the record that says so.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_reverted_stream_never_counts_as_whole() {
+    let cluster = RealCluster::up(&Options::default());
+    let fill = "mkdir from to; for i in 1 2 3 4 5 6; do
+                mkdir from/$i; head -c 2M /dev/urandom >from/$i/file; done";
+    sh(&cluster.mount(1), fill);
+    pulsar(&cluster, 1, &["snapshot", "create", "dev", "sent"]);
+    let on_first = format!(
+        "{} --config {}",
+        cluster.program().display(),
+        cluster.config(1).display()
+    );
+    let send = format!("{on_first} send dev@sent --dir /from >stream");
+    sh(cluster.dir(), &send);
+
+    // The snapshot of the stream waits for n2, whose copies fall behind meanwhile.
+    cluster.verb("pause", &[2]);
+    cluster.wait_status(1, "the absence", SOON, |status| {
+        status["nodes"][1]["up"] == false
+    });
+    let to = cluster.mount(1).join("to");
+    let dir = cluster.dir().to_owned();
+    let receive = format!("{on_first} receive {} <stream || true", to.display());
+    let receiver = std::thread::spawn(move || {
+        sh(&dir, &receive);
+    });
+    soon("the last file", || to.join("6/file").exists());
+    std::thread::sleep(std::time::Duration::from_secs(2));
+
+    cluster.kill(&[3]);
+    cluster.verb("resume", &[2]);
+    let remove = ["node", "remove", "n3", "--accept-loss", "--yes"];
+    soon("the removal", || {
+        cluster.pulsar(1, &remove).is_ok_and(|done| done.code == 0)
+    });
+    receiver.join().expect("the receiver ends");
+
+    // This command repeats the last step. It can fail until the repair has ended.
+    let to = to.display().to_string();
+    let ask = ["receive", "--state", "--json", &to];
+    let mut state = serde_json::Value::Null;
+    soon("the last step", || {
+        let text = cluster.pulsar(1, &ask).expect("it runs").text;
+        state = serde_json::from_str(&text).unwrap_or_default();
+        state.is_object() && state["partial"].is_null()
+    });
+    assert!(
+        state["current"].is_null() || state["has_gaps"] == true,
+        "{state}"
+    );
 }
