@@ -102,6 +102,10 @@ pub struct TargetState {
     /// stream then moves aside all that it replaces.
     #[serde(default)]
     is_foreign: bool,
+    /// The epoch of the last revert of its file system before the stream that it has in part. It
+    /// is 0 if there was none, or if the target is not on Pulsar.
+    #[serde(default)]
+    pub known_revert: u64,
 }
 
 /// A stream that a target has in part.
@@ -585,7 +589,10 @@ impl<'a> Target<'a> {
         for name in &names {
             tree::remove_all(&self.root, name).map_err(cannot("empty it"))?;
         }
-        self.state = TargetState::default();
+        self.state = TargetState {
+            known_revert: self.state.known_revert,
+            ..TargetState::default()
+        };
         self.save()
     }
 

@@ -413,6 +413,13 @@ fn with_target<T>(
     } else {
         target.use_marker();
     }
+
+    // A stream that continues keeps the value of its beginning, which `complete` compares.
+    if let Some(known) = known_revert
+        && target.state.partial().is_none()
+    {
+        target.state.known_revert = known.0;
+    }
     work(site.as_ref(), &mut target)
 }
 
@@ -421,6 +428,15 @@ fn complete(site: Option<&Site>, target: &mut Target<'_>) -> Outcome<Option<Stri
     let Some((subject, omissions)) = target.last_step().map_err(explain)? else {
         return Ok(None);
     };
+
+    // A revert can undo the stream's data, and spare the record of its arrival. The snapshot below
+    // comes later, so nothing else would show that. An older daemon does not know the question.
+    if let Some(last) = site.and_then(|site| site.last_revert().ok())
+        && last.0 > target.state.known_revert
+    {
+        target.state.known_revert = last.0;
+        doubt(target)?;
+    }
 
     let name = site.map_or_else(
         || Ok(show_name(subject.to.name.as_bytes())),
