@@ -390,8 +390,7 @@ fn with_target<T>(
     work: impl FnOnce(Option<&Site>, &mut Target<'_>) -> Outcome<T>,
 ) -> Outcome<T> {
     let site = Site::of(place, dir)?;
-    // An older daemon does not know the question.
-    let known_revert = site.as_ref().and_then(|site| site.last_revert().ok());
+    let known_revert = site.as_ref().map_or(Ok(None), Site::last_revert)?;
     let sync = |root: &OwnedFd| {
         let Some(site) = &site else {
             return Ok(rustix::fs::syncfs(root)?);
@@ -399,8 +398,8 @@ fn with_target<T>(
         let synced = site.sync(root);
 
         // A revert undoes durable changes too, so the receiver must not store its position.
-        if let Some(known) = known_revert
-            && site.last_revert().map_err(std::io::Error::other)? > known
+        if known_revert.is_some()
+            && site.last_revert().map_err(std::io::Error::other)? > known_revert
         {
             return Err(std::io::Error::other(sld::DiskError::Reverted));
         }
@@ -430,8 +429,8 @@ fn complete(site: Option<&Site>, target: &mut Target<'_>) -> Outcome<Option<Stri
     };
 
     // A revert can undo the stream's data, and spare the record of its arrival. The snapshot below
-    // comes later, so nothing else would show that. An older daemon does not know the question.
-    if let Some(last) = site.and_then(|site| site.last_revert().ok())
+    // comes later, so nothing else would show that.
+    if let Some(last) = site.map_or(Ok(None), Site::last_revert)?
         && last.0 > target.state.known_revert
     {
         target.state.known_revert = last.0;

@@ -193,10 +193,14 @@ impl Site {
     }
 
     /// The epoch of the file system's last revert.
-    pub(super) fn last_revert(&self) -> Outcome<cluster::Epoch> {
+    /// `None` if the daemon is too old to know the question.
+    pub(super) fn last_revert(&self) -> Outcome<Option<cluster::Epoch>> {
         let fs = self.fs.clone();
-        let answer = ask(&self.client, Order::LastRevert { fs })?;
-        expect_answer!(answer, Answer::Transfer(TransferReport::LastRevert(epoch)) => Ok(epoch))
+        let answer = match ask(&self.client, Order::LastRevert { fs }) {
+            Err(failure) if failure.cause == Some(Cause::UnknownRequest) => return Ok(None),
+            answer => answer?,
+        };
+        expect_answer!(answer, Answer::Transfer(TransferReport::LastRevert(at)) => Ok(Some(at)))
     }
 
     /// The snapshots from which a stream can start, newest first.
