@@ -7,8 +7,8 @@
 //! - A slow node fails a snapshot point before any writer stops.
 //! - No snapshot point begins in the first minute of a node's absence, because it would cost that
 //!   node its unwritten changes.
-//! - A coordinator whose time is over takes no snapshot if it was declared dead meanwhile, or if
-//!   the file system has reverted.
+//! - A coordinator takes no snapshot after a revert of the file system. Once its time is over, it
+//!   also takes none if it was declared dead meanwhile.
 //! - No sweep begins before each node has flushed what it had prepared for the deleted snapshots.
 //!
 //! Excludes: the commit barrier (`sld`), the kept blocks (`fs`), and the work that needs no command
@@ -107,12 +107,10 @@ impl Start {
     /// Says why a snapshot would now show another state than the caller expects. That of a received
     /// stream would carry the identity of its source nevertheless.
     fn why_outdated(&self, config: &Config, fs: FsId) -> Option<&'static str> {
-        if self.at.elapsed() <= TRYING_MAX {
-            None
-        } else if config.has_ended(self.life) {
-            Some("this node was cut off meanwhile")
-        } else if config.last_revert(fs).abandons(self.epoch) {
+        if config.last_revert(fs).abandons(self.epoch) {
             Some("the file system has reverted meanwhile")
+        } else if self.at.elapsed() > TRYING_MAX && config.has_ended(self.life) {
+            Some("this node was cut off meanwhile")
         } else {
             None
         }
