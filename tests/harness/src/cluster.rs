@@ -8,6 +8,7 @@
 //! /dev/fuse.
 
 use crate::LATE;
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
@@ -569,7 +570,8 @@ impl RealCluster {
         let mut files = Vec::new();
         pid_files(&self.dir.join("state"), &mut files);
         let ours = self.dir.to_string_lossy().into_owned();
-        files
+        // A daemon has one such file in its state directory, and one beside its socket.
+        let pids: BTreeSet<i32> = files
             .iter()
             .filter_map(|f| {
                 fs::read_to_string(f)
@@ -582,7 +584,8 @@ impl RealCluster {
             .filter(|pid| {
                 fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|c| c.contains(&ours))
             })
-            .collect()
+            .collect();
+        Vec::from_iter(pids)
     }
 }
 
