@@ -21,8 +21,8 @@
 //! - Such a read can stop between two pages if the file was longer at one moment and shorter at
 //!   another. With FUSE it can stop anywhere between the two sizes if a write or `fallocate` runs
 //!   on the same node. The kernel then extends its file size to the end of that call. For an
-//!   append, it computes that end from the size that it has cached. If another node truncates the
-//!   file meanwhile, the read can stop later by the length of the append.
+//!   append, it computes that end from the size that it has cached. That size can be older than the
+//!   read. So beside an append, the read can reach an earlier size plus the length of the append.
 //! - With FUSE, such a read can also find zeros where a `fallocate` on the same node creates them.
 //!   The kernel then also zeroes its own pages, perhaps over newer data from another node.
 //! - A call may or may not have taken effect if it failed with an error that a fault excuses, or if
@@ -782,6 +782,27 @@ fn appended_beside(r: &Record, records: &[Record]) -> u64 {
         .sum()
 }
 
+/// A limit for each size that a kernel can have cached until a call ends.
+fn largest_size_before(r: &Record, records: &[Record]) -> u64 {
+    let mut largest = 0;
+    let mut appended = 0;
+    for earlier in records {
+        if r.ended.is_some_and(|ended| ended < earlier.begun) {
+            continue;
+        }
+        match earlier.op {
+            Op::Write {
+                slot: APPEND, len, ..
+            } => appended += u64::from(len),
+            Op::Write { offset, len, .. } => largest = largest.max(offset + u64::from(len)),
+            Op::Fallocate { offset, len, .. } => largest = largest.max(offset + len),
+            Op::Truncate { size, .. } => largest = largest.max(size),
+            _ => {}
+        }
+    }
+    largest + appended
+}
+
 /// The ranges that the kernel of the same node may have zeroed in its pages at the same time.
 fn zeros_beside(r: &Record, records: &[Record]) -> Vec<Range<u64>> {
     let made = |o: &Record| match o.op {
@@ -997,8 +1018,11 @@ fn calls(key: usize, r: &Record, records: &[Record]) -> Vec<Call<Act>> {
                 let shorter = What::AtMost { slot, len };
                 lengths.extend([
                     way(vec![longer.clone(), shorter.clone()]),
-                    way(vec![shorter, longer]),
+                    way(vec![shorter.clone(), longer]),
                 ]);
+                if appended_beside(r, records) > 0 && len <= largest_size_before(r, records) {
+                    lengths.push(way(vec![shorter]));
+                }
             }
 
             let pages = bytes.chunks(PAGE).enumerate();
@@ -1295,5 +1319,63 @@ impl Spec for Posix {
         for past in &state.past {
             past.digest.hash(hasher);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::op::pattern;
+
+    /// One node empties a file of 13,000 bytes. Then a read on another node returns `len` bytes,
+    /// of which the first 200 are appended there at these times. The read lasts from 10 to 20.
+    fn has_order(len: usize, append: (u64, u64)) -> bool {
+        let resize = |size| Op::Truncate {
+            slot: READ_WRITE,
+            size,
+        };
+        let write = Op::Write {
+            slot: APPEND,
+            offset: 0,
+            len: 200,
+            fill: 1,
+        };
+        let read = Op::Read {
+            slot: READ_ONLY,
+            offset: 0,
+            len: 60_000,
+        };
+        let mut bytes = pattern(1, 0, 200);
+        bytes.resize(len, 0);
+
+        let history = History::new(Object::Large, "dir");
+        let calls = [
+            (0, resize(13_000), (1, 2), Reply::Done),
+            (1, resize(0), (3, 4), Reply::Done),
+            (0, write, append, Reply::Written(200)),
+            (0, read, (10, 20), Reply::Bytes(bytes)),
+        ];
+        for (client, (node, op, (begun, ended), reply)) in calls.into_iter().enumerate() {
+            history.records.lock().push(Record {
+                client,
+                node,
+                op,
+                begun,
+                ended: Some(ended),
+                outcome: Some(Ok(reply)),
+            });
+        }
+        history.decide().is_ok()
+    }
+
+    #[test]
+    fn only_a_running_append_restores_old_sizes() {
+        let before = (5, 6);
+        assert!(has_order(200, before));
+        assert!(!has_order(12_288, before));
+
+        let beside = (11, 12);
+        assert!(has_order(13_200, beside));
+        assert!(!has_order(13_201, beside));
     }
 }
