@@ -163,6 +163,9 @@ async fn peers_notice_a_transport_shutdown() {
     a.transport
         .send(NodeId(2), Channel::Token, Message::new("y"));
     assert!(matches!(next(&mut b).await, Event::Message(..)));
+
+    // A closed tether counts only after a probe has proved the peer's key at that address.
+    until_fault(&a, 2, None).await;
     b.transport.shutdown().await;
     drop(b);
 
