@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 const PORTION_BYTES: usize = 4 << 20;
 /// No lack of memory lowers the limit of the dirty blocks further, because streams would stall.
 const DIRTY_BYTES_MIN: usize = 16 << 20;
-/// Beside a cache that has shrunk, the dirty blocks take at most one part in this many of its limit.
+/// Beside a shrunken cache, the dirty blocks take at most one part in this many of its limit.
 const DIRTY_PARTS: usize = 4;
 
 impl Sld {
