@@ -1,6 +1,7 @@
 //! Tests of large overwrites: what they cost the disks, when they stay in place, and what a crash
 //! leaves of them.
 
+use super::streams::shared_file;
 use super::sweep::restart;
 use super::world::{World, WorldOptions};
 use super::{in_virtual_time, snapshots};
@@ -198,6 +199,21 @@ fn images_on_hdds_stay_in_order() {
     }
 }
 
+async fn make_copies_stale(world: &mut World) {
+    world.stop(2).await.expect("a stop");
+    let left = world.until("a copy is stale", |world| !world.in_sync());
+    left.await.expect("a stale copy");
+    world.settled().await.expect("a cluster");
+}
+
+async fn make_copies_current(world: &mut World) {
+    world.start(2).await.expect("a start");
+    let resync = world.until("all copies are current", World::in_sync);
+    resync.await.expect("a resync");
+    world.settled().await.expect("a cluster");
+    sleep(CHECKPOINT_TIME).await;
+}
+
 /// If the stale copies took over, a relocated block would be in neither of its places.
 #[test]
 fn stale_copies_keep_overwrites_in_place() {
@@ -208,20 +224,66 @@ fn stale_copies_keep_overwrites_in_place() {
         fill(&fs, image, MIBS, 1).await?;
         let before = places(&fs, image).await?;
 
-        world.stop(2).await.expect("a stop");
-        let left = world.until("a copy is stale", |world| !world.in_sync());
-        left.await.expect("a stale copy");
-        world.settled().await.expect("a cluster");
+        make_copies_stale(world).await;
         fill(&fs, image, MIBS, 2).await?;
         assert!(places(&fs, image).await? == before);
 
-        world.start(2).await.expect("a start");
-        let resync = world.until("all copies are current", World::in_sync);
-        resync.await.expect("a resync");
-        world.settled().await.expect("a cluster");
-        sleep(CHECKPOINT_TIME).await;
+        make_copies_current(world).await;
         fill(&fs, image, MIBS, 3).await?;
         assert!(places(&fs, image).await? != before, "it relocates again");
+        Ok(())
+    });
+}
+
+/// The first two nodes overwrite the first MiB of a file in turns.
+async fn overwrite_in_turns(world: &World, file: Ino) -> fs::Result<()> {
+    for node in [0, 1, 0, 1] {
+        fill(&fs_of(world, node), file, 1, 2).await?;
+    }
+    Ok(())
+}
+
+/// Early data moves a range to new blocks, just as a relocation does.
+#[test]
+fn stale_copies_keep_shared_files_in_place() {
+    with_world(&usual_options(), async |world| {
+        let fs = fs_of(world, 0);
+        let file = shared_file(world).await?;
+        let before = places(&fs, file).await?;
+
+        make_copies_stale(world).await;
+        overwrite_in_turns(world, file).await?;
+        assert_eq!(world.taps.lock().early_groups, 0);
+        assert!(places(&fs, file).await? == before);
+
+        make_copies_current(world).await;
+        overwrite_in_turns(world, file).await?;
+        assert!(world.taps.lock().early_groups > 0, "data goes early again");
+        Ok(())
+    });
+}
+
+/// The copies fall behind between the early data and its link.
+#[test]
+fn a_stale_copy_discards_early_data() {
+    with_world(&usual_options(), async |world| {
+        let fs = fs_of(world, 0);
+        let file = shared_file(world).await?;
+        let before = places(&fs, file).await?;
+
+        world.taps.lock().early_delay = Duration::from_secs(20);
+        let departure = async {
+            sleep(Duration::from_secs(1)).await;
+            world.taps.lock().early_delay = Duration::ZERO;
+            assert_eq!(world.taps.lock().early_groups, 1);
+            make_copies_stale(world).await;
+        };
+        let (written, ()) = tokio::join!(fill(&fs, file, 1, 2), departure);
+        written?;
+
+        sleep(CHECKPOINT_TIME).await;
+        assert!(places(&fs, file).await? == before);
+        assert!(read(&fs, file, MIB).await? == vec![2; MIB]);
         Ok(())
     });
 }

@@ -163,7 +163,7 @@ fn a_lone_stream_uses_two_peers() {
 }
 
 /// Makes a file that all nodes have open and have written, so that their next writes go early.
-async fn shared_file(world: &World) -> fs::Result<Ino> {
+pub(super) async fn shared_file(world: &World) -> fs::Result<Ino> {
     let all = Vec::from_iter((0..world.len()).filter_map(|node| world.fs(node)));
     let file = make(&all[0], "shared").await?;
     for fs in &all {
