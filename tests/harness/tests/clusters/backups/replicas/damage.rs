@@ -258,16 +258,23 @@ fn an_accepted_loss_overwrites_no_copy_unasked() {
 #[ignore = "needs root and /dev/fuse"]
 fn a_reverted_stream_never_counts_as_whole() {
     let cluster = RealCluster::up(&Options::default());
-    let fill = "mkdir from to; for i in 1 2 3 4 5 6; do
-                mkdir from/$i; head -c 2M /dev/urandom >from/$i/file; done";
-    sh(&cluster.mount(1), fill);
-    pulsar(&cluster, 1, &["snapshot", "create", "dev", "sent"]);
+
+    // The source has a copy on each node, so that only the target reverts.
+    let from = Mounted(cluster.dir().join("from"));
+    fs::create_dir(&from.0).unwrap();
+    let make = ["mkfs", "source", "--copies", "3", "--size", "64M"];
+    pulsar(&cluster, 1, &make);
+    pulsar(&cluster, 1, &["mount", "source", from.0.to_str().unwrap()]);
+    let fill = "mkdir ../n1/to; for i in 1 2 3 4 5 6; do
+                mkdir $i; head -c 2M /dev/urandom >$i/file; done";
+    sh(&from.0, fill);
+    pulsar(&cluster, 1, &["snapshot", "create", "source", "sent"]);
     let on_first = format!(
         "{} --config {}",
         cluster.program().display(),
         cluster.config(1).display()
     );
-    let send = format!("{on_first} send dev@sent --dir /from >stream");
+    let send = format!("{on_first} send source@sent >stream");
     sh(cluster.dir(), &send);
 
     // The snapshot of the stream waits for n2, whose copies fall behind meanwhile.
@@ -305,4 +312,10 @@ fn a_reverted_stream_never_counts_as_whole() {
         state["current"].is_null() || state["has_gaps"] == true,
         "{state}"
     );
+
+    let add = ["replicate", "add", "source", &to, "--every", "1h"];
+    pulsar(&cluster, 1, &add);
+    pulsar(&cluster, 1, &["replicate", "run", "source"]);
+    sh(cluster.dir(), "diff -r -x '.pulsar-*' from n1/to");
+    pulsar(&cluster, 1, &["replicate", "verify", "source"]);
 }
