@@ -419,9 +419,9 @@ pub trait EarlyData: Send + Sync {
     /// The blocks, in the order of the data.
     fn extents(&self) -> &[Extent];
 
-    /// Whether a commit may point to the blocks. A snapshot point, a revert or the node's departure
-    /// ends that. The caller must ask under the file's token, and after it has prepared the
-    /// operation for the snapshots.
+    /// Whether a commit may point to the blocks. A snapshot point, a revert, an outdated copy or
+    /// the node's departure ends that. The caller must ask under the file's token, and after it has
+    /// prepared the operation for the snapshots.
     fn can_link(&self) -> bool;
 
     /// A commit has pointed to the blocks. The caller must still hold the file's token.

@@ -11,7 +11,7 @@
 
 use super::{Applied, Command, Config, Drainee, Level, Member, MemberState, PoolCommand, refuse};
 use crate::VecMap;
-use crate::ids::{DiskId, Epoch, MirrorId};
+use crate::ids::{DiskId, Epoch, FsId, MirrorId};
 use serde::{Deserialize, Serialize};
 
 /// A whole copy of unknown age counts as the oldest possible one.
@@ -76,6 +76,15 @@ impl Config {
 
         let age = self.older_copies.ages.get(&(mirror, copy.disk));
         Some(age.copied().unwrap_or(UNKNOWN_AGE))
+    }
+
+    /// Whether a mirror of a file system has an outdated copy that could take over.
+    pub fn has_older_copy(&self, fs: FsId) -> bool {
+        let mut mirrors = self.mirrors.iter().filter(|(_, info)| info.fs == fs);
+        mirrors.any(|(mirror, info)| {
+            let mut copies = info.members.iter();
+            copies.any(|copy| self.age_of_older_copy(*mirror, copy).is_some())
+        })
     }
 
     /// The working disk whose outdated copy was in sync most recently, among those that stay.

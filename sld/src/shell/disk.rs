@@ -96,6 +96,10 @@ pub(super) struct State {
     pub(super) spills_until: cluster::Instant,
     /// Until this time, the node sends no early data.
     pub(super) early_from: cluster::Instant,
+    /// Set while a mirror of the file system has an outdated copy. If that takes over, only some
+    /// mirrors revert. The tree of a file whose data has moved could then lead to new blocks that
+    /// are gone, or to old ones that were freed. In place, one of the two versions survives.
+    pub(super) must_overwrite_in_place: bool,
     pub(super) relocations: Relocations,
     pub(super) handovers: Handovers,
     pub(super) commit_barrier: CommitBarrier,
@@ -171,6 +175,7 @@ impl DiskShared {
                 holes_from: [cluster::Instant(0); HOLE_BLOCKS.len()],
                 spills_until: cluster::Instant(0),
                 early_from: cluster::Instant(0),
+                must_overwrite_in_place: false,
                 relocations: Relocations::default(),
                 handovers: Handovers::default(),
                 commit_barrier: CommitBarrier::default(),

@@ -12,6 +12,8 @@
 //!   neither links nor frees one.
 //! - Early data from before a snapshot point is never linked. Its counter would say that the
 //!   snapshot sees it.
+//! - Nothing is linked while the file system has an outdated copy, because a link moves its range
+//!   to new blocks.
 //!
 //! Excludes: which writes go early, and the link itself (`fs`).
 
@@ -124,7 +126,9 @@ impl EarlyData for Sent {
 
     fn can_link(&self) -> bool {
         let state = self.tenure.disk.state.lock();
-        self.tenure.lasts(&state) && self.snapshot_point == state.commit_barrier.snapshots.made
+        self.tenure.lasts(&state)
+            && self.snapshot_point == state.commit_barrier.snapshots.made
+            && !state.must_overwrite_in_place
     }
 
     fn linked(&self) {
@@ -205,10 +209,14 @@ impl PulsarDisk {
     ) -> Option<Box<dyn EarlyData>> {
         let shared = &self.shared;
         // The collector of an older node does not take the token.
-        if shared.config().level < Level::SHARING
-            || shared.node.cluster.now() < shared.state.lock().early_from
-        {
+        if shared.config().level < Level::SHARING {
             return None;
+        }
+        {
+            let state = shared.state.lock();
+            if state.must_overwrite_in_place || shared.node.cluster.now() < state.early_from {
+                return None;
+            }
         }
 
         let allocating = self.allocate(near, (data.len() / BLOCK_SIZE) as u32);

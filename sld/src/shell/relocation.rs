@@ -13,7 +13,7 @@ use super::placing::REST;
 use super::search::Wanted;
 use crate::api::{Content, Disk, Extent, FlushTarget, ObjectId, Operation, RUN_MAX, Use};
 use cluster::config::Class;
-use cluster::{BLOCK_SIZE, BlockNo, Config, FsId, Instant, MirrorId};
+use cluster::{BLOCK_SIZE, BlockNo, Config, Instant, MirrorId};
 use lru::LruCache;
 use std::num::NonZeroUsize;
 use tokio::time::timeout;
@@ -40,8 +40,6 @@ pub(super) struct Relocations {
     files: LruCache<ObjectId, File>,
     /// Until this time, all overwrites stay in place.
     rests_until: Instant,
-    /// Whether a mirror of the file system has an outdated copy that could take over.
-    has_older_copy: bool,
 }
 
 impl Default for Relocations {
@@ -49,21 +47,11 @@ impl Default for Relocations {
         Relocations {
             files: LruCache::sparse(FILES_MAX),
             rests_until: Instant(0),
-            has_older_copy: false,
         }
     }
 }
 
 impl Relocations {
-    /// Follows the copies of the file system's mirrors.
-    pub(super) fn note_copies(&mut self, config: &Config, fs: FsId) {
-        let mut mirrors = config.mirrors.iter().filter(|(_, info)| info.fs == fs);
-        self.has_older_copy = mirrors.any(|(mirror, info)| {
-            let mut copies = info.members.iter();
-            copies.any(|copy| config.age_of_older_copy(*mirror, copy).is_some())
-        });
-    }
-
     /// Counts the runs of data in an operation.
     pub(super) fn note_writes(&mut self, operation: &Operation) {
         for write in operation.writes.iter().filter(|write| write.len > 1) {
@@ -100,9 +88,7 @@ impl DiskShared {
         if state.allocator.has_away() || self.node.cluster.now() < state.relocations.rests_until {
             return false;
         }
-        // If an outdated copy takes over, only some mirrors revert. The tree could then lead to new
-        // blocks that are gone, or to old ones that were freed. In place, one version survives.
-        if state.relocations.has_older_copy {
+        if state.must_overwrite_in_place {
             return false;
         }
         // In place, the new data can still replace the unwritten one in memory.

@@ -171,6 +171,7 @@ impl DiskShared {
             .filter(|mirror| !is_within_reach(config, *mirror))
             .collect();
         let suspects = config.suspects(self.fs);
+        let has_older_copy = config.has_older_copy(self.fs);
         let (peers, _) = self.homes(config);
         let (mut structure_peers, _) = self.homes_for(config, Purpose::Structures);
         structure_peers.retain(|mirror, _| is_in_its_class(config, *mirror));
@@ -189,7 +190,7 @@ impl DiskShared {
         state.known_mirrors.extend(mirrors);
         state.wb.set_away(away.clone());
         state.wb.set_can_mix(config.level >= Level::SHORTCUTS);
-        state.relocations.note_copies(config, self.fs);
+        state.must_overwrite_in_place = has_older_copy;
         state.allocator.set_mirrors(&away | &suspects, &homes);
         state.allocator.set_peers(peers);
         state.allocator.set_striped_disks(striped);
