@@ -29,6 +29,7 @@ mod measure;
 mod members;
 mod mtu;
 mod places;
+mod port;
 mod probe;
 mod records;
 mod sessions;
@@ -38,6 +39,7 @@ mod tether;
 mod tls;
 mod whereabouts;
 
+pub use port::bind_port;
 pub use tls::{
     ALPN_JOIN, ALPN_MEMBER, TlsIdentity, guest_config, is_certificate_of, key_of, node_name,
 };
@@ -68,15 +70,11 @@ use tokio::task::JoinSet;
 /// Administrators may filter the log by this name, so it does not follow the module's path.
 const LOG_TARGET: &str = "cluster::shell::transport";
 
-/// The requested size of the UDP socket's buffers.
-const SOCKET_BYTES: usize = 8 << 20;
 /// The maximum duration of a handshake.
 const CONNECT_MAX: Duration = Duration::from_secs(3);
 /// The maximum number of connections that are served at the same time, including those of unknown
 /// origin.
 const CONNECTIONS_MAX: usize = 4096;
-/// How many times the transport tries to bind an address that is in use, every [`RETRY`].
-const BIND_TRIES_MAX: u32 = 20;
 /// How long a shutdown waits until its connections have ended.
 const TELL_MAX: Duration = Duration::from_millis(500);
 /// The pause after a failed attempt, so that a peer that is down causes no load.
@@ -218,15 +216,12 @@ impl QuicTransport {
             let server = tls::server_config(server, transport.clone())?;
             let client = tls::client_config(client, transport)?;
 
-            let listener = patiently(|| tokio::net::TcpListener::bind(options.listen)).await?;
-            // With port 0 (in tests), UDP uses the port that the system chose for TCP.
-            let addr = listener.local_addr()?;
+            let (listener, socket) = bind_port(options.listen).await?;
             let mut config = quinn::EndpointConfig::default();
             config
                 .max_udp_payload_size(9_000)
                 .map_err(io::Error::other)?;
 
-            let socket = patiently(|| std::future::ready(udp_socket(addr))).await?;
             let socket = Arc::new(Socket::new(quinn::TokioRuntime.wrap_udp_socket(socket)?)?);
             let runtime = Arc::new(quinn::TokioRuntime);
             let endpoint = quinn::Endpoint::new_with_abstract_socket(
@@ -624,39 +619,6 @@ impl Shared {
 /// future.
 fn boxed(task: impl Future<Output = ()> + Send + 'static) -> BoxFuture<'static, ()> {
     Box::pin(task)
-}
-
-/// Binds a socket. If the address is in use, tries again for a while, because an exiting daemon may
-/// still hold it.
-async fn patiently<T, F: Future<Output = io::Result<T>>>(bind: impl Fn() -> F) -> io::Result<T> {
-    for _ in 0..BIND_TRIES_MAX {
-        match bind().await {
-            Err(e) if e.kind() == io::ErrorKind::AddrInUse => tokio::time::sleep(RETRY).await,
-            result => return result,
-        }
-    }
-    bind().await
-}
-
-/// Creates the UDP socket, with buffers that can hold a burst. Root can exceed the system's limit
-/// for their size.
-fn udp_socket(addr: SocketAddr) -> io::Result<std::net::UdpSocket> {
-    use nix::sys::socket::{setsockopt, sockopt};
-    let socket = socket2::Socket::new(
-        socket2::Domain::for_address(addr),
-        socket2::Type::DGRAM,
-        None,
-    )?;
-    socket.set_nonblocking(true)?;
-    if setsockopt(&socket, sockopt::RcvBufForce, &SOCKET_BYTES).is_err() {
-        let _ = socket.set_recv_buffer_size(SOCKET_BYTES);
-    }
-
-    if setsockopt(&socket, sockopt::SndBufForce, &SOCKET_BYTES).is_err() {
-        let _ = socket.set_send_buffer_size(SOCKET_BYTES);
-    }
-    socket.bind(&addr.into())?;
-    Ok(socket.into())
 }
 
 async fn accept(shared: Weak<Shared>, endpoint: quinn::Endpoint) {

@@ -643,10 +643,9 @@ async fn behind_relay(
     inside: &mut Node,
     mut passes: impl FnMut(usize, bool) -> bool + Send + 'static,
 ) -> tokio::net::TcpListener {
-    let tcp = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let udp = tokio::net::UdpSocket::bind(tcp.local_addr().unwrap())
-        .await
-        .unwrap();
+    let any_port = "127.0.0.1:0".parse().unwrap();
+    let (tcp, udp) = network::bind_port(any_port).await.unwrap();
+    let udp = tokio::net::UdpSocket::from_std(udp).unwrap();
     inside.addr.addr = tcp.local_addr().unwrap().to_string();
 
     let [outside, inside] = [outside, inside].map(|node| node.transport.local_addr().unwrap());
