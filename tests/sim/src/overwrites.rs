@@ -5,7 +5,7 @@ use super::streams::shared_file;
 use super::sweep::restart;
 use super::world::{World, WorldOptions};
 use super::{in_virtual_time, snapshots};
-use cluster::config::{Class, ClassCommand, Command, PoolCommand};
+use cluster::config::{Class, ClassCommand, Command, Drainee, PoolCommand};
 use cluster::testing::Rng;
 use cluster::{BLOCK_SIZE, BlockNo};
 use fs::ops::data::{Allocate, At, Payload};
@@ -286,6 +286,60 @@ fn a_stale_copy_discards_early_data() {
         assert!(read(&fs, file, MIB).await? == vec![2; MIB]);
         Ok(())
     });
+}
+
+/// One node fails in the middle of the first node's overwrite. It returns after another one is lost
+/// for good, and its stale copies take over. Returns the number of blocks in neither version.
+fn blocks_lost_by_revert(stale: usize, lost: usize, has_snapshot: bool) -> usize {
+    const MIBS: usize = 48;
+    let mut lost_blocks = 0;
+    with_world(&usual_options(), async |world| {
+        let fs = fs_of(world, 0);
+        let image = make(&fs, "image").await?;
+        fill(&fs, image, MIBS, 1).await?;
+        if has_snapshot {
+            let taken = snapshots::take(world.node(0).expect("a node"), 0).await;
+            taken.expect("a snapshot");
+        }
+
+        for mib in 0..MIBS {
+            if mib == MIBS / 3 {
+                world.power_off(stale);
+            }
+            write(&fs, image, mib * MIB, MIB, 2).await?;
+        }
+        fs.sync().await?;
+        drop(fs);
+
+        world.power_off(lost);
+        world.start(stale).await.expect("a start");
+        world.declared_dead(lost).await.expect("a death");
+        let removal = world.newest().command_to_give_up(Drainee::Node(world.id(lost)));
+        assert!(world.order(removal).await.expect("an answer"));
+        let repair = world.until("the repair has ended", |world| {
+            let config = world.newest();
+            let mut file_systems = config.filesystems.keys();
+            file_systems.all(|fs| config.suspects(*fs).is_empty())
+        });
+        repair.await.expect("a repair");
+
+        let survivor = 3 - stale - lost;
+        let found = read(&fs_of(world, survivor), image, MIBS * MIB).await?;
+        assert_eq!(found.len(), MIBS * MIB);
+        let is_lost = |block: &&[u8]| **block != [1; BLOCK_SIZE] && **block != [2; BLOCK_SIZE];
+        lost_blocks = found.chunks(BLOCK_SIZE).filter(is_lost).count();
+        Ok(())
+    });
+    lost_blocks
+}
+
+#[test]
+fn reverts_leave_old_or_new_blocks() {
+    let failures = [(1, 0), (2, 0), (1, 2), (2, 1)];
+    let lost_blocks = [false, true].map(|has_snapshot| {
+        failures.map(|(stale, lost)| blocks_lost_by_revert(stale, lost, has_snapshot))
+    });
+    assert_eq!(lost_blocks, [[0; 4]; 2]);
 }
 
 #[test]
