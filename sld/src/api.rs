@@ -213,6 +213,9 @@ pub enum WriteClass {
     FreshData,
     /// File data that replaces older data of the file.
     OverwrittenData,
+    /// The free of blocks whose data has moved to new ones. The write-behind omits it if a copy may
+    /// have missed the new blocks, and the collector frees the old ones later.
+    FreeAfterMove,
     /// A structure with a change that no program would miss after a crash. It causes no
     /// [`Upcalls::unsaved`], and no report of a loss.
     Expendable,

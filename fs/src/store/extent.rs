@@ -380,13 +380,15 @@ impl Removed {
         self.free(tx, inode, written);
     }
 
-    /// Frees the blocks after a write of the inode.
-    pub fn free(self, tx: &mut Transaction<'_>, inode: &Inode, written: WriteId) {
+    /// Frees the blocks after a write of the inode, and returns the writes that do so.
+    pub fn free(self, tx: &mut Transaction<'_>, inode: &Inode, written: WriteId) -> Vec<WriteId> {
         let mut after = self.after;
         after.push(After::Write(written));
+        let mut frees = Vec::new();
         for extent in self.extents {
-            tx.free_run(inode.object(), extent, &after);
+            frees.push(tx.free_run(inode.object(), extent, &after));
         }
+        frees
     }
 
     fn add(&mut self, run: &Run, after: Vec<After>) {

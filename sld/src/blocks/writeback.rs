@@ -22,6 +22,7 @@
 //! - If a version is wanted, everything that it comes after is wanted as well.
 //! - A version with a claim is visible only to its own object, and has no effect if the disks
 //!   refuse it (`owners`).
+//! - Blocks whose data has moved are freed only if all copies have got the new blocks.
 //! - A durably freed inode's block comes back only when nothing of the inode is dirty, because its
 //!   token ends then. Otherwise a collector would take the blocks that wait for their free for
 //!   leaks, and free them a second time.
@@ -259,7 +260,7 @@ pub struct Settled {
     pub saved: Vec<ObjectId>,
     /// Blocks whose contents the disks have refused, each with the object that wrote them.
     pub lost: Vec<(BlockNo, ObjectId)>,
-    /// Blocks whose free the disks have refused, and that have no other version.
+    /// Blocks whose free was refused or omitted, and that have no other version.
     pub kept: Vec<BlockNo>,
     /// Flushes that are complete.
     pub flushed: Vec<FlushId>,
@@ -318,7 +319,7 @@ pub struct WriteBack {
     counters: BTreeMap<Ticket, u64>,
     ties: Ties,
     /// The number of blocks that remain of each version that the disks have refused in part or
-    /// whole.
+    /// whole, or that its group omits.
     refused: BTreeMap<VersionId, u32>,
     flushes: VecMap<FlushId, usize>,
     next: u64,
@@ -331,6 +332,8 @@ pub struct WriteBack {
     away: VecSet<MirrorId>,
     /// Whether the disks let fresh data bypass the log in a group with structures.
     can_mix: bool,
+    /// Whether the file system has an outdated copy that could take over.
+    has_older_copy: bool,
     /// A file that has got fresh data for a slow disk since the last burst.
     slow_stream: Option<ObjectId>,
     planted: Planted,

@@ -96,10 +96,6 @@ pub(super) struct State {
     pub(super) spills_until: cluster::Instant,
     /// Until this time, the node sends no early data.
     pub(super) early_from: cluster::Instant,
-    /// Set while a mirror of the file system has an outdated copy. If that takes over, only some
-    /// mirrors revert. The tree of a file whose data has moved could then lead to new blocks that
-    /// are gone, or to old ones that were freed. In place, one of the two versions survives.
-    pub(super) must_overwrite_in_place: bool,
     pub(super) relocations: Relocations,
     pub(super) handovers: Handovers,
     pub(super) commit_barrier: CommitBarrier,
@@ -119,6 +115,8 @@ pub(super) struct DiskShared {
     pub(super) leasing: tokio::sync::Mutex<()>,
     /// The configuration that a search has seen last, with the facts that follow from it alone.
     pub(super) planned: Mutex<VecMap<Scope, (Arc<Config>, Situation)>>,
+    /// The configuration that `has_older_copy` has seen last, with its answer.
+    pub(super) older_copy: Mutex<Option<(Arc<Config>, bool)>>,
     pub(super) recaller: Recaller,
     pub(super) reverts: Reverts,
 }
@@ -175,7 +173,6 @@ impl DiskShared {
                 holes_from: [cluster::Instant(0); HOLE_BLOCKS.len()],
                 spills_until: cluster::Instant(0),
                 early_from: cluster::Instant(0),
-                must_overwrite_in_place: false,
                 relocations: Relocations::default(),
                 handovers: Handovers::default(),
                 commit_barrier: CommitBarrier::default(),
@@ -185,6 +182,7 @@ impl DiskShared {
             cache_space: Notify::new(),
             leasing: tokio::sync::Mutex::new(()),
             planned: Mutex::default(),
+            older_copy: Mutex::default(),
             recaller: Recaller::default(),
             reverts: Reverts::default(),
         });

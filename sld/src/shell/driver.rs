@@ -72,6 +72,7 @@ impl DiskShared {
     /// also overtake those that wait for a slow mirror.
     fn submit_groups(&self, has_ticked: bool, groups: &mut JoinSet<(Ticket, Step)>) {
         let mut state = self.state.lock();
+        state.wb.set_has_older_copy(self.has_older_copy());
         // Parked versions wait until the node's return has decided which of them stay.
         let new = if state.parked.is_some() {
             Vec::new()

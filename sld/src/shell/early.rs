@@ -128,7 +128,7 @@ impl EarlyData for Sent {
         let state = self.tenure.disk.state.lock();
         self.tenure.lasts(&state)
             && self.snapshot_point == state.commit_barrier.snapshots.made
-            && !state.must_overwrite_in_place
+            && !self.tenure.disk.has_older_copy()
     }
 
     fn linked(&self) {
@@ -212,11 +212,8 @@ impl PulsarDisk {
         if shared.config().level < Level::SHARING {
             return None;
         }
-        {
-            let state = shared.state.lock();
-            if state.must_overwrite_in_place || shared.node.cluster.now() < state.early_from {
-                return None;
-            }
+        if shared.has_older_copy() || shared.node.cluster.now() < shared.state.lock().early_from {
+            return None;
         }
 
         let allocating = self.allocate(near, (data.len() / BLOCK_SIZE) as u32);

@@ -79,16 +79,13 @@ impl DiskShared {
     pub(super) fn should_relocate(&self, object: ObjectId, old: &[Extent]) -> bool {
         let config = self.config();
         let mut mirrors = old.iter().map(|blocks| blocks.start.mirror);
-        if mirrors.any(|mirror| self.may_seek(&config, mirror)) {
+        if self.has_older_copy() || mirrors.any(|mirror| self.may_seek(&config, mirror)) {
             return false;
         }
 
         let state = self.state.lock();
         // The tree could need a mirror that is out of reach, or waits for a repair.
         if state.allocator.has_away() || self.node.cluster.now() < state.relocations.rests_until {
-            return false;
-        }
-        if state.must_overwrite_in_place {
             return false;
         }
         // In place, the new data can still replace the unwritten one in memory.

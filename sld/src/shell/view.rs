@@ -88,6 +88,25 @@ impl DiskShared {
         self.node.cluster.view().borrow().config.clone()
     }
 
+    /// Whether a mirror of the file system has an outdated copy. If that takes over, only some
+    /// mirrors revert, so data that has moved between mirrors could lose both its versions.
+    ///
+    /// This asks the newest configuration, because a group can become durable without that copy
+    /// before `look_around` runs.
+    pub(super) fn has_older_copy(&self) -> bool {
+        let config = self.config();
+        let mut last = self.older_copy.lock();
+        if let Some((known, answer)) = &*last
+            && Arc::ptr_eq(known, &config)
+        {
+            return *answer;
+        }
+
+        let answer = config.has_older_copy(self.fs);
+        *last = Some((config, answer));
+        answer
+    }
+
     pub(super) fn mirrors(&self) -> Vec<(MirrorId, u32)> {
         self.mirrors_in(&self.config())
     }
@@ -171,7 +190,6 @@ impl DiskShared {
             .filter(|mirror| !is_within_reach(config, *mirror))
             .collect();
         let suspects = config.suspects(self.fs);
-        let has_older_copy = config.has_older_copy(self.fs);
         let (peers, _) = self.homes(config);
         let (mut structure_peers, _) = self.homes_for(config, Purpose::Structures);
         structure_peers.retain(|mirror, _| is_in_its_class(config, *mirror));
@@ -190,7 +208,6 @@ impl DiskShared {
         state.known_mirrors.extend(mirrors);
         state.wb.set_away(away.clone());
         state.wb.set_can_mix(config.level >= Level::SHORTCUTS);
-        state.must_overwrite_in_place = has_older_copy;
         state.allocator.set_mirrors(&away | &suspects, &homes);
         state.allocator.set_peers(peers);
         state.allocator.set_striped_disks(striped);

@@ -288,6 +288,23 @@ fn a_stale_copy_discards_early_data() {
     });
 }
 
+/// The first node overwrites an image, and another node loses its power after a third of that.
+async fn overwrite_during_failure(
+    world: &mut World,
+    image: Ino,
+    mibs: usize,
+    failing: usize,
+) -> fs::Result<()> {
+    let fs = fs_of(world, 0);
+    for mib in 0..mibs {
+        if mib == mibs / 3 {
+            world.power_off(failing);
+        }
+        write(&fs, image, mib * MIB, MIB, 2).await?;
+    }
+    fs.sync().await
+}
+
 /// One node fails in the middle of the first node's overwrite. It returns after another one is lost
 /// for good, and its stale copies take over. Returns the number of blocks in neither version.
 fn blocks_lost_by_revert(stale: usize, lost: usize, has_snapshot: bool) -> usize {
@@ -302,19 +319,15 @@ fn blocks_lost_by_revert(stale: usize, lost: usize, has_snapshot: bool) -> usize
             taken.expect("a snapshot");
         }
 
-        for mib in 0..MIBS {
-            if mib == MIBS / 3 {
-                world.power_off(stale);
-            }
-            write(&fs, image, mib * MIB, MIB, 2).await?;
-        }
-        fs.sync().await?;
         drop(fs);
+        overwrite_during_failure(world, image, MIBS, stale).await?;
 
         world.power_off(lost);
         world.start(stale).await.expect("a start");
         world.declared_dead(lost).await.expect("a death");
-        let removal = world.newest().command_to_give_up(Drainee::Node(world.id(lost)));
+        let removal = world
+            .newest()
+            .command_to_give_up(Drainee::Node(world.id(lost)));
         assert!(world.order(removal).await.expect("an answer"));
         let repair = world.until("the repair has ended", |world| {
             let config = world.newest();
@@ -340,6 +353,26 @@ fn reverts_leave_old_or_new_blocks() {
         failures.map(|(stale, lost)| blocks_lost_by_revert(stale, lost, has_snapshot))
     });
     assert_eq!(lost_blocks, [[0; 4]; 2]);
+}
+
+#[test]
+fn the_collector_frees_what_relocations_keep() {
+    const MIBS: usize = 48;
+    with_world(&usual_options(), async |world| {
+        let fs = fs_of(world, 0);
+        let image = make(&fs, "image").await?;
+        fill(&fs, image, MIBS, 1).await?;
+        overwrite_during_failure(world, image, MIBS, 2).await?;
+        make_copies_current(world).await;
+
+        let report = fs.check(&mut |_, _, _| {}).await?;
+        assert!(report.is_sound() && report.blocks_leaked > 0, "{report:?}");
+        fs.collect(GcOptions::default(), &mut |_| true).await?;
+        fs.sync().await?;
+        assert_eq!(fs.check(&mut |_, _, _| {}).await?.blocks_leaked, 0);
+        assert!(read(&fs_of(world, 1), image, MIBS * MIB).await? == vec![2; MIBS * MIB]);
+        Ok(())
+    });
 }
 
 #[test]

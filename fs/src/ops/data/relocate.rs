@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - The operation writes the data, then the tree, and frees the old blocks last. So after a crash,
-//!   each block of the file is the old or the new one.
+//!   each block of the file is the old or the new one. The same holds after a revert, because the
+//!   old blocks stay if a copy may lack the new ones (`WriteClass::FreeAfterMove`).
 //! - Only written blocks relocate. Holes and reserved blocks get their data directly anyway.
 //! - Relocation is only a shortcut. If it fails, the write stays in place.
 //!
@@ -15,6 +16,7 @@ use crate::store::inode::{Body, Inode};
 use crate::store::transaction::{Source, Transaction};
 use crate::{FileSystem, Result};
 use cluster::BlockNo;
+use sld::Extent;
 use std::ops::Range;
 
 /// A shorter write would leave a file in too many fragments.
@@ -64,6 +66,13 @@ impl FileSystem {
         let leaving = runs.iter().filter_map(|run| run.clip(first, end));
         let old = Vec::from_iter(leaving.map(|run| run.extent()));
         if !self.disk().should_relocate(inode.object(), &old) {
+            return Ok(None);
+        }
+
+        // After a revert that undoes the new blocks, the repair cannot give the file those that a
+        // snapshot has taken over.
+        let may_be_old = |blocks: &Extent| !self.disk().maybe_old(*blocks).is_empty();
+        if self.is_older_than_a_snapshot(inode) && old.iter().any(may_be_old) {
             return Ok(None);
         }
         Ok(Some(Relocation {

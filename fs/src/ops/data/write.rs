@@ -398,7 +398,12 @@ impl FileSystem {
             extents: replaced,
             after,
         };
-        removed.free(&mut tx, &inode, written);
+        let frees = removed.free(&mut tx, &inode, written);
+        if !relocated.is_empty() {
+            for free in frees {
+                tx.classify(free, WriteClass::FreeAfterMove);
+            }
+        }
         tx.commit().await?;
 
         if must_stay {

@@ -2,7 +2,7 @@
 //! durable.
 
 use super::{Settled, Submission, Ticket, Version, VersionId, WriteBack};
-use crate::api::{Content, ObjectId, RUN_MAX};
+use crate::api::{Content, ObjectId, RUN_MAX, WriteClass};
 use crate::planted::Bug;
 use cluster::{BLOCK_SIZE, Instant, MirrorId, VecMap};
 use mirror::{BlockWrite, Tag, WriteGroup};
@@ -22,6 +22,12 @@ impl WriteBack {
     /// Sets whether the disks let fresh data bypass the log in a group with structures.
     pub fn set_can_mix(&mut self, can_mix: bool) {
         self.can_mix = can_mix;
+    }
+
+    /// Sets whether the file system has an outdated copy that could take over. The answer must be
+    /// at least as new as the last group that has become durable.
+    pub fn set_has_older_copy(&mut self, has_older_copy: bool) {
+        self.has_older_copy = has_older_copy;
     }
 
     /// Returns the groups that can be submitted now. The caller must submit them, in this order.
@@ -138,6 +144,13 @@ impl WriteBack {
             if let Some(v) = self.versions.get_mut(id) {
                 v.ticket = Some(ticket);
                 mirror = v.block.mirror;
+                // The outdated copy may lack the new blocks. If it takes over, the repair needs the
+                // old ones, which it finds by their tags.
+                if v.class == WriteClass::FreeAfterMove && self.has_older_copy {
+                    self.refused.insert(*id, 0);
+                    continue;
+                }
+
                 let (tag, data) = match &v.content {
                     Content::Data(block) => (v.tag, Some(block.clone())),
                     Content::Zeros => (v.tag, None),

@@ -213,6 +213,8 @@ impl WriteBack {
                     } else {
                         0
                     };
+                    // The disks judge the claims again.
+                    self.refused.remove(&id);
                     rest.push(id);
                 }
             }
@@ -222,8 +224,6 @@ impl WriteBack {
             }
         }
 
-        // The disks judge the claims again.
-        self.refused.clear();
         (settled, again)
     }
 
