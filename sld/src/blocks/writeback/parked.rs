@@ -172,6 +172,7 @@ impl WriteBack {
         let mut settled = Settled::default();
         for id in ids {
             self.remove(id, &mut settled);
+            self.refused.remove(&id);
         }
         dropped.blocks.extend(
             settled
