@@ -1,4 +1,4 @@
-//! Runs the collector by itself after a node has died or restarted.
+//! Runs the collector by itself after a node has died or restarted, or a copy has been stale.
 //!
 //! Each node sweeps the mirrors whose first copy it has, batch by batch, with long pauses. The
 //! state directory keeps its position. So a sweep reaches the end even if nodes restart more often
@@ -47,6 +47,9 @@ struct Sweep {
     /// The epoch of the last revert at that time.
     #[serde(default)]
     revert: Epoch,
+    /// Whether a copy has been stale since then. Overwrites leak blocks when a copy falls behind.
+    #[serde(default)]
+    has_seen_stale_copy: bool,
     /// Where the sweep continues; `None` if it has ended.
     position: Option<BlockNo>,
     freed: u64,
@@ -63,10 +66,11 @@ impl Sweep {
         self.position = batch.next.filter(|_| self.skipped <= SKIPPED_MAX);
     }
 
-    /// Begins again if the sweep has ended, and nodes have come or gone since it began. A revert
+    /// Begins again if the sweep has ended, and blocks may have leaked since it began. A revert
     /// undoes its work, so it then begins again at once.
     fn renew(&mut self, lives: &Lives, revert: Epoch) {
-        let is_due = self.position.is_none() && self.lives != *lives;
+        let may_have_leaked = self.lives != *lives || self.has_seen_stale_copy;
+        let is_due = self.position.is_none() && may_have_leaked;
         if is_due || self.revert < revert {
             *self = Sweep {
                 lives: lives.clone(),
@@ -205,6 +209,10 @@ pub(crate) async fn run(node: Arc<Node>, quiet: Duration) {
         if lives != lives_of(&config) {
             lives = lives_of(&config);
             changed = Instant::now();
+        }
+
+        for (id, sweep) in &mut sweeps {
+            sweep.has_seen_stale_copy |= config.has_older_copy(*id);
         }
 
         let mut is_idle = true;

@@ -375,6 +375,37 @@ fn the_collector_frees_what_relocations_keep() {
     });
 }
 
+/// No node comes or goes here, so only the stale copy can call for the sweep.
+#[test]
+fn a_disk_failure_leaks_nothing_for_good() {
+    const MIBS: usize = 48;
+    const SWEEP_TIME: Duration = Duration::from_secs(120);
+    with_world(&usual_options(), async |world| {
+        let fs = fs_of(world, 0);
+        let image = make(&fs, "image").await?;
+        fill(&fs, image, MIBS, 1).await?;
+        sleep(SWEEP_TIME).await;
+
+        let device = world.disk(2).expect("a disk");
+        for mib in 0..MIBS {
+            if mib == MIBS / 3 {
+                device.disk.freeze();
+            }
+            write(&fs, image, mib * MIB, MIB, 2).await?;
+        }
+        fs.sync().await?;
+        sleep(CHECKPOINT_TIME).await;
+        assert!(fs.check(&mut |_, _, _| {}).await?.blocks_leaked > 0);
+
+        device.disk.thaw();
+        let resync = world.until("all copies are current", World::in_sync);
+        resync.await.expect("a resync");
+        sleep(SWEEP_TIME).await;
+        assert_eq!(fs.check(&mut |_, _, _| {}).await?.blocks_leaked, 0);
+        Ok(())
+    });
+}
+
 #[test]
 fn a_full_file_system_takes_overwrites() {
     const MIBS: usize = 4;
