@@ -32,6 +32,8 @@ struct State {
     running: bool,
     dry_run: bool,
     stop: bool,
+    /// Whether a copy was stale when the run began, so that it spares some leaked blocks.
+    has_older_copy: bool,
     report: GcReport,
     failed: Option<String>,
 }
@@ -53,6 +55,12 @@ fn report(state: &State) -> TaskReport {
     } else {
         summary(&state.fs, r, state.dry_run)
     };
+    if state.has_older_copy {
+        lines.push(format!(
+            "{}: the former blocks of overwritten data stay until all copies are current",
+            state.fs
+        ));
+    }
     lines.extend(state.failed.iter().cloned());
     TaskReport {
         schema_version: SCHEMA_VERSION,
@@ -227,6 +235,7 @@ impl Collector {
                 fs: name.clone(),
                 running: true,
                 dry_run,
+                has_older_copy: fs.disk().has_older_copy(),
                 ..State::default()
             });
         }

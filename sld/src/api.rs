@@ -597,6 +597,11 @@ pub trait Disk: StoredBlocks + LossReports + Any {
     /// may be wrong until then.
     fn awaits_repair(&self) -> bool;
 
+    /// Whether a mirror has an outdated copy, which would cause a revert if it took over.
+    fn has_older_copy(&self) -> bool {
+        false
+    }
+
     /// The newest epoch that this node knows. It changes before the node gets a dead one's tokens.
     fn newest_epoch(&self) -> Epoch;
 

@@ -79,6 +79,7 @@ struct State {
     /// Whether the open files of other nodes are unknown.
     in_doubt: bool,
     awaits_repair: bool,
+    has_older_copy: bool,
     expects_return: bool,
     lost: Vec<FlushTarget>,
     loss_count: u64,
@@ -327,6 +328,11 @@ impl MemoryDisk {
     /// Simulates the time between an accepted loss and its repair.
     pub fn set_awaits_repair(&self, awaits_repair: bool) {
         self.shared.state.lock().awaits_repair = awaits_repair;
+    }
+
+    /// Simulates a copy that has fallen behind.
+    pub fn set_has_older_copy(&self, has_older_copy: bool) {
+        self.shared.state.lock().has_older_copy = has_older_copy;
     }
 
     /// Simulates an absent node that may return with changes.
@@ -826,6 +832,10 @@ impl Disk for MemoryDisk {
 
     fn awaits_repair(&self) -> bool {
         self.shared.state.lock().awaits_repair
+    }
+
+    fn has_older_copy(&self) -> bool {
+        self.shared.state.lock().has_older_copy
     }
 
     fn newest_epoch(&self) -> Epoch {

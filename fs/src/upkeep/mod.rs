@@ -5,4 +5,5 @@ pub mod check;
 pub mod dump;
 pub mod frozen;
 pub mod gc;
+mod remains;
 pub mod repair;

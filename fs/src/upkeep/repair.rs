@@ -152,6 +152,7 @@ impl FileSystem {
                         Change::History
                     }
                     Problem::Fields(_) => Change::Fields,
+                    Problem::FalseHoles => Change::Extents,
                     Problem::CounterTooLow(seq) => Change::Counter(*seq),
                     Problem::EntryWithoutInode(name) | Problem::WrongEntry(name, _) => {
                         Change::Remove(name.clone())

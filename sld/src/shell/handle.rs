@@ -498,6 +498,10 @@ impl Disk for PulsarDisk {
         !self.shared.state.lock().suspects.is_empty()
     }
 
+    fn has_older_copy(&self) -> bool {
+        self.shared.has_older_copy()
+    }
+
     fn newest_epoch(&self) -> Epoch {
         self.shared.config().epoch
     }

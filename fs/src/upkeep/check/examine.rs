@@ -5,7 +5,7 @@
 
 use super::survey::Accounts;
 use super::walk::{Part, PartPlace, Pointer, Walk, claim, way_up};
-use super::{Name, Problem, Report, damage};
+use super::{Issue, Name, Problem, Report, damage};
 use crate::error::{FsError, Result};
 use crate::ops::{FileSystem, load, load_even_removed};
 use crate::store::directory::{Entry, Listed};
@@ -73,6 +73,7 @@ impl<'a> Examiner<'a> {
 
         match damage(self.fs.leaks(owner, blocks).await)? {
             Ok(leaks) => {
+                self.false_holes(owner, &leaks).await?;
                 for (block, _) in leaks {
                     self.report.blocks_leaked += 1;
                     self.report.add(owner, Problem::Leaked(block));
@@ -83,6 +84,17 @@ impl<'a> Examiner<'a> {
             }
             // Damage of the owner has an issue of its own.
             Err(_) => {}
+        }
+        Ok(())
+    }
+
+    /// Reports a file once if its leaked blocks may be data that a revert has cut off.
+    async fn false_holes(&mut self, ino: Ino, leaks: &[(BlockNo, Tag)]) -> Result<()> {
+        let problem = Problem::FalseHoles;
+        let issue = Issue { ino, problem };
+        let has_false_holes = damage(self.fs.has_false_holes(ino, leaks).await)? == Ok(true);
+        if has_false_holes && !self.report.issues.contains(&issue) {
+            self.report.add(ino, issue.problem);
         }
         Ok(())
     }

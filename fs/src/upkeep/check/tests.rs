@@ -5,6 +5,7 @@ mod damage;
 mod hurt_files;
 mod lost_tags;
 mod random_damage;
+mod reverts;
 mod snapshot_gaps;
 
 use super::*;

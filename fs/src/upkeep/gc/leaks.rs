@@ -119,7 +119,12 @@ impl FileSystem {
         blocks: &[(BlockNo, Tag)],
         dry_run: bool,
     ) -> Result<u64> {
-        let leaks = self.leaks(owner, blocks).await?;
+        let mut leaks = self.leaks(owner, blocks).await?;
+        if self.has_false_holes(owner, &leaks).await? {
+            return Err(FsError::corrupt(owner.block(), "the inode needs a repair"));
+        }
+        let needed = self.needed_by_stale_copies(owner, &leaks).await?;
+        leaks.retain(|(block, _)| !needed.contains(block));
         let Some(span) = span(&leaks).filter(|_| !dry_run) else {
             return Ok(leaks.len() as u64);
         };

@@ -11,20 +11,19 @@ use crate::ops::{FileSystem, Work};
 use crate::planted::{self, Bug};
 use crate::store::extent::Run;
 use crate::store::format::FILE_SIZE_MAX;
-use crate::store::history::{History, HistoryPlace, Record, RepairMark, marked_for};
+use crate::store::history::{History, HistoryPlace, Record, RepairMark};
 use crate::store::inode::{EMPTIED, FileKind, Ino, Inode, MENDED, RETURNED};
 use crate::store::sweep::{Sizes, Sweep, TAGS_MAX};
 use crate::store::transaction::Source;
 use crate::store::{btree, extent};
 use crate::upkeep::check::{Progress, damage};
+use crate::upkeep::remains::{blocks_in_doubt, is_own_tag, marks_limit};
 use cluster::{BLOCK_SIZE, BlockNo};
 use sld::{Kind, Mode, Tag, each_dated_tag, each_tag};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Number of runs that one operation adds to a tree.
 const RUNS_MAX: usize = 64;
-/// The birth in tags that older programs have written.
-const BIRTH_UNKNOWN: u32 = 1;
 
 /// The result of a search for a file's blocks.
 pub(super) struct FoundExtents {
@@ -39,12 +38,9 @@ pub(super) struct FoundExtents {
 }
 
 impl FoundExtents {
-    /// Adds a data block whose tag names the file, unless it is no part of the file now. The marks
-    /// of the file's own blocks are below `marks`.
-    fn add_block(&mut self, block: BlockNo, tag: Tag, marks: u64) {
-        // A crash may have leaked blocks of an earlier inode with the same number.
-        let is_own = tag.birth == BIRTH_UNKNOWN
-            || u64::from(marked_for(self.before.generation, tag).0) < marks;
+    /// Adds a data block whose tag names the file, unless it is no part of the file now.
+    fn add_block(&mut self, block: BlockNo, tag: Tag, marks_limit: u64) {
+        let is_own = is_own_tag(&self.before, tag, marks_limit);
         let is_kept = self
             .kept
             .range(..=block)
@@ -76,8 +72,8 @@ fn is_replaced(inode: &Inode) -> bool {
 type Known = (u64, Option<Run>);
 
 /// Keeps the records that the tags confirm, and takes the other parts of the file from the tags.
-/// `tagged` is in disk order.
-fn combine(records: &[Known], tagged: &[Run]) -> Vec<Run> {
+/// That includes the holes among the first `in_doubt` blocks. `tagged` is in disk order.
+fn combine(records: &[Known], tagged: &[Run], in_doubt: u64) -> Vec<Run> {
     let is_confirmed = |run: &Run| {
         let around = tagged[..tagged.partition_point(|other| other.start <= run.start)].last();
         around
@@ -91,12 +87,25 @@ fn combine(records: &[Known], tagged: &[Run]) -> Vec<Run> {
     };
 
     let mut runs = Vec::new();
+    let first_key = records.first().map_or(u64::MAX, |(key, _)| *key);
+    let mut unknown = Vec::new();
+    unknown.push(0..first_key.min(in_doubt));
     for (index, (key, run)) in records.iter().enumerate() {
         let end = records.get(index + 1).map_or(u64::MAX, |(next, _)| *next);
         match run.and_then(|run| run.clip(*key, end)).filter(is_confirmed) {
-            Some(run) => runs.push(run),
-            None => runs.extend(tagged.iter().filter_map(|run| run.clip(*key, end))),
+            Some(run) => {
+                runs.push(run);
+                unknown.push(run.end()..end.min(in_doubt));
+            }
+            None => unknown.push(*key..end),
         }
+    }
+
+    unknown.retain(|range| !range.is_empty());
+    for run in tagged {
+        let first = unknown.partition_point(|range| range.end <= run.at);
+        let parts = unknown[first..].iter();
+        runs.extend(parts.map_while(|range| run.clip(range.start, range.end)));
     }
 
     runs.sort_by_key(|run| run.at);
@@ -280,15 +289,14 @@ impl FileSystem {
             Some(self.disk().lock_out_early_data().await?)
         };
 
-        // An inode that a repair has replaced may have a mark in its generation.
         let mut sweep = Sweep::new(self.disk());
-        let marks = (u64::from(self.disk().snapshots().made.0) + 1).next_power_of_two();
+        let marks_limit = marks_limit(self.disk());
         while !found.is_empty()
             && let Some(batch) = sweep.next(self.disk()).await?
         {
             for (start, tag) in batch.into_iter().filter(|(_, tag)| tag.kind == Kind::Data) {
                 if let Some(file) = found.get_mut(&Ino(tag.owner)) {
-                    file.add_block(start, tag, marks);
+                    file.add_block(start, tag, marks_limit);
                 }
             }
             progress("searching for blocks", sweep.swept, sweep.sizes.blocks());
@@ -324,10 +332,11 @@ impl FileSystem {
             runs.extend(self.untagged_runs(&records).await?);
             runs.sort_by_key(|run| run.start);
         }
-        let runs = combine(&records, &runs);
+        let runs = combine(&records, &runs, blocks_in_doubt(self.disk(), &before));
 
-        // A restore points back at older blocks, so their age proves nothing.
-        let runs = if before.flags & RETURNED == 0 {
+        // A restore points back at older blocks, so their age proves nothing. But after a revert,
+        // each version of a block is as good as another.
+        let runs = if before.flags & RETURNED == 0 || self.disk().awaits_repair() {
             self.newest(runs).await?
         } else {
             runs

@@ -1,0 +1,174 @@
+//! Reverts only some of a file's blocks, and checks that its older data stays within reach.
+
+use super::*;
+use crate::store::inode::RETURNED;
+use cluster::prng::Prng;
+use sld::testing::Image;
+use std::collections::BTreeSet;
+
+const MIRRORS: [u32; 1] = [4096];
+/// The number of separate blocks in a sparse file, which then needs several leaves.
+const PIECES: u64 = 400;
+/// The distance between these blocks.
+const STRIDE: u64 = 4;
+const OLD: u8 = 1;
+const NEW: u8 = 2;
+
+async fn write_block(fs: &FileSystem, file: Ino, block: u64, byte: u8) {
+    let at = block * BLOCK_SIZE as u64;
+    let payload = Payload::new(at, &[byte; BLOCK_SIZE]);
+    let written = fs.write(file, At::Offset(at), payload, false).await;
+    written.unwrap();
+}
+
+async fn has_block(fs: &FileSystem, file: Ino, block: u64, byte: u8) -> bool {
+    let at = block * BLOCK_SIZE as u64;
+    let data = fs.read_unnoticed(file, at, BLOCK_SIZE as u32).await;
+    data.is_ok_and(|data| data.contiguous()[..] == [byte; BLOCK_SIZE])
+}
+
+/// A sparse file, before and after writes into its holes have split its leaves.
+struct SplitFile {
+    fs: FileSystem,
+    file: Ino,
+    before: Image,
+    after: Image,
+}
+
+impl SplitFile {
+    async fn new() -> Self {
+        let fs = fresh(&MIRRORS).await;
+        let made = fs.make(&ROOT, fs.root(), b"image", NewNode::File, 0o644);
+        let file = made.await.unwrap().ino;
+        for piece in 0..PIECES {
+            write_block(&fs, file, piece * STRIDE, OLD).await;
+        }
+        let before = fs.memory().image();
+
+        for piece in 0..PIECES {
+            write_block(&fs, file, piece * STRIDE + 2, NEW).await;
+        }
+        let after = fs.memory().image();
+        SplitFile {
+            fs,
+            file,
+            before,
+            after,
+        }
+    }
+
+    /// Reverts each block with a chance of one half, as if each had a mirror of its own.
+    fn reverted(&self, seed: u64) -> FileSystem {
+        let mut random = Prng::new(seed);
+        let blocks = BTreeSet::from_iter(self.before.keys().chain(self.after.keys()));
+        let mut image = Image::default();
+        for block in blocks {
+            let side = [&self.before, &self.after][random.below(2) as usize];
+            if let Some(stored) = side.get(block) {
+                image.insert(*block, stored.clone());
+            }
+        }
+
+        let disk = MemoryDisk::from_image(&MIRRORS, image);
+        disk.set_awaits_repair(true);
+        self.fs.on(disk)
+    }
+
+    async fn missing_old_blocks(&self, fs: &FileSystem) -> u64 {
+        let mut missing = 0;
+        for piece in 0..PIECES {
+            missing += u64::from(!has_block(fs, self.file, piece * STRIDE, OLD).await);
+        }
+        missing
+    }
+}
+
+async fn collect_all(fs: &FileSystem) -> GcReport {
+    let report = fs.collect(GcOptions::default(), &mut |_| true).await;
+    report.unwrap()
+}
+
+#[tokio::test]
+async fn reverted_splits_lose_no_older_data() {
+    let split = SplitFile::new().await;
+    for seed in 0..60 {
+        let fs = split.reverted(seed);
+        // An administrator may run the collector before the repair begins.
+        if seed % 2 == 1 {
+            collect_all(&fs).await;
+        }
+
+        let left = fs.repair_all().await.unwrap();
+        assert!(left.is_sound(), "seed {seed}: {:?}", left.issues);
+        assert_eq!(split.missing_old_blocks(&fs).await, 0, "seed {seed}");
+    }
+}
+
+/// Outside a revert, such a block is the leftover of a crash, and the hole is right.
+#[tokio::test]
+async fn leaks_fill_no_holes_without_reverts() {
+    let SplitFile { fs, file, .. } = SplitFile::new().await;
+    plant_block(&fs, file, 1, NEW);
+    let tree_block = fs
+        .memory()
+        .image()
+        .into_iter()
+        .find_map(|(block, (tag, _))| {
+            let is_of_tree = (tag.kind, tag.owner) == (Kind::Extents, file.0);
+            is_of_tree.then_some(block).filter(|_| tag.offset > 0)
+        });
+    fs.memory().damage(tree_block.unwrap());
+
+    assert!(fs.repair_all().await.unwrap().is_sound());
+    assert!(has_block(&fs, file, 1, 0).await);
+}
+
+/// Adds an unused block whose tag names a place in the file.
+fn plant_block(fs: &FileSystem, file: Ino, offset: u64, byte: u8) -> BlockNo {
+    let tag = Tag {
+        kind: Kind::Data,
+        owner: file.0,
+        offset,
+        birth: 1,
+    };
+    let block = BlockNo::new(MirrorId(1), 4000 + offset as u32);
+    let data = Bytes::from(vec![byte; BLOCK_SIZE]);
+    fs.memory().overwrite(block, tag, data);
+    block
+}
+
+#[tokio::test]
+async fn stale_copies_keep_replaced_blocks() {
+    let p = planted().await;
+    plant_block(&p.fs, p.file, 0, OLD);
+    // No stale copy needs a block in a hole, or one that has never replaced the file's own.
+    plant_block(&p.fs, p.file, 50, OLD);
+    let unlinked = plant_block(&p.fs, p.file, 1, NEW);
+    p.fs.memory()
+        .with_timeline(|timeline| timeline.counters.insert(unlinked, 2));
+
+    p.fs.memory().set_has_older_copy(true);
+    assert_eq!(p.collect(true).await.leaked, 2);
+    assert_eq!(p.collect(false).await.leaked, 2);
+    p.fs.memory().set_has_older_copy(false);
+    assert_eq!(p.collect(false).await.leaked, 1);
+}
+
+#[tokio::test]
+async fn reverts_leave_restored_files_readable() {
+    let p = planted().await;
+    p.rewrite(p.file, |inode| inode.flags |= RETURNED);
+
+    // The file's record becomes wrong, so the tags must choose between two first blocks.
+    let mut image = p.fs.memory().image();
+    image.retain(|_, (tag, _)| (tag.kind, tag.owner, tag.offset) != (Kind::Data, p.file.0, 1));
+    let fs = p.fs.on(MemoryDisk::from_image(&MIRRORS, image));
+    let newer = plant_block(&fs, p.file, 0, NEW);
+    fs.memory()
+        .with_timeline(|timeline| timeline.counters.insert(newer, 2));
+    fs.memory().set_awaits_repair(true);
+
+    let left = fs.repair_all().await.unwrap();
+    assert!(left.is_sound(), "{:?}", left.issues);
+    assert!(has_block(&fs, p.file, 0, NEW).await);
+}
