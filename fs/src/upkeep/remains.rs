@@ -1,21 +1,21 @@
-//! Finds the leaked blocks that are no garbage, because the repair after a revert needs them.
+//! Finds the leaked blocks and nameless inodes that the repair after a revert needs.
 //!
 //! A revert can undo one half of a change whose blocks lie in several mirrors:
 //! - The split of a leaf loses the records of the right half, if the parent reverts and the trimmed
-//!   left half does not. The tree is then valid, but has holes where the file has data.
+//!   left half does not. The tree is then valid, but lacks blocks or names.
 //! - A relocation loses its new blocks, while the records that point to them stay.
 //!
-//! In both cases the tags still name each block's place in its file.
+//! In both cases the tags and the parent records still say where each piece belongs.
 //!
 //! Excludes: the proof that a block is leaked (`gc`), and the new tree (`repair`).
 
 use crate::error::{Result, present};
 use crate::ops::FileSystem;
-use crate::store::extent;
 use crate::store::history::marked_for;
-use crate::store::inode::{FileKind, Ino, Inode};
+use crate::store::inode::{FileKind, Ino, Inode, Parent};
 use crate::store::sweep::{NO_OWNER, TAGS_MAX};
 use crate::store::transaction::Source;
+use crate::store::{btree, directory, extent};
 use cluster::{BLOCK_SIZE, BlockNo};
 use sld::{Disk, Extent, Kind, Mode, Tag, TokenSet, each_dated_tag};
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,11 +34,16 @@ pub(super) fn is_own_tag(inode: &Inode, tag: Tag, marks_limit: u64) -> bool {
     tag.birth == BIRTH_UNKNOWN || u64::from(marked_for(inode.generation, tag).0) < marks_limit
 }
 
-/// The number of a file's first blocks among which a revert may have left false holes. It is 0 for
-/// a tree that consists of its root, because one block reverts as a whole.
-pub(super) fn blocks_in_doubt(disk: &dyn Disk, inode: &Inode) -> u64 {
+/// Whether a revert may have undone half of a split in a tree that somebody needs. A tree that
+/// consists of its root reverts as a whole.
+fn may_be_torn(disk: &dyn Disk, inode: &Inode) -> bool {
     let has_leaves = inode.root().is_ok_and(|root| root.level() > 0);
-    if has_leaves && !inode.is_orphan() && disk.awaits_repair() {
+    has_leaves && !inode.is_orphan() && disk.awaits_repair()
+}
+
+/// The number of a file's first blocks among which a revert may have left false holes.
+pub(super) fn blocks_in_doubt(disk: &dyn Disk, inode: &Inode) -> u64 {
+    if may_be_torn(disk, inode) {
         inode.size.div_ceil(BLOCK_SIZE as u64)
     } else {
         0
@@ -111,6 +116,24 @@ impl FileSystem {
             }
         }
         Ok(false)
+    }
+
+    /// Whether a revert may have cut off the missing entry of a parent record. Such a name lies
+    /// beyond the last key of the trimmed leaf, and is older than that leaf. The caller must hold
+    /// the directory's token.
+    pub(super) async fn is_name_cut_off(&self, record: Parent) -> Result<bool> {
+        if !self.disk().awaits_repair() {
+            return Ok(false);
+        }
+        let source = Source::disk(self.disk());
+        let dir = self.load(source, Ino(record.dir)).await?;
+        if !dir.is_directory() || !may_be_torn(self.disk(), &dir) {
+            return Ok(false);
+        }
+
+        let leaf = btree::leaf(source, &dir, record.hash).await?;
+        let is_beyond = leaf.node.search(record.hash) == Err(leaf.node.len());
+        Ok(is_beyond && record.seq <= directory::counter(&dir, &leaf)?)
     }
 
     /// The leaked blocks whose place a newer block has taken, which a stale copy may lack. The

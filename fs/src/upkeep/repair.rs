@@ -152,18 +152,18 @@ impl FileSystem {
                         Change::History
                     }
                     Problem::Fields(_) => Change::Fields,
-                    Problem::FalseHoles => Change::Extents,
                     Problem::CounterTooLow(seq) => Change::Counter(*seq),
                     Problem::EntryWithoutInode(name) | Problem::WrongEntry(name, _) => {
                         Change::Remove(name.clone())
                     }
-                    Problem::Tree(_) | Problem::WrongPointer(_) | Problem::Mended => {
-                        match self.inode(*ino).await.map(|inode| inode.kind()) {
-                            Ok(FileKind::Directory) => Change::Names,
-                            Ok(FileKind::File) => Change::Extents,
-                            _ => continue,
-                        }
-                    }
+                    Problem::Tree(_)
+                    | Problem::WrongPointer(_)
+                    | Problem::TornSplit
+                    | Problem::Mended => match self.inode(*ino).await.map(|inode| inode.kind()) {
+                        Ok(FileKind::Directory) => Change::Names,
+                        Ok(FileKind::File) => Change::Extents,
+                        _ => continue,
+                    },
                     _ => continue,
                 };
                 if !plan.contains(&(*ino, change.clone())) {

@@ -73,7 +73,9 @@ impl<'a> Examiner<'a> {
 
         match damage(self.fs.leaks(owner, blocks).await)? {
             Ok(leaks) => {
-                self.false_holes(owner, &leaks).await?;
+                if damage(self.fs.has_false_holes(owner, &leaks).await)? == Ok(true) {
+                    self.torn_split(owner);
+                }
                 for (block, _) in leaks {
                     self.report.blocks_leaked += 1;
                     self.report.add(owner, Problem::Leaked(block));
@@ -88,15 +90,13 @@ impl<'a> Examiner<'a> {
         Ok(())
     }
 
-    /// Reports a file once if its leaked blocks may be data that a revert has cut off.
-    async fn false_holes(&mut self, ino: Ino, leaks: &[(BlockNo, Tag)]) -> Result<()> {
-        let problem = Problem::FalseHoles;
+    /// Reports a torn split, but only once for all the blocks or names that it has cut off.
+    fn torn_split(&mut self, ino: Ino) {
+        let problem = Problem::TornSplit;
         let issue = Issue { ino, problem };
-        let has_false_holes = damage(self.fs.has_false_holes(ino, leaks).await)? == Ok(true);
-        if has_false_holes && !self.report.issues.contains(&issue) {
+        if !self.report.issues.contains(&issue) {
             self.report.add(ino, issue.problem);
         }
-        Ok(())
     }
 
     /// Reports an inode if its tag is lost, because no sweep comes to such a one.
@@ -366,7 +366,15 @@ impl<'a> Examiner<'a> {
             }
 
             match self.entry_for(ino, record).await? {
-                None => missing += 1,
+                None => {
+                    missing += 1;
+                    let dir = Ino(record.dir);
+                    if self.exist(dir.block(), 1)
+                        && damage(self.fs.is_name_cut_off(record).await)? == Ok(true)
+                    {
+                        self.torn_split(dir);
+                    }
+                }
                 Some((name, true)) if is_named && inode.is_directory() => {
                     self.report.add(
                         Ino(record.dir),

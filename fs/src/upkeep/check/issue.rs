@@ -62,8 +62,8 @@ pub enum Problem {
     SubdirsTooFew,
     /// The directory contains names, but has none itself.
     CutOff,
-    /// After a revert, the file has holes in places for which the tags name blocks.
-    FalseHoles,
+    /// A revert may have undone half of a split, so that the tree lacks blocks or names.
+    TornSplit,
     /// A repair was interrupted.
     Mended,
     /// The inode has parent records, but no entry. A crash can leave this while a program creates
@@ -148,7 +148,7 @@ impl fmt::Display for Problem {
             Problem::CounterTooLow(_) => write!(f, "its counter of names is too low"),
             Problem::SubdirsTooFew => write!(f, "its link count is too low"),
             Problem::CutOff => write!(f, "no path from the root leads to this directory"),
-            Problem::FalseHoles => write!(f, "a revert has removed blocks from its list"),
+            Problem::TornSplit => write!(f, "a revert has cut off some of its contents"),
             Problem::Mended => write!(f, "its repair was interrupted"),
             Problem::Unnamed => write!(f, "no directory has an entry for it"),
             Problem::WrongCount => write!(f, "its count of blocks or directories is wrong"),

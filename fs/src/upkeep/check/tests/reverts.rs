@@ -1,4 +1,4 @@
-//! Reverts only some of a file's blocks, and checks that its older data stays within reach.
+//! Reverts only some blocks, and checks that older data and names stay within reach.
 
 use super::*;
 use crate::store::inode::RETURNED;
@@ -27,12 +27,28 @@ async fn has_block(fs: &FileSystem, file: Ino, block: u64, byte: u8) -> bool {
     data.is_ok_and(|data| data.contiguous()[..] == [byte; BLOCK_SIZE])
 }
 
-/// A sparse file, before and after writes into its holes have split its leaves.
+/// Reverts each block with a chance of one half, as if each had a mirror of its own.
+fn revert_at_random(fs: &FileSystem, before: &Image, seed: u64) -> FileSystem {
+    let mut random = Prng::new(seed);
+    let after = fs.memory().image();
+    let mut image = Image::default();
+    for block in BTreeSet::from_iter(before.keys().chain(after.keys())) {
+        let side = [before, &after][random.below(2) as usize];
+        if let Some(stored) = side.get(block) {
+            image.insert(*block, stored.clone());
+        }
+    }
+
+    let disk = MemoryDisk::from_image(&MIRRORS, image);
+    disk.set_awaits_repair(true);
+    fs.on(disk)
+}
+
+/// A sparse file whose leaves have split, and the disk's contents before that.
 struct SplitFile {
     fs: FileSystem,
     file: Ino,
     before: Image,
-    after: Image,
 }
 
 impl SplitFile {
@@ -48,30 +64,7 @@ impl SplitFile {
         for piece in 0..PIECES {
             write_block(&fs, file, piece * STRIDE + 2, NEW).await;
         }
-        let after = fs.memory().image();
-        SplitFile {
-            fs,
-            file,
-            before,
-            after,
-        }
-    }
-
-    /// Reverts each block with a chance of one half, as if each had a mirror of its own.
-    fn reverted(&self, seed: u64) -> FileSystem {
-        let mut random = Prng::new(seed);
-        let blocks = BTreeSet::from_iter(self.before.keys().chain(self.after.keys()));
-        let mut image = Image::default();
-        for block in blocks {
-            let side = [&self.before, &self.after][random.below(2) as usize];
-            if let Some(stored) = side.get(block) {
-                image.insert(*block, stored.clone());
-            }
-        }
-
-        let disk = MemoryDisk::from_image(&MIRRORS, image);
-        disk.set_awaits_repair(true);
-        self.fs.on(disk)
+        SplitFile { fs, file, before }
     }
 
     async fn missing_old_blocks(&self, fs: &FileSystem) -> u64 {
@@ -92,7 +85,7 @@ async fn collect_all(fs: &FileSystem) -> GcReport {
 async fn reverted_splits_lose_no_older_data() {
     let split = SplitFile::new().await;
     for seed in 0..60 {
-        let fs = split.reverted(seed);
+        let fs = revert_at_random(&split.fs, &split.before, seed);
         // An administrator may run the collector before the repair begins.
         if seed % 2 == 1 {
             collect_all(&fs).await;
@@ -101,6 +94,29 @@ async fn reverted_splits_lose_no_older_data() {
         let left = fs.repair_all().await.unwrap();
         assert!(left.is_sound(), "seed {seed}: {:?}", left.issues);
         assert_eq!(split.missing_old_blocks(&fs).await, 0, "seed {seed}");
+    }
+}
+
+#[tokio::test]
+async fn reverted_splits_lose_no_older_names() {
+    const NAMES: usize = 60;
+    let name = |number: usize| format!("{number:0>100}").into_bytes();
+    let Planted { fs, dir, .. } = planted().await;
+    let before = fs.memory().image();
+    for number in NAMES..2 * NAMES {
+        let name = name(number);
+        let made = fs.make(&ROOT, dir, &name, NewNode::File, 0o644).await;
+        made.unwrap();
+    }
+
+    for seed in 0..100 {
+        let reverted = revert_at_random(&fs, &before, seed);
+        let left = reverted.repair_all().await.unwrap();
+        assert!(left.is_sound(), "seed {seed}: {:?}", left.issues);
+        for number in 0..NAMES {
+            let found = reverted.lookup(dir, &name(number)).await;
+            assert!(found.is_ok(), "seed {seed}, name {number}: {found:?}");
+        }
     }
 }
 
