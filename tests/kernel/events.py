@@ -200,7 +200,7 @@ def random_changes():
                     os.lstat(far / names[-1])
         settle()
         wanted, got = ([event for event in watch.read() if "IGNORED" not in event] for watch in (here, there))
-        assert wanted and got == wanted, f"seed {seed} raises {wanted}, but the watch has {got}"
+        assert wanted and got == wanted, f"seed {seed} raises {wanted}, but the watch has {got}; status counts {gaps()} gaps"
 
 
 def saves():

@@ -36,7 +36,10 @@ impl Occupied {
             return Occupied::default();
         }
         // In an incomplete result, each name counts as occupied.
-        Occupied::search(device).unwrap_or_default()
+        Occupied::search(device).unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot read /proc, so some renames may raise weaker events");
+            Occupied::default()
+        })
     }
 
     fn search(device: Device) -> io::Result<Occupied> {
