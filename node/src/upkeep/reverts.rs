@@ -42,8 +42,14 @@ const NAMED_MAX: usize = 100;
 
 /// Whether a check may have left a pointer to a free block.
 fn may_dangle(found: &Report) -> bool {
-    let is_harmless =
-        |problem: &Problem| matches!(problem, Problem::CutOff | Problem::SubdirsTooFew);
+    // Restored names raise the counter of their leaf. Abandoned names can then look like those of a
+    // torn split, and a second attempt would bring them back.
+    let is_harmless = |problem: &Problem| {
+        matches!(
+            problem,
+            Problem::CutOff | Problem::SubdirsTooFew | Problem::TornSplit
+        )
+    };
     found
         .issues
         .iter()
@@ -265,5 +271,25 @@ impl Node {
         self.propose(Command::Pool(PoolCommand::Repaired(id, began)))
             .await
             .map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fs::upkeep::check::Issue;
+
+    #[test]
+    fn a_torn_split_needs_no_second_attempt() {
+        let report_with = |problem| Report {
+            issues: vec![Issue {
+                ino: Ino(1),
+                problem,
+            }],
+            damage: 1,
+            ..Report::default()
+        };
+        assert!(!may_dangle(&report_with(Problem::TornSplit)));
+        assert!(may_dangle(&report_with(Problem::Mended)));
     }
 }
