@@ -57,7 +57,8 @@ fn report(state: &State) -> TaskReport {
     };
     if state.has_older_copy {
         lines.push(format!(
-            "{}: the former blocks of overwritten data stay until all copies are current",
+            "{}: a copy is stale, so the collector keeps the old versions of overwritten blocks \
+             until that copy has caught up",
             state.fs
         ));
     }

@@ -7,6 +7,9 @@
 //!
 //! In both cases the tags and the parent records still say where each piece belongs.
 //!
+//! Invariant: these functions change nothing, and find nothing while all copies are current and no
+//! revert awaits its repair.
+//!
 //! Excludes: the proof that a block is leaked (`gc`), and the new tree (`repair`).
 
 use crate::error::{Result, present};
