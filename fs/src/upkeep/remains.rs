@@ -44,6 +44,11 @@ fn may_be_torn(disk: &dyn Disk, inode: &Inode) -> bool {
     has_leaves && !inode.is_orphan() && disk.awaits_repair()
 }
 
+/// A split moves the highest keys of a leaf away, so a torn one loses only keys beyond the rest.
+fn is_beyond_last_key(leaf: &btree::Leaf, key: u64) -> bool {
+    leaf.node.search(key) == Err(leaf.node.len())
+}
+
 /// The number of a file's first blocks among which a revert may have left false holes.
 pub(super) fn blocks_in_doubt(disk: &dyn Disk, inode: &Inode) -> u64 {
     if may_be_torn(disk, inode) {
@@ -111,11 +116,14 @@ impl FileSystem {
 
         let in_doubt = blocks_in_doubt(disk, &inode);
         for (_, tag) in leaks {
-            if tag.offset < in_doubt && is_own_data(disk, &inode, *tag) {
-                let run = extent::next(Source::disk(disk), &inode, tag.offset).await?;
-                if run.is_none_or(|run| run.at > tag.offset) {
-                    return Ok(true);
-                }
+            if tag.offset >= in_doubt || !is_own_data(disk, &inode, *tag) {
+                continue;
+            }
+            let leaf = btree::leaf(Source::disk(disk), &inode, tag.offset).await?;
+            let run = extent::next(Source::disk(disk), &inode, tag.offset).await?;
+            let is_in_hole = run.is_none_or(|run| run.at > tag.offset);
+            if is_in_hole && is_beyond_last_key(&leaf, tag.offset) {
+                return Ok(true);
             }
         }
         Ok(false)
@@ -135,7 +143,7 @@ impl FileSystem {
         }
 
         let leaf = btree::leaf(source, &dir, record.hash).await?;
-        let is_beyond = leaf.node.search(record.hash) == Err(leaf.node.len());
+        let is_beyond = is_beyond_last_key(&leaf, record.hash);
         Ok(is_beyond && record.seq <= directory::counter(&dir, &leaf)?)
     }
 

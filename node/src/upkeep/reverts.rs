@@ -42,8 +42,8 @@ const NAMED_MAX: usize = 100;
 
 /// Whether a check may have left a pointer to a free block.
 fn may_dangle(found: &Report) -> bool {
-    // Restored names raise the counter of their leaf. Abandoned names can then look like those of a
-    // torn split, and a second attempt would bring them back.
+    // A repair moves the bounds and counters of leaves. Abandoned names and blocks can then look
+    // like those of a torn split, and a second attempt would bring them back.
     let is_harmless = |problem: &Problem| {
         matches!(
             problem,

@@ -71,9 +71,13 @@ fn is_replaced(inode: &Inode) -> bool {
 /// unknown.
 type Known = (u64, Option<Run>);
 
+/// The holes that a torn split may have made: the last key of each leaf, with the end of the hole
+/// after that record.
+type FalseHoles = BTreeMap<u64, u64>;
+
 /// Keeps the records that the tags confirm, and takes the other parts of the file from the tags.
-/// That includes the holes among the first `in_doubt` blocks. `tagged` is in disk order.
-fn combine(records: &[Known], tagged: &[Run], in_doubt: u64) -> Vec<Run> {
+/// That includes the `false_holes`. `tagged` is in disk order.
+fn combine(records: &[Known], tagged: &[Run], false_holes: &FalseHoles) -> Vec<Run> {
     let is_confirmed = |run: &Run| {
         let around = tagged[..tagged.partition_point(|other| other.start <= run.start)].last();
         around
@@ -87,15 +91,13 @@ fn combine(records: &[Known], tagged: &[Run], in_doubt: u64) -> Vec<Run> {
     };
 
     let mut runs = Vec::new();
-    let first_key = records.first().map_or(u64::MAX, |(key, _)| *key);
     let mut unknown = Vec::new();
-    unknown.push(0..first_key.min(in_doubt));
     for (index, (key, run)) in records.iter().enumerate() {
         let end = records.get(index + 1).map_or(u64::MAX, |(next, _)| *next);
         match run.and_then(|run| run.clip(*key, end)).filter(is_confirmed) {
             Some(run) => {
                 runs.push(run);
-                unknown.push(run.end()..end.min(in_doubt));
+                unknown.extend(false_holes.get(key).map(|hole_end| run.end()..*hole_end));
             }
             None => unknown.push(*key..end),
         }
@@ -168,7 +170,9 @@ impl FileSystem {
     }
 
     /// Reads what is left of a closed file's tree.
-    async fn old_records(&self, inode: &Inode) -> Result<Vec<Known>> {
+    async fn old_records(&self, inode: &Inode) -> Result<(Vec<Known>, FalseHoles)> {
+        let in_doubt = blocks_in_doubt(self.disk(), inode);
+        let mut false_holes = FalseHoles::new();
         let mut records = Vec::new();
         let mut next = Some(0);
         while let Some(from) = next {
@@ -190,9 +194,14 @@ impl FileSystem {
                 ),
                 Err(_) => records.push((from, None)),
             }
+
+            if let Some((last_key, _)) = records.last().filter(|(key, _)| *key >= from) {
+                let hole_end = next.map_or(in_doubt, |next| next.min(in_doubt));
+                false_holes.insert(*last_key, hole_end);
+            }
         }
 
-        Ok(records)
+        Ok((records, false_holes))
     }
 
     /// The blocks of the old tree whose tags are lost. They must stay, or they would read as zeros.
@@ -323,16 +332,16 @@ impl FileSystem {
             ..
         } = found.ok_or(FsError::Stale)?;
         let has_tree = before.flags & EMPTIED == 0;
-        let records = if has_tree {
+        let (records, false_holes) = if has_tree {
             self.old_records(&before).await?
         } else {
-            vec![(0, None)]
+            (vec![(0, None)], FalseHoles::new())
         };
         if is_partial {
             runs.extend(self.untagged_runs(&records).await?);
             runs.sort_by_key(|run| run.start);
         }
-        let runs = combine(&records, &runs, blocks_in_doubt(self.disk(), &before));
+        let runs = combine(&records, &runs, &false_holes);
 
         // A restore points back at older blocks, so their age proves nothing. But after a revert,
         // each version of a block is as good as another.

@@ -91,8 +91,16 @@ async fn reverted_splits_lose_no_older_data() {
             collect_all(&fs).await;
         }
 
-        let left = fs.repair_all().await.unwrap();
-        assert!(left.is_sound(), "seed {seed}: {:?}", left.issues);
+        // As in a cluster, one repair runs, and then the doubts of the revert end.
+        let repaired = fs
+            .repair(fs.report().await, &|| true, &mut |_, _, _| {})
+            .await;
+        repaired.unwrap();
+        fs.memory().set_awaits_repair(false);
+        collect_all(&fs).await;
+
+        let left = fs.report().await;
+        assert!(left.is_clean(), "seed {seed}: {:?}", left.issues);
         assert_eq!(split.missing_old_blocks(&fs).await, 0, "seed {seed}");
     }
 }
@@ -120,23 +128,39 @@ async fn reverted_splits_lose_no_older_names() {
     }
 }
 
+/// No split can have made a hole between two records of one leaf.
+#[tokio::test]
+async fn reverts_fill_no_holes_within_leaves() {
+    let SplitFile { fs, file, .. } = SplitFile::new().await;
+    plant_block(&fs, file, 1, NEW);
+    fs.memory().set_awaits_repair(true);
+    assert!(fs.report().await.is_sound());
+
+    damage_later_leaf(&fs, file);
+    assert!(fs.repair_all().await.unwrap().is_sound());
+    assert!(has_block(&fs, file, 1, 0).await);
+}
+
+/// Makes the repair rebuild the file's tree, but leaves the first leaf intact.
+fn damage_later_leaf(fs: &FileSystem, file: Ino) {
+    let is_later_leaf =
+        |tag: &Tag| tag.kind == Kind::Extents && tag.owner == file.0 && tag.offset > 0;
+    let mut image = fs.memory().image().into_iter();
+    let (block, _) = image.find(|(_, (tag, _))| is_later_leaf(tag)).unwrap();
+    fs.memory().damage(block);
+}
+
 /// Outside a revert, such a block is the leftover of a crash, and the hole is right.
 #[tokio::test]
 async fn leaks_fill_no_holes_without_reverts() {
     let SplitFile { fs, file, .. } = SplitFile::new().await;
-    plant_block(&fs, file, 1, NEW);
-    let tree_block = fs
-        .memory()
-        .image()
-        .into_iter()
-        .find_map(|(block, (tag, _))| {
-            let is_of_tree = (tag.kind, tag.owner) == (Kind::Extents, file.0);
-            is_of_tree.then_some(block).filter(|_| tag.offset > 0)
-        });
-    fs.memory().damage(tree_block.unwrap());
+    let inode = fs.inode(file).await.unwrap();
+    let end_of_first_leaf = inode.root().unwrap().key(1) - 1;
+    plant_block(&fs, file, end_of_first_leaf, NEW);
+    damage_later_leaf(&fs, file);
 
     assert!(fs.repair_all().await.unwrap().is_sound());
-    assert!(has_block(&fs, file, 1, 0).await);
+    assert!(has_block(&fs, file, end_of_first_leaf, 0).await);
 }
 
 /// Adds an unused block whose tag names a place in the file.
@@ -147,7 +171,7 @@ fn plant_block(fs: &FileSystem, file: Ino, offset: u64, byte: u8) -> BlockNo {
         offset,
         birth: 1,
     };
-    let block = BlockNo::new(MirrorId(1), 4000 + offset as u32);
+    let block = BlockNo::new(MirrorId(1), 3000 + offset as u32);
     let data = Bytes::from(vec![byte; BLOCK_SIZE]);
     fs.memory().overwrite(block, tag, data);
     block
