@@ -226,7 +226,7 @@ fn setting_rows() -> [(&'static str, String, &'static str); 20] {
             "gc_after_s",
             value(&default.gc_after_s),
             "Seconds from the last death or start of a node until garbage collection starts by \
-             itself; 0 for never.",
+             itself; 0 for never. Unless it is 0, it also starts after a stale copy has caught up.",
         ),
         (
             "hold_s",
