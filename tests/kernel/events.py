@@ -203,6 +203,26 @@ def random_changes():
         assert wanted and got == wanted, f"seed {seed} raises {wanted}, but the watch has {got}; status counts {gaps()} gaps"
 
 
+def busy_name():
+    """The watching node finds a new directory at a name during each of many attempts of an echo."""
+    begin("mkdir name spare; cd spare; seq 24 | xargs mkdir")
+    here, there = Watch(near, mask=NAMES), Watch(far, mask=NAMES)
+
+    def replace(number):
+        os.rename(near / f"spare/{number}", near / "name")
+        os.lstat(far / "name")
+
+    with stopped_echo():
+        os.rename(near / "name", near / "moved")
+        replace(1)
+    for number in range(2, 25):
+        # An attempt gives a program 100 ms to enter the directory that it has found.
+        time.sleep(0.06)
+        replace(number)
+    settle()
+    assert there.read() == here.read(), f"the changes raise {here.events}, but the watch has {there.events}"
+
+
 def saves():
     """Each watch is new, and the daemon has had no request for it."""
     begin("echo 0 >file")

@@ -23,6 +23,9 @@ use tokio::time::{Instant, sleep_until};
 
 /// Maximum number of attempts for one call.
 const ATTEMPTS_MAX: usize = 5;
+/// So many further attempts of one batch may fail because a program has found a new inode at their
+/// name. Each can take `ENTERING` and a survey, so a name that never rests needs a limit.
+const SPARE_ATTEMPTS_MAX: usize = 32;
 /// A program that has found a directory gets this long to enter it, before `/proc` is read.
 const ENTERING: Duration = Duration::from_millis(100);
 /// Maximum number of directories that get their names back after one call.
@@ -49,6 +52,7 @@ pub(super) struct Batch<'a> {
     thread: &'a EchoThread,
     survey: &'a mut Option<Survey>,
     began: Instant,
+    spare_attempts: usize,
     /// The directories that may have lost these names.
     dropped: Vec<(Entry, Node)>,
 }
@@ -69,6 +73,7 @@ impl<'a> Batch<'a> {
             thread,
             survey,
             began: Instant::now(),
+            spare_attempts: SPARE_ATTEMPTS_MAX,
             dropped: Vec::new(),
         }
     }
@@ -93,7 +98,8 @@ impl<'a> Batch<'a> {
     }
 
     async fn attempt(&mut self, mut call: Call) -> Result<bool, Refusal> {
-        for _ in 0..ATTEMPTS_MAX {
+        let mut attempts = 0;
+        while attempts < ATTEMPTS_MAX {
             for entry in call.entries_mut() {
                 if !self.vacate(entry).await {
                     return Ok(false);
@@ -107,9 +113,14 @@ impl<'a> Batch<'a> {
             match failure {
                 Failure::Refused(refusal) => return Err(refusal),
                 Failure::Disconnected(directory) => self.connect(directory).await,
+                Failure::Overtaken if self.spare_attempts > 0 && self.has_new_holder(&call) => {
+                    self.spare_attempts -= 1;
+                    continue;
+                }
                 Failure::Overtaken => {}
                 Failure::Error(_) => return Ok(false),
             }
+            attempts += 1;
         }
 
         self.has_given_up = true;
@@ -147,6 +158,14 @@ impl<'a> Batch<'a> {
 
     fn holder(&self, entry: &Entry) -> Option<Holder> {
         self.view.echoes().tables().holders.get(entry.place())
+    }
+
+    /// Whether a program has found another inode at one of a call's names since `vacate`.
+    fn has_new_holder(&self, call: &Call) -> bool {
+        call.entries().iter().any(|entry| {
+            let holder = self.holder(entry).map(|holder| holder.node);
+            holder.is_some() && holder != entry.target && holder != entry.may_drop
+        })
     }
 
     /// Decides whether the kernel may lose the inode that it has at a name.

@@ -32,6 +32,12 @@ fn other_nodes_get_the_same_events() {
     check(2, &checks);
 }
 
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_busy_name_loses_no_rename() {
+    check(2, &["busy_name"]);
+}
+
 /// Such a daemon cannot see all working directories. The cluster ends with the namespaces.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
