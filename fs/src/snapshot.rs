@@ -21,7 +21,7 @@ use crate::store::history::{History, OldContents, Record, RepairMark};
 use crate::store::inode::{Age, Ino, LOST_PAST, place_in};
 use crate::store::transaction::{Source, read_each};
 use crate::upkeep::frozen::{Frozen, SnapshotBlocks};
-use cluster::config::{Snapshot, SnapshotScope};
+use cluster::config::{Revert, Snapshot, SnapshotScope};
 use cluster::{BlockNo, BoxFuture};
 use scan::Scan;
 use sld::{Block, BlockRead, Disk, DiskError, FlushTarget, Kind, Mode, ObjectId, Tag};
@@ -122,6 +122,10 @@ impl SnapshotBlocks for AsOf {
 
     fn scope(&self) -> &SnapshotScope {
         &self.snapshot.scope
+    }
+
+    fn may_be_torn(&self) -> bool {
+        self.disk.last_revert() != Revert::default()
     }
 }
 

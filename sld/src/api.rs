@@ -444,7 +444,8 @@ pub enum Purpose {
     /// All rules apply.
     #[default]
     Ordinary,
-    /// Allocations use the suspect mirrors last, and so never wait for the end of a repair.
+    /// Allocations use the suspect mirrors last, and so never wait for the end of a repair. Torn
+    /// trees are readable.
     Repair,
     /// Reads continue without the node's lease, with the contents in memory. They may be outdated,
     /// so this is only for reports.
@@ -596,6 +597,10 @@ pub trait Disk: StoredBlocks + LossReports + Any {
     /// Whether an accepted loss has reverted some mirrors, and their repair has not ended. Pointers
     /// may be wrong until then.
     fn awaits_repair(&self) -> bool;
+
+    /// Whether a reader must fail where a revert may have cut keys off a tree. Only the repair
+    /// reads on, because it puts them back.
+    fn refuses_torn_trees(&self) -> bool;
 
     /// Whether a mirror has an outdated copy, which would cause a revert if it took over.
     fn has_older_copy(&self) -> bool {

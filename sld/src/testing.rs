@@ -38,6 +38,7 @@ const IDLE_LOCKS_MAX: usize = 4096;
 pub struct MemoryDisk {
     shared: Arc<Shared>,
     life: Life,
+    is_for_repair: bool,
 }
 
 /// The contents of a disk: tag and data of every allocated block.
@@ -252,6 +253,7 @@ impl MemoryDisk {
         MemoryDisk {
             shared,
             life: Life::default(),
+            is_for_repair: false,
         }
     }
 
@@ -296,6 +298,7 @@ impl MemoryDisk {
         let mut state = self.shared.state.lock();
         state.epoch = state.epoch.next();
         state.revert.epoch = state.epoch;
+        state.revert.snapshots = state.timeline.snapshots.made;
     }
 
     /// The number of reads of single blocks so far.
@@ -834,6 +837,10 @@ impl Disk for MemoryDisk {
         self.shared.state.lock().awaits_repair
     }
 
+    fn refuses_torn_trees(&self) -> bool {
+        !self.is_for_repair && self.awaits_repair()
+    }
+
     fn has_older_copy(&self) -> bool {
         self.shared.state.lock().has_older_copy
     }
@@ -854,8 +861,12 @@ impl Disk for MemoryDisk {
         self.shared.state.lock().upcalls = Some(upcalls);
     }
 
-    fn for_purpose(&self, _purpose: Purpose) -> Option<Arc<dyn Disk>> {
-        None
+    fn for_purpose(&self, purpose: Purpose) -> Option<Arc<dyn Disk>> {
+        let disk = MemoryDisk {
+            is_for_repair: true,
+            ..self.clone()
+        };
+        (purpose == Purpose::Repair).then(|| Arc::new(disk) as Arc<dyn Disk>)
     }
 
     fn flush_under_tokens<'a>(

@@ -12,15 +12,18 @@
 //! - A node's block is freed after nothing durable points to it. The range of a removed node goes
 //!   to its right sibling, or to the left one if the node was its parent's last. Stale entries in
 //!   the left sibling, and in the nodes at its right edge, are trimmed first.
+//! - A node's [`bound`] is never below the end of its range, except after a revert.
 //! - `aux` never shrinks for any key. Before a node is unlinked, its `aux` goes to the root, and
 //!   the root's `aux` counts for all nodes.
 //!
 //! Excludes: the meaning of keys and values; tokens (the caller holds the inode's, exclusively for
 //! changes).
 
+mod bound;
 mod branches;
 mod node;
 
+pub(crate) use bound::{TORN, widen_torn};
 pub(crate) use branches::{Branch, branches};
 pub use node::{Node, VALUE_MAX};
 
@@ -56,6 +59,8 @@ struct PathNode {
     /// The node's range, as its parents give it. `high` is `None` if there is no upper end.
     low: u64,
     high: Option<u64>,
+    /// The node's own [`bound`], if that lies below `high`.
+    torn_at: Option<u64>,
 }
 
 impl PathNode {
@@ -67,6 +72,22 @@ impl PathNode {
             index: 0,
             low: 0,
             high: None,
+            torn_at: None,
+        }
+    }
+
+    /// Whether the node can take a value, and still has space for its bound.
+    fn has_space(&self, host: &Host, key: u64, len: usize) -> bool {
+        let needs_bound = self.block.is_some() && host.has_bounds();
+        let stays_as_large = || {
+            let old = self.node.search(key).ok();
+            old.and_then(|index| self.node.value(index))
+                .is_some_and(|old| old.len() >= len)
+        };
+        if needs_bound {
+            self.node.fits(key, len + bound::LEN) || stays_as_large()
+        } else {
+            self.node.fits(key, len)
         }
     }
 
@@ -88,11 +109,15 @@ impl PathNode {
             self.node.key(index)
         };
         let next = (index + 1 < self.node.len()).then(|| self.node.key(index + 1));
-        let high = match (next, self.high) {
-            (Some(a), Some(b)) => Some(a.min(b)),
-            (a, b) => a.or(b),
-        };
-        (index, low, high)
+        (index, low, lower_end(next, self.high))
+    }
+}
+
+/// The lower of two ends of ranges. `None` is no end.
+fn lower_end(one: Option<u64>, other: Option<u64>) -> Option<u64> {
+    match (one, other) {
+        (Some(one), Some(other)) => Some(one.min(other)),
+        _ => one.or(other),
     }
 }
 
@@ -109,6 +134,18 @@ pub struct Leaf {
     pub high: Option<u64>,
 }
 
+impl Leaf {
+    /// Whether a key lies above all keys of the leaf.
+    pub(crate) fn ends_before(&self, key: u64) -> bool {
+        self.node.search(key) == Err(self.node.len())
+    }
+
+    /// Whether a key lies below all keys of the leaf, and another leaf comes before this one.
+    pub(crate) fn begins_after(&self, key: u64) -> bool {
+        self.low > 0 && self.node.search(key) == Err(0)
+    }
+}
+
 /// Keeps the root of a tree: an inode in its body, or a history in a block of its own.
 pub trait Rooted: Send + Sync {
     /// The inode that owns the nodes, and its generation.
@@ -117,6 +154,9 @@ pub trait Rooted: Send + Sync {
     fn home(&self) -> BlockNo;
     /// The kind in the tags of the nodes.
     fn node_kind(&self) -> Kind;
+    /// Whether the nodes store their [`bound`]. A tree needs that if a lost key would look like a
+    /// hole or a missing name.
+    fn has_bounds(&self) -> bool;
     /// The root.
     ///
     /// # Errors
@@ -182,7 +222,14 @@ pub(crate) fn generation_of(bytes: &[u8], block: BlockNo) -> Option<u64> {
         .map(|_| get_u64(bytes, 24))
 }
 
-pub(super) fn encode_block(node: &Node, block: BlockNo, host: &Host, low: u64) -> Bytes {
+/// Encodes a node whose range goes from `low` to `high`.
+pub(super) fn encode_block(
+    node: &Node,
+    block: BlockNo,
+    host: &Host,
+    low: u64,
+    high: Option<u64>,
+) -> Bytes {
     let mut bytes = Vec::with_capacity(BLOCK_SIZE);
     bytes.resize(NODE_AT, 0);
     put_header(&mut bytes, magic::TREE, host.node_kind(), block);
@@ -194,6 +241,9 @@ pub(super) fn encode_block(node: &Node, block: BlockNo, host: &Host, low: u64) -
     bytes.extend_from_slice(node.bytes());
     assert!(bytes.len() <= BLOCK_SIZE, "the node of {block} is too long");
     bytes.resize(BLOCK_SIZE, 0);
+    if let Some(high) = high.filter(|_| host.has_bounds()) {
+        bound::store(&mut bytes, node, high);
+    }
     Bytes::from(bytes)
 }
 
@@ -252,9 +302,15 @@ async fn step_down(
 ) -> Result<PathNode> {
     let (index, low, high) = parent.child_for(key);
     let block = child_of(&parent.node, index, parent.block.unwrap_or(host.home()))?;
-    let mut node = decode_block(&source.read(host.object(), block).await?, block, host)?;
+    let bytes = source.read(host.object(), block).await?;
+    let mut node = decode_block(&bytes, block, host)?;
     if node.level() != parent.node.level() - 1 {
         return Err(FsError::corrupt(block, "a tree node at the wrong level"));
+    }
+
+    let torn_at = bound::below(&bytes, &node, high);
+    if torn_at.is_some() && source.underlying().refuses_torn_trees() {
+        return Err(FsError::corrupt(block, TORN));
     }
 
     if let Some(high) = high {
@@ -266,6 +322,7 @@ async fn step_down(
         index,
         low,
         high,
+        torn_at,
     })
 }
 
@@ -291,11 +348,17 @@ pub(crate) fn leaf_at_hand(
 ) -> Option<Node> {
     let (ino, _) = owner;
     let mut node = root;
+    let mut high = None;
     while node.level() > 0 {
-        let block = child_of(&node, child_index(&node, key), ino.block()).ok()?;
+        let index = child_index(&node, key);
+        if index + 1 < node.len() {
+            high = lower_end(high, Some(node.key(index + 1)));
+        }
+
+        let block = child_of(&node, index, ino.block()).ok()?;
         let bytes = disk.try_read(ino.object(), block)?;
         let child = decode_owned(&bytes, block, owner, NODE_LEN).ok()?;
-        if child.level() != node.level() - 1 {
+        if child.level() != node.level() - 1 || bound::below(&bytes, &child, high).is_some() {
             return None;
         }
         node = child;
@@ -309,6 +372,8 @@ pub(crate) struct Visit {
     pub(crate) entered: Vec<BlockNo>,
     /// The leaf, or the error that hides it.
     pub(crate) leaf: Result<Node>,
+    /// Whether a node on the path has a [`bound`] below the end of its range.
+    pub(crate) is_torn: bool,
     /// The key of the next step.
     pub(crate) next: Option<u64>,
 }
@@ -339,6 +404,7 @@ pub(crate) async fn visit(source: Source<'_>, host: &Host, key: u64) -> Visit {
     Visit {
         entered: entered().filter_map(|step| step.block).collect(),
         leaf: found.map(|()| path[path.len() - 1].node.clone()),
+        is_torn: path.iter().any(|step| step.torn_at.is_some()),
         next: next.filter(|next| *next > key),
     }
 }
@@ -492,12 +558,10 @@ async fn readable(
         parent.high
     };
 
-    match source
-        .read(host.object(), block)
-        .await
-        .and_then(|bytes| decode_block(&bytes, block, host))
-    {
-        Ok(mut node) if node.level() + 1 == parent.node.level() => {
+    let read = source.read(host.object(), block).await;
+    match read.and_then(|bytes| Ok((decode_block(&bytes, block, host)?, bytes))) {
+        Ok((mut node, bytes)) if node.level() + 1 == parent.node.level() => {
+            let torn_at = bound::below(&bytes, &node, high);
             if let Some(high) = high {
                 node.truncate(high);
             }
@@ -507,6 +571,7 @@ async fn readable(
                 index,
                 low,
                 high,
+                torn_at,
             }))
         }
         Err(error) if !error.is_damage() || matches!(error, FsError::TooNew(_)) => Err(error),
@@ -599,6 +664,7 @@ async fn empty_subtree(
         index: 0,
         low,
         high: None,
+        torn_at: None,
     };
 
     edges.push(After::Write(write_node(tx, host, &leaf, &[])));
@@ -612,6 +678,7 @@ async fn empty_subtree(
             index: 0,
             low,
             high: None,
+            torn_at: None,
         };
         edges.push(After::Write(write_node(tx, host, &inner, edges)));
     }
@@ -634,7 +701,10 @@ fn write_node(
         }
         Some(block) => {
             let tag = host.node_tag(step.low);
-            let bytes = encode_block(&step.node, block, host, step.low);
+            // A torn node stays torn until the repair has put all its keys back.
+            let torn_at = step.torn_at.filter(|_| tx.disk().awaits_repair());
+            let high = lower_end(step.high, torn_at);
+            let bytes = encode_block(&step.node, block, host, step.low, high);
             tx.write(host.object(), block, bytes, tag, after)
         }
     }
@@ -668,7 +738,7 @@ pub(crate) async fn insert(
         let mut path = descend(tx.source(), host, key).await?;
         let last = path.len() - 1;
         let leaf = &mut path[last];
-        if leaf.node.fits(key, value.len()) {
+        if leaf.has_space(host, key, value.len()) {
             leaf.node.insert(key, value);
             if leaf.node.aux() < aux_min {
                 leaf.node.set_aux(aux_min);
@@ -679,11 +749,11 @@ pub(crate) async fn insert(
         // Find the lowest node whose parent has space for another pointer, and split it. Then
         // search again.
         let mut at = last;
-        while at > 0
-            && !path[at - 1]
-                .node
-                .fits(path[at].node.key(path[at].node.middle()), POINTER_LEN)
-        {
+        while at > 0 {
+            let separator = path[at].node.key(path[at].node.middle());
+            if path[at - 1].has_space(host, separator, POINTER_LEN) {
+                break;
+            }
             at -= 1;
         }
 
@@ -709,6 +779,7 @@ async fn grow(tx: &mut Transaction<'_>, host: &mut Host, after: &[After]) -> Res
         index: 0,
         low: 0,
         high: None,
+        torn_at: None,
     };
 
     // The child needs no edges to the dependencies of its entries. Readers find it only through the
@@ -757,6 +828,7 @@ async fn split(
         index: 0,
         low: separator,
         high: path[at].high,
+        torn_at: path[at].torn_at,
     };
 
     // The left node's current version already comes after everything that its entries had to come
@@ -781,6 +853,7 @@ async fn split(
     parent.node.insert(separator, &block.pack().to_le_bytes());
     let pointer = [After::Write(write_node(tx, host, &path[at - 1], &edges))];
     path[at].node = node.part(0, middle, NODE_LEN);
+    path[at].high = Some(separator);
     if key >= separator {
         write_node(tx, host, &path[at], &pointer);
         write_node(tx, host, &right, &pointer);
@@ -910,7 +983,8 @@ async fn rewrite_edge(
 
 /// Prepares the left sibling of `path[at]` to take over that node's range. Drops the entries that
 /// the sibling and the nodes at its right edge hold beyond their current range. Without this,
-/// entries that an interrupted split left behind would come back.
+/// entries that an interrupted split left behind would come back. Their bounds go too, or they
+/// would look torn.
 async fn trim_left(
     tx: &mut Transaction<'_>,
     host: &mut Host,
@@ -932,19 +1006,21 @@ async fn trim_left(
     loop {
         let block = child_of(&node, index, above)?;
         low = low.max(node.key(index));
-        let child = decode_block(&tx.source().read(host.object(), block).await?, block, host)?;
+        let bytes = tx.source().read(host.object(), block).await?;
+        let child = decode_block(&bytes, block, host)?;
         if child.level() + 1 != node.level() {
             return Err(FsError::corrupt(block, "a tree node at the wrong level"));
         }
 
         let mut trimmed = child.clone();
-        if trimmed.truncate(high) {
+        if trimmed.truncate(high) || bound::of(&bytes, &child).is_some() {
             let step = PathNode {
                 block: Some(block),
                 node: trimmed.clone(),
                 index,
                 low,
-                high: Some(high),
+                high: None,
+                torn_at: bound::below(&bytes, &child, Some(high)),
             };
             edges.push(After::Write(write_node(tx, host, &step, &[])));
         } else {

@@ -20,9 +20,10 @@ use super::transaction::{Source, Transaction};
 use crate::error::{FsError, Result};
 use crate::planted::{self, Bug};
 use bytes::Bytes;
-use cluster::BlockNo;
+use cluster::{BLOCK_SIZE, BlockNo};
 use sld::{After, Disk, Extent, Kind, RUN_MAX, Tag, WriteId};
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 /// Flag of an inode: a truncation is unfinished, so records beyond the end of the file still point
 /// to old data. They must be removed before the file grows.
@@ -201,9 +202,41 @@ pub(crate) async fn map(source: Source<'_>, inode: &Inode, from: u64, to: u64) -
         return Ok(Vec::new());
     }
     let records = records(source, inode, from, to - 1).await?;
-    Ok(visible(&records)
-        .filter_map(|run| run.clip(from, to))
-        .collect())
+    let runs = Vec::from_iter(visible(&records).filter_map(|run| run.clip(from, to)));
+    if may_have_false_holes(source.underlying(), inode) {
+        Box::pin(check_holes(source, inode, from..to, &runs)).await?;
+    }
+    Ok(runs)
+}
+
+/// Whether the caller must distrust the holes between the leaves of a file. A run can reach from
+/// one leaf into the range of the next, so a revert of only one of them can lose its end.
+pub(crate) fn may_have_false_holes(disk: &dyn Disk, inode: &Inode) -> bool {
+    let has_leaves = inode.root().is_ok_and(|root| root.level() > 0);
+    has_leaves && disk.awaits_repair() && disk.refuses_torn_trees()
+}
+
+/// Fails if a hole among these blocks lies between two leaves. `runs` are the rest of the blocks.
+async fn check_holes(
+    source: Source<'_>,
+    inode: &Inode,
+    blocks: Range<u64>,
+    runs: &[Run],
+) -> Result<()> {
+    let end = blocks.end.min(inode.size.div_ceil(BLOCK_SIZE as u64));
+    let starts = std::iter::once(blocks.start).chain(runs.iter().map(Run::end));
+    let ends = runs.iter().map(|run| run.at).chain([blocks.end]);
+    for (hole, hole_end) in starts.zip(ends) {
+        if hole >= hole_end.min(end) {
+            continue;
+        }
+
+        let leaf = btree::leaf(source, inode, hole).await?;
+        if leaf.begins_after(hole) || leaf.high.is_some() && leaf.ends_before(hole) {
+            return Err(FsError::corrupt(leaf.block, btree::TORN));
+        }
+    }
+    Ok(())
 }
 
 /// Fails if a block of these runs has another place in the same file. A reverted record can point

@@ -8,7 +8,7 @@
 //!   0  u32  magic        one per kind of structure
 //!   4  u16  version      of the format of this kind
 //!   6  u8   kind         as in the block's tag
-//!   7  u8   0
+//!   7  u8   bounded      1 if a tree block stores its bound, else 0
 //!   8  u64  block        its own packed block number
 //! ```
 //!
@@ -110,6 +110,8 @@
 //!   6  u16  live           bytes of the heap in use
 //!   8  u64  aux            directories: the counter of sequence numbers
 //!  16  count × (u64 key, u16 offset, u16 len), keys ascending
+//!      u64  bound          only if `bounded`: the first key after the node's range. It lies in
+//!                          the unused bytes, so older programs ignore it
 //! ```
 //!
 //! The values of a leaf are extents ([`ExtentRecord`]) or directory entries (`directory`). The
@@ -180,6 +182,8 @@ pub const ATTRIBUTES_AT: usize = 40;
 pub const ATTRIBUTE_BLOCKS_MAX: usize = 64;
 /// Offset of the node in a tree block.
 pub const NODE_AT: usize = 40;
+/// The byte of a tree block that says whether its node stores a bound.
+pub const BOUNDED_AT: usize = 7;
 /// Size of a node in a tree block.
 pub const NODE_LEN: usize = BLOCK_SIZE - NODE_AT;
 /// Maximum length of a name, in bytes.

@@ -22,7 +22,7 @@ use sld::{After, Block, Content, Extent, Kind, Tag, Write, WriteClass, WriteId};
 use std::ops::Range;
 
 /// The number of blocks in a window.
-const WINDOW: u32 = sld::RUN_MAX;
+pub(crate) const WINDOW: u32 = sld::RUN_MAX;
 /// The low bits of a key, which tell the records of one block apart.
 const SLOT_BITS: u32 = 8;
 const RECORD_LEN: usize = 27;
@@ -239,7 +239,8 @@ fn keys(first: BlockNo, last: BlockNo) -> Range<u64> {
     key_of(first)..key_of(last).saturating_add(1 << SLOT_BITS)
 }
 
-fn window_of(block: BlockNo) -> BlockNo {
+/// The first block of a block's window.
+pub(crate) fn window_of(block: BlockNo) -> BlockNo {
     BlockNo::new(block.mirror, block.index - block.index % WINDOW)
 }
 
@@ -270,6 +271,10 @@ impl Rooted for History {
         Kind::History
     }
 
+    fn has_bounds(&self) -> bool {
+        false
+    }
+
     fn root(&self) -> Result<&Node> {
         Ok(&self.root)
     }
@@ -281,7 +286,7 @@ impl Rooted for History {
     fn count_nodes(&mut self, _more: i64) {}
 
     fn write_root(&self, after: &[After]) -> Write {
-        let content = Content::Data(btree::encode_block(&self.root, self.home, self, 0));
+        let content = Content::Data(btree::encode_block(&self.root, self.home, self, 0, None));
         let tag = Host::node_tag(self, 0);
         let object = self.owner.0.object();
         Write {

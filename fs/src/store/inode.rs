@@ -830,6 +830,10 @@ impl Rooted for Inode {
         }
     }
 
+    fn has_bounds(&self) -> bool {
+        matches!(self.kind(), FileKind::File | FileKind::Directory) && !self.is_quota_file()
+    }
+
     fn root(&self) -> Result<&Node> {
         Inode::root(self)
     }

@@ -305,6 +305,10 @@ impl Disk for CutOff {
         self.disk.awaits_repair()
     }
 
+    fn refuses_torn_trees(&self) -> bool {
+        self.disk.refuses_torn_trees()
+    }
+
     fn newest_epoch(&self) -> Epoch {
         self.disk.newest_epoch()
     }

@@ -30,6 +30,10 @@ pub(crate) trait SnapshotBlocks: Send + Sync {
 
     /// The part of the file system that the snapshot shows.
     fn scope(&self) -> &SnapshotScope;
+
+    /// Whether the file system has ever reverted. No repair changes a snapshot's trees, so they can
+    /// be torn for good.
+    fn may_be_torn(&self) -> bool;
 }
 
 /// A read-only disk.
@@ -334,6 +338,12 @@ impl Disk for Frozen {
 
     fn awaits_repair(&self) -> bool {
         false
+    }
+
+    fn refuses_torn_trees(&self) -> bool {
+        self.snapshot
+            .as_ref()
+            .is_some_and(|snapshot| snapshot.may_be_torn())
     }
 
     fn newest_epoch(&self) -> Epoch {

@@ -3,9 +3,11 @@
 //! A revert can undo one half of a change whose blocks lie in several mirrors:
 //! - The split of a leaf loses the records of the right half, if the parent reverts and the trimmed
 //!   left half does not. The tree is then valid, but lacks blocks or names.
+//! - A run that reaches into the range of the next leaf loses its end, if only one of the two
+//!   leaves reverts.
 //! - A relocation loses its new blocks, while the records that point to them stay.
 //!
-//! In both cases the tags and the parent records still say where each piece belongs.
+//! In all cases the tags and the parent records still say where each piece belongs.
 //!
 //! Invariant: these functions change nothing, and find nothing while all copies are current and no
 //! revert awaits its repair.
@@ -42,11 +44,6 @@ pub(super) fn is_own_tag(inode: &Inode, tag: Tag, marks_limit: u64) -> bool {
 fn may_be_torn(disk: &dyn Disk, inode: &Inode) -> bool {
     let has_leaves = inode.root().is_ok_and(|root| root.level() > 0);
     has_leaves && !inode.is_orphan() && disk.awaits_repair()
-}
-
-/// A split moves the highest keys of a leaf away, so a torn one loses only keys beyond the rest.
-fn is_beyond_last_key(leaf: &btree::Leaf, key: u64) -> bool {
-    leaf.node.search(key) == Err(leaf.node.len())
 }
 
 /// The number of a file's first blocks among which a revert may have left false holes.
@@ -122,7 +119,8 @@ impl FileSystem {
             let leaf = btree::leaf(Source::disk(disk), &inode, tag.offset).await?;
             let run = extent::next(Source::disk(disk), &inode, tag.offset).await?;
             let is_in_hole = run.is_none_or(|run| run.at > tag.offset);
-            if is_in_hole && is_beyond_last_key(&leaf, tag.offset) {
+            let is_at_edge = leaf.ends_before(tag.offset) || leaf.begins_after(tag.offset);
+            if is_in_hole && is_at_edge {
                 return Ok(true);
             }
         }
@@ -143,7 +141,7 @@ impl FileSystem {
         }
 
         let leaf = btree::leaf(source, &dir, record.hash).await?;
-        let is_beyond = is_beyond_last_key(&leaf, record.hash);
+        let is_beyond = leaf.ends_before(record.hash);
         Ok(is_beyond && record.seq <= directory::counter(&dir, &leaf)?)
     }
 

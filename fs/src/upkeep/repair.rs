@@ -21,6 +21,7 @@ use crate::ops::FileSystem;
 use crate::store::inode::{FileKind, Ino};
 use crate::store::sweep::{Sizes, TAGS_MAX};
 use cluster::{BlockNo, BoxFuture};
+use sld::Purpose;
 use std::collections::BTreeSet;
 use std::fmt;
 
@@ -262,43 +263,55 @@ impl FileSystem {
         progress: Progress<'a>,
     ) -> BoxFuture<'a, Result<(Vec<Tried>, Report)>> {
         Box::pin(async move {
-            let mut found = self.take_from_copies(found, progress).await?;
-            let mut tried = Vec::<Tried>::new();
-            for _ in 0..ROUNDS_MAX {
-                let mut plan = self.plan_repair(&found).await;
-                plan.retain(|(ino, change)| match change {
-                    Change::Child(name) => !spared.contains(&name.entry.ino),
-                    _ => !spared.contains(ino),
-                });
-                plan.retain(|(ino, change)| {
-                    !tried
-                        .iter()
-                        .any(|before| (before.0, &before.1) == (*ino, change))
-                });
+            let fs = self.for_purpose(Purpose::Repair);
+            fs.run_rounds(spared, found, is_whole, progress).await
+        })
+    }
 
-                // An inode's name may turn up in a later round, and it says more about the inode.
-                if plan.iter().any(|(_, change)| *change != Change::Inode) {
-                    plan.retain(|(_, change)| *change != Change::Inode);
-                }
-                if !is_whole() {
-                    return Err(FsError::Again);
-                }
-                if plan.is_empty() {
-                    break;
-                }
+    /// Repairs and checks in turns, until no change is left that has not been tried.
+    async fn run_rounds(
+        &self,
+        spared: BTreeSet<Ino>,
+        found: Report,
+        is_whole: IsWhole<'_>,
+        progress: Progress<'_>,
+    ) -> Result<(Vec<Tried>, Report)> {
+        let mut found = self.take_from_copies(found, progress).await?;
+        let mut tried = Vec::<Tried>::new();
+        for _ in 0..ROUNDS_MAX {
+            let mut plan = self.plan_repair(&found).await;
+            plan.retain(|(ino, change)| match change {
+                Change::Child(name) => !spared.contains(&name.entry.ino),
+                _ => !spared.contains(ino),
+            });
+            plan.retain(|(ino, change)| {
+                !tried
+                    .iter()
+                    .any(|before| (before.0, &before.1) == (*ino, change))
+            });
 
-                let applied = self.apply(plan, is_whole, progress).await;
-                if self.has_quotas() {
-                    // A later round mends a damaged quota file.
-                    let _ = damage(self.patiently(|| self.call_for_count()).await)?;
-                }
-
-                tried.extend(applied?);
-                found = self.check(progress).await?;
+            // An inode's name may turn up in a later round, and it says more about the inode.
+            if plan.iter().any(|(_, change)| *change != Change::Inode) {
+                plan.retain(|(_, change)| *change != Change::Inode);
+            }
+            if !is_whole() {
+                return Err(FsError::Again);
+            }
+            if plan.is_empty() {
+                break;
             }
 
-            Ok((tried, found))
-        })
+            let applied = self.apply(plan, is_whole, progress).await;
+            if self.has_quotas() {
+                // A later round mends a damaged quota file.
+                let _ = damage(self.patiently(|| self.call_for_count()).await)?;
+            }
+
+            tried.extend(applied?);
+            found = self.check(progress).await?;
+        }
+
+        Ok((tried, found))
     }
 
     async fn apply(

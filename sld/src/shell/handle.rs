@@ -498,6 +498,10 @@ impl Disk for PulsarDisk {
         !self.shared.state.lock().suspects.is_empty()
     }
 
+    fn refuses_torn_trees(&self) -> bool {
+        self.purpose != Purpose::Repair && self.awaits_repair()
+    }
+
     fn has_older_copy(&self) -> bool {
         self.shared.has_older_copy()
     }

@@ -127,6 +127,11 @@ impl Node {
         }
     }
 
+    /// The unused bytes between the slots and the heap.
+    pub fn gap(&self) -> Range<usize> {
+        HEADER + self.len() * SLOT..self.heap()
+    }
+
     /// Number of bytes that slots and values use.
     pub fn used(&self) -> usize {
         self.len() * SLOT + usize::from(get_u16(&self.bytes, 6))

@@ -30,8 +30,19 @@ async fn new_inode(disk: &MemoryDisk, mode: u32) -> Inode {
     inode
 }
 
+/// Only a revert may leave a node that ends before its range.
+async fn require_no_torn_node(disk: &MemoryDisk, inode: &Inode) {
+    let mut next = Some(0);
+    while let Some(key) = next {
+        let visit = visit(Source::disk(disk), inode, key).await;
+        assert!(!visit.is_torn, "the path to key {key} is torn");
+        next = visit.next;
+    }
+}
+
 async fn check(disk: &MemoryDisk, inode: &Inode, model: &BTreeMap<u64, Vec<u8>>) {
     let source = Source::disk(disk);
+    require_no_torn_node(disk, inode).await;
     let all = range(source, inode, 0, usize::MAX).await.unwrap();
     assert_eq!(
         all.iter()
@@ -248,6 +259,7 @@ async fn change(
 }
 
 async fn contents(disk: &MemoryDisk, inode: &Inode) -> BTreeMap<u64, u8> {
+    require_no_torn_node(disk, inode).await;
     let all = range(Source::disk(disk), inode, 0, usize::MAX)
         .await
         .unwrap();

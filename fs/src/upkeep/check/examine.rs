@@ -131,6 +131,9 @@ impl<'a> Examiner<'a> {
         let mut has_names = false;
         while let Some(part) = walk.next(self.fs.disk()).await? {
             records.extend(part.records);
+            if part.is_torn && self.fs.disk().awaits_repair() {
+                self.torn_split(ino);
+            }
             for problem in part.problems {
                 self.report.add(ino, problem);
             }

@@ -129,6 +129,7 @@ impl<'a> Survey<'a> {
                 gaps.add(record);
             }
             is_suspect |= !part.problems.is_empty();
+            is_suspect |= part.is_torn && self.fs.disk().awaits_repair();
             for record in part
                 .records
                 .into_iter()

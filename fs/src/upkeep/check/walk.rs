@@ -42,7 +42,7 @@ pub(crate) fn claim(tag: Tag) -> [u64; 3] {
     [
         tag.kind as u64,
         tag.owner,
-        if tag.kind == Kind::Data {
+        if matches!(tag.kind, Kind::Data | Kind::Kept) {
             tag.offset
         } else {
             0
@@ -70,6 +70,8 @@ pub(super) struct Part {
     pub(super) kept: Vec<Record>,
     pub(super) names: Vec<Listed>,
     pub(super) problems: Vec<Problem>,
+    /// Whether the leaf or a node above it ends before its range does.
+    pub(super) is_torn: bool,
     next: Option<u64>,
 }
 
@@ -153,6 +155,7 @@ impl Part {
 
         let visit = btree::visit(source, inode, from).await;
         self.next = visit.next;
+        self.is_torn = visit.is_torn && !inode.is_orphan() && inode.age.until.is_none();
         self.points_to(visit.entered, inode.tag(inode.node_kind(), 0));
         let leaf = visit.leaf?;
         let bad = FsError::corrupt(inode.ino.block(), "its tree has a damaged entry");

@@ -21,7 +21,7 @@ use crate::store::inode::{Body, Ino, MENDED, Parent};
 use crate::store::sweep::Sweep;
 use crate::store::transaction::{Duty, Source};
 use crate::store::{btree, parents};
-use crate::upkeep::check::Progress;
+use crate::upkeep::check::{Progress, damage};
 use bytes::Bytes;
 use cluster::{BlockNo, BoxFuture};
 use sld::{After, DiskError, FlushTarget, Kind, Mode};
@@ -248,6 +248,8 @@ impl FileSystem {
 
         for dir in dirs {
             self.mark_repair(*dir, RepairMark::Rebuilt).await?;
+            // The next check reports a directory that is still damaged.
+            let _ = damage(self.open_torn_leaves(*dir).await)?;
             let mut work = self
                 .begin_for(
                     Duty::Repair,
@@ -267,6 +269,18 @@ impl FileSystem {
         }
 
         Ok(restored)
+    }
+
+    /// Lets programs use the leaves again whose names a revert had cut off.
+    async fn open_torn_leaves(&self, dir: Ino) -> Result<()> {
+        while self.disk().awaits_repair() {
+            let (mut work, mut inode) = self.edit(dir).await?;
+            if btree::widen_torn(&mut work.tx, &mut inode).await? == 0 {
+                break;
+            }
+            drop(work.commit().await?);
+        }
+        Ok(())
     }
 
     /// Adds an entry for a name. Returns false if the name is taken, or has an entry after all.

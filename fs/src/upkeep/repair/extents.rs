@@ -71,9 +71,14 @@ fn is_replaced(inode: &Inode) -> bool {
 /// unknown.
 type Known = (u64, Option<Run>);
 
-/// The holes that a torn split may have made: the last key of each leaf, with the end of the hole
-/// after that record.
-type FalseHoles = BTreeMap<u64, u64>;
+/// The holes that a revert may have made.
+#[derive(Default)]
+struct FalseHoles {
+    /// The last key of each leaf. The hole after its record is in doubt.
+    after_keys: BTreeSet<u64>,
+    /// The first block of the file that is not in doubt.
+    end: u64,
+}
 
 /// Keeps the records that the tags confirm, and takes the other parts of the file from the tags.
 /// That includes the `false_holes`. `tagged` is in disk order.
@@ -97,7 +102,9 @@ fn combine(records: &[Known], tagged: &[Run], false_holes: &FalseHoles) -> Vec<R
         match run.and_then(|run| run.clip(*key, end)).filter(is_confirmed) {
             Some(run) => {
                 runs.push(run);
-                unknown.extend(false_holes.get(key).map(|hole_end| run.end()..*hole_end));
+                if false_holes.after_keys.contains(key) {
+                    unknown.push(run.end()..end.min(false_holes.end));
+                }
             }
             None => unknown.push(*key..end),
         }
@@ -124,9 +131,11 @@ fn append(runs: &mut Vec<Run>, run: Run) {
 
 impl FileSystem {
     /// Keeps the block with the latest write wherever runs overlap. A crash can leak early data, or
-    /// the blocks that it has replaced. Blocks of the same age all stay. The runs must be in the
-    /// order of the file.
+    /// the blocks that it has replaced. Blocks of the same age all stay, except after a revert,
+    /// when one is as good as another. The runs must be in the order of the file.
     async fn newest(&self, runs: Vec<Run>) -> Result<Vec<Run>> {
+        let has_reverted = self.disk().awaits_repair();
+        let winners_max = if has_reverted { 1 } else { usize::MAX };
         let mut later = runs.into_iter().peekable();
         let mut rivals = Vec::<Run>::new();
         let mut newest = Vec::new();
@@ -156,6 +165,7 @@ impl FileSystem {
                     let counter = |counters: &[u64]| counters.get(n).copied();
                     let latest = dated.iter().filter_map(|(_, tags)| counter(tags)).max();
                     let winners = dated.iter().filter(|(_, tags)| counter(tags) == latest);
+                    let winners = winners.take(winners_max);
                     for block in winners.filter_map(|(part, _)| part.clip(at, at + 1)) {
                         append(&mut newest, block);
                     }
@@ -171,8 +181,10 @@ impl FileSystem {
 
     /// Reads what is left of a closed file's tree.
     async fn old_records(&self, inode: &Inode) -> Result<(Vec<Known>, FalseHoles)> {
-        let in_doubt = blocks_in_doubt(self.disk(), inode);
-        let mut false_holes = FalseHoles::new();
+        let mut false_holes = FalseHoles {
+            after_keys: BTreeSet::new(),
+            end: blocks_in_doubt(self.disk(), inode),
+        };
         let mut records = Vec::new();
         let mut next = Some(0);
         while let Some(from) = next {
@@ -196,8 +208,7 @@ impl FileSystem {
             }
 
             if let Some((last_key, _)) = records.last().filter(|(key, _)| *key >= from) {
-                let hole_end = next.map_or(in_doubt, |next| next.min(in_doubt));
-                false_holes.insert(*last_key, hole_end);
+                false_holes.after_keys.insert(*last_key);
             }
         }
 
@@ -335,7 +346,7 @@ impl FileSystem {
         let (records, false_holes) = if has_tree {
             self.old_records(&before).await?
         } else {
-            (vec![(0, None)], FalseHoles::new())
+            (vec![(0, None)], FalseHoles::default())
         };
         if is_partial {
             runs.extend(self.untagged_runs(&records).await?);

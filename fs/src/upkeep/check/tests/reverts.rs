@@ -1,6 +1,7 @@
 //! Reverts only some blocks, and checks that older data and names stay within reach.
 
 use super::*;
+use crate::ops::data::{Allocate, Seek};
 use crate::store::inode::RETURNED;
 use cluster::prng::Prng;
 use sld::testing::Image;
@@ -81,6 +82,16 @@ async fn collect_all(fs: &FileSystem) -> GcReport {
     report.unwrap()
 }
 
+/// Runs one repair, ends the doubts of the revert, and collects. Returns the last check.
+async fn repair_as_cluster(fs: &FileSystem) -> Report {
+    let found = fs.report().await;
+    let repaired = fs.repair(found, &|| true, &mut |_, _, _| {}).await;
+    repaired.unwrap();
+    fs.memory().set_awaits_repair(false);
+    collect_all(fs).await;
+    fs.report().await
+}
+
 #[tokio::test]
 async fn reverted_splits_lose_no_older_data() {
     let split = SplitFile::new().await;
@@ -91,24 +102,77 @@ async fn reverted_splits_lose_no_older_data() {
             collect_all(&fs).await;
         }
 
-        // As in a cluster, one repair runs, and then the doubts of the revert end.
-        let repaired = fs
-            .repair(fs.report().await, &|| true, &mut |_, _, _| {})
-            .await;
-        repaired.unwrap();
-        fs.memory().set_awaits_repair(false);
-        collect_all(&fs).await;
-
-        let left = fs.report().await;
+        let left = repair_as_cluster(&fs).await;
         assert!(left.is_clean(), "seed {seed}: {:?}", left.issues);
         assert_eq!(split.missing_old_blocks(&fs).await, 0, "seed {seed}");
     }
 }
 
+/// Requires that no program takes an old block for a hole, before the repair and after it.
+async fn require_no_false_holes(split: &SplitFile, seed: u64) {
+    let fs = revert_at_random(&split.fs, &split.before, seed);
+    for block in (0..PIECES).map(|piece| piece * STRIDE) {
+        let is_hole = has_block(&fs, split.file, block, 0).await;
+        assert!(!is_hole, "seed {seed}, block {block}");
+
+        let at = block * BLOCK_SIZE as u64;
+        match fs.seek(split.file, at, Seek::Data).await {
+            Ok(found) => assert_eq!(found, at, "seed {seed}"),
+            Err(error) => assert!(error.is_damage(), "seed {seed}: {error}"),
+        }
+
+        // Such a write would fill the rest of a false hole's block with zeros.
+        let payload = Payload::new(at, &[OLD]);
+        let _ = fs.write(split.file, At::Offset(at), payload, false).await;
+    }
+
+    let left = repair_as_cluster(&fs).await;
+    assert!(left.is_sound(), "seed {seed}: {:?}", left.issues);
+    assert_eq!(split.missing_old_blocks(&fs).await, 0, "seed {seed}");
+}
+
+#[tokio::test]
+async fn programs_see_no_holes_of_splits() {
+    let split = SplitFile::new().await;
+    for seed in 0..20 {
+        require_no_false_holes(&split, seed).await;
+    }
+}
+
+/// Writes into reserved blocks join runs, also across the border between two leaves.
+#[tokio::test]
+async fn programs_see_no_holes_of_joined_runs() {
+    let fs = fresh(&MIRRORS).await;
+    let made = fs.make(&ROOT, fs.root(), b"image", NewNode::File, 0o644);
+    let file = made.await.unwrap().ino;
+    let size = PIECES * STRIDE * BLOCK_SIZE as u64;
+    let reserved = fs.allocate(file, Allocate::Reserve, 0, size, false);
+    reserved.await.unwrap();
+    for piece in 0..PIECES {
+        write_block(&fs, file, piece * STRIDE, OLD).await;
+    }
+    let before = fs.memory().image();
+
+    for piece in (0..PIECES).filter(|piece| piece % 8 > 0) {
+        for block in 1..STRIDE {
+            write_block(&fs, file, piece * STRIDE + block, NEW).await;
+        }
+    }
+    let joined = SplitFile { fs, file, before };
+    for seed in 0..20 {
+        require_no_false_holes(&joined, seed).await;
+    }
+}
+
+/// The number of names in the directory of [`planted`].
+const NAMES: usize = 60;
+
+fn name(number: usize) -> Vec<u8> {
+    format!("{number:0>100}").into_bytes()
+}
+
 #[tokio::test]
 async fn reverted_splits_lose_no_older_names() {
-    const NAMES: usize = 60;
-    let name = |number: usize| format!("{number:0>100}").into_bytes();
     let Planted { fs, dir, .. } = planted().await;
     let before = fs.memory().image();
     for number in NAMES..2 * NAMES {
@@ -119,6 +183,12 @@ async fn reverted_splits_lose_no_older_names() {
 
     for seed in 0..100 {
         let reverted = revert_at_random(&fs, &before, seed);
+        // A program that finds no such file would create an empty one in its place.
+        for number in 0..NAMES {
+            let found = reverted.lookup(dir, &name(number)).await;
+            assert_ne!(found, Err(FsError::NotFound), "seed {seed}, name {number}");
+        }
+
         let left = reverted.repair_all().await.unwrap();
         assert!(left.is_sound(), "seed {seed}: {:?}", left.issues);
         for number in 0..NAMES {
