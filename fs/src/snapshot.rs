@@ -11,6 +11,7 @@ mod scan;
 mod scope;
 mod space;
 
+pub(crate) use expire::parts_in_use;
 pub(crate) use scan::visit_newer;
 pub use scope::FOREIGN_DIRECTORY;
 pub use space::Held;

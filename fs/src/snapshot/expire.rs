@@ -10,7 +10,7 @@
 use super::REQUEST_INODES;
 use super::scan::{PASS_INODES, Root, Scan, inode_in, records_in, written_after};
 use crate::error::Result;
-use crate::ops::{FileSystem, Locks, load_even_removed, owned_blocks};
+use crate::ops::{FileSystem, Locks, attribute_blocks, load_even_removed, owned_blocks};
 use crate::planted::{self, Bug};
 use crate::store::btree::{self, Branch, Rooted};
 use crate::store::continuity::Continuity;
@@ -23,7 +23,7 @@ use crate::upkeep::check::{Progress, damage};
 use crate::upkeep::gc::{GcReport, skip_in_doubt};
 use cluster::config::{InodePlace, Snapshots};
 use cluster::{BlockNo, BoxFuture};
-use sld::{After, FlushTarget, Kind, Mode, Tag, in_disk_order};
+use sld::{After, Extent, FlushTarget, Kind, Mode, Tag, in_disk_order};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
@@ -69,28 +69,34 @@ fn are_all_needed(records: &[Record], snapshots: &Snapshots, place: InodePlace) 
     !records.is_empty() && records.iter().all(is_needed)
 }
 
-/// Whether the inode itself points to blocks that a record calls its own. Only damage or a reverted
-/// copy causes that.
-async fn is_in_use(source: Source<'_>, inode: &Inode, record: &Record) -> Result<bool> {
-    Ok(match record.kind {
-        _ if record.place != HistoryPlace::Stays || inode.root().is_err() => false,
-        Kind::Data if inode.kind() == FileKind::File => {
-            let runs = extent::map(
-                source,
-                inode,
-                record.offset,
-                record.offset.saturating_add(record.blocks.len.into()),
-            )
-            .await?;
-            runs.iter().any(|run| {
-                run.start < record.blocks.end() && record.blocks.start < run.extent().end()
-            })
+/// The blocks that a record calls its own, although the inode itself points to them. Only damage or
+/// a reverted copy causes that.
+pub(crate) async fn parts_in_use(
+    source: Source<'_>,
+    inode: &Inode,
+    record: &Record,
+) -> Result<Vec<Extent>> {
+    let block = record.blocks.start;
+    let has_tree = inode.root().is_ok();
+    let is_used = match record.kind {
+        _ if record.place != HistoryPlace::Stays => false,
+        Kind::Data if has_tree && inode.kind() == FileKind::File => {
+            let end = record.offset.saturating_add(record.blocks.len.into());
+            let runs = extent::map(source, inode, record.offset, end).await?;
+            let parts = runs.iter().filter_map(|run| run.part_in(record.blocks));
+            return Ok(parts.map(|part| part.extent()).collect());
         }
-        Kind::Directory | Kind::Extents => btree::path(source, inode, record.offset)
-            .await?
-            .contains(&record.blocks.start),
+        Kind::Directory | Kind::Extents if has_tree => {
+            let path = btree::path(source, inode, record.offset).await?;
+            path.contains(&block)
+        }
+        Kind::Attribute => {
+            inode.overflow.contains(&block.pack())
+                || attribute_blocks(source, inode).await?.contains(&block)
+        }
         _ => false,
-    })
+    };
+    Ok(Vec::from_iter(is_used.then_some(record.blocks)))
 }
 
 impl FileSystem {
@@ -311,7 +317,8 @@ async fn expire_portion(
             .iter()
             .filter(|(_, record)| !record.is_needed(snapshots, inode.place()))
         {
-            let is_own = damage(is_in_use(tx.source(), inode, record).await)? == Ok(false);
+            let in_use = damage(parts_in_use(tx.source(), inode, record).await)?;
+            let is_own = in_use.is_ok_and(|parts| parts.is_empty());
             let gone = btree::remove(tx, &mut history, *key, &[])
                 .await?
                 .filter(|_| !planted::is(Bug::FreeBeforeUnrecord));

@@ -9,11 +9,15 @@
 //! - Each step is an ordinary operation, so a second repair continues after a crash.
 //! - No step replaces a block while a copy is missing, because that copy may be good.
 
+mod claims;
 mod directories;
 mod extents;
 mod histories;
 mod inodes;
 mod marks;
+mod renames;
+mod snapshots;
+mod stray_copies;
 
 use super::check::{Issue, Name, Problem, Progress, Report, damage};
 use crate::error::{FsError, Result};
@@ -49,12 +53,16 @@ pub enum Change {
     Counter(u64),
     /// Removes an entry from the directory.
     Remove(Name),
+    /// Makes an entry valid again whose inode a revert has left with another name.
+    Reattach(Name),
     /// Gives the directory its names back.
     Names,
     /// Rebuilds the file's tree.
     Extents,
     /// Drops the damaged parts of the inode's history.
     History,
+    /// Records in the inode's history that a revert has cost some snapshots a part of it.
+    SnapshotGap,
     /// Drops the damaged accounts of the quotas.
     QuotaFile,
 }
@@ -84,6 +92,13 @@ impl fmt::Display for Change {
             Change::Remove(name) => write!(
                 f,
                 "remove the entry {name}; a file without another name goes to lost+found"
+            ),
+            Change::Reattach(name) => {
+                write!(f, "keep the name {name}, which a rename had changed")
+            }
+            Change::SnapshotGap => write!(
+                f,
+                "record that snapshots have lost a part of it; 'pulsar fsck' names them"
             ),
             Change::Names => write!(
                 f,
@@ -154,6 +169,11 @@ impl FileSystem {
                     }
                     Problem::Fields(_) => Change::Fields,
                     Problem::CounterTooLow(seq) => Change::Counter(*seq),
+                    Problem::EntryWithoutInode(name)
+                        if self.is_half_renamed(*ino, name).await == Ok(true) =>
+                    {
+                        Change::Reattach(name.clone())
+                    }
                     Problem::EntryWithoutInode(name) | Problem::WrongEntry(name, _) => {
                         Change::Remove(name.clone())
                     }
@@ -172,6 +192,8 @@ impl FileSystem {
                 }
             }
 
+            // The removal of a name can touch other leaves, so these must be whole first.
+            plan.sort_by_key(|(_, change)| *change != Change::Names);
             plan
         })
     }
@@ -264,7 +286,15 @@ impl FileSystem {
     ) -> BoxFuture<'a, Result<(Vec<Tried>, Report)>> {
         Box::pin(async move {
             let fs = self.for_purpose(Purpose::Repair);
-            fs.run_rounds(spared, found, is_whole, progress).await
+            let (mut tried, mut found) = fs.run_rounds(spared, found, is_whole, progress).await?;
+            let snapshots = fs.disk().snapshots();
+            let has_histories = !snapshots.all.is_empty() || snapshots.unswept.is_some();
+            if fs.disk().awaits_repair() && has_histories {
+                Box::pin(fs.settle_claims(is_whole, progress)).await?;
+                tried.extend(Box::pin(fs.mend_snapshots(is_whole, progress)).await?);
+                found = fs.check(progress).await?;
+            }
+            Ok((tried, found))
         })
     }
 
@@ -289,6 +319,11 @@ impl FileSystem {
                     .iter()
                     .any(|before| (before.0, &before.1) == (*ino, change))
             });
+
+            // Each other change of an inode adds to its history, and fails if that is damaged.
+            if plan.iter().any(|(_, change)| *change == Change::History) {
+                plan.retain(|(_, change)| *change == Change::History);
+            }
 
             // An inode's name may turn up in a later round, and it says more about the inode.
             if plan.iter().any(|(_, change)| *change != Change::Inode) {
@@ -367,6 +402,8 @@ impl FileSystem {
                 Change::Fields => self.mend_fields(ino, is_whole).await,
                 Change::Counter(seq) => self.raise_counter(ino, *seq, is_whole).await,
                 Change::Remove(name) => self.remove_entry(ino, name, is_whole).await,
+                Change::Reattach(name) => self.reattach(ino, name, is_whole).await,
+                Change::SnapshotGap => unreachable!("only `mend_snapshots` makes this change"),
                 Change::Names => self.mend_directory(ino, is_whole).await.map(drop),
                 Change::Extents => {
                     self.rebuild_extents(ino, files.remove(&ino), is_whole)

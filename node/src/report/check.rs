@@ -21,7 +21,8 @@ pub async fn place_of(fs: &FileSystem, ino: Ino) -> String {
         .map_or_else(|| ino.to_string(), |path| show_path(&path))
 }
 
-/// One line for each file that some snapshots cannot read in full.
+/// One line for each file that some snapshots cannot read in full, and one for those that have
+/// reverted.
 async fn snapshot_gaps(name: &str, fs: &FileSystem, found: &Report) -> Vec<String> {
     let snapshots = fs.disk().snapshots();
     let mut lines = Vec::new();
@@ -35,6 +36,16 @@ async fn snapshot_gaps(name: &str, fs: &FileSystem, found: &Report) -> Vec<Strin
     }
     if found.snapshot_gaps.len() == ISSUES_MAX {
         lines.push(format!("{name}: the snapshots may lack further files"));
+    }
+
+    // No check can tell an older version of a block from the one that a snapshot had.
+    let revert = fs.disk().last_revert();
+    let numbers = snapshots.all.iter().map(|snapshot| snapshot.number);
+    let reverted = numbers.filter(|number| revert.has_changed(*number));
+    if let Some(names) = snapshot_names(&snapshots, &reverted.collect()) {
+        lines.push(format!(
+            "{name}: a revert may have put older contents into {names}"
+        ));
     }
     lines
 }

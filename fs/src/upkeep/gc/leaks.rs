@@ -125,6 +125,10 @@ impl FileSystem {
         }
         let needed = self.needed_by_stale_copies(owner, &leaks).await?;
         leaks.retain(|(block, _)| !needed.contains(block));
+        if self.disk().awaits_repair() {
+            // The repair gives these copies back to the snapshots.
+            leaks.retain(|(_, tag)| tag.kind != Kind::Kept);
+        }
         let Some(span) = span(&leaks).filter(|_| !dry_run) else {
             return Ok(leaks.len() as u64);
         };

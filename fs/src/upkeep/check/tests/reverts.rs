@@ -1,6 +1,9 @@
 //! Reverts only some blocks, and checks that older data and names stay within reach.
 
+mod snapshots;
+
 use super::*;
+use crate::ops::RenameFlags;
 use crate::ops::data::{Allocate, Seek};
 use crate::store::inode::RETURNED;
 use cluster::prng::Prng;
@@ -194,6 +197,35 @@ async fn reverted_splits_lose_no_older_names() {
         for number in 0..NAMES {
             let found = reverted.lookup(dir, &name(number)).await;
             assert!(found.is_ok(), "seed {seed}, name {number}: {found:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn half_a_rename_leaves_one_name() {
+    let fs = fresh(&MIRRORS).await;
+    let root = fs.root();
+    let mut inodes = Vec::new();
+    for (number, kind) in [NewNode::File, NewNode::Directory].into_iter().enumerate() {
+        let made = fs.make(&ROOT, root, &name(number), kind, 0o755).await;
+        inodes.push(made.unwrap().ino);
+    }
+    let before = fs.memory().image();
+    for number in 0..inodes.len() {
+        let (old, new) = (name(number), name(number + NAMES));
+        let renamed = fs.rename(&ROOT, root, &old, root, &new, RenameFlags::Replace);
+        renamed.await.unwrap();
+    }
+
+    for seed in 0..30 {
+        let reverted = revert_at_random(&fs, &before, seed);
+        assert!(reverted.repair_all().await.unwrap().is_clean());
+        for (number, ino) in inodes.iter().enumerate() {
+            let mut found = Vec::new();
+            for name in [name(number), name(number + NAMES)] {
+                found.extend(reverted.lookup(root, &name).await.map(|found| found.ino));
+            }
+            assert_eq!(found, [*ino], "seed {seed}");
         }
     }
 }

@@ -1,0 +1,138 @@
+//! Gives each block one owner again after a revert.
+//!
+//! A block that an inode gives up under a snapshot passes to a record of its history. If a revert
+//! brings the inode's pointer back, both claim the block, and its next removal adds a second record.
+//! The expiry would then free it twice, and the second time it may hold other data.
+
+use super::IsWhole;
+use super::inodes::commit;
+use crate::error::{FsError, Result};
+use crate::ops::{FileSystem, Locks, load_even_removed};
+use crate::snapshot::parts_in_use;
+use crate::store::btree;
+use crate::store::history::{History, HistoryPlace, Record, WINDOW, end_of_window, window_of};
+use crate::store::inode::{Ino, Inode};
+use crate::store::sweep::Changed;
+use crate::store::transaction::{Duty, Source};
+use crate::upkeep::check::{Progress, damage};
+use cluster::BlockNo;
+use sld::{After, Extent, Kind, Mode};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The records of one window whose claims overlap each other or the inode's own.
+struct Conflict {
+    keys: Vec<u64>,
+    /// The records that take their place.
+    settled: Vec<Record>,
+}
+
+/// Examines the records of blocks that stay, within one window.
+async fn conflict_in(
+    source: Source<'_>,
+    inode: &Inode,
+    history: &History,
+    window: Extent,
+) -> Result<Option<Conflict>> {
+    let mut records = history.overlapping(source, window).await?;
+    records.retain(|(_, record)| record.place == HistoryPlace::Stays);
+
+    let mut in_use = BTreeSet::new();
+    let mut claims = BTreeMap::<BlockNo, Record>::new();
+    let mut has_overlap = false;
+    for (_, record) in &records {
+        let parts = parts_in_use(source, inode, record).await?;
+        in_use.extend(parts.into_iter().flat_map(Extent::blocks));
+
+        for (start, n) in record.blocks.blocks().zip(0..) {
+            let mut claim = Record {
+                blocks: Extent { start, len: 1 },
+                offset: record.offset.wrapping_add(n),
+                ..*record
+            };
+            if let Some(other) = claims.get(&start) {
+                has_overlap = true;
+                claim.first = claim.first.min(other.first);
+                claim.last = claim.last.max(other.last);
+            }
+            claims.insert(start, claim);
+        }
+    }
+    if !has_overlap && in_use.is_empty() {
+        return Ok(None);
+    }
+
+    let mut settled = Vec::<Record>::new();
+    for (_, claim) in claims.iter().filter(|(block, _)| !in_use.contains(block)) {
+        let last = settled.last_mut().filter(|last| last.last == claim.last);
+        if !last.is_some_and(|last| last.absorb(claim)) {
+            settled.push(*claim);
+        }
+    }
+    let keys = Vec::from_iter(records.iter().map(|(key, _)| *key));
+    Ok(Some(Conflict { keys, settled }))
+}
+
+impl FileSystem {
+    /// Settles the claims of all histories. The live structures must be repaired.
+    pub(super) async fn settle_claims(
+        &self,
+        is_whole: IsWhole<'_>,
+        progress: Progress<'_>,
+    ) -> Result<()> {
+        let mut all = Changed::after(self.disk(), 0);
+        while let Some(batch) = all.next(self.disk()).await? {
+            let (done, total) = all.progress();
+            progress("checking the histories", done, total);
+            for (_, tag) in batch {
+                if (tag.kind, tag.offset) != (Kind::History, 0) {
+                    continue;
+                }
+                // The check reports a damaged history, and a full file system must open again.
+                let ino = Ino(tag.owner);
+                match damage(self.settle_claims_of(ino, is_whole).await) {
+                    Err(FsError::NoSpace) => tracing::warn!(%ino, "no space to repair a history"),
+                    settled => drop(settled?),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn settle_claims_of(&self, ino: Ino, is_whole: IsWhole<'_>) -> Result<()> {
+        let mut from = 0;
+        loop {
+            let mut locks = Locks::new([(ino.object(), Mode::Exclusive)]);
+            let mut work = self.begin_for(Duty::Bare, &mut locks).await?;
+            let inode = load_even_removed(work.tx.source(), ino).await?;
+            let Some(mut history) = History::of(work.tx.source(), &inode).await? else {
+                return Ok(());
+            };
+            let Some((key, record)) = history.records(work.tx.source(), from, 1).await?.pop()
+            else {
+                return Ok(());
+            };
+
+            let window = Extent {
+                start: window_of(record.blocks.start),
+                len: WINDOW,
+            };
+            if let Some(conflict) = conflict_in(work.tx.source(), &inode, &history, window).await? {
+                // After a crash in between, the blocks have leaked, and the collector records them.
+                let mut gone = Vec::new();
+                for key in conflict.keys {
+                    let removal = btree::remove(&mut work.tx, &mut history, key, &[]).await?;
+                    gone.extend(removal.map(After::Write));
+                }
+                for record in &conflict.settled {
+                    history.add(&mut work.tx, record, &gone).await?;
+                }
+                commit(work, is_whole).await?;
+            }
+
+            from = end_of_window(key);
+            if from == u64::MAX {
+                return Ok(());
+            }
+        }
+    }
+}

@@ -1,0 +1,446 @@
+//! Makes the histories true again after a revert.
+//!
+//! An overwrite under a snapshot changes the block, its copy, the history and the inode. These can
+//! lie in different mirrors, so a revert can keep the overwrite and undo the rest. The snapshot then
+//! cannot read the block, and a restore would take the file for unchanged. So this step follows each
+//! snapshot's pointers. A changed block without a record gets its stray copy back. If that has
+//! reverted too, the history records the loss, and the check reports it from then on.
+//!
+//! Invariant: a stray copy gets at most one record. So an inode's newest snapshot comes first, and
+//! its record also serves the older ones.
+
+use super::inodes::commit;
+use super::stray_copies::{StrayCopies, counters_of};
+use super::{Change, IsWhole, Tried};
+use crate::error::{FsError, Result, present};
+use crate::ops::{FileSystem, Locks, Work, attribute_blocks, load_even_removed};
+use crate::store::btree::{self, Node, Rooted};
+use crate::store::extent::{self, Run};
+use crate::store::history::{History, HistoryPlace, Record, RepairMark, WINDOW};
+use crate::store::inode::{FileKind, Ino, Inode, RETURNED};
+use crate::store::parents;
+use crate::store::sweep::{Sweep, TAGS_MAX};
+use crate::store::transaction::{Duty, Source};
+use crate::upkeep::check::{Progress, damage};
+use crate::upkeep::frozen::Frozen;
+use cluster::config::{Snapshot, SnapshotPoint};
+use cluster::{BLOCK_SIZE, BlockNo};
+use lru::LruCache;
+use sld::{After, Disk, DiskError, Extent, FlushTarget, Kind, Mode, each_dated_tag};
+use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
+
+/// The number of inodes whose finished snapshots the search remembers. It repeats the work for
+/// others.
+const FINISHED_MAX: NonZeroUsize = NonZeroUsize::new(1 << 16).unwrap();
+
+/// The record for a block without a copy, for one snapshot.
+fn lost(block: BlockNo, snapshot: SnapshotPoint, kind: Kind, offset: u64) -> Record {
+    Record {
+        blocks: Extent {
+            start: block,
+            len: 1,
+        },
+        first: snapshot,
+        last: snapshot,
+        place: HistoryPlace::Lost,
+        kind,
+        offset,
+    }
+}
+
+/// Adds the record of one copied block to others, and joins it to the last one if it can.
+fn append(records: &mut Vec<Record>, next: Record) {
+    if let Some(last) = records.last_mut()
+        && let (HistoryPlace::Copy(copies), HistoryPlace::Copy(copy)) = (last.place, next.place)
+        && copy == BlockNo::new(copies.mirror, copies.index + last.blocks.len)
+        && last.absorb(&Record {
+            place: last.place,
+            ..next
+        })
+    {
+        return;
+    }
+    records.push(next);
+}
+
+/// Whether all contents of an inode lie in its own block.
+fn is_flat(inode: &Inode) -> bool {
+    let has_pointers = |root: &Node| root.level() > 0 || !inode.is_directory() && !root.is_empty();
+    inode.attribute_block == 0 && inode.overflow.is_empty() && !inode.root().is_ok_and(has_pointers)
+}
+
+/// The repair of one inode's history.
+struct Mender<'a> {
+    fs: &'a FileSystem,
+    is_whole: IsWhole<'a>,
+    ino: Ino,
+    strays: &'a StrayCopies,
+    /// The counter of the newest block in each run whose tags have all fitted. Most runs are the
+    /// same in all snapshots, so this saves most reads.
+    counters: BTreeMap<(u64, BlockNo, u32), u64>,
+    /// If the last version was flat, all snapshots after this one show that version.
+    flat_since: Option<SnapshotPoint>,
+}
+
+/// What a search for the copies of some blocks has achieved.
+#[derive(Default)]
+struct Found {
+    has_added: bool,
+    has_lost: bool,
+}
+
+impl<'a> Mender<'a> {
+    /// Mends the inode for some snapshots, which must ascend. Returns whether one has lost a part.
+    async fn mend(&mut self, snapshots: &[&Snapshot]) -> Result<bool> {
+        let mut gaps = Vec::<(SnapshotPoint, SnapshotPoint)>::new();
+        let mut is_in_gap = false;
+        for snapshot in snapshots.iter().rev() {
+            let is_whole = self.mend_version(snapshot).await?;
+            match gaps.last_mut() {
+                _ if is_whole => {}
+                Some((first, _)) if is_in_gap => *first = snapshot.number,
+                _ => gaps.push((snapshot.number, snapshot.number)),
+            }
+            is_in_gap = !is_whole;
+        }
+
+        for (first, last) in &gaps {
+            self.record_gap(*first, *last).await?;
+        }
+        if !gaps.is_empty() {
+            self.fs.mark_repair(self.ino, RepairMark::Gap).await?;
+        }
+        Ok(!gaps.is_empty())
+    }
+
+    /// Follows all pointers of the inode's version in a snapshot. Returns whether it is whole.
+    async fn mend_version(&mut self, snapshot: &Snapshot) -> Result<bool> {
+        if self.flat_since.is_some_and(|since| since < snapshot.number) {
+            return Ok(true);
+        }
+        let view = Frozen::as_of(self.fs.shared_disk(), snapshot);
+        let view = Source::disk(&view);
+        let ino = self.ino;
+
+        let load = || async { present(load_even_removed(view, ino).await) };
+        let old = match self.read(snapshot, Kind::Inode, 0, load).await? {
+            Some(Some(old)) => old,
+            Some(None) => return Ok(true),
+            None => return Ok(false),
+        };
+        if is_flat(&old) {
+            self.flat_since = Some(old.age.since);
+            return Ok(true);
+        }
+
+        let attachments = || async {
+            parents::all(view, &old).await?;
+            attribute_blocks(view, &old).await
+        };
+        let attachments = self.read(snapshot, Kind::Attribute, 0, attachments).await?;
+        let mut is_whole = attachments.is_some();
+
+        // A file's run can reach beyond its leaf, so all leaves come before the data.
+        let mut ranges = Vec::new();
+        let mut next = old.root().is_ok().then_some(0);
+        while let Some(from) = next {
+            let leaf = || btree::leaf(view, &old, from);
+            let leaf = self.read(snapshot, old.node_kind(), from, leaf).await?;
+            next = btree::visit(view, &old, from).await.next;
+            match leaf {
+                Some(_) => ranges.push(from..next.unwrap_or(u64::MAX)),
+                None => is_whole = false,
+            }
+        }
+        if old.kind() != FileKind::File {
+            return Ok(is_whole);
+        }
+
+        let end = old.size.div_ceil(BLOCK_SIZE as u64);
+        for range in ranges {
+            let runs = extent::map(view, &old, range.start, range.end.min(end)).await;
+            let Ok(runs) = damage(runs)? else {
+                is_whole = false;
+                continue;
+            };
+            for run in runs.iter().filter(|run| !run.unwritten) {
+                let mut from = run.at;
+                while let Some(part) = run.clip(from, from + u64::from(TAGS_MAX)) {
+                    is_whole &= self.mend_run(snapshot, part).await?;
+                    from = part.end();
+                }
+            }
+        }
+        Ok(is_whole)
+    }
+
+    /// Reads a structure of a snapshot, and gives it the stray copies that it needs. Returns `None`
+    /// if it stays unreadable.
+    async fn read<T, Reading: Future<Output = Result<T>>>(
+        &self,
+        snapshot: &Snapshot,
+        kind: Kind,
+        offset: u64,
+        read: impl Fn() -> Reading,
+    ) -> Result<Option<T>> {
+        loop {
+            let block = match damage(read().await)? {
+                Ok(structure) => return Ok(Some(structure)),
+                Err(FsError::Disk(DiskError::Corrupt(block))) => block,
+                Err(_) => return Ok(None),
+            };
+            let changed = [lost(block, snapshot.number, kind, offset)];
+            if !self.find_copies(snapshot, &changed).await?.has_added {
+                return Ok(None);
+            }
+        }
+    }
+
+    /// Returns whether a snapshot has all blocks of a run, after it has got their stray copies.
+    async fn mend_run(&mut self, snapshot: &Snapshot, run: Run) -> Result<bool> {
+        let key = (run.at, run.start, run.len);
+        let known = self.counters.get(&key);
+        if known.is_some_and(|newest| *newest <= snapshot.counter) {
+            return Ok(true);
+        }
+
+        let tags = each_dated_tag(self.fs.disk(), run.extent()).await;
+        let Ok(tags) = damage(tags.map_err(FsError::from))? else {
+            return Ok(false);
+        };
+        let mut newest = 0;
+        let mut changed = Vec::new();
+        for (at, dated) in (run.at..).zip(tags) {
+            // The cluster lists a block without a tag as lost, and names its snapshots.
+            let Some((tag, counter)) = dated else {
+                continue;
+            };
+            let is_in_place = (tag.kind, tag.owner, tag.offset) == (Kind::Data, self.ino.0, at);
+            let counter = if is_in_place { counter } else { u64::MAX };
+            if counter > snapshot.counter {
+                changed.push(lost(run.block(at), snapshot.number, Kind::Data, at));
+            }
+            newest = newest.max(counter);
+        }
+        self.counters.insert(key, newest);
+
+        let mut is_whole = true;
+        for some in changed.chunks(WINDOW as usize) {
+            is_whole &= !self.find_copies(snapshot, some).await?.has_lost;
+        }
+        Ok(is_whole)
+    }
+
+    /// Gives records to those of some changed blocks that have none, but a stray copy. The blocks
+    /// must ascend.
+    async fn find_copies(&self, snapshot: &Snapshot, changed: &[Record]) -> Result<Found> {
+        let ino = self.ino;
+        let blocks = Vec::from_iter(changed.iter().map(|record| record.blocks.start));
+        let tokens = self.fs.tokens(&[(ino.object(), Mode::Shared)]).await?;
+        let source = Source::disk(self.fs.disk());
+        let inode = load_even_removed(source, ino).await?;
+        let known = match History::of(source, &inode).await? {
+            Some(history) => history.copies(source, &blocks, snapshot.number).await?,
+            None => vec![None; blocks.len()],
+        };
+        drop(tokens);
+
+        // Old contents that a restore has returned get a young copy, whose age proves nothing.
+        let is_usable = |(first, _): &(SnapshotPoint, BlockNo)| {
+            *first > inode.age.born && (*first == snapshot.number || inode.flags & RETURNED == 0)
+        };
+        let mut found = Found::default();
+        let mut records = Vec::new();
+        for (record, _) in changed.iter().zip(known).filter(|(_, at)| at.is_none()) {
+            let block = record.blocks.start;
+            let stray = self.strays.find(block, snapshot.number, snapshot.counter);
+            let Some((first, copy)) = stray.filter(is_usable) else {
+                found.has_lost = true;
+                continue;
+            };
+            let place = HistoryPlace::Copy(copy);
+            append(
+                &mut records,
+                Record {
+                    first,
+                    place,
+                    ..*record
+                },
+            );
+        }
+
+        if !records.is_empty() {
+            let (mut work, mut history) = self.edit_history().await?;
+            for record in &records {
+                history.add(&mut work.tx, record, &[]).await?;
+            }
+            commit(work, self.is_whole).await?;
+            found.has_added = true;
+        }
+        Ok(found)
+    }
+
+    /// Records that some snapshots lack a part of the inode. The record names the history's root,
+    /// which never has a copy, because a torn tree or a million lost blocks have no better name.
+    async fn record_gap(&self, first: SnapshotPoint, last: SnapshotPoint) -> Result<()> {
+        let (mut work, mut history) = self.edit_history().await?;
+        let gap = Record {
+            last,
+            ..lost(history.home(), first, Kind::Data, 0)
+        };
+        let known = history.overlapping(work.tx.source(), gap.blocks).await?;
+        if known.iter().any(|(_, record)| *record == gap) {
+            return Ok(());
+        }
+
+        history.add(&mut work.tx, &gap, &[]).await?;
+        commit(work, self.is_whole).await
+    }
+
+    /// Begins a change of the inode's history. Makes a new one if the old one has reverted.
+    async fn edit_history(&self) -> Result<(Work<'a>, History)> {
+        let mut locks = Locks::new([(self.ino.object(), Mode::Exclusive)]);
+        let mut work = self.fs.begin_for(Duty::Bare, &mut locks).await?;
+        let mut inode = load_even_removed(work.tx.source(), self.ino).await?;
+        if let Some(history) = History::of(work.tx.source(), &inode).await? {
+            return Ok((work, history));
+        }
+
+        let home = work.tx.alloc(Some(self.ino.block()), 1).await?.start;
+        let history = History::empty(&inode, home);
+        let root = work.tx.push(history.write_root(&[]));
+        inode.age.history = Some(home);
+        let pointer = inode.write(&mut work.tx, &[After::Write(root)]);
+        // The newest version of a history's root must imply the inode's pointer to it.
+        work.tx.push(history.write_root(&[After::Write(pointer)]));
+        Ok((work, history))
+    }
+}
+
+/// The search for the inodes that a revert may have hurt in snapshots.
+struct Search<'a> {
+    fs: &'a FileSystem,
+    is_whole: IsWhole<'a>,
+    /// Reads the inodes without tokens, because most of them need nothing.
+    stored: Frozen,
+    /// The newest snapshot that is done, for the inodes that were met last.
+    finished: LruCache<Ino, SnapshotPoint>,
+    tried: BTreeMap<Ino, Result<()>>,
+}
+
+impl Search<'_> {
+    /// Mends an inode whose contents have a block with this counter. A lack of space or further
+    /// damage fails only this inode, because the mirrors must open again.
+    async fn visit(&mut self, ino: Ino, counter: u64, strays: &StrayCopies) -> Result<()> {
+        let outcome = match Box::pin(self.mend(ino, counter, strays)).await {
+            Ok(false) | Err(FsError::Stale) => return Ok(()),
+            Ok(true) => Ok(()),
+            Err(error) if error.is_damage() || error == FsError::NoSpace => Err(error),
+            Err(error) => return Err(error),
+        };
+        self.tried.insert(ino, outcome);
+        Ok(())
+    }
+
+    /// Returns whether a snapshot has lost a part of the inode.
+    async fn mend(&mut self, ino: Ino, counter: u64, strays: &StrayCopies) -> Result<bool> {
+        let fs = self.fs;
+        let inode = load_even_removed(Source::disk(&self.stored), ino).await?;
+        if inode.is_quota_file() {
+            return Ok(false);
+        }
+
+        let snapshots = fs.disk().snapshots();
+        let finished = self.finished.get(&ino).copied().unwrap_or(inode.age.born);
+        let unfinished = finished.next()..=inode.age.until.unwrap_or(snapshots.made);
+        let mut due = Vec::new();
+        let mut hides_change = false;
+        for snapshot in &snapshots.all {
+            if !unfinished.contains(&snapshot.number) || !snapshot.covers(inode.place()) {
+                continue;
+            }
+            let is_known_as_changed = snapshot.number <= inode.age.since;
+            let has_newer_block = snapshot.counter < counter;
+            hides_change |= has_newer_block && !is_known_as_changed;
+            if is_known_as_changed || has_newer_block || !strays.is_empty() {
+                due.push(snapshot);
+            }
+        }
+        let Some(newest) = due.last() else {
+            return Ok(false);
+        };
+        self.finished.put(ino, newest.number);
+
+        if hides_change {
+            fs.mark_older_contents(ino).await?;
+        }
+        let mut mender = Mender {
+            fs,
+            is_whole: self.is_whole,
+            ino,
+            strays,
+            counters: BTreeMap::new(),
+            flat_since: None,
+        };
+        mender.mend(&due).await
+    }
+}
+
+impl FileSystem {
+    /// Gives the snapshots all blocks back that a revert has left them. Returns the inodes of which
+    /// they have lost a part. The live structures must be repaired, and no collector may run.
+    pub(super) async fn mend_snapshots(
+        &self,
+        is_whole: IsWhole<'_>,
+        progress: Progress<'_>,
+    ) -> Result<Vec<Tried>> {
+        let mut search = Search {
+            fs: self,
+            is_whole,
+            stored: Frozen::new(self.shared_disk()),
+            finished: LruCache::sparse(FINISHED_MAX),
+            tried: BTreeMap::new(),
+        };
+        self.disk().flush_quietly(&[FlushTarget::All]).await?;
+
+        // A stray copy proves that its inode has changed, so all its snapshots are due.
+        for (ino, strays) in self.search_stray_copies(progress).await? {
+            search.visit(ino, u64::MAX, &strays).await?;
+        }
+
+        let snapshots = self.disk().snapshots();
+        let oldest = snapshots.all.iter().map(|snapshot| snapshot.counter).min();
+        let mut sweep = Sweep::new(self.disk());
+        while let Some(oldest) = oldest
+            && let Some(batch) = sweep.next(self.disk()).await?
+        {
+            let mut changed = BTreeMap::<Ino, u64>::new();
+            for (_, tag, counter) in counters_of(self.disk(), &batch).await? {
+                // A new access time changes an inode's own block too, so only its age counts.
+                let of_contents = match tag.kind {
+                    _ if counter <= oldest => continue,
+                    Kind::Inode | Kind::Removed => 0,
+                    Kind::Data | Kind::Extents | Kind::Directory | Kind::Attribute => counter,
+                    _ => continue,
+                };
+                let newest = changed.entry(Ino(tag.owner)).or_default();
+                *newest = of_contents.max(*newest);
+            }
+
+            let inodes = Vec::from_iter(changed.keys().map(|ino| ino.block()));
+            search.stored.preload(&inodes).await;
+            for (ino, counter) in changed {
+                search.visit(ino, counter, &StrayCopies::default()).await?;
+            }
+            progress("checking the snapshots", sweep.swept, sweep.sizes.blocks());
+        }
+
+        // The mirrors may open only when the records are durable.
+        self.disk().flush_quietly(&[FlushTarget::All]).await?;
+        let tried = search.tried.into_iter();
+        Ok(Vec::from_iter(
+            tried.map(|(ino, result)| (ino, Change::SnapshotGap, result)),
+        ))
+    }
+}
