@@ -19,7 +19,7 @@ pub(crate) use order::in_even_pieces;
 pub use stored::{StoredBlocks, each_dated_tag, each_tag, newer_by_tags};
 
 use bytes::Bytes;
-use cluster::config::{Life, Revert, Snapshots};
+use cluster::config::{Level, Life, Revert, Snapshots};
 use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, Epoch};
 use mirror::{BlockRead, Tag};
 use serde::{Deserialize, Serialize};
@@ -601,6 +601,9 @@ pub trait Disk: StoredBlocks + LossReports + Any {
     /// Whether a reader must fail where a revert may have cut keys off a tree. Only the repair
     /// reads on, because it puts them back.
     fn refuses_torn_trees(&self) -> bool;
+
+    /// The feature level that all nodes have.
+    fn level(&self) -> Level;
 
     /// Whether a mirror has an outdated copy, which would cause a revert if it took over.
     fn has_older_copy(&self) -> bool {

@@ -18,7 +18,7 @@ use crate::api::{
 use crate::blocks::allocator::{Allocator, Outcome, floor_of, has_floor};
 use crate::tokens::holder::Forgotten;
 use bytes::Bytes;
-use cluster::config::{Life, Revert, Snapshots, Title};
+use cluster::config::{Level, Life, Revert, Snapshots, Title};
 use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, Epoch, MirrorId, VecMap};
 use mirror::{BlockRead, Newer, REGION_BLOCKS, Tag, Version};
 use parking_lot::Mutex;
@@ -81,6 +81,8 @@ struct State {
     in_doubt: bool,
     awaits_repair: bool,
     has_older_copy: bool,
+    /// The level of the cluster, if it is not that of this program.
+    level: Option<Level>,
     expects_return: bool,
     lost: Vec<FlushTarget>,
     loss_count: u64,
@@ -331,6 +333,11 @@ impl MemoryDisk {
     /// Simulates the time between an accepted loss and its repair.
     pub fn set_awaits_repair(&self, awaits_repair: bool) {
         self.shared.state.lock().awaits_repair = awaits_repair;
+    }
+
+    /// Simulates a cluster with older programs.
+    pub fn set_level(&self, level: Level) {
+        self.shared.state.lock().level = Some(level);
     }
 
     /// Simulates a copy that has fallen behind.
@@ -843,6 +850,10 @@ impl Disk for MemoryDisk {
 
     fn has_older_copy(&self) -> bool {
         self.shared.state.lock().has_older_copy
+    }
+
+    fn level(&self) -> Level {
+        self.shared.state.lock().level.unwrap_or(Level::OWN)
     }
 
     fn newest_epoch(&self) -> Epoch {

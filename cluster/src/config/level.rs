@@ -46,6 +46,8 @@ impl Level {
     pub const SECTORS: Level = Level(14);
     /// A snapshot can cover only some directories. This has come with [`Level::SECTORS`].
     pub const SCOPES: Level = Level::SECTORS;
+    /// The nodes of trees store the ends of their ranges. This has come with [`Level::SECTORS`].
+    pub const BOUNDS: Level = Level::SECTORS;
     /// The level of this program.
     pub const OWN: Level = Level::SECTORS;
 

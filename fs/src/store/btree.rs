@@ -34,6 +34,7 @@ use super::inode::Ino;
 use super::transaction::{Source, Transaction};
 use crate::error::{FsError, Result};
 use bytes::Bytes;
+use cluster::config::Level;
 use cluster::{BLOCK_SIZE, BlockNo};
 use sld::{After, Disk, Kind, ObjectId, Tag, Write, WriteId};
 use std::ops::Range;
@@ -222,13 +223,13 @@ pub(crate) fn generation_of(bytes: &[u8], block: BlockNo) -> Option<u64> {
         .map(|_| get_u64(bytes, 24))
 }
 
-/// Encodes a node whose range goes from `low` to `high`.
+/// Encodes a node whose range begins at `low`.
 pub(super) fn encode_block(
     node: &Node,
     block: BlockNo,
     host: &Host,
     low: u64,
-    high: Option<u64>,
+    bound: Option<u64>,
 ) -> Bytes {
     let mut bytes = Vec::with_capacity(BLOCK_SIZE);
     bytes.resize(NODE_AT, 0);
@@ -241,8 +242,8 @@ pub(super) fn encode_block(
     bytes.extend_from_slice(node.bytes());
     assert!(bytes.len() <= BLOCK_SIZE, "the node of {block} is too long");
     bytes.resize(BLOCK_SIZE, 0);
-    if let Some(high) = high.filter(|_| host.has_bounds()) {
-        bound::store(&mut bytes, node, high);
+    if let Some(bound) = bound {
+        bound::store(&mut bytes, node, bound);
     }
     Bytes::from(bytes)
 }
@@ -704,6 +705,7 @@ fn write_node(
             // A torn node stays torn until the repair has put all its keys back.
             let torn_at = step.torn_at.filter(|_| tx.disk().awaits_repair());
             let high = lower_end(step.high, torn_at);
+            let high = high.filter(|_| host.has_bounds() && tx.disk().level() >= Level::BOUNDS);
             let bytes = encode_block(&step.node, block, host, step.low, high);
             tx.write(host.object(), block, bytes, tag, after)
         }

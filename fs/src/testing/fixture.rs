@@ -1,7 +1,7 @@
 //! Shared by the tests of operations: a file system in memory.
 
 use crate::{Caller, FileSystem, FormatParams, Ino, NewNode, SetAttributes, Time};
-use cluster::config::{Life, Revert, Snapshots};
+use cluster::config::{Level, Life, Revert, Snapshots};
 use cluster::prng::Prng;
 use cluster::{BlockNo, BoxFuture, Epoch, MirrorId};
 use parking_lot::Mutex;
@@ -307,6 +307,10 @@ impl Disk for CutOff {
 
     fn refuses_torn_trees(&self) -> bool {
         self.disk.refuses_torn_trees()
+    }
+
+    fn level(&self) -> Level {
+        self.disk.level()
     }
 
     fn newest_epoch(&self) -> Epoch {

@@ -4,7 +4,7 @@
 //!
 //! Tokens are always granted, and every change is refused as if no space was left.
 
-use cluster::config::{Life, Revert, SnapshotScope, Snapshots};
+use cluster::config::{Level, Life, Revert, SnapshotScope, Snapshots};
 use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, Epoch, MirrorId};
 use lru::LruCache;
 use parking_lot::Mutex;
@@ -344,6 +344,10 @@ impl Disk for Frozen {
         self.snapshot
             .as_ref()
             .is_some_and(|snapshot| snapshot.may_be_torn())
+    }
+
+    fn level(&self) -> Level {
+        Level::OWN
     }
 
     fn newest_epoch(&self) -> Epoch {

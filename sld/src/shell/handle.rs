@@ -14,7 +14,7 @@ use crate::api::{
 use crate::blocks::allocator::Outcome;
 use crate::blocks::search::Goal;
 use crate::calls::{Calls, Cause, waiting_for};
-use cluster::config::{Life, Revert, Snapshots};
+use cluster::config::{Level, Life, Revert, Snapshots};
 use cluster::{BlockNo, BoxFuture, Epoch, FsId, MirrorId};
 use mirror::{BlockRead, Newer, Tag};
 use serde::Serialize;
@@ -504,6 +504,10 @@ impl Disk for PulsarDisk {
 
     fn has_older_copy(&self) -> bool {
         self.shared.has_older_copy()
+    }
+
+    fn level(&self) -> Level {
+        self.shared.config().level
     }
 
     fn newest_epoch(&self) -> Epoch {

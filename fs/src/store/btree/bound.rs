@@ -4,9 +4,10 @@
 //! valid, but the keys of the other half look like holes or missing names. The bound shows that:
 //! such a *torn* node ends before the range that its parent gives it.
 //!
-//! Older programs neither read nor write bounds. So a node may have none, and one that has taken
-//! over a range under an older program can look torn. That is why only readers that expect a
-//! revert refuse such a node ([`sld::Disk::refuses_torn_trees`]).
+//! An older program would keep the bound of a node that takes over a range, and that node would look
+//! torn. So nodes get bounds only once the cluster has no such program, and older nodes have none.
+//!
+//! Excludes: who refuses a torn node ([`sld::Disk::refuses_torn_trees`]).
 
 use super::{Host, MEND_MAX, Node, PathNode, readable, write_node};
 use crate::error::Result;

@@ -68,6 +68,27 @@ async fn check(disk: &MemoryDisk, inode: &Inode, model: &BTreeMap<u64, Vec<u8>>)
     );
 }
 
+/// An older program would leave a bound behind when it widens the node's range.
+#[tokio::test]
+async fn mixed_clusters_store_no_bounds() {
+    for level in [Level::REVERTS, Level::BOUNDS] {
+        let disk = MemoryDisk::new(&[4096]);
+        disk.set_level(level);
+        let mut inode = new_inode(&disk, 0o040_755).await;
+        let mut tx = Transaction::new(&disk);
+        for key in 0..10 {
+            let inserted = insert(&mut tx, &mut inode, key, &[0; 1000], 0, &[]).await;
+            inserted.unwrap();
+        }
+        tx.commit().await.unwrap();
+
+        let first = leaf(Source::disk(&disk), &inode, 0).await.unwrap();
+        let (_, bytes) = &disk.image()[&first.block];
+        let expected = (level == Level::BOUNDS).then(|| first.high.unwrap());
+        assert_eq!(bound::of(bytes, &first.node), expected);
+    }
+}
+
 #[derive(Clone, Debug)]
 enum Step {
     Insert(u64, usize),
