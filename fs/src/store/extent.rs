@@ -174,7 +174,9 @@ async fn records(source: Source<'_>, inode: &Inode, from: u64, to: u64) -> Resul
 
     let mut next = from;
     loop {
-        let found = btree::range(source, inode, next, RECORDS_AT_ONCE).await?;
+        // A later leaf may be damaged, and must not fail these records.
+        let keys = next..to.saturating_add(1);
+        let found = btree::range_in(source, inode, keys, RECORDS_AT_ONCE).await?;
         for (at, value) in &found {
             if *at > to {
                 return Ok(runs);
