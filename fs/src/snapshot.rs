@@ -31,6 +31,8 @@ use std::sync::Arc;
 
 /// The name under which the root shows the snapshots.
 pub const DIRECTORY: &str = ".snapshots";
+/// Why nobody can take, compare or restore a snapshot just after a revert.
+pub const AWAITS_REPAIR: &str = "the file system has reverted, and its repair must end first";
 /// The number of inodes in one request.
 pub(crate) const REQUEST_INODES: usize = 256;
 /// The number of snapshots that keep their caches.
@@ -61,6 +63,15 @@ impl FileSystem {
         }
         views.push(view);
         fs
+    }
+
+    /// Fails between a revert and the end of its repair. A changed block may have no record then, so
+    /// a comparison would take it for unchanged.
+    pub(crate) fn require_true_histories(&self) -> Result<(), FsError> {
+        if self.disk().awaits_repair() {
+            return Err(FsError::Invalid(AWAITS_REPAIR));
+        }
+        Ok(())
     }
 
     fn open_view(&self, snapshot: &Snapshot) -> SnapshotView {

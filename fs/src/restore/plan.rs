@@ -725,6 +725,7 @@ impl FileSystem {
         progress: Progress<'a>,
     ) -> BoxFuture<'a, Result<Plan>> {
         Box::pin(async move {
+            self.require_true_histories()?;
             scope.require_in(snapshot)?;
             scope.require_in(present)?;
             let then = self.as_of(snapshot);

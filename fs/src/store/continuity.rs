@@ -5,7 +5,7 @@
 use crate::error::Result;
 use cluster::Epoch;
 use cluster::config::Life;
-use sld::{Disk, DiskError};
+use sld::{Disk, DiskError, FlushTarget};
 
 /// Lasts until the cluster declares this node dead, or the file system reverts.
 #[derive(Clone, Copy, Debug, Default)]
@@ -29,6 +29,15 @@ impl Continuity {
             return Err(DiskError::Lost.into());
         }
         Ok(())
+    }
+
+    /// Makes all commits durable, and then checks. The loss of a program's data does not count,
+    /// because the disk repeats that until the program asks, which may be never.
+    pub(crate) async fn flush(self, disk: &dyn Disk) -> Result<()> {
+        match disk.flush_quietly(&[FlushTarget::All]).await {
+            Ok(()) | Err(DiskError::Lost) => self.check(disk),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Like `check`, for work that only reads. That survives the node's absence.

@@ -754,6 +754,7 @@ impl<'a> Pair<'a> {
 
     /// All inodes that differ, by their numbers.
     pub(super) async fn changes(&mut self, progress: Progress<'_>) -> Result<Vec<Change>> {
+        self.live.require_true_histories()?;
         let mut pending = Box::pin(self.candidates(progress)).await?;
         pending.extend(
             self.whole

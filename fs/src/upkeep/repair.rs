@@ -22,6 +22,7 @@ mod stray_copies;
 use super::check::{Issue, Name, Problem, Progress, Report, damage};
 use crate::error::{FsError, Result};
 use crate::ops::FileSystem;
+use crate::store::continuity::Continuity;
 use crate::store::inode::{FileKind, Ino};
 use crate::store::sweep::{Sizes, TAGS_MAX};
 use cluster::{BlockNo, BoxFuture};
@@ -290,8 +291,12 @@ impl FileSystem {
             let snapshots = fs.disk().snapshots();
             let has_histories = !snapshots.all.is_empty() || snapshots.unswept.is_some();
             if fs.disk().awaits_repair() && has_histories {
+                let continuity = Continuity::begin(fs.disk());
                 Box::pin(fs.settle_claims(is_whole, progress)).await?;
+                continuity.flush(fs.disk()).await?;
                 tried.extend(Box::pin(fs.mend_snapshots(is_whole, progress)).await?);
+                // The mirrors may open only when the records are durable.
+                continuity.flush(fs.disk()).await?;
                 found = fs.check(progress).await?;
             }
             Ok((tried, found))

@@ -24,7 +24,7 @@ use crate::store::{btree, parents};
 use crate::upkeep::check::{Progress, damage};
 use bytes::Bytes;
 use cluster::{BlockNo, BoxFuture};
-use sld::{After, DiskError, FlushTarget, Kind, Mode};
+use sld::{After, DiskError, Kind, Mode};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Added to the counter of sequence numbers, since the damaged blocks may have had a higher one
@@ -243,8 +243,7 @@ impl FileSystem {
         }
 
         // Clear the flag only after the names are durable.
-        self.disk().flush_quietly(&[FlushTarget::All]).await?;
-        continuity.check(self.disk())?;
+        continuity.flush(self.disk()).await?;
 
         for dir in dirs {
             self.mark_repair(*dir, RepairMark::Rebuilt).await?;

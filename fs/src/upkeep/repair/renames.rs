@@ -7,13 +7,14 @@
 
 use super::IsWhole;
 use super::inodes::commit;
-use crate::error::{Result, present};
+use crate::error::{FsError, Result, present};
 use crate::ops::{FileSystem, Locks};
 use crate::store::inode::{Ino, Inode, Parent};
 use crate::store::transaction::Duty;
 use crate::store::{directory, parents};
 use crate::upkeep::check::Name;
 use sld::Mode;
+use std::collections::BTreeSet;
 
 impl FileSystem {
     /// Whether an entry leads to a living inode that a revert has left without a name.
@@ -50,11 +51,31 @@ impl FileSystem {
                 return Ok(None);
             }
         }
+        if inode.is_directory() && self.lies_within(dir, inode.ino).await? {
+            return Ok(None);
+        }
         Ok(Some((inode, records)))
     }
 
-    /// Gives a half-renamed inode the record of this entry, and drops its others. If the inode or
-    /// the entry has changed since the check, the next round judges the entry again.
+    /// Whether some parent records lead from a directory up to another one. An entry of the first
+    /// for the second would then close a cycle.
+    async fn lies_within(&self, dir: Ino, above: Ino) -> Result<bool> {
+        let mut seen = BTreeSet::new();
+        let mut pending = vec![dir];
+        while let Some(dir) = pending.pop() {
+            if dir == above {
+                return Ok(true);
+            }
+            if seen.insert(dir) {
+                let records = present(self.records(dir).await)?.unwrap_or_default();
+                pending.extend(records.iter().map(|record| Ino(record.dir)));
+            }
+        }
+        Ok(false)
+    }
+
+    /// Gives a half-renamed inode the record of this entry, and drops its others. Fails with
+    /// `Stale` if that is no longer right; the next round then judges the entry again.
     pub(super) async fn reattach(
         &self,
         dir: Ino,
@@ -62,7 +83,7 @@ impl FileSystem {
         is_whole: IsWhole<'_>,
     ) -> Result<()> {
         let Some((before, records)) = self.half_renamed(dir, name).await? else {
-            return Ok(());
+            return Err(FsError::Stale);
         };
         let ino = before.ino;
         let mut locks = Locks::new([
@@ -76,7 +97,7 @@ impl FileSystem {
         let (bucket, _) = directory::bucket(source, &parent, name.hash).await?;
         let mut inode = self.load(source, ino).await?;
         if !bucket.entries.contains(&name.entry) || inode.parents != before.parents {
-            return Ok(());
+            return Err(FsError::Stale);
         }
 
         let record = name.entry.record(dir, name.hash);

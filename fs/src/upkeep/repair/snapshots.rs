@@ -14,10 +14,10 @@ use super::stray_copies::{StrayCopies, counters_of};
 use super::{Change, IsWhole, Tried};
 use crate::error::{FsError, Result, present};
 use crate::ops::{FileSystem, Locks, Work, attribute_blocks, load_even_removed};
-use crate::store::btree::{self, Node, Rooted};
+use crate::store::btree::{self, Rooted};
 use crate::store::extent::{self, Run};
 use crate::store::history::{History, HistoryPlace, Record, RepairMark, WINDOW};
-use crate::store::inode::{FileKind, Ino, Inode, RETURNED};
+use crate::store::inode::{FileKind, Ino, RETURNED};
 use crate::store::parents;
 use crate::store::sweep::{Sweep, TAGS_MAX};
 use crate::store::transaction::{Duty, Source};
@@ -26,7 +26,7 @@ use crate::upkeep::frozen::Frozen;
 use cluster::config::{Snapshot, SnapshotPoint};
 use cluster::{BLOCK_SIZE, BlockNo};
 use lru::LruCache;
-use sld::{After, Disk, DiskError, Extent, FlushTarget, Kind, Mode, each_dated_tag};
+use sld::{After, Disk, DiskError, Extent, Kind, Mode, each_dated_tag};
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 
@@ -64,10 +64,13 @@ fn append(records: &mut Vec<Record>, next: Record) {
     records.push(next);
 }
 
-/// Whether all contents of an inode lie in its own block.
-fn is_flat(inode: &Inode) -> bool {
-    let has_pointers = |root: &Node| root.level() > 0 || !inode.is_directory() && !root.is_empty();
-    inode.attribute_block == 0 && inode.overflow.is_empty() && !inode.root().is_ok_and(has_pointers)
+/// The limit below which a snapshot has other blocks than the version that was examined last.
+#[derive(Clone, Copy, Default)]
+struct Oldest {
+    /// The first snapshot that has the same inode, and the same copies.
+    number: SnapshotPoint,
+    /// The counter of the newest block that needs no copy.
+    counter: u64,
 }
 
 /// The repair of one inode's history.
@@ -79,8 +82,7 @@ struct Mender<'a> {
     /// The counter of the newest block in each run whose tags have all fitted. Most runs are the
     /// same in all snapshots, so this saves most reads.
     counters: BTreeMap<(u64, BlockNo, u32), u64>,
-    /// If the last version was flat, all snapshots after this one show that version.
-    flat_since: Option<SnapshotPoint>,
+    oldest: Oldest,
 }
 
 /// What a search for the copies of some blocks has achieved.
@@ -95,8 +97,18 @@ impl<'a> Mender<'a> {
     async fn mend(&mut self, snapshots: &[&Snapshot]) -> Result<bool> {
         let mut gaps = Vec::<(SnapshotPoint, SnapshotPoint)>::new();
         let mut is_in_gap = false;
+        let mut whole_since = None::<Oldest>;
         for snapshot in snapshots.iter().rev() {
+            // Most snapshots share their version of an inode, so it needs only one walk.
+            let is_known = whole_since.is_some_and(|oldest| {
+                oldest.number <= snapshot.number && oldest.counter <= snapshot.counter
+            });
+            if is_known {
+                continue;
+            }
+
             let is_whole = self.mend_version(snapshot).await?;
+            whole_since = is_whole.then_some(self.oldest);
             match gaps.last_mut() {
                 _ if is_whole => {}
                 Some((first, _)) if is_in_gap => *first = snapshot.number,
@@ -116,9 +128,6 @@ impl<'a> Mender<'a> {
 
     /// Follows all pointers of the inode's version in a snapshot. Returns whether it is whole.
     async fn mend_version(&mut self, snapshot: &Snapshot) -> Result<bool> {
-        if self.flat_since.is_some_and(|since| since < snapshot.number) {
-            return Ok(true);
-        }
         let view = Frozen::as_of(self.fs.shared_disk(), snapshot);
         let view = Source::disk(&view);
         let ino = self.ino;
@@ -126,13 +135,16 @@ impl<'a> Mender<'a> {
         let load = || async { present(load_even_removed(view, ino).await) };
         let old = match self.read(snapshot, Kind::Inode, 0, load).await? {
             Some(Some(old)) => old,
-            Some(None) => return Ok(true),
+            Some(None) => {
+                self.oldest.number = snapshot.number;
+                return Ok(true);
+            }
             None => return Ok(false),
         };
-        if is_flat(&old) {
-            self.flat_since = Some(old.age.since);
-            return Ok(true);
-        }
+        self.oldest = Oldest {
+            number: old.age.since.next(),
+            counter: 0,
+        };
 
         let attachments = || async {
             parents::all(view, &old).await?;
@@ -140,6 +152,10 @@ impl<'a> Mender<'a> {
         };
         let attachments = self.read(snapshot, Kind::Attribute, 0, attachments).await?;
         let mut is_whole = attachments.is_some();
+        let overflow = old.overflow.iter().copied().map(BlockNo::unpack);
+        for block in overflow.chain(attachments.into_iter().flatten()) {
+            self.date_structure(snapshot, block).await?;
+        }
 
         // A file's run can reach beyond its leaf, so all leaves come before the data.
         let mut ranges = Vec::new();
@@ -147,7 +163,11 @@ impl<'a> Mender<'a> {
         while let Some(from) = next {
             let leaf = || btree::leaf(view, &old, from);
             let leaf = self.read(snapshot, old.node_kind(), from, leaf).await?;
-            next = btree::visit(view, &old, from).await.next;
+            let visit = btree::visit(view, &old, from).await;
+            for block in visit.entered {
+                self.date_structure(snapshot, block).await?;
+            }
+            next = visit.next;
             match leaf {
                 Some(_) => ranges.push(from..next.unwrap_or(u64::MAX)),
                 None => is_whole = false,
@@ -197,11 +217,44 @@ impl<'a> Mender<'a> {
         }
     }
 
+    /// Finds out since when the snapshots have a block of a structure.
+    async fn date_structure(&mut self, snapshot: &Snapshot, start: BlockNo) -> Result<()> {
+        let block = Extent { start, len: 1 };
+        let tags = each_dated_tag(self.fs.disk(), block).await;
+        let tags = damage(tags.map_err(FsError::from))?.unwrap_or_default();
+        match tags.first() {
+            Some(Some((tag, counter)))
+                if tag.owner == self.ino.0 && *counter <= snapshot.counter =>
+            {
+                self.oldest.counter = self.oldest.counter.max(*counter);
+                Ok(())
+            }
+            _ => self.date_copies(snapshot, block).await,
+        }
+    }
+
+    /// Finds out since when the snapshots have their copies among some blocks.
+    async fn date_copies(&mut self, snapshot: &Snapshot, blocks: Extent) -> Result<()> {
+        let _tokens = self.fs.tokens(&[(self.ino.object(), Mode::Shared)]).await?;
+        let source = Source::disk(self.fs.disk());
+        let inode = load_even_removed(source, self.ino).await?;
+        if let Some(history) = History::of(source, &inode).await? {
+            for (_, record) in history.overlapping(source, blocks).await? {
+                if record.serves(snapshot.number) {
+                    self.oldest.number = self.oldest.number.max(record.first);
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Returns whether a snapshot has all blocks of a run, after it has got their stray copies.
     async fn mend_run(&mut self, snapshot: &Snapshot, run: Run) -> Result<bool> {
         let key = (run.at, run.start, run.len);
-        let known = self.counters.get(&key);
-        if known.is_some_and(|newest| *newest <= snapshot.counter) {
+        if let Some(newest) = self.counters.get(&key)
+            && *newest <= snapshot.counter
+        {
+            self.oldest.counter = self.oldest.counter.max(*newest);
             return Ok(true);
         }
 
@@ -220,6 +273,8 @@ impl<'a> Mender<'a> {
             let counter = if is_in_place { counter } else { u64::MAX };
             if counter > snapshot.counter {
                 changed.push(lost(run.block(at), snapshot.number, Kind::Data, at));
+            } else {
+                self.oldest.counter = self.oldest.counter.max(counter);
             }
             newest = newest.max(counter);
         }
@@ -228,6 +283,9 @@ impl<'a> Mender<'a> {
         let mut is_whole = true;
         for some in changed.chunks(WINDOW as usize) {
             is_whole &= !self.find_copies(snapshot, some).await?.has_lost;
+        }
+        if !changed.is_empty() {
+            self.date_copies(snapshot, run.extent()).await?;
         }
         Ok(is_whole)
     }
@@ -381,7 +439,7 @@ impl Search<'_> {
             ino,
             strays,
             counters: BTreeMap::new(),
-            flat_since: None,
+            oldest: Oldest::default(),
         };
         mender.mend(&due).await
     }
@@ -389,7 +447,8 @@ impl Search<'_> {
 
 impl FileSystem {
     /// Gives the snapshots all blocks back that a revert has left them. Returns the inodes of which
-    /// they have lost a part. The live structures must be repaired, and no collector may run.
+    /// they have lost a part. The live structures must be repaired and flushed, and no
+    /// collector may run.
     pub(super) async fn mend_snapshots(
         &self,
         is_whole: IsWhole<'_>,
@@ -402,7 +461,6 @@ impl FileSystem {
             finished: LruCache::sparse(FINISHED_MAX),
             tried: BTreeMap::new(),
         };
-        self.disk().flush_quietly(&[FlushTarget::All]).await?;
 
         // A stray copy proves that its inode has changed, so all its snapshots are due.
         for (ino, strays) in self.search_stray_copies(progress).await? {
@@ -436,8 +494,6 @@ impl FileSystem {
             progress("checking the snapshots", sweep.swept, sweep.sizes.blocks());
         }
 
-        // The mirrors may open only when the records are durable.
-        self.disk().flush_quietly(&[FlushTarget::All]).await?;
         let tried = search.tried.into_iter();
         Ok(Vec::from_iter(
             tried.map(|(ino, result)| (ino, Change::SnapshotGap, result)),

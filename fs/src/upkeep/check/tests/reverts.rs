@@ -6,7 +6,9 @@ use super::*;
 use crate::ops::RenameFlags;
 use crate::ops::data::{Allocate, Seek};
 use crate::store::inode::RETURNED;
+use crate::upkeep::repair::Change;
 use cluster::prng::Prng;
+use sld::FlushTarget;
 use sld::testing::Image;
 use std::collections::BTreeSet;
 
@@ -45,6 +47,8 @@ fn revert_at_random(fs: &FileSystem, before: &Image, seed: u64) -> FileSystem {
 
     let disk = MemoryDisk::from_image(&MIRRORS, image);
     disk.set_awaits_repair(true);
+    // A revert drops the changes of programs, and these may never ask for that report.
+    disk.lose(FlushTarget::All);
     fs.on(disk)
 }
 
@@ -226,6 +230,36 @@ async fn half_a_rename_leaves_one_name() {
                 found.extend(reverted.lookup(root, &name).await.map(|found| found.ino));
             }
             assert_eq!(found, [*ino], "seed {seed}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn half_renames_close_no_cycle() {
+    let fs = fresh(&MIRRORS).await;
+    let make = async |above, name: &[u8]| {
+        let made = fs.make(&ROOT, above, name, NewNode::Directory, 0o755).await;
+        made.unwrap().ino
+    };
+    let root = fs.root();
+    let outer = make(root, b"outer").await;
+    let inner = make(outer, b"inner").await;
+    let before = fs.memory().image();
+    for (from, to, name) in [(outer, root, b"inner"), (root, inner, b"outer")] {
+        let moved = fs.rename(&ROOT, from, name, to, name, RenameFlags::Replace);
+        moved.await.unwrap();
+    }
+
+    for seed in 0..30 {
+        let reverted = revert_at_random(&fs, &before, seed);
+        let found = reverted.report().await;
+        let repaired = reverted.repair(found, &|| true, &mut |_, _, _| {}).await;
+        let (tried, _) = repaired.unwrap();
+        for (_, change, result) in tried {
+            let is_reattached = matches!(change, Change::Reattach(_)) && result.is_ok();
+            let above = async |dir| reverted.inode(dir).await.unwrap().parents[0].dir;
+            let is_cycle = above(outer).await == inner.0 && above(inner).await == outer.0;
+            assert!(!(is_reattached && is_cycle), "seed {seed}");
         }
     }
 }

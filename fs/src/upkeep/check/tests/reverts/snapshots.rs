@@ -2,7 +2,7 @@
 //! and the check must name each file with an error.
 
 use super::*;
-use crate::restore::Means;
+use crate::restore::{Means, Plan};
 use crate::snapshot::tests::Scene;
 use crate::testing::workload::{Workload, seeds};
 use crate::transfer::Scope;
@@ -40,6 +40,7 @@ impl Stale {
         disk.with_timeline(|own| *own = timeline);
         disk.revert();
         disk.set_awaits_repair(true);
+        disk.lose(FlushTarget::All);
         Scene {
             fs: scene.fs.on(disk),
             expected: scene.expected.clone(),
@@ -216,22 +217,49 @@ async fn restores_notice_overwrites_that_reverts_hide() {
             Some(Kind::Kept) => has_lost_copy,
             _ => true,
         });
+        let present = reverted.take_snapshot().await;
+        assert!(plan(&reverted.fs, number, present).await.is_err());
+
         repair_as_cluster(&reverted.fs).await;
         let present = reverted.take_snapshot().await;
-
         let fs = &reverted.fs;
-        let means = Means {
-            points_back: true,
-            keeps_present: true,
-            dead: BTreeSet::new(),
-            lost: Vec::new(),
-        };
-        let snapshots = (&snapshot_of(fs, number), &snapshot_of(fs, present));
-        let scope = Scope::default();
-        let progress = &mut |_: &str, _, _| {};
-        let plan = fs.plan_restore(snapshots, &scope, means, progress).await;
-        let restored = fs.restore(&plan.unwrap(), &|| true, progress).await;
+        let plan = plan(fs, number, present).await.unwrap();
+        let restored = fs.restore(&plan, &|| true, &mut |_, _, _| {}).await;
         assert_eq!(restored.unwrap().failures.len(), usize::from(has_lost_copy));
         assert_eq!(has_block(fs, file, 1, OLD).await, !has_lost_copy);
     }
+}
+
+async fn plan(fs: &FileSystem, number: SnapshotPoint, present: SnapshotPoint) -> Result<Plan> {
+    let means = Means {
+        points_back: true,
+        keeps_present: true,
+        dead: BTreeSet::new(),
+        lost: Vec::new(),
+    };
+    let snapshots = (&snapshot_of(fs, number), &snapshot_of(fs, present));
+    let everything = Scope::default();
+    fs.plan_restore(snapshots, &everything, means, &mut |_, _, _| {})
+        .await
+}
+
+#[tokio::test]
+async fn equal_snapshots_add_no_work() {
+    let mut reads = Vec::new();
+    for count in [2, 40] {
+        let mut scene = Scene::new(&[BLOCKS]).await;
+        let fs = &scene.fs;
+        let made = fs.make(&ROOT, fs.root(), b"file", NewNode::File, 0o644);
+        let file = made.await.unwrap().ino;
+        write_block(fs, file, 1, OLD).await;
+        for _ in 0..count {
+            scene.take_snapshot().await;
+        }
+        write_block(&scene.fs, file, 1, NEW).await;
+
+        let reverted = Stale::of(&scene).revert(&scene, |_| false);
+        repair_as_cluster(&reverted.fs).await;
+        reads.push(reverted.fs.memory().reads());
+    }
+    assert_eq!(reads[0], reads[1]);
 }
