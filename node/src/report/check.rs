@@ -28,7 +28,17 @@ async fn snapshot_gaps(name: &str, fs: &FileSystem, found: &Report) -> Vec<Strin
     let mut lines = Vec::new();
     for (ino, numbers) in &found.snapshot_gaps {
         if let Some(names) = snapshot_names(&snapshots, numbers) {
-            let place = place_of(fs, *ino).await;
+            // The file may have another name today, or none.
+            let mut all = snapshots.all.iter();
+            let newest = all.rfind(|snapshot| numbers.contains(&snapshot.number));
+            let mut place = None;
+            if let Some(snapshot) = newest {
+                place = fs.as_of(snapshot).likely_path_of(*ino).await;
+            }
+            let place = match place {
+                Some(path) => show_path(&path),
+                None => place_of(fs, *ino).await,
+            };
             lines.push(format!(
                 "{name}: earlier damage: {place}: it cannot be restored in full from {names}"
             ));

@@ -186,8 +186,8 @@ impl Node {
         }
 
         let changed = Vec::from_iter(tried.iter().map(|(ino, ..)| *ino).collect::<BTreeSet<_>>());
+        // An administrator who has acknowledged the revert already has not seen these files.
         if !changed.is_empty()
-            && self.config().has_unacknowledged_loss(id)
             && let Some(loss) = self.add_loss(loss_now(self, cause_of(config, id), name, &changed))
         {
             self.spawn(find_paths(self.clone(), loss));

@@ -614,6 +614,21 @@ fn warn_of_left_out(place: &DaemonChoice, fs: &str, names: &[String], dir: &[u8]
     Ok(())
 }
 
+/// Warns if a revert may have changed the snapshot that is about to replace the present.
+fn warn_if_reverted(place: &DaemonChoice, fs: &str, snapshot: &str) -> Outcome<()> {
+    let all = super::snapshot::list(place, fs.into(), false)?.snapshots;
+    if all
+        .iter()
+        .any(|own| own.name == snapshot && own.has_reverted)
+    {
+        tell!(
+            "warning: {fs} has reverted since {snapshot} was taken; if a copy was stale at that \
+             time, the snapshot can mix older and newer contents"
+        );
+    }
+    Ok(())
+}
+
 /// Warns if the present of a scoped snapshot's directory has needed a whole snapshot. The same
 /// command with that snapshot would not just undo the restore, but return all files.
 fn warn_if_saved_whole(place: &DaemonChoice, fs: &str, snapshot: &str, saved: &str, path: &str) {
@@ -673,6 +688,7 @@ pub(super) fn restore(place: &DaemonChoice, args: RestoreArgs) -> Outcome<u8> {
     let mut mounts = mounts_of(&place.client()?)?;
     mounts.retain(|mount| mount.name() == fs);
     let targets = targets(place, &fs, &snapshot, path, &mounts)?;
+    warn_if_reverted(place, &fs, &snapshot)?;
     if dry_run {
         let mut lines = Vec::new();
         for (_, site) in &targets {

@@ -17,9 +17,8 @@ pub(crate) fn has_problem(status: &serde_json::Value, code: &str) -> bool {
         .any(|problem| problem["code"] == code)
 }
 
-#[test]
-#[ignore = "needs root and /dev/fuse"]
-fn damaged_files_destroy_no_new_ones() {
+/// A cluster that has lost n3 with the only copy of some files' data.
+fn without_n3() -> RealCluster {
     let cluster = RealCluster::up(&Options::default());
     // The inodes must survive, so n1 creates them while all mirrors answer. Some of the data goes
     // to the mirror on n2 and n3, where only n3 gets it.
@@ -35,6 +34,36 @@ fn damaged_files_destroy_no_new_ones() {
     );
     cluster.kill(&[3]);
     cluster.start(&[2]);
+    cluster
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn hasty_commands_hide_no_loss() {
+    let cluster = without_n3();
+    pulsar(&cluster, 2, &["node", "remove", "n3", "--accept-loss"]);
+    let acknowledged = pulsar(&cluster, 1, &["losses", "ack"]);
+
+    // A snapshot from before the end of the repair would keep the wrong pointers.
+    cluster.wait_status(1, "a snapshot is taken", SOON, |_| {
+        let created = cluster.pulsar(1, &["snapshot", "create", "dev@hasty"]);
+        created.expect("an answer").text.contains("dev@hasty")
+    });
+    sh(&cluster.mount(1), "cksum .snapshots/hasty/old?");
+
+    // n1 records the repair's changes, and only seldom before the acknowledgement.
+    if !acknowledged.contains("on node n1") {
+        cluster.wait_status(1, "the loss names its files", SOON, |_| {
+            let losses = cluster.pulsar(1, &["losses"]).expect("an answer");
+            losses.text.contains("/old")
+        });
+    }
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn damaged_files_destroy_no_new_ones() {
+    let cluster = without_n3();
     assert!(pulsar(&cluster, 1, &["node", "remove", "n3", "--accept-loss"]).contains("reverts"));
 
     cluster.wait_status(1, "the repair has ended", SOON, |status| {

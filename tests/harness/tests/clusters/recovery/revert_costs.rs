@@ -45,6 +45,8 @@ fn a_choice_names_mounts_and_snapshots() {
     let list = || pulsar(&cluster, 2, &["snapshot", "list", "dev", "--no-space"]);
     pulsar(&cluster, 2, &["snapshot", "create", "dev@safety"]);
     assert!(!list().contains("reverted"), "{}", list());
+    let restore = ["snapshot", "restore", "dev@safety", "--yes"];
+    refused(&cluster, 2, &restore, "its repair must end first");
 
     let said = resolve("n2", "--dry-run");
     assert!(
@@ -65,6 +67,11 @@ fn a_choice_names_mounts_and_snapshots() {
     pulsar(&cluster, 2, &["snapshot", "create", "dev@afterwards"]);
     let listed = list();
     assert!(listed.ends_with("may have changed: safety\n"), "{listed}");
+    let checked = pulsar(&cluster, 2, &["fsck", "dev"]);
+    assert!(
+        checked.contains("older contents into the snapshot safety"),
+        "{checked}"
+    );
 }
 
 #[test]
