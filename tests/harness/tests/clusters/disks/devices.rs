@@ -69,6 +69,35 @@ impl Machines {
         self.loops.retain(|other| other != device);
     }
 
+    /// Attaches an image to the first free device from a high number on. Other tests take the
+    /// lowest free device, so this one can be free for a moment.
+    fn attach_apart(&mut self, image: &Path, first: u32) -> String {
+        let search = format!(
+            "for device in $(seq -f /dev/loop%.0f {first} {}); do
+                 if losetup $device '{}' 2>/dev/null; then echo $device; exit; fi
+             done; exit 1",
+            first + 9,
+            image.display()
+        );
+        let device = sh(&self.dir, &search).trim().to_owned();
+        self.loops.push(device.clone());
+        device
+    }
+
+    /// Gives other images to devices from `attach_apart`.
+    fn replace_images(&self, images: &[(&str, &str)]) {
+        let mut script = String::new();
+        for (device, _) in images {
+            script += &format!("losetup -d {device}; ");
+        }
+        // The kernel delays the detaching while another daemon reads the device's label.
+        for (device, image) in images {
+            script += &format!("until losetup {device} {image}; do sleep 0.1; done; ");
+        }
+        let command = format!("timeout 30 sh -ec '{script}'");
+        sh(&self.dir, &command);
+    }
+
     /// Attaches the image of a device to another device, as can happen when a machine restarts.
     fn rename(&mut self, device: &str, image: &Path) -> String {
         self.detach(device);
@@ -310,7 +339,7 @@ fn disks_are_found_under_new_names() {
 fn disks_that_swap_names_keep_working() {
     let mut machines = Machines::new();
     let images = ["one", "two"].map(|name| machines.image(name));
-    let devices = [machines.attach(&images[0]), machines.attach(&images[1])];
+    let devices = images.map(|image| machines.attach_apart(&image, 4000));
     machines.add(1, Some(&devices[0]));
     machines.pulsar(1, &["disk", "add", &devices[1]]);
     machines.pulsar(1, &["mkfs", "data", "--copies", "1"]);
@@ -318,14 +347,7 @@ fn disks_that_swap_names_keep_working() {
     let file = machines.mounted(1).join("file");
     fs::write(&file, vec![7; 3_000_000]).expect("a file");
     machines.pulsar(1, &["stop"]);
-    for device in &devices {
-        sh(&machines.dir, &format!("losetup -d {device}"));
-    }
-
-    sh(
-        &machines.dir,
-        &format!("losetup {} two; losetup {} one", devices[0], devices[1]),
-    );
+    machines.replace_images(&[(&devices[0], "two"), (&devices[1], "one")]);
     machines.pulsar(1, &["start"]);
     wait("the file is there again", || {
         fs::read(&file).is_ok_and(|found| found == vec![7; 3_000_000])
@@ -342,13 +364,10 @@ fn disks_that_swap_names_keep_working() {
 fn a_new_device_displaces_no_renamed_disk() {
     let mut machines = Machines::new();
     let [disk, _] = ["disk", "ssd"].map(|name| machines.image(name));
-    let old_name = machines.attach(&disk);
+    let old_name = machines.attach_apart(&disk, 4010);
     machines.add(1, Some(&old_name));
     machines.pulsar(1, &["stop"]);
-    sh(
-        &machines.dir,
-        &format!("losetup -d {old_name}; losetup {old_name} ssd"),
-    );
+    machines.replace_images(&[(&old_name, "ssd")]);
     let new_name = machines.attach(&disk);
     machines.pulsar(1, &["start"]);
 
