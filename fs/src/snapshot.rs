@@ -11,7 +11,6 @@ mod scan;
 mod scope;
 mod space;
 
-pub(crate) use expire::parts_in_use;
 pub(crate) use scan::visit_newer;
 pub use scope::FOREIGN_DIRECTORY;
 pub use space::Held;
@@ -65,8 +64,8 @@ impl FileSystem {
         fs
     }
 
-    /// Fails between a revert and the end of its repair. A changed block may have no record then, so
-    /// a comparison would take it for unchanged.
+    /// Fails between a revert and the end of its repair. A changed block may have no record then,
+    /// so a comparison would take it for unchanged.
     pub(crate) fn require_true_histories(&self) -> Result<(), FsError> {
         if self.disk().awaits_repair() {
             return Err(FsError::Invalid(AWAITS_REPAIR));

@@ -10,20 +10,21 @@
 use super::REQUEST_INODES;
 use super::scan::{PASS_INODES, Root, Scan, inode_in, records_in, written_after};
 use crate::error::Result;
-use crate::ops::{FileSystem, Locks, attribute_blocks, load_even_removed, owned_blocks};
+use crate::ops::{FileSystem, Locks, load_even_removed, owned_blocks};
 use crate::planted::{self, Bug};
 use crate::store::btree::{self, Branch, Rooted};
 use crate::store::continuity::Continuity;
-use crate::store::extent::{self, RESIDUE};
-use crate::store::history::{History, HistoryPlace, PORTION, Record};
-use crate::store::inode::{FileKind, Ino, Inode, RETURNED};
+use crate::store::extent::RESIDUE;
+use crate::store::history::{History, PORTION, Record};
+use crate::store::inode::{Ino, Inode, RETURNED};
 use crate::store::sweep::Changed;
-use crate::store::transaction::{Duty, Source, Transaction};
+use crate::store::transaction::{Duty, Transaction};
 use crate::upkeep::check::{Progress, damage};
 use crate::upkeep::gc::{GcReport, skip_in_doubt};
+use crate::upkeep::repair::parts_in_use;
 use cluster::config::{InodePlace, Snapshots};
 use cluster::{BlockNo, BoxFuture};
-use sld::{After, Extent, FlushTarget, Kind, Mode, Tag, in_disk_order};
+use sld::{After, FlushTarget, Kind, Mode, Tag, in_disk_order};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
@@ -67,36 +68,6 @@ fn is_unfinished(inode: &Inode) -> bool {
 fn are_all_needed(records: &[Record], snapshots: &Snapshots, place: InodePlace) -> bool {
     let is_needed = |record: &Record| record.is_needed(snapshots, place);
     !records.is_empty() && records.iter().all(is_needed)
-}
-
-/// The blocks that a record calls its own, although the inode itself points to them. Only damage or
-/// a reverted copy causes that.
-pub(crate) async fn parts_in_use(
-    source: Source<'_>,
-    inode: &Inode,
-    record: &Record,
-) -> Result<Vec<Extent>> {
-    let block = record.blocks.start;
-    let has_tree = inode.root().is_ok();
-    let is_used = match record.kind {
-        _ if record.place != HistoryPlace::Stays => false,
-        Kind::Data if has_tree && inode.kind() == FileKind::File => {
-            let end = record.offset.saturating_add(record.blocks.len.into());
-            let runs = extent::map(source, inode, record.offset, end).await?;
-            let parts = runs.iter().filter_map(|run| run.part_in(record.blocks));
-            return Ok(parts.map(|part| part.extent()).collect());
-        }
-        Kind::Directory | Kind::Extents if has_tree => {
-            let path = btree::path(source, inode, record.offset).await?;
-            path.contains(&block)
-        }
-        Kind::Attribute => {
-            inode.overflow.contains(&block.pack())
-                || attribute_blocks(source, inode).await?.contains(&block)
-        }
-        _ => false,
-    };
-    Ok(Vec::from_iter(is_used.then_some(record.blocks)))
 }
 
 impl FileSystem {

@@ -110,7 +110,7 @@
 //!   6  u16  live           bytes of the heap in use
 //!   8  u64  aux            directories: the counter of sequence numbers
 //!  16  count × (u64 key, u16 offset, u16 len), keys ascending
-//!      u64  bound          only if `bounded`: the first key after the node's range, from level 14 on
+//!      u64  bound          only if `bounded`: the first key after the node's range
 //! ```
 //!
 //! The values of a leaf are extents ([`ExtentRecord`]) or directory entries (`directory`). The

@@ -19,6 +19,8 @@ mod renames;
 mod snapshots;
 mod stray_copies;
 
+pub(crate) use claims::parts_in_use;
+
 use super::check::{Issue, Name, Problem, Progress, Report, damage};
 use crate::error::{FsError, Result};
 use crate::ops::FileSystem;

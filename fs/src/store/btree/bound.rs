@@ -4,8 +4,9 @@
 //! valid, but the keys of the other half look like holes or missing names. The bound shows that:
 //! such a *torn* node ends before the range that its parent gives it.
 //!
-//! An older program would keep the bound of a node that takes over a range, and that node would look
-//! torn. So nodes get bounds only once the cluster has no such program, and older nodes have none.
+//! An older program would keep the bound of a node that takes over a range, and that node would
+//! look torn. So nodes get bounds only once the cluster has no such program, and older nodes have
+//! none.
 //!
 //! Excludes: who refuses a torn node ([`sld::Disk::refuses_torn_trees`]).
 

@@ -1,23 +1,52 @@
 //! Gives each block one owner again after a revert.
 //!
 //! A block that an inode gives up under a snapshot passes to a record of its history. If a revert
-//! brings the inode's pointer back, both claim the block, and its next removal adds a second record.
-//! The expiry would then free it twice, and the second time it may hold other data.
+//! brings the inode's pointer back, both claim the block, and its next removal adds a second
+//! record. The expiry would then free it twice, and the second time it may hold other data.
 
 use super::IsWhole;
 use super::inodes::commit;
 use crate::error::{FsError, Result};
-use crate::ops::{FileSystem, Locks, load_even_removed};
-use crate::snapshot::parts_in_use;
-use crate::store::btree;
+use crate::ops::{FileSystem, Locks, attribute_blocks, load_even_removed};
 use crate::store::history::{History, HistoryPlace, Record, WINDOW, end_of_window, window_of};
-use crate::store::inode::{Ino, Inode};
+use crate::store::inode::{FileKind, Ino, Inode};
 use crate::store::sweep::Changed;
 use crate::store::transaction::{Duty, Source};
+use crate::store::{btree, extent};
 use crate::upkeep::check::{Progress, damage};
 use cluster::BlockNo;
 use sld::{After, Extent, Kind, Mode};
 use std::collections::{BTreeMap, BTreeSet};
+
+/// The blocks that a record calls its own, although the inode itself points to them. Only damage or
+/// a reverted copy causes that.
+pub(crate) async fn parts_in_use(
+    source: Source<'_>,
+    inode: &Inode,
+    record: &Record,
+) -> Result<Vec<Extent>> {
+    let block = record.blocks.start;
+    let has_tree = inode.root().is_ok();
+    let is_used = match record.kind {
+        _ if record.place != HistoryPlace::Stays => false,
+        Kind::Data if has_tree && inode.kind() == FileKind::File => {
+            let end = record.offset.saturating_add(record.blocks.len.into());
+            let runs = extent::map(source, inode, record.offset, end).await?;
+            let parts = runs.iter().filter_map(|run| run.part_in(record.blocks));
+            return Ok(parts.map(|part| part.extent()).collect());
+        }
+        Kind::Directory | Kind::Extents if has_tree => {
+            let path = btree::path(source, inode, record.offset).await?;
+            path.contains(&block)
+        }
+        Kind::Attribute => {
+            inode.overflow.contains(&block.pack())
+                || attribute_blocks(source, inode).await?.contains(&block)
+        }
+        _ => false,
+    };
+    Ok(Vec::from_iter(is_used.then_some(record.blocks)))
+}
 
 /// The records of one window whose claims overlap each other or the inode's own.
 struct Conflict {

@@ -1,10 +1,10 @@
 //! Makes the histories true again after a revert.
 //!
 //! An overwrite under a snapshot changes the block, its copy, the history and the inode. These can
-//! lie in different mirrors, so a revert can keep the overwrite and undo the rest. The snapshot then
-//! cannot read the block, and a restore would take the file for unchanged. So this step follows each
-//! snapshot's pointers. A changed block without a record gets its stray copy back. If that has
-//! reverted too, the history records the loss, and the check reports it from then on.
+//! lie in different mirrors, so a revert can keep the overwrite and undo the rest. The snapshot
+//! then cannot read the block, and a restore would take the file for unchanged. So this step
+//! follows each snapshot's pointers. A changed block without a record gets its stray copy back. If
+//! that has reverted too, the history records the loss, and the check reports it from then on.
 //!
 //! Invariant: a stray copy gets at most one record. So an inode's newest snapshot comes first, and
 //! its record also serves the older ones.
