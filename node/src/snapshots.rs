@@ -395,7 +395,9 @@ impl Node {
             // The snapshot would keep the damage for good. But that of a count does not last, and
             // a damaged one is better than none if the repair waits for an administrator.
             let is_for_count = matches!(wanted.title.origin, Origin::Count(_));
-            let awaits_repair = !is_for_count && is_repair_under_way(&view.config, fs);
+            let keeps_failing = self.repair_errors.lock().contains_key(&fs);
+            let awaits_repair =
+                !is_for_count && !keeps_failing && is_repair_under_way(&view.config, fs);
             obstacle(&view, fs)
                 .or(awaits_repair.then_some(fs::snapshot::AWAITS_REPAIR))
                 .map_or_else(|| Ok(view.config.clone()), |why| Err(Failure::new(why)))

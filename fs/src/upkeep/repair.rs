@@ -39,6 +39,10 @@ const ROUNDS_MAX: usize = 100;
 /// Returns whether all copies have been available since the repair began.
 pub type IsWhole<'a> = &'a (dyn Fn() -> bool + Send + Sync);
 
+/// Receives the inodes that a repair is about to change. An interrupted repair returns no changes,
+/// and the next one finds these inodes sound.
+pub type Announce<'a> = &'a mut (dyn FnMut(BTreeSet<Ino>) + Send);
+
 /// A change that a repair makes to an inode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
@@ -276,20 +280,26 @@ impl FileSystem {
         is_whole: IsWhole<'a>,
         progress: Progress<'a>,
     ) -> BoxFuture<'a, Result<(Vec<Tried>, Report)>> {
-        self.repair_except(BTreeSet::new(), found, is_whole, progress)
+        Box::pin(async move {
+            self.repair_except(BTreeSet::new(), found, is_whole, &mut |_| {}, progress)
+                .await
+        })
     }
 
-    /// Like `repair`, but leaves some inodes as they are.
+    /// Like `repair`, but leaves some inodes as they are, and announces the others.
     pub fn repair_except<'a>(
         &'a self,
         spared: BTreeSet<Ino>,
         found: Report,
         is_whole: IsWhole<'a>,
+        announce: Announce<'a>,
         progress: Progress<'a>,
     ) -> BoxFuture<'a, Result<(Vec<Tried>, Report)>> {
         Box::pin(async move {
             let fs = self.for_purpose(Purpose::Repair);
-            let (mut tried, mut found) = fs.run_rounds(spared, found, is_whole, progress).await?;
+            let (mut tried, mut found) = fs
+                .run_rounds(spared, found, is_whole, announce, progress)
+                .await?;
             let snapshots = fs.disk().snapshots();
             let has_histories = !snapshots.all.is_empty() || snapshots.unswept.is_some();
             if fs.disk().awaits_repair() && has_histories {
@@ -311,6 +321,7 @@ impl FileSystem {
         spared: BTreeSet<Ino>,
         found: Report,
         is_whole: IsWhole<'_>,
+        announce: Announce<'_>,
         progress: Progress<'_>,
     ) -> Result<(Vec<Tried>, Report)> {
         let mut found = self.take_from_copies(found, progress).await?;
@@ -343,6 +354,7 @@ impl FileSystem {
                 break;
             }
 
+            announce(plan.iter().map(|(ino, _)| *ino).collect());
             let applied = self.apply(plan, is_whole, progress).await;
             if self.has_quotas() {
                 // A later round mends a damaged quota file.

@@ -62,6 +62,7 @@ impl Node {
     /// Repairs reverted file systems until the node stops.
     pub(crate) async fn repair_reverted(self: Arc<Self>) {
         let mut pauses = VecMap::<FsId, (Duration, Instant)>::new();
+        let mut listed = VecMap::<FsId, BTreeSet<Ino>>::new();
         let mut known = Lives::new();
         let mut recorded = Epoch(0);
         loop {
@@ -70,6 +71,7 @@ impl Node {
             let config = &view.config;
             let before = std::mem::replace(&mut known, lives_of(&view.config));
             pauses.retain(|fs, _| before == known && !config.suspects(*fs).is_empty());
+            listed.retain(|fs, _| pauses.contains_key(fs));
             self.repair_errors
                 .lock()
                 .retain(|fs, _| pauses.contains_key(fs));
@@ -95,7 +97,9 @@ impl Node {
                 }
 
                 let is_repeated = pauses.contains_key(id);
-                if let Err(failure) = self.repair_once(config, *id, &info.name, is_repeated).await {
+                let listed = listed.entry(*id).or_default();
+                let repair = self.repair_once(config, *id, &info.name, is_repeated, listed);
+                if let Err(failure) = repair.await {
                     // A further revert has ended the repair, so the next one is a first attempt.
                     if self.config().last_revert(*id).abandons(config.epoch) {
                         pauses.remove(id);
@@ -132,12 +136,14 @@ impl Node {
         }
     }
 
+    /// `listed` has the inodes that earlier attempts have added to the losses.
     async fn repair_once(
         self: &Arc<Self>,
         config: &Config,
         id: FsId,
         name: &str,
         is_repeated: bool,
+        listed: &mut BTreeSet<Ino>,
     ) -> Outcome<()> {
         let what = || format!("the automatic repair of {name} has failed");
         let fs = self
@@ -168,8 +174,18 @@ impl Node {
         };
         let found = fs.check(&mut |_, _, _| {}).await.context(what)?;
         let spared = self.spare_older_metadata(id, name, &fs).await?;
+
+        // An administrator who has acknowledged the revert already has not seen these files.
+        let mut announce = |inodes: BTreeSet<Ino>| {
+            let new = Vec::from_iter(inodes.into_iter().filter(|ino| listed.insert(*ino)));
+            if !new.is_empty()
+                && let Some(loss) = self.add_loss(loss_now(self, cause_of(config, id), name, &new))
+            {
+                self.spawn(find_paths(self.clone(), loss));
+            }
+        };
         let (tried, found) = fs
-            .repair_except(spared, found, &is_whole, &mut |_, _, _| {})
+            .repair_except(spared, found, &is_whole, &mut announce, &mut |_, _, _| {})
             .await
             .context(what)?;
         for (number, (ino, change, result)) in tried.iter().enumerate() {
@@ -185,13 +201,7 @@ impl Node {
             }
         }
 
-        let changed = Vec::from_iter(tried.iter().map(|(ino, ..)| *ino).collect::<BTreeSet<_>>());
-        // An administrator who has acknowledged the revert already has not seen these files.
-        if !changed.is_empty()
-            && let Some(loss) = self.add_loss(loss_now(self, cause_of(config, id), name, &changed))
-        {
-            self.spawn(find_paths(self.clone(), loss));
-        }
+        announce(tried.iter().map(|(ino, ..)| *ino).collect());
 
         if may_dangle(&found) {
             let text = format!(

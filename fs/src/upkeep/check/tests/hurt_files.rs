@@ -126,7 +126,7 @@ async fn repairs_can_spare_older_metadata() {
 
         let found = p.fs.report().await;
         let (tried, _) =
-            p.fs.repair_except(spared, found, &|| true, &mut |_, _, _| {})
+            p.fs.repair_except(spared, found, &|| true, &mut |_| {}, &mut |_, _, _| {})
                 .await
                 .unwrap();
         assert_eq!(tried, []);

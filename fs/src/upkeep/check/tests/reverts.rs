@@ -11,6 +11,7 @@ use cluster::prng::Prng;
 use sld::FlushTarget;
 use sld::testing::Image;
 use std::collections::BTreeSet;
+use std::sync::atomic::AtomicBool;
 
 const MIRRORS: [u32; 1] = [4096];
 /// The number of separate blocks in a sparse file, which then needs several leaves.
@@ -113,6 +114,31 @@ async fn reverted_splits_lose_no_older_data() {
         assert!(left.is_clean(), "seed {seed}: {:?}", left.issues);
         assert_eq!(split.missing_old_blocks(&fs).await, 0, "seed {seed}");
     }
+}
+
+#[tokio::test]
+async fn interrupted_repairs_have_announced_their_files() {
+    let split = SplitFile::new().await;
+    let fs = revert_at_random(&split.fs, &split.before, 1);
+    let found = fs.report().await;
+
+    // A node leaves while the check after the first round runs.
+    let has_applied = AtomicBool::new(false);
+    let has_left = AtomicBool::new(false);
+    let is_whole = || !has_left.load(Ordering::Relaxed);
+    let mut progress = |step: &str, _, _| match step {
+        "searching for blocks" => has_applied.store(true, Ordering::Relaxed),
+        _ => has_left.store(has_applied.load(Ordering::Relaxed), Ordering::Relaxed),
+    };
+    let mut announced = BTreeSet::new();
+    let mut announce = |inodes| announced.extend(inodes);
+
+    let spared = BTreeSet::new();
+    let repair = fs.repair_except(spared, found, &is_whole, &mut announce, &mut progress);
+    assert_eq!(repair.await.map(drop), Err(FsError::Again));
+    assert_eq!(announced, [split.file].into());
+    fs.memory().set_awaits_repair(false);
+    assert_eq!(split.missing_old_blocks(&fs).await, 0);
 }
 
 /// Requires that no program takes an old block for a hole, before the repair and after it.
