@@ -304,7 +304,7 @@ impl FileSystem {
             let has_histories = !snapshots.all.is_empty() || snapshots.unswept.is_some();
             if fs.disk().awaits_repair() && has_histories {
                 let continuity = Continuity::begin(fs.disk());
-                Box::pin(fs.settle_claims(is_whole, progress)).await?;
+                tried.extend(Box::pin(fs.settle_claims(is_whole, progress)).await?);
                 continuity.flush(fs.disk()).await?;
                 tried.extend(Box::pin(fs.mend_snapshots(is_whole, progress)).await?);
                 // The mirrors may open only when the records are durable.

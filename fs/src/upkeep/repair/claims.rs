@@ -4,8 +4,8 @@
 //! brings the inode's pointer back, both claim the block, and its next removal adds a second
 //! record. The expiry would then free it twice, and the second time it may hold other data.
 
-use super::IsWhole;
 use super::inodes::commit;
+use super::{Change, IsWhole, Tried};
 use crate::error::{FsError, Result};
 use crate::ops::{FileSystem, Locks, attribute_blocks, load_even_removed};
 use crate::store::history::{History, HistoryPlace, Record, WINDOW, end_of_window, window_of};
@@ -102,12 +102,14 @@ async fn conflict_in(
 }
 
 impl FileSystem {
-    /// Settles the claims of all histories. The live structures must be repaired.
+    /// Settles the claims of all histories. The live structures must be repaired. Returns the
+    /// inodes for which the space has not sufficed.
     pub(super) async fn settle_claims(
         &self,
         is_whole: IsWhole<'_>,
         progress: Progress<'_>,
-    ) -> Result<()> {
+    ) -> Result<Vec<Tried>> {
+        let mut failed = Vec::new();
         let mut all = Changed::after(self.disk(), 0);
         while let Some(batch) = all.next(self.disk()).await? {
             let (done, total) = all.progress();
@@ -119,12 +121,14 @@ impl FileSystem {
                 // The check reports a damaged history, and a full file system must open again.
                 let ino = Ino(tag.owner);
                 match damage(self.settle_claims_of(ino, is_whole).await) {
-                    Err(FsError::NoSpace) => tracing::warn!(%ino, "no space to repair a history"),
+                    Err(error @ FsError::NoSpace) => {
+                        failed.push((ino, Change::History, Err(error)))
+                    }
                     settled => drop(settled?),
                 }
             }
         }
-        Ok(())
+        Ok(failed)
     }
 
     async fn settle_claims_of(&self, ino: Ino, is_whole: IsWhole<'_>) -> Result<()> {

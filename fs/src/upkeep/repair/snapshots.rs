@@ -85,7 +85,7 @@ struct Mender<'a> {
     oldest: Oldest,
 }
 
-/// What a search for the copies of some blocks has achieved.
+/// Tells the caller of `find_copies` whether it has added a record, and whether a copy is lost.
 #[derive(Default)]
 struct Found {
     has_added: bool,
