@@ -242,7 +242,8 @@ async fn half_a_rename_leaves_one_name() {
     }
     let before = fs.memory().image();
     for number in 0..inodes.len() {
-        let (old, new) = (name(number), name(number + NAMES));
+        let old = name(number);
+        let new = name(number + NAMES);
         let renamed = fs.rename(&ROOT, root, &old, root, &new, RenameFlags::Replace);
         renamed.await.unwrap();
     }
@@ -267,16 +268,18 @@ async fn half_renames_close_no_cycle() {
         let made = fs.make(&ROOT, above, name, NewNode::Directory, 0o755).await;
         made.unwrap().ino
     };
-    let root = fs.root();
-    let outer = make(root, b"outer").await;
+    // Under one parent, one of the two directories would always keep a name.
+    let left = make(fs.root(), b"left").await;
+    let right = make(fs.root(), b"right").await;
+    let outer = make(left, b"outer").await;
     let inner = make(outer, b"inner").await;
     let before = fs.memory().image();
-    for (from, to, name) in [(outer, root, b"inner"), (root, inner, b"outer")] {
+    for (from, to, name) in [(outer, right, b"inner"), (left, inner, b"outer")] {
         let moved = fs.rename(&ROOT, from, name, to, name, RenameFlags::Replace);
         moved.await.unwrap();
     }
 
-    for seed in 0..30 {
+    for seed in 0..100 {
         let reverted = revert_at_random(&fs, &before, seed);
         let found = reverted.report().await;
         let repaired = reverted.repair(found, &|| true, &mut |_, _, _| {}).await;
