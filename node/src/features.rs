@@ -54,6 +54,7 @@ impl Node {
                 Level::MACHINES => "version 1.0.0-rc.2 or newer",
                 Level::REVERTS => "version 1.0.0-rc.3 or newer",
                 Level::SECTORS => "a version newer than 1.0.0-rc.3",
+                Level::GUARDS => "a version newer than 1.0.0-rc.4",
                 _ => "a version that knows reserves",
             };
 

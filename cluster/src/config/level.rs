@@ -48,8 +48,11 @@ impl Level {
     pub const SCOPES: Level = Level::SECTORS;
     /// The nodes of trees store the ends of their ranges. This has come with [`Level::SECTORS`].
     pub const BOUNDS: Level = Level::SECTORS;
+    /// The cluster guards restores, repairs and cold starts, so that none destroys what it should
+    /// save.
+    pub const GUARDS: Level = Level(15);
     /// The level of this program.
-    pub const OWN: Level = Level::SECTORS;
+    pub const OWN: Level = Level::GUARDS;
 
     /// The level after this one.
     #[must_use]
@@ -70,6 +73,7 @@ impl Config {
             Level::MACHINES => PoolCommand::EnableMachines(nodes),
             Level::REVERTS => PoolCommand::EnableReverts(nodes),
             Level::SECTORS => PoolCommand::EnableSectors(nodes),
+            Level::GUARDS => PoolCommand::EnableGuards(nodes),
             level => PoolCommand::Raise(level, nodes),
         })
     }

@@ -162,6 +162,9 @@ pub enum PoolCommand {
     /// Deals with a dead disk that has the only copies of some mirrors. It needs
     /// [`Level::SECTORS`].
     SoleCopies(super::SoleCopyCommand),
+    /// These nodes know [`Level::GUARDS`]. The cluster has it from now on, unless it has other
+    /// nodes.
+    EnableGuards(VecSet<NodeId>),
 }
 
 /// The number of regions that fit if each needs `copies` different nodes.
@@ -375,7 +378,11 @@ impl Config {
                 self.introduce_healing();
                 self.level = self.level.max(Level::SECTORS);
             }
+            PoolCommand::EnableGuards(nodes) if self.nodes.keys().eq(nodes) => {
+                self.level = self.level.max(Level::GUARDS);
+            }
             PoolCommand::Raise(..)
+            | PoolCommand::EnableGuards(_)
             | PoolCommand::EnableSectors(_)
             | PoolCommand::EnableMachines(_)
             | PoolCommand::EnableReverts(_) => {}
