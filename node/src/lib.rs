@@ -65,6 +65,7 @@ pub use quotas::Accounts;
 pub use saves::Save;
 pub use shutdown::Written;
 pub use snapshots::holds::SnapshotHold;
+pub use snapshots::restores::RestoreGuard;
 pub use snapshots::schedule::{Periods, name_at};
 pub use snapshots::scopes::{PreparedScope, normal_paths};
 pub use start::{Between, Parts, Upkeep, cache_of, tags_beside};

@@ -17,6 +17,7 @@
 mod commands;
 pub(crate) mod expiry;
 pub(crate) mod holds;
+pub(crate) mod restores;
 pub(crate) mod schedule;
 pub(crate) mod scopes;
 

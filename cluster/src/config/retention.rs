@@ -2,8 +2,8 @@
 //! time of day.
 //!
 //! Invariants:
-//! - No command here deletes a snapshot that an administrator holds. Only an administrator deletes
-//!   one that a daemon holds.
+//! - No command here deletes a snapshot that an administrator or a restore holds. Only an
+//!   administrator deletes one that a daemon holds for other work.
 //! - A replication's snapshot gets its date only when both sites have a later one.
 //! - Each hold and each date belongs to a snapshot that exists.
 //!
@@ -45,7 +45,7 @@ pub enum Expiry {
 pub enum Work {
     /// It writes a stream.
     Send,
-    /// It returns files to the snapshot.
+    /// It returns files to the snapshot, in a cluster that has no records of restores.
     Restore,
     /// It compares the snapshot with another state.
     Diff,
@@ -53,6 +53,9 @@ pub enum Work {
     Mount,
     /// A client copies a volume out of the snapshot. This needs [`Level::REVERTS`].
     Clone,
+    /// A client restores from the snapshot, perhaps in several steps. This needs
+    /// [`Level::GUARDS`].
+    RestoreCommand,
 }
 
 /// How long the snapshots of one file system stay.
@@ -70,6 +73,9 @@ pub struct Retention {
     pub expiries: VecMap<SnapshotPoint, Expiry>,
     /// Whether the sweep has yet to free a snapshot that an administrator has deleted.
     pub owes_space: bool,
+    /// The restores that have not finished, oldest first. They have a section of their own.
+    #[serde(skip)]
+    pub restores: Vec<super::RestoreRecord>,
 }
 
 /// See [`super::PoolCommand::Retention`]. Add new ones at the end.
@@ -90,7 +96,8 @@ pub enum RetentionCommand {
         /// The snapshot's end, if it has one.
         expiry: Option<Expiry>,
     },
-    /// Deletes snapshots for an administrator. Refused if one of them has a tag.
+    /// Deletes snapshots for an administrator. Refused if one of them has a tag, or from
+    /// [`Level::GUARDS`] on if a restore needs one.
     Delete(VecSet<SnapshotPoint>),
     /// Deletes those of these snapshots that nobody holds.
     Thin(VecSet<SnapshotPoint>),
@@ -123,6 +130,8 @@ pub enum RetentionCommand {
     SetScopedSchedule(ScopedSchedule),
     /// Removes the scoped schedule with these paths. Its snapshots stay.
     RemoveScopedSchedule(Vec<String>),
+    /// Changes the records of the restores. It needs [`Level::GUARDS`].
+    Restore(super::RestoreCommand),
 }
 
 impl Retention {
@@ -144,10 +153,12 @@ impl Retention {
             .map(|(_, life, work)| (life, work))
     }
 
-    /// Whether an administrator or a daemon holds a snapshot.
+    /// Whether an administrator, a daemon or a restore holds a snapshot.
     #[must_use]
     pub fn holds(&self, number: SnapshotPoint) -> bool {
-        self.tags_of(number).next().is_some() || self.work_on(number).next().is_some()
+        self.tags_of(number).next().is_some()
+            || self.work_on(number).next().is_some()
+            || self.restores.iter().any(|restore| restore.holds(number))
     }
 }
 
@@ -256,6 +267,12 @@ impl Config {
             self.admit_snapshot(fs, title, *expiry).map_err(refuse)?;
         }
 
+        if let RetentionCommand::Delete(numbers) = command
+            && self.level >= Level::GUARDS
+        {
+            self.admit_deletion(fs, numbers).map_err(refuse)?;
+        }
+
         self.apply_retention(fs, command)?;
         self.tidy_retention(fs);
         Ok(())
@@ -340,6 +357,7 @@ impl Config {
                 own.tags
                     .retain(|(number, held_by)| held_by != tag || !numbers.contains(number));
             }
+            RetentionCommand::Restore(command) => self.change_restores(fs, command)?,
             RetentionCommand::Work(life, holds) => {
                 own.work.insert(*life, holds.clone());
             }

@@ -3,7 +3,7 @@
 
 use super::{
     Config, DiskHealth, DiskInfo, FsInfo, JoinTokenInfo, Level, MirrorInfo, NextIds, NodeInfo,
-    ReplicaRecord, StoredScopes,
+    ReplicaRecord, RestoreRecord, StoredScopes,
 };
 use crate::VecMap;
 use crate::ids::{DiskId, Epoch, FsId, Incarnation, MirrorId, NodeId};
@@ -33,6 +33,7 @@ const OLDER_COPIES: u32 = 30;
 const LOST_BLOCKS: u32 = 31;
 const STAND_INS: u32 = 32;
 const SCOPES: u32 = 33;
+const RESTORES: u32 = 40;
 
 /// Decodes the next value, and advances `rest`.
 fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> postcard::Result<T> {
@@ -108,6 +109,11 @@ impl Config {
         }
         if !self.retention.is_empty() {
             tagged.insert(RETENTION, postcard::to_allocvec(&self.retention)?);
+        }
+        let restores = self.retention.iter().map(|(fs, own)| (fs, &own.restores));
+        let restores = Vec::from_iter(restores.filter(|(_, own)| !own.is_empty()));
+        if !restores.is_empty() {
+            tagged.insert(RESTORES, postcard::to_allocvec(&restores)?);
         }
 
         if self.classes != super::Classes::default() {
@@ -224,6 +230,12 @@ impl Config {
                         let all: Vec<(FsId, StoredScopes)> = postcard::from_bytes(&section)?;
                         for (fs, scopes) in all {
                             scopes.apply_to(self.snapshots.entry(fs).or_default());
+                        }
+                    }
+                    RESTORES => {
+                        let all: Vec<(FsId, Vec<RestoreRecord>)> = postcard::from_bytes(&section)?;
+                        for (fs, restores) in all {
+                            self.retention.entry(fs).or_default().restores = restores;
                         }
                     }
                     REPLICAS => {

@@ -171,6 +171,14 @@ pub enum Order {
         /// The snapshot's name.
         snapshot: String,
     },
+    /// The same for a restore, which also keeps an administrator from deleting it. The daemon
+    /// closes its end after the release. The answer is a warning, or empty.
+    HoldForRestore {
+        /// The file system.
+        fs: String,
+        /// The snapshot's name.
+        snapshot: String,
+    },
 }
 
 /// The arguments of `pulsar replicate add`. An omitted option stays as it is.

@@ -366,6 +366,11 @@ impl Commands {
                     .await?;
                 Ok(Answer::done(""))
             }
+            Order::HoldForRestore { fs, snapshot } => open(fs)
+                .await?
+                .hold_for_restore(snapshot, socket(fd)?)
+                .await
+                .map(Answer::done),
             Order::LastRevert { fs } => {
                 let revert = open(fs).await?.fs.disk().last_revert();
                 report(TransferReport::LastRevert(revert.epoch))

@@ -4,19 +4,22 @@
 //! Invariants:
 //! - A restore that is refused leaves nothing behind, not even its snapshot of the present.
 //! - A restore whose client has gone ends between two files.
+//! - A restore has its guard from before its look at the present until its changes are durable.
 
 use super::source::Side;
 use super::{Meter, Opened};
 use crate::control::transfer::RestoreOrder;
-use cluster::config::{Level, Snapshot, Work, is_within};
+use cluster::config::{Level, RestoreEnd, Snapshot, Work, is_within};
 use fs::FsError;
 use fs::restore::{Means, Plan};
 use node::failure::{Context, Failure, Outcome, bail};
-use node::in_full;
 use node::report::names::show_path;
 use node::report::size::human;
 use node::report::transfer::{FlawedFile, RestoreReport};
+use node::{RestoreGuard, in_full};
 use std::sync::Arc;
+use tokio::io::AsyncReadExt;
+use tokio::net::UnixStream;
 
 const BLOCK: u64 = cluster::BLOCK_SIZE as u64;
 
@@ -31,12 +34,40 @@ impl Opened {
         let client = Arc::new(());
         let waits = Arc::downgrade(&client);
         let report = in_full(async move {
-            this.restore_while(&order, &|| waits.strong_count() > 0, &meter)
+            this.restore_guarded(&order, &|| waits.strong_count() > 0, &meter)
                 .await
         })
         .await;
         drop(client);
         report
+    }
+
+    /// Holds a snapshot for a command until that closes its end of the socket, or dies. Returns a
+    /// warning, or an empty text.
+    pub(super) async fn hold_for_restore(
+        &self,
+        name: &str,
+        mut socket: UnixStream,
+    ) -> Outcome<String> {
+        let mut work = Work::RestoreCommand;
+        let mut warning = String::new();
+        // For rc.4: it would stop at that kind of work, and its restores heed no others.
+        if self.node.config().level < Level::GUARDS {
+            work = Work::Send;
+            warning = "until all nodes have this version, start no other restore of this file \
+                       system on an older node meanwhile"
+                .into();
+        }
+
+        let hold = self.hold(&self.named(name)?, work).await;
+        let this = self.clone();
+        self.node.spawn(async move {
+            let _ = socket.read_u8().await;
+            drop(hold);
+            this.node.record_holds(this.id).await;
+            drop(socket);
+        });
+        Ok(warning)
     }
 
     /// Plans a restore. Fails if the space does not suffice.
@@ -111,7 +142,7 @@ impl Opened {
         Ok(plan)
     }
 
-    async fn restore_while(
+    async fn restore_guarded(
         &self,
         order: &RestoreOrder,
         goes_on: &(dyn Fn() -> bool + Sync),
@@ -120,7 +151,32 @@ impl Opened {
         let snapshot = self.named(&order.snapshot)?;
         let path = order.scope.path();
         self.require_covered(&snapshot, &path)?;
-        let _hold = self.hold(&snapshot, Work::Restore).await;
+        if order.only_plans {
+            let _hold = self.hold(&snapshot, Work::Diff).await;
+            return Box::pin(self.restore_while(order, snapshot, None, goes_on, meter)).await;
+        }
+
+        let progress = &mut |text: &str, done, total| meter.set(text, done, total);
+        let mut guard = self
+            .node
+            .begin_restore(self.id, snapshot.number, show_path(&path.0), progress)
+            .await?;
+        let restoring = self.restore_while(order, snapshot, Some(&mut guard), goes_on, meter);
+        let report = Box::pin(restoring).await;
+        guard.end().await;
+        report
+    }
+
+    /// Without a guard, this only plans.
+    async fn restore_while(
+        &self,
+        order: &RestoreOrder,
+        snapshot: Snapshot,
+        guard: Option<&mut RestoreGuard>,
+        goes_on: &(dyn Fn() -> bool + Sync),
+        meter: &Meter,
+    ) -> Outcome<RestoreReport> {
+        let path = order.scope.path();
         meter.set("taking a snapshot", 0, 0);
         let mut saves = order.saves && !order.only_plans;
         let present = if saves {
@@ -165,23 +221,29 @@ impl Opened {
             needed_bytes: blocks * BLOCK,
             ..RestoreReport::default()
         };
-        if order.only_plans {
+        let Some(guard) = guard else {
             return Ok(report);
+        };
+        if saves {
+            guard.keep_saved(present.1.number).await?;
         }
 
-        let _saved_hold = if saves {
-            Some(self.hold(&present.1, Work::Restore).await)
-        } else {
-            None
-        };
+        guard.outcome = RestoreEnd::Interrupted;
         let restored = self
             .fs
-            .restore(&plan, goes_on, &mut |text, done, total| {
-                meter.set(text, done, total)
-            })
+            .restore(
+                &plan,
+                &|| goes_on() && guard.is_valid(),
+                &mut |text, done, total| meter.set(text, done, total),
+            )
             .await;
         let restored =
             restored.map_err(|error| stopped_halfway(&error, report.saved.as_deref()))?;
+        // A file that has failed for another reason than damage may be half restored, and a
+        // repetition can mend it.
+        if restored.failed == restored.damaged {
+            guard.outcome = RestoreEnd::Finished;
+        }
 
         let notices = self.node.notices();
         for (done, ino) in (0..).zip(&restored.reowned) {

@@ -57,6 +57,8 @@ pub enum SnapshotOrder {
     ScheduleScoped(ScopedSchedule),
     /// Remove the schedule with these paths. Its snapshots stay.
     RemoveSchedule(Vec<String>),
+    /// Accept the state that the interrupted restores from these snapshots have left.
+    Acknowledge(Vec<String>),
 }
 
 /// The snapshots of a file system.

@@ -21,6 +21,7 @@ mod lost_blocks;
 mod outside;
 mod own_notes;
 mod problems;
+mod restores;
 pub(crate) mod reverted;
 pub(crate) mod saves;
 mod scrubs;
@@ -768,6 +769,7 @@ fn add_problems(status: &mut Status, view: &View, facts: &Facts, lost: &[MirrorI
     stalls::report(status, &facts.stalls);
     saves::describe_standstill(status, config, facts);
     snapshots::add_problems(config, facts, &mut status.problems);
+    restores::add_problems(config, &mut status.problems);
     snapshots::add_notes(config, &mut status.notes);
     lost_blocks::add_notes(config, &mut status.notes);
     clocks::add_notes(config, facts, &mut status.notes);

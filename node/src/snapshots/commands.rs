@@ -1,7 +1,7 @@
-//! `pulsar snapshot create`, `list`, `delete`, `hold`, `release` and `schedule`.
+//! `pulsar snapshot create`, `list`, `delete`, `hold`, `release`, `ack` and `schedule`.
 
-use super::schedule;
 use super::scopes::{normal_paths, sort_paths};
+use super::{restores, schedule};
 use crate::failure::{Context, Failure, Outcome, bail};
 use crate::node::{Answers, Node, find_fs, tell};
 use crate::report::answer::Answer;
@@ -28,7 +28,7 @@ fn find(fs: &str, all: &Snapshots, names: &[String]) -> Outcome<VecSet<SnapshotP
 fn word(work: Work) -> &'static str {
     match work {
         Work::Send => "send",
-        Work::Restore => "restore",
+        Work::Restore | Work::RestoreCommand => "restore",
         Work::Diff => "diff",
         Work::Mount => "mount",
         Work::Clone => "clone",
@@ -145,6 +145,14 @@ impl Node {
             SnapshotOrder::Release { names, tag } => {
                 self.release_named(fs, &names, tag).await.map(Answer::done)
             }
+            SnapshotOrder::Acknowledge(names) => {
+                let config = self.config();
+                let id = find_fs(&config, fs)?;
+                let sources = find(fs, config.snapshots_of(id), &names)?;
+                self.acknowledge_restores(fs, id, &sources)
+                    .await
+                    .map(Answer::done)
+            }
         }
     }
 
@@ -203,6 +211,11 @@ impl Node {
         let retention = config.retention_of(id);
         let user =
             |(Life(node, _), work)| format!("{} on {}", word(work), node_name(&config, node));
+        let users_of = |number| {
+            let mut users = VecSet::from_iter(retention.work_on(number).map(user));
+            users.extend(restores::holders_of(&config, id, number));
+            users.to_vec()
+        };
         let held = if with_space {
             Some(fs.held(&mut tell(answers)).await)
         } else {
@@ -226,7 +239,7 @@ impl Node {
                 .tags_of(snapshot.number)
                 .map(String::from)
                 .collect(),
-            used_by: VecSet::from_iter(retention.work_on(snapshot.number).map(user)).to_vec(),
+            used_by: users_of(snapshot.number),
             is_scheduled: snapshot.title.origin == Origin::Schedule,
             expires: self.with_expiries(&config, id, |expiries| expiries.date_s(snapshot)),
             is_common: config.end_of(id, snapshot) == Some(Expiry::AfterNext),
@@ -269,6 +282,10 @@ impl Node {
         answers: &Answers,
     ) -> Outcome<String> {
         let (id, fs) = self.filesystem_until_revert(name).await?;
+        let numbers = find(name, self.config().snapshots_of(id), names)?;
+        self.require_no_restore(id, &numbers).await?;
+
+        // Another command may have deleted one of them meanwhile.
         let config = self.config();
         let all = config.snapshots_of(id);
         let numbers = find(name, all, names)?;

@@ -26,7 +26,7 @@ pub(crate) struct Holds {
 }
 
 /// Keeps the schedule and the expiry from deleting a snapshot. An administrator can still delete
-/// it.
+/// it, unless the work is a restore.
 #[derive(Debug)]
 #[must_use = "the hold ends with this value"]
 pub struct SnapshotHold(Arc<Holds>, (FsId, SnapshotPoint, Work));
@@ -76,8 +76,24 @@ impl Node {
         SnapshotHold(self.holds.clone(), (fs, number, work))
     }
 
+    /// Holds a snapshot, unless this daemon does the same work in that file system already.
+    // For rc.4: only a restore without a record needs this.
+    pub(super) fn hold_snapshot_alone(
+        &self,
+        fs: FsId,
+        number: SnapshotPoint,
+        work: Work,
+    ) -> Option<SnapshotHold> {
+        let mut all = self.holds.all.lock();
+        if all.iter().any(|(own, _, same)| *own == fs && *same == work) {
+            return None;
+        }
+        all.push((fs, number, work));
+        Some(SnapshotHold(self.holds.clone(), (fs, number, work)))
+    }
+
     /// Makes the configuration show the guards of a file system.
-    pub(super) async fn record_holds(&self, fs: FsId) {
+    pub async fn record_holds(&self, fs: FsId) {
         let _lock = self.holds.recording.lock().await;
         let view = self.cluster.view().borrow().clone();
         let config = &view.config;

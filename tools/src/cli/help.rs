@@ -282,6 +282,10 @@ const EXAMPLES: &[(&str, &str)] = &[
         "restore one directory",
     ),
     (
+        "snapshot ack data@before-upgrade",
+        "give up an interrupted restore",
+    ),
+    (
         "snapshot delete data a..b --dry-run",
         "show what deleting a range would free",
     ),

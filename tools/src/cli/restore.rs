@@ -3,6 +3,10 @@
 //! The daemon does the work of a restore. This command finds its scope, asks for consent, and keeps
 //! a receiver out meanwhile.
 
+mod hold;
+
+pub(super) use hold::SourceHold;
+
 use super::cluster::CHANGE;
 use super::consent::Consent;
 use super::send::{ask, ask_text, inner_path};
@@ -71,9 +75,12 @@ pub(super) struct RestoreArgs {
     /// undone
     #[arg(long)]
     no_save: bool,
-    /// Do not ask, and restore even while services or containers use the files
+    /// Do not ask. The command asks only on a terminal
     #[arg(long, short)]
     yes: bool,
+    /// Restore even while programs, services or containers use the files. That can ruin their data
+    #[arg(long)]
+    force: bool,
     /// ZFS needs this to roll back past later snapshots. A restore keeps them
     #[arg(short = 'r', hide = true)]
     _past_later: bool,
@@ -537,6 +544,7 @@ pub(super) fn directory(
             dry_run: false,
             no_save,
             yes: true,
+            force: false,
             _past_later: false,
             json: false,
         },
@@ -681,6 +689,7 @@ pub(super) fn restore(place: &DaemonChoice, args: RestoreArgs) -> Outcome<u8> {
         dry_run,
         no_save,
         yes,
+        force,
         json: as_json,
         ..
     } = args;
@@ -696,6 +705,8 @@ pub(super) fn restore(place: &DaemonChoice, args: RestoreArgs) -> Outcome<u8> {
         }
         return print(&lines, as_json);
     }
+
+    let _hold = SourceHold::take(place, &fs, &snapshot, force)?;
 
     // Nothing changes before the administrator has accepted all of it.
     let present = Present::of(no_save);

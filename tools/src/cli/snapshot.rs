@@ -71,6 +71,10 @@ pub(super) enum SnapshotCommand {
     /// present state
     #[command(visible_alias = "rollback")]
     Restore(restore::RestoreArgs),
+    /// Accept the files as an interrupted restore from these snapshots has left them. This ends its
+    /// holds and its problem
+    #[command(alias = "acknowledge")]
+    Ack(Which),
 }
 
 /// Some snapshots of one file system.
@@ -137,6 +141,10 @@ pub(super) fn run(place: &DaemonChoice, command: SnapshotCommand) -> Outcome<u8>
         SnapshotCommand::Release(args) => {
             let (fs, names, tag) = args.read()?;
             carry_out(place, fs, SnapshotOrder::Release { names, tag })?;
+        }
+        SnapshotCommand::Ack(which) => {
+            let (fs, names) = snapshot_names::some(&which.fs, which.names)?;
+            carry_out(place, fs, SnapshotOrder::Acknowledge(names))?;
         }
         SnapshotCommand::List {
             fs: Some(fs),

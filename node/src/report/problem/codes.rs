@@ -564,6 +564,15 @@ problem_codes! {
         remedy: "Delete snapshots, or add space. `pulsar snapshot list` shows what each one frees. \
             For a directory, restore it, set its quota, or remove its schedule.",
     }
+    RestoreInterrupted = "restore_interrupted" {
+        topic: ProblemTopic::Space,
+        severity: Severity::Warning,
+        meaning: "A restore has stopped before its end, because of Ctrl-C, an error or a crash. \
+            Some files may be only partly restored. Its snapshot and its `before-restore` \
+            snapshot cannot be deleted meanwhile.",
+        remedy: "Run the restore again. `pulsar snapshot list` shows its path. Or accept the files \
+            as they are with `pulsar snapshot ack FS@NAME`.",
+    }
     DateInFuture = "date_in_future" {
         topic: ProblemTopic::Space,
         severity: Severity::Ok,

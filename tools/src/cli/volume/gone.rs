@@ -2,6 +2,7 @@
 
 use super::{Which, of_claim, only_volume, removed, resolve};
 use crate::cli::consent::Consent;
+use crate::cli::restore::SourceHold;
 use node::failure::{Outcome, bail};
 use node::report::size::human;
 use volumes::{Handle, Name, Volumes};
@@ -53,6 +54,8 @@ impl Gone {
             snapshot,
             successor,
         } = self;
+        // An older daemon does no harm here, because a failed copy leaves all as it was.
+        let _hold = SourceHold::take(place, name.fs(), &snapshot, true)?;
         let Some(successor) = successor else {
             if !volumes.recreate(&name, &snapshot)? {
                 bail!("a volume {name} exists, and stays as it is; see 'pulsar volume list'");

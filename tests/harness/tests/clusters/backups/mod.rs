@@ -4,6 +4,7 @@ mod backup;
 mod overwrites;
 pub(crate) mod quotas;
 mod replicas;
+mod restore_guards;
 mod restores;
 mod retention;
 mod scopes;

@@ -1,0 +1,37 @@
+//! Finds the restores that were interrupted.
+//!
+//! Invariant: no problem names the path of a restore, because all users can read the status.
+
+use super::{Problem, ProblemCode};
+use crate::snapshots::restores::interrupted_by_tags;
+use cluster::config::Config;
+
+pub(super) fn add_problems(config: &Config, out: &mut Vec<Problem>) {
+    for (id, info) in &config.filesystems {
+        let mut sources = interrupted_by_tags(config, *id);
+        for restore in &config.retention_of(*id).restores {
+            if config.is_interrupted(restore) {
+                sources.insert(restore.source);
+            }
+        }
+
+        let fs = &info.name;
+        for snapshot in config.snapshots_of(*id).shown() {
+            if !sources.contains(&snapshot.number) {
+                continue;
+            }
+
+            let name = &snapshot.title.name;
+            let what = format!(
+                "a restore from {fs}@{name} was interrupted, so some files may be only partly \
+                 restored"
+            );
+            let action = format!(
+                "run the restore again ('pulsar snapshot list {fs}' shows its path), or accept \
+                 the files as they are with 'pulsar snapshot ack {fs}@{name}'"
+            );
+            let problem = Problem::new(ProblemCode::RestoreInterrupted, what, action);
+            out.push(problem.of_fs(fs).of_item(name));
+        }
+    }
+}

@@ -1,0 +1,239 @@
+//! Guards a restore: it keeps the restore's snapshots from deletion, and other restores away from
+//! its path. The rules are in `cluster::config::restores`.
+//!
+//! Invariant: the cluster knows of a restore before that looks at the present.
+//!
+//! Excludes: the work of a restore (`daemon::transfer::restore`).
+
+mod tagged;
+
+pub(crate) use tagged::interrupted_sources as interrupted_by_tags;
+
+use crate::failure::{Failure, Outcome, bail};
+use crate::node::{NEWS_TIME_MAX, Node};
+use crate::report::snapshots::names_of;
+use crate::report::status::node_name;
+use cluster::config::{
+    Config, Level, RestoreCommand, RestoreEnd, RestoreId, RestoreRecord, RetentionCommand,
+    SnapshotPoint,
+};
+use cluster::{FsId, VecSet};
+use fs::upkeep::check::Progress;
+use std::sync::Arc;
+use std::time::Duration;
+use tagged::Tagged;
+use tokio::time::{Instant, sleep, timeout};
+
+/// How long a restore waits for one that overlaps. After Ctrl-C, that one still finishes its file.
+const RIVAL_TIME_MAX: Duration = Duration::from_secs(10);
+/// The pause between two looks at such a restore.
+const PAUSE: Duration = Duration::from_millis(100);
+/// How long a command waits until the cluster has recorded the end of its restore.
+const END_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// The right to restore a path. It counts as running until [`RestoreGuard::end`], or until this
+/// daemon has ended.
+#[must_use = "the restore must report its end"]
+pub struct RestoreGuard {
+    node: Arc<Node>,
+    fs: FsId,
+    record: RestoreRecord,
+    /// For rc.4: what stands in for the record.
+    tagged: Option<Tagged>,
+    /// The end that the restore would have if it stopped now.
+    pub outcome: RestoreEnd,
+}
+
+/// The result of one attempt to begin a restore.
+enum Entry {
+    Recorded,
+    Tagged(Tagged),
+    /// This sentence says which restore keeps it out.
+    Barred(String),
+}
+
+impl RestoreGuard {
+    /// Keeps the snapshot in which the restore has saved the present.
+    ///
+    /// # Errors
+    /// If that is gone, or this node was declared dead meanwhile.
+    pub async fn keep_saved(&mut self, saved: SnapshotPoint) -> Outcome<()> {
+        if let Some(tagged) = &mut self.tagged {
+            return tagged.keep_saved(&self.node, saved).await;
+        }
+        let command = RestoreCommand::Saved(self.record.id, saved);
+        self.node.change_restores(self.fs, command).await
+    }
+
+    /// Whether the cluster still keeps other restores out. It does not for a node that it has
+    /// declared dead.
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        !self.node.config().has_ended(self.record.life)
+    }
+
+    /// Reports the end of the restore. Without a majority, the report follows later.
+    pub async fn end(self) {
+        let node = self.node.clone();
+        let (reported, report) = tokio::sync::oneshot::channel();
+        node.spawn(async move {
+            if let Err(error) = self.report_end().await {
+                tracing::warn!("cannot record the end of a restore: {error}");
+            }
+            let _ = reported.send(());
+        });
+        let _ = timeout(END_TIME_MAX, report).await;
+    }
+
+    async fn report_end(self) -> Outcome<()> {
+        if self.outcome == RestoreEnd::Finished {
+            tagged::release_path(&self.node, self.fs, &self.record.path).await?;
+        }
+        if let Some(tagged) = self.tagged {
+            return tagged.end(&self.node, self.outcome).await;
+        }
+        let command = RestoreCommand::End(self.record.id, self.outcome);
+        self.node.change_restores(self.fs, command).await
+    }
+}
+
+/// How `snapshot list` names the restores that hold a snapshot.
+pub(super) fn holders_of(config: &Config, fs: FsId, number: SnapshotPoint) -> Vec<String> {
+    let mut holders = Vec::new();
+    for restore in &config.retention_of(fs).restores {
+        if !restore.holds(number) {
+            continue;
+        }
+        let path = &restore.path;
+        holders.push(if !config.is_interrupted(restore) {
+            format!("restore on {}", node_name(config, restore.life.0))
+        } else if restore.source == number {
+            format!("interrupted restore of {path}")
+        } else {
+            format!("undo of the interrupted restore of {path}")
+        });
+    }
+    holders
+}
+
+impl Node {
+    async fn change_restores(&self, fs: FsId, command: RestoreCommand) -> Outcome<()> {
+        self.change_retention(fs, RetentionCommand::Restore(command))
+            .await
+    }
+
+    /// Begins the restore of a path, which is in printable form.
+    ///
+    /// # Errors
+    /// If the snapshot is gone, or a restore that overlaps does not end soon.
+    pub async fn begin_restore(
+        self: &Arc<Self>,
+        fs: FsId,
+        source: SnapshotPoint,
+        path: String,
+        progress: Progress<'_>,
+    ) -> Outcome<RestoreGuard> {
+        let record = RestoreRecord {
+            id: RestoreId(self.host.random()),
+            life: self.config().life_of(self.cluster.local()),
+            source,
+            path,
+            saved: VecSet::new(),
+            has_stopped: false,
+        };
+
+        let began = Instant::now();
+        let tagged = loop {
+            let rival = match self.enter_restore(fs, &record).await? {
+                Entry::Recorded => break None,
+                Entry::Tagged(tagged) => break Some(tagged),
+                Entry::Barred(rival) => rival,
+            };
+            if began.elapsed() > RIVAL_TIME_MAX {
+                bail!("{rival}; nothing was changed. Try again when that has ended");
+            }
+            progress("waiting for another restore", 0, 0);
+            // Two that have given way to each other must not meet again.
+            let [jitter, ..] = self.host.random();
+            sleep(PAUSE + Duration::from_millis(jitter.into())).await;
+        };
+
+        Ok(RestoreGuard {
+            node: self.clone(),
+            fs,
+            record,
+            tagged,
+            outcome: RestoreEnd::Untouched,
+        })
+    }
+
+    async fn enter_restore(&self, fs: FsId, record: &RestoreRecord) -> Outcome<Entry> {
+        let config = self.config();
+        if let Some(rival) = config.rival_of(fs, record) {
+            return Ok(Entry::Barred(rival));
+        }
+        if config.level < Level::GUARDS {
+            return tagged::enter(self, fs, record).await;
+        }
+
+        let command = RestoreCommand::Begin(record.clone());
+        match self.change_restores(fs, command).await {
+            Ok(()) => Ok(Entry::Recorded),
+            Err(why) => match self.config().rival_of(fs, record) {
+                Some(rival) => Ok(Entry::Barred(rival)),
+                None => Err(why),
+            },
+        }
+    }
+
+    /// Fails if a restore needs one of these snapshots. One may have just ended on another node,
+    /// so this waits a moment for the news.
+    pub(super) async fn require_no_restore(
+        &self,
+        fs: FsId,
+        numbers: &VecSet<SnapshotPoint>,
+    ) -> Outcome<()> {
+        let mut views = self.cluster.view();
+        let is_free = views.wait_for(|view| view.config.admit_deletion(fs, numbers).is_ok());
+        let _ = timeout(NEWS_TIME_MAX, is_free).await;
+        let admitted = self.config().admit_deletion(fs, numbers);
+        admitted.map_err(Failure::new)
+    }
+
+    /// Accepts the state that the interrupted restores from some snapshots have left.
+    pub(super) async fn acknowledge_restores(
+        &self,
+        name: &str,
+        fs: FsId,
+        sources: &VecSet<SnapshotPoint>,
+    ) -> Outcome<String> {
+        let config = self.config();
+        let mut ids = VecSet::new();
+        let mut parts = Vec::new();
+        for restore in &config.retention_of(fs).restores {
+            if sources.contains(&restore.source) && config.is_interrupted(restore) {
+                ids.insert(restore.id);
+                parts.push(restore.path.clone());
+            }
+        }
+
+        let list = names_of(config.snapshots_of(fs), sources);
+        let had_tags = tagged::acknowledge(self, fs, sources).await?;
+        if ids.is_empty() && had_tags {
+            return Ok(format!("acknowledged the interrupted restore from {list}"));
+        }
+        if ids.is_empty() {
+            bail!(
+                "no restore from {list} was interrupted; 'pulsar snapshot list {name}' shows what \
+                 holds each snapshot"
+            );
+        }
+
+        self.change_restores(fs, RestoreCommand::Acknowledge(ids))
+            .await?;
+        Ok(format!(
+            "acknowledged the interrupted restore of {}; its files stay as they are",
+            parts.join(", ")
+        ))
+    }
+}

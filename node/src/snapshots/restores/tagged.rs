@@ -1,0 +1,141 @@
+//! Guards a restore while the cluster is below [`Level::GUARDS`], and so has no records.
+//!
+//! The hold of the running work keeps other restores of this version out of the whole file system.
+//! Tags keep the snapshots, because each version obeys them, and they outlast a crash. A tag has no
+//! room for a path, so it has a digest, and only a restore of the same path ends it.
+
+// For rc.4: all of this file.
+
+use super::Entry;
+use crate::SnapshotHold;
+use crate::failure::Outcome;
+use crate::node::Node;
+use cluster::config::{
+    Config, Level, RestoreEnd, RestoreRecord, RetentionCommand, SnapshotPoint, Work,
+};
+use cluster::{FsId, VecSet};
+
+/// The tag of a restore's source begins with this.
+const SOURCE: &str = "unfinished-restore-";
+/// That of the snapshot with the present has this before the source's tag.
+const SAVED: &str = "before-";
+
+/// The holds of one running restore.
+pub(super) struct Tagged {
+    fs: FsId,
+    tag: String,
+    hold: SnapshotHold,
+    /// The source, unless an interrupted attempt has tagged it already.
+    newly_tagged: Option<SnapshotPoint>,
+}
+
+fn tag_of(path: &str) -> String {
+    let digest = blake3::hash(path.as_bytes()).to_hex();
+    format!("{SOURCE}{digest:.16}")
+}
+
+pub(super) async fn enter(node: &Node, fs: FsId, record: &RestoreRecord) -> Outcome<Entry> {
+    let barred = || Entry::Barred("another restore of this file system is running".into());
+    let Some(hold) = node.hold_snapshot_alone(fs, record.source, Work::Restore) else {
+        return Ok(barred());
+    };
+
+    // The log orders the holds of two rivals, so at least one of them sees the other.
+    node.record_holds(fs).await;
+    let config = node.config();
+    let unrecorded = config.unrecorded_restores(fs);
+    if config.level >= Level::GUARDS || unrecorded.iter().any(|(life, _)| *life != record.life) {
+        return Ok(barred());
+    }
+
+    let tag = tag_of(&record.path);
+    let mut tags = config.retention_of(fs).tags_of(record.source);
+    let is_new = !tags.any(|own| own == tag);
+    add_tag(node, fs, record.source, tag.clone()).await?;
+    Ok(Entry::Tagged(Tagged {
+        fs,
+        tag,
+        hold,
+        newly_tagged: is_new.then_some(record.source),
+    }))
+}
+
+async fn add_tag(node: &Node, fs: FsId, number: SnapshotPoint, tag: String) -> Outcome<()> {
+    node.require(Level::HOLDS).await?;
+    node.change_retention(fs, RetentionCommand::Hold([number].into(), tag))
+        .await
+}
+
+/// Takes a tag from those snapshots that have it, and that `is_meant` accepts.
+async fn release(
+    node: &Node,
+    fs: FsId,
+    tag: &str,
+    is_meant: impl Fn(SnapshotPoint) -> bool,
+) -> Outcome<()> {
+    let mut numbers = VecSet::new();
+    for (number, own) in &node.config().retention_of(fs).tags {
+        if own == tag && is_meant(*number) {
+            numbers.insert(*number);
+        }
+    }
+    if numbers.is_empty() {
+        return Ok(());
+    }
+    node.change_retention(fs, RetentionCommand::Release(numbers, tag.into()))
+        .await
+}
+
+/// Ends the tags of all attempts to restore a path.
+pub(super) async fn release_path(node: &Node, fs: FsId, path: &str) -> Outcome<()> {
+    let tag = tag_of(path);
+    release(node, fs, &format!("{SAVED}{tag}"), |_| true).await?;
+    release(node, fs, &tag, |_| true).await
+}
+
+impl Tagged {
+    pub(super) async fn keep_saved(&mut self, node: &Node, saved: SnapshotPoint) -> Outcome<()> {
+        add_tag(node, self.fs, saved, format!("{SAVED}{}", self.tag)).await
+    }
+
+    pub(super) async fn end(self, node: &Node, end: RestoreEnd) -> Outcome<()> {
+        if end == RestoreEnd::Untouched {
+            let is_own = |number| Some(number) == self.newly_tagged;
+            release(node, self.fs, &self.tag, is_own).await?;
+        }
+        drop(self.hold);
+        node.record_holds(self.fs).await;
+        Ok(())
+    }
+}
+
+/// The tags of the restores that no longer run, each with its snapshot.
+fn left_behind(config: &Config, fs: FsId) -> Vec<(SnapshotPoint, String)> {
+    let running = config.unrecorded_restores(fs);
+    let mut tags = config.retention_of(fs).tags.to_vec();
+    tags.retain(|(number, tag)| {
+        tag.starts_with(SOURCE) && running.iter().all(|(_, held)| held != number)
+    });
+    tags
+}
+
+/// The snapshots whose tags tell of an interrupted restore.
+pub(crate) fn interrupted_sources(config: &Config, fs: FsId) -> VecSet<SnapshotPoint> {
+    let tags = left_behind(config, fs).into_iter();
+    tags.map(|(number, _)| number).collect()
+}
+
+/// Ends the tags of the interrupted restores from some snapshots. Returns whether there were any.
+pub(super) async fn acknowledge(
+    node: &Node,
+    fs: FsId,
+    sources: &VecSet<SnapshotPoint>,
+) -> Outcome<bool> {
+    let mut tags = left_behind(&node.config(), fs);
+    tags.retain(|(number, _)| sources.contains(number));
+    for (source, tag) in &tags {
+        release(node, fs, &format!("{SAVED}{tag}"), |_| true).await?;
+        release(node, fs, tag, |number| number == *source).await?;
+    }
+    Ok(!tags.is_empty())
+}

@@ -1,0 +1,139 @@
+//! A restore keeps its source, and its target to itself. The tests need root and /dev/fuse. `ci`
+//! runs them.
+
+use crate::releases::upgrades::{release, running};
+use harness::cluster::{Options, RealCluster, sh};
+
+/// `halfway` starts a restore of `/wiki` on n1 as `$restore`, and returns once that has begun to
+/// change the files. It restores them in the order of their names.
+const PREAMBLE: &str = r#"
+one() { "$program" --config state/n1/pulsar.toml "$@"; }
+two() { "$program" --config state/n2/pulsar.toml "$@"; }
+refused() { why=$1; shift; if "$@" >said 2>&1 </dev/null; then exit 1; fi; grep -e "$why" said || { cat said; exit 1; }; }
+soon() { for try in $(seq 450); do if eval "$1"; then return; fi; sleep 0.2; done; echo "TIME LIMIT: $*" >&2; exit 1; }
+fill() { mkdir -p "$1"; (set +x; for name in $(seq 1000 2499); do echo "$2" >"$1/$name"; done); }
+versions() { cat "$1"/* | sort | uniq -c | xargs; }
+halfway() {
+    "$program" --config state/n1/pulsar.toml snapshot restore dev@old /wiki --yes ${flags:-} >restored 2>&1 & restore=$!
+    (set +x; until read -r text <n1/wiki/1000 && test "$text" = old; do kill -0 $restore; done)
+}
+is_interrupted() { two status --json | grep -q restore_interrupted; }
+"#;
+
+const SPOILED: &str = r#"
+fill n1/wiki old; echo old >n1/other; one snapshot create dev@old; fill n2/wiki new; echo new >n2/other
+"#;
+
+/// The stopped command keeps its hold, however soon the daemon is done.
+const DELETION: &str = r#"
+halfway; kill -STOP $restore; trap 'kill -CONT $restore || true' EXIT
+two snapshot restore dev@old /other --yes; grep old n1/other
+refused 'a restore on n1 needs old' two snapshot delete dev@old
+kill -CONT $restore; wait $restore; test "$(versions n2/wiki)" = '1500 old'
+two snapshot delete dev $(ls n2/.snapshots); if is_interrupted; then exit 1; fi
+"#;
+
+const RIVALS: &str = r#"
+one snapshot create dev@new; fill n2/wiki third; halfway
+if two snapshot restore dev@new /wiki --yes 2>said; then wanted='1500 new'; else grep 'n1 is restoring /wiki' said; wanted='1500 old'; fi
+wait $restore; test "$(versions n2/wiki)" = "$wanted"
+test "$wanted" = '1500 old' || test "$(versions "$(ls -d n2/.snapshots/before-restore-* | tail -n 1)/wiki")" = '1500 old'
+"#;
+
+const KEPT: &str = r#"
+soon is_interrupted; two status --json >said || true; if grep wiki said; then exit 1; fi
+saved=$(ls n2/.snapshots | grep before-restore | tail -n 1); test "$(versions "n2/.snapshots/$saved/wiki")" = '1500 new'
+refused 'nothing was deleted' two snapshot delete dev@old; refused 'nothing was deleted' two snapshot delete "dev@$saved"
+"#;
+
+const REPEATED: &str = r#"
+two snapshot restore dev@old /wiki/1000 --yes; is_interrupted
+two snapshot restore dev@old /wiki --yes; if is_interrupted; then exit 1; fi
+test "$(versions n2/wiki)" = '1500 old'; two snapshot delete dev $(ls n2/.snapshots)
+"#;
+
+const ACKNOWLEDGED: &str = r#"
+two snapshot list dev --no-space | grep '^old .*interrupted restore of /wiki'
+two snapshot ack dev@old | grep /wiki; if is_interrupted; then exit 1; fi
+refused 'no restore from old' two snapshot ack dev@old; two snapshot delete dev $(ls n2/.snapshots)
+"#;
+
+fn two_nodes() -> RealCluster {
+    RealCluster::up(&Options {
+        nodes: 2,
+        ..Options::default()
+    })
+}
+
+fn run(cluster: &RealCluster, script: &str) {
+    let program = cluster.program().display();
+    let script = format!("program='{program}'{PREAMBLE}{script}");
+    std::fs::write(cluster.dir().join("script"), script).expect("a script");
+    sh(cluster.dir(), "sh -eux script");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn no_deletion_takes_a_restores_source() {
+    let cluster = two_nodes();
+    run(&cluster, SPOILED);
+    run(&cluster, DELETION);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn overlapping_restores_leave_no_mixture() {
+    let cluster = two_nodes();
+    run(&cluster, SPOILED);
+    run(&cluster, RIVALS);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_killed_restore_waits_for_acknowledgement() {
+    let cluster = two_nodes();
+    run(&cluster, SPOILED);
+    run(&cluster, "halfway; kill -KILL $restore");
+    run(&cluster, KEPT);
+    run(&cluster, ACKNOWLEDGED);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_restores_holds_outlast_a_power_failure() {
+    let cluster = two_nodes();
+    run(&cluster, SPOILED);
+    let daemons = Vec::from_iter(cluster.daemons().iter().map(i32::to_string)).join(" ");
+    run(&cluster, &format!("halfway; kill -STOP {daemons}"));
+    cluster.kill(&[1, 2]);
+    cluster.start(&[1, 2]);
+    run(&cluster, KEPT);
+    run(&cluster, REPEATED);
+    cluster.fsck(1);
+}
+
+// For rc.4: n2 and n3 keep the older version.
+#[test]
+#[ignore = "needs root, /dev/fuse and the history"]
+fn older_nodes_spare_a_restores_source() {
+    let Some(previous) = release("last") else {
+        return;
+    };
+    let (installed, cluster) = running(&previous);
+    let upgrade = format!("rm pulsar; cp '{}' pulsar", cluster.program().display());
+    sh(installed.path(), &upgrade);
+    run(&cluster, "one restart");
+    cluster.wait_healthy();
+
+    run(&cluster, SPOILED);
+    run(&cluster, BESIDE_OLDER_NODES);
+    assert!(!cluster.logs().contains("cannot decode"));
+}
+
+const BESIDE_OLDER_NODES: &str = r#"
+is_interrupted() { one status --json | grep -q restore_interrupted; }
+flags=--force; halfway; kill -KILL $restore; soon is_interrupted; grep 'warning.*older node' restored
+for name in $(ls n1/.snapshots); do refused 'has the hold.*unfinished-restore' two snapshot delete dev $name; done
+one snapshot restore dev@old /wiki --force; if is_interrupted; then exit 1; fi
+test "$(versions n2/wiki)" = '1500 old'; one snapshot delete dev $(ls n1/.snapshots)
+"#;
